@@ -55,7 +55,9 @@ BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench", description="Measure foglearn against the least that could do the same.")
+    parser = argparse.ArgumentParser(
+        prog="python -m bench", description="Measure foglearn against the least that could do the same."
+    )
     parser.add_argument("--rounds", type=int, default=40)
     parser.add_argument(
         "--only",
@@ -159,9 +161,21 @@ def format_table(results: dict[str, Any]) -> str:
     for name, result in results.items():
         comparison, bound, description = BOUNDS[name]
         value = float(result["value"])
-        verdict = "" if not comparison else "ok" if (value <= bound if comparison == "at most" else value >= bound) else "MISSED"
-        lines.append(f"{name:<17} {value:>8.3f}   {f'{comparison} {bound:g}' if comparison else '':<14} {verdict:<7} {description}")
-        parts = ", ".join(f"{key} {part:.4g}" if isinstance(part, float) else f"{key} {part}" for key, part in result.items() if key != "value")
+        verdict = (
+            ""
+            if not comparison
+            else "ok"
+            if (value <= bound if comparison == "at most" else value >= bound)
+            else "MISSED"
+        )
+        lines.append(
+            f"{name:<17} {value:>8.3f}   {f'{comparison} {bound:g}' if comparison else '':<14} {verdict:<7} {description}"
+        )
+        parts = ", ".join(
+            f"{key} {part:.4g}" if isinstance(part, float) else f"{key} {part}"
+            for key, part in result.items()
+            if key != "value"
+        )
         lines.append(f"{'':<17} {parts}")
     return "\n".join(lines) + "\n"
 

@@ -40,7 +40,14 @@ def _measure_worst_size() -> dict[str, Any]:
 
 
 def _throughput_ratio(parameters: int) -> dict[str, float]:
-    job = job_from({"name": "bench", "method": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [963, 963]}, "data": {"name": "digits"}})
+    job = job_from(
+        {
+            "name": "bench",
+            "method": {"name": "fedavg"},
+            "model": {"name": "mlp", "hidden": [963, 963]},
+            "data": {"name": "digits"},
+        }
+    )
     backend = PlainBackend(job, {}, 1)
     rng = np.random.default_rng(0)
     a, b = (rng.standard_normal(parameters, dtype=np.float32) for _ in range(2))
@@ -50,7 +57,11 @@ def _throughput_ratio(parameters: int) -> dict[str, float]:
     accumulate_times, add_times = [], []
     for _ in range(REPEATS):
         add_times.append(_cpu_seconds(lambda: np.add(a, b, out=a)))
-        accumulate_times.append(_cpu_seconds(lambda: backend.run("accumulate", "bench", {"sum": total, "add": update, "like": template}, {"n": 100})))
+        accumulate_times.append(
+            _cpu_seconds(
+                lambda: backend.run("accumulate", "bench", {"sum": total, "add": update, "like": template}, {"n": 100})
+            )
+        )
     size = 4 * parameters
     add_s, accumulate_s = statistics.median(add_times), statistics.median(accumulate_times)
     return {"value": add_s / accumulate_s, "ours_bytes_s": size / accumulate_s, "numpy_bytes_s": size / add_s}

@@ -28,7 +28,11 @@ BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "quantize_ratio": ("at least", 0.04, "rate of encoding and decoding / of numpy's copy, at the worst width"),
     "topk_ms": ("at most", 12.0, "CPU of encoding and decoding a million values, at the worst fraction, ms"),
     "other_codecs_ms": ("", 0.0, "the same for the slowest other codec"),
-    "codec_share": ("at most", 0.1, "CPU of the codecs / of a live round of 20 local steps, 4 nodes x 1 M, at the worst codec"),
+    "codec_share": (
+        "at most",
+        0.1,
+        "CPU of the codecs / of a live round of 20 local steps, 4 nodes x 1 M, at the worst codec",
+    ),
     "codec_share_bare": ("at most", 0.1, "the same with one step on one example"),
 }
 SHAPES: Final = ((963, 64), (963,), (963, 963), (963,), (10, 963), (10,))
@@ -47,10 +51,20 @@ def measure() -> dict[str, dict[str, Any]]:
     widths = {f"bits_{bits}": _codec_and_copy_seconds(values, Scheme("quantize", bits)) for bits in (8, 4, 2, 1)}
     ratios = {name: copy_s / codec_s for name, (codec_s, copy_s) in widths.items()}
     return {
-        "rice_ratio": _with_max_value({f"at_{fraction}": _bits_over_entropy(fraction, len(values)) for fraction in (*FRACTIONS, 0.2, 0.38, 0.5)}),
-        "quantize_ratio": {"value": min(ratios.values()), **ratios, "copy_ms": 1e3 * median(copy_s for _, copy_s in widths.values())},
-        "topk_ms": _with_max_value({f"at_{fraction}": _ms_per_million_values(values, Scheme("topk", fraction)) for fraction in FRACTIONS}),
-        "other_codecs_ms": _with_max_value({name.replace(" ", "_"): _ms_per_million_values(values, Scheme.parse(name)) for name in OTHER_CODECS}),
+        "rice_ratio": _with_max_value(
+            {f"at_{fraction}": _bits_over_entropy(fraction, len(values)) for fraction in (*FRACTIONS, 0.2, 0.38, 0.5)}
+        ),
+        "quantize_ratio": {
+            "value": min(ratios.values()),
+            **ratios,
+            "copy_ms": 1e3 * median(copy_s for _, copy_s in widths.values()),
+        },
+        "topk_ms": _with_max_value(
+            {f"at_{fraction}": _ms_per_million_values(values, Scheme("topk", fraction)) for fraction in FRACTIONS}
+        ),
+        "other_codecs_ms": _with_max_value(
+            {name.replace(" ", "_"): _ms_per_million_values(values, Scheme.parse(name)) for name in OTHER_CODECS}
+        ),
         "codec_share": _codec_cpu_shares(TRAINING_JOB),
         "codec_share_bare": _codec_cpu_shares(JOB),
     }
@@ -93,7 +107,9 @@ def _round_cpu_seconds(spec: dict[str, Any]) -> tuple[float, float]:
         simulation.run(simulation.submit({**spec, "train": {**spec["train"], "rounds": rounds}}), 1e4)
         return seconds - before
 
-    for part, names in enumerate(([f"{encode.__module__}:{name}" for name in ("encode", "decode")], [op.function for op in OPS])):
+    for part, names in enumerate(
+        ([f"{encode.__module__}:{name}" for name in ("encode", "decode")], [op.function for op in OPS])
+    ):
         for module, name in (each.split(":") for each in names):
             setattr(import_module(module), name, partial(timed, getattr(import_module(module), name), part))
     _, short, long = map(job_seconds, (WARMUP_ROUNDS, WARMUP_ROUNDS, WARMUP_ROUNDS + TIMED_ROUNDS))
@@ -120,7 +136,9 @@ def _codec_and_copy_seconds(values: Array, scheme: Scheme) -> tuple[float, float
     target, reference = np.empty_like(values), values[::-1].copy()
     pairs = [
         (
-            _cpu_seconds(lambda: decode(encode(values, SHAPES, scheme, last_change=reference), SHAPES, last_change=reference)),
+            _cpu_seconds(
+                lambda: decode(encode(values, SHAPES, scheme, last_change=reference), SHAPES, last_change=reference)
+            ),
             _cpu_seconds(lambda: np.copyto(target, values)),
         )
         for _ in range(REPEATS)

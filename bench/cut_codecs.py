@@ -48,17 +48,33 @@ def measure_training(method: str, codec: CutCodec, seed: int) -> tuple[float, fl
     """The test accuracy, and the bytes of a step's tensors."""
     simulation = Simulation(2, PRESETS["lan"], torch_backend, seed=seed)
     train = {"rounds": ROUNDS, "batch_size": 32, "optimizer": "adam", "lr": 0.002}
-    job = {**JOBS[method], "name": "cut", "model": SMALL_CNN, "train": train, "evaluation": {"every": ROUNDS}, "seed": seed}
+    job = {
+        **JOBS[method],
+        "name": "cut",
+        "model": SMALL_CNN,
+        "train": train,
+        "evaluation": {"every": ROUNDS},
+        "seed": seed,
+    }
     name = simulation.submit(job | {"method": job["method"] | {"wire": msgspec.to_builtins(codec)}})
-    accuracy, step = simulation.run(name, LIMIT_S)["metrics"]["accuracy"], simulation.coordinator.ask(ReadJob(name)).step_bytes
+    accuracy, step = (
+        simulation.run(name, LIMIT_S)["metrics"]["accuracy"],
+        simulation.coordinator.ask(ReadJob(name)).step_bytes,
+    )
     assert step is not None and step.tensors is not None
     return float(accuracy), step.tensors
 
 
 def measure_serving(seed: int) -> Iterator[tuple[str, tuple[float, float]]]:
     """By cut and codec, for a model that was trained uncut: the test accuracy, and the bytes of a row."""
-    files, dataset = ExitSetup(data="mnist", model=SMALL_CNN, nodes=2, rounds=5).train_and_export(seed), load_dataset("mnist", {}, os.environ)
-    names, blocks = list(files.export.blocks), [ProbeSession(files.contents[file.digest]) for file in files.export.blocks.values()]
+    files, dataset = (
+        ExitSetup(data="mnist", model=SMALL_CNN, nodes=2, rounds=5).train_and_export(seed),
+        load_dataset("mnist", {}, os.environ),
+    )
+    names, blocks = (
+        list(files.export.blocks),
+        [ProbeSession(files.contents[file.digest]) for file in files.export.blocks.values()],
+    )
 
     def run_blocks(sessions: list[ProbeSession], rows: Array) -> Array:
         for session in sessions:
@@ -70,13 +86,17 @@ def measure_serving(seed: int) -> Iterator[tuple[str, tuple[float, float]]]:
         batches = [run_blocks(blocks[:end], rows) for rows in np.array_split(dataset.test_x, 100)]
         for codec in map(cut_codec_name, CODECS):
             sent = [pack_rows(rows, codec) for rows in batches]
-            answers = np.concatenate([run_blocks(blocks[end:], unpack_rows(rows, tensor, codec)).argmax(1) for rows in sent])
+            answers = np.concatenate(
+                [run_blocks(blocks[end:], unpack_rows(rows, tensor, codec)).argmax(1) for rows in sent]
+            )
             yield f"{cut}, {codec}", (float((answers == dataset.test_y).mean()), len(sent[0].data) / sent[0].count)
 
 
 def _print_row(title: str, runs: list[tuple[float, float]]) -> None:
     percentages = [100 * accuracy for accuracy, _ in runs]
-    sys.stdout.write(f"{title:<26} {mean(percentages):6.2f} % ({min(percentages):.2f} to {max(percentages):.2f}) {runs[0][1]:>10.0f} B\n")
+    sys.stdout.write(
+        f"{title:<26} {mean(percentages):6.2f} % ({min(percentages):.2f} to {max(percentages):.2f}) {runs[0][1]:>10.0f} B\n"
+    )
     sys.stdout.flush()
 
 

@@ -47,7 +47,9 @@ class PartitionedCompressionSetup(CompressionSetup, frozen=True, kw_only=True):
 class PartitionedDistillSetup(DistillationSetup, frozen=True, kw_only=True):
     """The job of the experiment `distill`, with one of SPLITS."""
 
-    def spec(self, method: dict[str, Any], partition: str, seed: int, public_rows: int = 0, **sections: Any) -> dict[str, Any]:
+    def spec(
+        self, method: dict[str, Any], partition: str, seed: int, public_rows: int = 0, **sections: Any
+    ) -> dict[str, Any]:
         job = super().spec(method, "IID", seed, public_rows, **sections)
         job["data"]["partition"] = SPLITS[partition]
         return job
@@ -57,7 +59,9 @@ def run_compression_case(codecs: CodecPair, keys: dict[str, Any], data: str, see
     """Train until the last of TARGETS; return the rounds and the payload through a trainer's link up to each target that was reached."""
     curve = PartitionedCompressionSetup(data=data, model=MODEL, rounds=100, **keys).simulate(codecs, TARGETS[-1], seed)
     rounds = {target: round_number for target in TARGETS if (round_number := curve.rounds_to_accuracy(target))}
-    payload = {target: round(curve.link_bytes[round_number - 1].payload / 1e3, 1) for target, round_number in rounds.items()}
+    payload = {
+        target: round(curve.link_bytes[round_number - 1].payload / 1e3, 1) for target, round_number in rounds.items()
+    }
     return {"rounds": rounds, "payload_kb": payload, "last_accuracy": curve.accuracies[-1]}
 
 
@@ -65,7 +69,10 @@ def run_distill_case(keys: dict[str, Any], split: str, data: str, seed: int) -> 
     """Train for all rounds; return the last accuracy and the payload of all nodes in a round."""
     setup = PartitionedDistillSetup(data=data, model=MODEL, every=40)
     result = setup.simulate(keys, split, seed)
-    return {"accuracy": round(result.accuracy, 4), "payload_kb_per_round": round(result.payload[-1] / setup.rounds / 1e3, 1)}
+    return {
+        "accuracy": round(result.accuracy, 4),
+        "payload_kb_per_round": round(result.payload[-1] / setup.rounds / 1e3, 1),
+    }
 
 
 _PLAIN_SGD: Final = {"split": "dirichlet", "lr": 0.1, "momentum": 0.0}
@@ -77,14 +84,20 @@ CASES: Final[dict[str, Callable[[str, int], dict[str, Any]]]] = {
     },
     "momentum-none": partial(run_compression_case, DENSE, _PLAIN_SGD),
     "momentum-server": partial(run_compression_case, DENSE, {**_PLAIN_SGD, "server_optimizer": "momentum"}),
-    **{f"distill-{split}-{name}": partial(run_distill_case, keys, split) for split in SPLITS for name, keys in DISTILL_CASES.items()},
+    **{
+        f"distill-{split}-{name}": partial(run_distill_case, keys, split)
+        for split in SPLITS
+        for name, keys in DISTILL_CASES.items()
+    },
 }
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", default="emnist-byclass-subset", metavar="NAME", help="folder in $FOGLEARN_DATA")
-    parser.add_argument("--only", nargs="+", default=[""], metavar="CASE", help=f"cases whose names begin so: {', '.join(CASES)}")
+    parser.add_argument(
+        "--only", nargs="+", default=[""], metavar="CASE", help=f"cases whose names begin so: {', '.join(CASES)}"
+    )
     parser.add_argument("--seeds", type=int, default=3, metavar="K", help="run seeds 0 to K - 1")
     arguments = parser.parse_args()
     names = [name for name in CASES if name.startswith(tuple(arguments.only))]

@@ -38,7 +38,16 @@ from foglearn.result import with_model_card
 
 EXAMPLES: Final = Path(__file__).parents[1] / "examples"
 MAX_DIFFERENCE: Final = 1e-4
-COLUMNS: Final = ("example", "weights", "bytes", "export, CPU s", "one row, µs", "accuracy", "points lost", "largest difference from torch")
+COLUMNS: Final = (
+    "example",
+    "weights",
+    "bytes",
+    "export, CPU s",
+    "one row, µs",
+    "accuracy",
+    "points lost",
+    "largest difference from torch",
+)
 
 
 def measure(example: str) -> bool:
@@ -59,7 +68,13 @@ def measure(example: str) -> bool:
             content, points_lost = export_source(source).full_model_bytes, ""
         else:
             model = {"registry": version.ref, "precision": precision}
-            spec = {"name": precision, "method": {"name": "export"}, "model": model, "data": {"name": job.data.name}, "nodes": {"count": 1}}
+            spec = {
+                "name": precision,
+                "method": {"name": "export"},
+                "model": model,
+                "data": {"name": job.data.name},
+                "nodes": {"count": 1},
+            }
             if reason := simulation.run(simulation.submit({**spec, "seed": job.seed}), 600.0)["why"]:
                 _print_row(example, precision, reason)
                 continue
@@ -70,7 +85,16 @@ def measure(example: str) -> bool:
         outputs = np.concatenate([run({"input": batch})[0] for batch in batches])
         row_s = np.median(timeit.repeat(partial(run, {"input": batches[0][:1]}), number=1, repeat=2000))
         accuracy, difference = (outputs.argmax(1) == dataset.test_y).mean(), np.abs(outputs - expected).max()
-        _print_row(example, precision, f"{len(content)}", f"{cpu_s:.2f}", f"{1e6 * row_s:.0f}", f"{accuracy:.4f}", points_lost, f"{difference:.1e}")
+        _print_row(
+            example,
+            precision,
+            f"{len(content)}",
+            f"{cpu_s:.2f}",
+            f"{1e6 * row_s:.0f}",
+            f"{accuracy:.4f}",
+            points_lost,
+            f"{difference:.1e}",
+        )
         within_bound &= precision != "float32" or bool(difference <= MAX_DIFFERENCE)
     return within_bound
 
@@ -81,7 +105,13 @@ def _print_row(*cells: str) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("examples", nargs="*", metavar="NAME", default=["digits", "mnist-cnn"], help="a job file of examples/ that learns classes")
+    parser.add_argument(
+        "examples",
+        nargs="*",
+        metavar="NAME",
+        default=["digits", "mnist-cnn"],
+        help="a job file of examples/ that learns classes",
+    )
     examples = parser.parse_args().examples
     _print_row(*COLUMNS)
     _print_row(*["---"] * len(COLUMNS))

@@ -41,13 +41,23 @@ def write_photos(folder: Path, count: int, width: int, height: int) -> None:
 
 def write_array(folder: Path, rows: int) -> None:
     folder.mkdir()
-    np.savez(folder / "rows.npz", x=np.broadcast_to(np.arange(rows, dtype=np.float32)[:, None], (rows, 2500)), y=np.arange(rows) % 2)
+    np.savez(
+        folder / "rows.npz",
+        x=np.broadcast_to(np.arange(rows, dtype=np.float32)[:, None], (rows, 2500)),
+        y=np.arange(rows) % 2,
+    )
 
 
 def peak_mb(folder: Path, model: dict[str, Any]) -> float:
     """Of the trainer's RssAnon, read every 5 ms."""
     data = {"name": "set", "local": True}
-    job = {"name": "large", "method": {"name": "fedavg"}, "model": model | {"classes": 2}, "data": data, "train": {"rounds": 2, "lr": 0.001}}
+    job = {
+        "name": "large",
+        "method": {"name": "fedavg"},
+        "model": model | {"classes": 2},
+        "data": data,
+        "train": {"rounds": 2, "lr": 0.001},
+    }
     options = {"datasets": {"set": str(folder)}}
     with LocalFleet(folder.with_suffix(".fleet"), 1, agent_options=options) as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 2)
@@ -73,7 +83,9 @@ def main() -> None:
             ("an array of 5 GB", (small_array, array), {"name": "mlp", "input_shape": [2500]}),
         ):
             small_mb, large_mb = (peak_mb(folder, model) for folder in folders)
-            sys.stdout.write(f"{title}: {large_mb:.0f} MB against {small_mb:.0f} MB, so {large_mb - small_mb:.0f} MB more\n")
+            sys.stdout.write(
+                f"{title}: {large_mb:.0f} MB against {small_mb:.0f} MB, so {large_mb - small_mb:.0f} MB more\n"
+            )
 
 
 if __name__ == "__main__":

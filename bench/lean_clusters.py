@@ -20,7 +20,10 @@ from fog_sim.shape import Group, flat_fleet, nodes_of_groups
 from fog_sim.world import Simulation
 
 FLEETS: Final = {"gossip": flat_fleet(8), "fog": nodes_of_groups([Group("thing", 2, 5), Group("edge", 2, 1)])}
-METHODS: Final = {"gossip": {"consensus": {"graph": "ring", "turns": 1}, "sketch_every": 1000}, "fog": {"mode": "vertical"}}
+METHODS: Final = {
+    "gossip": {"consensus": {"graph": "ring", "turns": 1}, "sketch_every": 1000},
+    "fog": {"mode": "vertical"},
+}
 SLOW_FLEET: Final = Fleet(link=LAN, node=NodeModel(op_overhead_s=2.0))
 """Rounds are long beside the seconds that a report takes."""
 
@@ -40,19 +43,36 @@ def measure(method: str, up: Any, partition: str, target: float, seed: int, roun
     name, target_round = simulation.submit(job), None
     while target_round is None:
         status = simulation.run(name, 1.0)
-        target_round = next((record["round"] for record in status["history"] if (record["accuracy"] or 0.0) >= target), None)
+        target_round = next(
+            (record["round"] for record in status["history"] if (record["accuracy"] or 0.0) >= target), None
+        )
         if target_round is None and status["state"] in ("finished", "failed"):
-            return {"up": up, "seed": seed, "rounds": None, "best": max((record["accuracy"] or 0.0 for record in status["history"]), default=None)}
+            return {
+                "up": up,
+                "seed": seed,
+                "rounds": None,
+                "best": max((record["accuracy"] or 0.0 for record in status["history"]), default=None),
+            }
     simulation = Simulation(FLEETS[method], SLOW_FLEET, torch_backend, seed=seed)
-    name = simulation.submit({**job, "train": {**job["train"], "rounds": target_round}, "evaluation": {"every": target_round}})
+    name = simulation.submit(
+        {**job, "train": {**job["train"], "rounds": target_round}, "evaluation": {"every": target_round}}
+    )
     status = simulation.run(name, 1e6)
-    return {"up": up, "seed": seed, "rounds": target_round, "accuracy": status["metrics"]["accuracy"], "bytes": status["byte_parts"]}
+    return {
+        "up": up,
+        "seed": seed,
+        "rounds": target_round,
+        "accuracy": status["metrics"]["accuracy"],
+        "bytes": status["byte_parts"],
+    }
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
     parser.add_argument("method", choices=sorted(FLEETS))
-    parser.add_argument("--up", nargs="+", default=["none", "{quantize: 4}", "{ternary: 0.01}"], help="as in a job file")
+    parser.add_argument(
+        "--up", nargs="+", default=["none", "{quantize: 4}", "{ternary: 0.01}"], help="as in a job file"
+    )
     parser.add_argument("--partition", default="iid")
     parser.add_argument("--target", type=float, default=0.95)
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
@@ -60,7 +80,12 @@ def main() -> None:
     options = parser.parse_args()
     for seed in options.seeds:
         for up in options.up:
-            print(json.dumps(measure(options.method, yaml.decode(up), options.partition, options.target, seed, options.rounds)), flush=True)  # noqa: T201
+            print(
+                json.dumps(
+                    measure(options.method, yaml.decode(up), options.partition, options.target, seed, options.rounds)
+                ),
+                flush=True,
+            )  # noqa: T201
 
 
 if __name__ == "__main__":

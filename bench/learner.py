@@ -27,7 +27,11 @@ from foglearn.job_polling import brief_status
 from foglearn.projects import ship_projects
 
 BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
-    "learner_cpu_ratio": ("at most", 1.1, "CPU of a round, worker and Learner's process / an epoch of the plain script"),
+    "learner_cpu_ratio": (
+        "at most",
+        1.1,
+        "CPU of a round, worker and Learner's process / an epoch of the plain script",
+    ),
 }
 PROJECT: Final = Path(__file__).parents[1] / "examples" / "photos"
 TRAIN_ROWS: Final = 1000
@@ -46,14 +50,28 @@ def measure() -> dict[str, dict[str, Any]]:
         photos = Path(folder, "photos")
         runpy.run_path(str(PROJECT / "sample.py"))["write_photos"](photos, train=TRAIN_ROWS, test=TEST_ROWS)
         options = {"spawner": "", "datasets": {"photos": str(photos)}}
-        with LocalFleet(Path(folder, "fleet"), 1, broker="mosquitto", agent_options=options) as fleet, fleet.client(60.0) as client:
+        with (
+            LocalFleet(Path(folder, "fleet"), 1, broker="mosquitto", agent_options=options) as fleet,
+            fleet.client(60.0) as client,
+        ):
             fleet.wait_for_nodes(client, 2, TIMEOUT_S)
             changes = ["learner.arguments.data=photos", f"learner.arguments.epochs={EPOCHS}", f"train.rounds={EPOCHS}"]
-            job = client.ask(SubmitJob(ship_projects(client, read_job_spec(PROJECT / "job.yaml", overrides=changes)))).job
+            job = client.ask(
+                SubmitJob(ship_projects(client, read_job_spec(PROJECT / "job.yaml", overrides=changes)))
+            ).job
             _wait_for_round(client, job, 1)
-            command = [sys.executable, "-B", "-u", "-c", f"import sys; sys.path.insert(0, '.'); import plain; plain.main({str(photos)!r}, {EPOCHS})"]
+            command = [
+                sys.executable,
+                "-B",
+                "-u",
+                "-c",
+                f"import sys; sys.path.insert(0, '.'); import plain; plain.main({str(photos)!r}, {EPOCHS})",
+            ]
             env = child_environment(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="")
-            with subprocess.Popen(command, cwd=PROJECT, env=env, stdout=subprocess.PIPE) as script, ThreadPoolExecutor(1) as pool:
+            with (
+                subprocess.Popen(command, cwd=PROJECT, env=env, stdout=subprocess.PIPE) as script,
+                ThreadPoolExecutor(1) as pool,
+            ):
                 try:
                     for _ in range(WARMUP_ROUNDS):
                         _wait_for_epoch(script)
@@ -61,7 +79,9 @@ def measure() -> dict[str, dict[str, Any]]:
                     parts, plain_s = _measure_federated(fleet, client, job), plain_future.result()
                 finally:
                     script.kill()
-    return {"learner_cpu_ratio": {"value": (parts["learner_s"] + parts["worker_s"]) / plain_s, "plain_s": plain_s, **parts}}
+    return {
+        "learner_cpu_ratio": {"value": (parts["learner_s"] + parts["worker_s"]) / plain_s, "plain_s": plain_s, **parts}
+    }
 
 
 def _cpu_seconds(pids: Iterable[int]) -> float:
@@ -85,14 +105,20 @@ def _wait_for_round(client: Client, job: str, round_number: int) -> int:
     deadline = time.monotonic() + TIMEOUT_S
     while (status := brief_status(client, job)).round < round_number:
         if status.state in ENDED_STATES or time.monotonic() > deadline:
-            raise SystemExit(f"bench: the job did not reach round {round_number}: {status.state}: {status.why or status.line}")
+            raise SystemExit(
+                f"bench: the job did not reach round {round_number}: {status.state}: {status.why or status.line}"
+            )
         time.sleep(0.1)
     return status.round
 
 
 def _measure_federated(fleet: LocalFleet, client: Client, job: str) -> dict[str, float]:
     (worker,) = psutil.Process(fleet.processes["agent-1"].pid).children()
-    pids = {"learner_s": [child.pid for child in worker.children(recursive=True)], "worker_s": [worker.pid], "server_s": fleet.workers_of(CLOUD_NODE)}
+    pids = {
+        "learner_s": [child.pid for child in worker.children(recursive=True)],
+        "worker_s": [worker.pid],
+        "server_s": fleet.workers_of(CLOUD_NODE),
+    }
     first = _wait_for_round(client, job, max(WARMUP_ROUNDS, brief_status(client, job).round + 1))
     before = {name: _cpu_seconds(each) for name, each in pids.items()}
     rounds = _wait_for_round(client, job, first + ROUNDS) - first

@@ -52,7 +52,9 @@ def nodes_by_task(status: _Status) -> dict[str, str]:
 
 def wait_two_rounds(client: Client, job: str, status: _Status) -> _Status:
     """The status two rounds after this one."""
-    return wait_for_status(client, job, f"round {status['round'] + 2}", lambda newer: newer["round"] >= status["round"] + 2)
+    return wait_for_status(
+        client, job, f"round {status['round'] + 2}", lambda newer: newer["round"] >= status["round"] + 2
+    )
 
 
 def inject_faults(fleet: LocalFleet, client: Client, job: str) -> _Status:
@@ -61,22 +63,38 @@ def inject_faults(fleet: LocalFleet, client: Client, job: str) -> _Status:
     fleet.kill(node)
     wait_for_status(client, job, "the agent is missed", lambda status: "agent-0" not in nodes_by_task(status))
     fleet.start_agent(node)
-    wait_two_rounds(client, job, wait_for_status(client, job, "the agent is back", lambda status: nodes_by_task(status).get("agent-0") == node))
+    wait_two_rounds(
+        client,
+        job,
+        wait_for_status(client, job, "the agent is back", lambda status: nodes_by_task(status).get("agent-0") == node),
+    )
     client.request("node.drain", node=CLOUD_NODE)
-    moved = wait_for_status(client, job, "mixer and world have moved", lambda status: all(task["node"] != CLOUD_NODE for task in status["tasks"]))
+    moved = wait_for_status(
+        client,
+        job,
+        "mixer and world have moved",
+        lambda status: all(task["node"] != CLOUD_NODE for task in status["tasks"]),
+    )
     return wait_two_rounds(client, job, moved)
 
 
 def _fogctl(*arguments: str) -> tuple[_Status, float]:
     """(the data of a command, seconds from its start to its end)"""
-    started_at, command = time.monotonic(), [sys.executable, "-c", "from fogctl.app import main; raise SystemExit(main())", *arguments, "--json"]
+    started_at, command = (
+        time.monotonic(),
+        [sys.executable, "-c", "from fogctl.app import main; raise SystemExit(main())", *arguments, "--json"],
+    )
     output = subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout
     return json.loads(output)["data"], time.monotonic() - started_at
 
 
 def _run_with_faults(spec: dict[str, Any]) -> _Status:
     agents = spec["nodes"]["count"]
-    with tempfile.TemporaryDirectory() as folder, LocalFleet(Path(folder), agents, broker="mosquitto") as fleet, fleet.client() as client:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        LocalFleet(Path(folder), agents, broker="mosquitto") as fleet,
+        fleet.client() as client,
+    ):
         fleet.wait_for_nodes(client, agents + 1, TIMEOUT_S)
         job = client.request("job.submit", spec=spec)["job"]
         inject_faults(fleet, client, job)
@@ -108,7 +126,10 @@ def main(arguments: list[str] | None = None) -> int:
             f"{updates} updates in {live['wall_s']:.1f} s, {updates_per_s:.1f} a second (at least {MIN_UPDATES_PER_S:.0f})",
         ),
         (demo_s <= MAX_DEMO_S, f"the demo took {demo_s:.0f} s in all (at most {MAX_DEMO_S:.0f})"),
-        (not violations, f"an agent killed, mixer and world drained: {'; '.join(violations) or 'each round, update and transition counts once'}"),
+        (
+            not violations,
+            f"an agent killed, mixer and world drained: {'; '.join(violations) or 'each round, update and transition counts once'}",
+        ),
         (
             _returns_and_digests(with_faults) == _returns_and_digests(live),
             f"return {with_faults['metrics']['return']:.4f} after these faults; {equality_text}",

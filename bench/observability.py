@@ -39,7 +39,11 @@ from foglearn.job_polling import full_status
 
 BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "scrape_s": ("at most", 0.3, "scrape of 1 000 nodes x 20 series, over HTTP"),
-    "metrics_overhead": ("at most", 0.05, "change of a round's time by metrics and energy, upper end of the 95 % interval"),
+    "metrics_overhead": (
+        "at most",
+        0.05,
+        "change of a round's time by metrics and energy, upper end of the 95 % interval",
+    ),
     "byte_error": ("at most", 0.02, "our byte counters / those of mosquitto's $SYS - 1"),
     "idle_written_gb": ("at most", 0.3, "GB a day that an idle coordinator of four nodes writes while it is scraped"),
 }
@@ -59,14 +63,24 @@ def scrape(nodes: int = 1000, times: int = 15) -> dict[str, Any]:
     core = Core("bench")
     core.on_connected(1.0)
     gauges = {name: 0.123456789 for name in NODE_GAUGES}
-    counters = {"ctl_sent_bytes": 123456.0, "ctl_received_bytes": 654321.0, "data_sent_bytes": 1e9, "data_received_bytes": 1e9}
+    counters = {
+        "ctl_sent_bytes": 123456.0,
+        "ctl_received_bytes": 654321.0,
+        "data_sent_bytes": 1e9,
+        "data_received_bytes": 1e9,
+    }
     counters |= {joules_counter("measured", use): 123.456 for use in ENERGY_USES}
     for number in range(nodes):
         core.on_announce(2.0, Announce(f"node-{number}", "n", Profile("edge", "home", torch=True)))
 
     def report(now: float) -> None:
         for number in range(nodes):
-            core.on_heartbeat(now, Heartbeat(f"node-{number}", "n", uptime_s=now, gauges=gauges, counters=counters, energy_j={"measured": 1234.5}))
+            core.on_heartbeat(
+                now,
+                Heartbeat(
+                    f"node-{number}", "n", uptime_s=now, gauges=gauges, counters=counters, energy_j={"measured": 1234.5}
+                ),
+            )
 
     exporter = MetricsExporter(core)
     seconds, size, series = [], 0, 0
@@ -86,7 +100,14 @@ def scrape(nodes: int = 1000, times: int = 15) -> dict[str, Any]:
         finally:
             pages.close()
         size, series = len(text), sum(not line.startswith(b"#") for line in text.splitlines())
-    return {"value": statistics.median(seconds), "max": max(seconds), "min": min(seconds), "bytes": size, "series": series, "nodes": nodes}
+    return {
+        "value": statistics.median(seconds),
+        "max": max(seconds),
+        "min": min(seconds),
+        "bytes": size,
+        "series": series,
+        "nodes": nodes,
+    }
 
 
 # -- overhead ------------------------------------------------------------------------------
@@ -164,7 +185,11 @@ def overhead(min_comparisons: int = 50, backend: str = "torch", scrape_every_s: 
         for name in ("on", "off"):
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix=f"foglearn-bench-{name}-"))
             options = {"metrics": name == "on", "energy": {"reader": "model" if name == "on" else "none"}}
-            fleet = stack.enter_context(LocalFleet(Path(folder), 2, broker="mosquitto", backend=backend, metrics=name == "on", agent_options=options))
+            fleet = stack.enter_context(
+                LocalFleet(
+                    Path(folder), 2, broker="mosquitto", backend=backend, metrics=name == "on", agent_options=options
+                )
+            )
             client = stack.enter_context(fleet.client())
             fleet.wait_for_nodes(client, 3)
             fleets[name] = TimeSlicedFleet(fleet, client, fleet.metrics_url if name == "on" else "", scrape_every_s)
@@ -210,7 +235,10 @@ def group_comparisons(slice_rounds: list[tuple[str, list[float]]]) -> list[Compa
     """Three turns are a comparison. None at all if a turn has no rounds: then some other round took as long as a pause, or a fleet stood still."""
     if not all(rounds for _, rounds in slice_rounds):
         return []
-    return [{first[0]: first[1] + last[1], middle[0]: middle[1]} for first, middle, last in zip(*[iter(slice_rounds)] * 3, strict=True)]
+    return [
+        {first[0]: first[1] + last[1], middle[0]: middle[1]}
+        for first, middle, last in zip(*[iter(slice_rounds)] * 3, strict=True)
+    ]
 
 
 def estimate_overhead(
@@ -225,7 +253,9 @@ def estimate_overhead(
         pair_count += 1
         discarded += not comparisons
         if discarded > MAX_DISCARDED_PAIRS:
-            raise SystemExit(f"bench: {discarded} of {pair_count} pairs of jobs could not be told apart by their pauses; is the machine busy?")
+            raise SystemExit(
+                f"bench: {discarded} of {pair_count} pairs of jobs could not be told apart by their pauses; is the machine busy?"
+            )
         for comparison in comparisons:
             means = {side: statistics.mean(rounds) for side, rounds in comparison.items()}
             changes.append(math.log(means["on"] / means["off"]))
@@ -261,7 +291,9 @@ def median_interval(values: list[float]) -> tuple[float, float]:
     return ordered[k - 1], ordered[n - k]
 
 
-def _wait_for_status(client: Client, job: str, condition: Callable[[dict[str, Any]], bool], timeout_s: float = 300.0) -> None:
+def _wait_for_status(
+    client: Client, job: str, condition: Callable[[dict[str, Any]], bool], timeout_s: float = 300.0
+) -> None:
     deadline = time.monotonic() + timeout_s
     while not condition(status := client.request("job.status", job=job)):
         if status["state"] in ENDED_STATES or time.monotonic() > deadline:
@@ -287,12 +319,23 @@ def byte_counters(rounds: int = 20, backend: str = "torch") -> dict[str, Any]:
     """
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
         lines = f"sys_interval {SYS_INTERVAL_S}"
-        with LocalFleet(Path(folder), 3, broker="mosquitto", backend=backend, broker_lines=lines) as fleet, fleet.client() as client:
+        with (
+            LocalFleet(Path(folder), 3, broker="mosquitto", backend=backend, broker_lines=lines) as fleet,
+            fleet.client() as client,
+        ):
             fleet.wait_for_nodes(client, 4)
-            spec = {**JOB, "name": "bytes", "model": {"name": "mlp", "hidden": [512, 512]}, "train": {**JOB["train"], "rounds": rounds}}
+            spec = {
+                **JOB,
+                "name": "bytes",
+                "model": {"name": "mlp", "hidden": [512, 512]},
+                "train": {**JOB["train"], "rounds": rounds},
+            }
             job = client.request("job.submit", spec=spec)["job"]
             _wait_for_status(client, job, lambda status: status["state"] == "finished")
-            our_counts, broker_counts = _wait_until_stable(lambda: _scraped_byte_counts(fleet.metrics_url)), _broker_byte_counts(fleet)
+            our_counts, broker_counts = (
+                _wait_until_stable(lambda: _scraped_byte_counts(fleet.metrics_url)),
+                _broker_byte_counts(fleet),
+            )
     counts = {
         "received": {"ours": our_counts["sent"], "mosquitto": broker_counts["received"]},
         "sent": {"ours": our_counts["received"], "mosquitto": broker_counts["sent"]},
@@ -309,7 +352,9 @@ def _scraped_byte_counts(url: str) -> dict[str, float]:
     total = {"sent": 0.0, "received": 0.0}
     for line in text.splitlines():
         for direction in total:
-            if line.startswith(names) and f'direction="{direction}"' in line and 'plane="data"' not in line:  # the jobs' own, by node
+            if (
+                line.startswith(names) and f'direction="{direction}"' in line and 'plane="data"' not in line
+            ):  # the jobs' own, by node
                 total[direction] += float(line.rpartition(" ")[2])
     return total
 

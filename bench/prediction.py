@@ -35,7 +35,15 @@ EXAMPLES: Final = Path(__file__).parents[1] / "examples"
 MAX_RELATIVE_ERROR: Final = 0.3
 CUSTOM_DATA_SHAPES: Final = {"pictures": (1, 32, 32), "readings": (6,)}
 """Data set that an example expects of its user -> shape of a row."""
-COLUMNS: Final = ("example", "predicted, ms", "of it messaging", "measured, ms", "error", "verdict", "errors of all runs")
+COLUMNS: Final = (
+    "example",
+    "predicted, ms",
+    "of it messaging",
+    "measured, ms",
+    "error",
+    "verdict",
+    "errors of all runs",
+)
 OPEN_DATA_TIMEOUT_S: Final = 30.0
 """Longest wait for the agents to open their data sets, which keeps the cores busy after their start."""
 MISSED: Final = "MISSED"
@@ -72,7 +80,13 @@ def verdict_cells(plan: PlanReport | None) -> tuple[str, ...]:
         if abs(plan.error) <= MAX_RELATIVE_ERROR
         else MISSED
     )
-    return f"{1e3 * step.step_s:.1f}", f"{step.messaging_s / step.step_s:.0%}", f"{1e3 * plan.measured.step_s:.1f}", f"{plan.error:+.0%}", verdict
+    return (
+        f"{1e3 * step.step_s:.1f}",
+        f"{step.messaging_s / step.step_s:.0%}",
+        f"{1e3 * plan.measured.step_s:.1f}",
+        f"{plan.error:+.0%}",
+        verdict,
+    )
 
 
 def _random_data(folder: Path) -> dict[str, str]:
@@ -80,7 +94,15 @@ def _random_data(folder: Path) -> dict[str, str]:
     rng, ids = np.random.default_rng(0), np.arange(1200)
     for name, shape in CUSTOM_DATA_SHAPES.items():
         x, y = rng.normal(size=(len(ids), *shape)).astype(np.float32), ids % 4
-        np.savez(folder / name, x_train=x[:1000], y_train=y[:1000], id_train=ids[:1000], x_test=x[1000:], y_test=y[1000:], id_test=ids[1000:])
+        np.savez(
+            folder / name,
+            x_train=x[:1000],
+            y_train=y[:1000],
+            id_train=ids[:1000],
+            x_test=x[1000:],
+            y_test=y[1000:],
+            id_test=ids[1000:],
+        )
     return {name: str(folder / f"{name}.npz") for name in CUSTOM_DATA_SHAPES}
 
 
@@ -89,7 +111,9 @@ def main() -> int:
     parser.add_argument("names", nargs="*", metavar="NAME", help="examples, without .yaml (default: all)")
     parser.add_argument("--runs", type=int, default=3, choices=(1, 3, 5, 7, 9), help="of each example (default: 3)")
     arguments = parser.parse_args()
-    names = arguments.names or sorted(file.stem for file in EXAMPLES.glob("*.yaml") if "registry" not in load_job(file).model)
+    names = arguments.names or sorted(
+        file.stem for file in EXAMPLES.glob("*.yaml") if "registry" not in load_job(file).model
+    )
     write_line(f"| {' | '.join(COLUMNS)} |")
     write_line("|---" * len(COLUMNS) + "|")
     data = os.environ.pop("FOGLEARN_DATA", "")  # otherwise every agent opens every data set there while the job runs
@@ -99,7 +123,9 @@ def main() -> int:
         try:
             job = load_job(EXAMPLES / f"{name}.yaml")
             plans = [measure(job_spec(job), data) for _ in range(arguments.runs)] if can_plan(job) else []
-            runs = sorted((plan for plan in plans if plan is not None and plan.error is not None), key=lambda plan: plan.error)
+            runs = sorted(
+                (plan for plan in plans if plan is not None and plan.error is not None), key=lambda plan: plan.error
+            )
             cells = verdict_cells(runs[len(runs) // 2] if runs else None)
         except FogError as error:
             cells = "-", "-", "-", "-", f"{MISSED}, did not run: {error}"

@@ -39,7 +39,9 @@ def write_jpegs(source: Path, folder: Path) -> None:
         arrays = np.load(next(source.glob(f"*{part}*.npz")))
         for index, (pixels, label) in enumerate(zip(arrays["x"][:count], arrays["y"], strict=False)):
             (class_folder := folder / part / str(label)).mkdir(parents=True, exist_ok=True)
-            Image.fromarray(pixels.transpose(1, 2, 0)).resize(SIZES[index % len(SIZES)]).save(class_folder / f"{index}.jpg", quality=90)
+            Image.fromarray(pixels.transpose(1, 2, 0)).resize(SIZES[index % len(SIZES)]).save(
+                class_folder / f"{index}.jpg", quality=90
+            )
 
 
 def measure(source: Path, folder: Path) -> dict[str, float]:
@@ -59,7 +61,9 @@ def measure(source: Path, folder: Path) -> dict[str, float]:
         status, history = job.status(), job.history()
 
     def features(node: str, slot: int) -> tuple[np.ndarray, np.ndarray]:
-        rows = TorchBackend(job_from(status.spec), {}, 3, paths, feature_cache=folder / "fleet" / node / "features.sqlite").rows
+        rows = TorchBackend(
+            job_from(status.spec), {}, 3, paths, feature_cache=folder / "fleet" / node / "features.sqlite"
+        ).rows
         x, y = (rows.train(slot) if slot >= 0 else rows.test()).take(slice(None))
         return x.numpy(), y.numpy()
 

@@ -52,7 +52,9 @@ def _client(port: int, name: str, topic: str, ca: str) -> tuple[mqtt.Client, que
 
 def _publish(client: mqtt.Client, topic: str, round_number: int, vector: memoryview) -> None:
     for chunk in range(_chunk_count(len(vector))):
-        client.publish(topic, HEADER.pack(round_number, chunk) + vector[chunk * CHUNK_BYTES : (chunk + 1) * CHUNK_BYTES], qos=1)
+        client.publish(
+            topic, HEADER.pack(round_number, chunk) + vector[chunk * CHUNK_BYTES : (chunk + 1) * CHUNK_BYTES], qos=1
+        )
 
 
 def _store_chunk(buffer: bytearray, payload: bytes) -> int:
@@ -79,7 +81,13 @@ def run_node(port: int, name: str, size: int, ca: str) -> None:
 
 
 def measure(
-    port: int, nodes: int = 4, rounds: int = 20, warmup: int = 3, parameters: int = PARAMETERS, extra_pids: Iterable[int] = (), ca: str = ""
+    port: int,
+    nodes: int = 4,
+    rounds: int = 20,
+    warmup: int = 3,
+    parameters: int = PARAMETERS,
+    extra_pids: Iterable[int] = (),
+    ca: str = "",
 ) -> dict[str, Any]:
     """Seconds per round: {seconds (of each), median_s, min_s, max_s, cpu_s, rounds, nodes}. beside: further processes whose CPU counts.
 
@@ -88,7 +96,9 @@ def measure(
     size = 4 * parameters
     client, inbox = _client(port, "raw-root", "raw/up/+", ca)
     names = [f"raw-{index}" for index in range(nodes)]
-    processes = [subprocess.Popen([sys.executable, "-m", "bench.rawloop", str(port), name, str(size), ca]) for name in names]
+    processes = [
+        subprocess.Popen([sys.executable, "-m", "bench.rawloop", str(port), name, str(size), ca]) for name in names
+    ]
     try:
         for _ in names:
             inbox.get(timeout=30)

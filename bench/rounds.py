@@ -97,7 +97,11 @@ class BrokerByteMeter:
 
 def daemon_memory_with_tls() -> dict[str, Any]:
     """Memory of idle daemons on the files of `fogctl broker init`."""
-    with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder, TlsFleet(Path(folder), NODES) as fleet, fleet.client(60.0) as client:
+    with (
+        tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
+        TlsFleet(Path(folder), NODES) as fleet,
+        fleet.client(60.0) as client,
+    ):
         fleet.wait_for_nodes(client, NODES + 1)
         time.sleep(SETTLE_S)
         return _daemon_memory(fleet)
@@ -122,7 +126,11 @@ def _unshared_worker_mb() -> float:
 
 
 def run(
-    fleet: LocalFleet, client: Client, spec: dict[str, Any], timeout_s: float = 300.0, measure_memory: Callable[[], dict[str, Any]] | None = None
+    fleet: LocalFleet,
+    client: Client,
+    spec: dict[str, Any],
+    timeout_s: float = 300.0,
+    measure_memory: Callable[[], dict[str, Any]] | None = None,
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """(memory of the workers while the job ran, its last status). look: how to find it, if not as children of the spawner."""
     job = client.request("job.submit", spec=spec)["job"]
@@ -154,7 +162,11 @@ def _wait_for_stable_bytes(client: Client, job: str, status: dict[str, Any]) -> 
 def _daemon_memory(fleet: LocalFleet) -> dict[str, Any]:
     """Of idle daemons. MB of 10^6 bytes, the median of the agents on data nodes."""
     rss = [psutil.Process(fleet.processes[node].pid).memory_info().rss / 1e6 for node in fleet.agents]
-    return {"value": statistics.median(rss), "max": max(rss), "cloud": psutil.Process(fleet.processes[CLOUD_NODE].pid).memory_info().rss / 1e6}
+    return {
+        "value": statistics.median(rss),
+        "max": max(rss),
+        "cloud": psutil.Process(fleet.processes[CLOUD_NODE].pid).memory_info().rss / 1e6,
+    }
 
 
 def _worker_memory(fleet: LocalFleet) -> dict[str, Any]:
@@ -162,4 +174,9 @@ def _worker_memory(fleet: LocalFleet) -> dict[str, Any]:
     spawner = psutil.Process(fleet.processes["spawner"].pid)
     memory_infos = [child.memory_full_info() for child in spawner.children(recursive=True)]
     rss, pss = [info.rss / 1e6 for info in memory_infos], [info.pss / 1e6 for info in memory_infos]
-    return {"value": statistics.median(rss), "max": max(rss), "pss": statistics.median(pss), "workers": len(memory_infos)}
+    return {
+        "value": statistics.median(rss),
+        "max": max(rss),
+        "pss": statistics.median(pss),
+        "workers": len(memory_infos),
+    }

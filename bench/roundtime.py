@@ -74,12 +74,18 @@ class RunningJob:
         last = self._wait_for_round(first + rounds)
         after, lasted_s = self._cpu_seconds(), time.perf_counter() - started_at
         seconds = [later - earlier for earlier, later in itertools.pairwise(self._round_end_times(first, last))]
-        return RoundTiming(median(seconds), {kind: (after[kind] - before[kind]) / lasted_s * mean(seconds) for kind in after})
+        return RoundTiming(
+            median(seconds), {kind: (after[kind] - before[kind]) / lasted_s * mean(seconds) for kind in after}
+        )
 
     def measure_raw_loop(self, size: RoundSize) -> RoundTiming:
         with self.frozen():
             raw = rawloop.measure(
-                self._fleet.broker_config.port, size.nodes, size.raw_rounds, parameters=size.parameters, extra_pids=self.pids["broker"]
+                self._fleet.broker_config.port,
+                size.nodes,
+                size.raw_rounds,
+                parameters=size.parameters,
+                extra_pids=self.pids["broker"],
             )
         return RoundTiming(raw["median_s"], {"all": raw["cpu_s"]})
 
@@ -106,16 +112,26 @@ class RunningJob:
 
     def _last_checkpoint_round(self) -> int:
         """The server's newest round by its disk: asking the coordinator would add to the CPU that is measured."""
-        return max((int(path.stem) for path in (self._fleet.folder / CLOUD_NODE / "jobs" / self._job).glob("saves/*/*.save")), default=0)
+        return max(
+            (int(path.stem) for path in (self._fleet.folder / CLOUD_NODE / "jobs" / self._job).glob("saves/*/*.save")),
+            default=0,
+        )
 
     def _wait_for_round(self, round_number: int) -> int:
-        return next(checkpoint_round for _ in self._poll_until_timeout() if (checkpoint_round := self._last_checkpoint_round()) >= round_number)
+        return next(
+            checkpoint_round
+            for _ in self._poll_until_timeout()
+            if (checkpoint_round := self._last_checkpoint_round()) >= round_number
+        )
 
     def _round_end_times(self, first: int, last: int) -> list[float]:
         """Job times at which these rounds were closed."""
         ends: list[float] = []
         for _ in self._poll_until_timeout():
-            ends += [record["wall_s"] for record in self._client.request("job.status", job=self._job, after=first - 1 + len(ends))["history"]]
+            ends += [
+                record["wall_s"]
+                for record in self._client.request("job.status", job=self._job, after=first - 1 + len(ends))["history"]
+            ]
             if len(ends) > last - first:
                 break
         return ends[: last - first + 1]
@@ -133,9 +149,13 @@ def running_job(
     nodes: int, spec: dict[str, Any], warmup: int = WARMUP_ROUNDS, fleet_class: Callable[..., LocalFleet] = LocalFleet
 ) -> Iterator[RunningJob]:
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
-        mounts = [part for part in psutil.disk_partitions(all=True) if Path(folder).resolve().is_relative_to(part.mountpoint)]
+        mounts = [
+            part for part in psutil.disk_partitions(all=True) if Path(folder).resolve().is_relative_to(part.mountpoint)
+        ]
         if max(mounts, key=lambda part: len(part.mountpoint)).fstype in ("tmpfs", "ramfs"):
-            raise SystemExit(f"bench: {folder} is in memory, where a checkpoint costs too little; set TMPDIR to a folder on a disk")
+            raise SystemExit(
+                f"bench: {folder} is in memory, where a checkpoint costs too little; set TMPDIR to a folder on a disk"
+            )
         with fleet_class(Path(folder), nodes, broker="mosquitto") as fleet, fleet.client() as client:
             fleet.wait_for_nodes(client, nodes + 1)
             yield RunningJob(fleet, client, spec, warmup)
@@ -152,7 +172,13 @@ def compare(job: RunningJob, size: RoundSize, repeats: int = REPEATS) -> tuple[d
 def _ratio(seconds: list[tuple[float, float]]) -> dict[str, float]:
     ratios = [ours / raw for ours, raw in seconds]
     ours_s, raw_s = (median(side) for side in zip(*seconds, strict=True))
-    return {"value": median(ratios), "least": min(ratios), "most": max(ratios), "ours_ms": 1e3 * ours_s, "raw_ms": 1e3 * raw_s}
+    return {
+        "value": median(ratios),
+        "least": min(ratios),
+        "most": max(ratios),
+        "ours_ms": 1e3 * ours_s,
+        "raw_ms": 1e3 * raw_s,
+    }
 
 
 def measure() -> dict[str, dict[str, Any]]:

@@ -81,9 +81,19 @@ def measure_rounds() -> dict[str, dict[str, Any]]:
                 job.freeze()
             raw_ratios.append(raw_s(True) / raw_s(False))
     plain = timings.pop("plain")
-    normalised_ratios = [secure.wall_s / baseline.wall_s / raw for secure, baseline, raw in zip(timings["secure"], plain, raw_ratios, strict=True)]
-    raw = {"value": median(normalised_ratios), "least": min(normalised_ratios), "most": max(normalised_ratios), "bare_tls_ratio": median(raw_ratios)}
-    return {f"{name}_ratio": _compare_timings(each, plain) for name, each in timings.items()} | {"secure_raw_ratio": raw}
+    normalised_ratios = [
+        secure.wall_s / baseline.wall_s / raw
+        for secure, baseline, raw in zip(timings["secure"], plain, raw_ratios, strict=True)
+    ]
+    raw = {
+        "value": median(normalised_ratios),
+        "least": min(normalised_ratios),
+        "most": max(normalised_ratios),
+        "bare_tls_ratio": median(raw_ratios),
+    }
+    return {f"{name}_ratio": _compare_timings(each, plain) for name, each in timings.items()} | {
+        "secure_raw_ratio": raw
+    }
 
 
 @contextmanager
@@ -92,7 +102,9 @@ def _raw_loops() -> Iterator[Callable[[bool], float]]:
     from bench import rawloop
 
     with bare_broker() as (broker, port, ca):
-        yield lambda tls: float(rawloop.measure(port if tls else broker.port, rounds=10, ca=ca if tls else "")["median_s"])
+        yield lambda tls: float(
+            rawloop.measure(port if tls else broker.port, rounds=10, ca=ca if tls else "")["median_s"]
+        )
 
 
 @contextmanager
@@ -110,12 +122,18 @@ def bare_broker() -> Iterator[tuple[Broker, int, str]]:
 
 def _compare_timings(timings: list[RoundTiming], plain: list[RoundTiming]) -> dict[str, float]:
     wall = [ours.wall_s / baseline.wall_s for ours, baseline in zip(timings, plain, strict=True)]
-    cpu = [sum(ours.cpu_s.values()) / sum(baseline.cpu_s.values()) for ours, baseline in zip(timings, plain, strict=True)]
+    cpu = [
+        sum(ours.cpu_s.values()) / sum(baseline.cpu_s.values()) for ours, baseline in zip(timings, plain, strict=True)
+    ]
     extra_cpu_ms = {
-        f"more_{kind}_ms": 1e3 * (median(timing.cpu_s[kind] for timing in timings) - median(timing.cpu_s[kind] for timing in plain))
+        f"more_{kind}_ms": 1e3
+        * (median(timing.cpu_s[kind] for timing in timings) - median(timing.cpu_s[kind] for timing in plain))
         for kind in plain[0].cpu_s
     }
-    ms = {"ours_ms": 1e3 * median(timing.wall_s for timing in timings), "plain_ms": 1e3 * median(timing.wall_s for timing in plain)}
+    ms = {
+        "ours_ms": 1e3 * median(timing.wall_s for timing in timings),
+        "plain_ms": 1e3 * median(timing.wall_s for timing in plain),
+    }
     return {"value": median(wall), "least": min(wall), "most": max(wall), "cpu": median(cpu), **ms, **extra_cpu_ms}
 
 

@@ -55,7 +55,12 @@ def measure() -> dict[str, dict[str, Any]]:
     standin_run = in_fresh_process(1000, ROUNDS, "standin")
     times = {f"at_{nodes}": run["node_round_ms"] for nodes, run in runs.items()}
     return {
-        "sim_node_ms": {"value": max(times.values()), **times, "standin_at_1000": standin_run["node_round_ms"], "links": LINK_DESCRIPTION},
+        "sim_node_ms": {
+            "value": max(times.values()),
+            **times,
+            "standin_at_1000": standin_run["node_round_ms"],
+            "links": LINK_DESCRIPTION,
+        },
         "sim_growth": {"value": max(times.values()) / min(times.values())},
         "sim_node_kb": {"value": standin_run["node_kb"], "with_model_and_rows": runs[1000]["node_kb"]},
         "sim_1000_mb": {"value": runs[1000]["peak_mb"]},
@@ -66,12 +71,17 @@ def measure() -> dict[str, dict[str, Any]]:
 
 def median_run(nodes: int, rounds: int, backend: str) -> dict[str, float]:
     repeats = next((count for max_nodes, count in REPEATS.items() if nodes <= max_nodes), 1)
-    return sorted((in_fresh_process(nodes, rounds, backend) for _ in range(repeats)), key=lambda run: run["cpu_s"])[repeats // 2]
+    return sorted((in_fresh_process(nodes, rounds, backend) for _ in range(repeats)), key=lambda run: run["cpu_s"])[
+        repeats // 2
+    ]
 
 
 def in_fresh_process(nodes: int, rounds: int, backend: str) -> dict[str, float]:
     # a spawned child would inherit the peak memory of this process
-    with tempfile.TemporaryDirectory() as folder, ProcessPoolExecutor(1, multiprocessing.get_context("forkserver")) as pool:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        ProcessPoolExecutor(1, multiprocessing.get_context("forkserver")) as pool,
+    ):
         write_rows(Path(folder), nodes)
         return pool.submit(_measure_simulation, nodes, rounds, backend, folder).result()
 
@@ -81,7 +91,13 @@ def write_rows(folder: Path, nodes: int) -> None:
     digits = load_digits()
     rows = np.arange(ROWS * nodes) % len(digits.train_y)
     (folder / "digits").mkdir()
-    np.savez(folder / "digits" / "rows.npz", x_train=digits.train_x[rows], y_train=digits.train_y[rows], x_test=digits.test_x, y_test=digits.test_y)
+    np.savez(
+        folder / "digits" / "rows.npz",
+        x_train=digits.train_x[rows],
+        y_train=digits.train_y[rows],
+        x_test=digits.test_x,
+        y_test=digits.test_y,
+    )
 
 
 def _measure_simulation(nodes: int, rounds: int, backend: str, data: str) -> dict[str, float]:
@@ -117,11 +133,17 @@ def _simulate(nodes: int, rounds: int, backend: str) -> Simulation:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.sim_scale", description="CPU time and memory of the simulator as its fleet grows.")
+    parser = argparse.ArgumentParser(
+        prog="python -m bench.sim_scale", description="CPU time and memory of the simulator as its fleet grows."
+    )
     parser.add_argument("--nodes", type=int, nargs="+", default=SIZES)
     parser.add_argument("--rounds", type=int, default=ROUNDS)
     parser.add_argument(
-        "--backend", nargs="+", choices=BACKENDS, default=list(BACKENDS), help="standin: a model of one number, so the simulator alone"
+        "--backend",
+        nargs="+",
+        choices=BACKENDS,
+        default=list(BACKENDS),
+        help="standin: a model of one number, so the simulator alone",
     )
     options = parser.parse_args(arguments)
     sys.stdout.write(f"{options.rounds} rounds; {LINK_DESCRIPTION}\n")
@@ -130,7 +152,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         for nodes in options.nodes:
             run = median_run(nodes, options.rounds, backend)
             times.append(run["node_round_ms"])
-            sys.stdout.write(f"{backend:<8}{nodes:>6} nodes: {', '.join(f'{name} {value:.4g}' for name, value in run.items())}\n")
+            sys.stdout.write(
+                f"{backend:<8}{nodes:>6} nodes: {', '.join(f'{name} {value:.4g}' for name, value in run.items())}\n"
+            )
             sys.stdout.flush()
         sys.stdout.write(f"{backend:<8}worst / best: {max(times) / min(times):.2f}\n")
 

@@ -84,7 +84,11 @@ def with_overhead(spec: dict[str, Any], model: Fleet, round_s: float) -> Fleet:
     round takes round_s: it grows with that constant in a straight line."""
 
     def model_with(overhead_s: float) -> Fleet:
-        return replace(model, node=replace(model.node, op_overhead_s=overhead_s), cloud=replace(model.cloud, op_overhead_s=overhead_s))
+        return replace(
+            model,
+            node=replace(model.node, op_overhead_s=overhead_s),
+            cloud=replace(model.cloud, op_overhead_s=overhead_s),
+        )
 
     short_spec = {**spec, "train": {**spec["train"], "rounds": 2 * WARMUP_ROUNDS}}
     base_round_s, probe_s = _round_s(_run_simulated(short_spec, model_with(0.0))), 0.01
@@ -115,7 +119,11 @@ def _run(fleet: LocalFleet, client: Client, spec: dict[str, Any]) -> Run:
     while (status := client.request("job.status", job=job))["state"] != "finished":
         if status["state"] in ("failed", "cancelled") or time.monotonic() > deadline:
             raise SystemExit(f"bench: the job did not finish: {status['state']}: {status['why'] or status['line']}")
-        checkpoint_seconds |= {node: duration_s for node in (CLOUD_NODE, *fleet.agents) if (duration_s := _checkpoint_seconds(client, node, job))}
+        checkpoint_seconds |= {
+            node: duration_s
+            for node in (CLOUD_NODE, *fleet.agents)
+            if (duration_s := _checkpoint_seconds(client, node, job))
+        }
         time.sleep(0.5)
     return status, _op_seconds(fleet, job), checkpoint_seconds
 
@@ -141,17 +149,23 @@ def _op_seconds(fleet: LocalFleet, job: str) -> dict[str, float]:
     return seconds_by_family
 
 
-def calibrate_fleet(spec: dict[str, Any], rounds: int, seconds: dict[str, float], checkpoint_seconds: dict[str, float], rtt_s: float) -> Fleet:
+def calibrate_fleet(
+    spec: dict[str, Any], rounds: int, seconds: dict[str, float], checkpoint_seconds: dict[str, float], rtt_s: float
+) -> Fleet:
     """Nodes and links as this machine's in that run: speed from the seconds that ops and Saves took, latency from the broker."""
     job = job_from(spec, "digits")
     costs = _costs(job)
     train_flops = rounds * NODES * costs.flops("train", {"steps": job.method["local_steps"]})
     cloud_flops = rounds * ((NODES + 2) * costs.flops("accumulate", {}) + costs.flops("evaluate", {}))
-    node_checkpoint_s = statistics.fmean([duration_s for node, duration_s in checkpoint_seconds.items() if node != CLOUD_NODE])
+    node_checkpoint_s = statistics.fmean(
+        [duration_s for node, duration_s in checkpoint_seconds.items() if node != CLOUD_NODE]
+    )
     return Fleet(
         link=LinkModel(up_bytes_s=200e6, down_bytes_s=200e6, latency_s=rtt_s / 2),
         cloud_link=LinkModel(up_bytes_s=200e6, down_bytes_s=200e6, latency_s=rtt_s / 2),
-        node=NodeModel(flops=train_flops / seconds["train"], op_overhead_s=0.0, save_s=node_checkpoint_s, disk_bytes_s=1e12),
+        node=NodeModel(
+            flops=train_flops / seconds["train"], op_overhead_s=0.0, save_s=node_checkpoint_s, disk_bytes_s=1e12
+        ),
         cloud=NodeModel(
             flops=cloud_flops / (seconds["average"] + seconds["evaluate"]),
             op_overhead_s=0.0,

@@ -63,7 +63,11 @@ class ResponseTimer:
 
     def seconds(self, nodes: list[str]) -> float:
         """The median over these nodes and the rounds that count."""
-        return median(at - self.called_at[key] for key, at in self.answered_at.items() if key[0] in nodes and key[1] > WARMUP_ROUNDS)
+        return median(
+            at - self.called_at[key]
+            for key, at in self.answered_at.items()
+            if key[0] in nodes and key[1] > WARMUP_ROUNDS
+        )
 
 
 def measure(up: Any, steps: int, rounds: int, slow_node: str) -> tuple[float, float, float, str]:
@@ -86,7 +90,9 @@ def measure(up: Any, steps: int, rounds: int, slow_node: str) -> tuple[float, fl
         link = proxy.link(slow_node, broker.host, broker.port)
         link.shape(rate_bytes_s=RATE_BYTES_S)
         for node in (CLOUD_NODE, *fleet.agents):
-            fleet.start_agent(node, **({"broker": {"host": broker.host, "port": link.port}} if node == slow_node else {}))
+            fleet.start_agent(
+                node, **({"broker": {"host": broker.host, "port": link.port}} if node == slow_node else {})
+            )
         timer = ResponseTimer(fleet.agents)
         bus = MqttBus(broker, "bench-clock", timer)
         bus.subscribe(f"{topics.PREFIX}/{fleet.fleet}/#", qos=0)
@@ -95,15 +101,24 @@ def measure(up: Any, steps: int, rounds: int, slow_node: str) -> tuple[float, fl
             with fleet.client(60.0) as client:
 
                 def collect_notes() -> dict[str, Any]:
-                    notes.extend(task["note"] for task in client.request("job.status", job=spec["name"])["tasks"] if task["note"])
+                    notes.extend(
+                        task["note"] for task in client.request("job.status", job=spec["name"])["tasks"] if task["note"]
+                    )
                     return {}
 
                 fleet.wait_for_nodes(client, NODES + 1)
-                closed_at = [record["wall_s"] for record in run(fleet, client, spec, 900.0, collect_notes)[1]["history"]]
+                closed_at = [
+                    record["wall_s"] for record in run(fleet, client, spec, 900.0, collect_notes)[1]["history"]
+                ]
         finally:
             bus.close()
     others = [node for node in fleet.agents if node != slow_node]
-    return timer.seconds([slow_node]), timer.seconds(others), (closed_at[-1] - closed_at[WARMUP_ROUNDS - 1]) / (rounds - WARMUP_ROUNDS), notes[-1]
+    return (
+        timer.seconds([slow_node]),
+        timer.seconds(others),
+        (closed_at[-1] - closed_at[WARMUP_ROUNDS - 1]) / (rounds - WARMUP_ROUNDS),
+        notes[-1],
+    )
 
 
 def main() -> int:
@@ -114,8 +129,14 @@ def main() -> int:
     parser.add_argument("--up", nargs="+", default=["auto", "{quantize: 4}"], metavar="CODEC", help="as in a job file")
     args = parser.parse_args()
     results = {up: measure(yaml.safe_load(up), args.steps, args.rounds, args.slow) for up in args.up}
-    rows = [(up, f"{slow:.3f}", f"{others:.3f}", f"{slow / others:.2f}", f"{round_s:.3f}") for up, (slow, others, round_s, _) in results.items()]
-    for line in (*format_table(("up", "slow node, s", "others, s", "ratio", "a round, s"), rows), *(note for *_, note in results.values() if note)):
+    rows = [
+        (up, f"{slow:.3f}", f"{others:.3f}", f"{slow / others:.2f}", f"{round_s:.3f}")
+        for up, (slow, others, round_s, _) in results.items()
+    ]
+    for line in (
+        *format_table(("up", "slow node, s", "others, s", "ratio", "a round, s"), rows),
+        *(note for *_, note in results.values() if note),
+    ):
         write_line(line)
     return int("auto" in results and results["auto"][0] > MAX_SLOWDOWN * results["auto"][1])
 

@@ -37,14 +37,23 @@ JOB: Final[dict[str, Any]] = {
 def measure() -> dict[str, dict[str, float]]:
     """{split_ratio, split_cpu_ratio, split_one_node}, each with `value` (the median of the turns) and its parts. DataError without MNIST."""
     (wall, cpu), (one_node_wall, one_cpu) = compare(NODES), compare(1)
-    return {"split_ratio": wall, "split_cpu_ratio": cpu, "split_one_node": one_node_wall | {"cpu_ratio": one_cpu["value"]}}
+    return {
+        "split_ratio": wall,
+        "split_cpu_ratio": cpu,
+        "split_one_node": one_node_wall | {"cpu_ratio": one_cpu["value"]},
+    }
 
 
 def compare(nodes: int, repeats: int = REPEATS) -> tuple[dict[str, float], dict[str, float]]:
     """The ratios of steps/s and of CPU a step. The reference has the number of threads with which it is fastest in that turn."""
     ours, plain, tuned = [], [], []
     spawn = get_context("spawn")
-    with _only_mnist(), ProcessPoolExecutor(1, spawn) as first, ProcessPoolExecutor(1, spawn) as second, running_job(nodes, JOB, warmup=2) as job:
+    with (
+        _only_mnist(),
+        ProcessPoolExecutor(1, spawn) as first,
+        ProcessPoolExecutor(1, spawn) as second,
+        running_job(nodes, JOB, warmup=2) as job,
+    ):
         for _ in range(repeats):
             ours.append(job.measure_rounds(skip=1, rounds=2))
             with job.frozen():
@@ -53,18 +62,29 @@ def compare(nodes: int, repeats: int = REPEATS) -> tuple[dict[str, float], dict[
     live = [StepTime(timing.wall_s / ROUND_STEPS, sum(timing.cpu_s.values()) / ROUND_STEPS) for timing in ours]
     fastest = list(map(min, plain))
     wall, cpu = {}, {}
-    for name, reference in {"value": fastest, "to_one_thread": [times[0] for times in plain], "to_tuned": list(map(min, tuned))}.items():
-        wall[name] = median(unsplit_step.wall_s / step.wall_s for step, unsplit_step in zip(live, reference, strict=True))
+    for name, reference in {
+        "value": fastest,
+        "to_one_thread": [times[0] for times in plain],
+        "to_tuned": list(map(min, tuned)),
+    }.items():
+        wall[name] = median(
+            unsplit_step.wall_s / step.wall_s for step, unsplit_step in zip(live, reference, strict=True)
+        )
         cpu[name] = median(step.cpu_s / unsplit_step.cpu_s for step, unsplit_step in zip(live, reference, strict=True))
     for name, times in {"live": live, "alone": fastest}.items():
         wall[f"{name}_steps_s"] = 1 / median(step.wall_s for step in times)
         cpu[f"{name}_ms"] = 1e3 * median(step.cpu_s for step in times)
-    return wall, cpu | {f"{kind}_ms": 1e3 * median(timing.cpu_s[kind] for timing in ours) / ROUND_STEPS for kind in job.pids}
+    return wall, cpu | {
+        f"{kind}_ms": 1e3 * median(timing.cpu_s[kind] for timing in ours) / ROUND_STEPS for kind in job.pids
+    }
 
 
 def _measure_unsplit(process: Executor, nodes: int, tuned: bool) -> list[StepTime]:
     """With one thread, and with one for each core."""
-    return [process.submit(unsplit.measure, nodes * BATCH, threads, tuned).result() for threads in sorted({1, len(os.sched_getaffinity(0))})]
+    return [
+        process.submit(unsplit.measure, nodes * BATCH, threads, tuned).result()
+        for threads in sorted({1, len(os.sched_getaffinity(0))})
+    ]
 
 
 @contextmanager

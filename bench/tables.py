@@ -61,7 +61,9 @@ def write_table(file: Path, mb: float) -> None:
 def read(file: Path, checkout: Path) -> dict[str, Any]:
     """The figures of one reading by the code of a checkout."""
     path = os.pathsep.join(str(checkout / area) for area in ("common", "learning"))
-    result: dict[str, Any] = json.loads(subprocess.check_output([sys.executable, "-c", READ_SCRIPT, file], env=os.environ | {"PYTHONPATH": path}))
+    result: dict[str, Any] = json.loads(
+        subprocess.check_output([sys.executable, "-c", READ_SCRIPT, file], env=os.environ | {"PYTHONPATH": path})
+    )
     if not Path(result["code"]).is_relative_to(checkout):
         raise SystemExit(f"the reading used {result['code']}, not the code in {checkout}")
     return result
@@ -78,15 +80,21 @@ def report(title: str, readings: list[dict[str, Any]]) -> dict[str, float]:
     if readings[0]["error"]:
         raise SystemExit(readings[0]["error"])
     medians = {key: median(reading[key] for reading in readings) for key in ("wall", "cpu", "mb")}
-    print_line(f"{title:<28}{medians['wall']:8.2f} s wall{medians['cpu']:8.2f} s CPU{medians['mb']:8.0f} MiB at the peak")
+    print_line(
+        f"{title:<28}{medians['wall']:8.2f} s wall{medians['cpu']:8.2f} s CPU{medians['mb']:8.0f} MiB at the peak"
+    )
     return medians
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.tables", description="Measure the reading of large CSV files.")
+    parser = argparse.ArgumentParser(
+        prog="python -m bench.tables", description="Measure the reading of large CSV files."
+    )
     parser.add_argument("--mb", type=float, nargs="+", default=[100, 300, 1000], help="sizes of the files")
     parser.add_argument("--turns", type=int, default=3)
-    parser.add_argument("--against", default="12d71a1", metavar="COMMIT", help="the default reads with Python's csv module")
+    parser.add_argument(
+        "--against", default="12d71a1", metavar="COMMIT", help="the default reads with Python's csv module"
+    )
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         earlier_checkout, file = Path(folder).resolve(), Path(folder, "data.csv")
@@ -94,7 +102,10 @@ def main() -> None:
         subprocess.run(["tar", "-xC", earlier_checkout], input=archive, check=True)
         for index, mb in enumerate(options.mb):
             write_table(file, mb)
-            readings = [[read(file, checkout) for checkout in ((ROOT,) if index else (ROOT, earlier_checkout))] for _ in range(options.turns)]
+            readings = [
+                [read(file, checkout) for checkout in ((ROOT,) if index else (ROOT, earlier_checkout))]
+                for _ in range(options.turns)
+            ]
             ours = report(f"{mb:g} MB", [reading[0] for reading in readings])
             if not index:
                 theirs = report(f"{mb:g} MB by {options.against}", [reading[1] for reading in readings])

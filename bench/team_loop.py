@@ -22,11 +22,15 @@ def train(job: JobFile) -> tuple[int, float]:
     torch.manual_seed(job.seed)
     widths = [*spaces.observation, *job.model["hidden"], spaces.actions]
     networks = nn.ModuleList(
-        nn.Sequential(*[layer for pair in pairwise(widths) for layer in (nn.Linear(*pair), nn.ReLU())][:-1]) for _ in range(plan.agents)
+        nn.Sequential(*[layer for pair in pairwise(widths) for layer in (nn.Linear(*pair), nn.ReLU())][:-1])
+        for _ in range(plan.agents)
     )
     targets, adam = deepcopy(networks), torch.optim.Adam(networks.parameters(), lr=job.train.lr, fused=True)
     observations, next_observations = torch.empty(2, plan.agents, plan.replay, *spaces.observation)
-    actions, (rewards, discounts) = torch.empty(plan.agents, plan.replay, 1, dtype=torch.int64), torch.empty(2, plan.replay)
+    actions, (rewards, discounts) = (
+        torch.empty(plan.agents, plan.replay, 1, dtype=torch.int64),
+        torch.empty(2, plan.replay),
+    )
     evaluation_seeds = rng.integers(2**31, size=plan.rated_episodes).tolist()
     stored_transitions, updates_done, evaluated_return = 0, 0, 0.0
     for round_number in range(1, rounds + 1):
@@ -34,28 +38,46 @@ def train(job: JobFile) -> tuple[int, float]:
             ids = torch.randint(min(stored_transitions, plan.replay), (batch_size,))
             with torch.no_grad():
                 best_next_value = torch.stack(
-                    [target(rows).amax(1) for target, rows in zip(targets, next_observations.index_select(1, ids), strict=True)]
+                    [
+                        target(rows).amax(1)
+                        for target, rows in zip(targets, next_observations.index_select(1, ids), strict=True)
+                    ]
                 ).sum(0)
             agent_batches = zip(networks, observations.index_select(1, ids), actions.index_select(1, ids), strict=True)
-            team_value = torch.cat([network(rows).gather(1, chosen) for network, rows, chosen in agent_batches], 1).sum(1)
+            team_value = torch.cat([network(rows).gather(1, chosen) for network, rows, chosen in agent_batches], 1).sum(
+                1
+            )
             adam.zero_grad()
             nn.functional.mse_loss(team_value, rewards[ids] + discounts[ids] * best_next_value).backward()  # type: ignore[no-untyped-call]
             adam.step()
             if (updates_done := updates_done + 1) % plan.target_every == 0:
                 targets.load_state_dict(networks.state_dict())
         observed = environment.reset(rng.integers(2**31, size=exploring_episodes).tolist() + evaluation_seeds)
-        current, epsilon, evaluated_return = torch.tensor(observed.observations).swapaxes(0, 1), plan.explore.epsilon(round_number, rounds), 0.0
+        current, epsilon, evaluated_return = (
+            torch.tensor(observed.observations).swapaxes(0, 1),
+            plan.explore.epsilon(round_number, rounds),
+            0.0,
+        )
         for _ in range(spaces.steps):
             with torch.no_grad():
-                chosen_actions = torch.stack([network(rows).argmax(1) for network, rows in zip(networks, current, strict=True)], 1).numpy()
+                chosen_actions = torch.stack(
+                    [network(rows).argmax(1) for network, rows in zip(networks, current, strict=True)], 1
+                ).numpy()
             shape = (exploring_episodes, plan.agents)
-            np.copyto(chosen_actions[:exploring_episodes], rng.integers(spaces.actions, size=shape), where=rng.random(shape) < epsilon)
+            np.copyto(
+                chosen_actions[:exploring_episodes],
+                rng.integers(spaces.actions, size=shape),
+                where=rng.random(shape) < epsilon,
+            )
             step, replay_indices = (
                 environment.step(chosen_actions),
                 torch.arange(stored_transitions, stored_transitions + exploring_episodes) % plan.replay,
             )
             before, current = current, torch.tensor(step.observed.observations).swapaxes(0, 1)
-            observations[:, replay_indices], next_observations[:, replay_indices] = before[:, :exploring_episodes], current[:, :exploring_episodes]
+            observations[:, replay_indices], next_observations[:, replay_indices] = (
+                before[:, :exploring_episodes],
+                current[:, :exploring_episodes],
+            )
             actions[:, replay_indices, 0], rewards[replay_indices] = (
                 torch.from_numpy(chosen_actions[:exploring_episodes].T),
                 torch.tensor(step.team[:exploring_episodes]),

@@ -49,7 +49,13 @@ def measure(rounds: int = 11, repeats: int = 7) -> dict[str, dict[str, float]]:
     for name in BOUNDS:
         ratios = [ours / plain for ours, plain in zip(seconds[name], seconds["plain"], strict=True)]
         update_ms = {"ms": 1e3 * median(seconds[name]) / count, "plain_ms": 1e3 * median(seconds["plain"]) / count}
-        metrics[name] = {"value": median(ratios), "least": min(ratios), "most": max(ratios), **update_ms, "updates": count}
+        metrics[name] = {
+            "value": median(ratios),
+            "least": min(ratios),
+            "most": max(ratios),
+            **update_ms,
+            "updates": count,
+        }
     return metrics
 
 

@@ -65,7 +65,9 @@ def measure() -> dict[str, Any]:
         pool.ask(SubmitJob(job_file("fedavg", train={"rounds": 2 * ROUNDS})))
         live.seconds_until(lambda: bool(pool.ask(ReadJob(JOB, ROUNDS - 1)).history))
         with sync_playwright() as playwright:
-            browser = playwright.chromium.launch(executable_path=chromium, args=["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"])
+            browser = playwright.chromium.launch(
+                executable_path=chromium, args=["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+            )
             context = browser.new_context(viewport={"width": 1440, "height": 900})
             context.add_init_script(f"sessionStorage.token = '{server.access.token}'")
 
@@ -74,7 +76,14 @@ def measure() -> dict[str, Any]:
                 page = context.new_page()
                 page.goto(f"{url}/#/{path}")
                 page.wait_for_function(condition, timeout=1000 * TIMEOUT_S)
-                return float(page.evaluate("new Promise(done => requestAnimationFrame(() => setTimeout(() => done(performance.now()))))")) / 1000
+                return (
+                    float(
+                        page.evaluate(
+                            "new Promise(done => requestAnimationFrame(() => setTimeout(() => done(performance.now()))))"
+                        )
+                    )
+                    / 1000
+                )
 
             def measure_page_loads(path: str, condition: str, *command: str) -> dict[str, float]:
                 times = []
@@ -101,8 +110,16 @@ def measure() -> dict[str, Any]:
 def _fogctl_ui(live: LiveFleet, token: str) -> Iterator[str]:
     """The URL of a real `fogctl ui`, for the timings. The server that counts requests shares its interpreter with all stand-in agents."""
     (file := live.fleet.folder / "token").write_text(token)
-    options = ["--port=0", f"--token-file={file}", f"--broker=127.0.0.1:{live.fleet.broker_config.port}", f"--timeout={TIMEOUT_S}", "--json"]
-    with subprocess.Popen([Path(sys.executable).with_name("fogctl"), "ui", *options], stdout=subprocess.PIPE) as process:
+    options = [
+        "--port=0",
+        f"--token-file={file}",
+        f"--broker=127.0.0.1:{live.fleet.broker_config.port}",
+        f"--timeout={TIMEOUT_S}",
+        "--json",
+    ]
+    with subprocess.Popen(
+        [Path(sys.executable).with_name("fogctl"), "ui", *options], stdout=subprocess.PIPE
+    ) as process:
         try:
             assert process.stdout is not None
             yield json.loads(process.stdout.readline())["data"]["url"]
@@ -112,7 +129,10 @@ def _fogctl_ui(live: LiveFleet, token: str) -> Iterator[str]:
 
 def _measure_load(live: LiveFleet, pool: CountingPool) -> tuple[int, float]:
     """(requests, CPU seconds of the coordinator) over a whole number of the server's periods."""
-    process, started_at = psutil.Process(live.fleet.processes["coordinator"].pid), (time.monotonic() // POLL_PERIOD_S + 3) * POLL_PERIOD_S
+    process, started_at = (
+        psutil.Process(live.fleet.processes["coordinator"].pid),
+        (time.monotonic() // POLL_PERIOD_S + 3) * POLL_PERIOD_S,
+    )
     time.sleep(started_at - time.monotonic())
     cpu_s = sum(process.cpu_times()[:2])
     time.sleep(WATCH_S)

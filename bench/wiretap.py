@@ -22,7 +22,9 @@ class Wiretap:
                 if isinstance(message, Heartbeat):
                     self._keyframes[topic] = payload
                 elif (
-                    isinstance(message, HeartbeatDelta) and message.data and (heartbeat := expand_heartbeat(message, self._keyframes.get(topic, b"")))
+                    isinstance(message, HeartbeatDelta)
+                    and message.data
+                    and (heartbeat := expand_heartbeat(message, self._keyframes.get(topic, b"")))
                 ):
                     return messages.encode(heartbeat)
         return payload

@@ -32,8 +32,15 @@ def measure() -> dict[str, dict[str, Any]]:
     cold, warm = _run({"spawner": ""}), _run({})
     light = [cold["light_s"], warm["light_s"]]
     return {
-        "server_rss_mb": {"value": max(cold["VmHWM"] + warm["VmHWM"]), "median": statistics.median(cold["VmRSS"] + warm["VmRSS"])},
-        "torch_start_s": {"value": statistics.median(cold["torch_s"]), "max": max(cold["torch_s"]), "warm": statistics.median(warm["torch_s"])},
+        "server_rss_mb": {
+            "value": max(cold["VmHWM"] + warm["VmHWM"]),
+            "median": statistics.median(cold["VmRSS"] + warm["VmRSS"]),
+        },
+        "torch_start_s": {
+            "value": statistics.median(cold["torch_s"]),
+            "max": max(cold["torch_s"]),
+            "warm": statistics.median(warm["torch_s"]),
+        },
         "light_start_s": {"value": statistics.median(light), "max": max(light)},
         "first_round_s": {"value": cold["first_s"], "warm": warm["first_s"]},
     }
@@ -60,5 +67,8 @@ def _run(options: dict[str, Any]) -> dict[str, Any]:
                         for name, kib in re.findall(r"(VmHWM|VmRSS):\s+(\d+)", Path(f"/proc/{pid}/status").read_text()):
                             metrics[name].append(int(kib) * 1024 / 1e6)
             time.sleep(0.1)
-        light_s, *torch_s = (float(re.findall(r"started cpu_s=(\S+)", fleet.worker_log(node, job))[0]) for node in (CLOUD_NODE, *fleet.agents))
+        light_s, *torch_s = (
+            float(re.findall(r"started cpu_s=(\S+)", fleet.worker_log(node, job))[0])
+            for node in (CLOUD_NODE, *fleet.agents)
+        )
     return {**metrics, "light_s": light_s, "torch_s": torch_s}

@@ -31,14 +31,21 @@ for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--tier", choices=list(few.EXCLUDED_MARKS), default="test", help="run the cases of make check, make test (default) or make chaos"
+        "--tier",
+        choices=list(few.EXCLUDED_MARKS),
+        default="test",
+        help="run the cases of make check, make test (default) or make chaos",
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     few.tier = config.getoption("--tier")
-    config.addinivalue_line("markers", "worker_imports(modules): the spawner of its fleet imports them once, for all workers")
-    config.addinivalue_line("markers", "cold_start: its fleets start their programs anew, instead of forking them (support/warm_start.py)")
+    config.addinivalue_line(
+        "markers", "worker_imports(modules): the spawner of its fleet imports them once, for all workers"
+    )
+    config.addinivalue_line(
+        "markers", "cold_start: its fleets start their programs anew, instead of forking them (support/warm_start.py)"
+    )
     fixed = few.tier != "chaos" or bool(os.environ.get("CI"))
     # no deadline: how long an example takes says more of the machine than of the code
     settings.register_profile("foglearn", deadline=None, derandomize=fixed, max_examples=few.example_count(100))
@@ -88,7 +95,11 @@ def interleave(items: list[pytest.Item]) -> None:
     suites: dict[str, list[Path]] = {}
     for file in dict.fromkeys(item.path for item in items):
         suites.setdefault(file.resolve().relative_to(TESTS).parts[0], []).append(file)
-    places = {file: (suite == "unit", at / len(files), suite) for suite, files in suites.items() for at, file in enumerate(files)}
+    places = {
+        file: (suite == "unit", at / len(files), suite)
+        for suite, files in suites.items()
+        for at, file in enumerate(files)
+    }
     items.sort(key=lambda item: places[item.path])
 
 

@@ -19,7 +19,13 @@ from tools import DOCS
 PLOTS_FOLDER: Final = DOCS / "results" / "plots"
 COLOURS: Final = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000", "#999999")
 """The palette of Okabe and Ito, which colour-blind readers can tell apart."""
-STYLE: Final = {"svg.fonttype": "none", "svg.hashsalt": "foglearn", "font.size": 9, "axes.spines.top": False, "axes.spines.right": False}
+STYLE: Final = {
+    "svg.fonttype": "none",
+    "svg.hashsalt": "foglearn",
+    "font.size": 9,
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+}
 
 
 class Axis(Struct, frozen=True, forbid_unknown_fields=True):
@@ -51,9 +57,13 @@ def draw_plot(source: Path) -> None:
     panels = config.load(source, Plot).panels
     columns = min(len(panels), 2)
     rows = -(-len(panels) // columns)
-    max_bar_count = max(sum(len(series.x) for series in panel.series.values()) if panel.kind == "bar" else 0 for panel in panels)
+    max_bar_count = max(
+        sum(len(series.x) for series in panel.series.values()) if panel.kind == "bar" else 0 for panel in panels
+    )
     with matplotlib.rc_context(STYLE):
-        figure = Figure(figsize=(7 if columns == 1 else 9, rows * max(3.2, 1.2 + 0.2 * max_bar_count)), layout="constrained")
+        figure = Figure(
+            figsize=(7 if columns == 1 else 9, rows * max(3.2, 1.2 + 0.2 * max_bar_count)), layout="constrained"
+        )
         legend: dict[str, Any] = {}
         colours = dict(zip(dict.fromkeys(name for panel in panels for name in panel.series), cycle(COLOURS)))
         for index, panel in enumerate(panels, 1):
@@ -71,7 +81,9 @@ def _draw_bars(axes: Any, panel: Panel, colours: dict[str, str]) -> None:
     height = 0.8 / len(panel.series)
     for index, (name, series) in enumerate(panel.series.items()):
         positions = [categories.index(x) - 0.4 + height * (index + 0.5) for x in series.x]
-        axes.bar_label(axes.barh(positions, series.y, height, label=name, color=colours[name]), fmt="%g", padding=2, fontsize=8)
+        axes.bar_label(
+            axes.barh(positions, series.y, height, label=name, color=colours[name]), fmt="%g", padding=2, fontsize=8
+        )
     axes.set_yticks(range(len(categories)), [x if isinstance(x, str) else f"{x:g}" for x in categories])
     axes.set(xlabel=panel.y.label, ylabel=panel.x.label, xscale="log" if panel.y.log else "linear")
     axes.invert_yaxis()
@@ -81,7 +93,15 @@ def _draw_bars(axes: Any, panel: Panel, colours: dict[str, str]) -> None:
 
 def _draw_points(axes: Any, panel: Panel, colours: dict[str, str]) -> None:
     for (name, series), marker in zip(panel.series.items(), cycle("os^Dv")):
-        axes.plot(series.x, series.y, marker=marker, markersize=4, linestyle="-" if panel.kind == "line" else "", label=name, color=colours[name])
+        axes.plot(
+            series.x,
+            series.y,
+            marker=marker,
+            markersize=4,
+            linestyle="-" if panel.kind == "line" else "",
+            label=name,
+            color=colours[name],
+        )
         for text, x, y in zip(series.labels, series.x, series.y, strict=False):
             axes.annotate(text, (x, y), xytext=(4, 3), textcoords="offset points", fontsize=8)
     axes.set(xlabel=panel.x.label, ylabel=panel.y.label)

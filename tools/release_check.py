@@ -44,7 +44,10 @@ class TierResult:
 
 def parse_outcome(exit_code: int, output: str) -> tuple[Outcome, str]:
     """Return a tier's outcome and the counts of its tests. It is `skipped` if one of its runs of pytest has skipped every test."""
-    runs = [Counter({outcome: int(count) for count, outcome in map(str.split, summary.split(", "))}) for summary in _PYTEST_SUMMARY.findall(output)]
+    runs = [
+        Counter({outcome: int(count) for count, outcome in map(str.split, summary.split(", "))})
+        for summary in _PYTEST_SUMMARY.findall(output)
+    ]
     total = sum(runs, Counter[str]())
     tests = ", ".join(f"{total[outcome]} {outcome}" for outcome in _COUNTED_OUTCOMES if total[outcome])
     if exit_code != 0:
@@ -60,10 +63,15 @@ def run_tier(tier: str, folder: Path) -> TierResult:
     log = folder / f"{tier}.{attempt}.log"
     _report(f"make {tier} > {log}")
     # With CI set, a test fails instead of being skipped when a server is not installed.
-    environment = {name: value for name, value in os.environ.items() if name not in _NOT_INHERITED} | {"CI": "true", "PY_COLORS": "0"}
+    environment = {name: value for name, value in os.environ.items() if name not in _NOT_INHERITED} | {
+        "CI": "true",
+        "PY_COLORS": "0",
+    }
     started = time.monotonic()
     with log.open("wb") as output:
-        exit_code = subprocess.call(["make", tier], stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment)
+        exit_code = subprocess.call(
+            ["make", tier], stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment
+        )
     outcome, tests = parse_outcome(exit_code, log.read_text(encoding="utf-8", errors="replace"))
     return TierResult(outcome, time.monotonic() - started, tests, str(log))
 
@@ -100,7 +108,9 @@ def clean_commit() -> str:
         TreeChanged: A file differs from that commit, or is new and not ignored.
     """
     if changes := _git("status", "--porcelain", "--untracked-files=normal"):
-        raise TreeChanged(f"these files differ from the commit; commit or remove them, and run the check again:\n{changes}")
+        raise TreeChanged(
+            f"these files differ from the commit; commit or remove them, and run the check again:\n{changes}"
+        )
     return _git("rev-parse", "HEAD")[:12]
 
 

@@ -58,7 +58,9 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Se
     sampler = NodeSampler.from_config(config, state_folder.folder, DAEMON_WAIT_S)
 
     def measure_profile() -> Profile:
-        return hardware_probes.measure_profile(config, state_folder.folder, dataset_paths, sampler.meter.source, battery=sampler.battery())
+        return hardware_probes.measure_profile(
+            config, state_folder.folder, dataset_paths, sampler.meter.source, battery=sampler.battery()
+        )
 
     nonce = secrets.token_hex(6)
     limits = AgentLimits(
@@ -98,7 +100,11 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Se
         messaging=messaging,
         inbox=inbox,
         bus=MqttBus(
-            config.broker, f"{config.node}_agent", inbox.put, will=messaging.last_will, claim_topic=topics.connection_claim(config.fleet, config.node)
+            config.broker,
+            f"{config.node}_agent",
+            inbox.put,
+            will=messaging.last_will,
+            claim_topic=topics.connection_claim(config.fleet, config.node),
         ),
         state_dir=state_folder,
         workers=WorkerProcesses(config, state_folder.folder, dataset_paths, inbox.put),
@@ -133,7 +139,9 @@ def main(argv: Sequence[str] | None = None) -> int:
             return _run_join_command(arguments)
         from fog_agent.commands.install import install
 
-        return install(arguments.config, prefix=arguments.prefix, start=not arguments.no_start, print_only=arguments.print)
+        return install(
+            arguments.config, prefix=arguments.prefix, start=not arguments.no_start, print_only=arguments.print
+        )
     except Exception as error:
         return error_exit.report_error(error, raw_arguments, "fog-agent", "fog-agent")
 
@@ -162,7 +170,10 @@ def _run_ledger_command(arguments: argparse.Namespace) -> int:
     states = privacy_ledgers.PrivacyLedgerReader(config, state_dir(config)).states()
     if problems := [state.problem for state in states if state.problem]:
         raise ConfigError("; ".join(problems))
-    lines = [f"privacy ledgers in {state_dir(config) / 'ledgers'}:", *([f"  {state.text}" for state in states] or ["  none"])]
+    lines = [
+        f"privacy ledgers in {state_dir(config) / 'ledgers'}:",
+        *([f"  {state.text}" for state in states] or ["  none"]),
+    ]
     print(json_envelope.success_json({"ledgers": msgspec.to_builtins(states)}) if arguments.json else "\n".join(lines))  # noqa: T201
     return 0
 
@@ -176,7 +187,9 @@ def _run_join_command(arguments: argparse.Namespace) -> int:
     path, prefix = arguments.config or arguments.prefix / CONFIG_DIR / "agent.yaml", arguments.prefix
     token = parse_enrolment_token(sys.stdin.readline() if arguments.line == "-" else arguments.line)
     answer = join(token, path, arguments.keep_broker, prefix if arguments.install else None)
-    print(f"{token.node} has joined fleet {token.fleet}: tier {answer.tier}, site {answer.site}; wrote {path}", flush=True)  # noqa: T201
+    print(
+        f"{token.node} has joined fleet {token.fleet}: tier {answer.tier}, site {answer.site}; wrote {path}", flush=True
+    )  # noqa: T201
     if answer.insecure:
         print("the fleet does not seal its jobs, so the file says `insecure: true`")  # noqa: T201
     if not arguments.install:
@@ -185,7 +198,9 @@ def _run_join_command(arguments: argparse.Namespace) -> int:
     try:
         return install.install(path, prefix=prefix, start=not arguments.no_start)
     except FogError as error:
-        raise type(error)(f"{error}; the node has joined, so continue with `fog-agent install --config {path}`") from None
+        raise type(error)(
+            f"{error}; the node has joined, so continue with `fog-agent install --config {path}`"
+        ) from None
 
 
 class _Parser(argparse.ArgumentParser):
@@ -195,10 +210,15 @@ class _Parser(argparse.ArgumentParser):
 
 def _build_parser() -> argparse.ArgumentParser:
     parser = _Parser(
-        prog="fog-agent", description="The agent of a node. It announces the node to the coordinator, and runs and supervises a worker for each job."
+        prog="fog-agent",
+        description="The agent of a node. It announces the node to the coordinator, and runs and supervises a worker for each job.",
     )
-    parser.add_argument("--version", action="version", version=f"fog-agent {version()}", help="Show the version and exit.")
-    commands: Any = parser.add_subparsers(dest="command", required=True, metavar="run | check | join | install | ledger | capture")
+    parser.add_argument(
+        "--version", action="version", version=f"fog-agent {version()}", help="Show the version and exit."
+    )
+    commands: Any = parser.add_subparsers(
+        dest="command", required=True, metavar="run | check | join | install | ledger | capture"
+    )
     descriptions = {
         "run": "Run the agent in the foreground until SIGTERM.",
         "check": "Check the configuration, the state folder, the data sets, torch, the sensors and access to the broker.",
@@ -216,37 +236,75 @@ def _build_parser() -> argparse.ArgumentParser:
                 help="A line printed by `fogctl enroll`. Other users can see arguments in the process list, so `-` reads it from standard input.",
             )
             command.add_argument(
-                "--config", type=Path, metavar="FILE", help="Configuration file to create or complete (default: /etc/foglearn/agent.yaml)."
+                "--config",
+                type=Path,
+                metavar="FILE",
+                help="Configuration file to create or complete (default: /etc/foglearn/agent.yaml).",
             )
             command.add_argument(
                 "--keep-broker",
                 action="store_true",
                 help="Enrol at the broker and as the user that the configuration file already names, and keep these settings.",
             )
-            command.add_argument("--install", action="store_true", help="Also install and start the service, as `fog-agent install` does.")
+            command.add_argument(
+                "--install",
+                action="store_true",
+                help="Also install and start the service, as `fog-agent install` does.",
+            )
         else:
             command.add_argument(
-                "--config", required=True, type=Path, metavar="FILE", help="The agent's configuration file; see `fogctl docs agent`."
+                "--config",
+                required=True,
+                type=Path,
+                metavar="FILE",
+                help="The agent's configuration file; see `fogctl docs agent`.",
             )
         command.add_argument("--debug", action="store_true", help="Show a traceback for errors.")
         if name == "ledger":
             command.add_argument(
-                "--create", action="append", default=[], metavar="DATA", help="Begin an empty ledger for this data set, unless it has one."
+                "--create",
+                action="append",
+                default=[],
+                metavar="DATA",
+                help="Begin an empty ledger for this data set, unless it has one.",
             )
         if name == "capture":
-            command.add_argument("model", nargs="?", metavar="MODEL", help="List this model's examples (default: one line for each model).")
+            command.add_argument(
+                "model",
+                nargs="?",
+                metavar="MODEL",
+                help="List this model's examples (default: one line for each model).",
+            )
             action = command.add_mutually_exclusive_group()
-            action.add_argument("--labels", type=Path, metavar="FILE", help="Store the labels of a table with the columns `id` and `label`.")
-            action.add_argument("--erase", action="append", metavar="ID", help="Erase the examples with this key or request id. Repeatable.")
-            action.add_argument("--erase-all", action="store_true", help="Erase all of the model's examples and labels.")
+            action.add_argument(
+                "--labels",
+                type=Path,
+                metavar="FILE",
+                help="Store the labels of a table with the columns `id` and `label`.",
+            )
+            action.add_argument(
+                "--erase",
+                action="append",
+                metavar="ID",
+                help="Erase the examples with this key or request id. Repeatable.",
+            )
+            action.add_argument(
+                "--erase-all", action="store_true", help="Erase all of the model's examples and labels."
+            )
             command.add_argument("--replace", action="store_true", help="With --labels, correct earlier labels.")
         if name in ("check", "ledger", "capture"):
             command.add_argument("--json", action="store_true", help="Print the result as JSON on standard output.")
         if name in ("join", "install"):
-            command.add_argument("--prefix", type=Path, default=Path("/"), help="Write the files below this root directory (default: /).")
-            command.add_argument("--no-start", action="store_true", help="Write the files, but do not enable or start the service.")
+            command.add_argument(
+                "--prefix", type=Path, default=Path("/"), help="Write the files below this root directory (default: /)."
+            )
+            command.add_argument(
+                "--no-start", action="store_true", help="Write the files, but do not enable or start the service."
+            )
         if name == "install":
-            command.add_argument("--print", action="store_true", help="Print what would be written, and change nothing.")
+            command.add_argument(
+                "--print", action="store_true", help="Print what would be written, and change nothing."
+            )
     return parser
 
 

@@ -22,7 +22,9 @@ Outcome = Literal["written", "unchanged", "kept"]
 
 def _bundle_root() -> Path:
     package = Path(__file__).resolve().parent
-    return package / "share" if (package / "share").is_dir() else package.parents[1]  # an editable install reads the checkout
+    return (
+        package / "share" if (package / "share").is_dir() else package.parents[1]
+    )  # an editable install reads the checkout
 
 
 def examples_folder() -> Path:
@@ -38,9 +40,18 @@ def docs_folder() -> Path:
 def bundled_files() -> dict[Path, Path]:
     """Return the place of every bundled file, by its path in the repository."""
     root = _bundle_root()
-    found = (file for bundled_path in BUNDLED_PATHS for file in (root / bundled_path, *sorted((root / bundled_path).rglob("*"))) if file.is_file())
+    found = (
+        file
+        for bundled_path in BUNDLED_PATHS
+        for file in (root / bundled_path, *sorted((root / bundled_path).rglob("*")))
+        if file.is_file()
+    )
     files = {file.relative_to(root): file for file in found}
-    return {path: file for path, file in files.items() if not any(name.startswith((".", "__pycache__")) for name in path.parts)}
+    return {
+        path: file
+        for path, file in files.items()
+        if not any(name.startswith((".", "__pycache__")) for name in path.parts)
+    }
 
 
 def write_examples(folder: str | os.PathLike[str] = ".", *, force: bool = False) -> dict[Path, Outcome]:

@@ -51,7 +51,9 @@ class SilenceDetector(Struct):
     def is_echo_due(self, now: float) -> bool:
         return now >= (self.started_at if self.echoed_at is None else self.echoed_at) + ECHO_INTERVAL_S
 
-    def silent_party(self, now: float, connected: bool, last_event_at: float) -> Literal["broker", "coordinator"] | None:
+    def silent_party(
+        self, now: float, connected: bool, last_event_at: float
+    ) -> Literal["broker", "coordinator"] | None:
         """None while the wait is short. heard_at: time of the last sign of the broker."""
         if now < self.started_at + SILENCE_THRESHOLD_S:
             return None
@@ -85,7 +87,9 @@ class Signer:
         try:
             content = open_reply(self.keys, self._session, reply.id, reply.envelope)
         except WireError as error:
-            raise Refused(f"the answer is not the coordinator's: {error}; check `identity:` in fogctl.yaml, and who runs the broker") from None
+            raise Refused(
+                f"the answer is not the coordinator's: {error}; check `identity:` in fogctl.yaml, and who runs the broker"
+            ) from None
         self.coordinator = self.coordinator or self.keys.verify_certificate(reply.envelope.certificate)
         self.timestamp = content.stamp
         return content.reply
@@ -144,7 +148,11 @@ class Client:
 
     def __enter__(self) -> Self:
         kinds = (self._reply_kind, self.bulk_kind, topics.files_kind(self.session))
-        inbox = [filter for kind in kinds for filter in topics.inbox_filters(self.settings.fleet, CLOUD_SITE, self.user, kind)]
+        inbox = [
+            filter
+            for kind in kinds
+            for filter in topics.inbox_filters(self.settings.fleet, CLOUD_SITE, self.user, kind)
+        ]
         self._bus.subscribe(*inbox)
         self._bus.start()
         try:
@@ -177,14 +185,24 @@ class Client:
         try:
             return msgspec.convert(body, request.reply_type)  # type: ignore[return-value]
         except msgspec.ValidationError as error:
-            raise WireError(f"the coordinator's answer to {request.command} comes from an incompatible version: {error}") from None
+            raise WireError(
+                f"the coordinator's answer to {request.command} comes from an incompatible version: {error}"
+            ) from None
 
     def request(self, command: str, **arguments: Any) -> dict[str, Any]:
         """As `ask`, by the names of the verb and its arguments; the JSON that `--json` prints. None: not given. ConfigError for an
         unknown verb."""
         if command not in API_REQUESTS:
-            raise ConfigError(f"unknown request {command!r}: {config.unknown_name_message(command, list(API_REQUESTS), 'request')}")
-        return reply_to_json(self.ask(config.convert({key: value for key, value in arguments.items() if value is not None}, API_REQUESTS[command])))
+            raise ConfigError(
+                f"unknown request {command!r}: {config.unknown_name_message(command, list(API_REQUESTS), 'request')}"
+            )
+        return reply_to_json(
+            self.ask(
+                config.convert(
+                    {key: value for key, value in arguments.items() if value is not None}, API_REQUESTS[command]
+                )
+            )
+        )
 
     def _send_and_wait(self, api_request: ApiRequest[ReplyBody], timeout_s: float) -> Any:
         if self._closed:
@@ -196,10 +214,14 @@ class Client:
         deadline, resend_at = time.monotonic() + timeout_s, 0.0
         while (now := time.monotonic()) < deadline:
             if self._connected and now >= resend_at:
-                for payload in self._encode_request(request if self.signer is None else self.signer.sign_request(request)):
+                for payload in self._encode_request(
+                    request if self.signer is None else self.signer.sign_request(request)
+                ):
                     self._bus.publish(topic, payload, qos=1)
                 resend_at = now + RESEND_INTERVAL_S
-            reply = self._handle_event(self._next_event(min(deadline, resend_at if self._connected else deadline, self._check_silence())))
+            reply = self._handle_event(
+                self._next_event(min(deadline, resend_at if self._connected else deadline, self._check_silence()))
+            )
             if reply is None or reply.id != request.id:
                 continue
             self._end_silence()
@@ -228,11 +250,17 @@ class Client:
         party = detector.silent_party(now, self._connected, self._last_event_at) if self._events.empty() else None
         if (self._silent_party, party) == ("broker", "coordinator"):
             self._end_silence()
-            self._silence_detector = SilenceDetector(now + RESEND_INTERVAL_S)  # the request has yet to reach the coordinator
+            self._silence_detector = SilenceDetector(
+                now + RESEND_INTERVAL_S
+            )  # the request has yet to reach the coordinator
         elif party not in (None, self._silent_party):
             self._silent_party = party
             broker = f"the broker {self.broker_address}"
-            problem = f"{broker} does not answer" if party == "broker" else f"the coordinator does not answer, but {broker} does"
+            problem = (
+                f"{broker} does not answer"
+                if party == "broker"
+                else f"the coordinator does not answer, but {broker} does"
+            )
             self.on_silence(f"{problem}; trying again")
         return now + SILENCE_CHECK_INTERVAL_S
 
@@ -266,7 +294,11 @@ class Client:
         that is more than the broker says that it takes."""
         id = f"{text}-{secrets.token_hex(8)}"
         topic = topics.CROSS_SITE.format(
-            fleet=self.settings.fleet, site=CLOUD_SITE, node=self.user, sender=sender or self.user, kind=self._reply_kind
+            fleet=self.settings.fleet,
+            site=CLOUD_SITE,
+            node=self.user,
+            sender=sender or self.user,
+            kind=self._reply_kind,
         )
         # Some brokers answer a forgery by closing the connection, and QoS 1 would repeat it on each new one.
         self._bus.publish(topic, messages.encode(Reply(id, body=bytes(padding_bytes))), qos=0 if sender else 1)
@@ -321,7 +353,11 @@ class Client:
                 self._connected, self._disconnect_reason = False, reason
                 if is_permanent:
                     hint = ", or give --user and --password-file" if reason.endswith("broker.password") else ""
-                    raise Refused(f"the broker {reason}{hint}" if reason.startswith(tuple(self.broker_address.split(", "))) else reason)
+                    raise Refused(
+                        f"the broker {reason}{hint}"
+                        if reason.startswith(tuple(self.broker_address.split(", ")))
+                        else reason
+                    )
             case Received(topic, payload):
                 try:
                     route = topics.parse(topic)

@@ -147,7 +147,9 @@ class Fleet:
         Args:
             active: Only those that have not ended.
         """
-        return [Job(self._client, each.job, each.serving is not None) for each in self._client.ask(ListJobs(active)).jobs]
+        return [
+            Job(self._client, each.job, each.serving is not None) for each in self._client.ask(ListJobs(active)).jobs
+        ]
 
     def nodes(self) -> list[NodeSummary]:
         """List the nodes by name, with the fields of `fogctl node list --json`, such as `node`, `state`, `tier` and `datasets`."""
@@ -180,7 +182,9 @@ class Fleet:
             ConfigError: No node has the data set, or an argument is wrong.
         """
         node_names = [nodes] if isinstance(nodes, str) else list(nodes)
-        return data_stats(self._client, name, label=label, nodes=node_names, min_rows=min_rows, format=format, wait_s=timeout)
+        return data_stats(
+            self._client, name, label=label, nodes=node_names, min_rows=min_rows, format=format, wait_s=timeout
+        )
 
     def serve(
         self,
@@ -219,14 +223,18 @@ class Fleet:
         if tier and nodes:
             raise ConfigError("nodes= names the nodes, whatever their tier; leave tier= out")
         selectors = {"tier": tier, "site": site, "names": nodes}
-        select: dict[str, Any] = {key: [value] if isinstance(value, str) else list(value) for key, value in selectors.items() if value}
+        select: dict[str, Any] = {
+            key: [value] if isinstance(value, str) else list(value) for key, value in selectors.items() if value
+        }
         select |= {"labels": labels} if labels else {}
         job = submission.serving_job(model) | ({"nodes": {"select": select}} if select else {})
         job["model"]["precision"] = precision
         submitted = submission.start_serving(self._client, self._checked_spec(job, name, changes), timeout_s=timeout)
         return Job(self._client, submitted.job, serves=True).wait(timeout=timeout)
 
-    def start_loop(self, loop: JobSource, *, key: str | os.PathLike[str] | None = None, unsigned: bool = False) -> LoopStatus:
+    def start_loop(
+        self, loop: JobSource, *, key: str | os.PathLike[str] | None = None, unsigned: bool = False
+    ) -> LoopStatus:
         """Let the coordinator retrain a served model as labels arrive, or replace the file of its loop.
 
         Args:
@@ -366,14 +374,28 @@ def local_fleet(
     nodes, broker = convert(nodes, node_count_type, key="nodes"), convert(broker, broker_kind_type, key="broker")
     methods = {"methods": list(load_settings(os.environ.get("FOGLEARN_CONFIG")).methods)}
     paths = {name: str(Path(path).expanduser().resolve()) for name, path in (datasets or {}).items()}
-    options = methods | {"allow_models": [allow_models] if isinstance(allow_models, str) else list(allow_models), "datasets": paths}
+    options = methods | {
+        "allow_models": [allow_models] if isinstance(allow_models, str) else list(allow_models),
+        "datasets": paths,
+    }
     with contextlib.ExitStack() as exit_stack:
-        fleet_folder = Path(folder or exit_stack.enter_context(tempfile.TemporaryDirectory(prefix="foglearn-", ignore_cleanup_errors=True)))
-        running_fleet = LocalFleet(fleet_folder.expanduser().resolve(), nodes, broker=broker, agent_options=options, coordinator_options=methods)
+        fleet_folder = Path(
+            folder
+            or exit_stack.enter_context(tempfile.TemporaryDirectory(prefix="foglearn-", ignore_cleanup_errors=True))
+        )
+        running_fleet = LocalFleet(
+            fleet_folder.expanduser().resolve(),
+            nodes,
+            broker=broker,
+            agent_options=options,
+            coordinator_options=methods,
+        )
         exit_stack.enter_context(running_fleet)
         with running_fleet.client_without_timeout(lambda text: None) as startup_client:
             running_fleet.wait_for_nodes(startup_client, nodes + 1, math.inf)
         client = Client(
-            replace(startup_client.settings, methods=tuple(methods["methods"])), timeout_s=60.0, watchdog=lambda silent_s: running_fleet.check_alive()
+            replace(startup_client.settings, methods=tuple(methods["methods"])),
+            timeout_s=60.0,
+            watchdog=lambda silent_s: running_fleet.check_alive(),
         )
         return Fleet(exit_stack.enter_context(client), exit_stack.pop_all())

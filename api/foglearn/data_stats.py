@@ -50,7 +50,12 @@ def data_stats(
         raise ConfigError(f"the time to wait must be above 0 s, got {wait_s:g}")
     format_keys = msgspec.to_builtins(config.convert(dict(format or {}), TableFormat, key="format"))
     request = StatsRequest(
-        "", name, " ".join(label.split()), min_rows, format_keys, client.signer.keys.certificate if client.signer is not None else b""
+        "",
+        name,
+        " ".join(label.split()),
+        min_rows,
+        format_keys,
+        client.signer.keys.certificate if client.signer is not None else b"",
     )
     holders = _nodes_to_ask(client, name, nodes)
     collector = _StatsCollector(client, request, wait_s)
@@ -60,7 +65,13 @@ def data_stats(
     limits_by_node = {
         node: node_limits
         for node, summary in collector.summaries.items()
-        if (node_limits := {name: limits[name] for name, column in summary.columns.items() if column.moments is not None and name in limits})
+        if (
+            node_limits := {
+                name: limits[name]
+                for name, column in summary.columns.items()
+                if column.moments is not None and name in limits
+            }
+        )
     }
     if limits_by_node:
         log("counting the histograms")
@@ -114,17 +125,24 @@ class _StatsCollector:
         request, signer = replace(self._base_request, ticket=secrets.token_hex(12), limits=limits), self._client.signer
         if limits is None or signer is None or node not in self._sealing_nodes:
             return request
-        return replace(request, limits=seal_envelope(signer.keys, self._sealing_nodes[node], request.associated_data("limits"), limits))
+        return replace(
+            request,
+            limits=seal_envelope(signer.keys, self._sealing_nodes[node], request.associated_data("limits"), limits),
+        )
 
     def _record_answer(self, node: str, request: StatsRequest, relayed: RelayedStats) -> None:
         answer, prefix = relayed.answer, "no histograms: " if node in self.summaries else ""
         if answer is None:
-            self.failures.append(NodeFinding("no_answer", node, "", prefix + (relayed.absent or f"no answer within {self._wait_s:g} s")))
+            self.failures.append(
+                NodeFinding("no_answer", node, "", prefix + (relayed.absent or f"no answer within {self._wait_s:g} s"))
+            )
         elif answer.figures is None:
             self.failures.append(NodeFinding("refused", node, "", f"{prefix or 'no statistics: '}{answer.refusal}"))
         else:
             try:
-                self.summaries[node] = msgspec.msgpack.decode(self._unseal(node, request, answer.figures), type=DatasetSummary)
+                self.summaries[node] = msgspec.msgpack.decode(
+                    self._unseal(node, request, answer.figures), type=DatasetSummary
+                )
             except (WireError, msgspec.DecodeError, ValueError, RecursionError) as error:
                 self.failures.append(NodeFinding("no_answer", node, "", f"{prefix}the answer fails its check: {error}"))
 

@@ -30,14 +30,18 @@ class Declaration(NamedTuple):
 
     def check_file(self, file: Path) -> None:
         if not self.is_empty and file.suffix != ".onnx":
-            raise ConfigError(f"image, sound and classes describe an ONNX file, which {file.name} is not; leave them out")
+            raise ConfigError(
+                f"image, sound and classes describe an ONNX file, which {file.name} is not; leave them out"
+            )
 
     def apply_to(self, file: Path, source: Path | bytes) -> Path | bytes:
         """Return what is uploaded for the file. source: what would be without a declaration."""
         if self.is_empty:
             return source
         if find_spec("onnx") is None:
-            raise ConfigError("declaring an image, a sound or classes needs the package onnx here: pip install 'foglearn[export]'")
+            raise ConfigError(
+                "declaring an image, a sound or classes needs the package onnx here: pip install 'foglearn[export]'"
+            )
         from onnx import ModelProto
 
         from fog_learning.serving.export.declarations import write_classes, write_media_declaration
@@ -57,7 +61,9 @@ class Declaration(NamedTuple):
         """Add a note if the coordinator has not understood the image or sound."""
         if self.image is None and self.sound is None:
             return pushed
-        if any(export.signature.declared_input for export in client.ask(ReadModel(pushed.model)).version.exports.values()):
+        if any(
+            export.signature.declared_input for export in client.ask(ReadModel(pushed.model)).version.exports.values()
+        ):
             return pushed
         note = f"{pushed.model} takes no files, because an older coordinator has checked it; upgrade that, remove the version and push it again"
         return replace(pushed, notes=(*(pushed.notes or ()), note))
@@ -76,8 +82,12 @@ def _checked_classes(classes: Any, proto: Any) -> list[str] | dict[str, list[str
         raise ConfigError(f"classes: {error}") from None
     if not isinstance(names, list) or not names or "" in names or len(set(map(str, names))) < len(names):
         raise ConfigError("classes: expected a list of different names")
-    if len(outputs) > 1 and not isinstance(plain_classes, dict):  # the coordinator finds the scores of a label, and notes any doubt
+    if len(outputs) > 1 and not isinstance(
+        plain_classes, dict
+    ):  # the coordinator finds the scores of a label, and notes any doubt
         return [*map(str, names)]
     if len(scores.shape) > 1 and scores.shape[-1] not in (-1, len(names)):
-        raise ConfigError(f"classes: there are {len(names)} names, but output {scores.name!r} has shape {list(scores.shape)}")
+        raise ConfigError(
+            f"classes: there are {len(names)} names, but output {scores.name!r} has shape {list(scores.shape)}"
+        )
     return {scores.name: [*map(str, names)]}

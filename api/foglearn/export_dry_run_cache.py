@@ -25,8 +25,16 @@ class ExportDryRunCache:
         self._marker: Path | None = None
         if job.learner is not UNSET and job.learner.project and is_enabled():
             with contextlib.suppress(ConfigError):  # a folder that is too large to ship can still be simulated
-                cache_key = [VERSION, os.environ.get("FOGLEARN_PYTHON"), job.learner, project_files(Path(job.learner.project))]
-                self._marker = cache_folder("export-trials") / blake3(msgspec.msgpack.encode(cache_key, order="sorted")).hexdigest()
+                cache_key = [
+                    VERSION,
+                    os.environ.get("FOGLEARN_PYTHON"),
+                    job.learner,
+                    project_files(Path(job.learner.project)),
+                ]
+                self._marker = (
+                    cache_folder("export-trials")
+                    / blake3(msgspec.msgpack.encode(cache_key, order="sorted")).hexdigest()
+                )
 
     def has_passed(self) -> bool:
         """Return whether an earlier simulation has found nothing to report."""

@@ -27,7 +27,11 @@ if TYPE_CHECKING:
 
 
 def ensure_export(
-    client: Client, model: str, precision: Precision, log: Callable[[str], None] = lambda text: None, timeout_s: float | None = None
+    client: Client,
+    model: str,
+    precision: Precision,
+    log: Callable[[str], None] = lambda text: None,
+    timeout_s: float | None = None,
 ) -> str:
     """Let a node export a version if it has to before the version can be served. Returns NAME:N. Errors as of `export_job` and `run_export`."""
     details = client.ask(ReadModel(model))
@@ -39,20 +43,30 @@ def ensure_export(
         try:
             run_export(client, job_spec(job_from(export_job(client, version, precision))), log, timeout_s)
         except (ConfigError, JobFailed, Refused) as error:
-            if "fogctl model export" in str(error):  # the Learner's code has failed, which another node would not change
+            if "fogctl model export" in str(
+                error
+            ):  # the Learner's code has failed, which another node would not change
                 raise
-            raise type(error)(f"{error}; `fogctl model export {version.ref} --precision {precision}` lets you choose the node and the data") from None
+            raise type(error)(
+                f"{error}; `fogctl model export {version.ref} --precision {precision}` lets you choose the node and the data"
+            ) from None
     return version.ref
 
 
-def export_job(client: Client, version: ModelVersion, precision: Precision, choose_node: bool = True, has_named_data: bool = False) -> dict[str, Any]:
+def export_job(
+    client: Client, version: ModelVersion, precision: Precision, choose_node: bool = True, has_named_data: bool = False
+) -> dict[str, Any]:
     """The job file for one precision, with the data of the job that has trained the version. ConfigError if that is needed and unknown.
 
     choose_node: take one that has trained it. data_named: the caller will name a data set.
     """
     file = export_job_spec(version, precision, has_named_data)
     nodes = list(version.card.scales if version.card else ()) or _training_nodes(client, version)
-    if choose_node and (online := sorted({node.node for node in client.ask(ListNodes()).nodes if node.state == ONLINE}.intersection(nodes))):
+    if choose_node and (
+        online := sorted(
+            {node.node for node in client.ask(ListNodes()).nodes if node.state == ONLINE}.intersection(nodes)
+        )
+    ):
         file["nodes"]["select"] = {"names": online[:1]}
     return file
 
@@ -63,7 +77,11 @@ def _training_nodes(client: Client, version: ModelVersion) -> list[str]:
         status = brief_status(client, version.job) if version.job else None
     except ConfigError:
         return []
-    return [task.node for task in status.tasks if task.slot >= 0] if status is not None and status.version == version.ref else []
+    return (
+        [task.node for task in status.tasks if task.slot >= 0]
+        if status is not None and status.version == version.ref
+        else []
+    )
 
 
 def run_export(client: Client, spec: dict[str, Any], log: Callable[[str], None], timeout_s: float | None) -> None:

@@ -42,7 +42,11 @@ def check_upload(file: Path, is_served: bool = False) -> None:
     except FileNotFoundError:
         raise ConfigError(f"{file}: no such file") from None
     except OSError as error:
-        hint = " for a model that is served; larger safetensors can be pushed with --weights" if is_served and error.errno == errno.EFBIG else ""
+        hint = (
+            " for a model that is served; larger safetensors can be pushed with --weights"
+            if is_served and error.errno == errno.EFBIG
+            else ""
+        )
         raise ConfigError(f"{file} cannot be pushed: {error.strerror}{hint}") from None
 
 
@@ -76,7 +80,11 @@ def fetch_into(client: Client, digest: str, store: FileStore) -> None:
     request = OpenFile(digest, client.session)
     file = client.ask(request)
     opened_at = client.now()
-    chunk_policy = ChunkPolicy() if client.signer is None else ChunkPolicy(client.settings.broker.insecure, ChunkOpener(client.signer.keys))
+    chunk_policy = (
+        ChunkPolicy()
+        if client.signer is None
+        else ChunkPolicy(client.settings.broker.insecure, ChunkOpener(client.signer.keys))
+    )
     fetch = FileFetch(opened_at, store, file, policy=chunk_policy)
     with _receive_file_payloads(client, lambda payload: fetch.on_frame(client.now(), payload)):
         while (next_timer_at := fetch.next_timer()) is not None:
@@ -105,8 +113,14 @@ def _upload(client: Client, stream: BinaryIO) -> StoredFile:
 
     def on_payload(payload: bytes) -> None:
         signer = client.signer
-        sealer = ChunkSealer(signer.keys, signer.coordinator) if signer is not None and signer.coordinator is not None else None
-        if sealer is not None or signer is None or client.settings.broker.insecure:  # a broker may ask before the coordinator has answered
+        sealer = (
+            ChunkSealer(signer.keys, signer.coordinator)
+            if signer is not None and signer.coordinator is not None
+            else None
+        )
+        if (
+            sealer is not None or signer is None or client.settings.broker.insecure
+        ):  # a broker may ask before the coordinator has answered
             _publish(client, sender.on_frame(client.now(), None, payload, read, sealer=sealer))
 
     with _receive_file_payloads(client, on_payload):
@@ -116,10 +130,19 @@ def _upload(client: Client, stream: BinaryIO) -> StoredFile:
             while client.now() < poll_at:
                 client.process_next_event(poll_at)
             is_receiving = state.state == "receiving"
-            state = client.ask(ReadUpload(file.digest, client.session) if is_receiving else PutFile(file.digest, file.size_bytes, client.session))
+            state = client.ask(
+                ReadUpload(file.digest, client.session)
+                if is_receiving
+                else PutFile(file.digest, file.size_bytes, client.session)
+            )
             if state != previous_state:
                 progress_at = client.now()
-            elif client.now() >= progress_at + STALL_TIMEOUT_S + (state.have_bytes == file.size_bytes) * file.size_bytes / MIN_VERIFY_BYTES_PER_S:
+            elif (
+                client.now()
+                >= progress_at
+                + STALL_TIMEOUT_S
+                + (state.have_bytes == file.size_bytes) * file.size_bytes / MIN_VERIFY_BYTES_PER_S
+            ):
                 raise _stalled_error(file, state.have_bytes)
     if state.why:
         raise FogError(f"the coordinator cannot store the file: {state.why}")
@@ -137,7 +160,9 @@ def _receive_file_payloads(client: Client, on_payload: Callable[[bytes], None]) 
 
 def _publish(client: Client, payloads: list[bytes]) -> None:
     for payload in payloads:
-        client.publish(topics.to_coordinator(client.settings.fleet, client.user, topics.files_kind(client.session)), payload)
+        client.publish(
+            topics.to_coordinator(client.settings.fleet, client.user, topics.files_kind(client.session)), payload
+        )
 
 
 def _stalled_error(file: StoredFile, transferred_bytes: int) -> TimedOut:

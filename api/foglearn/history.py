@@ -27,7 +27,12 @@ def round_records(status: JobStatus, costs: bool = True) -> list[Record]:
 
 def _round_record(entry: RoundInfo, empty_metrics: dict[str, None], costs: bool) -> Record:
     fields = {name: getattr(entry, name) for name in ("round", *COUNT_FIELDS, *(COST_FIELDS if costs else ()))}
-    return {"round": entry.round, **empty_metrics, **entry.numbers, **fields}  # a node names the numbers, so they cannot replace a field
+    return {
+        "round": entry.round,
+        **empty_metrics,
+        **entry.numbers,
+        **fields,
+    }  # a node names the numbers, so they cannot replace a field
 
 
 class ProgressReporter:
@@ -35,7 +40,9 @@ class ProgressReporter:
 
     def __init__(self, progress: Progress, costs: bool = True) -> None:
         if not isinstance(progress, bool) and not callable(progress):
-            raise TypeError(f"progress: expected True, False or a function, got {progress!r}; a time limit is given as timeout=SECONDS")
+            raise TypeError(
+                f"progress: expected True, False or a function, got {progress!r}; a time limit is given as timeout=SECONDS"
+            )
         self._progress, self._costs = progress, costs
         self._state = ""
         self._warnings = WarningDeduplicator()

@@ -20,7 +20,14 @@ from fog_common.sealing.sealer import UNKNOWN_KEY, FrameKey, Sealer
 from fog_common.sealing.signed_tables import USER_KEY_CONTEXT
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Endpoint
-from fog_common.transfer.messages import Address, MessageArrived, MessageContent, MessageRefused, PublishFrame, TransferLimits
+from fog_common.transfer.messages import (
+    Address,
+    MessageArrived,
+    MessageContent,
+    MessageRefused,
+    PublishFrame,
+    TransferLimits,
+)
 from fog_common.wire import topics
 from fog_common.wire.api.inference import InferenceRoute, InferenceTarget
 from fog_common.wire.api.requests import OpenInference
@@ -29,7 +36,14 @@ from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_learning.serving.inference.checks import data_problem
-from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferAnswer, InferRefusal, InferReply, InferRequest, InferTensor
+from fog_learning.serving.inference.messages import (
+    MAX_TENSOR_BYTES,
+    InferAnswer,
+    InferRefusal,
+    InferReply,
+    InferRequest,
+    InferTensor,
+)
 from foglearn.client import Client
 
 HEDGE_DELAY_S: Final = 1.0
@@ -42,7 +56,11 @@ RETRY_DELAY_S: Final = 0.1
 """Time before the coordinator, or a node that has refused, is asked again."""
 FAILURE_PENALTY_S: Final = 10.0
 """Time for which a node that gave no answer is asked last; then the coordinator says whether it still serves."""
-FATAL_REFUSALS: Final[dict[str, type[FogError]]] = {"bad_input": ConfigError, "too_large": ConfigError, "failed": JobFailed}
+FATAL_REFUSALS: Final[dict[str, type[FogError]]] = {
+    "bad_input": ConfigError,
+    "too_large": ConfigError,
+    "failed": JobFailed,
+}
 """Refusals that another try would meet, too."""
 LIMITS: Final = TransferLimits(peer_bytes=2 * MAX_TENSOR_BYTES, unknown_sender_bytes=0, stall_s=0.5, stall_max_s=2.0)
 KEY_MISMATCH: Final = InferRefusal("not_ready", "its key for the job differs from the one that this fogctl was given")
@@ -85,17 +103,24 @@ class InferenceClient:
         if version not in self.route.signatures:
             self.route = self._client.ask(self._route_request)
         if version not in self.route.signatures:
-            raise FogError(f"{self.route.model}:{version} has answered, but is no longer served; ask for {self.route.model}:{self.route.version}")
+            raise FogError(
+                f"{self.route.model}:{version} has answered, but is no longer served; ask for {self.route.model}:{self.route.version}"
+            )
         return self.route.signatures[version]
 
-    def infer(self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 10.0, version: int = 0) -> tuple[str, InferAnswer]:
+    def infer(
+        self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 10.0, version: int = 0
+    ) -> tuple[str, InferAnswer]:
         """(the node that answered, its answer). All tries have the same id, by default a random one, and an id goes first to the same node.
 
         version: 0 = as the client was opened. ConfigError for inputs that the model does not take, JobFailed if it fails on them, TimedOut after `deadline_s`.
         """
         if sum(len(tensor.data) for tensor in inputs) > MAX_TENSOR_BYTES:
             raise ConfigError(f"a request may have {MAX_TENSOR_BYTES} bytes; send fewer samples at a time")
-        request, deadline = InferRequest(tuple(inputs), id or secrets.token_hex(12), version or self._version), self._clock() + deadline_s
+        request, deadline = (
+            InferRequest(tuple(inputs), id or secrets.token_hex(12), version or self._version),
+            self._clock() + deadline_s,
+        )
         self._attempts, self._client.on_bulk = {}, self._on_frame
         if self._failed_at and min(self._failed_at.values()) + FAILURE_PENALTY_S <= self._clock():
             self._failed_at = {}
@@ -108,9 +133,15 @@ class InferenceClient:
                     break
                 attempt = self._attempts.get(target.node)
                 if attempt is None or attempt.target != target or not attempt.is_in_progress(now):
-                    if attempt is None and sum(each.is_computing(now) for each in self._attempts.values()) >= MAX_COMPUTING_NODES:
+                    if (
+                        attempt is None
+                        and sum(each.is_computing(now) for each in self._attempts.values()) >= MAX_COMPUTING_NODES
+                    ):
                         break
-                    node_request, number = replace(request, deadline_s=min(deadline - now, MAX_SAFE_INTEGER)), next(_attempt_numbers)
+                    node_request, number = (
+                        replace(request, deadline_s=min(deadline - now, MAX_SAFE_INTEGER)),
+                        next(_attempt_numbers),
+                    )
                     attempt = self._attempts[target.node] = _Attempt(
                         self._client, target, node_request, now, number, self._make_sealer(route, target, number)
                     )
@@ -132,7 +163,9 @@ class InferenceClient:
             self._refresh_route(deadline)
             if answer := self._wait_for_answer(None, RETRY_DELAY_S, deadline):
                 return answer
-        raise TimedOut(f"no answer from {self._route_request.model} within {deadline_s:g} s ({reason}); see `fogctl job status {self.route.jobs[0]}`")
+        raise TimedOut(
+            f"no answer from {self._route_request.model} within {deadline_s:g} s ({reason}); see `fogctl job status {self.route.jobs[0]}`"
+        )
 
     def _make_sealer(self, route: InferenceRoute, target: InferenceTarget, attempt_number: int) -> Sealer | None:
         """None for a job that is not sealed. Refused if this fogctl may not ask such a job."""
@@ -145,16 +178,28 @@ class InferenceClient:
             )
         key = route.keys[target.key]
         if target.key not in self._keys:
-            self._keys = {target.key: FrameKey(bytes.fromhex(target.key), signer.keys.unwrap(key.wrapped, USER_KEY_CONTEXT))}
-        sealer = Sealer(signer.keys.primitives, f"{client.user}{topics.SESSION_SEPARATOR}{client.session}", client.bulk_kind, attempt_number)
+            self._keys = {
+                target.key: FrameKey(bytes.fromhex(target.key), signer.keys.unwrap(key.wrapped, USER_KEY_CONTEXT))
+            }
+        sealer = Sealer(
+            signer.keys.primitives,
+            f"{client.user}{topics.SESSION_SEPARATOR}{client.session}",
+            client.bulk_kind,
+            attempt_number,
+        )
         sealer.set_key(self._keys[target.key], key.cipher)
         return sealer
 
     def _rank_targets(self, id: str) -> list[InferenceTarget]:
         """By rendezvous hashing, with nodes that failed lately at the end."""
-        return sorted(self.route.targets, key=lambda each: (self._failed_at.get(each.node, -math.inf), blake3(f"{each.node} {id}".encode()).digest()))
+        return sorted(
+            self.route.targets,
+            key=lambda each: (self._failed_at.get(each.node, -math.inf), blake3(f"{each.node} {id}".encode()).digest()),
+        )
 
-    def _wait_for_answer(self, attempt: _Attempt | None, timeout_s: float, deadline: float) -> tuple[str, InferAnswer] | None:
+    def _wait_for_answer(
+        self, attempt: _Attempt | None, timeout_s: float, deadline: float
+    ) -> tuple[str, InferAnswer] | None:
         """The answer of any node that was asked; None once `call` is refused, or silent for `timeout_s`."""
         started_at = self._clock()
         while True:
@@ -182,24 +227,45 @@ class InferenceClient:
 class _Attempt:
     """One request to one node (fog_common.runtime.delivery.ingress_sessions)."""
 
-    def __init__(self, client: Client, target: InferenceTarget, request: InferRequest, now: float, number: int, sealer: Sealer | None) -> None:
+    def __init__(
+        self,
+        client: Client,
+        target: InferenceTarget,
+        request: InferRequest,
+        now: float,
+        number: int,
+        sealer: Sealer | None,
+    ) -> None:
         """number: higher than that of any earlier call of this process."""
         self.target, self.last_activity_at, self._last_frame_at = target, now, now
         self.reply: InferReply | None = None
         self._client, self._number, self._expected_id_and_digest = client, number, (request.id, request.digest())
         sender = Address(client.user, CLOUD_SITE, "cloud", client.bulk_kind)
         recipient = Address(target.node, target.site, target.tier, f"{topics.BULK}~{target.job}")
-        limits = LIMITS.for_max_payload(min_known_limit(LIMITS.chunk_bytes, client.max_payload, target.payload_bytes) - SESSION_HEADER.size)
-        self._endpoint = Endpoint(
-            sender, client.settings.fleet, target.job, self._number, MemoryBlobs(), limits, {recipient.node: recipient}.get, sealer
+        limits = LIMITS.for_max_payload(
+            min_known_limit(LIMITS.chunk_bytes, client.max_payload, target.payload_bytes) - SESSION_HEADER.size
         )
-        content = MessageContent(f"{client.user}{topics.SESSION_SEPARATOR}{client.session}", target.task, msgspec.msgpack.encode(request))
+        self._endpoint = Endpoint(
+            sender,
+            client.settings.fleet,
+            target.job,
+            self._number,
+            MemoryBlobs(),
+            limits,
+            {recipient.node: recipient}.get,
+            sealer,
+        )
+        content = MessageContent(
+            f"{client.user}{topics.SESSION_SEPARATOR}{client.session}", target.task, msgspec.msgpack.encode(request)
+        )
         self._endpoint.send(now, recipient, content, self._number)
         self._drain_endpoint()
 
     def is_in_progress(self, now: float) -> bool:
         """Whether the request is still on its way, which the endpoint sees to, or is probably being computed."""
-        return self.reply is None and (self._endpoint.is_pending(self._number) or now < self._last_frame_at + RESEND_AFTER_S)
+        return self.reply is None and (
+            self._endpoint.is_pending(self._number) or now < self._last_frame_at + RESEND_AFTER_S
+        )
 
     def is_computing(self, now: float) -> bool:
         return self.is_in_progress(now) and not self._endpoint.is_pending(self._number)
@@ -229,7 +295,9 @@ class _Attempt:
                         self._endpoint.accept(message)
                         self.reply = self.reply or self._decode_reply(message.content.body)
                     case MessageRefused(_, _, reason):
-                        self.reply = self.reply or InferRefusal("not_ready", f"its worker refuses the request ({reason})")
+                        self.reply = self.reply or InferRefusal(
+                            "not_ready", f"its worker refuses the request ({reason})"
+                        )
 
     def _decode_reply(self, body: bytes) -> InferReply | None:
         """None for the reply to an earlier request, and for nonsense."""

@@ -74,7 +74,10 @@ def wait_until_serving(
         status = ask_with_retry(client, ReadJob(job), deadline, clock, sleep)
         if status.state in ENDED_STATES or status.serving is None:
             raise JobFailed(f"{job}: {status.line}")
-        states, reason = {server.state for server in status.serving.nodes}, "; ".join(server_notes(status.serving)[:3]) or status.line
+        states, reason = (
+            {server.state for server in status.serving.nodes},
+            "; ".join(server_notes(status.serving)[:3]) or status.line,
+        )
         if "answering" in states:
             straggler_deadline = min(straggler_deadline, deadline, clock() + STRAGGLER_TIMEOUT_S)
             is_choosing_cut = any(server.cut is not None and not server.cut.settled for server in status.serving.nodes)
@@ -83,8 +86,12 @@ def wait_until_serving(
         elif "starting" not in states and states & {"refused", "failed"}:
             raise Refused(f"no node answers: {reason}; the job waits for one that can, `fogctl job stop {job}` ends it")
         elif clock() >= deadline:
-            raise TimedOut(f"no node answers after {timeout_s:g} s ({reason}); the job keeps running, see `fogctl job watch {job}`")
-        elif (text := "the nodes are fetching and loading the model" if "starting" in states else reason) != last_logged:
+            raise TimedOut(
+                f"no node answers after {timeout_s:g} s ({reason}); the job keeps running, see `fogctl job watch {job}`"
+            )
+        elif (
+            text := "the nodes are fetching and loading the model" if "starting" in states else reason
+        ) != last_logged:
             log(f"{job}: {(last_logged := text)}")
         sleep(POLL_S)
 
@@ -127,7 +134,9 @@ def brief_status(client: RequestClient, job: str) -> JobStatus:
 def wait_until_ended(client: RequestClient, job: str) -> JobStatus:
     """The last status, without its history, of a job that was told to end; or its present one, if it was paused and waits long for its nodes."""
     while (status := brief_status(client, job)).state not in ENDED_STATES:
-        if status.state == QUEUED or (status.state == PREPARING and any(wait.since_s > COORDINATOR_TIMEOUT_S for wait in status.waits)):
+        if status.state == QUEUED or (
+            status.state == PREPARING and any(wait.since_s > COORDINATOR_TIMEOUT_S for wait in status.waits)
+        ):
             break
         time.sleep(POLL_S)
     return status

@@ -25,7 +25,9 @@ JobSource: TypeAlias = str | os.PathLike[str] | Mapping[str, Any]
 def read_document(path: Path) -> config.Document:
     """Read a job file. ConfigError if that fails; for an example that is not here, it says how to get it."""
     if not os.path.lexists(path) and path in bundled_files():
-        raise ConfigError(f"{path}: cannot read: no such file here; `fogctl examples` writes it and the other examples into this folder")
+        raise ConfigError(
+            f"{path}: cannot read: no such file here; `fogctl examples` writes it and the other examples into this folder"
+        )
     return config.read(path)
 
 
@@ -38,7 +40,11 @@ def document_of(job: JobSource) -> config.Document:
 
 
 def checked_spec(
-    job: JobSource, name: str | None = None, changes: Mapping[str, Any] | None = None, is_single_site: bool = False, grid: Mapping[str, Any] = {}
+    job: JobSource,
+    name: str | None = None,
+    changes: Mapping[str, Any] | None = None,
+    is_single_site: bool = False,
+    grid: Mapping[str, Any] = {},
 ) -> dict[str, Any]:
     """Return the job as the coordinator takes it, with a UserWarning for each key without effect. ConfigError names the key, and the line of a file.
 
@@ -73,7 +79,9 @@ def to_yaml_types(value: Any, path: config.KeyPath) -> Any:
         value = os.fspath(value)
     elif hasattr(value, "tolist"):
         if math.prod(getattr(value, "shape", ())) > MAX_BYTES:
-            raise ConfigError(f"{config.format_key_path(path)}: too large for a job; give the nodes a data set, or push weights to the registry")
+            raise ConfigError(
+                f"{config.format_key_path(path)}: too large for a job; give the nodes a data set, or push weights to the registry"
+            )
         value = value.tolist()
     if isinstance(value, Mapping):
         if bad_keys := [key for key in value if not isinstance(key, str)]:
@@ -87,13 +95,17 @@ def to_yaml_types(value: Any, path: config.KeyPath) -> Any:
         raise ConfigError(f"{config.format_key_path(path)}: integer of more than 64 bits")
     if value is None or isinstance(value, str | int | float):
         return value
-    raise ConfigError(f"{config.format_key_path(path)}: expected text, a number, a list or a dict, got {type(value).__name__}")
+    raise ConfigError(
+        f"{config.format_key_path(path)}: expected text, a number, a list or a dict, got {type(value).__name__}"
+    )
 
 
 def refuse_registry_models(spec: dict[str, Any], simulated: bool = False) -> None:
     """ConfigError for a job that needs a registry, in a command that starts a new fleet. simulated: a file stands for `retrain.model`."""
     if "retrain" in spec and not simulated:
-        raise ConfigError("retrain: this command starts a new fleet, which has no version to start from; use `fogctl sim` or `fogctl submit`")
+        raise ConfigError(
+            "retrain: this command starts a new fleet, which has no version to start from; use `fogctl sim` or `fogctl submit`"
+        )
     if "registry" in spec["model"]:
         raise ConfigError(
             f"model.registry: this command starts a new fleet, which has no {spec['model']['registry']}; "

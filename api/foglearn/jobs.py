@@ -8,7 +8,14 @@ from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.requests import CancelJob, PauseJob, ResumeJob, StopJob
 from foglearn.client import Client
 from foglearn.history import Progress, ProgressReporter, Record, round_records
-from foglearn.job_polling import brief_status, follow_job, require_finished, training_status, wait_until_ended, wait_until_serving
+from foglearn.job_polling import (
+    brief_status,
+    follow_job,
+    require_finished,
+    training_status,
+    wait_until_ended,
+    wait_until_serving,
+)
 from foglearn.result import Result, download_result
 
 

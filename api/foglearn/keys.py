@@ -45,4 +45,6 @@ def write_new_key(path: Path) -> None:
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             file.write(content)
     except OSError as error:
-        raise ConfigError(f"cannot write a new key to {path}: {error.strerror}; --key FILE names another place") from None
+        raise ConfigError(
+            f"cannot write a new key to {path}: {error.strerror}; --key FILE names another place"
+        ) from None

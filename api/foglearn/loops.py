@@ -27,7 +27,9 @@ from foglearn.projects import Log, ship_projects
 def read_loop(document: config.Document, warn: Log = warnings.warn) -> LoopFile:
     """Return the loop with its checked job. ConfigError names the line. warn: is told of each key without effect."""
     if "method" in document.root:
-        raise document.error(("method",), "this looks like a job file; a loop file has its keys under `job` (see `fogctl docs loop`)")
+        raise document.error(
+            ("method",), "this looks like a job file; a loop file has its keys under `job` (see `fogctl docs loop`)"
+        )
     file = document.to(LoopFile)
     if "retrain" in file.job:
         raise document.error(("job", "retrain"), "the loop sets this in each cycle; remove the section")
@@ -63,7 +65,9 @@ def _require_captured(section: config.Document) -> None:
         raise section.add_location(error) from None
 
 
-def submit_loop(client: Client, file: LoopFile, key: Path | None = None, unsigned: bool = False, log: Log = warnings.warn) -> LoopStatus:
+def submit_loop(
+    client: Client, file: LoopFile, key: Path | None = None, unsigned: bool = False, log: Log = warnings.warn
+) -> LoopStatus:
     """Ship the project or the pretrained base of a checked loop, and start it. Errors as of `foglearn.submission.submit`."""
     job = ship_projects(client, with_pretrained_base(file.job, client, push=True, log=log), key, unsigned, log)
     return client.ask(StartLoop(file.model, msgspec.to_builtins(replace(file, job=job))))

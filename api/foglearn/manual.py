@@ -14,7 +14,11 @@ SECTIONS: Final = (".", "tutorials", "how-to", "methods", "reference", "results"
 def pages() -> dict[str, Path]:
     """Return the file of each page by its name, such as `how-to/tls`, in the order of the sections."""
     folder = docs_folder()
-    return {file.relative_to(folder).with_suffix("").as_posix(): file for section in SECTIONS for file in sorted((folder / section).glob("*.md"))}
+    return {
+        file.relative_to(folder).with_suffix("").as_posix(): file
+        for section in SECTIONS
+        for file in sorted((folder / section).glob("*.md"))
+    }
 
 
 def page_title(file: Path) -> str:
@@ -30,11 +34,17 @@ def find_page(name: str) -> str:
     Raises:
         ConfigError: There is no such page.
     """
-    parts = [part for part in PurePosixPath(name.lower().partition("#")[0].removesuffix(".md")).parts if part not in ("..", "docs")]
+    parts = [
+        part
+        for part in PurePosixPath(name.lower().partition("#")[0].removesuffix(".md")).parts
+        if part not in ("..", "docs")
+    ]
     requested, all_pages = "/".join(parts), pages()
     for suffix in (requested, f"{requested}/index"):
         if found := next((page for page in all_pages if f"/{page}".endswith(f"/{suffix}")), None):
             return found
-    similar_pages = [page for page, file in all_pages.items() if parts and parts[-1] in f"{page} {page_title(file).lower()}"]
+    similar_pages = [
+        page for page, file in all_pages.items() if parts and parts[-1] in f"{page} {page_title(file).lower()}"
+    ]
     hint = f"did you mean {' or '.join(similar_pages[:3])}? " if similar_pages else ""
     raise ConfigError(f"the manual has no page {name!r}; {hint}`fogctl docs` lists all pages")

@@ -37,9 +37,15 @@ def media_array(rows: Any, signature: Signature) -> Array | None:
 
 def media_requests(examples: Array, signature: Signature) -> Iterator[Iterator[list[InferTensor]]]:
     """For each request, the forms in which it can be sent, the smallest first. ConfigError names a file that cannot be read."""
-    max_examples = MAX_REQUEST_TEXTS if signature.text else min(MAX_MEDIA_ITEMS, MAX_REQUEST_VALUES // prod(signature.inputs[0].shape[1:]))
+    max_examples = (
+        MAX_REQUEST_TEXTS
+        if signature.text
+        else min(MAX_MEDIA_ITEMS, MAX_REQUEST_VALUES // prod(signature.inputs[0].shape[1:]))
+    )
     step = max(1, max_examples) if signature.batches else 1
-    return (_request_encodings(examples[start : start + step], start, signature) for start in range(0, len(examples), step))
+    return (
+        _request_encodings(examples[start : start + step], start, signature) for start in range(0, len(examples), step)
+    )
 
 
 def _request_encodings(examples: Array, offset: int, signature: Signature) -> Iterator[list[InferTensor]]:

@@ -48,7 +48,9 @@ class ServedModel(Protocol):
 
     def signature_of(self, version: int) -> Signature: ...
 
-    def infer(self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 10.0, version: int = 0) -> tuple[str, InferAnswer]: ...
+    def infer(
+        self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 10.0, version: int = 0
+    ) -> tuple[str, InferAnswer]: ...
 
 
 @dataclass(frozen=True, eq=False)
@@ -92,11 +94,21 @@ class Prediction:
     def probabilities(self) -> Array | None:
         """For each sample, the probability of each of `classes`: the model's own, or the softmax of its scores. None without `classes`."""
         scores = self._scores()
-        return None if scores is None else class_probabilities(scores, self.signature.probabilities if self.signature else False)
+        return (
+            None
+            if scores is None
+            else class_probabilities(scores, self.signature.probabilities if self.signature else False)
+        )
 
     def _scores(self) -> Array | None:
-        output = self.output[None] if self.output.shape == (len(self.classes),) and len(self.classes) > 1 else self.output
-        if not (output.ndim and self.classes) or output.dtype == object or output.size != len(output) * len(self.classes):
+        output = (
+            self.output[None] if self.output.shape == (len(self.classes),) and len(self.classes) > 1 else self.output
+        )
+        if (
+            not (output.ndim and self.classes)
+            or output.dtype == object
+            or output.size != len(output) * len(self.classes)
+        ):
             return None
         return output.reshape(len(output), len(self.classes))
 
@@ -106,18 +118,26 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
     if (media := media_array(rows, signature)) is not None:
         return [media]
     names = [spec.name for spec in signature.inputs]
-    if is_keyed_by_column(rows, signature) if isinstance(rows, Mapping) else signature.features and hasattr(rows, "columns"):
+    if (
+        is_keyed_by_column(rows, signature)
+        if isinstance(rows, Mapping)
+        else signature.features and hasattr(rows, "columns")
+    ):
         rows = _from_columns(rows, signature)
     elif inputs_are_columns(signature) and hasattr(rows, "columns"):
         rows = {name: rows[[name]] for name in names if name in rows.columns}
     inputs_by_name = rows if isinstance(rows, Mapping) else {names[0]: rows}
     if set(inputs_by_name) != set(names):
         or_columns = f"; or for each of its columns: {format_names(signature.features)}" if signature.features else ""
-        raise ConfigError(f"rows: expected a dict with an array for each of the model's inputs: {', '.join(names)}" + or_columns)
+        raise ConfigError(
+            f"rows: expected a dict with an array for each of the model's inputs: {', '.join(names)}" + or_columns
+        )
     arrays, takes_single_rows = [], signature.takes_single_rows
     for spec in signature.inputs:
         value, argument_name = inputs_by_name[spec.name], f"rows[{spec.name!r}]" if inputs_by_name is rows else "rows"
-        if hasattr(value, "columns") and (columns := dict(column_inputs(signature)).get(spec)):  # a DataFrame, whose columns may be in any order
+        if hasattr(value, "columns") and (
+            columns := dict(column_inputs(signature)).get(spec)
+        ):  # a DataFrame, whose columns may be in any order
             if missing := [column.name for column in columns if column.name not in value.columns]:
                 raise ConfigError(f"{argument_name} has no column {format_names(missing)}, which the model takes")
             value = _stack_columns(value, spec, columns)
@@ -129,7 +149,9 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
                 f"{argument_name} has shape {x.shape}, the model takes {spec.shape}; -1 stands for any length above 0, such as the number of rows"
             )
         arrays.append(cast_to_input_type(argument_name, x, spec))
-        if signature.columns and (problem := values_problem(signature, spec.name, arrays[-1])):  # a node would count the rows of one request
+        if signature.columns and (
+            problem := values_problem(signature, spec.name, arrays[-1])
+        ):  # a node would count the rows of one request
             raise ConfigError(f"rows: {problem}")
     if signature.batches and len({len(x) for x in arrays}) > 1:
         raise ConfigError(f"rows: the inputs have different numbers of rows: {', '.join(str(len(x)) for x in arrays)}")
@@ -147,12 +169,16 @@ def _from_columns(table: Any, signature: Signature) -> dict[str, Any]:
 
 def _stack_columns(table: Any, spec: TensorSpec, columns: tuple[ServedColumn, ...]) -> Array:
     try:
-        arrays = [_column_array(table[column.name], column, len(spec.shape), spec.datatype == "BYTES") for column in columns]
+        arrays = [
+            _column_array(table[column.name], column, len(spec.shape), spec.datatype == "BYTES") for column in columns
+        ]
     except ValueError as error:
         raise ConfigError(f"rows: {error}") from None
     for column, x in zip(columns, arrays, strict=True):
         if x.shape != arrays[0].shape:
-            raise ConfigError(f"rows: column {column.name!r} has shape {x.shape}, but {columns[0].name!r} has {arrays[0].shape}")
+            raise ConfigError(
+                f"rows: column {column.name!r} has shape {x.shape}, but {columns[0].name!r} has {arrays[0].shape}"
+            )
     return np.stack(arrays, axis=1)
 
 
@@ -166,7 +192,10 @@ def _column_array(values: Any, column: ServedColumn, axes: int, as_strings: bool
         return x
     if hasattr(values, "isna"):  # pandas has marks of its own
         x = np.where(np.asarray(values.isna()).reshape(x.shape), np.array(None), x.astype(object))
-    flat = [value.item() if isinstance(value, np.generic) and value.dtype.kind != "M" else value for value in x.ravel().tolist()]
+    flat = [
+        value.item() if isinstance(value, np.generic) and value.dtype.kind != "M" else value
+        for value in x.ravel().tolist()
+    ]
     flat = [value.astype("datetime64[us]").item() if isinstance(value, np.datetime64) else value for value in flat]
     return np.array(convert_cells(flat, column), object if as_strings else float).reshape(x.shape)
 
@@ -174,7 +203,9 @@ def _column_array(values: Any, column: ServedColumn, axes: int, as_strings: bool
 def _numeric_array(argument_name: str, value: Any) -> Array:
     first = value[0] if isinstance(value, list | tuple) and value else value
     if isinstance(first, str | bytes | os.PathLike):
-        raise ConfigError(f"{argument_name}: expected an array of numbers, got {type(first).__name__}; {HOW_TO_DECLARE}")
+        raise ConfigError(
+            f"{argument_name}: expected an array of numbers, got {type(first).__name__}; {HOW_TO_DECLARE}"
+        )
     try:
         x = np.asarray(value.detach().cpu() if hasattr(value, "detach") else value)
         x = x.astype(float) if x.dtype == object else x
@@ -196,7 +227,11 @@ def predict(model: ServedModel, arrays: list[Array], id: str, deadline_s: float,
     """Ask about the arrays of all inputs. deadline_s: of each request. version: 0 = that which answers. Errors of `InferenceClient.infer`."""
     replies, expected = [], model.signature_of(version) if version else model.signature
     is_media = expected.takes_media and arrays[0].dtype == object
-    requests = media_requests(arrays[0], expected) if is_media else (iter([inputs]) for inputs in _split_into_requests(arrays, expected))
+    requests = (
+        media_requests(arrays[0], expected)
+        if is_media
+        else (iter([inputs]) for inputs in _split_into_requests(arrays, expected))
+    )
     for index, encodings in enumerate(requests):
         inputs, request_args = next(encodings), (f"{id}-{index}" if id and index else id, deadline_s, version)
         try:
@@ -211,9 +246,19 @@ def predict(model: ServedModel, arrays: list[Array], id: str, deadline_s: float,
             and (answering_signature := model.signature_of(version)).declared_input != expected.declared_input
             and answering_signature.takes_files
         ):
-            return predict(model, arrays, id and f"{id}-v{version}", deadline_s, version)  # files may have been decoded for another version
+            return predict(
+                model, arrays, id and f"{id}-v{version}", deadline_s, version
+            )  # files may have been decoded for another version
     signature, nodes = model.signature_of(version), tuple(sorted({node for node, _ in replies}))
-    return Prediction(_join_outputs(replies, signature), tuple(signature.classes), model.route.model, version, nodes, replies[0][1].id, signature)
+    return Prediction(
+        _join_outputs(replies, signature),
+        tuple(signature.classes),
+        model.route.model,
+        version,
+        nodes,
+        replies[0][1].id,
+        signature,
+    )
 
 
 def cast_to_input_type(file: str, x: Array, spec: TensorSpec) -> Array:
@@ -230,7 +275,11 @@ def cast_to_input_type(file: str, x: Array, spec: TensorSpec) -> Array:
 def _split_into_requests(arrays: list[Array], signature: Signature) -> Iterator[list[InferTensor]]:
     parts = [arrays]
     if signature.batches or (signature.takes_single_rows and len({len(x) for x in arrays}) == 1):
-        step = max(1, min(MAX_REQUEST_ROWS, MAX_REQUEST_BYTES // sum(x[:1].nbytes for x in arrays))) if signature.batches else 1
+        step = (
+            max(1, min(MAX_REQUEST_ROWS, MAX_REQUEST_BYTES // sum(x[:1].nbytes for x in arrays)))
+            if signature.batches
+            else 1
+        )
         parts = [[x[start : start + step] for x in arrays] for start in range(0, len(arrays[0]), step)]
     for part in parts:
         yield [array_tensor(spec, x) for spec, x in zip(signature.inputs, part, strict=True)]
@@ -243,14 +292,23 @@ def _join_outputs(replies: list[tuple[str, InferAnswer]], signature: Signature) 
         tensors = {tensor.name: tensor for tensor in answer.outputs}
         for spec in signature.outputs:
             if spec.name not in tensors or not shape_matches(tensors[spec.name].shape, spec.shape):
-                raise WireError(f"the answer of {node} does not fit the model's output {spec.name!r}; ask another node with --node")
+                raise WireError(
+                    f"the answer of {node} does not fit the model's output {spec.name!r}; ask another node with --node"
+                )
             parts[spec.name].append(tensor_array(tensors[spec.name]))
     lengths, outputs = signature.length_outputs, {}
     for name, output_parts in parts.items():
         if name in lengths:
-            outputs[name] = _ragged_array([padded[0, : max(0, length[0])] for padded, length in zip(output_parts, parts[lengths[name]], strict=True)])
+            outputs[name] = _ragged_array(
+                [
+                    padded[0, : max(0, length[0])]
+                    for padded, length in zip(output_parts, parts[lengths[name]], strict=True)
+                ]
+            )
         elif name not in lengths.values():
-            outputs[name] = _concatenate_rows(output_parts, signature.batches) if len(output_parts) > 1 else output_parts[0]
+            outputs[name] = (
+                _concatenate_rows(output_parts, signature.batches) if len(output_parts) > 1 else output_parts[0]
+            )
     return outputs
 
 

@@ -25,7 +25,11 @@ from foglearn.registry import push_weights
 
 
 def with_pretrained_base(
-    spec: dict[str, Any], client: Client | None = None, *, push: bool = False, log: Callable[[str], None] = lambda text: None
+    spec: dict[str, Any],
+    client: Client | None = None,
+    *,
+    push: bool = False,
+    log: Callable[[str], None] = lambda text: None,
 ) -> dict[str, Any]:
     """Return a checked job with `model.base`, whose file is then in this machine's cache. A job with another model is returned as it is.
 
@@ -42,7 +46,11 @@ def with_pretrained_base(
     if not is_pretrained(model := spec.get("model", {})) or (section := pretrained_of(model)) is None:
         return spec
     try:
-        source, file = _pull_from_registry(section.source, client) if section.in_registry else _pack_from_source(section.source, push, log)
+        source, file = (
+            _pull_from_registry(section.source, client)
+            if section.in_registry
+            else _pack_from_source(section.source, push, log)
+        )
         description = read_description(base_cache().path(file.digest), source)
     except ConfigError as error:
         raise ConfigError(f"model.source: {error}") from None
@@ -54,7 +62,9 @@ def with_pretrained_base(
     elif overrides:
         raise ConfigError(f"data.image: {source} takes text; remove the section")
     if push and client is not None and not section.in_registry:
-        name = re.sub(r"[^a-z0-9]+", "-", f"base-{source.partition('@')[0].rpartition('/')[2].lower()}")[:32].rstrip("-")
+        name = re.sub(r"[^a-z0-9]+", "-", f"base-{source.partition('@')[0].rpartition('/')[2].lower()}")[:32].rstrip(
+            "-"
+        )
         original_source, source = source, push_weights(client, name, base_cache().path(file.digest)).model
         licence = "" if description.provenance is UNSET else f" (licence: {description.provenance.licence_text})"
         log(f"{original_source} is in the registry as {source}{licence}")
@@ -65,7 +75,9 @@ def with_pretrained_base(
 def _pack_from_source(source: str, for_registry: bool, log: Callable[[str], None]) -> tuple[str, StoredFile]:
     """(the source without any path of this machine, its base)."""
     if not all(map(find_spec, ("torch", "transformers"))):
-        raise ConfigError(f"to fetch {source}, this machine needs transformers and torch: pip install 'foglearn[models]'")
+        raise ConfigError(
+            f"to fetch {source}, this machine needs transformers and torch: pip install 'foglearn[models]'"
+        )
     from fog_learning.models.pretrained.hub import HubCheckpoint
 
     checkpoint = HubCheckpoint(source, log)  # before the slow imports, so that a wrong name fails at once
@@ -77,7 +89,9 @@ def _pack_from_source(source: str, for_registry: bool, log: Callable[[str], None
 
 def _pull_from_registry(source: str, client: Client | None) -> tuple[str, StoredFile]:
     if client is None:
-        raise ConfigError(f"a simulation has no registry with {source}; give the model's name on the hub, or its folder")
+        raise ConfigError(
+            f"a simulation has no registry with {source}; give the model's name on the hub, or its folder"
+        )
     version, cache = client.ask(ReadModel(source)).version, base_cache()
     if not file_matches(cache.path(version.source.digest), version.source):
         cache.delete(version.source.digest)
@@ -93,5 +107,8 @@ def _apply_image_overrides(model_image: ImageInput, overrides: ImageSection) -> 
     return replace(
         model_image,
         size=size,
-        resize=(size[0] * model_image.resize[0] // model_image.size[0], size[1] * model_image.resize[1] // model_image.size[1]),
+        resize=(
+            size[0] * model_image.resize[0] // model_image.size[0],
+            size[1] * model_image.resize[1] // model_image.size[1],
+        ),
     )

@@ -17,7 +17,13 @@ from fog_common.crypto.code_signing import sign_code
 from fog_common.errors import ConfigError
 from fog_common.files.project_archive import is_safe_name, pack
 from fog_common.files.store import stored_file
-from fog_common.wire.files.projects import MAX_NAME_BYTES, MAX_PROJECT_BYTES, MAX_PROJECT_FILES, ShippedProject, entry_point
+from fog_common.wire.files.projects import (
+    MAX_NAME_BYTES,
+    MAX_PROJECT_BYTES,
+    MAX_PROJECT_FILES,
+    ShippedProject,
+    entry_point,
+)
 from foglearn.client import Client
 from foglearn.files import upload
 from foglearn.keys import read_key
@@ -104,12 +110,16 @@ def project_files(folder: Path, log: Log = lambda text: None, section: str = "le
     for name, content in list(files.items()):
         if _PRIVATE_KEY.search(content):
             if name.endswith(".py"):
-                raise ConfigError(f"{folder / name} holds a private key, which is never shipped; remove it, or name the file in {IGNORE_FILE}")
+                raise ConfigError(
+                    f"{folder / name} holds a private key, which is never shipped; remove it, or name the file in {IGNORE_FILE}"
+                )
             log(f"{name} is not shipped: it holds a private key")
             del files[name]
         elif name.endswith(".py"):
             _check_syntax(folder / name, content)
-        elif name.endswith((".yaml", ".yml")) and all(key.search(content) for key in _JOB_KEYS):  # so a sweep over job files is one project
+        elif name.endswith((".yaml", ".yml")) and all(
+            key.search(content) for key in _JOB_KEYS
+        ):  # so a sweep over job files is one project
             del files[name]
     return files
 
@@ -118,7 +128,10 @@ def _file_sizes(folder: Path, log: Log, section: str) -> dict[str, int]:
     """Path -> bytes, without opening any of these files. ConfigError as soon as there are too many."""
     ignore = folder / IGNORE_FILE
     lines = ignore.read_text(encoding="utf-8-sig", errors="replace").splitlines() if ignore.is_file() else []
-    patterns = [*DEFAULT_IGNORE_PATTERNS, *(line.strip() for line in lines if line.strip() and not line.startswith("#"))]
+    patterns = [
+        *DEFAULT_IGNORE_PATTERNS,
+        *(line.strip() for line in lines if line.strip() and not line.startswith("#")),
+    ]
     advice = f"name what the nodes do not need in {ignore}"
     sizes: dict[str, int] = {}
     for name, size in _walk(folder, folder, patterns, log):
@@ -128,10 +141,16 @@ def _file_sizes(folder: Path, log: Log, section: str) -> dict[str, int]:
             )
         sizes[name] = size
         if len(sizes) > MAX_PROJECT_FILES:
-            ((top_folder, _),) = Counter("".join(each.partition("/")[:2]) if "/" in each else "./" for each in sizes).most_common(1)
-            raise ConfigError(f"{section}.project: {folder} has more than {MAX_PROJECT_FILES} files, most of them in {top_folder}; {advice}")
+            ((top_folder, _),) = Counter(
+                "".join(each.partition("/")[:2]) if "/" in each else "./" for each in sizes
+            ).most_common(1)
+            raise ConfigError(
+                f"{section}.project: {folder} has more than {MAX_PROJECT_FILES} files, most of them in {top_folder}; {advice}"
+            )
     if (total := sum(sizes.values())) > MAX_PROJECT_BYTES:
-        largest = ", ".join(f"{name} ({size / 1e6:.1f} MB)" for name, size in Counter(sizes).most_common(LARGEST_FILES_SHOWN))
+        largest = ", ".join(
+            f"{name} ({size / 1e6:.1f} MB)" for name, size in Counter(sizes).most_common(LARGEST_FILES_SHOWN)
+        )
         raise ConfigError(
             f"{section}.project: {folder} has {total / 1e6:.1f} MB, and at most {MAX_PROJECT_BYTES / 1e6:g} MB are shipped. The largest files are "
             f"{largest}; {advice}. Data belongs on the nodes, and weights in the registry (learner.weights)"
@@ -184,4 +203,6 @@ def _check_entry(folder: Path, entry: str, files: dict[str, bytes], section: str
     module = entry.partition(" ")[2].partition(":")[0].replace(".", "/")
     for name in (f"{module}.py", f"{module}/__init__.py"):
         if name not in files and os.path.lexists(folder / name):
-            raise ConfigError(f"{section}: {folder / name} would not be shipped, because it is ignored ({IGNORE_FILE}) or a link out of the folder")
+            raise ConfigError(
+                f"{section}: {folder / name} would not be shipped, because it is ignored ({IGNORE_FILE}) or a link out of the folder"
+            )

@@ -25,7 +25,16 @@ from fog_common.files.store import stored_file
 from fog_common.ids import is_id, validate_id
 from fog_common.wire import tensors
 from fog_common.wire.api.models import ModelPushed, ModelRow, ModelTagged, ModelVersion
-from fog_common.wire.api.requests import ListModels, PushModel, PushModule, PushWeights, ReadModel, ReadPush, RemoveModel, TagModel
+from fog_common.wire.api.requests import (
+    ListModels,
+    PushModel,
+    PushModule,
+    PushWeights,
+    ReadModel,
+    ReadPush,
+    RemoveModel,
+    TagModel,
+)
 from fog_common.wire.data.inputs import Scale
 from fog_common.wire.files.modules import FACTORY_PATTERN, MAX_MODULE_BYTES, ShippedModule
 from fog_common.wire.files.projects import pinned_project
@@ -60,11 +69,14 @@ def read_source(path: Path, factory: str) -> bytes:
     except (SyntaxError, ValueError, RecursionError, MemoryError) as error:
         raise ConfigError(f"{path} is not Python: {error}") from None
     if line := next((node.lineno for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) and node.level), 0):
-        raise ConfigError(f"{path}:{line}: only this file is shipped, so it cannot import its neighbours; copy what it needs into it")
+        raise ConfigError(
+            f"{path}:{line}: only this file is shipped, so it cannot import its neighbours; copy what it needs into it"
+        )
     defined = [symbol.get_name() for symbol in symbols if symbol.is_assigned()]
     if factory not in defined:
         raise ConfigError(
-            f"--factory: {path.name} does not define {factory}" + (f": {unknown_name_message(factory, defined, 'name')}" if defined else "")
+            f"--factory: {path.name} does not define {factory}"
+            + (f": {unknown_name_message(factory, defined, 'name')}" if defined else "")
         )
     return source
 
@@ -129,7 +141,13 @@ class Registry:
         return pushed.model
 
     def push_module(
-        self, file: str | os.PathLike[str], factory: str, name: str = "", *, key: str | os.PathLike[str] | None = None, unsigned: bool = False
+        self,
+        file: str | os.PathLike[str],
+        factory: str,
+        name: str = "",
+        *,
+        key: str | os.PathLike[str] | None = None,
+        unsigned: bool = False,
     ) -> str:
         """Sign a Python file and add it as a version, for the job key `model.module`. The file is not run here.
 
@@ -147,11 +165,20 @@ class Registry:
             ConfigError: The file is not Python or lacks the factory, or the key cannot be read.
         """
         path, key_file = Path(file).expanduser(), key or ("" if unsigned else self._client.settings.signing_key)
-        module, source = signed_module(path, model_name(path, name), factory, Path(key_file) if key_file else None, unsigned)
+        module, source = signed_module(
+            path, model_name(path, name), factory, Path(key_file) if key_file else None, unsigned
+        )
         return push_module(self._client, module, source).model
 
     def pull(
-        self, model: str, folder: str | os.PathLike[str] = ".", *, onnx: bool = False, precision: str = "", blocks: bool = False, node: str = ""
+        self,
+        model: str,
+        folder: str | os.PathLike[str] = ".",
+        *,
+        onnx: bool = False,
+        precision: str = "",
+        blocks: bool = False,
+        node: str = "",
     ) -> builtins.list[Path]:
         """Download a version.
 
@@ -215,7 +242,9 @@ class Registry:
 
 
 def set_tag(client: Client, model: str, tag: str, remove: bool) -> ModelTagged:
-    return client.ask(TagModel(client.ask(ReadModel(model)).version.ref, tag, remove))  # by number, a repeated request means the same
+    return client.ask(
+        TagModel(client.ask(ReadModel(model)).version.ref, tag, remove)
+    )  # by number, a repeated request means the same
 
 
 def model_name(file: Path, requested_name: str) -> str:
@@ -226,7 +255,9 @@ def model_name(file: Path, requested_name: str) -> str:
     return validate_id(requested_name or stem, "--name")
 
 
-def model_source(file: Path, supplied: SuppliedDetails | None = None, log: Callable[[str], None] | None = None) -> Path | bytes:
+def model_source(
+    file: Path, supplied: SuppliedDetails | None = None, log: Callable[[str], None] | None = None
+) -> Path | bytes:
     """What is uploaded for a file: the file itself if it describes its model, otherwise its weights with the card that they lack.
 
     An ONNX file is joined with its external data. note: is told of that, and of what had to be assumed for the card, which is a warning otherwise.
@@ -264,11 +295,15 @@ def _self_contained_onnx(file: Path, log: Callable[[str], None] | None) -> Path 
     if (inlined := inline_external_data(file)) is None:
         return file
     if log is not None:
-        log(f"{file.name} is joined with its external data: {', '.join(inlined[1][:5])}{', …' if inlined[1][5:] else ''}")
+        log(
+            f"{file.name} is joined with its external data: {', '.join(inlined[1][:5])}{', …' if inlined[1][5:] else ''}"
+        )
     return inlined[0]
 
 
-def push_model(client: Client, name: str, source: Path | bytes, on_check: Callable[[], None] = lambda: None) -> ModelPushed:
+def push_model(
+    client: Client, name: str, source: Path | bytes, on_check: Callable[[], None] = lambda: None
+) -> ModelPushed:
     """Upload a model and wait for its version. on_check: called if the coordinator's check takes a while."""
     stored = upload(client, source)
     if (body := client.ask(PushModel(name, stored))).model:
@@ -334,7 +369,9 @@ def push_module(client: Client, module: ShippedModule, source: bytes) -> ModelPu
     return client.ask(PushModule(module.name, module))
 
 
-def pull(client: Client, model: str, out: Path, onnx: bool, precision: str, blocks: bool, node: str) -> tuple[str, list[Path]]:
+def pull(
+    client: Client, model: str, out: Path, onnx: bool, precision: str, blocks: bool, node: str
+) -> tuple[str, list[Path]]:
     """Download a version; returns NAME:N and the files. Arguments as of `Registry.pull`."""
     export_precision: Precision = config.convert(precision or "float32", Precision, key="--precision")  # type: ignore[arg-type]
     version = client.ask(ReadModel(model)).version
@@ -343,7 +380,11 @@ def pull(client: Client, model: str, out: Path, onnx: bool, precision: str, bloc
         return version.ref, [_pull_source(client, version, out / f"{stem}.{version.format}")]
     scale = _node_scale(version, node)
     if export_precision not in version.exports:
-        version = poll(client, ReadModel(version.ref, export_precision), lambda details: export_precision in details.version.exports).version
+        version = poll(
+            client,
+            ReadModel(version.ref, export_precision),
+            lambda details: export_precision in details.version.exports,
+        ).version
     stem = ".".join(filter(None, (stem, precision, node)))
     return version.ref, _pull_export(client, version.exports[export_precision], out / stem, blocks, scale)
 
@@ -373,9 +414,13 @@ def _node_scale(version: ModelVersion, node: str) -> Scale | None:
     if not card.scales:
         return None  # the export fails, and says why
     if not node:
-        raise ConfigError(f"each node of {version.ref} has its own input scaling (data.scale: per_node); name one, as in --node {min(card.scales)}")
+        raise ConfigError(
+            f"each node of {version.ref} has its own input scaling (data.scale: per_node); name one, as in --node {min(card.scales)}"
+        )
     if node not in card.scales:
-        raise ConfigError(f"--node: {version.ref} has no input scaling for {node!r}: {unknown_name_message(node, sorted(card.scales), 'node')}")
+        raise ConfigError(
+            f"--node: {version.ref} has no input scaling for {node!r}: {unknown_name_message(node, sorted(card.scales), 'node')}"
+        )
     if find_spec("onnx") is None:
         raise ConfigError("--node needs the package onnx here: pip install 'foglearn[export]'")
     return card.scales[node]
@@ -402,7 +447,10 @@ def _pull_export(client: Client, export: Export, stem: Path, blocks: bool, scale
             Path(f"{stem}.{position:02}-{re.sub(r'[^A-Za-z0-9_-]', '_', name)}.onnx"): file
             for position, (name, file) in enumerate(export.blocks.items(), 1)
         }
-        files |= {Path(f"{stem}.exit-{re.sub(r'[^A-Za-z0-9_-]', '_', name)}.onnx"): head.file for name, head in export.exits.items()}
+        files |= {
+            Path(f"{stem}.exit-{re.sub(r'[^A-Za-z0-9_-]', '_', name)}.onnx"): head.file
+            for name, head in export.exits.items()
+        }
     for path, file in files.items():
         download(client, file, path)
     if scale is not None:

@@ -46,7 +46,11 @@ class Result:
     def __init__(self, body: JobResult, read: Callable[[str], memoryview], project: str = "") -> None:
         """read: digest -> the bytes of a stored file. project: the folder that the caller has given the job as its Learner's code."""
         digests = [body.digest, *(model.digest for model in body.status.own_models if not body.round)]
-        self._body, self._project, self._files = body, project, {digest: read(digest) for digest in set(digests) if digest}
+        self._body, self._project, self._files = (
+            body,
+            project,
+            {digest: read(digest) for digest in set(digests) if digest},
+        )
         self.job, self.metrics, self.digest, self.version = body.job, body.numbers, body.digest, body.status.version
         self.problems, self.warnings = body.status.problems, body.status.warnings
         self.privacy = body.status.privacy or None
@@ -124,8 +128,12 @@ def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Pat
     folder.mkdir(parents=True, exist_ok=True)
     if content is not None:
         write_atomically(weights, *with_model_card(content, body.model))
-    write_atomically(metrics, json.dumps({"format": FORMAT, **reply_to_json(body)}, indent=1, ensure_ascii=False).encode() + b"\n")
-    personalised_summary = {} if body.round else _write_personalised_models(body, read, content if body.overlaid else None, weights)
+    write_atomically(
+        metrics, json.dumps({"format": FORMAT, **reply_to_json(body)}, indent=1, ensure_ascii=False).encode() + b"\n"
+    )
+    personalised_summary = (
+        {} if body.round else _write_personalised_models(body, read, content if body.overlaid else None, weights)
+    )
     return {
         "job": job,
         "state": body.state,
@@ -136,7 +144,11 @@ def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Pat
         "weights": str(weights) if content is not None else None,
         "weights_bytes": len(content) if content is not None else 0,
         **({"by_node": reply_to_json(body.status.by_node)} if body.status.by_node and not body.round else {}),
-        **({"class_metrics": reply_to_json(body.status.class_metrics)} if body.status.class_metrics and not body.round else {}),
+        **(
+            {"class_metrics": reply_to_json(body.status.class_metrics)}
+            if body.status.class_metrics and not body.round
+            else {}
+        ),
         **({"problems": list(body.status.problems)} if body.status.problems else {}),
         **({"warnings": list(body.status.warnings)} if body.status.warnings else {}),
         **personalised_summary,
@@ -160,11 +172,19 @@ def _write_personalised_models(
             paths[model.node].parent.mkdir(exist_ok=True)
             write_atomically(
                 paths[model.node],
-                pack_personalised_model(body.model, model.node, job_for_group(job, groups[model.slot]).model, read(model.digest), shared_weights),
+                pack_personalised_model(
+                    body.model,
+                    model.node,
+                    job_for_group(job, groups[model.slot]).model,
+                    read(model.digest),
+                    shared_weights,
+                ),
             )
         else:
             paths.pop(model.node).unlink(missing_ok=True)
-    missing = {model.node: MISSING_MODEL_TEXTS[model.lack] for model in body.status.own_models if model.lack is not None}
+    missing = {
+        model.node: MISSING_MODEL_TEXTS[model.lack] for model in body.status.own_models if model.lack is not None
+    }
     return {"own_models": {node: str(path) for node, path in paths.items()}, "without_model": missing}
 
 
@@ -195,7 +215,9 @@ def _download_temporarily(client: Client, digest: str) -> memoryview:
 
 def check_folder(folder: Path) -> None:
     """ConfigError if a file is in the way of --out."""
-    if blocking_file := next((directory for directory in (folder, *folder.parents) if directory.exists() and not directory.is_dir()), None):
+    if blocking_file := next(
+        (directory for directory in (folder, *folder.parents) if directory.exists() and not directory.is_dir()), None
+    ):
         raise ConfigError(f"--out {folder}: {blocking_file} is not a folder")
 
 

@@ -38,7 +38,12 @@ class Settings(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def load_settings(
-    path: str | None = None, *, broker: str | None = None, fleet: str | None = None, user: str | None = None, password_file: str | None = None
+    path: str | None = None,
+    *,
+    broker: str | None = None,
+    fleet: str | None = None,
+    user: str | None = None,
+    password_file: str | None = None,
 ) -> Settings:
     """Settings from options over the configuration file over the defaults. ConfigError if a named file is missing or invalid."""
     file = Path(path).expanduser() if path else config_home() / "fogctl.yaml"
@@ -55,10 +60,20 @@ def load_settings(
         broker_config = replace(broker_config, username=name, password=secret, password_file="")
     elif broker_config.password_file and not broker_config.password:
         broker_config = replace(
-            broker_config, password=_first_line(str(file.parent / Path(broker_config.password_file).expanduser())), password_file=""
+            broker_config,
+            password=_first_line(str(file.parent / Path(broker_config.password_file).expanduser())),
+            password_file="",
         )
-    key = os.environ.get("FOGLEARN_SIGNING_KEY") or (base.signing_key and str(file.parent / Path(base.signing_key).expanduser()))
-    return replace(base, fleet=validate_id(fleet, "--fleet") if fleet is not None else base.fleet, user=name, broker=broker_config, signing_key=key)
+    key = os.environ.get("FOGLEARN_SIGNING_KEY") or (
+        base.signing_key and str(file.parent / Path(base.signing_key).expanduser())
+    )
+    return replace(
+        base,
+        fleet=validate_id(fleet, "--fleet") if fleet is not None else base.fleet,
+        user=name,
+        broker=broker_config,
+        signing_key=key,
+    )
 
 
 def config_home() -> Path:

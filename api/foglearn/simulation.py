@@ -83,7 +83,9 @@ class Run:
             Refused: The job has not kept that round.
         """
         if (found := self._results.get("" if round is None else str(round))) is None:
-            raise Refused(f"{self.status.job} has not kept the model of round {round}; set evaluation.keep_best or evaluation.keep_every")
+            raise Refused(
+                f"{self.status.job} has not kept the model of round {round}; set evaluation.keep_best or evaluation.keep_every"
+            )
         return found
 
 
@@ -134,9 +136,18 @@ def simulate(
     if local and (faults or links != "wifi" or level != "chunk"):
         raise ConfigError("local=True has no links or faults; leave it out, or leave out links, level and faults")
     paths = {"links": links, "topology": topology, "faults": faults}
-    options = {"nodes": nodes, "level": level, "seed": seed, "limit_s": limit_s, "allow_models": allow_models, "local": local}
+    options = {
+        "nodes": nodes,
+        "level": level,
+        "seed": seed,
+        "limit_s": limit_s,
+        "allow_models": allow_models,
+        "local": local,
+    }
     files = {key: os.path.expanduser(path) for key, path in paths.items()}
-    setting = config.convert({"spec": checked_spec(job, name, changes, is_single_site=not topology), **options, **files}, SimSetting)
+    setting = config.convert(
+        {"spec": checked_spec(job, name, changes, is_single_site=not topology), **options, **files}, SimSetting
+    )
     reporter = ProgressReporter(progress, costs=not local)
 
     def on_progress(world: Simulation, closed_rounds: int, rounds: int) -> None:
@@ -148,7 +159,12 @@ def simulate(
     reporter.report(status, final=True)
     project = setting.spec.get("learner", {}).get("project", "")
     results, read = simulated_results(world, status.job)
-    return Run(status, round_records(status, costs=not local), status.metrics, {key: Result(body, read, project) for key, body in results.items()})
+    return Run(
+        status,
+        round_records(status, costs=not local),
+        status.metrics,
+        {key: Result(body, read, project) for key, body in results.items()},
+    )
 
 
 def run_simulation(
@@ -174,7 +190,11 @@ def run_simulation(
         spec["retrain"] = {**spec["retrain"], "model": parent.name}
         parent_options = {"weights": parent.weight_files, "inherited": parent.inputs}
     started_at, job = time.perf_counter(), job_from(spec, "the job")
-    node_profiles = load_shape(Path(setting.topology)) if setting.topology else shape_for(job, setting.nodes or job.nodes.count or DEFAULT_NODES)
+    node_profiles = (
+        load_shape(Path(setting.topology))
+        if setting.topology
+        else shape_for(job, setting.nodes or job.nodes.count or DEFAULT_NODES)
+    )
     check_groups_match_fleet(job, {profile.name: (profile.tier, profile.site) for profile in node_profiles})
     schedule, models = load_schedule(Path(setting.faults)) if setting.faults else None, fleet(setting.links)
     _check_code(job, setting.allow_models)
@@ -188,27 +208,40 @@ def run_simulation(
 
         def make_backend(*arguments: Any, **options: Any) -> tuple[Backend, costs.OpCosts]:
             backend_and_costs = costs.torch_backend(
-                *arguments, **options | parent_options | {"allow_models": setting.allow_models, "try_export": try_export}
+                *arguments,
+                **options | parent_options | {"allow_models": setting.allow_models, "try_export": try_export},
             )
-            if try_export and backend_and_costs[0].examples is not None and not getattr(backend_and_costs[0], "warnings", True):
+            if (
+                try_export
+                and backend_and_costs[0].examples is not None
+                and not getattr(backend_and_costs[0], "warnings", True)
+            ):
                 dry_run_cache.record_pass()
-            exit_stack.callback(getattr(backend_and_costs[0], "close", lambda: None))  # a Learner's process must not wait for the garbage collector
+            exit_stack.callback(
+                getattr(backend_and_costs[0], "close", lambda: None)
+            )  # a Learner's process must not wait for the garbage collector
             return backend_and_costs
 
         if setting.local:
             world = fleet_for(job, node_profiles, make_backend)
             if parent is not None:
                 parent.register(world.coordinator)
-            submit_result(world, job, run_on(world, job, lambda closed_rounds, rounds: on_progress(world, closed_rounds, rounds)))
+            submit_result(
+                world, job, run_on(world, job, lambda closed_rounds, rounds: on_progress(world, closed_rounds, rounds))
+            )
             return world, full_status(world.coordinator, job.name), time.perf_counter() - started_at
-        world = Simulation(node_profiles, models, make_backend, seed=setting.seed, trace=trace, chunk_bytes=CHUNK_BYTES[setting.level])
+        world = Simulation(
+            node_profiles, models, make_backend, seed=setting.seed, trace=trace, chunk_bytes=CHUNK_BYTES[setting.level]
+        )
         world.start(setting.limit_s)
         if parent is not None:
             parent.register(world.coordinator)
         name = world.submit(spec, after_s=0.0)
         if schedule is not None:
             world.inject(schedule)
-        world.run(name, setting.limit_s, on_progress=lambda closed_rounds, rounds: on_progress(world, closed_rounds, rounds))
+        world.run(
+            name, setting.limit_s, on_progress=lambda closed_rounds, rounds: on_progress(world, closed_rounds, rounds)
+        )
     status = full_status(world.coordinator, name)
     if status.state not in ENDED_STATES:
         raise TimedOut(f"{name} is {status.state} after {setting.limit_s:g} simulated seconds: {status.line}")
@@ -238,14 +271,18 @@ def _check_code(job: JobFile, allowed: Sequence[str]) -> None:
             )
     for key, factory in factories.items():
         if factory and not is_factory_allowed(factory, allowed):
-            raise Refused(f"{key}: {factory} is code that would run here; if you trust it, allow it: --allow-model {factory.partition(':')[0]}")
+            raise Refused(
+                f"{key}: {factory} is code that would run here; if you trust it, allow it: --allow-model {factory.partition(':')[0]}"
+            )
 
 
 def simulated_results(world: Simulation, job: str) -> tuple[dict[str, JobResult], Callable[[str], memoryview]]:
     """The results of a finished job by round ('' for the last, a number, or 'best'), and the function that reads their files by digest."""
     assert world.coordinator.core is not None
     files, entry = world.coordinator.files.contents, world.coordinator.core.job_table[job]
-    results = {key: world.coordinator.ask(FetchResult(job, key)) for key in ("", *map(str, sorted(entry.job.kept_digests)))}
+    results = {
+        key: world.coordinator.ask(FetchResult(job, key)) for key in ("", *map(str, sorted(entry.job.kept_digests)))
+    }
     if entry.file.evaluation.keep_best:
         with contextlib.suppress(FogError):  # no round may have been evaluated
             results["best"] = world.coordinator.ask(FetchResult(job, "best"))

@@ -50,7 +50,11 @@ def _ineffective_key_warnings(client: Client, spec: dict[str, Any], name: str) -
 
     try:
         job = job_from(spec)
-        return flat_tree_warnings(job, {task.role for task in client.ask(ReadJob(name)).tasks}) if has_cluster_head_keys(job) else []
+        return (
+            flat_tree_warnings(job, {task.role for task in client.ask(ReadJob(name)).tasks})
+            if has_cluster_head_keys(job)
+            else []
+        )
     except FogError:  # the job is submitted all the same, and its status has these warnings
         return []
 
@@ -60,7 +64,9 @@ def plan(client: Client, spec: dict[str, Any]) -> DryRun:
     return client.ask(PlanJob(_with_pretrained_base(client, spec)))
 
 
-def start_serving(client: Client, spec: dict[str, Any], log: Log = lambda text: None, timeout_s: float | None = None) -> JobSubmitted:
+def start_serving(
+    client: Client, spec: dict[str, Any], log: Log = lambda text: None, timeout_s: float | None = None
+) -> JobSubmitted:
     """Submit a checked job that serves, whose version a node exports first if it has to. Refused if no node could take it now."""
     from foglearn.exporting import ensure_export
 
@@ -73,4 +79,8 @@ def start_serving(client: Client, spec: dict[str, Any], log: Log = lambda text: 
 
 def serving_job(model: str) -> dict[str, Any]:
     """The least job that serves a version of the registry. ConfigError if the text cannot name one."""
-    return {"name": f"serve-{split_reference(model)[0]}"[:32], "method": {"name": "serve"}, "model": {"registry": model}}
+    return {
+        "name": f"serve-{split_reference(model)[0]}"[:32],
+        "method": {"name": "serve"},
+        "model": {"registry": model},
+    }

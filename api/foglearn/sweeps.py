@@ -80,7 +80,9 @@ class SweepRun(msgspec.Struct, frozen=True, kw_only=True):
         """Return the run as a flat dict, a row for `pandas.DataFrame`."""
         fields = {name: getattr(self, name) for name in ("rounds", "wall_s", "sent_bytes", "digest", "job", "error")}
         leading_columns = {**self.values, "seed": self.seed}
-        return leading_columns | self.metrics | leading_columns | fields  # a node names the metrics, so they cannot replace a field
+        return (
+            leading_columns | self.metrics | leading_columns | fields
+        )  # a node names the metrics, so they cannot replace a field
 
 
 def sweep(
@@ -126,7 +128,9 @@ def sweep(
         Refused: A worker has other source code.
         JobFailed: The executor broke, or a run's process died twice.
     """
-    METHODS.allow(methods := load_settings(os.environ.get("FOGLEARN_CONFIG")).methods if methods is None else tuple(methods))
+    METHODS.allow(
+        methods := load_settings(os.environ.get("FOGLEARN_CONFIG")).methods if methods is None else tuple(methods)
+    )
     if parallel < 1 or (executor is not None and parallel > 1):
         raise ConfigError("parallel: expected 1 or more processes, and no executor beside them")
     if local and links != "wifi":
@@ -136,7 +140,9 @@ def sweep(
     options: dict[str, Any] = {"spec": {}, "nodes": nodes, "allow_models": allow_models, "local": local}
     setting, code_digest = config.convert(options | files, SimSetting), cache(_code_digest)
     calls = [
-        partial(_simulate, replace(setting, spec=spec, seed=index % seeds), methods, code_digest(_project_folders(spec)))
+        partial(
+            _simulate, replace(setting, spec=spec, seed=index % seeds), methods, code_digest(_project_folders(spec))
+        )
         for index, (_, spec) in enumerate(points)
     ]
     try:
@@ -158,13 +164,21 @@ def sweep(
 
 
 def sweep_on_fleet(
-    client: Client, points: Sequence[GridPoint], parallel: int = 1, fresh: bool = False, progress: OnProgress | None = None
+    client: Client,
+    points: Sequence[GridPoint],
+    parallel: int = 1,
+    fresh: bool = False,
+    progress: OnProgress | None = None,
 ) -> list[SweepRun]:
     """Run the points as jobs, `parallel` at a time. A job's name follows from its content, so a second call finds the jobs of the first."""
     if parallel < 1:
         raise ConfigError("parallel: expected 1 or more jobs")
     states = {job.name: job for job in reversed(ask_with_retry(client, ListJobs()).jobs)}
-    job_by_name = {name: job.job for name, job in states.items() if job.state not in (ENDED_STATES if fresh else (FAILED, CANCELLED))}
+    job_by_name = {
+        name: job.job
+        for name, job in states.items()
+        if job.state not in (ENDED_STATES if fresh else (FAILED, CANCELLED))
+    }
     existing_jobs, project_digest = set(job_by_name.values()), cache(_project_digest)
     waiting, running, runs = deque(points), deque[tuple[GridPoint, str]](), list[SweepRun]()
     while waiting or running:
@@ -189,7 +203,11 @@ def sweep_on_fleet(
 
 
 def grid_points(
-    job: JobSource, grid: Mapping[str, Iterable[Any]] | None, seeds: int, changes: Mapping[str, Any] | None, is_single_site: bool = False
+    job: JobSource,
+    grid: Mapping[str, Iterable[Any]] | None,
+    seeds: int,
+    changes: Mapping[str, Any] | None,
+    is_single_site: bool = False,
 ) -> list[GridPoint]:
     """All runs, checked before any begins, with the seeds of a combination side by side. ConfigError."""
     axes = {}
@@ -228,7 +246,12 @@ def _simulate(setting: SimSetting, methods: tuple[str, ...], expected_digest: st
 
 def _finished_run(status: JobStatus, digest: str) -> SweepRun:
     return SweepRun(
-        metrics=status.metrics, headline=status.headline, rounds=status.round, wall_s=status.wall_s, sent_bytes=status.bytes.total, digest=digest
+        metrics=status.metrics,
+        headline=status.headline,
+        rounds=status.round,
+        wall_s=status.wall_s,
+        sent_bytes=status.bytes.total,
+        digest=digest,
     )
 
 
@@ -237,7 +260,9 @@ def _project_folders(spec: dict[str, Any]) -> tuple[str, ...]:
 
 
 def _project_digest(folders: tuple[str, ...]) -> str:
-    return blake3(msgspec.msgpack.encode([project_files(Path(folder)) for folder in folders], order="sorted")).hexdigest()
+    return blake3(
+        msgspec.msgpack.encode([project_files(Path(folder)) for folder in folders], order="sorted")
+    ).hexdigest()
 
 
 @cache
@@ -251,7 +276,9 @@ def _code_digest(projects: tuple[str, ...]) -> str:
 
 def _input_files(setting: SimSetting, points: Sequence[GridPoint]) -> list[Path]:
     """Files whose change outdates the kept runs: the data, allowed modules, and every file that the jobs name."""
-    modules = (find_spec(name.partition(".")[0]) for name in setting.allow_models if name.partition(".")[0].isidentifier())
+    modules = (
+        find_spec(name.partition(".")[0]) for name in setting.allow_models if name.partition(".")[0].isidentifier()
+    )
     named_paths = {
         setting.links,
         setting.topology,

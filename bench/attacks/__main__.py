@@ -60,7 +60,9 @@ def fuzz_live(folder: Path, job: str, first_seed: int, seconds: float, attackers
         for attacker_node in attackers:
             remaining_s = seconds
             while remaining_s > 0.0:
-                harness = harness or stack.enter_context(AttackHarness(folder / f"{job}-{seed}", JOBS[job], **SHORT_TIMEOUT_OPTIONS))
+                harness = harness or stack.enter_context(
+                    AttackHarness(folder / f"{job}-{seed}", JOBS[job], **SHORT_TIMEOUT_OPTIONS)
+                )
                 corpus, started_at = record_corpus(harness, attacker_node), time.monotonic()
                 seed, harm = send_batches(harness, corpus, attacker_node, seed, started_at + remaining_s)
                 remaining_s -= time.monotonic() - started_at
@@ -72,7 +74,9 @@ def fuzz_live(folder: Path, job: str, first_seed: int, seconds: float, attackers
     sys.stdout.write(f"{job}: {(seed - first_seed) * MESSAGES_PER_BATCH} messages, seeds {first_seed} to {seed - 1}\n")
 
 
-def send_batches(harness: AttackHarness, corpus: Corpus, attacker_node: str, seed: int, deadline: float) -> tuple[int, str]:
+def send_batches(
+    harness: AttackHarness, corpus: Corpus, attacker_node: str, seed: int, deadline: float
+) -> tuple[int, str]:
     """One volley after another until that time or until there is harm; returns the next seed and the harm."""
     harm = ""
     with contextlib.ExitStack() as stack:
@@ -86,7 +90,9 @@ def send_batches(harness: AttackHarness, corpus: Corpus, attacker_node: str, see
                 with contextlib.suppress(ValueError):
                     attacker.publish(
                         topic_with_sender(recorded_message.topic, attacker_node),
-                        mutate_payload(rng, rewrite_sender(attacker_node, recorded_message.payload, own_frame, sequence)),
+                        mutate_payload(
+                            rng, rewrite_sender(attacker_node, recorded_message.payload, own_frame, sequence)
+                        ),
                     )
             if not attacker.connected:  # the broker throws out who sends too much: he comes again
                 attacker = stack.enter_context(harness.attacker(attacker_node))
@@ -115,13 +121,20 @@ def record_corpus(harness: AttackHarness, attacker_node: str) -> Corpus:
             route = topics.parse(received.topic)
         except WireError:
             return False
-        return received.payload != b"" and route.plane != "ctl" and route.sender not in excluded_senders and not route.kind.startswith("reply")
+        return (
+            received.payload != b""
+            and route.plane != "ctl"
+            and route.sender not in excluded_senders
+            and not route.kind.startswith("reply")
+        )
 
     harness.wait_for_round_after(harness.status()["round"] + 5)
     return Corpus(received for received in harness.watcher.captured.copy() if is_usable(received))
 
 
-def run_campaign(folder: Path, seconds: float, seed: int, kinds: tuple[str, ...] = ATTACK_KINDS, jobs: tuple[str, ...] = tuple(JOBS)) -> list[str]:
+def run_campaign(
+    folder: Path, seconds: float, seed: int, kinds: tuple[str, ...] = ATTACK_KINDS, jobs: tuple[str, ...] = tuple(JOBS)
+) -> list[str]:
     """All that broke. The kinds share the time, and the jobs that of the live ones. seconds: without the starts of fleets."""
     seconds_per_kind, attackers = seconds / len(kinds), tuple(node for kind, node in ATTACKERS.items() if kind in kinds)
     runs = [fuzz_simulated(seed, seconds_per_kind)] if "simulated" in kinds else []
@@ -138,13 +151,19 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.attacks", description=str(__doc__).splitlines()[0])
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--seed", type=int, default=None, help="of the first volley; drawn if it is not given")
-    parser.add_argument("--only", default=",".join(ATTACK_KINDS), help="kinds, which share the time, separated by commas")
-    parser.add_argument("--jobs", default=",".join(JOBS), help="honest jobs, each with a live fleet of its own, separated by commas")
+    parser.add_argument(
+        "--only", default=",".join(ATTACK_KINDS), help="kinds, which share the time, separated by commas"
+    )
+    parser.add_argument(
+        "--jobs", default=",".join(JOBS), help="honest jobs, each with a live fleet of its own, separated by commas"
+    )
     options = parser.parse_args(arguments)
     seed = random.SystemRandom().randrange(1_000_000) if options.seed is None else options.seed
     sys.stdout.write(f"first seed {seed}\n")
     with tempfile.TemporaryDirectory(prefix="foglearn-attacks-") as folder:
-        findings = run_campaign(Path(folder), 60 * options.minutes, seed, tuple(options.only.split(",")), tuple(options.jobs.split(",")))
+        findings = run_campaign(
+            Path(folder), 60 * options.minutes, seed, tuple(options.only.split(",")), tuple(options.jobs.split(","))
+        )
     sys.stdout.write(f"{len(findings)} harmful volleys\n")
     return 1 if findings else 0
 

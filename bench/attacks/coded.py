@@ -20,7 +20,10 @@ from fog_sim.world import Simulation
 
 HOSTILE_TASK: Final = "trainer-0"
 COMPRESSION_SECTIONS: Final = (
-    *({"up": up} for up in ({"ternary": 0.1}, {"topk": 0.1}, {"quantize": 4}, {"quantize": 1}, {"lowrank": 2}, "float16", "sign")),
+    *(
+        {"up": up}
+        for up in ({"ternary": 0.1}, {"topk": 0.1}, {"quantize": 4}, {"quantize": 1}, {"lowrank": 2}, "float16", "sign")
+    ),
     {"up": {"tcs": 0.2}, "down": "union"},
 )
 ROUNDS: Final = 6
@@ -34,7 +37,9 @@ class ForgingBackend(VectorOracle):
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if task == HOSTILE_TASK and op == "code_update":
-            inputs = {name: value for name, value in inputs.items() if not name.startswith("back")}  # its own forgeries would stop it
+            inputs = {
+                name: value for name, value in inputs.items() if not name.startswith("back")
+            }  # its own forgeries would stop it
         outputs, metrics = super().run(op, task, inputs, params)
         if task == HOSTILE_TASK and op == "code_update":
             outputs["coded"] = self._forge_update(outputs["coded"])
@@ -51,7 +56,13 @@ class ForgingBackend(VectorOracle):
                 return Arrays({**honest_update, BUFFER_NAME: np.full(rng.choice((2, 3)), np.nan, np.float32)})
             case 3:
                 return Arrays({PAYLOAD_TENSOR: honest_update[PAYLOAD_TENSOR][: rng.randrange(4)]})
-        return Arrays({PAYLOAD_TENSOR: np.frombuffer(corrupt_bytes(rng, honest_update[PAYLOAD_TENSOR].tobytes(), rng.randrange(1, 4)), np.uint8)})
+        return Arrays(
+            {
+                PAYLOAD_TENSOR: np.frombuffer(
+                    corrupt_bytes(rng, honest_update[PAYLOAD_TENSOR].tobytes(), rng.randrange(1, 4)), np.uint8
+                )
+            }
+        )
 
 
 def run_with_forged_updates(seed: int) -> list[str]:
@@ -67,8 +78,14 @@ def run_with_forged_updates(seed: int) -> list[str]:
     status = simulation.run(job, TIMEOUT_S)
     if status["state"] != "finished":
         return [f"{section}, {rule}: {status['state']} after {TIMEOUT_S:g} s: {status['line']}"]
-    harm = [f"round {record['round']} lacks honest slots: {record['absent']}" for record in status["history"] if {*record["absent"]} - {0}]
-    max_weight = max(float(np.abs(tensor).max()) for tensor in Arrays.decode(simulation.coordinator.results[job]).values())
+    harm = [
+        f"round {record['round']} lacks honest slots: {record['absent']}"
+        for record in status["history"]
+        if {*record["absent"]} - {0}
+    ]
+    max_weight = max(
+        float(np.abs(tensor).max()) for tensor in Arrays.decode(simulation.coordinator.results[job]).values()
+    )
     if not max_weight < (10.0 if rule == "clipped" else np.inf):
         harm.append(f"a final weight is {max_weight:g}")
     return [f"{section}, {rule}: {text}" for text in harm]

@@ -38,7 +38,10 @@ _TREE: Final = {"parents": {MEMBER: HONEST_NODES[0]}}
 JOBS: Final[dict[str, dict[str, Any]]] = {
     "fedavg": {"method": {"name": "fedavg"}},
     "fog-vertical": {"method": {"name": "fog", "mode": "vertical"}, "topology": _TREE},
-    "fog-d2d": {"method": {"name": "fog", "mode": "d2d", "consensus": {"shrink": 1e-9, "stall_s": 5.0}}, "topology": _TREE},
+    "fog-d2d": {
+        "method": {"name": "fog", "mode": "d2d", "consensus": {"shrink": 1e-9, "stall_s": 5.0}},
+        "topology": _TREE,
+    },
 }
 """Sections of the job files of honest jobs, by name. A consensus that lost a link needs many turns until the stand-in's numbers are exact."""
 
@@ -50,7 +53,9 @@ class GuardedFleet(LocalFleet):
         """spare: start SPARE as well."""
         super().__init__(folder, 0, broker="mosquitto", backend=backend, log_level="INFO", **options)
         self.agents = [MEMBER, *HONEST_NODES, *([SPARE_CLOUD_NODE] if spare else [])]
-        self._config_folder = tempfile.TemporaryDirectory(prefix="foglearn-lan-")  # not in `folder`, which may be closed to mosquitto's own user
+        self._config_folder = tempfile.TemporaryDirectory(
+            prefix="foglearn-lan-"
+        )  # not in `folder`, which may be closed to mosquitto's own user
         os.chmod(self._config_folder.name, 0o755)
         self.lan = Path(self._config_folder.name) / "lan"
         self.passwords: dict[str, str] = {}
@@ -67,7 +72,9 @@ class GuardedFleet(LocalFleet):
         port = port or free_port()
         if not self.lan.exists():
             self._run_broker_init(port)
-        return Broker.start("mosquitto", port, (self.lan / "mosquitto.conf").read_text(), self.folder / "broker.log", listener=False)
+        return Broker.start(
+            "mosquitto", port, (self.lan / "mosquitto.conf").read_text(), self.folder / "broker.log", listener=False
+        )
 
     def _run_broker_init(self, port: int) -> None:
         nodes = [f"{node}:edge:home" for node in (MEMBER, *HONEST_NODES, OUTSIDER)] + [
@@ -90,7 +97,8 @@ class GuardedFleet(LocalFleet):
         acl_file = self.lan / "acl"
         acl_file.write_text(acl_file.read_text() + f"\nuser {WATCHER_USER}\ntopic read fog/v1/#\n")
         self.passwords = {WATCHER_USER: secret} | {
-            node: self._generated_config(node)["broker"]["password"] for node in (MEMBER, *HONEST_NODES, OUTSIDER, CLOUD_NODE, SPARE_CLOUD_NODE)
+            node: self._generated_config(node)["broker"]["password"]
+            for node in (MEMBER, *HONEST_NODES, OUTSIDER, CLOUD_NODE, SPARE_CLOUD_NODE)
         }
 
     def _generated_config(self, name: str) -> dict[str, Any]:
@@ -117,7 +125,10 @@ class GuardedFleet(LocalFleet):
 
     def pids_by_node(self) -> dict[str, tuple[int, ...]]:
         """Process ids of every daemon and its workers, by node: the same before and after an attack that ended none."""
-        return {name: (process.pid, *(self.workers_of(name) if name != "coordinator" else ())) for name, process in self.processes.items()}
+        return {
+            name: (process.pid, *(self.workers_of(name) if name != "coordinator" else ()))
+            for name, process in self.processes.items()
+        }
 
     def exited_daemons(self) -> list[str]:
         """Names of daemons that ended by themselves."""
@@ -127,14 +138,22 @@ class GuardedFleet(LocalFleet):
         """Resident MB of every daemon, worker (`nb worker`) and the broker."""
         assert self.broker is not None
         pids = {name: [process.pid] for name, process in self.processes.items()} | {"broker": [self.broker.pid]}
-        pids |= {f"{name} worker": self.workers_of(name) for name in (CLOUD_NODE, *self.agents) if name in self.processes}
+        pids |= {
+            f"{name} worker": self.workers_of(name) for name in (CLOUD_NODE, *self.agents) if name in self.processes
+        }
         return {name: sum(map(_resident_mb, process_pids)) for name, process_pids in pids.items()}
 
     def forced_disconnects(self, log_offset: int = 0) -> list[str]:
         """Lines of the broker's log, behind that number of characters, about connections that it ended because of what they sent, or lost to
         another one with the same id; of nodes and coordinator, not of attackers."""
-        disconnect_pattern = re.compile(r"malformed|protocol error|already connected|disconnecting client|exceeded|Bad socket", re.IGNORECASE)
-        return [line for line in self.log("broker")[log_offset:].splitlines() if disconnect_pattern.search(line) and "attacker" not in line]
+        disconnect_pattern = re.compile(
+            r"malformed|protocol error|already connected|disconnecting client|exceeded|Bad socket", re.IGNORECASE
+        )
+        return [
+            line
+            for line in self.log("broker")[log_offset:].splitlines()
+            if disconnect_pattern.search(line) and "attacker" not in line
+        ]
 
     def job(self, **options: Any) -> dict[str, Any]:
         """A job of the three members, of small rounds: quorum 1, no deadline, so that its weights follow from its number of rounds."""

@@ -55,7 +55,9 @@ class Frame:
 
     def bytes(self) -> bytes:
         names = FRAME_TYPES[self.tag].__struct_fields__
-        return wrap_in_frame(msgspec.msgpack.encode([self.tag, *(self.fields[name] for name in names if name in self.fields)]))
+        return wrap_in_frame(
+            msgspec.msgpack.encode([self.tag, *(self.fields[name] for name in names if name in self.fields)])
+        )
 
 
 def rewrite_sender(node: str, payload: bytes, own_frame: Frame | None, sequence: int) -> bytes:
@@ -80,7 +82,9 @@ def rewrite_sender(node: str, payload: bytes, own_frame: Frame | None, sequence:
 
 def make_chunk(incarnation: int, number: int, index: int, total: int, content: bytes) -> bytes:
     """A slice of a blob that was offered. incarnation: of the offer."""
-    return frames.encode_chunk(frames.Chunk(32, incarnation, number, index, total), memoryview(content), zlib.crc32(content))
+    return frames.encode_chunk(
+        frames.Chunk(32, incarnation, number, index, total), memoryview(content), zlib.crc32(content)
+    )
 
 
 def decode_message(payload: bytes) -> dict[str, Any]:

@@ -54,7 +54,9 @@ class AttackHarness:
             self._stack = self._stack.pop_all()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         self._stack.close()
 
     # -- the honest job --------------------------------------------------------------------------
@@ -66,7 +68,10 @@ class AttackHarness:
             with contextlib.suppress(FogError):  # it has ended
                 self.client.request("job.cancel", job=self.job)
         self._sequence += 1
-        self.job = submit(self.client, self.fleet.job(**{"name": f"honest-{self._sequence}", "train": {"rounds": 1_000_000}, **self._sections}))
+        self.job = submit(
+            self.client,
+            self.fleet.job(**{"name": f"honest-{self._sequence}", "train": {"rounds": 1_000_000}, **self._sections}),
+        )
         self.kind = f"{topics.BULK}~{self.job}"
         self.job_is_over, self._checked_round, self._expected_weight = False, 0, 0
         self.wait_for_round_after(3)
@@ -103,19 +108,27 @@ class AttackHarness:
             if frame := self._matching_frame(received, sender, message_type):
                 return frame
         received = self.watcher.wait_for_message(
-            f"a message of {sender}", lambda received: self._matching_frame(received, sender, message_type) is not None, after
+            f"a message of {sender}",
+            lambda received: self._matching_frame(received, sender, message_type) is not None,
+            after,
         )
         return Frame.from_payload(received.payload)
 
     def frame_as_trainer(self, node: str) -> Frame:
         """A letter of that node's trainer, as it would say it now. For a node that has said nothing forged yet."""
-        return self.recorded_frame(node).with_fields(sender=self.task_on(node)["task"], view=self.recorded_frame(self.root)["view"])
+        return self.recorded_frame(node).with_fields(
+            sender=self.task_on(node)["task"], view=self.recorded_frame(self.root)["view"]
+        )
 
     def _matching_frame(self, received: CapturedMessage, sender: str, message_type: str) -> Frame | None:
         if not received.topic.endswith(f"/{sender}/{self.kind}") or received.payload[:1] != b"\xf6":
             return None
         frame = Frame.from_payload(received.payload)
-        return frame if frame.tag == "offer" and frame["body"] and (not message_type or frame.body["type"] == message_type) else None
+        return (
+            frame
+            if frame.tag == "offer" and frame["body"] and (not message_type or frame.body["type"] == message_type)
+            else None
+        )
 
     def forge_frame(self, node: str, body: Any, **fields: Any) -> Frame:
         """A letter of its own in place of a recorded one of `node`: no blobs, a stream of its own, all else as it was."""
@@ -133,7 +146,9 @@ class AttackHarness:
             )
 
         recorded = next((received for received in reversed(self.watcher.captured.copy()) if is_match(received)), None)
-        return decode_message((recorded or self.watcher.wait_for_message(f"{message_type} of {node}", is_match)).payload)
+        return decode_message(
+            (recorded or self.watcher.wait_for_message(f"{message_type} of {node}", is_match)).payload
+        )
 
     def announce_fake_node(self, attacker: RawMqttClient, **profile: Any) -> None:
         """Let a node without an agent announce itself as if it had one. profile: in place of what an honest node says of itself."""
@@ -144,7 +159,9 @@ class AttackHarness:
             topics.PRESENCE.format(fleet="main", node=attacker.user),
             pack(self.recorded_control_message(MEMBER, "Presence") | identity | {"online": True}),
         )
-        self.send_to_coordinator(attacker, announce, self.recorded_control_message(MEMBER, "Heartbeat") | identity | {"workers": []})
+        self.send_to_coordinator(
+            attacker, announce, self.recorded_control_message(MEMBER, "Heartbeat") | identity | {"workers": []}
+        )
 
     def send_to_coordinator(self, attacker: RawMqttClient, *messages: Any) -> None:
         """Control messages to the coordinator; it has read them when this returns, or does not answer any more."""
@@ -180,7 +197,9 @@ class AttackHarness:
             problems += self._check_weights(status["round"] - 1)
         except (TimeoutError, FogError) as error:
             problems.append(f"the job does not go on: {error}")
-        if secret and any(secret in received.payload for received in self.watcher.captured[self._baseline_message_count :]):
+        if secret and any(
+            secret in received.payload for received in self.watcher.captured[self._baseline_message_count :]
+        ):
             problems.append("the secret was on the wire")
         return "\n".join([*problems, *self.find_process_harm((*restarted, ignored_node))])
 
@@ -197,7 +216,9 @@ class AttackHarness:
             for line in self.fleet.forced_disconnects(self._baseline_log_offset)
             if not any(f"{name}-" in line or f"{name}_" in line for name in ignored if name)
         ]
-        growth_mb = {name: round(size - self._baseline_memory_mb.get(name, size)) for name, size in self.fleet.memory().items()}
+        growth_mb = {
+            name: round(size - self._baseline_memory_mb.get(name, size)) for name, size in self.fleet.memory().items()
+        }
         return [
             *problems,
             *(f"the broker threw someone out: {line}" for line in lines),
@@ -220,7 +241,9 @@ class AttackHarness:
                     return [
                         f"round {record['round']} behind {self._checked_round}: updates of {_slot_count(record)} slots, {record['examples']} examples"
                     ]
-                self._expected_weight, _ = truth.expected_mean(self._expected_weight, record["round"], members, self._tree(self.tasks[0]["id"]))
+                self._expected_weight, _ = truth.expected_mean(
+                    self._expected_weight, record["round"], members, self._tree(self.tasks[0]["id"])
+                )
                 self._checked_round = record["round"]
         call = self.watcher.wait_for_message(
             f"the call of round {newest_round + 1}",
@@ -241,7 +264,11 @@ class AttackHarness:
 
     def _tree(self, head: str) -> truth.Tree:
         """Slots and clusters below that task."""
-        return tuple(task["slot"] if task["slot"] >= 0 else self._tree(task["id"]) for task in self.tasks if task["parent"] == head)
+        return tuple(
+            task["slot"] if task["slot"] >= 0 else self._tree(task["id"])
+            for task in self.tasks
+            if task["parent"] == head
+        )
 
     def finish(self) -> Mapping[str, Any]:
         """Let the job finish with its present model."""
@@ -257,7 +284,9 @@ class AttackHarness:
     def wait_for_end(self, job: str) -> dict[str, Any]:
         """The job's last status, or the one that it has when patience is over."""
         deadline = time.monotonic() + TIMEOUT_S
-        while (status := self.client.request("job.status", job=job))["state"] not in ENDED_STATES and time.monotonic() < deadline:
+        while (status := self.client.request("job.status", job=job))[
+            "state"
+        ] not in ENDED_STATES and time.monotonic() < deadline:
             time.sleep(0.05)
         return status
 
@@ -273,7 +302,9 @@ class AttackHarness:
                 if worker["job"] == self.job and any(task["round"] >= start_round for task in worker["tasks"])
             ]
 
-        received = self.watcher.wait_for_message(f"a report of {node}", lambda received: bool(worker_reports(received)), len(self.watcher.captured))
+        received = self.watcher.wait_for_message(
+            f"a report of {node}", lambda received: bool(worker_reports(received)), len(self.watcher.captured)
+        )
         return int(worker_reports(received)[0]["received"]["cast"])
 
     def restart_broker(self) -> None:

@@ -15,7 +15,21 @@ from bench.attacks.forging import HEADER_BYTES, pack, wrap_in_frame
 from fog_common.errors import WireError
 from fog_common.transfer import frames
 
-EDGE_NUMBERS: Final = (0, -1, 1 << 31, (1 << 53) - 1, 1 << 53, 1 << 62, (1 << 64) - 1, -(1 << 63), math.inf, -math.inf, math.nan, 1e300, 0.5)
+EDGE_NUMBERS: Final = (
+    0,
+    -1,
+    1 << 31,
+    (1 << 53) - 1,
+    1 << 53,
+    1 << 62,
+    (1 << 64) - 1,
+    -(1 << 63),
+    math.inf,
+    -math.inf,
+    math.nan,
+    1e300,
+    0.5,
+)
 EDGE_STRINGS: Final = (
     "",
     "\x01",
@@ -48,7 +62,9 @@ def mutate_value(rng: random.Random, value: Any, times: int = 1) -> Any:
     """A copy with so many parts replaced by others: edges of the same kind, another kind, a part of another place, nonsense nested deeply."""
     for _ in range(times):
         path = _random_path(rng, value)
-        value = _replace_at(value, path, rng.choice(_MUTATORS)(rng, _value_at(value, path), _value_at(value, _random_path(rng, value))))
+        value = _replace_at(
+            value, path, rng.choice(_MUTATORS)(rng, _value_at(value, path), _value_at(value, _random_path(rng, value)))
+        )
     return value
 
 
@@ -63,7 +79,11 @@ def mutate_payload(rng: random.Random, payload: bytes) -> bytes:
         if payload[0] == frames.CHUNK_MAGIC:
             header, content = frames.decode_chunk(payload), corrupt_bytes(rng, payload[frames.CHUNK_HEADER_BYTES :])
             field = rng.choice(header._fields)
-            number = rng.choice((0, 1, getattr(header, field) + 1, (1 << 20) - 1, (1 << 32) - 1)) if field != "window" else rng.randrange(1 << 16)
+            number = (
+                rng.choice((0, 1, getattr(header, field) + 1, (1 << 20) - 1, (1 << 32) - 1))
+                if field != "window"
+                else rng.randrange(1 << 16)
+            )
             return frames.encode_chunk(header._replace(**{field: number}), memoryview(content), zlib.crc32(content))
         if payload[0] != frames.MESSAGE_MAGIC:
             return pack(mutate_value(rng, msgspec.msgpack.decode(payload), rng.randrange(1, 4)))
@@ -73,7 +93,9 @@ def mutate_payload(rng: random.Random, payload: bytes) -> bytes:
         values = msgspec.msgpack.decode(content)
         body_indices = [index for index, part in enumerate(values) if isinstance(part, bytes) and part]
         if body_indices and rng.random() < 0.5:  # what a letter says, in an envelope that is in order
-            values[body_indices[0]] = pack(mutate_value(rng, msgspec.msgpack.decode(values[body_indices[0]]), rng.randrange(1, 4)))
+            values[body_indices[0]] = pack(
+                mutate_value(rng, msgspec.msgpack.decode(values[body_indices[0]]), rng.randrange(1, 4))
+            )
             return wrap_in_frame(pack(values))
         return wrap_in_frame(pack([values[0], *mutate_value(rng, values[1:], rng.randrange(1, 4))]))
     return corrupt_bytes(rng, payload)
@@ -105,7 +127,9 @@ def _mutate_within_type(rng: random.Random, old: Any, other: Any) -> Any:
         case bytes():
             return rng.choice([*EDGE_BYTES, corrupt_bytes(rng, old)])
         case list():
-            times = 30 if any(isinstance(part, bytes | list | dict) for part in old[:1]) else 3000  # lists in lists multiply
+            times = (
+                30 if any(isinstance(part, bytes | list | dict) for part in old[:1]) else 3000
+            )  # lists in lists multiply
             return rng.choice([[], old * 2, old[::-1], old[:1] * times])
         case dict():
             return {key: part for key, part in old.items() if rng.random() < 0.7}

@@ -28,7 +28,13 @@ class RawMqttClient:
     """Connected when it is made; QoS 1 out, so that what `publish` returned from lies in the queues of all who hear it."""
 
     def __init__(
-        self, broker: BrokerConfig, user: str, password: str, client_id: str = "", filters: Sequence[str] = (), persistent_session: bool = False
+        self,
+        broker: BrokerConfig,
+        user: str,
+        password: str,
+        client_id: str = "",
+        filters: Sequence[str] = (),
+        persistent_session: bool = False,
     ) -> None:
         """absent: the broker keeps a session, and messages with QoS 1, while this client is away."""
         self.user = user
@@ -41,7 +47,10 @@ class RawMqttClient:
         self._ready = False
         self._qos = int(persistent_session)
         self._client = paho.Client(
-            CallbackAPIVersion.VERSION2, client_id or f"attacker-{user}-{secrets.token_hex(4)}", not persistent_session, reconnect_on_failure=False
+            CallbackAPIVersion.VERSION2,
+            client_id or f"attacker-{user}-{secrets.token_hex(4)}",
+            not persistent_session,
+            reconnect_on_failure=False,
         )
         self._client.username_pw_set(user, password)
         self._client.on_connect = self._on_connect
@@ -55,7 +64,9 @@ class RawMqttClient:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         self.close()
 
     def close(self) -> None:
@@ -69,11 +80,15 @@ class RawMqttClient:
     def publish(self, topic: str, *payloads: bytes, retain: bool = False) -> None:
         """Publish, and wait until the broker has taken all; what it refuses is lost, as is all after the end of the connection."""
         for start in range(0, len(payloads), 100):
-            for publication in [self._client.publish(topic, payload, 1, retain) for payload in payloads[start : start + 100]]:
+            for publication in [
+                self._client.publish(topic, payload, 1, retain) for payload in payloads[start : start + 100]
+            ]:
                 while self.connected and not publication.is_published():
                     publication.wait_for_publish(0.5)
 
-    def wait_for_message(self, description: str, matches: Callable[[CapturedMessage], bool], after: int = 0) -> CapturedMessage:
+    def wait_for_message(
+        self, description: str, matches: Callable[[CapturedMessage], bool], after: int = 0
+    ) -> CapturedMessage:
         """The first message for which `matches` holds, behind that number of messages; waits for it."""
         position = after
 
@@ -90,7 +105,9 @@ class RawMqttClient:
 
     # -- the connection's thread -----------------------------------------------------------------
 
-    def _on_connect(self, client: paho.Client, data: object, flags: object, reason: ReasonCode, properties: object) -> None:
+    def _on_connect(
+        self, client: paho.Client, data: object, flags: object, reason: ReasonCode, properties: object
+    ) -> None:
         if reason.is_failure:
             with self._changed:
                 self.refusal_reason = str(reason)
@@ -107,10 +124,14 @@ class RawMqttClient:
 
     def _on_message(self, client: paho.Client, data: object, message: paho.MQTTMessage) -> None:
         with self._changed:
-            self.captured.append(CapturedMessage(message.topic, self._wiretap.expand(message.topic, bytes(message.payload))))
+            self.captured.append(
+                CapturedMessage(message.topic, self._wiretap.expand(message.topic, bytes(message.payload)))
+            )
             self._changed.notify_all()
 
-    def _on_disconnect(self, client: paho.Client, data: object, flags: object, reason: ReasonCode, properties: object) -> None:
+    def _on_disconnect(
+        self, client: paho.Client, data: object, flags: object, reason: ReasonCode, properties: object
+    ) -> None:
         with self._changed:
             self.refusal_reason = self.refusal_reason or str(reason)
             self._changed.notify_all()

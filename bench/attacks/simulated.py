@@ -33,7 +33,9 @@ class CleanRun(NamedTuple):
 
 def run_clean(seed: int) -> CleanRun:
     recorded: list[tuple[str, bytes]] = []
-    violations, weights = _run_job(seed, lambda simulation: setattr(simulation.broker, "on_message", lambda *message: recorded.append(message)))
+    violations, weights = _run_job(
+        seed, lambda simulation: setattr(simulation.broker, "on_message", lambda *message: recorded.append(message))
+    )
     assert not violations, violations
     return CleanRun(Corpus(recorded), weights)
 
@@ -59,7 +61,9 @@ def run_attacked(seed: int, clean_run: CleanRun) -> list[str]:
     except Exception as error:  # a core that raises would end its process
         last_frame = traceback.extract_tb(error.__traceback__)[-1]
         return [f"{type(error).__name__}: {str(error)[:200]} ({Path(last_frame.filename).name}:{last_frame.lineno})"]
-    return violations or ([] if weights == clean_run.weights else ["the final weights are not those of the run without the attack"])
+    return violations or (
+        [] if weights == clean_run.weights else ["the final weights are not those of the run without the attack"]
+    )
 
 
 def _run_job(seed: int, prepare: Any) -> tuple[list[str], bytes]:

@@ -50,7 +50,9 @@ MULTI_SOURCE_JOB: Final[dict[str, Any]] = {
     "method": {"name": "fpl", "junction": {"before": "fc2"}, "round_steps": 2, "sources": {"wait_s": 8.0}},
     "nodes": {"select": {"names": [f"agent-{round_number}" for round_number in range(1, AGENTS + 1)]}},
 }
-TEAM_JOB: Final[dict[str, Any]] = {"method": {"name": "marl", "agents": AGENTS, "environment": {"name": "uav", "steps": 4}, "updates": 4}}
+TEAM_JOB: Final[dict[str, Any]] = {
+    "method": {"name": "marl", "agents": AGENTS, "environment": {"name": "uav", "steps": 4}, "updates": 4}
+}
 JOBS: Final = {"star": (STAR_JOB, "server"), "joined": (MULTI_SOURCE_JOB, "junction"), "team": (TEAM_JOB, "mixer")}
 """Case.job -> (its sections, its root)"""
 RESULTS: Final = Path(__file__).parents[1] / "results"
@@ -62,7 +64,9 @@ class CaseRunner:
     def __init__(self, fleet: ChaosFleet, client: Client) -> None:
         self.fleet, self.client = fleet, client
         self._job_count = 0
-        self._reported_rounds: dict[int, tuple[int, int]] = {}  # round -> (updates, examples), as the history of this job said it first
+        self._reported_rounds: dict[
+            int, tuple[int, int]
+        ] = {}  # round -> (updates, examples), as the history of this job said it first
         self._changed_rounds: list[str] = []
 
     def run_case(self, case: Case) -> Outcome:
@@ -83,24 +87,34 @@ class CaseRunner:
         ended_at = time.monotonic()
         violations: list[str] = []
         if status["state"] != "finished":
-            violations.append(f"{status['state']} {RECOVERY_TIMEOUT_S:.0f} s after the last fault: {status['line']}; {status['problems']}")
+            violations.append(
+                f"{status['state']} {RECOVERY_TIMEOUT_S:.0f} s after the last fault: {status['line']}; {status['problems']}"
+            )
             log_tail = [event["text"] for event in self._request_with_retry("job.logs", job=job)["events"]][-12:]
             violations.append(f"its log: {log_tail}")
             violations += [
-                f"worker on {node}: {text}" for node in (CLOUD_NODE, *fleet.agents) if (text := fleet.worker_log(node, job)[-LOG_TAIL_CHARS:])
+                f"worker on {node}: {text}"
+                for node in (CLOUD_NODE, *fleet.agents)
+                if (text := fleet.worker_log(node, job)[-LOG_TAIL_CHARS:])
             ]
             with contextlib.suppress(FogError):
                 client.request("job.cancel", job=job)
         elif case.job == "team":
-            agent_moves = any(fault.kind == "drain" and fault.node != CLOUD_NODE for fault in case.schedule.faults)  # the agent loses its replay
-            violations += truth.team_violations(status, case.rounds) or ([] if agent_moves else truth.team_mismatches(status["history"], spec))
+            agent_moves = any(
+                fault.kind == "drain" and fault.node != CLOUD_NODE for fault in case.schedule.faults
+            )  # the agent loses its replay
+            violations += truth.team_violations(status, case.rounds) or (
+                [] if agent_moves else truth.team_mismatches(status["history"], spec)
+            )
         elif case.job == "joined":
             violations += truth.multi_source_violations(status, case.rounds, MULTI_SOURCE_JOB["method"], SLOTS)
         else:
             violations += truth.star_violations(status, case.rounds, SLOTS)
         violations += self._changed_rounds
         has_all_updates = status["state"] == "finished" and (
-            not truth.team_mismatches(status["history"], spec) if case.job == "team" else truth.has_all_updates(status, SLOTS)
+            not truth.team_mismatches(status["history"], spec)
+            if case.job == "team"
+            else truth.has_all_updates(status, SLOTS)
         )
         try:
             fleet.heal_all(client)
@@ -113,7 +127,15 @@ class CaseRunner:
             else recovery_metrics(watcher.closed_rounds, _middle_round_time(watcher), ended_at)
         )
         return Outcome(
-            case.name, case.seed, case.schedule, status["state"], status["line"], has_all_updates, ended_at - started_at, recovery, tuple(violations)
+            case.name,
+            case.seed,
+            case.schedule,
+            status["state"],
+            status["line"],
+            has_all_updates,
+            ended_at - started_at,
+            recovery,
+            tuple(violations),
         )
 
     # -- parts -----------------------------------------------------------------------------------
@@ -123,7 +145,9 @@ class CaseRunner:
         order = itertools.count()
         started_at = time.monotonic()
         actions = [(started_at + fault.at, next(order), self.fleet.inject, fault) for fault in schedule.faults]
-        actions += [(started_at + fault.at + fault.seconds, next(order), self.fleet.heal, fault) for fault in schedule.faults]
+        actions += [
+            (started_at + fault.at + fault.seconds, next(order), self.fleet.heal, fault) for fault in schedule.faults
+        ]
         heapq.heapify(actions)
         deadline = max((due_at for due_at, *_ in actions), default=started_at) + RECOVERY_TIMEOUT_S
         while time.monotonic() < deadline:
@@ -134,7 +158,9 @@ class CaseRunner:
                 break
             remaining_s = (actions[0][0] if actions else deadline) - time.monotonic()
             if remaining_s <= 0.3:
-                time.sleep(max(0.0, remaining_s))  # a fault falls when it is due: that is the schedule, nothing is waited for
+                time.sleep(
+                    max(0.0, remaining_s)
+                )  # a fault falls when it is due: that is the schedule, nothing is waited for
                 continue
             with contextlib.suppress(Unreachable):  # nobody may be there to answer: that is the test
                 self.client.timeout_s = min(3.0, remaining_s - 0.05)
@@ -179,7 +205,9 @@ class CaseRunner:
     def _wait_for_workers_to_exit(self) -> None:
         """Workers of ended jobs end. FogError names those that do not."""
         deadline = time.monotonic() + 30.0
-        while remaining := {node: pids for node in (CLOUD_NODE, *self.fleet.agents) if (pids := self.fleet.workers_of(node))}:
+        while remaining := {
+            node: pids for node in (CLOUD_NODE, *self.fleet.agents) if (pids := self.fleet.workers_of(node))
+        }:
             if time.monotonic() > deadline:
                 raise FogError(f"workers of ended jobs still run: {remaining}")
             time.sleep(0.05)
@@ -195,7 +223,9 @@ def campaign_cases(first_seed: int, singles: int, mixed: int, only: set[str], te
         yield from (case for case in (team_cases if team else cases)(seed) if not only or case.name in only)
     nodes = [CLOUD_NODE, *(f"agent-{index}" for index in range(1, AGENTS + 1))]
     for seed in () if team else range(first_seed, first_seed + mixed):
-        schedule = random_schedule(seed, nodes, horizon_s=6.0, faults=2 + seed % 3, max_duration_s=8.0, kinds=MIXED_FAULT_KINDS)
+        schedule = random_schedule(
+            seed, nodes, horizon_s=6.0, faults=2 + seed % 3, max_duration_s=8.0, kinds=MIXED_FAULT_KINDS
+        )
         yield Case("mixed", seed, ROUNDS_BY_LENGTH["mixed"], schedule)
 
 
@@ -206,7 +236,9 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--singles", type=int, default=2, help="times that each kind of fault is played and measured")
     parser.add_argument("--mixed", type=int, default=12, help="seeded schedules of two to four faults")
     parser.add_argument("--only", default="", help="kinds, separated by commas")
-    parser.add_argument("--team", action="store_true", help="the faults of a team, whose workers need torch, in place of the others")
+    parser.add_argument(
+        "--team", action="store_true", help="the faults of a team, whose workers need torch, in place of the others"
+    )
     parser.add_argument("--out", type=Path, help="default: results/chaos.json, or results/chaos-team.json")
     parser.add_argument("--keep", type=Path, default=None, help="folder for the fleet's state and logs; kept")
     options = parser.parse_args(arguments)
@@ -222,7 +254,13 @@ def main(arguments: list[str] | None = None) -> int:
         fleet.heal_all(client)
         runner = CaseRunner(fleet, client)
         memory_before = resident_mb_by_process(fleet)
-        for case in campaign_cases(options.first, options.singles, options.mixed, {kind for kind in options.only.split(",") if kind}, options.team):
+        for case in campaign_cases(
+            options.first,
+            options.singles,
+            options.mixed,
+            {kind for kind in options.only.split(",") if kind},
+            options.team,
+        ):
             if time.monotonic() - started_at > 60 * options.minutes:
                 cut_short = True
                 break
@@ -232,14 +270,22 @@ def main(arguments: list[str] | None = None) -> int:
         small_disks, memory_after = fleet.small_disks, resident_mb_by_process(fleet)
     real_s = time.monotonic() - started_at
     options.out.parent.mkdir(parents=True, exist_ok=True)
-    options.out.write_text(json.dumps({"real_s": real_s, "outcomes": [to_builtins(outcome) for outcome in outcomes]}, indent=1) + "\n")
-    sys.stdout.write(report.format_table(outcomes, real_s, small_disks) + report.format_memory(memory_before, memory_after))
+    options.out.write_text(
+        json.dumps({"real_s": real_s, "outcomes": [to_builtins(outcome) for outcome in outcomes]}, indent=1) + "\n"
+    )
+    sys.stdout.write(
+        report.format_table(outcomes, real_s, small_disks) + report.format_memory(memory_before, memory_after)
+    )
     oversized = [name for name, megabytes in memory_after.items() if megabytes > MAX_DAEMON_MB and name != "spawner"]
     if oversized:
         sys.stdout.write(f"VIOLATION more than {MAX_DAEMON_MB:g} MB resident: {', '.join(oversized)}\n")
     if cut_short:
         sys.stdout.write(f"cut short after {options.minutes:g} minutes and {len(outcomes)} schedules\n")
-    return 1 if oversized or (cut_short and len(outcomes) < MIN_SCHEDULES) or any(outcome.violations for outcome in outcomes) else 0
+    return (
+        1
+        if oversized or (cut_short and len(outcomes) < MIN_SCHEDULES) or any(outcome.violations for outcome in outcomes)
+        else 0
+    )
 
 
 if __name__ == "__main__":

@@ -68,7 +68,11 @@ class ChaosFleet(LocalFleet):
                 broker = self.broker_config
                 self.links[name] = self.proxy.link(name, broker.host, broker.port)
                 self.links[name].shape(latency_s=LATENCY_S)
-            config = {**config, "heartbeat_s": HEARTBEAT_S, "broker": {"host": "127.0.0.1", "port": self.links[name].port}}
+            config = {
+                **config,
+                "heartbeat_s": HEARTBEAT_S,
+                "broker": {"host": "127.0.0.1", "port": self.links[name].port},
+            }
         return super()._write_config(name, config)
 
     def spawn(self, name: str, command: list[str], **options: Any) -> None:
@@ -82,7 +86,11 @@ class ChaosFleet(LocalFleet):
     def _prepare_disk(self, folder: Path) -> None:
         folder.mkdir(exist_ok=True)
         if self.small_disks:
-            mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", str(folder)], check=False, capture_output=True)
+            mounted = subprocess.run(
+                ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", str(folder)],
+                check=False,
+                capture_output=True,
+            )
             self.small_disks = mounted.returncode == 0
             if self.small_disks:
                 self._mounts.append(folder)
@@ -97,7 +105,9 @@ class ChaosFleet(LocalFleet):
                 self._signal(self.workers_of(node) if node in self.processes else [], signal.SIGKILL)
             case "kill_agent":
                 self._kill_if_running(node)
-            case "power_loss":  # nobody says goodbye on the wire: the broker finds out by its keepalive, or when the node is back
+            case (
+                "power_loss"
+            ):  # nobody says goodbye on the wire: the broker finds out by its keepalive, or when the node is back
                 self.links[node].black_hole()
                 self._signal(self._agent_and_worker_pids(node), signal.SIGKILL)
                 self._kill_if_running(node)

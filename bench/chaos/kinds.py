@@ -49,7 +49,9 @@ def cases(seed: int) -> list[Case]:
     for name, length, *faults in _star_faults(random.Random(f"live-{seed}")):
         all_cases.append(Case(name, seed, ROUNDS_BY_LENGTH[length], Schedule(list(faults))))
     for name, *faults in _multi_source_faults(random.Random(f"sources-{seed}")):
-        all_cases.append(Case(f"several sources: {name}", seed, ROUNDS_BY_LENGTH["joined"], Schedule(list(faults)), "joined"))
+        all_cases.append(
+            Case(f"several sources: {name}", seed, ROUNDS_BY_LENGTH["joined"], Schedule(list(faults)), "joined")
+        )
     return all_cases
 
 
@@ -71,7 +73,9 @@ def team_cases(seed: int) -> list[Case]:
         "drain of an agent's node": ("drain", agent, 5.0),
     }
     schedules = {name: Schedule([Fault(round(rng.uniform(0.05, 1.0), 3), *fault)]) for name, fault in faults.items()}
-    return [Case(f"team: {name}", seed, ROUNDS_BY_LENGTH["team"], schedule, "team") for name, schedule in schedules.items()]
+    return [
+        Case(f"team: {name}", seed, ROUNDS_BY_LENGTH["team"], schedule, "team") for name, schedule in schedules.items()
+    ]
 
 
 def _star_faults(rng: random.Random) -> list[tuple]:  # type: ignore[type-arg]
@@ -98,7 +102,11 @@ def _star_faults(rng: random.Random) -> list[tuple]:  # type: ignore[type-arg]
         ("SIGTERM of an agent", "", Fault(random_time(), "stop", random_node(), 4.0)),
         ("SIGTERM of the server's agent", "", Fault(random_time(), "stop", CLOUD_NODE, 6.0)),
         ("a node frozen, woken after it was given up", "long", Fault(random_time(), "freeze", random_node(), 15.0)),
-        ("the server's node frozen, woken after it was replaced", "long", Fault(random_time(), "freeze", CLOUD_NODE, 25.0)),
+        (
+            "the server's node frozen, woken after it was replaced",
+            "long",
+            Fault(random_time(), "freeze", CLOUD_NODE, 25.0),
+        ),
         ("disk full at a node", "", Fault(random_time(), "disk_full", random_node(), 3.0)),
         ("disk full at the server's node", "", Fault(random_time(), "disk_full", CLOUD_NODE, 3.0)),
         (
@@ -130,7 +138,12 @@ def _star_faults(rng: random.Random) -> list[tuple]:  # type: ignore[type-arg]
         ("link half open", "", Fault(random_time(), "half_open", random_node(), 3.0)),
         ("link reset", "", Fault(random_time(), "reset", random_node())),
         ("link slow (20 kB/s, 0.25 s)", "", Fault(random_time(), "slow", random_node(), 3.0)),
-        ("offline for long, restarted meanwhile", "long", Fault(0.5, "cut", target_node, 20.0), Fault(8.0, "kill_agent", target_node, 1.0)),
+        (
+            "offline for long, restarted meanwhile",
+            "long",
+            Fault(0.5, "cut", target_node, 20.0),
+            Fault(8.0, "kill_agent", target_node, 1.0),
+        ),
         ("drain of the server's node", "", Fault(random_time(), "drain", CLOUD_NODE, 5.0)),
     ]
 

@@ -28,12 +28,14 @@ class Outcome(Struct, frozen=True):
 
 def format_line(outcome: Outcome, at_s: float) -> str:
     recovery = outcome.figures
-    recovery_text = f"recovered in {recovery.recover_s:.1f} s, {recovery.repeated_rounds} rounds closed again" if recovery else "not measured"
+    recovery_text = (
+        f"recovered in {recovery.recover_s:.1f} s, {recovery.repeated_rounds} rounds closed again"
+        if recovery
+        else "not measured"
+    )
     text = f"[{at_s:5.0f} s] {outcome.name} #{outcome.seed}: {outcome.state} in {outcome.took_s:.1f} s; {recovery_text}{'' if outcome.whole else '; some rounds without all'}"
     for violation in outcome.violations:
-        text += (
-            f"\n    VIOLATION {violation}\n    {[f'{fault.at:g} {fault.kind} {fault.node} {fault.seconds:g}' for fault in outcome.schedule.faults]}"
-        )
+        text += f"\n    VIOLATION {violation}\n    {[f'{fault.at:g} {fault.kind} {fault.node} {fault.seconds:g}' for fault in outcome.schedule.faults]}"
     return text
 
 
@@ -50,8 +52,12 @@ def format_table(outcomes: Sequence[Outcome], real_s: float, small_disks: bool) 
         recovery_times = sorted(outcome.figures.recover_s for outcome in matching if outcome.figures is not None)
         repeated_rounds = sum(outcome.figures.repeated_rounds for outcome in matching if outcome.figures is not None)
         fault_durations = {fault.seconds for outcome in matching for fault in outcome.schedule.faults[:1]}
-        duration_text = f"{fault_durations.pop():g}" if len(fault_durations) == 1 else "0.5–8" if fault_durations else ""
-        median, worst = (f"{statistics.median(recovery_times):.1f}", f"{recovery_times[-1]:.1f}") if recovery_times else ("", "")
+        duration_text = (
+            f"{fault_durations.pop():g}" if len(fault_durations) == 1 else "0.5–8" if fault_durations else ""
+        )
+        median, worst = (
+            (f"{statistics.median(recovery_times):.1f}", f"{recovery_times[-1]:.1f}") if recovery_times else ("", "")
+        )
         lines.append(
             f"| {name} | {duration_text} | {len(matching)} | {median} | {worst} | {repeated_rounds} | {sum(outcome.whole for outcome in matching)} of {len(matching)} |"
         )

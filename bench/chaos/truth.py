@@ -67,7 +67,9 @@ def star_violations(status: Mapping[str, Any], rounds: int, slots: Sequence[int]
     for record in history:
         chosen = slots_with_examples(record["examples"], slots)
         if chosen is None or len(chosen) != record["updates"]:
-            problems.append(f"round {record['round']}: {record['updates']} updates of {record['examples']} examples are no set of slots")
+            problems.append(
+                f"round {record['round']}: {record['updates']} updates of {record['examples']} examples are no set of slots"
+            )
         else:
             members.append((record["round"], chosen))
     if not problems and status["digest"] != expected_digest(members):
@@ -75,9 +77,13 @@ def star_violations(status: Mapping[str, Any], rounds: int, slots: Sequence[int]
     return problems
 
 
-def multi_source_violations(status: Mapping[str, Any], rounds: int, method: Mapping[str, Any], slots: Sequence[int]) -> list[str]:
+def multi_source_violations(
+    status: Mapping[str, Any], rounds: int, method: Mapping[str, Any], slots: Sequence[int]
+) -> list[str]:
     """Of a finished job with one model over several sources. method: its `method` section."""
-    return _round_order_violations(status["history"], rounds) or compare_with_one_process(status["history"], status["digest"], method, slots)
+    return _round_order_violations(status["history"], rounds) or compare_with_one_process(
+        status["history"], status["digest"], method, slots
+    )
 
 
 def team_violations(status: Mapping[str, Any], rounds: int) -> list[str]:
@@ -87,7 +93,9 @@ def team_violations(status: Mapping[str, Any], rounds: int) -> list[str]:
     for record in history:
         updates, transitions = updates + record["updates"], transitions + record["examples"]
         if (reported := (record["updates_so_far"], record["transitions_so_far"])) != (updates, transitions):
-            problems.append(f"round {record['round']} reports {reported} updates and transitions so far, the rounds have {(updates, transitions)}")
+            problems.append(
+                f"round {record['round']} reports {reported} updates and transitions so far, the rounds have {(updates, transitions)}"
+            )
     return problems or ([] if history[-1]["updates"] else ["the last round has no update"])
 
 
@@ -106,7 +114,11 @@ def _fault_free_history(spec: str) -> tuple[RoundRecord, ...]:
 
 def _round_order_violations(history: Sequence[Mapping[str, Any]], rounds: int) -> list[str]:
     round_numbers = [record["round"] for record in history]
-    return [] if round_numbers == list(range(1, rounds + 1)) else [f"closed rounds {round_numbers[:3]}…{round_numbers[-3:]}, expected 1 to {rounds}"]
+    return (
+        []
+        if round_numbers == list(range(1, rounds + 1))
+        else [f"closed rounds {round_numbers[:3]}…{round_numbers[-3:]}, expected 1 to {rounds}"]
+    )
 
 
 def has_all_updates(status: Mapping[str, Any], slots: Sequence[int]) -> bool:

@@ -43,7 +43,9 @@ class CheckpointWatcher:
         self._thread.start()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         self._stop.set()
         self._thread.join()
         self._scan_folders()
@@ -60,7 +62,11 @@ class CheckpointWatcher:
         now = time.monotonic()
         for node, folder in self._folders.items():
             try:
-                entries = [(int(Path(entry.name).stem), entry.stat().st_mtime_ns) for entry in os.scandir(folder) if entry.name.endswith(".save")]
+                entries = [
+                    (int(Path(entry.name).stem), entry.stat().st_mtime_ns)
+                    for entry in os.scandir(folder)
+                    if entry.name.endswith(".save")
+                ]
             except (OSError, ValueError):
                 continue
             for label, written_ns in sorted(entries):
@@ -93,7 +99,9 @@ def recovery_metrics(closed_rounds: list[ClosedRound], fault_at: float, ended_at
     """
     before = [closed for closed in closed_rounds if closed.seen_at < fault_at]
     after = [closed for closed in closed_rounds if fault_at <= closed.seen_at <= ended_at]
-    gaps = sorted(later.seen_at - earlier.seen_at for earlier, later in itertools.pairwise(before) if later.round > earlier.round)
+    gaps = sorted(
+        later.seen_at - earlier.seen_at for earlier, later in itertools.pairwise(before) if later.round > earlier.round
+    )
     if not gaps or not after:
         return None
     median_round_s = gaps[len(gaps) // 2]

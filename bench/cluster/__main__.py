@@ -12,7 +12,15 @@ from typing import Final
 from bench.cluster import costs, faults
 from bench.cluster.fleet import ClusterFleet, cluster_fleet
 
-DEFAULT_PARTS: Final = ("kills=20", "takeovers=10", "revocations=10", "gigabytes=2", "agents=1000", "agents=5000", "schedules=100")
+DEFAULT_PARTS: Final = (
+    "kills=20",
+    "takeovers=10",
+    "revocations=10",
+    "gigabytes=2",
+    "agents=1000",
+    "agents=5000",
+    "schedules=100",
+)
 UPPER_BOUNDS: Final = {
     "longest time between rounds, s": 5,
     "oldest round in the status, s": 10,
@@ -22,8 +30,12 @@ UPPER_BOUNDS: Final = {
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench.cluster", description="Faults and costs of a broker cluster with a standby coordinator.")
-    parser.add_argument("parts", nargs="*", default=DEFAULT_PARTS, metavar="PART=COUNT", help=f"default: {' '.join(DEFAULT_PARTS)}")
+    parser = argparse.ArgumentParser(
+        prog="python -m bench.cluster", description="Faults and costs of a broker cluster with a standby coordinator."
+    )
+    parser.add_argument(
+        "parts", nargs="*", default=DEFAULT_PARTS, metavar="PART=COUNT", help=f"default: {' '.join(DEFAULT_PARTS)}"
+    )
     parser.add_argument("--first", type=int, default=0, help="seed of the first schedule")
     options, missed = parser.parse_args(), False
     parts: dict[str, Callable[[ClusterFleet, int], dict[str, float]]] = {
@@ -46,7 +58,9 @@ def main() -> int:
         bounds = UPPER_BOUNDS | ({"all online, s": 30} if int(count) <= 1000 else {})
         for metric, value in metrics.items():
             missed |= (exceeds := value > bounds.get(metric, value))
-            sys.stdout.write(f"{text:16}{metric:46}{round(value, 2):>10g}{f'  MISSED: at most {bounds[metric]}' if exceeds else ''}\n")
+            sys.stdout.write(
+                f"{text:16}{metric:46}{round(value, 2):>10g}{f'  MISSED: at most {bounds[metric]}' if exceeds else ''}\n"
+            )
         sys.stdout.flush()
     return int(missed)
 

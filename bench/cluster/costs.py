@@ -41,7 +41,10 @@ def connected_bus(access: BrokerConfig, *filters: str) -> Iterator[tuple[MqttBus
 def many_agents(nodes: int) -> dict[str, float]:
     """Stand-in agents with certificates connect to the cluster, once their users exist."""
     raise_open_file_limit(nodes + 1000)
-    records = {each.core.node: {"tier": each.core.profile.tier, "site": each.core.profile.site} for each in make_stand_in_agents(nodes, 0.0)}
+    records = {
+        each.core.node: {"tier": each.core.profile.tier, "site": each.core.profile.site}
+        for each in make_stand_in_agents(nodes, 0.0)
+    }
     with cluster_fleet(0, backend="standin", start_agents=False) as fleet:
         access = {name: fleet.access(name) for name in records}
         with fleet.client(60.0) as client:
@@ -54,13 +57,20 @@ def many_agents(nodes: int) -> dict[str, float]:
             live = LiveFleet(fleet, swarm, timeout_s=900.0)
             metrics = {"all online, s": live.seconds_until(live.all_online)}
             time.sleep(SETTLE_S)
-            pids_by_service["PostgreSQL"] = [each.pid for each in fleet.database.process_tree() if "autovacuum" not in " ".join(each.cmdline())]
+            pids_by_service["PostgreSQL"] = [
+                each.pid for each in fleet.database.process_tree() if "autovacuum" not in " ".join(each.cmdline())
+            ]
             cpu_s, heartbeats = {name: cpu_seconds(pids) for name, pids in pids_by_service.items()}, swarm.heartbeats
             time.sleep(STEADY_S)
             for name, pids in pids_by_service.items():
-                metrics[f"{name}: CPU a heartbeat, µs"] = 1e6 * (cpu_seconds(pids) - cpu_s[name]) / (swarm.heartbeats - heartbeats)
+                metrics[f"{name}: CPU a heartbeat, µs"] = (
+                    1e6 * (cpu_seconds(pids) - cpu_s[name]) / (swarm.heartbeats - heartbeats)
+                )
             for name, idle_mb in before_mb.items():
-                metrics |= {f"{name}: memory before, MB": idle_mb, f"{name}: memory with agents, MB": _resident_mb(pids_by_service[name])}
+                metrics |= {
+                    f"{name}: memory before, MB": idle_mb,
+                    f"{name}: memory with agents, MB": _resident_mb(pids_by_service[name]),
+                }
             fleet.kill(fleet.leader)
             try:
                 takeover_s = LiveFleet(fleet, swarm).seconds_until(live.all_online)
@@ -78,7 +88,9 @@ def broker_cpu(fleet: ClusterFleet, gigabytes: int) -> dict[str, float]:
     }
     with scratch_folder() as folder, TlsFleet(folder, 1, backend="standin", start_agents=False) as mosquitto_fleet:
         pids = [each.pid for each in psutil.Process().children() if each.name() == "mosquitto"]
-        return metrics | {"mosquitto, s/GB": _relay_cpu_s_per_gb(access := mosquitto_fleet.access("agent-1"), access, pids, gigabytes)}
+        return metrics | {
+            "mosquitto, s/GB": _relay_cpu_s_per_gb(access := mosquitto_fleet.access("agent-1"), access, pids, gigabytes)
+        }
 
 
 def revocations(fleet: ClusterFleet, count: int) -> dict[str, float]:
@@ -87,7 +99,10 @@ def revocations(fleet: ClusterFleet, count: int) -> dict[str, float]:
     with fleet.client() as client:
         for name in (f"stolen-{number}" for number in range(count)):
             client.request("node.set", node=name, tier="edge", site="home")
-            with connected_bus(fleet.access(name), topics.from_coordinator(fleet.fleet, "home", name, "files")) as (_, events):
+            with connected_bus(fleet.access(name), topics.from_coordinator(fleet.fleet, "home", name, "files")) as (
+                _,
+                events,
+            ):
                 started_at = time.monotonic()
                 client.request("node.revoke", node=name)
                 assert isinstance(events.get(timeout=60), Disconnected)
@@ -97,7 +112,11 @@ def revocations(fleet: ClusterFleet, count: int) -> dict[str, float]:
 
 
 def _relay_cpu_s_per_gb(sender: BrokerConfig, receiver: BrokerConfig, pids: list[int], gigabytes: int) -> float:
-    topic, chunk, chunks = topics.message_cost_probe("main", "home", "agent-1", "bench"), os.urandom(CHUNK_BYTES), gigabytes * 10**9 // CHUNK_BYTES
+    topic, chunk, chunks = (
+        topics.message_cost_probe("main", "home", "agent-1", "bench"),
+        os.urandom(CHUNK_BYTES),
+        gigabytes * 10**9 // CHUNK_BYTES,
+    )
     with connected_bus(receiver, topic) as (_, events), connected_bus(sender) as (bus, _):
         before_s = cpu_seconds(pids)
         for number in range(chunks + CHUNKS_IN_FLIGHT):

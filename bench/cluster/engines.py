@@ -59,18 +59,31 @@ def is_listening(host: str, port: int) -> bool:
 class ServerProcess:
     """A server that can be killed and started again. It gets none of this process's environment."""
 
-    def __init__(self, folder: Path, command: Sequence[object], ready: Callable[[], object], user: str | None = None, **variables: object) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        command: Sequence[object],
+        ready: Callable[[], object],
+        user: str | None = None,
+        **variables: object,
+    ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self.folder, self.ready, self._command = folder, ready, command
         variables |= {"PATH": f"{PREFIX}/bin:/usr/bin:/bin", "HOME": folder, "LANG": "C.UTF-8"}
-        self.options: dict[str, Any] = {"env": {key: str(value) for key, value in variables.items()}, "cwd": folder, "user": user}
+        self.options: dict[str, Any] = {
+            "env": {key: str(value) for key, value in variables.items()},
+            "cwd": folder,
+            "user": user,
+        }
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
         if self.process is None:
             command = ["setpriv", "--pdeathsig", "KILL", *map(str, self._command)]
             with (self.folder / "log.txt").open("ab") as log:
-                self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True, **self.options)
+                self.process = subprocess.Popen(
+                    command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True, **self.options
+                )
 
     def wait(self) -> None:
         def ready() -> object:
@@ -81,7 +94,11 @@ class ServerProcess:
         wait_until(ready, f"the start of {self.folder.name}")
 
     def process_tree(self) -> list[psutil.Process]:
-        return [parent := psutil.Process(self.process.pid), *parent.children(recursive=True)] if self.process and self.process.poll() is None else []
+        return (
+            [parent := psutil.Process(self.process.pid), *parent.children(recursive=True)]
+            if self.process and self.process.poll() is None
+            else []
+        )
 
     def kill(self) -> None:
         """kill -9, with its children."""
@@ -108,11 +125,14 @@ def rabbitmq_cluster(lan: Path, hosts: Sequence[str], folder: Path) -> list[Serv
             node_folder,
             [PREFIX / "lib/rabbitmq/sbin/rabbitmq-server", "-noinput"],
             lambda: all(
-                is_listening(host, int(each)) for each in re.findall(r"(?m)(?:\d:|ssl.port = )(\d+)$", (node_folder / "rabbitmq.conf").read_text())
+                is_listening(host, int(each))
+                for each in re.findall(r"(?m)(?:\d:|ssl.port = )(\d+)$", (node_folder / "rabbitmq.conf").read_text())
             ),
             ERL_AFLAGS=f"-start_epmd false -kernel inet_dist_use_interface {{{host.replace('.', ',')}}}",  # for its helper nodes, too
             RABBITMQ_ALLOW_INPUT=1,  # the script then becomes the server
-            RABBITMQ_DIST_PORT=6100 + port % 1000 + hosts.index(host),  # it must be free on all addresses, so it lies below those of free_port
+            RABBITMQ_DIST_PORT=6100
+            + port % 1000
+            + hosts.index(host),  # it must be free on all addresses, so it lies below those of free_port
             RABBITMQ_SCHEDULER_BIND_TYPE="u",
             RABBITMQ_CONF_ENV_FILE=node_folder / "rabbitmq-env.conf",
             RABBITMQ_CONFIG_FILE=node_folder / "rabbitmq.conf",
@@ -137,20 +157,40 @@ def postgresql(folder: Path) -> tuple[ServerProcess, str]:
         raise FileNotFoundError("PostgreSQL is not installed (apt-get install postgresql)")
     port, user = free_port(), "nobody" if os.geteuid() == 0 else None
     url = f"postgresql://fog:database-secret@127.0.0.1:{port}/postgres"
-    server_process = ServerProcess(folder, [server, "-D", "data", "-h", "127.0.0.1", "-p", port, "-k", ""], lambda: count_rows(url), user)
+    server_process = ServerProcess(
+        folder, [server, "-D", "data", "-h", "127.0.0.1", "-p", port, "-k", ""], lambda: count_rows(url), user
+    )
     (folder / "password").write_text("database-secret")
     if user:
         shutil.chown(folder, user)
-    initdb = [str(Path(server).with_name("initdb")), "-D", "data", "-U", "fog", "--pwfile=password", "-A", "scram-sha-256"]
+    initdb = [
+        str(Path(server).with_name("initdb")),
+        "-D",
+        "data",
+        "-U",
+        "fog",
+        "--pwfile=password",
+        "-A",
+        "scram-sha-256",
+    ]
     subprocess.run(initdb, check=True, stdout=subprocess.DEVNULL, **server_process.options)
     return server_process, url
 
 
 def seaweedfs(folder: Path, identities: Identities) -> tuple[ServerProcess, StoreConfig]:
     """The server, with TLS, and the access to its bucket, which the first write creates."""
-    host, ports = "127.0.0.1", {f"{part}.port{grpc}": free_port() for part in ("master", "volume", "filer", "s3") for grpc in ("", ".grpc")}
+    host, ports = (
+        "127.0.0.1",
+        {f"{part}.port{grpc}": free_port() for part in ("master", "volume", "filer", "s3") for grpc in ("", ".grpc")},
+    )
     keys = identities.issue("store", "broker", [host])
-    config = StoreConfig("s3://fog/models", f"https://{host}:{ports['s3.port']}", access_key="fog", secret_key="store-secret", tls_ca=keys.ca)
+    config = StoreConfig(
+        "s3://fog/models",
+        f"https://{host}:{ports['s3.port']}",
+        access_key="fog",
+        secret_key="store-secret",
+        tls_ca=keys.ca,
+    )
 
     def ready() -> bool:
         store = open_store(config, "probe")
@@ -160,7 +200,11 @@ def seaweedfs(folder: Path, identities: Identities) -> tuple[ServerProcess, Stor
     flags = f"""-dir=. -ip={host} -ip.bind={host} -master.telemetry=false -master.peers=none -master.volumeSizeLimitMB=256 -volume.max=64
         -filer.localSocket=filer.sock -s3 -s3.config=s3.json -s3.port.iceberg=0 -s3.localSocket=s3.sock"""
     flags += "".join(f" -{name}={port}" for name, port in ports.items())
-    server_process = ServerProcess(folder, ["weed", "server", *flags.split(), f"-s3.cert.file={keys.certificate}", f"-s3.key.file={keys.key}"], ready)
+    server_process = ServerProcess(
+        folder,
+        ["weed", "server", *flags.split(), f"-s3.cert.file={keys.certificate}", f"-s3.key.file={keys.key}"],
+        ready,
+    )
     user = {
         "name": "fog",
         "credentials": [{"accessKey": config.access_key, "secretKey": config.secret_key}],

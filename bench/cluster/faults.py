@@ -47,7 +47,8 @@ def check_job_intact(job: foglearn.Job, file: dict[str, Any], stopped: bool = Fa
     missing = {(number + 1, file["nodes"]["count"]) for number in range(file["train"]["rounds"])} ^ set(rounds)
     assert not missing, f"{job.name}: these (round, updates) differ: {sorted(missing)[:10]}"
     references = (
-        foglearn.simulate(file, changes={"train.rounds": len(rounds) + extra_rounds}, local=True) for extra_rounds in ((1, 0) if stopped else (0,))
+        foglearn.simulate(file, changes={"train.rounds": len(rounds) + extra_rounds}, local=True)
+        for extra_rounds in ((1, 0) if stopped else (0,))
     )
     assert any(digest == run.result().digest for run in references), f"{job.name} has other weights than without faults"
     return digest
@@ -59,7 +60,9 @@ def check_downloads(fleet: StandbyFleet, digests: dict[str, str]) -> None:
         for name, digest in digests.items():
             assert operator.job(name).result().digest == digest, name
             version = operator.models.show(name)
-            assert (version.number, version.source.digest) == (1, digest) and operator.models.pull(name, fleet.folder / "pulled"), name
+            assert (version.number, version.source.digest) == (1, digest) and operator.models.pull(
+                name, fleet.folder / "pulled"
+            ), name
 
 
 @contextlib.contextmanager
@@ -99,13 +102,16 @@ def broker_kills(fleet: ClusterFleet, count: int) -> dict[str, float]:
         job.stop()
         closed_at = {each.round: each.wall_s for each in full_status(client, job.name).history}
         check_job_intact(job, job_file(fleet, "kills", max(closed_at)), stopped=True)
-    clock_offset = min(polled_at - closed_at[reported_round] for reported_round, polled_at in polls if reported_round in closed_at)
+    clock_offset = min(
+        polled_at - closed_at[reported_round] for reported_round, polled_at in polls if reported_round in closed_at
+    )
     return {
         "kills": count,
         "rounds": len(closed_at),
         "longest time between rounds, s": max(later - earlier for earlier, later in pairwise(closed_at.values())),
         "oldest round in the status, s": max(
-            next_polled_at - clock_offset - closed_at[reported_round] for (reported_round, _), (_, next_polled_at) in pairwise(polls)
+            next_polled_at - clock_offset - closed_at[reported_round]
+            for (reported_round, _), (_, next_polled_at) in pairwise(polls)
         ),
     }
 
@@ -136,7 +142,10 @@ def schedules(fleet: ClusterFleet, count: int, first: int = 0) -> dict[str, floa
         with poll_in_background(lambda: _infer(url)) as answers:
             for seed in range(first, first + count):
                 rng = Random(seed)
-                faults, file = rng.sample(FAULTS, rng.randint(1, 3)), job_file(fleet, f"schedule-{seed}", rng.randint(30, 150), seed)
+                faults, file = (
+                    rng.sample(FAULTS, rng.randint(1, 3)),
+                    job_file(fleet, f"schedule-{seed}", rng.randint(30, 150), seed),
+                )
                 sys.stderr.write(f"schedule {seed}: {', '.join(faults)}\n")
                 leader, job = fleet.leader, operator.submit(file)
                 for fault in faults:
@@ -165,6 +174,10 @@ def _inject(fleet: ClusterFleet, fault: str, leader: str, rng: Random) -> None:
 
 
 def _infer(url: str) -> str:
-    body = json.dumps({"inputs": [{"name": "input", "shape": [1, 1, 8, 8], "datatype": "FP32", "data": [0.5] * 64}]}).encode()
-    with urllib.request.urlopen(urllib.request.Request(url, body, {"Content-Type": "application/json"}), timeout=30) as answer:
+    body = json.dumps(
+        {"inputs": [{"name": "input", "shape": [1, 1, 8, 8], "datatype": "FP32", "data": [0.5] * 64}]}
+    ).encode()
+    with urllib.request.urlopen(
+        urllib.request.Request(url, body, {"Content-Type": "application/json"}), timeout=30
+    ) as answer:
         return repr(json.load(answer)["outputs"])

@@ -51,15 +51,35 @@ class StandbyFleet(TlsFleet):
         self.database.wait()
         for name in COORDINATORS:
             if name not in self.processes:
-                self.spawn(name, [sys.executable, "-m", "fog_coordinator.shell.app", "run", "--config", str(self.coordinator_file(name))])
+                self.spawn(
+                    name,
+                    [
+                        sys.executable,
+                        "-m",
+                        "fog_coordinator.shell.app",
+                        "run",
+                        "--config",
+                        str(self.coordinator_file(name)),
+                    ],
+                )
         for engine in self.engines:
             engine.wait()
-        wait_until(lambda: sorted(self.state(name).split()[0] for name in COORDINATORS) == ["ready", "standing"], "a leader and a standby")
+        wait_until(
+            lambda: sorted(self.state(name).split()[0] for name in COORDINATORS) == ["ready", "standing"],
+            "a leader and a standby",
+        )
         wait_until(self.ping, "an answer")
 
     def coordinator_file(self, name: str) -> Path:
-        config = yaml.safe_load((self.broker_dir / broker_folder.COORDINATOR_FILE).read_text()) | self._coordinator_options
-        config |= {"journal": self.journal, "store": self.store_config, "state_dir": str(self.folder / name), "metrics": {"port": self.ports[name]}}
+        config = (
+            yaml.safe_load((self.broker_dir / broker_folder.COORDINATOR_FILE).read_text()) | self._coordinator_options
+        )
+        config |= {
+            "journal": self.journal,
+            "store": self.store_config,
+            "state_dir": str(self.folder / name),
+            "metrics": {"port": self.ports[name]},
+        }
         return LocalFleet._write_config(self, f"{self.broker_dir.name}/{name}", config)
 
     def state(self, name: str) -> str:
@@ -72,7 +92,9 @@ class StandbyFleet(TlsFleet):
 
     @property
     def leader(self) -> str:
-        return next(name for name in COORDINATORS if name in self.processes and not self.state(name).startswith("standing by"))
+        return next(
+            name for name in COORDINATORS if name in self.processes and not self.state(name).startswith("standing by")
+        )
 
     def connect(self) -> foglearn.Fleet:
         return foglearn.connect(config=self.operator_file, timeout=30.0)
@@ -91,9 +113,9 @@ class ClusterFleet(StandbyFleet):
         self.hosts = engines.loopback_hosts(3)
         nodes = [Member(node, "node", *tier_and_site) for node, tier_and_site in self.tiers_and_sites().items()]
         all_members = [Member(COORDINATOR, "coordinator"), Member("operator", "operator"), *nodes, *members]
-        self.password_port = broker_folder.write_fleet_folder(self.broker_dir, self.hosts[0], self.fleet, all_members, hosts=self.hosts)["ports"][
-            "passwords"
-        ]
+        self.password_port = broker_folder.write_fleet_folder(
+            self.broker_dir, self.hosts[0], self.fleet, all_members, hosts=self.hosts
+        )["ports"]["passwords"]
         self.port_mapper, *self.nodes = engines.rabbitmq_cluster(self.broker_dir, self.hosts, folder)
         self.store, self.store_config = engines.seaweedfs(folder / "seaweedfs", self.identities)
         self.engines = [self.port_mapper, *self.nodes, self.database, self.store]

@@ -25,13 +25,23 @@ _FCDDT: Final[Section] = {"name": "fcddt", "cut": 1, "round_steps": 4}
 _GOSSIP: Final[Section] = {"name": "gossip", "local_steps": 4, "consensus": {"graph": "ring", "turns": 1}}
 _FPL: Final[Section] = {"name": "fpl", "round_steps": 4}
 _DISTILL: Final[Section] = {"name": "distill", "local_steps": 4}
-_MARL: Final[Section] = {"name": "marl", "agents": 2, "environment": {"name": "blocks", "steps": 8}, "episodes": 4, "rated_episodes": 2, "updates": 4}
+_MARL: Final[Section] = {
+    "name": "marl",
+    "agents": 2,
+    "environment": {"name": "blocks", "steps": 8},
+    "episodes": 4,
+    "rated_episodes": 2,
+    "updates": 4,
+}
 
 _DEEP_MODEL: Final[Section] = {"model": {"name": "mlp", "hidden": [16, 16]}}
 _CNN: Final[Section] = {"name": "cnn", "channels": [4, 4], "hidden": 8}
 _EDGE_NODES: Final[Section] = {"nodes": {"select": {"tier": ["thing", "edge"]}}}
 _FIVE_NODES: Final[Section] = {"nodes": {"count": 5}}
-_TREE: Final[Section] = {"nodes": {"select": {"tier": ["edge"]}, "count": 4}, "topology": {"layers": [{"on": "fog", "size": 2}]}}
+_TREE: Final[Section] = {
+    "nodes": {"select": {"tier": ["edge"]}, "count": 4},
+    "topology": {"layers": [{"on": "fog", "size": 2}]},
+}
 _FEDERATED_EVALUATION: Final[Section] = {"evaluation": {"where": "federated"}}
 _PLAIN_SGD: Final[Section] = {"train": {**_TRAIN, "momentum": 0.0}}
 _VIEWS: Final[Section] = {"data": {"name": "digits", "views": {"blurred": "gaussian_blur", "cropped": "random_crop"}}}
@@ -65,12 +75,25 @@ JOBS: Final[dict[str, Section]] = {
     "fedavg-layers": {"method": {**_FEDAVG, "layers": ["fc2", "head"]}, **_FEDERATED_EVALUATION, **_DEEP_MODEL},
     "fedavg-wide": {"method": _FEDAVG, "model": {"name": "mlp", "hidden": [128]}},
     "fedavg-cnn-exits": {"method": _FEDAVG, "model": {**_CNN, "exits": ["c1"]}},
-    "fedavg-regression": {"method": _FEDAVG, "data": {"name": "diabetes"}, "loss": "mse", "train": {**_TRAIN, "lr": 0.01, "weight_decay": 0.01}},
+    "fedavg-regression": {
+        "method": _FEDAVG,
+        "data": {"name": "diabetes"},
+        "loss": "mse",
+        "train": {**_TRAIN, "lr": 0.01, "weight_decay": 0.01},
+    },
     "fedper": {"method": {**_FEDAVG, "name": "fedper"}, **_FEDERATED_EVALUATION},
     "ditto": {"method": {**_FEDAVG, "name": "ditto"}, **_FEDERATED_EVALUATION},
     "per-fedavg": {"method": {**_FEDAVG, "name": "per_fedavg"}, **_FEDERATED_EVALUATION},
-    "per-fedavg-hessian": {"method": {**_FEDAVG, "name": "per_fedavg", "form": "hessian_free"}, **_FEDERATED_EVALUATION},
-    "fmtl": {"method": {"name": "fmtl", "relate_every": 2}, "model": {"name": "mlp", "hidden": []}, "train": {"rounds": 4}, **_FEDERATED_EVALUATION},
+    "per-fedavg-hessian": {
+        "method": {**_FEDAVG, "name": "per_fedavg", "form": "hessian_free"},
+        **_FEDERATED_EVALUATION,
+    },
+    "fmtl": {
+        "method": {"name": "fmtl", "relate_every": 2},
+        "model": {"name": "mlp", "hidden": []},
+        "train": {"rounds": 4},
+        **_FEDERATED_EVALUATION,
+    },
     "distill-fd": {"method": {**_DISTILL, "variant": "fd"}},
     "distill-fedmd": {"method": {**_DISTILL, "variant": "fedmd", "distill_steps": 4}, **_PUBLIC_DATA},
     "distill-dsfl": {"method": {**_DISTILL, "variant": "dsfl", "distill_steps": 4}, **_PUBLIC_DATA},
@@ -93,13 +116,23 @@ JOBS: Final[dict[str, Section]] = {
     "fpl": {"method": _FPL, **_VIEWS},
     "fpl-shared-branches": {"method": {**_FPL, "share_branches_every": 1}, **_VIEWS},
     "centralized": {"method": {"name": "centralized", "round_steps": 4}, **_SAMPLE_SHARING},
-    **{f"marl-{mix}": {"method": {**_MARL, "mix": mix}, **_TEAM} for mix in ("single", "independent", "team", "vdn", "qmix")},
-    "marl-meta": {"method": {**_MARL, "environment": {"name": "uav", "steps": 8}, "layouts": 2, "meta": {"rounds": 2}}, **_TEAM},
+    **{
+        f"marl-{mix}": {"method": {**_MARL, "mix": mix}, **_TEAM}
+        for mix in ("single", "independent", "team", "vdn", "qmix")
+    },
+    "marl-meta": {
+        "method": {**_MARL, "environment": {"name": "uav", "steps": 8}, "layouts": 2, "meta": {"rounds": 2}},
+        **_TEAM,
+    },
     "buffered": _BUFFERED,
     **{f"star-{name}": {"method": _FEDAVG, "compression": {"up": codec}} for name, codec in _CODECS.items()},
     "star-union": {"method": _FEDAVG, "compression": {"up": _CODECS["topk"], "down": "union", "feedback": False}},
     "tree-ternary": {"method": {**_FOG, "mode": "vertical"}, "compression": {"up": _CODECS["ternary"]}, **_TREE},
-    "tree-sideways-quantize": {"method": {**_FOG, "mode": "d2d", "compressed": "upper"}, "compression": {"up": _CODECS["quantize"]}, **_TREE},
+    "tree-sideways-quantize": {
+        "method": {**_FOG, "mode": "d2d", "compressed": "upper"},
+        "compression": {"up": _CODECS["quantize"]},
+        **_TREE,
+    },
     "gossip-topk": {"method": _GOSSIP, "compression": {"up": _CODECS["topk"]}, **_EDGE_NODES},
     "buffered-ternary": {**_BUFFERED, "compression": {"up": _CODECS["ternary"]}},
     **{
@@ -113,7 +146,9 @@ JOBS: Final[dict[str, Section]] = {
     },
 }
 """Name -> the sections that replace those of COMMON; None removes one."""
-TIMING_DEPENDENT_JOBS: Final = frozenset({"buffered", "buffered-ternary", "sampling-fast", "sampling-fair", "network-aware"})
+TIMING_DEPENDENT_JOBS: Final = frozenset(
+    {"buffered", "buffered-ternary", "sampling-fast", "sampling-fair", "network-aware"}
+)
 """Jobs whose weights also depend on the speeds of nodes and links. Only the simulator repeats them."""
 TIMING_DEPENDENT_LINKS: Final[Section] = {
     "link": {"up_bytes_s": 1e12, "down_bytes_s": 1e12, "latency_s": 0.001},
@@ -125,7 +160,11 @@ TIMING_DEPENDENT_LINKS: Final[Section] = {
 
 def spec_of(name: str) -> Section:
     """Return the job file of a job of JOBS."""
-    return {key: section for key, section in {"name": f"d-{name}", **COMMON_SECTIONS, **JOBS[name]}.items() if section is not None}
+    return {
+        key: section
+        for key, section in {"name": f"d-{name}", **COMMON_SECTIONS, **JOBS[name]}.items()
+        if section is not None
+    }
 
 
 def node_count_of(name: str) -> int:

@@ -30,10 +30,12 @@ def compare(current: Outcome, base: Outcome) -> tuple[str, str]:
     current_digests, base_digests = current.digests, base.digests
     if len(current_digests) != len(base_digests):
         return DIFFERENT, f"{len(current.personalised)} personalised models, the base has {len(base.personalised)}"
-    shared_differs, *personalised_differ = (one != other for one, other in zip(current_digests, base_digests, strict=True))
-    parts = ["the shared model"] * shared_differs + [f"{sum(personalised_differ)} of {len(personalised_differ)} personalised models"] * any(
-        personalised_differ
+    shared_differs, *personalised_differ = (
+        one != other for one, other in zip(current_digests, base_digests, strict=True)
     )
+    parts = ["the shared model"] * shared_differs + [
+        f"{sum(personalised_differ)} of {len(personalised_differ)} personalised models"
+    ] * any(personalised_differ)
     return DIFFERENT if parts else EQUAL, " and ".join(parts)
 
 
@@ -44,13 +46,23 @@ def has_passed(verdicts: Sequence[str]) -> bool:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print the digests, or their comparison with a commit; return the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m bench.digests", description="Digests of the weights of small seeded jobs.")
-    parser.add_argument("--base", metavar="COMMIT", help="run the jobs with that commit too; exit 1 if a job differs, or fails in this tree")
-    parser.add_argument("--live", action="store_true", help="a fleet of processes over a broker, in place of the simulator")
+    parser = argparse.ArgumentParser(
+        prog="python -m bench.digests", description="Digests of the weights of small seeded jobs."
+    )
+    parser.add_argument(
+        "--base",
+        metavar="COMMIT",
+        help="run the jobs with that commit too; exit 1 if a job differs, or fails in this tree",
+    )
+    parser.add_argument(
+        "--live", action="store_true", help="a fleet of processes over a broker, in place of the simulator"
+    )
     parser.add_argument("--json", action="store_true", help="one JSON object: name -> rounds and digest")
     parser.add_argument("--only", nargs="+", choices=list(JOBS), metavar="NAME", help=", ".join(JOBS))
     options = parser.parse_args(arguments)
-    names = list(dict.fromkeys(options.only or (name for name in JOBS if not (options.live and name in TIMING_DEPENDENT_JOBS))))
+    names = list(
+        dict.fromkeys(options.only or (name for name in JOBS if not (options.live and name in TIMING_DEPENDENT_JOBS)))
+    )
     started_at = time.perf_counter()
     with tempfile.TemporaryDirectory(prefix="foglearn-base-") as folder, ThreadPoolExecutor() as pool:
         trees = [ROOT]
@@ -60,18 +72,29 @@ def main(arguments: Sequence[str] | None = None) -> int:
             except ValueError as error:
                 parser.error(f"--base {options.base}: {error}")
             trees.append(Path(folder))
-        sys.stderr.write(f"{len(names)} jobs with this tree{'' if options.base is None else f' and with {options.base}'} …\n")
+        sys.stderr.write(
+            f"{len(names)} jobs with this tree{'' if options.base is None else f' and with {options.base}'} …\n"
+        )
         current, *bases = pool.map(lambda tree: run(tree, names, options.live), trees)
     rows = {name: _make_row(name, current[name], bases[0][name] if bases else None) for name in names}
-    sys.stdout.write((json.dumps(rows, indent=1) if options.json else "\n".join(_format_table(rows, bool(bases)))) + "\n")
+    sys.stdout.write(
+        (json.dumps(rows, indent=1) if options.json else "\n".join(_format_table(rows, bool(bases)))) + "\n"
+    )
     verdicts = [row.get("verdict", FAILED if row["error"] else "ran") for row in rows.values()]
-    sys.stderr.write(f"{', '.join(f'{count} {verdict}' for verdict, count in Counter(verdicts).items())}; {time.perf_counter() - started_at:.0f} s\n")
+    sys.stderr.write(
+        f"{', '.join(f'{count} {verdict}' for verdict, count in Counter(verdicts).items())}; {time.perf_counter() - started_at:.0f} s\n"
+    )
     return 0 if (has_passed(verdicts) if bases else FAILED not in verdicts) else 1
 
 
 def _make_row(name: str, current: Outcome, base: Outcome | None) -> dict[str, Any]:
     spec = spec_of(name)
-    row = {"method": spec["method"]["name"], "rounds": spec["train"]["rounds"], "digest": current.digest, "error": current.error}
+    row = {
+        "method": spec["method"]["name"],
+        "rounds": spec["train"]["rounds"],
+        "digest": current.digest,
+        "error": current.error,
+    }
     row["models"] = bool(current.shared) + len(current.personalised)
     if base is not None:
         row["base"], (row["verdict"], row["why"]) = base.digest, compare(current, base)
@@ -81,9 +104,16 @@ def _make_row(name: str, current: Outcome, base: Outcome | None) -> dict[str, An
 def _format_table(rows: Mapping[str, Mapping[str, Any]], compared: bool) -> list[str]:
     width = max(len(name) for name in ("job", *rows))
     if not compared:
-        return [f"{name:{width}} {row['method']:13} {row['rounds']:3} {row['digest'] or f'{FAILED}: ' + row['error']}" for name, row in rows.items()]
+        return [
+            f"{name:{width}} {row['method']:13} {row['rounds']:3} {row['digest'] or f'{FAILED}: ' + row['error']}"
+            for name, row in rows.items()
+        ]
     lines = [f"{'job':{width}}  {'method':13}  models  {'this tree':{SHORT_DIGEST_CHARS}}  base"]
     for name, row in rows.items():
-        digests = "  ".join(f"{row[side][:SHORT_DIGEST_CHARS] or '-':{SHORT_DIGEST_CHARS}}" for side in ("digest", "base"))
-        lines.append(f"{name:{width}}  {row['method']:13}  {row['models']:6}  {digests}  {row['verdict']}{': ' * bool(row['why'])}{row['why']}")
+        digests = "  ".join(
+            f"{row[side][:SHORT_DIGEST_CHARS] or '-':{SHORT_DIGEST_CHARS}}" for side in ("digest", "base")
+        )
+        lines.append(
+            f"{name:{width}}  {row['method']:13}  {row['models']:6}  {digests}  {row['verdict']}{': ' * bool(row['why'])}{row['why']}"
+        )
     return lines

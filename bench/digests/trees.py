@@ -57,7 +57,9 @@ def extract_commit(commit: str, folder: Path) -> None:
     Raises:
         ValueError: git does not know the commit.
     """
-    archive = subprocess.run(["git", "-C", ROOT, "archive", "--end-of-options", commit], capture_output=True, check=False)
+    archive = subprocess.run(
+        ["git", "-C", ROOT, "archive", "--end-of-options", commit], capture_output=True, check=False
+    )
     if archive.returncode:
         raise ValueError(archive.stderr.decode(errors="replace").strip())
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
@@ -77,10 +79,18 @@ def run(tree: Path, names: Sequence[str], live: bool = False) -> dict[str, Outco
         The outcome of each job. If the process dies, the remaining jobs have its last words as their error.
     """
     project = tomllib.loads((tree / "pyproject.toml").read_text(encoding="utf-8"))
-    path = [*(str(tree / folder) for folder in project["tool"]["hatch"]["build"]["dev-mode-dirs"]), *site.getsitepackages()]
+    path = [
+        *(str(tree / folder) for folder in project["tool"]["hatch"]["build"]["dev-mode-dirs"]),
+        *site.getsitepackages(),
+    ]
     with tempfile.TemporaryDirectory(prefix="foglearn-digests-") as folder:
         environment = {key: value for key, value in os.environ.items() if not key.startswith("FOGLEARN_")}
-        environment |= {"PYTHONPATH": os.pathsep.join(path), "XDG_CONFIG_HOME": folder, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+        environment |= {
+            "PYTHONPATH": os.pathsep.join(path),
+            "XDG_CONFIG_HOME": folder,
+            "OMP_NUM_THREADS": "1",
+            "OPENBLAS_NUM_THREADS": "1",
+        }
         Path(folder, "links.json").write_text(json.dumps(TIMING_DEPENDENT_LINKS))
         commands = []
         for name in names:
@@ -89,10 +99,17 @@ def run(tree: Path, names: Sequence[str], live: bool = False) -> dict[str, Outco
             links = ["--links", "links.json"] if name in TIMING_DEPENDENT_JOBS and not live else []
             commands.append([*subcommand, str(node_count_of(name)), *links, "--out", name])
         driver = [sys.executable, "-S", "-P", str(DRIVER), project["project"]["scripts"]["fogctl"]]
-        process = subprocess.run(driver, input=json.dumps(commands), cwd=folder, env=environment, capture_output=True, text=True, check=False)
+        process = subprocess.run(
+            driver, input=json.dumps(commands), cwd=folder, env=environment, capture_output=True, text=True, check=False
+        )
         errors = dict(zip(names, map(json.loads, process.stdout.splitlines()), strict=False))
         crash_error = f"fogctl ended with {process.returncode}: {' '.join(process.stderr.splitlines()[-1:])}"
-        return {name: Outcome(error=error) if (error := errors.get(name, crash_error)) else _read_outcome(Path(folder, name)) for name in names}
+        return {
+            name: Outcome(error=error)
+            if (error := errors.get(name, crash_error))
+            else _read_outcome(Path(folder, name))
+            for name in names
+        }
 
 
 def _read_outcome(folder: Path) -> Outcome:

@@ -49,14 +49,18 @@ class ByteCounts(Struct, frozen=True):
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench.frozen", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser = argparse.ArgumentParser(
+        prog="python -m bench.frozen", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
     parser.add_argument("jobs", nargs="*", type=Path, metavar="JOB", help="a job with a frozen base, and its reference")
     parser.add_argument("--rounds", type=int, default=4)
     options = parser.parse_args()
     if len(options.jobs) not in (0, 2):
         parser.error("name a job and its reference, or neither")
     pair = [job_spec(load_job(path)) for path in options.jobs] or [_job_with_module("Tuned"), _job_with_module("Head")]
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH"))))
+    os.environ["PYTHONPATH"] = os.pathsep.join(
+        filter(None, (str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")))
+    )
     os.environ["PYTHONDONTWRITEBYTECODE"] = "1"  # the kernel would count these files
     missed = False
     with (
@@ -65,17 +69,28 @@ def main() -> int:
         fleet.client(60.0) as client,
     ):
         fleet.wait_for_nodes(client, NODES + 1, timeout_s=300.0)
-        sys.stdout.write(f"{NODES} nodes, {options.rounds} rounds\n{'compression':<12} {'bytes':<12} {'frozen base':>13} {'reference':>13}   ratio\n")
+        sys.stdout.write(
+            f"{NODES} nodes, {options.rounds} rounds\n{'compression':<12} {'bytes':<12} {'frozen base':>13} {'reference':>13}   ratio\n"
+        )
         for codec, section in CODECS.items():
-            frozen_base, reference = (_run(fleet, client, {**spec, **section, "train": {**spec["train"], "rounds": options.rounds}}) for spec in pair)
+            frozen_base, reference = (
+                _run(fleet, client, {**spec, **section, "train": {**spec["train"], "rounds": options.rounds}})
+                for spec in pair
+            )
             for name in ByteCounts.__struct_fields__:
                 value, reference_value = getattr(frozen_base, name), getattr(reference, name)
                 if not reference_value:  # such as the disk of a temporary folder in memory
                     sys.stdout.write(f"{codec:<12} {name:<12} not measured\n")
                     continue
                 within_bound = name not in MAX_RATIOS or value <= MAX_RATIOS[name] * reference_value
-                verdict = f"at most {MAX_RATIOS[name]:g}: {'ok' if within_bound else 'MISSED'}" if name in MAX_RATIOS else "once"
-                sys.stdout.write(f"{codec:<12} {name:<12} {value:>13,} {reference_value:>13,} {value / reference_value:>7.3f}   {verdict}\n")
+                verdict = (
+                    f"at most {MAX_RATIOS[name]:g}: {'ok' if within_bound else 'MISSED'}"
+                    if name in MAX_RATIOS
+                    else "once"
+                )
+                sys.stdout.write(
+                    f"{codec:<12} {name:<12} {value:>13,} {reference_value:>13,} {value / reference_value:>7.3f}   {verdict}\n"
+                )
                 missed = missed or not within_bound
     return int(missed)
 
@@ -94,7 +109,9 @@ def _run(fleet: LocalFleet, client: Client, spec: dict[str, Any]) -> ByteCounts:
     """Run a job until its workers have ended and their last reports have come."""
     written_before, deadline = _written_bytes(fleet), time.monotonic() + TIMEOUT_S
     job = submit(client, ship_projects(client, spec)).job
-    while (status := client.ask(ReadJob(job))).state not in ENDED_STATES or any(map(fleet.workers_of, (CLOUD_NODE, *fleet.agents))):
+    while (status := client.ask(ReadJob(job))).state not in ENDED_STATES or any(
+        map(fleet.workers_of, (CLOUD_NODE, *fleet.agents))
+    ):
         if time.monotonic() > deadline:
             break
         time.sleep(0.5)
@@ -103,7 +120,9 @@ def _run(fleet: LocalFleet, client: Client, spec: dict[str, Any]) -> ByteCounts:
     time.sleep(SETTLE_S)
     status = client.ask(ReadJob(job))
     parts = status.byte_parts
-    return ByteCounts(status.bytes.total - parts.result, parts.saved, _written_bytes(fleet) - written_before, parts.result)
+    return ByteCounts(
+        status.bytes.total - parts.result, parts.saved, _written_bytes(fleet) - written_before, parts.result
+    )
 
 
 def _written_bytes(fleet: LocalFleet) -> int:

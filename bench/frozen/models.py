@@ -29,7 +29,9 @@ class Tuned(Head):
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__(input_shape, classes)
-        self.base = nn.Sequential(nn.Linear(64, 4096), nn.ReLU(), nn.Linear(4096, 4096), nn.ReLU(), nn.Linear(4096, WIDTH)).requires_grad_(False)
+        self.base = nn.Sequential(
+            nn.Linear(64, 4096), nn.ReLU(), nn.Linear(4096, 4096), nn.ReLU(), nn.Linear(4096, WIDTH)
+        ).requires_grad_(False)
 
     def features(self, x: Tensor) -> Tensor:
         features: Tensor = self.base(x)

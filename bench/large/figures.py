@@ -55,11 +55,21 @@ def job_spec(millions: float, rounds: int) -> dict[str, Any]:
 
 
 def run_trial(millions: float, rounds: int, nodes: int = 2, tree: Path = ROOT) -> Trial:
-    sys.stderr.write(f"{millions:g} M parameters on {nodes} nodes{'' if tree == ROOT else f', at {REFERENCE_COMMIT}'}\n")
-    path = os.pathsep.join(str(tree / folder) for folder in ("common", "learning", "agent", "coordinator", "sim", "api", "lab", "fogctl"))
+    sys.stderr.write(
+        f"{millions:g} M parameters on {nodes} nodes{'' if tree == ROOT else f', at {REFERENCE_COMMIT}'}\n"
+    )
+    path = os.pathsep.join(
+        str(tree / folder) for folder in ("common", "learning", "agent", "coordinator", "sim", "api", "lab", "fogctl")
+    )
     command = [sys.executable, "-P", "-W", "ignore", trial.__file__, str(nodes), json.dumps(job_spec(millions, rounds))]
     for _ in range(2):
-        process = subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, cwd=tempfile.gettempdir(), stdout=subprocess.PIPE, check=False)
+        process = subprocess.run(
+            command,
+            env=os.environ | {"PYTHONPATH": path},
+            cwd=tempfile.gettempdir(),
+            stdout=subprocess.PIPE,
+            check=False,
+        )
         if process.returncode != trial.TOO_LATE:
             break
     if process.returncode:
@@ -96,7 +106,9 @@ def measure() -> dict[str, dict[str, Any]]:
     two_nodes, twelve_nodes = run_trial(10, 6), run_trial(10, 6, nodes=12)
     return {
         **{name: {"value": max(by_size.values()), **by_size} for name, by_size in parts.items()},
-        "large_per_node": {"value": (twelve_nodes["peak"][SERVER] - two_nodes["peak"][SERVER]) / two_nodes["size"] / 10},
+        "large_per_node": {
+            "value": (twelve_nodes["peak"][SERVER] - two_nodes["peak"][SERVER]) / two_nodes["size"] / 10
+        },
         "large_cpu_1m": _summarise_ratios({1: cpu_ratios.pop(1)}),
         "large_cpu": _summarise_ratios(cpu_ratios),
         "large_raw_cpu": _summarise_ratios(raw_ratios),
@@ -108,7 +120,13 @@ def measure() -> dict[str, dict[str, Any]]:
 def measure_huge() -> dict[str, dict[str, Any]]:
     """It needs 14 GB of memory and 25 GB of disk."""
     baseline_peaks, huge = run_trial(0.001, 300)["peak"], run_trial(600, 3, nodes=1)
-    return {"huge_result_gib": {"value": huge["size"] / 2**30, **_costs(huge, baseline_peaks), "round_s": huge["wall_s"]["all"]}}
+    return {
+        "huge_result_gib": {
+            "value": huge["size"] / 2**30,
+            **_costs(huge, baseline_peaks),
+            "round_s": huge["wall_s"]["all"],
+        }
+    }
 
 
 def _costs(result: Trial, baseline_peaks: dict[str, int]) -> dict[str, float]:
@@ -118,7 +136,10 @@ def _costs(result: Trial, baseline_peaks: dict[str, int]) -> dict[str, float]:
         "large_trainer": max(extra_bytes[node] for node in trainers) / size,
         "large_server": extra_bytes[SERVER] / size,
         "large_control_mb": max(extra_bytes["coordinator"], extra_bytes["fogctl"]) / 1e6,
-        **{"large_holder_wear" if node == result["holder"] else "large_wear": result["written"][node] / size for node in trainers},
+        **{
+            "large_holder_wear" if node == result["holder"] else "large_wear": result["written"][node] / size
+            for node in trainers
+        },
         "large_server_wear": result["written"][SERVER] / size,
     }
 

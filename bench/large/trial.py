@@ -44,13 +44,19 @@ def totals(pids: dict[str, int]) -> dict[str, dict[str, float]]:
 
 def measure(fleet: Any, client: Any, spec: dict[str, Any]) -> dict[str, Any]:
     """Peak bytes of each process over its whole life, and its costs of one round between two of the server's checkpoints."""
-    job, rounds, until = client.request("job.submit", spec=spec)["job"], spec["train"]["rounds"], time.monotonic() + LIMIT_S
+    job, rounds, until = (
+        client.request("job.submit", spec=spec)["job"],
+        spec["train"]["rounds"],
+        time.monotonic() + LIMIT_S,
+    )
     pids = {"broker": fleet.broker.pid, "coordinator": fleet.processes["coordinator"].pid}
     peaks: dict[str, int] = {}
     marks: list[tuple[int, dict[str, dict[str, float]]]] = []
     due, ask_at, holder = [max(1, rounds // 5), rounds - max(1, rounds // 10)], 0.0, ""
     while True:
-        saved = max((int(path.stem) for path in (fleet.folder / SERVER / "jobs" / job).glob("saves/server/*.save")), default=-1)
+        saved = max(
+            (int(path.stem) for path in (fleet.folder / SERVER / "jobs" / job).glob("saves/server/*.save")), default=-1
+        )
         if saved >= 0 and SERVER not in pids:
             pids |= {node: min(fleet.workers_of(node)) for node in (SERVER, *fleet.agents)}
         elif due and saved >= due[0]:
@@ -72,15 +78,35 @@ def measure(fleet: Any, client: Any, spec: dict[str, Any]) -> dict[str, Any]:
                 raise SystemExit(f"the job did not finish: {status['why'] or status['line']}")
         time.sleep(0.02)
     settings = str(fleet.lan / "fogctl-operator.yaml")
-    command = [sys.executable, "-P", "-c", FOGCTL, "job", "result", job, "--config", settings, "--out", str(fleet.folder / "result")]
+    command = [
+        sys.executable,
+        "-P",
+        "-c",
+        FOGCTL,
+        "job",
+        "result",
+        job,
+        "--config",
+        settings,
+        "--out",
+        str(fleet.folder / "result"),
+    ]
     fetched = subprocess.run(command, capture_output=True, text=True, check=False)
     if fetched.returncode:
         raise SystemExit(f"the result did not download: {fetched.stderr[:500]}")
     peaks["fogctl"] = 1024 * field("VmHWM", fetched.stderr)
     peaks["coordinator"] = 1024 * field("VmHWM", Path(f"/proc/{pids['coordinator']}/status").read_text())
     (first, before), (last, after) = marks
-    costs = {kind: {name: (each[name] - before[kind][name]) / max(1, last - first) for name in each} for kind, each in after.items()}
-    return {"size": (fleet.folder / "result" / f"{job}.safetensors").stat().st_size, "holder": holder, "peak": peaks, **costs}
+    costs = {
+        kind: {name: (each[name] - before[kind][name]) / max(1, last - first) for name in each}
+        for kind, each in after.items()
+    }
+    return {
+        "size": (fleet.folder / "result" / f"{job}.safetensors").stat().st_size,
+        "holder": holder,
+        "peak": peaks,
+        **costs,
+    }
 
 
 def main(nodes: int, spec: dict[str, Any]) -> None:

@@ -39,7 +39,9 @@ class ScenarioProcess:
         folder.mkdir(parents=True)
         command = network.isolated(sys.executable, "-m", "bench.links.scenarios", name, str(folder))
         with (folder / "scenario.log").open("wb") as log:
-            self._process = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+            self._process = subprocess.Popen(
+                command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+            )
 
     def poll_result(self) -> Row | None:
         """Return the result, or None while the scenario runs."""
@@ -81,9 +83,18 @@ def measure(names: Sequence[str], folder: Path, max_running: int) -> Iterator[tu
 
 def parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bench.links", description=__doc__)
-    parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=f"any of {', '.join(SCENARIOS)} (default: all)")
-    parser.add_argument("--jobs", type=int, default=11, help="scenarios that run at once, each with about 1 GB of memory (default: 11)")
-    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep each scenario's logs, state and timeline in DIR/SCENARIO, which is replaced")
+    parser.add_argument(
+        "scenarios", nargs="*", metavar="SCENARIO", help=f"any of {', '.join(SCENARIOS)} (default: all)"
+    )
+    parser.add_argument(
+        "--jobs", type=int, default=11, help="scenarios that run at once, each with about 1 GB of memory (default: 11)"
+    )
+    parser.add_argument(
+        "--keep",
+        type=Path,
+        metavar="DIR",
+        help="keep each scenario's logs, state and timeline in DIR/SCENARIO, which is replaced",
+    )
     parser.add_argument(
         "--results",
         type=Path,
@@ -102,19 +113,31 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.jobs < 1:
         parser().error(f"--jobs must be at least 1, got {options.jobs}")
     try:
-        rows = msgspec.json.decode(options.results.read_bytes(), type=dict[str, Row]) if options.results.exists() else {}
+        rows = (
+            msgspec.json.decode(options.results.read_bytes(), type=dict[str, Row]) if options.results.exists() else {}
+        )
     except (OSError, msgspec.DecodeError) as error:
-        parser().error(f"cannot read the results in {options.results} ({error}); remove the file, or name another with --results")
+        parser().error(
+            f"cannot read the results in {options.results} ({error}); remove the file, or name another with --results"
+        )
 
     names = options.scenarios or list(SCENARIOS)
     if not options.stored:
-        refusal = network.unsupported_reason() if os.access("/dev/net/tun", os.R_OK | os.W_OK) else "no access to /dev/net/tun"
+        refusal = (
+            network.unsupported_reason()
+            if os.access("/dev/net/tun", os.R_OK | os.W_OK)
+            else "no access to /dev/net/tun"
+        )
         if refusal:
-            sys.stderr.write(f"cannot make the links ({refusal}): this needs Linux with util-linux and iproute2, and perhaps root\n")
+            sys.stderr.write(
+                f"cannot make the links ({refusal}): this needs Linux with util-linux and iproute2, and perhaps root\n"
+            )
             return 2
         options.results.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix="links-", ignore_cleanup_errors=True) as scratch:
-            for name, row in measure(list(dict.fromkeys(names)), (options.keep or Path(scratch)).resolve(), options.jobs):
+            for name, row in measure(
+                list(dict.fromkeys(names)), (options.keep or Path(scratch)).resolve(), options.jobs
+            ):
                 rows[name] = row
                 sys.stderr.write(f"{row.markdown(name)}\n")
                 options.results.write_bytes(msgspec.json.format(msgspec.json.encode(rows)))
@@ -127,7 +150,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     sys.stdout.write(f"\n{format_table(selected)}\n")
     if options.docs:
         page = ROOT / PAGE
-        page.write_text(with_table(page.read_text(encoding="utf-8"), format_table(stored), "bench-links"), encoding="utf-8")
+        page.write_text(
+            with_table(page.read_text(encoding="utf-8"), format_table(stored), "bench-links"), encoding="utf-8"
+        )
     return int(any(row.missed for row in selected.values()))
 
 

@@ -43,15 +43,32 @@ class ShapedFleet:
         mosquitto = find_mosquitto()
         if mosquitto is None:
             raise Failed("mosquitto is not installed (Debian: apt install mosquitto)")
-        variables = {"LANG": "C.UTF-8", "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1", "PYTHONPATH": str(ROOT), "HOME": str(folder)}
+        variables = {
+            "LANG": "C.UTF-8",
+            "OMP_NUM_THREADS": "1",
+            "PYTHONUNBUFFERED": "1",
+            "PYTHONPATH": str(ROOT),
+            "HOME": str(folder),
+        }
         variables["PATH"] = f"{sys.prefix}/bin:{os.environ['PATH']}"
         self.folder = folder
         self.deployment = Deployment(folder, folder, variables)
         self.shapers: dict[str, Shaper] = {}
-        self.deployment.run("init", *AS_USER, "fogctl", "broker", "init", f"--listen={SERVER_ADDRESS}:{PORT}", "--out", folder)
+        self.deployment.run(
+            "init", *AS_USER, "fogctl", "broker", "init", f"--listen={SERVER_ADDRESS}:{PORT}", "--out", folder
+        )
         self.deployment.start(SERVER, "broker", *AS_USER, mosquitto, "-c", "mosquitto.conf")
         self.deployment.wait("the broker to listen", lambda: is_listening(PORT))
-        self.deployment.start(SERVER, "coordinator", "fog-coordinator", "run", "--config", "coordinator.yaml", "--state-dir", folder / "coordinator")
+        self.deployment.start(
+            SERVER,
+            "coordinator",
+            "fog-coordinator",
+            "run",
+            "--config",
+            "coordinator.yaml",
+            "--state-dir",
+            folder / "coordinator",
+        )
         self._start_agent("cloud-1", {})
         self.client = Client(load_settings(str(folder / OPERATOR)), timeout_s=30.0).__enter__()
         self.api = Fleet(self.client, contextlib.ExitStack())
@@ -65,7 +82,9 @@ class ShapedFleet:
         shaper = self._add_shaper(node, link)
         answer = self.fogctl("enroll", node, f"--tier={tier}", f"--site={node}", "--json")
         line = json.loads(answer)["data"]["lines"][0]["line"]
-        self.deployment.run(f"join-{node}", *namespace_prefix(node), "fog-agent", "join", line, "--config", f"agent-{node}.yaml")
+        self.deployment.run(
+            f"join-{node}", *namespace_prefix(node), "fog-agent", "join", line, "--config", f"agent-{node}.yaml"
+        )
         self.fogctl("node", "set", node, "--no-right=hold_copies")
         self._start_agent(node, config or {}, *namespace_prefix(node))
         self.wait(f"{node} to join", lambda: self.is_online(node))
@@ -84,7 +103,15 @@ class ShapedFleet:
         # A deployment takes the end of a process for a failure, so the shell stays.
         keep_alive_shell = ("sh", "-ec", '"$@"; exec sleep infinity', "sh")
         self.deployment.start(
-            "copy", "copy", *namespace_prefix("copy"), *keep_alive_shell, *program, "copy", SERVER_ADDRESS, tls.ca, *map(str, sizes)
+            "copy",
+            "copy",
+            *namespace_prefix("copy"),
+            *keep_alive_shell,
+            *program,
+            "copy",
+            SERVER_ADDRESS,
+            tls.ca,
+            *map(str, sizes),
         )
         return shaper
 
@@ -122,7 +149,11 @@ class ShapedFleet:
 
     def _start_agent(self, node: str, config: Mapping[str, Any], *prefix: str) -> None:
         file = self.folder / f"agent-{node}.yaml"
-        keys = yaml.safe_load(file.read_text()) | {"state_dir": str(self.folder / node), "shares_machine": True, "energy": {"reader": "model"}}
+        keys = yaml.safe_load(file.read_text()) | {
+            "state_dir": str(self.folder / node),
+            "shares_machine": True,
+            "energy": {"reader": "model"},
+        }
         for key, value in config.items():
             keys[key] = keys.get(key, {}) | value if isinstance(value, dict) else value
         file.write_text(yaml.safe_dump(keys))

@@ -10,7 +10,12 @@ import time
 
 
 def request(model: str) -> str:
-    tensor = {"name": "input", "datatype": "FP32", "shape": [1, 1, 8, 8], "data": [random.randint(0, 16) for _ in range(64)]}
+    tensor = {
+        "name": "input",
+        "datatype": "FP32",
+        "shape": [1, 1, 8, 8],
+        "data": [random.randint(0, 16) for _ in range(64)],
+    }
     connection = http.client.HTTPConnection("127.0.0.1", 8000, timeout=5)
     try:
         connection.request("POST", f"/v2/models/{model}/infer", json.dumps({"inputs": [tensor]}))

@@ -32,7 +32,10 @@ def serve(address: str, certificate: str, key: str) -> None:
     received: dict[int, int] = {}
 
     def handle_connection(raw_socket: socket.socket) -> None:
-        with contextlib.suppress(OSError), context.wrap_socket(_with_keepalive(raw_socket), server_side=True) as connection:
+        with (
+            contextlib.suppress(OSError),
+            context.wrap_socket(_with_keepalive(raw_socket), server_side=True) as connection,
+        ):
             while True:
                 copy_number, size, offset = _REQUEST.unpack(_read(connection, _REQUEST.size))
                 if copy_number % 2 == 0:
@@ -57,7 +60,9 @@ def copy(address: str, ca: str, sizes: list[int]) -> None:
         retry_at = time.monotonic() + RETRY_S
         with (
             contextlib.suppress(OSError),
-            context.wrap_socket(_with_keepalive(socket.create_connection((address, PORT), RETRY_S)), server_hostname=address) as connection,
+            context.wrap_socket(
+                _with_keepalive(socket.create_connection((address, PORT), RETRY_S)), server_hostname=address
+            ) as connection,
         ):
             while copy_number < len(sizes):
                 size = sizes[copy_number]

@@ -84,17 +84,24 @@ def measure_rate(spec: RoundSpec, fleet: ShapedFleet) -> Row:
 
     def shares(traffic: Traffic) -> tuple[float, float]:
         (down_start, down_end), (up_start, up_end) = traffic.download_span(down_bytes), traffic.upload_span(down_bytes)
-        return up_bytes / (up_end - up_start) / traffic.shaper.up.bytes_per_s, down_bytes / (down_end - down_start) / traffic.shaper.down.bytes_per_s
+        return up_bytes / (up_end - up_start) / traffic.shaper.up.bytes_per_s, down_bytes / (
+            down_end - down_start
+        ) / traffic.shaper.down.bytes_per_s
 
     (plain_up, plain_down), job_traffic = shares(copy_traffic), outcome.traffic
     plain_text = f"{plain_up:.2f} up, {plain_down:.2f} down"
     if outcome.failure:
-        return Row(f"{outcome.failure}, {job_traffic.reconnections} reconnections", plain_text, missed=["the round ends"])
+        return Row(
+            f"{outcome.failure}, {job_traffic.reconnections} reconnections", plain_text, missed=["the round ends"]
+        )
     up, down = shares(job_traffic)
     if spec.link.loss:
         bounds = {f"{MIN_RATE_SHARE} of the plain copy's rate": up >= MIN_RATE_SHARE * plain_up}
     else:
-        bounds = {f"{MIN_RATE_SHARE} of the link's rate": up >= MIN_RATE_SHARE, "no reconnection": job_traffic.reconnections == 0}
+        bounds = {
+            f"{MIN_RATE_SHARE} of the link's rate": up >= MIN_RATE_SHARE,
+            "no reconnection": job_traffic.reconnections == 0,
+        }
     metrics = {
         "up_share": up,
         "down_share": down,
@@ -102,9 +109,16 @@ def measure_rate(spec: RoundSpec, fleet: ShapedFleet) -> Row:
         "plain_down_share": plain_down,
         "reconnections": job_traffic.reconnections,
     }
-    metrics |= {"round_s": job_traffic.seconds, "plain_s": copy_traffic.seconds, "bytes_ratio": job_traffic.all_ip_bytes / sum(spec.sizes)}
+    metrics |= {
+        "round_s": job_traffic.seconds,
+        "plain_s": copy_traffic.seconds,
+        "bytes_ratio": job_traffic.all_ip_bytes / sum(spec.sizes),
+    }
     return Row(
-        f"{up:.2f} of the link's rate up, {down:.2f} down, {job_traffic.reconnections} reconnections", plain_text, metrics, missed_bounds(bounds)
+        f"{up:.2f} of the link's rate up, {down:.2f} down, {job_traffic.reconnections} reconnections",
+        plain_text,
+        metrics,
+        missed_bounds(bounds),
     )
 
 
@@ -125,13 +139,23 @@ def measure_flapping(spec: RoundSpec, fleet: ShapedFleet) -> Row:
         f"{max_windows} windows": outcome.failure is None and job_traffic.windows <= max_windows,
         f"{MAX_BYTES_RATIO} × the bytes": ratio <= MAX_BYTES_RATIO,
     }
-    metrics = {"windows": job_traffic.windows, "plain_windows": copy_traffic.windows, "round_s": job_traffic.seconds, "plain_s": copy_traffic.seconds}
+    metrics = {
+        "windows": job_traffic.windows,
+        "plain_windows": copy_traffic.windows,
+        "round_s": job_traffic.seconds,
+        "plain_s": copy_traffic.seconds,
+    }
     metrics |= {
         "needed_bytes": needed_bytes,
         "up_bytes": job_traffic.ip_bytes(job_traffic.shaper.up),
         "down_bytes": job_traffic.ip_bytes(job_traffic.shaper.down),
     }
-    metrics |= {"bytes_ratio": ratio, "plain_bytes_ratio": plain_ratio, "online_s": online_s, "resumed_s": job_traffic.resumed_s()}
+    metrics |= {
+        "bytes_ratio": ratio,
+        "plain_bytes_ratio": plain_ratio,
+        "online_s": online_s,
+        "resumed_s": job_traffic.resumed_s(),
+    }
     text = f"{job_traffic.windows} windows, {ratio:.2f} × {needed_bytes / 1e6:.1f} MB; online after {online_s:.0f} s, resumed after {job_traffic.resumed_s():.0f} s"
     plain_text = f"{copy_traffic.windows} windows, {plain_ratio:.2f} ×; resumed after {copy_traffic.resumed_s():.0f} s"
     return Row(f"{outcome.failure}: {text}" if outcome.failure else text, plain_text, metrics, missed_bounds(bounds))
@@ -144,12 +168,22 @@ def measure_capped(spec: RoundSpec, max_kbit: int, fleet: ShapedFleet) -> Row:
     if outcome.failure:
         return Row(outcome.failure, missed=["the round ends"])
     traffic, shares = outcome.traffic, {}
-    spans = (("up", traffic.shaper.up, traffic.upload_span(spec.sizes[0])), ("down", traffic.shaper.down, traffic.download_span(spec.sizes[0])))
+    spans = (
+        ("up", traffic.shaper.up, traffic.upload_span(spec.sizes[0])),
+        ("down", traffic.shaper.down, traffic.download_span(spec.sizes[0])),
+    )
     for name, direction, (start, end) in spans:
-        shares[name] = sum(packet.ip_bytes for packet in direction.packets_between(start, end)) / (end - start) / (max_kbit * 125)
-    bounds = {f"{name} within {CAP_TOLERANCE:.0%} of the cap": abs(share - 1) <= CAP_TOLERANCE for name, share in shares.items()}
+        shares[name] = (
+            sum(packet.ip_bytes for packet in direction.packets_between(start, end)) / (end - start) / (max_kbit * 125)
+        )
+    bounds = {
+        f"{name} within {CAP_TOLERANCE:.0%} of the cap": abs(share - 1) <= CAP_TOLERANCE
+        for name, share in shares.items()
+    }
     metrics = {f"{name}_share": share for name, share in shares.items()}
-    return Row(f"{shares['up']:.2f} of {max_kbit} kbit/s up, {shares['down']:.2f} down", "", metrics, missed_bounds(bounds))
+    return Row(
+        f"{shares['up']:.2f} of {max_kbit} kbit/s up, {shares['down']:.2f} down", "", metrics, missed_bounds(bounds)
+    )
 
 
 def _train_beside_plain_copy(spec: RoundSpec, fleet: ShapedFleet) -> tuple[Outcome, Traffic]:

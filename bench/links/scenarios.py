@@ -27,7 +27,10 @@ class Scenario(NamedTuple):
     measure: Callable[[ShapedFleet], Row]
 
 
-_TREE: Final = {"method": {"name": "fog", "mode": "vertical", "local_steps": 1}, "topology": {"parents": {NODE: "gate"}}}
+_TREE: Final = {
+    "method": {"name": "fog", "mode": "vertical", "local_steps": 1},
+    "topology": {"parents": {NODE: "gate"}},
+}
 _GOSSIP: Final = {"method": {"name": "gossip", "local_steps": 1}}
 """Both peers end with the same model, so the result needs no further upload from the measured one."""
 _COMPRESSED: Final = {"compression": {"up": {"quantize": 8}}}
@@ -40,11 +43,17 @@ SCENARIOS: Final = {
     "poor": Scenario(9, partial(measure_rate, RoundSpec(POOR, 900))),
     "flap": Scenario(3, partial(measure_flapping, RoundSpec(FLAP, 290))),
     "flap-25mb": Scenario(18, partial(measure_flapping, RoundSpec(FLAP, 1130, hidden=(2500, 2425)))),
-    "flap-5min": Scenario(11, partial(measure_flapping, RoundSpec(replace(FLAP, on_s=10, off_s=300), 960, hidden=(600, 590)))),
+    "flap-5min": Scenario(
+        11, partial(measure_flapping, RoundSpec(replace(FLAP, on_s=10, off_s=300), 960, hidden=(600, 590)))
+    ),
     "flap-tree": Scenario(4, partial(measure_flapping, RoundSpec(FLAP, 290, job=_TREE, heads=("gate",)))),
     "flap-gossip": Scenario(5, partial(measure_flapping, RoundSpec(FLAP, 410, job=_GOSSIP, trainers=("pi-2",)))),
     "flap-compressed": Scenario(
-        5, partial(measure_flapping, RoundSpec(FLAP, 410, hidden=(1700, 1690), job=_COMPRESSED, transfers=(0, 1, 1, 1), rounds=2))
+        5,
+        partial(
+            measure_flapping,
+            RoundSpec(FLAP, 410, hidden=(1700, 1690), job=_COMPRESSED, transfers=(0, 1, 1, 1), rounds=2),
+        ),
     ),
     "flap-among": Scenario(5, partial(measure_flapping, RoundSpec(FLAP, 290, trainers=("pi-2", "pi-3")))),
     "idle": Scenario(16, partial(measure_monthly_bytes, 200, serves=False, metered=False)),

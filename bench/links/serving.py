@@ -31,7 +31,9 @@ def measure_monthly_bytes(max_mb: int, fleet: ShapedFleet, *, serves: bool, mete
     shaper = fleet.add_node(NODE, LTE, {"link": "metered"} if metered else {})
     if serves:
         _serve(fleet)
-        fleet.deployment.start(NODE, "requests", *namespace_prefix(NODE), sys.executable, "-m", local_requests.__name__, MODEL)
+        fleet.deployment.start(
+            NODE, "requests", *namespace_prefix(NODE), sys.executable, "-m", local_requests.__name__, MODEL
+        )
     fleet.pause(SETTLE_S)
 
     # The node reports its count only now and then, so each new report is paired with the shaper's count at that moment.
@@ -41,9 +43,17 @@ def measure_monthly_bytes(max_mb: int, fleet: ShapedFleet, *, serves: bool, mete
         reports.setdefault(_reported_month_bytes(fleet), shaper.ip_bytes)
         fleet.pause(1.0)
     month_mb = (shaper.ip_bytes - bytes_before) / (time.monotonic() - started_at) * MONTH_S / 1e6
-    metrics, text, bounds = {"month_mb": month_mb}, f"{month_mb:.0f} MB in 30 days", {f"{max_mb} MB": month_mb <= max_mb}
+    metrics, text, bounds = (
+        {"month_mb": month_mb},
+        f"{month_mb:.0f} MB in 30 days",
+        {f"{max_mb} MB": month_mb <= max_mb},
+    )
 
-    new_reports = [(reported_bytes, shaper_bytes) for reported_bytes, shaper_bytes in list(reports.items())[1:] if reported_bytes is not None]
+    new_reports = [
+        (reported_bytes, shaper_bytes)
+        for reported_bytes, shaper_bytes in list(reports.items())[1:]
+        if reported_bytes is not None
+    ]
     if len(new_reports) >= 2:
         metrics["own_share"] = (new_reports[-1][0] - new_reports[0][0]) / (new_reports[-1][1] - new_reports[0][1])
         text += f"; its own count is {metrics['own_share']:.2f} of that"
@@ -68,12 +78,23 @@ def measure_behind_nat(fleet: ShapedFleet) -> Row:
         answers += 1
     reconnections = len(shaper.connected_at) - connections
     text = f"{answers} of {len(NAT_PAUSES_S)} remote requests answered, {reconnections} reconnections"
-    return Row(text, "", {"answers": answers, "reconnections": reconnections}, missed_bounds({"all answered": answers == len(NAT_PAUSES_S)}))
+    return Row(
+        text,
+        "",
+        {"answers": answers, "reconnections": reconnections},
+        missed_bounds({"all answered": answers == len(NAT_PAUSES_S)}),
+    )
 
 
 def _serve(fleet: ShapedFleet) -> None:
     """Train a small classifier on the node, and serve it there."""
-    job = {"name": MODEL, "method": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [64]}, "data": {"name": "digits"}, "train": {"rounds": 2}}
+    job = {
+        "name": MODEL,
+        "method": {"name": "fedavg"},
+        "model": {"name": "mlp", "hidden": [64]},
+        "data": {"name": "digits"},
+        "train": {"rounds": 2},
+    }
     fleet.api.submit(job).wait(timeout=START_TIMEOUT_S)
     fleet.api.serve(MODEL, nodes=NODE, timeout=START_TIMEOUT_S)
 

@@ -94,7 +94,11 @@ class Shaper:
     def is_quiet(self) -> bool:
         """Return whether no large message has passed for QUIET_S, such as those with which a new agent measures its link."""
         now = time.monotonic()
-        return not any(packet.is_full for direction in (self.up, self.down) for packet in direction.packets_between(now - QUIET_S, now))
+        return not any(
+            packet.is_full
+            for direction in (self.up, self.down)
+            for packet in direction.packets_between(now - QUIET_S, now)
+        )
 
     def await_transfer(self) -> None:
         """Set `transfer_began_at` when the next transfer begins, and let the first window of a flapping link start then."""

@@ -54,7 +54,9 @@ class Traffic:
 
     def upload_span(self, download_size: int) -> tuple[float, float]:
         """Return when the first full packet after the download was sent, and when the last one arrived, on the busiest connection."""
-        packets = self.shaper.up.packets_between(self.download_span(download_size)[1] - self.shaper.link.rtt_ms / 1000, self.ended_at)
+        packets = self.shaper.up.packets_between(
+            self.download_span(download_size)[1] - self.shaper.link.rtt_ms / 1000, self.ended_at
+        )
         port = Counter(packet.port for packet in packets if packet.is_full).most_common(1)[0][0]
         packets = [packet for packet in packets if packet.port == port]
         start = next(packet.sent_at for packet in packets if packet.is_full)

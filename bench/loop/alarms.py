@@ -24,7 +24,10 @@ def measure(folder: Path) -> Iterator[dict[str, Any]]:
         fleet.wait_for_nodes(client, 5, 300.0)
         (scenario := ShiftScenario(client, data)).train_and_serve()
         signature = brief_status(client, scenario.job).serving.signature
-        streams = {pixels: features_of(signature, {"input": (x := shift_images(data.test_x, pixels))}, scenario.scores(1, x)) for pixels in (0, 1, 2)}
+        streams = {
+            pixels: features_of(signature, {"input": (x := shift_images(data.test_x, pixels))}, scenario.scores(1, x))
+            for pixels in (0, 1, 2)
+        }
 
     def sample_features(pixels: int, windows: int) -> dict[str, Any]:
         rows = rng.integers(len(data.test_y), size=windows * Drift().window_rows)

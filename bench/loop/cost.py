@@ -31,7 +31,9 @@ VARIANTS: Final = {"off": None, "off_again": None, "default": (1.0, 10), "busy":
 def measure(folder: Path) -> Iterator[dict[str, Any]]:
     with LocalFleet(folder, len(VARIANTS), start_agents=False) as fleet, fleet.client(120.0) as client:
         for node, rates in zip(fleet.agents, VARIANTS.values(), strict=True):
-            fleet.start_agent(node, policy={"capture": {"models": [f"on-{node}"], "rows_per_minute": rates[1]}} if rates else {})
+            fleet.start_agent(
+                node, policy={"capture": {"models": [f"on-{node}"], "rows_per_minute": rates[1]}} if rates else {}
+            )
         fleet.wait_for_nodes(client, len(VARIANTS), 300.0)
         served = {
             name: ServedModel(fleet, client, "cnn", node, drift={"every_s": rates[0]} if rates else {"enabled": False})
@@ -44,7 +46,10 @@ def measure(folder: Path) -> Iterator[dict[str, Any]]:
         for name, each in served.items():
             with ThreadPoolExecutor(2) as pool:
                 samples = np.array([[*pool.map(_measure_sample, (reference, each))] for _ in range(REPEATS)])
-            costs, capture = samples[:, 1, 0] / samples[:, 0, 0] - 1, brief_status(client, each.job).serving.nodes[0].capture
+            costs, capture = (
+                samples[:, 1, 0] / samples[:, 0, 0] - 1,
+                brief_status(client, each.job).serving.nodes[0].capture,
+            )
             yield {
                 "variant": name,
                 "cost": round(costs.mean(), 4),
@@ -58,7 +63,9 @@ def _measure_sample(served: ServedModel) -> tuple[float, float, float]:
     """Each request has an id of its own, as one that may get a label does."""
     head, _, tail = build_http_request(served.name, IMAGES[:1], id="#" * 16).partition(b"#" * 16)
     started_at = _cpu_s(served.pid)
-    latencies, rate = http_loop(served.url, lambda: b"%b%016x%b" % (head, time.perf_counter_ns(), tail), IN_FLIGHT, SAMPLE_S)
+    latencies, rate = http_loop(
+        served.url, lambda: b"%b%016x%b" % (head, time.perf_counter_ns(), tail), IN_FLIGHT, SAMPLE_S
+    )
     return 1e6 * (_cpu_s(served.pid) - started_at) / len(latencies), rate, 1000 * np.quantile(latencies, 0.99)
 
 

@@ -36,7 +36,10 @@ def measure(folder: Path) -> Iterator[dict[str, Any]]:
 def run_three_cycles(folder: Path, victims: Sequence[str]) -> dict[str, Any]:
     """The victims take turns."""
     data = demo_data()
-    with LocalFleet(folder, 2, agent_options=capture_options(data.name), start_agents=False) as fleet, fleet.client(120.0) as client:
+    with (
+        LocalFleet(folder, 2, agent_options=capture_options(data.name), start_agents=False) as fleet,
+        fleet.client(120.0) as client,
+    ):
         run = _KillRun(fleet, scenario := ShiftScenario(client, data), victims)
         client_thread = threading.Thread(target=run.send_requests, daemon=True)
         client_thread.start()
@@ -47,7 +50,9 @@ def run_three_cycles(folder: Path, victims: Sequence[str]) -> dict[str, Any]:
         finally:
             run.done.set()
             client_thread.join()
-        expected = {version: scenario.scores(version, run.images) for version in {version for version, _, _ in run.answers}}
+        expected = {
+            version: scenario.scores(version, run.images) for version in {version for version, _, _ in run.answers}
+        }
         return {
             "victims": victims,
             "kills": Counter(phase for _, phase in run.killed),
@@ -56,7 +61,10 @@ def run_three_cycles(folder: Path, victims: Sequence[str]) -> dict[str, Any]:
             "trainings": sum(job.job != scenario.job for job in client.ask(ListJobs()).jobs),
             "labels": sum(each.capture.labels_total for each in scenario.wait_for_servers()),
             "answers": len(run.answers),
-            "wrong": sum(not np.allclose(scores, expected[version][image_index], atol=1e-3) for version, image_index, scores in run.answers),
+            "wrong": sum(
+                not np.allclose(scores, expected[version][image_index], atol=1e-3)
+                for version, image_index, scores in run.answers
+            ),
             "unanswered": run.unanswered,
         }
 
@@ -87,7 +95,9 @@ class _KillRun:
     def label(self, right: int, down: int) -> None:
         """The kill comes between two halves of a node's labels, and the client then sends all of them again."""
         scenario, count = self.scenario, LABELS_PER_CYCLE // len(self.urls)
-        feedback = {url: _retry_until_answered(partial(scenario.send_images, url, count, right, down)) for url in self.urls}
+        feedback = {
+            url: _retry_until_answered(partial(scenario.send_images, url, count, right, down)) for url in self.urls
+        }
         for url, node_labels in feedback.items():
             scenario.send_labels(url, node_labels[: count // 2])
         self.kill(len(self.killed), "labelling")

@@ -25,9 +25,23 @@ def measure(folder: Path) -> Iterator[dict[str, Any]]:
                 for server_index, server in enumerate(scenario.wait_for_servers()):
                     feedback = scenario.send_images(server.url, LABELS_PER_CYCLE // NODES, pixels)
                     scenario.send_labels(
-                        server.url, [each | {"label": int(scenario.rng.integers(10))} if server_index == seed else each for each in feedback]
+                        server.url,
+                        [
+                            each | {"label": int(scenario.rng.integers(10))} if server_index == seed else each
+                            for each in feedback
+                        ],
                     )
                 cycle = scenario.wait_for_cycle(cycle_number)
-                before, after = ({shift: scenario.accuracy(each, shift) for shift in {0, pixels}} for each in (cycle.parent, cycle.version))
-                yield {"data": data.name, "seed": seed, "shift": pixels, "phase": cycle.phase, "before": before, "after": after}
+                before, after = (
+                    {shift: scenario.accuracy(each, shift) for shift in {0, pixels}}
+                    for each in (cycle.parent, cycle.version)
+                )
+                yield {
+                    "data": data.name,
+                    "seed": seed,
+                    "shift": pixels,
+                    "phase": cycle.phase,
+                    "before": before,
+                    "after": after,
+                }
             client.ask(StopJob(scenario.job))

@@ -10,9 +10,19 @@ from bench.movement import scale
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench.movement", description="Planning which node processes which datapoint.")
-    parser.add_argument("--linear", type=int, nargs="+", metavar="N", help="compare with HiGHS' interior point at so many nodes, rising")
-    parser.add_argument("--convex", type=int, nargs="+", metavar="N", help="compare with Clarabel (pip install clarabel), convex error cost")
+    parser = argparse.ArgumentParser(
+        prog="python -m bench.movement", description="Planning which node processes which datapoint."
+    )
+    parser.add_argument(
+        "--linear", type=int, nargs="+", metavar="N", help="compare with HiGHS' interior point at so many nodes, rising"
+    )
+    parser.add_argument(
+        "--convex",
+        type=int,
+        nargs="+",
+        metavar="N",
+        help="compare with Clarabel (pip install clarabel), convex error cost",
+    )
     options = parser.parse_args()
     if not (options.linear or options.convex):
         sys.stdout.write(format_table(scale.measure()))

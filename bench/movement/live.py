@@ -68,7 +68,9 @@ def describe_links(fleet: LocalFleet, client: Client, timeout_s: float = 60.0) -
     while True:
         rates = {node: client.ask(ReadNode(node)).profile.bandwidth_bytes_s for node in fleet.agents}
         if all(rates.values()) or time.monotonic() > deadline:
-            return ", ".join(f"{node} {f'{rate / 1e6:.3g} MB/s' if rate else 'nothing yet'}" for node, rate in rates.items())
+            return ", ".join(
+                f"{node} {f'{rate / 1e6:.3g} MB/s' if rate else 'nothing yet'}" for node, rate in rates.items()
+            )
         time.sleep(0.2)
 
 
@@ -79,12 +81,18 @@ def format_costs(costs: RowCosts) -> tuple[str, ...]:
 def main() -> int:
     write = sys.stdout.write
     write(f"{NODES} nodes; {DESCRIPTION}\n")
-    write("unit of all costs: seconds = processing (for which a node was busy with examples, as its trainer measured)\n")
+    write(
+        "unit of all costs: seconds = processing (for which a node was busy with examples, as its trainer measured)\n"
+    )
     write("  + transfer (bytes of the examples sent / measured rate of the slower link) + discarded examples x f\n")
     write(f"  f = {DISCARD_COST:g} times the mean time to process an example, measured in the round before\n")
     trials: dict[str, list[Trial]] = {arm: [] for arm in ARMS}
     columns = ("arm", "cost", "processing", "transfer", "discards", "examples sent", "discarded", "accuracy", "wall")
-    with tempfile.TemporaryDirectory() as folder, UnequalFleet(Path(folder), NODES, broker="mosquitto") as fleet, fleet.client() as client:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        UnequalFleet(Path(folder), NODES, broker="mosquitto") as fleet,
+        fleet.client() as client,
+    ):
         fleet.wait_for_nodes(client, NODES + 1)
         write(f"measured by the agents: {describe_links(fleet, client)}\n")
         rows: list[tuple[str, ...]] = [columns]
@@ -94,7 +102,14 @@ def main() -> int:
                 arm_trials.append(result)
                 moved = result.moved
                 rows.append(
-                    (arm, *format_costs(moved.measured), str(moved.sent), str(moved.discarded), f"{result.accuracy:.4f}", f"{result.wall_s:.0f} s")
+                    (
+                        arm,
+                        *format_costs(moved.measured),
+                        str(moved.sent),
+                        str(moved.discarded),
+                        f"{result.accuracy:.4f}",
+                        f"{result.wall_s:.0f} s",
+                    )
                 )
                 flows = ", ".join(f"{flow.sender} -> {flow.receiver} {flow.rows}" for flow in moved.flows[:4])
                 sys.stderr.write(f"{'  '.join(rows[-1])}  {flows}\n")

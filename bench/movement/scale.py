@@ -15,7 +15,11 @@ BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "plan_convex_s": ("at most", 10.0, "the same with the convex error cost, proven within 0.01 %, CPU s"),
     "plan_exact_s": ("at most", 3.0, "10 nodes x 100 intervals, convex, exact, CPU s"),
     "plan_window_s": ("at most", 0.2, "20 nodes x 10 intervals, exact, the slowest of 40, CPU s"),
-    "plan_linear_ratio": ("at least", 20.0, "linear: CPU s of HiGHS' interior point / ours, largest size that it finishes"),
+    "plan_linear_ratio": (
+        "at least",
+        20.0,
+        "linear: CPU s of HiGHS' interior point / ours, largest size that it finishes",
+    ),
     "plan_convex_ratio": ("at least", 20.0, "convex: CPU s of Clarabel / ours, largest size that it finishes"),
 }
 
@@ -23,7 +27,10 @@ BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
 def measure() -> dict[str, dict[str, Any]]:
     """The figures of BARS but for the ratios, which take up to half an hour."""
     linear, window = _run_isolated("planned", "linear", 100), _run_isolated("windows")
-    convex, exact = _run_isolated("planned", "sqrt", 100, INTERVALS, CONVEX_TOLERANCE), _run_isolated("planned", "sqrt", 10)
+    convex, exact = (
+        _run_isolated("planned", "sqrt", 100, INTERVALS, CONVEX_TOLERANCE),
+        _run_isolated("planned", "sqrt", 10),
+    )
     return {
         "plan_linear_s": {"value": linear["seconds"], "points": linear["points"], "links": 9900 * INTERVALS},
         "plan_linear_gb": {"value": linear["gb"]},
@@ -42,7 +49,12 @@ def solver_ratio(error: ErrorCost, sizes: Sequence[int], timeout_s: int = 600) -
         if isinstance(interior_point, str):
             return {**last_finished, "unfinished": f"{nodes} nodes: {interior_point}"}
         ours = _run_isolated("planned", error, nodes, INTERVALS, CONVEX_TOLERANCE if error == "sqrt" else 0.0)
-        parts = {"nodes": nodes, "ours_s": ours["plan_s"], "interior_s": interior_point["plan_s"], "above": ours["cost"] / interior_point["cost"] - 1}
+        parts = {
+            "nodes": nodes,
+            "ours_s": ours["plan_s"],
+            "interior_s": interior_point["plan_s"],
+            "above": ours["cost"] / interior_point["cost"] - 1,
+        }
         last_finished = {"value": interior_point["plan_s"] / ours["plan_s"], **parts}
     return last_finished
 

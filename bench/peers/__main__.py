@@ -32,25 +32,49 @@ STAGGER_S: Final = 20.0
 """Time between the starts of trials that run side by side."""
 
 
-def trial_order(parts: Sequence[str], systems: Sequence[str], repeats: int) -> Iterator[tuple[int, tuple[str, ...], str]]:
+def trial_order(
+    parts: Sequence[str], systems: Sequence[str], repeats: int
+) -> Iterator[tuple[int, tuple[str, ...], str]]:
     """(repeat, parts, system) of each trial. The systems take turns at each job, and each repeat begins with another one."""
     for repeat in range(repeats):
         for job in JOBS:
             if chosen_parts := tuple(part for part in job if part in parts):
-                yield from ((repeat, chosen_parts, systems[(repeat + offset) % len(systems)]) for offset in range(len(systems)))
+                yield from (
+                    (repeat, chosen_parts, systems[(repeat + offset) % len(systems)]) for offset in range(len(systems))
+                )
 
 
 def parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bench.peers", description=__doc__)
-    parser.add_argument("--only", nargs="+", choices=ALL_PARTS, default=ALL_PARTS, help="measure only these parts; the others keep their results")
-    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="measure only these systems")
-    parser.add_argument("--repeats", type=_positive_int, default=1, help="runs of each measurement (default: 1)")
-    parser.add_argument("--nodes", type=_positive_int, default=4, help="nodes that train, except behind bad links (default: 4)")
-    parser.add_argument("--envs", type=Path, default=ROOT / ".peers", help="folder for environments and the daemons' state (default: .peers)")
     parser.add_argument(
-        "--results", type=Path, default=ROOT / "bench/results/peers", help="folder for results and logs (default: bench/results/peers)"
+        "--only",
+        nargs="+",
+        choices=ALL_PARTS,
+        default=ALL_PARTS,
+        help="measure only these parts; the others keep their results",
     )
-    parser.add_argument("--pip-args", type=shlex.split, default=[], help="further arguments for pip, e.g. PyTorch's CPU index")
+    parser.add_argument(
+        "--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="measure only these systems"
+    )
+    parser.add_argument("--repeats", type=_positive_int, default=1, help="runs of each measurement (default: 1)")
+    parser.add_argument(
+        "--nodes", type=_positive_int, default=4, help="nodes that train, except behind bad links (default: 4)"
+    )
+    parser.add_argument(
+        "--envs",
+        type=Path,
+        default=ROOT / ".peers",
+        help="folder for environments and the daemons' state (default: .peers)",
+    )
+    parser.add_argument(
+        "--results",
+        type=Path,
+        default=ROOT / "bench/results/peers",
+        help="folder for results and logs (default: bench/results/peers)",
+    )
+    parser.add_argument(
+        "--pip-args", type=shlex.split, default=[], help="further arguments for pip, e.g. PyTorch's CPU index"
+    )
     parser.add_argument("--stored", action="store_true", help="measure nothing; show the stored results")
     parser.add_argument("--docs", "--readme", action="store_true", help=f"also write the table into {PAGE}")
     return parser
@@ -91,7 +115,13 @@ def measure(options: argparse.Namespace) -> bool:
         environment = Path(sys.prefix) if system == OURS else envs / system
         version = environments.version(environment, SYSTEMS[system].package)
         result_template = Result(
-            system=system, version=version, began=run_timestamp, command=repeat_command(options), cores=cores, nodes=nodes, repeat=repeat
+            system=system,
+            version=version,
+            began=run_timestamp,
+            command=repeat_command(options),
+            cores=cores,
+            nodes=nodes,
+            repeat=repeat,
         )
         trial, started_at = Trial(result_template, chosen_parts, str(environment), str(results)), time.monotonic()
         _log(f"{system}: {', '.join(chosen_parts)} (run {repeat + 1} of {options.repeats})")
@@ -121,7 +151,9 @@ def measure(options: argparse.Namespace) -> bool:
 def main(arguments: Sequence[str] | None = None) -> int:
     options = parser().parse_args(arguments)
     if not options.stored and (reason := network.unsupported_reason()):
-        _log(f"cannot make namespaces ({reason}): this needs Linux with util-linux and iproute2, and root if user namespaces are restricted")
+        _log(
+            f"cannot make namespaces ({reason}): this needs Linux with util-linux and iproute2, and root if user namespaces are restricted"
+        )
         return 2
     succeeded = options.stored or measure(options)
     texts = {}

@@ -28,7 +28,9 @@ def measure_round(system: System, shaper: Shaper) -> Outcome:
     try:
         system.deployment.wait("round 1", lambda: system.closed_rounds() > 0, ROUND_TIMEOUT_S)
     except TimeoutError:
-        return Outcome({}, f"no round in {ROUND_TIMEOUT_S / 60:.0f} minutes and {(shaper.ip_bytes - bytes_before) / 1e6:.1f} MB")
+        return Outcome(
+            {}, f"no round in {ROUND_TIMEOUT_S / 60:.0f} minutes and {(shaper.ip_bytes - bytes_before) / 1e6:.1f} MB"
+        )
     except Failed:
         if not system.deployment.has_ended(system.nodes[0]):
             raise

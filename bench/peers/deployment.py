@@ -35,14 +35,27 @@ class Deployment:
         """Start a daemon. name: of its log."""
         with self._log_file(name).open("ab") as log:
             process = subprocess.Popen(
-                command, cwd=self.folder, env=self._environment | variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+                command,
+                cwd=self.folder,
+                env=self._environment | variables,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
             )
         self._machines.setdefault(machine, {})[name] = process
 
     def run(self, name: str, *command: str | Path) -> str:
         """The output of an operator's command. Failed if it ends with an error, TimeoutExpired after TIMEOUT_S."""
         completed = subprocess.run(
-            command, cwd=self.folder, env=self._environment, input="", capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+            command,
+            cwd=self.folder,
+            env=self._environment,
+            input="",
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_S,
+            check=False,
         )
         self._log_file(name).write_text(completed.stdout + completed.stderr)
         if completed.returncode:
@@ -101,7 +114,11 @@ class Deployment:
         return memory
 
     def _processes(self, machine: str) -> list[psutil.Process]:
-        daemons = [psutil.Process(daemon.pid) for daemon in self._machines.get(machine, {}).values() if daemon.returncode is None]
+        daemons = [
+            psutil.Process(daemon.pid)
+            for daemon in self._machines.get(machine, {}).values()
+            if daemon.returncode is None
+        ]
         return [process for daemon in daemons for process in (daemon, *daemon.children(recursive=True))]
 
     def _log_file(self, name: str) -> Path:

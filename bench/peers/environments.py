@@ -31,7 +31,10 @@ def install(peer: str, folder: Path, pip_args: Sequence[str], report: Callable[[
     folder.mkdir(parents=True, exist_ok=True)
     ready_marker.unlink(missing_ok=True)
     with log.open("wb") as output:
-        for command in ([sys.executable, "-m", "venv", str(folder)], [str(folder / "bin/python"), "-m", "pip", "install", *pip_args, *requirements]):
+        for command in (
+            [sys.executable, "-m", "venv", str(folder)],
+            [str(folder / "bin/python"), "-m", "pip", "install", *pip_args, *requirements],
+        ):
             try:
                 subprocess.run(command, stdout=output, stderr=output, timeout=INSTALL_TIMEOUT_S, check=True)
             except subprocess.SubprocessError:

@@ -33,7 +33,20 @@ exec "$@"
 def isolated(*command: str) -> list[str]:
     """The command as process 1 of new namespaces. When it ends, or this process does, the kernel kills all that it has started."""
     die_with_parent = [sys.executable, "-m", "fog_common.system.die_with_parent", str(os.getpid())]
-    return [*die_with_parent, "unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child", "sh", "-ec", _SETUP, "sh", *command]
+    return [
+        *die_with_parent,
+        "unshare",
+        "--map-root-user",
+        "--net",
+        "--pid",
+        "--mount-proc",
+        "--kill-child",
+        "sh",
+        "-ec",
+        _SETUP,
+        "sh",
+        *command,
+    ]
 
 
 def unsupported_reason() -> str:
@@ -50,17 +63,27 @@ def link_bytes() -> int:
 
 def is_listening(port: int) -> bool:
     """Whether a process of the server side accepts connections on the port."""
-    return any(each.status == psutil.CONN_LISTEN and each.laddr and each.laddr.port == port for each in psutil.net_connections("tcp"))
+    return any(
+        each.status == psutil.CONN_LISTEN and each.laddr and each.laddr.port == port
+        for each in psutil.net_connections("tcp")
+    )
 
 
 def ports_of_nodes() -> set[int]:
     """The server side's ports to which nodes are connected, or have been within the last minute."""
-    return {each.laddr.port for each in psutil.net_connections("tcp") if each.laddr and each.raddr and each.raddr.ip == NODES_ADDRESS}
+    return {
+        each.laddr.port
+        for each in psutil.net_connections("tcp")
+        if each.laddr and each.raddr and each.raddr.ip == NODES_ADDRESS
+    }
 
 
 def handshake(address: tuple[str, int], ca: Path) -> str:
     """The TLS version and cipher of a listener. OSError unless it has TLS with a certificate of that CA."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(ca)
-    with socket.create_connection(address, timeout=30) as raw_socket, context.wrap_socket(raw_socket, server_hostname=address[0]) as connection:
+    with (
+        socket.create_connection(address, timeout=30) as raw_socket,
+        context.wrap_socket(raw_socket, server_hostname=address[0]) as connection,
+    ):
         return f"{connection.version()} {(connection.cipher() or ('',))[0]}"

@@ -86,7 +86,9 @@ def measure_mnist(system: System) -> Outcome:
     return Outcome(evaluation | costs) if evaluation["accuracy"] >= MNIST_TARGET else Outcome(evaluation, "not reached")
 
 
-def _wait_for_next_round(system: System, closed: int, timeout_s: float = TIMEOUT_S, on_poll: Callable[[], None] = lambda: None) -> int:
+def _wait_for_next_round(
+    system: System, closed: int, timeout_s: float = TIMEOUT_S, on_poll: Callable[[], None] = lambda: None
+) -> int:
     """The number of closed rounds, as soon as it exceeds `closed`."""
     count = closed
 

@@ -38,5 +38,8 @@ def latest(folder: Path, nodes: int) -> list[Result]:
     """For each part and system, the repeats of the last command that measured it with so many nodes. A failure never hides an earlier measurement."""
     stored = [msgspec.json.decode(file.read_bytes(), type=Result) for file in sorted(folder.glob("*.json"))]
     results = [result for result in stored if result.nodes == nodes]
-    newest = {(result.part, result.system): result.began for result in sorted(results, key=lambda result: (not result.error, result.began))}
+    newest = {
+        (result.part, result.system): result.began
+        for result in sorted(results, key=lambda result: (not result.error, result.began))
+    }
     return [result for result in results if result.began == newest[result.part, result.system]]

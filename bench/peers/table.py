@@ -63,9 +63,16 @@ def table(results: Sequence[Result], rows: Sequence[Row] = ROWS) -> str:
     ]
     lines = [["", *headings, f"ahead of {OURS}"], ["---"] * (len(SYSTEMS) + 2)]
     for row in rows:
-        cells = {name: _make_cell(row, [each for each in results if (each.system, each.part) == (name, row.part)]) for name in SYSTEMS}
+        cells = {
+            name: _make_cell(row, [each for each in results if (each.system, each.part) == (name, row.part)])
+            for name in SYSTEMS
+        }
         lines.append([row.title, *(cell.text for cell in cells.values()), _better_peers(cells)])
-    repeats = "Figures are medians, with the minimum and maximum in brackets" if any(each.repeat for each in results) else "One run each"
+    repeats = (
+        "Figures are medians, with the minimum and maximum in brackets"
+        if any(each.repeat for each in results)
+        else "One run each"
+    )
     caption = (
         f"Measured by {_join_distinct(f'`{each.command}`' for each in results)}: "
         f"the nodes ({_join_distinct(each.nodes for each in results)}) and the server side share {_join_distinct(each.cores for each in results)} cores. {repeats}."

@@ -59,7 +59,15 @@ class Trial(msgspec.Struct, frozen=True):
         with tempfile.TemporaryDirectory(dir=scratch, ignore_cleanup_errors=True) as folder, log.open("wb") as output:
             command = isolated(sys.executable, "-m", "bench.peers.trial", msgspec.json.encode(self).decode(), folder)
             try:
-                subprocess.run(command, cwd=ROOT, stdout=output, stderr=output, timeout=TRIAL_TIMEOUT_S, start_new_session=True, check=True)
+                subprocess.run(
+                    command,
+                    cwd=ROOT,
+                    stdout=output,
+                    stderr=output,
+                    timeout=TRIAL_TIMEOUT_S,
+                    start_new_session=True,
+                    check=True,
+                )
             except subprocess.TimeoutExpired:
                 raise Failed(f"not finished after {TRIAL_TIMEOUT_S:.0f} s; see {self.logs}") from None
             except subprocess.CalledProcessError:
@@ -92,21 +100,27 @@ def _measure_behind_link(trial: Trial, folder: Path) -> None:
     shaper = Shaper("nodes", NODES_ADDRESS, bad_links.LINKS[part])
     system = _deploy(trial, folder, workloads.one_round(folder, [500, 430] if part == "thin" else [1000, 930]))
     metrics, note = (bad_links.measure_idle_bytes if part == "idle" else bad_links.measure_round)(system, shaper)
-    replace(trial.blank, part=part, encryption=system.encryption(), figures=metrics, note=note).store(Path(trial.results))
+    replace(trial.blank, part=part, encryption=system.encryption(), figures=metrics, note=note).store(
+        Path(trial.results)
+    )
 
 
 def _measure(trial: Trial, folder: Path) -> None:
     if trial.parts[0] in bad_links.LINKS:
         _measure_behind_link(trial, folder)
         return
-    workload = {"mnist": workloads.mnist, "large": workloads.large_rounds}.get(trial.parts[0], workloads.bare_rounds)(folder, trial.blank.nodes)
+    workload = {"mnist": workloads.mnist, "large": workloads.large_rounds}.get(trial.parts[0], workloads.bare_rounds)(
+        folder, trial.blank.nodes
+    )
     system = _deploy(trial, folder, workload)
     if trial.parts == ("kill",):
         system.submit()
         system.deployment.wait("round 1", lambda: system.closed_rounds() > 0)
     for part in trial.parts:
         metrics, note = PARTS[part](system)
-        replace(trial.blank, part=part, encryption=system.encryption(), figures=metrics, note=note).store(Path(trial.results))
+        replace(trial.blank, part=part, encryption=system.encryption(), figures=metrics, note=note).store(
+            Path(trial.results)
+        )
 
 
 if __name__ == "__main__":

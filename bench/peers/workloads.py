@@ -30,34 +30,77 @@ def dataset(name: str) -> Dataset:
 
 def bare_rounds(folder: Path, nodes: int) -> Workload:
     """One step on one example with 1 M parameters: the nearest that a job comes to a round without learning."""
-    workload = Workload(str(folder), nodes, ENDLESS_ROUNDS, [1, 8, 8], [963, 963], 10, local_steps=1, batch_size=1, lr=0.001, shift=0.0, divide=16.0)
+    workload = Workload(
+        str(folder),
+        nodes,
+        ENDLESS_ROUNDS,
+        [1, 8, 8],
+        [963, 963],
+        10,
+        local_steps=1,
+        batch_size=1,
+        lr=0.001,
+        shift=0.0,
+        divide=16.0,
+    )
     return _write(workload, dataset("digits"))
 
 
 def large_rounds(folder: Path, nodes: int) -> Workload:
     """The same with 25 M parameters. They lie in 25 layers, because FLARE streams tensor by tensor and would gain nothing from one wide layer."""
     return _write(
-        Workload(str(folder), nodes, ENDLESS_ROUNDS, [1, 8, 8], [998] * 26, 10, 1, 1, lr=0.001, shift=0.0, divide=16.0, streams=True),
+        Workload(
+            str(folder),
+            nodes,
+            ENDLESS_ROUNDS,
+            [1, 8, 8],
+            [998] * 26,
+            10,
+            1,
+            1,
+            lr=0.001,
+            shift=0.0,
+            divide=16.0,
+            streams=True,
+        ),
         dataset("digits"),
     )
 
 
 def one_round(folder: Path, hidden: list[int]) -> Workload:
     """A single round of one node, for a bad link."""
-    return _write(Workload(str(folder), 1, 1, [1, 8, 8], hidden, 10, 1, 1, lr=0.001, shift=0.0, divide=16.0, polls_fast=False), dataset("digits"))
+    return _write(
+        Workload(str(folder), 1, 1, [1, 8, 8], hidden, 10, 1, 1, lr=0.001, shift=0.0, divide=16.0, polls_fast=False),
+        dataset("digits"),
+    )
 
 
 def mnist(folder: Path, nodes: int) -> Workload:
     """One epoch in each round."""
     data, batch_size = dataset("mnist"), 50
     steps = len(data.train_y) // nodes // batch_size
-    return _write(Workload(str(folder), nodes, MNIST_ROUNDS, [1, 28, 28], [128], 10, steps, batch_size, lr=0.1, shift=33.3, divide=78.6), data)
+    return _write(
+        Workload(
+            str(folder), nodes, MNIST_ROUNDS, [1, 28, 28], [128], 10, steps, batch_size, lr=0.1, shift=33.3, divide=78.6
+        ),
+        data,
+    )
 
 
 def _write(workload: Workload, data: Dataset) -> Workload:
     for slot, rows in enumerate(partition(data.train_y, workload.nodes, Partition(), SEED)):
         # Without a test part in the file, foglearn would hold training rows out.
-        np.savez(workload.rows_file(slot), x_train=data.train_x[rows], y_train=data.train_y[rows], x_test=data.test_x[:10], y_test=data.test_y[:10])
+        np.savez(
+            workload.rows_file(slot),
+            x_train=data.train_x[rows],
+            y_train=data.train_y[rows],
+            x_test=data.test_x[:10],
+            y_test=data.test_y[:10],
+        )
     model = mlp(MlpParameters(tuple(workload.hidden)), tuple(workload.input_shape), workload.classes)
-    np.savez(workload.model_file, allow_pickle=False, **{name: value.astype(np.float32) for name, value in initial_weights(model, seed=SEED).items()})
+    np.savez(
+        workload.model_file,
+        allow_pickle=False,
+        **{name: value.astype(np.float32) for name, value in initial_weights(model, seed=SEED).items()},
+    )
     return workload

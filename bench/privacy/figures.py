@@ -39,7 +39,11 @@ BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "masked_round_ratio": ("", 0.0, "live round without learning / a sealed one, 4 nodes x 1 M, wall"),
     "dp_row_accuracy": ("at least", 0.90, "MNIST, 10 nodes, epsilon 3 per row; the least of 3 seeds"),
     "dp_node_accuracy": ("at least", 0.87, "MNIST, 100 nodes, epsilon 8 per node"),
-    "dp_row_by_row_ratio": ("", 0.0, "CPU of a DP-SGD step row by row / in one pass; 256 MNIST rows, mlp with 64 units"),
+    "dp_row_by_row_ratio": (
+        "",
+        0.0,
+        "CPU of a DP-SGD step row by row / in one pass; 256 MNIST rows, mlp with 64 units",
+    ),
     **private_accuracy.BOUNDS,
 }
 ROW_DP_JOB: Final[dict[str, Any]] = {
@@ -64,13 +68,17 @@ def measure() -> dict[str, dict[str, Any]]:
 
 def measure_cpu() -> dict[str, dict[str, Any]]:
     """Each figure is the median of turns in which the two systems alternate."""
-    our_samples: dict[tuple[int, int], list[dict[str, float]]] = {(nodes, dropped): [] for _, nodes, dropped, _ in CPU_CASES.values()}
+    our_samples: dict[tuple[int, int], list[dict[str, float]]] = {
+        (nodes, dropped): [] for _, nodes, dropped, _ in CPU_CASES.values()
+    }
     flower_samples: dict[tuple[int, int], list[dict[str, float]]] = {case: [] for case in our_samples}
     for case in [*our_samples] * REPEATS:
         our_samples[case].append(_measure_secure_sum(*case))
         if FLOWER_PYTHON.exists():
             command = [FLOWER_PYTHON, Path(__file__).with_name("flower_sum.py"), *map(str, (VALUES, *case))]
-            flower_samples[case].append(json.loads(subprocess.check_output(command, env=os.environ | {"FLWR_TELEMETRY_ENABLED": "0"})))
+            flower_samples[case].append(
+                json.loads(subprocess.check_output(command, env=os.environ | {"FLWR_TELEMETRY_ENABLED": "0"}))
+            )
     results = {}
     for name, (party, nodes, dropped, _) in CPU_CASES.items():
         results[name] = {
@@ -81,7 +89,13 @@ def measure_cpu() -> dict[str, dict[str, Any]]:
     if FLOWER_PYTHON.exists():
         results["masked_flower_ratio"] = {"value": max(each["value"] / each["flower"] for each in results.values())}
     return results | {
-        "masked_error": {"value": max(sample["error"] for samples in (*our_samples.values(), [_measure_secure_sum(32, 10)]) for sample in samples)}
+        "masked_error": {
+            "value": max(
+                sample["error"]
+                for samples in (*our_samples.values(), [_measure_secure_sum(32, 10)])
+                for sample in samples
+            )
+        }
     }
 
 
@@ -110,10 +124,15 @@ def _measure_secure_sum(nodes: int, dropped: int) -> dict[str, float]:
         for task in run.members:
             run.secrets[task] = NodeSecrets("job", os.urandom, Keyring.read(identities.issue(f"node-{task}", "node")))
             run.logs[task] = LogFolder(Path(folder, "logs", task))
-        opened = run.run(lambda sender, send: None if isinstance(send.message, MaskRequest) and int(send.to) < dropped else send)
+        opened = run.run(
+            lambda sender, send: None if isinstance(send.message, MaskRequest) and int(send.to) < dropped else send
+        )
     assert isinstance(opened, SumUnmasked)
     mean = np.average([each["w"] for each in trained[dropped:]], axis=0, weights=examples[dropped:])
-    keys, encoded = GroupKeys("job", (1, 1, 1, 1), "", ()), FixedPointEncoding(template, (), EncodingScale(1, 1, ())).zeros()
+    keys, encoded = (
+        GroupKeys("job", (1, 1, 1, 1), "", ()),
+        FixedPointEncoding(template, (), EncodingScale(1, 1, ())).zeros(),
+    )
     started_at = time.process_time()
     keys.apply_masks([keys.self_mask(bytes([index]), 1) for index in range(nodes)], encoded)
     return {
@@ -129,12 +148,21 @@ def measure_upload_bytes() -> dict[str, dict[str, Any]]:
     from fog_sim.links import PRESETS
     from fog_sim.world import Simulation
 
-    job = {"name": "up", "method": {"name": "fedavg", "local_steps": 1}, "model": {"name": "mlp", "hidden": [962, 962]}, "train": {"rounds": 3}}
+    job = {
+        "name": "up",
+        "method": {"name": "fedavg", "local_steps": 1},
+        "model": {"name": "mlp", "hidden": [962, 962]},
+        "train": {"rounds": 3},
+    }
     sent = []
     for secure in (True, False):
         simulation = Simulation(10, PRESETS["lan"], open_backend, sealed=True)
-        sent.append(simulation.run(simulation.submit(job | {"privacy": {"secure_aggregation": secure}}), 3600.0)["bytes"])
-    return {"masked_up_ratio": {"value": sent[0]["up"] / sent[1]["up"], "all_bytes": sent[0]["total"] / sent[1]["total"]}}
+        sent.append(
+            simulation.run(simulation.submit(job | {"privacy": {"secure_aggregation": secure}}), 3600.0)["bytes"]
+        )
+    return {
+        "masked_up_ratio": {"value": sent[0]["up"] / sent[1]["up"], "all_bytes": sent[0]["total"] / sent[1]["total"]}
+    }
 
 
 def measure_live_round() -> dict[str, dict[str, Any]]:
@@ -146,7 +174,9 @@ def measure_live_round() -> dict[str, dict[str, Any]]:
     with ExitStack() as fleets:
         jobs = {}
         for secure in wall_times:
-            jobs[secure] = fleets.enter_context(running_job(NODES, JOB | {"privacy": {"secure_aggregation": secure}}, fleet_class=TlsFleet))
+            jobs[secure] = fleets.enter_context(
+                running_job(NODES, JOB | {"privacy": {"secure_aggregation": secure}}, fleet_class=TlsFleet)
+            )
             jobs[secure].freeze()
             fleets.callback(jobs[secure].thaw)
         for secure, job in [*jobs.items()] * REPEATS:
@@ -171,15 +201,28 @@ def measure_row_by_row() -> dict[str, dict[str, Any]]:
         def losses(rows: Any) -> torch.Tensor:
             return nn.functional.cross_entropy(module(x[rows]), y[rows], reduction="none")
 
-        steps = noisy_gradients(module, losses, len(x), DpSgdMechanism(1.0, 1.0, 1 + REPEATS, 1.0, "00" * 32), separable=separable)
+        steps = noisy_gradients(
+            module, losses, len(x), DpSgdMechanism(1.0, 1.0, 1 + REPEATS, 1.0, "00" * 32), separable=separable
+        )
         ends = [time.process_time() for _ in steps]
         return 1e3 * median(end - start for start, end in pairwise(ends)) / len(x)
 
     mlp = nn.Sequential(nn.Flatten(), nn.Linear(784, 64), nn.ReLU(), nn.Linear(64, 10))
-    blocks = (layer for channels in ((1, 16), (16, 32)) for layer in (nn.Conv2d(*channels, 3), nn.ReLU(), nn.MaxPool2d(2)))
+    blocks = (
+        layer for channels in ((1, 16), (16, 32)) for layer in (nn.Conv2d(*channels, 3), nn.ReLU(), nn.MaxPool2d(2))
+    )
     cnn = nn.Sequential(*blocks, nn.Flatten(), nn.Linear(800, 10))
-    (mlp_rows, mlp_batch), (cnn_rows, cnn_batch) = ([row_ms(module, separable) for separable in (False, True)] for module in (mlp, cnn))
-    return {"dp_row_by_row_ratio": {"value": mlp_rows / mlp_batch, "row_ms": mlp_rows, "cnn": cnn_rows / cnn_batch, "cnn_row_ms": cnn_rows}}
+    (mlp_rows, mlp_batch), (cnn_rows, cnn_batch) = (
+        [row_ms(module, separable) for separable in (False, True)] for module in (mlp, cnn)
+    )
+    return {
+        "dp_row_by_row_ratio": {
+            "value": mlp_rows / mlp_batch,
+            "row_ms": mlp_rows,
+            "cnn": cnn_rows / cnn_batch,
+            "cnn_row_ms": cnn_rows,
+        }
+    }
 
 
 def measure_accuracy() -> dict[str, dict[str, Any]]:
@@ -197,7 +240,12 @@ def measure_accuracy() -> dict[str, dict[str, Any]]:
     row_accuracies, cpu_s = zip(*(train(ROW_DP_JOB | {"seed": seed}, 10) for seed in range(3)), strict=True)
     plain_accuracy, plain_s = train(ROW_DP_JOB | {"privacy": {}, "train": ROW_DP_JOB["train"] | {"lr": 0.5}}, 10)
     return {
-        "dp_row_accuracy": {"value": min(row_accuracies), "most": max(row_accuracies), "plain": plain_accuracy, "cpu_ratio": median(cpu_s) / plain_s},
+        "dp_row_accuracy": {
+            "value": min(row_accuracies),
+            "most": max(row_accuracies),
+            "plain": plain_accuracy,
+            "cpu_ratio": median(cpu_s) / plain_s,
+        },
         **private_accuracy.measure(ROW_DP_JOB),
         "dp_node_accuracy": {
             "value": train(NODE_DP_JOB, 100)[0],

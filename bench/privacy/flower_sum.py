@@ -35,15 +35,26 @@ def measure(values: int, nodes: int, dropped: int) -> dict[str, float]:
         cpu_s[node] += time.process_time() - started_at
         return answer
 
-    sizes = {Key.SAMPLE_NUMBER: nodes, Key.SHARE_NUMBER: nodes, Key.THRESHOLD: 2 * nodes // 3 + 1, Key.MAX_WEIGHT: 1000.0}
+    sizes = {
+        Key.SAMPLE_NUMBER: nodes,
+        Key.SHARE_NUMBER: nodes,
+        Key.THRESHOLD: 2 * nodes // 3 + 1,
+        Key.MAX_WEIGHT: 1000.0,
+    }
     setup = sizes | {Key.CLIPPING_RANGE: CLIP, Key.TARGET_RANGE: STEPS, Key.MOD_RANGE: MODULUS}
     keys = {str(node): tuple(run_stage(client._setup, node, setup).values()) for node in range(nodes)}
-    encrypted_shares = [dict(zip(*run_stage(client._share_keys, node, keys).values(), strict=True)) for node in range(nodes)]
+    encrypted_shares = [
+        dict(zip(*run_stage(client._share_keys, node, keys).values(), strict=True)) for node in range(nodes)
+    ]
     masked = []
     for node in live_nodes:
         others = [other for other in range(nodes) if other != node]
         shares = {Key.SOURCE_LIST: others, Key.CIPHERTEXT_LIST: [encrypted_shares[other][node] for other in others]}
-        masked.append(run_stage(client._collect_masked_vectors, node, shares, 1000, ndarrays_to_parameters([update]))[Key.MASKED_PARAMETERS])
+        masked.append(
+            run_stage(client._collect_masked_vectors, node, shares, 1000, ndarrays_to_parameters([update]))[
+                Key.MASKED_PARAMETERS
+            ]
+        )
     node_lists = {Key.ACTIVE_NODE_ID_LIST: live_nodes, Key.DEAD_NODE_ID_LIST: dropped_nodes}
     revealed = [dict(zip(*run_stage(client._unmask_op, node, node_lists).values(), strict=True)) for node in live_nodes]
 
@@ -55,7 +66,10 @@ def measure(values: int, nodes: int, dropped: int) -> dict[str, float]:
     for node in range(nodes):
         secret = server.combine_shares([each[node] for each in revealed])
         pairs = (
-            server.generate_shared_key(server.bytes_to_private_key(secret), server.bytes_to_public_key(keys[str(other)][0])) for other in live_nodes
+            server.generate_shared_key(
+                server.bytes_to_private_key(secret), server.bytes_to_public_key(keys[str(other)][0])
+            )
+            for other in live_nodes
         )
         for seed in [secret] if node in live_nodes else pairs:
             total = server.parameters_subtraction(total, server.pseudo_rand_gen(seed, MODULUS, shapes))
@@ -65,7 +79,11 @@ def measure(values: int, nodes: int, dropped: int) -> dict[str, float]:
     assert np.abs(mean - update).max() < 1e-4
     started_at = time.process_time()
     server.parameters_addition(total, server.pseudo_rand_gen(bytes(32), MODULUS, shapes))
-    return {"node": 1e3 * median(cpu_s[dropped:]), "head": 1e3 * head_s, "mask": 1e3 * (time.process_time() - started_at)}
+    return {
+        "node": 1e3 * median(cpu_s[dropped:]),
+        "head": 1e3 * head_s,
+        "mask": 1e3 * (time.process_time() - started_at),
+    }
 
 
 if __name__ == "__main__":

@@ -13,9 +13,17 @@ NODES: Final = 10
 SEEDS: Final = 3
 DRAWS: Final = 200
 BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
-    "dp_evaluated_accuracy": ("at least", 0.90, "MNIST test set, 10 nodes, epsilon 3 with evaluation; the least of 3 seeds"),
+    "dp_evaluated_accuracy": (
+        "at least",
+        0.90,
+        "MNIST test set, 10 nodes, epsilon 3 with evaluation; the least of 3 seeds",
+    ),
     "dp_error_bar": ("at most", 0.02, "of the result's private accuracy, if every round is evaluated"),
-    "dp_error_bar_coverage": ("at least", 0.90, "share of 200 draws whose error bar covers the exact accuracy; the least of 3 seeds"),
+    "dp_error_bar_coverage": (
+        "at least",
+        0.90,
+        "share of 200 draws whose error bar covers the exact accuracy; the least of 3 seeds",
+    ),
 }
 
 
@@ -24,7 +32,10 @@ def measure(spec: dict[str, Any]) -> dict[str, dict[str, Any]]:
     seeds = [_measure_job(spec | {"seed": seed, "evaluation": {"where": "federated"}}) for seed in range(SEEDS)]
     by_seed = {name: [each[name] for each in seeds] for name in seeds[0]}
     return {
-        "dp_evaluated_accuracy": {"value": min(by_seed["test"]), **{name: by_seed[name] for name in ("test", "reported", "exact")}},
+        "dp_evaluated_accuracy": {
+            "value": min(by_seed["test"]),
+            **{name: by_seed[name] for name in ("test", "reported", "exact")},
+        },
         "dp_error_bar": {"value": max(by_seed["error_bar"]), "earlier_rounds": max(by_seed["earlier_error_bar"])},
         "dp_error_bar_coverage": {"value": min(by_seed["coverage"]), "most": max(by_seed["coverage"])},
     }
@@ -37,7 +48,9 @@ def _measure_job(spec: dict[str, Any]) -> dict[str, float]:
 
     job = job_from(spec)
     run = run_local(job, NODES)
-    counts = [run.backend.run("evaluate_local", "", {"weights": run.weights}, {"slot": slot})[1] for slot in range(NODES)]
+    counts = [
+        run.backend.run("evaluate_local", "", {"weights": run.weights}, {"slot": slot})[1] for slot in range(NODES)
+    ]
     exact = sum(each["correct"] for each in counts) / sum(each["examples"] for each in counts)
     rng = Random(job.seed)
     draws = [_evaluate_again(job, run, rng) for _ in range(DRAWS)]
@@ -62,6 +75,8 @@ def _evaluate_again(job: JobFile, run: LocalRun, rng: Random) -> dict[str, float
 
     parts = {}
     for slot in range(NODES):
-        guard = PrivacyGuard(job, run.backend, NODES, NodeSecrets(job.name, rng.randbytes), lambda name: MemoryLog(), MemoryLedgerStore())
+        guard = PrivacyGuard(
+            job, run.backend, NODES, NodeSecrets(job.name, rng.randbytes), lambda name: MemoryLog(), MemoryLedgerStore()
+        )
         parts[slot] = guard.run("evaluate_local", "", {"weights": run.weights}, {"slot": slot, FINAL_PARAM: 1})[1]
     return federated_metrics(parts)

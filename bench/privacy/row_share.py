@@ -19,7 +19,11 @@ from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 
 ROWS, BATCH, SEEDS = 6000, 32, 3
-GROUPS: Final = {3: (1 / 3, 0.4, 0.5, 0.7, 0.9), 10: (0.1, 0.2, 0.3, 0.4, 0.5, 0.7, 0.9), 32: (1 / 32, 0.1, 0.2, 0.3, 0.4, 0.5, 0.7, 0.9)}
+GROUPS: Final = {
+    3: (1 / 3, 0.4, 0.5, 0.7, 0.9),
+    10: (0.1, 0.2, 0.3, 0.4, 0.5, 0.7, 0.9),
+    32: (1 / 32, 0.1, 0.2, 0.3, 0.4, 0.5, 0.7, 0.9),
+}
 """Nodes in a group -> the shares of its largest node."""
 
 
@@ -37,25 +41,41 @@ def correlations(model: nn.Module, x: Tensor, y: Tensor, nodes: int, share: floa
     """Return the correlation of the largest node's update with the group's sum, and with the sum of the others alone."""
     largest_rows, start = round(share * ROWS), parameters_to_vector(model.parameters()).detach()
     parts = [torch.arange(largest_rows), *torch.arange(largest_rows, ROWS).tensor_split(nodes - 1)]
-    update, *others = (len(rows) * (parameters_to_vector(train_copy(model, x[rows], y[rows]).parameters()).detach() - start) for rows in parts)
+    update, *others = (
+        len(rows) * (parameters_to_vector(train_copy(model, x[rows], y[rows]).parameters()).detach() - start)
+        for rows in parts
+    )
     others_sum = torch.stack(others).sum(0)
     return float(np.corrcoef(update, update + others_sum)[0, 1]), float(np.corrcoef(update, others_sum)[0, 1])
 
 
 def main() -> None:
-    job = job_from({"name": "share", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "data": {"name": "mnist", "train_limit": 4 * ROWS}})
+    job = job_from(
+        {
+            "name": "share",
+            "method": {"name": "fedavg"},
+            "model": {"name": "mlp"},
+            "data": {"name": "mnist", "train_limit": 4 * ROWS},
+        }
+    )
     rows = TorchBackend(job, {}, 1, device="cpu", threads=1).rows.train(0)
     images, starts = rows.unscaled_inputs(slice(None)).flatten(1) / 255, []
     for seed in range(SEEDS):
         torch.manual_seed(seed)
         order = torch.randperm(len(images))
         private_rows, pretraining_rows = order[:ROWS], order[ROWS:]
-        model = train_copy(nn.Sequential(nn.Linear(784, 64), nn.ReLU(), nn.Linear(64, 10)), images[pretraining_rows], rows.y[pretraining_rows])
+        model = train_copy(
+            nn.Sequential(nn.Linear(784, 64), nn.ReLU(), nn.Linear(64, 10)),
+            images[pretraining_rows],
+            rows.y[pretraining_rows],
+        )
         starts.append((model, images[private_rows], rows.y[private_rows]))
     for nodes, shares in GROUPS.items():
         for share in shares:
             with_sum, with_others = zip(*(correlations(*start, nodes, share) for start in starts), strict=True)
-            sys.stdout.write(f"{nodes} nodes, share {share:.2f}: {fmean(with_sum):.3f} with the sum, {fmean(with_others):.3f} with the others\n")
+            sys.stdout.write(
+                f"{nodes} nodes, share {share:.2f}: {fmean(with_sum):.3f} with the sum, {fmean(with_others):.3f} with the others\n"
+            )
 
 
 if __name__ == "__main__":

@@ -20,7 +20,9 @@ PARTS: Final[dict[str, Callable[[int, str], dict[str, float]]]] = {
 def markdown(title: str, columns: Mapping[int, Mapping[str, float]]) -> str:
     """columns: number of nodes -> name of a figure -> its value."""
     rows = [[title, *(f"{_format_number(nodes)} nodes" for nodes in columns)], ["---", *["---:"] * len(columns)]]
-    rows += [[name, *(_format_number(column[name]) for column in columns.values())] for name in next(iter(columns.values()))]
+    rows += [
+        [name, *(_format_number(column[name]) for column in columns.values())] for name in next(iter(columns.values()))
+    ]
     return "".join(f"| {' | '.join(row)} |\n" for row in rows)
 
 
@@ -29,20 +31,39 @@ def _format_number(value: float) -> str:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench.scale", description="What the coordinator costs with thousands of stand-in agents.")
-    parser.add_argument("parts", nargs="+", choices=PARTS, help=" ".join(f"{name}: {part.__doc__}" for name, part in PARTS.items()))
-    parser.add_argument(
-        "--nodes", type=int, nargs="+", default=[250, 1000, 2500, 5000], metavar="N", help="sizes of the fleet (default: %(default)s)"
+    parser = argparse.ArgumentParser(
+        prog="python -m bench.scale", description="What the coordinator costs with thousands of stand-in agents."
     )
     parser.add_argument(
-        "--method", nargs="+", default=["fedavg"], choices=["fedavg", "fog", "gossip", "network_aware"], help="of the job (default: fedavg)"
+        "parts", nargs="+", choices=PARTS, help=" ".join(f"{name}: {part.__doc__}" for name, part in PARTS.items())
+    )
+    parser.add_argument(
+        "--nodes",
+        type=int,
+        nargs="+",
+        default=[250, 1000, 2500, 5000],
+        metavar="N",
+        help="sizes of the fleet (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--method",
+        nargs="+",
+        default=["fedavg"],
+        choices=["fedavg", "fog", "gossip", "network_aware"],
+        help="of the job (default: fedavg)",
     )
     options = parser.parse_args()
     if not all(2 <= nodes <= 10_000 for nodes in options.nodes):
         parser.error("--nodes: expected 2 to 10000")
     for part in options.parts:
         for method in options.method:
-            sys.stdout.write(markdown("no job" if part == "live" else method, {nodes: PARTS[part](nodes, method) for nodes in options.nodes}) + "\n")
+            sys.stdout.write(
+                markdown(
+                    "no job" if part == "live" else method,
+                    {nodes: PARTS[part](nodes, method) for nodes in options.nodes},
+                )
+                + "\n"
+            )
             sys.stdout.flush()
     return 0
 

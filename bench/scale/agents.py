@@ -32,13 +32,20 @@ WORKER_COUNTERS: Final = (
 def job_file(method: str, **sections: Any) -> dict[str, Any]:
     """A job on all edge nodes."""
     if method == "network_aware":
-        sections = {"data": {"name": "digits", "arrive": {"intervals": 1000}}, "privacy": {"share_samples": True}, **sections}
+        sections = {
+            "data": {"name": "digits", "arrive": {"intervals": 1000}},
+            "privacy": {"share_samples": True},
+            **sections,
+        }
     return {"name": JOB, "method": {"name": method}, "model": {"name": "mlp"}, "train": {"rounds": 1000}, **sections}
 
 
 def make_stand_in_agents(nodes: int, now: float) -> list[StandInAgent]:
     """One cloud node, then so many edge nodes in sites of SITE_NODES."""
-    node_specs = [("cloud-1", "cloud", "cloud"), *((f"node-{number:05d}", "edge", f"site-{number // SITE_NODES}") for number in range(nodes))]
+    node_specs = [
+        ("cloud-1", "cloud", "cloud"),
+        *((f"node-{number:05d}", "edge", f"site-{number // SITE_NODES}") for number in range(nodes)),
+    ]
     return [StandInAgent(number, *node_spec, now) for number, node_spec in enumerate(node_specs)]
 
 
@@ -46,7 +53,9 @@ class StandInAgent:
     """Call `exchange.on_bus` or `on_timer`, then publish what `take` yields."""
 
     def __init__(self, number: int, node: str, tier: str, site: str, now: float) -> None:
-        profile = Profile(tier=tier, site=site, cores=4, memory_bytes=MEMORY_BYTES, memory_free_bytes=MEMORY_BYTES, torch=True)
+        profile = Profile(
+            tier=tier, site=site, cores=4, memory_bytes=MEMORY_BYTES, memory_free_bytes=MEMORY_BYTES, torch=True
+        )
         self.number = number
         self.core = AgentCore(node, f"{node}-{now:.0f}", profile, seed=number, now=now)
         self.exchange = AgentMessaging(FLEET, self.core)
@@ -81,7 +90,11 @@ class StandInAgent:
                         self._incarnation, self._worker_started_at = incarnation, now
                     case do.AssignWorker(_, desired):
                         identity = (self.core.node, self._incarnation)
-                        self._tasks = {peer.task: peer.since for peer in desired.placement.tasks if (peer.node, peer.incarnation) == identity}
+                        self._tasks = {
+                            peer.task: peer.since
+                            for peer in desired.placement.tasks
+                            if (peer.node, peer.incarnation) == identity
+                        }
                         self._desired, self.training = desired, bool(self._tasks)
                         self._report(now, urgent=True)
                     case do.StopWorker(job):
@@ -99,7 +112,15 @@ class StandInAgent:
             for number in range(desired.stored_rounds + 1, reported + 1)
         )
         tasks = tuple(
-            TaskState(task, since, (closed,), closed + 1, Waiting("the next round"), age_s, history if task == desired.placement.root else ())
+            TaskState(
+                task,
+                since,
+                (closed,),
+                closed + 1,
+                Waiting("the next round"),
+                age_s,
+                history if task == desired.placement.root else (),
+            )
             for task, since in self._tasks.items()
         )
         state = WorkerState(

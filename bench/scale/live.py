@@ -37,7 +37,9 @@ class LiveFleet:
         while not condition():
             self.fleet.check_alive()
             if time.monotonic() > started_at + self._timeout_s or not self.swarm.alive:
-                raise TimeoutError(f"given up after {time.monotonic() - started_at:.0f} s; the coordinator's log: {self.fleet.log('coordinator')}")
+                raise TimeoutError(
+                    f"given up after {time.monotonic() - started_at:.0f} s; the coordinator's log: {self.fleet.log('coordinator')}"
+                )
             time.sleep(0.5)
         return time.monotonic() - started_at
 
@@ -46,7 +48,9 @@ class LiveFleet:
         size = len(self.swarm.agents)
         try:
             with self.fleet.client(timeout_s=5.0) as client:
-                return client.ask(Ping()).nodes_online == size and all(node.cpu_ratio is not None for node in client.ask(ReadTop()).nodes)
+                return client.ask(Ping()).nodes_online == size and all(
+                    node.cpu_ratio is not None for node in client.ask(ReadTop()).nodes
+                )
         except Unreachable:
             return False
 
@@ -76,7 +80,9 @@ class LiveFleet:
     def fogctl_s(self, *arguments: str) -> float:
         started_at, broker = time.monotonic(), self.fleet.broker_config
         subprocess.run(
-            [Path(sys.executable).with_name("fogctl"), *arguments, "--broker", f"{broker.host}:{broker.port}"], check=True, stdout=subprocess.DEVNULL
+            [Path(sys.executable).with_name("fogctl"), *arguments, "--broker", f"{broker.host}:{broker.port}"],
+            check=True,
+            stdout=subprocess.DEVNULL,
         )
         return time.monotonic() - started_at
 
@@ -100,7 +106,9 @@ def live_fleet(nodes: int) -> Iterator[LiveFleet]:
     queue = f"max_queued_messages {max(1000, 4 * nodes)}"
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
-        LocalFleet(Path(folder), 0, broker="mosquitto", backend="standin", start_agents=False, broker_lines=queue) as fleet,
+        LocalFleet(
+            Path(folder), 0, broker="mosquitto", backend="standin", start_agents=False, broker_lines=queue
+        ) as fleet,
     ):
         with fleet.client(timeout_s=TIMEOUT_S) as client:
             client.ask(Ping())

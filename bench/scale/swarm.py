@@ -63,7 +63,9 @@ class Swarm:
         while not self._stop.is_set():
             while waiting and self._connecting < MAX_PENDING_CONNECTIONS:
                 self._connect(waiting.popleft())
-            for key, _ in self._selector.select(min(0.1, self._timers[0][0] - time.monotonic()) if self._timers else 0.1):
+            for key, _ in self._selector.select(
+                min(0.1, self._timers[0][0] - time.monotonic()) if self._timers else 0.1
+            ):
                 self._read(key.data)
                 self._flush_agent(key.data)
             now = time.monotonic()

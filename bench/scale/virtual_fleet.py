@@ -48,7 +48,9 @@ class VirtualTimeFleet:
     def ask(self, command_name: str, **arguments: Any) -> None:
         """RuntimeError if the coordinator refuses."""
         with self._metered_coordinator():
-            request_dispatch.handle_request(self.core, self.now, "operator", "bench", Request(f"r{next(self._sequence)}", command_name, arguments))
+            request_dispatch.handle_request(
+                self.core, self.now, "operator", "bench", Request(f"r{next(self._sequence)}", command_name, arguments)
+            )
 
     def submit(self, method: str, **sections: Any) -> None:
         self.ask("job.submit", spec=job_file(method, **sections))
@@ -67,8 +69,18 @@ class VirtualTimeFleet:
         departed = self.agents.pop(name)
         del self._timers[departed]
         self._deliver_to_coordinator(Received(departed.exchange.last_will.topic, departed.exchange.last_will.payload))
-        self.run_until(lambda: not any(assignment.incarnation for assignment in self.core.job_table[JOB].job.assignments if assignment.node == name))
-        self.agents[name] = StandInAgent(departed.number, name, departed.core.profile.tier, departed.core.profile.site, self.now)
+        self.run_until(
+            lambda: (
+                not any(
+                    assignment.incarnation
+                    for assignment in self.core.job_table[JOB].job.assignments
+                    if assignment.node == name
+                )
+            )
+        )
+        self.agents[name] = StandInAgent(
+            departed.number, name, departed.core.profile.tier, departed.core.profile.site, self.now
+        )
         self.deliver_to_agent(name, Connected())
         self.run_until_training()
 
@@ -77,7 +89,9 @@ class VirtualTimeFleet:
         end = self.now + TIMEOUT_S
         while not condition():
             if self.now > end:
-                raise TimeoutError(f"not within {TIMEOUT_S:.0f} s: {[(job.state, job.reason) for job in self.core.job_table.jobs]}")
+                raise TimeoutError(
+                    f"not within {TIMEOUT_S:.0f} s: {[(job.state, job.reason) for job in self.core.job_table.jobs]}"
+                )
             self.run(0.2)
         self.run(0.2)  # the agents confirm
 
@@ -112,7 +126,9 @@ class VirtualTimeFleet:
     def _flush_agent(self, agent: StandInAgent) -> None:
         before = agent.heartbeats
         for message in agent.take_outgoing(self.now):
-            self._schedule(self.now + LATENCY_S, partial(self._deliver_to_coordinator, Received(message.topic, message.payload)))
+            self._schedule(
+                self.now + LATENCY_S, partial(self._deliver_to_coordinator, Received(message.topic, message.payload))
+            )
         self.counts["heartbeats"] += agent.heartbeats - before
         if (due_at := agent.core.next_timer()) is not None and due_at != self._timers.get(agent):
             self._schedule(due_at, partial(self._fire_timer, agent, due_at))
@@ -124,7 +140,10 @@ class VirtualTimeFleet:
         work_before = self._meter()
         yield
         outgoing = [
-            (effect, self._exchange.encode_frames(self.now, effect) if isinstance(effect, SendToNode | SendReply) else [])
+            (
+                effect,
+                self._exchange.encode_frames(self.now, effect) if isinstance(effect, SendToNode | SendReply) else [],
+            )
             for effect in self._exchange.take_effects()
         ]
         self._due_at = self._exchange.next_timer() or float("inf")

@@ -11,12 +11,24 @@ BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "serve_rate": ("at least", 0.7, "images/s with 16 requests in flight / bare loop: cnn, 1 image a request"),
     "serve_rate_32": ("at least", 0.7, "the same with 32 images a request, and a run of the bare loop"),
     "serve_rate_heavy": ("at least", 0.7, "the same for leaf_cnn, 1 image a request"),
-    "cut_latency": ("at most", 1.0, "cnn in two segments: median latency of one image / (bare session + 2 raw round trips + 2 ms)"),
-    "cut_cpu": ("at most", 2.5, "CPU an image of workers, agents and broker / of one uncut worker; requests of 32 images, one at a time"),
+    "cut_latency": (
+        "at most",
+        1.0,
+        "cnn in two segments: median latency of one image / (bare session + 2 raw round trips + 2 ms)",
+    ),
+    "cut_cpu": (
+        "at most",
+        2.5,
+        "CPU an image of workers, agents and broker / of one uncut worker; requests of 32 images, one at a time",
+    ),
     "cut_cpu_busy": ("at most", 2.5, "the same with 16 requests in flight"),
     "cut_rate": ("at least", 0.5, "images/s with 16 requests in flight / of one uncut worker; 1 image a request"),
     "cut_rate_32": ("at least", 0.5, "the same with 32 images a request"),
-    "cut_bytes": ("", 0.0, "bytes that the broker gets for a request of one image, beside its activations; 5 requests a second"),
+    "cut_bytes": (
+        "",
+        0.0,
+        "bytes that the broker gets for a request of one image, beside its activations; 5 requests a second",
+    ),
     "cut_bytes_busy": ("", 0.0, "the same for requests without a pause, which share acknowledgements"),
     "cut_rss_mb": ("", 0.0, "peak memory of the entry's worker after all the load above, MB"),
 }

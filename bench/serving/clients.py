@@ -20,17 +20,28 @@ def build_http_request(model: str, images: Any, binary: bool = True, id: str = "
     """A whole HTTP request for these float32 images."""
     values = {"parameters": {"binary_data_size": images.nbytes}} if binary else {"data": images.ravel().tolist()}
     tensor = {"name": "input", "datatype": "FP32", "shape": images.shape, **values}
-    text = json.dumps({"inputs": [tensor], "parameters": {"binary_data_output": binary}} | ({"id": id} if id else {})).encode()
-    body, extra = (text + images.tobytes(), f"Inference-Header-Content-Length: {len(text)}\r\n") if binary else (text, "")
-    return f"POST /v2/models/{model}/infer HTTP/1.1\r\nHost: localhost\r\n{extra}Content-Length: {len(body)}\r\n\r\n".encode() + body
+    text = json.dumps(
+        {"inputs": [tensor], "parameters": {"binary_data_output": binary}} | ({"id": id} if id else {})
+    ).encode()
+    body, extra = (
+        (text + images.tobytes(), f"Inference-Header-Content-Length: {len(text)}\r\n") if binary else (text, "")
+    )
+    return (
+        f"POST /v2/models/{model}/infer HTTP/1.1\r\nHost: localhost\r\n{extra}Content-Length: {len(body)}\r\n\r\n".encode()
+        + body
+    )
 
 
-def http_loop(url: str, request: bytes | Callable[[], bytes], in_flight: int, seconds: float) -> tuple[list[float], float]:
+def http_loop(
+    url: str, request: bytes | Callable[[], bytes], in_flight: int, seconds: float
+) -> tuple[list[float], float]:
     """(seconds of each request, requests a second), with one request at a time on each of so many connections. Any status but 200 ends the run."""
     address, latencies, sent_at = urlsplit(url), [], {}
     next_request = request if callable(request) else lambda: request
     with ExitStack() as stack:
-        connections = [stack.enter_context(socket.create_connection((address.hostname, address.port))) for _ in range(in_flight)]
+        connections = [
+            stack.enter_context(socket.create_connection((address.hostname, address.port))) for _ in range(in_flight)
+        ]
         received = dict.fromkeys(connections, b"")
         started_at = time.perf_counter()
         for connection in connections:

@@ -55,7 +55,9 @@ class MeasuredJob(NamedTuple):
     def measure_load(self, rows: int, in_flight: int) -> LoadSample:
         request, before = build_http_request(self.served.name, IMAGES[:rows]), cpu_seconds(self.pids)
         latencies, rate = http_loop(self.served.url, request, in_flight, SAMPLE_S)
-        return LoadSample(1000 * median(latencies), rows * rate, 1e6 * (cpu_seconds(self.pids) - before) / (rows * len(latencies)))
+        return LoadSample(
+            1000 * median(latencies), rows * rate, 1e6 * (cpu_seconds(self.pids) - before) / (rows * len(latencies))
+        )
 
 
 def measure() -> dict[str, dict[str, Any]]:
@@ -67,18 +69,28 @@ def measure() -> dict[str, dict[str, Any]]:
     ):
         fleet.wait_for_nodes(client, 5)
         entry, other_entry, other_helper, uncut_node = fleet.agents
-        cut, int8 = _start_cut_job(fleet, client, entry, CLOUD_NODE, "float32"), _start_cut_job(fleet, client, other_entry, other_helper, "int8")
+        cut, int8 = (
+            _start_cut_job(fleet, client, entry, CLOUD_NODE, "float32"),
+            _start_cut_job(fleet, client, other_entry, other_helper, "int8"),
+        )
         served = ServedModel(fleet, client, "cnn", uncut_node)
         jobs, export = (cut, MeasuredJob(served, [served.pid]), int8), export_source(served.result).export
         cut_tensor, port = export.borders[CUT].tensor, fleet.broker_config.port
         for job in jobs:
             job.measure_load(len(IMAGES), IN_FLIGHT)
-        with reference_process("pingpong", str(port), str(row_bytes(export.signature.outputs[0]))) as far_end, near_end(port) as paho:
+        with (
+            reference_process("pingpong", str(port), str(row_bytes(export.signature.outputs[0]))) as far_end,
+            near_end(port) as paho,
+        ):
             latency = _latency(jobs, partial(paho.round_trip, bytes(row_bytes(cut_tensor))))
             floor = _cpu_floor(
-                jobs[1], partial(paho.round_trip, bytes(len(IMAGES) * row_bytes(cut_tensor))), [os.getpid(), int(far_end), cut.pids[-1]]
+                jobs[1],
+                partial(paho.round_trip, bytes(len(IMAGES) * row_bytes(cut_tensor))),
+                [os.getpid(), int(far_end), cut.pids[-1]],
             )
-        single, full, busy = (_collect_samples(jobs, *load) for load in ((1, IN_FLIGHT), (len(IMAGES), 1), (len(IMAGES), IN_FLIGHT)))
+        single, full, busy = (
+            _collect_samples(jobs, *load) for load in ((1, IN_FLIGHT), (len(IMAGES), 1), (len(IMAGES), IN_FLIGHT))
+        )
         return {
             "cut_latency": latency,
             "cut_cpu": _compare_samples(full, "cpu_us") | _cpu_shares(cut) | floor,
@@ -89,7 +101,8 @@ def measure() -> dict[str, dict[str, Any]]:
             | {"float32": row_bytes(cut_tensor), "int8": row_bytes(cut_tensor, "int8")},
             "cut_bytes_busy": _overhead_bytes(fleet, cut, row_bytes(cut_tensor), 0.0),
             "cut_rss_mb": {
-                name: memory_mb(pid)["value"] for name, pid in zip(("value", "segment", "uncut"), (*cut.pids[:2], served.pid), strict=True)
+                name: memory_mb(pid)["value"]
+                for name, pid in zip(("value", "segment", "uncut"), (*cut.pids[:2], served.pid), strict=True)
             },
         }
 
@@ -98,7 +111,16 @@ def _start_cut_job(fleet: LocalFleet, client: Client, entry: str, helper: str, a
     """Its processes: the workers of entry and segment, their agents, the broker."""
     served = ServedModel(fleet, client, "cnn", entry, via=helper, cut=CUT, fallback=False, activations=activations)
     assert fleet.broker is not None
-    return MeasuredJob(served, [served.pid, *fleet.workers_of(helper), fleet.processes[entry].pid, fleet.processes[helper].pid, fleet.broker.pid])
+    return MeasuredJob(
+        served,
+        [
+            served.pid,
+            *fleet.workers_of(helper),
+            fleet.processes[entry].pid,
+            fleet.processes[helper].pid,
+            fleet.broker.pid,
+        ],
+    )
 
 
 def _measure_bare(served: ServedModel, rows: int) -> LoadSample:
@@ -109,7 +131,10 @@ def _measure_bare(served: ServedModel, rows: int) -> LoadSample:
 
 def _collect_samples(jobs: Sequence[MeasuredJob], rows: int, in_flight: int) -> list[list[LoadSample]]:
     """Each: of the jobs, and of the bare session."""
-    return [[*(job.measure_load(rows, in_flight) for job in jobs), _measure_bare(jobs[0].served, rows)] for _ in range(REPEATS)]
+    return [
+        [*(job.measure_load(rows, in_flight) for job in jobs), _measure_bare(jobs[0].served, rows)]
+        for _ in range(REPEATS)
+    ]
 
 
 def _compare_samples(samples: Sequence[Sequence[LoadSample]], field: str) -> dict[str, float]:
@@ -119,18 +144,27 @@ def _compare_samples(samples: Sequence[Sequence[LoadSample]], field: str) -> dic
         "value": median(cut / uncut for cut, uncut, _, _ in values),
         "to_bare": median(cut / bare for cut, _, _, bare in values),
         "int8_ratio": median(int8 / uncut for _, uncut, int8, _ in values),
-        **dict(zip((field, "uncut", "int8", "bare"), medians if field == "cpu_us" else map(round, medians), strict=True)),
+        **dict(
+            zip((field, "uncut", "int8", "bare"), medians if field == "cpu_us" else map(round, medians), strict=True)
+        ),
     }
 
 
 def _latency(jobs: Sequence[MeasuredJob], round_trip: Callable[[], None]) -> dict[str, float]:
     samples = [
-        (*(job.measure_load(1, 1).ms for job in jobs), _measure_bare(jobs[0].served, 1).ms, 1000 * median(bare_loop(round_trip, SAMPLE_S / 2)[0]))
+        (
+            *(job.measure_load(1, 1).ms for job in jobs),
+            _measure_bare(jobs[0].served, 1).ms,
+            1000 * median(bare_loop(round_trip, SAMPLE_S / 2)[0]),
+        )
         for _ in range(REPEATS)
     ]
     names = ("ms", "uncut_ms", "int8_ms", "bare_ms", "round_trip_ms")
     ratio = median(cut / (bare + 2 * trip + SLACK_MS) for cut, _, _, bare, trip in samples)
-    return {"value": ratio, **{name: median(column) for name, column in zip(names, zip(*samples, strict=True), strict=True)}}
+    return {
+        "value": ratio,
+        **{name: median(column) for name, column in zip(names, zip(*samples, strict=True), strict=True)},
+    }
 
 
 def _cpu_shares(job: MeasuredJob) -> dict[str, float]:
@@ -166,12 +200,19 @@ def _overhead_bytes(fleet: LocalFleet, job: MeasuredJob, activation_bytes: int, 
             http_loop(job.served.url, build_http_request(job.served.name, IMAGES[:1]), 1, 0.0)
             time.sleep(pause_s)
         activation_messages, packets, sizes = 0, 0, {False: 0, True: 0}
-        while activation_messages <= request_count:  # the packets before the last flight are those of all other requests
+        while (
+            activation_messages <= request_count
+        ):  # the packets before the last flight are those of all other requests
             event = events.get(timeout=TIMEOUT_S)
-            if isinstance(event, Received) and (route := topics.parse(event.topic)).kind == f"{topics.BULK}~{job.served.job}":
+            if (
+                isinstance(event, Received)
+                and (route := topics.parse(event.topic)).kind == f"{topics.BULK}~{job.served.job}"
+            ):
                 activation_messages += len(event.payload) > activation_bytes
                 if activation_messages <= request_count:
-                    sizes[route.sender == CLOUD_NODE] += len(publish_header(event.topic, len(event.payload), False, True)) + len(event.payload)
+                    sizes[route.sender == CLOUD_NODE] += len(
+                        publish_header(event.topic, len(event.payload), False, True)
+                    ) + len(event.payload)
                     packets += 1
     entry, segment = sizes[False] / request_count - activation_bytes, sizes[True] / request_count
     return {"value": entry + segment, "entry": entry, "segment": segment, "packets": packets / request_count}

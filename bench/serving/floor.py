@@ -40,7 +40,9 @@ class Batcher:
 
     def _compute(self) -> None:
         batch, self._waiting, end = self._waiting, [], 0
-        rows = np.frombuffer(b"".join(request.inputs[0].data for _, request in batch), np.float32).reshape(self._signature.inputs[0].shape)
+        rows = np.frombuffer(b"".join(request.inputs[0].data for _, request in batch), np.float32).reshape(
+            self._signature.inputs[0].shape
+        )
         (scores,) = self._session.run(None, {"input": rows})
         for client, request in batch:
             request_scores = scores[end : (end := end + request.inputs[0].shape[0])]

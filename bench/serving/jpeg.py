@@ -27,7 +27,11 @@ def main(file: Path) -> None:
     session = runtime_session(file.read_bytes())
     with serving(file) as (_, export, pid, url):
         assert export.signature.image, "the model takes no images"
-        size, worker, connection = export.signature.image.size[::-1], psutil.Process(pid), HTTPConnection(url.removeprefix("http://"))
+        size, worker, connection = (
+            export.signature.image.size[::-1],
+            psutil.Process(pid),
+            HTTPConnection(url.removeprefix("http://")),
+        )
 
         def run_bare(content: bytes) -> None:
             image = Image.open(io.BytesIO(content))
@@ -49,7 +53,9 @@ def main(file: Path) -> None:
             pairs = [measure_pair(content) for _ in range(REPEATS)]
             ratios, (served_s, bare_s) = sorted(a / b for a, b in pairs), map(median, zip(*pairs, strict=True))
             times = f"{1000 * served_s:.0f} against {1000 * bare_s:.0f} ms"
-            sys.stdout.write(f"{dimensions}, {len(content) / 1e6:.2f} MB: {times}, {median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})\n")
+            sys.stdout.write(
+                f"{dimensions}, {len(content) / 1e6:.2f} MB: {times}, {median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})\n"
+            )
 
 
 if __name__ == "__main__":

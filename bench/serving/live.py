@@ -36,7 +36,9 @@ def measure() -> dict[str, dict[str, Any]]:
         for node in (second, third):
             fleet.start_agent(node)
         fleet.wait_for_nodes(client, 3)
-        without_http, small, heavy = (ServedModel(fleet, client, *each) for each in (("cnn", first), ("cnn", second), ("leaf_cnn", third)))
+        without_http, small, heavy = (
+            ServedModel(fleet, client, *each) for each in (("cnn", first), ("cnn", second), ("leaf_cnn", third))
+        )
         ready_mb, inference_client = memory_mb(without_http.pid)["value"], InferenceClient(client, without_http.name)
         for _ in range(BROKER_REQUESTS):
             inference_client.infer((InferTensor("input", "FP32", (1, *SHAPE), IMAGES[:1].tobytes()),))
@@ -55,7 +57,12 @@ def measure() -> dict[str, dict[str, Any]]:
 def _latency(served: ServedModel, echo: str, binary: bool) -> dict[str, float]:
     request = build_http_request(served.name, IMAGES[:1], binary)
     samples = [
-        (http_loop(served.url, request, 1, SAMPLE_S), http_loop(echo, request, 1, SAMPLE_S / 2), served.run_bare_session(1)) for _ in range(REPEATS)
+        (
+            http_loop(served.url, request, 1, SAMPLE_S),
+            http_loop(echo, request, 1, SAMPLE_S / 2),
+            served.run_bare_session(1),
+        )
+        for _ in range(REPEATS)
     ]
     ms = [[1000 * median(latencies) for latencies, _ in sample] for sample in samples]
     ratio = median(ours / (1.3 * (echoed + bare) + 0.5) for ours, echoed, bare in ms)
@@ -66,7 +73,11 @@ def _rate(served: ServedModel, echo: str, rows: int) -> dict[str, float]:
     """Its parts are images a second; `bare_32` is the bare loop with full batches."""
     request = build_http_request(served.name, IMAGES[:rows])
     samples = [
-        (http_loop(served.url, request, IN_FLIGHT, SAMPLE_S), http_loop(echo, request, IN_FLIGHT, SAMPLE_S / 2), served.run_bare_session(rows))
+        (
+            http_loop(served.url, request, IN_FLIGHT, SAMPLE_S),
+            http_loop(echo, request, IN_FLIGHT, SAMPLE_S / 2),
+            served.run_bare_session(rows),
+        )
         for _ in range(REPEATS)
     ]
     ours, echoed, bare = (round(rows * median(rate for _, rate in each)) for each in zip(*samples, strict=True))
@@ -85,7 +96,13 @@ def _floor(served: ServedModel, file: Path) -> dict[str, float]:
     file.write_bytes(served.result)
     with reference_process("floor", str(file)) as url:
         samples = [
-            (http_loop(url, build_http_request(served.name, IMAGES[:1]), IN_FLIGHT, SAMPLE_S)[1], served.run_bare_session(1)[1])
+            (
+                http_loop(url, build_http_request(served.name, IMAGES[:1]), IN_FLIGHT, SAMPLE_S)[1],
+                served.run_bare_session(1)[1],
+            )
             for _ in range(REPEATS)
         ]
-    return {"floor": round(median(floor for floor, _ in samples)), "floor_ratio": median(floor / bare for floor, bare in samples)}
+    return {
+        "floor": round(median(floor for floor, _ in samples)),
+        "floor_ratio": median(floor / bare for floor, bare in samples),
+    }

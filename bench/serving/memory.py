@@ -35,7 +35,12 @@ def serving(source: Path | bytes, **keys: Any) -> Iterator[tuple[Client, Export,
         job = submit(client, serving_job("model") | {"method": {"name": "serve", **keys}}).job
         serving_status = wait_until_serving(client, job, lambda text: None, 300.0).serving
         assert serving_status is not None
-        yield client, Registry(client).show("model").exports["float32"], fleet.workers_of("agent-1")[0], serving_status.nodes[0].url
+        yield (
+            client,
+            Registry(client).show("model").exports["float32"],
+            fleet.workers_of("agent-1")[0],
+            serving_status.nodes[0].url,
+        )
 
 
 def estimates_and_peaks(source: Path | bytes) -> dict[int, tuple[float, float]]:
@@ -44,16 +49,28 @@ def estimates_and_peaks(source: Path | bytes) -> dict[int, tuple[float, float]]:
         model, spec, results = InferenceClient(client, "model"), export.signature.inputs[0], {}
         for rows in (4, 4, DEFAULT_MAX_BATCH, DEFAULT_MAX_BATCH):
             photos = InferTensor(spec.name, "BYTES", (rows,), pack_bytes([make_jpeg(640, 480)] * rows))
-            model.infer([photos if export.signature.image else array_tensor(spec, np.ones(spec.concrete_shape(rows, 1), np.float32))], deadline_s=600)
+            model.infer(
+                [
+                    photos
+                    if export.signature.image
+                    else array_tensor(spec, np.ones(spec.concrete_shape(rows, 1), np.float32))
+                ],
+                deadline_s=600,
+            )
             results[rows] = (SERVING_WORKER_BYTES + export.session_bytes(rows)) / 1e6, memory_mb(pid)["value"]
     return results
 
 
 if __name__ == "__main__":
     for name in sys.argv[1:] or MODELS:
-        pairs = estimates_and_peaks(untrained_model_file(name, MODELS[name].example_shape) if name in MODELS else Path(name))
+        pairs = estimates_and_peaks(
+            untrained_model_file(name, MODELS[name].example_shape) if name in MODELS else Path(name)
+        )
         sys.stdout.write(
             name
-            + "".join(f" | {rows} rows: {estimate:.0f} / {peak:.0f} MB = {estimate / peak:.2f}" for rows, (estimate, peak) in pairs.items())
+            + "".join(
+                f" | {rows} rows: {estimate:.0f} / {peak:.0f} MB = {estimate / peak:.2f}"
+                for rows, (estimate, peak) in pairs.items()
+            )
             + "\n"
         )

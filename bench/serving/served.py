@@ -39,17 +39,27 @@ IMAGES: Final = np.random.default_rng(0).integers(0, 256, (32, *SHAPE)).astype(n
 class ServedModel:
     """A model of the zoo in a job on one node, and in a bare session here."""
 
-    def __init__(self, fleet: LocalFleet, client: Client, zoo_name: str, node: str, *, via: str = "", **keys: Any) -> None:
+    def __init__(
+        self, fleet: LocalFleet, client: Client, zoo_name: str, node: str, *, via: str = "", **keys: Any
+    ) -> None:
         """via: the node behind a cut. keys: of the method."""
         self.name, self.result = f"on-{node}", untrained_model_file(zoo_name)
         self.session = runtime_session(export_source(self.result).full_model_bytes)
         client.ask(PushModel(self.name, stored := upload(client, self.result)))
         poll(client, ReadPush(self.name, stored), lambda pushed: bool(pushed.model))
-        spec = {"name": self.name, "method": {"name": "serve", **keys}, "model": {"registry": self.name}, "nodes": {"select": {"names": [node]}}}
+        spec = {
+            "name": self.name,
+            "method": {"name": "serve", **keys},
+            "model": {"registry": self.name},
+            "nodes": {"select": {"names": [node]}},
+        }
         self.job = client.ask(SubmitJob(spec | ({"placement": {"names": [via]}} if via else {}))).job
         serving = wait_until_serving(client, self.job, lambda text: None, 120.0).serving
         assert serving is not None
-        (self.url,), (self.pid,) = [server.url for server in serving.nodes if server.node == node], fleet.workers_of(node)
+        (self.url,), (self.pid,) = (
+            [server.url for server in serving.nodes if server.node == node],
+            fleet.workers_of(node),
+        )
         self.start_s = sum(psutil.Process(self.pid).cpu_times()[:2])
 
     def run_bare_session(self, rows: int) -> tuple[list[float], float]:
@@ -63,10 +73,17 @@ def memory_mb(pid: int) -> dict[str, float]:
 
 
 def untrained_model_file(zoo_name: str, shape: tuple[int, ...] = SHAPE) -> bytes:
-    card = ModelCard(job="bench", model={"name": zoo_name}, outputs=10, inputs=Inputs(shape, (0.0,), (255.0,), classes=tuple("0123456789")))
+    card = ModelCard(
+        job="bench",
+        model={"name": zoo_name},
+        outputs=10,
+        inputs=Inputs(shape, (0.0,), (255.0,), classes=tuple("0123456789")),
+    )
     weights = initial_weights(resolve_model(card.model, shape, card.outputs), seed=0)
     return bytes(
-        Arrays({name: array.astype(np.float32) for name, array in weights.items()}).encode({MODEL_CARD_KEY: msgspec.json.encode(card).decode()})
+        Arrays({name: array.astype(np.float32) for name, array in weights.items()}).encode(
+            {MODEL_CARD_KEY: msgspec.json.encode(card).decode()}
+        )
     )
 
 

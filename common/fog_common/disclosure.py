@@ -73,7 +73,9 @@ def problem_of(error: BaseException, *, reads_rows: bool = True) -> Problem:
         return as_problem(text)
     if isinstance(error, OSError) and (code := errorcode.get(error.errno or 0)):
         return Problem(text, f"{type_name} ({code})")
-    return Problem(text, f"{type_name} (out of memory)" if "out of memory" in text or "allocate memory" in text else type_name)
+    return Problem(
+        text, f"{type_name} (out of memory)" if "out of memory" in text or "allocate memory" in text else type_name
+    )
 
 
 def problem_with_type_name(error: BaseException) -> Problem:
@@ -92,7 +94,9 @@ def wrap_problem(prefix: str, text: str, suffix: str = "") -> Problem:
 def join_problems(texts: Iterable[str]) -> Problem:
     """Make one sentence of several, in each form."""
     problems = [as_problem(text) for text in texts]
-    return Problem("; ".join(problems), "; ".join(each.public for each in problems), "; ".join(each.unsealed for each in problems))
+    return Problem(
+        "; ".join(problems), "; ".join(each.public for each in problems), "; ".join(each.unsealed for each in problems)
+    )
 
 
 def without_values(text: str) -> str:

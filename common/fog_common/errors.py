@@ -86,5 +86,7 @@ class TooLarge(WireError):
 
     def __init__(self, size_bytes: int, limit_bytes: int, subject: str = "payload", unit: str = " B") -> None:
         """unit: '' for a count."""
-        super().__init__(f"{subject} is {size_bytes}{unit}, limit {limit_bytes}{unit}; raise the limit or send less at a time")
+        super().__init__(
+            f"{subject} is {size_bytes}{unit}, limit {limit_bytes}{unit}; raise the limit or send less at a time"
+        )
         self.size_bytes, self.limit_bytes = size_bytes, limit_bytes

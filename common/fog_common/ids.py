@@ -15,14 +15,18 @@ CLOUD_SITE: Final = "cloud"
 TIERS: Final = ("thing", "edge", "fog", "cloud")
 
 _ID = re.compile(r"[a-z0-9][a-z0-9-]{0,31}")
-Id = Annotated[str, Meta(pattern=rf"^{_ID.pattern}\Z", description="1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit")]
+Id = Annotated[
+    str, Meta(pattern=rf"^{_ID.pattern}\Z", description="1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit")
+]
 """The type of ids in configuration files."""
 
 
 def validate_id(text: str, subject: str = "id") -> str:
     """`text` itself if it matches [a-z0-9][a-z0-9-]{0,31}; ConfigError otherwise (dots and slashes break brokers)."""
     if not isinstance(text, str) or not _ID.fullmatch(text):
-        raise ConfigError(f"{subject} {text!r} is not allowed: 1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit")
+        raise ConfigError(
+            f"{subject} {text!r} is not allowed: 1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit"
+        )
     return text
 
 

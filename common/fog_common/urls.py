@@ -12,7 +12,8 @@ REDACTED: Final = "***"
 _PASSWORD_AFTER_USER: Final = re.compile(r"(?:[\w+.-]+://|(?![\w+.-]+://))(?!/)[^:]*:(.+)@", re.DOTALL)
 _TOKEN_AS_USER: Final = re.compile(r"https?://([^:/]+)@", re.IGNORECASE)
 _SECRET_PARAMETER: Final = re.compile(
-    r"(?:pass|pwd|secret|token|key|sig|auth|credential|odbc_connect)[\w-]{0,40}=(.+?)(?=&[\w.-]+=|\Z)", re.IGNORECASE | re.DOTALL
+    r"(?:pass|pwd|secret|token|key|sig|auth|credential|odbc_connect)[\w-]{0,40}=(.+?)(?=&[\w.-]+=|\Z)",
+    re.IGNORECASE | re.DOTALL,
 )
 
 
@@ -28,4 +29,8 @@ def without_password(url: str) -> str:
 
 def secret_spans(url: str) -> list[tuple[int, int]]:
     """(start, end) of each possible password, in order; they may overlap."""
-    return sorted(match.span(1) for match in (_PASSWORD_AFTER_USER.match(url), _TOKEN_AS_USER.match(url), *_SECRET_PARAMETER.finditer(url)) if match)
+    return sorted(
+        match.span(1)
+        for match in (_PASSWORD_AFTER_USER.match(url), _TOKEN_AS_USER.match(url), *_SECRET_PARAMETER.finditer(url))
+        if match
+    )

@@ -15,7 +15,16 @@ from fog_common.runtime.effects import Result
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.access_control import NodeRecord, OperatorRole
 from fog_common.wire.api.states import CANCELLED, ENDED_STATES, FAILED, PAUSED, WAITING
-from fog_common.wire.control.messages import Announce, Goodbye, Heartbeat, HeartbeatDelta, Identify, Placement, Presence, Reply
+from fog_common.wire.control.messages import (
+    Announce,
+    Goodbye,
+    Heartbeat,
+    HeartbeatDelta,
+    Identify,
+    Placement,
+    Presence,
+    Reply,
+)
 from fog_common.wire.tensors import Buffer
 from fog_coordinator.files.stored_files import StoredFiles
 from fog_coordinator.fleet.enrolment import Enrolments
@@ -93,13 +102,25 @@ class Core:
         self.operators, self.callers = Operators(operators), RequestAuthenticator(nonce, credentials, self.wall_clock)
         readable_tables, self.unreadable_rows = drop_unreadable_rows(tables or {})
         """aside: what of the journal cannot be read, for a person."""
-        fleet_state = self._fleet_state = FleetState(nonce, readable_tables, rules, self.check_job, secret, nodes, credentials)
-        self.node_table, self.job_table, self.ending_jobs = fleet_state.node_table, fleet_state.job_table, fleet_state.ending_jobs
+        fleet_state = self._fleet_state = FleetState(
+            nonce, readable_tables, rules, self.check_job, secret, nodes, credentials
+        )
+        self.node_table, self.job_table, self.ending_jobs = (
+            fleet_state.node_table,
+            fleet_state.job_table,
+            fleet_state.ending_jobs,
+        )
         self.audit = AuditTrail((body for _, body in readable_tables.get("audit", [])), fleet_state.effects)
-        self.files = StoredFiles(files or MemoryFileStore(), fleet_state.desired_state.files_of, fleet_state.effects, credentials)
+        self.files = StoredFiles(
+            files or MemoryFileStore(), fleet_state.desired_state.files_of, fleet_state.effects, credentials
+        )
         if self.unreadable_rows:  # the rows that cannot be read may claim any file
             self.files.claims.append(self.files.store.names)
-        self.models, self.broker_users, self.revocations = fleet_state.models, fleet_state.broker_users, fleet_state.revocations
+        self.models, self.broker_users, self.revocations = (
+            fleet_state.models,
+            fleet_state.broker_users,
+            fleet_state.revocations,
+        )
         for name in operators or ():
             self.broker_users.add_member(name, "operator")
         for name, record in self.node_table.records.items():
@@ -130,7 +151,9 @@ class Core:
         self.log_relay = LogRelay(nonce, fleet_state.effects)
         self.stats_relay = StatsRelay(fleet_state.effects)
         self.ingress = InferenceAccess(fleet_state, self.operators)
-        self.enrolments = Enrolments(fleet_state, readable_tables, self.audit, self.operators, self.admit_node, self.wall_clock)
+        self.enrolments = Enrolments(
+            fleet_state, readable_tables, self.audit, self.operators, self.admit_node, self.wall_clock
+        )
         self._trace = DebugTrace()
         self._payload_limits_due_at: float | None = None
 
@@ -177,7 +200,9 @@ class Core:
         known_node = self.node_table.get(announce.node)
         old_payload_limit = known_node.profile.payload_bytes if known_node is not None else 0
         node, profile_changed = self.node_table.on_announce(now, announce)
-        if node.profile.payload_bytes != old_payload_limit:  # all nodes of its jobs send smaller pieces, or larger ones again
+        if (
+            node.profile.payload_bytes != old_payload_limit
+        ):  # all nodes of its jobs send smaller pieces, or larger ones again
             self._payload_limits_due_at = self._payload_limits_due_at or now + len(self.node_table) * self.rules.pace_s
         if known_node is None or (
             profile_changed and now - node.persisted_message_at >= 1.0
@@ -186,7 +211,10 @@ class Core:
         self._unknown_nodes.forget(node.node)
         self.adoption.on_job_ends(now, announce.ended_jobs)
         self.adoption.on_tables(
-            now, node, announce.jobs, in_grace_period=self.started_at is not None and now < self.started_at + self.rules.offline_after_s
+            now,
+            node,
+            announce.jobs,
+            in_grace_period=self.started_at is not None and now < self.started_at + self.rules.offline_after_s,
         )
         self._watchdog.on_node_announced(now, node)
 
@@ -235,14 +263,21 @@ class Core:
         """As jobs.result_checks.refusal."""
         return sender_refusal(self.job_table.get(job), task, node)
 
-    def validate_result(self, now: float, result: Result, models: Mapping[int, Buffer | None], reason: str | None = None) -> str | None:
+    def validate_result(
+        self, now: float, result: Result, models: Mapping[int, Buffer | None], reason: str | None = None
+    ) -> str | None:
         """Why a result that is waited for does not fit its job, which fails by that; None if it fits. models: see jobs.result_checks.unfit.
         why: a reason that the caller has found."""
         entry = self.job_table[result.job]
         reason = reason or result_problem(now, entry, result.reason, result.metrics, result.history, models)
         if reason:
             root = entry.job.assignment_of(result.task)
-            self._fleet_state.end_job(now, entry.job, FAILED, f"{result.task} on {root.node if root else '?'} delivered an invalid result: {reason}")
+            self._fleet_state.end_job(
+                now,
+                entry.job,
+                FAILED,
+                f"{result.task} on {root.node if root else '?'} delivered an invalid result: {reason}",
+            )
         return reason
 
     def on_result(
@@ -265,7 +300,9 @@ class Core:
         finished_job = entry.job
         self._heartbeat_handler.record_rounds(now, entry, history)
         if missing_rounds := 0 if finished_job.adopted else entry.history.newest_round - len(entry.history.rounds):
-            self._fleet_state.log(now, finished_job, f"its history lacks {missing_rounds} rounds: {finished_job.root} could not read them")
+            self._fleet_state.log(
+                now, finished_job, f"its history lacks {missing_rounds} rounds: {finished_job.root} could not read them"
+            )
         finished_job.metrics = {name: value for name, value in metrics.items() if isfinite(value)}
         finished_job.digest, finished_job.kept_digests = digest, dict(kept_digests)
         self.registrar.on_result(now, entry, files)
@@ -277,7 +314,10 @@ class Core:
             }
             self.ending_jobs.add(now, job, running)
         self._fleet_state.end_job(
-            now, finished_job, finished_job.final_state(reason), add_node_names(reason, finished_job.owners) or finished_job.stop_reason
+            now,
+            finished_job,
+            finished_job.final_state(reason),
+            add_node_names(reason, finished_job.owners) or finished_job.stop_reason,
         )
         fail_if_quorum_missed(now, entry, self._fleet_state)
         self._fleet_state.send_changed_desired(now)
@@ -354,7 +394,11 @@ class Core:
         job.state, job.since, job.reason, job.sealed = WAITING, now, "submitted", self.credentials.seals_jobs
         self.job_table.add(job)
         self._fleet_state.reindex_job(now, job)
-        self._fleet_state.log(now, job, f"submitted by {job.user}: {job.method}, {job.spec['model'].get('registry') or f'{job.rounds} rounds'}")
+        self._fleet_state.log(
+            now,
+            job,
+            f"submitted by {job.user}: {job.method}, {job.spec['model'].get('registry') or f'{job.rounds} rounds'}",
+        )
         self._fleet_state.prune_ended_jobs()
         self._reconciler.admit_waiting_jobs(now)
         self._fleet_state.write_job(job)
@@ -411,7 +455,12 @@ class Core:
 
     def admit_node(self, now: float, name: str, record: NodeRecord) -> None:
         """An operator's word on a node."""
-        self._trace.add(now, "record", name, text=f"tier {record.tier}, site {record.site}, rights {', '.join(record.effective_rights)}")
+        self._trace.add(
+            now,
+            "record",
+            name,
+            text=f"tier {record.tier}, site {record.site}, rights {', '.join(record.effective_rights)}",
+        )
         self._fleet_state.set_node_record(name, record)
         if (node := self.node_table.get(name)) is not None:
             self._fleet_state.effects.write(node.row())
@@ -438,11 +487,17 @@ class Core:
     def debug_trace(self, job: str) -> list[str]:
         """The last stimuli that concern a job, and what the job's log says between them, one line each."""
         entry = self.job_table[job]
-        return self._trace.lines_for(job, {*entry.job.roster, *(assignment.node for assignment in entry.job.assignments)}, entry.log.lines)
+        return self._trace.lines_for(
+            job, {*entry.job.roster, *(assignment.node for assignment in entry.job.assignments)}, entry.log.lines
+        )
 
     def validate_state(self) -> list[str]:
         """Broken invariants, one sentence each; [] if the state is sound."""
-        unknown_jobs = [f"{name} is touched, and not remembered" for name in self._fleet_state.jobs_to_reconcile if name not in self.job_table]
+        unknown_jobs = [
+            f"{name} is touched, and not remembered"
+            for name in self._fleet_state.jobs_to_reconcile
+            if name not in self.job_table
+        ]
         return [*violations(self.job_table), *unknown_jobs]
 
     # -- nodes -----------------------------------------------------------------------------

@@ -66,9 +66,16 @@ AGENT: Final = "foglearn-agent"
 TORCH: Final = "foglearn-agent-torch"
 PACKAGES: Final = {
     AGENT: Package(("{wheel}[serve,export,tables]", "pillow"), ("fog-agent",), ("fog-agent.service",)),
-    TORCH: Package(tuple(name for name in PROJECT["optional-dependencies"]["torch"] if not name.startswith(("torch", "foglearn[")))),
+    TORCH: Package(
+        tuple(name for name in PROJECT["optional-dependencies"]["torch"] if not name.startswith(("torch", "foglearn[")))
+    ),
     "foglearn-coordinator": Package(
-        tuple(name for extra in ("coordinator", "cluster") for name in PROJECT["optional-dependencies"][extra] if not name.startswith("foglearn[")),
+        tuple(
+            name
+            for extra in ("coordinator", "cluster")
+            for name in PROJECT["optional-dependencies"][extra]
+            if not name.startswith("foglearn[")
+        ),
         ("fog-coordinator", "fogctl"),
         ("fog-coordinator.service", "fog-broker.service"),
     ),
@@ -96,7 +103,11 @@ class Builder:
         self._templates(name, tree)
         _settle(tree)
         file = self._work / f"{name}_{self.version}_{self._options.arch}.deb"
-        subprocess.run(["dpkg-deb", "--root-owner-group", "-Zgzip", "-z6", "--build", tree, file], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run(
+            ["dpkg-deb", "--root-owner-group", "-Zgzip", "-z6", "--build", tree, file],
+            check=True,
+            stdout=subprocess.DEVNULL,
+        )
         shutil.rmtree(tree)
         return file.replace(out / file.name)
 
@@ -112,7 +123,9 @@ class Builder:
             if owner == AGENT != name:
                 file.unlink()
             elif owner != name:
-                raise SystemExit(f"{owner} and {name} both need {file.relative_to(site)}; add its library to those of {AGENT}")
+                raise SystemExit(
+                    f"{owner} and {name} both need {file.relative_to(site)}; add its library to those of {AGENT}"
+                )
 
     def _torch(self, site: Path) -> list[str]:
         """Install torch alone, and return its requirements: pip would choose them for this machine, with CUDA."""
@@ -124,16 +137,36 @@ class Builder:
                 "or set TORCH=VERSION or TORCH=none (docs/how-to/install.md)"
             )
         if not re.search(r"^cuda\b.*= None$", (site / "torch/version.py").read_text(encoding="utf-8"), re.MULTILINE):
-            raise SystemExit(f"torch {self._options.torch} is a build for CUDA; the package takes one for the CPU (docs/how-to/install.md)")
+            raise SystemExit(
+                f"torch {self._options.torch} is a build for CUDA; the package takes one for the CPU (docs/how-to/install.md)"
+            )
         (torch,) = metadata.distributions(name="torch", path=[str(site)])
         return [requirement for requirement in torch.requires or [] if ";" not in requirement]
 
     def _pip(self, site: Path, *arguments: str) -> bool:
         machine = MACHINES[self._options.arch]
         platforms = [f"manylinux_2_{minor}_{machine}" for minor in range(GLIBC, 16, -1)] + [f"manylinux2014_{machine}"]
-        target = ["--target", str(site), "--python-version", self._options.python, *(f"--platform={platform}" for platform in platforms)]
-        command = [*_pip("install", self._options), "--only-binary=:all:", "--no-compile", "--upgrade", "--ignore-installed", "--no-warn-conflicts"]
-        return subprocess.run([*command, "--root-user-action=ignore", "-c", self._pins, *target, *arguments], check=False).returncode == 0
+        target = [
+            "--target",
+            str(site),
+            "--python-version",
+            self._options.python,
+            *(f"--platform={platform}" for platform in platforms),
+        ]
+        command = [
+            *_pip("install", self._options),
+            "--only-binary=:all:",
+            "--no-compile",
+            "--upgrade",
+            "--ignore-installed",
+            "--no-warn-conflicts",
+        ]
+        return (
+            subprocess.run(
+                [*command, "--root-user-action=ignore", "-c", self._pins, *target, *arguments], check=False
+            ).returncode
+            == 0
+        )
 
     def _own_files(self, name: str, tree: Path) -> None:
         venv = tree / VENV
@@ -144,7 +177,10 @@ class Builder:
             shutil.copytree(ROOT / "systemd", venv / "share/foglearn/systemd")
         for program in PACKAGES[name].programs:
             module, function = PROJECT["scripts"][program].split(":")
-            _write(venv / "bin" / program, f"#!/{VENV}/bin/python\nfrom {module} import {function}\n\nraise SystemExit({function}())\n")
+            _write(
+                venv / "bin" / program,
+                f"#!/{VENV}/bin/python\nfrom {module} import {function}\n\nraise SystemExit({function}())\n",
+            )
             _link(tree / "usr/bin" / program, f"../lib/foglearn/bin/{program}")
         for unit in PACKAGES[name].units:
             text = (ROOT / "systemd" / unit).read_text(encoding="utf-8")
@@ -152,14 +188,20 @@ class Builder:
 
     def _documents(self, name: str, tree: Path) -> None:
         folder = tree / "usr/share/doc" / name
-        libraries = [metadata.Distribution.at(file.parent) for file in sorted((tree / self._site).glob("*.dist-info/METADATA"))]
+        libraries = [
+            metadata.Distribution.at(file.parent) for file in sorted((tree / self._site).glob("*.dist-info/METADATA"))
+        ]
         listed = "".join(f"  {library.name} {library.version}\n" for library in libraries)
         _write(folder / "copyright", (HERE / "copyright").read_text(encoding="utf-8") + listed)
         date = email.utils.formatdate(int(os.environ.get("SOURCE_DATE_EPOCH", (ROOT / "CHANGELOG.md").stat().st_mtime)))
         entry = f"foglearn ({self.version}) stable; urgency=medium\n\n  * See CHANGELOG.md of the source.\n\n -- {MAINTAINER}  {date}\n"
         (folder / "changelog.gz").write_bytes(gzip.compress(entry.encode(), mtime=0))
         if "fogctl" in PACKAGES[name].programs:
-            shutil.copytree(ROOT / "examples", tree / "usr/share/foglearn/examples", ignore=shutil.ignore_patterns("__pycache__", ".*"))
+            shutil.copytree(
+                ROOT / "examples",
+                tree / "usr/share/foglearn/examples",
+                ignore=shutil.ignore_patterns("__pycache__", ".*"),
+            )
 
     def _templates(self, name: str, tree: Path) -> None:
         major, minor = self._options.python.split(".")
@@ -172,7 +214,9 @@ class Builder:
             "PACKAGE": name,
             "UNITS": " ".join(PACKAGES[name].units),
         }
-        values |= {f"INCLUDE {part.stem}": part.read_text(encoding="utf-8").strip() for part in (HERE / "parts").iterdir()}
+        values |= {
+            f"INCLUDE {part.stem}": part.read_text(encoding="utf-8").strip() for part in (HERE / "parts").iterdir()
+        }
         for source in _files(HERE / name):
             text, path = source.read_text(encoding="utf-8"), tree / source.relative_to(HERE / name)
             for key in reversed(values):  # The parts have names to replace, too.
@@ -194,7 +238,9 @@ def debian_version(version: str, checkout: Path) -> str:
 
 def _trim(site: Path) -> None:
     """Remove the unused parts of libraries, and make a plain comment of the interpreter that a module names."""
-    programs = [path for path in site.glob("torch/bin/*") if path.name != "torch_shm_manager"]  # torch looks for this one at its import.
+    programs = [
+        path for path in site.glob("torch/bin/*") if path.name != "torch_shm_manager"
+    ]  # torch looks for this one at its import.
     for path in [*programs, *(path for pattern in UNUSED for path in site.glob(pattern))]:
         shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
     for path in [*site.rglob("*.py"), *site.rglob("*.pyi")]:
@@ -213,7 +259,11 @@ def _settle(tree: Path) -> None:
             path.chmod(0o755) if any(path.iterdir()) else path.rmdir()
             continue
         with path.open("rb") as file:
-            path.chmod(0o755 if path.parent.name in {"bin", "DEBIAN"} and file.read(4).startswith((b"#!", b"\x7fELF")) else 0o644)
+            path.chmod(
+                0o755
+                if path.parent.name in {"bin", "DEBIAN"} and file.read(4).startswith((b"#!", b"\x7fELF"))
+                else 0o644
+            )
             file.seek(0)
             if name.parts[0] == "usr":
                 sums.append(f"{hashlib.file_digest(file, 'md5').hexdigest()}  {name}\n")
@@ -245,7 +295,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description="Build the wheel and the Debian packages.")
     parser.add_argument("--arch", choices=MACHINES, required=True)
     parser.add_argument("--python", default="3.11", metavar="3.N", help="python3 of the machines that get the packages")
-    parser.add_argument("--torch", default=f"{tested}+cpu", metavar="VERSION", help=f"a build for the CPU; none leaves out {TORCH}")
+    parser.add_argument(
+        "--torch", default=f"{tested}+cpu", metavar="VERSION", help=f"a build for the CPU; none leaves out {TORCH}"
+    )
     parser.add_argument("--pip-args", default="")
     parser.add_argument("--out", type=Path, default=ROOT / "dist")
     options = parser.parse_args(arguments)

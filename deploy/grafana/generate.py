@@ -121,7 +121,9 @@ def fleet() -> Json:
                 by="job",
             ),
             series("Metrics of the jobs", "short", ("fog_job_headline", "{{job}} {{name}}"), width=24, bottom=None),
-            series("Traffic by plane", "Bps", (rate("fog_job_bytes_total", "plane", sent("")), "{{plane}}"), stack=True),
+            series(
+                "Traffic by plane", "Bps", (rate("fog_job_bytes_total", "plane", sent("")), "{{plane}}"), stack=True
+            ),
             series(
                 "Acknowledgement round trip",
                 "s",
@@ -140,10 +142,15 @@ def fleet() -> Json:
             series(
                 "Memory used",
                 "percentunit",
-                (f"fog_node_memory_used_bytes{S} / (fog_node_memory_used_bytes{S} + fog_node_memory_free_bytes{S})", "{{node}}"),
+                (
+                    f"fog_node_memory_used_bytes{S} / (fog_node_memory_used_bytes{S} + fog_node_memory_free_bytes{S})",
+                    "{{node}}",
+                ),
                 top=1,
             ),
-            series("Nodes and jobs by state", "short", ("fog_nodes", "nodes {{state}}"), ("fog_jobs", "jobs {{state}}")),
+            series(
+                "Nodes and jobs by state", "short", ("fog_nodes", "nodes {{state}}"), ("fog_jobs", "jobs {{state}}")
+            ),
             series(
                 "Messages that the coordinator dropped",
                 "short",
@@ -163,7 +170,10 @@ def fleet() -> Json:
             series(
                 "Clocks",
                 "s",
-                ("fog_coordinator_clock_timestamp_seconds - timestamp(fog_coordinator_clock_timestamp_seconds)", "coordinator"),
+                (
+                    "fog_coordinator_clock_timestamp_seconds - timestamp(fog_coordinator_clock_timestamp_seconds)",
+                    "coordinator",
+                ),
                 ("max(abs(fog_clock_lead_seconds)) or vector(0)", "worst node"),
                 about="The coordinator against Prometheus, and the nodes against the coordinator.",
             ),
@@ -189,10 +199,20 @@ def job() -> Json:
             stat("Round", "short", f"fog_job_round{J}", legend="{{job}}"),
             stat("Done", "percentunit", f"fog_job_round{J} / fog_job_rounds{J}", legend="{{job}}"),
             stat(
-                HEADLINES[0].name.capitalize(), unit_of(HEADLINES[0]), f"{HEADLINES[0].metric}{J}", HEADLINES[0].title.capitalize() + ".", "{{job}}"
+                HEADLINES[0].name.capitalize(),
+                unit_of(HEADLINES[0]),
+                f"{HEADLINES[0].metric}{J}",
+                HEADLINES[0].title.capitalize() + ".",
+                "{{job}}",
             ),
             stat("Time", "s", f"fog_job_wall_seconds{J}", "Since training began.", legend="{{job}}"),
-            stat("No progress for", "s", f"time() - fog_job_progress_timestamp_seconds{J}", legend="{{job}}", red_above=300),
+            stat(
+                "No progress for",
+                "s",
+                f"time() - fog_job_progress_timestamp_seconds{J}",
+                legend="{{job}}",
+                red_above=300,
+            ),
             series(
                 "Metric $metric",
                 "short",
@@ -203,7 +223,13 @@ def job() -> Json:
             )
             | {"repeat": "metric", "repeatDirection": "h", "maxPerRow": 3},
             *(
-                series(each.title.capitalize(), unit_of(each), (f"{each.metric}{J}", "{{job}}"), top=each.most, bottom=bottom_of(each))
+                series(
+                    each.title.capitalize(),
+                    unit_of(each),
+                    (f"{each.metric}{J}", "{{job}}"),
+                    top=each.most,
+                    bottom=bottom_of(each),
+                )
                 for each in HEADLINES
             ),
             series("Duration of rounds", "s", (f"fog_job_round_seconds{J}", "{{job}}")),
@@ -222,7 +248,10 @@ def job() -> Json:
                 top=1,
             ),
             series(
-                "Round of each task", "short", (f"fog_task_round{J}", "{{node}} {{role}}"), about="As last reported: reports come some seconds apart."
+                "Round of each task",
+                "short",
+                (f"fog_task_round{J}", "{{node}} {{role}}"),
+                about="As last reported: reports come some seconds apart.",
             ),
             series(
                 "Stragglers and staleness",
@@ -250,20 +279,42 @@ def job() -> Json:
                 (f"fog_job_predicted_step_seconds{J}", "{{job}} predicted"),
                 (f"fog_worker_step_seconds{J}", "{{node}} computes"),
             ),
-            series("Seconds of computing per second", "short", (rate("fog_job_op_seconds_total", "job, op", J), "{{job}} {{op}}"), stack=True),
+            series(
+                "Seconds of computing per second",
+                "short",
+                (rate("fog_job_op_seconds_total", "job, op", J), "{{job}} {{op}}"),
+                stack=True,
+            ),
             series(
                 "Traffic by plane and direction",
                 "Bps",
-                (rate("fog_job_bytes_total", "job, plane, direction", f"{{{plane}}}"), "{{job}} {{plane}} {{direction}}"),
+                (
+                    rate("fog_job_bytes_total", "job, plane, direction", f"{{{plane}}}"),
+                    "{{job}} {{plane}} {{direction}}",
+                ),
             ),
-            series("Messages", "short", (rate("fog_job_messages_total", "job, plane, direction", f"{{{plane}}}"), "{{job}} {{plane}} {{direction}}")),
+            series(
+                "Messages",
+                "short",
+                (
+                    rate("fog_job_messages_total", "job, plane, direction", f"{{{plane}}}"),
+                    "{{job}} {{plane}} {{direction}}",
+                ),
+            ),
             series(
                 "Protocol overhead",
                 "short",
-                (f"{by('job', f'fog_job_bytes_total{sent(plane)}')} / {by('job', f'fog_job_ideal_bytes_total{J}')}", "{{job}}"),
+                (
+                    f"{by('job', f'fog_job_bytes_total{sent(plane)}')} / {by('job', f'fog_job_ideal_bytes_total{J}')}",
+                    "{{job}}",
+                ),
                 about="Ratio of all bytes sent to the bytes of the tensors alone.",
             ),
-            series("Updates that did not count", "short", (rate("fog_job_refused_updates_total", "job, reason", J), "{{job}} {{reason}}")),
+            series(
+                "Updates that did not count",
+                "short",
+                (rate("fog_job_refused_updates_total", "job, reason", J), "{{job}} {{reason}}"),
+            ),
             series(
                 "Repairs",
                 "short",
@@ -272,11 +323,23 @@ def job() -> Json:
                 (rate("fog_job_restored_tasks_total", "job", J), "{{job}} tasks restored"),
             ),
             series("Disagreement after averaging", "short", (f"fog_job_consensus_error{J}", "{{job}}")),
-            series("Views", "short", (f"fog_job_view{J}", "{{job}}"), about="Rises with every change of the placement."),
-            series("Spool", "bytes", (f"fog_worker_spool_bytes{J}", "{{node}}"), about="Updates that no checkpoint of the root includes yet."),
+            series(
+                "Views", "short", (f"fog_job_view{J}", "{{job}}"), about="Rises with every change of the placement."
+            ),
+            series(
+                "Spool",
+                "bytes",
+                (f"fog_worker_spool_bytes{J}", "{{node}}"),
+                about="Updates that no checkpoint of the root includes yet.",
+            ),
             series("Queued computations", "short", (f"fog_worker_queued_ops{J}", "{{node}}")),
             series("Memory of workers", "bytes", (f"fog_worker_resident_bytes{J}", "{{node}}")),
-            bars("Budgets", "percentunit", (f"fog_job_budget_used_ratio{J}", "{{job}} {{budget}}"), about="At 100 % the job ends with its model."),
+            bars(
+                "Budgets",
+                "percentunit",
+                (f"fog_job_budget_used_ratio{J}", "{{job}} {{budget}}"),
+                about="At 100 % the job ends with its model.",
+            ),
             series(
                 "Privacy spent (ε)",
                 "short",
@@ -285,8 +348,18 @@ def job() -> Json:
                 about="On the node that has spent most. Only jobs with privacy.dp appear.",
             ),
             series("Energy of training", "joule", (by("job, source", TRAINED), "{{job}} {{source}}"), stack=True),
-            series("Power by role", "watt", (rate("fog_job_energy_joules_total", "job, role", J), "{{job}} {{role}}"), stack=True),
-            series("Power by use", "watt", (rate("fog_job_energy_joules_total", "job, use, source", J), "{{job}} {{use}} {{source}}"), stack=True),
+            series(
+                "Power by role",
+                "watt",
+                (rate("fog_job_energy_joules_total", "job, role", J), "{{job}} {{role}}"),
+                stack=True,
+            ),
+            series(
+                "Power by use",
+                "watt",
+                (rate("fog_job_energy_joules_total", "job, use, source", J), "{{job}} {{use}} {{source}}"),
+                stack=True,
+            ),
         ],
     )
 
@@ -307,7 +380,12 @@ def node() -> Json:
             stat("Power", "watt", f"sum(fog_node_power_watts{N})"),
             series("Up", "bool_yes_no", (f"fog_node_up{N}", "{{node}}"), top=1),
             series("CPU", "percentunit", (f"fog_node_cpu_ratio{N}", "{{node}}"), top=1),
-            series("Memory", "bytes", (f"fog_node_memory_used_bytes{N}", "{{node}} used"), (f"fog_node_memory_free_bytes{N}", "{{node}} free")),
+            series(
+                "Memory",
+                "bytes",
+                (f"fog_node_memory_used_bytes{N}", "{{node}} used"),
+                (f"fog_node_memory_free_bytes{N}", "{{node}} free"),
+            ),
             series("Free disk", "bytes", (f"fog_node_disk_free_bytes{N}", "{{node}}")),
             series(
                 "Written to disk per day",
@@ -325,7 +403,12 @@ def node() -> Json:
             series("Temperature", "celsius", (f"fog_node_temperature_celsius{N}", "{{node}}")),
             series("Battery", "percentunit", (f"fog_node_battery_ratio{N}", "{{node}}"), top=1),
             series("Power", "watt", (f"fog_node_power_watts{N}", "{{node}}")),
-            series("Power by use", "watt", (rate("fog_node_energy_joules_total", "node, use, source", N), "{{node}} {{use}} {{source}}"), stack=True),
+            series(
+                "Power by use",
+                "watt",
+                (rate("fog_node_energy_joules_total", "node, use, source", N), "{{node}} {{use}} {{source}}"),
+                stack=True,
+            ),
             series("Round trip to the broker", "s", (f"fog_link_rtt_seconds{N}", "{{node}}")),
             series(
                 "Bandwidth",
@@ -347,7 +430,11 @@ def node() -> Json:
                 (f"fog_node_agent_resident_bytes{N}", "{{node}} agent"),
                 ('fog_worker_resident_bytes{node=~"$node"}', "{{node}} worker of {{job}}"),
             ),
-            series("Traffic", "Bps", (rate("fog_node_bytes_total", "node, plane, direction", N), "{{node}} {{plane}} {{direction}}")),
+            series(
+                "Traffic",
+                "Bps",
+                (rate("fog_node_bytes_total", "node, plane, direction", N), "{{node}} {{plane}} {{direction}}"),
+            ),
             series("Training step", "s", ('fog_worker_step_seconds{node=~"$node"}', "{{node}} {{job}}")),
             series("Round", "short", ('fog_task_round{node=~"$node"}', "{{node}} {{job}} {{role}}")),
         ],
@@ -363,9 +450,24 @@ def energy() -> Json:
         [
             coordinator(),
             stat("Power", "watt", f"sum(rate(fog_node_energy_joules_total{S}{NODE_RATE}))"),
-            stat("Energy", "joule", f"sum(increase(fog_node_energy_joules_total{S}[$__range]))", "In the selected time range."),
-            stat("CO₂ (derived)", "massg", f"sum(fog_site_carbon_grams_total{S})", "Joules times the factor in the agents' configurations."),
-            stat("Sent", "decbytes", f"sum(increase(fog_job_bytes_total{sent('')}[$__range]))", "In the selected time range."),
+            stat(
+                "Energy",
+                "joule",
+                f"sum(increase(fog_node_energy_joules_total{S}[$__range]))",
+                "In the selected time range.",
+            ),
+            stat(
+                "CO₂ (derived)",
+                "massg",
+                f"sum(fog_site_carbon_grams_total{S})",
+                "Joules times the factor in the agents' configurations.",
+            ),
+            stat(
+                "Sent",
+                "decbytes",
+                f"sum(increase(fog_job_bytes_total{sent('')}[$__range]))",
+                "In the selected time range.",
+            ),
             stat("Round trip, median", "s", quantile(0.5, "fog_ack_round_trip_seconds")),
             stat(
                 "Protocol overhead",
@@ -381,7 +483,12 @@ def energy() -> Json:
                 about="measured: a sensor; fitted: a sensor with a correction; modelled: computed from load and bytes.",
                 stack=True,
             ),
-            series("Power by use", "watt", (rate("fog_node_energy_joules_total", "use, source", S), "{{use}} {{source}}"), stack=True),
+            series(
+                "Power by use",
+                "watt",
+                (rate("fog_node_energy_joules_total", "use, source", S), "{{use}} {{source}}"),
+                stack=True,
+            ),
             series("Energy of training by job", "joule", (by("job, source", TRAINED), "{{job}} {{source}}")),
             series(
                 "Energy per round",
@@ -390,16 +497,38 @@ def energy() -> Json:
                 about="Mean energy of training since the job began.",
             ),
             series("CO₂ by site (derived)", "massg", (f"fog_site_carbon_grams_total{S}", "{{site}}")),
-            series("Sent by plane", "Bps", (rate("fog_job_bytes_total", "plane", sent('job=~"$job"')), "{{plane}}"), stack=True),
-            series("Received by plane", "Bps", (rate("fog_job_bytes_total", "plane", sent('job=~"$job"', "received")), "{{plane}}"), stack=True),
-            series("On the links", "Bps", (rate("fog_job_link_bytes_total", "job, direction", J), "{{job}} {{direction}}")),
-            heatmap("Acknowledgement round trips", "s", f"sum by (le) (increase(fog_ack_round_trip_seconds_bucket{RATE}))"),
+            series(
+                "Sent by plane",
+                "Bps",
+                (rate("fog_job_bytes_total", "plane", sent('job=~"$job"')), "{{plane}}"),
+                stack=True,
+            ),
+            series(
+                "Received by plane",
+                "Bps",
+                (rate("fog_job_bytes_total", "plane", sent('job=~"$job"', "received")), "{{plane}}"),
+                stack=True,
+            ),
+            series(
+                "On the links", "Bps", (rate("fog_job_link_bytes_total", "job, direction", J), "{{job}} {{direction}}")
+            ),
+            heatmap(
+                "Acknowledgement round trips", "s", f"sum by (le) (increase(fog_ack_round_trip_seconds_bucket{RATE}))"
+            ),
             series("Round trip to the broker", "s", (f"fog_link_rtt_seconds{S}", "{{node}}")),
             series("Bandwidth", "Bps", (f"fog_link_bandwidth_bytes_per_second{S}", "{{node}}")),
             series(
-                "Traffic by node", "Bps", (rate("fog_node_bytes_total", "node, plane, direction", S), "{{node}} {{plane}} {{direction}}"), stack=True
+                "Traffic by node",
+                "Bps",
+                (rate("fog_node_bytes_total", "node, plane, direction", S), "{{node}} {{plane}} {{direction}}"),
+                stack=True,
             ),
-            series("Coordinator", "Bps", (rate("fog_coordinator_bytes_total", "direction", ""), "{{direction}}"), about="Results included."),
+            series(
+                "Coordinator",
+                "Bps",
+                (rate("fog_coordinator_bytes_total", "direction", ""), "{{direction}}"),
+                about="Results included.",
+            ),
         ],
     )
 
@@ -417,8 +546,20 @@ def serving() -> Json:
             coordinator(),
             stat("Nodes that answer", "short", f"fog_serving_answering_nodes{J}", legend="{{job}}", red_below=1),
             stat("Requests", "reqps", requests, legend="{{job}}"),
-            stat("Errors", "percentunit", f"{rate('fog_serving_errors_total', 'job', J)} / ({requests} > 0)", legend="{{job}}", red_above=0.01),
-            stat("Last rollout", "short", f"fog_rollout_state{J}", legend="{{job}}, version {{version}}: {{state}}", text="name"),
+            stat(
+                "Errors",
+                "percentunit",
+                f"{rate('fog_serving_errors_total', 'job', J)} / ({requests} > 0)",
+                legend="{{job}}",
+                red_above=0.01,
+            ),
+            stat(
+                "Last rollout",
+                "short",
+                f"fog_rollout_state{J}",
+                legend="{{job}}, version {{version}}: {{state}}",
+                text="name",
+            ),
             stat("Shadowed requests", "short", f"fog_rollout_shadowed_requests{J}", legend="{{job}}"),
             stat(
                 "Stuck nodes",
@@ -428,10 +569,30 @@ def serving() -> Json:
                 "{{job}}",
                 red_above=1,
             ),
-            series("Requests by node", "reqps", (rate("fog_serving_requests_total", "job, node", J), "{{job}} {{node}}"), stack=True),
-            series("Errors by reason", "reqps", (f"{rate('fog_serving_errors_total', 'job, reason', J)} > 0", "{{job}} {{reason}}"), stack=True),
-            series("Latency by stage, median", "s", (f"histogram_quantile(0.5, {buckets})", "{{job}} {{stage}}"), about=stages),
-            series("Latency by stage, 95 %", "s", (f"histogram_quantile(0.95, {buckets})", "{{job}} {{stage}}"), about=stages),
+            series(
+                "Requests by node",
+                "reqps",
+                (rate("fog_serving_requests_total", "job, node", J), "{{job}} {{node}}"),
+                stack=True,
+            ),
+            series(
+                "Errors by reason",
+                "reqps",
+                (f"{rate('fog_serving_errors_total', 'job, reason', J)} > 0", "{{job}} {{reason}}"),
+                stack=True,
+            ),
+            series(
+                "Latency by stage, median",
+                "s",
+                (f"histogram_quantile(0.5, {buckets})", "{{job}} {{stage}}"),
+                about=stages,
+            ),
+            series(
+                "Latency by stage, 95 %",
+                "s",
+                (f"histogram_quantile(0.95, {buckets})", "{{job}} {{stage}}"),
+                about=stages,
+            ),
             series(
                 "Samples by exit",
                 "short",
@@ -447,7 +608,13 @@ def serving() -> Json:
                 about="Distance from the node's own first requests. Three significant windows above 0.15 raise the alarm.",
             ),
             series("Nodes that report drift", "short", (f"fog_serving_drifting{J}", "{{job}} {{node}}"), stack=True),
-            series("Accuracy on labels", "percentunit", (f"fog_serving_accuracy_ratio{J}", "{{job}} {{node}}"), top=1, bottom=None),
+            series(
+                "Accuracy on labels",
+                "percentunit",
+                (f"fog_serving_accuracy_ratio{J}", "{{job}} {{node}}"),
+                top=1,
+                bottom=None,
+            ),
             series(
                 "Captured examples",
                 "short",
@@ -455,11 +622,20 @@ def serving() -> Json:
                 (by("job", f"fog_serving_labelled_rows{J}"), "{{job}} labelled"),
             ),
             series("Version by node", "short", (f"fog_serving_version{J}", "{{node}} {{model}}")),
-            series("Agreement on the canaries", "percentunit", (f"fog_rollout_agreement_ratio{J}", "{{job}}"), top=1, bottom=None),
+            series(
+                "Agreement on the canaries",
+                "percentunit",
+                (f"fog_rollout_agreement_ratio{J}", "{{job}}"),
+                top=1,
+                bottom=None,
+            ),
             series(
                 "Energy of a request, now",
                 "joule",
-                (f"{by('job, source', f'rate({TRAINED}{RATE})')} / on (job) group_left () ({requests} > 0)", "{{job}} {{source}}"),
+                (
+                    f"{by('job, source', f'rate({TRAINED}{RATE})')} / on (job) group_left () ({requests} > 0)",
+                    "{{job}} {{source}}",
+                ),
                 about="Compute and radio, without idle power. Too low if some nodes do not know their energy.",
                 stack=True,
             ),
@@ -479,7 +655,9 @@ DASHBOARDS: Final = {"fleet": fleet, "job": job, "node": node, "energy": energy,
 
 def texts() -> dict[str, str]:
     """File name -> content."""
-    return {f"{name}.json": json.dumps(make(), indent=1, ensure_ascii=False) + "\n" for name, make in DASHBOARDS.items()}
+    return {
+        f"{name}.json": json.dumps(make(), indent=1, ensure_ascii=False) + "\n" for name, make in DASHBOARDS.items()
+    }
 
 
 if __name__ == "__main__":

@@ -13,7 +13,10 @@ Query = tuple[str, str]
 """(expression, legend)"""
 NOW: Final = {"instant": True, "range": False}
 """A range query would show the last value of the time range, long after its series has ended."""
-ABSENT: Final = {"type": "special", "options": {"match": "null+nan", "result": {"text": "No data", "color": "text", "index": 0}}}
+ABSENT: Final = {
+    "type": "special",
+    "options": {"match": "null+nan", "result": {"text": "No data", "color": "text", "index": 0}},
+}
 """Otherwise a missing value has the colour of the lowest threshold, which is often green."""
 
 # -- panels --------------------------------------------------------------------------------
@@ -30,11 +33,27 @@ def series(
     stack: bool = False,
 ) -> Json:
     """Lines over time. top, bottom: ends of the scale; None: as the values are."""
-    custom = {"drawStyle": "line", "fillOpacity": 20 if stack else 5, "showPoints": "never", "stacking": {"mode": "normal" if stack else "none"}}
+    custom = {
+        "drawStyle": "line",
+        "fillOpacity": 20 if stack else 5,
+        "showPoints": "never",
+        "stacking": {"mode": "normal" if stack else "none"},
+    }
     low, high = ({name: end} if end is not None else {} for name, end in (("min", bottom), ("max", top)))
     defaults = {"unit": unit, **low, "custom": custom, **high}
-    options = {"legend": {"displayMode": "table", "placement": "bottom", "calcs": ["lastNotNull"]}, "tooltip": {"mode": "multi", "sort": "desc"}}
-    return _panel("timeseries", title, about, width, 8, queries, {"fieldConfig": {"defaults": defaults, "overrides": []}, "options": options})
+    options = {
+        "legend": {"displayMode": "table", "placement": "bottom", "calcs": ["lastNotNull"]},
+        "tooltip": {"mode": "multi", "sort": "desc"},
+    }
+    return _panel(
+        "timeseries",
+        title,
+        about,
+        width,
+        8,
+        queries,
+        {"fieldConfig": {"defaults": defaults, "overrides": []}, "options": options},
+    )
 
 
 def stat(
@@ -55,7 +74,12 @@ def stat(
     if red_above is not None:
         steps.append({"color": "red", "value": red_above})
     defaults = {"unit": unit, "mappings": [ABSENT], "thresholds": {"mode": "absolute", "steps": steps}}
-    options = {"reduceOptions": {"calcs": ["lastNotNull"], "values": False}, "colorMode": "value", "graphMode": "none", "textMode": text}
+    options = {
+        "reduceOptions": {"calcs": ["lastNotNull"], "values": False},
+        "colorMode": "value",
+        "graphMode": "none",
+        "textMode": text,
+    }
     extra = {"fieldConfig": {"defaults": defaults, "overrides": []}, "options": options}
     return _panel("stat", title, about, *size, [(query, legend)], extra, NOW)
 
@@ -63,14 +87,36 @@ def stat(
 def bars(title: str, unit: str, *queries: Query, about: str = "", width: int = 12) -> Json:
     """A bar for each series now, red from 80 %."""
     steps = [{"color": "green", "value": None}, {"color": "orange", "value": 0.8}, {"color": "red", "value": 1}]
-    defaults = {"unit": unit, "min": 0, "max": 1, "mappings": [ABSENT], "thresholds": {"mode": "absolute", "steps": steps}}
+    defaults = {
+        "unit": unit,
+        "min": 0,
+        "max": 1,
+        "mappings": [ABSENT],
+        "thresholds": {"mode": "absolute", "steps": steps},
+    }
     options = {"orientation": "horizontal", "displayMode": "basic", "reduceOptions": {"calcs": ["lastNotNull"]}}
-    return _panel("bargauge", title, about, width, 8, queries, {"fieldConfig": {"defaults": defaults, "overrides": []}, "options": options}, NOW)
+    return _panel(
+        "bargauge",
+        title,
+        about,
+        width,
+        8,
+        queries,
+        {"fieldConfig": {"defaults": defaults, "overrides": []}, "options": options},
+        NOW,
+    )
 
 
 def heatmap(title: str, unit: str, query: str, about: str = "") -> Json:
     """Buckets of a histogram over time."""
-    extra = {"options": {"calculate": False, "yAxis": {"unit": unit}, "color": {"mode": "scheme", "scheme": "Oranges"}, "cellGap": 1}}
+    extra = {
+        "options": {
+            "calculate": False,
+            "yAxis": {"unit": unit},
+            "color": {"mode": "scheme", "scheme": "Oranges"},
+            "cellGap": 1,
+        }
+    }
     return _panel("heatmap", title, about, 12, 8, [(query, "{{le}}")], extra, {"format": "heatmap"})
 
 
@@ -80,27 +126,45 @@ def table(title: str, columns: dict[str, tuple[str, str]], about: str = "", by: 
     Labels beside `by` are taken away, or a row would have each of them once for every column; a query that keeps one says so (`max by`).
     A column that is named after a label which its query keeps shows that label, and not the query's value.
     """
-    queries = [(query if query.startswith("max by") else f"max by ({by}) ({query})", "") for query, _ in columns.values()]
+    queries = [
+        (query if query.startswith("max by") else f"max by ({by}) ({query})", "") for query, _ in columns.values()
+    ]
     messages = {f"Value #{_letter(index)}": name for index, name in enumerate(columns)}
     labels = [message for message, name in messages.items() if columns[name][0].startswith(f"max by ({by}, {name})")]
     units = [
-        {"matcher": {"id": "byName", "options": name}, "properties": [{"id": "unit", "value": unit}]} for name, (_, unit) in columns.items() if unit
+        {"matcher": {"id": "byName", "options": name}, "properties": [{"id": "unit", "value": unit}]}
+        for name, (_, unit) in columns.items()
+        if unit
     ]
     hidden = dict.fromkeys(("Time", "__name__", "instance", "fleet", "job" if by != "job" else "node", *labels), True)
     extra = {
         "fieldConfig": {"defaults": {}, "overrides": units},
         "transformations": [
             {"id": "joinByField", "options": {"byField": by, "mode": "outer"}},
-            {"id": "organize", "options": {"excludeByName": hidden, "renameByName": {key: messages[key] for key in messages if key not in labels}}},
+            {
+                "id": "organize",
+                "options": {
+                    "excludeByName": hidden,
+                    "renameByName": {key: messages[key] for key in messages if key not in labels},
+                },
+            },
         ],
     }
     return _panel("table", title, about, 24, 9, queries, extra, NOW | {"format": "table"})
 
 
-def _panel(kind: str, title: str, about: str, width: int, height: int, queries: Any, extra: Json, asking: Json | None = None) -> Json:
+def _panel(
+    kind: str, title: str, about: str, width: int, height: int, queries: Any, extra: Json, asking: Json | None = None
+) -> Json:
     """asking: further keys of each query."""
     targets = [
-        {"refId": _letter(index), "datasource": DATASOURCE, "expr": expression, "legendFormat": legend or "__auto", **(asking or {})}
+        {
+            "refId": _letter(index),
+            "datasource": DATASOURCE,
+            "expr": expression,
+            "legendFormat": legend or "__auto",
+            **(asking or {}),
+        }
         for index, (expression, legend) in enumerate(queries)
     ]
     return {
@@ -129,8 +193,25 @@ def dashboard(uid: str, title: str, about: str, variables: list[Json], panels: l
             x, y, row = 0, y + row, 0
         panel["id"], panel["gridPos"] = number, {"x": x, "y": y, **at}
         x, row = x + at["w"], max(row, at["h"])
-    source = {"name": "DS_PROMETHEUS", "label": "Prometheus", "type": "datasource", "query": "prometheus", "current": {}, "hide": 0, "refresh": 1}
-    links = [{"type": "dashboards", "tags": ["foglearn"], "title": "foglearn", "asDropdown": True, "includeVars": True, "keepTime": True}]
+    source = {
+        "name": "DS_PROMETHEUS",
+        "label": "Prometheus",
+        "type": "datasource",
+        "query": "prometheus",
+        "current": {},
+        "hide": 0,
+        "refresh": 1,
+    }
+    links = [
+        {
+            "type": "dashboards",
+            "tags": ["foglearn"],
+            "title": "foglearn",
+            "asDropdown": True,
+            "includeVars": True,
+            "keepTime": True,
+        }
+    ]
     return {
         "uid": uid,
         "title": title,

@@ -99,7 +99,9 @@ def _print_version(requested: bool) -> None:
 
 @app.callback()
 def _options(
-    _: Annotated[bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")] = False,
+    _: Annotated[
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")
+    ] = False,
 ) -> None:
     """Options before the command."""
 
@@ -119,7 +121,9 @@ def _build_parser() -> Callable[..., object]:
 def run(arguments: list[str]) -> int:
     """Run one command; returns its exit code. A usage error of typer (a missing argument, an unknown option) is bad input: 2."""
     for group in ("methods", "models"):  # `fogctl models` stands for `fogctl models list`
-        if arguments[:1] == [group] and (len(arguments) == 1 or (arguments[1].startswith("-") and arguments[1] not in ("-h", "--help"))):
+        if arguments[:1] == [group] and (
+            len(arguments) == 1 or (arguments[1].startswith("-") and arguments[1] not in ("-h", "--help"))
+        ):
             arguments.insert(1, "list")
     try:
         exit_code = _build_parser()(arguments, prog_name="fogctl", standalone_mode=False)

@@ -25,8 +25,14 @@ class ClockFinding(NamedTuple):
 def compare_clocks(pong: Pong, now: float) -> Iterator[ClockFinding]:
     """now: this machine's Unix time when the answer came. Where it differs from the coordinator's, the nodes decide which one is wrong."""
     coordinator_offset_s = pong.now - now
-    agree_with_coordinator = {node for node, node_offset_s in pong.clocks.items() if abs(node_offset_s) <= MAX_CLOCK_SKEW_S}
-    agree_with_us = {node for node, node_offset_s in pong.clocks.items() if abs(node_offset_s + coordinator_offset_s) <= MAX_CLOCK_SKEW_S}
+    agree_with_coordinator = {
+        node for node, node_offset_s in pong.clocks.items() if abs(node_offset_s) <= MAX_CLOCK_SKEW_S
+    }
+    agree_with_us = {
+        node
+        for node, node_offset_s in pong.clocks.items()
+        if abs(node_offset_s + coordinator_offset_s) <= MAX_CLOCK_SKEW_S
+    }
     reference_offset_s = 0.0
     """The clock that is taken for right, minus the coordinator's."""
     if abs(coordinator_offset_s) <= MAX_CLOCK_SKEW_S:
@@ -34,15 +40,18 @@ def compare_clocks(pong: Pong, now: float) -> Iterator[ClockFinding]:
         yield ClockFinding("ok", f"this machine agrees with the coordinator{nodes_text}")
     elif len(agree_with_coordinator) > len(agree_with_us):
         message = f"this machine's clock is {format_clock_skew(-coordinator_offset_s)} those of the coordinator and {_node_count_text(len(agree_with_coordinator))}, which say {format_utc(pong.now)}"
-        yield ClockFinding("warning", message, f"set this machine's clock {NTP_HINT}, unless {format_utc(now)} is right; then set the others")
+        yield ClockFinding(
+            "warning",
+            message,
+            f"set this machine's clock {NTP_HINT}, unless {format_utc(now)} is right; then set the others",
+        )
     else:
         reference_offset_s = -coordinator_offset_s
-        message = f"the coordinator's clock says {format_utc(pong.now)}, {format_clock_skew(coordinator_offset_s)} this machine" + (
-            f" and {_node_count_text(len(agree_with_us))}" if agree_with_us else ""
+        message = (
+            f"the coordinator's clock says {format_utc(pong.now)}, {format_clock_skew(coordinator_offset_s)} this machine"
+            + (f" and {_node_count_text(len(agree_with_us))}" if agree_with_us else "")
         )
-        remedy = (
-            f"set {'its clock' if agree_with_us else 'the wrong clock'} {NTP_HINT}: certificates follow the coordinator's, which needs no restart"
-        )
+        remedy = f"set {'its clock' if agree_with_us else 'the wrong clock'} {NTP_HINT}: certificates follow the coordinator's, which needs no restart"
         yield ClockFinding("failed" if abs(coordinator_offset_s) >= DAY_S else "warning", message, remedy)
     nodes_by_offset: dict[str, list[str]] = {}
     for node, node_offset_s in sorted(pong.clocks.items()):
@@ -52,7 +61,9 @@ def compare_clocks(pong: Pong, now: float) -> Iterator[ClockFinding]:
         node_list = format_list(names, MAX_NODES_NAMED)
         message = f"{node_list}: {offset_text} {'this machine' if reference_offset_s else 'the coordinator'}"
         yield ClockFinding(
-            "warning", message, f"set the clock there {NTP_HINT}: jobs do not need it, but logs and the check of the broker's certificate do"
+            "warning",
+            message,
+            f"set the clock there {NTP_HINT}: jobs do not need it, but logs and the check of the broker's certificate do",
         )
 
 

@@ -16,15 +16,27 @@ from fogctl.show.output import write_note
 NameOption = Annotated[str | None, typer.Option("--name", metavar="NAME", help="Override the job's name.")]
 SetOption = Annotated[
     list[str] | None,
-    typer.Option("--set", metavar="KEY=VALUE", help="Override a key of the job file, as in train.lr=0.05. The value is YAML. Repeatable."),
+    typer.Option(
+        "--set",
+        metavar="KEY=VALUE",
+        help="Override a key of the job file, as in train.lr=0.05. The value is YAML. Repeatable.",
+    ),
 ]
 AllowModelOption = Annotated[
-    list[str] | None, typer.Option(metavar="MODULE", help="Allow the job to import this Python module here, as its model or environment.")
+    list[str] | None,
+    typer.Option(
+        metavar="MODULE", help="Allow the job to import this Python module here, as its model or environment."
+    ),
 ]
 
 
 def validate_job(
-    document: Document, *, name: str | None = None, overrides: Sequence[str] | None = None, seed: int | None = None, flat_fleet: bool = False
+    document: Document,
+    *,
+    name: str | None = None,
+    overrides: Sequence[str] | None = None,
+    seed: int | None = None,
+    flat_fleet: bool = False,
 ) -> tuple[JobFile, list[str]]:
     """The checked job, and the warnings about keys without effect, which go to standard error. ConfigError names the line, or the option.
 
@@ -46,9 +58,16 @@ def validate_job(
 
 
 def read_job_spec(
-    path: Path, *, name: str | None = None, overrides: Sequence[str] | None = None, seed: int | None = None, flat_fleet: bool = False
+    path: Path,
+    *,
+    name: str | None = None,
+    overrides: Sequence[str] | None = None,
+    seed: int | None = None,
+    flat_fleet: bool = False,
 ) -> dict[str, Any]:
     """Read a file as `job_and_warnings` checks it, into the builtins that the coordinator takes."""
     from foglearn.jobfile import read_document
 
-    return job_spec(validate_job(read_document(path), name=name, overrides=overrides, seed=seed, flat_fleet=flat_fleet)[0])
+    return job_spec(
+        validate_job(read_document(path), name=name, overrides=overrides, seed=seed, flat_fleet=flat_fleet)[0]
+    )

@@ -35,11 +35,17 @@ def override_learner(
 
     if trained_section is UNSET:
         raise ConfigError(f"{result_name} is not the result of a Learner; leave out --project and --set learner.…")
-    section, folder = {key: value for key, value in trained_section.items() if key in CODE_KEYS}, project and project.expanduser()
+    section, folder = (
+        {key: value for key, value in trained_section.items() if key in CODE_KEYS},
+        project and project.expanduser(),
+    )
     if folder is not None and folder.is_file():
         section = _read_learner_section(folder)
         folder = Path(section.get("project") or folder.parent)
-    document, changeable_keys = config.Document({"learner": section}, ""), [f"learner.{key}" for key in CODE_KEYS if key != "shipped"]
+    document, changeable_keys = (
+        config.Document({"learner": section}, ""),
+        [f"learner.{key}" for key in CODE_KEYS if key != "shipped"],
+    )
     for key, value in (config.parse_assignment(text, "--set") for text in overrides):
         if ".".join(key.split(".")[:2]) not in changeable_keys:
             raise ConfigError(f"--set: {key}: an export can change only {', '.join(changeable_keys)}")
@@ -47,12 +53,19 @@ def override_learner(
     section = {key: value for key, value in document.root["learner"].items() if key in CODE_KEYS}
     learner_section = config.convert(section, LearnerSection, key="learner")
     if folder is None:
-        if learner_section.shipped is not None and learner_section.shipped.entry.partition(" ")[2] != learner_section.reference:
-            raise ConfigError("--set: the project's signature covers the name of its Learner; give the folder again, with --project")
+        if (
+            learner_section.shipped is not None
+            and learner_section.shipped.entry.partition(" ")[2] != learner_section.reference
+        ):
+            raise ConfigError(
+                "--set: the project's signature covers the name of its Learner; give the folder again, with --project"
+            )
         return section
     module = learner_section.reference.partition(":")[0].partition(".")[0]
     if not ((folder / f"{module}.py").is_file() or any((folder / module).glob("*.py"))):
-        raise ConfigError(f"--project: {folder} has no module {module}, which holds the Learner {learner_section.reference}; give the job's folder")
+        raise ConfigError(
+            f"--project: {folder} has no module {module}, which holds the Learner {learner_section.reference}; give the job's folder"
+        )
     return {key: value for key, value in section.items() if key != "shipped"} | {"project": str(folder.resolve())}
 
 

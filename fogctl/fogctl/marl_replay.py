@@ -52,7 +52,9 @@ def replay_episodes(
     if animation_file is not None:
         check_format(animation_file.suffix)
         if not isinstance(settings, UavSettings):
-            raise ConfigError(f"--out: only uav has an animation, the job's environment is {settings.title}; leave the option out")
+            raise ConfigError(
+                f"--out: only uav has an animation, the job's environment is {settings.title}; leave the option out"
+            )
     environment = open_environment(settings, plan.agents, plan.is_joint, allow_models)
     policy = _load_policy(result_file, status, plan, environment.spaces, allow_models)
     episode_totals = play_episodes(environment, policy, seeds)
@@ -64,12 +66,21 @@ def replay_episodes(
         "returns": episode_totals.returns.tolist(),
     }
     rows = [("episodes", f"{len(seeds)} of {settings.title}, from seed {seeds[0]}")]
-    rows.append(("return of the team", f"{data['return']:.4f} (from {episode_totals.returns.min():.4g} to {episode_totals.returns.max():.4g})"))
+    rows.append(
+        (
+            "return of the team",
+            f"{data['return']:.4f} (from {episode_totals.returns.min():.4g} to {episode_totals.returns.max():.4g})",
+        )
+    )
     rows += [("served fraction", f"{data['served']:.4f}")] if "served" in data else []
     if animation_file is not None and isinstance(settings, UavSettings):
         flight = record_flight(settings, plan.agents, policy, seeds[0], plan.is_joint)
         try:
-            data["animation"] = str(write_flight(flight, printable(f"{status.spec.name}: {plan.mix}, episode of seed {seeds[0]}"), animation_file))
+            data["animation"] = str(
+                write_flight(
+                    flight, printable(f"{status.spec.name}: {plan.mix}, episode of seed {seeds[0]}"), animation_file
+                )
+            )
         except OSError as error:
             raise ConfigError(f"--out: {animation_file} cannot be written: {error.strerror}") from None
         rows.append(("animation", str(animation_file)))
@@ -82,18 +93,29 @@ def _read_status(result_file: Path) -> _Status:
     except OSError as error:
         raise ConfigError(f"{result_file} cannot be read: {error.strerror}") from None
     except (msgspec.MsgspecError, RecursionError, UnicodeError):
-        raise ConfigError(f"{result_file} is not the result of a job; give JOB.json as `fogctl job result` wrote it") from None
+        raise ConfigError(
+            f"{result_file} is not the result of a job; give JOB.json as `fogctl job result` wrote it"
+        ) from None
 
 
-def _load_policy(result_file: Path, status: _Status, plan: TeamPlan, spaces: Spaces, allow_models: Sequence[str]) -> ActingPolicy:
+def _load_policy(
+    result_file: Path, status: _Status, plan: TeamPlan, spaces: Spaces, allow_models: Sequence[str]
+) -> ActingPolicy:
     node_by_slot = (
-        dict.fromkeys(range(plan.slots), "") if plan.share else {model.slot: model.node for model in status.own_models or () if model.digest}
+        dict.fromkeys(range(plan.slots), "")
+        if plan.share
+        else {model.slot: model.node for model in status.own_models or () if model.digest}
     )
     if missing_slots := [str(slot) for slot in range(plan.slots) if slot not in node_by_slot]:
         raise ConfigError(
             f"{result_file} lacks the network of agent {', '.join(missing_slots)}; `fogctl job result` shows why, and a team can only play with all its agents"
         )
-    networks = [fog_learning.load(result_file.with_suffix(".safetensors"), node_by_slot[slot], allow_models) for slot in range(plan.slots)]
+    networks = [
+        fog_learning.load(result_file.with_suffix(".safetensors"), node_by_slot[slot], allow_models)
+        for slot in range(plan.slots)
+    ]
     if any((network.shape, network.card.outputs) != (spaces.observation, spaces.actions) for network in networks):
-        raise ConfigError(f"the models beside {result_file} do not fit {plan.environment.title} as it is here; fetch the result again")
+        raise ConfigError(
+            f"the models beside {result_file} do not fit {plan.environment.title} as it is here; fetch the result again"
+        )
     return greedy_policy(networks)

@@ -40,12 +40,16 @@ def serving_spec(
     if objective is not None:
         document = document.with_override("--objective", "placement.objective", objective)
     job, _ = validate_job(
-        with_node_selection(with_node_selection(document, selectors), helper_selectors, "--via", "placement"), name=name, overrides=overrides
+        with_node_selection(with_node_selection(document, selectors), helper_selectors, "--via", "placement"),
+        name=name,
+        overrides=overrides,
     )
     return job_spec(job)
 
 
-def with_node_selection(document: Document, selectors: Sequence[str], option: str = "--on", section: str = "nodes.select") -> Document:
+def with_node_selection(
+    document: Document, selectors: Sequence[str], option: str = "--on", section: str = "nodes.select"
+) -> Document:
     """The job file with the nodes of the options --on, or of another such option. ConfigError for a wrong one."""
     select: dict[str, Any] = {}
     for text in selectors:

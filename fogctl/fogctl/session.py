@@ -26,21 +26,39 @@ if TYPE_CHECKING:
 
 _CONNECTION_OPTIONS: dict[str, Any] = {
     "broker": Annotated[
-        str | None, typer.Option(envvar="FOGLEARN_BROKER", metavar="HOST[:PORT]", help="Address of the MQTT broker (default: 127.0.0.1:1883).")
+        str | None,
+        typer.Option(
+            envvar="FOGLEARN_BROKER",
+            metavar="HOST[:PORT]",
+            help="Address of the MQTT broker (default: 127.0.0.1:1883).",
+        ),
     ],
-    "fleet": Annotated[str | None, typer.Option(envvar="FOGLEARN_FLEET", help="Name of the fleet on that broker (default: main).")],
-    "user": Annotated[str | None, typer.Option(envvar="FOGLEARN_USER", help="Your user name at the broker (default: operator).")],
+    "fleet": Annotated[
+        str | None, typer.Option(envvar="FOGLEARN_FLEET", help="Name of the fleet on that broker (default: main).")
+    ],
+    "user": Annotated[
+        str | None, typer.Option(envvar="FOGLEARN_USER", help="Your user name at the broker (default: operator).")
+    ],
     "password_file": Annotated[
-        str | None, typer.Option(envvar="FOGLEARN_PASSWORD_FILE", metavar="FILE", help="File that contains your password for the broker.")
+        str | None,
+        typer.Option(
+            envvar="FOGLEARN_PASSWORD_FILE", metavar="FILE", help="File that contains your password for the broker."
+        ),
     ],
     "config": Annotated[
         str | None,
-        typer.Option(envvar="FOGLEARN_CONFIG", metavar="FILE", help="Configuration file of fogctl (default: ~/.config/foglearn/fogctl.yaml)."),
+        typer.Option(
+            envvar="FOGLEARN_CONFIG",
+            metavar="FILE",
+            help="Configuration file of fogctl (default: ~/.config/foglearn/fogctl.yaml).",
+        ),
     ],
     "timeout": Annotated[float, typer.Option(min=0.1, metavar="SECONDS", help="How long to wait for an answer.")],
 }
 _OUTPUT_OPTIONS: dict[str, Any] = {
-    "json_": Annotated[bool, typer.Option("--json", help="Print one JSON object on standard output, and nothing else.")],
+    "json_": Annotated[
+        bool, typer.Option("--json", help="Print one JSON object on standard output, and nothing else.")
+    ],
     "debug": Annotated[bool, typer.Option("--debug", help="Show a traceback for errors.")],
 }
 _OPTION_DEFAULTS: dict[str, Any] = {"timeout": 10.0, "json_": False, "debug": False}
@@ -62,7 +80,9 @@ class Session:
         """Settings of the connection. ConfigError if file, environment or options are wrong."""
         from foglearn.settings import load_settings
 
-        return load_settings(self.config, broker=self.broker, fleet=self.fleet, user=self.user, password_file=self.password_file)
+        return load_settings(
+            self.config, broker=self.broker, fleet=self.fleet, user=self.user, password_file=self.password_file
+        )
 
     def allow_methods(self) -> None:
         """Let this process load the methods that the settings name. ConfigError if settings or methods are wrong."""
@@ -101,7 +121,9 @@ class Session:
 Handler = Callable[..., None]
 
 
-def command(app: typer.Typer, name: str | None = None, *, connects: bool = True, **options: Any) -> Callable[[Handler], Handler]:
+def command(
+    app: typer.Typer, name: str | None = None, *, connects: bool = True, **options: Any
+) -> Callable[[Handler], Handler]:
     """Register a function as a command. Its first argument is the Session; the shared options are added after its own.
 
     connects: the command connects to the coordinator, and gets the options of the connection.
@@ -110,21 +132,31 @@ def command(app: typer.Typer, name: str | None = None, *, connects: bool = True,
     def register(handler: Handler) -> Handler:
         shared_options = {**(_CONNECTION_OPTIONS if connects else {}), **_OUTPUT_OPTIONS}
         signature = inspect.signature(handler, eval_str=True)
-        handler_parameters = [parameter for parameter in signature.parameters.values() if parameter.annotation is not Session]
+        handler_parameters = [
+            parameter for parameter in signature.parameters.values() if parameter.annotation is not Session
+        ]
         kind = inspect.Parameter.KEYWORD_ONLY
         shared_parameters = [
-            inspect.Parameter(key, kind, default=_OPTION_DEFAULTS.get(key), annotation=annotation) for key, annotation in shared_options.items()
+            inspect.Parameter(key, kind, default=_OPTION_DEFAULTS.get(key), annotation=annotation)
+            for key, annotation in shared_options.items()
         ]
 
         @functools.wraps(handler)
         def run(**arguments: Any) -> None:
             out = Output(json=arguments.pop("json_"), debug=arguments.pop("debug"))
-            session = Session(out, **{key: arguments.pop(key) for key in shared_options if key in arguments and key not in _OUTPUT_OPTIONS})
+            session = Session(
+                out,
+                **{
+                    key: arguments.pop(key) for key in shared_options if key in arguments and key not in _OUTPUT_OPTIONS
+                },
+            )
             exit_code = run_reporting_errors(out, functools.partial(handler, session, **arguments))
             if exit_code:
                 raise typer.Exit(exit_code)
 
-        run.__signature__ = signature.replace(parameters=[*(p.replace(kind=kind) for p in handler_parameters), *shared_parameters])  # type: ignore[attr-defined]
+        run.__signature__ = signature.replace(
+            parameters=[*(p.replace(kind=kind) for p in handler_parameters), *shared_parameters]
+        )  # type: ignore[attr-defined]
         run.__annotations__ = {p.name: p.annotation for p in [*handler_parameters, *shared_parameters]}
         app.command(name, **options)(run)
         return handler

@@ -10,8 +10,14 @@ from contextlib import contextmanager
 @contextmanager
 def interrupt_on_signals() -> Iterator[None]:
     """Inside the block SIGTERM and SIGHUP raise KeyboardInterrupt, unless they are ignored, as under nohup. For the main thread."""
-    handled_signals = [signal_number for signal_number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(signal_number) != signal.SIG_IGN]
-    previous_handlers = {signal_number: signal.signal(signal_number, signal.default_int_handler) for signal_number in handled_signals}
+    handled_signals = [
+        signal_number
+        for signal_number in (signal.SIGTERM, signal.SIGHUP)
+        if signal.getsignal(signal_number) != signal.SIG_IGN
+    ]
+    previous_handlers = {
+        signal_number: signal.signal(signal_number, signal.default_int_handler) for signal_number in handled_signals
+    }
     try:
         yield
     finally:

@@ -67,7 +67,9 @@ def load(
         return load_learner(Path(path), card, allow_models, project, datasets or {}, weights or {})
     from fog_learning.serving.results import loaded
 
-    loaded_model = loaded.load(path, node, allow_models, supplied, {name: str(file) for name, file in (weights or {}).items()})
+    loaded_model = loaded.load(
+        path, node, allow_models, supplied, {name: str(file) for name, file in (weights or {}).items()}
+    )
     for warning in assumptions(loaded_model.card):
         warnings.warn(warning, stacklevel=2)
     return loaded_model

@@ -19,9 +19,13 @@ from fog_learning.strategies.robust import clipped_shares, krum_shares
 from fog_learning.validation.job_reader import job_from
 
 Needs = Callable[[JobFile, Any, ModelSpec, int, int], tuple[Requirements, ...]]
-NEEDS: Final[dict[str, Needs]] = {name: needs for name in ("fedavg", "centralized", "fcddt") if (needs := METHODS[name].demands)}
+NEEDS: Final[dict[str, Needs]] = {
+    name: needs for name in ("fedavg", "centralized", "fcddt") if (needs := METHODS[name].demands)
+}
 ASYNCHRONOUS: Final = method_of(
-    job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "rounds": {"mode": "async", "buffer": 2}})
+    job_from(
+        {"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "rounds": {"mode": "async", "buffer": 2}}
+    )
 )
 build, check, demands, variant = ASYNCHRONOUS.build, ASYNCHRONOUS.check, ASYNCHRONOUS.demands, METHODS["fedavg"].variant
 idle_at_server = StarSettings.idle_optimizer_keys

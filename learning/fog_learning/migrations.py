@@ -60,11 +60,23 @@ class _V1Checkpoint(Struct):
             target_field = by_stored_name[name]
             setattr(target, target_field.name, msgspec.convert(self.state[name], target_field.type))
 
-    def fill_round_log(self, round_log: RoundLog, round_number: int, awaiting_evaluation: Iterable[Any], never_evaluated: Iterable[Any] = ()) -> None:
+    def fill_round_log(
+        self,
+        round_log: RoundLog,
+        round_number: int,
+        awaiting_evaluation: Iterable[Any],
+        never_evaluated: Iterable[Any] = (),
+    ) -> None:
         """Move the history into a ledger that stands at round `round_number`. unrated: rounds whose evaluation is still to come; lost: those that get none."""
-        history = sorted(msgspec.convert([*self.state["history"], *never_evaluated], list[RoundRecord]), key=lambda record: record.round)
+        history = sorted(
+            msgspec.convert([*self.state["history"], *never_evaluated], list[RoundRecord]),
+            key=lambda record: record.round,
+        )
         round_log.round, round_log.newest = round_number, history[-1] if history else None
-        round_log.unrated = {record.round: record for record in msgspec.convert([each for each in awaiting_evaluation if each], list[RoundRecord])}
+        round_log.unrated = {
+            record.round: record
+            for record in msgspec.convert([each for each in awaiting_evaluation if each], list[RoundRecord])
+        }
         first_pending_round = min(round_log.unrated, default=round_number + 1)
         round_log.rated = {record.round: record for record in history if record.round > first_pending_round}
         round_log.over = any(isinstance(command, Finish) for command in self.remaining_commands)
@@ -73,7 +85,9 @@ class _V1Checkpoint(Struct):
     def drop_open_round(self) -> None:
         """Keep only what belongs to the closed round: its evaluation, or the end of the job."""
         self.remaining_commands = [
-            each for each in self.remaining_commands if isinstance(each, Finish) or (isinstance(each, RunOp) and each.op == "evaluate")
+            each
+            for each in self.remaining_commands
+            if isinstance(each, Finish) or (isinstance(each, RunOp) and each.op == "evaluate")
         ]
         self.spooled_sends = []
 
@@ -106,7 +120,10 @@ def _convert_trunk(trunk: Trunk, old: _V1Checkpoint) -> None:
 
 def _convert_root(root: Root, old: _V1Checkpoint) -> None:
     old.copy_fields(root, "weights", "base")
-    root.head.size_bytes, root.head.closing_policy.recent_arrivals = old.state["head"]["size_bytes"], old.state["head"]["recent"]
+    root.head.size_bytes, root.head.closing_policy.recent_arrivals = (
+        old.state["head"]["size_bytes"],
+        old.state["head"]["recent"],
+    )
     root.phase = "rating" if old.state["phase"] == "rating" else "idle"
     _keep_child_heads(root.head, old)
     awaiting_evaluation = old.state["unrated"]
@@ -128,7 +145,9 @@ def _convert_aggregator(aggregator: Aggregator, old: _V1Checkpoint) -> None:
 
 def _keep_child_heads(head: ClusterHead, old: _V1Checkpoint) -> None:
     """Keep the members that head clusters, so that the next round waits for one that starts after this task."""
-    head.children = {name: Child("", is_head=True) for name in old.state["head"]["children"] if name.startswith("aggregator-")}
+    head.children = {
+        name: Child("", is_head=True) for name in old.state["head"]["children"] if name.startswith("aggregator-")
+    }
 
 
 def _convert_leaf(leaf: LeafTrainer, old: _V1Checkpoint) -> None:
@@ -139,7 +158,8 @@ def _convert_leaf(leaf: LeafTrainer, old: _V1Checkpoint) -> None:
 def _convert_observer(observer: Observer, old: _V1Checkpoint) -> None:
     old.copy_fields(observer, "peers", "told", "ahead", "reports", "asked", "result")
     observer.reports = {
-        round_number: {peer: _without_sketch(each) for peer, each in reports.items()} for round_number, reports in observer.reports.items()
+        round_number: {peer: _without_sketch(each) for peer, each in reports.items()}
+        for round_number, reports in observer.reports.items()
     }
     old.fill_round_log(observer.round_log, old.state["round"], old.state["measuring"].values())
 
@@ -147,8 +167,15 @@ def _convert_observer(observer: Observer, old: _V1Checkpoint) -> None:
 def _convert_peer(peer: GossipPeer, old: _V1Checkpoint) -> None:
     old.copy_fields(peer, "done", "new", "weights", "examples", "loss", "begun")
     peer.sync_number = old.state["meetings"]
-    reports = [each for each in (*old.spooled_sends, *old.remaining_commands) if isinstance(each, Send) and isinstance(each.message, RoundReport)]
-    old.remaining_commands, old.spooled_sends = [], [replace(send, message=_without_sketch(send.message)) for send in reports]
+    reports = [
+        each
+        for each in (*old.spooled_sends, *old.remaining_commands)
+        if isinstance(each, Send) and isinstance(each.message, RoundReport)
+    ]
+    old.remaining_commands, old.spooled_sends = (
+        [],
+        [replace(send, message=_without_sketch(send.message)) for send in reports],
+    )
 
 
 def _without_sketch(report: RoundReport) -> RoundReport:
@@ -156,7 +183,9 @@ def _without_sketch(report: RoundReport) -> RoundReport:
     return replace(report, sketch=None)
 
 
-_V1_CONVERTERS: Final[dict[type[Machine], tuple[Callable[[dict[str, Any]], bool], Callable[[Any, _V1Checkpoint], None]]]] = {
+_V1_CONVERTERS: Final[
+    dict[type[Machine], tuple[Callable[[dict[str, Any]], bool], Callable[[Any, _V1Checkpoint], None]]]
+] = {
     Server: (lambda state: "history" in state, _convert_server),
     Trainer: (lambda state: "stock" not in state, _convert_trainer),
     Center: (lambda state: "history" in state, _convert_center),
@@ -193,7 +222,9 @@ def _convert_buffer_server(state: dict[str, Any], job: JobFile) -> None:
 
 def _convert_buffer_trainer(state: dict[str, Any], job: JobFile) -> None:
     old = state["coding"]
-    channel = _stored_client_channel(job, state["slot"], follower=old["follower"], residual=old["residual"], started=old["drawn"])
+    channel = _stored_client_channel(
+        job, state["slot"], follower=old["follower"], residual=old["residual"], started=old["drawn"]
+    )
     state |= {"coding": channel, "made": old["made"], "saves": old["saves"]}
 
 
@@ -203,7 +234,10 @@ def _convert_fog_channels(state: dict[str, Any], job: JobFile) -> None:
     if member_coding := state.get("head", {}).get("intake", {}).get("coding"):
         member_coding["allowed"] = [member_coding["up"]]
     if "accounts" in old:
-        state["coding"], state["senders"] = _stored_server_channel(job, old, receipts=old["accounts"]["receipts"]), old["accounts"]
+        state["coding"], state["senders"] = (
+            _stored_server_channel(job, old, receipts=old["accounts"]["receipts"]),
+            old["accounts"],
+        )
         return
     member = old["member"]
     slot = state["slot"] if "slot" in state else zlib.crc32(state["me"].encode())
@@ -212,7 +246,9 @@ def _convert_fog_channels(state: dict[str, Any], job: JobFile) -> None:
         state["residual"] = {**old["residual"], "learner": old.get("learner", False)}
     else:
         channel["residual"] = old["residual"]
-        if model := (state["doing"] or {}).get("model"):  # the op that encodes a full residual may stand behind the checkpoint
+        if model := (state["doing"] or {}).get(
+            "model"
+        ):  # the op that encodes a full residual may stand behind the checkpoint
             base, last_sent = msgspec.convert(model, ModelDelivery), (old["residual"]["sent"] or [{}])[-1]
             channel |= {
                 "base": (base.digest, base.full_model, base.last_change),
@@ -232,7 +268,9 @@ _V3_CONVERTERS: Final[dict[type[Machine], Callable[[dict[str, Any], JobFile], No
 """Machine -> the conversion, in place, of its stored fields of version 2 or 3 if they have a `coding`."""
 
 
-def _convert_channel_state(record: CheckpointRecord, job: JobFile, codebook: MethodCodec, machine: type[Machine]) -> CheckpointRecord:
+def _convert_channel_state(
+    record: CheckpointRecord, job: JobFile, codebook: MethodCodec, machine: type[Machine]
+) -> CheckpointRecord:
     def convert(content: bytes) -> bytes:
         if not (state := msgspec.msgpack.decode(content)).get("coding"):
             return content
@@ -242,7 +280,10 @@ def _convert_channel_state(record: CheckpointRecord, job: JobFile, codebook: Met
     if machine not in _V3_CONVERTERS:
         return record
     return replace(
-        record, machine=convert(record.machine), replica_machine=record.replica_machine and convert(record.replica_machine), format=codebook.format
+        record,
+        machine=convert(record.machine),
+        replica_machine=record.replica_machine and convert(record.replica_machine),
+        format=codebook.format,
     )
 
 
@@ -257,16 +298,31 @@ def convert_checkpoint(record: CheckpointRecord, job: JobFile, codebook: MethodC
     method, plan = resolve_method(job)
     try:
         is_version_1, convert = _V1_CONVERTERS.get(machine_type := method.role(record.role).machine, (None, None))
-        if record.format or is_version_1 is None or convert is None or not is_version_1(state := msgspec.msgpack.decode(record.machine)):
+        if (
+            record.format
+            or is_version_1 is None
+            or convert is None
+            or not is_version_1(state := msgspec.msgpack.decode(record.machine))
+        ):
             return _convert_channel_state(record, job, codebook, machine_type)
-        old = _V1Checkpoint(record.label, state, codebook.decode_pending_commands(record), codebook.decode_spool(record))
+        old = _V1Checkpoint(
+            record.label, state, codebook.decode_pending_commands(record), codebook.decode_spool(record)
+        )
         machine = method.build(job, plan, _peer_from_state(record, state))
         convert(machine, old)
     except (msgspec.MsgspecError, LookupError, TypeError, ValueError, StopIteration) as error:
         raise WireError(f"save of {record.task}: {type(error).__name__}: {error}") from None
     rounds = (encode_rounds(old.closed_rounds), ())
     return codebook.encode_record(
-        record.task, record.role, record.label, record.job_now, machine, old.remaining_commands, old.spooled_sends, None, rounds
+        record.task,
+        record.role,
+        record.label,
+        record.job_now,
+        machine,
+        old.remaining_commands,
+        old.spooled_sends,
+        None,
+        rounds,
     )
 
 

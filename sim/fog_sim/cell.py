@@ -66,7 +66,9 @@ class Band:
         if self._timer is not None:
             self._timer.cancel()
         if self._frame_ends:
-            self._timer = kernel.after((self._frame_ends[0][0] - self._service_s) * len(self._queues), lambda: self._end_frame(kernel))
+            self._timer = kernel.after(
+                (self._frame_ends[0][0] - self._service_s) * len(self._queues), lambda: self._end_frame(kernel)
+            )
 
     def _end_frame(self, kernel: Kernel) -> None:
         self._advance(kernel.now)
@@ -121,7 +123,9 @@ class Terminal:
 
     def _random_point(self) -> complex:
         """Uniform in the disc's area: a radius r encloses the fraction (r / radius_m)^2 of it."""
-        return cmath.rect(self.cell.model.radius_m * math.sqrt(self._random.random()), self._random.uniform(0.0, math.tau))
+        return cmath.rect(
+            self.cell.model.radius_m * math.sqrt(self._random.random()), self._random.uniform(0.0, math.tau)
+        )
 
     def position(self, now: float) -> complex:
         """Metres from the eNB to the east, and to the north as the imaginary part."""

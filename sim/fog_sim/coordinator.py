@@ -18,9 +18,25 @@ from fog_common.wire.control.messages import Reply, Request
 from fog_common.wire.serving.deployment import Export, Signature
 from fog_coordinator.core import Core
 from fog_coordinator.messaging import request_dispatch
-from fog_coordinator.messaging.exchange import AcknowledgeResult, DesiredTooLarge, Exchange, ResultRefused, StoreResult, inbox_filters
+from fog_coordinator.messaging.exchange import (
+    AcknowledgeResult,
+    DesiredTooLarge,
+    Exchange,
+    ResultRefused,
+    StoreResult,
+    inbox_filters,
+)
 from fog_coordinator.state.credentials import Credentials
-from fog_coordinator.state.effects import CheckModel, EraseFiles, EraseResult, JournalRecord, JournalRow, SendReply, SendToNode, ShareResult
+from fog_coordinator.state.effects import (
+    CheckModel,
+    EraseFiles,
+    EraseResult,
+    JournalRecord,
+    JournalRow,
+    SendReply,
+    SendToNode,
+    ShareResult,
+)
 from fog_coordinator.state.timeouts import Rules
 from fog_sim.interfaces import Port
 from fog_sim.links import WIRED
@@ -44,7 +60,9 @@ class CoordinatorWorld(Protocol):
 class SimCoordinator:
     """Rows, results and files survive kill()."""
 
-    def __init__(self, world: CoordinatorWorld, rules: Rules = Rules(), credentials: Credentials = Credentials()) -> None:
+    def __init__(
+        self, world: CoordinatorWorld, rules: Rules = Rules(), credentials: Credentials = Credentials()
+    ) -> None:
         self.world = world
         self.rules, self._credentials = rules, credentials
         self.port = Port(WIRED)
@@ -67,7 +85,9 @@ class SimCoordinator:
         self.alive = True
         tables = {table: sorted(rows.items()) for table, rows in self.rows.items()}
         connection = self.connection = Connection(self.world.broker, self.port, self._on_bus_event)
-        core = self.core = Core(f"coordinator-{self._boots}", tables, self.rules, files=self.files, credentials=self._credentials)
+        core = self.core = Core(
+            f"coordinator-{self._boots}", tables, self.rules, files=self.files, credentials=self._credentials
+        )
         self._exchange = Exchange(self.world.fleet, core, self._boots, connection.publish)
         connection.subscribe(*inbox_filters(self.world.fleet))
         connection.start()
@@ -81,14 +101,18 @@ class SimCoordinator:
     def request(self, command: str, **arguments: Any) -> Reply:
         """As fogctl would, without the wire: the answer comes at once, its body as the JSON that fogctl prints."""
         reply = self.reply(command, arguments)
-        return Reply(reply.id, reply_to_json(reply.body) if reply.body is not None else {}, reply.exit_code, reply.error)
+        return Reply(
+            reply.id, reply_to_json(reply.body) if reply.body is not None else {}, reply.exit_code, reply.error
+        )
 
     def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
         """As `request`, for a question that the coordinator does not refuse."""
         body: ReplyBody = self.reply(request.command, msgspec.to_builtins(request)).body
         return body
 
-    def add_model(self, name: str, content: bytes = STANDIN_PREFIX, signature: Signature = STANDIN_SIGNATURE, **fields: Any) -> ModelVersion:
+    def add_model(
+        self, name: str, content: bytes = STANDIN_PREFIX, signature: Signature = STANDIN_SIGNATURE, **fields: Any
+    ) -> ModelVersion:
         """Put a version into the registry, unchecked, with `content` as its float32 export. fields: of ModelVersion."""
         assert self.core is not None
         file = self.files.put(content)
@@ -113,7 +137,9 @@ class SimCoordinator:
         assert self.core is not None
         self._request_count += 1
         session = f"s{self._request_count}"
-        request_dispatch.handle_request(self.core, self.world.kernel.now, USER, session, Request(f"r{self._request_count}", command, arguments))
+        request_dispatch.handle_request(
+            self.core, self.world.kernel.now, USER, session, Request(f"r{self._request_count}", command, arguments)
+        )
         self._perform_effects()
         return self.replies.pop(session)
 
@@ -150,7 +176,8 @@ class SimCoordinator:
                             self.files.put(file)
                         self.results[received.result.job] = bytes(received.weights or b"")
                         self.kept_models[received.result.job] = {
-                            round_number: bytes(received.content(blob) or b"") for round_number, blob in received.kept_models.items()
+                            round_number: bytes(received.content(blob) or b"")
+                            for round_number, blob in received.kept_models.items()
                         }
                         exchange.on_stored(now, received)
                     case CheckModel():

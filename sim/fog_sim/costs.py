@@ -62,13 +62,18 @@ class OpCosts(Struct, frozen=True):
         node_phases = [phase for phase in cycle if phase.role != method.root]
         down_bytes = sum(phase.bytes for phase in cycle if phase.role == method.root)
         return NodeRoundCost(
-            sum(phase.flops for phase in node_phases), sum(phase.ops for phase in node_phases), sum(phase.bytes for phase in node_phases), down_bytes
+            sum(phase.flops for phase in node_phases),
+            sum(phase.ops for phase in node_phases),
+            sum(phase.bytes for phase in node_phases),
+            down_bytes,
         )
 
     def flops(self, op: str, params: Mapping[str, float | int | str]) -> float:
         """FLOPs of one run of an op; 0.0 for an op that the method does not name, which fails before it computes."""
         if op in self.measured_flops:
-            return self.measured_flops[op] * (self.rows.get(int(params.get("slot", -1)), fmean(self.rows.values())) if op == "train" else 1)
+            return self.measured_flops[op] * (
+                self.rows.get(int(params.get("slot", -1)), fmean(self.rows.values())) if op == "train" else 1
+            )
         if self.steps_of is not None and "steps" in params and "slot" in params:
             params = {**params, "steps": self.steps_of(int(params["slot"]))}
         workload = self.group_workloads.get(str(params.get(MODEL_GROUP_PARAM)), self.workload)
@@ -80,12 +85,18 @@ def model_costs(job: JobFile, spec: ModelSpec, test_examples: int, slots: int = 
     method, plan = resolve_method(job)
     segments = method.segments.flops(job, plan, spec, slots) if method.segments is not None else ()
     workload = Workload(float(spec.flops), spec.parameters, job.train.batch_size, test_examples, slots, segments)
-    group_specs = {group: resolve_model(job_for_group(job, group).model, spec.input_shape, spec.classes) for group in job.models or ()}
+    group_specs = {
+        group: resolve_model(job_for_group(job, group).model, spec.input_shape, spec.classes)
+        for group in job.models or ()
+    }
     return OpCosts(
         method,
         workload,
         spec,
-        {group: replace(workload, forward=float(each.flops), parameters=each.parameters) for group, each in group_specs.items()},
+        {
+            group: replace(workload, forward=float(each.flops), parameters=each.parameters)
+            for group, each in group_specs.items()
+        },
     )
 
 
@@ -115,11 +126,16 @@ def torch_backend(
     if method_of(job).serves:
         backend, costs = open_backend("onnx", job, slots, roster_size, simulated=True), nominal_costs(job, 0)
     elif method_of(job).gives_exports:
-        backend, costs = open_backend("exports", job, slots, roster_size, allow_models=allow_models), nominal_costs(job, 0)
+        backend, costs = (
+            open_backend("exports", job, slots, roster_size, allow_models=allow_models),
+            nominal_costs(job, 0),
+        )
     elif job.learner is not UNSET:
         backend, costs = _learner_backend(job, slots, roster_size, allow_models, weights, try_export)
     else:
-        backend, costs = _model_backend(job, slots, roster_size, allow_models=allow_models, weights=weights, inherited=inherited)
+        backend, costs = _model_backend(
+            job, slots, roster_size, allow_models=allow_models, weights=weights, inherited=inherited
+        )
     if job.strategy is UNSET:
         return backend, costs
     from fog_learning.training.backends.strategy import StrategyProcess, with_strategy
@@ -128,18 +144,27 @@ def torch_backend(
     return with_strategy(backend, job, roster_size, StrategyProcess(job, project, allow_models)), costs
 
 
-def _model_backend(job: JobFile, slots: dict[str, int], roster_size: int, **backend_options: Any) -> tuple[Backend, OpCosts]:
+def _model_backend(
+    job: JobFile, slots: dict[str, int], roster_size: int, **backend_options: Any
+) -> tuple[Backend, OpCosts]:
     from fog_sim.exact_consensus import ExactBackend
 
     backend = ExactBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True, **backend_options)
-    costs = model_costs(job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size)
+    costs = model_costs(
+        job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size
+    )
     if job.train.local_epochs is not UNSET:
         costs = replace(costs, steps_of=lambda slot: job.train.steps_for(len(backend.rows.train(slot)), 0))
     return backend, costs
 
 
 def _learner_backend(
-    job: JobFile, slots: dict[str, int], roster_size: int, allow_models: tuple[str, ...], weights: Mapping[str, str] | None, try_export: bool
+    job: JobFile,
+    slots: dict[str, int],
+    roster_size: int,
+    allow_models: tuple[str, ...],
+    weights: Mapping[str, str] | None,
+    try_export: bool,
 ) -> tuple[Backend, OpCosts]:
     """The job's Learner, whose costs are the times of its trial on this machine. Arguments as of `torch_backend`."""
     from fog_learning.training.backends.learner import LearnerBackend
@@ -147,10 +172,15 @@ def _learner_backend(
     folder = job.learner.project if job.learner is not UNSET else ""
     project = Path(folder) if folder and isinstance(folder, str) else None
     slots = slots or {f"slot-{slot}": slot for slot in range(roster_size)}
-    backend = LearnerBackend(job, slots, roster_size, weights=weights, allow_models=allow_models, project=project, try_export=try_export)
+    backend = LearnerBackend(
+        job, slots, roster_size, weights=weights, allow_models=allow_models, project=project, try_export=try_export
+    )
     if backend.preflight() or backend.examples is None:
         return backend, nominal_costs(job, 0)
-    rows, flops = backend.examples.rows or {0: 1}, {op: seconds * HOST_FLOPS for op, seconds in backend.dry_run_seconds.items()}
+    rows, flops = (
+        backend.examples.rows or {0: 1},
+        {op: seconds * HOST_FLOPS for op, seconds in backend.dry_run_seconds.items()},
+    )
     dry_run_rows = next((rows[slot] for slot in sorted(rows) if rows[slot]), 1)
     flops["train"] = flops.get("train", 0.0) / dry_run_rows  # a trial that misses a strategy's extras has no time
     return backend, replace(nominal_costs(job, backend.shared.size_bytes // 4), measured_flops=flops, rows=rows)

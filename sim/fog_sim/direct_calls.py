@@ -60,10 +60,22 @@ class DirectTasks:
     """peers: all tasks. root: the id of one. backend: has the slots of all. on_close: gets the number of each closed round."""
 
     def __init__(
-        self, job: JobFile, backend: Backend, peers: Sequence[Peer], root: str, row_permissions: RowPermissions, on_close: Callable[[int], None]
+        self,
+        job: JobFile,
+        backend: Backend,
+        peers: Sequence[Peer],
+        root: str,
+        row_permissions: RowPermissions,
+        on_close: Callable[[int], None],
     ) -> None:
         self._method, plan = resolve_method(job)
-        self._job, self._backend, self._root, self._row_permissions, self._on_close = job, backend, root, row_permissions, on_close
+        self._job, self._backend, self._root, self._row_permissions, self._on_close = (
+            job,
+            backend,
+            root,
+            row_permissions,
+            on_close,
+        )
         self._op_specs = {op_spec.name: op_spec for op_spec in self._method.ops}
         self._peers = {peer.task: peer for peer in peers}
         self._tasks_by_role: dict[str, list[str]] = defaultdict(list)
@@ -79,7 +91,9 @@ class DirectTasks:
             slots = sum(peer.slot >= 0 for peer in peers)
             for peer in peers:
                 secrets = NodeSecrets(job.name, Random(f"{job.seed}/{peer.node}/{peer.incarnation}").randbytes)
-                self._guards[peer.task] = PrivacyGuard(job, backend, slots, secrets, self.logs.__getitem__, MemoryLedgerStore())
+                self._guards[peer.task] = PrivacyGuard(
+                    job, backend, slots, secrets, self.logs.__getitem__, MemoryLedgerStore()
+                )
         self.closed_rounds: dict[int, RoundRecord] = {}
         started = Started(tuple(peers))
         self._queue: deque[tuple[str, Event | RunOp]] = deque((peer.task, started) for peer in peers)
@@ -96,7 +110,9 @@ class DirectTasks:
         while self._root not in finished:
             task, item = queue.popleft() if queue else self._fire_next_timer()
             if task not in finished:
-                self._perform_commands(task, machines[task].step(self.compute(task, item) if isinstance(item, RunOp) else item, self._now))
+                self._perform_commands(
+                    task, machines[task].step(self.compute(task, item) if isinstance(item, RunOp) else item, self._now)
+                )
                 if self.refs.needs_gc:
                     self._collect_garbage()
         return finished[self._root]
@@ -113,7 +129,9 @@ class DirectTasks:
                 inputs["log"] = self.logs[task]
             if has_argument := isinstance(run, RunOpOnMessage) and run.argument is not None:
                 inputs["argument"] = run.argument
-            outputs, metrics = self._guards.get(task, self._backend).run(run.op, task, inputs, with_model_group(run.numbers, self._peers[task]))
+            outputs, metrics = self._guards.get(task, self._backend).run(
+                run.op, task, inputs, with_model_group(run.numbers, self._peers[task])
+            )
             output_refs: dict[str, Ref] = {}
             for name in {**run.into, **outputs}:
                 if not (has_argument and name == "result"):
@@ -133,12 +151,18 @@ class DirectTasks:
                 continue
             match command:
                 case Send() if command.to in self.machines:
-                    queue.append((command.to, Delivered(task, self._snapshot_refs(task, command.message, command.once))))
+                    queue.append(
+                        (command.to, Delivered(task, self._snapshot_refs(task, command.message, command.once)))
+                    )
                 case Broadcast():
                     event = Delivered(task, self._snapshot_refs(task, command.message))
                     queue.extend((other, event) for other in self._tasks_by_role[command.role] if other != task)
                 case Cancel(tag):
-                    others = [(to, item) for to, item in queue if not (to == task and isinstance(item, RunOp) and item.tag == tag)]
+                    others = [
+                        (to, item)
+                        for to, item in queue
+                        if not (to == task and isinstance(item, RunOp) and item.tag == tag)
+                    ]
                     queue.clear()
                     queue.extend(others)
                 case SetTimer(when):
@@ -168,7 +192,9 @@ class DirectTasks:
         return task, TimerFired()
 
     def _describe_deadlock(self) -> str:
-        unfinished = [task for task in sorted(self.machines, key=lambda task: task != self._root) if task not in self._finished]
+        unfinished = [
+            task for task in sorted(self.machines, key=lambda task: task != self._root) if task not in self._finished
+        ]
         waits = [(task, wait) for task in unfinished if (wait := self.machines[task].waiting(self._now)) is not None]
         descriptions = [
             f"{task} waits for {wait.what}" + (f" ({format_list(wait.who, MAX_NAMED_TASKS)})" if wait.who else "")

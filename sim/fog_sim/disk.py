@@ -84,13 +84,18 @@ class JobDisk:
             if blob.digest not in self.blobs:
                 data = read_blob(blob.digest)
                 if data is None:
-                    raise WireError(f"blob {blob.digest} of {record.task} is gone before its checkpoint", "missing_blob")
+                    raise WireError(
+                        f"blob {blob.digest} of {record.task} is gone before its checkpoint", "missing_blob"
+                    )
                 self.blobs[blob.digest] = data
         others = [(old, is_replica) for old, is_replica in self.records if old.task != record.task]
         task_records = {old.label: (old, is_replica) for old, is_replica in self.records if old.task == record.task} | {
             record.label: (record, replica)
         }
-        self.records[:] = [*others, *(task_records[label] for label in labels_to_keep(task_records, record.label, record.root_safe_label))]
+        self.records[:] = [
+            *others,
+            *(task_records[label] for label in labels_to_keep(task_records, record.label, record.root_safe_label)),
+        ]
         needed = {digest for old, _ in self.records for digest in old.digests()}
         for digest in [digest for digest in self.blobs if digest not in needed]:
             del self.blobs[digest]

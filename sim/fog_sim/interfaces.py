@@ -32,7 +32,14 @@ class NetworkInterface:
         """Of the terminal's last grant."""
         self._block_free_at = 0.0
 
-    def send(self, kernel: Kernel, size: int, on_arrival: Action, energy_account: EnergyBreakdown | None = None, is_task_data: bool = False) -> None:
+    def send(
+        self,
+        kernel: Kernel,
+        size: int,
+        on_arrival: Action,
+        energy_account: EnergyBreakdown | None = None,
+        is_task_data: bool = False,
+    ) -> None:
         """Send bytes; `on_arrival` runs when the last one is at the other end. payer: joules of the sending process.
 
         of_task: the bytes take the terminal's own block as far as its allowance goes; later frames wait behind them.
@@ -52,21 +59,27 @@ class NetworkInterface:
         if self.terminal is None:
             kernel.at(self.up_free_at + self.link.latency_s, on_arrival)
             return
-        send_shared = partial(self._carry_on_band, kernel, self.terminal.cell.up, lambda link: shared_bytes / link.up_bytes_s, on_arrival)
+        send_shared = partial(
+            self._carry_on_band, kernel, self.terminal.cell.up, lambda link: shared_bytes / link.up_bytes_s, on_arrival
+        )
         if self.allowance is None:
             send_shared()
         else:
             self._block_free_at = max(self._block_free_at, kernel.now) + block_s
             kernel.at(self._block_free_at, send_shared)
 
-    def transmit_analog(self, kernel: Kernel, seconds: float, radiated_j: float, energy_account: EnergyBreakdown) -> None:
+    def transmit_analog(
+        self, kernel: Kernel, seconds: float, radiated_j: float, energy_account: EnergyBreakdown
+    ) -> None:
         """Count the joules of an analog transmission, which has no bytes."""
         joules = radiated_j + self.radio.send_joules(0, seconds)
         self.transfer_j += joules
         energy_account.send += joules
         self.tail.record_transfer(kernel.now, kernel.now + seconds)
 
-    def receive(self, kernel: Kernel, size: int, on_arrival: Action, energy_account: EnergyBreakdown | None = None) -> None:
+    def receive(
+        self, kernel: Kernel, size: int, on_arrival: Action, energy_account: EnergyBreakdown | None = None
+    ) -> None:
         """Receive bytes, as of `send`."""
         seconds = size / self.link.down_bytes_s
         joules = self.radio.receive_joules(size, seconds)
@@ -81,7 +94,9 @@ class NetworkInterface:
         else:
             self._carry_on_band(kernel, self.terminal.cell.down, lambda link: size / link.down_bytes_s, on_arrival)
 
-    def _carry_on_band(self, kernel: Kernel, band: Band, seconds: Callable[[LinkModel], float], on_arrival: Action) -> None:
+    def _carry_on_band(
+        self, kernel: Kernel, band: Band, seconds: Callable[[LinkModel], float], on_arrival: Action
+    ) -> None:
         def on_carried() -> None:
             self.tail.record_transfer(kernel.now, kernel.now)
             kernel.after(self.link.latency_s, on_arrival)

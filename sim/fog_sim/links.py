@@ -33,7 +33,11 @@ class LinkModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     def facts(self) -> NodeLink:
         """The link as an agent measures and configures it."""
-        return NodeLink(rtt_s=2 * self.latency_s, bandwidth_bytes_s=self.up_bytes_s, byte_j=resolve_radio(self.radio).end_to_end_j_per_byte / 2)
+        return NodeLink(
+            rtt_s=2 * self.latency_s,
+            bandwidth_bytes_s=self.up_bytes_s,
+            byte_j=resolve_radio(self.radio).end_to_end_j_per_byte / 2,
+        )
 
 
 Dbm = Annotated[float, Meta(ge=-200, le=100)]
@@ -68,7 +72,9 @@ class SchedulerModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     def __post_init__(self) -> None:
         if self.interference_w and len(self.interference_w) != self.blocks:
-            raise ValueError(f"interference_w: {len(self.interference_w)} values for {self.blocks} blocks; give one for each block")
+            raise ValueError(
+                f"interference_w: {len(self.interference_w)} values for {self.blocks} blocks; give one for each block"
+            )
 
     def interference(self, mean_w: float) -> tuple[float, ...]:
         return self.interference_w or tuple(mean_w * (2 * block + 1) / self.blocks for block in range(self.blocks))
@@ -124,9 +130,13 @@ class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         if self.scheduler is not None and self.air is not None:
-            raise ValueError("air: over the air all nodes send on all blocks, which `scheduler` gives to one node each; remove one of the two")
+            raise ValueError(
+                "air: over the air all nodes send on all blocks, which `scheduler` gives to one node each; remove one of the two"
+            )
         if self.scheduler is not None and self.scheduler.blocks > self.blocks:
-            raise ValueError(f"scheduler.blocks: {self.scheduler.blocks} blocks for updates, but the cell has {self.blocks}; lower it")
+            raise ValueError(
+                f"scheduler.blocks: {self.scheduler.blocks} blocks for updates, but the cell has {self.blocks}; lower it"
+            )
 
     def link(self, distance_m: float) -> LinkModel:
         """Link of a node at this distance from the eNB while it has all resource blocks."""
@@ -142,7 +152,11 @@ class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         noise_w = dbm_to_watts(self.noise_dbm_hz) * self.bandwidth_hz / self.blocks
         sinr = dbm_to_watts(dbm) * max(distance_m, 1.0) ** -self.path_loss / (interference_w + noise_w)
         inside = self.expectation == "inside"
-        nats = math.log1p(sinr) if inside else sum(weight * math.log1p(sinr * gain) for gain, weight in RAYLEIGH_QUADRATURE)
+        nats = (
+            math.log1p(sinr)
+            if inside
+            else sum(weight * math.log1p(sinr * gain) for gain, weight in RAYLEIGH_QUADRATURE)
+        )
         return self.bandwidth_hz * nats / math.log(2) / 8
 
 
@@ -222,13 +236,19 @@ class Fleet(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         if (self.link is None) == (self.cell is None):
-            raise ValueError("link: nodes reach the broker either by a `link` each or by a `cell` that they share; give one of the two")
+            raise ValueError(
+                "link: nodes reach the broker either by a `link` each or by a `cell` that they share; give one of the two"
+            )
         if self.mobility is not None and (self.d2d is None or self.bridge is not None):
-            raise ValueError("mobility: nodes that move need `d2d`, the link between those in range, and can have no `bridge`")
+            raise ValueError(
+                "mobility: nodes that move need `d2d`, the link between those in range, and can have no `bridge`"
+            )
         if self.mobility is not None and self.cell is None and self.mobility.trace is None:
             raise ValueError("mobility: the positions come from a `cell` or from `mobility.trace`; give one of the two")
         if self.mobility is not None and self.cell is not None and (self.cell.scheduler or self.cell.air):
-            raise ValueError("mobility: with `cell.scheduler` or `cell.air` all updates go to the base station; remove one of the two")
+            raise ValueError(
+                "mobility: with `cell.scheduler` or `cell.air` all updates go to the base station; remove one of the two"
+            )
         if self.bridge is not None and self.d2d is None:
             raise ValueError("bridge: a bridge joins brokers of sites; set `d2d`, the link by which nodes reach theirs")
 
@@ -243,7 +263,12 @@ PRESETS: dict[str, Fleet] = {
     "lte": Fleet(link=_LTE, spread=0.4),
     "lte-cell": Fleet(cell=CellModel()),
     # every node has a mobile uplink of its own, and WiFi to its neighbours; fog nodes are wired
-    "fog": Fleet(link=_LTE, d2d=_WIFI, tiers={"fog": TierModel(link=LAN, d2d=LAN, node=NodeModel(flops=2e10, disk_bytes_s=100e6))}, spread=0.3),
+    "fog": Fleet(
+        link=_LTE,
+        d2d=_WIFI,
+        tiers={"fog": TierModel(link=LAN, d2d=LAN, node=NodeModel(flops=2e10, disk_bytes_s=100e6))},
+        spread=0.3,
+    ),
     # sites with a broker of their own that is bridged over one mobile uplink; WiFi inside
     "sites": Fleet(link=_WIFI, d2d=_WIFI, bridge=_LTE, spread=0.3),
     # pedestrians in a cell, with WiFi to those in range
@@ -261,7 +286,10 @@ def fleet(name: str) -> Fleet:
         loaded = load(Path(name), Fleet)
         if loaded.mobility is None or loaded.mobility.trace is None:
             return loaded
-        return replace(loaded, mobility=replace(loaded.mobility, trace=str(Path(name).parent / Path(loaded.mobility.trace).expanduser())))
+        return replace(
+            loaded,
+            mobility=replace(loaded.mobility, trace=str(Path(name).parent / Path(loaded.mobility.trace).expanduser())),
+        )
     raise ConfigError(f"links {name!r}: neither a preset ({', '.join(PRESETS)}) nor a file")
 
 

@@ -70,7 +70,9 @@ def run_local(
 
 def fleet_for(job: JobFile, nodes: int | Sequence[NodeSpec] | None, backend: OpenBackend) -> Simulation:
     """A fleet for `run_on`; arguments as of `run_local`."""
-    node_specs = shape_for(job, nodes or job.nodes.count or DEFAULT_NODES) if nodes is None or isinstance(nodes, int) else nodes
+    node_specs = (
+        shape_for(job, nodes or job.nodes.count or DEFAULT_NODES) if nodes is None or isinstance(nodes, int) else nodes
+    )
     return Simulation(node_specs, PRESETS["lan"], backend)
 
 
@@ -80,8 +82,17 @@ def run_on(world: Simulation, job: JobFile, on_round: Callable[[int, int], None]
     shared, peers = world.shared_backend(job_record.id), [assignment.peer() for assignment in job_record.assignments]
     data_peers = [peer for peer in peers if peer.slot >= 0]
     shared.backend.assign({peer.task: peer.slot for peer in data_peers}, len(job_record.roster), job_record.inputs)
-    row_permissions = RowPermissions(job.privacy.share_samples, {peer.slot: SharingNode(peer.node, peer.site) for peer in data_peers})
-    tasks = DirectTasks(shared.job, shared.backend, peers, job_record.root, row_permissions, lambda closed: on_round(closed, job_record.rounds))
+    row_permissions = RowPermissions(
+        job.privacy.share_samples, {peer.slot: SharingNode(peer.node, peer.site) for peer in data_peers}
+    )
+    tasks = DirectTasks(
+        shared.job,
+        shared.backend,
+        peers,
+        job_record.root,
+        row_permissions,
+        lambda closed: on_round(closed, job_record.rounds),
+    )
     finish = tasks.run()
 
     def value(ref: Ref, task: str = job_record.root) -> Any:
@@ -122,11 +133,18 @@ def submit_result(world: Simulation, job: JobFile, run: LocalRun) -> None:
             record_warnings(job_record, job_record.roster[slot], [text])
     weights = None if run.weights is None else store_model(run.weights)
     personalised_slots = range(len(job_record.roster)) if collection_policy is not None else ()
-    files = ResultFiles(weights if method_of(job).gives_model else None, personalised={slot: personalised_blob(slot) for slot in personalised_slots})
+    files = ResultFiles(
+        weights if method_of(job).gives_model else None,
+        personalised={slot: personalised_blob(slot) for slot in personalised_slots},
+    )
     kept_digests = {round_number: store_model(model).digest for round_number, model in run.kept.items()}
     coordinator.results[job.name] = bytes(coordinator.files.contents[weights.digest]) if weights else b""
-    coordinator.kept_models[job.name] = {round_number: bytes(coordinator.files.contents[digest]) for round_number, digest in kept_digests.items()}
-    coordinator.core.on_result(world.kernel.now, job.name, run.numbers, weights.digest if weights else "", "", run.history, kept_digests, files)
+    coordinator.kept_models[job.name] = {
+        round_number: bytes(coordinator.files.contents[digest]) for round_number, digest in kept_digests.items()
+    }
+    coordinator.core.on_result(
+        world.kernel.now, job.name, run.numbers, weights.digest if weights else "", "", run.history, kept_digests, files
+    )
 
 
 def _start_job(world: Simulation, job: JobFile) -> Job:
@@ -135,11 +153,15 @@ def _start_job(world: Simulation, job: JobFile) -> Job:
     if method.serves or method.registered:
         raise ConfigError(f"method {method.name} works on a model of the registry; a local run is for jobs that train")
     if job.budgets != Budgets():
-        raise ConfigError("budgets: a local run has no seconds, bytes or joules; leave the section out, or run the job in the simulator")
+        raise ConfigError(
+            "budgets: a local run has no seconds, bytes or joules; leave the section out, or run the job in the simulator"
+        )
     name = world.submit(job_spec(job))
     assert world.coordinator.core is not None
     job_record = world.coordinator.core.job_table[name].job
-    world.kernel.run(world.kernel.now + START_TIMEOUT_S, lambda: job_record.state == RUNNING or job_record.state in ENDED_STATES)
+    world.kernel.run(
+        world.kernel.now + START_TIMEOUT_S, lambda: job_record.state == RUNNING or job_record.state in ENDED_STATES
+    )
     if job_record.state != RUNNING:
         raise ConfigError(f"{name}: {'; '.join(job_record.problems) or world.coordinator.ask(ReadJob(name)).line}")
     return job_record
@@ -148,7 +170,11 @@ def _start_job(world: Simulation, job: JobFile) -> Job:
 def _personalised_model(job: JobFile, tasks: DirectTasks, peer: Peer, root: str, finish: Finish) -> Ref | None:
     if (collection_policy := personalised_model_terms(job)) is None:
         return None
-    global_model = tasks.refs.blob(root, finish.refs["weights"]) if collection_policy.derived_from_shared and "weights" in finish.refs else None
+    global_model = (
+        tasks.refs.blob(root, finish.refs["weights"])
+        if collection_policy.derived_from_shared and "weights" in finish.refs
+        else None
+    )
     model = tasks.machines[peer.task].personalised_model(global_model)
     if not isinstance(model, RunOp):
         return model

@@ -24,7 +24,11 @@ def contact_duration_s(offset: complex, relative_velocity: complex, range_m: flo
     speed_squared, dot_product = abs(relative_velocity) ** 2, (offset * relative_velocity.conjugate()).real
     if speed_squared < 1e-18:
         return FOREVER_S
-    return min(FOREVER_S, max(0.0, math.sqrt(dot_product**2 + speed_squared * (range_m**2 - abs(offset) ** 2)) - dot_product) / speed_squared)
+    return min(
+        FOREVER_S,
+        max(0.0, math.sqrt(dot_product**2 + speed_squared * (range_m**2 - abs(offset) ** 2)) - dot_product)
+        / speed_squared,
+    )
 
 
 class Mobility:
@@ -70,7 +74,10 @@ class Mobility:
         """Return the links that the node announces."""
         radios = self._radios
         return {
-            other: Link(radios[name].latency_s + radios[other].latency_s, min(radios[name].up_bytes_s, radios[other].down_bytes_s))
+            other: Link(
+                radios[name].latency_s + radios[other].latency_s,
+                min(radios[name].up_bytes_s, radios[other].down_bytes_s),
+            )
             for other, seconds in self.contacts(name, now).items()
             if other != name and seconds >= self.model.report_s
         }

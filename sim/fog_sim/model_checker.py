@@ -16,7 +16,9 @@ CHECK_S: Final = 0.5
 """Virtual seconds that a check takes."""
 STANDIN_PREFIX: Final = b"standin"
 """Beginning of a file that stands in for an ONNX model."""
-STANDIN_SIGNATURE: Final = Signature((TensorSpec("input", "FP32", (-1, 4)),), (TensorSpec("output", "FP32", (-1, 3)),), ("a", "b", "c"))
+STANDIN_SIGNATURE: Final = Signature(
+    (TensorSpec("input", "FP32", (-1, 4)),), (TensorSpec("output", "FP32", (-1, 3)),), ("a", "b", "c")
+)
 
 
 def run_check(check: CheckModel, store: FileStore) -> CheckOutcome:
@@ -24,7 +26,9 @@ def run_check(check: CheckModel, store: FileStore) -> CheckOutcome:
     try:
         content = load_file(store, check.source)
         if content.startswith(STANDIN_PREFIX) or (check.card is not None and not _has_tensors(content)):
-            return CheckOutcome(check, "sound", check.claimed_export or Export("float32", check.source, STANDIN_SIGNATURE))
+            return CheckOutcome(
+                check, "sound", check.claimed_export or Export("float32", check.source, STANDIN_SIGNATURE)
+            )
         return _export_or_verify(check, store, content)
     except FogError as error:
         return CheckOutcome(check, "broken", reason=str(error))

@@ -234,7 +234,8 @@ class SimBroker:
             endpoints = topic.split("/")[5:7] if packet.plane in ("d2d", "to") else None
             packet = replace(
                 packet,
-                stays_in_site=endpoints is not None and self.mobility.takes_direct_link(endpoints[1], endpoints[0], len(payload), self.kernel.now),
+                stays_in_site=endpoints is not None
+                and self.mobility.takes_direct_link(endpoints[1], endpoints[0], len(payload), self.kernel.now),
             )
         interface, is_task_data = self._interface_for(port, packet), f"/{BULK}~" in topic
         if interface is port and port in self.carriers:
@@ -244,19 +245,29 @@ class SimBroker:
             interface.send(self.kernel, packet.size_bytes, lambda: None, sender.energy_account, is_task_data)
         else:
             interface.send(
-                self.kernel, packet.size_bytes, partial(self._accept, sender, sender.session, packet, retain), sender.energy_account, is_task_data
+                self.kernel,
+                packet.size_bytes,
+                partial(self._accept, sender, sender.session, packet, retain),
+                sender.energy_account,
+                is_task_data,
             )
 
     def _interface_for(self, port: Port, packet: Packet) -> NetworkInterface:
         return port.local if port.local is not None and (packet.stays_in_site or port.site in self.bridges) else port
 
-    def _accept(self, sender: Connection, session: int, packet: Packet, retain: bool, is_retransmission: bool = False) -> None:
+    def _accept(
+        self, sender: Connection, session: int, packet: Packet, retain: bool, is_retransmission: bool = False
+    ) -> None:
         """A message has passed its sender's link."""
         port = sender.port
-        if is_retransmission and not (sender.online and sender.session == session):  # TCP repeats the message on its own connection only
+        if is_retransmission and not (
+            sender.online and sender.session == session
+        ):  # TCP repeats the message on its own connection only
             return
         if self.kernel.now < port.black_hole_until:
-            self.kernel.at(port.black_hole_until, partial(self._accept, sender, session, packet, retain, is_retransmission=True))
+            self.kernel.at(
+                port.black_hole_until, partial(self._accept, sender, session, packet, retain, is_retransmission=True)
+            )
         elif port.is_cut:
             return
         elif self._interface_for(port, packet) is port:
@@ -271,7 +282,9 @@ class SimBroker:
             if connection.port.site == site or self.mobility is not None:
                 self._deliver(connection, packet)
         if not packet.stays_in_site and site not in self.severed_sites:
-            self.bridges[site].send(self.kernel, packet.size_bytes, lambda: self._route(packet, retain, site) if self.up else None)
+            self.bridges[site].send(
+                self.kernel, packet.size_bytes, lambda: self._route(packet, retain, site) if self.up else None
+            )
 
     def _route(self, packet: Packet, retain: bool, origin: str = "") -> None:
         """Route a message at the cloud's broker. origin: site whose bridge it came through, and whose nodes have it already."""
@@ -391,7 +404,9 @@ class SimBroker:
         """The broker loses a node's connections and publishes their wills; the node notices later, at the latest by its keepalive."""
         for connection, session in [(c, c.session) for c in self.connections if c.port is port]:
             self._close_on_broker(connection, with_will=True)
-            notice_drop = lambda c=connection, s=session: self.drop(c, "half open", with_will=False) if c.open and c.session == s else None  # noqa: E731
+            notice_drop = lambda c=connection, s=session: (
+                self.drop(c, "half open", with_will=False) if c.open and c.session == s else None
+            )  # noqa: E731
             self.kernel.after(min(seconds, KEEPALIVE_S), notice_drop)
 
     def reset(self, port: Port) -> None:
@@ -399,7 +414,9 @@ class SimBroker:
             self.drop(connection, "reset", with_will=True)
 
     def slow(self, port: Port, seconds: float) -> None:
-        link = port.link = replace(port.normal_link, up_bytes_s=SLOW_RATE_BYTES_S, down_bytes_s=SLOW_RATE_BYTES_S, latency_s=SLOW_LATENCY_S)
+        link = port.link = replace(
+            port.normal_link, up_bytes_s=SLOW_RATE_BYTES_S, down_bytes_s=SLOW_RATE_BYTES_S, latency_s=SLOW_LATENCY_S
+        )
 
         def restore() -> None:
             if port.link is link:  # otherwise it was slowed again meanwhile
@@ -410,4 +427,6 @@ class SimBroker:
 
 def _matches(filter_: str, topic: str) -> bool:
     filter_levels, levels = filter_.split("/"), topic.split("/")
-    return len(filter_levels) == len(levels) and all(filter_level in ("+", level) for filter_level, level in zip(filter_levels, levels, strict=True))
+    return len(filter_levels) == len(levels) and all(
+        filter_level in ("+", level) for filter_level, level in zip(filter_levels, levels, strict=True)
+    )

@@ -47,7 +47,16 @@ class SimNode:
     """An agent daemon and its workers on one machine."""
 
     def __init__(
-        self, world: World, name: str, profile: Profile, model: NodeModel, port: Port, *, seed: int, limits: AgentLimits, chunk_bytes: int
+        self,
+        world: World,
+        name: str,
+        profile: Profile,
+        model: NodeModel,
+        port: Port,
+        *,
+        seed: int,
+        limits: AgentLimits,
+        chunk_bytes: int,
     ) -> None:
         self.world = world
         self.name = name
@@ -95,7 +104,9 @@ class SimNode:
     def speed_gauges(self) -> dict[str, float]:
         """Speed that a worker on this node would measure, as gauges. A simulated message costs its link's time only."""
         return (
-            NodeSpeed(self.model.flops, self.model.op_overhead_s, message_s=0.0, save_s=self.model.save_s).with_cpu_share(1 / self.slowness).gauges()
+            NodeSpeed(self.model.flops, self.model.op_overhead_s, message_s=0.0, save_s=self.model.save_s)
+            .with_cpu_share(1 / self.slowness)
+            .gauges()
         )
 
     def declare_links(self, links: dict[str, Link]) -> None:
@@ -107,7 +118,9 @@ class SimNode:
     def _announce(self) -> None:
         assert self.core is not None
         rate = self.port.link.up_bytes_s
-        self.core.announce_profile(replace(self.core.profile, links=self.profile.links, bandwidth_bytes_s=rate), self.world.kernel.now)
+        self.core.announce_profile(
+            replace(self.core.profile, links=self.profile.links, bandwidth_bytes_s=rate), self.world.kernel.now
+        )
         self._perform_effects()
 
     def send_request(self, job: str, request: InferRequest, on_reply: Callable[[InferReply | None], None]) -> None:
@@ -131,7 +144,11 @@ class SimNode:
         self._vanished.clear()
         nonce = f"{self.name}-{self._boots}"
         now = self.world.kernel.now
-        self._boot_baseline, self._agent_joules, self._worker_joules = (now, self.port.tail_j(now)), EnergyBreakdown(), {}
+        self._boot_baseline, self._agent_joules, self._worker_joules = (
+            (now, self.port.tail_j(now)),
+            EnergyBreakdown(),
+            {},
+        )
         self.core = AgentCore(
             self.name,
             nonce,
@@ -188,7 +205,10 @@ class SimNode:
         self.frozen_until = max(self.frozen_until, self.world.kernel.now + seconds)
         if seconds > KEEPALIVE_S:
             for connection in [c for c in self.world.broker.connections if c.port is self.port]:
-                self.world.kernel.after(KEEPALIVE_S, lambda connection=connection: self.world.broker.drop(connection, "keepalive", with_will=True))  # type: ignore[misc]
+                self.world.kernel.after(
+                    KEEPALIVE_S,
+                    lambda connection=connection: self.world.broker.drop(connection, "keepalive", with_will=True),
+                )  # type: ignore[misc]
 
     def stop(self) -> None:
         """SIGTERM."""
@@ -247,7 +267,9 @@ class SimNode:
     def _sample(self) -> NodeSample:
         """Joules since the agent began, by use; those of workers as far as they have reported."""
         now, (booted_at, tail_j) = self.world.kernel.now, self._boot_baseline
-        agent_joules = EnergyBreakdown(idle=self.board.idle_w * (now - booted_at) + self._agent_joules.work, tail=self.port.tail_j(now) - tail_j)
+        agent_joules = EnergyBreakdown(
+            idle=self.board.idle_w * (now - booted_at) + self._agent_joules.work, tail=self.port.tail_j(now) - tail_j
+        )
         total_joules = sum(self._worker_joules.values(), agent_joules)
         gauges = {} if self.battery is None else {"battery_ratio": self.battery}
         return NodeSample(
@@ -263,7 +285,8 @@ class SimNode:
             if worker.connection is not None and (stats := worker.connection.stats) is not None:
                 active_transfers = worker.core.host.endpoint.transfers() if worker.core.host is not None else []
                 transfers = [
-                    TransferState(worker.job, each.node, each.sending, max(0, each.done_bytes), each.size_bytes) for each in active_transfers
+                    TransferState(worker.job, each.node, each.sending, max(0, each.done_bytes), each.size_bytes)
+                    for each in active_transfers
                 ]
                 self.core.on_worker_link_stats(worker.job, stats, transfers, self.world.kernel.now)
             self._perform_effects()
@@ -282,13 +305,20 @@ class SimNode:
         assert connection is not None
         for effect in core.take_effects():
             match effect:
-                case agent_effects.SendControl() | agent_effects.PublishPresence() | agent_effects.ProbeLink() | agent_effects.SendFileFrame():
+                case (
+                    agent_effects.SendControl()
+                    | agent_effects.PublishPresence()
+                    | agent_effects.ProbeLink()
+                    | agent_effects.SendFileFrame()
+                ):
                     for message in exchange.messages_for(effect):
                         connection.publish(*message)
                 case agent_effects.SaveIncarnation(job, incarnation, submitted_at):
                     self.disk.incarnations[job], self.disk.submitted_at[job] = incarnation, submitted_at
                 case agent_effects.StoreTable(job, assigned):
-                    core.on_stored(job, None if self.disk.write_table(job, assigned) else DISK_FULL_ERROR, self.world.kernel.now)
+                    core.on_stored(
+                        job, None if self.disk.write_table(job, assigned) else DISK_FULL_ERROR, self.world.kernel.now
+                    )
                 case agent_effects.StoreJobEnds(ends):
                     core.on_stored("", None if self.disk.write_ends(ends) else DISK_FULL_ERROR, self.world.kernel.now)
                 case agent_effects.StartWorker(job, incarnation):
@@ -306,12 +336,18 @@ class SimNode:
                         table.pop(job, None)
                     self.disk.incarnations = dict(core.incarnations)
                 case agent_effects.UnsealChunks(digest) if self.keys is not None:
-                    core.on_unsealed(digest, open_spool(self.disk.files, digest, ChunkOpener(self.keys)), self.world.kernel.now)
+                    core.on_unsealed(
+                        digest, open_spool(self.disk.files, digest, ChunkOpener(self.keys)), self.world.kernel.now
+                    )
                 case agent_effects.SendLog(query):
-                    for message in exchange.messages_for(agent_effects.SendControl(LogChunk(self.name, query.request_id, refusal="it is simulated"))):
+                    for message in exchange.messages_for(
+                        agent_effects.SendControl(LogChunk(self.name, query.request_id, refusal="it is simulated"))
+                    ):
                         connection.publish(*message)
                 case agent_effects.MeasureDataset(work_item):
-                    core.stats_queries.on_measured(StatsAnswer(self.name, work_item.request.ticket, refusal="it is simulated"))
+                    core.stats_queries.on_measured(
+                        StatsAnswer(self.name, work_item.request.ticket, refusal="it is simulated")
+                    )
                 case agent_effects.Log(text, warning):
                     self.world.trace("warning" if warning else "agent", self.name, text)
                 case agent_effects.Exit():

@@ -33,7 +33,11 @@ class Track(Struct, frozen=True):
 
     def velocity(self, now: float) -> complex:
         index = bisect_right(self.times, now)
-        return (self.points[index] - self.points[index - 1]) / (self.times[index] - self.times[index - 1]) if 0 < index < len(self.times) else 0j
+        return (
+            (self.points[index] - self.points[index - 1]) / (self.times[index] - self.times[index - 1])
+            if 0 < index < len(self.times)
+            else 0j
+        )
 
 
 def load_tracks(path: Path) -> dict[str, Track]:
@@ -53,7 +57,9 @@ def load_tracks(path: Path) -> dict[str, Track]:
                 raise ValueError(f"the values do not match the header; give one each for {', '.join(COLUMNS)}")
             time, x, y = (_parse_number(name, cells[name], separator) for name in ("time_s", "x_m", "y_m"))
             if points.setdefault(cells["node"], {}).setdefault(round(time, 6), complex(x, y)) != complex(x, y):
-                raise ValueError(f"{cells['node'][:40]!r} is already elsewhere at {time:g} s; remove one of the two rows")
+                raise ValueError(
+                    f"{cells['node'][:40]!r} is already elsewhere at {time:g} s; remove one of the two rows"
+                )
     except (ValueError, csv.Error) as error:
         raise ConfigError(f"{path}:{reader.line_num}: {error}") from None
     if not points:
@@ -76,7 +82,9 @@ def _read_text(path: Path) -> str:
             f"{path}: a trace may have at most {MAX_TRACE_BYTES // 10**6} MB; keep fewer positions, since the ways between them are filled in"
         )
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")  # the columns that are read are ASCII
+    return content.decode(
+        "utf-16" if is_utf16 else "utf-8-sig", errors="replace"
+    )  # the columns that are read are ASCII
 
 
 def _parse_number(column: str, cell: str, separator: str) -> float:

@@ -25,14 +25,21 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
     ConfigError for a tree, for a job that compresses, and for a Learner's state or a head that holds a training which no round has counted.
     """
     if job.compression is not None:
-        raise ConfigError("compression: the model of this job also follows from the nodes' residuals, which the history does not keep")
+        raise ConfigError(
+            "compression: the model of this job also follows from the nodes' residuals, which the history does not keep"
+        )
     method, plan = plan_of(job)
     if not isinstance(plan, StarSettings):
-        raise ConfigError("method: the history of a tree does not record what happened inside its clusters, so only a star can be replayed")
+        raise ConfigError(
+            "method: the history of a tree does not record what happened inside its clusters, so only a star can be replayed"
+        )
     assert job.rounds is not None
     trainer = method.build(job, plan, Peer("trainer", "trainer", 0, "", "", ""))
     assert isinstance(trainer, BufferTrainer)
-    ops, stateful = trainer.ops or FEDAVG_OPS, bool(job.learner or plan.layers)  # the shared model of ditto does not depend on the nodes' own
+    ops, stateful = (
+        trainer.ops or FEDAVG_OPS,
+        bool(job.learner or plan.layers),
+    )  # the shared model of ditto does not depend on the nodes' own
     needed_until = {base: version for version, order in enumerate(orders) for _, _, base in order}
     models = {0: backend.run("init", "", {}, ops.numbers)[0]["weights"]}
     states: dict[int, tuple[int, Any]] = {}  # slot -> (its last turn, its state after it)
@@ -47,20 +54,36 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
     for version, order in enumerate(orders):
         values[Handle("weights")], arrivals = models[version], list[SlotUpdate]()
         for slot, local_round, base in order:
-            params = {**ops.numbers, "slot": slot, "round": local_round, "steps": plan.nominal_steps, "prox_mu": plan.prox_mu}
+            params = {
+                **ops.numbers,
+                "slot": slot,
+                "round": local_round,
+                "steps": plan.nominal_steps,
+                "prox_mu": plan.prox_mu,
+            }
             last_local_round, state = states.get(slot, (0, None))
-            trained, metrics = backend.run(ops.train, "", {"weights": models[base], **({} if state is None else {"own": state})}, params)
+            trained, metrics = backend.run(
+                ops.train, "", {"weights": models[base], **({} if state is None else {"own": state})}, params
+            )
             if stateful and local_round != last_local_round + 1 and (state is not None or "own" in trained):
                 raise ConfigError(
                     f"turn {last_local_round + 1} of slot {slot} was refused, so the history does not record what it added to the node's state"
                 )
             states[slot] = local_round, trained.get("own")
             change = Handle(f"change{len(arrivals)}")
-            values[change] = backend.run("difference", "", {"trained": trained["weights"], "base": models[base]}, {})[0]["change"]
-            arrivals.append(SlotUpdate(slot, LocalRoundUpdate(local_round, ModelVersion(base, ""), change, int(metrics["examples"]))))
+            values[change] = backend.run("difference", "", {"trained": trained["weights"], "base": models[base]}, {})[
+                0
+            ]["change"]
+            arrivals.append(
+                SlotUpdate(
+                    slot, LocalRoundUpdate(local_round, ModelVersion(base, ""), change, int(metrics["examples"]))
+                )
+            )
         output_refs = run_op(advance_op(job.averaging, job.rounds.server_lr, version, Handle("weights"), arrivals))
         new_weights = (
-            strategy.apply_step_outputs(run_op(strategy_op(strategy, version, Handle("weights"), output_refs, arrivals)))
+            strategy.apply_step_outputs(
+                run_op(strategy_op(strategy, version, Handle("weights"), output_refs, arrivals))
+            )
             if strategy
             else output_refs["weights"]
         )

@@ -59,7 +59,9 @@ def nodes_of_groups(groups: Iterable[Group]) -> list[NodeSpec]:
     """The nodes of these groups, lowest tier first."""
     sites: dict[str, list[str]] = {}
     for group in groups:
-        names = [f"site-{number}" for number in range(1, group.sites + 1)] if isinstance(group.sites, int) else group.sites
+        names = (
+            [f"site-{number}" for number in range(1, group.sites + 1)] if isinstance(group.sites, int) else group.sites
+        )
         sites.setdefault(group.tier, []).extend(site for site in names for _ in range(group.per_site))
     return [node for tier in TIERS if tier in sites for node in _name_nodes(tier, sites[tier])]
 
@@ -97,7 +99,9 @@ def _from_layers(layers: list[Layer], leaf_tier: str, nodes: int) -> list[NodeSp
         if layer_index:
             cluster_count = -(-cluster_count // (layer.size or DEFAULT_CLUSTER_SIZE))
         if layer.on != "member":
-            layer_sites = [f"site-{k}" if not layer_index else f"{layer.on}-site-{k}" for k in range(1, cluster_count + 1)]
+            layer_sites = [
+                f"site-{k}" if not layer_index else f"{layer.on}-site-{k}" for k in range(1, cluster_count + 1)
+            ]
             sites.setdefault(layer.on, []).extend(layer_sites)
     return [node for tier in TIERS if tier in sites for node in _name_nodes(tier, sites[tier])]
 
@@ -117,8 +121,16 @@ def _from_parents(parents: dict[str, str], leaf_tier: str) -> list[NodeSpec]:
         if name == "cloud-1":
             continue
         node_height = height[name]
-        site = parents[name] if not node_height and parents[name] != "cloud-1" else f"{name}-site"[-32:].lstrip("-") if node_height > 1 else name
-        nodes.append(NodeSpec(name, upper_tiers[min(node_height, len(upper_tiers)) - 1] if node_height else leaf_tier, site))
+        site = (
+            parents[name]
+            if not node_height and parents[name] != "cloud-1"
+            else f"{name}-site"[-32:].lstrip("-")
+            if node_height > 1
+            else name
+        )
+        nodes.append(
+            NodeSpec(name, upper_tiers[min(node_height, len(upper_tiers)) - 1] if node_height else leaf_tier, site)
+        )
     if not nodes:
         raise ConfigError("topology.parents names no node beside cloud-1; there is nothing to simulate")
     return nodes

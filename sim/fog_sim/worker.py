@@ -13,7 +13,15 @@ import msgspec
 from fog_agent.shared.pipe_frames import StateReport, WorkerSetup
 from fog_agent.worker import hosting
 from fog_agent.worker.core import WorkerCore
-from fog_agent.worker.effects import AssignSlots, Connect, LogException, LogMessage, PrepareBackend, Subscribe, Unsubscribe
+from fog_agent.worker.effects import (
+    AssignSlots,
+    Connect,
+    LogException,
+    LogMessage,
+    PrepareBackend,
+    Subscribe,
+    Unsubscribe,
+)
 from fog_agent.worker.hosting import PreparedJob
 from fog_agent.worker.pending_requests import PendingRequests
 from fog_agent.worker.personalised_model import store_personalised_model
@@ -52,14 +60,21 @@ WORKER_START_S: Final = 0.5
 MAX_SLOTS_WITH_EVENT_LOG: Final = 64
 """Slots of the largest job whose hosts remember their last stimuli for debugging; these take much memory."""
 OUTSIDE_CELL_REASON: Final = "cell.air: this node has its own link, so its update cannot add up with those in the cell; select only nodes of the cell"
-AIR_PRIVACY_REASON: Final = public("cell.air: updates that add up in the air cannot be masked or accounted; remove the job's section `privacy`")
+AIR_PRIVACY_REASON: Final = public(
+    "cell.air: updates that add up in the air cannot be masked or accounted; remove the job's section `privacy`"
+)
 DISK_FULL_ERROR: Final = "[Errno 28] No space left on device"
 
 
 def all_slots(job: JobFile, desired: DesiredJob) -> tuple[dict[str, int], int]:
     """(task -> slot of the data tasks of all nodes, number of slots), of which one node's table may name only a few."""
     slots = desired.placement.slots
-    return {data_task_id(role.name, slot): slot for slot in range(slots) for role in method_of(job).roles if role.bound == "slot"}, slots
+    return {
+        data_task_id(role.name, slot): slot
+        for slot in range(slots)
+        for role in method_of(job).roles
+        if role.bound == "slot"
+    }, slots
 
 
 @lru_cache(maxsize=16)
@@ -152,7 +167,9 @@ class SimWorker:
             max_row_share=profile.max_row_share or None,
             backend="simulated",
         )
-        self.core = WorkerCore(setup, world.kernel.now, lambda: self.joules, None if (keys := node.keys) is None else lambda: keys)
+        self.core = WorkerCore(
+            setup, world.kernel.now, lambda: self.joules, None if (keys := node.keys) is None else lambda: keys
+        )
         self._assigned: DesiredJob | None = None
         self._is_running = False
         """The process has started and reads its assignments."""
@@ -277,7 +294,9 @@ class SimWorker:
                         self._prepare(desired)
                     case Connect(filters):
                         on_event = partial(self.node.when_awake, self, self._on_bus_event)
-                        self.connection = Connection(self.node.world.broker, self.node.port, on_event, energy_account=self.joules)
+                        self.connection = Connection(
+                            self.node.world.broker, self.node.port, on_event, energy_account=self.joules
+                        )
                         self.connection.subscribe(*filters)
                         self.connection.start()
         if self._ops:
@@ -297,35 +316,60 @@ class SimWorker:
             self.core.on_prepare_failed(now, (problem_of(error, reads_rows=False),))
             return
         failing_slot = getattr(shared.backend, "unfit_slot", None)
-        if shared.problems and (failing_slot is None or failing_slot in hosting.slots_of(desired, node.name)[0].values()):
+        if shared.problems and (
+            failing_slot is None or failing_slot in hosting.slots_of(desired, node.name)[0].values()
+        ):
             self.core.on_prepare_failed(now, tuple(shared.problems))
             return
         if node.world.station and node.world.station.air and shared.job.privacy.is_enabled:
             self.core.on_prepare_failed(now, (AIR_PRIVACY_REASON,))
             return
-        if node.world.station and node.world.station.air and node.port.terminal is None and hosting.slots_of(desired, node.name)[0]:
+        if (
+            node.world.station
+            and node.world.station.air
+            and node.port.terminal is None
+            and hosting.slots_of(desired, node.name)[0]
+        ):
             self.core.on_prepare_failed(now, (OUTSIDE_CELL_REASON,))
             return
         if shared.job.privacy.is_enabled and not shared.problems:
             from fog_learning.privacy.guard import PrivacyGuard
 
-            secrets = self.core.node_secrets(Random(f"{shared.job.seed}/{node.name}/{self.incarnation}").randbytes, has_aes=True)
+            secrets = self.core.node_secrets(
+                Random(f"{shared.job.seed}/{node.name}/{self.incarnation}").randbytes, has_aes=True
+            )
             self._guard = PrivacyGuard(
-                shared.job, shared.backend, desired.placement.slots, secrets, partial(node.disk.log, self.job), node.disk.ledgers
+                shared.job,
+                shared.backend,
+                desired.placement.slots,
+                secrets,
+                partial(node.disk.log, self.job),
+                node.disk.ledgers,
             )
             if problems := self._guard.preflight(hosting.slots_of(desired, node.name)[0].values()):
                 self.core.on_prepare_failed(now, tuple(problems))
                 return
         disk = node.disk.for_job(self.job)
         self.core.on_prepared(
-            now, PreparedJob(shared.job, shared.backend, disk=disk, checkpoint_index=disk.load(), speed_gauges=node.speed_gauges(), guard=self._guard)
+            now,
+            PreparedJob(
+                shared.job,
+                shared.backend,
+                disk=disk,
+                checkpoint_index=disk.load(),
+                speed_gauges=node.speed_gauges(),
+                guard=self._guard,
+            ),
         )
         if self.core.host is not None and desired.placement.slots > MAX_SLOTS_WITH_EVENT_LOG:
             self.core.host.event_log.disable()
 
     def _begin_ops(self) -> None:
         for concurrent in (False, True) if self._shared and self._shared.costs.method.serves else (False,):
-            if not self._busy[concurrent] and (compute := next((each for each in self._ops if each.concurrent == concurrent), None)) is not None:
+            if (
+                not self._busy[concurrent]
+                and (compute := next((each for each in self._ops if each.concurrent == concurrent), None)) is not None
+            ):
                 self._ops.remove(compute)
                 self._begin_op(compute)
 
@@ -349,7 +393,12 @@ class SimWorker:
                 )
             else:
                 outputs, metrics = hosting.run_op(
-                    host, shared.job, self._guard or air_ops or shared.backend, compute, node.disk.files, partial(node.disk.log, self.job)
+                    host,
+                    shared.job,
+                    self._guard or air_ops or shared.backend,
+                    compute,
+                    node.disk.files,
+                    partial(node.disk.log, self.job),
                 )
         except OpError as error:
             reason = problem_of(error)

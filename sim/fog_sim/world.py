@@ -44,7 +44,15 @@ from fog_sim.shape import NodeSpec, flat_fleet
 from fog_sim.virtual_time import Kernel
 from fog_sim.worker import SharedBackend, all_slots
 
-NODELESS_FAULTS: Final = {"kill_coordinator", "restart_broker", "cut_site", "clock_ahead", "clock_behind", "join", "pause"}
+NODELESS_FAULTS: Final = {
+    "kill_coordinator",
+    "restart_broker",
+    "cut_site",
+    "clock_ahead",
+    "clock_behind",
+    "join",
+    "pause",
+}
 """Kinds of faults without a node of the simulation."""
 EVENTS_PER_PROGRESS: Final = 64
 START_S: Final = 3.0
@@ -93,13 +101,25 @@ class Simulation:
         self.station = BaseStation.of(self._cell, self.kernel, self.nodes)
         self._limits = AgentLimits(heartbeat_s=heartbeat_s, probe_bytes=16 * 1024)
         self._chunk_bytes = chunk_bytes
-        cloud = Profile(tier="cloud", site="cloud", cores=8, memory_bytes=16 << 30, memory_free_bytes=16 << 30, torch=True, onnx=True)
+        cloud = Profile(
+            tier="cloud",
+            site="cloud",
+            cores=8,
+            memory_bytes=16 << 30,
+            memory_free_bytes=16 << 30,
+            torch=True,
+            onnx=True,
+        )
         self._add_node("cloud-1", cloud, fleet.cloud, Port(fleet.cloud_link or WIRED))
         node_specs = (
-            [NodeSpec(node_spec.name, *tiers(index)) for index, node_spec in enumerate(flat_fleet(nodes))] if isinstance(nodes, int) else nodes
+            [NodeSpec(node_spec.name, *tiers(index)) for index, node_spec in enumerate(flat_fleet(nodes))]
+            if isinstance(nodes, int)
+            else nodes
         )
         if fleet.mobility is not None:
-            self.broker.mobility = Mobility(fleet.mobility, [node_spec.name for node_spec in node_specs if node_spec.tier in ("thing", "edge")])
+            self.broker.mobility = Mobility(
+                fleet.mobility, [node_spec.name for node_spec in node_specs if node_spec.tier in ("thing", "edge")]
+            )
             self.kernel.at(0.0, partial(self._report_links, self.broker.mobility))
         with scaled_gc_threshold(len(node_specs)):
             for node_spec in node_specs:
@@ -117,7 +137,11 @@ class Simulation:
         local = _scale_link(d2d, rate_factor) if d2d is not None and node_spec.site != CLOUD_SITE else None
         mobility = self.broker.mobility
         track = mobility.tracks.get(node_spec.name) if mobility is not None else None
-        port = Port(_scale_link(link, rate_factor) if link is not None else self._cell.terminal(node_spec.name, track), local, node_spec.site)
+        port = Port(
+            _scale_link(link, rate_factor) if link is not None else self._cell.terminal(node_spec.name, track),
+            local,
+            node_spec.site,
+        )
         if mobility is not None and local is not None:
             mobility.add(node_spec.name, port.terminal, local)
         profile = Profile(
@@ -139,7 +163,14 @@ class Simulation:
         if (keys := self._keys(name, "node")) is not None:
             profile = msgspec.structs.replace(profile, certificate=keys.certificate, aes=profile.tier != "thing")
         self.nodes[name] = SimNode(
-            self, name, replace(profile, privacy="simulated"), model, port, seed=self.seed, limits=self._limits, chunk_bytes=self._chunk_bytes
+            self,
+            name,
+            replace(profile, privacy="simulated"),
+            model,
+            port,
+            seed=self.seed,
+            limits=self._limits,
+            chunk_bytes=self._chunk_bytes,
         )
         self.nodes[name].keys = keys
 
@@ -158,7 +189,10 @@ class Simulation:
     # -- for nodes -------------------------------------------------------------------------
 
     def prepare_backend(self, desired: DesiredJob) -> SharedBackend:
-        if self._specs.get(desired.job) != (desired.spec, desired.submitted_at):  # placement may have chosen another cut
+        if self._specs.get(desired.job) != (
+            desired.spec,
+            desired.submitted_at,
+        ):  # placement may have chosen another cut
             job = job_from(desired.spec, f"job {desired.job}")
             self._shared_backends[desired.job] = SharedBackend(job, *self._backend(job, *all_slots(job, desired)))
             self._specs[desired.job] = (desired.spec, desired.submitted_at)
@@ -169,7 +203,9 @@ class Simulation:
         return self._shared_backends[job]
 
     def on_checkpoint_written(self, node: str, record: CheckpointRecord, replica: bool) -> None:
-        self.trace("copy" if replica else "save", node, f"{record.task} {record.label} {zlib.crc32(record.machine):08x}")
+        self.trace(
+            "copy" if replica else "save", node, f"{record.task} {record.label} {zlib.crc32(record.machine):08x}"
+        )
         self.on_checkpoint(node, record, replica)
 
     def _trace_message(self, topic: str, payload: bytes) -> None:
@@ -178,7 +214,9 @@ class Simulation:
     def trace(self, kind: str, node: str, text: str) -> None:
         self.digest.update(f"{self.kernel.now:.6f} {kind} {node} {text}\n".encode(errors="backslashreplace"))
         if self._trace is not None:
-            self._trace.write(json.dumps({"t": round(self.kernel.now, 6), "what": kind, "node": node, "text": text}) + "\n")
+            self._trace.write(
+                json.dumps({"t": round(self.kernel.now, 6), "what": kind, "node": node, "text": text}) + "\n"
+            )
 
     # -- for people ------------------------------------------------------------------------
 
@@ -189,7 +227,9 @@ class Simulation:
             self.kernel.run(START_S)
             while (online := sum(node.online for node in self.coordinator.core.node_table)) < len(self.nodes):
                 if self.kernel.now >= limit_s:
-                    raise TimedOut(f"only {online} of {len(self.nodes)} nodes are online after {limit_s:g} simulated seconds; give them faster links")
+                    raise TimedOut(
+                        f"only {online} of {len(self.nodes)} nodes are online after {limit_s:g} simulated seconds; give them faster links"
+                    )
                 self.kernel.run(self.kernel.now + 1.0)
 
     def submit(self, spec: dict[str, Any], after_s: float = START_S) -> str:
@@ -200,7 +240,9 @@ class Simulation:
             )
         with scaled_gc_threshold(len(self.nodes)):
             self.kernel.run(self.kernel.now + after_s)
-            reply = self.coordinator.request("job.submit", spec=spec if self.station is None else with_link_grants(spec, self._cell.model))
+            reply = self.coordinator.request(
+                "job.submit", spec=spec if self.station is None else with_link_grants(spec, self._cell.model)
+            )
         if reply.exit_code:
             raise ConfigError(reply.error)
         return str(reply.body["job"])
@@ -210,7 +252,9 @@ class Simulation:
         node_names = {*self.nodes, *(fault.node for fault in schedule.faults if fault.kind == "join")}
         for fault in schedule.faults:
             if fault.kind not in NODELESS_FAULTS and fault.node not in node_names:
-                raise ConfigError(f"fault {fault.kind} at {fault.at:g} s: no node {fault.node!r}; there are {', '.join(sorted(node_names))}")
+                raise ConfigError(
+                    f"fault {fault.kind} at {fault.at:g} s: no node {fault.node!r}; there are {', '.join(sorted(node_names))}"
+                )
             self.kernel.after(fault.at, lambda fault=fault: self._apply_fault(fault))  # type: ignore[misc]
 
     def _apply_fault(self, fault: Fault) -> None:
@@ -225,7 +269,9 @@ class Simulation:
                 self.broker.restart(fault.seconds)
             case "cut_site":
                 if fault.node not in {each.port.site for each in self.nodes.values() if each.port.site}:
-                    raise ConfigError(f"fault cut_site at {fault.at:g} s: no site {fault.node!r} with a broker of its own; links need `d2d`")
+                    raise ConfigError(
+                        f"fault cut_site at {fault.at:g} s: no site {fault.node!r} with a broker of its own; links need `d2d`"
+                    )
                 self.broker.sever(fault.node, fault.seconds)
             case "clock_ahead" | "clock_behind":
                 pass  # the simulation has no wall clock
@@ -234,7 +280,9 @@ class Simulation:
             case "join":
                 self._join(fault.node)
             case _ if node is None:
-                raise ConfigError(f"fault {fault.kind} at {fault.at:g} s: no node {fault.node!r}; there are {', '.join(self.nodes)}")
+                raise ConfigError(
+                    f"fault {fault.kind} at {fault.at:g} s: no node {fault.node!r}; there are {', '.join(self.nodes)}"
+                )
             case "kill_worker":
                 node.kill_worker()
             case "kill_agent" | "power_loss":
@@ -304,13 +352,21 @@ class Simulation:
         return radio_report(self.station.log, [rounds[number].record for number in sorted(rounds)], self.station.air)
 
     def run(
-        self, job: str, limit_s: float, look: Callable[[], None] = lambda: None, on_progress: Callable[[int, int], None] | None = None
+        self,
+        job: str,
+        limit_s: float,
+        look: Callable[[], None] = lambda: None,
+        on_progress: Callable[[int, int], None] | None = None,
     ) -> dict[str, Any]:
         """Run until the job has ended, or limit_s virtual seconds have passed; returns its STATUS. look: called every virtual second.
         on_progress: gets (closed rounds, all rounds) every few events, because a virtual second may take minutes; the run is the same with it."""
 
         def report() -> bool:
-            if on_progress is not None and self.kernel.events % EVENTS_PER_PROGRESS == 0 and (rounds := self._round_progress(job)) is not None:
+            if (
+                on_progress is not None
+                and self.kernel.events % EVENTS_PER_PROGRESS == 0
+                and (rounds := self._round_progress(job)) is not None
+            ):
                 on_progress(*rounds)
             return False
 
@@ -332,7 +388,11 @@ class Simulation:
             return None
         root = entry.job.assignment_of(entry.job.root)
         worker = self.nodes[root.node].workers.get(job) if root is not None and root.node in self.nodes else None
-        current_round = worker.core.host.rounds().get(entry.job.root, 0) if worker is not None and worker.core.host is not None else 0
+        current_round = (
+            worker.core.host.rounds().get(entry.job.root, 0)
+            if worker is not None and worker.core.host is not None
+            else 0
+        )
         return max(entry.history.newest_round, current_round - 1), entry.job.rounds
 
     def _has_ended(self, job: str) -> bool:

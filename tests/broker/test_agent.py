@@ -28,15 +28,24 @@ def test_it_announces_itself_with_what_it_is(tmp_path, address, coordinator):
         announced = coordinator.receive(Announce)
         profile = announced.profile
         assert (announced.node, profile.tier, profile.site, profile.labels) == ("pi-1", "fog", "home", {"room": "12"})
-        assert profile.datasets == ("machines",) and profile.cores >= 1 and profile.memory_bytes > 1e8 and profile.energy_source == "modelled"
+        assert (
+            profile.datasets == ("machines",)
+            and profile.cores >= 1
+            and profile.memory_bytes > 1e8
+            and profile.energy_source == "modelled"
+        )
         assert coordinator.receive(Presence) == Presence("pi-1", announced.nonce, True, "home")
         beat = coordinator.receive(Heartbeat, lambda beat: "rtt_seconds" in beat.gauges and beat.energy_j)
-        assert beat.nonce == announced.nonce and 0 < beat.gauges["rtt_seconds"] < 5 and set(beat.energy_j) == {"modelled"}
+        assert (
+            beat.nonce == announced.nonce and 0 < beat.gauges["rtt_seconds"] < 5 and set(beat.energy_j) == {"modelled"}
+        )
 
 
 def test_it_opens_its_data_sets_and_says_what_they_hold(tmp_path, address, coordinator):
     (tmp_path / "pets.csv").write_text("a,b,label\n" + "1,2,cat\n2,3,dog\n" * 10)
-    with AgentProcess(tmp_path / "a", address, datasets={"pets": str(tmp_path / "pets.csv"), "lost": str(tmp_path / "none")}):
+    with AgentProcess(
+        tmp_path / "a", address, datasets={"pets": str(tmp_path / "pets.csv"), "lost": str(tmp_path / "none")}
+    ):
         lost, pets = coordinator.receive(Announce, lambda announce: announce.profile.contents).profile.contents
     assert pets.text == "pets: 16 training and 4 test samples, shape [2], columns a, b, 2 classes (cat: 10, dog: 10)"
     assert "not found in" in lost.problem
@@ -68,7 +77,9 @@ def test_a_killed_worker_is_reported_and_replaced_with_a_higher_incarnation(coor
     coordinator.send_desired("pi-1", desired_job("digits", floor=4))
     first = coordinator.wait_for_worker("digits", lambda state: state.phase == "ready")
     os.kill(int(first.gauges["pid"]), signal.SIGKILL)
-    assert "killed by SIGKILL" in coordinator.wait_for_worker("digits", lambda state: state.phase == "exited").problems[0]
+    assert (
+        "killed by SIGKILL" in coordinator.wait_for_worker("digits", lambda state: state.phase == "exited").problems[0]
+    )
     second = coordinator.wait_for_worker("digits", lambda state: state.phase == "ready")
     assert (first.incarnation, second.incarnation) == (5, 6)
 
@@ -96,7 +107,10 @@ def test_a_worker_that_cannot_be_told_its_job_is_a_reason_not_a_wait(tmp_path, a
     with AgentProcess(tmp_path / "a", address, datasets={"machines": "/srv/\udcff"}):
         coordinator.receive(Announce)
         coordinator.send_desired("pi-1", desired_job("digits"))
-        assert "its job could not be sent to it: " in coordinator.wait_for_worker("digits", lambda state: state.phase == "exited").problems[0]
+        assert (
+            "its job could not be sent to it: "
+            in coordinator.wait_for_worker("digits", lambda state: state.phase == "exited").problems[0]
+        )
 
 
 def test_a_worker_that_speaks_nonsense_is_replaced(coordinator, agent):
@@ -118,7 +132,9 @@ def test_systemd_is_told_how_it_is(tmp_path, address, coordinator):
             while state not in heard:
                 heard.extend(systemd.recv(4096).decode().splitlines())
 
-        agent = AgentProcess(tmp_path / "a", address).start(NOTIFY_SOCKET=str(tmp_path / "notify"), WATCHDOG_USEC="300000")
+        agent = AgentProcess(tmp_path / "a", address).start(
+            NOTIFY_SOCKET=str(tmp_path / "notify"), WATCHDOG_USEC="300000"
+        )
         with agent:
             wait_for("READY=1")
             wait_for("STATUS=connected, 0 worker(s), 0 job(s)")
@@ -132,7 +148,10 @@ def test_a_program_that_is_not_there_is_a_reason_not_an_end(tmp_path, address, c
     with AgentProcess(tmp_path / "a", address, spawner=str(tmp_path / "nobody.sock"), worker_command=None):
         coordinator.receive(Announce)
         coordinator.send_desired("pi-1", desired_job("digits"))
-        assert "cannot start: spawner at" in coordinator.wait_for_worker("digits", lambda state: state.phase == "exited").problems[0]
+        assert (
+            "cannot start: spawner at"
+            in coordinator.wait_for_worker("digits", lambda state: state.phase == "exited").problems[0]
+        )
 
 
 @pytest.mark.parametrize("do", ["ready", "deaf"])
@@ -208,7 +227,10 @@ def test_it_comes_back_after_the_broker_did(tmp_path, broker, address, agent):
         pid = coordinator.wait_for_worker("digits", lambda state: state.phase == "ready").gauges["pid"]
     os.kill(agent.pid, signal.SIGSTOP)  # or it may announce itself before the new coordinator listens
     broker.kill()
-    with Broker.start("mosquitto", port=broker.port, log=tmp_path / "second.log"), FakeCoordinator(address) as coordinator:
+    with (
+        Broker.start("mosquitto", port=broker.port, log=tmp_path / "second.log"),
+        FakeCoordinator(address) as coordinator,
+    ):
         os.kill(agent.pid, signal.SIGCONT)
         assert coordinator.receive(Announce, timeout_s=30).nonce == nonce
         assert coordinator.wait_for_worker("digits", lambda state: state.phase == "ready").gauges["pid"] == pid
@@ -251,7 +273,11 @@ def test_two_daemons_never_share_a_folder(coordinator, agent):
     coordinator.receive(Announce)
     command = [sys.executable, "-m", "fog_agent.app", "run", "--config", str(agent.config)]
     second = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
-    assert second.returncode == 4 and f"in use by the agent with pid {agent.pid}" in second.stderr and "Traceback" not in second.stderr
+    assert (
+        second.returncode == 4
+        and f"in use by the agent with pid {agent.pid}" in second.stderr
+        and "Traceback" not in second.stderr
+    )
 
 
 def test_an_idle_daemon_is_light_and_imports_neither_numpy_nor_torch(tmp_path, address, coordinator):
@@ -267,7 +293,17 @@ def test_an_idle_daemon_is_light_and_imports_neither_numpy_nor_torch(tmp_path, a
         agent.terminate()
         assert agent.wait() == 0
     roots = {name.partition(".")[0] for name in json.loads(listed.read_text())}
-    assert "paho" in roots and not roots & {"numpy", "torch", "typer", "rich", "click", "sklearn", "psutil", "prometheus_client", "fog_learning"}
+    assert "paho" in roots and not roots & {
+        "numpy",
+        "torch",
+        "typer",
+        "rich",
+        "click",
+        "sklearn",
+        "psutil",
+        "prometheus_client",
+        "fog_learning",
+    }
 
 
 def test_an_idle_heartbeat_is_at_most_a_kilobyte(coordinator, agent):

@@ -14,7 +14,13 @@ from support.agents import AgentProcess
 
 
 def command(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([sys.executable, "-m", "fog_agent.app", *map(str, arguments)], capture_output=True, text=True, timeout=30, check=False)
+    return subprocess.run(
+        [sys.executable, "-m", "fog_agent.app", *map(str, arguments)],
+        capture_output=True,
+        text=True,
+        timeout=30,
+        check=False,
+    )
 
 
 def test_a_wrong_configuration_is_one_line_and_exit_2(tmp_path):
@@ -35,11 +41,16 @@ def test_a_wrong_command_line_is_one_line_and_exit_2(arguments):
 
 def test_check_says_what_is_right_and_what_is_not(tmp_path, address, broker):
     front = tmp_path / "front.safetensors"
-    agent = AgentProcess(tmp_path / "a", address, datasets={"machines": str(tmp_path / "none")}, weights={"front": str(front)})
+    agent = AgentProcess(
+        tmp_path / "a", address, datasets={"machines": str(tmp_path / "none")}, weights={"front": str(front)}
+    )
     result = command("check", "--config", agent.config, "--json")
     answer = json.loads(result.stdout)
     assert result.returncode == 2 and answer["status"] == "error"
-    assert "machines" in answer["error"]["message"] and f"weights: not found: front ({front})" in answer["error"]["message"]
+    assert (
+        "machines" in answer["error"]["message"]
+        and f"weights: not found: front ({front})" in answer["error"]["message"]
+    )
     front.touch()
     machines = tmp_path / "machines.csv"
     machines.write_text("a,label\n1,0\n2,1,7\n3,1\n")
@@ -51,9 +62,14 @@ def test_check_says_what_is_right_and_what_is_not(tmp_path, address, broker):
     assert result.returncode == 0, result.stdout + result.stderr
     found = json.loads(result.stdout)["data"]
     assert found["broker"].startswith("answers") and found["weights"] == ["front"]
-    assert [(each["name"], each["rows"], each["counts"]) for each in found["datasets"]] == [("machines", 16, {"0": 10, "1": 10})]
+    assert [(each["name"], each["rows"], each["counts"]) for each in found["datasets"]] == [
+        ("machines", 16, {"0": 10, "1": 10})
+    ]
     AgentProcess(tmp_path / "a", address, policy={"methods": ["fedavgg"]})
-    assert "policy.methods: 'fedavgg' is not a learning method of this node, which has" in command("check", "--config", agent.config).stderr
+    assert (
+        "policy.methods: 'fedavgg' is not a learning method of this node, which has"
+        in command("check", "--config", agent.config).stderr
+    )
     AgentProcess(tmp_path / "a", address)
     broker.stop()
     result = command("check", "--config", agent.config)
@@ -72,5 +88,7 @@ def test_install_writes_a_unit_that_systemd_accepts(tmp_path, address):
     assert (root / "etc/foglearn/agent.yaml").read_text() == agent.config.read_text()
     program = next(line for line in unit.read_text().splitlines() if line.startswith("ExecStart="))
     assert Path(program.removeprefix("ExecStart=").split()[0]).exists()
-    verified = subprocess.run(["systemd-analyze", "verify", "--man=no", unit], capture_output=True, text=True, check=False)
+    verified = subprocess.run(
+        ["systemd-analyze", "verify", "--man=no", unit], capture_output=True, text=True, check=False
+    )
     assert verified.returncode == 0, verified.stderr

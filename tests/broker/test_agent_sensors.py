@@ -65,10 +65,14 @@ def relink(path: Path, target: Path) -> None:
 
 def test_an_orin_works_and_leaves_whatever_its_sensors_do(tmp_path, address, coordinator):
     zones = {
-        f"sys/class/thermal/thermal_zone{zone}/{name}": value for zone in range(5) for name, value in (("type", "cpu-thermal"), ("temp", "50000"))
+        f"sys/class/thermal/thermal_zone{zone}/{name}": value
+        for zone in range(5)
+        for name, value in (("type", "cpu-thermal"), ("temp", "50000"))
     }
     files = {"sys/firmware/devicetree/base/compatible": "nvidia,tegra234", "powered-off": "1", "never-answers": "1"}
-    root = battery_tree(jetson_tree(write_tree(tmp_path / "orin", **zones, **files, huge="9" * 400)), "Discharging", capacity="80")
+    root = battery_tree(
+        jetson_tree(write_tree(tmp_path / "orin", **zones, **files, huge="9" * 400)), "Discharging", capacity="80"
+    )
     os.mkfifo(root / "fifo")
     for zone, target in enumerate(("powered-off", "fifo", "huge")):
         relink(root / f"sys/class/thermal/thermal_zone{zone}/temp", root / target)
@@ -76,7 +80,9 @@ def test_an_orin_works_and_leaves_whatever_its_sensors_do(tmp_path, address, coo
     program, drivers = on_board(root), compiled(DRIVERS, tmp_path / "drivers.so")
 
     with AgentProcess(tmp_path / "a", address, energy={"reader": "auto"}).start(program, LD_PRELOAD=drivers) as agent:
-        beat = coordinator.receive(Heartbeat, lambda beat: "measured" in beat.energy_j and "temperature_celsius" in beat.gauges)
+        beat = coordinator.receive(
+            Heartbeat, lambda beat: "measured" in beat.energy_j and "temperature_celsius" in beat.gauges
+        )
         assert beat.gauges["temperature_celsius"] == 50.0 and "battery_ratio" not in beat.gauges
 
         relink(root / CURRENT, root / "never-answers")
@@ -89,9 +95,13 @@ def test_an_orin_works_and_leaves_whatever_its_sensors_do(tmp_path, address, coo
         assert coordinator.receive(Heartbeat).energy_j["modelled"] > 0
 
         command = [*program, "check", "--json", "--config", str(agent.config)]
-        checked = subprocess.run(command, capture_output=True, check=True, timeout=120, env=os.environ | {"LD_PRELOAD": drivers})
+        checked = subprocess.run(
+            command, capture_output=True, check=True, timeout=120, env=os.environ | {"LD_PRELOAD": drivers}
+        )
         found = json.loads(checked.stdout)["data"]
-        assert found["energy"] == fall and set(found["sensors"].split("; ")) == set(profile.warnings) - {f"energy is {fall}"}
+        assert found["energy"] == fall and set(found["sensors"].split("; ")) == set(profile.warnings) - {
+            f"energy is {fall}"
+        }
 
         coordinator.send_desired("pi-1")
         assert wait_for_exit(pid)
@@ -101,17 +111,31 @@ def test_an_orin_works_and_leaves_whatever_its_sensors_do(tmp_path, address, coo
 
 
 def test_a_pi_5_that_may_not_open_its_pmic_says_so(tmp_path, address, coordinator):
-    files = {"sys/firmware/devicetree/base/compatible": "raspberrypi,5-model-b\0brcm,bcm2712", "sys/class/none": "", "sys/bus/none": ""}
-    root = write_tree(tmp_path / "pi", **files, vcgencmd='#!/bin/sh\necho "Can\'t open device file: /dev/vcio_gencmd"; exit 255')
+    files = {
+        "sys/firmware/devicetree/base/compatible": "raspberrypi,5-model-b\0brcm,bcm2712",
+        "sys/class/none": "",
+        "sys/bus/none": "",
+    }
+    root = write_tree(
+        tmp_path / "pi", **files, vcgencmd='#!/bin/sh\necho "Can\'t open device file: /dev/vcio_gencmd"; exit 255'
+    )
     (root / "vcgencmd").chmod(0o755)
-    with AgentProcess(tmp_path / "a", address, energy={"reader": "auto"}).start(on_board(root), PATH=f"{root}:{os.environ['PATH']}"):
-        profile = coordinator.receive(Announce, lambda announce: any("vcio_gencmd" in text for text in announce.profile.warnings)).profile
-    assert profile.energy_source == "modelled" and profile.warnings[0].startswith("energy is modelled, because the sensor pmic cannot be read")
+    with AgentProcess(tmp_path / "a", address, energy={"reader": "auto"}).start(
+        on_board(root), PATH=f"{root}:{os.environ['PATH']}"
+    ):
+        profile = coordinator.receive(
+            Announce, lambda announce: any("vcio_gencmd" in text for text in announce.profile.warnings)
+        ).profile
+    assert profile.energy_source == "modelled" and profile.warnings[0].startswith(
+        "energy is modelled, because the sensor pmic cannot be read"
+    )
 
 
 def nvml(folder: Path, energy: str) -> Nvml | None:
     """energy: C, at the start of the function that reads the counter. The library knows no power."""
-    source = NVML_SOURCE.replace('open("/dev/nvidiactl", O_RDWR) < 0', "0").replace("*millijoules = 7;", f"{energy} *millijoules = 7;")
+    source = NVML_SOURCE.replace('open("/dev/nvidiactl", O_RDWR) < 0', "0").replace(
+        "*millijoules = 7;", f"{energy} *millijoules = 7;"
+    )
     source = f"#include <signal.h>\n#include <unistd.h>\n{source}int nvmlDeviceGetPowerUsage(void *card, unsigned *milliwatts) {{ return 3; }}"
     return Nvml.detect(EnergyConfig(reader="nvml"), Path("/"), compiled(source, folder / "nvml.so"))
 
@@ -120,7 +144,9 @@ def test_a_card_without_figures_is_not_found(tmp_path):
     assert nvml(tmp_path, "return 3;") is None  # NVML_ERROR_NOT_SUPPORTED, as on an Orin
 
 
-@pytest.mark.parametrize(("fault", "why"), [("raise(SIGSEGV);", "crashes"), ("{ if (alarm(0)) alarm(1); for (;;) pause(); }", "hangs")])
+@pytest.mark.parametrize(
+    ("fault", "why"), [("raise(SIGSEGV);", "crashes"), ("{ if (alarm(0)) alarm(1); for (;;) pause(); }", "hangs")]
+)
 def test_nvidias_library_ends_only_its_own_process(tmp_path, fault, why):
     """The hanging library brings the child's alarm forward."""
     broken = tmp_path / "broken"

@@ -50,7 +50,9 @@ MEMBERS = [
 
 
 def start(folder: Path, port: int) -> Broker:
-    return start_process([str(find_mosquitto()), "-c", str(folder / "mosquitto.conf")], port, folder / "log", "mosquitto", tls=True)
+    return start_process(
+        [str(find_mosquitto()), "-c", str(folder / "mosquitto.conf")], port, folder / "log", "mosquitto", tls=True
+    )
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +77,10 @@ class Someone:
 
     def __init__(self, folder: Path, file: str, again_s: float = 30.0, **changes: Any) -> None:
         section = yaml.safe_load((folder / file).read_text())["broker"]
-        config = BrokerConfig(**{key: str(folder / value) if key.startswith("tls_") else value for key, value in section.items()} | changes)
+        config = BrokerConfig(
+            **{key: str(folder / value) if key.startswith("tls_") else value for key, value in section.items()}
+            | changes
+        )
         self.events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
         self.bus = MqttBus(config, "test", self.events.put, backoff=Backoff(initial_s=again_s))
 
@@ -114,18 +119,26 @@ def test_a_wrong_password_and_no_password_do_not(lan: Path) -> None:
         assert isinstance(event, Disconnected)
         assert event.refused is True
     broker = yaml.safe_load((lan / "device-cam-1.yaml").read_text())["broker"]
-    nobody = Settings(broker=BrokerConfig(hosts=broker.get("hosts", ()), port=broker["port"], tls_ca=str(lan / "ca.crt")))
+    nobody = Settings(
+        broker=BrokerConfig(hosts=broker.get("hosts", ()), port=broker["port"], tls_ca=str(lan / "ca.crt"))
+    )
     with pytest.raises(Refused, match="refuses user"), Client(nobody, timeout_s=5.0):
         pass
 
 
 def test_a_node_hears_its_inbox_and_casts_and_nothing_else(lan: Path) -> None:
-    with Someone(lan, "agent-pi-1.yaml") as pi_1, Someone(lan, "agent-pi-2.yaml") as pi_2, Someone(lan, "agent-cloud-1.yaml") as cloud:
+    with (
+        Someone(lan, "agent-pi-1.yaml") as pi_1,
+        Someone(lan, "agent-pi-2.yaml") as pi_2,
+        Someone(lan, "agent-cloud-1.yaml") as cloud,
+    ):
         assert isinstance(pi_1.connect("fog/v1/main/#"), Connected)
         assert isinstance(pi_2.connect(*topics.inbox_filters("main", "home", "pi-2", "ctl")), Connected)
         assert isinstance(cloud.connect(), Connected)
         to_pi_2 = topics.inbox("main", "home", "pi-2", "cloud-1", "cloud", "ctl")
-        cast = topics.BROADCAST.format(fleet="main", scope="all", group="digits-1~trainer", sender="cloud-1", kind="bulk~digits-1")
+        cast = topics.BROADCAST.format(
+            fleet="main", scope="all", group="digits-1~trainer", sender="cloud-1", kind="bulk~digits-1"
+        )
         own = topics.inbox("main", "home", "pi-1", "cloud-1", "cloud", "ctl")
         for topic in (to_pi_2, cast, own):
             cloud.publish(topic)
@@ -137,7 +150,11 @@ def test_a_file_reaches_only_the_node_that_it_is_sent_to(lan: Path) -> None:
     with Someone(lan, "agent-pi-1.yaml") as node, Someone(lan, "coordinator.yaml") as coordinator:
         assert isinstance(node.connect("fog/v1/main/#"), Connected)
         assert isinstance(coordinator.connect(topics.CROSS_SITE.filter(fleet="main", node="coordinator")), Connected)
-        peers = [("home", "pi-2", topics.FILES), ("cloud", "operator", topics.files_kind("s1")), ("home", "pi-1", topics.FILES)]
+        peers = [
+            ("home", "pi-2", topics.FILES),
+            ("cloud", "operator", topics.files_kind("s1")),
+            ("home", "pi-1", topics.FILES),
+        ]
         for site, user, kind in peers:
             node.publish(query := topics.to_coordinator("main", user, kind))
             coordinator.publish(piece := topics.from_coordinator("main", site, user, kind))
@@ -147,14 +164,19 @@ def test_a_file_reaches_only_the_node_that_it_is_sent_to(lan: Path) -> None:
 
 def test_nobody_writes_in_anothers_name(lan: Path) -> None:
     with Someone(lan, "agent-pi-1.yaml") as victim, Someone(lan, "agent-pi-2.yaml") as liar:
-        assert isinstance(victim.connect(*topics.inbox_filters("main", "home", "pi-1", "ctl"), topics.BROADCAST.filter(fleet="main")), Connected)
+        assert isinstance(
+            victim.connect(*topics.inbox_filters("main", "home", "pi-1", "ctl"), topics.BROADCAST.filter(fleet="main")),
+            Connected,
+        )
         assert isinstance(liar.connect(), Connected)
         honest = topics.inbox("main", "home", "pi-1", "pi-2", "home", "ctl")
         for forged in (
             topics.from_coordinator("main", "home", "pi-1"),
             topics.inbox("main", "home", "pi-1", "cloud-1", "cloud", "ctl"),
             topics.inbox("main", "home", "pi-1", "pi-1", "home", "ctl"),
-            topics.BROADCAST.format(fleet="main", scope="all", group="digits-1~trainer", sender="cloud-1", kind="bulk~digits-1"),
+            topics.BROADCAST.format(
+                fleet="main", scope="all", group="digits-1~trainer", sender="cloud-1", kind="bulk~digits-1"
+            ),
             honest.replace("/main/", "/other/"),
             honest,
         ):
@@ -163,7 +185,11 @@ def test_nobody_writes_in_anothers_name(lan: Path) -> None:
 
 
 def test_the_coordinator_hears_presence_and_operators_and_no_node_asks(lan: Path) -> None:
-    with Someone(lan, "coordinator.yaml") as coordinator, Someone(lan, "agent-pi-1.yaml") as node, Someone(lan, "fogctl-operator.yaml") as operator:
+    with (
+        Someone(lan, "coordinator.yaml") as coordinator,
+        Someone(lan, "agent-pi-1.yaml") as node,
+        Someone(lan, "fogctl-operator.yaml") as operator,
+    ):
         watched = [
             topics.PRESENCE.filter(fleet="main"),
             topics.REQUEST.filter(fleet="main"),
@@ -187,16 +213,31 @@ def test_the_coordinator_hears_presence_and_operators_and_no_node_asks(lan: Path
 
 
 def test_a_device_asks_as_itself_and_hears_only_its_replies(lan: Path) -> None:
-    with Someone(lan, "device-cam-1.yaml") as device, Someone(lan, "agent-pi-1.yaml") as node, Someone(lan, "coordinator.yaml") as coordinator:
+    with (
+        Someone(lan, "device-cam-1.yaml") as device,
+        Someone(lan, "agent-pi-1.yaml") as node,
+        Someone(lan, "coordinator.yaml") as coordinator,
+    ):
         for someone in (device, node, coordinator):
             assert isinstance(someone.connect("fog/v1/main/#"), Connected)
-        cast = topics.BROADCAST.format(fleet="main", scope="all", group="digits~trainer", sender="pi-1", kind="bulk~digits")
+        cast = topics.BROADCAST.format(
+            fleet="main", scope="all", group="digits~trainer", sender="pi-1", kind="bulk~digits"
+        )
         asked, answered = "fog/v1/main/d2d/home/pi-1/cam-1/infer~m", "fog/v1/main/d2d/home/cam-1/pi-1/answer~m"
-        barred = [topics.to_coordinator("main", "cam-1"), topics.PRESENCE.format(fleet="main", node="cam-1"), cast.replace("pi-1", "cam-1")]
+        barred = [
+            topics.to_coordinator("main", "cam-1"),
+            topics.PRESENCE.format(fleet="main", node="cam-1"),
+            cast.replace("pi-1", "cam-1"),
+        ]
         for topic in (*barred, asked.replace("cam-1", "cam-2"), asked):
             device.publish(topic)
         assert node.heard_until(asked) == [asked]
-        for topic in (cast, answered.replace("cam-1", "cam-2"), answered, beat := topics.to_coordinator("main", "pi-1")):
+        for topic in (
+            cast,
+            answered.replace("cam-1", "cam-2"),
+            answered,
+            beat := topics.to_coordinator("main", "pi-1"),
+        ):
             node.publish(topic)
         assert device.heard_until(answered) == [answered]
         assert coordinator.heard_until(beat) == [cast, beat]
@@ -205,9 +246,14 @@ def test_a_device_asks_as_itself_and_hears_only_its_replies(lan: Path) -> None:
 def test_a_later_run_keeps_a_device_a_device(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = _open_folder(tmp_path) / "lan"
     init = ["broker", "init", "--listen", "127.0.0.1", "--out", str(folder)]
-    assert [fogctl.run([*init, *more]) for more in (["--node", "pi-1"], ["--device", "cam-1:hall"], ["--node", "pi-2"])] == [0, 0, 0]
+    assert [
+        fogctl.run([*init, *more]) for more in (["--node", "pi-1"], ["--device", "cam-1:hall"], ["--node", "pi-2"])
+    ] == [0, 0, 0]
     assert "fogctl device add cam-1 --site hall" in capsys.readouterr().out.splitlines()
-    assert "user cam-1\ntopic deny" in (folder / "acl").read_text() and (folder / "acl").read_text().count("user cam-1") == 1
+    assert (
+        "user cam-1\ntopic deny" in (folder / "acl").read_text()
+        and (folder / "acl").read_text().count("user cam-1") == 1
+    )
     record = (coordinator_config(folder / "coordinator.yaml").nodes or {})["cam-1"]
     assert (record.site, record.device, record.effective_rights) == ("hall", True, ("infer",))
     assert [fogctl.run([*init, *more]) for more in (["--node", "cam-1"], ["--device", "pi-1"])] == [2, 2]
@@ -234,11 +280,20 @@ def test_a_second_run_adds_users_and_changes_no_key(tmp_path: Path) -> None:
     folder, port = _open_folder(tmp_path) / "lan", free_port()
     write_fleet_folder(folder, f"127.0.0.1:{port}", "main", MEMBERS[:3], password_port=free_port())
     before = {path.name: path.read_text() for path in folder.glob("*.*")}
-    written = write_fleet_folder(folder, f"127.0.0.1:{port}", "main", [*MEMBERS[:2], Member("pi-9", "node", "edge", "home")])
+    written = write_fleet_folder(
+        folder, f"127.0.0.1:{port}", "main", [*MEMBERS[:2], Member("pi-9", "node", "edge", "home")]
+    )
     assert [member["name"] for member in written["members"] if member["new"]] == ["pi-9"]
-    assert [name for name, text in before.items() if name != "broker.crt" and (folder / name).read_text() != text] == ["coordinator.yaml"]
-    earlier, now = (yaml.safe_load(text) for text in (before["coordinator.yaml"], (folder / "coordinator.yaml").read_text()))
-    assert now == {**earlier, "nodes": {"pi-1": {"tier": "edge", "site": "home"}, "pi-9": {"tier": "edge", "site": "home"}}}
+    assert [name for name, text in before.items() if name != "broker.crt" and (folder / name).read_text() != text] == [
+        "coordinator.yaml"
+    ]
+    earlier, now = (
+        yaml.safe_load(text) for text in (before["coordinator.yaml"], (folder / "coordinator.yaml").read_text())
+    )
+    assert now == {
+        **earlier,
+        "nodes": {"pi-1": {"tier": "edge", "site": "home"}, "pi-9": {"tier": "edge", "site": "home"}},
+    }
     with start(folder, port):
         for file in ("agent-pi-1.yaml", "agent-pi-9.yaml"):
             with Someone(folder, file) as someone:
@@ -249,19 +304,32 @@ def test_files_are_their_owners_alone_and_are_good_configurations(tmp_path: Path
     folder = _open_folder(tmp_path) / "lan"
     write_fleet_folder(folder, "0.0.0.0", "lab", MEMBERS)
     for path in folder.rglob("*"):
-        assert stat.S_IMODE(path.stat().st_mode) == (0o700 if path.is_dir() else 0o644 if path.suffix in (".crt", ".crl") else 0o600), path.name
+        assert stat.S_IMODE(path.stat().st_mode) == (
+            0o700 if path.is_dir() else 0o644 if path.suffix in (".crt", ".crl") else 0o600
+        ), path.name
     agent = load_config(folder / "agent-pi-1.yaml")
     assert (agent.node, agent.tier, agent.site, agent.fleet) == ("pi-1", "edge", "home", "lab")
-    assert agent.identity is not None and Keyring.read(agent.identity).local_holder.name == "pi-1" and not agent.broker.insecure
+    assert (
+        agent.identity is not None
+        and Keyring.read(agent.identity).local_holder.name == "pi-1"
+        and not agent.broker.insecure
+    )
     assert agent.broker.host not in ("0.0.0.0", "")
     operator = load_settings(str(folder / "fogctl-operator.yaml"))
     assert (operator.fleet, operator.user, operator.broker.port) == ("lab", "operator", 8883)
 
 
-def test_the_coordinators_file_has_the_first_records_and_roles(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_coordinators_file_has_the_first_records_and_roles(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     folder = _open_folder(tmp_path) / "lan"
     init = ["broker", "init", "--listen", "127.0.0.1", "--out", str(folder)]
-    assert fogctl.run([*init, "--node", "pi-1:thing:hall", "--node", "007", "--operator", "ada", "--operator", "ben:submit"]) == 0
+    assert (
+        fogctl.run(
+            [*init, "--node", "pi-1:thing:hall", "--node", "007", "--operator", "ada", "--operator", "ben:submit"]
+        )
+        == 0
+    )
     config = coordinator_config(folder / "coordinator.yaml")
     assert config.nodes is not None
     assert {name: (record.tier, record.site) for name, record in config.nodes.items()} == {
@@ -281,23 +349,32 @@ def test_a_second_run_adds_nobody_who_was_not_named(tmp_path: Path, capsys: pyte
     assert fogctl.run([*init, "--node", "server:cloud", "--operator", "ada"]) == 0
     before = (folder / "passwords").read_text()
     assert fogctl.run([*init, "--node", "007", "--json"]) == 0
-    assert [line.partition(":")[0] for line in (folder / "passwords").read_text().removeprefix(before).splitlines()] == ["007"]
+    assert [
+        line.partition(":")[0] for line in (folder / "passwords").read_text().removeprefix(before).splitlines()
+    ] == ["007"]
     assert load_config(folder / "agent-007.yaml").broker.username == "007"
     config = coordinator_config(folder / "coordinator.yaml")
     assert (sorted(config.nodes or ()), config.operators) == (["007", "server"], {"ada": "admin"})
 
 
-def test_a_folder_of_an_earlier_version_stays_as_open_as_it_was(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_folder_of_an_earlier_version_stays_as_open_as_it_was(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     folder = _open_folder(tmp_path) / "lan"
     write_fleet_folder(folder, "127.0.0.1", "main", MEMBERS, plaintext="open")
     file = folder / "coordinator.yaml"
     old = "".join(line for line in file.read_text().splitlines(keepends=True) if line.startswith(("fleet:", "broker:")))
     file.write_text(old)
-    assert fogctl.run(["broker", "init", "--listen", "127.0.0.1", "--out", str(folder), "--node", "pi-3", "--insecure"]) == 0
+    assert (
+        fogctl.run(["broker", "init", "--listen", "127.0.0.1", "--out", str(folder), "--node", "pi-3", "--insecure"])
+        == 0
+    )
     assert file.read_text() == old
     told = capsys.readouterr().out
     missing = yaml.safe_load(told[told.index("\nnodes:") :])
-    assert sorted(missing["nodes"]) == ["cam-1", "cloud-1", "pi-1", "pi-2", "pi-3"] and missing["operators"] == {"operator": "admin"}
+    assert sorted(missing["nodes"]) == ["cam-1", "cloud-1", "pi-1", "pi-2", "pi-3"] and missing["operators"] == {
+        "operator": "admin"
+    }
     assert coordinator_config(file).nodes is None
 
 
@@ -312,7 +389,9 @@ def test_a_folder_of_an_earlier_version_stays_as_open_as_it_was(tmp_path: Path, 
         (["--fleet", "My Fleet"], "--fleet 'My Fleet' is not allowed"),
     ],
 )
-def test_bad_names_write_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], said: str) -> None:
+def test_bad_names_write_nothing(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], said: str
+) -> None:
     folder = _open_folder(tmp_path) / "lan"
     code = fogctl.run(["broker", "init", "--listen", "127.0.0.1", "--out", str(folder), *arguments])
     assert code == 2
@@ -322,9 +401,14 @@ def test_bad_names_write_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[s
 
 def test_it_prints_a_line_for_every_machine(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = _open_folder(tmp_path) / "lan"
-    assert fogctl.run(["broker", "init", "--listen", "10.0.0.5:1884", "--out", str(folder), "--node", "pi-1:thing:hall"]) == 0
+    assert (
+        fogctl.run(["broker", "init", "--listen", "10.0.0.5:1884", "--out", str(folder), "--node", "pi-1:thing:hall"])
+        == 0
+    )
     lines = capsys.readouterr().out.splitlines()
-    assert any(line.endswith(f"mosquitto -c {folder}/mosquitto.conf") for line in lines)  # with its folder, if that is not in PATH
+    assert any(
+        line.endswith(f"mosquitto -c {folder}/mosquitto.conf") for line in lines
+    )  # with its folder, if that is not in PATH
     for line in (
         f"fog-coordinator run --config {folder}/coordinator.yaml",
         f"fog-agent run --config {folder}/agent-cloud-1.yaml",
@@ -345,7 +429,9 @@ def test_mosquitto_passwd_and_we_write_the_same_format(tmp_path: Path) -> None:
     assert mosquitto.hash_password("a password", base64.b64decode(salt)) == line
 
 
-def test_root_is_told_of_a_folder_that_mosquitto_cannot_enter(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_root_is_told_of_a_folder_that_mosquitto_cannot_enter(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     if os.geteuid() != 0:
         pytest.skip("only root's broker changes its user")
     closed = _open_folder(tmp_path) / "closed"
@@ -368,7 +454,10 @@ def test_a_plain_folder_gets_tls_and_locks_nobody_out_before_its_plain_listener_
     write_fleet_folder(folder, f"127.0.0.1:{plain}", "main", MEMBERS, plaintext="open")
     file = folder / "coordinator.yaml"
     file.write_text(
-        "# a comment\n" + re.sub(r"broker: {(.*)}", lambda m: "broker:\n  keepalive_s: 7\n  " + m[1].replace(", ", "\n  "), file.read_text())
+        "# a comment\n"
+        + re.sub(
+            r"broker: {(.*)}", lambda m: "broker:\n  keepalive_s: 7\n  " + m[1].replace(", ", "\n  "), file.read_text()
+        )
     )
     shutil.copytree(folder, old)
     with pytest.raises(ConfigError, match="nobody has a certificate yet"):
@@ -376,7 +465,12 @@ def test_a_plain_folder_gets_tls_and_locks_nobody_out_before_its_plain_listener_
     written = write_fleet_folder(folder, f"127.0.0.1:{tls}", "main", MEMBERS[:2], password_port=free_port())
     assert written["upgraded"] == ["coordinator", "cloud-1", "operator"]
     config = coordinator_config(file)
-    assert (config.broker.port, config.broker.keepalive_s, config.broker.insecure, config.dynamic_security) == (tls, 7, True, True)
+    assert (config.broker.port, config.broker.keepalive_s, config.broker.insecure, config.dynamic_security) == (
+        tls,
+        7,
+        True,
+        True,
+    )
     with start(folder, tls):
         assert admitted(old) == admitted(folder) == everybody
     closed = write_fleet_folder(folder, "127.0.0.1", "main", MEMBERS[:2], plaintext="close")
@@ -391,7 +485,9 @@ def test_a_plain_folder_gets_tls_and_locks_nobody_out_before_its_plain_listener_
 
 def test_a_site_is_bridged_with_the_files_of_its_folder(tmp_path: Path) -> None:
     folder, cloud, site = _open_folder(tmp_path) / "lan", free_port(), free_port()
-    write_fleet_folder(folder, f"127.0.0.1:{cloud}", "main", MEMBERS, password_port=free_port(), sites={"home": f"127.0.0.3:{site}"})
+    write_fleet_folder(
+        folder, f"127.0.0.1:{cloud}", "main", MEMBERS, password_port=free_port(), sites={"home": f"127.0.0.3:{site}"}
+    )
     assert write_fleet_folder(folder, "127.0.0.1", "main", MEMBERS[:2])["sites"] == [
         {"site": "home", "host": "127.0.0.3", "folder": str(folder / "site-home")}
     ]
@@ -405,7 +501,10 @@ def test_a_site_is_bridged_with_the_files_of_its_folder(tmp_path: Path) -> None:
         Someone(folder, "agent-pi-1.yaml", host="127.0.0.3", port=site) as node,
         Someone(folder, "device-cam-1.yaml", host="127.0.0.3", port=site + 1) as device,
     ):
-        presence, told = topics.PRESENCE.format(fleet="main", node="pi-1"), topics.from_coordinator("main", "home", "pi-1")
+        presence, told = (
+            topics.PRESENCE.format(fleet="main", node="pi-1"),
+            topics.from_coordinator("main", "home", "pi-1"),
+        )
         assert coordinator.connect(presence).refused == node.connect(told).refused == device.connect().refused == ()
         node.bus.publish(presence, b"x", qos=1, retain=True)
         assert coordinator.heard_until(presence) == [presence]
@@ -433,17 +532,28 @@ class Manager(Someone):
 
 
 def test_a_guest_has_its_own_two_topics_until_it_is_dismissed(lan: Path) -> None:
-    asked, answered = topics.to_coordinator("main", "guest", "enrol"), topics.from_coordinator("main", "cloud", "guest", "enrol")
+    asked, answered = (
+        topics.to_coordinator("main", "guest", "enrol"),
+        topics.from_coordinator("main", "cloud", "guest", "enrol"),
+    )
     cast = topics.BROADCAST.format(fleet="main", scope="all", group="g", sender="coordinator", kind="k")
     access = {"username": "guest", "password": "secret"}
-    with Manager(lan) as manager, Someone(lan, "coordinator.yaml") as coordinator, Someone(lan, "device-cam-1.yaml", **access) as guest:
+    with (
+        Manager(lan) as manager,
+        Someone(lan, "coordinator.yaml") as coordinator,
+        Someone(lan, "device-cam-1.yaml", **access) as guest,
+    ):
         manager.users.add_temporary_user("guest", TemporaryUser("secret", (asked,), (answered,)))
         assert not manager.users.is_confirmed("guest")
         manager.settle()
         assert manager.users.is_confirmed("guest")
         coordinator.connect("fog/#")
         assert guest.connect(answered, "#", cast, RESPONSE_TOPIC).refused == ("#", cast, RESPONSE_TOPIC)
-        for topic in (topics.to_coordinator("main", "guest"), topics.PRESENCE.format(fleet="main", node="guest"), asked):
+        for topic in (
+            topics.to_coordinator("main", "guest"),
+            topics.PRESENCE.format(fleet="main", node="guest"),
+            asked,
+        ):
             guest.publish(topic)
         assert coordinator.heard_until(asked) == [asked]
         for topic in (cast, answered):
@@ -479,7 +589,10 @@ def test_a_node_that_is_refused_every_subscription_tries_again(lan: Path, monkey
 
 @pytest.mark.parametrize(("file", "user"), [("agent-pi-2.yaml", "pi-2"), ("device-cam-1.yaml", "cam-1")])
 def test_a_barred_user_is_kicked_and_has_no_topic_until_the_bar_is_lifted(lan: Path, file: str, user: str) -> None:
-    inbox, said = topics.from_coordinator("main", "home", user), topics.inbox("main", "home", "pi-1", user, "home", "ctl")
+    inbox, said = (
+        topics.from_coordinator("main", "home", user),
+        topics.inbox("main", "home", "pi-1", user, "home", "ctl"),
+    )
     own = said.replace(user, "pi-1")
     with Manager(lan) as manager, Someone(lan, file) as barred, Someone(lan, "agent-pi-1.yaml") as node:
         assert barred.connect(inbox).refused == node.connect(said, own).refused == ()

@@ -47,7 +47,14 @@ class Scene:
         self.start()
 
     def start(self) -> None:
-        command = [sys.executable, "-m", "fog_coordinator.shell.app", "run", "--broker", f"{self.address.host}:{self.address.port}"]
+        command = [
+            sys.executable,
+            "-m",
+            "fog_coordinator.shell.app",
+            "run",
+            "--broker",
+            f"{self.address.host}:{self.address.port}",
+        ]
         with open(self.folder / "coordinator.log", "ab") as log:
             self.process = subprocess.Popen([*command, "--state-dir", str(self.folder / "state")], stderr=log)
 
@@ -69,7 +76,9 @@ class Scene:
         with self.client() as client:
             return client.request(verb, **arguments)
 
-    def until(self, good: Callable[[dict[str, Any]], bool], verb: str = "job.status", **arguments: Any) -> dict[str, Any]:
+    def until(
+        self, good: Callable[[dict[str, Any]], bool], verb: str = "job.status", **arguments: Any
+    ) -> dict[str, Any]:
         """The answer, once it is good."""
         end, body = time.monotonic() + PATIENCE_S, {}
         with self.client() as client:
@@ -79,10 +88,14 @@ class Scene:
                 body = client.request(verb, **arguments)
                 if good(body):
                     return body
-        raise AssertionError(f"not within {PATIENCE_S:g} s; last: {body}; log: {(self.folder / 'coordinator.log').read_text()[-2000:]}")
+        raise AssertionError(
+            f"not within {PATIENCE_S:g} s; last: {body}; log: {(self.folder / 'coordinator.log').read_text()[-2000:]}"
+        )
 
     def running(self) -> dict[str, Any]:
-        return self.until(lambda body: body["state"] == "running" and all(task["live"] for task in body["tasks"]), job="digits")
+        return self.until(
+            lambda body: body["state"] == "running" and all(task["live"] for task in body["tasks"]), job="digits"
+        )
 
     def close(self) -> None:
         for agent in self.agents.values():
@@ -108,10 +121,16 @@ def result_letter(
     blobs = MemoryBlobs()
     blobs.put(digest, content)
     agent = scene.agents[node].node
-    history = tuple(RoundRecord(number, 1.0, 2, 20, {"accuracy": 0.8}) for number in range(1, SPEC["train"]["rounds"] + 1))
+    history = tuple(
+        RoundRecord(number, 1.0, 2, 20, {"accuracy": 0.8}) for number in range(1, SPEC["train"]["rounds"] + 1)
+    )
     result = Result("digits", task, {"accuracy": 0.9}, {"weights": Blob(digest, len(content))}, history)
     endpoint = Endpoint(Address(node, agent.site, agent.tier, "bulk~digits"), FLEET, "digits", 1, blobs)
-    return endpoint, blobs, MessageContent(task, RESULT_ADDRESSEE, messages._encoder.encode(result), (BlobMeta(digest, len(content)),))
+    return (
+        endpoint,
+        blobs,
+        MessageContent(task, RESULT_ADDRESSEE, messages._encoder.encode(result), (BlobMeta(digest, len(content)),)),
+    )
 
 
 def exchange(bus: MqttBus, events: queue.SimpleQueue[BusEvent], endpoint: Endpoint, done: Callable[[Any], bool]) -> Any:
@@ -180,7 +199,10 @@ def test_a_will_makes_a_task_leave(scene: Scene):
     view = scene.running()["view"]
     scene.agents["pi-2"].node.up = False
     scene.agents["pi-2"].bus.close(
-        Will(topic=topics.PRESENCE.format(fleet=FLEET, node="pi-2"), payload=messages.encode(scene.agents["pi-2"].node.kill()))
+        Will(
+            topic=topics.PRESENCE.format(fleet=FLEET, node="pi-2"),
+            payload=messages.encode(scene.agents["pi-2"].node.kill()),
+        )
     )
     body = scene.until(lambda body: body["view"] > view, job="digits")
     assert "trainer-1 waits for pi-2: its connection ended; offline" in body["line"]
@@ -207,7 +229,9 @@ def test_two_thousand_rounds_are_reported_and_read_over_a_broker_with_small_pack
             task = next(task for task in scene.running()["tasks"] if task["role"] == "server")
             root = scene.agents[task["node"]].node
             root.disk["digits"][task["task"]] = [2000]
-            scene.until(lambda body: len(messages.encode(root.heartbeat(time.monotonic()))) > 131_072, job="digits")  # its task is live
+            scene.until(
+                lambda body: len(messages.encode(root.heartbeat(time.monotonic()))) > 131_072, job="digits"
+            )  # its task is live
             body = scene.until(lambda body: len(body["history"]) == 2000, job="digits")
             assert [entry["round"] for entry in body["history"]] == list(range(1, 2001))
         finally:
@@ -254,14 +278,25 @@ def test_bad_messages_are_dropped_and_the_job_goes_on(scene: Scene):
     bus, _ = line(scene, "mallory", [])
     inbox = topics.to_coordinator(FLEET, "mallory")
     cloud = scene.agents["cloud-1"].node
-    for payload in (b"", b"\xff" * 100, os.urandom(2000), b"\x91" * 5000, b"\x00" * 1_500_000, messages.encode(Presence("pi-1", "x", False))):
+    for payload in (
+        b"",
+        b"\xff" * 100,
+        os.urandom(2000),
+        b"\x91" * 5000,
+        b"\x00" * 1_500_000,
+        messages.encode(Presence("pi-1", "x", False)),
+    ):
         for topic in (
             inbox,
             topics.REQUEST.format(fleet=FLEET, sender="mallory", kind="request~1"),
             topics.to_coordinator(FLEET, "mallory", "bulk~digits"),
         ):
             bus.publish(topic, payload, qos=1)
-    bus.publish(topics.PRESENCE.format(fleet=FLEET, node="mallory"), messages.encode(Presence("pi-1", scene.agents["pi-1"].node.nonce, False)), qos=1)
+    bus.publish(
+        topics.PRESENCE.format(fleet=FLEET, node="mallory"),
+        messages.encode(Presence("pi-1", scene.agents["pi-1"].node.nonce, False)),
+        qos=1,
+    )
     bus.publish(inbox, messages.encode(cloud.heartbeat(0.0)), qos=1)
     bus.publish(inbox, messages.encode(Desired(1, "x")), qos=1)
     bus.publish(inbox, messages.encode(cloud.goodbye()), qos=1)
@@ -274,6 +309,8 @@ def test_bad_messages_are_dropped_and_the_job_goes_on(scene: Scene):
         qos=1,
     )
     body = scene.until(lambda body: True, job="digits")
-    scene.until(lambda body: all(node["state"] == "online" and not node["draining"] for node in body["nodes"]), "node.list")
+    scene.until(
+        lambda body: all(node["state"] == "online" and not node["draining"] for node in body["nodes"]), "node.list"
+    )
     assert (body["state"], body["view"]) == ("running", view)
     bus.close()

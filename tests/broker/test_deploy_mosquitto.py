@@ -19,7 +19,16 @@ from fog_common.bus.mqtt import MqttBus
 from fog_common.bus.tls import tls_context
 from foglearn.fleet.broker import Broker, find_mosquitto
 from foglearn.fleet.identities import Identities
-from foglearn.fleet.mosquitto import BRIDGED_QUOTAS, EMPTY_USERS_JSON, Listeners, bridge_acl, bridge_config, configuration, find_plugin, hash_password
+from foglearn.fleet.mosquitto import (
+    BRIDGED_QUOTAS,
+    EMPTY_USERS_JSON,
+    Listeners,
+    bridge_acl,
+    bridge_config,
+    configuration,
+    find_plugin,
+    hash_password,
+)
 from foglearn.fleet.site_folder import SITE_FOLDER
 from support.broker import TIMEOUT_S, Inbox, require_program
 
@@ -51,14 +60,29 @@ class Fleet:
             "bridge": self.identities.issue("bridge_hall", "bridge"),
         }
         for name, files in own.items():
-            for source, target in ((files.ca, "ca.crt"), (files.certificate, f"{name}.crt"), (files.key, f"{name}.key")):
+            for source, target in (
+                (files.ca, "ca.crt"),
+                (files.certificate, f"{name}.crt"),
+                (files.key, f"{name}.key"),
+            ):
                 shutil.copy(source, folder / target)
         text = (DEPLOY / conf).read_text().replace(SITE_FOLDER, "/etc/foglearn")
-        listeners = {"8883 ADDRESS": f"{port} 127.0.0.1", "8884 ADDRESS": f"{port} {own_address()}", "listener 1883 ": f"listener {port} "}
-        for word, value in {**listeners, **words, "PLUGIN": find_plugin(find_mosquitto()), "/etc/foglearn": str(folder)}.items():
+        listeners = {
+            "8883 ADDRESS": f"{port} 127.0.0.1",
+            "8884 ADDRESS": f"{port} {own_address()}",
+            "listener 1883 ": f"listener {port} ",
+        }
+        for word, value in {
+            **listeners,
+            **words,
+            "PLUGIN": find_plugin(find_mosquitto()),
+            "/etc/foglearn": str(folder),
+        }.items():
             text = text.replace(word, value)
         self.texts[port] = text
-        self.brokers.append(Broker.start("mosquitto", port=port, config=text, listener=False, log=folder / "log", tls=True))
+        self.brokers.append(
+            Broker.start("mosquitto", port=port, config=text, listener=False, log=folder / "log", tls=True)
+        )
         return self.brokers[-1]
 
     def access(self, broker: Broker, user: str) -> BrokerConfig:
@@ -71,7 +95,11 @@ class Fleet:
 
     def restart(self, broker: Broker) -> Broker:
         """The same one again, after it was killed; it remembers nothing."""
-        self.brokers.append(Broker.start("mosquitto", port=broker.port, config=self.texts[broker.port], listener=False, log=broker.log, tls=True))
+        self.brokers.append(
+            Broker.start(
+                "mosquitto", port=broker.port, config=self.texts[broker.port], listener=False, log=broker.log, tls=True
+            )
+        )
         return self.brokers[-1]
 
     def connect(self, broker: Broker, user: str, *filters: str) -> tuple[MqttBus, Inbox]:
@@ -135,7 +163,10 @@ def test_lan_conf_wants_a_password(fleet: Fleet) -> None:
     for access in ({}, {"username": "cam-1", "password": "wrong"}, {"username": "pi-2", "password": SECRET}):
         inbox = Inbox()
         bus = MqttBus(
-            BrokerConfig(own_address(), broker.port, tls_ca=str(fleet.identities.ca), **access), "x", inbox, backoff=Backoff(initial_s=60.0)
+            BrokerConfig(own_address(), broker.port, tls_ca=str(fleet.identities.ca), **access),
+            "x",
+            inbox,
+            backoff=Backoff(initial_s=60.0),
         )
         fleet.buses.append(bus)
         bus.start()
@@ -150,7 +181,12 @@ AUDITOR = "\nuser auditor\ntopic read #\ntopic write fog/v1/main/#\n"
     [
         (
             "pi-1",
-            ["d2d/hall/pi-2/pi-1/ctl", "to/cloud/coordinator/pi-1/ctl", "cast/hall/job~server/pi-1/bulk~job", "node/pi-1/presence"],
+            [
+                "d2d/hall/pi-2/pi-1/ctl",
+                "to/cloud/coordinator/pi-1/ctl",
+                "cast/hall/job~server/pi-1/bulk~job",
+                "node/pi-1/presence",
+            ],
             [
                 "d2d/hall/pi-2/pi-3/ctl",
                 "to/cloud/coordinator/pi-2/ctl",
@@ -163,7 +199,11 @@ AUDITOR = "\nuser auditor\ntopic read #\ntopic write fog/v1/main/#\n"
                 "pi-1/pi-1/pi-1/pi-1/pi-1",
             ],
         ),
-        ("operator", ["ctl/operator/request~1"], ["ctl/coordinator/request~1", "to/hall/pi-1/coordinator/ctl", "node/pi-1/presence"]),
+        (
+            "operator",
+            ["ctl/operator/request~1"],
+            ["ctl/coordinator/request~1", "to/hall/pi-1/coordinator/ctl", "node/pi-1/presence"],
+        ),
         (
             "coordinator",
             ["to/hall/pi-1/coordinator/ctl", "to/cloud/operator/coordinator/reply~1"],
@@ -186,7 +226,12 @@ def test_who_may_write_what(fleet: Fleet, user: str, allowed: list[str], forbidd
     [
         (
             "pi-1",
-            ["d2d/hall/pi-1/pi-2/ctl", "to/hall/pi-1/coordinator/ctl", "cast/hall/job~trainer/pi-2/bulk~job", "cast/all/job~trainer/pi-2/bulk~job"],
+            [
+                "d2d/hall/pi-1/pi-2/ctl",
+                "to/hall/pi-1/coordinator/ctl",
+                "cast/hall/job~trainer/pi-2/bulk~job",
+                "cast/all/job~trainer/pi-2/bulk~job",
+            ],
             [
                 "d2d/hall/pi-2/pi-1/ctl",
                 "to/hall/pi-2/coordinator/ctl",
@@ -197,10 +242,19 @@ def test_who_may_write_what(fleet: Fleet, user: str, allowed: list[str], forbidd
         ),
         (
             "coordinator",
-            ["to/cloud/coordinator/pi-2/ctl", "to/cloud/coordinator/pi-1/bulk~job", "node/pi-2/presence", "ctl/operator/request~1"],
+            [
+                "to/cloud/coordinator/pi-2/ctl",
+                "to/cloud/coordinator/pi-1/bulk~job",
+                "node/pi-2/presence",
+                "ctl/operator/request~1",
+            ],
             ["d2d/hall/pi-2/pi-1/ctl", "to/hall/pi-2/coordinator/ctl", "to/cloud/operator/coordinator/reply~1"],
         ),
-        ("operator", ["to/cloud/operator/coordinator/reply~1"], ["to/cloud/coordinator/pi-2/ctl", "node/pi-2/presence", "ctl/operator/request~1"]),
+        (
+            "operator",
+            ["to/cloud/operator/coordinator/reply~1"],
+            ["to/cloud/coordinator/pi-2/ctl", "node/pi-2/presence", "ctl/operator/request~1"],
+        ),
     ],
 )
 def test_who_may_read_what(fleet: Fleet, user: str, allowed: list[str], forbidden: list[str]) -> None:
@@ -301,8 +355,12 @@ class Bridged:
         self.cloud_audit, self.above = fleet.connect(cloud, "auditor", "#")
         self.site_audit, self.below = fleet.connect(site, "auditor", "#")
         self.coordinator, _ = fleet.connect(cloud, "coordinator")
-        self.cloud_1, self.cloud_1_inbox = fleet.connect(cloud, "cloud-1", "fog/v1/main/to/cloud/cloud-1/+/+", "fog/v1/main/cast/all/+/+/+")
-        self.pi_1, self.pi_1_inbox = fleet.connect(site, "pi-1", "fog/v1/main/to/hall/pi-1/+/+", "fog/v1/main/cast/all/+/+/+")
+        self.cloud_1, self.cloud_1_inbox = fleet.connect(
+            cloud, "cloud-1", "fog/v1/main/to/cloud/cloud-1/+/+", "fog/v1/main/cast/all/+/+/+"
+        )
+        self.pi_1, self.pi_1_inbox = fleet.connect(
+            site, "pi-1", "fog/v1/main/to/hall/pi-1/+/+", "fog/v1/main/cast/all/+/+/+"
+        )
         self.pi_2, _ = fleet.connect(site, "pi-2")
         # the bridge subscribes before it sends, so when this is above it works both ways
         self.pi_1.publish("fog/v1/main/node/pi-1/presence", b"bridge works", 1, retain=True)
@@ -323,7 +381,11 @@ class Bridged:
 
 def topics_of(inbox: Inbox) -> list[str]:
     inbox.payloads()
-    return [event.topic.removeprefix("fog/v1/main/") for event in inbox.seen if isinstance(event, Received) and "/mark/" not in event.topic]
+    return [
+        event.topic.removeprefix("fog/v1/main/")
+        for event in inbox.seen
+        if isinstance(event, Received) and "/mark/" not in event.topic
+    ]
 
 
 @pytest.fixture
@@ -365,9 +427,13 @@ def test_what_is_for_others_crosses_exactly_once(bridged: Bridged, qos: int) -> 
     bridged.coordinator.publish("fog/v1/main/to/hall/pi-1/coordinator/ctl", b"command", qos)
     above, below = bridged.settle()
     crossing = [*up, *down, "to/hall/pi-1/coordinator/ctl"]
-    assert {topic: (above.count(topic), below.count(topic)) for topic in crossing} == {topic: (1, 1) for topic in crossing}
+    assert {topic: (above.count(topic), below.count(topic)) for topic in crossing} == {
+        topic: (1, 1) for topic in crossing
+    }
     assert sorted(bridged.pi_1_inbox.payloads()).count(b"command") == 1
-    assert [payload for payload in bridged.cloud_1_inbox.payloads() if payload.startswith(b"up to/")] == [b"up to/cloud/cloud-1/pi-1/bulk~job"]
+    assert [payload for payload in bridged.cloud_1_inbox.payloads() if payload.startswith(b"up to/")] == [
+        b"up to/cloud/cloud-1/pi-1/bulk~job"
+    ]
 
 
 def test_presence_goes_up_and_not_down(bridged: Bridged) -> None:
@@ -399,7 +465,9 @@ def test_a_large_message_crosses(bridged: Bridged) -> None:
     assert len(bridged.cloud_1_inbox.next(Received).payload) == 256 * 1024
 
 
-def test_a_site_goes_on_while_the_clouds_broker_is_down_and_is_bridged_again_afterwards(fleet: Fleet, bridged: Bridged) -> None:
+def test_a_site_goes_on_while_the_clouds_broker_is_down_and_is_bridged_again_afterwards(
+    fleet: Fleet, bridged: Bridged
+) -> None:
     """What was for others in between is the sender's to repeat: nothing here relies on a broker's memory."""
     bridged.settle()
     bridged.cloud.kill()

@@ -36,7 +36,9 @@ def spawner_socket(folder: Path) -> str:
 def spawner(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
     program = SPAWNER.format(support=str(Path(FAKE_WORKER[1]).parent))
     path = spawner_socket(tmp_path)
-    with subprocess.Popen([sys.executable, "-c", program, path], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        [sys.executable, "-c", program, path], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == "ready\n"
         yield process
@@ -55,10 +57,15 @@ def test_a_spawner_forks_workers_and_tells_how_they_ended(coordinator, forking, 
     first = coordinator.wait_for_worker("digits", lambda state: state.phase == "ready")
     assert Path(f"/proc/{int(first.gauges['pid'])}/stat").read_text().rpartition(")")[2].split()[1] == str(spawner.pid)
     os.kill(int(first.gauges["pid"]), signal.SIGKILL)
-    assert "killed by SIGKILL" in coordinator.wait_for_worker("digits", lambda state: state.phase == "exited").problems[0]
+    assert (
+        "killed by SIGKILL" in coordinator.wait_for_worker("digits", lambda state: state.phase == "exited").problems[0]
+    )
     assert coordinator.wait_for_worker("digits", lambda state: state.phase == "ready").incarnation == 2
     coordinator.send_desired("pi-1", desired_job("other", do="crash"))
-    assert "exit code 3: out of cheese" in coordinator.wait_for_worker("other", lambda state: state.phase == "exited").problems[0]
+    assert (
+        "exit code 3: out of cheese"
+        in coordinator.wait_for_worker("other", lambda state: state.phase == "exited").problems[0]
+    )
 
 
 def test_a_killed_daemon_takes_its_forked_worker_along(coordinator, forking, spawner):
@@ -76,7 +83,10 @@ def test_a_spawner_ends_with_its_parent_and_takes_the_workers_along(coordinator,
     spawner.stdin.close()
     assert spawner.wait(5) == 0 and wait_for_exit(pid, timeout_s=5)
     assert (
-        "cannot start" in coordinator.wait_for_worker("digits", lambda state: state.phase == "exited" and "spawner" in state.problems[0]).problems[0]
+        "cannot start"
+        in coordinator.wait_for_worker(
+            "digits", lambda state: state.phase == "exited" and "spawner" in state.problems[0]
+        ).problems[0]
     )
 
 

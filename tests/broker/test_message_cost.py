@@ -26,7 +26,12 @@ def test_each_message_passes_the_broker_and_is_timed(address: BrokerConfig):
 def test_without_a_broker_the_cost_is_unknown():
     with socket.socket() as holder:
         holder.bind(("127.0.0.1", 0))
-        assert measure_message_seconds(partial(MqttBus, BrokerConfig(host="127.0.0.1", port=holder.getsockname()[1]), "pi-1"), TOPIC) is None
+        assert (
+            measure_message_seconds(
+                partial(MqttBus, BrokerConfig(host="127.0.0.1", port=holder.getsockname()[1]), "pi-1"), TOPIC
+            )
+            is None
+        )
 
 
 def test_trial_saves_leave_nothing_behind_and_a_broken_disk_gives_no_figure(tmp_path: Path):

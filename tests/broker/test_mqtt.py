@@ -208,7 +208,9 @@ def test_a_frozen_subscriber_harms_only_itself(broker: Broker, connect: Any, pro
     assert len(lines) < 301, "none twice"
 
 
-def test_one_that_slept_longer_than_its_keepalive_comes_back_at_once(broker: Broker, connect: Any, process: Any) -> None:
+def test_one_that_slept_longer_than_its_keepalive_comes_back_at_once(
+    broker: Broker, connect: Any, process: Any
+) -> None:
     _, inbox = connect(broker, "watcher", "will/+", "said/+")
     inbox.next(Connected)
     sleeper = process("sleeper", "x", keepalive_s=1)
@@ -319,7 +321,11 @@ class Grumpy(threading.Thread):
                     size = int.from_bytes(body[at : at + 2])
                     name = body[at + 2 : at + 2 + size]
                     self.late += name.startswith(b"late/")
-                    reasons += b"\x80" if name.startswith(b"secret/") or (name.startswith(b"late/") and self.late <= 2) else b"\x00"
+                    reasons += (
+                        b"\x80"
+                        if name.startswith(b"secret/") or (name.startswith(b"late/") and self.late <= 2)
+                        else b"\x00"
+                    )
                     at += size + 3
                 sock.sendall(b"\x90" + bytes([2 + len(reasons)]) + body[:2] + reasons)
             elif head[0] >> 4 == 3:
@@ -398,7 +404,9 @@ def test_a_wrong_password_says_so(guarded: Broker, connect: Any) -> None:
     assert "check broker.username and broker.password" in inbox.next(Disconnected).reason
 
 
-def test_the_password_may_be_a_credential(guarded: Broker, connect: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_password_may_be_a_credential(
+    guarded: Broker, connect: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "broker-password").write_text("secret\n")
     monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path))
     ada, inbox = connect(guarded, "ada", "own/ada/#", config={"username": "ada", "password_file": "broker-password"})

@@ -52,7 +52,14 @@ class Watched(Scene):
             "metrics": {"port": self.port},
         }
         (self.folder / "coordinator.yaml").write_text(yaml.safe_dump(config))
-        command = [sys.executable, "-m", "fog_coordinator.shell.app", "run", "--config", str(self.folder / "coordinator.yaml")]
+        command = [
+            sys.executable,
+            "-m",
+            "fog_coordinator.shell.app",
+            "run",
+            "--config",
+            str(self.folder / "coordinator.yaml"),
+        ]
         with open(self.folder / "coordinator.log", "ab") as log:
             self.process = subprocess.Popen(command, stderr=log)
 
@@ -97,11 +104,18 @@ def watched(broker: Broker, tmp_path: Path) -> Iterator[Watched]:
         scene.add(MeasuringNode("cloud-1", "cloud", "cloud"), MeasuringNode("pi-1"), MeasuringNode("pi-2"))
         scene.until(lambda body: sum(node["state"] == "online" for node in body["nodes"]) == 3, "node.list")
         scene.ask(
-            "job.submit", spec={**SPEC, "train": {"rounds": 1000}, "budgets": {"time_s": 900, "bytes": 10**12, "joules": 1e9, "node_joules": 1e9}}
+            "job.submit",
+            spec={
+                **SPEC,
+                "train": {"rounds": 1000},
+                "budgets": {"time_s": 900, "bytes": 10**12, "joules": 1e9, "node_joules": 1e9},
+            },
         )
         scene.go()
         scene.until(lambda body: body["state"] == "running" and body["round"] >= 3, job="digits")
-        scene.until(lambda _: "fog_job_bytes_total{" in scene.page("/metrics")[1], job="digits")  # once the journal has them
+        scene.until(
+            lambda _: "fog_job_bytes_total{" in scene.page("/metrics")[1], job="digits"
+        )  # once the journal has them
         yield scene
     finally:
         scene.close()
@@ -125,7 +139,9 @@ def test_restarts_reset_no_counter_and_a_node_that_left_is_down(watched: Watched
         pi2.send(pi2.node.kill())
         server.wait_for('fog_node_up{node="pi-2"} == 0')
         server.wait_for('count({node="pi-2",__name__=~"fog_node_.*|fog_link_.*"}) == 2')  # up and last seen
-        assert {series["metric"]["__name__"] for series in server.query('{node="pi-2",__name__=~"fog_node_.*|fog_link_.*"}')} == {
+        assert {
+            series["metric"]["__name__"] for series in server.query('{node="pi-2",__name__=~"fog_node_.*|fog_link_.*"}')
+        } == {
             "fog_node_up",
             "fog_node_last_seen_timestamp_seconds",
         }
@@ -134,7 +150,9 @@ def test_restarts_reset_no_counter_and_a_node_that_left_is_down(watched: Watched
 
 def counters(text: str) -> dict[tuple[str, ...], float]:
     """All that may only grow, but for what tells of the coordinator's own process."""
-    grows = {metric.name for metric in METRICS if metric.kind == "counter" and not metric.name.startswith("fog_coordinator")}
+    grows = {
+        metric.name for metric in METRICS if metric.kind == "counter" and not metric.name.startswith("fog_coordinator")
+    }
     samples = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
     return {
         (sample.name, *sample.labels.values()): sample.value
@@ -148,7 +166,9 @@ def counters(text: str) -> dict[tuple[str, ...], float]:
 def test_a_coordinator_that_comes_back_shows_no_counter_lower_than_before(watched: Watched, number: signal.Signals):
     before = counters(watched.page("/metrics")[1])
     ours = {key for key in before if not key[0].startswith("fog_node")}  # a node's are shown once it has reported again
-    assert {"fog_job_energy_joules_total", "fog_job_bytes_total", "fog_ack_round_trip_seconds_count"} <= {key[0] for key in ours}
+    assert {"fog_job_energy_joules_total", "fog_job_bytes_total", "fog_ack_round_trip_seconds_count"} <= {
+        key[0] for key in ours
+    }
     energy = next(key for key in ours if key[0] == "fog_job_energy_joules_total" and key[-1] == "compute")
     first = before[energy]
     watched.stop(number)
@@ -175,15 +195,25 @@ def test_the_page_is_clean_complete_and_on_loopback(watched: Watched):
     checked = promtool("check", "metrics", stdin=text.encode())
     assert (checked.returncode, checked.stdout, checked.stderr) == (0, b"", b"")
     families = {family.name: family for family in text_string_to_metric_families(text)}
-    absent = {"fog_node_stopped", "fog_job_return", "fog_job_served_ratio"}  # all agents run, and the job is not a team's
+    absent = {
+        "fog_node_stopped",
+        "fog_job_return",
+        "fog_job_served_ratio",
+    }  # all agents run, and the job is not a team's
     absent |= {metric.name for metric in METRICS if "_epsilon_" in metric.name}  # nor is it private
     absent |= {"fog_clock_lead_seconds", "fog_certificate_end_timestamp_seconds"}  # one clock, and no certificates
-    assert {metric.name.removesuffix("_total") for metric in METRICS if metric not in SERVING_METRICS} - absent == families.keys()
+    assert {
+        metric.name.removesuffix("_total") for metric in METRICS if metric not in SERVING_METRICS
+    } - absent == families.keys()
     assert watched.page("/nothing")[0] == 404
     import psutil
 
     assert watched.process is not None
-    listening = {(c.laddr.ip, c.laddr.port) for c in psutil.Process(watched.process.pid).net_connections("tcp") if c.status == psutil.CONN_LISTEN}
+    listening = {
+        (c.laddr.ip, c.laddr.port)
+        for c in psutil.Process(watched.process.pid).net_connections("tcp")
+        if c.status == psutil.CONN_LISTEN
+    }
     assert listening == {("127.0.0.1", watched.port)}
 
 
@@ -208,10 +238,17 @@ def test_a_port_that_is_taken_is_said_in_one_line(watched: Watched, tmp_path: Pa
     config = tmp_path / "second.yaml"
     config.write_text(yaml.safe_dump({"state_dir": str(tmp_path / "second"), "metrics": {"port": watched.port}}))
     ended = subprocess.run(
-        [sys.executable, "-m", "fog_coordinator.shell.app", "run", "--config", str(config)], capture_output=True, text=True, timeout=20, check=False
+        [sys.executable, "-m", "fog_coordinator.shell.app", "run", "--config", str(config)],
+        capture_output=True,
+        text=True,
+        timeout=20,
+        check=False,
     )
     assert ended.returncode == 2
-    assert f"error: metrics: cannot listen on 127.0.0.1:{watched.port}: Address already in use; choose another port" in ended.stderr
+    assert (
+        f"error: metrics: cannot listen on 127.0.0.1:{watched.port}: Address already in use; choose another port"
+        in ended.stderr
+    )
     assert "Traceback" not in ended.stderr
 
 
@@ -240,7 +277,9 @@ def test_an_agent_serves_its_own_metrics_and_stays_light(broker: Broker, tmp_pat
         ):
             assert name in text
         families = {family.name for family in text_string_to_metric_families(text.decode())}
-        assert all(name == "fog_build_info" or name.startswith(("fog_node_", "fog_link_", "fog_worker_")) for name in families)
+        assert all(
+            name == "fog_build_info" or name.startswith(("fog_node_", "fog_link_", "fog_worker_")) for name in families
+        )
         assert resident_bytes(agent.pid) < 40e6
 
 
@@ -248,6 +287,8 @@ def test_an_agent_whose_port_is_taken_says_so(broker: Broker, tmp_path: Path):
     import socket
 
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        agent = AgentProcess(tmp_path / "a", BrokerConfig(host=broker.host, port=broker.port), metrics_port=taken.getsockname()[1]).start()
+        agent = AgentProcess(
+            tmp_path / "a", BrokerConfig(host=broker.host, port=broker.port), metrics_port=taken.getsockname()[1]
+        ).start()
         assert agent.wait() == 2
     assert "metrics_port: cannot listen on" in agent.log.read_text()

@@ -38,7 +38,9 @@ def test_messages_arrive_whole_and_in_order_and_a_lost_broker_is_noticed(
 ) -> None:
     without(*names)
     payloads = [bytes(range(256)) * 8192, b"", *(b"%d" % number for number in range(100))]
-    with closing(MqttBus(BrokerConfig(port=broker.port), "plain", inbox := Inbox(), backoff=Backoff(initial_s=60.0))) as bus:
+    with closing(
+        MqttBus(BrokerConfig(port=broker.port), "plain", inbox := Inbox(), backoff=Backoff(initial_s=60.0))
+    ) as bus:
         bus.subscribe("t", qos=1)
         bus.start()
         inbox.next(Connected)

@@ -221,7 +221,9 @@ def connect() -> Iterator[Bus]:
 
     def make(port: int, name: str, *filters: str, will: Will | None = None) -> tuple[MqttBus, Inbox]:
         inbox = Inbox()
-        bus = MqttBus(BrokerConfig(port=port), name, inbox, will, backoff=Backoff(initial_s=0.05, max_s=0.2, takeover_s=0.05))
+        bus = MqttBus(
+            BrokerConfig(port=port), name, inbox, will, backoff=Backoff(initial_s=0.05, max_s=0.2, takeover_s=0.05)
+        )
         made.append(bus)
         bus.subscribe(*filters, qos=1)
         bus.start()
@@ -236,7 +238,9 @@ def connect() -> Iterator[Bus]:
 WILL = Will(topic="gone", payload=b"pi-1", qos=1, retain=False)
 
 
-def test_half_open_the_broker_says_that_the_agent_is_gone_while_it_believes_to_be_there(proxy: Proxy, broker: Broker, connect: Bus):
+def test_half_open_the_broker_says_that_the_agent_is_gone_while_it_believes_to_be_there(
+    proxy: Proxy, broker: Broker, connect: Bus
+):
     link = proxy.link("pi-1", HOST, broker.port)
     _, watching = connect(broker.port, "watch", "gone")
     agent, inbox = connect(link.port, "pi-1", "to/pi-1", will=WILL)

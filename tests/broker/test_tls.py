@@ -36,7 +36,9 @@ def started(own: IdentityConfig, lines: str = "") -> Broker:
 
 
 def access(broker: Broker, files: IdentityConfig, **changes: Any) -> BrokerConfig:
-    return replace(BrokerConfig(port=broker.port, tls_ca=files.ca, tls_cert=files.certificate, tls_key=files.key), **changes)
+    return replace(
+        BrokerConfig(port=broker.port, tls_ca=files.ca, tls_cert=files.certificate, tls_key=files.key), **changes
+    )
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +53,9 @@ def secure(keys: Identities) -> Iterator[Broker]:
 
 
 def test_messages_of_all_sizes_pass_whole_and_in_order(secure: Broker, keys: Identities) -> None:
-    payloads = [bytes([number]) * size for number, size in enumerate([1, 16_370, 16_384, 3, 262_144, 70_000, 1_500_000, 2] * 3)]
+    payloads = [
+        bytes([number]) * size for number, size in enumerate([1, 16_370, 16_384, 3, 262_144, 70_000, 1_500_000, 2] * 3)
+    ]
     bus = MqttBus(access(secure, keys.issue("pi-1", "node")), "test", inbox := Inbox())
     bus.subscribe("a")
     bus.start()
@@ -81,10 +85,15 @@ def test_each_refusal_has_its_words_and_ends_fogctl_at_once(secure: Broker, keys
 def test_a_port_of_the_other_kind_is_named(secure: Broker, keys: Identities) -> None:
     assert "speaks TLS: name its CA file" in first_event(BrokerConfig(port=secure.port)).reason
     with Broker.start("mosquitto") as plain:
-        assert "is broker.port that of a listener with TLS?" in first_event(access(plain, keys.issue("pi-1", "node"))).reason
+        assert (
+            "is broker.port that of a listener with TLS?"
+            in first_event(access(plain, keys.issue("pi-1", "node"))).reason
+        )
 
 
-def test_the_cas_of_the_system_are_trusted_on_request(secure: Broker, keys: Identities, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_cas_of_the_system_are_trusted_on_request(
+    secure: Broker, keys: Identities, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
     monkeypatch.setenv("SSL_CERT_FILE", str(keys.ca))
     assert isinstance(first_event(access(secure, keys.issue("pi-1", "node"), tls_ca="", tls=True)), Connected)
@@ -107,7 +116,12 @@ def test_an_expired_broker_is_refused(keys: Identities) -> None:
 
 
 def test_the_next_connection_takes_a_renewed_certificate(secure: Broker, keys: Identities) -> None:
-    bus = MqttBus(access(secure, keys.issue("pi-2", "node", valid_s=-60.0)), "test", inbox := Inbox(), backoff=Backoff(initial_s=0.05, max_s=0.05))
+    bus = MqttBus(
+        access(secure, keys.issue("pi-2", "node", valid_s=-60.0)),
+        "test",
+        inbox := Inbox(),
+        backoff=Backoff(initial_s=0.05, max_s=0.05),
+    )
     bus.start()
     assert "has expired" in inbox.next(Disconnected).reason
     keys.issue("pi-2", "node")
@@ -119,7 +133,11 @@ def test_the_next_connection_takes_a_renewed_certificate(secure: Broker, keys: I
 def test_plain_text_beyond_loopback_needs_the_word_of_the_file(host: str) -> None:
     with pytest.raises(ConfigError, match=r"in plain text.*`insecure: true`"):
         MqttBus(BrokerConfig(host), "test", Inbox())
-    for allowed in (BrokerConfig(host, insecure=True), BrokerConfig(host, tls=True), *map(BrokerConfig, ("localhost", "127.0.0.2", "::1"))):
+    for allowed in (
+        BrokerConfig(host, insecure=True),
+        BrokerConfig(host, tls=True),
+        *map(BrokerConfig, ("localhost", "127.0.0.2", "::1")),
+    ):
         MqttBus(allowed, "test", Inbox()).close()
 
 
@@ -137,7 +155,12 @@ def test_the_check_of_certificates_names_the_file(secure: Broker, keys: Identiti
         ("identity.certificate: .* was issued to pi-1, not to pi-2", "pi-2", access(secure, files), files),
         ("broker.tls_cert: .* was issued to old, not to pi-1", "pi-1", access(secure, old), files),
         ("node-old.crt expired on", "old", BrokerConfig(), old),
-        ("every user of this machine can read", "pi-1", access(secure, files, tls_key=str(tmp_path / "open.key")), files),
+        (
+            "every user of this machine can read",
+            "pi-1",
+            access(secure, files, tls_key=str(tmp_path / "open.key")),
+            files,
+        ),
     ):
         with pytest.raises(ConfigError, match=words):
             check_certificates(user, broker, identity)

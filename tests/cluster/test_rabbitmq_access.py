@@ -15,7 +15,9 @@ from foglearn.fleet.broker_folder import write_fleet_folder
 from foglearn.fleet.identities import Identities
 from support import cli
 
-globals().update({name: test for name, test in vars(shared).items() if name.startswith("test_") and "lan" in test.__annotations__})
+globals().update(
+    {name: test for name, test in vars(shared).items() if name.startswith("test_") and "lan" in test.__annotations__}
+)
 
 
 class Someone(shared.Someone):
@@ -27,7 +29,9 @@ class Someone(shared.Someone):
 
     def connect(self, *filters):
         if filters in (("fog/#",), ("fog/v1/main/#",)):
-            more = {"coordinator": ["cast/+/+/+/+", "node/+/presence", "ctl/+/+"], "node": ["cast/+/+/+/+"]}.get(self.member.kind, [])
+            more = {"coordinator": ["cast/+/+/+/+", "node/+/presence", "ctl/+/+"], "node": ["cast/+/+/+/+"]}.get(
+                self.member.kind, []
+            )
             filters = (*(f"fog/v1/main/{each}" for each in (f"+/+/{self.member.name}/#", *more)), *filters)
         return super().connect(*filters)
 
@@ -36,7 +40,10 @@ class Manager(Someone):
     def __init__(self, folder):
         super().__init__(folder, "coordinator.yaml")
         config, self.out = load_config(folder / "coordinator.yaml"), EffectQueue()
-        self.api, self.users = RabbitMQUsers(config.broker, config.rabbitmq, "main"), BrokerUsers(True, "n", self.out, ManagementApi())
+        self.api, self.users = (
+            RabbitMQUsers(config.broker, config.rabbitmq, "main"),
+            BrokerUsers(True, "n", self.out, ManagementApi()),
+        )
         for member in shared.MEMBERS[1:]:
             self.users.add_member(member.name, member.kind)
         self.users.on_connected()
@@ -68,7 +75,10 @@ def lan(cluster):
     return cluster[0]
 
 
-@pytest.mark.parametrize("wide", ["to/+/+/+/+", "to/#", "to/+/+/pi-1/+", "to/home.pi-2/pi-1/+", "+/+/pi-10/+/+", "node/+/presence", "ctl/+/+"])
+@pytest.mark.parametrize(
+    "wide",
+    ["to/+/+/+/+", "to/#", "to/+/+/pi-1/+", "to/home.pi-2/pi-1/+", "+/+/pi-10/+/+", "node/+/presence", "ctl/+/+"],
+)
 def test_no_filter_reaches_another_inbox(lan, wide):
     with Someone(lan, "agent-pi-1.yaml") as node:
         assert node.connect(f"fog/v1/main/{wide}").refused == (f"fog/v1/main/{wide}",)
@@ -85,7 +95,11 @@ def test_an_operator_who_has_left_the_configuration_is_deleted_and_an_administra
         manager.users.add_member("ben", "operator")
         manager.settle()
         listing = manager.api.run(ChangeUsers("b", (UserChange("foglearn_admin", ""),)))
-        assert "ben" in listing.markers and "foglearn_admin" in listing.markers and "not one of the fleet's" in listing.error
+        assert (
+            "ben" in listing.markers
+            and "foglearn_admin" in listing.markers
+            and "not one of the fleet's" in listing.error
+        )
     with Manager(lan) as manager:
         manager.settle()
         assert "ben" not in manager.users._marks
@@ -94,7 +108,11 @@ def test_an_operator_who_has_left_the_configuration_is_deleted_and_an_administra
 def test_a_wrong_password_port_or_certificate_gets_one_sentence(lan, tmp_path):
     config = load_config(lan / "coordinator.yaml")
     for broker, api, words in (
-        (config.broker, replace(config.rabbitmq, password="wrong-secret"), "check rabbitmq.username and rabbitmq.password"),
+        (
+            config.broker,
+            replace(config.rabbitmq, password="wrong-secret"),
+            "check rabbitmq.username and rabbitmq.password",
+        ),
         (config.broker, replace(config.rabbitmq, port=1), "cannot be reached"),
         (replace(config.broker, tls_ca=str(Identities(tmp_path, "other").ca)), config.rabbitmq, "is not from the CA"),
     ):
@@ -108,12 +126,19 @@ def test_a_bar_is_set_while_a_node_is_down_and_outlasts_its_restart(lan, cluster
     with Manager(lan) as manager:
         manager.users.block("pi-2")
         manager.settle()
-    assert f"warn  broker node: the broker {host}" in cli.run(capsys, "doctor", "--config", str(lan / "fogctl-operator.yaml"), "--timeout", "2")[1]
+    assert (
+        f"warn  broker node: the broker {host}"
+        in cli.run(capsys, "doctor", "--config", str(lan / "fogctl-operator.yaml"), "--timeout", "2")[1]
+    )
     conf = node.folder / "rabbitmq.conf"
-    conf.write_text(conf.read_text().replace("mqtt.disconnect_on_unauthorized = false", ""))  # RabbitMQ's default, for the doctor
+    conf.write_text(
+        conf.read_text().replace("mqtt.disconnect_on_unauthorized = false", "")
+    )  # RabbitMQ's default, for the doctor
     node.start()
     node.wait()
     with Someone(lan, "agent-pi-2.yaml") as barred:
         assert barred.connect("fog/v1/main/to/home/pi-2/+/ctl").all_refused
-    out = cli.run(capsys, "doctor", "--config", str(lan / "fogctl-operator.yaml"), "--timeout", "3", "--broker", host)[1]
+    out = cli.run(capsys, "doctor", "--config", str(lan / "fogctl-operator.yaml"), "--timeout", "3", "--broker", host)[
+        1
+    ]
     assert "ok    round trip" in out and "ok    access list" in out and "ok    message size" in out

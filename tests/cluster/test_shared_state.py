@@ -29,7 +29,10 @@ NUMBERS = itertools.count()
 @pytest.fixture(scope="module")
 def servers():
     with engines.scratch_folder() as folder:
-        (database, url), (store, access) = engines.postgresql(folder / "db"), engines.seaweedfs(folder / "s3", Identities(folder, "main"))
+        (database, url), (store, access) = (
+            engines.postgresql(folder / "db"),
+            engines.seaweedfs(folder / "s3", Identities(folder, "main")),
+        )
         with engines.running(database, store):
             yield url, access
 
@@ -51,7 +54,9 @@ def store(servers):
 
 
 def run(folder, url, store, *words):
-    (folder / "shared.yaml").write_bytes(msgspec.json.encode({"journal": url, "store": store, "state_dir": str(folder / "state")}))
+    (folder / "shared.yaml").write_bytes(
+        msgspec.json.encode({"journal": url, "store": store, "state_dir": str(folder / "state")})
+    )
     return app._run([*words, "--config", str(folder / "shared.yaml")])
 
 
@@ -79,8 +84,17 @@ def test_the_rows_in_memory_are_those_of_the_database(url):
         assert lease.acquire()
         journal = Journal(url, lease=lease)
         journal.load()
-        journal.write(tuple(JournalRow("rounds", (job, number), b"x") for job in ("ab", "a-c", "a") for number in (10, 2)), 1.0)
-        journal.write((JournalRow("rounds", ("a",), None), JournalRow("rounds", ("ab", 2), None), JournalRow("rounds", ("ab", 10), b"y")), 2.0)
+        journal.write(
+            tuple(JournalRow("rounds", (job, number), b"x") for job in ("ab", "a-c", "a") for number in (10, 2)), 1.0
+        )
+        journal.write(
+            (
+                JournalRow("rounds", ("a",), None),
+                JournalRow("rounds", ("ab", 2), None),
+                JournalRow("rounds", ("ab", 10), b"y"),
+            ),
+            2.0,
+        )
         assert journal.load(allow_cached=True) == journal.load()
 
 
@@ -90,7 +104,10 @@ def test_migrate_copies_all_or_no_row_and_a_backup_brings_it_back(url, store, tm
         journal.write(tuple(JournalRow("rounds", ("job", number), os.urandom(9)) for number in range(2500)), 7.0)
         rounds = journal.load()["rounds"]
     (results / "job.3.safetensors").write_bytes(b"an earlier round")
-    files = [stored_file(b"an earlier round"), *map(FolderFileStore.in_state_dir(tmp_path / "state").put, (os.urandom(20_000_000), b""))]
+    files = [
+        stored_file(b"an earlier round"),
+        *map(FolderFileStore.in_state_dir(tmp_path / "state").put, (os.urandom(20_000_000), b"")),
+    ]
     assert run(tmp_path, url, replace(store, secret_key="wrong"), "migrate") == 2
     assert [run(tmp_path, url, store, "migrate") for _ in range(2)] == [0, 4], capsys.readouterr()
     assert open_store(store, "main").sizes() == {file.digest: file.size_bytes for file in files}
@@ -99,7 +116,9 @@ def test_migrate_copies_all_or_no_row_and_a_backup_brings_it_back(url, store, tm
     assert app._run(["restore", str(tmp_path / "all.tgz"), "--state-only", "--state-dir", str(tmp_path / "back")]) == 0
     back = Journal.in_folder(tmp_path / "back")
     assert (back.load()["rounds"], back.clock, back.term) == (rounds, 7.0, 2)
-    assert [stored_file(FolderFileStore.in_state_dir(tmp_path / "back").path(file.digest).read_bytes()) for file in files] == files
+    assert [
+        stored_file(FolderFileStore.in_state_dir(tmp_path / "back").path(file.digest).read_bytes()) for file in files
+    ] == files
 
 
 @pytest.mark.parametrize(

@@ -71,7 +71,11 @@ def test_a_frozen_leader_stands_by_when_it_wakes(fleet):
         fleet.processes[frozen].send_signal(signal.SIGCONT)
         check_job_intact(new.wait(), file)
         fleet.restore()
-        assert fleet.leader != frozen and (fleet.ping(30).nonce, obeyed_term(fleet), old.status().state) == (nonce, term, "cancelled")
+        assert fleet.leader != frozen and (fleet.ping(30).nonce, obeyed_term(fleet), old.status().state) == (
+            nonce,
+            term,
+            "cancelled",
+        )
         assert "job=old" not in fleet.log("agent-1")[logged:]
 
 
@@ -108,7 +112,12 @@ def test_a_result_waits_for_the_store_and_outlasts_both_coordinators_disks(fleet
         earlier = operator.submit(job_file(fleet, "earlier", 2, seed=70)).wait()
         fleet.store.kill()
         job = operator.submit(file := job_file(fleet, "no-store", 20, seed=71))
-        wait_until(lambda: (status := job.status()).round == 20 and any("the store s3://fog" in each for each in status.problems), "the problem")
+        wait_until(
+            lambda: (
+                (status := job.status()).round == 20 and any("the store s3://fog" in each for each in status.problems)
+            ),
+            "the problem",
+        )
         with pytest.raises(FogError, match="the store s3://fog"):
             operator.models.push(weights := earlier.result().save(tmp_path), "pushed")
         assert job.status().state != "finished"
@@ -125,7 +134,9 @@ def test_a_result_waits_for_the_store_and_outlasts_both_coordinators_disks(fleet
 
 def test_a_coordinator_whose_journal_went_back_goes_above_the_nodes_term(fleet):
     for stored, expected in ((500, 501), (1, 502)):
-        for name in sorted(COORDINATORS, key=fleet.leader.__eq__):  # the standby first, or it would begin a term of its own
+        for name in sorted(
+            COORDINATORS, key=fleet.leader.__eq__
+        ):  # the standby first, or it would begin a term of its own
             fleet.kill(name, signal.SIGTERM)
         execute(fleet, f"UPDATE meta SET value = '{stored}' WHERE name = 'term'")
         fleet.restore()

@@ -48,13 +48,25 @@ _FEDAVG: Final[Section] = {"name": "fedavg", "local_steps": 2}
 _FOG: Final[Section] = {"name": "fog", "local_steps": 2, "consensus": {"graph": "ring", "turns": 2}}
 _GOSSIP: Final[Section] = {"name": "gossip", "local_steps": 2, "consensus": {"graph": "ring", "turns": 1}}
 _CODED: Final[Section] = {"compression": {"up": {"topk": 0.2}, "down": {"quantize": 8}, "feedback": True}}
-_BUFFERED: Final[Section] = {"method": _FEDAVG, "rounds": {"mode": "async", "buffer": 2}, "train": {**_TRAIN, "rounds": 6}}
+_BUFFERED: Final[Section] = {
+    "method": _FEDAVG,
+    "rounds": {"mode": "async", "buffer": 2},
+    "train": {**_TRAIN, "rounds": 6},
+}
 _FEDERATED: Final[Section] = {"evaluation": {"where": "federated"}}
 _EDGE: Final[Section] = {"nodes": {"select": {"tier": ["edge"]}}}
-_TREE: Final[Section] = {"nodes": {"select": {"tier": ["edge"]}, "count": 4}, "topology": {"layers": [{"on": "fog", "size": 2}]}}
+_TREE: Final[Section] = {
+    "nodes": {"select": {"tier": ["edge"]}, "count": 4},
+    "topology": {"layers": [{"on": "fog", "size": 2}]},
+}
 _VIEWS: Final[Section] = {"data": {"name": "digits", "views": {"blurred": "gaussian_blur", "cropped": "random_crop"}}}
 _SHARING: Final[Section] = {"privacy": {"share_samples": True}}
-_LEARNER: Final[Section] = {"learner": {"import": "drifting:Drifting", "project": "learner"}, "model": None, "data": None, "train": {"rounds": 4}}
+_LEARNER: Final[Section] = {
+    "learner": {"import": "drifting:Drifting", "project": "learner"},
+    "model": None,
+    "data": None,
+    "train": {"rounds": 4},
+}
 
 JOBS: Final[dict[str, Section]] = {
     "fedavg": {"method": _FEDAVG},
@@ -78,17 +90,29 @@ JOBS: Final[dict[str, Section]] = {
     "fog-d2d": {"method": {**_FOG, "mode": "d2d"}, **_TREE},
     "gossip": {"method": _GOSSIP, **_EDGE},
     "gossip-topk": {"method": _GOSSIP, "compression": {"up": {"topk": 0.2}}, **_EDGE},
-    "network-aware": {"method": {"name": "network_aware", "local_steps": 1}, "data": {"name": "digits", "arrive": {"intervals": 4}}, **_SHARING},
+    "network-aware": {
+        "method": {"name": "network_aware", "local_steps": 1},
+        "data": {"name": "digits", "arrive": {"intervals": 4}},
+        **_SHARING,
+    },
     "distill-fd": {"method": {"name": "distill", "local_steps": 2, "variant": "fd"}},
     "distill-fedmd": {
         "method": {"name": "distill", "local_steps": 2, "variant": "fedmd", "distill_steps": 2},
         "data": {**_DATA, "public": {"rows": 32}},
     },
-    "fmtl": {"method": {"name": "fmtl", "relate_every": 2}, "model": {"name": "mlp", "hidden": []}, "train": {"rounds": 4}, **_FEDERATED},
+    "fmtl": {
+        "method": {"name": "fmtl", "relate_every": 2},
+        "model": {"name": "mlp", "hidden": []},
+        "train": {"rounds": 4},
+        **_FEDERATED,
+    },
     "ditto": {"method": {**_FEDAVG, "name": "ditto"}, **_FEDERATED},
     "fedper": {"method": {**_FEDAVG, "name": "fedper"}, **_FEDERATED},
     "per-fedavg": {"method": {**_FEDAVG, "name": "per_fedavg"}, **_FEDERATED},
-    "fcddt": {"method": {"name": "fcddt", "cut": 1, "round_steps": 2, "sync_every": 1}, "model": {"name": "mlp", "hidden": [4, 4]}},
+    "fcddt": {
+        "method": {"name": "fcddt", "cut": 1, "round_steps": 2, "sync_every": 1},
+        "model": {"name": "mlp", "hidden": [4, 4]},
+    },
     "fcddt-u-shaped": {
         "method": {"name": "fcddt", "cut": 1, "round_steps": 4, "sync_every": 2, "u_shaped": True},
         "model": {"name": "mlp", "hidden": [4, 4]},
@@ -189,7 +213,10 @@ def resume(recording: Recording, case: Case) -> Outcome:
 def kept_rounds(found: Outcome, wanted: Outcome) -> int:
     """Count the first rounds that two runs have in common. A round that is run again closes at another time."""
     keys = ("round", "wall_s", "updates", "examples")
-    same = [all(one.get(key) == other.get(key) for key in keys) for one, other in zip(found.history, wanted.history, strict=False)]
+    same = [
+        all(one.get(key) == other.get(key) for key in keys)
+        for one, other in zip(found.history, wanted.history, strict=False)
+    ]
     return [*same, False].index(False)
 
 
@@ -199,7 +226,11 @@ def difference(found: Outcome, wanted: Outcome) -> str:
         return f"the result has the weights {sorted(found.weights)} instead of {sorted(wanted.weights)}"
     pairs = {f"weight {name}": (found.weights[name], values) for name, values in wanted.weights.items()}
     rounds = zip(found.history, wanted.history, strict=True)
-    pairs |= {f"the loss of round {other['round']}": (one.get("loss", np.nan), other["loss"]) for one, other in rounds if "loss" in other}
+    pairs |= {
+        f"the loss of round {other['round']}": (one.get("loss", np.nan), other["loss"])
+        for one, other in rounds
+        if "loss" in other
+    }
     assert pairs, "the job gives nothing to compare"
     for what, (one, other) in pairs.items():
         if not np.allclose(one, other, rtol=0.0, atol=1e-5):
@@ -218,7 +249,11 @@ def record(name: str) -> Recording:
     world.on_checkpoint = lambda node, record, replica: written.append((node, record, replica, _moment(world, job)))
     outcome = _finish(world, job)
     root = world.coordinator.core.job_table[job].job.root
-    of_root = {record.label: at for at, (_, record, replica, _) in reversed(list(enumerate(written))) if record.task == root and not replica}
+    of_root = {
+        record.label: at
+        for at, (_, record, replica, _) in reversed(list(enumerate(written)))
+        if record.task == root and not replica
+    }
     labels = sorted(label for label in of_root if label > 0)
     closed, following = (of_root[label] for label in labels[(len(labels) - 1) // 2 :][:2])
     moments = {"closed": written[closed][3], "open": written[following - 1][3]}
@@ -237,7 +272,11 @@ def record(name: str) -> Recording:
 
 
 def _fleet(nodes: list[tuple[str, str, str]], links: Section | None) -> Simulation:
-    return Simulation([NodeSpec(*node) for node in nodes], PRESETS["lan"] if links is None else msgspec.convert(links, Fleet), _live_backend)
+    return Simulation(
+        [NodeSpec(*node) for node in nodes],
+        PRESETS["lan"] if links is None else msgspec.convert(links, Fleet),
+        _live_backend,
+    )
 
 
 def _live_backend(job: Any, slots: dict[str, int], roster_size: int) -> Any:
@@ -253,7 +292,9 @@ def _finish(world: Simulation, job: str) -> Outcome:
     assert status["state"] == "finished", f"the job does not finish: {status['line']}"
     result = world.coordinator.results[job]
     weights = world.shared_backend(job).backend.decode(result) if result else {}
-    return Outcome(status["history"], {name: np.asarray(value, np.float64).ravel().tolist() for name, value in weights.items()})
+    return Outcome(
+        status["history"], {name: np.asarray(value, np.float64).ravel().tolist() for name, value in weights.items()}
+    )
 
 
 def _moment(world: Simulation, job: str) -> Moment:
@@ -277,7 +318,9 @@ def _restored(stored: Disk, job: str) -> SimDisk:
     disk = SimDisk()
     disk.incarnations, disk.submitted_at = dict(stored.incarnations), dict(stored.submitted)
     disk.tables = {name: msgspec.msgpack.decode(table, type=DesiredJob) for name, table in stored.tables.items()}
-    disk.records[job] = [(saves.read(content, "a recorded checkpoint"), replica) for content, replica in stored.checkpoints]
+    disk.records[job] = [
+        (saves.read(content, "a recorded checkpoint"), replica) for content, replica in stored.checkpoints
+    ]
     disk.blobs[job] = {digest: memoryview(content) for digest, content in stored.blobs.items()}
     return disk
 
@@ -290,7 +333,10 @@ def main(names: list[str]) -> None:
             with contextlib.chdir(CHECKPOINTS):
                 recording = record(name)
             path.write_bytes(lzma.compress(msgspec.msgpack.encode(recording)))
-            cases = [f"{key} keeps {case.kept}{' and deviates' if case.deviating else ''}" for key, case in recording.cases.items()]
+            cases = [
+                f"{key} keeps {case.kept}{' and deviates' if case.deviating else ''}"
+                for key, case in recording.cases.items()
+            ]
             sys.stdout.write(f"{name}: {path.stat().st_size} bytes; {', '.join(cases)}\n")
 
 

@@ -73,10 +73,18 @@ SECOND = FIRST | {
     "fog-compressed": {"method": {**FOG, "mode": "vertical"}, **TREE, **CODED},
     "sampled": {"method": FEDAVG, "participation": {"fraction": 0.5}, "evaluation": {"keep_best": True}},
     "sealed": {"method": FEDAVG},
-    "distill": {"method": {"name": "distill", "variant": "dsfl", "local_steps": 2, "distill_steps": 2}, "data": {**DATA, "public": {"rows": 20}}},
+    "distill": {
+        "method": {"name": "distill", "variant": "dsfl", "local_steps": 2, "distill_steps": 2},
+        "data": {**DATA, "public": {"rows": 20}},
+    },
     "ditto": {"method": {"name": "ditto", "local_steps": 2}, **FEDERATED},
     "fedper": {"method": {"name": "fedper", "local_steps": 2}, **FEDERATED},
-    "fmtl": {"method": {"name": "fmtl", "relate_every": 3}, "model": {"name": "mlp", "hidden": []}, "train": {"rounds": ROUNDS}, **FEDERATED},
+    "fmtl": {
+        "method": {"name": "fmtl", "relate_every": 3},
+        "model": {"name": "mlp", "hidden": []},
+        "train": {"rounds": ROUNDS},
+        **FEDERATED,
+    },
     "per-fedavg": {"method": {"name": "per_fedavg", "local_steps": 2}, "train": PLAIN, **FEDERATED},
     "fpl": {"method": {"name": "fpl", "round_steps": 2}, **VIEWS},
     "split": {"method": {"name": "split", "round_steps": 2}, **VIEWS},
@@ -92,7 +100,15 @@ SECOND = FIRST | {
         "train": PLAIN,
     },
     "marl": {
-        "method": {"name": "marl", "agents": 2, "environment": {"name": "blocks"}, "episodes": 1, "rated_episodes": 1, "updates": 2, "replay": 200},
+        "method": {
+            "name": "marl",
+            "agents": 2,
+            "environment": {"name": "blocks"},
+            "episodes": 1,
+            "rated_episodes": 1,
+            "updates": 2,
+            "replay": 200,
+        },
         "data": None,
         "train": {**PLAIN, "optimizer": "adam", "lr": 0.001},
     },
@@ -100,14 +116,25 @@ SECOND = FIRST | {
 LINEAR = {"method": FEDAVG, "model": {"name": "mlp", "hidden": []}}
 OWN_CODE = {"method": {"name": "fedavg"}, "model": None, "data": None, "train": {"rounds": ROUNDS}, **FEDERATED}
 THIRD = {
-    "learner": {**OWN_CODE, "learner": {"import": "drifting:Drifting", "project": "../tests/compat/checkpoints/learner"}},
+    "learner": {
+        **OWN_CODE,
+        "learner": {"import": "drifting:Drifting", "project": "../tests/compat/checkpoints/learner"},
+    },
     "strategy": {
         **OWN_CODE,
-        "learner": {"import": "scaffold:ScaffoldLearner", "project": "../examples/strategies", "metrics": {"accuracy": "max"}},
+        "learner": {
+            "import": "scaffold:ScaffoldLearner",
+            "project": "../examples/strategies",
+            "metrics": {"accuracy": "max"},
+        },
         "strategy": {"import": "scaffold:Scaffold", "project": "../examples/strategies"},
     },
     "pretrained": {"method": FEDAVG, "model": {"name": "pretrained", "source": "tiny"}, "data": {"name": "photos"}},
-    "fog-compressed": {"method": {**FOG, "mode": "vertical"}, **TREE, "compression": {"up": {"topk": 0.25}, "down": {"quantize": 8}}},
+    "fog-compressed": {
+        "method": {**FOG, "mode": "vertical"},
+        **TREE,
+        "compression": {"up": {"topk": 0.25}, "down": {"quantize": 8}},
+    },
     "secure": {**LINEAR, "privacy": {"secure_aggregation": True}},
     "dp": {
         "method": FEDAVG,
@@ -116,8 +143,18 @@ THIRD = {
         "train": PLAIN,
         "privacy": {"dp": {"epsilon": 3, "classes": ["broken", "ok", "worn"]}},
     },
-    "fog-auto": {**LINEAR, "method": FOG, "topology": "auto", "placement": {"objective": "bytes", "roles": {"server": {"tier": ["cloud"]}}}},
-    "loop": {**LINEAR, "data": {"name": "table"}, "train": {**PLAIN, "lr": 0.2}, "nodes": {"select": {"names": ["agent-1", "agent-2"]}}},
+    "fog-auto": {
+        **LINEAR,
+        "method": FOG,
+        "topology": "auto",
+        "placement": {"objective": "bytes", "roles": {"server": {"tier": ["cloud"]}}},
+    },
+    "loop": {
+        **LINEAR,
+        "data": {"name": "table"},
+        "train": {**PLAIN, "lr": 0.2},
+        "nodes": {"select": {"names": ["agent-1", "agent-2"]}},
+    },
     "backup": LINEAR,
     "postgresql": LINEAR,
 }
@@ -143,7 +180,10 @@ def agent_options(name: str, node: str, folder: Path) -> dict[str, Any]:
     if name == "loop":
         return {"policy": {"capture": {"models": [SERVED], "rows_per_minute": 100_000, "max_days": 36_500}}}
     if name == "dp" and node != NODES[0]:
-        return {"datasets": {"table": str(folder / "data" / "table")}, "policy": {"privacy_budgets": {"table": {"epsilon": 8}}}}
+        return {
+            "datasets": {"table": str(folder / "data" / "table")},
+            "policy": {"privacy_budgets": {"table": {"epsilon": 8}}},
+        }
     if name == "fog-auto" and node == "agent-1":
         return {"links": {other: {"latency_s": 0.001, "bytes_per_s": 1e8} for other in NODES[2:]}}
     return {}
@@ -153,7 +193,9 @@ def write_table(folder: Path) -> None:
     """Write the data set `table`, whose columns are not in the order of their names."""
     rng, lines = random.Random(7), ["temperature,label,humidity,current"]
     for row in range(150):
-        lines.append(f"{rng.gauss(20 + 5 * (row % 3), 2):.2f},{('ok', 'worn', 'broken')[row % 3]},{rng.gauss(50, 9):.1f},{rng.gauss(row % 2, 1):.2f}")
+        lines.append(
+            f"{rng.gauss(20 + 5 * (row % 3), 2):.2f},{('ok', 'worn', 'broken')[row % 3]},{rng.gauss(50, 9):.1f},{rng.gauss(row % 2, 1):.2f}"
+        )
     (folder / "table").mkdir(parents=True)
     (folder / "table" / "rows.csv").write_text("\n".join(lines) + "\n")
 
@@ -206,7 +248,9 @@ def kill_midway(folder: Path, job: str, rounds: int, needed: str = "*") -> bool:
         if newest >= rounds // 2:
             send(processes, psutil.Process.suspend)
             saved = labels(folder, job)
-            if len({label for task, label in saved.items() if task.startswith("peer")}) <= 1 and any(folder.glob(needed)):
+            if len({label for task, label in saved.items() if task.startswith("peer")}) <= 1 and any(
+                folder.glob(needed)
+            ):
                 send(processes, psutil.Process.kill)
                 return min(saved.values()) < rounds - 2
             send(processes, psutil.Process.resume)
@@ -232,13 +276,20 @@ def capture_rows(client, spec: dict[str, Any]) -> None:
     submit(3, client, {**spec, "name": SERVED})
     wait_for(client, SERVED, lambda status: status["state"] == "finished")
     drift = {"every_s": 0, "window_rows": CAPTURED_ROWS, "reference_windows": 1}
-    serving = {"name": "serving", "method": {"name": "serve", "drift": drift}, "model": {"registry": SERVED}, "nodes": spec["nodes"]}
+    serving = {
+        "name": "serving",
+        "method": {"name": "serve", "drift": drift},
+        "model": {"registry": SERVED},
+        "nodes": spec["nodes"],
+    }
     submission.start_serving(client, jobfile.checked_spec(serving))
 
     def servers(windows: int) -> list[dict[str, Any]]:
         def ready(status: dict[str, Any]) -> bool:
             nodes = (status["serving"] or {}).get("nodes", ())
-            return len(nodes) == 2 and all(node["capture"] and node["drift"] and node["drift"]["windows"] >= windows for node in nodes)
+            return len(nodes) == 2 and all(
+                node["capture"] and node["drift"] and node["drift"]["windows"] >= windows for node in nodes
+            )
 
         return wait_for(client, "serving", ready)["serving"]["nodes"]
 
@@ -246,12 +297,21 @@ def capture_rows(client, spec: dict[str, Any]) -> None:
     for window, (temperature, humidity) in enumerate([(25, 50), (30, 90)]):
         for server in servers(window):
             url = f"{server['url']}/v2/models/{SERVED}"
-            rows = [[rng.gauss(temperature, 2), rng.gauss(humidity, 3), rng.gauss(0.5, 1)] for _ in range(CAPTURED_ROWS)]
+            rows = [
+                [rng.gauss(temperature, 2), rng.gauss(humidity, 3), rng.gauss(0.5, 1)] for _ in range(CAPTURED_ROWS)
+            ]
             post_json(
-                f"{url}/infer", {"id": f"batch-{window}", "inputs": [{"name": "input", "datatype": "FP32", "shape": [len(rows), 3], "data": rows}]}
+                f"{url}/infer",
+                {
+                    "id": f"batch-{window}",
+                    "inputs": [{"name": "input", "datatype": "FP32", "shape": [len(rows), 3], "data": rows}],
+                },
             )
             if window:
-                post_json(f"{url}/feedback", [{"id": f"batch-{window}", "row": row, "label": "worn"} for row in range(len(rows))])
+                post_json(
+                    f"{url}/feedback",
+                    [{"id": f"batch-{window}", "row": row, "label": "worn"} for row in range(len(rows))],
+                )
     servers(2)
 
 
@@ -259,7 +319,12 @@ def start_loop(client, spec: dict[str, Any]) -> None:
     from fog_common.config import Document
     from foglearn import loops
 
-    file = {"model": SERVED, "job": spec, "trigger": {"labels": 2 * CAPTURED_ROWS}, "gate": {"promote": "auto", "min_labels": 10}}
+    file = {
+        "model": SERVED,
+        "job": spec,
+        "trigger": {"labels": 2 * CAPTURED_ROWS},
+        "gate": {"promote": "auto", "min_labels": 10},
+    }
     file["timeout_s"] = 1e9  # the cycle is still under way whenever a test opens the recording
     loops.submit_loop(client, loops.read_loop(Document(file, "")))
 
@@ -290,19 +355,34 @@ def run_twice(version: int, name: str, folder: Path, **options: Any) -> bool:
         fleet.wait_for_nodes(client, len(NODES), PATIENCE_S)
         if name == "loop":
             capture_rows(client, spec)
-        submit(version, client, {**spec, "name": "ended", **({"retrain": {"model": f"{SERVED}:1"}} if name == "loop" else {})})
+        submit(
+            version,
+            client,
+            {**spec, "name": "ended", **({"retrain": {"model": f"{SERVED}:1"}} if name == "loop" else {})},
+        )
         wait_for(client, "ended", lambda status: status["state"] == "finished")
         if name == "sealed":
-            serving = {"name": "serving", "method": {"name": "serve"}, "model": {"registry": "ended"}, "nodes": {"select": {"names": ["agent-1"]}}}
+            serving = {
+                "name": "serving",
+                "method": {"name": "serve"},
+                "model": {"registry": "ended"},
+                "nodes": {"select": {"names": ["agent-1"]}},
+            }
             client.request("job.submit", spec=serving)
-            wait_for(client, "serving", lambda status: any(node["version"] for node in (status["serving"] or {}).get("nodes", ())))
+            wait_for(
+                client,
+                "serving",
+                lambda status: any(node["version"] for node in (status["serving"] or {}).get("nodes", ())),
+            )
         if name == "loop":
             start_loop(client, spec)
         else:
             submit(version, client, {**spec, "name": "killed"})
             wait_for(client, "killed", lambda status: status["state"] != "queued")
         masked_update = "*/jobs/killed/logs/*/*[13579].entry"
-        return kill_midway(folder, killed_job(name), spec["train"]["rounds"], masked_update if name == "secure" else "*")
+        return kill_midway(
+            folder, killed_job(name), spec["train"]["rounds"], masked_update if name == "secure" else "*"
+        )
 
 
 def local_fleet(version: int, folder: Path, agents: int, **options: Any):
@@ -314,7 +394,10 @@ def local_fleet(version: int, folder: Path, agents: int, **options: Any):
 def write_status(version: int, folder: Path, **options: Any) -> None:
     """Let the same coordinator once more, alone and on a copy, say what the recorded journal holds."""
     subprocess.run(["cp", "-a", folder, folder.with_name("copy")], check=True)
-    with local_fleet(version, folder.with_name("copy"), 0, backend="standin", **options) as fleet, fleet.client(60.0) as client:
+    with (
+        local_fleet(version, folder.with_name("copy"), 0, backend="standin", **options) as fleet,
+        fleet.client(60.0) as client,
+    ):
         (folder / "ended.json").write_text(json.dumps(client.request("job.status", job="ended")))
 
 
@@ -336,8 +419,12 @@ def record_on_postgresql(version: int, name: str, folder: Path) -> bool:
         with engines.running(database):
             midway = run_twice(version, name, folder, **options)
         with engines.running(database):
-            dump = subprocess.check_output([engines.PREFIX / "bin/pg_dump", "--column-inserts", "--no-owner", url], text=True)
-            statements = [line for line in dump.splitlines() if line and not line.startswith(("--", "\\", "SET ", "SELECT "))]
+            dump = subprocess.check_output(
+                [engines.PREFIX / "bin/pg_dump", "--column-inserts", "--no-owner", url], text=True
+            )
+            statements = [
+                line for line in dump.splitlines() if line and not line.startswith(("--", "\\", "SET ", "SELECT "))
+            ]
             (folder / "journal.sql").write_text("\n".join(statements) + "\n")
             write_status(version, folder, **options)
     return midway
@@ -363,11 +450,15 @@ def record(version: int, name: str, folder: Path) -> bool:
 def pack(folder: Path, archive: Path) -> None:
     def kept(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
         member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
-        member.mtime = int(member.mtime) if member.name.endswith(".npz") else 0  # a job's copy of captured rows expires by its time
+        member.mtime = (
+            int(member.mtime) if member.name.endswith(".npz") else 0
+        )  # a job's copy of captured rows expires by its time
         parts = Path(member.name).parts
         return (
             None
-            if parts[1:2] == ("logs",) or parts[1:3] == ("jobs", "ended") or member.name.endswith((".spare", "lock", "-shm", "__pycache__"))
+            if parts[1:2] == ("logs",)
+            or parts[1:3] == ("jobs", "ended")
+            or member.name.endswith((".spare", "lock", "-shm", "__pycache__"))
             else member
         )
 
@@ -381,13 +472,25 @@ def pack(folder: Path, archive: Path) -> None:
 def main(version: str, commit: str, *names: str) -> None:
     if os.environ.get("RECORDED_COMMIT") != commit:
         with tempfile.TemporaryDirectory() as tree:
-            project = tomllib.loads(subprocess.check_output(["git", "-C", HERE.parents[1], "show", f"{commit}:pyproject.toml"], text=True))
+            project = tomllib.loads(
+                subprocess.check_output(["git", "-C", HERE.parents[1], "show", f"{commit}:pyproject.toml"], text=True)
+            )
             sources = project["tool"]["hatch"]["build"]["dev-mode-dirs"]
-            archive = subprocess.check_output(["git", "-C", HERE.parents[1], "archive", commit, *sources, *EXTRAS.get(int(version), ())])
+            archive = subprocess.check_output(
+                ["git", "-C", HERE.parents[1], "archive", commit, *sources, *EXTRAS.get(int(version), ())]
+            )
             subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)
-            env = {**os.environ, "RECORDED_COMMIT": commit, "PYTHONPATH": ":".join(f"{tree}/{source}" for source in (*sources, ".", "tests"))}
+            env = {
+                **os.environ,
+                "RECORDED_COMMIT": commit,
+                "PYTHONPATH": ":".join(f"{tree}/{source}" for source in (*sources, ".", "tests")),
+            }
             env |= {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "XDG_CACHE_HOME": f"{tree}/cache"}
-            sys.exit(subprocess.run([sys.executable, __file__, version, commit, *names], env=env, cwd=tree + "/common", check=False).returncode)
+            sys.exit(
+                subprocess.run(
+                    [sys.executable, __file__, version, commit, *names], env=env, cwd=tree + "/common", check=False
+                ).returncode
+            )
     for name in names or JOBS[int(version)]:
         for _ in range(5):
             with tempfile.TemporaryDirectory() as folder:

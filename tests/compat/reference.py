@@ -44,7 +44,9 @@ class Reference(ExitStack):
         process.stdin.flush()
         return pickle.load(process.stdout)
 
-    def confirm(self, difference: str, recording: Path, case: str, compare: Callable[[Any], str], spec: dict[str, Any]) -> str:
+    def confirm(
+        self, difference: str, recording: Path, case: str, compare: Callable[[Any], str], spec: dict[str, Any]
+    ) -> str:
         """Return the job's difference from its recorded end, unless rounding explains it; '' if there is none.
 
         compare: describes how the job differs from a result of `end_of`. spec: the job file. Without the history, the test is

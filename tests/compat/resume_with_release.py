@@ -28,10 +28,14 @@ def resume_fleet(path: Path, job: str) -> object:
     recordings.FLEETS = path.parents[1]
     with tempfile.TemporaryDirectory() as folder:
         os.environ["FOGLEARN_DATA"] = f"{folder}/data"
-        world = recordings.Recording(int(path.parent.name[1:]), path.name.removesuffix(".tar.xz"), Path(folder)).simulation()
+        world = recordings.Recording(
+            int(path.parent.name[1:]), path.name.removesuffix(".tar.xz"), Path(folder)
+        ).simulation()
         status = world.run(job, 600.0)
         assert status["state"] == "finished", status["line"]
-        models = recordings.models_of(world.coordinator.core.book[job].job, world.coordinator.results.get(job), world.coordinator.files)
+        models = recordings.models_of(
+            world.coordinator.core.book[job].job, world.coordinator.results.get(job), world.coordinator.files
+        )
         return {slot: bytes(model) for slot, model in models.items()}
 
 

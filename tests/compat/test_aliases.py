@@ -64,15 +64,21 @@ def test_every_old_module_gives_the_objects_of_its_successor() -> None:
             assert find_spec(new) is not None, old
             continue
         parent, _, last = old.rpartition(".")
-        assert not callable(vars(sys.modules.get(parent, sys)).get(last)), f"importing {old} would replace a function of its package"
+        assert not callable(vars(sys.modules.get(parent, sys)).get(last)), (
+            f"importing {old} would replace a function of its package"
+        )
         with pytest.warns(FutureWarning, match=f"{old} is deprecated; use {new} instead"):
             module = importlib.import_module(old)
         successor = importlib.import_module(new)
         assert not isinstance(successor, deprecation._OldModule), f"{old}: name the present module, not {new}"
         names = [name for name in vars(successor) if not name.startswith("__") and f"{old}.{name}" not in NAMES]
         names = [name for name in names if f"{new}.{name}" not in sys.modules]
-        assert (names or hasattr(successor, "__path__")) and all(getattr(module, name) is getattr(successor, name) for name in names), old
-        assert PathFinder.find_spec(old, sys.modules[old.rpartition(".")[0]].__path__) is None, f"{old} exists, and so hides its row"
+        assert (names or hasattr(successor, "__path__")) and all(
+            getattr(module, name) is getattr(successor, name) for name in names
+        ), old
+        assert PathFinder.find_spec(old, sys.modules[old.rpartition(".")[0]].__path__) is None, (
+            f"{old} exists, and so hides its row"
+        )
 
 
 def test_a_package_gives_the_objects_of_the_module_that_had_its_name() -> None:
@@ -131,7 +137,9 @@ def test_the_row_of_a_package_holds_for_its_modules(monkeypatch: pytest.MonkeyPa
     monkeypatch.setitem(MODULES, "fog_common.former", "fog_common.wire.control")
     with pytest.warns(FutureWarning) as caught:
         assert importlib.import_module("fog_common.former.peers").Peer is Peer
-    assert "fog_common.former.peers is deprecated; use fog_common.wire.control.peers instead" in [str(each.message) for each in caught]
+    assert "fog_common.former.peers is deprecated; use fog_common.wire.control.peers instead" in [
+        str(each.message) for each in caught
+    ]
 
 
 @quietly
@@ -143,10 +151,15 @@ def test_a_module_taken_from_its_old_package_has_its_old_names() -> None:
 
 
 def test_the_old_script_of_the_coordinator_runs_and_warns_on_standard_error(tmp_path: Path) -> None:
-    (script := tmp_path / "fog-coordinator").write_text("import sys\nfrom fog_coordinator.app import main\nsys.exit(main())\n")
+    (script := tmp_path / "fog-coordinator").write_text(
+        "import sys\nfrom fog_coordinator.app import main\nsys.exit(main())\n"
+    )
     done = python(str(script), "--version")
     assert done.stdout.startswith("fog-coordinator ")
-    assert f"{script}:2: FutureWarning: fog_coordinator.app is deprecated; use fog_coordinator.shell.app instead" in done.stderr
+    assert (
+        f"{script}:2: FutureWarning: fog_coordinator.app is deprecated; use fog_coordinator.shell.app instead"
+        in done.stderr
+    )
 
 
 def test_an_old_module_runs_as_a_program() -> None:
@@ -169,10 +182,15 @@ for energy in ({}, {"joules_per_byte": {}}):
 @quietly
 def test_old_radios_keep_their_joules_per_byte() -> None:
     radios = importlib.import_module("fog_common.energy.radios")
-    assert (radios.LTE.send_j, radios.LTE.receive_j) == pytest.approx((8e-9 * (438.39 + 1288.04 / 5.64), 8e-9 * (51.97 + 1288.04 / 12.74)))
+    assert (radios.LTE.send_j, radios.LTE.receive_j) == pytest.approx(
+        (8e-9 * (438.39 + 1288.04 / 5.64), 8e-9 * (51.97 + 1288.04 / 12.74))
+    )
     assert radios.WIFI.joules(sent=1e6, received=2e6) == pytest.approx(8e-3 * (1280 + 2 * 940) / 50)
     assert radios.radio((283.17, 132.86), (137.01, 132.86), 20.0, 20.0).pair_j == pytest.approx(radios.OLD_WIFI.pair_j)
-    assert resolve("fog_sim.links.Link")(up_bytes_s=1, down_bytes_s=1, latency_s=0, joules_per_byte=2e-6).facts().byte_j == 2e-6
+    assert (
+        resolve("fog_sim.links.Link")(up_bytes_s=1, down_bytes_s=1, latency_s=0, joules_per_byte=2e-6).facts().byte_j
+        == 2e-6
+    )
 
 
 @quietly
@@ -192,10 +210,16 @@ def test_the_old_functions_of_robust_rules_give_shares() -> None:
     from fog_learning.job.aggregation import applied
     from fog_learning.ops.combine import clipped, krum
 
-    like, *updates = ({"w": np.array([w]), "seen": np.array([99.0 * (w == 2)])} for w in (0.0, 1.0, 2.0, 4.0, 8.0, 100.0))
+    like, *updates = (
+        {"w": np.array([w]), "seen": np.array([99.0 * (w == 2)])} for w in (0.0, 1.0, 2.0, 4.0, 8.0, 100.0)
+    )
     assert krum(updates, like, ["w"], 1, 2).tolist() == [0.5, 0.5, 0, 0, 0]
     assert clipped(updates, like, ["w"], np.array([1.0, 1, 2, 2, 4]), 0.0) == pytest.approx([0.1, 0.1, 0.2, 0.1, 0.016])
-    assert [applied("krum", 0, 5), applied("krum", 2, 5), applied("clipped", 0, 5)] == [("krum", 1), ("median", 0), ("clipped", 0)]
+    assert [applied("krum", 0, 5), applied("krum", 2, 5), applied("clipped", 0, 5)] == [
+        ("krum", 1),
+        ("median", 0),
+        ("clipped", 0),
+    ]
 
 
 @quietly
@@ -206,8 +230,14 @@ def test_the_old_descriptor_of_asynchronous_rounds_takes_its_old_arguments() -> 
     from fog_learning.methods.fedavg.method import ASYNCHRONOUS, variant
     from fog_learning.models import resolve_model
 
-    job = job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "rounds": {"mode": "async", "buffer": 2}})
-    (method, plan), spec, peer = plan_of(job), resolve_model(job.model, (64,), 10), Peer("t", "trainer", 0, "n", "s", "edge")
+    job = job_from(
+        {"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "rounds": {"mode": "async", "buffer": 2}}
+    )
+    (method, plan), spec, peer = (
+        plan_of(job),
+        resolve_model(job.model, (64,), 10),
+        Peer("t", "trainer", 0, "n", "s", "edge"),
+    )
     descriptor.check(job, plan)
     assert variant(job) is ASYNCHRONOUS is method
     assert descriptor.build(job, plan, peer) == method.build(job, plan, peer)
@@ -232,10 +262,16 @@ def test_a_peer_has_the_old_names_of_its_link() -> None:
 
 @pytest.mark.parametrize(
     ("keys", "byte_j"),
-    [("link: wifi, joules_per_byte: {wifi: 3e-6, lte: 1}", 3e-6), ("link: lte, joules_per_byte: {lan: 1}", 2e-6), ("joules_per_byte: {lan: 0}", 0)],
+    [
+        ("link: wifi, joules_per_byte: {wifi: 3e-6, lte: 1}", 3e-6),
+        ("link: lte, joules_per_byte: {lan: 1}", 2e-6),
+        ("joules_per_byte: {lan: 0}", 0),
+    ],
 )
 def test_an_agent_counts_the_old_joules_per_byte(keys: str, byte_j: float) -> None:
-    with pytest.warns(FutureWarning, match=r"a\.yaml:2: energy\.joules_per_byte: this key is deprecated; write `link: ") as caught:
+    with pytest.warns(
+        FutureWarning, match=r"a\.yaml:2: energy\.joules_per_byte: this key is deprecated; write `link: "
+    ) as caught:
         energy = config.parse(f"node: a\nenergy: {{reader: model, {keys}}}", AgentConfig, "a.yaml").energy
     meter = EnergyMeter(energy)
     meter.sample(0.0, 0.0)
@@ -256,7 +292,10 @@ tiers: {{fog: {{d2d: {{{LINK}, joules_per_byte: 1e-6}}, node: {{flops: 1e10, jou
     document = config.compose(text)
     with pytest.warns(FutureWarning) as caught:
         fleet = document.to(Fleet)
-    assert (fleet.link.radio.transfer_joules(1e6, 2e6), fleet.tiers["fog"].d2d.radio.transfer_joules(1e6, 2e6)) == pytest.approx((6.0, 3.0))
+    assert (
+        fleet.link.radio.transfer_joules(1e6, 2e6),
+        fleet.tiers["fog"].d2d.radio.transfer_joules(1e6, 2e6),
+    ) == pytest.approx((6.0, 3.0))
     assert (fleet.node.core_w, fleet.tiers["fog"].node.core_w) == pytest.approx((4.0, 3.0))
     assert len(caught) == 4 and document.root == config.compose(text).root
 
@@ -266,13 +305,25 @@ tiers: {{fog: {{d2d: {{{LINK}, joules_per_byte: 1e-6}}, node: {{flops: 1e10, jou
     ("text", "error"),
     [
         ("node: a\nenergy: {joules_per_byte: 1e-6}", "text:2: energy.joules_per_byte: expected a mapping"),
-        ("node: a\nenergy: {joules_per_byte: {5g: 1}}", "energy.joules_per_byte: expected a mapping with the keys lan, lte, wifi"),
+        (
+            "node: a\nenergy: {joules_per_byte: {5g: 1}}",
+            "energy.joules_per_byte: expected a mapping with the keys lan, lte, wifi",
+        ),
         ("node: a\nenergy: {joules_per_byte: {lte: -1}}", "energy.joules_per_byte: expected a number ≥ 0"),
-        ("node: a\nenergy: {link: {send_j: 1}, joules_per_byte: {}}", "energy.joules_per_byte: this deprecated key needs link: lan, lte or wifi"),
+        (
+            "node: a\nenergy: {link: {send_j: 1}, joules_per_byte: {}}",
+            "energy.joules_per_byte: this deprecated key needs link: lan, lte or wifi",
+        ),
         ("node: a\nenergy: {joules_per_flop: 1e-9}", "only a --links file has this key; for an agent write core_w"),
         ("node: a\nenergy: {joules_per_byte: {}, idle: 3}", "energy.idle: unknown key"),
-        (f"link: {{{LINK}, radio: lte, joules_per_byte: 1}}", "link.joules_per_byte: radio replaces this deprecated key"),
-        (f"link: {{{LINK}}}\nnode: {{core_w: 1, joules_per_flop: 1}}", "node.joules_per_flop: core_w replaces this deprecated key"),
+        (
+            f"link: {{{LINK}, radio: lte, joules_per_byte: 1}}",
+            "link.joules_per_byte: radio replaces this deprecated key",
+        ),
+        (
+            f"link: {{{LINK}}}\nnode: {{core_w: 1, joules_per_flop: 1}}",
+            "node.joules_per_flop: core_w replaces this deprecated key",
+        ),
         (f"link: {{{LINK}}}\nnode: {{flops: fast, joules_per_flop: 1}}", "node.joules_per_flop: this key needs flops"),
     ],
 )
@@ -298,7 +349,9 @@ def test_a_key_is_renamed_by_its_row(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.filterwarnings("default::FutureWarning")
-def test_the_warning_is_in_the_log_of_the_agent(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_warning_is_in_the_log_of_the_agent(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     def stop(*_: object) -> None:
         raise ConfigError("the test ends here")
 

@@ -75,12 +75,32 @@ def test_every_stored_field_is_read_and_every_awaited_op_exists(name):
     for content in recorded(name).checkpoints:
         record = migrate_checkpoint(job, codebook, saves.read(content, name))
         rest = codebook.decode_pending_commands(record)
-        for part, read in {"machine": codebook.decode_machine(record), "rest": rest, "kept": codebook.decode_spool(record)}.items():
-            problems.update(losses(without_unused_fields(decode(getattr(record, part)), read), decode(encode(read)), f"{record.role}: {part}"))
+        for part, read in {
+            "machine": codebook.decode_machine(record),
+            "rest": rest,
+            "kept": codebook.decode_spool(record),
+        }.items():
+            problems.update(
+                losses(
+                    without_unused_fields(decode(getattr(record, part)), read),
+                    decode(encode(read)),
+                    f"{record.role}: {part}",
+                )
+            )
         if record.replica_machine:
             lean = codebook.decode_machine(replace(record, machine=record.replica_machine))
-            problems.update(losses(without_unused_fields(decode(record.replica_machine), lean), decode(encode(lean)), f"{record.role}: lean"))
-        problems.update(f"{record.role} waits for the op {run.op!r}, which is gone" for run in rest if hasattr(run, "op") and run.op not in ops)
+            problems.update(
+                losses(
+                    without_unused_fields(decode(record.replica_machine), lean),
+                    decode(encode(lean)),
+                    f"{record.role}: lean",
+                )
+            )
+        problems.update(
+            f"{record.role} waits for the op {run.op!r}, which is gone"
+            for run in rest
+            if hasattr(run, "op") and run.op not in ops
+        )
     assert not problems, f"{name}: {'; '.join(sorted(problems)[:10])}; {REMEDY}"
 
 
@@ -110,4 +130,6 @@ def test_the_reference_resumes_both_kinds_of_recordings_on_this_processor(refere
     fleet = recordings.Recording(2, "compressed", tmp_path)
     world = fleet.simulation()
     world.run(fleet.killed, 600.0)
-    assert not recordings.describe_difference({None: world.coordinator.results[fleet.killed]}, reference.end_of(fleet.path, fleet.killed))
+    assert not recordings.describe_difference(
+        {None: world.coordinator.results[fleet.killed]}, reference.end_of(fleet.path, fleet.killed)
+    )

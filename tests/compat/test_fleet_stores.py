@@ -67,19 +67,27 @@ def test_the_secrets_of_secure_aggregation_open_whole(tmp_path):
     for log in logs:
         stored = log.read(max(number for number in log.entry_numbers() if number % 2 == 0))
         assert lost_fields(decode(stored), decode(encode(member.load_state(log)))) == []
-    assert any(member.load_state(log).held_shares and member.load_masked_update(log) for log in logs), "a member has masked its update"
+    assert any(member.load_state(log).held_shares and member.load_masked_update(log) for log in logs), (
+        "a member has masked its update"
+    )
 
 
 @pytest.mark.parametrize("node", SERVERS)
 def test_the_captured_rows_open_whole(loop, node):
     store = CaptureStore(loop.folder / node, SERVED)
     (facts,), stored = (
-        rows_of(loop.folder / node / "captured" / f"{SERVED}.sqlite", query) for query in ("SELECT * FROM facts", "SELECT * FROM rows")
+        rows_of(loop.folder / node / "captured" / f"{SERVED}.sqlite", query)
+        for query in ("SELECT * FROM facts", "SELECT * FROM rows")
     )
     rows, inputs = {row.key: row for row in store.rows()}, store.inputs(row["key"] for row in stored)
     assert len(stored) == 2 * CAPTURED_ROWS
     for row in stored:
-        opened = {**msgspec.to_builtins(rows[row["key"]]), "inputs": decode(encode(inputs[row["key"]])), "seq": row["seq"], "form": facts["form"]}
+        opened = {
+            **msgspec.to_builtins(rows[row["key"]]),
+            "inputs": decode(encode(inputs[row["key"]])),
+            "seq": row["seq"],
+            "form": facts["form"],
+        }
         assert lost_fields({**row, "inputs": decode(row["inputs"])}, opened) == []
     assert lost_fields(json.loads(facts["signature"]), msgspec.to_builtins(store.signature())) == []
     state = store.state(1)
@@ -112,7 +120,13 @@ def test_the_reference_for_drift_opens_whole(loop, node):
     file = loop.folder / node / "jobs/serving/drift.json"
     watch, stored = DriftMonitor(Drift(), file), json.loads(file.read_text())["records"]
     assert stored["1"]["edges"] and stored["1"]["reference"]
-    assert lost_fields(stored, {str(version): msgspec.to_builtins(detector.record) for version, detector in watch._detectors.items()}) == []
+    assert (
+        lost_fields(
+            stored,
+            {str(version): msgspec.to_builtins(detector.record) for version, detector in watch._detectors.items()},
+        )
+        == []
+    )
     assert watch.state(1).windows == 2
 
 
@@ -120,12 +134,25 @@ def test_the_reference_for_drift_opens_whole(loop, node):
 def test_the_assignments_of_the_agents_open_whole(tmp_path, name):
     recording = Recording(3, name, tmp_path)
     for node in recording.nodes():
-        stored = {path.name: decode(path.read_bytes()[DIGEST_BYTES:])["content"] for path in (tmp_path / node / "assignments").iterdir()}
+        stored = {
+            path.name: decode(path.read_bytes()[DIGEST_BYTES:])["content"]
+            for path in (tmp_path / node / "assignments").iterdir()
+        }
         read = AssignmentFiles(tmp_path / node, "main", node).read()
         assert recording.killed in stored
         assert (
             lost_fields(
-                stored, decode(encode({JOB_ENDS_FILE: read.job_ends, TERM_FILE: read.term, **{table.job: table for table in read.tables}})), node
+                stored,
+                decode(
+                    encode(
+                        {
+                            JOB_ENDS_FILE: read.job_ends,
+                            TERM_FILE: read.term,
+                            **{table.job: table for table in read.tables},
+                        }
+                    )
+                ),
+                node,
             )
             == []
         )

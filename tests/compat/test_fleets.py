@@ -40,7 +40,16 @@ from foglearn.fleet.broker import find_mosquitto
 from foglearn.job_polling import full_status, wait_until_serving
 from support.broker import require_program
 from support.postgresql import postgresql_url
-from support.recordings import ENDED, KILLED, Recording, describe_difference, lost_fields, max_weight_difference, models_of, without_unused_fields
+from support.recordings import (
+    ENDED,
+    KILLED,
+    Recording,
+    describe_difference,
+    lost_fields,
+    max_weight_difference,
+    models_of,
+    without_unused_fields,
+)
 
 __all__ = ["postgresql_url"]
 
@@ -83,7 +92,11 @@ def test_the_journal_and_the_checkpoints_open_whole(recording):
 def assert_journal_opens_whole(recording):
     with closing(sqlite3.connect(recording.folder / "coordinator" / "journal.sqlite")) as database:
         names = [name for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'")]
-        stored = {name: database.execute(f"SELECT * FROM {name}").fetchall() for name in names if name not in ("meta", "lease")}
+        stored = {
+            name: database.execute(f"SELECT * FROM {name}").fetchall()
+            for name in names
+            if name not in ("meta", "lease")
+        }
     tables, readers = recording.journal[0], {**DECODERS, "versions": msgspec.json.Decoder(VersionRecord).decode}
     assert stored["jobs"] and stored["rounds"]
     for table, rows in stored.items():
@@ -111,23 +124,38 @@ def assert_checkpoints_open_whole(recording):
             (record.pending_commands, codebook.decode_pending_commands),
             (record.spool, codebook.decode_spool),
         ):
-            assert lost_fields(without_unused_fields(decode(part), typed(record)), decode(encode(typed(record))), f"{record.task} {path.name}") == []
+            assert (
+                lost_fields(
+                    without_unused_fields(decode(part), typed(record)),
+                    decode(encode(typed(record))),
+                    f"{record.task} {path.name}",
+                )
+                == []
+            )
         if recording.version == 1:
             history = decode(stored.machine).get("history", [])
             closed = [
                 *ClosedRounds(MemoryBlobs(), record.rounds).all_unacknowledged(),
                 *(codebook.decode_machine(record).ledger.rated.values() if history else ()),
             ]
-            assert [(each.round, each.numbers) for each in closed] == [(each["round"], each["numbers"]) for each in history]
+            assert [(each.round, each.numbers) for each in closed] == [
+                (each["round"], each["numbers"]) for each in history
+            ]
 
 
 @pytest.mark.parametrize(("version", "name"), [(1, "fog-d2d"), (2, "fog-d2d")])
 def test_a_root_waits_for_a_cluster_head_that_starts_after_it(recording):
     job = job_from(recording.job(KILLED).worker_spec)
     codebook = MethodCodec(program_of(job))
-    stored = max((record for record in recording.checkpoints.values() if record.task == "server"), key=lambda record: record.label)
+    stored = max(
+        (record for record in recording.checkpoints.values() if record.task == "server"),
+        key=lambda record: record.label,
+    )
     root = codebook.decode_machine(migrate_checkpoint(job, codebook, stored))
-    roster = (Peer("server", "server", -1, "cloud-1", "", ""), Peer("trainer-2", "trainer", 2, "agent-3", "", "", parent="server"))
+    roster = (
+        Peer("server", "server", -1, "cloud-1", "", ""),
+        Peer("trainer-2", "trainer", 2, "agent-3", "", "", parent="server"),
+    )
     root.step(Restored(stored.label, roster), stored.job_now)
     assert root.waiting(stored.job_now).who == ("aggregator-1-1", "trainer-2")
 
@@ -145,7 +173,9 @@ def test_the_state_files_of_the_agents_open_whole(recording):
                 "submitted.json": state.submission_times,
                 "speed.json": hardware_probes.saved_speed(folder),
             }
-            opened["ports.json"] = {job: {"port": state.port_for(job, 0, ()), "configured": 0} for job in stored.get("ports.json", ())}
+            opened["ports.json"] = {
+                job: {"port": state.port_for(job, 0, ()), "configured": 0} for job in stored.get("ports.json", ())
+            }
         assert stored["incarnations.json"][recording.killed] > 0
         assert lost_fields(stored, msgspec.to_builtins(opened), node) == []
 
@@ -155,7 +185,10 @@ def assert_went_on(recording, reference, job, status, models):
     assert [row["round"] for row in status["history"]] == list(range(1, job.rounds + 1))
     metrics = recording.said["history"][-1].keys() & {"loss", "accuracy"}
     assert metrics and all(metrics <= row.keys() for row in status["history"][1:])
-    root = max((record for record in recording.checkpoints.values() if record.task == job.root), key=lambda record: record.label)
+    root = max(
+        (record for record in recording.checkpoints.values() if record.task == job.root),
+        key=lambda record: record.label,
+    )
     before_the_kill = [row["round"] for row in status["history"] if row["wall_s"] <= root.job_now]
     assert 2 <= root.label < job.rounds and len(before_the_kill) >= root.label - 1, "the job began again"
     undisturbed = recording.models(recording.job(ENDED))
@@ -173,7 +206,11 @@ def assert_same_figures(recording, status):
         said["history"] = [{**row, "joules": pytest.approx(row["joules"])} for row in said["history"]]
         said["history"][-1] |= {"bytes": said["bytes"]["total"], "joules": pytest.approx(said["energy_j"]["value"])}
         said["tasks"] = [{**task, "round": said["rounds"]} for task in said["tasks"]]
-        said["plan"] = said["plan"] and {**said["plan"], "measured": dict.fromkeys(said["plan"]["measured"], ANY), "error": ANY}
+        said["plan"] = said["plan"] and {
+            **said["plan"],
+            "measured": dict.fromkeys(said["plan"]["measured"], ANY),
+            "error": ANY,
+        }
     assert lost_fields(said, status) == []
 
 
@@ -183,22 +220,33 @@ def test_the_job_goes_on_in_a_simulated_fleet(recording, reference):
     assert world.coordinator.core.unreadable_rows == ()
     assert_same_figures(recording, reply_to_json(full_status(world.coordinator, ENDED)))
     world.run(KILLED, 600.0)
-    models = models_of(world.coordinator.core.job_table[KILLED].job, world.coordinator.results.get(KILLED), world.coordinator.files)
+    models = models_of(
+        world.coordinator.core.job_table[KILLED].job, world.coordinator.results.get(KILLED), world.coordinator.files
+    )
     assert_went_on(recording, reference, job, reply_to_json(full_status(world.coordinator, KILLED)), models)
     if recording.name == "dp":
         for node in NODES[1:]:
-            before, after = FolderLedgerStore(recording.folder / node).read("table"), world.nodes[node].disk.ledgers.read("table")
+            before, after = (
+                FolderLedgerStore(recording.folder / node).read("table"),
+                world.nodes[node].disk.ledgers.read("table"),
+            )
             own = [entry for entry in after if entry.job == before[-1].job]
-            assert len(after) > len(before) and 2.99 < epsilon_spent(own, 1e-5) <= 3, "the job has spent its ε once, across the kill"
+            assert len(after) > len(before) and 2.99 < epsilon_spent(own, 1e-5) <= 3, (
+                "the job has spent its ε once, across the kill"
+            )
 
 
 @pytest.mark.parametrize(("version", "name"), [(3, "fog-compressed"), (3, "fog-auto")])
 def test_the_recorded_trees_have_cluster_heads_and_the_compressed_one_is_of_format_4(recording):
-    assert {record.format for record in recording.checkpoints.values()} == {4 if recording.name == "fog-compressed" else 3}
+    assert {record.format for record in recording.checkpoints.values()} == {
+        4 if recording.name == "fog-compressed" else 3
+    }
     assert "aggregator" in {task["role"] for task in recording.said["tasks"]}
 
 
-@pytest.mark.parametrize(("version", "name"), [(1, name) for name in ("fedavg", "centralized", "fcddt", "fog", "gossip")])
+@pytest.mark.parametrize(
+    ("version", "name"), [(1, name) for name in ("fedavg", "centralized", "fcddt", "fog", "gossip")]
+)
 def test_a_job_of_version_1_that_is_cancelled_at_once_leaves_its_model(recording):
     world = recording.simulation()
     world.kernel.run(world.kernel.now + 10, lambda: all(node.online for node in world.coordinator.core.node_table))
@@ -208,23 +256,31 @@ def test_a_job_of_version_1_that_is_cancelled_at_once_leaves_its_model(recording
     assert max_weight_difference(world.coordinator.results[KILLED], recording.models(recording.job(ENDED))[None]) > 0
 
 
-@pytest.mark.parametrize(("version", "name"), [each if each in LIVE else pytest.param(*each, marks=pytest.mark.slow) for each in ALL])
+@pytest.mark.parametrize(
+    ("version", "name"), [each if each in LIVE else pytest.param(*each, marks=pytest.mark.slow) for each in ALL]
+)
 def test_the_job_goes_on_in_a_live_fleet(recording, reference):
     """A sealed fleet gets a new CA and new keys, and its serving job answers again. A loop completes its cycle."""
     sealed = recording.name == "sealed"
     with live_fleet(recording) as (fleet, client):
-        fleet.finished(client, recording.killed, 5 * PATIENCE_S)  # on a busy machine, four workers are slow to import transformers
+        fleet.finished(
+            client, recording.killed, 5 * PATIENCE_S
+        )  # on a busy machine, four workers are slow to import transformers
         status = reply_to_json(full_status(client, recording.killed))
         assert_same_figures(recording, reply_to_json(full_status(client, ENDED)))
         assert status["sealed"] == sealed
         address = ["--broker", f"{fleet.broker_config.host}:{fleet.broker_config.port}"]
         if (recording.version, recording.name) == (1, "fedavg"):
             assert app.run(["job", "result", KILLED, "--out", str(recording.folder / "out"), *address]) == 0
-            assert fog_learning.load(recording.folder / "out" / f"{KILLED}.safetensors")(torch.zeros(3, 1, 8, 8)).shape == (3, 10)
+            assert fog_learning.load(recording.folder / "out" / f"{KILLED}.safetensors")(
+                torch.zeros(3, 1, 8, 8)
+            ).shape == (3, 10)
         if sealed:
             (server,) = wait_until_serving(client, "serving", lambda text: None, PATIENCE_S).serving.nodes
             row = {"name": "input", "datatype": "FP32", "shape": [1, 1, 8, 8], "data": [0.0] * 64}
-            with urlopen(f"{server.url}/v2/models/{ENDED}/infer", json.dumps({"inputs": [row]}).encode(), PATIENCE_S) as reply:
+            with urlopen(
+                f"{server.url}/v2/models/{ENDED}/infer", json.dumps({"inputs": [row]}).encode(), PATIENCE_S
+            ) as reply:
                 answer = json.load(reply)
             assert (answer["model_version"], answer["outputs"][0]["shape"]) == ("1", [1, 10])
         if recording.name == "loop":
@@ -236,7 +292,9 @@ def test_the_job_goes_on_in_a_live_fleet(recording, reference):
 
 def assert_cycle_ends(client, job):
     """The gate can promote the new version only on the labelled rows that the nodes had captured."""
-    wait_until(lambda: client.ask(ReadLoops(SERVED)).loops[0].cycles[0].ended_at, "the end of the cycle", 5 * PATIENCE_S)
+    wait_until(
+        lambda: client.ask(ReadLoops(SERVED)).loops[0].cycles[0].ended_at, "the end of the cycle", 5 * PATIENCE_S
+    )
     (loop,) = client.ask(ReadLoops(SERVED)).loops
     assert [(cycle.job, cycle.phase) for cycle in loop.cycles] == [(job, "promoted")], loop.cycles[0].outcome
 
@@ -245,10 +303,16 @@ def assert_cycle_ends(client, job):
 def live_fleet(recording, **coordinator_options):
     """Start real processes on the recorded folders, configured as the recorded ones were. Yields the fleet and a client."""
     require_program("mosquitto", find_mosquitto())
-    patient = {"return_s": 600, "move_after_s": 600}  # on a busy machine no round may close without a node that starts late
+    patient = {
+        "return_s": 600,
+        "move_after_s": 600,
+    }  # on a busy machine no round may close without a node that starts late
     options = {"sealed": recording.name == "sealed", "coordinator_options": patient | coordinator_options}
     trust = {"policy": recording.trusting_policy()} if recording.project() else {}
-    with Fleet(recording.folder, len(NODES) - 1, broker="mosquitto", start_agents=False, **options) as fleet, fleet.client(PATIENCE_S) as client:
+    with (
+        Fleet(recording.folder, len(NODES) - 1, broker="mosquitto", start_agents=False, **options) as fleet,
+        fleet.client(PATIENCE_S) as client,
+    ):
         for node in NODES:
             fleet.start_agent(node, **agent_options(recording.name, node, recording.folder), **trust)
         yield fleet, client
@@ -274,4 +338,6 @@ def test_the_job_goes_on_with_its_journal_in_postgresql(recording, reference, po
         results = FolderFileStore(recording.folder / "fetched")
         for digest in (recording.said["digest"], status["digest"]):
             fetch_into(client, digest, results)
-    assert_went_on(recording, reference, recording.job(KILLED), status, {None: results.path(status["digest"]).read_bytes()})
+    assert_went_on(
+        recording, reference, recording.job(KILLED), status, {None: results.path(status["digest"]).read_bytes()}
+    )

@@ -51,7 +51,10 @@ def coordinator(folder: Path) -> Iterator[Core]:
 def restore(name: str, folder: Path) -> dict[tuple[str, int], bytes]:
     """Make a state folder of the recorded files, with the same records in its journal, and return these."""
     shutil.copytree(HERE / "registry" / name, folder / "files")
-    bodies = {(path.name.split(".")[0], int(path.name.split(".")[1])): path.read_bytes() for path in (folder / "files/versions").iterdir()}
+    bodies = {
+        (path.name.split(".")[0], int(path.name.split(".")[1])): path.read_bytes()
+        for path in (folder / "files/versions").iterdir()
+    }
     write_rows(folder, bodies)
     return bodies
 
@@ -87,7 +90,11 @@ def test_records_of_version_2_open_whole_and_stay_as_they_are(name: str, tmp_pat
     with coordinator(tmp_path) as core:
         assert not core.models.problems()
         for key, body in bodies.items():
-            assert_holds(json.loads(msgspec.json.encode(core.models.get(*key))), json.loads(body)["version"], f"{key[0]}:{key[1]}")
+            assert_holds(
+                json.loads(msgspec.json.encode(core.models.get(*key))),
+                json.loads(body)["version"],
+                f"{key[0]}:{key[1]}",
+            )
         assert core.models.was_removed("plants", 3)
         assert core.models.resolve("plants:stable").number == 1
     assert records(tmp_path) == [bodies, bodies]
@@ -97,14 +104,19 @@ def test_records_of_version_2_open_whole_and_stay_as_they_are(name: str, tmp_pat
 @pytest.mark.parametrize("name", ["v2", "v2-0.1.0"])
 def test_a_version_of_version_2_is_exported_and_answers_as_before(name: str, tmp_path: Path):
     restore(name, tmp_path)
-    recorded, files = json.loads((HERE / "results" / name / "answers.json").read_text())["plants.safetensors"], FolderFileStore.in_state_dir(tmp_path)
+    recorded, files = (
+        json.loads((HERE / "results" / name / "answers.json").read_text())["plants.safetensors"],
+        FolderFileStore.in_state_dir(tmp_path),
+    )
     with coordinator(tmp_path) as core:
         version = core.models.resolve("plants:1")
     again = export_source(files.path(version.source.digest).read_bytes(), version.card)
     again.write(files.folder)
     for export in (version.exports["float32"], again.export):
         session = onnxruntime.InferenceSession(str(files.path(export.whole.digest)))
-        np.testing.assert_allclose(session.run(None, {"input": np.float32(recorded["rows"])})[0], recorded["outputs"], atol=1e-4)
+        np.testing.assert_allclose(
+            session.run(None, {"input": np.float32(recorded["rows"])})[0], recorded["outputs"], atol=1e-4
+        )
 
 
 def test_a_changed_record_is_marked_and_keeps_its_fields(tmp_path: Path):
@@ -112,7 +124,11 @@ def test_a_changed_record_is_marked_and_keeps_its_fields(tmp_path: Path):
     with coordinator(tmp_path) as core:
         core.models.set_tags(core.models.resolve("plants:2"), ("new",))
     for bodies in records(tmp_path):
-        expected = {"format": FORMAT, "revision": before["revision"] + 1, "version": {**before["version"], "tags": ["new"]}}
+        expected = {
+            "format": FORMAT,
+            "revision": before["revision"] + 1,
+            "version": {**before["version"], "tags": ["new"]},
+        }
         assert_holds(json.loads(bodies["plants", 2]), expected, "plants:2")
 
 

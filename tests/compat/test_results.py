@@ -72,7 +72,9 @@ def fetched(job: str, folder: Path) -> Path:
     request_dispatch.handle_request(core, 0.0, "operator", "s", Request("r", "job.result", {"job": job}))
     (reply,) = (effect.reply for effect in core.take_effects() if isinstance(effect, SendReply))
     body = msgspec.convert(msgspec.to_builtins(reply.body), JobResult)
-    return Path(write_result(body, lambda digest: memoryview((V1 / f"{job}.safetensors").read_bytes()), folder)["weights"])
+    return Path(
+        write_result(body, lambda digest: memoryview((V1 / f"{job}.safetensors").read_bytes()), folder)["weights"]
+    )
 
 
 def predict(capsys: pytest.CaptureFixture[str], *words: object) -> tuple[dict[str, Any], str]:
@@ -97,10 +99,14 @@ def test_a_file_of_version_1_asks_for_its_scale_and_then_answers_as_before(job: 
     graph = export_source((tmp_path / "whole.safetensors").read_bytes())
     graph.write(tmp_path / "export")
     session = onnxruntime.InferenceSession(str(tmp_path / "export" / graph.export.whole.digest))
-    np.testing.assert_allclose(session.run(None, {"input": np.float32(ANSWERS[job]["rows"])})[0], ANSWERS[job]["outputs"], atol=1e-4)
+    np.testing.assert_allclose(
+        session.run(None, {"input": np.float32(ANSWERS[job]["rows"])})[0], ANSWERS[job]["outputs"], atol=1e-4
+    )
 
 
-@pytest.mark.parametrize(("job", "shape"), [("fedavg", None), ("plants2", None), ("waves", [2, 4]), ("marks", [1, 4, 4])])
+@pytest.mark.parametrize(
+    ("job", "shape"), [("fedavg", None), ("plants2", None), ("waves", [2, 4]), ("marks", [1, 4, 4])]
+)
 def test_the_scale_may_be_given_in_numbers(job: str, shape: list[int] | None):
     file, scale = V1 / f"{job}.safetensors", {key: ANSWERS[job][key] for key in ("shift", "divide")}
     if shape:
@@ -114,7 +120,9 @@ def test_a_custom_model_is_named_by_the_user(tmp_path: Path, monkeypatch: pytest
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(ConfigError, match=r"does not describe its model.* --model"):
         fog_learning.load(V1 / "own.safetensors", trained_on="digits")
-    model = fog_learning.load(V1 / "own.safetensors", "", ["ours_of_version1"], trained_on="digits", model={"import": "ours_of_version1:Net"})
+    model = fog_learning.load(
+        V1 / "own.safetensors", "", ["ours_of_version1"], trained_on="digits", model={"import": "ours_of_version1:Net"}
+    )
     assert_answers(model, ANSWERS["own"])
 
 
@@ -173,21 +181,32 @@ def test_weights_in_a_state_folder_are_described_by_the_file_beside_them(tmp_pat
         shutil.copyfile(V1 / f"{job}.safetensors", tmp_path / f"{job}.safetensors")
     assert_answers(fog_learning.load(tmp_path / "fedavg.safetensors"), ANSWERS["fedavg"])
     assert_answers(fog_learning.load(tmp_path / "plants2.safetensors", trained_on=DATA / "plants"), ANSWERS["plants2"])
-    assert_answers(fog_learning.load(V2 / "coordinator/plants.safetensors"), json.loads((V2 / "answers.json").read_text())["plants.safetensors"])
+    assert_answers(
+        fog_learning.load(V2 / "coordinator/plants.safetensors"),
+        json.loads((V2 / "answers.json").read_text())["plants.safetensors"],
+    )
     shutil.copyfile(V1 / "fcddt.safetensors", tmp_path / "fedavg.safetensors")
     with pytest.raises(ConfigError, match="never stored"):
         fog_learning.load(tmp_path / "fedavg.safetensors")
 
 
-def test_predict_takes_a_table_as_version_1_did_and_says_what_it_lacks(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_predict_takes_a_table_as_version_1_did_and_says_what_it_lacks(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     recorded, file = ANSWERS["plants2"], V1 / "plants2.safetensors"
     scores = torch.tensor(recorded["outputs"]).softmax(1)
-    (tmp_path / "same.csv").write_text("width,label,height,age\n" + "".join(f"{w},oak,{h},{a}\n" for w, h, a in recorded["rows"]))
-    (tmp_path / "other.csv").write_text("age,width,height\n" + "".join(f"{a},{w},{h}\n" for w, h, a in recorded["rows"]))
+    (tmp_path / "same.csv").write_text(
+        "width,label,height,age\n" + "".join(f"{w},oak,{h},{a}\n" for w, h, a in recorded["rows"])
+    )
+    (tmp_path / "other.csv").write_text(
+        "age,width,height\n" + "".join(f"{a},{w},{h}\n" for w, h, a in recorded["rows"])
+    )
     found, notes = predict(capsys, file, tmp_path / "other.csv", "--trained-on", trained_on("plants2"))
     assert (list(found["answers"][0]["scores"]), notes) == (recorded["classes"], "")
     np.testing.assert_allclose([[*row["scores"].values()] for row in found["answers"]], scores, atol=1e-5)
-    found, notes = predict(capsys, file, tmp_path / "same.csv", "--scale", f"{{shift: {recorded['shift']}, divide: {recorded['divide']}}}")
+    found, notes = predict(
+        capsys, file, tmp_path / "same.csv", "--scale", f"{{shift: {recorded['shift']}, divide: {recorded['divide']}}}"
+    )
     np.testing.assert_allclose([[*row["scores"].values()] for row in found["answers"]], scores, atol=1e-5)
     assert found["accuracy"] is None
     assert "no column names" in notes
@@ -211,7 +230,10 @@ def test_predict_takes_a_table_as_version_1_did_and_says_what_it_lacks(tmp_path:
     ],
 )
 def test_wrong_arguments_are_explained(options: list[str], said: str, capsys: pytest.CaptureFixture[str]):
-    assert run(["predict", str(V1 / "plants2.safetensors"), str(DATA / "plants/plants.csv"), *options]) == ConfigError.exit_code
+    assert (
+        run(["predict", str(V1 / "plants2.safetensors"), str(DATA / "plants/plants.csv"), *options])
+        == ConfigError.exit_code
+    )
     assert said in " ".join(capsys.readouterr().err.split())
 
 
@@ -222,7 +244,10 @@ def test_a_table_with_tabs_is_measured_like_one_with_commas(tmp_path: Path):
 
 def test_a_result_of_version_1_is_still_a_file_of_first_weights():
     stored = load_weights("old", {"old": str(V1 / "layers.safetensors")}, {})
-    assert {name: array.shape for name, array in stored.arrays.items()} == {"fc1.linear.weight": (4, 64), "fc1.linear.bias": (4,)}
+    assert {name: array.shape for name, array in stored.arrays.items()} == {
+        "fc1.linear.weight": (4, 64),
+        "fc1.linear.bias": (4,),
+    }
 
 
 # -- version 2 -----------------------------------------------------------------------------
@@ -262,7 +287,11 @@ def test_a_stored_scale_cannot_be_replaced():
 
 def newer(file: Path, mark: str = str(FORMAT + 1)) -> bytes:
     file.write_bytes(
-        content := b"".join(tensors.replace_metadata((V1 / "fedavg.safetensors").read_bytes(), {"foglearn_format": mark, "foglearn": "[]"}))
+        content := b"".join(
+            tensors.replace_metadata(
+                (V1 / "fedavg.safetensors").read_bytes(), {"foglearn_format": mark, "foglearn": "[]"}
+            )
+        )
     )
     return content
 
@@ -292,7 +321,10 @@ def test_a_mark_that_is_no_version_is_refused(mark: str, tmp_path: Path):
 @pytest.mark.parametrize("name", ["fedavg.safetensors", "fedavg.json"])
 def test_job_result_marks_its_files_and_overwrites_no_newer_one(name: str, tmp_path: Path):
     weights = fetched("fedavg", tmp_path)
-    assert (tensors.metadata(weights.read_bytes())["foglearn_format"], json.loads((tmp_path / "fedavg.json").read_text())["format"]) == ("3", 3)
+    assert (
+        tensors.metadata(weights.read_bytes())["foglearn_format"],
+        json.loads((tmp_path / "fedavg.json").read_text())["format"],
+    ) == ("3", 3)
     if name.endswith(".json"):
         (tmp_path / name).write_text(json.dumps({"format": FORMAT + 1}))
     else:
@@ -305,7 +337,11 @@ def test_job_result_marks_its_files_and_overwrites_no_newer_one(name: str, tmp_p
 
 def test_a_coordinator_neither_deletes_nor_overwrites_a_newer_result(tmp_path: Path):
     results = ResultFolder(tmp_path / "results")
-    files = {"j.json": json.dumps({"format": FORMAT + 1}).encode(), "j.safetensors": b"last", "j.1.safetensors": b"first"}
+    files = {
+        "j.json": json.dumps({"format": FORMAT + 1}).encode(),
+        "j.safetensors": b"last",
+        "j.1.safetensors": b"first",
+    }
     for name, content in files.items():
         (results.folder / name).write_bytes(content)
     results.delete("j")

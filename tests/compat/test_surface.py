@@ -28,17 +28,23 @@ def test_nothing_has_vanished_and_all_is_recorded(kind: str) -> None:
     recorded = surface.recorded_lines(kind)
     if gone := surface.vanished_lines(kind, today(kind)):
         pytest.fail(
-            f"gone from {kind}.txt: {shown(gone)}. Programs rely on this; keep it working, see docs/reference/compatibility.md", pytrace=False
+            f"gone from {kind}.txt: {shown(gone)}. Programs rely on this; keep it working, see docs/reference/compatibility.md",
+            pytrace=False,
         )
     if new := sorted(today(kind) - set(recorded)):
-        pytest.fail(f"not yet in {kind}.txt: {shown(new)}. If it is meant to stay for good, record it: {surface.COMMAND}", pytrace=False)
+        pytest.fail(
+            f"not yet in {kind}.txt: {shown(new)}. If it is meant to stay for good, record it: {surface.COMMAND}",
+            pytrace=False,
+        )
     assert recorded == sorted(set(recorded)), f"{kind}.txt is not sorted, or has a line twice; run {surface.COMMAND}"
 
 
 def test_every_command_with_json_has_recorded_keys() -> None:
     commands = {line.removesuffix(" --json") for line in today("commands") if line.endswith(" --json")}
     covered = {line.partition(":")[0] for line in surface.recorded_lines("json")}
-    assert commands - covered == {"fog-coordinator run"}, "run the new command in tests/support/surface_json.py"  # `run` prints only errors
+    assert commands - covered == {"fog-coordinator run"}, (
+        "run the new command in tests/support/surface_json.py"
+    )  # `run` prints only errors
 
 
 def test_a_removed_flag_is_found() -> None:
@@ -71,6 +77,8 @@ def test_recording_only_adds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         (lambda a, b=1: None, False),
     ],
 )
-def test_a_recorded_call_holds_while_every_old_call_binds(function: object, works: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_recorded_call_holds_while_every_old_call_binds(
+    function: object, works: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(inspect, "example", function, raising=False)
     assert (surface_imports.breakage("inspect.example(a, b=, *, c=)") == "") == works

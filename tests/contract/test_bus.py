@@ -30,7 +30,9 @@ class AnyBus(Bus, Protocol):
 class Rig(Protocol):
     max_payload: int
 
-    def bus(self, client_id: str, on_event: Callable[[BusEvent], None], will: Will | None = None, **options: Any) -> AnyBus: ...
+    def bus(
+        self, client_id: str, on_event: Callable[[BusEvent], None], will: Will | None = None, **options: Any
+    ) -> AnyBus: ...
     def crash(self, bus: Any) -> None: ...
     def stop(self) -> None: ...
     def start(self) -> None: ...
@@ -42,7 +44,15 @@ class MemoryRig:
     def __init__(self) -> None:
         self.broker = MemoryBroker(max_payload=self.max_payload)
 
-    def bus(self, client_id: str, on_event: Callable[[BusEvent], None], will: Will | None = None, *, assignment: str = "", **options: Any) -> AnyBus:
+    def bus(
+        self,
+        client_id: str,
+        on_event: Callable[[BusEvent], None],
+        will: Will | None = None,
+        *,
+        assignment: str = "",
+        **options: Any,
+    ) -> AnyBus:
         return MemoryBus(self.broker, client_id, on_event, will, **options)  # its names are seats
 
     def crash(self, bus: MemoryBus) -> None:
@@ -63,7 +73,9 @@ class MqttRig:
         self.broker = start(0)
         self.buses: list[MqttBus] = []
 
-    def bus(self, client_id: str, on_event: Callable[[BusEvent], None], will: Will | None = None, **options: Any) -> AnyBus:
+    def bus(
+        self, client_id: str, on_event: Callable[[BusEvent], None], will: Will | None = None, **options: Any
+    ) -> AnyBus:
         config = BrokerConfig(host=self.broker.host, port=self.broker.port, max_payload_bytes=self.max_payload)
         self.buses.append(MqttBus(config, client_id, on_event, will, backoff=Backoff(**AT_ONCE), **options))
         return self.buses[-1]
@@ -94,12 +106,18 @@ def rig(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Rig]:
         require_program("mosquitto", find_mosquitto())
     if request.param == "embedded":
         pytest.importorskip("amqtt")
-    rig = MqttRig((lambda port: start_nats(tmp_path, port)) if request.param == "nats" else (lambda port: Broker.start(request.param, port, log=log)))
+    rig = MqttRig(
+        (lambda port: start_nats(tmp_path, port))
+        if request.param == "nats"
+        else (lambda port: Broker.start(request.param, port, log=log))
+    )
     yield rig
     rig.close()
 
 
-def up(rig: Rig, client_id: str, *filters: str, qos: int = 1, will: Will | None = None, **options: Any) -> tuple[AnyBus, Inbox]:
+def up(
+    rig: Rig, client_id: str, *filters: str, qos: int = 1, will: Will | None = None, **options: Any
+) -> tuple[AnyBus, Inbox]:
     """A started bus, connected, with these subscriptions confirmed."""
     inbox = Inbox()
     bus = rig.bus(client_id, inbox, will, **options)

@@ -28,11 +28,23 @@ class Fleet(LocalFleet):
     """With words for tests."""
 
     def submit(self, client: Client, **job: Any) -> str:
-        spec = {"name": "toy", "method": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [8]}, "train": {"rounds": 20}, **job}
+        spec = {
+            "name": "toy",
+            "method": {"name": "fedavg"},
+            "model": {"name": "mlp", "hidden": [8]},
+            "train": {"rounds": 20},
+            **job,
+        }
         return str(client.request("job.submit", spec=spec)["job"])
 
     def until(
-        self, client: Client, job: str, good: Callable[[dict[str, Any]], bool], what: str, patience_s: float = PATIENCE_S, after: int = 0
+        self,
+        client: Client,
+        job: str,
+        good: Callable[[dict[str, Any]], bool],
+        what: str,
+        patience_s: float = PATIENCE_S,
+        after: int = 0,
     ) -> dict[str, Any]:
         """The first status for which `good` holds; asked again and again, because a status is all that a user has.
 
@@ -58,7 +70,11 @@ class Fleet(LocalFleet):
         """The first round that begins from now on and is averaged from so many updates."""
         begun = client.request("job.status", job=job)["round"] + 1
         status = self.until(
-            client, job, lambda status: any(record["updates"] == updates for record in status["history"]), f"round of {updates} updates", after=begun
+            client,
+            job,
+            lambda status: any(record["updates"] == updates for record in status["history"]),
+            f"round of {updates} updates",
+            after=begun,
         )
         return next(dict(record) for record in status["history"] if record["updates"] == updates)
 

@@ -19,7 +19,9 @@ YEAR_S = 365 * 86_400
 
 
 @pytest.mark.slow
-def test_a_node_serves_after_a_power_cut_with_a_wrong_clock_and_stops_when_it_finds_itself_barred(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_node_serves_after_a_power_cut_with_a_wrong_clock_and_stops_when_it_finds_itself_barred(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     require_program("mosquitto", find_mosquitto())
     with serving_node(tmp_path) as stage:
         fleet, stored = stage.fleet, tmp_path / FAULTY_NODE / "assignments" / NAME
@@ -48,6 +50,9 @@ def test_a_node_serves_after_a_power_cut_with_a_wrong_clock_and_stops_when_it_fi
         stage.wait(lambda: not stage.client.ask(RevokeNode(FAULTY_NODE)).barred and "the broker has not barred it")
         stage.switch_on()
         stage.wait(
-            lambda: (stored.exists() or fleet.workers_of(FAULTY_NODE) or "worker ended" not in fleet.log(FAULTY_NODE)) and "it goes on serving"
+            lambda: (
+                (stored.exists() or fleet.workers_of(FAULTY_NODE) or "worker ended" not in fleet.log(FAULTY_NODE))
+                and "it goes on serving"
+            )
         )
         assert stage.infer(stage.token).kind == "closed" and f"this node stops serving {NAME}" in fleet.log(FAULTY_NODE)

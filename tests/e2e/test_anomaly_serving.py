@@ -19,7 +19,9 @@ from support.serving import serve_live
 
 
 @pytest.mark.slow
-def test_the_served_answer_is_that_of_predict(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
+def test_the_served_answer_is_that_of_predict(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
     require_program("mosquitto", find_mosquitto())
     rows = np.concatenate([pump_readings(20, seed=1), pump_readings(5, seed=2, broken=True)])
     monkeypatch.chdir(tmp_path)
@@ -42,10 +44,15 @@ def test_the_served_answer_is_that_of_predict(tmp_path: Path, monkeypatch: pytes
         assert "for 10 % false alarms, from round 4" in fogctl("model show pumps")[1]
         url = next(iter(serve_live(client, "pumps").values()))
         served = data_of(fogctl("infer pumps new.csv --json")[1])
-        status, posted = fetch(url, "/v2/models/pumps/infer", request_body(name="input", shape=rows.shape, data=rows.tolist()))
+        status, posted = fetch(
+            url, "/v2/models/pumps/infer", request_body(name="input", shape=rows.shape, data=rows.tolist())
+        )
     assert status == 200, posted
     expected = data_of(run(capsys, "predict", "pumps.safetensors", "new.csv", "--json")[1])["answers"]
     assert served["answers"] == [each | {"score": pytest.approx(each["score"], rel=1e-3)} for each in expected]
     outputs = {each["name"]: each["data"] for each in posted["outputs"]}
-    assert outputs == {"score": pytest.approx([each["score"] for each in expected], rel=1e-3), "anomaly": [each["anomaly"] for each in expected]}
+    assert outputs == {
+        "score": pytest.approx([each["score"] for each in expected], rel=1e-3),
+        "anomaly": [each["anomaly"] for each in expected],
+    }
     assert all(outputs["anomaly"][20:]) and not all(outputs["anomaly"])

@@ -21,13 +21,18 @@ from foglearn.result import fetch_result
 pytestmark = pytest.mark.slow
 
 
-def test_the_order_of_the_history_gives_the_model_after_the_server_was_killed(fleet: Fleet, client: Client, tmp_path: Path):
+def test_the_order_of_the_history_gives_the_model_after_the_server_was_killed(
+    fleet: Fleet, client: Client, tmp_path: Path
+):
     name = fleet.submit(client, train={"rounds": 100_000}, rounds={"mode": "async", "buffer": 2})
     fleet.in_round(client, name, 10)
     for worker in fleet.workers_of(CLOUD_NODE):
         os.kill(worker, signal.SIGKILL)
     restored = fleet.until(
-        client, name, lambda status: any(task["incarnation"] > 1 and task["role"] == "server" for task in status["tasks"]), "restart"
+        client,
+        name,
+        lambda status: any(task["incarnation"] > 1 and task["role"] == "server" for task in status["tasks"]),
+        "restart",
     )
     fleet.in_round(client, name, restored["round"] + 30)
     client.request("job.stop", job=name)
@@ -36,4 +41,6 @@ def test_the_order_of_the_history_gives_the_model_after_the_server_was_killed(fl
     job, orders = job_from(status.spec), [entry.order for entry in status.history]
     assert job.rounds is not None and list(counting_violations(job.rounds, orders)) == []
     backend = StandinBackend(job, {}, 3)
-    assert Path(fetch_result(client, name, tmp_path / "out")["weights"]).read_bytes() == backend.encode(replay(job, backend, orders))
+    assert Path(fetch_result(client, name, tmp_path / "out")["weights"]).read_bytes() == backend.encode(
+        replay(job, backend, orders)
+    )

@@ -20,8 +20,13 @@ def test_each_training_counts_once_after_the_root_and_a_head_were_killed(tmp_pat
     require_program("mosquitto", find_mosquitto())
     with Fleet(tmp_path, 4, backend="standin", sites=2, log_level="INFO") as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 5)
-        sections = {"rounds": {"mode": "async", "buffer": 1, "server_lr": 0.5}, "topology": {"layers": [{"on": "member"}]}}
-        name = fleet.submit(client, method={"name": "fog", "mode": "vertical", "period": 2}, train={"rounds": 100_000}, **sections)
+        sections = {
+            "rounds": {"mode": "async", "buffer": 1, "server_lr": 0.5},
+            "topology": {"layers": [{"on": "member"}]},
+        }
+        name = fleet.submit(
+            client, method={"name": "fog", "mode": "vertical", "period": 2}, train={"rounds": 100_000}, **sections
+        )
         status = fleet.in_round(client, name, 10)
         for role in ("aggregator", "server"):
             old = next(task for task in status["tasks"] if task["role"] == role)
@@ -29,7 +34,10 @@ def test_each_training_counts_once_after_the_root_and_a_head_were_killed(tmp_pat
                 os.kill(worker, signal.SIGKILL)
 
             def is_back(status: dict, old: dict = old) -> bool:
-                return any(task["task"] == old["task"] and task["incarnation"] not in (0, old["incarnation"]) for task in status["tasks"])
+                return any(
+                    task["task"] == old["task"] and task["incarnation"] not in (0, old["incarnation"])
+                    for task in status["tasks"]
+                )
 
             restored = fleet.until(client, name, is_back, "restart")["round"]
             status = fleet.until(

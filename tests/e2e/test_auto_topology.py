@@ -18,7 +18,14 @@ def test_a_new_link_gives_a_running_job_a_new_tree(tmp_path):
         fleet.wait_for_nodes(client, 4)
         placement = {"objective": "bytes", "hold_s": 2, "roles": {"server": {"tier": ["cloud"]}}}
         method = {"name": "fog", "local_steps": "auto"}
-        job = fleet.submit(client, method=method, train={"rounds": 100_000}, topology="auto", placement=placement, contributions="shapley")
+        job = fleet.submit(
+            client,
+            method=method,
+            train={"rounds": 100_000},
+            topology="auto",
+            placement=placement,
+            contributions="shapley",
+        )
         assert fleet.whole_round(client, job, 3)["slots"] == 3
         fleet.kill("agent-1", signal.SIGKILL)
         fleet.start_agent("agent-1", links={"agent-2": NEAR, "agent-3": NEAR})
@@ -27,4 +34,6 @@ def test_a_new_link_gives_a_running_job_a_new_tree(tmp_path):
         assert any("over direct links" in line for line in client.request("topology", job=job)["explanation"])
         status = fleet.cancel(client, job)
     assert len({record["local_steps"] for record in status["history"]}) > 1
-    assert all(0 < each["pooled_rounds"] < each["rounds"] and each["gain"] > 0 for each in status["contributions"]["nodes"])
+    assert all(
+        0 < each["pooled_rounds"] < each["rounds"] and each["gain"] > 0 for each in status["contributions"]["nodes"]
+    )

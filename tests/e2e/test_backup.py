@@ -12,7 +12,9 @@ from support.broker import require_program
 
 
 def described(folder):
-    return {path: (path.stat().st_mode, path.owner(), path.is_file() and path.read_bytes()) for path in folder.rglob("*")}
+    return {
+        path: (path.stat().st_mode, path.owner(), path.is_file() and path.read_bytes()) for path in folder.rglob("*")
+    }
 
 
 def test_registry_ca_and_history_come_back_and_the_job_goes_on(tmp_path):

@@ -17,7 +17,11 @@ from .conftest import Fleet
 def installed(spec, node):
     """The job on one node, with its Learner as an installed module."""
     del spec["learner"]["project"]
-    return spec | {"nodes": {"select": {"names": [node]}}, "placement": {"names": [node]}, "evaluation": {"where": "federated"}}
+    return spec | {
+        "nodes": {"select": {"names": [node]}},
+        "placement": {"names": [node]},
+        "evaluation": {"where": "federated"},
+    }
 
 
 def ended(process):
@@ -40,7 +44,12 @@ def fleet(tmp_path_factory):
 @pytest.mark.parametrize(
     ("how", "since", "words"),
     [
-        pytest.param("imports", 0, ["a_package_that_nobody_has is not installed", line_of("import a_package")], marks=pytest.mark.slow),
+        pytest.param(
+            "imports",
+            0,
+            ["a_package_that_nobody_has is not installed", line_of("import a_package")],
+            marks=pytest.mark.slow,
+        ),
         ("crashes", 2, ["signal 11", line_of("string_at")]),
         pytest.param("exits", 2, ["called exit(3)", line_of("sys.exit")], marks=pytest.mark.slow),
         pytest.param("prints", 2, ["did not return within 8 s", "faulty.py:"], marks=pytest.mark.slow),
@@ -55,7 +64,9 @@ def test_bad_code_ends_its_own_job_and_no_other(fleet, how, since, words):
     behind = client.request("job.submit", spec=installed(learner_spec(name=f"behind-{how}"), "agent-1"))["job"]
     status = fleet.until(client, bad, lambda status: status["state"] == "failed", "failed", 120.0)
     assert [word for word in ("agent-1", *words) if word not in status["line"]] == [], status["line"]
-    ends = [fleet.until(client, job, lambda status: status["state"] == "finished", "finished") for job in (beside, behind)]
+    ends = [
+        fleet.until(client, job, lambda status: status["state"] == "finished", "finished") for job in (beside, behind)
+    ]
     assert ends[0]["digest"] == ends[1]["digest"]
     assert fleet.worker_log("agent-1", bad).count("spam" * 20) <= 10 * MAX_LINES_PER_CALL
 
@@ -67,20 +78,26 @@ def test_bad_code_ends_its_own_job_and_no_other(fleet, how, since, words):
 def test_nodes_whose_learners_differ_do_not_begin(fleet, how, words):
     fleet, client = fleet
     spec = installed(faulty_spec(how, name=how), "agent-1") | {"nodes": {"count": 2}}
-    status = fleet.until(client, client.request("job.submit", spec=spec)["job"], lambda status: status["state"] == "failed", "failed")
+    status = fleet.until(
+        client, client.request("job.submit", spec=spec)["job"], lambda status: status["state"] == "failed", "failed"
+    )
     assert words in status["line"]
 
 
 def test_a_server_needs_no_code_and_a_learner_ends_with_its_worker(fleet):
     fleet, client = fleet
-    spec = installed(faulty_spec("spawns", since=1, name="long", train={"rounds": 100_000}), "agent-2") | {"placement": {"names": [CLOUD_NODE]}}
+    spec = installed(faulty_spec("spawns", since=1, name="long", train={"rounds": 100_000}), "agent-2") | {
+        "placement": {"names": [CLOUD_NODE]}
+    }
     job = client.request("job.submit", spec=spec)["job"]
     fleet.until(client, job, lambda status: status["round"] >= 2, "second round")
     server, trainer = (psutil.Process(fleet.workers_of(node)[0]) for node in (CLOUD_NODE, "agent-2"))
     (learner,) = (child for child in trainer.children() if child.name() != "sh")
     (helper,) = learner.children()
     assert server.children() == []
-    assert not [each.path for process in (server, trainer, learner) for each in process.memory_maps() if "libtorch" in each.path]
+    assert not [
+        each.path for process in (server, trainer, learner) for each in process.memory_maps() if "libtorch" in each.path
+    ]
     trainer.kill()
     fleet.until(client, job, lambda status: ended(learner) and ended(helper), "end of the Learner")
     fleet.cancel(client, job)
@@ -88,7 +105,9 @@ def test_a_server_needs_no_code_and_a_learner_ends_with_its_worker(fleet):
 
 def test_a_warning_of_the_last_round_is_in_the_last_status(fleet):
     fleet, client = fleet
-    spec = installed(learner_spec("uneven:Uneven", {"arguments": {"how": "idle", "slots": [0]}}, name="idle"), "agent-2")
+    spec = installed(
+        learner_spec("uneven:Uneven", {"arguments": {"how": "idle", "slots": [0]}}, name="idle"), "agent-2"
+    )
     job = client.request("job.submit", spec=spec | {"evaluation": {"where": "none"}})["job"]
     (warning,) = fleet.until(client, job, lambda status: status["state"] == "finished", "finished")["warnings"]
     assert warning.startswith("agent-2: a round of training changed no weight")

@@ -52,7 +52,9 @@ def has_noticed_outage(status: dict[str, Any]) -> bool:
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     require_program("mosquitto", find_mosquitto())
     options = {"return_s": 0.5, "jobs_per_node": 2}
-    fleet = SecureFleet(tmp_path_factory.mktemp("fleet"), 2, start_agents=False, coordinator_options=options, log_level="INFO")
+    fleet = SecureFleet(
+        tmp_path_factory.mktemp("fleet"), 2, start_agents=False, coordinator_options=options, log_level="INFO"
+    )
     with Proxy() as proxy, fleet, fleet.client() as client:
         broker = fleet.broker_config
         fleet.start_agent(CLOUD_NODE)

@@ -14,14 +14,30 @@ from foglearn.fleet.broker import find_mosquitto
 from support.broker import require_program
 
 CASES = [
-    Case("disks full", 1, 60, Schedule([Fault(0.3, "disk_full", "cloud-1", 2.0), Fault(0.5, "disk_full", "agent-2", 2.0)])),
+    Case(
+        "disks full",
+        1,
+        60,
+        Schedule([Fault(0.3, "disk_full", "cloud-1", 2.0), Fault(0.5, "disk_full", "agent-2", 2.0)]),
+    ),
     Case(
         "clocks wrong",
         1,
         60,
-        Schedule([Fault(0.1, "clock_ahead", "", 9.0), Fault(0.2, "clock_behind", "cloud-1", 9.0), Fault(0.4, "kill_coordinator", "", 0.5)]),
+        Schedule(
+            [
+                Fault(0.1, "clock_ahead", "", 9.0),
+                Fault(0.2, "clock_behind", "cloud-1", 9.0),
+                Fault(0.4, "kill_coordinator", "", 0.5),
+            ]
+        ),
     ),
-    Case("links lie", 1, 80, Schedule([Fault(0.2, "half_open", "agent-1", 2.0), Fault(0.4, "black_hole", "cloud-1", 2.0)])),
+    Case(
+        "links lie",
+        1,
+        80,
+        Schedule([Fault(0.2, "half_open", "agent-1", 2.0), Fault(0.4, "black_hole", "cloud-1", 2.0)]),
+    ),
 ]
 
 

@@ -19,7 +19,9 @@ FAULTS = ("worker killed", "broker killed", "rollout", "rollback")
 def test_every_request_gets_its_own_answer_or_an_error_through_kills_and_rollouts(tmp_path: Path):
     require_program("mosquitto", find_mosquitto())
     played = list(run_episodes(tmp_path, FAULTS, downtime_s=0.0, canary_requests=5, pause_s=0.03))
-    assert [reason for episode in played for reason in episode.violations(20.0)] == []  # a loaded machine may wake a client long after its deadline
+    assert [
+        reason for episode in played for reason in episode.violations(20.0)
+    ] == []  # a loaded machine may wake a client long after its deadline
     assert {call.reply.kind for call in played[0].calls} >= {"answer", "closed"}
     assert {call.reply.version for call in played[-1].calls} >= {1, 2} and "| rollback | 1 |" in format_table(played)
 
@@ -44,5 +46,7 @@ def answer(version: int = 1, client: int = 0, of_version: int = 0, computed: boo
     ],
 )
 def test_the_verdict_finds_what_must_not_happen(replies: list[Reply], began: float, took_s: float, why: str):
-    (found,) = Episode("fault", 0.0, 10.0, 1, 2, True, [RequestRecord(0, 7, began, began + took_s, reply) for reply in replies]).violations(2.0)
+    (found,) = Episode(
+        "fault", 0.0, 10.0, 1, 2, True, [RequestRecord(0, 7, began, began + took_s, reply) for reply in replies]
+    ).violations(2.0)
     assert why in found

@@ -29,7 +29,11 @@ def test_nodes_with_other_words_train_one_model_and_the_broker_reads_none(tmp_pa
     require_program("mosquitto", find_mosquitto())
     for node, rooms in OWN.items():
         write_rooms(tmp_path / f"{node}.csv", rooms)
-    spec = LOCAL_JOB | {"train": {"rounds": 200, "lr": 0.5}, "evaluation": {"where": "federated"}, "nodes": {"select": {"names": list(OWN)}}}
+    spec = LOCAL_JOB | {
+        "train": {"rounds": 200, "lr": 0.5},
+        "evaluation": {"where": "federated"},
+        "nodes": {"select": {"names": list(OWN)}},
+    }
     with Housed(tmp_path, len(OWN), broker="mosquitto", sealed=True) as fleet, fleet.client(PATIENCE_S) as client:
         fleet.wait_for_nodes(client, len(OWN) + 1, timeout_s=PATIENCE_S)
         with record_traffic(fleet.broker_config) as heard:
@@ -37,14 +41,20 @@ def test_nodes_with_other_words_train_one_model_and_the_broker_reads_none(tmp_pa
             fleet.in_round(client, job, 2)
             client.request("job.pause", job=job)
             fleet.until(client, job, lambda status: status["state"] == "paused", "paused")
-            write_rooms(tmp_path / "agent-1.csv", ("hall-late", *OWN["agent-1"]))  # its next worker reads a word that the job does not know
+            write_rooms(
+                tmp_path / "agent-1.csv", ("hall-late", *OWN["agent-1"])
+            )  # its next worker reads a word that the job does not know
             fleet.kill("coordinator")
             fleet.start_coordinator()
             fleet.until(client, job, lambda status: status["state"] == "paused", "paused")
             client.request("job.resume", job=job)
             fleet.finished(client, job)
             model = foglearn.load(Job(client, job, serves=False).result().save(tmp_path / "out"))
-            export = {"method": {"name": "export"}, "model": {"registry": "a"}, "nodes": {"select": {"names": ["agent-2"]}}}
+            export = {
+                "method": {"name": "export"},
+                "model": {"registry": "a"},
+                "nodes": {"select": {"names": ["agent-2"]}},
+            }
             data = client.ask(ReadModel("a")).version.data_keys
             fleet.finished(client, str(client.request("job.submit", spec=export | {"name": "b", "data": data})["job"]))
     assert model.columns[2].words == ROOMS

@@ -18,10 +18,20 @@ def test_the_buddy_rebuilds_the_model_and_the_job_learns_on(tmp_path: Path) -> N
     require_program("mosquitto", find_mosquitto())
     with Fleet(tmp_path, 2, broker="mosquitto", sealed=True) as fleet, fleet.client(PATIENCE_S) as client:
         fleet.wait_for_nodes(client, 3, timeout_s=PATIENCE_S)
-        job = fleet.submit(client, model={"name": "mlp", "hidden": [32]}, train={"rounds": 100_000}, compression={"up": {"ternary": 0.05}})
+        job = fleet.submit(
+            client,
+            model={"name": "mlp", "hidden": [32]},
+            train={"rounds": 100_000},
+            compression={"up": {"ternary": 0.05}},
+        )
         fleet.until(client, job, lambda status: bool(status["history"]), "round 5 with a copy", after=4)
         fleet.kill(CLOUD_NODE)
-        moved = fleet.until(client, job, lambda status: any("residual was lost" in task["note"] for task in status["tasks"]), "word of the loss")
+        moved = fleet.until(
+            client,
+            job,
+            lambda status: any("residual was lost" in task["note"] for task in status["tasks"]),
+            "word of the loss",
+        )
         fleet.until(client, job, lambda status: bool(status["history"]), "40 further rounds", after=moved["round"] + 40)
         client.request("job.stop", job=job)
         fleet.finished(client, job)

@@ -26,7 +26,10 @@ pytest.importorskip("torch")
 
 SENSORS = {"fog_node_temperature_celsius", "fog_node_battery_ratio"}
 """Which a machine may lack."""
-GOSSIP = {"method": {"name": "gossip", "local_steps": 2, "consensus": {"graph": "ring", "turns": 1}}, "evaluation": {"every": 2}}
+GOSSIP = {
+    "method": {"name": "gossip", "local_steps": 2, "consensus": {"graph": "ring", "turns": 1}},
+    "evaluation": {"every": 2},
+}
 VIEWS = {
     "method": {"name": "fpl", "round_steps": 5, "sources": {"worth_every": 1}},
     "data": {"name": "digits", "views": {"front": "none", "mirrored": "horizontal_flip", "turned": "vertical_flip"}},
@@ -111,7 +114,14 @@ def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
         planes = {series["metric"]["plane"] for series in server.query('fog_job_bytes_total{job="ring"} > 0')}
         assert "d2d" in planes
         firing = {series["metric"]["alertname"] for series in server.query('ALERTS{alertstate="firing"}')}
-        assert not firing & {"FogCoordinatorGone", "FogBrokerUnreachable", "FogNodeGone", "FogBatteryLow", "FogJournalFailing", "FogJobStalled"}
+        assert not firing & {
+            "FogCoordinatorGone",
+            "FogBrokerUnreachable",
+            "FogNodeGone",
+            "FogBatteryLow",
+            "FogJournalFailing",
+            "FogJobStalled",
+        }
         client.request("job.cancel", job=second)
 
 
@@ -124,9 +134,17 @@ def test_single_values_end_with_the_coordinator(tmp_path: Path):
     def shown(title: str) -> list[str]:
         """As Grafana: of a range query it shows the last value within the hour."""
         expression = targets[title]["expr"].replace("$site", ".*")
-        return [each["value"][1] for each in server.query(expression if targets[title].get("instant") else f"last_over_time(({expression})[1h:1s])")]
+        return [
+            each["value"][1]
+            for each in server.query(
+                expression if targets[title].get("instant") else f"last_over_time(({expression})[1h:1s])"
+            )
+        ]
 
-    with Fleet(tmp_path, 0, broker="mosquitto", backend="standin") as fleet, run_shipped_config(tmp_path, fleet.metrics_port) as server:
+    with (
+        Fleet(tmp_path, 0, broker="mosquitto", backend="standin") as fleet,
+        run_shipped_config(tmp_path, fleet.metrics_port) as server,
+    ):
         server.wait_for("min_over_time(fog_node_up[3s]) == 1 and count_over_time(fog_node_up[1m]) > 2")
         assert [shown(title) for title in ("Broker", "Nodes up")] == [["1"], ["1"]]
         fleet.kill("coordinator")

@@ -24,10 +24,17 @@ def test_learners_answer_wav_and_png_files(tmp_path, capsys):
     (low := tmp_path / "low.wav").write_bytes(wav(tone(400, 16_000), 16_000))
     (photos := tmp_path / "photos").mkdir()
     for count in range(3):
-        Image.fromarray(np.diag(np.uint8(255) * (np.arange(4) < count))).resize((40, 40), Image.NEAREST).save(photos / f"{count}.png")
+        Image.fromarray(np.diag(np.uint8(255) * (np.arange(4) < count))).resize((40, 40), Image.NEAREST).save(
+            photos / f"{count}.png"
+        )
     with fleet_with_client(tmp_path / "fleet", forked=True), foglearn.connect() as api:
         for name, factory in (("tones", "tones"), ("spots", "Finder")):
-            job = {"name": name, "method": {"name": "fedavg"}, "learner": {"import": f"declaring:{factory}"}, "train": {"rounds": 2}}
+            job = {
+                "name": name,
+                "method": {"name": "fedavg"},
+                "learner": {"import": f"declaring:{factory}"},
+                "train": {"rounds": 2},
+            }
             (project / "job.yaml").write_text(json.dumps(job | {"evaluation": {"where": "none"}}))
             fogctl(capsys, "submit", project / "job.yaml", "--wait")
         assert post(serve_model(capsys, "tones"), high.read_bytes())[1]["outputs"][1]["data"] == ["high"]
@@ -39,4 +46,7 @@ def test_learners_answer_wav_and_png_files(tmp_path, capsys):
         assert fogctl(capsys, "predict", result, high, "--project", project)["answers"][0]["answer"] == "high"
 
         serve_model(capsys, "spots")
-        assert fogctl(capsys, "infer", "spots", photos)["outputs"] == {"places": [[], [[0, 0]], [[0, 0], [1, 1]]], "scores": [[], [1], [1, 1]]}
+        assert fogctl(capsys, "infer", "spots", photos)["outputs"] == {
+            "places": [[], [[0, 0]], [[0, 0], [1, 1]]],
+            "scores": [[], [1], [1, 1]],
+        }

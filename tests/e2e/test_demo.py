@@ -46,7 +46,11 @@ def test_the_default_demo_says_all_that_its_users_parse(commands: CommandRunner)
     assert set(data["bytes"]) == {"up", "down", "cast", "d2d", "ideal"}
     assert all(isinstance(count, int) and count >= 0 for count in data["bytes"].values())
     assert sum(data["bytes"][plane] for plane in ("up", "down", "cast", "d2d")) >= data["bytes"]["ideal"] > 0
-    rounds, energy, sent = data["history"], data["energy_j"], sum(data["bytes"][plane] for plane in ("up", "down", "d2d", "cast"))
+    rounds, energy, sent = (
+        data["history"],
+        data["energy_j"],
+        sum(data["bytes"][plane] for plane in ("up", "down", "d2d", "cast")),
+    )
     assert (rounds[-1]["bytes"], rounds[-1]["joules"]) == (sent, energy["value"])
     assert all(row["counted"] == "exact" and 0.5 < row["round_bytes"] * len(rounds) / sent < 1.7 for row in rounds)
     assert energy["preparing"] > 0 and energy["idle"] > 0
@@ -54,7 +58,8 @@ def test_the_default_demo_says_all_that_its_users_parse(commands: CommandRunner)
     assert data["broker"].startswith("mosquitto on " if find_mosquitto() else "embedded on ")
     assert [record["round"] for record in data["history"]] == list(range(1, 31))
     assert all(
-        set(record) == {"round", "accuracy", "loss", "wall_s", "bytes", "joules", "round_bytes", "round_joules", "counted"}
+        set(record)
+        == {"round", "accuracy", "loss", "wall_s", "bytes", "joules", "round_bytes", "round_joules", "counted"}
         for record in data["history"]
     )
     assert data["history"][-1]["accuracy"] == data["accuracy"]
@@ -72,9 +77,16 @@ def test_the_demo_on_the_embedded_broker_shows_its_rounds_and_a_table(commands: 
     assert ended.stderr.startswith("broker embedded on 127.0.0.1:")
     assert [f"round {number}/3" in ended.stdout for number in (1, 2, 3)] == [True, True, True]
     table = dict(line.split("  ", 1) for line in ended.stdout.splitlines() if "  " in line)
-    assert {"accuracy on held-out data", "training loss", "rounds", "wall time", "bytes up", "bytes down", "energy of training", "broker"} <= set(
-        table
-    ), ended.stdout
+    assert {
+        "accuracy on held-out data",
+        "training loss",
+        "rounds",
+        "wall time",
+        "bytes up",
+        "bytes down",
+        "energy of training",
+        "broker",
+    } <= set(table), ended.stdout
     assert "(modelled)" in table["energy of training"]
     assert commands.leftover_processes() == []
 
@@ -95,7 +107,9 @@ def test_the_demo_runs_among_files_named_like_its_modules_and_in_a_deep_folder(c
 def test_the_demo_shows_the_text_of_an_error_that_its_agents_withhold(commands: CommandRunner, tmp_path: Path):
     code = "import foglearn\ndef learner(context):\n    raise ValueError('too ' + 'wide')\n"
     (tmp_path / "mine.py").write_text(code)
-    (tmp_path / "job.yaml").write_text("name: mine\nmethod: {name: fedavg}\nlearner: {import: 'mine:learner'}\nevaluation: {where: none}\n")
+    (tmp_path / "job.yaml").write_text(
+        "name: mine\nmethod: {name: fedavg}\nlearner: {import: 'mine:learner'}\nevaluation: {where: none}\n"
+    )
     ended = commands.run(f"fogctl demo --agents 1 --job {tmp_path}/job.yaml")
     assert ended.returncode == 2
     assert "ValueError: too wide" in ended.stderr
@@ -181,7 +195,10 @@ def uneven(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CommandRunner]:
 
     class Uneven(LocalFleet):
         def start_agent(self, node: str) -> None:
-            files = {"datasets": {"gears": str(folder / "gears.npz")}, "weights": {"worn": str(folder / "worn.safetensors")}}
+            files = {
+                "datasets": {"gears": str(folder / "gears.npz")},
+                "weights": {"worn": str(folder / "worn.safetensors")},
+            }
             self._agent_options = {} if node == "agent-2" else files
             super().start_agent(node)
 
@@ -195,7 +212,9 @@ def uneven(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CommandRunner]:
 def refused(commands: CommandRunner, **job: Any) -> dict[str, Any]:
     """The error of a job that the nodes refuse before its first step; nothing of it goes on."""
     name = job["name"]
-    (commands.home / f"{name}.yaml").write_text(json.dumps({"method": {"name": "fedavg"}, "train": {"rounds": 5}, **job}))
+    (commands.home / f"{name}.yaml").write_text(
+        json.dumps({"method": {"name": "fedavg"}, "train": {"rounds": 5}, **job})
+    )
     code, error = commands.json(f"fogctl submit {name}.yaml --wait --at-most 60")
     assert (code, error["exit_code"]) == (2, 2), error
     assert "\n" not in error["message"]
@@ -218,7 +237,9 @@ def test_a_data_set_missing_on_a_node_is_said_with_the_nodes_name(uneven: Comman
 @pytest.mark.slow
 def test_a_job_begins_with_weights_that_every_node_has(uneven: CommandRunner):
     model = {**MLP, "classes": 5, "weights": "worn"}
-    message = refused(uneven, name="unworn", data={"name": "gears"}, model=model, nodes={"select": {"names": ["agent-1", "agent-2"]}})["message"]
+    message = refused(
+        uneven, name="unworn", data={"name": "gears"}, model=model, nodes={"select": {"names": ["agent-1", "agent-2"]}}
+    )["message"]
     assert "agent-2: model.weights worn not found" in message and "agent-1:" not in message
     job = {
         "name": "worn",
@@ -229,16 +250,22 @@ def test_a_job_begins_with_weights_that_every_node_has(uneven: CommandRunner):
     }
     (uneven.home / "worn.yaml").write_text(json.dumps({**job, "nodes": {"select": {"names": ["agent-1"]}}}))
     code, found = uneven.json("fogctl submit worn.yaml --wait --at-most 60")
-    assert code == 0 and found["metrics"]["accuracy"] == pytest.approx(0.2), found  # its bias says class 4 always, one in five
+    assert code == 0 and found["metrics"]["accuracy"] == pytest.approx(0.2), (
+        found
+    )  # its bias says class 4 always, one in five
     assert found["metrics"]["loss"] > 50, "not those weights"
 
 
 @pytest.mark.slow
 def test_a_model_that_does_not_fit_the_classes_is_refused(uneven: CommandRunner):
     nodes = {"select": {"names": ["agent-1"]}}
-    message = refused(uneven, name="narrow", data={"name": "gears"}, model={**MLP, "classes": 3}, nodes=nodes)["message"]
+    message = refused(uneven, name="narrow", data={"name": "gears"}, model={**MLP, "classes": 3}, nodes=nodes)[
+        "message"
+    ]
     assert "labels up to 4" in message and "3 outputs" in message
-    message = refused(uneven, name="digits-narrow", data={"name": "digits"}, model={"name": "mlp", "classes": 7})["message"]
+    message = refused(uneven, name="digits-narrow", data={"name": "digits"}, model={"name": "mlp", "classes": 7})[
+        "message"
+    ]
     assert "7" in message
 
 
@@ -246,14 +273,19 @@ def test_a_model_that_does_not_fit_the_classes_is_refused(uneven: CommandRunner)
 def test_a_network_with_tls_runs_by_the_lines_that_broker_init_prints(commands: CommandRunner):
     require_program("mosquitto", find_mosquitto())
     home = commands.home
-    for place in (home, *home.parents):  # pytest closes its folders, and a broker started by root runs as mosquitto's own user
+    for place in (
+        home,
+        *home.parents,
+    ):  # pytest closes its folders, and a broker started by root runs as mosquitto's own user
         if os.geteuid() == 0 and not place.stat().st_mode & stat.S_IXOTH:
             place.chmod(place.stat().st_mode | stat.S_IXGRP | stat.S_IXOTH)
     program(
         commands, "scp", 'last="${!#}"; to="$HOME/${last%:}"; mkdir -p "$to" && exec cp "${@:1:$#-1}" "$to"'
     )  # a folder in the place of another machine
     port = free_port()
-    ended = commands.run(f"fogctl broker init --listen 127.0.0.1:{port} --password-port {free_port()} --out broker --node pi-1 --node pi-2")
+    ended = commands.run(
+        f"fogctl broker init --listen 127.0.0.1:{port} --password-port {free_port()} --out broker --node pi-1 --node pi-2"
+    )
     assert ended.returncode == 0, ended.stderr
     log, machine, typed = open(home / "log", "w"), home, []  # noqa: SIM115 - the children keep it
     for line in ended.stdout.splitlines():
@@ -271,7 +303,17 @@ def test_a_network_with_tls_runs_by_the_lines_that_broker_init_prints(commands: 
             elif line != "fogctl doctor":  # it has nobody to ask yet; below
                 done = commands.run(line)
                 assert done.returncode == 0, (line, done.stderr)
-    assert typed == ["mosquitto", "fog-coordinator", "fog-agent", "mkdir", "fogctl", "scp", "fog-agent", "scp", "fog-agent"]
+    assert typed == [
+        "mosquitto",
+        "fog-coordinator",
+        "fog-agent",
+        "mkdir",
+        "fogctl",
+        "scp",
+        "fog-agent",
+        "scp",
+        "fog-agent",
+    ]
     shutil.copy(Path(__file__).parents[2] / "examples" / "digits.yaml", home)
     short = (home / "digits.yaml").read_text().replace("rounds: 30", "rounds: 4")
     (home / "digits.yaml").write_text(short + 'nodes: {select: {names: ["pi-1", "pi-2"]}}\n')

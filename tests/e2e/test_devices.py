@@ -32,16 +32,23 @@ def documented(start: str) -> list[str]:
 
 def test_a_device_is_added_asks_and_is_revoked(tmp_path: Path):
     require_program("mosquitto", find_mosquitto())
-    subscribed, published = (words[words.index("-t") + 1] for words in map(documented, ("mosquitto_sub", "mosquitto_pub")))
+    subscribed, published = (
+        words[words.index("-t") + 1] for words in map(documented, ("mosquitto_sub", "mosquitto_pub"))
+    )
     seven = (ROOT / documented("mosquitto_pub")[-1]).read_bytes()
-    with GuardedFleet(tmp_path, start_agents=False, agent_options={"backend": "torch"}) as fleet, fleet.client(120.0) as client:
+    with (
+        GuardedFleet(tmp_path, start_agents=False, agent_options={"backend": "torch"}) as fleet,
+        fleet.client(120.0) as client,
+    ):
         fleet.start_agent(MEMBER)
         options = ["--config", str(fleet.lan / "fogctl-operator.yaml"), "--timeout", "120"]
         here = {"10.0.0.5": f"127.0.0.1:{fleet.broker_config.port}", "~/fog-broker": str(fleet.lan)}
         assert app.run([here.get(word, word) for word in documented("fogctl broker init")[1:]] + ["--insecure"]) == 0
         os.kill(fleet.broker.pid, signal.SIGHUP)
         assert app.run([*documented("fogctl device add")[1:], *options]) == 0
-        (file := tmp_path / "digits.safetensors").write_bytes(small_result(shape=(1, 8, 8), classes=tuple("0123456789")))
+        (file := tmp_path / "digits.safetensors").write_bytes(
+            small_result(shape=(1, 8, 8), classes=tuple("0123456789"))
+        )
         fleet.wait_for_nodes(client, 1)
         assert app.run(["model", "push", str(file), *options]) == 0
         serve_live(client, "digits")

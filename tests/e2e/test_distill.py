@@ -56,7 +56,9 @@ def test_nodes_with_files_of_their_own_train_only_once_their_public_rows_are_the
         assert fleet.broker is not None
         with CommandRunner(tmp_path, {"FOGLEARN_BROKER": f"{fleet.broker.host}:{fleet.broker.port}"}) as commands:
             refused = commands.run("fogctl submit blobs.yaml --name unequal --wait --at-most 80")
-            assert refused.returncode != 0 and "data.public are not the same" in " ".join((refused.stdout + refused.stderr).split())
+            assert refused.returncode != 0 and "data.public are not the same" in " ".join(
+                (refused.stdout + refused.stderr).split()
+            )
             first, second = sorted(tmp_path.glob("*-open.npy"))
             second.write_bytes(first.read_bytes())
             code, end = commands.json("fogctl submit blobs.yaml --wait --at-most 80")

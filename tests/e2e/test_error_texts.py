@@ -24,8 +24,14 @@ FULL = "line 19, column b: 'canary' is not a number"
 
 def test_a_cell_reaches_the_operator_only_sealed_and_only_without_dp(tmp_path, capsys):
     require_program("mosquitto", find_mosquitto())
-    (tmp_path / "ward.csv").write_text("a,b,label\n" + "".join(f"{n},{'canary' if n == 17 else n},{n % 2}\n" for n in range(40)))
-    options = {"sealed": True, "start_agents": False, "agent_options": {"datasets": {"ward": str(tmp_path / "ward.csv")}}}
+    (tmp_path / "ward.csv").write_text(
+        "a,b,label\n" + "".join(f"{n},{'canary' if n == 17 else n},{n % 2}\n" for n in range(40))
+    )
+    options = {
+        "sealed": True,
+        "start_agents": False,
+        "agent_options": {"datasets": {"ward": str(tmp_path / "ward.csv")}},
+    }
     with (
         Fleet(tmp_path / "fleet", 2, broker="mosquitto", **options) as fleet,
         fleet.client(60.0) as client,
@@ -37,8 +43,12 @@ def test_a_cell_reaches_the_operator_only_sealed_and_only_without_dp(tmp_path, c
         announced = poll(client, ReadNode("agent-2"), lambda node: bool(node.profile.contents))
 
         def failure(name, node, **sections):
-            spec = JOB | {"name": name, "nodes": {"select": {"names": [node]}}, "placement": {"names": [node]}} | sections
-            return poll(client, ReadJob(client.ask(SubmitJob(spec)).job), lambda status: status.state in ENDED_STATES).line
+            spec = (
+                JOB | {"name": name, "nodes": {"select": {"names": [node]}}, "placement": {"names": [node]}} | sections
+            )
+            return poll(
+                client, ReadJob(client.ask(SubmitJob(spec)).job), lambda status: status.state in ENDED_STATES
+            ).line
 
         def log(job, node):
             return poll(client, ReadWorkerLog(job, node), lambda log: bool(log.lines))

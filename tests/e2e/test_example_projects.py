@@ -27,7 +27,8 @@ def live(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Live]:
 
 
 @pytest.mark.parametrize(
-    ("reference", "nodes"), [("simulated", 1), *(pytest.param(kind, 2, marks=pytest.mark.slow) for kind in ("simulated", "live"))]
+    ("reference", "nodes"),
+    [("simulated", 1), *(pytest.param(kind, 2, marks=pytest.mark.slow) for kind in ("simulated", "live"))],
 )
 @pytest.mark.slow
 def test_killed_workers_change_no_bit_of_the_photo_classifier(
@@ -43,22 +44,31 @@ def test_killed_workers_change_no_bit_of_the_photo_classifier(
 
     job = fogctl(capsys, *submit)["job"]
     for node, number in (("agent-1", 2), (CLOUD_NODE, 4)):
-        fleet.until(client, job, lambda status, number=number: status["round"] >= number, f"round {number}", SLOW_TIMEOUT_S)
+        fleet.until(
+            client, job, lambda status, number=number: status["round"] >= number, f"round {number}", SLOW_TIMEOUT_S
+        )
         (worker,) = psutil.Process(fleet.processes[node].pid).children()
         os.kill(worker.pid, signal.SIGKILL)
         assert client.request("job.status", job=job)["round"] < 10, "the kill came too late to show anything"
     status = fleet.finished(client, job, SLOW_TIMEOUT_S)
-    assert [(record["round"], record["updates"]) for record in status["history"]] == [(number, nodes) for number in range(1, 11)]
+    assert [(record["round"], record["updates"]) for record in status["history"]] == [
+        (number, nodes) for number in range(1, 11)
+    ]
     assert status["digest"] == expected and status["metrics"]["macro_f1"] > 0.8
 
 
 @pytest.mark.slow
-def test_scikit_learn_trains_without_torch_in_any_process(live: Live, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_scikit_learn_trains_without_torch_in_any_process(
+    live: Live, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     fleet, client = live
     fogctl(capsys, "new", tmp_path / "linear", "--template", "sklearn")
     job = fogctl(capsys, "submit", tmp_path / "linear" / "job.yaml", *set_options("train.rounds=1000000"))["job"]
     fleet.until(client, job, lambda status: status["round"] >= 5, "round 5", SLOW_TIMEOUT_S)
-    libraries = {node: [Path(f"/proc/{pid}/maps").read_text() for pid in fleet.workers_of(node)] for node in (CLOUD_NODE, *fleet.agents)}
+    libraries = {
+        node: [Path(f"/proc/{pid}/maps").read_text() for pid in fleet.workers_of(node)]
+        for node in (CLOUD_NODE, *fleet.agents)
+    }
     status = fleet.cancel(client, job)
     assert {node: sorted("/sklearn/" in maps for maps in each) for node, each in libraries.items()} == {
         CLOUD_NODE: [False],
@@ -72,16 +82,28 @@ def test_scikit_learn_trains_without_torch_in_any_process(live: Live, tmp_path: 
 @pytest.mark.slow
 def test_segmentation_pools_its_counts(live: Live, capsys: pytest.CaptureFixture[str]):
     fleet, client = live
-    metrics = fleet.finished(client, fogctl(capsys, "submit", EXAMPLES / "segmentation" / "job.yaml")["job"], SLOW_TIMEOUT_S)["metrics"]
+    metrics = fleet.finished(
+        client, fogctl(capsys, "submit", EXAMPLES / "segmentation" / "job.yaml")["job"], SLOW_TIMEOUT_S
+    )["metrics"]
     assert metrics["iou"] == metrics["intersection"] / metrics["union"] > 0.8 and metrics["train_radius_loss"] < 0.1
 
 
 @pytest.mark.slow
-def test_the_table_template_trains_on_its_sample_and_is_served(live: Live, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_the_table_template_trains_on_its_sample_and_is_served(
+    live: Live, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     fleet, client = live
     fogctl(capsys, "new", tmp_path / "pumps", "--template", "table")
-    assert fleet.finished(client, fogctl(capsys, "submit", tmp_path / "pumps" / "job.yaml")["job"], SLOW_TIMEOUT_S)["metrics"]["macro_f1"] > 0.8
+    assert (
+        fleet.finished(client, fogctl(capsys, "submit", tmp_path / "pumps" / "job.yaml")["job"], SLOW_TIMEOUT_S)[
+            "metrics"
+        ]["macro_f1"]
+        > 0.8
+    )
     fogctl(capsys, "model", "export", "pumps", "--precision", "float32")
     fogctl(capsys, "serve", "pumps", "--on", "node=agent-1")
     (tmp_path / "new.csv").write_text("rpm,temperature,vibration,pressure\n1450,60,2,4\n1380,72,2.6,5.4\n")
-    assert [answer["answer"] for answer in fogctl(capsys, "infer", "pumps", tmp_path / "new.csv")["answers"]] == ["ok", "blocked"]
+    assert [answer["answer"] for answer in fogctl(capsys, "infer", "pumps", tmp_path / "new.csv")["answers"]] == [
+        "ok",
+        "blocked",
+    ]

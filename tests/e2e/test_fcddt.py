@@ -42,7 +42,9 @@ def fleet(tmp_path_factory: pytest.TempPathFactory, toy: Path) -> Iterator[Local
     """Three agents and the cloud's, whose workers have torch."""
     require_program("mosquitto", find_mosquitto())
     folder = tmp_path_factory.mktemp("fleet")
-    with LocalFleet(folder, NODES, broker="mosquitto", agent_options={"datasets": {"toy": str(toy)}}, log_level="INFO") as running:
+    with LocalFleet(
+        folder, NODES, broker="mosquitto", agent_options={"datasets": {"toy": str(toy)}}, log_level="INFO"
+    ) as running:
         yield running
 
 
@@ -83,13 +85,26 @@ def example() -> dict[str, Any]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "cut", "shaped", "optimizer", "dtype"),
-    tiered_cases([("cnn", 2, True, "adam", "float32"), ("mlp", 1, False, "momentum", "float32"), ("lenet5", 3, False, "sgd", "float64")], 1, 1),
+    tiered_cases(
+        [
+            ("cnn", 2, True, "adam", "float32"),
+            ("mlp", 1, False, "momentum", "float32"),
+            ("lenet5", 3, False, "sgd", "float64"),
+        ],
+        1,
+        1,
+    ),
 )
-def test_live_losses_are_those_of_the_uncut_model(client: Client, toy: Path, model: str, cut: int, shaped: bool, optimizer: str, dtype: str) -> None:
+def test_live_losses_are_those_of_the_uncut_model(
+    client: Client, toy: Path, model: str, cut: int, shaped: bool, optimizer: str, dtype: str
+) -> None:
     job = job_for(model, optimizer, NODES, dtype, round_steps=1, cut=cut, u_shaped=shaped)
     live = losses(finished(client, submitted(client, job, f"equal-{model}")))
     assert len(live) == STEPS[dtype]
-    assert max_relative_error(live, uncut_losses(job, backend_of(job, toy, NODES), STEPS[dtype], NODES)) < TOLERANCES[dtype]
+    assert (
+        max_relative_error(live, uncut_losses(job, backend_of(job, toy, NODES), STEPS[dtype], NODES))
+        < TOLERANCES[dtype]
+    )
 
 
 @pytest.mark.slow
@@ -103,7 +118,9 @@ def test_the_example_learns_digits_with_its_trunk_in_the_cloud(client: Client) -
     assert "by formula" in dict(summary_rows(client.ask(ReadJob(status["job"]))))["bytes per step"]
     profiles = [client.request("node.show", node=task["node"])["profile"] for task in status["tasks"]]
     assert all(profile["save_s"] and profile["machine"] for profile in profiles)
-    measured = [profile["message_s"] for profile in profiles if profile["message_s"]]  # on a busy machine a worker may run out of time for it
+    measured = [
+        profile["message_s"] for profile in profiles if profile["message_s"]
+    ]  # on a busy machine a worker may run out of time for it
     assert status["plan"]["predicted"]["messaging_s"] > min(measured)
 
 
@@ -123,7 +140,11 @@ def test_a_front_killed_in_a_step_gives_its_rows_again_and_the_job_goes_on(fleet
 
 @pytest.mark.slow
 def test_draining_the_trunks_node_leaves_the_loss_curve_as_it_was(client: Client) -> None:
-    spec = {**example(), "method": {"name": "fcddt", "cut": 1, "round_steps": 5}, "train": {**example()["train"], "rounds": 40}}
+    spec = {
+        **example(),
+        "method": {"name": "fcddt", "cut": 1, "round_steps": 5},
+        "train": {**example()["train"], "rounds": 40},
+    }
     undisturbed = losses(finished(client, submitted(client, spec, "undisturbed")))
     job = submitted(client, spec, "drained")
     until(client, job, lambda status: status["round"] >= 5, "round 5")

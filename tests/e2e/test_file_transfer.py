@@ -25,12 +25,21 @@ def test_a_fetch_goes_on_after_each_kill(tmp_path: Path):
     (tmp_path / "m.onnx").write_bytes(dense_onnx_model(40))
     with (
         Proxy() as proxy,
-        LocalFleet(tmp_path, 1, backend="standin", sites=1, bridge_port=lambda site, port: proxy.link(site, "127.0.0.1", port).port) as fleet,
+        LocalFleet(
+            tmp_path,
+            1,
+            backend="standin",
+            sites=1,
+            bridge_port=lambda site, port: proxy.link(site, "127.0.0.1", port).port,
+        ) as fleet,
         fleet.client(120.0) as client,
     ):
         fleet.wait_for_nodes(client, 2)
         assert app.run(["model", "push", str(tmp_path / "m.onnx"), "--broker", client.broker_address]) == 0
-        file, disk = client.ask(ReadModel("m")).version.exports["float32"].whole, FolderFileStore.in_state_dir(tmp_path / "agent-1")
+        file, disk = (
+            client.ask(ReadModel("m")).version.exports["float32"].whole,
+            FolderFileStore.in_state_dir(tmp_path / "agent-1"),
+        )
         proxy.links["site-1"].shape(rate_bytes_s=RATE)
         client.ask(SubmitJob(serving_job()))
 

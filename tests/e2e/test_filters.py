@@ -33,7 +33,9 @@ def namespaces() -> None:
 
 class FilteredFleet(TlsFleet, Fleet):
     def spawn(self, name: str, command: list[str], **options: Any) -> None:
-        super().spawn(name, [*filters.command_prefix(COORDINATOR if name == "coordinator" else AGENT), *command], **options)
+        super().spawn(
+            name, [*filters.command_prefix(COORDINATOR if name == "coordinator" else AGENT), *command], **options
+        )
 
 
 def python(script: str, *units: Path, folder: Path = Path("/")) -> subprocess.CompletedProcess[str]:
@@ -48,7 +50,9 @@ def test_torch_trains_a_sealed_round_over_tls(tmp_path: Path) -> None:
         fleet.wait_for_nodes(client, 2, timeout_s=180.0)
         status = fleet.finished(client, fleet.submit(client, data={"name": "digits"}, train={"rounds": 1}))
         assert [record["updates"] for record in status["history"]] == [1]
-        assert all("Seccomp:\t2" in Path(f"/proc/{process.pid}/status").read_text() for process in fleet.processes.values())
+        assert all(
+            "Seccomp:\t2" in Path(f"/proc/{process.pid}/status").read_text() for process in fleet.processes.values()
+        )
 
 
 def test_each_sensor_is_read_and_those_with_a_device_need_their_drop_in(tmp_path: Path) -> None:
@@ -60,7 +64,10 @@ def test_each_sensor_is_read_and_those_with_a_device_need_their_drop_in(tmp_path
 
 @pytest.mark.parametrize(
     ("script", "error"),
-    [("import os; os.chroot('/')", "PermissionError"), ("import socket; socket.socket(socket.AF_NETLINK, socket.SOCK_RAW)", "not supported")],
+    [
+        ("import os; os.chroot('/')", "PermissionError"),
+        ("import socket; socket.socket(socket.AF_NETLINK, socket.SOCK_RAW)", "not supported"),
+    ],
 )
 def test_the_filters_refuse(script: str, error: str) -> None:
     assert error in python(script, AGENT).stderr

@@ -94,7 +94,12 @@ def test_an_agent_killed_leaves_no_worker_and_comes_back(fleet: Fleet, client: C
     assert not alive
     assert len(gone) == len(workers)
     fleet.start_agent("agent-2")
-    fleet.until(client, job, lambda status: any(task["node"] == "agent-2" and task["live"] for task in status["tasks"]), "agent-2 back")
+    fleet.until(
+        client,
+        job,
+        lambda status: any(task["node"] == "agent-2" and task["live"] for task in status["tasks"]),
+        "agent-2 back",
+    )
     again = fleet.whole_round(client, job, 3)
     status = fleet.cancel(client, job)
     assert rounds(status) == list(range(1, len(status["history"]) + 1))
@@ -109,7 +114,9 @@ def test_a_frozen_agent_is_gone_and_takes_part_again(fleet: Fleet, client: Clien
     assert len(frozen) > 1
     for process in frozen:
         process.suspend()
-    fleet.until(client, job, lambda status: any("agent-3" in wait["who"] for wait in status["waits"]), "a wait for agent-3")
+    fleet.until(
+        client, job, lambda status: any("agent-3" in wait["who"] for wait in status["waits"]), "a wait for agent-3"
+    )
     for process in frozen:
         process.resume()
     fleet.whole_round(client, job, 3)
@@ -124,7 +131,12 @@ def test_the_servers_node_is_drained_and_no_round_is_lost(fleet: Fleet, client: 
     fleet.in_round(client, job, 5)
     client.request("node.drain", node=CLOUD_NODE)
     disturbed(client, job)
-    fleet.until(client, job, lambda status: any(task["role"] == "server" and task["node"] != CLOUD_NODE for task in status["tasks"]), "a new place")
+    fleet.until(
+        client,
+        job,
+        lambda status: any(task["role"] == "server" and task["node"] != CLOUD_NODE for task in status["tasks"]),
+        "a new place",
+    )
     status = fleet.finished(client, job)
     assert status["digest"] == expected
     assert all(record["updates"] == 3 for record in status["history"])
@@ -148,7 +160,9 @@ def test_sigterm_on_the_servers_agent_moves_its_tasks_in_order(fleet: Fleet, cli
 @pytest.mark.slow
 def test_a_late_agent_waits_for_its_place(fleet: Fleet, client: Client):
     job = fleet.submit(client, nodes={"select": {"names": ["agent-1", "agent-9"]}})
-    fleet.until(client, job, lambda status: any("agent-9" in wait["who"] for wait in status["waits"]), "a wait for agent-9")
+    fleet.until(
+        client, job, lambda status: any("agent-9" in wait["who"] for wait in status["waits"]), "a wait for agent-9"
+    )
     fleet.start_agent("agent-9")
     assert all(record["updates"] == 2 for record in fleet.finished(client, job)["history"])
 
@@ -157,16 +171,30 @@ def test_a_late_agent_waits_for_its_place(fleet: Fleet, client: Client):
 def test_a_node_that_was_not_rostered_takes_part_after_a_rostered_one_is_gone_for_good(tmp_path: Path):
     require_program("mosquitto", find_mosquitto())
     options = {"orphan_after_s": 3.0}
-    with Fleet(tmp_path, 3, broker="mosquitto", backend="standin", coordinator_options=options) as fleet, fleet.client() as client:
+    with (
+        Fleet(tmp_path, 3, broker="mosquitto", backend="standin", coordinator_options=options) as fleet,
+        fleet.client() as client,
+    ):
         fleet.wait_for_nodes(client, 4)
         job = fleet.submit(client, train={"rounds": 100_000})
         fleet.in_round(client, job, 3)
         fleet.start_agent("agent-9")
         fleet.until(client, job, lambda status: status["watching"] == ["agent-9"], "watcher")
         fleet.kill("agent-2")
-        status = fleet.until(client, job, lambda status: any(task["node"] == "agent-9" and task["live"] for task in status["tasks"]), "agent-9 live")
+        status = fleet.until(
+            client,
+            job,
+            lambda status: any(task["node"] == "agent-9" and task["live"] for task in status["tasks"]),
+            "agent-9 live",
+        )
         before = status["round"]
-        three = fleet.until(client, job, lambda status: any(entry["updates"] == 3 for entry in status["history"]), "three updates", after=before)
+        three = fleet.until(
+            client,
+            job,
+            lambda status: any(entry["updates"] == 3 for entry in status["history"]),
+            "three updates",
+            after=before,
+        )
         first = next(entry["round"] for entry in three["history"] if entry["updates"] == 3)
         later = fleet.until(client, job, lambda status: len(status["history"]) >= 3, "three more rounds", after=first)
         assert [entry["updates"] for entry in later["history"][:3]] == [3, 3, 3]
@@ -175,7 +203,13 @@ def test_a_node_that_was_not_rostered_takes_part_after_a_rostered_one_is_gone_fo
 
 @pytest.mark.slow
 def test_bad_jobs_are_refused_and_leave_nothing(fleet: Fleet, client: Client):
-    for spec in ({"train": {"rounds": -1}}, {"method": {"name": "magic"}}, {"name": "No Good"}, {"seed": "x"}, {"nonsense": 1}):
+    for spec in (
+        {"train": {"rounds": -1}},
+        {"method": {"name": "magic"}},
+        {"name": "No Good"},
+        {"seed": "x"},
+        {"nonsense": 1},
+    ):
         with pytest.raises(FogError) as refused:
             fleet.submit(client, **spec)
         assert refused.value.exit_code == 2, spec

@@ -22,7 +22,10 @@ Run = Callable[..., tuple[int, dict[str, Any]]]
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFleet]:
     """Two agents and a cloud agent, with ops that need no torch."""
-    with LocalFleet(tmp_path_factory.mktemp("fleet"), 2, backend="standin", log_level="INFO") as fleet, fleet.client() as client:
+    with (
+        LocalFleet(tmp_path_factory.mktemp("fleet"), 2, backend="standin", log_level="INFO") as fleet,
+        fleet.client() as client,
+    ):
         fleet.wait_for_nodes(client, 3)
         yield fleet
 
@@ -45,7 +48,9 @@ def run(fleet: LocalFleet, capsys: pytest.CaptureFixture[str], monkeypatch: pyte
 
 def job_file(folder: Path, name: str, rounds: int = 3) -> str:
     path = folder / f"{name}.yaml"
-    path.write_text(f"name: {name}\nmethod: {{name: fedavg, local_steps: 2}}\nmodel: {{name: mlp, hidden: [8]}}\ntrain: {{rounds: {rounds}}}\n")
+    path.write_text(
+        f"name: {name}\nmethod: {{name: fedavg, local_steps: 2}}\nmodel: {{name: mlp, hidden: [8]}}\ntrain: {{rounds: {rounds}}}\n"
+    )
     return str(path)
 
 
@@ -55,7 +60,10 @@ def test_a_job_from_its_file_to_its_result(run: Run, tmp_path: Path) -> None:
     assert code == 0
     assert (end["state"], [entry["round"] for entry in end["history"]]) == ("finished", [1, 2, 3])
     assert end["bytes"]["total"] >= end["bytes"]["ideal"] > 0
-    assert run("submit", file, "--token", "once") == (0, {"job": "first", "state": "finished", "repeated": True, "replaced": False})
+    assert run("submit", file, "--token", "once") == (
+        0,
+        {"job": "first", "state": "finished", "repeated": True, "replaced": False},
+    )
     assert run("job", "watch", "first")[1]["history"] == end["history"]
 
     code, written = run("job", "result", "first", "--out", str(tmp_path / "out"))
@@ -74,7 +82,17 @@ def test_a_job_from_its_file_to_its_result(run: Run, tmp_path: Path) -> None:
 
 
 def test_a_sampled_job_is_logged_while_it_runs_and_tells_the_share_of_each_node(run: Run, tmp_path: Path) -> None:
-    assert run("submit", job_file(tmp_path, "half", 6), "--set", "participation.count=1", "--set", "evaluation.where=federated")[0] == 0
+    assert (
+        run(
+            "submit",
+            job_file(tmp_path, "half", 6),
+            "--set",
+            "participation.count=1",
+            "--set",
+            "evaluation.where=federated",
+        )[0]
+        == 0
+    )
     code, logged = run("job", "history", "half", "--tensorboard", str(tmp_path), "--follow")
     assert (code, logged["state"], logged["runs"][0]["rounds"]) == (0, "finished", 6)
     slots = run("job", "nodes", "half")[1]["slots"]
@@ -82,7 +100,9 @@ def test_a_sampled_job_is_logged_while_it_runs_and_tells_the_share_of_each_node(
     assert [slot["rated_round"] for slot in slots] == [6, 6]
 
 
-def test_logs_are_followed_over_the_bus_to_the_end(run: Run, fleet: LocalFleet, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_logs_are_followed_over_the_bus_to_the_end(
+    run: Run, fleet: LocalFleet, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run("submit", job_file(tmp_path, "logged"))[0] == 0
     assert fogctl.run(["job", "logs", "logged", "--node", "agent-1", "--follow"]) == 0
     lines = capsys.readouterr().out.splitlines()
@@ -92,7 +112,10 @@ def test_logs_are_followed_over_the_bus_to_the_end(run: Run, fleet: LocalFleet, 
     assert fogctl.run(["job", "logs", "logged", "--follow"]) == 0
     events = capsys.readouterr().out.splitlines()
     assert events[-1].endswith("  finished")
-    assert all(re.match(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d", line) and not re.search("incarnation|view", line) for line in (*lines, *events))
+    assert all(
+        re.match(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d", line) and not re.search("incarnation|view", line)
+        for line in (*lines, *events)
+    )
     assert run("job", "logs", "logged", "--follow")[0] == 2
 
 
@@ -171,7 +194,12 @@ def test_a_job_is_paused_for_another_resumed_and_removed(
 
 
 def test_what_only_the_coordinator_knows_keeps_its_exit_code(run: Run) -> None:
-    for arguments in (["job", "status", "nosuch"], ["job", "result", "nosuch"], ["node", "show", "nosuch"], ["node", "drain", "nosuch"]):
+    for arguments in (
+        ["job", "status", "nosuch"],
+        ["job", "result", "nosuch"],
+        ["node", "show", "nosuch"],
+        ["node", "drain", "nosuch"],
+    ):
         code, error = run(*arguments)
         assert (code, error["kind"]) == (2, "ConfigError"), arguments
         assert "nosuch" in error["message"]
@@ -179,7 +207,11 @@ def test_what_only_the_coordinator_knows_keeps_its_exit_code(run: Run) -> None:
 
 def test_nodes_are_shown_and_drained(run: Run) -> None:
     nodes = {node["node"]: node for node in run("node", "list")[1]["nodes"]}
-    assert {name: node["state"] for name, node in nodes.items()} == {"agent-1": "online", "agent-2": "online", "cloud-1": "online"}
+    assert {name: node["state"] for name, node in nodes.items()} == {
+        "agent-1": "online",
+        "agent-2": "online",
+        "cloud-1": "online",
+    }
     assert run("node", "show", "agent-1")[1]["profile"]["tier"] == "edge"
     assert run("node", "drain", "agent-2")[0] == 0
     assert run("node", "show", "agent-2")[1]["draining"]
@@ -201,7 +233,9 @@ def test_people_get_tables(run: Run, capsys: pytest.CaptureFixture[str], tmp_pat
         assert part in said.out
 
 
-def test_a_plan_says_who_would_do_what_and_the_run_how_it_was(run: Run, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_a_plan_says_who_would_do_what_and_the_run_how_it_was(
+    run: Run, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     file = job_file(tmp_path, "planned", rounds=5)
     code, body = run("plan", file)
     assert code == 0

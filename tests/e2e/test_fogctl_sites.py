@@ -35,19 +35,25 @@ def test_the_demo_with_sites_counts_bytes_by_plane_and_broker(capsys: pytest.Cap
     assert set(passed) == {"cloud", "site-1", "site-2"}
     assert all(set(planes) == PLANES for planes in passed.values())
     model = 4 * (64 * 65 + 65 * 10)
-    assert all(passed[site]["d2d"] > data["rounds"] * model for site in ("site-1", "site-2"))  # they average among themselves each round
+    assert all(
+        passed[site]["d2d"] > data["rounds"] * model for site in ("site-1", "site-2")
+    )  # they average among themselves each round
     assert passed["cloud"]["to"] > data["rounds"] * 2 * model  # one result of each site goes up
     assert data["stray_bytes"] == 0  # no site's own traffic at the cloud's broker, or at another site's
 
 
 @pytest.mark.slow
-def test_an_experiment_has_a_small_live_run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_experiment_has_a_small_live_run(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(fog_vs_fl, "QUICK_WORKLOAD", replace(fog_live.LIVE_WORKLOAD, most_trainings=1))
     monkeypatch.setattr(fog_vs_fl, "grid_points", lambda quick: grid.grid_points(quick)[:1])
     monkeypatch.setattr(fog_live, "ROUNDS", 6)
     data = command(capsys, "paper", "run", "fog-vs-fl", "--quick", "--live")
     live = {row["column"]: row for row in data["rows"] if row["row"].startswith("live")}
-    assert live["between_layers_saved"]["ours"] > 0.3  # two results up and two weights down in the place of six updates and a cast
+    assert (
+        live["between_layers_saved"]["ours"] > 0.3
+    )  # two results up and two weights down in the place of six updates and a cast
     assert live["between_layers_saved"]["live"]
     assert live["fog d2d"]["ours"] > live["fedavg d2d"]["ours"]
     assert abs(live["accuracy_gap"]["ours"]) < 0.02  # one turn on a full graph is the exact mean

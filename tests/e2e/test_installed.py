@@ -25,9 +25,17 @@ PIP = (sys.executable, "-m", "pip", "--quiet")
 
 
 def output(*command: str | Path, cwd: Path, code: int = 0) -> str:
-    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH" and not name.startswith("FOGLEARN_")}
+    environment = {
+        name: value for name, value in os.environ.items() if name != "PYTHONPATH" and not name.startswith("FOGLEARN_")
+    }
     ended = subprocess.run(
-        command, cwd=cwd, env=environment | {"XDG_CONFIG_HOME": str(cwd)}, capture_output=True, text=True, timeout=600, check=False
+        command,
+        cwd=cwd,
+        env=environment | {"XDG_CONFIG_HOME": str(cwd)},
+        capture_output=True,
+        text=True,
+        timeout=600,
+        check=False,
     )
     assert ended.returncode == code, ended.stdout + ended.stderr
     return ended.stderr if code else ended.stdout
@@ -51,7 +59,9 @@ def test_a_new_project_and_an_example_run_outside_the_checkout(source: str, temp
     # Python does not read the .pth files of a folder that a .pth file names, so the editable install stays hidden.
     (next(tmp_path.glob("venv/lib/*/site-packages")) / "libraries.pth").write_text("\n".join(site.getsitepackages()))
     (work := tmp_path / "work").mkdir()
-    assert Path(output(python, "-c", "import foglearn; print(foglearn.__file__)", cwd=work).strip()).is_relative_to(tmp_path)
+    assert Path(output(python, "-c", "import foglearn; print(foglearn.__file__)", cwd=work).strip()).is_relative_to(
+        tmp_path
+    )
 
     for program in ("fogctl", "fog-agent", "fog-coordinator"):
         assert output(fogctl.with_name(program), "--version", cwd=work).split()[-1] == VERSION
@@ -65,5 +75,7 @@ def test_a_new_project_and_an_example_run_outside_the_checkout(source: str, temp
     assert set(map(Path, written)) <= bundled_files().keys()
     output(fogctl, "new", "mine", "--template", template, cwd=work)
     for job in ("examples/digits.yaml", "mine/job.yaml"):
-        data = json.loads(output(fogctl, "sim", job, "--set", "train.rounds=2", "--out", "out", "--json", cwd=work))["data"]
+        data = json.loads(output(fogctl, "sim", job, "--set", "train.rounds=2", "--out", "out", "--json", cwd=work))[
+            "data"
+        ]
         assert data["rounds"] == 2 and (work / data["result"]["weights"]).is_file()

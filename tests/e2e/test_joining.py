@@ -59,7 +59,9 @@ pytestmark = pytest.mark.cold_start  # secrets are looked for in the command lin
 
 class Joinable(SecureFleet):
     def enroll(self, capsys: Capture, *arguments: str) -> list[EnrolmentToken]:
-        code, out, err = cli.run(capsys, "enroll", *arguments, "--config", str(self.broker_dir / "fogctl-operator.yaml"), "--timeout", "60")
+        code, out, err = cli.run(
+            capsys, "enroll", *arguments, "--config", str(self.broker_dir / "fogctl-operator.yaml"), "--timeout", "60"
+        )
         assert code == 0, err
         commands = [shlex.split(line) for line in out.splitlines()]
         assert all(words[:3] + words[4:] == ["sudo", "fog-agent", "join", "--install"] for words in commands)
@@ -68,7 +70,9 @@ class Joinable(SecureFleet):
     def machine(self, name: str, **keys: Any) -> Path:
         """The configuration of a machine that has not joined yet."""
         (path := self.folder / name / "agent.yaml").parent.mkdir()
-        path.write_text(yaml.safe_dump({"backend": "standin", "state_dir": str(path.parent / "state"), "heartbeat_s": 1, **keys}))
+        path.write_text(
+            yaml.safe_dump({"backend": "standin", "state_dir": str(path.parent / "state"), "heartbeat_s": 1, **keys})
+        )
         return path
 
 
@@ -119,13 +123,17 @@ def submitted_with_key(fleet: Joinable, client: Client, node: AgentConfig) -> tu
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Joinable, Client]]:
     require_program("mosquitto", find_mosquitto())
-    fleet = Joinable(tmp_path_factory.mktemp("joining"), 0, backend="standin", log_level="DEBUG", broker_lines="log_type all\n")
+    fleet = Joinable(
+        tmp_path_factory.mktemp("joining"), 0, backend="standin", log_level="DEBUG", broker_lines="log_type all\n"
+    )
     with fleet, fleet.client(PATIENCE_S) as client:
         fleet.wait_for_nodes(client, 1)
         yield fleet, client
 
 
-def test_a_node_joins_by_its_line_and_trains_and_no_secret_shows(running: tuple[Joinable, Client], capsys: Capture) -> None:
+def test_a_node_joins_by_its_line_and_trains_and_no_secret_shows(
+    running: tuple[Joinable, Client], capsys: Capture
+) -> None:
     fleet, client = running
     line, unused = fleet.enroll(capsys, "pi-1", "pi-2", "--tier", "thing", "--site", "hall")
     path = fleet.machine("pi-1", log_level="DEBUG", metrics_port=(port := free_port()))
@@ -134,7 +142,12 @@ def test_a_node_joins_by_its_line_and_trains_and_no_secret_shows(running: tuple[
     places = process_contents([joining.pid])
     joining.communicate(f"{line.text}\n".encode(), PATIENCE_S)
     assert joining.returncode == 0, fleet.log("join")
-    assert sorted(file.name for file in path.parent.iterdir()) == ["agent-ca.crt", "agent.crt", "agent.key", "agent.yaml"]
+    assert sorted(file.name for file in path.parent.iterdir()) == [
+        "agent-ca.crt",
+        "agent.crt",
+        "agent.key",
+        "agent.yaml",
+    ]
     assert stat.S_IMODE(path.with_suffix(".key").stat().st_mode) == 0o600
     fleet.spawn("pi-1", [*AGENT, "run", "--config", str(path)])
     fleet.wait_for_nodes(client, 2)
@@ -155,17 +168,28 @@ def test_a_node_joins_by_its_line_and_trains_and_no_secret_shows(running: tuple[
     for verb, arguments in (("audit", {}), ("job.logs", {"job": job}), ("node.show", {"node": "pi-1"}), ("ping", {})):
         places[verb] = json.dumps(client.request(verb, **arguments)).encode()
     places |= readable_file_contents(fleet.folder)
-    assert b"node.join" in places["audit"] and {"broker.log", "coordinator.log", f"pi-1/state/logs/{job}.log"} <= places.keys()
+    assert (
+        b"node.join" in places["audit"]
+        and {"broker.log", "coordinator.log", f"pi-1/state/logs/{job}.log"} <= places.keys()
+    )
     assert find_leaks(secrets, places) == set()
 
     path.with_suffix(".key").chmod(0o644)  # the positive control
-    with subprocess.Popen(["sh", "-c", "echo; read _", line.text], stdin=-1, stdout=-1, env={"P": unused.key.password}) as careless:
+    with subprocess.Popen(
+        ["sh", "-c", "echo; read _", line.text], stdin=-1, stdout=-1, env={"P": unused.key.password}
+    ) as careless:
         assert careless.stdout is not None and careless.stdout.readline()
         found = find_leaks(secrets, process_contents([careless.pid]) | readable_file_contents(path.parent))
-    assert found == {("agent.key", "agent.key"), ("secret", f"cmdline of {careless.pid}"), ("unused password", f"environ of {careless.pid}")}
+    assert found == {
+        ("agent.key", "agent.key"),
+        ("secret", f"cmdline of {careless.pid}"),
+        ("unused password", f"environ of {careless.pid}"),
+    }
 
 
-def test_a_used_expired_tampered_or_foreign_line_fails_with_its_sentence(running: tuple[Joinable, Client], capsys: Capture) -> None:
+def test_a_used_expired_tampered_or_foreign_line_fails_with_its_sentence(
+    running: tuple[Joinable, Client], capsys: Capture
+) -> None:
     fleet, _ = running
     (expired,), (line,) = fleet.enroll(capsys, "late", "--expires", "1s"), fleet.enroll(capsys, "once")
     path = fleet.machine("thief")
@@ -191,7 +215,9 @@ def test_a_used_expired_tampered_or_foreign_line_fails_with_its_sentence(running
     assert agent.main(["run", "--config", str(path)]) == 2 and "agent.key" in capsys.readouterr().err
 
 
-def test_a_join_that_broke_off_is_finished_by_the_same_machine_alone(running: tuple[Joinable, Client], capsys: Capture) -> None:
+def test_a_join_that_broke_off_is_finished_by_the_same_machine_alone(
+    running: tuple[Joinable, Client], capsys: Capture
+) -> None:
     fleet, _ = running
     (line,), path = fleet.enroll(capsys, "shaky"), fleet.machine("shaky")
     (obstacle := path.with_name("agent.crt")).mkdir()
@@ -219,29 +245,51 @@ def test_a_one_time_user_has_its_own_two_topics_alone(running: tuple[Joinable, C
     line, other = fleet.enroll(capsys, "nosy", "other")
     user, events = line.key.user, queue.SimpleQueue[BusEvent]()
     own = topics.from_coordinator("main", "cloud", user, topics.ENROL)
-    foreign = {"#", own.replace(user, other.key.user), topics.BROADCAST.filter(fleet="main"), topics.from_coordinator("main", "cloud", user)}
+    foreign = {
+        "#",
+        own.replace(user, other.key.user),
+        topics.BROADCAST.filter(fleet="main"),
+        topics.from_coordinator("main", "cloud", user),
+    }
     bus = MqttBus(guest(fleet, line), "nosy", events.put)
     bus.subscribe(own, *foreign, qos=1)
     bus.start()
     try:
         assert isinstance(event := events.get(timeout=PATIENCE_S), Connected) and set(event.refused) == foreign
-        bus.publish(topics.to_coordinator("main", "nosy"), messages.encode(Announce("nosy", "n1", Profile(tier="edge", site="home"))), qos=1)
+        bus.publish(
+            topics.to_coordinator("main", "nosy"),
+            messages.encode(Announce("nosy", "n1", Profile(tier="edge", site="home"))),
+            qos=1,
+        )
         bus.publish(topics.to_coordinator("main", user), b"junk", qos=1)
-        bus.publish(topics.to_coordinator("main", user, topics.ENROL), messages.encode(EnrolRequest("nosy", user, "cloud", b"k")), qos=1)
-        assert isinstance(event := events.get(timeout=PATIENCE_S), Received) and messages.decode(event.payload) == EnrolAnswer(b"k", "altered")
+        bus.publish(
+            topics.to_coordinator("main", user, topics.ENROL),
+            messages.encode(EnrolRequest("nosy", user, "cloud", b"k")),
+            qos=1,
+        )
+        assert isinstance(event := events.get(timeout=PATIENCE_S), Received) and messages.decode(
+            event.payload
+        ) == EnrolAnswer(b"k", "altered")
     finally:
         bus.close()
     assert "nosy" not in json.dumps(client.request("node.list")) and user not in str(client.request("ping")["troubles"])
 
 
-def test_a_node_with_a_password_of_its_own_gets_an_identity_and_stays_at_its_broker(running: tuple[Joinable, Client], capsys: Capture) -> None:
+def test_a_node_with_a_password_of_its_own_gets_an_identity_and_stays_at_its_broker(
+    running: tuple[Joinable, Client], capsys: Capture
+) -> None:
     fleet, _ = running
     assert fleet.broker is not None
     with open(fleet.broker_dir / "passwords", "a") as passwords:
         passwords.write(mosquitto.password_file({"hosted": mosquitto.hash_password("its password")}))
     os.kill(fleet.broker.pid, signal.SIGHUP)
     eventually(lambda: gets_in(fleet.password_access("hosted", "its password")), "new user")
-    broker = {"port": fleet.password_port, "tls_ca": str(fleet.identities.ca), "username": "hosted", "password": "its password"}
+    broker = {
+        "port": fleet.password_port,
+        "tls_ca": str(fleet.identities.ca),
+        "username": "hosted",
+        "password": "its password",
+    }
     (line,), path = fleet.enroll(capsys, "hosted"), fleet.machine("hosted", broker=broker)
     assert join(capsys, replace(line, password_port=0), path) == (0, "")
     config = load_config(path)
@@ -255,7 +303,10 @@ def test_a_daemon_takes_a_renewal_without_loading_cryptography(running: tuple[Jo
     fleet.kill(COORDINATOR, signal.SIGTERM)
     fleet.start_coordinator(certificate_days=36_500)  # less than half of that is left of every certificate
     eventually(lambda: (client.ask(ReadNode(CLOUD_NODE)).certificate_ends_at or 0.0) > ends_at, "renewal")
-    loaded = ["cryptography" in Path(f"/proc/{fleet.processes[name].pid}/maps").read_text() for name in (CLOUD_NODE, COORDINATOR)]
+    loaded = [
+        "cryptography" in Path(f"/proc/{fleet.processes[name].pid}/maps").read_text()
+        for name in (CLOUD_NODE, COORDINATOR)
+    ]
     assert loaded == [False, True]
 
 
@@ -269,9 +320,18 @@ class Ending(Joinable):
 
 
 @pytest.mark.slow
-def test_a_job_runs_through_a_renewal_and_a_restart_of_the_broker_after_the_old_certificate_has_ended(tmp_path: Path) -> None:
+def test_a_job_runs_through_a_renewal_and_a_restart_of_the_broker_after_the_old_certificate_has_ended(
+    tmp_path: Path,
+) -> None:
     require_program("mosquitto", find_mosquitto())
-    fleet = Ending(tmp_path, 1, backend="standin", log_level="INFO", start_agents=False, coordinator_options={"certificate_days": 1e-6})
+    fleet = Ending(
+        tmp_path,
+        1,
+        backend="standin",
+        log_level="INFO",
+        start_agents=False,
+        coordinator_options={"certificate_days": 1e-6},
+    )
     began = time.monotonic()
     with fleet, fleet.client(PATIENCE_S) as client:
         fleet.start_agent(CLOUD_NODE)
@@ -284,7 +344,11 @@ def test_a_job_runs_through_a_renewal_and_a_restart_of_the_broker_after_the_old_
         fleet.kill(COORDINATOR, signal.SIGTERM)
         fleet.start_coordinator(certificate_days=1)  # the certificate is due for renewal only now
         eventually(lambda: (client.ask(ReadNode("agent-1")).certificate_ends_at or 0.0) > ends_at, "renewal")
-        old = replace(fleet.broker_config, tls_cert=str(fleet.broker_dir / "node-agent-1.crt"), tls_key=str(fleet.broker_dir / "node-agent-1.key"))
+        old = replace(
+            fleet.broker_config,
+            tls_cert=str(fleet.broker_dir / "node-agent-1.crt"),
+            tls_key=str(fleet.broker_dir / "node-agent-1.key"),
+        )
         eventually(lambda: time.time() > ends_at and not gets_in(old), "end of the old certificate")
         fleet.restart_broker()
         fleet.whole_round(client, job, 1)

@@ -24,7 +24,9 @@ def submit(fleet: Fleet, client: Client, wait_s: float) -> tuple[str, dict[str, 
     """A job that ends when it is told to, and its `method` section."""
     method = {"name": "fpl", "junction": {"before": "fc2"}, "round_steps": 3, "sources": {"wait_s": wait_s}}
     nodes = {"select": {"names": fleet.agents}}
-    return fleet.submit(client, method=method, model={"name": "mlp", "hidden": [8, 8]}, train={"rounds": 100_000}, nodes=nodes), method
+    return fleet.submit(
+        client, method=method, model={"name": "mlp", "hidden": [8, 8]}, train={"rounds": 100_000}, nodes=nodes
+    ), method
 
 
 def kill_workers(fleet: Fleet, node: str) -> None:
@@ -64,11 +66,19 @@ def test_sources_and_the_junctions_node_go_and_come_back(fleet: Fleet, client: C
     job, method = submit(fleet, client, wait_s=1.0)
     fleet.in_round(client, job, 5)
     fleet.kill("agent-2")
-    away = fleet.until(client, job, lambda status: any(record["absent"] for record in status["history"]), "round without the source")
+    away = fleet.until(
+        client, job, lambda status: any(record["absent"] for record in status["history"]), "round without the source"
+    )
     assert any("source-1 takes no part" in task["note"] for task in away["tasks"]), away["tasks"]
     fleet.start_agent("agent-2")
     last = away["history"][-1]["round"]
-    fleet.until(client, job, lambda status: any(not record["absent"] for record in status["history"]), "round with all sources", after=last)
+    fleet.until(
+        client,
+        job,
+        lambda status: any(not record["absent"] for record in status["history"]),
+        "round with all sources",
+        after=last,
+    )
     absent = stop(fleet, client, job, method)
     assert [1] in absent and [] in absent[absent.index([1]) :]
 
@@ -78,7 +88,10 @@ def test_with_real_tensors_the_losses_are_those_of_an_undisturbed_run(tmp_path: 
     spec = {
         "method": {"name": "fpl", "junction": {"before": "fc2"}, "round_steps": 5, "sources": {"wait_s": 600.0}},
         "model": {"name": "mlp", "hidden": [16, 16]},
-        "data": {"name": "digits", "views": {"blurred": "gaussian_blur", "mirrored": "horizontal_flip", "upside-down": "vertical_flip"}},
+        "data": {
+            "name": "digits",
+            "views": {"blurred": "gaussian_blur", "mirrored": "horizontal_flip", "upside-down": "vertical_flip"},
+        },
         "train": {"rounds": 60, "optimizer": "adam", "lr": 0.002, "dtype": "float64"},
         "evaluation": {"every": 20},
     }

@@ -25,11 +25,17 @@ MODEL_BYTES = 4 * (64 * 3900 + 3900 + 3900 * 3900 + 3900 + 3900 * 10 + 10)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("frozen_s", [0.0, 20.0])
-@pytest.mark.parametrize(("broker", "chunk_kib"), [("mosquitto", 256), ("mosquitto", 120), ("embedded", 256), ("embedded", 120)])
+@pytest.mark.parametrize(
+    ("broker", "chunk_kib"), [("mosquitto", 256), ("mosquitto", 120), ("embedded", 256), ("embedded", 120)]
+)
 def test_eight_agents_train_64_mb(tmp_path: Path, broker: str, chunk_kib: int, frozen_s: float):
     if broker == "mosquitto":
         require_program("mosquitto", find_mosquitto())
-    options = {"chunk_bytes": chunk_kib * 1024, "heartbeat_s": 10.0, "spawner": ""}  # workers are the agents' own children: one can be frozen
+    options = {
+        "chunk_bytes": chunk_kib * 1024,
+        "heartbeat_s": 10.0,
+        "spawner": "",
+    }  # workers are the agents' own children: one can be frozen
     with Fleet(tmp_path, 8, broker=broker, agent_options=options) as fleet, fleet.client(timeout_s=60.0) as client:
         fleet.wait_for_nodes(client, 9)
         job = client.request("job.submit", spec=LARGE)["job"]

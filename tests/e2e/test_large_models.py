@@ -79,12 +79,19 @@ class Job:
 
     def labels(self, node, task="server"):
         return sorted(
-            int(path.stem) for path in self.fleet.checkpoint_folders(self.name, task)[node].glob("*") if path.suffix in (".save", ".replica")
+            int(path.stem)
+            for path in self.fleet.checkpoint_folders(self.name, task)[node].glob("*")
+            if path.suffix in (".save", ".replica")
         )
 
     def written(self, node):
         with urlopen(self.fleet.metrics_url) as page:
-            return sum(map(float, re.findall(rf'fog_node_disk_written_bytes_total{{node="{node}".*}} (\S+)', page.read().decode())))
+            return sum(
+                map(
+                    float,
+                    re.findall(rf'fog_node_disk_written_bytes_total{{node="{node}".*}} (\S+)', page.read().decode()),
+                )
+            )
 
     def digest(self, folder):
         self.until(lambda: self.status()["state"] in ("finished", "failed"))
@@ -95,14 +102,24 @@ class Job:
 
 def amid_a_model(pid):
     with suppress(OSError):
-        return any(os.readlink(fd).endswith("(deleted)") and 0 < fd.stat().st_size < SIZE * 0.7 for fd in Path(f"/proc/{pid}/fd").iterdir())
+        return any(
+            os.readlink(fd).endswith("(deleted)") and 0 < fd.stat().st_size < SIZE * 0.7
+            for fd in Path(f"/proc/{pid}/fd").iterdir()
+        )
 
 
 FAULTS = [
     ("kill_worker", SERVER),
     ("disk_full", HOLDER),
-    *(pytest.param(kind, node, marks=pytest.mark.slow) for kind in ("reset", "kill_agent") for node in (SERVER, HOLDER, OTHER)),
-    *(pytest.param(*each, marks=pytest.mark.slow) for each in (("disk_full", SERVER), ("kill_worker", HOLDER), ("restart_broker", ""))),
+    *(
+        pytest.param(kind, node, marks=pytest.mark.slow)
+        for kind in ("reset", "kill_agent")
+        for node in (SERVER, HOLDER, OTHER)
+    ),
+    *(
+        pytest.param(*each, marks=pytest.mark.slow)
+        for each in (("disk_full", SERVER), ("kill_worker", HOLDER), ("restart_broker", ""))
+    ),
 ]
 
 

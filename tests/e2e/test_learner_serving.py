@@ -36,14 +36,24 @@ def test_a_served_learner_answers_as_its_module(tmp_path: Path):
     (project := tmp_path / "project").mkdir()
     shutil.copy(exported_learners.__file__, project / "reviews_code.py")
     (project / "job.yaml").write_text(JOB)
-    inputs = {"input_ids": np.arange(18).reshape(2, 9), "attention_mask": np.tri(2, 9, 7, dtype=np.int64)}  # longer than the example
+    inputs = {
+        "input_ids": np.arange(18).reshape(2, 9),
+        "attention_mask": np.tri(2, 9, 7, dtype=np.int64),
+    }  # longer than the example
     for name, rows in inputs.items():
         np.save(tmp_path / name, rows)
-    body = {"inputs": [{"name": name, "datatype": "INT64", "shape": rows.shape, "data": rows.tolist()} for name, rows in inputs.items()]}
+    body = {
+        "inputs": [
+            {"name": name, "datatype": "INT64", "shape": rows.shape, "data": rows.tolist()}
+            for name, rows in inputs.items()
+        ]
+    }
     with Fleet(tmp_path / "fleet", 1) as fleet, fleet.client(60.0) as client:
         fleet.wait_for_nodes(client, 1, 300.0)
         fleet.finished(client, client.ask(SubmitJob(ship_projects(client, read_job_spec(project / "job.yaml")))).job)
-        with CommandRunner(tmp_path, {"FOGLEARN_BROKER": f"127.0.0.1:{fleet.broker_config.port}", "COLUMNS": "200"}) as commands:
+        with CommandRunner(
+            tmp_path, {"FOGLEARN_BROKER": f"127.0.0.1:{fleet.broker_config.port}", "COLUMNS": "200"}
+        ) as commands:
 
             def typed(line: str) -> str:
                 ended = commands.run(f"fogctl {line} --timeout 60")
@@ -53,8 +63,12 @@ def test_a_served_learner_answers_as_its_module(tmp_path: Path):
             typed("model pull reviews --project")
             typed("model export reviews --precision float32")
             url = re.findall(r"agent-1 +answering +reviews:1 +(\S+)", typed("serve reviews --on node=agent-1"))[0]
-            asked = json.loads(typed("infer reviews input_ids=input_ids.npy attention_mask=attention_mask.npy --json"))["data"]
-            posted = json.load(build_opener(ProxyHandler({})).open(f"{url}/v2/models/reviews/infer", json.dumps(body).encode(), 60))
+            asked = json.loads(typed("infer reviews input_ids=input_ids.npy attention_mask=attention_mask.npy --json"))[
+                "data"
+            ]
+            posted = json.load(
+                build_opener(ProxyHandler({})).open(f"{url}/v2/models/reviews/infer", json.dumps(body).encode(), 60)
+            )
     module = foglearn.load(tmp_path / "reviews.v1.safetensors", project=tmp_path / "reviews.v1.project")
     with torch.no_grad():
         expected = module(**{name: torch.tensor(rows) for name, rows in inputs.items()})

@@ -33,22 +33,35 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
 
 
 def run(fleet: Fleet, client: Client, keys: dict[str, Any], killed: tuple[str, ...] = ()) -> dict[str, Any]:
-    name = str(client.request("job.submit", spec={**chaos.UNEVALUATED_LEARNER_JOB, "train": {"rounds": ROUNDS}, **keys})["job"])
+    name = str(
+        client.request("job.submit", spec={**chaos.UNEVALUATED_LEARNER_JOB, "train": {"rounds": ROUNDS}, **keys})["job"]
+    )
     status = fleet.in_round(client, name, 1)
     for node in killed:
         status = fleet.in_round(client, name, status["round"] + 10)
         for worker in fleet.workers_of(node)[:1]:  # the others are its children
             os.kill(worker, signal.SIGKILL)
-        status = fleet.until(client, name, lambda status: any(t["incarnation"] > 1 for t in status["tasks"] if t["node"] == node), "restart")  # noqa: B023
+        status = fleet.until(
+            client,
+            name,
+            lambda status: any(t["incarnation"] > 1 for t in status["tasks"] if t["node"] == node),
+            "restart",
+        )  # noqa: B023
     status = fleet.finished(client, name)
     assert [task["node"] for task in status["tasks"] if task["role"] == "server"] == [CLOUD_NODE]
     return status
 
 
-@pytest.mark.parametrize("keys", [{}, chaos.SPARSE_COMPRESSION, {"method": {"name": "fog", "mode": "vertical"}}], ids=["star", "compressed", "tree"])
+@pytest.mark.parametrize(
+    "keys",
+    [{}, chaos.SPARSE_COMPRESSION, {"method": {"name": "fog", "mode": "vertical"}}],
+    ids=["star", "compressed", "tree"],
+)
 def test_killed_workers_of_a_trainer_and_of_the_server_change_no_bit(fleet: Fleet, keys: dict[str, Any]):
     with fleet.client() as client:
         fleet.wait_for_nodes(client, 3)
         calm, disturbed = run(fleet, client, keys), run(fleet, client, keys, ("agent-1", CLOUD_NODE))
     assert disturbed["digest"] == calm["digest"]
-    assert disturbed["history"][-1]["train_slot0"] == calm["history"][-1]["train_slot0"], "it is a digest of the slot's whole state"
+    assert disturbed["history"][-1]["train_slot0"] == calm["history"][-1]["train_slot0"], (
+        "it is a digest of the slot's whole state"
+    )

@@ -43,7 +43,11 @@ def until(holds: Callable[[], Any]) -> Any:
 def after(client: Client, job: str, rounds: float = 1e9) -> dict[str, Any]:
     """The status once the job has finished, or closed so many rounds."""
     status = until(
-        lambda: (now := client.request("job.status", job=job)) and (now["state"] in ("finished", "failed") or now["round"] >= rounds) and now
+        lambda: (
+            (now := client.request("job.status", job=job))
+            and (now["state"] in ("finished", "failed") or now["round"] >= rounds)
+            and now
+        )
     )
     assert status["state"] != "failed", status["why"]
     return status
@@ -55,7 +59,10 @@ def test_a_node_without_torch_serves_a_trainer_with_a_warm_spawner(tmp_path: Pat
     assert run(["models", "init", str(tmp_path / "own.yaml"), first, "--allow-model", OWN]) == 0
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['torch'] = None\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    with LocalFleet(tmp_path / "fleet", 1, start_agents=False, agent_options={"weights": {"first": first}}) as fleet, fleet.client() as client:
+    with (
+        LocalFleet(tmp_path / "fleet", 1, start_agents=False, agent_options={"weights": {"first": first}}) as fleet,
+        fleet.client() as client,
+    ):
         fleet.start_agent(CLOUD_NODE)
         monkeypatch.setenv("PYTHONPATH", TESTS)
         fleet.start_agent("agent-1", spawner="", warm_spawner=True, allow_models=[OWN], log_level="INFO")
@@ -65,7 +72,10 @@ def test_a_node_without_torch_serves_a_trainer_with_a_warm_spawner(tmp_path: Pat
             job = client.request("job.submit", spec=live)["job"]
             world = Simulation(1, PRESETS["lan"], lambda *job: torch_backend(*job, allow_models=(OWN,)))
             expected, status = world.run(world.submit({**simulated, "evaluation": {}}), 60.0), after(client, job)
-            assert (status["digest"], status["history"][-1]["accuracy"]) == (expected["digest"], expected["history"][-1]["accuracy"])
+            assert (status["digest"], status["history"][-1]["accuracy"]) == (
+                expected["digest"],
+                expected["history"][-1]["accuracy"],
+            )
             assert {task["task"]: task["node"] for task in status["tasks"]}["server"] == CLOUD_NODE
         until(lambda: spawner.cpu_times().children_user > 0)
         fleet.kill("agent-1")
@@ -80,7 +90,12 @@ def test_a_root_that_rates_moves_to_a_light_worker(tmp_path: Path):
     with LocalFleet(tmp_path, 2) as fleet, fleet.client() as client:
         fleet.start_agent("fog-1", tier="fog")
         fleet.wait_for_nodes(client, 4)
-        tree = {"method": {"name": "fog", "mode": "vertical"}, "topology": {"layers": [{"on": "fog"}]}, "train": {"rounds": 10_000}, "evaluation": {}}
+        tree = {
+            "method": {"name": "fog", "mode": "vertical"},
+            "topology": {"layers": [{"on": "fog"}]},
+            "train": {"rounds": 10_000},
+            "evaluation": {},
+        }
         job = client.request("job.submit", spec={**JOB, **tree})["job"]
         after(client, job, 2)
         (worker,) = fleet.workers_of("fog-1")

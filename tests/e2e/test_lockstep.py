@@ -109,7 +109,9 @@ class Link(Machine):
                 self.line = line
                 refs = {} if self.value is None else {"value": self.value}
                 return [RunOp("turn", refs, ("turned", line, step), {"by": value + self.number})]
-            case OpCompleted(("turned", int(line), int(step)), refs, numbers) if line == self.line and step == self.step_ + 1:
+            case OpCompleted(("turned", int(line), int(step)), refs, numbers) if (
+                line == self.line and step == self.step_ + 1
+            ):
                 self.step_, self.value = step, refs["value"]
                 return [SaveCheckpoint(step), Send("chief", Done(line, step, int(numbers["value"])))]
         return []
@@ -143,12 +145,16 @@ class Chief(Machine):
             case Delivered(sender, At(line, step)) if line == self.line and self.looking:
                 self.at[sender] = step
                 return self._agree() if len(self.at) == LINKS else []
-            case Delivered(sender, Done(line, step, value)) if line == self.line and step == self.step_ + 1 and sender not in self.done:
+            case Delivered(sender, Done(line, step, value)) if (
+                line == self.line and step == self.step_ + 1 and sender not in self.done
+            ):
                 self.done[sender] = value
                 if len(self.done) == LINKS:
                     refs = {} if self.value is None else {"value": self.value}
                     return [RunOp("turn", refs, ("turned", line, step), {"by": sum(self.done.values())})]
-            case OpCompleted(("turned", int(line), int(step)), refs, numbers) if line == self.line and step == self.step_ + 1:
+            case OpCompleted(("turned", int(line), int(step)), refs, numbers) if (
+                line == self.line and step == self.step_ + 1
+            ):
                 self.step_, self.value, self.number = self.step_ + 1, refs["value"], int(numbers["value"])
                 self.ledger.round = self.step_
                 closed = self.ledger.close(RoundRecord(self.step_, now, LINKS, 0, {"turned": numbers["value"]}))
@@ -304,16 +310,25 @@ def test_in_any_order_of_events_and_crashes_the_values_are_those_of_an_undisturb
         return {"value": value}, {"value": float(value)}
 
     job = job_from(
-        {"name": "turns", "method": {"name": "turns", "rounds": 30}, "model": {"name": "mlp", "hidden": [4], "input_shape": [1], "classes": 2}}, "job"
+        {
+            "name": "turns",
+            "method": {"name": "turns", "rounds": 30},
+            "model": {"name": "mlp", "hidden": [4], "input_shape": [1], "classes": 2},
+        },
+        "job",
     )
-    peers = tuple(Peer(task, task.split("-")[0], -1, f"node-{task}", "s", "edge") for task in ("chief", "link-0", "link-1"))
+    peers = tuple(
+        Peer(task, task.split("-")[0], -1, f"node-{task}", "s", "edge") for task in ("chief", "link-0", "link-1")
+    )
     run = RandomSchedule(job, 0, {"turn": turn}, seed, FaultRates(crashes=4), peers=peers)
     finish = run.run()
     assert [int(record.numbers["turned"]) for record in run.hosts["chief"].history] == expected(30), finish
 
 
 @pytest.mark.slow  # `fpl` does the same live in test_joint.py
-def test_live_a_link_whose_node_is_killed_goes_on_elsewhere_level_with_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_live_a_link_whose_node_is_killed_goes_on_elsewhere_level_with_the_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     from foglearn.fleet.broker import find_mosquitto
     from foglearn.fleet.local_fleet import LocalFleet
     from support.broker import require_program
@@ -321,7 +336,12 @@ def test_live_a_link_whose_node_is_killed_goes_on_elsewhere_level_with_the_other
     require_program("mosquitto", find_mosquitto())
     install_method(tmp_path / "site", monkeypatch, "turns", Path(__file__), "TURNS")
     methods = {"methods": ["turns"]}
-    with LocalFleet(tmp_path / "fleet", 3, broker="mosquitto", agent_options=methods, coordinator_options=methods) as fleet, fleet.client() as client:
+    with (
+        LocalFleet(
+            tmp_path / "fleet", 3, broker="mosquitto", agent_options=methods, coordinator_options=methods
+        ) as fleet,
+        fleet.client() as client,
+    ):
         fleet.wait_for_nodes(client, 4)
         places = {"link": {"names": fleet.agents}, "chief": {"tier": ["cloud"]}}
         job = {
@@ -334,7 +354,10 @@ def test_live_a_link_whose_node_is_killed_goes_on_elsewhere_level_with_the_other
         def until(good: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
             end = time.monotonic() + PATIENCE_S
             while not good(status := dict(client.request("job.status", job="turns"))):
-                assert status["state"] not in {"failed", "cancelled", "finished"} and time.monotonic() < end, (status["line"], status["waits"])
+                assert status["state"] not in {"failed", "cancelled", "finished"} and time.monotonic() < end, (
+                    status["line"],
+                    status["waits"],
+                )
                 time.sleep(ASK_S)
             return status
 

@@ -17,10 +17,15 @@ TRAIN = {"rounds": 300}
 
 
 @pytest.mark.slow
-def test_a_paused_job_outlives_the_journal_and_a_restart_of_every_node(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_paused_job_outlives_the_journal_and_a_restart_of_every_node(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     require_program("mosquitto", find_mosquitto())
     with SecureFleet(tmp_path, 2, backend="standin") as fleet:
-        options, nodes = ["--config", str(fleet.broker_dir / "fogctl-operator.yaml"), "--timeout", str(PATIENCE_S)], list(fleet.tiers_and_sites())
+        options, nodes = (
+            ["--config", str(fleet.broker_dir / "fogctl-operator.yaml"), "--timeout", str(PATIENCE_S)],
+            list(fleet.tiers_and_sites()),
+        )
         with fleet.client(PATIENCE_S) as client:
             fleet.wait_for_nodes(client, 3)
             digest = fleet.finished(client, fleet.submit(client, train=TRAIN))["digest"]
@@ -28,7 +33,12 @@ def test_a_paused_job_outlives_the_journal_and_a_restart_of_every_node(tmp_path:
             fleet.until(client, job, lambda status: len(status["history"]) >= 2, "two closed rounds")
             client.request("job.pause", job=job)
             tables = [tmp_path / node / "assignments" / job for node in nodes]
-            fleet.until(client, job, lambda _: all(table.exists() and b"paused by" in table.read_bytes() for table in tables), "stored pause")
+            fleet.until(
+                client,
+                job,
+                lambda _: all(table.exists() and b"paused by" in table.read_bytes() for table in tables),
+                "stored pause",
+            )
         for name in ("coordinator", *nodes):
             fleet.kill(name)
         shutil.rmtree(tmp_path / "coordinator")

@@ -36,7 +36,9 @@ class Moving(Fleet):
         super().__init__(folder, 2, backend="standin")
         self.lan, self.operator = folder / "lan", str(folder / "lan/fogctl-operator.yaml")
         self.plain_port, self.tls_port, self.password_port = free_port(), free_port(), free_port()
-        self.init(self.plain_port, "open", *(Member(node, "node", *place) for node, place in self.tiers_and_sites().items()))
+        self.init(
+            self.plain_port, "open", *(Member(node, "node", *place) for node, place in self.tiers_and_sites().items())
+        )
         for name in (COORDINATOR, *self.tiers_and_sites()):
             more = {} if name == COORDINATOR else {"backend": "standin", "heartbeat_s": 1, "duty": 0.2, "drain_s": 0}
             text = (self.lan / Member(name, "coordinator" if name == COORDINATOR else "node").file).read_text()
@@ -46,7 +48,12 @@ class Moving(Fleet):
     def init(self, port: int, plain: broker_folder.PlaintextMode, *nodes: Member) -> None:
         members = [Member(COORDINATOR, "coordinator"), Member("operator", "operator"), *nodes]
         broker_folder.write_fleet_folder(
-            self.lan, f"{HOST}:{port}", "main", members, plaintext=plain, password_port=0 if plain == "open" else self.password_port
+            self.lan,
+            f"{HOST}:{port}",
+            "main",
+            members,
+            plaintext=plain,
+            password_port=0 if plain == "open" else self.password_port,
         )
 
     def file(self, name: str) -> Path:
@@ -54,7 +61,10 @@ class Moving(Fleet):
         return local.get(name, self.folder / name / "agent.yaml")
 
     def start_coordinator(self) -> None:
-        self.spawn(COORDINATOR, [sys.executable, "-m", "fog_coordinator.shell.app", "run", "--config", str(self.file(COORDINATOR))])
+        self.spawn(
+            COORDINATOR,
+            [sys.executable, "-m", "fog_coordinator.shell.app", "run", "--config", str(self.file(COORDINATOR))],
+        )
 
     def start_agent(self, node: str, **options: Any) -> None:
         self.spawn(node, [sys.executable, "-m", "fog_agent.app", "run", "--config", str(self.file(node))])
@@ -70,10 +80,14 @@ class Moving(Fleet):
 
     def _start_broker(self, kind: str, port: int = 0) -> Broker:
         at, lines = self._settings.broker, (self.lan / "mosquitto.conf").read_text()
-        return Broker.start("mosquitto", at.port, lines, self.folder / "broker.log", listener=False, tls=bool(at.tls_ca))
+        return Broker.start(
+            "mosquitto", at.port, lines, self.folder / "broker.log", listener=False, tls=bool(at.tls_ca)
+        )
 
 
-def test_a_job_goes_on_through_all_steps_and_the_next_one_is_sealed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_job_goes_on_through_all_steps_and_the_next_one_is_sealed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     require_program("mosquitto", find_mosquitto())
     with Moving(tmp_path) as fleet:
         with fleet.client(PATIENCE_S) as client:
@@ -86,7 +100,9 @@ def test_a_job_goes_on_through_all_steps_and_the_next_one_is_sealed(tmp_path: Pa
         fleet.restart(COORDINATOR, CLOUD_NODE)
         with fleet.client(PATIENCE_S) as client:
             fleet.whole_round(client, job, 2)
-            code, out, err = cli.run(capsys, "enroll", *fleet.agents, "--config", fleet.operator, "--timeout", "60", "--json")
+            code, out, err = cli.run(
+                capsys, "enroll", *fleet.agents, "--config", fleet.operator, "--timeout", "60", "--json"
+            )
             assert code == 0, err
             for each in cli.data_of(out)["lines"]:
                 node = parse_enrolment_token(each["line"]).node
@@ -112,7 +128,9 @@ def test_a_job_goes_on_through_all_steps_and_the_next_one_is_sealed(tmp_path: Pa
 
             for node in fleet.tiers_and_sites():
                 fleet.file(node).write_text(fleet.file(node).read_text().replace(", insecure: true", ""))
-            assert not any("insecure" in fleet.file(name).read_text() for name in (COORDINATOR, *fleet.tiers_and_sites()))
+            assert not any(
+                "insecure" in fleet.file(name).read_text() for name in (COORDINATOR, *fleet.tiers_and_sites())
+            )
             fleet.restart(*fleet.tiers_and_sites())
             fleet.wait_for_nodes(client, 3)
             last = fleet.finished(client, fleet.submit(client, name="sealed", train={"rounds": 2}))

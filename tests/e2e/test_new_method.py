@@ -142,7 +142,9 @@ class Tally(Machine):
             case Left(peer, False) if peer.role == "thrower":
                 self.throwers.pop(peer.task, None)
                 return self._count()
-            case Delivered(sender, Hits() as hits) if hits.round == self.ledger.round and self.throwers.get(sender) == hits.slot:
+            case Delivered(sender, Hits() as hits) if (
+                hits.round == self.ledger.round and self.throwers.get(sender) == hits.slot
+            ):
                 if hits.slot in self.heard or self.counting:
                     return []
                 self.heard[hits.slot] = hits
@@ -181,7 +183,13 @@ class Tally(Machine):
             return []
         self.counting = True
         refs = {f"hits{slot}": self.heard[slot].hits for slot in sorted(self.heard)}
-        return [Run("estimate", refs if self.total is None else {**refs, "total": self.total}, ("estimated", self.ledger.round))]
+        return [
+            Run(
+                "estimate",
+                refs if self.total is None else {**refs, "total": self.total},
+                ("estimated", self.ledger.round),
+            )
+        ]
 
     def _ask(self) -> list[Command]:
         if not self.counting or not self.judge or self.weights is None:
@@ -243,7 +251,9 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
 
 
 def throw(backend: Any, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-    return {"hits": _tensors(hits=thrown(int(numbers["round"]), int(numbers["slot"]), int(numbers["darts"])))}, {"thrown": float(numbers["darts"])}
+    return {"hits": _tensors(hits=thrown(int(numbers["round"]), int(numbers["slot"]), int(numbers["darts"])))}, {
+        "thrown": float(numbers["darts"])
+    }
 
 
 def estimate(backend: Any, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
@@ -319,7 +329,12 @@ def spec(rounds: int, darts: int, nodes: list[str]) -> dict[str, Any]:
 
 def expected(history: list[dict[str, Any]], darts: int) -> float:
     """The estimate of a run in which the throws of each round's slots count once."""
-    throws = [thrown(record["round"], slot, darts) for record in history for slot in range(3) if int(record["who"]) >> slot & 1]
+    throws = [
+        thrown(record["round"], slot, darts)
+        for record in history
+        for slot in range(3)
+        if int(record["who"]) >> slot & 1
+    ]
     return 4.0 * sum(inside for inside, _ in throws) / sum(every for _, every in throws)
 
 
@@ -377,7 +392,12 @@ def test_live_it_is_placed_drained_killed_recovered_and_shown(tmp_path: Path):
 
     needs("mosquitto", find_mosquitto())
     methods = {"methods": ["darts"]}
-    with LocalFleet(tmp_path / "fleet", 3, broker="mosquitto", agent_options=methods, coordinator_options=methods) as fleet, fleet.client() as client:
+    with (
+        LocalFleet(
+            tmp_path / "fleet", 3, broker="mosquitto", agent_options=methods, coordinator_options=methods
+        ) as fleet,
+        fleet.client() as client,
+    ):
         fleet.start_agent("spare-1")
         fleet.start_agent("spare-2")
         fleet.wait_for_nodes(client, 6)
@@ -386,7 +406,11 @@ def test_live_it_is_placed_drained_killed_recovered_and_shown(tmp_path: Path):
         def until(what: str, good: Any) -> dict[str, Any]:
             end = time.monotonic() + PATIENCE_S
             while not good(status := client.request("job.status", job="pi")):
-                assert status["state"] not in {"failed", "cancelled", "finished"}, (what, status["line"], status["problems"])
+                assert status["state"] not in {"failed", "cancelled", "finished"}, (
+                    what,
+                    status["line"],
+                    status["problems"],
+                )
                 assert time.monotonic() < end, (what, status["line"], status["waits"])
                 time.sleep(ASK_S)
             return dict(status)
@@ -405,7 +429,9 @@ def test_live_it_is_placed_drained_killed_recovered_and_shown(tmp_path: Path):
         final = until("the end", lambda status: status["state"] == "finished")
         assert final["state"] == "finished", final["why"]
         assert [record["round"] for record in final["history"]] == list(range(1, ROUNDS + 1))
-        assert final["metrics"]["pi_error"] == abs(expected(final["history"], DARTS_EACH) - math.pi)  # a busy node may have missed a round
+        assert final["metrics"]["pi_error"] == abs(
+            expected(final["history"], DARTS_EACH) - math.pi
+        )  # a busy node may have missed a round
         assert "distance from pi" in shown_by_fogctl(fleet.broker_config.port, "job", "status", "pi")
         shown_by_fogctl(fleet.broker_config.port, "job", "plot", "pi", "--out", str(tmp_path / "pi.svg"))
         assert "distance from pi" in (tmp_path / "pi.svg").read_text()

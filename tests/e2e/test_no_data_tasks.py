@@ -75,7 +75,9 @@ class Part(Machine):
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
             case Delivered(_, Ask(number)):
-                return [RunOp("terms", {}, ("terms", number), {"round": number, "part": self.part, "length": self.length})]
+                return [
+                    RunOp("terms", {}, ("terms", number), {"round": number, "part": self.part, "length": self.length})
+                ]
             case OpCompleted(("terms", int(number)), refs):
                 return [Send("total", Terms(number, self.part, refs["value"]), latest=True)]
         return []
@@ -97,11 +99,17 @@ class Total(Machine):
                 return self._open()
             case Restored() | Joined():
                 return [Broadcast("part", Ask(self.ledger.round), latest=True)]
-            case Delivered(_, Terms(number, part, value)) if number == self.ledger.round and part not in self.values and not self.adding:
+            case Delivered(_, Terms(number, part, value)) if (
+                number == self.ledger.round and part not in self.values and not self.adding
+            ):
                 self.values[part] = value
                 self.adding = len(self.values) == PARTS
                 refs = {f"value{part}": self.values[part] for part in sorted(self.values)}
-                return [RunOp("add", refs if self.sum is None else {**refs, "sum": self.sum}, ("added", number))] if self.adding else []
+                return (
+                    [RunOp("add", refs if self.sum is None else {**refs, "sum": self.sum}, ("added", number))]
+                    if self.adding
+                    else []
+                )
             case OpCompleted(("added", int(number)), refs, numbers):
                 self.sum = refs["sum"]
                 closed = self.ledger.close(RoundRecord(number, now, PARTS, 0, {"gap": numbers["gap"]}))
@@ -193,7 +201,9 @@ def expected() -> float:
 
 
 @pytest.mark.slow
-def test_live_a_job_without_data_tasks_is_placed_runs_to_its_result_and_is_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_live_a_job_without_data_tasks_is_placed_runs_to_its_result_and_is_shown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     from e2e.conftest import Fleet
     from foglearn.fleet.broker import find_mosquitto
     from foglearn.fleet.local_fleet import CLOUD_NODE
@@ -209,7 +219,10 @@ def test_live_a_job_without_data_tasks_is_placed_runs_to_its_result_and_is_shown
         "model": {"name": "mlp", "hidden": [4], "input_shape": [1], "classes": 2},
         "placement": {"roles": {"part": {"names": ["agent-1", "agent-2"]}, "total": {"tier": ["cloud"]}}},
     }
-    with Fleet(tmp_path / "fleet", 2, broker="mosquitto", agent_options=methods, coordinator_options=methods) as fleet, fleet.client() as client:
+    with (
+        Fleet(tmp_path / "fleet", 2, broker="mosquitto", agent_options=methods, coordinator_options=methods) as fleet,
+        fleet.client() as client,
+    ):
         fleet.wait_for_nodes(client, 3)
         client.request("job.submit", spec=spec)
         status = fleet.finished(client, "basel")

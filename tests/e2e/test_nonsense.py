@@ -24,7 +24,13 @@ ROUNDS = {"train": {"rounds": 60}}
 def nonsense(rng: random.Random) -> list[bytes]:
     """Random, truncated, of an unknown tag, oversize, well-formed but out of place."""
     chunk = frames.encode_chunk(frames.Chunk(32, 7, 1, 0, 1), memoryview(b"x" * 100), zlib.crc32(b"x" * 100))
-    stray = messages.encode(Desired(99, "nobody", (DesiredJob("toy", {}, Placement("toy", 9999, "server", (Peer("a", "b", 0, "c", "d", "edge"),))),)))
+    stray = messages.encode(
+        Desired(
+            99,
+            "nobody",
+            (DesiredJob("toy", {}, Placement("toy", 9999, "server", (Peer("a", "b", 0, "c", "d", "edge"),))),),
+        )
+    )
     return [
         b"",
         rng.randbytes(1),
@@ -59,7 +65,9 @@ def test_a_job_goes_on_through_nonsense_on_every_topic(fleet: Fleet, client: Cli
         for kind in ("ctl", bulk)
     ]
     where += [
-        topics.BROADCAST.format(fleet="main", scope=scope, group=topics.broadcast_group(job, role), sender="agent-2", kind=bulk)
+        topics.BROADCAST.format(
+            fleet="main", scope=scope, group=topics.broadcast_group(job, role), sender="agent-2", kind=bulk
+        )
         for scope in ("all", "home")
         for role in ("server", "trainer")
     ]
@@ -71,6 +79,8 @@ def test_a_job_goes_on_through_nonsense_on_every_topic(fleet: Fleet, client: Cli
             stranger.publish(topic, payload, qos=1)
     status = fleet.finished(client, job)
     stranger.close()
-    assert [task["incarnation"] for task in status["tasks"]] == [task["incarnation"] for task in before["tasks"]], "no worker fell over it"
+    assert [task["incarnation"] for task in status["tasks"]] == [task["incarnation"] for task in before["tasks"]], (
+        "no worker fell over it"
+    )
     assert [record["round"] for record in status["history"]] == list(range(1, 61))
     assert status["digest"] == undisturbed

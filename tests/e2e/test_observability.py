@@ -53,7 +53,10 @@ def scraped(fleet: Fleet) -> tuple[str, dict[str, dict[tuple[str, ...], float]]]
 def test_a_running_fleet_shows_every_metric_of_the_list(tmp_path: Path):
     require_program("mosquitto", find_mosquitto())
     energy = {"reader": "model", "gco2_per_kwh": 380}
-    with Fleet(tmp_path, 3, broker="mosquitto", backend="standin", agent_options={"energy": energy}) as fleet, fleet.client() as client:
+    with (
+        Fleet(tmp_path, 3, broker="mosquitto", backend="standin", agent_options={"energy": energy}) as fleet,
+        fleet.client() as client,
+    ):
         fleet.wait_for_nodes(client, 4)
         job = fleet.submit(client, train={"rounds": 100_000}, budgets={"time_s": 3600, "joules": 1e9})
         fleet.in_round(client, job, 20)
@@ -105,7 +108,10 @@ def test_a_budget_that_is_used_up_at_once_ends_the_job_and_says_so(fleet: Fleet,
 
 
 def test_a_fleet_whose_metrics_are_off_measures_nothing_and_trains(tmp_path: Path):
-    with Fleet(tmp_path, 1, backend="standin", metrics=False, agent_options={"metrics": False}) as fleet, fleet.client() as client:
+    with (
+        Fleet(tmp_path, 1, backend="standin", metrics=False, agent_options={"metrics": False}) as fleet,
+        fleet.client() as client,
+    ):
         fleet.wait_for_nodes(client, 2)
         job = fleet.submit(client, train={"rounds": 100_000})
         fleet.in_round(client, job, 5)
@@ -117,8 +123,15 @@ def test_a_fleet_whose_metrics_are_off_measures_nothing_and_trains(tmp_path: Pat
             "op_overhead_seconds",
         }
         status = client.request("job.status", job=job)
-        assert status["bytes"]["total"] > 0 and status["link_bytes"]["sent"] > 0 and not status["link_bytes"]["nodes_unreported"]
-        assert said["link"]["day_bytes"] > worker["counters"]["link_sent_bytes"] + worker["counters"]["link_received_bytes"]
+        assert (
+            status["bytes"]["total"] > 0
+            and status["link_bytes"]["sent"] > 0
+            and not status["link_bytes"]["nodes_unreported"]
+        )
+        assert (
+            said["link"]["day_bytes"]
+            > worker["counters"]["link_sent_bytes"] + worker["counters"]["link_received_bytes"]
+        )
 
 
 @pytest.mark.slow

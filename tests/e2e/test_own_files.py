@@ -29,7 +29,9 @@ NODES = {"north": "agent-3", "south": "agent-1", "floor": "agent-2"}
 
 
 @contextmanager
-def trained(folder: Path, job: Mapping[str, Any], datasets: Mapping[str, Mapping[str, str]]) -> Iterator[tuple[CommandRunner, dict[str, Any]]]:
+def trained(
+    folder: Path, job: Mapping[str, Any], datasets: Mapping[str, Mapping[str, str]]
+) -> Iterator[tuple[CommandRunner, dict[str, Any]]]:
     """(commands, status of the finished job). datasets: by node."""
 
     class Owners(LocalFleet):
@@ -57,7 +59,9 @@ def turned_digits(path: Path, turn: int, first: int) -> str:
 
 @pytest.mark.slow
 def test_each_camera_has_its_own_side_of_the_digits(tmp_path: Path) -> None:
-    files = {f"agent-{turn + 1}": {"pictures": turned_digits(tmp_path / f"{turn}.npz", turn, 40 * turn)} for turn in range(3)}
+    files = {
+        f"agent-{turn + 1}": {"pictures": turned_digits(tmp_path / f"{turn}.npz", turn, 40 * turn)} for turn in range(3)
+    }
     with trained(tmp_path, DIGITS, files) as (_, status):
         assert status["metrics"]["accuracy"] > 0.85
         assert [entry["updates"] for entry in status["history"]] == [3] * 10
@@ -66,7 +70,9 @@ def test_each_camera_has_its_own_side_of_the_digits(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_pictures_and_readings_train_one_model(tmp_path: Path) -> None:
     files = mixed_sources.write_data_sets(tmp_path)
-    job = mixed_sources.spec(train={"rounds": 15, "batch_size": 24, "optimizer": "adam", "lr": 0.003}, evaluation={"where": "federated"})
+    job = mixed_sources.spec(
+        train={"rounds": 15, "batch_size": 24, "optimizer": "adam", "lr": 0.003}, evaluation={"where": "federated"}
+    )
     views = {"north": {}, "south": {}, "floor": job["data"]["views"]["floor"]}
     job["data"]["views"] = {name: {**view, "node": NODES[name]} for name, view in views.items()}
     owned = {node: "readings" if name == "floor" else "pictures" for name, node in NODES.items()}
@@ -77,7 +83,11 @@ def test_pictures_and_readings_train_one_model(tmp_path: Path) -> None:
         for name, file in files.items():
             rows = np.load(file)
             np.savez(tmp_path / f"{name}-asked.npz", x=rows["x_train"], y=rows["y_train"], id=rows["id_train"])
-        code, answers = commands.json("fogctl predict gate.safetensors north=pictures-asked.npz floor=readings-asked.npz")
+        code, answers = commands.json(
+            "fogctl predict gate.safetensors north=pictures-asked.npz floor=readings-asked.npz"
+        )
     assert code == 0, answers
     assert answers["accuracy"] > 0.7
-    assert answers["rows"] == sum(event % 35 != 0 for event in range(mixed_sources.EVENT_COUNT)), "the examples of either file"
+    assert answers["rows"] == sum(event % 35 != 0 for event in range(mixed_sources.EVENT_COUNT)), (
+        "the examples of either file"
+    )

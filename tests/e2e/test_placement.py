@@ -26,9 +26,20 @@ class SlowCloud(LocalFleet):
 
 
 def trained(client: Client, name: str, method: dict[str, Any], placement: dict[str, Any] | None) -> dict[str, Any]:
-    spec = {"name": name, "model": MODEL, "data": {"name": "digits"}, "train": {"rounds": 4, "batch_size": 64, "lr": 0.05}}
+    spec = {
+        "name": name,
+        "model": MODEL,
+        "data": {"name": "digits"},
+        "train": {"rounds": 4, "batch_size": 64, "lr": 0.05},
+    }
     client.request(
-        "job.submit", spec={**spec, "method": {"name": "fcddt", "round_steps": 10, **method}, "placement": placement, "evaluation": {"where": "none"}}
+        "job.submit",
+        spec={
+            **spec,
+            "method": {"name": "fcddt", "round_steps": 10, **method},
+            "placement": placement,
+            "evaluation": {"where": "none"},
+        },
     )
     end = time.monotonic() + 90
     while (status := client.request("job.status", job=name))["state"] not in {"finished", "failed"}:
@@ -43,12 +54,22 @@ def test_the_chosen_plan_beats_the_naive_one_on_a_fleet_with_a_slow_cloud(tmp_pa
     with SlowCloud(tmp_path, 3, broker="mosquitto") as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 4)
         naive = trained(client, "naive", {"cut": 1}, None)
-        speeds = {node["node"]: client.request("node.show", node=node["node"])["profile"] for node in client.request("node.list")["nodes"]}
-        assert all(profile["flops"] and profile["op_s"] and profile["bandwidth_bytes_s"] for profile in speeds.values()), "everything is measured now"
+        speeds = {
+            node["node"]: client.request("node.show", node=node["node"])["profile"]
+            for node in client.request("node.list")["nodes"]
+        }
+        assert all(
+            profile["flops"] and profile["op_s"] and profile["bandwidth_bytes_s"] for profile in speeds.values()
+        ), "everything is measured now"
         chosen = trained(client, "chosen", {"cut": "auto"}, {"objective": "latency"})
-        again = trained(client, "naive-again", {"cut": 1}, None), trained(client, "chosen-again", {"cut": "auto"}, {"objective": "latency"})
+        again = (
+            trained(client, "naive-again", {"cut": 1}, None),
+            trained(client, "chosen-again", {"cut": "auto"}, {"objective": "latency"}),
+        )
     assert naive["predicted"]["places"] == {"trunk": CLOUD_NODE}
     assert chosen["predicted"]["places"]["trunk"] != CLOUD_NODE
     assert chosen["predicted"]["guessed"] == []
-    fastest = [min(plan["measured"]["step_s"] for plan in plans) for plans in ((naive, again[0]), (chosen, again[1]))]  # of two, in turn
+    fastest = [
+        min(plan["measured"]["step_s"] for plan in plans) for plans in ((naive, again[0]), (chosen, again[1]))
+    ]  # of two, in turn
     assert fastest[1] < fastest[0]

@@ -13,7 +13,9 @@ from foglearn.fleet.broker import find_mosquitto
 from support.broker import require_program
 
 
-def test_a_node_runs_what_its_policy_allows_and_says_why_not_otherwise(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_a_node_runs_what_its_policy_allows_and_says_why_not_otherwise(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     require_program("mosquitto", find_mosquitto())
     policy = {"operators": ["operator"], "jobs": ["gait-*"], "withhold": ["rating"]}
     with (
@@ -21,7 +23,9 @@ def test_a_node_runs_what_its_policy_allows_and_says_why_not_otherwise(tmp_path:
         fleet.client() as client,
     ):
         fleet.wait_for_nodes(client, 3)
-        end = fleet.finished(client, fleet.submit(client, name="gait-1", train={"rounds": 3}, evaluation={"where": "federated"}))
+        end = fleet.finished(
+            client, fleet.submit(client, name="gait-1", train={"rounds": 3}, evaluation={"where": "federated"})
+        )
         assert "accuracy" not in end["metrics"] and [slot["rating"] for slot in end["slots"]] == [None, None]
         job = fleet.submit(client, name="digits")
         reason = "accepts only jobs named gait-*"
@@ -33,7 +37,9 @@ def test_a_node_runs_what_its_policy_allows_and_says_why_not_otherwise(tmp_path:
 
 
 @pytest.mark.slow
-def test_the_monthly_limit_stops_training_and_its_count_survives_a_restart(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_the_monthly_limit_stops_training_and_its_count_survives_a_restart(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     require_program("mosquitto", find_mosquitto())
     with Fleet(tmp_path, 1, broker="mosquitto", backend="standin") as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 2)
@@ -47,7 +53,11 @@ def test_the_monthly_limit_stops_training_and_its_count_survives_a_restart(tmp_p
         assert fleet.broker is not None
         fogctl.run(["node", "show", "agent-1", "--broker", f"{fleet.broker.host}:{fleet.broker.port}"])
         text = capsys.readouterr().out
-        assert "link: metered" in text and "last away because its agent restarted\n" in text and "raise policy.month.bytes" in text
+        assert (
+            "link: metered" in text
+            and "last away because its agent restarted\n" in text
+            and "raise policy.month.bytes" in text
+        )
         fleet.kill("agent-1", signal.SIGTERM, wait_s=60.0)
         fleet.start_agent("agent-1")
         fleet.in_round(client, job, stopped["round"] + 2)

@@ -30,11 +30,23 @@ JOB = {
 def test_a_budget_from_its_first_job_to_its_end(tmp_path, capsys):
     require_program("mosquitto", find_mosquitto())
     rows = np.random.default_rng(0).normal(size=(400, 2))
-    (tmp_path / "gait.csv").write_text("a,b,label\n" + "".join(f"{a},{b},{'run' if a > b else 'walk'}\n" for a, b in rows))
-    options = {"sealed": True, "start_agents": False, "metrics": True, "agent_options": {"datasets": {"gait": str(tmp_path / "gait.csv")}}}
+    (tmp_path / "gait.csv").write_text(
+        "a,b,label\n" + "".join(f"{a},{b},{'run' if a > b else 'walk'}\n" for a, b in rows)
+    )
+    options = {
+        "sealed": True,
+        "start_agents": False,
+        "metrics": True,
+        "agent_options": {"datasets": {"gait": str(tmp_path / "gait.csv")}},
+    }
     with Fleet(tmp_path / "fleet", 3, broker="mosquitto", **options) as fleet, fleet.client(60.0) as client:
         for node in fleet.tiers_and_sites():
-            fleet.start_agent(node, policy={"secure_aggregation": True, "privacy_budgets": {"gait": {"epsilon": 4}}} if node == "agent-1" else {})
+            fleet.start_agent(
+                node,
+                policy={"secure_aggregation": True, "privacy_budgets": {"gait": {"epsilon": 4}}}
+                if node == "agent-1"
+                else {},
+            )
         fleet.wait_for_nodes(client, 4)
 
         def ended(job):
@@ -51,7 +63,11 @@ def test_a_budget_from_its_first_job_to_its_end(tmp_path, capsys):
         status = ended(job)
         assert status.state == "finished" and status.metrics["accuracy"] > 0.85 and "loss" not in status.metrics
         assert status.privacy.text == "secure aggregation; ε 3 of 3 spent per row (δ 1e-05)"
-        assert client.ask(FetchResult(job)).model.privacy == client.ask(ReadModel(status.version)).version.card.privacy == status.privacy
+        assert (
+            client.ask(FetchResult(job)).model.privacy
+            == client.ask(ReadModel(status.version)).version.card.privacy
+            == status.privacy
+        )
         assert 2.999 < epsilon_spent(FolderLedgerStore(fleet.folder / "agent-1").read("gait"), 1e-5) <= 3
 
         assert "has spent ε 3 of its budget of 4" in ended(client.ask(SubmitJob(JOB)).job).line

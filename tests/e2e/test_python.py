@@ -90,13 +90,17 @@ def test_the_sweep_runs_on_a_fleet(monkeypatch: pytest.MonkeyPatch) -> None:
         assert [job.status().state for job in fleet.jobs()] == ["finished"] * 6
 
 
-def test_connect_takes_tls_and_the_identity_from_the_settings_of_fogctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connect_takes_tls_and_the_identity_from_the_settings_of_fogctl(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     require_program("mosquitto", find_mosquitto())
     with TlsFleet(tmp_path / "fleet", 1, backend="standin") as running, running.client() as client:
         running.wait_for_nodes(client, 2)
         monkeypatch.setenv("FOGLEARN_CONFIG", str(running.broker_dir / Member("operator", "operator").file))
         with foglearn.connect() as fleet:
-            job = fleet.submit({"name": "toy", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 2}}).wait(timeout=120)
+            job = fleet.submit(
+                {"name": "toy", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 2}}
+            ).wait(timeout=120)
             assert job.status().sealed
             result = job.result()
     assert result.save("out").stat().st_size > 0, "a result needs no connection"

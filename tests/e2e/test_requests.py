@@ -31,7 +31,9 @@ ROW = np.array([[1, 2, 3, 4]], "f4")
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory):
     require_program("mosquitto", find_mosquitto())
-    with GuardedFleet(tmp_path_factory.mktemp("fleet"), start_agents=False, agent_options={"backend": "torch"}) as fleet:
+    with GuardedFleet(
+        tmp_path_factory.mktemp("fleet"), start_agents=False, agent_options={"backend": "torch"}
+    ) as fleet:
         fleet.start_agent(MEMBER)
         yield fleet
 
@@ -64,7 +66,9 @@ from tritonclient import http
 row = http.InferInput("input", [1, 4], "FP32").set_data_from_numpy(numpy.array({ROW.tolist()}, "f4"))
 print(http.InferenceServerClient({url.removeprefix("http://")!r}).infer("m", [row]).as_numpy("class")[0].decode(), end="")
 """
-    said = subprocess.check_output([sys.executable, "-c", code, "infer", "m", "-", "--json", *options(fleet)], input="1,2,3,4", text=True)
+    said = subprocess.check_output(
+        [sys.executable, "-c", code, "infer", "m", "-", "--json", *options(fleet)], input="1,2,3,4", text=True
+    )
     ours, _, theirs = said.rpartition("\n")
     assert [json.loads(ours)["data"]["answers"][0]["answer"]] == [theirs] == outputs(url, ROW)["class"]
 
@@ -76,14 +80,19 @@ def test_sessions_of_one_user_with_the_same_ids_get_their_own_answers(fleet, url
             for id, count in enumerate([1] * 10 + [30_000] * (seed < 2)):
                 rows = np.random.default_rng([seed, id]).normal(size=(count, 4)).astype("f4")
                 _, answer = model.infer([InferTensor("input", "FP32", rows.shape, rows.tobytes())], str(id), 120.0)
-                np.testing.assert_allclose(np.frombuffer(answer.outputs[0].data, "f4"), outputs(url, rows)["output"], atol=1e-5)
+                np.testing.assert_allclose(
+                    np.frombuffer(answer.outputs[0].data, "f4"), outputs(url, rows)["output"], atol=1e-5
+                )
 
     with ThreadPoolExecutor(6) as pool:
         list(pool.map(session, range(6)))
 
 
 def test_bad_tensors_stop_nothing_and_reach_no_log(fleet, url):
-    lives, head = fleet.pids_by_node(), request_body(name="input", shape=[1, 4], data=None, parameters={"binary_data_size": 16})
+    lives, head = (
+        fleet.pids_by_node(),
+        request_body(name="input", shape=[1, 4], data=None, parameters={"binary_data_size": 16}),
+    )
     for content, headers, words in (
         (head + np.array([7654321, 0, 0, np.nan], "f4").tobytes(), {JSON_LENGTH_HEADER: len(head)}, "NaN"),
         (request_body(name="input", data=[7654321, 0]), {}, "takes [-1, 4]"),
@@ -91,7 +100,11 @@ def test_bad_tensors_stop_nothing_and_reach_no_log(fleet, url):
     ):
         status, answer = fetch(url, INFER, content, headers)
         assert status == 400 and words in answer["error"]
-    assert outputs(url, ROW) and fleet.pids_by_node() == lives and "7654321" not in fleet.worker_log(MEMBER, "s") + fleet.log(MEMBER)
+    assert (
+        outputs(url, ROW)
+        and fleet.pids_by_node() == lives
+        and "7654321" not in fleet.worker_log(MEMBER, "s") + fleet.log(MEMBER)
+    )
 
 
 def test_the_url_outlasts_agent_and_worker(fleet, url):

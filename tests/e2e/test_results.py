@@ -29,7 +29,10 @@ JOB: Final[dict[str, Any]] = {
     "data": {"name": "rooms", "local": True},
     "train": {"rounds": 12, "lr": 0.3, "momentum": 0.9},
 }
-SNIPPETS: Final = [block.split("```")[0] for block in (ROOT / "docs/how-to/use-a-result.md").read_text(encoding="utf-8").split("```python\n")[1:]]
+SNIPPETS: Final = [
+    block.split("```")[0]
+    for block in (ROOT / "docs/how-to/use-a-result.md").read_text(encoding="utf-8").split("```python\n")[1:]
+]
 
 
 def write(file: Path, rows: list[list[Any]], columns: tuple[str, ...]) -> None:
@@ -43,7 +46,12 @@ def room(offset: float, seed: int) -> list[list[Any]]:
     rng = np.random.default_rng(seed)
     celsius = 20 + offset + rng.normal(0, 4, 250)
     return [
-        [1_700_000_000_000 + 60_000 * at, round(float(t), 3), round(float(rng.normal()), 3), "warm" if t > 20 else "cold"]
+        [
+            1_700_000_000_000 + 60_000 * at,
+            round(float(t), 3),
+            round(float(rng.normal()), 3),
+            "warm" if t > 20 else "cold",
+        ]
         for at, t in enumerate(celsius)
     ]
 
@@ -91,7 +99,9 @@ def raw(folder: Path, node: str) -> tuple[list[list[float]], list[str]]:
 
 def follow(snippet: str, folder: Path, **names: Any) -> dict[str, Any]:
     """Names after the lines of the documentation; the model is a module of the user's own, which `load` needs to be told."""
-    allowed = snippet.replace('load("gait.safetensors")', 'load("gait.safetensors", allow_models=["support.own_models"])')
+    allowed = snippet.replace(
+        'load("gait.safetensors")', 'load("gait.safetensors", allow_models=["support.own_models"])'
+    )
     exec(allowed.replace("gait.safetensors", str(folder / "rooms.safetensors")), names)
     return names
 
@@ -100,7 +110,9 @@ def test_the_documented_lines_give_the_jobs_accuracy_on_raw_rows_of_every_node(r
     figures = json.loads((rooms.home / "rooms.json").read_text())
     rows, labels = raw(rooms.home, CLOUD_NODE)
     assert len(list(filter(None, SNIPPETS[0].splitlines()))) == 5
-    assert follow(SNIPPETS[0], rooms.home, rows=rows, labels=labels)["accuracy"] == pytest.approx(figures["numbers"]["accuracy"])
+    assert follow(SNIPPETS[0], rooms.home, rows=rows, labels=labels)["accuracy"] == pytest.approx(
+        figures["numbers"]["accuracy"]
+    )
     for node in OFFSETS:
         rows, labels = raw(rooms.home, node)
         assert follow(SNIPPETS[0], rooms.home, rows=rows, labels=labels)["accuracy"] > 0.9, node
@@ -117,8 +129,17 @@ def test_without_foglearn_the_file_gives_the_same_scores(rooms: CommandRunner):
 
 def test_the_result_says_what_its_model_is(rooms: CommandRunner):
     card = json.loads((rooms.home / "rooms.json").read_text())["model"]
-    assert (card["job"], card["scale"], card["loss"], card["model"]["import"]) == ("rooms", "shared", "cross_entropy", "support.own_models:Gait")
-    assert (card["inputs"]["features"], card["inputs"]["classes"], card["inputs"]["shape"]) == (list(FEATURES), ["cold", "warm"], [3])
+    assert (card["job"], card["scale"], card["loss"], card["model"]["import"]) == (
+        "rooms",
+        "shared",
+        "cross_entropy",
+        "support.own_models:Gait",
+    )
+    assert (card["inputs"]["features"], card["inputs"]["classes"], card["inputs"]["shape"]) == (
+        list(FEATURES),
+        ["cold", "warm"],
+        [3],
+    )
     assert card["inputs"]["shift"][1] == pytest.approx(20, abs=1)
     assert {"foglearn", "python", "torch"} <= set(card["versions"])
 
@@ -139,15 +160,26 @@ def test_the_registry_gives_the_same_file_and_takes_it_back(rooms: CommandRunner
 
 @pytest.mark.slow
 def test_each_nodes_own_model_has_the_shared_blocks_and_its_scale_and_enters_the_registry(rooms: CommandRunner):
-    job = JOB | {"name": "own", "model": {"name": "mlp", "hidden": [8], "input_shape": [3], "classes": 2}, "evaluation": {"where": "federated"}}
-    job |= {"method": {**JOB["method"], "layers": ["fc1"]}, "data": {**JOB["data"], "scale": "per_node"}, "train": {**JOB["train"], "rounds": 4}}
+    job = JOB | {
+        "name": "own",
+        "model": {"name": "mlp", "hidden": [8], "input_shape": [3], "classes": 2},
+        "evaluation": {"where": "federated"},
+    }
+    job |= {
+        "method": {**JOB["method"], "layers": ["fc1"]},
+        "data": {**JOB["data"], "scale": "per_node"},
+        "train": {**JOB["train"], "rounds": 4},
+    }
     (rooms.home / "own.yaml").write_text(json.dumps(job | {"own_models": {"to": "result"}}))
     assert rooms.json("fogctl submit own.yaml --wait --at-most 80")[0] == 0
     _, written = rooms.json("fogctl job result own --out .")
     assert (list(written["own_models"]), list(written["without_model"])) == (["agent-1", "agent-2"], ["agent-3"])
     shared = decode(bytearray((rooms.home / "own.safetensors").read_bytes()))
     (kept,) = (rooms.home / "fleet").glob("**/models/own.safetensors")
-    for node, model in (("agent-1", fog_learning.load(rooms.home / "own.safetensors", "agent-1")), ("agent-3", fog_learning.load(kept))):
+    for node, model in (
+        ("agent-1", fog_learning.load(rooms.home / "own.safetensors", "agent-1")),
+        ("agent-3", fog_learning.load(kept)),
+    ):
         assert float(model.scaling.shift[1]) == pytest.approx(20 + OFFSETS[node], abs=1.0)
         assert all(torch.equal(model.model.state_dict()[name], tensor) for name, tensor in shared.items())
     code, pushed = rooms.json("fogctl model push own.nodes/agent-2.safetensors --name room-2")

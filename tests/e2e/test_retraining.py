@@ -65,15 +65,23 @@ def fleet(tmp_path_factory):
     folder, x = tmp_path_factory.mktemp("loop"), np.random.default_rng(0).normal(size=(600, 2))
     for name in ("numbers", "words"):
         (folder / "data" / name).mkdir(parents=True)
-        lines = [f"{a},{b},{MARKUP if a > 0 else 'good'}" + f",{'drill' if b > 0 else 'saw'}" * (name == "words") for a, b in x]
-        (folder / "data" / name / "rows.csv").write_text("\n".join(["a,b,label" + ",tool" * (name == "words"), *lines, ""]))
+        lines = [
+            f"{a},{b},{MARKUP if a > 0 else 'good'}" + f",{'drill' if b > 0 else 'saw'}" * (name == "words")
+            for a, b in x
+        ]
+        (folder / "data" / name / "rows.csv").write_text(
+            "\n".join(["a,b,label" + ",tool" * (name == "words"), *lines, ""])
+        )
     write_photos(folder / "data/photos")
     write_texts(folder / "data/reports")
     (folder / "token").write_text(TOKEN)
     options = capture_options(*MODELS) | {"http": {"port": 0, "label_token_file": str(folder / "token")}}
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FOGLEARN_DATA", str(folder / "data"))
-        with Fleet(folder, 3, broker="mosquitto", sealed=True, agent_options=options) as fleet, fleet.client(120.0) as client:
+        with (
+            Fleet(folder, 3, broker="mosquitto", sealed=True, agent_options=options) as fleet,
+            fleet.client(120.0) as client,
+        ):
             fleet.wait_for_nodes(client, 4, PATIENCE_S)
             fleet.config = folder / "fogctl.yaml"
             fleet.config.write_bytes(msgspec.json.encode(client.settings))
@@ -100,7 +108,8 @@ def labelled_rows(urls, words=False, windows=False):
         if words:
             columns = {"a": x[:, 0].tolist(), "b": x[:, 1].tolist(), "tool": ["drill", "unheard of"] * 75}
             inputs = [
-                {"name": name, "datatype": "BYTES" if name == "tool" else "FP64", "shape": [150], "data": data} for name, data in columns.items()
+                {"name": name, "datatype": "BYTES" if name == "tool" else "FP64", "shape": [150], "data": data}
+                for name, data in columns.items()
             ]
         post_json(f"{url}/infer", {"id": "batch", "inputs": inputs})
         reply = post_json(f"{url}/feedback", [{"id": "batch", "row": at, "label": "good"} for at in range(150)])
@@ -109,7 +118,15 @@ def labelled_rows(urls, words=False, windows=False):
 
 
 def promoted(fleet, name, job, labels=450, **keys):
-    fleet.api.start_loop({"model": name, "job": job, "trigger": {"labels": labels}, "gate": {"promote": "auto", "min_labels": 10}, **keys})
+    fleet.api.start_loop(
+        {
+            "model": name,
+            "job": job,
+            "trigger": {"labels": labels},
+            "gate": {"promote": "auto", "min_labels": 10},
+            **keys,
+        }
+    )
     wait_until(lambda: any(each.ended_at for each in fleet.api.loops()[name].cycles), "a cycle", PATIENCE_S)
     (cycle,) = fleet.api.stop_loop(name).cycles
     assert (cycle.phase, cycle.version) == ("promoted", 2), cycle.outcome
@@ -118,9 +135,15 @@ def promoted(fleet, name, job, labels=450, **keys):
 def opened(fleet, heard):
     """The frames of all jobs, with the keys that a node was sent."""
     keys, grants = Keyring.read(fleet.identities.issue("agent-1", "node")), {}
-    routes = [(topics.parse(each.topic), bytes(each.payload)) for each in heard if "/ctl" in each.topic or "/bulk~" in each.topic]
+    routes = [
+        (topics.parse(each.topic), bytes(each.payload))
+        for each in heard
+        if "/ctl" in each.topic or "/bulk~" in each.topic
+    ]
     for route, payload in routes:
-        if (route.target, route.kind) == ("agent-1", "ctl") and isinstance(message := messages.decode(payload), messages.Desired):
+        if (route.target, route.kind) == ("agent-1", "ctl") and isinstance(
+            message := messages.decode(payload), messages.Desired
+        ):
             grants |= {f"bulk~{job.job}": job.grant for job in message.jobs if job.grant.wrapped}
     for route, payload in routes:
         if route.kind.startswith("bulk~"):
@@ -134,7 +157,9 @@ def test_a_cycle_improves_the_model_and_a_tap_with_the_keys_finds_no_row(fleet):
         rows = labelled_rows(urls)
         promoted(fleet, "parts", NUMBERS)
     frames = list(opened(fleet, heard))
-    assert any(kind == "bulk~parts-2" and b"data_offsets" in frame for kind, frame in frames), "the tap reads the weights"
+    assert any(kind == "bulk~parts-2" and b"data_offsets" in frame for kind, frame in frames), (
+        "the tap reads the weights"
+    )
     traffic = b"".join([*(frame for _, frame in frames), *(each.payload for each in heard)])
     stores = b"".join(file.read_bytes() for file in fleet.folder.glob("*/captured/parts.sqlite"))
     for row in rows:
@@ -185,8 +210,13 @@ def test_a_pretrained_head(fleet, name, tmp_path):
         for at in range(100):
             photo = encode_image(Image.fromarray(random.normal((230, 230, 20), 5, (40, 40, 3)).astype(np.uint8)))
             body = base64.b64encode(photo).decode() if name == "photos" else " ".join(random.choice(WORDS["fault"], 12))
-            reply = post_json(f"{url}/infer", {"id": str(at), "inputs": [{"name": "x", "datatype": "BYTES", "shape": [1], "data": [body]}]})
-            label = label or min({"photos": {"red", "green"}, "reports": {*WORDS}}[name] - {*reply["outputs"][1]["data"]})
+            reply = post_json(
+                f"{url}/infer",
+                {"id": str(at), "inputs": [{"name": "x", "datatype": "BYTES", "shape": [1], "data": [body]}]},
+            )
+            label = label or min(
+                {"photos": {"red", "green"}, "reports": {*WORDS}}[name] - {*reply["outputs"][1]["data"]}
+            )
             post_json(f"{url}/feedback", {"id": at, "label": label})
         assert post(url.partition("/v2")[0] + "/label/next", b"")[0] == 401
         promoted(fleet, name, job, 100, old_rows=0.2)
@@ -198,7 +228,9 @@ def test_labels_by_mqtt_and_on_the_page_and_a_retraining_by_hand(fleet, capsys):
     typed = lambda *words: fogctl(capsys, *words, "--config", fleet.config)  # noqa: E731
     typed("device", "add", "cam-1")
     with served(fleet, "page", NUMBERS) as urls:
-        with RawMqttClient(fleet.broker_config, "cam-1", "", filters=["fog/v1/main/+/home/cam-1/+/answer~page"]) as camera:
+        with RawMqttClient(
+            fleet.broker_config, "cam-1", "", filters=["fog/v1/main/+/home/cam-1/+/answer~page"]
+        ) as camera:
 
             def sent(kind, body):
                 before = len(camera.captured)
@@ -206,8 +238,17 @@ def test_labels_by_mqtt_and_on_the_page_and_a_retraining_by_hand(fleet, capsys):
                 return json.loads(camera.wait_for_message("a reply", lambda _: True, before).payload)
 
             for id in "12":
-                sent("infer", {"id": id, "inputs": [{"name": "input", "datatype": "FP32", "shape": [1, 2], "data": [0.25, int(id)]}]})
-            assert [sent("feedback", body)["status"] for body in ({"id": 1, "label": "good"}, {"id": 3, "label": "good"}, {})] == [200, 404, 400]
+                sent(
+                    "infer",
+                    {
+                        "id": id,
+                        "inputs": [{"name": "input", "datatype": "FP32", "shape": [1, 2], "data": [0.25, int(id)]}],
+                    },
+                )
+            assert [
+                sent("feedback", body)["status"]
+                for body in ({"id": 1, "label": "good"}, {"id": 3, "label": "good"}, {})
+            ] == [200, 404, 400]
         with chromium() as browser:
             page = (visitor := BrowserUser(browser, urls[0].partition("/v2")[0] + "/label", 390)).page
             page.get_by_label("Token").fill(TOKEN)
@@ -218,11 +259,16 @@ def test_labels_by_mqtt_and_on_the_page_and_a_retraining_by_hand(fleet, capsys):
             visitor.button("Back").click()
             visitor.button(MARKUP).click()
             expect(page.get_by_role("status")).to_contain_text("Nothing is left")
-            assert visitor.errors == [] and [row.label for row in CaptureStore(fleet.folder / "agent-1", "page").rows()] == [MARKUP, "good"]
+            assert visitor.errors == [] and [
+                row.label for row in CaptureStore(fleet.folder / "agent-1", "page").rows()
+            ] == [MARKUP, "good"]
         labelled_rows(urls)
         fleet.api.submit(NUMBERS | {"name": "page", "retrain": {"model": "page:1"}}).wait(timeout=PATIENCE_S)
         assert typed("rollout", "page:2", "--gate", "labels")["labels"]["only_new"] > 50
-        assert "not clearly better" in run(capsys, "rollout", "page:1", "--gate", "labels", "--json", "--config", str(fleet.config))[1]
+        assert (
+            "not clearly better"
+            in run(capsys, "rollout", "page:1", "--gate", "labels", "--json", "--config", str(fleet.config))[1]
+        )
 
 
 @slow
@@ -235,10 +281,15 @@ def test_a_disk_that_takes_nothing_stops_the_capture_and_not_the_answers(fleet):
 
         def stopped():
             assert fleet.api.infer("full", {"a": [-2], "b": [0]}).labels == ["good"]
-            return (capture := fleet.api.job("serve-full").status().serving.nodes[0].capture) and "check the space" in capture.problem
+            return (
+                capture := fleet.api.job("serve-full").status().serving.nodes[0].capture
+            ) and "check the space" in capture.problem
 
         wait_until(stopped, "a problem", PATIENCE_S)
-        assert post(f"{url}/feedback", json.dumps({"id": "batch", "row": 0, "label": MARKUP, "replace": True}).encode())[0] == 503
+        assert (
+            post(f"{url}/feedback", json.dumps({"id": "batch", "row": 0, "label": MARKUP, "replace": True}).encode())[0]
+            == 503
+        )
         assert stopped() and CaptureStore(fleet.folder / "agent-2", "full").state(1).labelled == 150
 
 
@@ -271,4 +322,6 @@ def test_the_demo(capsys):
 def test_three_cycles_under_kills(tmp_path):
     result = run_three_cycles(tmp_path, VICTIMS)
     assert result["cycles"] == [(number, number + 1, "promoted") for number in (1, 2, 3)]
-    assert (result["versions"], result["trainings"], result["labels"], result["wrong"]) == (4, 4, 6000, 0) and result["answers"] > 100
+    assert (result["versions"], result["trainings"], result["labels"], result["wrong"]) == (4, 4, 6000, 0) and result[
+        "answers"
+    ] > 100

@@ -24,11 +24,19 @@ MARKER = 73519.25
 
 
 def body(*data: object, name: str = "input") -> bytes:
-    return json.dumps({"inputs": [{"name": name, "datatype": "FP32", "shape": [1, 4], "data": data}], "parameters": {"note": MARKER}}).encode()
+    return json.dumps(
+        {"inputs": [{"name": name, "datatype": "FP32", "shape": [1, 4], "data": data}], "parameters": {"note": MARKER}}
+    ).encode()
 
 
 GOOD = body(MARKER, 1, 2, 3)
-BAD = [body(MARKER), body(f"x{MARKER}", 1, 2, 3), body(MARKER, 1e99, 2, 3), body(MARKER, 1, 2, 3, name=str(MARKER)), GOOD[:-1]]
+BAD = [
+    body(MARKER),
+    body(f"x{MARKER}", 1, 2, 3),
+    body(MARKER, 1e99, 2, 3),
+    body(MARKER, 1, 2, 3, name=str(MARKER)),
+    GOOD[:-1],
+]
 
 
 def page(port: int) -> str:
@@ -48,7 +56,10 @@ def test_forward_and_back_and_no_input_is_in_a_metric_or_a_log(tmp_path: Path, c
         assert status == 200, answer
         return str(answer["model_version"])
 
-    with Fleet(tmp_path, 1, backend="standin", start_agents=False, log_level="DEBUG") as fleet, fleet.client(60.0) as client:
+    with (
+        Fleet(tmp_path, 1, backend="standin", start_agents=False, log_level="DEBUG") as fleet,
+        fleet.client(60.0) as client,
+    ):
         fleet.start_agent("agent-1", backend="torch", heartbeat_s=0.5, metrics_port=(own_port := free_port()))
         fleet.wait_for_nodes(client, 1)
         for job in ("first", "second"):
@@ -57,7 +68,9 @@ def test_forward_and_back_and_no_input_is_in_a_metric_or_a_log(tmp_path: Path, c
         url = serve_live(client, "m:1")["agent-1"]
         assert [fetch(url, "/v2/models/m/infer", content)[0] for content in BAD] == [400] * len(BAD)
         assert fetch(url, f"/v2/models/{MARKER}/infer", GOOD)[0] == 404
-        fogctl("rollout", "m:2", "--no-wait", "--min-requests", "20", "--max-slowdown", "1000")  # times on a shared machine prove nothing
+        fogctl(
+            "rollout", "m:2", "--no-wait", "--min-requests", "20", "--max-slowdown", "1000"
+        )  # times on a shared machine prove nothing
         until = time.monotonic() + 3 * PATIENCE_S
         while (status := client.ask(ReadRollout())).phase not in ENDED_ROLLOUT_PHASES:
             assert version() in ("1", "2") and time.monotonic() < until, status.line
@@ -68,8 +81,16 @@ def test_forward_and_back_and_no_input_is_in_a_metric_or_a_log(tmp_path: Path, c
         while any(counted not in text for text in [page(fleet.metrics_port), page(own_port)]):
             assert time.monotonic() < until
             client.process_next_event(time.monotonic() + 0.2)
-        texts = [page(fleet.metrics_port), page(own_port), repr(client.ask(ReadLog("s"))), repr(client.ask(ReadJob("s")).serving)]
-    assert 'stage="network"' in texts[0] and 'fog_serving_latency_seconds_count{job="s",stage="network"} 0.0' not in texts[0]
+        texts = [
+            page(fleet.metrics_port),
+            page(own_port),
+            repr(client.ask(ReadLog("s"))),
+            repr(client.ask(ReadJob("s")).serving),
+        ]
+    assert (
+        'stage="network"' in texts[0]
+        and 'fog_serving_latency_seconds_count{job="s",stage="network"} 0.0' not in texts[0]
+    )
     logs = [path.read_text() for path in tmp_path.rglob("*.log")]
     assert any("ready job=s" in text for text in logs), "the worker's log is among them"
     assert [text for text in (*texts, *logs) if str(MARKER) in text or "7.351925e+04" in text] == []

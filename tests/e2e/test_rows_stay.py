@@ -87,7 +87,11 @@ class Owners(Fleet):
 
     def start_agent(self, node: str) -> None:
         files = {name: str(self.folder / f"{node}-{name}.npz") for name in SETS if node in NODES}
-        self._agent_options = {"datasets": files, "policy": {"datasets": SETS}, "duty": 0.25 if node == NODES[0] else 1.0}
+        self._agent_options = {
+            "datasets": files,
+            "policy": {"datasets": SETS},
+            "duty": 0.25 if node == NODES[0] else 1.0,
+        }
         super().start_agent(node)
 
 
@@ -108,7 +112,12 @@ def tapped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Owners, C
 
 
 def moved(
-    tapped: tuple[Owners, Client, RowTap], kind: str, name: str, data: str = "open", share: Any = True, sees: bool = True
+    tapped: tuple[Owners, Client, RowTap],
+    kind: str,
+    name: str,
+    data: str = "open",
+    share: Any = True,
+    sees: bool = True,
 ) -> set[tuple[str, str]]:
     """Ways of rows in a job that finishes. sees: the nodes with data have the right to see samples."""
     fleet, client, tap = tapped
@@ -117,7 +126,14 @@ def moved(
         client.request("node.set", node=node, tier=fleet.tier_of(node), site=fleet.site_of(node), **changed)
     keys = KINDS[kind]
     job = fleet.submit(
-        client, **{**JOB, **keys, "name": f"{kind}-{name}", "data": {**keys["data"], "name": data}, "privacy": {"share_samples": share}}
+        client,
+        **{
+            **JOB,
+            **keys,
+            "name": f"{kind}-{name}",
+            "data": {**keys["data"], "name": data},
+            "privacy": {"share_samples": share},
+        },
     )
     fleet.finished(client, job)
     return {(owner, to) for owner, to in tap.moved() if owner != to}
@@ -132,10 +148,17 @@ def test_the_tap_finds_rows_that_move_and_rows_that_are_shared(tapped: tuple[Own
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     ("refusing", "keys"),
-    [("job", {"share": ["agent-9"]}), ("sender", {"data": "kept"}), ("receiver", {"data": "alone"}), ("right", {"sees": False})],
+    [
+        ("job", {"share": ["agent-9"]}),
+        ("sender", {"data": "kept"}),
+        ("receiver", {"data": "alone"}),
+        ("right", {"sees": False}),
+    ],
     ids=["job", "sender", "receiver", "right"],
 )
-def test_no_row_leaves_its_node_if_one_refuses(tapped: tuple[Owners, Client, RowTap], kind: str, refusing: str, keys: dict[str, Any]):
+def test_no_row_leaves_its_node_if_one_refuses(
+    tapped: tuple[Owners, Client, RowTap], kind: str, refusing: str, keys: dict[str, Any]
+):
     """A node that has the right may keep the shared rows of others that have not."""
     allowed = {(node, KEEPER) for node in NODES} if (kind, refusing) == ("shared", "right") else set()
     assert moved(tapped, kind, refusing, **keys) == allowed

@@ -28,7 +28,9 @@ from support.serving import serve_live
 from support.split import SHAPE, picture_request
 from support.taps import record_traffic
 
-ROWS: Final = {node: np.random.default_rng(seed).integers(0, 256, (240, 8, 8), dtype=np.uint8) for seed, node in enumerate(NODES)}
+ROWS: Final = {
+    node: np.random.default_rng(seed).integers(0, 256, (240, 8, 8), dtype=np.uint8) for seed, node in enumerate(NODES)
+}
 MARK: Final = b"meddled"
 REPLAYED: Final = set[bytes]()
 
@@ -78,7 +80,11 @@ def pieces(content: bytes) -> list[bytes]:
 
 def meddle(bus: MqttBus, message: Received) -> None:
     """Send each frame of the job again, once as it was and once with other bytes at its end."""
-    if "/bulk~" in message.topic and not message.payload.endswith(MARK) and (payload := bytes(message.payload)) not in REPLAYED:
+    if (
+        "/bulk~" in message.topic
+        and not message.payload.endswith(MARK)
+        and (payload := bytes(message.payload)) not in REPLAYED
+    ):
         REPLAYED.add(payload)
         bus.publish(message.topic, payload)
         bus.publish(message.topic, payload[: -len(MARK)] + MARK)
@@ -87,16 +93,26 @@ def meddle(bus: MqttBus, message: Received) -> None:
 def weights(fleet: Switchable, client: Client) -> tuple[str, set[tuple[str, str]]]:
     """(digest of a job's result, the ways of its weights). A sealed job is meddled with."""
     with record_traffic(fleet.broker_config, *([meddle] if fleet.seals else [])) as heard:
-        job = fleet.submit(client, **JOB | {"name": f"weights-{int(fleet.seals)}", "data": {"name": "own", "local": True}})
+        job = fleet.submit(
+            client, **JOB | {"name": f"weights-{int(fleet.seals)}", "data": {"name": "own", "local": True}}
+        )
         digest = fleet.finished(client, job)["digest"]
     assert not fleet.seals or "last=wrong_seal" in fleet.worker_log("cloud-1", job)
-    result = FolderFileStore.in_state_dir(fleet.folder / "coordinator").path(client.ask(FetchResult(job)).digest).read_bytes()
+    result = (
+        FolderFileStore.in_state_dir(fleet.folder / "coordinator")
+        .path(client.ask(FetchResult(job)).digest)
+        .read_bytes()
+    )
     return digest, ways(heard, pieces(result))
 
 
 def rows(fleet: Switchable, client: Client) -> set[tuple[str, str]]:
     keys = KINDS["moves"]
-    sections = {"name": f"rows-{int(fleet.seals)}", "data": keys["data"] | {"name": "own"}, "privacy": {"share_samples": True}}
+    sections = {
+        "name": f"rows-{int(fleet.seals)}",
+        "data": keys["data"] | {"name": "own"},
+        "privacy": {"share_samples": True},
+    }
     with record_traffic(fleet.broker_config) as heard:
         status = fleet.finished(client, fleet.submit(client, **JOB | keys | sections))
     assert status["bytes"]["d2d"] > 0
@@ -105,17 +121,26 @@ def rows(fleet: Switchable, client: Client) -> set[tuple[str, str]]:
 
 def request(fleet: Switchable, client: Client) -> list[set[tuple[str, str]]]:
     """The ways of the rows, the activations and the scores of a request to a model that is cut."""
-    name, result, asked = f"m-{int(fleet.seals)}", small_result(shape=SHAPE, model={"name": "cnn"}), picture_request(rows=4)
+    name, result, asked = (
+        f"m-{int(fleet.seals)}",
+        small_result(shape=SHAPE, model={"name": "cnn"}),
+        picture_request(rows=4),
+    )
     client.ask(PushModel(name, stored := upload(client, result)))
     poll(client, ReadPush(name, stored), lambda pushed: bool(pushed.model))
     method = {"name": "serve", "cut": "c1", "fallback": False}
-    serve_live(client, name, name, method=method, nodes={"select": {"names": ["agent-2"]}}, placement={"names": ["cloud-1"]})
+    serve_live(
+        client, name, name, method=method, nodes={"select": {"names": ["agent-2"]}}, placement={"names": ["cloud-1"]}
+    )
     with record_traffic(fleet.broker_config) as heard:
         _, answer = InferenceClient(client, name).infer(asked.inputs, deadline_s=PATIENCE_S)
     files, (given,) = export_source(result), asked.inputs
     first = ProbeSession(files.contents[files.export.blocks["c1"].digest])
     (activations,) = first.run({"input": np.frombuffer(given.data, np.float32).reshape(given.shape)})
-    return [ways(heard, samples) for samples in ([bytes(given.data[:64])], pieces(activations.tobytes()), [bytes(answer.outputs[0].data)])]
+    return [
+        ways(heard, samples)
+        for samples in ([bytes(given.data[:64])], pieces(activations.tobytes()), [bytes(answer.outputs[0].data)])
+    ]
 
 
 def test_only_a_job_that_is_not_sealed_shows_its_content(fleet: Switchable) -> None:
@@ -124,7 +149,9 @@ def test_only_a_job_that_is_not_sealed_shows_its_content(fleet: Switchable) -> N
         client.signer.insecure = True
         fleet.wait_for_nodes(client, len(NODES) + 1, timeout_s=PATIENCE_S)
         for node in NODES:
-            client.request("node.set", node=node, tier=fleet.tier_of(node), site=fleet.site_of(node), rights=["see_samples"])
+            client.request(
+                "node.set", node=node, tier=fleet.tier_of(node), site=fleet.site_of(node), rights=["see_samples"]
+            )
         digest, found = weights(fleet, client)
         assert (found, rows(fleet, client), request(fleet, client)) == (set(), set(), [set(), set(), set()])
 
@@ -134,4 +161,7 @@ def test_only_a_job_that_is_not_sealed_shows_its_content(fleet: Switchable) -> N
         assert any(sender == "cloud-1" and receiver in NODES for sender, receiver in found), "the copy of a Save"
         assert rows(fleet, client)
         inputs, activations, scores = request(fleet, client)
-        assert (inputs, activations) == ({("operator", "agent-2")}, {("agent-2", "cloud-1")}) and ("agent-2", "operator") in scores
+        assert (inputs, activations) == ({("operator", "agent-2")}, {("agent-2", "cloud-1")}) and (
+            "agent-2",
+            "operator",
+        ) in scores

@@ -24,7 +24,8 @@ pytestmark = pytest.mark.slow
 def copies(content: bytes, heard: list[Received]) -> int:
     """Times that the most frequent of ten samples was heard."""
     return max(
-        sum(each.payload.count(content[at : at + 32]) for each in heard) for at in range(len(content) // 20, len(content) - 32, len(content) // 10)
+        sum(each.payload.count(content[at : at + 32]) for each in heard)
+        for at in range(len(content) // 20, len(content) - 32, len(content) // 10)
     )
 
 
@@ -34,9 +35,23 @@ def test_the_tap_finds_no_model_unless_members_lack_certificates(tmp_path: Path)
 
     def fogctl(*arguments: str, certified: bool = True) -> int:
         files = fleet.identities.issue("operator", "operator")
-        section = f"identity: {{ca: {files.ca}, certificate: {files.certificate}, key: {files.key}}}" if certified else "fleet: main"
+        section = (
+            f"identity: {{ca: {files.ca}, certificate: {files.certificate}, key: {files.key}}}"
+            if certified
+            else "fleet: main"
+        )
         (tmp_path / "fogctl.yaml").write_text(section)
-        return app.run([*arguments, "--config", str(tmp_path / "fogctl.yaml"), "--broker", client.broker_address, "--timeout", "60"])
+        return app.run(
+            [
+                *arguments,
+                "--config",
+                str(tmp_path / "fogctl.yaml"),
+                "--broker",
+                client.broker_address,
+                "--timeout",
+                "60",
+            ]
+        )
 
     def move_all(node: str, certified: bool) -> None:
         out = tmp_path / f"out-{node}"
@@ -44,9 +59,16 @@ def test_the_tap_finds_no_model_unless_members_lack_certificates(tmp_path: Path)
         assert node in serve_live(client, "m", node, nodes={"select": {"names": [node]}})
         assert fogctl("model", "pull", "m", "--out", str(out), certified=certified) == 0
         assert fogctl("job", "result", job, "--out", str(out), certified=certified) == 0
-        assert load_file(FolderFileStore.in_state_dir(tmp_path / node), stored_file(model)) == (out / "m.v1.onnx").read_bytes() == model
+        assert (
+            load_file(FolderFileStore.in_state_dir(tmp_path / node), stored_file(model))
+            == (out / "m.v1.onnx").read_bytes()
+            == model
+        )
 
-    with Fleet(tmp_path, 1, broker="mosquitto", backend="standin", sealed=True) as fleet, fleet.client(PATIENCE_S) as client:
+    with (
+        Fleet(tmp_path, 1, broker="mosquitto", backend="standin", sealed=True) as fleet,
+        fleet.client(PATIENCE_S) as client,
+    ):
         fleet.wait_for_nodes(client, 2)
         fleet.finished(client, job := fleet.submit(client, train={"rounds": 1}))
         digest = client.ask(FetchResult(job)).digest
@@ -54,13 +76,18 @@ def test_the_tap_finds_no_model_unless_members_lack_certificates(tmp_path: Path)
         with record_traffic(fleet.broker_config) as heard:
             move_all("agent-1", certified=True)
             assert fogctl("model", "pull", "m", "--out", str(tmp_path), certified=False) == 4
-        assert sum(len(each.payload) for each in heard) > 3 * len(model) and (copies(model, heard), copies(weights, heard)) == (0, 0)
+        assert sum(len(each.payload) for each in heard) > 3 * len(model) and (
+            copies(model, heard),
+            copies(weights, heard),
+        ) == (0, 0)
         assert "cryptography" not in Path(f"/proc/{fleet.processes['agent-1'].pid}/maps").read_text()
 
         client.request("job.cancel", job="agent-1")
         fleet.kill("coordinator")
         FolderFileStore.in_state_dir(tmp_path / "coordinator").delete(stored_file(model).digest)
-        fleet.start_coordinator(broker={"host": fleet.broker_config.host, "port": fleet.broker_config.port, "insecure": True})
+        fleet.start_coordinator(
+            broker={"host": fleet.broker_config.host, "port": fleet.broker_config.port, "insecure": True}
+        )
         fleet.start_agent("plain", identity=None)
         with record_traffic(fleet.broker_config) as heard:
             move_all("plain", certified=False)

@@ -35,26 +35,43 @@ def test_only_signed_code_runs_and_each_node_fetches_a_base_once(tmp_path: Path)
         fleet.start_agent("agent-1")
         fleet.wait_for_nodes(client, 2, 300.0)
         signed, unsigned = ship_projects(client, spec), ship_projects(client, spec, unsigned=True)
-        other = ship_projects(client, read_job_spec(write_project(tmp_path / "other", {"goal.json": "1.0"})))["learner"]["shipped"]
+        other = ship_projects(client, read_job_spec(write_project(tmp_path / "other", {"goal.json": "1.0"})))[
+            "learner"
+        ]["shipped"]
         assert "was not shipped" in problem(spec)
         assert "is unsigned" in problem(unsigned)
         altered = {**signed["learner"]["shipped"], "signature": other["signature"]}
-        assert "does not match its signature" in problem({**signed, "learner": {**signed["learner"], "shipped": altered}})
+        assert "does not match its signature" in problem(
+            {**signed, "learner": {**signed["learner"], "shipped": altered}}
+        )
 
         assert client.ask(PushWeights("base", upload(client, base))).model == "base:1"
-        based = ship_projects(client, read_job_spec(file, overrides=["learner.weights=base:1", "learner.arguments.base=base"]))
-        assert [fleet.finished(client, submit(each))["metrics"]["error"] for each in (based, signed, based)] == [2.0, 1.0, 2.0]
+        based = ship_projects(
+            client, read_job_spec(file, overrides=["learner.weights=base:1", "learner.arguments.base=base"])
+        )
+        assert [fleet.finished(client, submit(each))["metrics"]["error"] for each in (based, signed, based)] == [
+            2.0,
+            1.0,
+            2.0,
+        ]
     for digest in (stored_file(base).digest, signed["learner"]["shipped"]["file"]["digest"]):
-        assert [fleet.log(node).count(f"file fetched digest={digest[:12]}") for node in ("agent-1", "cloud-1")] == [1, 0]
+        assert [fleet.log(node).count(f"file fetched digest={digest[:12]}") for node in ("agent-1", "cloud-1")] == [
+            1,
+            0,
+        ]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "drained"])
-def test_a_server_that_evaluates_gets_the_project_on_the_node_to_which_it_moves_in_a_sealed_fleet(tmp_path: Path, end: signal.Signals):
+def test_a_server_that_evaluates_gets_the_project_on_the_node_to_which_it_moves_in_a_sealed_fleet(
+    tmp_path: Path, end: signal.Signals
+):
     def server(status: dict[str, Any]) -> str:
         return next(str(task["node"]) for task in status["tasks"] if task["task"] == "server")
 
-    spec = read_job_spec(write_project(tmp_path / "project"), overrides=["evaluation.where=central", "train.rounds=100000"])
+    spec = read_job_spec(
+        write_project(tmp_path / "project"), overrides=["evaluation.where=central", "train.rounds=100000"]
+    )
     with Fleet(tmp_path / "fleet", 1, sealed=True) as fleet, fleet.client(60.0) as client:
         fleet.start_agent("cloud-2", tier="cloud", site="cloud")
         fleet.wait_for_nodes(client, 3, 300.0)

@@ -25,7 +25,15 @@ class Sites:
 
     def __init__(self, folder: Path, proxy: Proxy, backend: str) -> None:
         self.proxy = proxy
-        self.fleet = Fleet(folder, 4, backend=backend, sites=2, bridge_port=self._bridge, agent_options={"heartbeat_s": 1.0}, log_level="INFO")
+        self.fleet = Fleet(
+            folder,
+            4,
+            backend=backend,
+            sites=2,
+            bridge_port=self._bridge,
+            agent_options={"heartbeat_s": 1.0},
+            log_level="INFO",
+        )
 
     def _bridge(self, site: str, port: int) -> int:
         return self.proxy.link(site, "127.0.0.1", port).port
@@ -60,7 +68,9 @@ def test_the_demos_bridge_is_that_of_the_template():
     def topics(text: str) -> list[str]:
         return sorted(re.findall(r"^topic .*$", text, re.MULTILINE))
 
-    assert topics(mosquitto.bridge_config("hall-2", "x:1883")) == topics((DEPLOY / "site.conf").read_text().replace("SITE", "hall-2"))
+    assert topics(mosquitto.bridge_config("hall-2", "x:1883")) == topics(
+        (DEPLOY / "site.conf").read_text().replace("SITE", "hall-2")
+    )
 
 
 @pytest.mark.slow
@@ -80,7 +90,9 @@ def test_a_job_over_two_sites_keeps_their_own_traffic_inside(sites: Sites, clien
 @pytest.mark.parametrize("sites", ["torch"], indirect=True)
 def test_a_site_gossips_on_while_its_bridge_is_down_and_catches_up(sites: Sites, client: Client):
     rounds = 150
-    job = sites.fleet.submit(client, method={"name": "gossip"}, train={"rounds": rounds}, nodes=SITE_1, evaluation={"every": 50})
+    job = sites.fleet.submit(
+        client, method={"name": "gossip"}, train={"rounds": rounds}, nodes=SITE_1, evaluation={"every": 50}
+    )
     sites.fleet.in_round(client, job, 5)
     tap = sites.fleet.traffic_counters["site-1"]
     sites.link("site-1").cut()
@@ -115,19 +127,30 @@ def test_the_head_of_a_site_is_killed_and_its_neighbour_heads_the_site(sites: Si
     fleet = sites.fleet
     job = fleet.submit(client, method={"name": "fog", "mode": mode}, train={"rounds": 60})
     status = fleet.in_round(client, job, 5)
-    task, node = next((task["task"], task["node"]) for task in status["tasks"] if task["role"] == "aggregator" and task["site"] == "site-1")
+    task, node = next(
+        (task["task"], task["node"])
+        for task in status["tasks"]
+        if task["role"] == "aggregator" and task["site"] == "site-1"
+    )
     fleet.kill(node)
     other = ({"agent-1", "agent-3"} - {node}).pop()
     fleet.until(
-        client, job, lambda status: any(each["task"] == task and each["node"] == other and each["live"] for each in status["tasks"]), "a new head"
+        client,
+        job,
+        lambda status: any(each["task"] == task and each["node"] == other and each["live"] for each in status["tasks"]),
+        "a new head",
     )
     fleet.start_agent(node)
     status = fleet.finished(client, job)
     assert [record["round"] for record in status["history"]] == list(range(1, 61))
-    assert all(3 <= record["slots"] <= 4 for record in status["history"])  # the killed node's own data, and no more, may miss rounds
+    assert all(
+        3 <= record["slots"] <= 4 for record in status["history"]
+    )  # the killed node's own data, and no more, may miss rounds
     assert status["history"][-1]["slots"] == 4
     whole = status["history"][-1]["examples"]
-    assert all(record["examples"] == whole for record in status["history"] if record["slots"] == 4)  # nothing counts twice
+    assert all(
+        record["examples"] == whole for record in status["history"] if record["slots"] == 4
+    )  # nothing counts twice
 
 
 @pytest.mark.slow
@@ -136,7 +159,9 @@ def test_a_compressed_tree_learns_on_when_a_head_is_killed(sites: Sites, client:
     fleet = sites.fleet
     job = fleet.submit(client, method={"name": "fog"}, train={"rounds": 100}, compression={"up": {"ternary": 0.05}})
     status = fleet.in_round(client, job, 5)
-    fleet.kill(next(task["node"] for task in status["tasks"] if task["role"] == "aggregator" and task["site"] == "site-1"))
+    fleet.kill(
+        next(task["node"] for task in status["tasks"] if task["role"] == "aggregator" and task["site"] == "site-1")
+    )
     last = fleet.finished(client, job)["history"][-1]
     assert (last["round"], last["slots"]) == (100, 3)
     assert last["lost_norm"] > 0 and last["accuracy"] > 0.85
@@ -145,7 +170,9 @@ def test_a_compressed_tree_learns_on_when_a_head_is_killed(sites: Sites, client:
 @pytest.mark.slow
 def test_a_node_that_drains_hands_its_slot_to_its_neighbour_with_consent(sites: Sites, client: Client):
     fleet = sites.fleet
-    job = fleet.submit(client, method={"name": "fog", "mode": "vertical"}, train={"rounds": 60}, privacy={"share_samples": True})
+    job = fleet.submit(
+        client, method={"name": "fog", "mode": "vertical"}, train={"rounds": 60}, privacy={"share_samples": True}
+    )
     fleet.in_round(client, job, 5)
     client.request("node.drain", node="agent-1")
     status = fleet.finished(client, job)

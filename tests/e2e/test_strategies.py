@@ -15,7 +15,15 @@ import torch
 import foglearn
 from e2e.conftest import Fleet
 from support.commands import CommandRunner
-from support.strategies import PACKAGE, as_matrix, derived_learner, install, reference_fedadagrad, reference_scaffold, weights_of
+from support.strategies import (
+    PACKAGE,
+    as_matrix,
+    derived_learner,
+    install,
+    reference_fedadagrad,
+    reference_scaffold,
+    weights_of,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -57,7 +65,11 @@ def test_a_compressed_job_survives_its_killed_server_and_is_served(tmp_path: Pat
 def test_the_server_goes_to_a_node_that_may_run_its_strategy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     install(tmp_path / "site", monkeypatch)
     arguments = {"lr": 0.2, "beta1": 0.5, "tau": 0.01}
-    installed = {"train.rounds": 4, "learner": derived_learner(tmp_path, "Sgd"), "strategy": {"name": "fedadagrad", "arguments": arguments}}
+    installed = {
+        "train.rounds": 4,
+        "learner": derived_learner(tmp_path, "Sgd"),
+        "strategy": {"name": "fedadagrad", "arguments": arguments},
+    }
     with Fleet(tmp_path / "fleet", 2, start_agents=False) as fleet, fleet.client(60.0) as client:
         fleet.start_agent("cloud-1", policy={"modules": {}}, allow_models=["fedadagrad"])
         fleet.start_agent("cloud-2", tier="cloud", site="cloud")
@@ -68,10 +80,18 @@ def test_the_server_goes_to_a_node_that_may_run_its_strategy(tmp_path: Path, mon
         one = api.submit(SCAFFOLD, name="installed", changes=installed).wait(timeout=300).result()
         other = api.submit(SCAFFOLD, name="shipped", changes={"train.rounds": 4}).wait(timeout=300).result()
         assert [server_of(fleet.finished(client, name)) for name in ("installed", "shipped")] == ["cloud-1", "cloud-2"]
-        with pytest.raises(foglearn.FogError, match=r"strategy may not run on this node: project scaffold:Scaffold .* is unsigned"):
-            api.submit(FEDADAGRAD, changes={"strategy": {"import": "scaffold:Scaffold"}}, unsigned=True).wait(timeout=300)
-        np.testing.assert_allclose(as_matrix(weights_of(one, tmp_path / "one")), reference_fedadagrad(2, 4, **arguments), atol=1e-5)
-        np.testing.assert_allclose(as_matrix(weights_of(other, tmp_path / "other")), reference_scaffold(2, [range(2)] * 4), atol=1e-5)
+        with pytest.raises(
+            foglearn.FogError, match=r"strategy may not run on this node: project scaffold:Scaffold .* is unsigned"
+        ):
+            api.submit(FEDADAGRAD, changes={"strategy": {"import": "scaffold:Scaffold"}}, unsigned=True).wait(
+                timeout=300
+            )
+        np.testing.assert_allclose(
+            as_matrix(weights_of(one, tmp_path / "one")), reference_fedadagrad(2, 4, **arguments), atol=1e-5
+        )
+        np.testing.assert_allclose(
+            as_matrix(weights_of(other, tmp_path / "other")), reference_scaffold(2, [range(2)] * 4), atol=1e-5
+        )
 
 
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "drained"])
@@ -83,4 +103,6 @@ def test_a_server_that_moves_gets_the_project_and_keeps_its_state(tmp_path: Path
         fleet.kill(first := server_of(fleet.in_round(client, "scaffold", 10)), end, 60.0)
         result = job.wait(timeout=600).result()
         assert server_of(fleet.finished(client, "scaffold")) != first
-        np.testing.assert_allclose(as_matrix(weights_of(result, tmp_path / "out")), reference_scaffold(2, [range(2)] * ROUNDS), atol=1e-3)
+        np.testing.assert_allclose(
+            as_matrix(weights_of(result, tmp_path / "out")), reference_scaffold(2, [range(2)] * ROUNDS), atol=1e-3
+        )

@@ -24,7 +24,14 @@ def test_infer_and_http_give_the_answers_of_predict(tmp_path, monkeypatch, capsy
     require_program("mosquitto", find_mosquitto())
     log = write_log(tmp_path / "data" / "log" / "log.csv", 100)
     data = {"name": "log", "label": "flow", "ignore": ["state", "count"], "windows": WINDOWS | {"forecast": 2}}
-    job = {"name": "m", "method": {"name": "fedavg"}, "model": {"name": "cnn"}, "data": data, "loss": "mse", "train": {"rounds": 2}}
+    job = {
+        "name": "m",
+        "method": {"name": "fedavg"},
+        "model": {"name": "cnn"},
+        "data": data,
+        "loss": "mse",
+        "train": {"rounds": 2},
+    }
     (tmp_path / "job.yaml").write_text(json.dumps(job))
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path / "data"))
     fogctl(capsys, "sim", tmp_path / "job.yaml", "--local", "--out", tmp_path)
@@ -46,7 +53,9 @@ def test_infer_and_http_give_the_answers_of_predict(tmp_path, monkeypatch, capsy
         metadata = fetch(url, "/v2/models/m")[1]
         told = {key: json.loads(value) for key, value in metadata["parameters"].items()}
         x = load_prediction_inputs(
-            log, LoadOptions(features=tuple(told["features"]), regression=True, windows=Windowing(**told["windows"])), (2, 8)
+            log,
+            LoadOptions(features=tuple(told["features"]), regression=True, windows=Windowing(**told["windows"])),
+            (2, 8),
         ).x
         request = request_body(name="input", shape=x.shape, datatype=metadata["inputs"][0]["datatype"], data=x.tolist())
         status, answer = fetch(url, "/v2/models/m/infer", request)

@@ -23,16 +23,26 @@ from support.broker import Inbox, first_event, require_program
 OUT_S = 5.0
 
 
-def test_a_revoked_node_is_out_within_five_seconds_and_its_task_is_placed_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_revoked_node_is_out_within_five_seconds_and_its_task_is_placed_again(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     require_program("mosquitto", find_mosquitto())
-    with SecureFleet(tmp_path, 3, backend="standin", coordinator_options={"nodes": None}) as fleet, fleet.client(PATIENCE_S) as client:
+    with (
+        SecureFleet(tmp_path, 3, backend="standin", coordinator_options={"nodes": None}) as fleet,
+        fleet.client(PATIENCE_S) as client,
+    ):
         options = ["--config", str(fleet.broker_dir / "fogctl-operator.yaml"), "--timeout", str(PATIENCE_S)]
         fleet.wait_for_nodes(client, 4)
         job = fleet.submit(client, train={"rounds": 100_000})
         fleet.in_round(client, job, 3)
         node = server(client.request("job.status", job=job))["node"]
         files = fleet.broker_dir / f"node-{node}"
-        access = BrokerConfig(port=fleet.broker_config.port, tls_ca=str(fleet.identities.ca), tls_cert=f"{files}.crt", tls_key=f"{files}.key")
+        access = BrokerConfig(
+            port=fleet.broker_config.port,
+            tls_ca=str(fleet.identities.ca),
+            tls_cert=f"{files}.crt",
+            tls_key=f"{files}.key",
+        )
         with closing(MqttBus(access, "thief", heard := Inbox(), backoff=Backoff(initial_s=0.2, max_s=0.2))) as thief:
             thief.subscribe(casts := topics.BROADCAST.filter(fleet=fleet.fleet))
             thief.start()
@@ -41,13 +51,22 @@ def test_a_revoked_node_is_out_within_five_seconds_and_its_task_is_placed_again(
             assert app.run(["node", "revoke", node, *options]) == 0
             heard.next(Disconnected)
             out_s = time.monotonic() - began
-            moved = fleet.until(client, job, lambda status: server(status)["node"] != node and server(status)["live"], "new place of the server")
+            moved = fleet.until(
+                client,
+                job,
+                lambda status: server(status)["node"] != node and server(status)["live"],
+                "new place of the server",
+            )
             placed_s = time.monotonic() - began
             assert (again := heard.next(Connected)).refused == (casts,) and again.all_refused
         fleet.whole_round(client, job, 3)
-        assert f"{node}: revoked, and removed from {job}; the broker has ended its connections" in capsys.readouterr().out
+        assert (
+            f"{node}: revoked, and removed from {job}; the broker has ended its connections" in capsys.readouterr().out
+        )
         with capsys.disabled():
-            print(f"\nrevoked: out after {out_s:.2f} s, its task runs on {server(moved)['node']} after {placed_s:.2f} s")  # noqa: T201
+            print(
+                f"\nrevoked: out after {out_s:.2f} s, its task runs on {server(moved)['node']} after {placed_s:.2f} s"
+            )  # noqa: T201
         assert max(out_s, placed_s) <= OUT_S
 
         assert app.run(["broker", "crl", str(fleet.broker_dir / "revoked.crl"), *options]) == 0
@@ -58,7 +77,9 @@ def test_a_revoked_node_is_out_within_five_seconds_and_its_task_is_placed_again(
         assert event.revoked
         assert isinstance(first_event(fleet.access("agent-1")), Connected)
         assert client.request("ping")["troubles"] == []
-        assert [entry["what"] for entry in client.request("audit")["entries"] if entry["verb"] == "node.revoke"] == [node]
+        assert [entry["what"] for entry in client.request("audit")["entries"] if entry["verb"] == "node.revoke"] == [
+            node
+        ]
 
 
 def server(status: dict[str, Any]) -> dict[str, Any]:

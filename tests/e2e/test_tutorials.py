@@ -41,5 +41,7 @@ def test_the_tutorials_lead_from_a_first_job_to_own_code_that_answers(reader: Tu
 
     reader.follow(*(block for block in blocks(ROOT / "README.md") if block.text.startswith("fogctl new")))
     reader.open_a_new_terminal()
-    reader.follow(*(block for block in blocks(DOCS / "tutorials/real-machines.md") if block.text.startswith("fogctl model key")))
+    reader.follow(
+        *(block for block in blocks(DOCS / "tutorials/real-machines.md") if block.text.startswith("fogctl model key"))
+    )
     assert "ssh-ed25519" in reader.output("fogctl model key")

@@ -39,7 +39,9 @@ class MixedFleet(SecureFleet):
     """The last release writes the broker's files, and runs every process whose name is not in `upgraded`."""
 
     def __init__(self, folder: Path, agents: int) -> None:
-        super().__init__(folder, agents, agent_options={"spawner": ""})  # a shared spawner would fork workers of its own version
+        super().__init__(
+            folder, agents, agent_options={"spawner": ""}
+        )  # a shared spawner would fork workers of its own version
         self.upgraded = set[str]()
         self.prefixes = {OLD: LAST.unpack(folder / "last"), NEW: []}
         self._commands: dict[str, list[str]] = {}
@@ -61,18 +63,27 @@ class MixedFleet(SecureFleet):
 
     def python(self, version: str, *arguments: object) -> str:
         command = [*self.prefixes[version], sys.executable, "-P", *map(str, arguments)]
-        ended = subprocess.run(command, env=os.environ | {"COLUMNS": "200"}, capture_output=True, text=True, check=False)
+        ended = subprocess.run(
+            command, env=os.environ | {"COLUMNS": "200"}, capture_output=True, text=True, check=False
+        )
         assert ended.returncode == 0, ended.stdout + ended.stderr
         return ended.stdout
 
     def fogctl(self, version: str, *commands: str) -> str:
         options = f"--config {self.broker_dir / 'fogctl-operator.yaml'} --timeout 60"
-        return self.python(version, "-c", RUN_ALL, *(f"{line.format(out=self.folder / 'out')} {options}" for line in commands))
+        return self.python(
+            version, "-c", RUN_ALL, *(f"{line.format(out=self.folder / 'out')} {options}" for line in commands)
+        )
 
     def _start_broker(self, kind: str, port: int = 0):
         port = free_port()
         nodes = " ".join(f"--node {node}:{tier}:{site}" for node, (tier, site) in self.tiers_and_sites().items())
-        self.python(OLD, "-c", RUN_ALL, f"broker init --listen {HOST}:{port} --password-port {free_port()} --out {self.broker_dir} {nodes}")
+        self.python(
+            OLD,
+            "-c",
+            RUN_ALL,
+            f"broker init --listen {HOST}:{port} --password-port {free_port()} --out {self.broker_dir} {nodes}",
+        )
         return super()._start_broker(kind, port)
 
 
@@ -97,7 +108,9 @@ def upgrade_step_by_step(folder: Path) -> None:
 
         def check_node_list(fogctl: str, *upgraded: str) -> None:
             expected = {node: NEW if node in upgraded else OLD for node in fleet.tiers_and_sites()}
-            rows = {words[0]: words for line in fleet.fogctl(fogctl, "node list").splitlines() if (words := line.split())}
+            rows = {
+                words[0]: words for line in fleet.fogctl(fogctl, "node list").splitlines() if (words := line.split())
+            }
             assert all({"online", version} <= set(rows[node]) for node, version in expected.items()), rows
 
         def check_commands(fogctl: str) -> bytes:
@@ -123,10 +136,19 @@ def upgrade_step_by_step(folder: Path) -> None:
             node = names[-1]
             with poll_in_background(lambda: {answer(url) for other, url in urls.items() if other != node}) as answers:
                 fleet.upgrade(*names)
-                wait_until(lambda: (seen := client.ask(ReadNode(node))).state == "online" and seen.version == NEW, f"{node} with {NEW}")
+                wait_until(
+                    lambda: (seen := client.ask(ReadNode(node))).state == "online" and seen.version == NEW,
+                    f"{node} with {NEW}",
+                )
                 fleet.whole_round(client, during, 3)
-                wait_until(lambda: all(fetch(url, "/v2/models/m/ready")[0] == 200 for url in urls.values()), "the model on each node")
-                wait_until(lambda: [each.state for each in client.ask(ReadJob("s")).serving.nodes] == ["answering"] * 3, "three nodes that answer")
+                wait_until(
+                    lambda: all(fetch(url, "/v2/models/m/ready")[0] == 200 for url in urls.values()),
+                    "the model on each node",
+                )
+                wait_until(
+                    lambda: [each.state for each in client.ask(ReadJob("s")).serving.nodes] == ["answering"] * 3,
+                    "three nodes that answer",
+                )
             assert set.union(*answers) == {answer(url) for url in urls.values()} == {first_answer}
 
         # The old coordinator and root, with an agent and a fogctl of this version.
@@ -142,7 +164,15 @@ def upgrade_step_by_step(folder: Path) -> None:
         result = check_commands(NEW)
 
         # Back up, and upgrade the server. The operator still has the old fogctl.
-        fleet.python(OLD, "-m", "fog_coordinator.shell.app", "backup", folder / "backup.tgz", "--config", folder / "coordinator.yaml")
+        fleet.python(
+            OLD,
+            "-m",
+            "fog_coordinator.shell.app",
+            "backup",
+            folder / "backup.tgz",
+            "--config",
+            folder / "coordinator.yaml",
+        )
         upgrade("coordinator", "cloud-1", during="long")
         assert (client.ask(Ping()).version, client.ask(Ping()).troubles) == (NEW, ())
         check_node_list(OLD, "cloud-1", "agent-3")

@@ -44,17 +44,27 @@ class MixedFleet(Fleet):
         config = json.loads(Path(command[-1]).read_text())
         if config["identity"] is None:
             config["broker"] = self.address()
-            Path(command[-1]).write_text(json.dumps({key: value for key, value in config.items() if value not in (None, "")}))
+            Path(command[-1]).write_text(
+                json.dumps({key: value for key, value in config.items() if value not in (None, "")})
+            )
         super().spawn(name, [*self.old, *command] if config["identity"] is None else command, **options)
 
     def address(self, **more: Any) -> dict[str, Any]:
         return {"host": self.broker_config.host, "port": self.broker_config.port, **more}
 
     def lines(self, *commands: str) -> list[str]:
-        return [f"{line.format(out=self.folder / 'out')} --broker 127.0.0.1:{self.broker_config.port} --timeout 60" for line in commands]
+        return [
+            f"{line.format(out=self.folder / 'out')} --broker 127.0.0.1:{self.broker_config.port} --timeout 60"
+            for line in commands
+        ]
 
     def old_fogctl(self, *commands: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run([*self.old, sys.executable, "-P", "-c", RUN_ALL, *self.lines(*commands)], capture_output=True, text=True, check=False)
+        return subprocess.run(
+            [*self.old, sys.executable, "-P", "-c", RUN_ALL, *self.lines(*commands)],
+            capture_output=True,
+            text=True,
+            check=False,
+        )
 
 
 def on(*nodes: str) -> dict[str, Any]:
@@ -66,7 +76,9 @@ def test_both_versions_work_together_until_a_job_is_sealed(tmp_path: Path, capsy
     require_program("mosquitto", find_mosquitto())
     with MixedFleet(tmp_path, 3, broker="mosquitto", backend="standin", sealed=True, start_agents=False) as fleet:
         insecure, both = fleet.address(insecure=True), on("agent-1", "agent-2")
-        settings = Settings(broker=replace(fleet.broker_config, insecure=True), identity=fleet.identities.issue("operator", "operator"))
+        settings = Settings(
+            broker=replace(fleet.broker_config, insecure=True), identity=fleet.identities.issue("operator", "operator")
+        )
         fleet.start_agent("cloud-1", identity=None)
         fleet.start_agent("agent-1", identity=None)
         fleet.start_agent("agent-2", broker=insecure)
@@ -75,21 +87,32 @@ def test_both_versions_work_together_until_a_job_is_sealed(tmp_path: Path, capsy
             # The old coordinator and root, with an agent and fogctl of this version.
             fleet.wait_for_nodes(client, 4)
             versions = {node.node: node.version for node in client.ask(ListNodes()).nodes}
-            assert (client.ask(Ping()).version, versions["agent-1"], versions["agent-2"]) == (OLD.version, OLD.version, VERSION)
+            assert (client.ask(Ping()).version, versions["agent-1"], versions["agent-2"]) == (
+                OLD.version,
+                OLD.version,
+                VERSION,
+            )
             client.ask(PushModel("m", file := upload(client, dense_onnx_model(1))))
             first = fleet.finished(client, fleet.submit(client, name="first", nodes=both, train={"rounds": 3}))
             assert [record["updates"] for record in first["history"]] == [2, 2, 2]
-            refusing = fleet.until(client, fleet.submit(client, nodes=on("strict")), lambda status: status["state"] == "failed", "failed")
+            refusing = fleet.until(
+                client, fleet.submit(client, nodes=on("strict")), lambda status: status["state"] == "failed", "failed"
+            )
             assert "strict" in refusing["why"] and f"it has foglearn {VERSION}; a coordinator before" in refusing["why"]
             fleet.kill("strict")
             with pytest.raises(
-                ConfigError, match=re.escape(f"the coordinator has foglearn {OLD.version}, which lacks node.enroll of fogctl {VERSION}")
+                ConfigError,
+                match=re.escape(
+                    f"the coordinator has foglearn {OLD.version}, which lacks node.enroll of fogctl {VERSION}"
+                ),
             ):
                 client.ask(EnrolNodes(("pi-1",), "token"))
             poll(client, ReadPush("m", file), lambda pushed: bool(pushed.model))
             assert set(serve_live(client, "m", nodes=on("agent-2", "agent-3"))) == {"agent-2"}
             fleet.in_round(client, fleet.submit(client, name="long", nodes=both, train={"rounds": 100_000}), 2)
-            assert [app.run(line.split()) for line in fleet.lines(*COMMANDS)] == [0] * len(COMMANDS), capsys.readouterr().err
+            assert [app.run(line.split()) for line in fleet.lines(*COMMANDS)] == [0] * len(COMMANDS), (
+                capsys.readouterr().err
+            )
             result = (tmp_path / "out" / "first.safetensors").read_bytes()
 
             # This coordinator on the old one's journal, and this root on the old one's checkpoints.
@@ -110,12 +133,19 @@ def test_both_versions_work_together_until_a_job_is_sealed(tmp_path: Path, capsy
             fleet.whole_round(client, "long", 2)
             client.request("job.stop", job="long")
             fleet.finished(client, "long")
-            fleet.until(client, "s", lambda status: [each["version"] for each in status["serving"]["nodes"]] == [1, 1], "late node that answers")
+            fleet.until(
+                client,
+                "s",
+                lambda status: [each["version"] for each in status["serving"]["nodes"]] == [1, 1],
+                "late node that answers",
+            )
             sentence = f"has foglearn {OLD.version} and the coordinator has {VERSION}"
             assert sentence in client.ask(ReadNode("agent-1")).note
             assert client.ask(ReadNode("agent-2")).note.startswith("would accept jobs that are not sealed")
             sealed = fleet.submit(client, name="sealed", nodes=both)
-            fleet.until(client, sealed, lambda status: "agent-1" in status["line"] and sentence in status["line"], "refusal")
+            fleet.until(
+                client, sealed, lambda status: "agent-1" in status["line"] and sentence in status["line"], "refusal"
+            )
             refused = fleet.old_fogctl("job cancel sealed")
             assert refused.returncode == 4 and "fogctl 0.2.0 or later" in " ".join(refused.stderr.split())
         assert "Traceback" not in "".join(map(fleet.log, fleet.processes))

@@ -26,15 +26,15 @@ slow = pytest.mark.slow
 
 
 def job(name, rounds=3, lr=0.1):
-    return (
-        f"name: {name}\nmethod: {{name: fedavg}}\nmodel: {{name: mlp, hidden: [8]}}\ndata: {{name: parts}}\ntrain: {{rounds: {rounds}, lr: {lr}}}\n"
-    )
+    return f"name: {name}\nmethod: {{name: fedavg}}\nmodel: {{name: mlp, hidden: [8]}}\ndata: {{name: parts}}\ntrain: {{rounds: {rounds}, lr: {lr}}}\n"
 
 
 @contextmanager
 def started(*words):
     """The data of a command that prints it and keeps running."""
-    with subprocess.Popen([FOGCTL, *map(str, words), "--json"], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        [FOGCTL, *map(str, words), "--json"], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+    ) as process:
         try:
             yield data_of(process.stdout.readline())
         finally:
@@ -54,7 +54,9 @@ def browser():
 def fleet(browser, tmp_path_factory):
     require_program("mosquitto", find_mosquitto())
     folder = tmp_path_factory.mktemp("web")
-    (folder / "parts.csv").write_text("a,b,label\n" + "".join(f"{k % 2 + k / 999},{k % 7},{'good' if k % 2 else MARKUP}\n" for k in range(200)))
+    (folder / "parts.csv").write_text(
+        "a,b,label\n" + "".join(f"{k % 2 + k / 999},{k % 7},{'good' if k % 2 else MARKUP}\n" for k in range(200))
+    )
     with SecureFleet(folder, 2, agent_options={"datasets": {"parts": str(folder / "parts.csv")}}) as fleet:
         with fleet.client(120.0) as client:
             fleet.wait_for_nodes(client, 3, 240.0)
@@ -64,7 +66,9 @@ def fleet(browser, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def fogctl(fleet):
-    return lambda *words: data_of(subprocess.run([FOGCTL, *words, *fleet.config, "--json"], capture_output=True, text=True, check=False).stdout)
+    return lambda *words: data_of(
+        subprocess.run([FOGCTL, *words, *fleet.config, "--json"], capture_output=True, text=True, check=False).stdout
+    )
 
 
 @pytest.fixture
@@ -80,7 +84,9 @@ def visitor(browser, fleet):
 def trained(fleet, fogctl):
     """The jobs parts and parts-2 have made parts:1 and parts:2, and serve-parts serves the first."""
     for lr in (0.1, 0.2):
-        (file := fleet.folder / "job.yaml").write_text(job("parts", lr=lr) + "evaluation: {metrics: [accuracy, macro_f1, loss]}")
+        (file := fleet.folder / "job.yaml").write_text(
+            job("parts", lr=lr) + "evaluation: {metrics: [accuracy, macro_f1, loss]}"
+        )
         fogctl("submit", str(file), "--wait")
     fogctl("serve", "parts:1")
 
@@ -137,7 +143,9 @@ def test_label_serve_try_roll_out_and_drain(visitor, fleet, fogctl):
     )
     expect(visitor.tile("Answering")).to_have_text("1 node")
     visitor.page.get_by_label("An image").set_input_files(file := str(fleet.folder / "parts.csv"))
-    expect(visitor.card("Try it")).to_contain_text(f"gate:1 on agent-2; accuracy {format_number(fogctl('infer', 'gate', file)['accuracy'])}")
+    expect(visitor.card("Try it")).to_contain_text(
+        f"gate:1 on agent-2; accuracy {format_number(fogctl('infer', 'gate', file)['accuracy'])}"
+    )
     visitor.open("models")
     visitor.run_action("Roll out", visitor.row("Versions", "gate:2"))
     expect(visitor.row("Drift of gate", "agent-2")).to_contain_text("learning")
@@ -167,7 +175,9 @@ def test_jobs_are_compared(visitor, trained, fogctl):
         visitor.page.get_by_label(f"Compare {name}", exact=True).check()
     visitor.button("Compare").click()
     expect(visitor.row("Settings that differ", "train.lr").get_by_role("cell")).to_have_text(["train.lr", "0.1", "0.2"])
-    expect(visitor.row("Results", "parts-2")).to_contain_text(format_number(fogctl("job", "status", "parts-2")["metrics"]["loss"]))
+    expect(visitor.row("Results", "parts-2")).to_contain_text(
+        format_number(fogctl("job", "status", "parts-2")["metrics"]["loss"])
+    )
     visitor.page.get_by_label("Horizontal axis").select_option("bytes")
     expect(visitor.page.get_by_role("img", name="Accuracy over 3 and 3 rounds")).to_be_visible()
 
@@ -218,7 +228,11 @@ def test_the_keyboard_alone_submits_and_polls_keep_the_focus(visitor):
     tab_to(page.get_by_label("YAML"))
     page.keyboard.press("Control+A")
     page.keyboard.type(job("typed", 100_000))
-    for target in (visitor.button("Plan"), visitor.button("Submit"), visitor.button("Submit", page.get_by_role("dialog"))):
+    for target in (
+        visitor.button("Plan"),
+        visitor.button("Submit"),
+        visitor.button("Submit", page.get_by_role("dialog")),
+    ):
         tab_to(target)
         page.keyboard.press("Enter")
     tab_to(cancel := visitor.button("Cancel"))
@@ -239,7 +253,17 @@ def test_every_screen_fits_a_phone(visitor, trained):
     page.emulate_media(color_scheme="dark")
     expect(page.locator("html")).to_have_attribute("data-theme", "dark")
     beyond = "all => all.filter(each => !each.closest('.scroll') && each.getBoundingClientRect().right > 390).map(each => each.outerHTML)"
-    for path in ("", "jobs", "jobs/parts", "jobs/serve-parts", "compare/parts,parts-2", "models", "submit", "audit", "nodes/agent-1"):
+    for path in (
+        "",
+        "jobs",
+        "jobs/parts",
+        "jobs/serve-parts",
+        "compare/parts,parts-2",
+        "models",
+        "submit",
+        "audit",
+        "nodes/agent-1",
+    ):
         visitor.open(path)
         assert page.locator("body *").evaluate_all(beyond) == [], path
     visitor.button("Label").click()
@@ -271,17 +295,23 @@ def test_the_page_shows_the_age_of_its_figures_until_a_killed_coordinator_is_bac
     page = visitor.page
     expect(visitor.tile("Nodes online")).to_have_text("3 of 3")
     fleet.kill("coordinator")
-    expect(page.locator(".banner")).to_have_text(re.compile(r"These figures are \d+ s old. The coordinator does not answer"))
+    expect(page.locator(".banner")).to_have_text(
+        re.compile(r"These figures are \d+ s old. The coordinator does not answer")
+    )
     expect(page.locator("main.stale")).to_contain_text("agent-1")
     fleet.start_coordinator()
     expect(page.locator(".banner")).to_have_count(0)
     fogctl("node", "set", "cloud-1", "--label", "back=yes")
     expect(visitor.row("Nodes", "cloud-1")).to_contain_text("back=yes")
-    visitor.errors[:] = [fault for fault in visitor.errors if "status of 503" not in fault]  # Chromium logs every such response
+    visitor.errors[:] = [
+        fault for fault in visitor.errors if "status of 503" not in fault
+    ]  # Chromium logs every such response
 
 
 @slow
-@pytest.mark.parametrize("words", [("sim", "--nodes", 20), ("demo", "--agents", 2, "--job")], ids=lambda words: words[0])
+@pytest.mark.parametrize(
+    "words", [("sim", "--nodes", 20), ("demo", "--agents", 2, "--job")], ids=lambda words: words[0]
+)
 def test_a_simulation_and_the_demo_open_the_page(browser, tmp_path, words):
     (file := tmp_path / "job.yaml").write_text(JOB + "train: {rounds: 2}\n")
     with started(*words, file, "--ui") as run:

@@ -47,7 +47,12 @@ def floors(project: Mapping[str, Any]) -> dict[str, str]:
     Raises:
         ValueError: A library has no floor, or two different ones.
     """
-    extras = [line for name, lines in project["optional-dependencies"].items() if name not in ("dev", "models") for line in lines]
+    extras = [
+        line
+        for name, lines in project["optional-dependencies"].items()
+        if name not in ("dev", "models")
+        for line in lines
+    ]
     pins: dict[str, str] = {}
     for line in (*project["dependencies"], *extras):
         if line.startswith(f"{project['name']}[") or _EXCLUSION.fullmatch(line):

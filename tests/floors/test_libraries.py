@@ -90,7 +90,9 @@ def test_the_model_answers_over_http(fleet: TlsFleet, commands: CommandRunner) -
 def test_the_coordinator_exports_metrics(fleet: TlsFleet) -> None:
     with closing(HTTPConnection(urlsplit(fleet.metrics_url).netloc, timeout=60)) as connection:
         connection.request("GET", "/metrics")
-        assert re.search(r'^fog_job_accuracy\w*{.*job="digits".*} 0\.9', connection.getresponse().read().decode(), re.MULTILINE)
+        assert re.search(
+            r'^fog_job_accuracy\w*{.*job="digits".*} 0\.9', connection.getresponse().read().decode(), re.MULTILINE
+        )
 
 
 def test_the_result_answers_without_a_fleet(fleet: TlsFleet, fogctl: Fogctl, home: Path) -> None:
@@ -107,7 +109,13 @@ def test_the_model_is_exported_with_smaller_weights(fleet: TlsFleet, fogctl: Fog
 
 def test_a_custom_module_is_trained_and_exported(fleet: TlsFleet, fogctl: Fogctl, home: Path) -> None:
     (home / "custom.py").write_text(MODULE)
-    job = {"name": "own", "method": {"name": "fedavg"}, "model": {"module": "custom"}, "train": {"rounds": 1}, "nodes": {"count": 1}}
+    job = {
+        "name": "own",
+        "method": {"name": "fedavg"},
+        "model": {"module": "custom"},
+        "train": {"rounds": 1},
+        "nodes": {"count": 1},
+    }
     (home / "own.yaml").write_text(json.dumps(job))
     fogctl("model push --module custom.py --factory build")
     fogctl("submit own.yaml --wait")
@@ -141,9 +149,13 @@ def test_the_history_goes_to_mlflow(fleet: TlsFleet, fogctl: Fogctl, home: Path)
     ],
     ids=["gymnasium", "pettingzoo"],
 )
-def test_agents_learn_in_an_environment(environment: dict[str, str], agents: int, sizes: dict[str, Any], fogctl: Fogctl, home: Path) -> None:
+def test_agents_learn_in_an_environment(
+    environment: dict[str, str], agents: int, sizes: dict[str, Any], fogctl: Fogctl, home: Path
+) -> None:
     method = {"name": "marl", "agents": agents, "environment": {**environment, "steps": 10}}
-    (home / "team.yaml").write_text(json.dumps({"name": "team", "method": method, "model": {"name": "mlp", **sizes}, "train": {"rounds": 2}}))
+    (home / "team.yaml").write_text(
+        json.dumps({"name": "team", "method": method, "model": {"name": "mlp", **sizes}, "train": {"rounds": 2}})
+    )
     assert fogctl("sim team.yaml --allow-model support.environments")["rounds"] == 2
 
 

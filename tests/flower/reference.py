@@ -26,7 +26,9 @@ class Grid:
 
 
 def message_api(folder, contexts, rounds):
-    config = tomllib.loads((folder / "pyproject.toml").read_text())["tool"]["flwr"]["app"]["config"] | {"num-server-rounds": rounds}
+    config = tomllib.loads((folder / "pyproject.toml").read_text())["tool"]["flwr"]["app"]["config"] | {
+        "num-server-rounds": rounds
+    }
     for context in contexts.values():
         context.run_config = config
     TaskIdentity.task_id = TaskIdentity.run_id = TaskIdentity.node_id = 1
@@ -41,7 +43,10 @@ def numpy_client(contexts, rounds):
     weights = client.Client(contexts[2]).get_parameters({})
     for number in range(1, rounds + 1):
         sent = ndarrays_to_parameters(weights)
-        results = [client.Client(context).fit(parameters_to_ndarrays(sent), client.fit_config(number)) for context in contexts.values()]
+        results = [
+            client.Client(context).fit(parameters_to_ndarrays(sent), client.fit_config(number))
+            for context in contexts.values()
+        ]
         weights = aggregate([result[:2] for result in results])
     return weights, 0.0
 
@@ -49,6 +54,11 @@ def numpy_client(contexts, rounds):
 if __name__ == "__main__":
     folder, nodes, rounds = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
     sys.path.insert(0, str(folder))
-    contexts = {slot + 2: Context(1, slot + 2, {"partition-id": slot, "num-partitions": nodes}, RecordDict(), {}) for slot in range(nodes)}
-    weights, metric = numpy_client(contexts, rounds) if (folder / "client.py").exists() else message_api(folder, contexts, rounds)
+    contexts = {
+        slot + 2: Context(1, slot + 2, {"partition-id": slot, "num-partitions": nodes}, RecordDict(), {})
+        for slot in range(nodes)
+    }
+    weights, metric = (
+        numpy_client(contexts, rounds) if (folder / "client.py").exists() else message_api(folder, contexts, rounds)
+    )
     np.savez(sys.argv[4], metric=metric, **{str(index): array for index, array in enumerate(weights)})

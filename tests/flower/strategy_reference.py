@@ -23,7 +23,9 @@ from fog_learning.training.flower.strategy import describe_strategy  # noqa: E40
 
 class Grid:
     def __init__(self, nodes):
-        self.contexts = {slot + 2: Context(1, slot + 2, {"partition-id": slot}, RecordDict(), {}) for slot in range(nodes)}
+        self.contexts = {
+            slot + 2: Context(1, slot + 2, {"partition-id": slot}, RecordDict(), {}) for slot in range(nodes)
+        }
 
     def get_node_ids(self):
         return list(self.contexts)
@@ -52,5 +54,7 @@ if __name__ == "__main__":
     nodes, rounds, found = int(sys.argv[1]), int(sys.argv[2]), {}
     for expression in sys.argv[4:]:
         strategy = eval(expression, any_server.names())
-        found[expression] = describe_strategy(strategy, nodes) | {"weights": [each.tolist() for each in run(strategy, nodes, rounds)]}
+        found[expression] = describe_strategy(strategy, nodes) | {
+            "weights": [each.tolist() for each in run(strategy, nodes, rounds)]
+        }
     Path(sys.argv[3]).write_text(json.dumps(found))

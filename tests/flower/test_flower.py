@@ -34,7 +34,15 @@ def by_flower(folder, rounds, out):
 def legacy_job(client="client:app", project=LEGACY, method="fedavg", **learner):
     section = {"flower": client, "project": str(project), **learner}
     where = "federated" if method == "fedavg" else "central"
-    return job_from({"name": "old", "method": {"name": method}, "learner": section, "train": {"rounds": 4}, "evaluation": {"where": where}})
+    return job_from(
+        {
+            "name": "old",
+            "method": {"name": method},
+            "learner": section,
+            "train": {"rounds": 4},
+            "evaluation": {"where": where},
+        }
+    )
 
 
 def largest_difference(weights, expected):

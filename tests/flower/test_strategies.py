@@ -64,8 +64,17 @@ NODE_DP = {"privacy": {"dp": {"unit": "node", "epsilon": 8, "clip": 0.5}}}
 
 
 def by_flower(out, nodes, *expressions):
-    command = [os.environ["FOGLEARN_PYTHON"], HERE / "strategy_reference.py", str(nodes), str(ROUNDS), out / "flower.json", *expressions]
-    subprocess.run(command, check=True, env={**os.environ, "FLWR_TELEMETRY_ENABLED": "0"}, timeout=300, stdout=subprocess.DEVNULL)
+    command = [
+        os.environ["FOGLEARN_PYTHON"],
+        HERE / "strategy_reference.py",
+        str(nodes),
+        str(ROUNDS),
+        out / "flower.json",
+        *expressions,
+    ]
+    subprocess.run(
+        command, check=True, env={**os.environ, "FLWR_TELEMETRY_ENABLED": "0"}, timeout=300, stdout=subprocess.DEVNULL
+    )
     return json.loads((out / "flower.json").read_text())
 
 
@@ -76,8 +85,17 @@ def on_eight_nodes(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def on_three_nodes(tmp_path_factory):
-    expressions = ["new.FedAdam()", "new.FedMedian()", "new.FedAvg(weighted_by_key='equal')", "old.FedYogi(**settings)", "old.FedAvg()"]
-    return {expression: found["weights"] for expression, found in by_flower(tmp_path_factory.mktemp("flower"), 3, *expressions).items()}
+    expressions = [
+        "new.FedAdam()",
+        "new.FedMedian()",
+        "new.FedAvg(weighted_by_key='equal')",
+        "old.FedYogi(**settings)",
+        "old.FedAvg()",
+    ]
+    return {
+        expression: found["weights"]
+        for expression, found in by_flower(tmp_path_factory.mktemp("flower"), 3, *expressions).items()
+    }
 
 
 def started(strategy):
@@ -89,7 +107,13 @@ def started(strategy):
 def job_of(main, client="app", project=PROJECT, arguments=None, run_config=None, **keys):
     arguments = {"run_config": {"main": main, **(run_config or {})}, **(arguments or {})}
     learner = {"flower": f"any_client:{client}", "project": str(project), "arguments": arguments}
-    plain = {"name": "app", "method": {"name": "fedavg"}, "nodes": {"count": 3}, "train": {"rounds": ROUNDS}, "evaluation": {"where": "none"}}
+    plain = {
+        "name": "app",
+        "method": {"name": "fedavg"},
+        "nodes": {"count": 3},
+        "train": {"rounds": ROUNDS},
+        "evaluation": {"where": "none"},
+    }
     return job_from({**plain, "learner": learner, **keys})
 
 
@@ -112,7 +136,9 @@ def test_a_built_in_strategy_gives_flowers_weights(on_eight_nodes, expression):
     strategy = FedAvg() if reported.name == "FedAvg" else getattr(flower, reported.name)(**validate_arguments(reported))
     weights, state = dict(zip("01", UPDATES["first_weights"](), strict=True)), {}
     for number in range(1, ROUNDS + 1):
-        trained = (dict(zip("01", UPDATES["trained"](weights.values(), slot, number), strict=True)) for slot in range(NODES))
+        trained = (
+            dict(zip("01", UPDATES["trained"](weights.values(), slot, number), strict=True)) for slot in range(NODES)
+        )
         each = [Update(arrays, UPDATES["examples"](slot)) for slot, arrays in enumerate(trained)]
         weights = strategy.aggregate(weights, Updates(each, round=number), state)
     assert_same(weights, found["weights"])
@@ -133,11 +159,15 @@ def test_an_unchanged_app_runs_with_its_strategy(on_three_nodes, expression, cli
 
 def test_the_strategys_record_keys_and_weights_are_used(on_three_nodes):
     main = started("new.FedAvg(weighted_by_key='equal', arrayrecord_key='model', configrecord_key='settings')")
-    assert_same(run_local(job_of(main, run_config={"arrays": "model"})).weights, on_three_nodes["new.FedAvg(weighted_by_key='equal')"])
+    assert_same(
+        run_local(job_of(main, run_config={"arrays": "model"})).weights,
+        on_three_nodes["new.FedAvg(weighted_by_key='equal')"],
+    )
 
 
 @pytest.mark.parametrize(
-    ("expression", "client"), [("new.FedProx(proximal_mu=0.25)", "app"), ("old.FedProx(proximal_mu=0.25, **settings)", "legacy_app")]
+    ("expression", "client"),
+    [("new.FedProx(proximal_mu=0.25)", "app"), ("old.FedProx(proximal_mu=0.25, **settings)", "legacy_app")],
 )
 def test_a_fedprox_client_gets_its_mu(expression, client):
     assert run_local(job_of(started(expression), client)).numbers["train_mu"] == 0.25
@@ -156,7 +186,10 @@ def test_a_job_can_start_from_an_earlier_result(tmp_path, monkeypatch):
     job = job_of(started("new.FedMedian()"), train={"rounds": 1}, retrain={"model": "earlier:1"})
     foglearn.simulate(job_spec(job), local=True).result().save(tmp_path)
     updates = [UPDATES["trained"](earlier, slot, 1) for slot in range(3)]
-    assert_same(foglearn.load(tmp_path / "app.safetensors"), [np.median(arrays, axis=0) for arrays in zip(*updates, strict=True)])
+    assert_same(
+        foglearn.load(tmp_path / "app.safetensors"),
+        [np.median(arrays, axis=0) for arrays in zip(*updates, strict=True)],
+    )
 
 
 def test_a_live_fleet_runs_the_strategy_and_records_it(tmp_path, on_three_nodes):
@@ -169,17 +202,32 @@ def test_a_live_fleet_runs_the_strategy_and_records_it(tmp_path, on_three_nodes)
         fleet.until(client, job, lambda status: status["state"] == "finished", "finished", 300.0)
         fetch_result(client, job, tmp_path)
     assert_same(foglearn.load(tmp_path / "app.safetensors"), on_three_nodes["new.FedAdam()"])
-    assert json.loads((tmp_path / "app.json").read_text())["model"]["strategy"] == "FedAdam(beta_1=0.9, beta_2=0.99, eta=0.1, tau=0.001)"
+    assert (
+        json.loads((tmp_path / "app.json").read_text())["model"]["strategy"]
+        == "FedAdam(beta_1=0.9, beta_2=0.99, eta=0.1, tau=0.001)"
+    )
 
 
 @pytest.mark.parametrize(
     ("main", "client", "named"),
     [
         (started(CENTRAL_DP), "app", "DifferentialPrivacyServerSideFixedClipping, whose"),
-        (started("new.DifferentialPrivacyClientSideAdaptiveClipping(new.FedAvg(), 0.1, 20)"), "app", "ClientSideAdaptiveClipping"),
+        (
+            started("new.DifferentialPrivacyClientSideAdaptiveClipping(new.FedAvg(), 0.1, 20)"),
+            "app",
+            "ClientSideAdaptiveClipping",
+        ),
         (started(f"Wrapper({CENTRAL_DP})"), "app", "clip: 0.5"),
-        (started("type('Mine', (new.DifferentialPrivacyServerSideFixedClipping,), {})(new.FedAvg(), 1.0, 1.0, 3)"), "app", "Mine (a Diff"),
-        (started("old.DifferentialPrivacyServerSideAdaptiveClipping(old.FedAvg(), 0.1, 20)"), "legacy_app", "ServerSideAdaptiveClipping"),
+        (
+            started("type('Mine', (new.DifferentialPrivacyServerSideFixedClipping,), {})(new.FedAvg(), 1.0, 1.0, 3)"),
+            "app",
+            "Mine (a Diff",
+        ),
+        (
+            started("old.DifferentialPrivacyServerSideAdaptiveClipping(old.FedAvg(), 0.1, 20)"),
+            "legacy_app",
+            "ServerSideAdaptiveClipping",
+        ),
         (started("old.DPFedAvgFixed(old.FedAvg(), 3, 2.0)"), "legacy_app", "clip: 2"),
         (SECURE_WORKFLOW, "legacy_app", "SecAggPlusWorkflow"),
         (started("new.FedAvg()"), "clipping_app", "fixedclipping_mod"),
@@ -194,10 +242,16 @@ def test_an_app_whose_privacy_would_be_lost_is_refused(main, client, named):
 def test_a_server_fn_of_the_older_api_is_read(tmp_path, on_three_nodes):
     project = shutil.copytree(PROJECT, tmp_path / "app")
     with (project / "any_server.py").open("a") as file:
-        file.write("app = ServerApp(server_fn=lambda context: legacy.ServerAppComponents(strategy=eval(context.run_config['main'], names())))\n")
+        file.write(
+            "app = ServerApp(server_fn=lambda context: legacy.ServerAppComponents(strategy=eval(context.run_config['main'], names())))\n"
+        )
     run = run_local(job_of("old.FedYogi(**settings)", "legacy_app", project))
     assert_same(run.weights, on_three_nodes["old.FedYogi(**settings)"])
-    (problem,), _ = preflight(job_of("old.DifferentialPrivacyServerSideFixedClipping(old.FedAvg(**settings), 1.0, 3.0, 3)", "legacy_app", project))
+    (problem,), _ = preflight(
+        job_of(
+            "old.DifferentialPrivacyServerSideFixedClipping(old.FedAvg(**settings), 1.0, 3.0, 3)", "legacy_app", project
+        )
+    )
     assert "DifferentialPrivacyServerSideFixedClipping" in problem and "clip: 3" in problem
 
 
@@ -212,7 +266,9 @@ def test_the_source_of_a_server_that_cannot_be_asked_is_searched_for_privacy(tmp
     job = job_of(main, project=project, arguments={"initial": "updates:first_weights"})
     problems, (warning,) = preflight(job)
     assert problems == [] and "ServerApp" in warning and "is ignored" in warning
-    (project / "private.py").write_text("from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping as Noisy\n")
+    (project / "private.py").write_text(
+        "from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping as Noisy\n"
+    )
     with (project / "any_server.py").open("a") as file:
         file.write("\n\ndef later():\n    from private import Noisy\n")
     (problem,), _ = preflight(job)
@@ -222,7 +278,9 @@ def test_the_source_of_a_server_that_cannot_be_asked_is_searched_for_privacy(tmp
 def test_the_jobs_own_dp_replaces_flowers_and_keeps_the_wrapped_strategy():
     main = started("new.DifferentialPrivacyClientSideFixedClipping(new.FedAdagrad(eta=0.25), 1.0, 0.5, 3)")
     run = run_local(job_of(main, "clipping_app", train={"rounds": 1}, **NODE_DP))
-    np.testing.assert_allclose(abs(run.weights["1"]), 0.25, atol=0.2)  # Adagrad's first step is eta long, unless the mean's is near 0
+    np.testing.assert_allclose(
+        abs(run.weights["1"]), 0.25, atol=0.2
+    )  # Adagrad's first step is eta long, unless the mean's is near 0
     assert run.backend.job.strategy.factory.endswith(":FedAdagrad")
 
 
@@ -240,7 +298,10 @@ def test_a_strategys_own_start_does_not_run_on_the_node(tmp_path):
 @pytest.mark.parametrize(
     ("main", "named"),
     [
-        (started("Saving()"), ["aggregation in Saving.aggregate_train is ignored", 'import: "fog_learning.strategies.flower:FedAdam"']),
+        (
+            started("Saving()"),
+            ["aggregation in Saving.aggregate_train is ignored", 'import: "fog_learning.strategies.flower:FedAdam"'],
+        ),
         (started("new.QFedAvg(0.1)"), ["strategy QFedAvg is ignored"]),
         (
             "new.FedAvg(fraction_train=0.5, min_train_nodes=1, train_metrics_aggr_fn=max).start(grid, arrays, evaluate_fn=print)",
@@ -260,13 +321,17 @@ def test_the_example_gets_no_warning():
 def test_declarations_need_a_module_of_the_project():
     (problem,), _ = preflight(job_of(started("new.FedAvg()"), arguments={"classes": ["a", "b"]}))
     assert "learner.arguments.classes: it describes the served model" in problem
-    (problem,), _ = preflight(job_of(started("new.FedAvg()"), arguments={"module": "os:getcwd", "example_input": [1, 4]}))
+    (problem,), _ = preflight(
+        job_of(started("new.FedAvg()"), arguments={"module": "os:getcwd", "example_input": [1, 4]})
+    )
     assert "learner.arguments.module" in problem and "a module in the project folder" in problem
 
 
 def test_a_flower_below_the_floor_is_named(tmp_path):
     (tmp_path / "flwr.py").write_text("__version__ = '1.20.0'\n")
     (tmp_path / "client.py").write_text("from flwr.app import Message\n")
-    job = job_from({"name": "old", "method": {"name": "fedavg"}, "learner": {"flower": "client:app", "project": str(tmp_path)}})
+    job = job_from(
+        {"name": "old", "method": {"name": "fedavg"}, "learner": {"flower": "client:app", "project": str(tmp_path)}}
+    )
     (problem,), _ = preflight(job)
     assert "needs Flower 1.21 or later" in problem and "has 1.20.0" in problem

@@ -32,21 +32,30 @@ def test_the_daemon_and_the_coordinator_import_no_reader_of_tables():
 
 
 def test_the_daemon_does_not_import_cryptography():
-    program = (
-        "import sys, fog_agent.app, fog_common.bus.mqtt; print('fog_agent.daemon.certificate.renewer' in sys.modules, 'cryptography' in sys.modules)"
+    program = "import sys, fog_agent.app, fog_common.bus.mqtt; print('fog_agent.daemon.certificate.renewer' in sys.modules, 'cryptography' in sys.modules)"
+    assert (
+        subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60).stdout
+        == "True False\n"
     )
-    assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60).stdout == "True False\n"
 
 
 def test_the_process_exits_with_the_code_and_imports_nothing_heavy(tmp_path: Path) -> None:
     path = tmp_path / "job.yaml"
     path.write_text(JOB + "sead: 3\n")
     program = "import sys; from fogctl.app import run; code = run(sys.argv[1:]); print([m for m in ('torch', 'numpy', 'paho', 'sklearn') if m in sys.modules], file=sys.stderr); sys.exit(code)"
-    ended = subprocess.run([sys.executable, "-c", program, "validate", str(path), "--json"], capture_output=True, text=True, check=False, timeout=30)
+    ended = subprocess.run(
+        [sys.executable, "-c", program, "validate", str(path), "--json"],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=30,
+    )
     assert ended.returncode == 2
     assert error_of(ended.stdout)["message"].startswith(f"{path}:4: sead: unknown key, did you mean 'seed'?")
     assert ended.stderr == "[]\n"
-    ended = subprocess.run([sys.executable, "-c", program, "--help"], capture_output=True, text=True, check=False, timeout=30)
+    ended = subprocess.run(
+        [sys.executable, "-c", program, "--help"], capture_output=True, text=True, check=False, timeout=30
+    )
     assert (ended.returncode, ended.stderr) == (0, "[]\n")
 
 

@@ -42,7 +42,9 @@ EXTRAS = {
 def errors(tmp_path_factory):
     folder = tmp_path_factory.mktemp("base")
     (folder / "job.yaml").write_text(JOB)
-    ended = subprocess.run([sys.executable, "-c", PROGRAM, *EXTRAS], cwd=folder, capture_output=True, text=True, timeout=120, check=False)
+    ended = subprocess.run(
+        [sys.executable, "-c", PROGRAM, *EXTRAS], cwd=folder, capture_output=True, text=True, timeout=120, check=False
+    )
     assert ended.stderr == ""
     return {command: json.loads(line)["error"] for command, line in zip(EXTRAS, ended.stdout.splitlines(), strict=True)}
 

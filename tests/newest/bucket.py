@@ -39,7 +39,9 @@ def bucket() -> Iterator[tuple[str, dict[str, bytes]]]:
             elif self.key in objects:
                 first, last = map(int, re.findall(r"\d+", self.headers["Range"]))
                 part = objects[self.key][first : last + 1]
-                self.reply(206, part, {"Content-Range": f"bytes {first}-{first + len(part) - 1}/{len(objects[self.key])}"})
+                self.reply(
+                    206, part, {"Content-Range": f"bytes {first}-{first + len(part) - 1}/{len(objects[self.key])}"}
+                )
             else:
                 self.reply(404)
 

@@ -75,7 +75,9 @@ class Operator(CommandRunner):
             "nodes": {"select": {"names": nodes}},
             "evaluation": {"where": "federated"},
         }
-        (self.home / f"{name}.yaml").write_text(json.dumps({key: value for key, value in (job | sections).items() if value is not None}))
+        (self.home / f"{name}.yaml").write_text(
+            json.dumps({key: value for key, value in (job | sections).items() if value is not None})
+        )
         return self.fogctl(f"submit {name}.yaml --wait", role)
 
     def serve(self, model: str, node: str) -> str:
@@ -87,7 +89,9 @@ class Operator(CommandRunner):
     def fleet(self, coordinator: str, cloud: str, nodes: dict[str, str], **options: Any) -> Iterator[RoleFleet]:
         """Run a fleet, to which fogctl then talks. coordinator, cloud: roles; nodes: the role of each further node, by name."""
         require_program("mosquitto", find_mosquitto())
-        with RoleFleet(self.home / "fleet", {"coordinator": coordinator, CLOUD_NODE: cloud, **nodes}, **options) as fleet:
+        with RoleFleet(
+            self.home / "fleet", {"coordinator": coordinator, CLOUD_NODE: cloud, **nodes}, **options
+        ) as fleet:
             with fleet.client(60.0) as client:
                 fleet.wait_for_nodes(client, len(nodes) + 1, PATIENCE_S)
             self.environment["FOGLEARN_BROKER"] = f"127.0.0.1:{fleet.broker_config.port}"

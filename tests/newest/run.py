@@ -79,7 +79,9 @@ def main() -> None:
     torch_pin = FOLDER / "constraints.txt"
     torch_pin.write_text(tested["torch"], encoding="utf-8")
 
-    def install(name: str, parent: Future[Environment] | None, extras: Sequence[str], libraries: Sequence[str]) -> Environment:
+    def install(
+        name: str, parent: Future[Environment] | None, extras: Sequence[str], libraries: Sequence[str]
+    ) -> Environment:
         environment = Environment(FOLDER / name, options.pip_args, installer=pip)
         if parent is not None:
             inherit(environment, parent.result())
@@ -90,8 +92,12 @@ def main() -> None:
         installed: dict[str, Future[Environment]] = {}
         for role, extras in ROLES.items():
             parent = parent_of(role, requirements)
-            installed[role] = pool.submit(install, role, installed[parent] if parent else None, extras, FURTHER_LIBRARIES.get(role, ()))
-        tests = pool.submit(install, "tests", installed["serve-text"], ["cluster"], [tested["pytest"], tested["hypothesis"]])
+            installed[role] = pool.submit(
+                install, role, installed[parent] if parent else None, extras, FURTHER_LIBRARIES.get(role, ())
+            )
+        tests = pool.submit(
+            install, "tests", installed["serve-text"], ["cluster"], [tested["pytest"], tested["hypothesis"]]
+        )
     for each in installed.values():
         each.result()
     tests.result().run("-m", "pytest", *TESTS, *options.pytest_args)

@@ -57,8 +57,16 @@ class TestAfterTrainingOnATable:
     @classmethod
     def operator(cls, tmp_path_factory):
         nodes = {role: role for role in ("torch", "serve", "onnx", "export", "export-torch")}
-        with Operator(tmp_path_factory.mktemp("home")) as commands, commands.fleet("coordinator-export", "numpy", nodes):
-            commands.train("pumps", ["torch"], model={"name": "mlp", "input_shape": [2], "classes": 2}, data={"name": "pumps", "local": True})
+        with (
+            Operator(tmp_path_factory.mktemp("home")) as commands,
+            commands.fleet("coordinator-export", "numpy", nodes),
+        ):
+            commands.train(
+                "pumps",
+                ["torch"],
+                model={"name": "mlp", "input_shape": [2], "classes": 2},
+                data={"name": "pumps", "local": True},
+            )
             yield commands
 
     def test_a_node_with_numpy_alone_has_averaged(self, operator):
@@ -71,8 +79,13 @@ class TestAfterTrainingOnATable:
         assert operator.fogctl(f"predict result/pumps.safetensors {data}/pumps/pumps.csv", "torch")["accuracy"] == 1
 
     def test_a_serving_node_answers_a_table_over_http(self, operator):
-        columns = [{"name": name, "datatype": "FP32", "shape": [2], "data": values} for name, values in (("line", [0, 1]), ("heat", [21, 55]))]
-        status, answer = fetch(operator.serve("pumps", "serve"), "/v2/models/pumps/infer", json.dumps({"inputs": columns}))
+        columns = [
+            {"name": name, "datatype": "FP32", "shape": [2], "data": values}
+            for name, values in (("line", [0, 1]), ("heat", [21, 55]))
+        ]
+        status, answer = fetch(
+            operator.serve("pumps", "serve"), "/v2/models/pumps/infer", json.dumps({"inputs": columns})
+        )
         assert status == 200, answer
         assert answer["outputs"][-1]["data"] == ["fine", "fault"]
 
@@ -83,8 +96,15 @@ class TestAfterTrainingOnATable:
         assert operator.fogctl(f"infer copy {data}/pumps/pumps.csv", "tables")["accuracy"] == 1
 
     def test_a_serving_node_answers_a_photo(self, operator, data):
-        operator.train("parts", ["torch"], model={"name": "cnn", "classes": 3}, data={"name": "photos", "local": True, "image": {"size": 12}})
-        status, answer = post(f"{operator.serve('parts', 'serve')}/v2/models/parts/infer", (data / "photos/red/red-3.jpg").read_bytes())
+        operator.train(
+            "parts",
+            ["torch"],
+            model={"name": "cnn", "classes": 3},
+            data={"name": "photos", "local": True, "image": {"size": 12}},
+        )
+        status, answer = post(
+            f"{operator.serve('parts', 'serve')}/v2/models/parts/infer", (data / "photos/red/red-3.jpg").read_bytes()
+        )
         assert status == 200, answer
         assert answer["outputs"][-1]["data"] == ["red"]
 
@@ -102,10 +122,14 @@ class TestAfterTrainingOnATable:
     def test_the_web_page_shows_the_job(self, operator):
         (operator.home / "token").write_text(token := "0123456789abcdef" * 4)
         (operator.home / "token").chmod(0o600)
-        with operator.start(f"{program('ui', 'fogctl')} ui --port 0 --token-file token --no-browser --json", stdout=subprocess.PIPE) as server:
+        with operator.start(
+            f"{program('ui', 'fogctl')} ui --port 0 --token-file token --no-browser --json", stdout=subprocess.PIPE
+        ) as server:
             try:
                 url = json.loads(server.stdout.readline())["data"]["url"]
-                status, answer = fetch(url, "/api/v1/job.status?job=pumps", headers={"Authorization": f"Bearer {token}"})
+                status, answer = fetch(
+                    url, "/api/v1/job.status?job=pumps", headers={"Authorization": f"Bearer {token}"}
+                )
             finally:
                 server.terminate()
         assert (status, answer["data"]["state"]) == (200, "finished")
@@ -131,21 +155,35 @@ class TestPretrainedModels:
     @classmethod
     def operator(cls, tmp_path_factory):
         nodes = {role: role for role in ("models", "serve", "serve-text")}
-        with Operator(tmp_path_factory.mktemp("home")) as commands, commands.fleet("coordinator-export", "models", nodes):
+        with (
+            Operator(tmp_path_factory.mktemp("home")) as commands,
+            commands.fleet("coordinator-export", "models", nodes),
+        ):
             yield commands
 
     @pytest.mark.parametrize(
-        ("kind", "train", "data_set", "server"), [("bert", "lora", "texts", "serve-text"), ("dinov3", "head", "photos", "serve")]
+        ("kind", "train", "data_set", "server"),
+        [("bert", "lora", "texts", "serve-text"), ("dinov3", "head", "photos", "serve")],
     )
     def test_a_serving_node_answers_as_the_trained_model_does(self, operator, data, kind, train, data_set, server):
         """The two roles may have different releases of tokenizers. The text is longer than the model takes."""
         example = "Smoke, a LEAK and noise; " * 40 if kind == "bert" else (data / "photos/red/red-3.jpg").read_bytes()
         save_checkpoint = f"import runpy, pathlib; runpy.run_path('{TESTS}/support/checkpoints.py')['checkpoint'](pathlib.Path('{kind}'), '{kind}')"
         operator.python(save_checkpoint, "models")
-        operator.train(kind, ["models"], "models", model={"name": "pretrained", "source": kind, "train": train}, data={"name": data_set})
+        operator.train(
+            kind,
+            ["models"],
+            "models",
+            model={"name": "pretrained", "source": kind, "train": train},
+            data={"name": data_set},
+        )
         weights = operator.fogctl(f"job result {kind} --out .")["weights"]
-        expected = json.loads(operator.python(f"import foglearn; print(foglearn.load({weights!r})({example!r})[0].tolist())", "models"))
-        status, answer = post(f"{operator.serve(kind, server)}/v2/models/{kind}/infer", example.encode() if kind == "bert" else example)
+        expected = json.loads(
+            operator.python(f"import foglearn; print(foglearn.load({weights!r})({example!r})[0].tolist())", "models")
+        )
+        status, answer = post(
+            f"{operator.serve(kind, server)}/v2/models/{kind}/infer", example.encode() if kind == "bert" else example
+        )
         assert status == 200, answer
         assert np.allclose(answer["outputs"][0]["data"], expected, atol=1e-3, rtol=0)
 
@@ -172,14 +210,18 @@ def test_a_planner_without_torch_plans_where_samples_go(operator):
 def test_an_agent_learns_in_an_environment_of_gymnasium(operator):
     method = {"name": "marl", "agents": 1, "environment": {"name": "gymnasium", "id": "CartPole-v1", "steps": 10}}
     with operator.fleet("coordinator", "rl", {"agent-1": "torch"}):
-        status = operator.train("pole", ["agent-1"], method=method, model={"name": "mlp", "input_shape": [4], "classes": 2}, evaluation=None)
+        status = operator.train(
+            "pole", ["agent-1"], method=method, model={"name": "mlp", "input_shape": [4], "classes": 2}, evaluation=None
+        )
     assert (status["state"], status["round"]) == ("finished", 5)
 
 
 def test_a_coordinator_keeps_its_journal_in_postgresql_and_its_files_in_s3(operator, postgresql_url):
     with bucket() as (endpoint, objects):
         store = {"url": "s3://fog/models", "endpoint": endpoint, "access_key": "fog", "secret_key": "store-secret"}
-        with operator.fleet("cluster", "numpy", {"agent-1": "torch"}, coordinator_options={"journal": postgresql_url, "store": store}):
+        with operator.fleet(
+            "cluster", "numpy", {"agent-1": "torch"}, coordinator_options={"journal": postgresql_url, "store": store}
+        ):
             operator.train("digits", ["agent-1"])
             digest = operator.fogctl("model show digits")["version"]["source"]["digest"]
             operator.fogctl("job result digits --out result")
@@ -198,7 +240,8 @@ def test_the_demo_of_a_loop_retrains_a_served_model(operator):
 
 
 @pytest.mark.parametrize(
-    ("name", "arguments", "extra"), [("fogctl", "demo", "demo"), ("fogctl", "loop demo", "demo"), ("fog-coordinator", "run", "coordinator")]
+    ("name", "arguments", "extra"),
+    [("fogctl", "demo", "demo"), ("fogctl", "loop demo", "demo"), ("fog-coordinator", "run", "coordinator")],
 )
 def test_the_base_package_names_the_extra_that_a_command_needs(operator, name, arguments, extra):
     ended = operator.run(f"{program('base', name)} {arguments}")

@@ -42,13 +42,18 @@ def test_openvino_gives_the_answers_of_the_cpu(kind: str):
     job = job_from(serving_job())
     expected = load_model(OnnxBackend(job, {}, 1), kind)()
     compute = load_model(backend := OnnxBackend(job, {}, 1, providers=None), kind)
-    assert np.abs(compute() - expected).max() <= TOLERANCE["int8" if "int8" in kind else "float32"] * np.abs(expected).max()
+    assert (
+        np.abs(compute() - expected).max()
+        <= TOLERANCE["int8" if "int8" in kind else "float32"] * np.abs(expected).max()
+    )
     assert backend.providers.state(1) == ProviderState(("openvino",))
 
 
 def test_check_says_what_works():
     assert check_providers(None) == "openvino, cpu"
-    with pytest.raises(ConfigError, match="providers: cuda does not work: the installed build of ONNX Runtime lacks it"):
+    with pytest.raises(
+        ConfigError, match="providers: cuda does not work: the installed build of ONNX Runtime lacks it"
+    ):
         check_providers(["cuda", "openvino"])
 
 
@@ -80,11 +85,15 @@ print(sorted(used - before.get(stat, 0) for stat, used in ticks().items()))
     assert sum(others) < busiest / 4
 
 
-def test_a_node_serves_through_it_and_goes_on_when_its_process_is_killed(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_a_node_serves_through_it_and_goes_on_when_its_process_is_killed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     require_program("mosquitto", find_mosquitto())
     (file := tmp_path / "m.safetensors").write_bytes(small_result())
     (tmp_path / "fleet").mkdir()
-    with GuardedFleet(tmp_path / "fleet", start_agents=False, agent_options={"backend": "torch", "providers": ["cuda", "openvino"]}) as fleet:
+    with GuardedFleet(
+        tmp_path / "fleet", start_agents=False, agent_options={"backend": "torch", "providers": ["cuda", "openvino"]}
+    ) as fleet:
         fleet.start_agent(MEMBER)
 
         def fogctl(*words: str) -> str:
@@ -92,13 +101,19 @@ def test_a_node_serves_through_it_and_goes_on_when_its_process_is_killed(tmp_pat
             return " ".join(capsys.readouterr().out.split())
 
         def scores() -> list[float]:
-            status, answer = fetch(url, "/v2/models/m/infer", request_body(name="input", shape=(1, 4), data=[1, 2, 3, 4]))
+            status, answer = fetch(
+                url, "/v2/models/m/infer", request_body(name="input", shape=(1, 4), data=[1, 2, 3, 4])
+            )
             assert status == 200, answer
             return list(answer["outputs"][0]["data"])
 
         def until(provider: str) -> None:
             end = time.monotonic() + 120.0
-            job = poll(client, ReadJob("s"), lambda job: any(each.provider == provider for each in job.serving.nodes) or time.monotonic() > end)
+            job = poll(
+                client,
+                ReadJob("s"),
+                lambda job: any(each.provider == provider for each in job.serving.nodes) or time.monotonic() > end,
+            )
             assert provider in [each.provider for each in job.serving.nodes], job.serving
 
         with fleet.client(120.0) as client:
@@ -114,4 +129,6 @@ def test_a_node_serves_through_it_and_goes_on_when_its_process_is_killed(tmp_pat
             os.kill(provider, signal.SIGSEGV)
             assert scores() == pytest.approx(accelerated, abs=1e-5)
             until("cpu")
-            assert "its process ended: Segmentation fault" in fogctl("job", "status", "s") and fleet.workers_of(MEMBER) == [worker]
+            assert "its process ended: Segmentation fault" in fogctl("job", "status", "s") and fleet.workers_of(
+                MEMBER
+            ) == [worker]

@@ -66,5 +66,8 @@ def test_an_arm64_node_without_torch_averages(lan: Lan) -> None:
     status = asked(server, "job status arm")
     assert status["state"] == "finished" and status["sealed"] and len(status["history"]) == 3
     assert [task["node"] for task in status["tasks"] if task["role"] == "server"] == ["arm-1"]
-    assert board.run("uname -m").strip() == "aarch64" and board.call("/usr/lib/foglearn/bin/python -c 'import torch'").returncode != 0
+    assert (
+        board.run("uname -m").strip() == "aarch64"
+        and board.call("/usr/lib/foglearn/bin/python -c 'import torch'").returncode != 0
+    )
     board.run("/usr/lib/foglearn/bin/python -c 'import onnxruntime, onnx, uvicorn, PIL.Image'")

@@ -38,7 +38,11 @@ def fleet(lan: Lan) -> Typed:
     for name, line in typed_commands():
         if name not in machines:
             began = time.monotonic()
-            machines[name] = lan.boot("server", SERVER, blank) if name == SERVER else lan.boot(name, f"10.0.0.{10 + len(machines)}", blank)
+            machines[name] = (
+                lan.boot("server", SERVER, blank)
+                if name == SERVER
+                else lan.boot(name, f"10.0.0.{10 + len(machines)}", blank)
+            )
             assert machines[name].call("command -v python3").returncode != 0
             machines[name].copy_to_home(files)
         if "'LINE'" in line:
@@ -50,16 +54,25 @@ def fleet(lan: Lan) -> Typed:
 
 
 def test_a_blank_machine_contributes_within_five_minutes(fleet: Typed) -> None:
-    sys.stdout.write(f"\nfrom the boot of a blank board, over packages and one line, to the end of its first job: {fleet.last_board_s:.0f} s\n")
+    sys.stdout.write(
+        f"\nfrom the boot of a blank board, over packages and one line, to the end of its first job: {fleet.last_board_s:.0f} s\n"
+    )
     status = asked(fleet.machines[SERVER], "job status digits")
-    assert status["state"] == "finished" and status["sealed"] and any(record["updates"] == 3 for record in status["history"])
+    assert (
+        status["state"] == "finished"
+        and status["sealed"]
+        and any(record["updates"] == 3 for record in status["history"])
+    )
     assert fleet.last_board_s <= BAR_S
 
 
 def test_the_services_run_unprivileged_under_their_filters_and_keys_are_closed(fleet: Typed) -> None:
     server = fleet.machines[SERVER]
     for unit, user in (("fog-agent", "fog-agent"), ("fog-coordinator", "fog-coordinator"), ("fog-broker", "mosquitto")):
-        status, uid = server.run(f"cat /proc/{server.property(unit, 'MainPID')}/status"), server.run(f"id -u {user}").strip()
+        status, uid = (
+            server.run(f"cat /proc/{server.property(unit, 'MainPID')}/status"),
+            server.run(f"id -u {user}").strip(),
+        )
         assert f"Uid:\t{uid}\t" in status and "Seccomp:\t2" in status and 0 < int(uid) < 1000
         assert server.property(unit, "NRestarts") == "0" and server.property(unit, "UnitFileState") == "enabled"
     assert "ca.key" in server.run("ls /run/credentials/fog-coordinator.service")
@@ -98,7 +111,9 @@ def test_each_sensor_is_read_under_the_unit(fleet: Typed, tmp_path: Path) -> Non
 
     assert read_after("systemctl daemon-reload; systemctl restart fog-agent") == {"ina3221", "battery"}
     config = "/etc/foglearn/agent.yaml"
-    assert read_after(f"echo 'energy: {{reader: rapl}}' >> {config}; fog-agent install --config {config}") == set(SENSORS)
+    assert read_after(f"echo 'energy: {{reader: rapl}}' >> {config}; fog-agent install --config {config}") == set(
+        SENSORS
+    )
 
 
 def newer(file: Path, folder: Path) -> Path:
@@ -132,7 +147,10 @@ def test_a_backup_during_a_job_brings_back_a_wiped_server(fleet: Typed) -> None:
     server = fleet.machines[SERVER]
     server.run_as_user("fogctl submit /usr/share/foglearn/examples/digits.yaml --set train.rounds=100000 --name long")
     wait_until(lambda: asked(server, "job status long")["history"], "a round")
-    models, history = [each["model"] for each in asked(server, "model list")["versions"]], asked(server, "job status digits")["history"]
+    models, history = (
+        [each["model"] for each in asked(server, "model list")["versions"]],
+        asked(server, "job status digits")["history"],
+    )
     server.run_as_user("sudo fog-coordinator backup fleet.tgz")
     server.run(
         "systemctl stop fog-coordinator fog-broker; rm -r /etc/foglearn; rm -rf /var/lib/foglearn-coordinator /var/lib/private/foglearn-coordinator"
@@ -140,8 +158,12 @@ def test_a_backup_during_a_job_brings_back_a_wiped_server(fleet: Typed) -> None:
     server.run_as_user("sudo fog-coordinator restore fleet.tgz")
     server.run_as_user(f"sudo fogctl broker init --listen {SERVER} --install")
     wait_until(lambda: len(online(server)) == 4, "return of the nodes")
-    assert [each["model"] for each in asked(server, "model list")["versions"]] == models and asked(server, "job status digits")["history"] == history
-    server.run_as_user("fogctl job stop long && fogctl job result long --out result && fogctl model pull digits && fogctl enroll pi-9")
+    assert [each["model"] for each in asked(server, "model list")["versions"]] == models and asked(
+        server, "job status digits"
+    )["history"] == history
+    server.run_as_user(
+        "fogctl job stop long && fogctl job result long --out result && fogctl model pull digits && fogctl enroll pi-9"
+    )
     assert "#code=" in server.run_as_user("timeout --preserve-status 20 fogctl ui")
 
 

@@ -18,7 +18,9 @@ from support.learner_jobs import PROJECT, learner_spec
 from support.paths import ROOT
 from support.source import product_modules
 
-pytestmark = pytest.mark.skipif(not os.environ.get("FOGLEARN_PYTHON"), reason="make test-python310 installs Python 3.10")
+pytestmark = pytest.mark.skipif(
+    not os.environ.get("FOGLEARN_PYTHON"), reason="make test-python310 installs Python 3.10"
+)
 
 IMPORT_EACH = """
 import importlib, json, sys
@@ -57,9 +59,18 @@ def project(tmp_path):
 
 
 def test_every_module_imports_unless_it_needs_a_library_that_is_not_installed():
-    modules = [name for name in product_modules() if name.startswith(("fog_common", "fog_learning")) and not name.endswith("__main__")]
+    modules = [
+        name
+        for name in product_modules()
+        if name.startswith(("fog_common", "fog_learning")) and not name.endswith("__main__")
+    ]
     env = {**os.environ, "PYTHONPATH": os.pathsep.join(str(ROOT / folder) for folder in ("common", "learning", "api"))}
-    done = subprocess.run([os.environ["FOGLEARN_PYTHON"], "-c", IMPORT_EACH, "foglearn", *modules], env=env, capture_output=True, check=False)
+    done = subprocess.run(
+        [os.environ["FOGLEARN_PYTHON"], "-c", IMPORT_EACH, "foglearn", *modules],
+        env=env,
+        capture_output=True,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr.decode()
     version, missing = json.loads(done.stdout)
     assert version == [3, 10]
@@ -81,9 +92,16 @@ def test_a_learner_reads_captured_rows_and_reports_its_own_versions(project):
     with (file := project / "captured.npz").open("wb") as stream:
         write_captured(stream, [np.full((3, 2), 10, np.uint8)], ["<f4"], [0, 1, 0])
     backend = LearnerBackend(
-        job_from(learner_spec("mine:Captures")), {"trainer-0": 0}, 1, {CAPTURED_DATASET_NAME: str(file)}, project=project, roles={"trainer"}
+        job_from(learner_spec("mine:Captures")),
+        {"trainer-0": 0},
+        1,
+        {CAPTURED_DATASET_NAME: str(file)},
+        project=project,
+        roles={"trainer"},
     )
     assert backend.preflight() == []
     assert backend.examples.rows == {0: 63}
-    assert backend.examples.libraries["python"].startswith("3.10.") and backend.examples.libraries["numpy"].startswith("1.")
+    assert backend.examples.libraries["python"].startswith("3.10.") and backend.examples.libraries["numpy"].startswith(
+        "1."
+    )
     backend.close()

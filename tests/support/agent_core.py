@@ -46,7 +46,11 @@ def next_heartbeat(core: AgentCore, now: float) -> Heartbeat:
     due = core.next_timer()
     assert due is not None
     core.on_timer(max(now, due))
-    return next(effect.message for effect in core.take_effects() if isinstance(effect, SendControl) and isinstance(effect.message, Heartbeat))
+    return next(
+        effect.message
+        for effect in core.take_effects()
+        if isinstance(effect, SendControl) and isinstance(effect.message, Heartbeat)
+    )
 
 
 def ready_worker(job: str, incarnation: int, **fields: Any) -> WorkerState:

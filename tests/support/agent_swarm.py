@@ -19,11 +19,15 @@ from fog_common.wire.control.messages import Announce, Presence, Profile
 
 
 class SwarmAgent:
-    def __init__(self, node: str, broker: BrokerConfig, fleet: str, put: Callable[[SwarmAgent, BusEvent], None], seed: int) -> None:
+    def __init__(
+        self, node: str, broker: BrokerConfig, fleet: str, put: Callable[[SwarmAgent, BusEvent], None], seed: int
+    ) -> None:
         self.node, self.fleet, self.number = node, fleet, seed
         self.timer: float | None = None
         """The newest of its timers in the heap."""
-        profile = Profile(tier="edge", site="home", cores=1, memory_bytes=1 << 30, memory_free_bytes=1 << 30, torch=True)
+        profile = Profile(
+            tier="edge", site="home", cores=1, memory_bytes=1 << 30, memory_free_bytes=1 << 30, torch=True
+        )
         self.core = AgentCore(node, f"{node}-0", profile, AgentLimits(heartbeat_s=5.0), seed=seed, now=time.monotonic())
         self.topic = topics.PRESENCE.format(fleet=fleet, node=node)
         will = Will(topic=self.topic, payload=messages.encode(Presence(node, f"{node}-0", online=False)))
@@ -50,7 +54,10 @@ class AgentSwarm:
         self._timers: list[tuple[float, int]] = []
         """A heap of (when, number of the member)."""
         self._inbox: queue.SimpleQueue[tuple[SwarmAgent, BusEvent]] = queue.SimpleQueue()
-        self.members = [SwarmAgent(f"pi-{n:03d}", broker, fleet, lambda member, event: self._inbox.put((member, event)), n) for n in range(size)]
+        self.members = [
+            SwarmAgent(f"pi-{n:03d}", broker, fleet, lambda member, event: self._inbox.put((member, event)), n)
+            for n in range(size)
+        ]
 
     def __enter__(self) -> Self:
         for member in self.members:

@@ -39,7 +39,10 @@ class FakeCoordinator:
         self.desired_number = 0
 
     def __enter__(self) -> FakeCoordinator:
-        filters = [*topics.inbox_filters(FLEET, topics.CLOUD_SITE, topics.COORDINATOR, topics.CONTROL), topics.PRESENCE.filter(fleet=FLEET)]
+        filters = [
+            *topics.inbox_filters(FLEET, topics.CLOUD_SITE, topics.COORDINATOR, topics.CONTROL),
+            topics.PRESENCE.filter(fleet=FLEET),
+        ]
         self.bus.subscribe(*filters, qos=1)
         self.bus.start()
         connected = self.wait_for_event(lambda event: isinstance(event, Connected), "a connection")
@@ -50,7 +53,9 @@ class FakeCoordinator:
     def __exit__(self, *_: object) -> None:
         self.bus.close()
 
-    def wait_for_event(self, predicate: Callable[[BusEvent], bool], description: str, timeout_s: float = TIMEOUT_S) -> BusEvent:
+    def wait_for_event(
+        self, predicate: Callable[[BusEvent], bool], description: str, timeout_s: float = TIMEOUT_S
+    ) -> BusEvent:
         end, seen = time.monotonic() + timeout_s, []
         while (remaining_s := end - time.monotonic()) > 0:
             try:
@@ -62,7 +67,12 @@ class FakeCoordinator:
             seen.append(_describe_event(event))
         raise AssertionError(f"no {description} within {timeout_s:g} s; came: {seen[-12:]}")
 
-    def receive(self, kind: type[ControlMessage], predicate: Callable[[Any], bool] = lambda message: True, timeout_s: float = TIMEOUT_S) -> Any:
+    def receive(
+        self,
+        kind: type[ControlMessage],
+        predicate: Callable[[Any], bool] = lambda message: True,
+        timeout_s: float = TIMEOUT_S,
+    ) -> Any:
         """The next message of that kind that is good; others are dropped."""
 
         def matches(event: BusEvent) -> bool:
@@ -71,13 +81,17 @@ class FakeCoordinator:
 
         return _decode_message(self.wait_for_event(matches, kind.__name__, timeout_s))
 
-    def wait_for_worker(self, name: str, predicate: Callable[[WorkerState], bool], timeout_s: float = TIMEOUT_S) -> WorkerState:
+    def wait_for_worker(
+        self, name: str, predicate: Callable[[WorkerState], bool], timeout_s: float = TIMEOUT_S
+    ) -> WorkerState:
         """The state of the worker of job `name`, once it is good."""
 
         def matching_workers(heartbeat: Heartbeat) -> list[WorkerState]:
             return [state for state in heartbeat.workers if state.job == name and predicate(state)]
 
-        return matching_workers(self.receive(Heartbeat, lambda heartbeat: bool(matching_workers(heartbeat)), timeout_s))[0]
+        return matching_workers(
+            self.receive(Heartbeat, lambda heartbeat: bool(matching_workers(heartbeat)), timeout_s)
+        )[0]
 
     def send(self, node: str, message: ControlMessage) -> None:
         for payload in self.codec.encode(message):
@@ -113,7 +127,9 @@ class AgentProcess:
     def start(self, program: list[str] | None = None, **environment: str) -> AgentProcess:
         with open(self.log, "ab") as log:
             command = [*(program or [sys.executable, "-m", "fog_agent.app"]), "run", "--config", str(self.config)]
-            self.process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL, env={**os.environ, **environment})
+            self.process = subprocess.Popen(
+                command, stdout=log, stderr=log, stdin=subprocess.DEVNULL, env={**os.environ, **environment}
+            )
         return self
 
     @property
@@ -172,7 +188,9 @@ def _decode_message(event: BusEvent) -> ControlMessage | None:
 def _describe_event(event: BusEvent) -> str:
     message = _decode_message(event)
     if isinstance(message, Heartbeat):
-        return f"Heartbeat({[(state.job, state.incarnation, state.phase, state.problems) for state in message.workers]})"
+        return (
+            f"Heartbeat({[(state.job, state.incarnation, state.phase, state.problems) for state in message.workers]})"
+        )
     return str(message or event)[:200]
 
 

@@ -26,7 +26,9 @@ SHARED_SAMPLES_JOB: Final = replace(JOB, method={"name": "centralized"}, privacy
 
 def backend_for(job: JobFile = JOB, slots: int = 4, **options: Any) -> TorchBackend:
     """Tasks t0, t1 … own the slots 0, 1 …; the node evaluates too."""
-    return TorchBackend(job, {f"t{slot}": slot for slot in range(slots)}, slots, env={}, **{"evaluates": True, **options})
+    return TorchBackend(
+        job, {f"t{slot}": slot for slot in range(slots)}, slots, env={}, **{"evaluates": True, **options}
+    )
 
 
 def initial_weights_of(backend: TorchBackend) -> Weights:

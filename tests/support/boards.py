@@ -53,4 +53,8 @@ def jetson_tree(root: Path, total_label: str = "VDD_IN") -> Path:
 
 def battery_tree(root: Path, status: str, **files: str) -> Path:
     base = "sys/class/power_supply/BAT0/"
-    return write_tree(root, **{base + "type": "Battery", base + "status": status}, **{base + name: value for name, value in files.items()})
+    return write_tree(
+        root,
+        **{base + "type": "Battery", base + "status": status},
+        **{base + name: value for name, value in files.items()},
+    )

@@ -33,7 +33,9 @@ def require_program(program: str, path: str | None) -> str:
 
 
 def nats_server() -> str:
-    return require_program("nats-server", shutil.which("nats-server") or shutil.which("nats-server", path="/usr/sbin:/usr/local/bin"))
+    return require_program(
+        "nats-server", shutil.which("nats-server") or shutil.which("nats-server", path="/usr/sbin:/usr/local/bin")
+    )
 
 
 def start_nats(folder: Path, port: int = 0) -> Broker:
@@ -72,7 +74,9 @@ class Inbox:
             try:
                 event = self._queue.get(timeout=TIMEOUT_S)
             except queue.Empty:
-                raise AssertionError(f"no such {kind.__name__} within {TIMEOUT_S:.0f} s; before it came {self.seen[-5:]}") from None
+                raise AssertionError(
+                    f"no such {kind.__name__} within {TIMEOUT_S:.0f} s; before it came {self.seen[-5:]}"
+                ) from None
             self.seen.append(event)
             if isinstance(event, kind) and where(event):
                 return event

@@ -15,7 +15,8 @@ def chromium():
     expect.set_options(timeout=TIMEOUT_MS)
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(
-            executable_path=CHROMIUM, args=["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+            executable_path=CHROMIUM,
+            args=["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"],
         )
         yield browser
         browser.close()
@@ -31,7 +32,12 @@ class BrowserUser:
         self.context.on("console", lambda message: message.type == "error" and self.errors.append(message.text))
         self.context.on("weberror", lambda error: self.errors.append(str(error.error)))
         self.context.on("dialog", lambda dialog: (self.errors.append(dialog.message), dialog.dismiss()))
-        self.context.on("request", lambda request: request.url.removeprefix("blob:").startswith(self.origin) or self.errors.append(request.url))
+        self.context.on(
+            "request",
+            lambda request: (
+                request.url.removeprefix("blob:").startswith(self.origin) or self.errors.append(request.url)
+            ),
+        )
         self.page = self.context.new_page()
         self.page.goto(link)
         expect(self.page.locator("h1")).to_be_visible()

@@ -27,7 +27,13 @@ def print_event(event: BusEvent) -> None:
 def main() -> None:
     port, client_id, pattern, *rest = sys.argv[1:]
     config = BrokerConfig(port=int(port), keepalive_s=int(rest[0]) if rest else 15)
-    bus = MqttBus(config, client_id, print_event, Will(topic=f"will/{client_id}", payload=b"offline"), backoff=Backoff(initial_s=0.05, max_s=0.2))
+    bus = MqttBus(
+        config,
+        client_id,
+        print_event,
+        Will(topic=f"will/{client_id}", payload=b"offline"),
+        backoff=Backoff(initial_s=0.05, max_s=0.2),
+    )
     bus.subscribe(pattern, qos=1)
     bus.start()
     for line in sys.stdin:

@@ -9,7 +9,19 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.files.store import MemoryFileStore
-from fog_common.runtime.machine import Delivered, Event, Handle, Machine, OpCompleted, Peer, RunOpOnMessage, Send, SetTimer, Started, TimerFired
+from fog_common.runtime.machine import (
+    Delivered,
+    Event,
+    Handle,
+    Machine,
+    OpCompleted,
+    Peer,
+    RunOpOnMessage,
+    Send,
+    SetTimer,
+    Started,
+    TimerFired,
+)
 from fog_common.runtime.serving_events import Deployed, RequestReceived, Respond
 from fog_common.wire.serving.deployment import Deployment, Export, Release
 from fog_common.wire.serving.split import Hop, NodeSplit, SegmentChain
@@ -67,7 +79,9 @@ class ManualChain:
         method, plan = resolve_method(self._job)
         self.machines[task] = method.build(self._job, plan, peer_of(task, incarnation))
         chains = (CHAIN,) * (task != SPARE) + (SegmentChain(ENTRY, 1),) * (task == ENTRY and self._fallback)
-        blocks = tuple(sorted({block for chain in chains for block in chain.blocks_of(task, len(self._export.borders))}))
+        blocks = tuple(
+            sorted({block for chain in chains for block in chain.blocks_of(task, len(self._export.borders))})
+        )
         release = Release(1, self._export, split=NodeSplit(chains, blocks, blocks))
         self.step(task, Started(tuple(map(peer_of, (ENTRY, FIRST, LAST, SPARE)))))
         self.step(task, Deployed(Deployment("m", release, task=task, is_helper=task != ENTRY)))
@@ -123,7 +137,9 @@ class ManualChain:
         self.now = end
 
     def _run(self, task: str, run: RunOpOnMessage) -> OpCompleted:
-        inputs = {"argument": run.argument, "files": self._files} | {name: self._sessions[ref] for name, ref in run.refs.items()}
+        inputs = {"argument": run.argument, "files": self._files} | {
+            name: self._sessions[ref] for name, ref in run.refs.items()
+        }
         outputs, refs = self._backend.run(run.op, task, inputs, run.numbers)[0], {}
         if "session" in outputs:
             refs["session"] = Handle(f"h{len(self._sessions)}")

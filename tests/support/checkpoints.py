@@ -14,10 +14,18 @@ def checkpoint(folder: Path, kind: str, **save_options) -> Path:
     import transformers as t
 
     torch.manual_seed(0)
-    small = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 32, "initializer_range": 0.2}
+    small = {
+        "hidden_size": 16,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 2,
+        "intermediate_size": 32,
+        "initializer_range": 0.2,
+    }
     if kind == "bert":
         vocabulary = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", ",", *WORDS["fault"], *WORDS["fine"]]
-        t.BertForMaskedLM(t.BertConfig(vocab_size=len(vocabulary), max_position_embeddings=128, **small)).save_pretrained(folder, **save_options)
+        t.BertForMaskedLM(
+            t.BertConfig(vocab_size=len(vocabulary), max_position_embeddings=128, **small)
+        ).save_pretrained(folder, **save_options)
         t.BertTokenizer(vocab={word: index for index, word in enumerate(vocabulary)}).save_pretrained(folder)
         return folder
     if kind == "vit":
@@ -25,13 +33,24 @@ def checkpoint(folder: Path, kind: str, **save_options) -> Path:
         processor = {"image_processor_type": "ViTImageProcessor", "size": 32}
     elif kind == "dinov3":
         model = t.DINOv3ViTModel(t.DINOv3ViTConfig(image_size=32, patch_size=8, num_register_tokens=2, **small))
-        processor = {"image_processor_type": "DINOv3ViTImageProcessorFast", "size": {"height": 32, "width": 32}, "default_to_square": True}
+        processor = {
+            "image_processor_type": "DINOv3ViTImageProcessorFast",
+            "size": {"height": 32, "width": 32},
+            "default_to_square": True,
+        }
     elif kind == "vit_mae":
         model = t.ViTMAEModel(t.ViTMAEConfig(image_size=32, patch_size=8, **small))
         processor = {"image_processor_type": "ViTImageProcessor", "size": 32}
     else:
-        model = t.ResNetForImageClassification(t.ResNetConfig(embedding_size=8, hidden_sizes=[16], depths=[1], layer_type="basic"))
-        processor = {"feature_extractor_type": "ConvNextFeatureExtractor", "size": 28, "image_mean": [0.4, 0.5, 0.6], "image_std": [0.2, 0.3, 0.4]}
+        model = t.ResNetForImageClassification(
+            t.ResNetConfig(embedding_size=8, hidden_sizes=[16], depths=[1], layer_type="basic")
+        )
+        processor = {
+            "feature_extractor_type": "ConvNextFeatureExtractor",
+            "size": 28,
+            "image_mean": [0.4, 0.5, 0.6],
+            "image_std": [0.2, 0.3, 0.4],
+        }
     model.save_pretrained(folder, **save_options)
     (folder / "preprocessor_config.json").write_text(json.dumps(processor))
     return folder

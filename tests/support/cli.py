@@ -25,7 +25,11 @@ def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, 
 def completions(capsys: pytest.CaptureFixture[str], line: str) -> list[str]:
     """The words that bash is offered for the last word after `fogctl`."""
     with pytest.MonkeyPatch.context() as patch:
-        for name, value in {"_FOGCTL_COMPLETE": "complete_bash", "COMP_WORDS": f"fogctl {line}", "COMP_CWORD": len(line.split())}.items():
+        for name, value in {
+            "_FOGCTL_COMPLETE": "complete_bash",
+            "COMP_WORDS": f"fogctl {line}",
+            "COMP_CWORD": len(line.split()),
+        }.items():
             patch.setenv(name, str(value))
         with pytest.raises(SystemExit):
             fogctl.run([])
@@ -52,7 +56,12 @@ def fogctl_output(port: int, *arguments: str) -> str:
     """What a command in a process of its own prints. port: of the broker."""
     command = [sys.executable, "-c", "from fogctl.app import main; raise SystemExit(main())", *arguments]
     result = subprocess.run(
-        command, capture_output=True, text=True, check=False, timeout=60, env={**os.environ, "FOGLEARN_BROKER": f"127.0.0.1:{port}"}
+        command,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=60,
+        env={**os.environ, "FOGLEARN_BROKER": f"127.0.0.1:{port}"},
     )
     assert result.returncode == 0, result.stderr
     return result.stdout

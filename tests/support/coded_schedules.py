@@ -31,7 +31,9 @@ class TinyBackend:
 
     def initial_arrays(self) -> Arrays:
         rng = np.random.default_rng(0)
-        trained = {name: rng.normal(size=shape).astype(np.float32) for name, shape in (("b.weight", (6, 5)), ("a.bias", (6,)))}
+        trained = {
+            name: rng.normal(size=shape).astype(np.float32) for name, shape in (("b.weight", (6, 5)), ("a.bias", (6,)))
+        }
         return Arrays({**trained, "a.mean": np.zeros(2, np.float32), "a.count": np.zeros((), np.int64)}, frozen=True)
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
@@ -46,7 +48,12 @@ FORM: Final = VectorLayout(BACKEND.initial_arrays(), BACKEND.untrained_tensors)
 
 
 def job(compression: dict[str, Any], rounds: int = 8, method: dict[str, Any] | None = None, **sections: Any) -> JobFile:
-    spec = {"name": "j", "method": {"name": "fedavg", **(method or {})}, "model": {"name": "mlp"}, "train": {"rounds": rounds}}
+    spec = {
+        "name": "j",
+        "method": {"name": "fedavg", **(method or {})},
+        "model": {"name": "mlp"},
+        "train": {"rounds": rounds},
+    }
     return job_from({**spec, "compression": compression, **sections})
 
 
@@ -55,14 +62,19 @@ def arrays_of(value: Value) -> Arrays:
 
 
 def value_of(arrays: Arrays, totals: Value | None = None) -> Value:
-    return {"tensors": {name: (array.dtype.str, array.tolist()) for name, array in arrays.items()}, "books": totals or {}}
+    return {
+        "tensors": {name: (array.dtype.str, array.tolist()) for name, array in arrays.items()},
+        "books": totals or {},
+    }
 
 
 def train_step(model: Arrays, slot: int, round_number: int) -> Arrays:
     """A step towards the slot's own target, with noise."""
     target, noise = (np.random.default_rng(seed).normal(size=36) for seed in (slot + 1, (slot, round_number)))
     vector = (0.8 * FORM.flatten(model) + 0.2 * target + 0.05 * noise).astype(np.float32)
-    return FORM.unflatten(vector, {"a.mean": model["a.mean"] / 2 + np.float32(slot), "a.count": np.asarray(model["a.count"] + 1)})
+    return FORM.unflatten(
+        vector, {"a.mean": model["a.mean"] / 2 + np.float32(slot), "a.count": np.asarray(model["a.count"] + 1)}
+    )
 
 
 def decode_change(coded: Value, known: Value | None) -> Array:
@@ -75,12 +87,17 @@ def _train(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, fl
 
 
 def _evaluate(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
-    return {}, {"accuracy": 0.5, "loss": float(np.abs(FORM.flatten(arrays_of(inputs["weights"]))).sum()), "examples": 5.0}
+    return {}, {
+        "accuracy": 0.5,
+        "loss": float(np.abs(FORM.flatten(arrays_of(inputs["weights"]))).sum()),
+        "examples": 5.0,
+    }
 
 
 def _add_totals(*totals: Value) -> Value:
     return {
-        disk: np.sum([each[disk] for each in totals if disk in each], axis=0).tolist() for disk in sorted({disk for each in totals for disk in each})
+        disk: np.sum([each[disk] for each in totals if disk in each], axis=0).tolist()
+        for disk in sorted({disk for each in totals for disk in each})
     }
 
 
@@ -104,7 +121,9 @@ def _run(op_spec: Op, task: str, inputs: Value, params: Value) -> tuple[Value, d
         totals = dict.fromkeys(("reference", "coded"), input_totals["weights"])
     elif op_spec.name in ("follow_changes", "bind_changes"):
         newest = max(
-            (name for name in input_totals if name != "known"), key=lambda name: (name[0] == "c", name[0] == "p", len(name), name), default=""
+            (name for name in input_totals if name != "known"),
+            key=lambda name: (name[0] == "c", name[0] == "p", len(name), name),
+            default="",
         )
         totals = dict.fromkeys(("reference", "page"), input_totals.get(newest, {}))
     return {name: value_of(value, totals.get(name)) for name, value in outputs.items()}, metrics
@@ -129,15 +148,23 @@ class CodedSchedule(RandomSchedule):
     def _persist(self, host: TaskHost) -> None:
         super()._persist(host)
         if host.peer.task == self.root:
-            self.root_checkpoints = [*(record for record in self.root_checkpoints if record.label < host.records[-1].label), host.records[-1]]
+            self.root_checkpoints = [
+                *(record for record in self.root_checkpoints if record.label < host.records[-1].label),
+                host.records[-1],
+            ]
 
     def _clear_memory(self, host: TaskHost) -> None:
         super()._clear_memory(host)
         if host.records and self.rng.random() < 1 / 3:
             self.lost_disks.append(host.peer.task)
-            host.records = [replica_of(self.rng.choice(self.root_checkpoints[-4:]))] if host.peer.task == self.root else []
+            host.records = (
+                [replica_of(self.rng.choice(self.root_checkpoints[-4:]))] if host.peer.task == self.root else []
+            )
             if host.records:
-                self.root_checkpoints = [*(record for record in self.root_checkpoints if record.label < host.records[0].label), host.records[0]]
+                self.root_checkpoints = [
+                    *(record for record in self.root_checkpoints if record.label < host.records[0].label),
+                    host.records[0],
+                ]
                 self.root_saved = host.records[0].label
 
     def value(self, host: TaskHost, ref: Any) -> Value:
@@ -156,7 +183,9 @@ class CodedSchedule(RandomSchedule):
             ((disk, computed),) = residual["books"].items()
             total = arrays_of(residual)["rest"] + np.array(counted.get(disk, 0.0))
             for sent in coding.residual.sent_updates:
-                change = decode_change(self.value(host, sent.coded), sent.last_change and self.value(host, sent.last_change))
+                change = decode_change(
+                    self.value(host, sent.coded), sent.last_change and self.value(host, sent.last_change)
+                )
                 total += ((sent.status != "counted") - sent.in_residual) * change
             errors[name] = float(np.linalg.norm(total - computed) / np.linalg.norm(computed))
         return errors

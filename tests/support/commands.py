@@ -33,13 +33,22 @@ class CommandRunner:
         path = os.pathsep.join([str(Path(sys.executable).parent), clean["PATH"]])
         tmp = home / "tmp"
         tmp.mkdir(exist_ok=True)
-        self.environment = {**clean, "PATH": path, "HOME": str(home), "TMPDIR": str(tmp), "PYTHONUNBUFFERED": "1", **(environment or {})}
+        self.environment = {
+            **clean,
+            "PATH": path,
+            "HOME": str(home),
+            "TMPDIR": str(tmp),
+            "PYTHONUNBUFFERED": "1",
+            **(environment or {}),
+        }
         self.environment[MARKER_VARIABLE] = self.marker
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         for process in self.live_processes():
             process.kill()
 
@@ -51,7 +60,13 @@ class CommandRunner:
         home = home or self.home
         environment = {**self.environment, "HOME": str(home)}
         return subprocess.Popen(
-            ["bash", "-c", f"exec {line}"], cwd=home, env=environment, stdin=subprocess.DEVNULL, text=True, start_new_session=True, **options
+            ["bash", "-c", f"exec {line}"],
+            cwd=home,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            text=True,
+            start_new_session=True,
+            **options,
         )
 
     def run(self, line: str, timeout_s: float = TIMEOUT_S) -> subprocess.CompletedProcess[str]:
@@ -71,7 +86,9 @@ class CommandRunner:
         """(exit code, `data` or `error`) of a command with --json, which says nothing else."""
         result = self.run(f"{line} --json")
         envelope = json.loads(result.stdout)
-        assert set(envelope) == {"schema_version", "status", "data" if result.returncode == 0 else "error"}, result.stdout
+        assert set(envelope) == {"schema_version", "status", "data" if result.returncode == 0 else "error"}, (
+            result.stdout
+        )
         assert result.stderr == ""
         return result.returncode, envelope["data" if result.returncode == 0 else "error"]
 

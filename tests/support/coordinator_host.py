@@ -38,12 +38,16 @@ class CoordinatorHost:
     def __init__(self, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self.identities = Identities(folder / "keys", "main")
         identity = self.identities.issue("coordinator", "coordinator")
-        self.config = CoordinatorConfig(state_dir=str(folder / "state"), identity=identity, ca_key=str(self.identities.ca_key))
+        self.config = CoordinatorConfig(
+            state_dir=str(folder / "state"), identity=identity, ca_key=str(self.identities.ca_key)
+        )
         self.signer = Signer(Keyring.read(self.identities.issue("ada", "operator")), "s1", insecure=False)
         self.journal_file = folder / "state" / "journal.sqlite"
         self.now, self.clock_error_s, self.published, self._request_count = time.time(), 0.0, list[ControlMessage](), 0
         self.service: Any = None
-        patch.setattr(service, "time", SimpleNamespace(time=lambda: self.now + self.clock_error_s, monotonic=lambda: self.now))
+        patch.setattr(
+            service, "time", SimpleNamespace(time=lambda: self.now + self.clock_error_s, monotonic=lambda: self.now)
+        )
         patch.setattr(service.Service, "run", lambda built: setattr(self, "service", built))
         patch.setattr(leadership, "MqttBus", lambda *_, **__: self)
         patch.setattr(app, "stop_on_signals", lambda _: None)
@@ -62,7 +66,9 @@ class CoordinatorHost:
     def fill_disk(self, full: bool = True) -> None:
         """Every transaction of the journal writes to one of these tables."""
         with closing(sqlite3.connect(self.journal_file)) as database:
-            for (table,) in database.execute("SELECT name FROM sqlite_master WHERE name IN ('meta', 'ballast')").fetchall():
+            for (table,) in database.execute(
+                "SELECT name FROM sqlite_master WHERE name IN ('meta', 'ballast')"
+            ).fetchall():
                 refusal = f"BEFORE INSERT ON {table} BEGIN SELECT RAISE(ABORT, 'database or disk is full'); END"
                 database.execute(f"CREATE TRIGGER full_{table} {refusal}" if full else f"DROP TRIGGER full_{table}")
 
@@ -81,7 +87,9 @@ class CoordinatorHost:
 
     def sign(self, api_request: ApiRequest[Any]) -> Request:
         self._request_count += 1
-        return self.signer.sign_request(Request(f"r{self._request_count}", api_request.command, msgspec.to_builtins(api_request)))
+        return self.signer.sign_request(
+            Request(f"r{self._request_count}", api_request.command, msgspec.to_builtins(api_request))
+        )
 
     def reply(self, request: Request) -> Reply | None:
         """None if its stamp is too old."""
@@ -90,7 +98,11 @@ class CoordinatorHost:
 
     def ask(self, api_request: ApiRequest[Any]) -> Reply:
         """The reply, with its body as a struct."""
-        reply = self.reply(self.sign(api_request)) or self.reply(self.sign(api_request)) or self.reply(self.sign(api_request))
+        reply = (
+            self.reply(self.sign(api_request))
+            or self.reply(self.sign(api_request))
+            or self.reply(self.sign(api_request))
+        )
         assert reply is not None
         return reply if reply.error else replace(reply, body=msgspec.convert(reply.body, api_request.reply_type))
 
@@ -98,14 +110,31 @@ class CoordinatorHost:
         reply = self.ask(EnrolNodes((node,), f"t{self._request_count}"))
         assert not reply.error, reply.error
         (token,) = reply.body.tickets
-        return EnrolmentToken(node, "main", "127.0.0.1", 1, 2, self.signer.keys.ca_key, token.secret, int(token.made_at), int(token.expires_at))
+        return EnrolmentToken(
+            node,
+            "main",
+            "127.0.0.1",
+            1,
+            2,
+            self.signer.keys.ca_key,
+            token.secret,
+            int(token.made_at),
+            int(token.expires_at),
+        )
 
     def join(self, invitation: EnrolmentToken, key: PrivateKey) -> EnrolAnswer:
-        published = self.send(topics.to_coordinator("main", invitation.key.user, topics.ENROL), request_of(invitation, key))
+        published = self.send(
+            topics.to_coordinator("main", invitation.key.user, topics.ENROL), request_of(invitation, key)
+        )
         return next(message for message in published if isinstance(message, EnrolAnswer))
 
     def announce(self, node: str, valid_s: float = 1e7, tier: str = "edge", **heartbeat_fields: Any) -> list[Any]:
         """The node announces a certificate, and sends a heartbeat."""
-        profile = Profile(tier, "home", certificate=Keyring.read(self.identities.issue(node, "node", valid_s=valid_s)).certificate)
+        profile = Profile(
+            tier, "home", certificate=Keyring.read(self.identities.issue(node, "node", valid_s=valid_s)).certificate
+        )
         topic = topics.to_coordinator("main", node)
-        return [*self.send(topic, Announce(node, "n", profile)), *self.send(topic, Heartbeat(node, "n", **heartbeat_fields))]
+        return [
+            *self.send(topic, Announce(node, "n", profile)),
+            *self.send(topic, Heartbeat(node, "n", **heartbeat_fields)),
+        ]

@@ -34,7 +34,9 @@ def sensor_columns(seed: int, rows: int = 400) -> dict[str, Any]:
 
 def write_table(file: Path, columns: Mapping[str, Any]) -> Path:
     rows = [columns, *zip(*columns.values(), strict=True)]
-    file.write_text("".join(",".join("" if str(value) == "nan" else str(value) for value in row) + "\n" for row in rows))
+    file.write_text(
+        "".join(",".join("" if str(value) == "nan" else str(value) for value in row) + "\n" for row in rows)
+    )
     return file
 
 
@@ -50,7 +52,12 @@ def write_skewed_tables(folder: Path) -> dict[str, Path]:
 class DirectStatsClient:
     """Stands for the client of operator ada, the coordinator and the agents. Each node has the data set `machines`."""
 
-    def __init__(self, paths: Mapping[str, Path], authority: CertificateAuthority | None = None, withholding: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self,
+        paths: Mapping[str, Path],
+        authority: CertificateAuthority | None = None,
+        withholding: tuple[str, ...] = (),
+    ) -> None:
         self.paths, self.withholding = paths, withholding
         self.keys = {node: keyring(authority, node) for node in paths} if authority else {}
         self.signer = Signer(keyring(authority, "ada", "operator"), "s", insecure=False) if authority else None
@@ -69,11 +76,18 @@ class DirectStatsClient:
 
     def ask(self, request: ListNodes | ReadDataStats) -> Any:
         if isinstance(request, ListNodes):
-            return SimpleNamespace(nodes=[SimpleNamespace(node=node, datasets=("machines",), revoked=False) for node in self.paths])
-        node, query = request.node, self.intercept(StatsQuery("ada", config.convert(msgspec.to_builtins(request), ReadDataStats).ask))
+            return SimpleNamespace(
+                nodes=[SimpleNamespace(node=node, datasets=("machines",), revoked=False) for node in self.paths]
+            )
+        node, query = (
+            request.node,
+            self.intercept(StatsQuery("ada", config.convert(msgspec.to_builtins(request), ReadDataStats).ask)),
+        )
         self.messages += [
             query,
-            found := answer_stats_query(StatsWorkItem(node, query, str(self.paths[node]), node in self.withholding), self.keys.get(node)),
+            found := answer_stats_query(
+                StatsWorkItem(node, query, str(self.paths[node]), node in self.withholding), self.keys.get(node)
+            ),
         ]
         return RelayedStats(answer=self.intercept(found))
 

@@ -29,7 +29,12 @@ SUITES: Final = {"3.11": "bookworm", "3.13": "trixie"}
 USER: Final = "ada"
 PROCESSOR: Final = "cortex-a72"
 """The processor that qemu emulates: that of a Raspberry Pi 4, without the later instructions."""
-ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND": "noninteractive", "LANG": "C.UTF-8", "QEMU_CPU": PROCESSOR}
+ENVIRONMENT: Final = {
+    "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
+    "DEBIAN_FRONTEND": "noninteractive",
+    "LANG": "C.UTF-8",
+    "QEMU_CPU": PROCESSOR,
+}
 TIMEOUT_S: Final = 1800.0
 BINFMT: Final = Path("/proc/sys/fs/binfmt_misc")
 PREPARE_SCRIPT: Final = f"""
@@ -60,7 +65,9 @@ def require_programs(**packages: str) -> None:
     """Skip unless this user is root and has these programs. packages: program, with _ for -, -> Debian's package."""
     if os.geteuid() != 0:
         pytest.skip("chroots and namespaces need root")
-    if missing := sorted({package for program, package in packages.items() if not shutil.which(program.replace("_", "-"))}):
+    if missing := sorted(
+        {package for program, package in packages.items() if not shutil.which(program.replace("_", "-"))}
+    ):
         pytest.skip(f"needs: apt install {' '.join(missing)}")
 
 
@@ -87,9 +94,18 @@ def base_chroot(arch: str, python: str) -> Path:
         draft.mkdir(parents=True)
         private = ["unshare", "--mount", "--pid", "--fork", "--mount-proc"]  # No mount and no process outlives a step.
         options = ["--foreign", f"--arch={arch}", "--variant=minbase", "--include=systemd,systemd-sysv,dbus,sudo"]
-        subprocess.run([*private, "debootstrap", *options, SUITES[python], draft, *_mirror()], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run(
+            [*private, "debootstrap", *options, SUITES[python], draft, *_mirror()],
+            check=True,
+            stdout=subprocess.DEVNULL,
+        )
         for script in ("/debootstrap/debootstrap --second-stage", PREPARE_SCRIPT):
-            subprocess.run([*private, "chroot", draft, "sh", "-ec", script], check=True, stdout=subprocess.DEVNULL, env=_with_proxies())
+            subprocess.run(
+                [*private, "chroot", draft, "sh", "-ec", script],
+                check=True,
+                stdout=subprocess.DEVNULL,
+                env=_with_proxies(),
+            )
         draft.rename(folder)
     return folder
 
@@ -121,13 +137,35 @@ class DebianMachine:
 
     def call(self, script: str) -> subprocess.CompletedProcess[str]:
         """Run a script as root."""
-        command = ["nsenter", "--target", str(self._pid), "--mount", "--uts", "--ipc", "--net", "--pid", "sh", "-ec", script]
-        return subprocess.run(command, capture_output=True, text=True, check=False, env=ENVIRONMENT, stdin=subprocess.DEVNULL, timeout=TIMEOUT_S)
+        command = [
+            "nsenter",
+            "--target",
+            str(self._pid),
+            "--mount",
+            "--uts",
+            "--ipc",
+            "--net",
+            "--pid",
+            "sh",
+            "-ec",
+            script,
+        ]
+        return subprocess.run(
+            command,
+            capture_output=True,
+            text=True,
+            check=False,
+            env=ENVIRONMENT,
+            stdin=subprocess.DEVNULL,
+            timeout=TIMEOUT_S,
+        )
 
     def run(self, script: str) -> str:
         """Standard output of a script that must succeed."""
         result = self.call(script)
-        assert result.returncode == 0, f"{self.name}: {script}\n{result.stdout}{result.stderr}\n{self.call('journalctl -n 40 -o cat').stdout}"
+        assert result.returncode == 0, (
+            f"{self.name}: {script}\n{result.stdout}{result.stderr}\n{self.call('journalctl -n 40 -o cat').stdout}"
+        )
         return result.stdout
 
     def run_as_user(self, line: str) -> str:
@@ -149,7 +187,9 @@ class Lan:
     def __init__(self, folder: Path, stack: contextlib.ExitStack) -> None:
         self._folder, self._stack = folder, stack
         script = "ip link add lan type bridge && ip link set lan up && echo && exec cat"
-        self._holder = stack.enter_context(subprocess.Popen(["unshare", "--net", "sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        self._holder = stack.enter_context(
+            subprocess.Popen(["unshare", "--net", "sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        )
         if not (self._holder.stdout and self._holder.stdout.readline()):
             pytest.skip("no bridge can be made in a network namespace here")
 
@@ -181,12 +221,17 @@ class Lan:
             BOOT_SCRIPT,
         ]
         with open(self._folder / f"{name}.log", "wb") as log:
-            process = subprocess.Popen(command, cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            process = subprocess.Popen(
+                command, cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
         self._stack.callback(_kill_machine, process)
         wait_until(lambda: process.poll() is not None or _systemd_pid(process), f"systemd on {name}")
         assert process.poll() is None, (self._folder / f"{name}.log").read_text(errors="replace")
         machine = DebianMachine(name, pid := _systemd_pid(process))
-        wait_until(lambda: machine.call("systemctl is-system-running").stdout.strip() in {"running", "degraded"}, f"end of the boot of {name}")
+        wait_until(
+            lambda: machine.call("systemctl is-system-running").stdout.strip() in {"running", "degraded"},
+            f"end of the boot of {name}",
+        )
         script = f"ip address add {address}/24 dev host0 && ip link set host0 up"
         subprocess.run(["nsenter", "--target", str(pid), "--net", "sh", "-c", script], check=True)
         return machine
@@ -202,7 +247,14 @@ def lan(folder: Path) -> Iterator[Lan]:
 def _systemd_pid(nspawn: subprocess.Popen[bytes]) -> int:
     """Process id of the machine's systemd; 0 before its start."""
     with contextlib.suppress(psutil.Error, OSError):
-        return next((child.pid for child in psutil.Process(nspawn.pid).children() if Path(f"/proc/{child.pid}/root/run/systemd/system").exists()), 0)
+        return next(
+            (
+                child.pid
+                for child in psutil.Process(nspawn.pid).children()
+                if Path(f"/proc/{child.pid}/root/run/systemd/system").exists()
+            ),
+            0,
+        )
     return 0
 
 

@@ -8,8 +8,15 @@ from onnx import TensorProto, helper, numpy_helper
 
 def dense_onnx_model(megabytes: int) -> bytes:
     weights = np.random.default_rng(1).random((250 * megabytes, 1000), dtype=np.float32)
-    value_infos = [helper.make_tensor_value_info(name, TensorProto.FLOAT, ["batch", size]) for name, size in zip("xy", weights.shape, strict=True)]
+    value_infos = [
+        helper.make_tensor_value_info(name, TensorProto.FLOAT, ["batch", size])
+        for name, size in zip("xy", weights.shape, strict=True)
+    ]
     graph = helper.make_graph(
-        [helper.make_node("MatMul", ["x", "w"], ["y"])], "dense", value_infos[:1], value_infos[1:], [numpy_helper.from_array(weights, "w")]
+        [helper.make_node("MatMul", ["x", "w"], ["y"])],
+        "dense",
+        value_infos[:1],
+        value_infos[1:],
+        [numpy_helper.from_array(weights, "w")],
     )
     return helper.make_model(graph, ir_version=8, opset_imports=[helper.make_opsetid("", 17)]).SerializeToString()

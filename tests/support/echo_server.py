@@ -26,7 +26,9 @@ INFER_PATH = "/v2/models/pets/infer"
 
 def request_body(request: dict[str, Any] | None = None, **tensor: Any) -> bytes:
     """A good request for SIGNATURE, with changes."""
-    return json.dumps({"inputs": [{"name": "x", "shape": [1, 2], "datatype": "FP32", "data": [1, 2], **tensor}], **(request or {})}).encode()
+    return json.dumps(
+        {"inputs": [{"name": "x", "shape": [1, 2], "datatype": "FP32", "data": [1, 2], **tensor}], **(request or {})}
+    ).encode()
 
 
 def fetch(url: str, path: str, content: Any = None, headers: dict[str, Any] | None = None) -> tuple[int, Any]:
@@ -65,7 +67,10 @@ class EchoWorker:
 
     def ask(self, request: InferRequest, on_reply: Callable[[InferReply], None], soon: object = None) -> None:
         self.last_request = request
-        answer = InferAnswer(tuple(each for each in request.inputs if each.name in (request.outputs or [each.name])), request.version or 3)
+        answer = InferAnswer(
+            tuple(each for each in request.inputs if each.name in (request.outputs or [each.name])),
+            request.version or 3,
+        )
         if problem := request_problem(request, self.offering.signatures[3]):
             on_reply(InferRefusal("bad_input", problem))
         elif request.id.startswith("refuse "):

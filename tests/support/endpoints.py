@@ -21,8 +21,12 @@ def host_pair(net: FaultyNetwork, limits: TransferLimits | None = None) -> tuple
     return net.add_host("ada", limits=limits), net.add_host("bob", limits=limits)
 
 
-def host_group(net: FaultyNetwork, size: int, limits: TransferLimits | None = None) -> tuple[EndpointHost, list[EndpointHost]]:
-    return net.add_host("ada", limits=limits), [net.add_host(f"n{i}", roles=["trainer"], limits=limits) for i in range(size)]
+def host_group(
+    net: FaultyNetwork, size: int, limits: TransferLimits | None = None
+) -> tuple[EndpointHost, list[EndpointHost]]:
+    return net.add_host("ada", limits=limits), [
+        net.add_host(f"n{i}", roles=["trainer"], limits=limits) for i in range(size)
+    ]
 
 
 def chunk_index(frame: PublishFrame) -> int | None:
@@ -40,7 +44,11 @@ def only_blob(host: EndpointHost) -> bytes:
 def unacked_messages(endpoint: Endpoint) -> list[tuple[Hashable, str, int]]:
     """(key, node, bytes that the node lacks) of each message that is not acknowledged, oldest first per node."""
     queues = endpoint._sender.outbox.connections.values()
-    return [(outgoing.key, queue.peer, sum(flow.bytes_left for flow in outgoing.flows)) for queue in queues for outgoing in queue.messages.values()]
+    return [
+        (outgoing.key, queue.peer, sum(flow.bytes_left for flow in outgoing.flows))
+        for queue in queues
+        for outgoing in queue.messages.values()
+    ]
 
 
 def frames_in_flight(endpoint: Endpoint, node: str) -> int:

@@ -63,7 +63,9 @@ class EnrolmentHarness:
         request = Request(f"r{self.request_count}", api_request.command, msgspec.to_builtins(api_request))
         topic = topics.REQUEST.format(fleet="main", sender=signer.keys.local_holder.name, kind="request~s1")
         while reply is None:
-            self.exchange.on_bus(self.now, Received(topic, messages.encode(signer.sign_request(request) if signed else request)))
+            self.exchange.on_bus(
+                self.now, Received(topic, messages.encode(signer.sign_request(request) if signed else request))
+            )
             self.take_messages()
             reply = signer.open_reply(next(effect.reply for effect in self.effects if isinstance(effect, SendReply)))
         return reply if reply.error else replace(reply, body=msgspec.convert(reply.body, api_request.reply_type))
@@ -75,10 +77,22 @@ class EnrolmentHarness:
         reply = self.ask(self.enrol_request(node, **arguments))
         assert not reply.error, reply.error
         (token,) = reply.body.tickets
-        return EnrolmentToken(node, "main", "10.0.0.5", 8883, 8884, self.operator.ca_key, token.secret, int(token.made_at), int(token.expires_at))
+        return EnrolmentToken(
+            node,
+            "main",
+            "10.0.0.5",
+            8883,
+            8884,
+            self.operator.ca_key,
+            token.secret,
+            int(token.made_at),
+            int(token.expires_at),
+        )
 
     def send(self, request: EnrolRequest) -> EnrolAnswer | None:
-        self.exchange.on_bus(self.now, Received(topics.to_coordinator("main", request.user, topics.ENROL), messages.encode(request)))
+        self.exchange.on_bus(
+            self.now, Received(topics.to_coordinator("main", request.user, topics.ENROL), messages.encode(request))
+        )
         return next((message for message in self.take_messages() if isinstance(message, EnrolAnswer)), None)
 
     def join(self, invitation: EnrolmentToken, key: PrivateKey) -> EnrolAnswer:
@@ -88,11 +102,19 @@ class EnrolmentHarness:
 
     def announce(self, node: str, certificate: bytes) -> list[Any]:
         """The node announces this certificate and sends a heartbeat; returns the messages for it."""
-        self.core.on_announce(self.now, Announce(node, "n1", Profile(tier="edge", site="home", certificate=certificate)))
+        self.core.on_announce(
+            self.now, Announce(node, "n1", Profile(tier="edge", site="home", certificate=certificate))
+        )
         self.core.on_heartbeat(self.now, Heartbeat(node, "n1", uptime_s=self.now - START_TIME))
         return self.take_messages()
 
 
 def request_of(invitation: EnrolmentToken, key: PrivateKey, **changes: Any) -> EnrolRequest:
-    request = replace(EnrolRequest(invitation.node, invitation.key.user, "cloud", encode_public_key(key.public_key())), **changes)
-    return replace(request, signature=sign_statement(key, request.signed_bytes), mac=invitation.key.compute_mac(request.signed_bytes))
+    request = replace(
+        EnrolRequest(invitation.node, invitation.key.user, "cloud", encode_public_key(key.public_key())), **changes
+    )
+    return replace(
+        request,
+        signature=sign_statement(key, request.signed_bytes),
+        mac=invitation.key.compute_mac(request.signed_bytes),
+    )

@@ -23,7 +23,9 @@ from fog_learning.core.backend import open_backend
 from fog_learning.serving.inference.messages import InferRequest, InferTensor
 from fog_learning.validation.job_reader import job_from
 
-SIGNATURE: Final = Signature((TensorSpec("x", "FP32", (-1, 3)),), (TensorSpec("y", "FP32", (-1, 3)),), classes=("a", "b", "c"))
+SIGNATURE: Final = Signature(
+    (TensorSpec("x", "FP32", (-1, 3)),), (TensorSpec("y", "FP32", (-1, 3)),), classes=("a", "b", "c")
+)
 PEER: Final = Peer("entry-pi-1", "entry", 0, "pi-1", "home", "edge", incarnation=1, since=1)
 
 
@@ -32,7 +34,9 @@ def request(rows: Any = ((1, 2, 3),), **fields: Any) -> InferRequest:
     return InferRequest((InferTensor("x", "FP32", array.shape, array.tobytes()),), **fields)
 
 
-def desired_job(deployment: Deployment | None, view: int = 1, tasks: tuple[Peer, ...] = (PEER,), **plan: Any) -> DesiredJob:
+def desired_job(
+    deployment: Deployment | None, view: int = 1, tasks: tuple[Peer, ...] = (PEER,), **plan: Any
+) -> DesiredJob:
     spec = {"name": "digits", "method": {"name": "serve", **plan}, "model": {"registry": "digits:1"}}
     return DesiredJob("digits", spec, Placement("digits", view, "", tasks), deployment=deployment, torch_free=True)
 
@@ -55,7 +59,9 @@ class ManualWorker:
         self.host = self.core.host
 
     def release(self, version: int, content: bytes = b"", signature: Signature = SIGNATURE) -> Release:
-        return Release(version, Export("float32", self.files.put(content or b"v%d" % version), signature), is_stored=True)
+        return Release(
+            version, Export("float32", self.files.put(content or b"v%d" % version), signature), is_stored=True
+        )
 
     def deploy(self, active: Release, standby: Release | None = None, load: bool = True, **fields: Any) -> None:
         self.core.on_assign(self.now, desired_job(Deployment("digits", active, standby, **fields), self.host.view))
@@ -86,7 +92,9 @@ class ManualWorker:
         if compute is not None:
             self.pending_ops.remove(compute)
             self.now += seconds
-            self.core.on_op_completed(self.now, compute, *hosting.run_op(self.host, self.job, self.backend, compute, self.files), seconds)
+            self.core.on_op_completed(
+                self.now, compute, *hosting.run_op(self.host, self.job, self.backend, compute, self.files), seconds
+            )
             self.perform_effects()
         return compute
 

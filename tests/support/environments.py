@@ -16,13 +16,21 @@ class Signals:
     """Each agent sees one of two signals and earns 1 by repeating it. fault: what goes wrong in step `at`, in the last copy and agent."""
 
     def __init__(self, agents: int, steps: int, fault: str = "", at: int = 2, **spaces: object) -> None:
-        self.spaces = Spaces(**{"agents": agents, "observation": (2,), "actions": 2, "state": 1, "steps": steps} | spaces)
+        self.spaces = Spaces(
+            **{"agents": agents, "observation": (2,), "actions": 2, "state": 1, "steps": steps} | spaces
+        )
         self.fault, self.at = fault, at
         if fault == "exits at once":
             sys.exit(3)
 
     def reset(self, seeds: Sequence[int]) -> Observed:
-        self.signals = np.stack([np.random.default_rng(seed).integers(2, size=(self.spaces.steps + 1, self.spaces.agents)) for seed in seeds], 1)
+        self.signals = np.stack(
+            [
+                np.random.default_rng(seed).integers(2, size=(self.spaces.steps + 1, self.spaces.agents))
+                for seed in seeds
+            ],
+            1,
+        )
         self.step_number = 0
         return self._observed()
 
@@ -30,7 +38,9 @@ class Signals:
         agent_rewards = (actions == self.signals[self.step_number]).astype(float)
         self.step_number += 1
         never = np.zeros(len(agent_rewards), bool)
-        stepped = Stepped(self._observed(), agent_rewards.sum(1), agent_rewards, agent_rewards.copy(), never, never.copy())
+        stepped = Stepped(
+            self._observed(), agent_rewards.sum(1), agent_rewards, agent_rewards.copy(), never, never.copy()
+        )
         match self.fault if self.step_number == self.at else "":
             case "infinity":
                 stepped.own[-1, -1] = np.inf
@@ -86,6 +96,12 @@ def corridor(fault: str = "") -> object:
             at_goal = {name: cell == 2 for name, cell in self.cells.items()}
             terminations = at_goal if fault == "leaves" else dict.fromkeys(at_goal, all(at_goal.values()))
             observations = {"left": self.cells["left"]} if fault == "vanishes" else self.cells
-            return observations, {name: float(is_at_goal) for name, is_at_goal in at_goal.items()}, terminations, dict.fromkeys(at_goal, False), {}
+            return (
+                observations,
+                {name: float(is_at_goal) for name, is_at_goal in at_goal.items()},
+                terminations,
+                dict.fromkeys(at_goal, False),
+                {},
+            )
 
     return Corridor()

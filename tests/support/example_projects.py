@@ -40,7 +40,11 @@ def fleet_with_client(folder: Path, forked: bool = False, **agent_options: Any) 
     """
     require_program("mosquitto", find_mosquitto())
     options = agent_options if forked else {"spawner": "", **agent_options}
-    with Fleet(folder, 2, broker="mosquitto", agent_options=options) as fleet, fleet.client(60.0) as client, pytest.MonkeyPatch.context() as patch:
+    with (
+        Fleet(folder, 2, broker="mosquitto", agent_options=options) as fleet,
+        fleet.client(60.0) as client,
+        pytest.MonkeyPatch.context() as patch,
+    ):
         patch.setenv("FOGLEARN_BROKER", f"127.0.0.1:{fleet.broker_config.port}")
         patch.setenv("FOGLEARN_SIGNING_KEY", str(fleet.signing_key))
         fleet.wait_for_nodes(client, 3, SLOW_TIMEOUT_S)

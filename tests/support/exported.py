@@ -21,11 +21,17 @@ def with_card(weights: dict[str, Any], card: ModelCard) -> bytes:
 
 
 def small_result(
-    seed: int = 0, shape: tuple[int, ...] = (4,), classes: tuple[str, ...] = ("a", "b", "c"), dtype: str = "float32", **fields: Any
+    seed: int = 0,
+    shape: tuple[int, ...] = (4,),
+    classes: tuple[str, ...] = ("a", "b", "c"),
+    dtype: str = "float32",
+    **fields: Any,
 ) -> bytes:
     """JOB.safetensors of an untrained model. fields: of the card, such as model={"name": "cnn"}, or scale="per_node" with scales={node: Scale}."""
     inputs = Inputs(shape, (0.5,), (2.0,), classes=classes)
-    card = ModelCard(**{"job": "small", "model": {"name": "mlp", "hidden": [8]}, "outputs": len(classes), "inputs": inputs, **fields})
+    card = ModelCard(
+        **{"job": "small", "model": {"name": "mlp", "hidden": [8]}, "outputs": len(classes), "inputs": inputs, **fields}
+    )
     weights = initial_weights(resolve_model(card.model, shape, card.outputs), seed=seed)
     return with_card({name: array.astype(dtype) for name, array in weights.items()}, card)
 

@@ -61,7 +61,10 @@ class Line(Mean):
             threading.Event().wait()
         if self.fault:
             raise ValueError(self.fault)
-        ends = ([helper.make_tensor_value_info(name, TensorProto.FLOAT, shape)] for name, shape in (("input", [None, 2]), ("output", [None])))
+        ends = (
+            [helper.make_tensor_value_info(name, TensorProto.FLOAT, shape)]
+            for name, shape in (("input", [None, 2]), ("output", [None]))
+        )
         w = numpy_helper.from_array(weights["w"] * np.float32(self.gain), "w")
         graph = helper.make_graph([helper.make_node("MatMul", ["input", "w"], ["output"])], "line", *ends, [w])
         return helper.make_model(graph, ir_version=8, opset_imports=[helper.make_opsetid("", 18)])
@@ -99,13 +102,19 @@ def tokens(context):
     def train(model, loader, optimizer):
         for batch in loader:
             optimizer.zero_grad()
-            torch.nn.functional.cross_entropy(model(batch["attention_mask"], batch["input_ids"])["logits"], batch["labels"]).backward()
+            torch.nn.functional.cross_entropy(
+                model(batch["attention_mask"], batch["input_ids"])["logits"], batch["labels"]
+            ).backward()
             optimizer.step()
 
     model, ids = Net(), torch.randint(20, (16, 6))
     rows = [{"input_ids": row, "attention_mask": (row > 3).long(), "labels": row[0] % 2} for row in ids]
     learner = foglearn.TorchLearner(
-        context, model, torch.utils.data.DataLoader(rows, 4), train=train, optimizer=torch.optim.SGD(model.head.parameters(), 0.1)
+        context,
+        model,
+        torch.utils.data.DataLoader(rows, 4),
+        train=train,
+        optimizer=torch.optim.SGD(model.head.parameters(), 0.1),
     )
     learner.classes = ["even", "odd"]
     return learner

@@ -20,7 +20,9 @@ JOB = {"name": "m", "method": {"name": "fedavg", "local_steps": 30}, "model": {"
 
 
 class ExportFleet:
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, allow_models: tuple[str, ...] = ("support.own_models",)) -> None:
+    def __init__(
+        self, monkeypatch: pytest.MonkeyPatch, allow_models: tuple[str, ...] = ("support.own_models",)
+    ) -> None:
         self.world = Simulation(2, PRESETS["lan"], partial(torch_backend, allow_models=allow_models), seed=1)
         self.terminal = Terminal(monkeypatch, 200, self.world)
         self.terminal.client.wait(3.0)
@@ -43,4 +45,7 @@ class ExportFleet:
         return self.world.coordinator.ask(ReadModel("m")).version
 
     def files(self, precision: Any) -> ExportFiles:
-        return ExportFiles(self.version.exports[precision], {name: bytes(each) for name, each in self.world.coordinator.files.contents.items()})
+        return ExportFiles(
+            self.version.exports[precision],
+            {name: bytes(each) for name, each in self.world.coordinator.files.contents.items()},
+        )

@@ -38,7 +38,9 @@ def new_key() -> FrameKey:
     return job_key(PRIMITIVES, PRIMITIVES.random_bytes(KEY_BYTES))
 
 
-def new_sealer(key: FrameKey, name: str, incarnation: int = 1, kind: str = TOPIC_KIND, cipher: CipherName = "aes-gcm") -> Sealer:
+def new_sealer(
+    key: FrameKey, name: str, incarnation: int = 1, kind: str = TOPIC_KIND, cipher: CipherName = "aes-gcm"
+) -> Sealer:
     sealer = Sealer(PRIMITIVES, name, kind, incarnation)
     sealer.set_key(key, cipher)
     return sealer
@@ -81,7 +83,9 @@ class EndpointHost:
 
     def __post_init__(self) -> None:
         self.sealer = None if self.key is None else new_sealer(self.key, self.address.node, self.incarnation)
-        self.endpoint = Endpoint(self.address, "main", JOB, self.incarnation, self.blobs, self.limits, self.address_of, self.sealer)
+        self.endpoint = Endpoint(
+            self.address, "main", JOB, self.incarnation, self.blobs, self.limits, self.address_of, self.sealer
+        )
 
     def add(self, content: bytes, name: str = "") -> BlobMeta:
         blob = BlobMeta(name, len(content)) if name else blob_meta(content)
@@ -90,7 +94,9 @@ class EndpointHost:
 
 
 class FaultyNetwork:
-    def __init__(self, seed: int = 0, faults: NetworkFaults | None = None, delay_s: float = 0.01, key: FrameKey | None = None) -> None:
+    def __init__(
+        self, seed: int = 0, faults: NetworkFaults | None = None, delay_s: float = 0.01, key: FrameKey | None = None
+    ) -> None:
         self.key = key
         self.now = 0.0
         self.hosts: dict[str, EndpointHost] = {}
@@ -111,10 +117,19 @@ class FaultyNetwork:
         self._timers: dict[str, float] = {}
 
     def add_host(
-        self, node: str, site: str = "hall", tier: str = "edge", roles: Iterable[str] = (), limits: TransferLimits | None = None
+        self,
+        node: str,
+        site: str = "hall",
+        tier: str = "edge",
+        roles: Iterable[str] = (),
+        limits: TransferLimits | None = None,
     ) -> EndpointHost:
         host = EndpointHost(
-            Address(node, site, tier, TOPIC_KIND), limits or TransferLimits(), roles=frozenset(roles), address_of=self.address_of, key=self.key
+            Address(node, site, tier, TOPIC_KIND),
+            limits or TransferLimits(),
+            roles=frozenset(roles),
+            address_of=self.address_of,
+            key=self.key,
         )
         self.hosts[node] = host
         return host
@@ -131,7 +146,9 @@ class FaultyNetwork:
     def restart(self, node: str) -> EndpointHost:
         """The host dies and comes back as a new incarnation that knows nothing, but has its blobs on disk if it was a sender."""
         old = self.hosts[node]
-        new = EndpointHost(old.address, old.limits, old.incarnation + 1, old.roles, address_of=self.address_of, key=self.key)
+        new = EndpointHost(
+            old.address, old.limits, old.incarnation + 1, old.roles, address_of=self.address_of, key=self.key
+        )
         self.hosts[node] = new
         self._timers.pop(node, None)
         return new
@@ -224,7 +241,10 @@ class FaultyNetwork:
         assert route.sender == sender.address.node
         for host in list(self.hosts.values()):
             if route.plane == "cast":
-                is_subscribed = route.target in {f"{JOB}~{role}" for role in host.roles} and route.scope in {host.address.site, "all"}
+                is_subscribed = route.target in {f"{JOB}~{role}" for role in host.roles} and route.scope in {
+                    host.address.site,
+                    "all",
+                }
             else:
                 is_subscribed = (route.target, route.scope) == (host.address.node, host.address.site)
             if is_subscribed and route.kind == host.address.kind:
@@ -241,7 +261,11 @@ class FaultyNetwork:
             delivered = payload
             if is_faulty and chance() < faults.corrupt:
                 position = self.rng.randrange(len(payload))
-                delivered = payload[:position] + bytes([payload[position] ^ (1 << self.rng.randrange(8))]) + payload[position + 1 :]
+                delivered = (
+                    payload[:position]
+                    + bytes([payload[position] ^ (1 << self.rng.randrange(8))])
+                    + payload[position + 1 :]
+                )
             pair = (sender.address.node, receiver.address.node)
             when = self.now + self.delay_s
             if is_faulty and faults.reorder:

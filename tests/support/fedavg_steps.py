@@ -48,8 +48,17 @@ OPS = {
 }
 
 
-def job(rounds: int = 4, stragglers: Stragglers = Stragglers(), evaluation: Evaluation = Evaluation(), **method: Any) -> JobFile:
-    return JobFile("test", {"name": "fedavg", **method}, {"name": "mlp"}, train=Train(rounds=rounds), stragglers=stragglers, evaluation=evaluation)
+def job(
+    rounds: int = 4, stragglers: Stragglers = Stragglers(), evaluation: Evaluation = Evaluation(), **method: Any
+) -> JobFile:
+    return JobFile(
+        "test",
+        {"name": "fedavg", **method},
+        {"name": "mlp"},
+        train=Train(rounds=rounds),
+        stragglers=stragglers,
+        evaluation=evaluation,
+    )
 
 
 def peer(task: str, slot: int = -1) -> Peer:

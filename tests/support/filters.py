@@ -25,21 +25,42 @@ MAX_ADDRESS_FAMILIES: Final = 64
 
 
 class Comparison(ctypes.Structure):
-    _fields_ = (("argument", ctypes.c_uint), ("operator", ctypes.c_int), ("first", ctypes.c_uint64), ("second", ctypes.c_uint64))
+    _fields_ = (
+        ("argument", ctypes.c_uint),
+        ("operator", ctypes.c_int),
+        ("first", ctypes.c_uint64),
+        ("second", ctypes.c_uint64),
+    )
 
 
 def command_prefix(*units: Path) -> list[str]:
     """The words before a command. A device that the unit allows and this machine lacks becomes /dev/null."""
-    return ["unshare", "--mount", *([] if os.geteuid() == 0 else ["--map-root-user"]), sys.executable, "-IS", __file__, *map(str, units), "--"]
+    return [
+        "unshare",
+        "--mount",
+        *([] if os.geteuid() == 0 else ["--map-root-user"]),
+        sys.executable,
+        "-IS",
+        __file__,
+        *map(str, units),
+        "--",
+    ]
 
 
 def unit_values(units: Sequence[str], key: str) -> list[str]:
-    return [line.partition("=")[2] for unit in units for line in Path(unit).read_text().splitlines() if line.startswith(f"{key}=")]
+    return [
+        line.partition("=")[2]
+        for unit in units
+        for line in Path(unit).read_text().splitlines()
+        if line.startswith(f"{key}=")
+    ]
 
 
 def system_calls(units: Sequence[str]) -> set[str]:
     groups: dict[str, list[str]] = {}
-    for block in subprocess.run(["systemd-analyze", "syscall-filter"], capture_output=True, text=True, check=True).stdout.split("\n\n"):
+    for block in subprocess.run(
+        ["systemd-analyze", "syscall-filter"], capture_output=True, text=True, check=True
+    ).stdout.split("\n\n"):
         if names := [line.strip() for line in block.splitlines() if line.strip() and not line.strip().startswith("#")]:
             groups[names[0]] = names[1:]
 
@@ -60,8 +81,16 @@ def filter_calls(units: Sequence[str]) -> None:
     families = ctypes.c_void_p(seccomp.seccomp_init(ALLOW))
     allowed = {getattr(socket, name) for line in unit_values(units, "RestrictAddressFamilies") for name in line.split()}
     for family in set(range(MAX_ADDRESS_FAMILIES)) - allowed:
-        seccomp.seccomp_rule_add_array(families, ERRNO | errno.EAFNOSUPPORT, syscall_number(b"socket"), 1, ctypes.byref(Comparison(0, EQUAL, family)))
-    calls = ctypes.c_void_p(seccomp.seccomp_init(ERRNO | getattr(errno, unit_values(units, "SystemCallErrorNumber")[-1])))
+        seccomp.seccomp_rule_add_array(
+            families,
+            ERRNO | errno.EAFNOSUPPORT,
+            syscall_number(b"socket"),
+            1,
+            ctypes.byref(Comparison(0, EQUAL, family)),
+        )
+    calls = ctypes.c_void_p(
+        seccomp.seccomp_init(ERRNO | getattr(errno, unit_values(units, "SystemCallErrorNumber")[-1]))
+    )
     for name in system_calls(units):
         seccomp.seccomp_rule_add_array(calls, ALLOW, syscall_number(name.encode()), 0, None)
     assert seccomp.seccomp_load(families) == 0 and seccomp.seccomp_load(calls) == 0
@@ -79,7 +108,11 @@ def filter_devices(units: Sequence[str]) -> None:
     mount("none", "/mnt", 0, b"tmpfs")
     for name in (
         *DEFAULT_DEVICES,
-        *(line.split()[0].removeprefix("/dev/") for line in unit_values(units, "DeviceAllow") if line.startswith("/dev/")),
+        *(
+            line.split()[0].removeprefix("/dev/")
+            for line in unit_values(units, "DeviceAllow")
+            if line.startswith("/dev/")
+        ),
     ):
         Path("/mnt", name).touch()
         mount(f"/dev/{name}" if name in DEFAULT_DEVICES else "/dev/null", f"/mnt/{name}", MS_BIND)

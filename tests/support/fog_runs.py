@@ -16,7 +16,9 @@ from support.trees import star
 
 
 def job(rounds: int = 3, stragglers: Stragglers = Stragglers(), **method: Any) -> JobFile:
-    return JobFile("test", {"name": "fog", **method}, {"name": "mlp"}, train=Train(rounds=rounds), stragglers=stragglers)
+    return JobFile(
+        "test", {"name": "fog", **method}, {"name": "mlp"}, train=Train(rounds=rounds), stragglers=stragglers
+    )
 
 
 class RoundChecker:
@@ -34,11 +36,15 @@ class RoundChecker:
             if isinstance(command, ReportMetric) and command.name == "consensus_error":
                 self.errors.append(command.value)
             if isinstance(command, RunOp) and command.op in ("mean", "join", "spread"):
-                instance_key = f"{host.peer.task}/{host.peer.incarnation}/{host.machine.head.call_state.lineage}/{command.op}"  # type: ignore[union-attr]
+                instance_key = (
+                    f"{host.peer.task}/{host.peer.incarnation}/{host.machine.head.call_state.lineage}/{command.op}"  # type: ignore[union-attr]
+                )
                 assert command.tag not in self.means.setdefault(instance_key, []), "one round was averaged twice"
                 self.means[instance_key].append(command.tag)
             if isinstance(command, SaveCheckpoint) and host.peer.task == "root" and command.label:
-                self.check(command.label, schedule.contents[schedule._blob(host, host.machine.weights).digest], host.machine)  # type: ignore[union-attr]
+                self.check(
+                    command.label, schedule.contents[schedule._blob(host, host.machine.weights).digest], host.machine
+                )  # type: ignore[union-attr]
 
     def check(self, round_number: int, weights: list[float], root: Any) -> None:
         slots = [slot for slot in range(SLOTS) if abs(weights[1 + slot]) > 1e-4]
@@ -46,7 +52,9 @@ class RoundChecker:
         if self.tolerance:
             assert weights[1:] == pytest.approx(expected_shares(slots), abs=self.tolerance)
             before = self.rounds[round_number - 1][0]
-            trained = sum(examples(slot) * (0.5 * before + training_increment(slot)) for slot in slots) / sum(examples(slot) for slot in slots)
+            trained = sum(examples(slot) * (0.5 * before + training_increment(slot)) for slot in slots) / sum(
+                examples(slot) for slot in slots
+            )
             assert weights[0] == pytest.approx(trained, abs=self.tolerance)
             record = root.round_log.record(round_number)
             assert record is not None
@@ -73,5 +81,7 @@ def cluster_with_slow_link(bytes_s: float, byte_j: float, rtt_s: float = 0.02, m
     """One cluster; the last member's link is as given, the others' are ten times as good."""
     server, *trainers = star(members)
     links = [(10 * bytes_s, byte_j / 10, rtt_s / 10)] * (members - 1) + [(bytes_s, byte_j, rtt_s)]
-    facts = [NodeLink(bandwidth_bytes_s=rate, byte_j=joules, rtt_s=round_trip_s) for rate, joules, round_trip_s in links]
+    facts = [
+        NodeLink(bandwidth_bytes_s=rate, byte_j=joules, rtt_s=round_trip_s) for rate, joules, round_trip_s in links
+    ]
     return server, *(replace(peer, link=link) for peer, link in zip(trainers, facts, strict=True))

@@ -10,7 +10,9 @@ from torch import Tensor, nn
 class Net(nn.Module):
     def __init__(self, input_shape: tuple[int, ...], classes: int, statistics: bool = False) -> None:
         super().__init__()
-        self.base = nn.Sequential(nn.Flatten(), nn.Linear(prod(input_shape), 8), nn.BatchNorm1d(8) if statistics else nn.ReLU()).requires_grad_(False)
+        self.base = nn.Sequential(
+            nn.Flatten(), nn.Linear(prod(input_shape), 8), nn.BatchNorm1d(8) if statistics else nn.ReLU()
+        ).requires_grad_(False)
         self.head = nn.Linear(8, classes)
 
     def forward(self, rows: Tensor) -> Tensor:

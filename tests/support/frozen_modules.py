@@ -26,7 +26,9 @@ class Tuned(Head):
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__(input_shape, classes)
-        self.base = nn.Sequential(nn.Linear(64, WIDTH), nn.ReLU(), nn.Linear(WIDTH, WIDTH), nn.ReLU(), nn.Linear(WIDTH, WIDTH))
+        self.base = nn.Sequential(
+            nn.Linear(64, WIDTH), nn.ReLU(), nn.Linear(WIDTH, WIDTH), nn.ReLU(), nn.Linear(WIDTH, WIDTH)
+        )
         self.base[4].weight = self.base[2].weight
         self.base.requires_grad_(False)
         self.base.register_buffer("shift", torch.randn(64) / 1000)
@@ -100,7 +102,9 @@ class Unfreezing(Head):
 
     def __init__(self, input_shape: tuple[int, ...], classes: int, after: int = 2) -> None:
         super().__init__(input_shape, classes)
-        self.base = nn.Sequential(nn.Linear(64, 8), nn.Tanh(), nn.Linear(8, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH)).requires_grad_(False)
+        self.base = nn.Sequential(
+            nn.Linear(64, 8), nn.Tanh(), nn.Linear(8, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH)
+        ).requires_grad_(False)
         for parameter in self.base.parameters():
             parameter.mul_(1024).round_().div_(1024)
         self.after, self.batches = after, 0

@@ -11,6 +11,8 @@ FAR_FUTURE = 4e9
 """A Unix time in the year 2096."""
 
 
-def keyring(authority: CertificateAuthority, name: str, kind: HolderKind = "node", expires_at: float = FAR_FUTURE) -> Keyring:
+def keyring(
+    authority: CertificateAuthority, name: str, kind: HolderKind = "node", expires_at: float = FAR_FUTURE
+) -> Keyring:
     key = generate_key()
     return Keyring(key, authority.issue(name, kind, encode_public_key(key.public_key()), expires_at), authority.ca)

@@ -12,7 +12,14 @@ FEDERATED: Final = "evaluation.where=federated"
 MOVING: Final = ("data.arrive={intervals: 4}", "privacy.share_samples=true", "method.local_steps=2")
 VIEWS: Final = "data.views={a: none, b: none, c: none, d: none}"
 SERVED: Final = ("model={registry: m}", "data={}", "train={}")
-UAV: Final = ("data={}", "nodes={}", "method.agents=2", "method.environment={name: uav, steps: 4}", "method.episodes=2", "method.updates=2")
+UAV: Final = (
+    "data={}",
+    "nodes={}",
+    "method.agents=2",
+    "method.environment={name: uav, steps: 4}",
+    "method.episodes=2",
+    "method.updates=2",
+)
 
 
 class IneffectiveKeysCase(NamedTuple):
@@ -55,42 +62,91 @@ CASES: Final = (
         "method.consensus.graph=small_world",
     ),
     IneffectiveKeysCase(
-        "fog", (TREE, "method.mode=d2d", "method.consensus.graph=ring"), ("method.consensus.radius=0.1",), "method.consensus.graph=geometric"
+        "fog",
+        (TREE, "method.mode=d2d", "method.consensus.graph=ring"),
+        ("method.consensus.radius=0.1",),
+        "method.consensus.graph=geometric",
     ),
-    IneffectiveKeysCase("fog", ("method.consensus.turns=2",), ("method.consensus.shrink=0.5",), "method.consensus.turns=0"),
-    IneffectiveKeysCase("fog", ("method.mode=vertical", "method.consensus.stall_s=5"), ("method.consensus.turns=3",), "method.mode=d2d"),
-    IneffectiveKeysCase("fog", ("method.mode=d2d", "method.downlink=direct"), ("method.costs={up_bytes_s: 1}",), "method.mode=auto"),
+    IneffectiveKeysCase(
+        "fog", ("method.consensus.turns=2",), ("method.consensus.shrink=0.5",), "method.consensus.turns=0"
+    ),
+    IneffectiveKeysCase(
+        "fog", ("method.mode=vertical", "method.consensus.stall_s=5"), ("method.consensus.turns=3",), "method.mode=d2d"
+    ),
+    IneffectiveKeysCase(
+        "fog", ("method.mode=d2d", "method.downlink=direct"), ("method.costs={up_bytes_s: 1}",), "method.mode=auto"
+    ),
     IneffectiveKeysCase("fog", ("method.mode=d2d",), ("method.costs.up_j_per_byte=1",), "method.mode=auto"),
     IneffectiveKeysCase("fog", ("topology.layers=[]",), ("method.period=3", "method.absent_s=5"), TREE),
     IneffectiveKeysCase(
-        "fog", (TREE, "compression.up=float16"), ("method.mode=auto", "method.downlink=relay", "method.uplink=diversity"), "method.compressed=root"
+        "fog",
+        (TREE, "compression.up=float16"),
+        ("method.mode=auto", "method.downlink=relay", "method.uplink=diversity"),
+        "method.compressed=root",
     ),
     IneffectiveKeysCase("fog", ("topology.layers=[]", "compression.up=float16"), ("method.compressed=upper",), TREE),
     IneffectiveKeysCase("fog", (TREE,), ("method.deep=[fc1]",), "method.deep_every=2"),
-    IneffectiveKeysCase("fog", (TREE, "method.local_steps=1"), ("method.prox_mu=1", "train.momentum=0.9"), "method.local_steps=2"),
+    IneffectiveKeysCase(
+        "fog", (TREE, "method.local_steps=1"), ("method.prox_mu=1", "train.momentum=0.9"), "method.local_steps=2"
+    ),
     IneffectiveKeysCase("fog", ("placement={}",), ("placement.margin=0.5", "placement.hold_s=1")),
     IneffectiveKeysCase(
-        "gossip", ("method.consensus={graph: ring, turns: 1}",), ("method.consensus.degree=3",), "method.consensus.graph=small_world"
+        "gossip",
+        ("method.consensus={graph: ring, turns: 1}",),
+        ("method.consensus.degree=3",),
+        "method.consensus.graph=small_world",
     ),
-    IneffectiveKeysCase("gossip", ("method.local_steps=1",), ("method.prox_mu=1", "train.momentum=0.9"), "method.local_steps=2"),
+    IneffectiveKeysCase(
+        "gossip", ("method.local_steps=1",), ("method.prox_mu=1", "train.momentum=0.9"), "method.local_steps=2"
+    ),
     IneffectiveKeysCase("gossip", (), ("aggregation.strikes=1",), "method.name=fedavg"),
-    IneffectiveKeysCase("fedavg", ("method.local_steps=1",), ("method.prox_mu=1", "train.momentum=0.9"), "method.local_steps=2"),
-    IneffectiveKeysCase("fedavg", ("method.local_steps=1", "rounds={mode: async, buffer: 4}"), ("train.momentum=0.9",), "method.local_steps=2"),
+    IneffectiveKeysCase(
+        "fedavg", ("method.local_steps=1",), ("method.prox_mu=1", "train.momentum=0.9"), "method.local_steps=2"
+    ),
+    IneffectiveKeysCase(
+        "fedavg",
+        ("method.local_steps=1", "rounds={mode: async, buffer: 4}"),
+        ("train.momentum=0.9",),
+        "method.local_steps=2",
+    ),
     IneffectiveKeysCase("fedavg", (), ("method.beta1=0.9",), "method.server_optimizer=momentum"),
     IneffectiveKeysCase("fedavg", (), ("data.partition.alpha=0.5",), "data.partition.kind=dirichlet"),
     IneffectiveKeysCase("fedavg", (), ("stragglers.grace_s=1",), "stragglers.quorum=0.5"),
     IneffectiveKeysCase("fedavg", (), ("train.schedule.factor=0.1",)),
     IneffectiveKeysCase("fedavg", (FEDERATED,), ("data.test_limit=5",), "evaluation.where=central"),
     IneffectiveKeysCase("fedavg", (FEDERATED,), ("data.test_limit=6",), VIEWS),
-    IneffectiveKeysCase("fedavg", ("participation.fraction=1",), ("participation.by=fair",), "participation.fraction=0.5"),
+    IneffectiveKeysCase(
+        "fedavg", ("participation.fraction=1",), ("participation.by=fair",), "participation.fraction=0.5"
+    ),
     IneffectiveKeysCase("fedavg", ("compression.up=sign",), ("compression.feedback=true",), "compression.up=float16"),
     IneffectiveKeysCase("fedavg", ("compression.up=float16",), ("compression.step=0.001",), "compression.up=sign"),
-    IneffectiveKeysCase("fedavg", ("nodes={select: {names: [node-1, node-2]}}",), ("nodes.select.tier=[cloud]",), "nodes.select.names=[]"),
-    IneffectiveKeysCase("fedavg", ("placement={}",), ("placement.roles.rater={tier: [fog]}",), "evaluation.by=data_node"),
-    IneffectiveKeysCase("fedavg", ("placement.roles.server={tier: [cloud]}",), ("placement.tier=[fog]",), "placement.roles={}"),
-    IneffectiveKeysCase("fedper", (FEDERATED, "own_models.to=nowhere"), ("own_models.wait_s=5", "own_models.most_mb=1"), "own_models.to=result"),
-    IneffectiveKeysCase("ditto", (FEDERATED, "method.local_steps=1"), ("method.prox_mu=1", "train.momentum=0.9"), "method.local_steps=2"),
-    IneffectiveKeysCase("per_fedavg", (FEDERATED, "method.local_steps=1"), ("method.prox_mu=1", "train.momentum=0.9"), "method.local_steps=2"),
+    IneffectiveKeysCase(
+        "fedavg",
+        ("nodes={select: {names: [node-1, node-2]}}",),
+        ("nodes.select.tier=[cloud]",),
+        "nodes.select.names=[]",
+    ),
+    IneffectiveKeysCase(
+        "fedavg", ("placement={}",), ("placement.roles.rater={tier: [fog]}",), "evaluation.by=data_node"
+    ),
+    IneffectiveKeysCase(
+        "fedavg", ("placement.roles.server={tier: [cloud]}",), ("placement.tier=[fog]",), "placement.roles={}"
+    ),
+    IneffectiveKeysCase(
+        "fedper",
+        (FEDERATED, "own_models.to=nowhere"),
+        ("own_models.wait_s=5", "own_models.most_mb=1"),
+        "own_models.to=result",
+    ),
+    IneffectiveKeysCase(
+        "ditto", (FEDERATED, "method.local_steps=1"), ("method.prox_mu=1", "train.momentum=0.9"), "method.local_steps=2"
+    ),
+    IneffectiveKeysCase(
+        "per_fedavg",
+        (FEDERATED, "method.local_steps=1"),
+        ("method.prox_mu=1", "train.momentum=0.9"),
+        "method.local_steps=2",
+    ),
     IneffectiveKeysCase("per_fedavg", (FEDERATED,), ("method.delta=0.1",), "method.form=hessian_free"),
     IneffectiveKeysCase("distill", (), ("method.temperature=0.1",)),
     IneffectiveKeysCase(
@@ -99,21 +155,42 @@ CASES: Final = (
         ("method.movement.discard=0.1", "method.movement.window=2"),
         "method.movement.way=optimal",
     ),
-    IneffectiveKeysCase("network_aware", (*MOVING, "method.movement.way=theorem3"), ("method.movement.load=1",), "method.movement.way=optimal"),
     IneffectiveKeysCase(
-        "split", (VIEWS, "method.round_steps=2", "evaluation.where=none"), ("method.sources.worth_every=1",), "evaluation.where=central"
+        "network_aware",
+        (*MOVING, "method.movement.way=theorem3"),
+        ("method.movement.load=1",),
+        "method.movement.way=optimal",
+    ),
+    IneffectiveKeysCase(
+        "split",
+        (VIEWS, "method.round_steps=2", "evaluation.where=none"),
+        ("method.sources.worth_every=1",),
+        "evaluation.where=central",
     ),
     IneffectiveKeysCase("fpl", (VIEWS, "method.round_steps=2"), ("method.share_branches_every=5",), "train.rounds=3"),
-    IneffectiveKeysCase("marl", UAV, ("method.environment.height=3", "method.environment.path_loss=2"), "method.environment.coverage=snr"),
-    IneffectiveKeysCase("marl", (*UAV, "method.explore={first: 0.1, last: 0.1}"), ("method.explore.over=0.1",), "method.explore.first=1"),
+    IneffectiveKeysCase(
+        "marl",
+        UAV,
+        ("method.environment.height=3", "method.environment.path_loss=2"),
+        "method.environment.coverage=snr",
+    ),
+    IneffectiveKeysCase(
+        "marl", (*UAV, "method.explore={first: 0.1, last: 0.1}"), ("method.explore.over=0.1",), "method.explore.first=1"
+    ),
     IneffectiveKeysCase("marl", UAV, ("method.reward=own",), "method.mix=independent"),
     IneffectiveKeysCase(
-        "serve", SERVED, ("method.helpers=2", "method.probe_s=9", "method.low_battery=0.5", "method.fallback=true"), "method.cut=auto"
+        "serve",
+        SERVED,
+        ("method.helpers=2", "method.probe_s=9", "method.low_battery=0.5", "method.fallback=true"),
+        "method.cut=auto",
     ),
     IneffectiveKeysCase("serve", (*SERVED, "method.cut=fc1"), ("method.probe_s=9",), "method.cut=auto"),
     IneffectiveKeysCase("serve", (*SERVED, "method.remember=0"), ("method.remember_s=9",), "method.remember=5"),
     IneffectiveKeysCase("serve", (*SERVED, "method.max_batch=1"), ("method.batch_wait_s=1",), "method.max_batch=2"),
     IneffectiveKeysCase(
-        "centralized", ("privacy.share_samples=true", "model={import: 'own:Net'}"), ("model.send_frozen=true",), "method.name=fedavg"
+        "centralized",
+        ("privacy.share_samples=true", "model={import: 'own:Net'}"),
+        ("model.send_frozen=true",),
+        "method.name=fedavg",
     ),
 )

@@ -47,24 +47,52 @@ class InlineRun:
     """One run, without faults. measured: what the root measured, in order. sites: a letter for the site of each slot's peer; "": one site."""
 
     def __init__(
-        self, job: JobFile, backend: Backend, slots: int, on_checkpoint: Callable[[InlineRun, str, int], None] = lambda *_: None, sites: str = ""
+        self,
+        job: JobFile,
+        backend: Backend,
+        slots: int,
+        on_checkpoint: Callable[[InlineRun, str, int], None] = lambda *_: None,
+        sites: str = "",
     ) -> None:
         self.method, plan = resolve_method(job)
         self.backend, self.on_checkpoint = backend, on_checkpoint
-        self.codebook = MethodCodec(Program({role.name: role.machine for role in self.method.roles}, self.method.messages))
+        self.codebook = MethodCodec(
+            Program({role.name: role.machine for role in self.method.roles}, self.method.messages)
+        )
         self.peers: dict[str, Peer] = {}
         for role in self.method.roles:
-            count = slots if role.bound == "slot" else role.count if isinstance(role.count, int) else role.count(job, plan)
-            names = [role.name] if role.bound != "slot" and count == 1 else [f"{role.name}-{index}" for index in range(count)]
+            count = (
+                slots if role.bound == "slot" else role.count if isinstance(role.count, int) else role.count(job, plan)
+            )
+            names = (
+                [role.name]
+                if role.bound != "slot" and count == 1
+                else [f"{role.name}-{index}" for index in range(count)]
+            )
             for slot, name in enumerate(names):
                 site = sites[slot] if sites and role.bound == "slot" else "s"
-                self.peers[name] = Peer(name, role.name, slot if role.bound == "slot" else -1, f"n-{name}", site, "edge", incarnation=1, since=1)
+                self.peers[name] = Peer(
+                    name,
+                    role.name,
+                    slot if role.bound == "slot" else -1,
+                    f"n-{name}",
+                    site,
+                    "edge",
+                    incarnation=1,
+                    since=1,
+                )
         self.root = next(name for name, peer in self.peers.items() if peer.role == self.method.root)
-        self.machines: dict[str, Machine] = {name: self.method.build(job, plan, peer) for name, peer in self.peers.items()}
+        self.machines: dict[str, Machine] = {
+            name: self.method.build(job, plan, peer) for name, peer in self.peers.items()
+        }
         self.values: dict[tuple[str, str], Any] = {}
         self.blobs: dict[str, bytes] = {}
-        self.queue: deque[tuple[str, Event]] = deque((name, Started(tuple(self.peers.values()))) for name in self.machines)
-        self.may_move = RowPermissions(True, {peer.slot: SharingNode(peer.node, peer.site) for peer in self.peers.values() if peer.slot >= 0})
+        self.queue: deque[tuple[str, Event]] = deque(
+            (name, Started(tuple(self.peers.values()))) for name in self.machines
+        )
+        self.may_move = RowPermissions(
+            True, {peer.slot: SharingNode(peer.node, peer.site) for peer in self.peers.values() if peer.slot >= 0}
+        )
         self.now = 0.0
         """Seconds of job time; they pass only while all tasks wait."""
         self.order_rng: Random | None = None
@@ -105,9 +133,14 @@ class InlineRun:
         index = 0 if self.order_rng is None else self.order_rng.randrange(len(self.queue))
         name, event = self.queue[index]
         if not isinstance(event, Delivered):
-            index = next(i for i, (to, other) in enumerate(self.queue) if to == name and not isinstance(other, Delivered))
+            index = next(
+                i for i, (to, other) in enumerate(self.queue) if to == name and not isinstance(other, Delivered)
+            )
         else:  # an instance hears first how it began
-            index = next((i for i, (to, other) in enumerate(self.queue) if to == name and isinstance(other, Started | Restored)), index)
+            index = next(
+                (i for i, (to, other) in enumerate(self.queue) if to == name and isinstance(other, Started | Restored)),
+                index,
+            )
         chosen = self.queue[index]
         del self.queue[index]
         return chosen
@@ -119,9 +152,15 @@ class InlineRun:
     def restart(self, name: str) -> None:
         """The task dies and comes back from its last Save as a new instance; what it had sent is lost."""
         peer = self.peers[name]
-        self.peers[name] = Peer(peer.task, peer.role, peer.slot, peer.node, peer.site, peer.tier, peer.incarnation + 1, peer.since + 1)
+        self.peers[name] = Peer(
+            peer.task, peer.role, peer.slot, peer.node, peer.site, peer.tier, peer.incarnation + 1, peer.since + 1
+        )
         record = self.records[name]
-        self.queue = deque((to, event) for to, event in self.queue if to != name and not (isinstance(event, Delivered) and event.sender == name))
+        self.queue = deque(
+            (to, event)
+            for to, event in self.queue
+            if to != name and not (isinstance(event, Delivered) and event.sender == name)
+        )
         self.machines[name] = self.codebook.decode_machine(record)
         if record.wake_at is not None:
             self.timers[name] = record.wake_at
@@ -130,7 +169,11 @@ class InlineRun:
 
     def leave(self, name: str) -> None:
         """The node of the task is gone, with all that it had sent."""
-        self.queue = deque((to, event) for to, event in self.queue if to != name and not (isinstance(event, Delivered) and event.sender == name))
+        self.queue = deque(
+            (to, event)
+            for to, event in self.queue
+            if to != name and not (isinstance(event, Delivered) and event.sender == name)
+        )
         self.timers.pop(name, None)
         self.gone_tasks.add(name)
 
@@ -152,7 +195,11 @@ class InlineRun:
         self.queue.append((name, Restored(record.label, tuple(self.peers.values()), reason)))
 
     def _value(self, name: str, ref: Ref) -> Any:
-        return self.values.get((name, ref.name)) if isinstance(ref, Handle) else self.backend.decode(self.blobs[ref.digest])
+        return (
+            self.values.get((name, ref.name))
+            if isinstance(ref, Handle)
+            else self.backend.decode(self.blobs[ref.digest])
+        )
 
     def _blob(self, name: str, ref: Ref) -> Blob:
         if isinstance(ref, Blob):
@@ -177,7 +224,9 @@ class InlineRun:
                     self._compute(name, command)
                 case SaveCheckpoint(label):
                     machine = map_refs(self.machines[name], lambda ref: self._blob(name, ref))
-                    remaining_commands = [map_refs(later, lambda ref: self._blob_if_known(name, ref)) for later in commands[index + 1 :]]
+                    remaining_commands = [
+                        map_refs(later, lambda ref: self._blob_if_known(name, ref)) for later in commands[index + 1 :]
+                    ]
                     self.records[name] = self.codebook.encode_record(
                         name, self.peers[name].role, label, 0.0, machine, remaining_commands, [], self.timers.get(name)
                     )
@@ -220,7 +269,11 @@ class InlineRun:
     def _send(self, name: str, targets: list[str], message: Any) -> None:
         frozen_message = map_refs(message, lambda ref: self._blob(name, ref))
         kind = type(message).__name__
-        self.sent_bytes[kind] = self.sent_bytes.get(kind, 0) + sum(ref.size for ref in refs_in(frozen_message) if isinstance(ref, Blob))
+        self.sent_bytes[kind] = self.sent_bytes.get(kind, 0) + sum(
+            ref.size for ref in refs_in(frozen_message) if isinstance(ref, Blob)
+        )
         for to in targets:
             if to in self.machines and to != name and to not in self.gone_tasks:
-                self.queue.append((to, Delivered(name, self.codebook.decode_message(self.codebook.encode_message(frozen_message)))))
+                self.queue.append(
+                    (to, Delivered(name, self.codebook.decode_message(self.codebook.encode_message(frozen_message))))
+                )

@@ -15,12 +15,21 @@ from fog_common.identity.keys import read_key
 
 def private_keys(folder: Path) -> dict[str, bytes]:
     """File -> the secret number, of all keys below the folder."""
-    return {path.name: read_key(str(path), "key").private_numbers().private_value.to_bytes(32) for path in folder.rglob("*.key")}
+    return {
+        path.name: read_key(str(path), "key").private_numbers().private_value.to_bytes(32)
+        for path in folder.rglob("*.key")
+    }
 
 
 def encodings(secret: bytes) -> Iterator[bytes]:
     """The secret as it is, as a number, as Python prints it, and its middle in both base64 alphabets at each of the three offsets."""
-    yield from (secret, secret.hex().encode(), secret.hex().upper().encode(), str(int.from_bytes(secret)).encode(), repr(secret)[2:-1].encode())
+    yield from (
+        secret,
+        secret.hex().encode(),
+        secret.hex().upper().encode(),
+        str(int.from_bytes(secret)).encode(),
+        repr(secret)[2:-1].encode(),
+    )
     for encode in (base64.b64encode, base64.urlsafe_b64encode):
         yield from (encode(secret[skip:])[: (len(secret) - skip) // 3 * 4] for skip in range(3))
 
@@ -31,7 +40,10 @@ def process_contents(pids: Iterable[int]) -> dict[str, bytes]:
     for root in map(psutil.Process, pids):
         for process in (root, *root.children(recursive=True)):
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-                contents |= {f"{part} of {process.pid}": Path(f"/proc/{process.pid}/{part}").read_bytes() for part in ("cmdline", "environ")}
+                contents |= {
+                    f"{part} of {process.pid}": Path(f"/proc/{process.pid}/{part}").read_bytes()
+                    for part in ("cmdline", "environ")
+                }
     return contents
 
 
@@ -49,4 +61,9 @@ def find_leaks(secrets: Mapping[str, bytes], contents: Mapping[str, bytes]) -> s
     """(secret, place) by their names. Line breaks, as in PEM, hide nothing."""
     texts = {location: content.replace(b"\n", b"") for location, content in contents.items()}
     forms = {name: [form.replace(b"\n", b"") for form in encodings(secret)] for name, secret in secrets.items()}
-    return {(name, location) for name in secrets for location, text in texts.items() if any(form in text for form in forms[name])}
+    return {
+        (name, location)
+        for name in secrets
+        for location, text in texts.items()
+        if any(form in text for form in forms[name])
+    }

@@ -35,5 +35,7 @@ def lines_by_file(*folders: str) -> Iterator[Counter[str]]:
 def superlinear_files(small_counts: Counter[str], large_counts: Counter[str], factor: float) -> dict[str, float]:
     """File -> its growth per node, where that is above 1.3. factor: between the numbers of nodes."""
     return {
-        file: large_counts[file] / factor / lines for file, lines in small_counts.items() if lines > 200 and large_counts[file] > 1.3 * factor * lines
+        file: large_counts[file] / factor / lines
+        for file, lines in small_counts.items()
+        if lines > 200 and large_counts[file] > 1.3 * factor * lines
     }

@@ -88,7 +88,11 @@ class LocalTrainer(Machine):
             case Delivered(_, Go(round_number)) if round_number <= self.at:
                 return [Send("counter", Done(round_number))]
             case Delivered(_, Go(round_number)):
-                return [RunOp("init", {}, ("first", round_number))] if self.weights is None else [self._train(self.weights, round_number)]
+                return (
+                    [RunOp("init", {}, ("first", round_number))]
+                    if self.weights is None
+                    else [self._train(self.weights, round_number)]
+                )
             case OpCompleted(("first", int(round_number)), refs):
                 return [self._train(refs["weights"], round_number)]
             case OpCompleted(("trained", int(round_number)), refs) if round_number > self.at:
@@ -97,7 +101,12 @@ class LocalTrainer(Machine):
         return []
 
     def _train(self, weights: Ref, round_number: int) -> RunOp:
-        return RunOp("train", {"weights": weights}, ("trained", round_number), {"slot": self.slot, "round": round_number, "steps": STEPS})
+        return RunOp(
+            "train",
+            {"weights": weights},
+            ("trained", round_number),
+            {"slot": self.slot, "round": round_number, "steps": STEPS},
+        )
 
     def personalised_model(self, shared: Ref | None) -> Ref | RunOp | None:
         """derives: one round more."""
@@ -105,7 +114,11 @@ class LocalTrainer(Machine):
 
 
 def build(job: JobFile, plan: Any, peer: Peer) -> Machine:
-    return LocalTrainer(slot=peer.slot, derives=plan.takes_local_steps == "derived") if peer.slot >= 0 else RoundCounter(ledger=round_log_of(job))
+    return (
+        LocalTrainer(slot=peer.slot, derives=plan.takes_local_steps == "derived")
+        if peer.slot >= 0
+        else RoundCounter(ledger=round_log_of(job))
+    )
 
 
 def personalised_kind(plan: Any) -> PersonalisationKind:
@@ -143,5 +156,10 @@ def loners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 def spec(rounds: int = 2, **more: Any) -> dict[str, Any]:
     """A job on the digits."""
-    base = {"name": "alone", "method": {"name": "loners"}, "model": {"name": "mlp", "hidden": [8]}, "evaluation": {"where": "none"}}
+    base = {
+        "name": "alone",
+        "method": {"name": "loners"},
+        "model": {"name": "mlp", "hidden": [8]},
+        "evaluation": {"where": "none"},
+    }
     return base | {"train": {"rounds": rounds}} | more

@@ -31,8 +31,16 @@ class MonitoredNode:
     def __init__(self, folder, withhold=(), every_s=0.0, signature=SIGNATURE, **capture):
         (folder / "jobs/s").mkdir(parents=True, exist_ok=True)
         policy = CapturePolicy(**{"models": ("m",), "rows_per_minute": 1e6, **capture})
-        self.setup = WorkerSetup("pi", "home", "edge", "main", BrokerConfig(), str(folder), "s", 1, withhold=withhold, capture=policy)
-        self.answered, self.version, self.signature, self.deployment, self.sessions = RequestSample(4096), 1, signature, None, {}
+        self.setup = WorkerSetup(
+            "pi", "home", "edge", "main", BrokerConfig(), str(folder), "s", 1, withhold=withhold, capture=policy
+        )
+        self.answered, self.version, self.signature, self.deployment, self.sessions = (
+            RequestSample(4096),
+            1,
+            signature,
+            None,
+            {},
+        )
         self.monitor = Monitor(self.setup, "m", Drift(every_s=every_s), 1.0, self._snapshot, self.sessions)
         self.store = self.monitor.store
 
@@ -42,7 +50,13 @@ class MonitoredNode:
 
     def answer(self, rows, id="", device="", tick=True):
         x = np.array(rows, np.float32)
-        self.answered.offer(self.version, device, id, (array_tensor(SIGNATURE.inputs[0], x),), (array_tensor(SIGNATURE.outputs[0], x[:, :3]),))
+        self.answered.offer(
+            self.version,
+            device,
+            id,
+            (array_tensor(SIGNATURE.inputs[0], x),),
+            (array_tensor(SIGNATURE.outputs[0], x[:, :3]),),
+        )
         if tick:
             self.monitor.tick()
 
@@ -61,12 +75,19 @@ class LoopWorld(ServingWorld):
         version_of, on_state = registrar._version_from_result, AgentCore.on_worker_state
 
         def with_monitor_state(core, job, state, *rest):
-            tasks = (replace(task, serving=replace(task.serving, monitor=self.monitors[core.node])) if task.serving else task for task in state.tasks)
+            tasks = (
+                replace(task, serving=replace(task.serving, monitor=self.monitors[core.node])) if task.serving else task
+                for task in state.tasks
+            )
             on_state(core, job, replace(state, tasks=tuple(tasks)), *rest)
 
         first = replace(standin_version(b"first"), format="safetensors", card=card)
         patch.setattr(AgentCore, "on_worker_state", with_monitor_state)
-        patch.setattr(registrar, "_version_from_result", lambda *arguments: replace(version_of(*arguments), exports=first.exports, card=card))
+        patch.setattr(
+            registrar,
+            "_version_from_result",
+            lambda *arguments: replace(version_of(*arguments), exports=first.exports, card=card),
+        )
         self.wait(3.0)
         self.coordinator.files.put(b"first")
         self.serve(self.coordinator.core.models.add(first).ref)
@@ -75,7 +96,11 @@ class LoopWorld(ServingWorld):
         self.monitors |= {node: replace(self.monitors[node], **fields) for node in nodes or self.monitors}
 
     def report_labels(self, rows_per_node, accuracy=0.7):
-        self.report(capture=CaptureState(rows_per_node, 0, rows_per_node, rows_per_node // 5, rows_per_node, min(200, rows_per_node), accuracy))
+        self.report(
+            capture=CaptureState(
+                rows_per_node, 0, rows_per_node, rows_per_node // 5, rows_per_node, min(200, rows_per_node), accuracy
+            )
+        )
 
     def start_loop(self, **keys):
         return self.coordinator.ask(StartLoop("m", LOOP | keys))
@@ -85,5 +110,7 @@ class LoopWorld(ServingWorld):
         return self.coordinator.ask(ReadLoops("m")).loops[0]
 
     def wait_for_cycle(self, number=1):
-        self.wait_until(lambda: self.coordinator.core and len(cycles := self.loop.cycles) >= number and cycles[number - 1].ended_at)
+        self.wait_until(
+            lambda: self.coordinator.core and len(cycles := self.loop.cycles) >= number and cycles[number - 1].ended_at
+        )
         return self.loop.cycles[number - 1]

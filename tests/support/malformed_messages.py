@@ -17,7 +17,20 @@ from support.stand_ins import CoordinatorWorld
 ODD_VALUES: Final = (
     *(0, -1, 1, 2**31, 2**53 - 1, 2**53, 2**53 + 1, 2**63 - 1, 2**64 - 1),
     *(0.0, -1.0, 1e-300, 1e300, 1.7e308, float("inf"), float("-inf"), float("nan")),
-    *("", "server", "trainer-0", "trainer-1", "../../etc", "a/b+#", "\x01\x1b[2J", "x" * 200, "ready", "exited", "refused", "digits"),
+    *(
+        "",
+        "server",
+        "trainer-0",
+        "trainer-1",
+        "../../etc",
+        "a/b+#",
+        "\x01\x1b[2J",
+        "x" * 200,
+        "ready",
+        "exited",
+        "refused",
+        "digits",
+    ),
     *(None, True, False, b"", b"\xff" * 50, [], {}, [[]] * 3, {"digits": {}}),
 )
 

@@ -24,11 +24,19 @@ class Spectrum(nn.Module):
 def tones(context):
     """Tells a low tone from a high one."""
     labels = torch.arange(64) % 2
-    samples = 0.5 * torch.sin(2 * torch.pi * torch.tensor([400, 1500])[labels, None] * torch.arange(400) / RATE + 6 * torch.rand(64, 1))
+    samples = 0.5 * torch.sin(
+        2 * torch.pi * torch.tensor([400, 1500])[labels, None] * torch.arange(400) / RATE + 6 * torch.rand(64, 1)
+    )
     model, loader = Spectrum(), torch.utils.data.DataLoader(torch.utils.data.TensorDataset(samples, labels), 8)
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
     return foglearn.TorchLearner(
-        context, model, loader, loss=nn.CrossEntropyLoss(), optimizer=optimizer, classes=["low", "high"], sound={"rate": RATE}
+        context,
+        model,
+        loader,
+        loss=nn.CrossEntropyLoss(),
+        optimizer=optimizer,
+        classes=["low", "high"],
+        sound={"rate": RATE},
     )
 
 

@@ -36,7 +36,9 @@ def matches(pattern: str, topic: str) -> bool:
 class MemoryBroker:
     """max_payload: bytes, 0 = no limit. drop: (sender's client id, topic) -> whether to lose the message. manual: see the module text."""
 
-    def __init__(self, *, manual: bool = False, max_payload: int = 0, drop: Callable[[str, str], bool] | None = None) -> None:
+    def __init__(
+        self, *, manual: bool = False, max_payload: int = 0, drop: Callable[[str, str], bool] | None = None
+    ) -> None:
         self.max_payload, self.drop, self._manual = max_payload, drop, manual
         self.running = True
         self.retained: dict[str, bytes] = {}
@@ -92,7 +94,9 @@ class MemoryBroker:
             return
         older = self._buses.get(bus.client_id)
         if older is not None and older is not bus:
-            self._drop_connection(older, f"another client took over the id {bus.client_id!r}: do two nodes have the same name?")
+            self._drop_connection(
+                older, f"another client took over the id {bus.client_id!r}: do two nodes have the same name?"
+            )
         self._buses[bus.client_id] = bus
         bus.max_payload = self.max_payload
         self._enqueue(bus, Connected(self.max_payload))

@@ -15,12 +15,22 @@ def write_data_sets(folder: Path) -> dict[str, str]:
     """Data set -> its file. Each lacks other events, and has them in an order of its own."""
     rng = np.random.RandomState(8)
     y = np.arange(EVENT_COUNT) % 4
-    pictures = np.clip(rng.uniform(60, 190, (4, 1, 12, 12))[y] + rng.normal(0, 90, (EVENT_COUNT, 1, 12, 12)), 0, 255).astype(np.uint8)
+    pictures = np.clip(
+        rng.uniform(60, 190, (4, 1, 12, 12))[y] + rng.normal(0, 90, (EVENT_COUNT, 1, 12, 12)), 0, 255
+    ).astype(np.uint8)
     readings = rng.normal(0, 1, (4, 6))[y] * 3 + rng.normal(50, 4, (EVENT_COUNT, 6))
     paths = {}
     for name, x, missing_every in (("pictures", pictures, 7), ("readings", readings, 5)):
         rows = rng.permutation(np.flatnonzero(np.arange(EVENT_COUNT) % missing_every != 0))
-        np.savez(folder / f"{name}.npz", x_train=x[rows], y_train=y[rows], id_train=rows + 1000, x_test=x[:1], y_test=y[:1], id_test=np.array([5]))
+        np.savez(
+            folder / f"{name}.npz",
+            x_train=x[rows],
+            y_train=y[rows],
+            id_train=rows + 1000,
+            x_test=x[:1],
+            y_test=y[:1],
+            id_test=np.array([5]),
+        )
         paths[name] = str(folder / f"{name}.npz")
     return paths
 

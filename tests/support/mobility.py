@@ -11,10 +11,16 @@ TWO_GROUPS = {1: [(0, 0)], 2: [(0, 10)], 3: [(0, 20)], 4: [(0, 1000)], 5: [(0, 1
 def fleet_on_a_line(folder, tracks, backend=shares_backend, **options):
     """ways: number of a node -> (seconds, metres east). The range is 50 m."""
     trace = folder / "trace.csv"
-    trace.write_text("time_s,node,x_m,y_m\n" + "".join(f"{time_s},node-{node},{x},0\n" for node, track in tracks.items() for time_s, x in track))
+    trace.write_text(
+        "time_s,node,x_m,y_m\n"
+        + "".join(f"{time_s},node-{node},{x},0\n" for node, track in tracks.items() for time_s, x in track)
+    )
     mobility = MobilityModel(range_m=50.0, trace=str(trace), report_s=1.0)
     return Simulation(
-        len(tracks), Fleet(link=chaos.SLOW.link, d2d=chaos.SITES.d2d, node=chaos.FAST_FLEET.node, mobility=mobility), backend, **options
+        len(tracks),
+        Fleet(link=chaos.SLOW.link, d2d=chaos.SITES.d2d, node=chaos.FAST_FLEET.node, mobility=mobility),
+        backend,
+        **options,
     )
 
 

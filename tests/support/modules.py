@@ -32,7 +32,9 @@ class Wrapped(nn.Module):
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__()
         size = int(torch.Size(input_shape).numel())
-        self.net = nn.Sequential(nn.Flatten(), nn.Linear(size, 20), nn.ReLU(), nn.Linear(20, 12), nn.ReLU(), nn.Linear(12, classes))
+        self.net = nn.Sequential(
+            nn.Flatten(), nn.Linear(size, 20), nn.ReLU(), nn.Linear(20, 12), nn.ReLU(), nn.Linear(12, classes)
+        )
 
     def forward(self, x: Tensor) -> Tensor:
         return self.net(x)

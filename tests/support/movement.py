@@ -47,9 +47,13 @@ def check_plan(problem: MovementProblem, plan: MovementPlan) -> None:
         received = (problem.carried[i] if t == 0 else plan.moved[t - 1, problem.receivers == i].sum()) + (
             plan.kept[t, i] if t < problem.intervals else 0
         )
-        assert plan.processed[t, i] == received <= max(problem.compute_capacity[t, i], problem.carried[i] if t == 0 else 0)
+        assert (
+            plan.processed[t, i] == received <= max(problem.compute_capacity[t, i], problem.carried[i] if t == 0 else 0)
+        )
     for t, i in np.ndindex(*problem.arrivals.shape):
-        assert plan.kept[t, i] + plan.moved[t, problem.senders == i].sum() + plan.discarded[t, i] == problem.arrivals[t, i]
+        assert (
+            plan.kept[t, i] + plan.moved[t, problem.senders == i].sum() + plan.discarded[t, i] == problem.arrivals[t, i]
+        )
     with np.errstate(invalid="ignore"):
         assert np.isclose(plan.process_cost, np.nansum(problem.compute_cost * plan.processed))
         assert np.isclose(plan.transfer_cost, np.nansum(problem.transfer_cost * plan.moved))
@@ -94,5 +98,7 @@ def min_cost(problem: MovementProblem) -> float | None:
         for column, factor in parts:
             matrix[number, column] = factor
     options = {"dual_feasibility_tolerance": 1e-10, "primal_feasibility_tolerance": 1e-10}
-    solution = linprog(costs, A_eq=matrix, b_eq=amounts, bounds=[(0, limit) for limit in upper_bounds], method="highs", options=options)
+    solution = linprog(
+        costs, A_eq=matrix, b_eq=amounts, bounds=[(0, limit) for limit in upper_bounds], method="highs", options=options
+    )
     return fixed + solution.fun if solution.status == 0 else None

@@ -20,5 +20,8 @@ def node_profile(node: str, **values: Any) -> NodeProfile:
 
 def altered_profile(old: NodeProfile, node: str = "", **values: Any) -> NodeProfile:
     """The same place with another name or other figures. memory_bytes None: unknown."""
-    facts = {FACT_NAMES.get(name, name): 0 if name == "memory_bytes" and value is None else value for name, value in values.items()}
+    facts = {
+        FACT_NAMES.get(name, name): 0 if name == "memory_bytes" and value is None else value
+        for name, value in values.items()
+    }
     return NodeProfile(node or old.node, replace(old.effective_facts, **facts))

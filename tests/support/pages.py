@@ -20,7 +20,9 @@ class Block(NamedTuple):
 
 
 def blocks(page: Path) -> list[Block]:
-    found = re.findall(r'^ *```(\w*)(?: title="(.*?)")?\n(.*?)^ *```', page.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE)
+    found = re.findall(
+        r'^ *```(\w*)(?: title="(.*?)")?\n(.*?)^ *```', page.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE
+    )
     return [Block(language, title, textwrap.dedent(text)) for language, title, text in found]
 
 
@@ -30,5 +32,9 @@ def typed_commands() -> list[tuple[str, str]]:
     commands = []
     for block in text.strip().split("\n\n"):
         head, *lines = block.splitlines()
-        commands += [(machine, line.partition("#")[0].strip()) for machine in head.removeprefix("# on ").split(", ") for line in lines]
+        commands += [
+            (machine, line.partition("#")[0].strip())
+            for machine in head.removeprefix("# on ").split(", ")
+            for line in lines
+        ]
     return commands

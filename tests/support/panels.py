@@ -10,7 +10,14 @@ from typing import Any, NamedTuple
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 DASHBOARDS = sorted((DEPLOY / "grafana" / "dashboards").glob("*.json"))
-VARIABLE_VALUES = {"$__rate_interval": "15s", "$__range": "1m", "$node": ".*", "$site": ".*", "$job": ".*", "$metric": ".*"}
+VARIABLE_VALUES = {
+    "$__rate_interval": "15s",
+    "$__range": "1m",
+    "$node": ".*",
+    "$site": ".*",
+    "$job": ".*",
+    "$metric": ".*",
+}
 
 
 class PanelQuery(NamedTuple):

@@ -42,7 +42,9 @@ def write_texts(folder: Path, rows: int = 60, column: str = "report") -> Path:
         writer.writerow(["hour", column, "label"])
         for index in range(rows):
             label = list(WORDS)[index % 2]
-            writer.writerow([index, (", " if index % 5 else "\n").join(rng.choice(WORDS[label], rng.randint(3, 7))), label])
+            writer.writerow(
+                [index, (", " if index % 5 else "\n").join(rng.choice(WORDS[label], rng.randint(3, 7))), label]
+            )
     return folder
 
 
@@ -64,14 +66,24 @@ def bad_images() -> dict[str, tuple[bytes, str]]:
     header = b"IHDR" + struct.pack(">II", 9000, 9000) + small[24:29]
     return {
         "half.jpg": (encode_image(Image.radial_gradient("L"))[:-900], "is truncated"),
-        "bomb.png": (small[:12] + header + struct.pack(">I", zlib.crc32(header)) + small[33:], "has 9000 x 9000 pixels"),
+        "bomb.png": (
+            small[:12] + header + struct.pack(">I", zlib.crc32(header)) + small[33:],
+            "has 9000 x 9000 pixels",
+        ),
         "phone.heic": (b"\0\0\0\x18ftypheic\0\0\0\0mif1heic", "is HEIC"),
         "empty.jpg": (b"", "is empty"),
     }
 
 
 def train_and_load(folder, capsys, name, model, data):
-    job = {"name": name, "method": {"name": "fedavg"}, "model": model, "data": data, "train": {"rounds": 3}, "evaluation": {"where": "federated"}}
+    job = {
+        "name": name,
+        "method": {"name": "fedavg"},
+        "model": model,
+        "data": data,
+        "train": {"rounds": 3},
+        "evaluation": {"where": "federated"},
+    }
     (folder / "job.yaml").write_text(json.dumps(job))
     assert fogctl(capsys, "submit", folder / "job.yaml", "--wait")["metrics"]["accuracy"] > 0.7
     return foglearn.load(fogctl(capsys, "job", "result", name, "--out", folder)["weights"])

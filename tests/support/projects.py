@@ -39,7 +39,12 @@ class Line(foglearn.Learner):
     def evaluate(self, weights):
         return 10, {"error": float(self.goal - weights["w"][0])}
 """
-FILES = {"train.py": TRAIN, "parts/__init__.py": "", "parts/steps.py": "def towards(w, goal):\n    return (w + goal) / 2\n", "goal.json": "8.0"}
+FILES = {
+    "train.py": TRAIN,
+    "parts/__init__.py": "",
+    "parts/steps.py": "def towards(w, goal):\n    return (w + goal) / 2\n",
+    "goal.json": "8.0",
+}
 """After three rounds the error is an eighth of the goal, which is the last number of the base weights if the job names any."""
 
 

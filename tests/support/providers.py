@@ -24,7 +24,9 @@ KINDS: Final = ("whole", "float16", "int8", "segment", "int8 segment", "exits", 
 class InProcessProvider:
     """In place of a ProviderProcess and of its graph. opened: file -> (feed -> outputs)."""
 
-    def __init__(self, open_session: Callable[[bytes], Callable[[dict[str, Any]], Any]], process: InProcessProvider | None = None) -> None:
+    def __init__(
+        self, open_session: Callable[[bytes], Callable[[dict[str, Any]], Any]], process: InProcessProvider | None = None
+    ) -> None:
         self._open_session, self.process, self.reason, self.requests = open_session, process or self, None, 0
 
     def graph(self) -> InProcessProvider | None:
@@ -43,7 +45,11 @@ def load_model(backend: SessionBackend, kind: str) -> Callable[[], Any]:
     scale = Scale((1.0,), (3.0,)) if "own scale" in kind else None
     card: dict[str, Any] = {"scale": "per_node", "scales": {"a": scale}} if scale else {}
     model = build_result_model(
-        small_result(shape=SHAPE, model={"name": "cnn", "channels": [4, 4], "hidden": 8, "exits": ["c1"] * (kind == "exits")}, **card)
+        small_result(
+            shape=SHAPE,
+            model={"name": "cnn", "channels": [4, 4], "hidden": 8, "exits": ["c1"] * (kind == "exits")},
+            **card,
+        )
     )
     if "int8" in kind:
         files = build_export_files(with_int8(model, [{"input": ROWS}]), "int8")

@@ -69,7 +69,9 @@ class Recording:
         self.checkpoints = {path: record.read(path.read_bytes(), str(path)) for path in self.checkpoint_files()}
 
     def checkpoint_files(self) -> list[Path]:
-        return sorted(path for path in self.folder.glob(f"*/jobs/{self.killed}/saves/*/*") if path.suffix in (".save", ".replica"))
+        return sorted(
+            path for path in self.folder.glob(f"*/jobs/{self.killed}/saves/*/*") if path.suffix in (".save", ".replica")
+        )
 
     def nodes(self) -> list[str]:
         """Those that have a task of the killed job, or a replica of one."""
@@ -136,7 +138,11 @@ class Recording:
         if job.learner:
             shipped, project = self.project(), self.folder / "project"
             unpack(shipped, files.path(shipped.file.digest), project)
-            sections = {name: replace(section, project=str(project)) for name in ("learner", "strategy") if (section := getattr(job, name))}
+            sections = {
+                name: replace(section, project=str(project))
+                for name in ("learner", "strategy")
+                if (section := getattr(job, name))
+            }
             return torch_backend(replace(job, **sections), slots, roster_size)
         bases = {reference: str(files.path(file.digest)) for reference, file in pinned_base_files(job.model).items()}
         backend = TorchBackend(job, slots, roster_size, weights=bases, device="cpu", threads=1, evaluates=True)
@@ -168,14 +174,20 @@ def _copy_files(state_dir: Path, target: FileStore) -> None:
 
 def models_of(job: Job, shared: bytes, files: FileStore) -> dict[int | None, bytes]:
     """Slot -> the model of its node, and None -> the shared model, as far as the result has them."""
-    personalised = {slot: files.read(model.digest, 0, model.size) for slot, model in job.personalised_models.items() if isinstance(model, Blob)}
+    personalised = {
+        slot: files.read(model.digest, 0, model.size)
+        for slot, model in job.personalised_models.items()
+        if isinstance(model, Blob)
+    }
     return {**personalised, None: shared} if shared else personalised
 
 
 def max_weight_difference(one: bytes, other: bytes) -> float:
     """The largest difference between the weights of two results, which must have the same tensors."""
     first, second = Arrays.decode(one), Arrays.decode(other)
-    assert {name: (each.dtype, each.shape) for name, each in first.items()} == {name: (each.dtype, each.shape) for name, each in second.items()}
+    assert {name: (each.dtype, each.shape) for name, each in first.items()} == {
+        name: (each.dtype, each.shape) for name, each in second.items()
+    }
     return float(np.max([np.abs(to_float64(first[name]) - to_float64(second[name])).max() for name in first]))
 
 
@@ -188,9 +200,17 @@ def describe_difference(models: dict[int | None, bytes], expected: dict[int | No
 def lost_fields(stored, opened, where=""):
     """The places at which `opened` lacks something of `stored`, or has another value. Both are builtins; `opened` may have more keys."""
     if isinstance(stored, dict) and isinstance(opened, dict):
-        return [problem for key, value in stored.items() for problem in lost_fields(value, opened.get(key, msgspec.UNSET), f"{where}.{key}")]
+        return [
+            problem
+            for key, value in stored.items()
+            for problem in lost_fields(value, opened.get(key, msgspec.UNSET), f"{where}.{key}")
+        ]
     if isinstance(stored, list | tuple) and isinstance(opened, list | tuple) and len(stored) == len(opened):
-        return [problem for index, pair in enumerate(zip(stored, opened, strict=True)) for problem in lost_fields(*pair, f"{where}[{index}]")]
+        return [
+            problem
+            for index, pair in enumerate(zip(stored, opened, strict=True))
+            for problem in lost_fields(*pair, f"{where}[{index}]")
+        ]
     return [] if stored == opened else [f"{where}: {stored!r:.60} became {opened!r:.60}"]
 
 
@@ -201,4 +221,8 @@ def without_unused_fields(stored: Any, machine: object) -> Any:
     """
     if not isinstance(machine, Server | Trainer):
         return stored
-    return {name: value for name, value in stored.items() if name not in RoundTally.__struct_fields__ and (name not in ("eras", "stock") or value)}
+    return {
+        name: value
+        for name, value in stored.items()
+        if name not in RoundTally.__struct_fields__ and (name not in ("eras", "stock") or value)
+    }

@@ -24,7 +24,14 @@ FLOAT64_RATES = {"sgd": 0.05, "momentum": 0.01, "adam": 0.001}
 
 
 def job_for(
-    model: str, optimizer: str, count: int, dtype: str = "float32", *, steps: int | None = None, evaluation: str = "none", **method: Any
+    model: str,
+    optimizer: str,
+    count: int,
+    dtype: str = "float32",
+    *,
+    steps: int | None = None,
+    evaluation: str = "none",
+    **method: Any,
 ) -> JobFile:
     """An fpl job on the toy data of `uncut`, with `count` sources, each with a view of its own."""
     train = {**OPTIMIZERS[optimizer], "lr": (FLOAT64_RATES if dtype == "float64" else FLOAT32_RATES)[optimizer]}
@@ -59,12 +66,19 @@ class Network(nn.Module):
 
     def forward(self, views: list[Tensor], masks: list[Tensor]) -> Tensor:
         """masks: (B,) bool for each source, the rows that count."""
-        features = [branch(x).flatten(1) * mask[:, None] for branch, x, mask in zip(self.branches, views, masks, strict=True)]
+        features = [
+            branch(x).flatten(1) * mask[:, None] for branch, x, mask in zip(self.branches, views, masks, strict=True)
+        ]
         return self.rest(self.junction(torch.cat(features, 1)).reshape(-1, *self.shape))  # type: ignore[no-any-return]
 
 
 def train_reference(
-    job: JobFile, backend: TorchBackend, before: int, sources: int, absent: Callable[[int], Collection[int]] = lambda step: (), init: str = "average"
+    job: JobFile,
+    backend: TorchBackend,
+    before: int,
+    sources: int,
+    absent: Callable[[int], Collection[int]] = lambda step: (),
+    init: str = "average",
 ) -> tuple[list[float], Network]:
     """Its losses, and the network. absent: step, from 1 -> slots whose features count as 0 and whose branches stay as they are."""
     train, share_every = job.train, int(job.method.get("share_branches_every", 0))
@@ -107,5 +121,8 @@ def _zero_junction_columns(network: Network, optimizer: Any, slot: int) -> None:
     """A source takes part for the first time, after others: its columns of the junction begin at 0, with their optimiser state."""
     weight, width = network.junction.weight, len(network.junction.bias)
     with torch.no_grad():
-        for tensor in (weight, *(each for each in optimizer.state[weight].values() if isinstance(each, Tensor) and each.dim() == 2)):
+        for tensor in (
+            weight,
+            *(each for each in optimizer.state[weight].values() if isinstance(each, Tensor) and each.dim() == 2),
+        ):
             tensor[:, slot * width : (slot + 1) * width] = 0.0

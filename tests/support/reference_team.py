@@ -84,7 +84,9 @@ class Transitions(NamedTuple):
             if step < length
         ]
         kinds = (dtype, dtype, torch.int64, dtype, torch.bool)
-        return cls(*(torch.tensor(column, dtype=kind) for column, kind in zip(zip(*rows, strict=True), kinds, strict=True)))
+        return cls(
+            *(torch.tensor(column, dtype=kind) for column, kind in zip(zip(*rows, strict=True), kinds, strict=True))
+        )
 
     def select(self, ids: Tensor) -> Transitions:
         return Transitions(*(column[ids] for column in self))
@@ -100,9 +102,15 @@ class Hypernetworks(nn.Module):
         self.textbook = textbook
 
     def forward(self, q: Tensor, state: Tensor) -> Tensor:
-        first, second, value = self.w1(state).abs().unflatten(1, (q.shape[1], -1)), self.w2(state).abs(), self.v2(self.v1(state).relu())
+        first, second, value = (
+            self.w1(state).abs().unflatten(1, (q.shape[1], -1)),
+            self.w2(state).abs(),
+            self.v2(self.v1(state).relu()),
+        )
         if self.textbook:
-            return (torch.bmm(elu(torch.bmm(q[:, None], first) + self.b1(state)[:, None]), second[..., None])[:, 0] + value)[:, 0]
+            return (
+                torch.bmm(elu(torch.bmm(q[:, None], first) + self.b1(state)[:, None]), second[..., None])[:, 0] + value
+            )[:, 0]
         return (elu((q[..., None] * first).sum(1) + self.b1(state)) * second).sum(1) + value[:, 0]
 
 
@@ -131,9 +139,17 @@ class ReferenceTeam:
         job, plan, end, update_count = self.run.job, self.plan, 0, 0
         adam = torch.optim.Adam(self.networks.parameters(), lr=job.train.lr)
         for round_number, entry in enumerate(self.run.entries["agent-0"], 1):
-            batches = sample_batch_ids(job.seed, round_number, max(0, end - plan.replay), end, plan.updates, job.train.batch_size) if end else ()
+            batches = (
+                sample_batch_ids(
+                    job.seed, round_number, max(0, end - plan.replay), end, plan.updates, job.train.batch_size
+                )
+                if end
+                else ()
+            )
             for ids in batches if end >= job.train.batch_size else ():
-                losses = self._losses({task: rows.select(torch.from_numpy(ids)) for task, rows in self.transitions.items()})
+                losses = self._losses(
+                    {task: rows.select(torch.from_numpy(ids)) for task, rows in self.transitions.items()}
+                )
                 adam.zero_grad()
                 torch.autograd.backward(losses)
                 adam.step()
@@ -146,7 +162,10 @@ class ReferenceTeam:
             end += int(entry["lengths"].sum())
 
     def _losses(self, batch: dict[str, Transitions]) -> list[Tensor]:
-        q = [self.networks[task](batch[task].observation).gather(1, batch[task].action).squeeze(1) for task in self.agents]
+        q = [
+            self.networks[task](batch[task].observation).gather(1, batch[task].action).squeeze(1)
+            for task in self.agents
+        ]
         max_next_qs = [self.targets[task](batch[task].next_observation).max(1).values for task in self.agents]
         team = batch.get("mixer", batch["agent-0"])
 

@@ -40,8 +40,12 @@ class PastRelease(NamedTuple):
     def unpack(self, folder: Path) -> list[str]:
         """Returns the words to put before a Python command, so that it runs this version. Skips without the history."""
         if not (ROOT / ".git").exists() or _git("rev-parse", "--is-shallow-repository").strip() == b"true":
-            pytest.skip(f"version {self.version} is built from commit {self.commit}, and this is not a clone with the whole history")
-        sources = tomllib.loads(_git("show", f"{self.commit}:pyproject.toml").decode())["tool"]["hatch"]["build"]["dev-mode-dirs"]
+            pytest.skip(
+                f"version {self.version} is built from commit {self.commit}, and this is not a clone with the whole history"
+            )
+        sources = tomllib.loads(_git("show", f"{self.commit}:pyproject.toml").decode())["tool"]["hatch"]["build"][
+            "dev-mode-dirs"
+        ]
         metadata = folder / f"foglearn-{self.version}.dist-info" / "METADATA"
         metadata.parent.mkdir(parents=True)
         metadata.write_text(f"Metadata-Version: 2.1\nName: foglearn\nVersion: {self.version}\n")
@@ -59,7 +63,11 @@ def release(version: str) -> PastRelease:
 
 
 def _headings() -> list[str]:
-    return [line for line in (ROOT / "CHANGELOG.md").read_text().splitlines() if line.startswith("## ") and line != "## Unreleased"]
+    return [
+        line
+        for line in (ROOT / "CHANGELOG.md").read_text().splitlines()
+        if line.startswith("## ") and line != "## Unreleased"
+    ]
 
 
 def _parse(heading: str) -> PastRelease:

@@ -29,12 +29,27 @@ GAUGES = {
 }
 """All that an agent can know."""
 LINK = LinkReport(
-    day_bytes=1 << 20, month_bytes=20 << 20, max_month_bytes=500.0 * 2**20, up_bytes_per_s=32e3, down_bytes_per_s=25e4, rtt_s=0.08, reconnections=3
+    day_bytes=1 << 20,
+    month_bytes=20 << 20,
+    max_month_bytes=500.0 * 2**20,
+    up_bytes_per_s=32e3,
+    down_bytes_per_s=25e4,
+    rtt_s=0.08,
+    reconnections=3,
 )
 
 
 def profile(tier: str = "edge", site: str = "home", **changes: Any) -> Profile:
-    return Profile(tier=tier, site=site, cores=4, memory_bytes=1 << 30, memory_free_bytes=1 << 29, torch=True, bandwidth_bytes_s=1e6, **changes)
+    return Profile(
+        tier=tier,
+        site=site,
+        cores=4,
+        memory_bytes=1 << 30,
+        memory_free_bytes=1 << 29,
+        torch=True,
+        bandwidth_bytes_s=1e6,
+        **changes,
+    )
 
 
 def counters(seconds: float, source: str = "measured") -> dict[str, float]:
@@ -45,11 +60,16 @@ def counters(seconds: float, source: str = "measured") -> dict[str, float]:
         "data_received_bytes": seconds * 1500,
         "ctl_sent_bytes": seconds * 100,
         "ctl_received_bytes": seconds * 60,
-        **{joules_counter(source, use): seconds * share for use, share in zip(ENERGY_USES, (0.5, 2.0, 0.25, 0.125, 0.5), strict=True)},
+        **{
+            joules_counter(source, use): seconds * share
+            for use, share in zip(ENERGY_USES, (0.5, 2.0, 0.25, 0.125, 0.5), strict=True)
+        },
     }
 
 
-def full_heartbeat(node: str, seconds: float, *workers: WorkerState, nonce: str = "n1", source: str = "measured", **changes: Any) -> Heartbeat:
+def full_heartbeat(
+    node: str, seconds: float, *workers: WorkerState, nonce: str = "n1", source: str = "measured", **changes: Any
+) -> Heartbeat:
     values: dict[str, Any] = {
         "gauges": GAUGES,
         "counters": counters(seconds, source) | ({"disk_written_bytes": seconds * 1000} if workers else {}),
@@ -123,9 +143,17 @@ class MeasuringNode(FakeNode):
         full = full_heartbeat(self.name, base_heartbeat.uptime_s, *base_heartbeat.workers, nonce=base_heartbeat.nonce)
         started_at = self.booted_at if self.counted_from is None else self.counted_from
         workers = tuple(
-            _with_progress(with_all_metrics(worker, now - started_at)) if worker.phase == "ready" else worker for worker in base_heartbeat.workers
+            _with_progress(with_all_metrics(worker, now - started_at)) if worker.phase == "ready" else worker
+            for worker in base_heartbeat.workers
         )
-        return replace(base_heartbeat, workers=workers, gauges=full.gauges, counters=full.counters, energy_j=full.energy_j, link=full.link)
+        return replace(
+            base_heartbeat,
+            workers=workers,
+            gauges=full.gauges,
+            counters=full.counters,
+            energy_j=full.energy_j,
+            link=full.link,
+        )
 
 
 def _with_progress(worker: WorkerState) -> WorkerState:
@@ -133,7 +161,8 @@ def _with_progress(worker: WorkerState) -> WorkerState:
     tasks = []
     for state in worker.tasks:
         rounds = tuple(
-            replace(record, numbers={**record.numbers, "loss": 1.0 / record.round, "adds/0": 0.01, "share/0": 0.5}) for record in state.history
+            replace(record, numbers={**record.numbers, "loss": 1.0 / record.round, "adds/0": 0.01, "share/0": 0.5})
+            for record in state.history
         )
         waiting = Waiting("updates", 1, 2, ("trainer-1",)) if state.task == "server" else None
         tasks.append(replace(state, history=rounds, waiting=waiting))

@@ -15,7 +15,10 @@ JOB: Final[dict[str, Any]] = {
     "method": {"name": "fedavg", "local_steps": 4},
     "train": {"rounds": 6, "lr": 0.5},
 }
-LOCAL_JOB: Final = JOB | {"data": JOB["data"] | {"local": True}, "model": JOB["model"] | {"input_shape": [4], "classes": 2}}
+LOCAL_JOB: Final = JOB | {
+    "data": JOB["data"] | {"local": True},
+    "model": JOB["model"] | {"input_shape": [4], "classes": 2},
+}
 
 
 def write_rooms(file: Path, rooms: Sequence[str] = ROOMS, rows: int = 90) -> Path:

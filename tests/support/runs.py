@@ -51,5 +51,9 @@ def logged_run(log_file: str, seed: int) -> float:
 
 
 def stopped_once(log_file: Path, settings: ExperimentSettings) -> ExperimentOutcome:
-    values = settings.run_per_seed({"thirds": partial(logged_run, str(log_file))}, settings.seed_range(full=4))["thirds"]
-    return ExperimentOutcome(rows=[TableRow(row="thirds", column=str(seed), ours=value) for seed, value in enumerate(values)])
+    values = settings.run_per_seed({"thirds": partial(logged_run, str(log_file))}, settings.seed_range(full=4))[
+        "thirds"
+    ]
+    return ExperimentOutcome(
+        rows=[TableRow(row="thirds", column=str(seed), ours=value) for seed, value in enumerate(values)]
+    )

@@ -78,7 +78,9 @@ class RandomSchedule:
         self.rng = random.Random(seed)
         self.now = 0.0
         self.method, self.plan = resolve_method(job)
-        self.codebook = MethodCodec(Program({role.name: role.machine for role in self.method.roles}, self.method.messages))
+        self.codebook = MethodCodec(
+            Program({role.name: role.machine for role in self.method.roles}, self.method.messages)
+        )
         self.messages: list[InFlightMessage] = []
         self.contents: dict[str, Any] = {}
         self.view = 1
@@ -95,7 +97,9 @@ class RandomSchedule:
         for role in self.method.roles if not peers else ():
             names = [f"{role.name}-{slot}" for slot in range(data_tasks)] if role.bound == "slot" else [role.name]
             for slot, name in enumerate(names):
-                self.hosts[name] = TaskHost(Peer(name, role.name, slot if role.bound == "slot" else -1, f"node-{name}", "site", "edge"))
+                self.hosts[name] = TaskHost(
+                    Peer(name, role.name, slot if role.bound == "slot" else -1, f"node-{name}", "site", "edge")
+                )
         self.root = next(name for name, host in self.hosts.items() if host.peer.role == self.method.root)
         for name in sorted(self.hosts):
             if name in faults.absent:
@@ -126,7 +130,9 @@ class RandomSchedule:
             self.rng.choice(choices)()
             return
         times = [
-            host.clock_origin + host.timer_at for host in self.hosts.values() if host.machine and host.timer_at is not None and not host.finished
+            host.clock_origin + host.timer_at
+            for host in self.hosts.values()
+            if host.machine and host.timer_at is not None and not host.finished
         ]
         times += [at for at, _ in self.pending_returns]
         times += [in_flight.due_at for in_flight in self.messages if in_flight.due_at > self.now]
@@ -140,15 +146,20 @@ class RandomSchedule:
         raise Stuck(self.describe() + f"\nroot waits for {waiting}")
 
     def describe(self) -> str:
-        lines = [f"t={self.now:.2f} view={self.view} letters={[(x.sender, x.to, type(x.message).__name__, x.view) for x in self.messages]}"]
+        lines = [
+            f"t={self.now:.2f} view={self.view} letters={[(x.sender, x.to, type(x.message).__name__, x.view) for x in self.messages]}"
+        ]
         lines += [
-            f"{name}: view={host.view} wake={host.timer_at} ops={[run.tag for run in host.ops]} {host.machine}" for name, host in self.hosts.items()
+            f"{name}: view={host.view} wake={host.timer_at} ops={[run.tag for run in host.ops]} {host.machine}"
+            for name, host in self.hosts.items()
         ]
         return "\n".join(lines)
 
     def _enabled_actions(self) -> list[Callable[[], None]]:
         choices: list[Callable[[], None]] = [
-            lambda in_flight=in_flight: self._deliver(in_flight) for in_flight in self.messages if self._is_deliverable(in_flight)
+            lambda in_flight=in_flight: self._deliver(in_flight)
+            for in_flight in self.messages
+            if self._is_deliverable(in_flight)
         ]
         for host in self.hosts.values():
             if host.machine is None:
@@ -176,7 +187,9 @@ class RandomSchedule:
         for entry in [entry for entry in self.pending_returns if entry[0] <= self.now]:
             self.pending_returns.remove(entry)
             self._rejoin(entry[1])
-        live_tasks = [name for name in sorted(self.hosts) if self.hosts[name].peer.live and name not in self.faults.never_killed]
+        live_tasks = [
+            name for name in sorted(self.hosts) if self.hosts[name].peer.live and name not in self.faults.never_killed
+        ]
         if self.crashes and live_tasks and self.rng.random() < 0.03:
             self.crashes -= 1
             name = self.rng.choice(live_tasks)
@@ -219,8 +232,12 @@ class RandomSchedule:
     def _roll_back(self, host: TaskHost, rollback: RollBack) -> None:
         """As PlacementHandler.roll_back; the disk forgets at once."""
         name = host.peer.task
-        host.records = [record for record in (*host.records, *host.pending_checkpoints) if record.label <= rollback.label]
-        self.messages = [in_flight for in_flight in self.messages if in_flight.sender != name or in_flight.view is not None]
+        host.records = [
+            record for record in (*host.records, *host.pending_checkpoints) if record.label <= rollback.label
+        ]
+        self.messages = [
+            in_flight for in_flight in self.messages if in_flight.sender != name or in_flight.view is not None
+        ]
         self._clear_memory(host)
         if name == self.root:
             self.root_saved = host.records[-1].label if host.records else -1
@@ -271,7 +288,9 @@ class RandomSchedule:
         host.view = view
         names = {peer.task for peer in gone}
         self.messages = [
-            in_flight for in_flight in self.messages if in_flight.sender != host.peer.task or in_flight.view is not None or in_flight.to not in names
+            in_flight
+            for in_flight in self.messages
+            if in_flight.sender != host.peer.task or in_flight.view is not None or in_flight.to not in names
         ]
         for peer in gone:
             self._step(host, Left(peer, view=view))
@@ -289,7 +308,10 @@ class RandomSchedule:
         receiver, sender = self.hosts[in_flight.to], self.hosts[in_flight.sender]
         if receiver.machine is None or receiver.finished:
             return False
-        if in_flight.due_at > self.now and not {ref.digest for ref in refs_in(in_flight.message) if isinstance(ref, Blob)} <= receiver.blobs:
+        if (
+            in_flight.due_at > self.now
+            and not {ref.digest for ref in refs_in(in_flight.message) if isinstance(ref, Blob)} <= receiver.blobs
+        ):
             return False
         return receiver.view == (sender.view if in_flight.view is None else in_flight.view)
 
@@ -306,8 +328,14 @@ class RandomSchedule:
         name = host.peer.task
         if latest:
             kind = type(message)
-            self.messages = [x for x in self.messages if not (x.sender == name and x.to == to and type(x.message) is kind and x.view is None)]
-        self.messages.append(InFlightMessage(name, host.peer.incarnation, to, message, latest, due_at=self.now + defer_s))
+            self.messages = [
+                x
+                for x in self.messages
+                if not (x.sender == name and x.to == to and type(x.message) is kind and x.view is None)
+            ]
+        self.messages.append(
+            InFlightMessage(name, host.peer.incarnation, to, message, latest, due_at=self.now + defer_s)
+        )
 
     def _known_live_peers(self, host: TaskHost) -> list[Peer]:
         """The live tasks as this seat's table has them."""
@@ -373,11 +401,15 @@ class RandomSchedule:
         assert host.machine is not None
         machine = map_refs(host.machine, lambda ref: self._blob(host, ref))
         commands = [
-            msgspec.structs.replace(map_refs(later, if_known), into=later.into) if isinstance(later, RunOp) else map_refs(later, if_known)
+            msgspec.structs.replace(map_refs(later, if_known), into=later.into)
+            if isinstance(later, RunOp)
+            else map_refs(later, if_known)
             for later in remaining_commands
         ]
         now = self.now - host.clock_origin
-        record = self.codebook.encode_record(host.peer.task, host.peer.role, label, now, machine, commands, list(host.spooled_sends), host.timer_at)
+        record = self.codebook.encode_record(
+            host.peer.task, host.peer.role, label, now, machine, commands, list(host.spooled_sends), host.timer_at
+        )
         host.pending_checkpoints.append(record)
         host.histories[label] = list(host.history)
         host.checkpoint_counts = (host.checkpoint_counts[0] + 1, host.checkpoint_counts[1])
@@ -385,12 +417,17 @@ class RandomSchedule:
     def _persist(self, host: TaskHost) -> None:
         record = host.pending_checkpoints.popleft()
         records = {old.label: old for old in (*host.records, record)}
-        host.records = [records[label] for label in labels_to_keep(records, record.label, self.root_saved if self.method.lockstep else None)]
+        host.records = [
+            records[label]
+            for label in labels_to_keep(records, record.label, self.root_saved if self.method.lockstep else None)
+        ]
         host.checkpoint_counts = (host.checkpoint_counts[0], host.checkpoint_counts[1] + 1)
         if host.peer.task == self.root:
             self.root_saved = max(self.root_saved, record.label)
             for other in self.hosts.values():
-                other.spooled_sends = [send for send in other.spooled_sends if send.keep is not None and send.keep > self.root_saved]
+                other.spooled_sends = [
+                    send for send in other.spooled_sends if send.keep is not None and send.keep > self.root_saved
+                ]
         held, host.held_commands = host.held_commands, []
         for number, command in held:
             if number <= host.checkpoint_counts[1]:
@@ -420,10 +457,16 @@ class RandomSchedule:
         if machine is None or host.finished:
             return
         job_time = self.now - host.clock_origin
-        decoded_copy = msgspec.msgpack.decode(msgspec.msgpack.encode(machine), type=type(machine)) if self.rng.random() < 0.2 else None
+        decoded_copy = (
+            msgspec.msgpack.decode(msgspec.msgpack.encode(machine), type=type(machine))
+            if self.rng.random() < 0.2
+            else None
+        )
         commands = machine.step(event, job_time)
         if decoded_copy is not None:
-            assert decoded_copy.step(event, job_time) == commands, f"{host.peer.task}: a decoded machine answers {event} differently"
+            assert decoded_copy.step(event, job_time) == commands, (
+                f"{host.peer.task}: a decoded machine answers {event} differently"
+            )
             assert msgspec.msgpack.encode(decoded_copy) == msgspec.msgpack.encode(machine)
         machine.waiting(job_time)
         self._perform(host, commands)

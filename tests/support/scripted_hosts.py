@@ -83,12 +83,16 @@ def peer(task: str, node: str, incarnation: int = 1, since: int = 1) -> Peer:
 class ExternalSender:
     """Somebody without a task. Letters leave under `view` and with `root_saved`; what came of them is in `heard` and `refused`."""
 
-    def __init__(self, name: str, view: int = 0, root_saved: int = -1, incarnation: int = 1, rollbacks: int = 0) -> None:
+    def __init__(
+        self, name: str, view: int = 0, root_saved: int = -1, incarnation: int = 1, rollbacks: int = 0
+    ) -> None:
         self.name = name
         self.received: list[str] = []
         self.refused: list[str] = []
         address, blobs = Address(name, "out", "cloud", "bulk~j"), BlobTable()
-        self.endpoint = Endpoint(address, "main", "j", incarnation, blobs, address_of=lambda node: Address(node, "s", "edge", "bulk~j"))
+        self.endpoint = Endpoint(
+            address, "main", "j", incarnation, blobs, address_of=lambda node: Address(node, "s", "edge", "bulk~j")
+        )
         self.endpoint.set_header(0.0, view, root_saved, rollbacks)
         self._codebook = MethodCodec(Program({}, (TextMessage, RowsMessage)))
 
@@ -106,7 +110,9 @@ class ExternalSender:
                     frames.append((topic, bytes(payload)))
                 case MessageArrived(message):
                     self.endpoint.accept(message)
-                    self.received.append(f"{message.content.sender}: {self._codebook.decode_message(message.content.body).text}")
+                    self.received.append(
+                        f"{message.content.sender}: {self._codebook.decode_message(message.content.body).text}"
+                    )
                 case MessageRefused(_, _, reason):
                     self.refused.append(reason)
         return frames
@@ -189,12 +195,16 @@ class ScriptedHosts:
                     match effect:
                         case Persist(record, replica):
                             self.persists.append((node, effect))
-                            self.effect_log.append(f"{node} persist {record.task} {record.label}{' copy' if replica else ''}")
+                            self.effect_log.append(
+                                f"{node} persist {record.task} {record.label}{' copy' if replica else ''}"
+                            )
                         case Compute():
                             self.computes.append((node, effect))
                             self.effect_log.append(f"{node} compute {effect.task} {effect.op}")
                         case SubscribeBroadcasts(broadcasts):
-                            self.effect_log.append(f"{node} listen {' '.join(f'{role}<{sender}' for role, sender in broadcasts)}")
+                            self.effect_log.append(
+                                f"{node} listen {' '.join(f'{role}<{sender}' for role, sender in broadcasts)}"
+                            )
                         case LogError(where, error):
                             if not self.records_errors:
                                 raise error
@@ -205,11 +215,17 @@ class ScriptedHosts:
                                 self.results.append(bytes(payload))
                             elif self.frames_in_flight is not None:
                                 self.frames_in_flight.append((route, bytes(payload)))
-                            elif route.target in self.hosts and not self.partitioned & {route.target, node} and route.kind == "bulk~j":
+                            elif (
+                                route.target in self.hosts
+                                and not self.partitioned & {route.target, node}
+                                and route.kind == "bulk~j"
+                            ):
                                 self.hosts[route.target].on_frame(self.now, route, bytes(payload))
                             elif route.plane == "cast" and node not in self.partitioned:
                                 for other in sorted(
-                                    {each.node for each in self.peers if route.target == f"j~{each.role}"} - self.partitioned - {node}
+                                    {each.node for each in self.peers if route.target == f"j~{each.role}"}
+                                    - self.partitioned
+                                    - {node}
                                 ):
                                     if other in self.hosts:
                                         self.hosts[other].on_frame(self.now, route, bytes(payload))
@@ -246,7 +262,9 @@ class ScriptedHosts:
         host = self.hosts[node]
         for handle in compute.into.values():
             host.refs.store(compute.task, handle, value, compute.epoch)
-        host.on_op_completed(self.now, compute, {"out": value} if not compute.into else dict.fromkeys(compute.into, value), {})
+        host.on_op_completed(
+            self.now, compute, {"out": value} if not compute.into else dict.fromkeys(compute.into, value), {}
+        )
         self.settle()
 
     def advance(self, seconds: float) -> None:

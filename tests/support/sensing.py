@@ -35,7 +35,14 @@ def write_fake_sensors(folder: Path) -> Path:
     battery_tree(jetson_tree(rapl_tree(folder, 1)), "Discharging", energy_now="5000000")
     for part in ("bin", "lib"):
         (folder / part).mkdir()
-    (folder / "bin/vcgencmd").write_text(f"#!/bin/sh -e\ntest -c {DEVICES[0]}\nexec 3<>{DEVICES[0]}\necho '{VCGENCMD_OUTPUT}'\n")
+    (folder / "bin/vcgencmd").write_text(
+        f"#!/bin/sh -e\ntest -c {DEVICES[0]}\nexec 3<>{DEVICES[0]}\necho '{VCGENCMD_OUTPUT}'\n"
+    )
     (folder / "bin/vcgencmd").chmod(0o755)
-    subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", folder / "lib/libnvidia-ml.so.1"], input=NVML_SOURCE, text=True, check=True)
+    subprocess.run(
+        ["cc", "-shared", "-fPIC", "-xc", "-", "-o", folder / "lib/libnvidia-ml.so.1"],
+        input=NVML_SOURCE,
+        text=True,
+        check=True,
+    )
     return folder

@@ -17,7 +17,9 @@ from foglearn.client import Client
 from foglearn.job_polling import wait_until_serving
 from support.operated import OperatedFleet
 
-SIGNATURE = Signature((TensorSpec("input", "FP32", (-1, 4)),), (TensorSpec("output", "FP32", (-1, 3)),), classes=("a", "b", "c"))
+SIGNATURE = Signature(
+    (TensorSpec("input", "FP32", (-1, 4)),), (TensorSpec("output", "FP32", (-1, 3)),), classes=("a", "b", "c")
+)
 REQUEST = InferRequest((InferTensor("input", "FP32", (1, 4), struct.pack("<4f", 1, 2, 3, 4)),))
 
 
@@ -26,12 +28,21 @@ def serving_job(model: str = "m", name: str = "s", **sections: Any) -> dict[str,
 
 
 def standin_version(
-    content: bytes, name: str = "m", signature: Signature = SIGNATURE, memory_bytes: int = 0, memory: Any = UNSET, **fields: Any
+    content: bytes,
+    name: str = "m",
+    signature: Signature = SIGNATURE,
+    memory_bytes: int = 0,
+    memory: Any = UNSET,
+    **fields: Any,
 ) -> ModelVersion:
     """content: see fog_sim.standins.sessions."""
     file = stored_file(content)
     return ModelVersion(
-        name=name, source=file, format="onnx", exports={"float32": Export("float32", file, signature, memory_bytes, memory=memory)}, **fields
+        name=name,
+        source=file,
+        format="onnx",
+        exports={"float32": Export("float32", file, signature, memory_bytes, memory=memory)},
+        **fields,
     )
 
 
@@ -47,7 +58,9 @@ class ServingWorld(OperatedFleet):
     def serve(self, model: str = "", name: str = "s", **sections: Any) -> ServingWorld:
         """Submit a job, and wait until none of its nodes is starting. model: '' adds one."""
         job = self.submit(serving_job(model or self.add_model(), name, **sections))
-        self.wait_until(lambda: (servers := self.servers(job).values()) and all(server.state != "starting" for server in servers))
+        self.wait_until(
+            lambda: (servers := self.servers(job).values()) and all(server.state != "starting" for server in servers)
+        )
         return self
 
     def serving_status(self, job: str = "s") -> ServingInfo:
@@ -67,7 +80,9 @@ class ServingWorld(OperatedFleet):
 
     def answering_versions(self, job: str = "s") -> dict[str, int]:
         """Node -> the version that answers a request there now."""
-        return {node: reply.version for node in self.nodes if isinstance(reply := self.infer(node, job=job), InferAnswer)}
+        return {
+            node: reply.version for node in self.nodes if isinstance(reply := self.infer(node, job=job), InferAnswer)
+        }
 
 
 def serve_live(client: Client, model: str, name: str = "s", **sections: Any) -> dict[str, str]:

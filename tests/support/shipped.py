@@ -41,7 +41,9 @@ def module_file(folder: Path, extra_source: str = "") -> tuple[Path, ShippedModu
     """gait.py, and the unsigned module gait:1. more: further lines."""
     path, source = folder / "gait.py", (SOURCE.format(folder=folder) + extra_source).encode()
     path.write_bytes(source)
-    return path, ShippedModule(name="gait", version=1, factory="Net", file=StoredFile(blake3(source).hexdigest(), len(source)))
+    return path, ShippedModule(
+        name="gait", version=1, factory="Net", file=StoredFile(blake3(source).hexdigest(), len(source))
+    )
 
 
 def importing_pids(folder: Path) -> set[int]:

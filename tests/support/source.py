@@ -54,7 +54,9 @@ def deploy_modules() -> dict[str, Module]:
     """Dotted name -> module, for each script of the folder deploy/."""
     paths = sorted((ROOT / "deploy").rglob("*.py"))
     texts = {str(path.relative_to(ROOT)): path.read_text(encoding="utf-8") for path in paths}
-    return {(name := path.removesuffix(".py").replace("/", ".")): Module(name, path, text) for path, text in texts.items()}
+    return {
+        (name := path.removesuffix(".py").replace("/", ".")): Module(name, path, text) for path, text in texts.items()
+    }
 
 
 @cache

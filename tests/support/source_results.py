@@ -22,20 +22,35 @@ MODEL: dict[str, Any] = {"name": "mlp", "hidden": [4, 3]}
 
 
 def write_result(
-    folder: Path, inputs: Inputs, sources: dict[str, SourceInputs], junction: bool = True, without: str | tuple[str, ...] = "none", **card: Any
+    folder: Path,
+    inputs: Inputs,
+    sources: dict[str, SourceInputs],
+    junction: bool = True,
+    without: str | tuple[str, ...] = "none",
+    **card: Any,
 ) -> tuple[Path, nn.Module]:
     """(result of a job, its network without the scale). without: beginning of the names of tensors that are left out.
     card: fields of the model's card; sources_told: its sources, if they are not those of the network."""
-    shapes = [View(channels=list(source.channels)).shape((inputs.for_dataset(source.data) or inputs).shape) for source in sources.values()]
+    shapes = [
+        View(channels=list(source.channels)).shape((inputs.for_dataset(source.data) or inputs).shape)
+        for source in sources.values()
+    ]
     default_shape = next(shape for shape, source in zip(shapes, sources.values(), strict=True) if not source.model)
     full_spec = resolve_model(MODEL, default_shape, 2)
-    branches = (branch_spec(View(model=source.model), MODEL, full_spec, shape, 1) for shape, source in zip(shapes, sources.values(), strict=True))
+    branches = (
+        branch_spec(View(model=source.model), MODEL, full_spec, shape, 1)
+        for shape, source in zip(shapes, sources.values(), strict=True)
+    )
     module = build_joint_network(JointSpec(tuple(branches), full_spec, 1, junction))
     rng = torch.Generator().manual_seed(4)
     for parameter in module.parameters():
         nn.init.uniform_(parameter, -1.0, 1.0, generator=rng)
     weights = Weights({name: tensor for name, tensor in module.state_dict().items() if not name.startswith(without)})
-    model_card = ModelCard(job="j", outputs=2, inputs=inputs, sources=card.pop("sources_told", sources), **{"model": MODEL, **card})
+    model_card = ModelCard(
+        job="j", outputs=2, inputs=inputs, sources=card.pop("sources_told", sources), **{"model": MODEL, **card}
+    )
     file = folder / "j.safetensors"
-    file.write_bytes(b"".join(tensors.replace_metadata(encode(weights), {MODEL_CARD_KEY: msgspec.json.encode(model_card).decode()})))
+    file.write_bytes(
+        b"".join(tensors.replace_metadata(encode(weights), {MODEL_CARD_KEY: msgspec.json.encode(model_card).decode()}))
+    )
     return file, module.eval()

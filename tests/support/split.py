@@ -51,8 +51,12 @@ def is_correct_answer(request: InferRequest, reply: InferReply | None) -> bool:
     if not isinstance(reply, InferAnswer):
         return False
     (input_tensor,), (output,) = request.inputs, reply.outputs
-    expected = _full_model_session(reply.version - 1).run({"input": np.frombuffer(input_tensor.data, np.float32).reshape(input_tensor.shape)})[0]
-    return output.shape == expected.shape and np.allclose(np.frombuffer(output.data, np.float32), expected.ravel(), 1e-5, 1e-5)
+    expected = _full_model_session(reply.version - 1).run(
+        {"input": np.frombuffer(input_tensor.data, np.float32).reshape(input_tensor.shape)}
+    )[0]
+    return output.shape == expected.shape and np.allclose(
+        np.frombuffer(output.data, np.float32), expected.ravel(), 1e-5, 1e-5
+    )
 
 
 class SplitWorld(ServingWorld):
@@ -70,7 +74,9 @@ class SplitWorld(ServingWorld):
         sections = {"method": {"name": "serve", "cut": cut, **keys}, "nodes": {"select": {"tier": ["thing"]}}}
         return serving_job("m", **sections, **({} if placement is None else {"placement": placement}))
 
-    def split(self, cut: str, placement: dict[str, Any] | None = None, files: ExportFiles | None = None, **keys: Any) -> SplitWorld:
+    def split(
+        self, cut: str, placement: dict[str, Any] | None = None, files: ExportFiles | None = None, **keys: Any
+    ) -> SplitWorld:
         """Submit the job, and wait until its cuts have settled."""
         self.add_export(files or cnn())
         self.submit(self.job(cut, placement, **keys))

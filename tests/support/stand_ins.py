@@ -39,7 +39,12 @@ from fog_coordinator.state.jobs.job import decode_job
 from fog_coordinator.state.jobs.job_table import JobChecker
 from fog_coordinator.state.timeouts import Rules
 
-SPEC: dict[str, Any] = {"name": "digits", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 6}}
+SPEC: dict[str, Any] = {
+    "name": "digits",
+    "method": {"name": "fedavg"},
+    "model": {"name": "mlp"},
+    "train": {"rounds": 6},
+}
 BOOT_S = 0.5
 
 
@@ -78,7 +83,14 @@ class FakeNode:
     @property
     def profile(self) -> Profile:
         return Profile(
-            tier=self.tier, site=self.site, cores=4, memory_bytes=1 << 30, memory_free_bytes=1 << 29, torch=True, onnx=True, privacy="real"
+            tier=self.tier,
+            site=self.site,
+            cores=4,
+            memory_bytes=1 << 30,
+            memory_free_bytes=1 << 29,
+            torch=True,
+            onnx=True,
+            privacy="real",
         )
 
     def boot(self, now: float) -> list[ControlMessage]:
@@ -86,7 +98,11 @@ class FakeNode:
         self.boot_count += 1
         self.draining = self.released = False
         self.jobs, self.started, self.coordinator = {}, {}, ""
-        return [Presence(self.name, self.nonce, True), Announce(self.name, self.nonce, self.profile), self.heartbeat(now)]
+        return [
+            Presence(self.name, self.nonce, True),
+            Announce(self.name, self.nonce, self.profile),
+            self.heartbeat(now),
+        ]
 
     def kill(self) -> Presence:
         """The will that the broker publishes some time later."""
@@ -143,7 +159,11 @@ class FakeNode:
         local_peers = [peer for peer in self.jobs[job].placement.tasks if peer.node == self.name]
         task_views = self.task_views.setdefault((job, incarnation), {})
         task_views |= {peer.task: peer.since for peer in local_peers if peer.incarnation == incarnation}
-        return [peer.task for peer in local_peers if peer.incarnation == incarnation or (not peer.live and task_views.get(peer.task) == peer.since)]
+        return [
+            peer.task
+            for peer in local_peers
+            if peer.incarnation == incarnation or (not peer.live and task_views.get(peer.task) == peer.since)
+        ]
 
     def heartbeat(self, now: float) -> Heartbeat:
         workers = []
@@ -154,7 +174,14 @@ class FakeNode:
                 workers.append(WorkerState(name, incarnation, "refused", problems=self.problems[name]))
             else:
                 workers.append(self._worker(name, incarnation))
-        return Heartbeat(self.name, self.nonce, self.desired_number, tuple(workers), draining=self.draining, uptime_s=now - self.booted_at)
+        return Heartbeat(
+            self.name,
+            self.nonce,
+            self.desired_number,
+            tuple(workers),
+            draining=self.draining,
+            uptime_s=now - self.booted_at,
+        )
 
     def _worker(self, name: str, incarnation: int) -> WorkerState:
         desired, disk = self.jobs[name], self.disk.setdefault(name, {})
@@ -166,20 +193,48 @@ class FakeNode:
             history: tuple[RoundRecord, ...] = ()
             if task == placement.root:
                 rounds = range(desired.stored_rounds + 1, (labels[-1] if labels else 0) + 1)
-                history = tuple(RoundRecord(n, closed_at=float(n), updates=1, examples=10, numbers={"accuracy": n / 100}) for n in rounds)
-            states.append(TaskState(task, peer.since, tuple(labels[-2:]), round=(labels[-1] if labels else 0) + 1, history=history, busy=self.busy))
+                history = tuple(
+                    RoundRecord(n, closed_at=float(n), updates=1, examples=10, numbers={"accuracy": n / 100})
+                    for n in rounds
+                )
+            states.append(
+                TaskState(
+                    task,
+                    peer.since,
+                    tuple(labels[-2:]),
+                    round=(labels[-1] if labels else 0) + 1,
+                    history=history,
+                    busy=self.busy,
+                )
+            )
         for task, labels in disk.items():
             if task not in local_tasks and labels:
                 replicas.append(ReplicaState(task, tuple(labels[-2:])))
         sent = BytesByPlane(up=100 * sum(len(labels) for labels in disk.values()))
-        return WorkerState(name, incarnation, "ready", placement.view, (), tuple(states), tuple(replicas), sent=sent, partial_table=placement.partial)
+        return WorkerState(
+            name,
+            incarnation,
+            "ready",
+            placement.view,
+            (),
+            tuple(states),
+            tuple(replicas),
+            sent=sent,
+            partial_table=placement.partial,
+        )
 
 
 class CoordinatorWorld:
     """Nodes, one core, its journal, and messages on their way. `now` moves only in run() and step()."""
 
     def __init__(
-        self, *nodes: FakeNode, rules: Rules = Rules(), seed: int = 0, check: JobChecker | None = None, boot: bool = True, **trust: Any
+        self,
+        *nodes: FakeNode,
+        rules: Rules = Rules(),
+        seed: int = 0,
+        check: JobChecker | None = None,
+        boot: bool = True,
+        **trust: Any,
     ) -> None:
         """trust: nodes and operators, see Core."""
         self.rules, self.check, self.trust = rules, check, trust
@@ -258,13 +313,17 @@ class CoordinatorWorld:
         if isinstance(message, Desired):
             for job in message.jobs:
                 row = decode_job(self.journal_rows["jobs"][job.job,])
-                assert job.placement.view <= row.view, f"{node} hears of view {job.placement.view}, the journal has {row.view}"
+                assert job.placement.view <= row.view, (
+                    f"{node} hears of view {job.placement.view}, the journal has {row.view}"
+                )
                 self.sent_placements.append((node, job.placement))
 
     def ask(self, command: str, **arguments: Any) -> Reply:
         """The reply, its body as the JSON that fogctl prints."""
         reply = self._answer(command, arguments)
-        return Reply(reply.id, reply_to_json(reply.body) if reply.body is not None else {}, reply.exit_code, reply.error)
+        return Reply(
+            reply.id, reply_to_json(reply.body) if reply.body is not None else {}, reply.exit_code, reply.error
+        )
 
     def query(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
         """The answer to a question that is not refused, as fogctl decodes it."""
@@ -276,7 +335,11 @@ class CoordinatorWorld:
         assert self.core is not None
         self._request_count += 1
         request_dispatch.handle_request(
-            self.core, self.now, "operator", f"s{self._request_count}", Request(f"r{self._request_count}", command, arguments)
+            self.core,
+            self.now,
+            "operator",
+            f"s{self._request_count}",
+            Request(f"r{self._request_count}", command, arguments),
         )
         crash_after, self.crash_after = self.crash_after, None
         self.perform_effects()

@@ -17,7 +17,15 @@ PRIMARY_METRICS: Final = (
 def status_of(state: str, rounds: int, **changes: Any) -> JobStatus:
     """Of a job of three rounds, `rounds` of them closed."""
     history = tuple(
-        RoundInfo(round=n, wall_s=n * 1.5, updates=4, examples=400, bytes=n * 2048, round_bytes=2048, numbers={"accuracy": 0.9, "loss": 0.5})
+        RoundInfo(
+            round=n,
+            wall_s=n * 1.5,
+            updates=4,
+            examples=400,
+            bytes=n * 2048,
+            round_bytes=2048,
+            numbers={"accuracy": 0.9, "loss": 0.5},
+        )
         for n in range(1, rounds + 1)
     )
     status = JobStatus(
@@ -57,4 +65,11 @@ def status_of(state: str, rounds: int, **changes: Any) -> JobStatus:
 
 
 def wait_status(what: str, since_s: float, until_s: float | None = None) -> WaitInfo:
-    return WaitInfo(what=what, who=("pi-3",), since=1.0, until=None if until_s is None else 9.0 + until_s, since_s=since_s, until_s=until_s)
+    return WaitInfo(
+        what=what,
+        who=("pi-3",),
+        since=1.0,
+        until=None if until_s is None else 9.0 + until_s,
+        since_s=since_s,
+        until_s=until_s,
+    )

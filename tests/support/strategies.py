@@ -43,10 +43,14 @@ def derived_learner(folder: Path, name: str) -> dict[str, str]:
 
 def install(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave the package as `pip install` would, for the children of this process."""
-    entry_points = tomllib.loads((PACKAGE / "pyproject.toml").read_text())["project"]["entry-points"]["foglearn.strategies"]
+    entry_points = tomllib.loads((PACKAGE / "pyproject.toml").read_text())["project"]["entry-points"][
+        "foglearn.strategies"
+    ]
     (info := folder / "example_strategies-1.0.dist-info").mkdir(parents=True)
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: example-strategies\nVersion: 1.0\n")
-    (info / "entry_points.txt").write_text("[foglearn.strategies]\n" + "".join(f"{name} = {target}\n" for name, target in entry_points.items()))
+    (info / "entry_points.txt").write_text(
+        "[foglearn.strategies]\n" + "".join(f"{name} = {target}\n" for name, target in entry_points.items())
+    )
     for module in PACKAGE.glob("*.py"):
         (folder / module.name).write_text(module.read_text())
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")])))

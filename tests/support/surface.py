@@ -34,7 +34,10 @@ def typer_lines(name: str, command: Any, parent: Any = None) -> Iterator[str]:
             yield f"{name} {flag}" if option.is_flag else f"{name} {flag} VALUE"
         yield from [f"{name} {option.opts[0]} VALUE (repeated)"] if option.round_multiple else []
         yield from (f"{name} {option.opts[0]}={choice}" for choice in _choices(option))
-        yield from (f"{name} ${variable}" for variable in ([option.envvar] if isinstance(option.envvar, str) else option.envvar or ()))
+        yield from (
+            f"{name} ${variable}"
+            for variable in ([option.envvar] if isinstance(option.envvar, str) else option.envvar or ())
+        )
     for subcommand_name, subcommand in getattr(command, "commands", {}).items():
         yield from typer_lines(f"{name} {subcommand_name}", subcommand, context)
 
@@ -52,7 +55,9 @@ def argparse_lines(name: str, parser: argparse.ArgumentParser) -> Iterator[str]:
     for position, action in enumerate((each for each in parser._actions if not each.option_strings), 1):
         if isinstance(action, argparse._SubParsersAction):
             yield from (
-                line for subcommand_name, subcommand in action.choices.items() for line in argparse_lines(f"{name} {subcommand_name}", subcommand)
+                line
+                for subcommand_name, subcommand in action.choices.items()
+                for line in argparse_lines(f"{name} {subcommand_name}", subcommand)
             )
         else:
             yield from _argument_lines(name, position, optional=not action.required, many=action.nargs in ("*", "+"))
@@ -63,7 +68,11 @@ def argparse_lines(name: str, parser: argparse.ArgumentParser) -> Iterator[str]:
 
 
 def _argument_lines(name: str, position: int, optional: bool, many: bool) -> list[str]:
-    return [f"{name} <{position}>", *[f"{name} <{position}> (optional)"] * optional, *[f"{name} <{position}> (repeated)"] * many]
+    return [
+        f"{name} <{position}>",
+        *[f"{name} <{position}> (optional)"] * optional,
+        *[f"{name} <{position}> (repeated)"] * many,
+    ]
 
 
 def commands() -> Iterator[str]:
@@ -110,7 +119,9 @@ def _keys(types: dict[str, Any]) -> Iterator[str]:
     from fog_common.compat.aliases import KEYS
 
     for path, struct in types.items():
-        yield from (line.removeprefix(".").replace(" .", " ") for line in key_lines(path, kinds.type_info(struct), KEYS))
+        yield from (
+            line.removeprefix(".").replace(" .", " ") for line in key_lines(path, kinds.type_info(struct), KEYS)
+        )
 
 
 def job_keys() -> Iterator[str]:
@@ -121,14 +132,20 @@ def job_keys() -> Iterator[str]:
     from fog_learning.models import MODELS, NON_ZOO_MODELS, check_model
     from fog_learning.models.exits import ExitKeys
 
-    sections = {f"method[{name}]": METHODS[name].plan for name in METHODS if METHODS._targets[name].startswith("fog_learning.")}
+    sections = {
+        f"method[{name}]": METHODS[name].plan for name in METHODS if METHODS._targets[name].startswith("fog_learning.")
+    }
     sections |= {f"model[{name}]": entry.parameters for name, entry in (MODELS | NON_ZOO_MODELS).items()}
     yield from sections
     yield from _keys({"": JobFile, "model": ExitKeys, **sections})
     yield from _keys({"model": RegisteredModel})
     yield from (f"placement.objective={name}" for name in OBJECTIVES)
     # These keys have no struct.
-    for section in ({"name": "mlp", "classes": 2, "input_shape": [4], "weights": "w"}, {"import": "a:B", "arguments": {}}, {"module": "a"}):
+    for section in (
+        {"name": "mlp", "classes": 2, "input_shape": [4], "weights": "w"},
+        {"import": "a:B", "arguments": {}},
+        {"module": "a"},
+    ):
         check_model(section)
         yield from (f"model.{key}" for key in section)
 
@@ -145,7 +162,14 @@ def configuration_keys() -> Iterator[str]:
     from fog_sim.shape import Shape
     from foglearn.settings import Settings
 
-    files = {"agent": AgentConfig, "coordinator": CoordinatorConfig, "fogctl": Settings, "links": Fleet, "topology": Shape, "faults": Schedule}
+    files = {
+        "agent": AgentConfig,
+        "coordinator": CoordinatorConfig,
+        "fogctl": Settings,
+        "links": Fleet,
+        "topology": Shape,
+        "faults": Schedule,
+    }
     yield from _keys({f"{name} ": struct for name, struct in (files | {"loop": LoopFile}).items()})
     yield from (f"agent energy.reader={name}" for name in (EnergyConfig().reader, *READERS_WITHOUT_SENSOR, *SENSORS))
     yield from (f"agent energy.joules_per_byte.{link}" for link in JOULES_PER_BYTE)
@@ -158,19 +182,30 @@ def routes() -> Iterator[str]:
     from fog_coordinator.shell import metrics_page as coordinator
     from fogctl.web.operations import API_PREFIX, OPERATIONS
 
-    with mock.patch.object(agent, "PageServer") as agent_pages, mock.patch.object(coordinator, "PageServer") as coordinator_pages:
+    with (
+        mock.patch.object(agent, "PageServer") as agent_pages,
+        mock.patch.object(coordinator, "PageServer") as coordinator_pages,
+    ):
         agent.serve_metrics(mock.Mock(), mock.Mock())
         coordinator.MetricsPages(mock.Mock()).serve("127.0.0.1", 0)
     yield from (f"agent GET {path}" for path in agent_pages.call_args.args[2])
     yield from (f"coordinator GET {path}" for path in coordinator_pages.call_args.args[2])
-    yield from (f"ui {method} {API_PREFIX}{name}" for name, operation in OPERATIONS.items() for method in operation.methods)
+    yield from (
+        f"ui {method} {API_PREFIX}{name}" for name, operation in OPERATIONS.items() for method in operation.methods
+    )
     with mock.patch("fog_agent.worker.http.routes.bearer_token", return_value=b"t"):
         serving = InferenceApp(mock.Mock(), HttpConfig())
     for path in ENDPOINTS:  # the refusal of another method names those that the path takes
         send = mock.AsyncMock()
         asyncio.run(
             serving(
-                {"path": path.format(model="m", version=1), "method": "TRACE", "headers": [(b"authorization", b"Bearer t")]}, mock.AsyncMock(), send
+                {
+                    "path": path.format(model="m", version=1),
+                    "method": "TRACE",
+                    "headers": [(b"authorization", b"Bearer t")],
+                },
+                mock.AsyncMock(),
+                send,
             )
         )
         allowed = dict(send.call_args_list[0].args[0]["headers"])[b"allow"].decode()
@@ -204,7 +239,11 @@ def recorded_lines(kind: str) -> list[str]:
 def vanished_lines(kind: str, current_lines: set[str]) -> list[str]:
     """The recorded lines that no longer hold. An import holds as long as it works, whether or not the docs still name it."""
     missing = [line for line in recorded_lines(kind) if line not in current_lines]
-    return [f"{line} ({reason})" for line in missing if (reason := surface_imports.breakage(line))] if kind == "imports" else missing
+    return (
+        [f"{line} ({reason})" for line in missing if (reason := surface_imports.breakage(line))]
+        if kind == "imports"
+        else missing
+    )
 
 
 def add_to_record(kind: str, lines: set[str]) -> list[str]:

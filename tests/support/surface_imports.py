@@ -31,21 +31,39 @@ _POSITIONAL_KINDS: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter
 
 def imports(root: Path = ROOT) -> Iterator[str]:
     """The lines for a source tree, which must be the one that is imported."""
-    pages = [page for page in (root / "docs").rglob("*.md") if page.parent.name != "adr" and page.name not in _NON_PUBLIC_PAGES]
+    pages = [
+        page
+        for page in (root / "docs").rglob("*.md")
+        if page.parent.name != "adr" and page.name not in _NON_PUBLIC_PAGES
+    ]
     examples = [file for file in (root / "examples").rglob("*") if file.suffix in (".py", ".yaml", ".md")]
     with warnings.catch_warnings(action="ignore"):
         for file in (root / "README.md", *pages, *examples, *(root / "tests").rglob("test_new_method.py")):
             yield from list(_lines(file.read_text(encoding="utf-8")))
-        for name in _REFERENCED.findall("".join(page.read_text(encoding="utf-8") for page in pages)):  # the site shows all of their methods
+        for name in _REFERENCED.findall(
+            "".join(page.read_text(encoding="utf-8") for page in pages)
+        ):  # the site shows all of their methods
             if inspect.isclass(target := resolve(name)):
-                methods = {member: each for member, each in vars(target).items() if inspect.isfunction(each) and member[0] != "_"}
-                yield from [line for member, method in methods.items() for line in signature_lines(f"{name}.{member}", method)]
-    yield from (target.replace(":", ".") for target in tomllib.loads((root / "pyproject.toml").read_text())["project"]["scripts"].values())
+                methods = {
+                    member: each
+                    for member, each in vars(target).items()
+                    if inspect.isfunction(each) and member[0] != "_"
+                }
+                yield from [
+                    line for member, method in methods.items() for line in signature_lines(f"{name}.{member}", method)
+                ]
+    yield from (
+        target.replace(":", ".")
+        for target in tomllib.loads((root / "pyproject.toml").read_text())["project"]["scripts"].values()
+    )
 
 
 def _lines(text: str) -> Iterator[str]:
     imported = {
-        f"{module}.{name.split()[0]}" for module, names in _FROM_IMPORT.findall(text) for name in names.strip("()").split(",") if name.strip()
+        f"{module}.{name.split()[0]}"
+        for module, names in _FROM_IMPORT.findall(text)
+        for name in names.strip("()").split(",")
+        if name.strip()
     }
     for name in imported | set(_DOTTED_NAME.findall(text)):
         try:
@@ -107,14 +125,24 @@ def _run_problem(module: str) -> str:
     spec = find_spec(module)
     if spec is not None and spec.submodule_search_locations is not None:
         return "" if find_spec(f"{module}.__main__") else "the package has no __main__"
-    return "" if spec is not None and "__main__" in Path(str(spec.origin)).read_text(encoding="utf-8") else "no such program"
+    return (
+        ""
+        if spec is not None and "__main__" in Path(str(spec.origin)).read_text(encoding="utf-8")
+        else "no such program"
+    )
 
 
 def _signature_problem(signature: inspect.Signature, parameters: str) -> str:
     """TypeError if a call with all of these parameters, or with only the required ones, does not bind."""
     entries = parameters.split(", ") if parameters else []
     positional = [entry.removesuffix("=") for entry in entries[: entries.index("*") if "*" in entries else None]]
-    current = [each.name for each in signature.parameters.values() if each.kind in _POSITIONAL_KINDS and each.name[0] != "_"]
+    current = [
+        each.name for each in signature.parameters.values() if each.kind in _POSITIONAL_KINDS and each.name[0] != "_"
+    ]
     signature.bind(**{entry.removesuffix("="): None for entry in entries if entry != "*"})
     signature.bind(**{entry: None for entry in entries if entry != "*" and not entry.endswith("=")})
-    return "" if current[: len(positional)] == positional else f"its positional parameters are now {', '.join(current) or 'none'}"
+    return (
+        ""
+        if current[: len(positional)] == positional
+        else f"its positional parameters are now {', '.join(current) or 'none'}"
+    )

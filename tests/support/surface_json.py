@@ -31,7 +31,8 @@ _JOB: Final = "model: {name: mlp}\ndata: {name: digits}\ntrain: {rounds: 2}\n"
 FILES: Final = {
     "digits.yaml": "name: digits\nmethod: {name: fedavg}\nbudgets: {time_s: 600}\n" + _JOB,
     "plain.yaml": "name: plain\nmethod: {name: fedavg}\n" + _JOB,
-    "cut.yaml": "name: cut\nmethod: {name: fcddt, cut: auto}\nplacement: {objective: latency}\n" + _JOB.replace("mlp", "cnn"),
+    "cut.yaml": "name: cut\nmethod: {name: fcddt, cut: auto}\nplacement: {objective: latency}\n"
+    + _JOB.replace("mlp", "cnn"),
     "fog.yaml": "name: fog\nmethod: {name: fog}\n" + _JOB,
     "own.yaml": "name: own\nmethod: {name: ditto}\nevaluation: {where: federated}\n" + _JOB,
     "team.json": json.dumps(
@@ -39,7 +40,11 @@ FILES: Final = {
             "status": {
                 "spec": {
                     "name": "team",
-                    "method": {"name": "marl", "agents": 2, "environment": {"name": "uav", "radius": 99, "requests": 1}},
+                    "method": {
+                        "name": "marl",
+                        "agents": 2,
+                        "environment": {"name": "uav", "radius": 99, "requests": 1},
+                    },
                     "model": {"name": "mlp"},
                 }
             }
@@ -150,7 +155,9 @@ def run_training_commands(collector: KeyCollector) -> None:
     patch = collector.patch
     collector.connect(world := OperatedFleet(backend=_backend))
     world.wait(3.0)
-    patch.setattr("fogctl.commands.logs._fetch_worker_log", lambda *_: WorkerLog(job="digits", node="node-1", lines=("a line",)))
+    patch.setattr(
+        "fogctl.commands.logs._fetch_worker_log", lambda *_: WorkerLog(job="digits", node="node-1", lines=("a line",))
+    )
     patch.setattr("foglearn.result.described", lambda content, card: (content,))  # stand-in weights are no safetensors
     patch.setattr("fogctl.show.plot.save_plot", lambda status, out: None)
     patch.setattr("fogctl.loggers.base.require_library", lambda extra: None)
@@ -160,7 +167,11 @@ def run_training_commands(collector: KeyCollector) -> None:
     collector.run_commands("topology", "topology fog.yaml", "plan digits.yaml", "plan cut.yaml", "plan fog.yaml")
     collector.run_commands("submit digits.yaml --wait", "job watch digits", deep=False)
     collector.run_commands(
-        "job status digits", "job history digits", "job history digits --tensorboard logs", "job nodes digits", "job plot digits --out x.png"
+        "job status digits",
+        "job history digits",
+        "job history digits --tensorboard logs",
+        "job nodes digits",
+        "job plot digits --out x.png",
     )
     collector.run_commands("job result digits", "job logs digits", "job logs digits --node node-1")
     file = {*value_keys(json.loads(Path("digits.json").read_text())), *type_keys(kinds.type_info(JobResult))}
@@ -170,8 +181,13 @@ def run_training_commands(collector: KeyCollector) -> None:
     collector.run_commands("submit digits.yaml --name long --set train.rounds=1000")
     world.wait_until(lambda: len(world.status("long")["history"]) >= 2)
     collector.run_commands("top --once", struct_type=FleetOverview)
-    collector.run_commands("job status long", "job list", "node list", "node show node-1", "topology long", "topology --out tree.dot")
-    live = {*(f"gauges.{name}" for name in NODE_GAUGES), *(f"counters.{name}" for name in NODE_COUNTERS)}  # only a real agent measures them
+    collector.run_commands(
+        "job status long", "job list", "node list", "node show node-1", "topology long", "topology --out tree.dot"
+    )
+    live = {
+        *(f"gauges.{name}" for name in NODE_GAUGES),
+        *(f"counters.{name}" for name in NODE_COUNTERS),
+    }  # only a real agent measures them
     collector.add("fogctl node show", live)
     collector.run_commands("job pause long", "job resume long")
     collector.run_commands("job stop long", deep=False)
@@ -183,7 +199,13 @@ def run_training_commands(collector: KeyCollector) -> None:
     collector.run_commands("model push --module gait.py --factory Net --key ada.pem")
     world.nodes["node-2"].stop()
     world.wait(10.0)
-    collector.run_commands("node drain node-1", "node set node-3 --tier edge --site hall-2", "node rm node-2", "node revoke node-3", "audit")
+    collector.run_commands(
+        "node drain node-1",
+        "node set node-3 --tier edge --site hall-2",
+        "node rm node-2",
+        "node revoke node-3",
+        "audit",
+    )
 
 
 def run_serving_commands(collector: KeyCollector) -> None:
@@ -193,7 +215,9 @@ def run_serving_commands(collector: KeyCollector) -> None:
     world.wait(3.0)
     world.add_model()
     collector.run_commands("serve m --on tier=edge", deep=False)
-    collector.run_commands("infer m rows.csv", "rollout m", "device add cam-1 --site hall-1", "device list", "device revoke cam-1")
+    collector.run_commands(
+        "infer m rows.csv", "rollout m", "device add cam-1 --site hall-1", "device list", "device revoke cam-1"
+    )
     collector.run_commands("job nodes serve-m", deep=False)
     collector.patch.setattr("fogctl.web.server.WebServer.wait", lambda server: None)
     collector.run_commands("ui --port 0")
@@ -211,7 +235,11 @@ def run_certificate_commands(collector: KeyCollector) -> None:
         lambda *_: (SimpleNamespace(tickets=[token], password_port=1), [SimpleNamespace(text="line")]),
     )
     collector.patch.setattr("fogctl.commands.broker._check_mosquitto_can_enter", lambda folder: None)
-    collector.run_commands("enroll pi-1", "broker crl revoked.crl", "broker init --listen 127.0.0.1 --out broker --node pi-1 --device cam-1")
+    collector.run_commands(
+        "enroll pi-1",
+        "broker crl revoked.crl",
+        "broker init --listen 127.0.0.1 --out broker --node pi-1 --device cam-1",
+    )
 
 
 def run_torch_commands(collector: KeyCollector) -> None:
@@ -231,14 +259,17 @@ def run_loop_commands(collector: KeyCollector) -> None:
     collector.connect(LoopWorld(collector.patch))
     Path("loop.yaml").write_text(json.dumps(LOOP))
     collector.patch.setattr(
-        "foglearn.demo.retraining_loop.run_loop_demo", lambda *_: DemoResult("digits", 1, 1, 1, Accuracies(0, 0), Accuracies(0, 0))
+        "foglearn.demo.retraining_loop.run_loop_demo",
+        lambda *_: DemoResult("digits", 1, 1, 1, Accuracies(0, 0), Accuracies(0, 0)),
     )
     collector.run_commands("loop start loop.yaml", "loop status", "loop stop m", "loop demo")
     MonitoredNode(Path.cwd()).answer([[1, 0, 0, 0]], "a")
     Path("node.yaml").write_text("{node: pi, state_dir: .}")
     Path("labels.csv").write_text("id,label\na,a\nb,a\n")
     for words in ("", "m", "m --labels labels.csv", "m --erase a"):
-        data = collector.run_for_data(partial(agent.main, f"capture {words} --config node.yaml --json".split()), "fog-agent capture")
+        data = collector.run_for_data(
+            partial(agent.main, f"capture {words} --config node.yaml --json".split()), "fog-agent capture"
+        )
         collector.add("fog-agent capture", set(value_keys(data)))
 
 
@@ -250,7 +281,9 @@ def run_simulation_commands(collector: KeyCollector) -> None:
     collector.patch.setattr("fogctl.web.server.WebServer.wait", lambda server: None)
     collector.run_commands("sim fog.yaml --links sites --ui")
     Path("cell.yaml").write_text("cell: {scheduler: {blocks: 2}}\n")
-    collector.run_commands("sim digits.yaml --nodes 3 --links cell.yaml --set participation.grants=true --set participation.count=2")
+    collector.run_commands(
+        "sim digits.yaml --nodes 3 --links cell.yaml --set participation.grants=true --set participation.count=2"
+    )
     collector.run_commands("sim digits.yaml --nodes 2 --seeds 2", deep=False)
     collector.run_commands("sweep digits.yaml --nodes 2 --grid train.lr=0.01,0.1")
     collector.connect(world := OperatedFleet(backend=_backend))
@@ -275,7 +308,8 @@ def run_local_commands(collector: KeyCollector) -> None:
 
     patch = collector.patch
     outcome = ExperimentOutcome(
-        rows=[TableRow(row="a", column="b", paper=1.0, ours=2.0, std=0.5, unit="ms")], tables=[ResultTable("t", ["a"], [["1"]])]
+        rows=[TableRow(row="a", column="b", paper=1.0, ours=2.0, std=0.5, unit="ms")],
+        tables=[ResultTable("t", ["a"], [["1"]])],
     )
     patch.setattr(Experiment, "run", lambda *_: outcome)
     patch.setattr("fogctl.commands.doctor.check_machine", lambda: [Check("python", "ok", "3")])
@@ -284,15 +318,25 @@ def run_local_commands(collector: KeyCollector) -> None:
     patch.setattr("fog_coordinator.shell.migrate_to_postgresql.is_postgresql", lambda _: True)
     patch.setattr("fog_coordinator.shell.migrate_to_postgresql.Lease", MagicMock())
     Path("shared.yaml").write_text(f"journal: sqlite:///shared.sqlite\nstore: {{url: {Path.cwd()}}}\n")
-    collector.run_commands("validate digits.yaml", "methods list", "methods show fedavg", "models list", "models show lenet5", "doctor")
-    collector.run_commands("examples bundled", "docs", "docs tls", "new mine --template sklearn", "paper list", "paper run fcddt-table4")
+    collector.run_commands(
+        "validate digits.yaml", "methods list", "methods show fedavg", "models list", "models show lenet5", "doctor"
+    )
+    collector.run_commands(
+        "examples bundled", "docs", "docs tls", "new mine --template sklearn", "paper list", "paper run fcddt-table4"
+    )
     for name, run in {
         "fog-agent check": lambda: agent.main(["check", "--config", "agent.yaml", "--json"]),
         "fog-agent ledger": lambda: agent.main(["ledger", "--config", "budget.yaml", "--create", "gait", "--json"]),
         "fog-coordinator check": lambda: coordinator._run(["check", "--state-dir", "coordinator", "--json"]),
-        "fog-coordinator backup": lambda: coordinator._run(["backup", "fleet.tgz", "--state-dir", "coordinator", "--json"]),
-        "fog-coordinator migrate": lambda: coordinator._run(["migrate", "--config", "shared.yaml", "--state-dir", "coordinator", "--json"]),
-        "fog-coordinator restore": lambda: coordinator._run(["restore", "fleet.tgz", "--state-dir", "restored", "--state-only", "--json"]),
+        "fog-coordinator backup": lambda: coordinator._run(
+            ["backup", "fleet.tgz", "--state-dir", "coordinator", "--json"]
+        ),
+        "fog-coordinator migrate": lambda: coordinator._run(
+            ["migrate", "--config", "shared.yaml", "--state-dir", "coordinator", "--json"]
+        ),
+        "fog-coordinator restore": lambda: coordinator._run(
+            ["restore", "fleet.tgz", "--state-dir", "restored", "--state-only", "--json"]
+        ),
     }.items():
         collector.add(name, set(value_keys(collector.run_for_data(run, name))))
     with redirect_stdout(io.StringIO()) as out:

@@ -10,8 +10,16 @@ from support.schedules import Op
 Value = dict[str, Any]
 
 
-def job(rounds: int = 3, evaluation: Evaluation = Evaluation(), model: dict[str, Any] | None = None, **method: Any) -> JobFile:
-    return JobFile("test", {"name": "fcddt", "round_steps": 4, **method}, model or {"name": "cnn"}, train=Train(rounds=rounds), evaluation=evaluation)
+def job(
+    rounds: int = 3, evaluation: Evaluation = Evaluation(), model: dict[str, Any] | None = None, **method: Any
+) -> JobFile:
+    return JobFile(
+        "test",
+        {"name": "fcddt", "round_steps": 4, **method},
+        model or {"name": "cnn"},
+        train=Train(rounds=rounds),
+        evaluation=evaluation,
+    )
 
 
 def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, Op]:
@@ -28,7 +36,10 @@ def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, 
         step = steps.pop()
         if not local_fronts and not frozen:
             assert all(row["local"] == step - 1 for row in rows), "rows were made with other weights than the trunk has"
-        assert inputs["trunk"]["log"][-1:] in ([], [[step - 1, inputs["trunk"]["log"][-1][1] if inputs["trunk"]["log"] else 0]])
+        assert inputs["trunk"]["log"][-1:] in (
+            [],
+            [[step - 1, inputs["trunk"]["log"][-1][1] if inputs["trunk"]["log"] else 0]],
+        )
         return step, slots
 
     def trunk_step(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
@@ -38,7 +49,10 @@ def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, 
 
     def trunk_forward(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
         step, slots = check_rows(inputs)
-        return {**{f"features{slot}": {"slot": slot, "step": step} for slot in slots}, "graph": [step, sorted(slots)]}, {}
+        return {
+            **{f"features{slot}": {"slot": slot, "step": step} for slot in slots},
+            "graph": [step, sorted(slots)],
+        }, {}
 
     def front_head(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
         assert inputs["features"] == {"slot": params["slot"], "step": params["step"]}
@@ -53,7 +67,9 @@ def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, 
 
     def check_cut(inputs: Value, slot: int) -> tuple[int, int]:
         graph, cut = inputs["graph"], inputs["cut"]
-        assert (graph["slot"], graph["step"]) == (cut["slot"], cut["step"]), "the gradient belongs to another forward pass"
+        assert (graph["slot"], graph["step"]) == (cut["slot"], cut["step"]), (
+            "the gradient belongs to another forward pass"
+        )
         assert inputs.get("tail", [cut["slot"], cut["step"]]) == [cut["slot"], cut["step"]]
         return cut["slot"], cut["step"]
 
@@ -66,7 +82,10 @@ def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, 
         taken = inputs["local"].get("taken", [])
         assert all(earlier < step for earlier in taken), "a step was taken twice"
         assert inputs.get("opt", 0) == len(taken), "the optimiser is not the one of these weights"
-        return {"local": {"at": inputs["local"]["at"], "taken": [*taken, step], "slot": slot}, "opt": len(taken) + 1}, {}
+        return {
+            "local": {"at": inputs["local"]["at"], "taken": [*taken, step], "slot": slot},
+            "opt": len(taken) + 1,
+        }, {}
 
     def split_apply(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
         assert inputs.get("opt", 0) == inputs["local"]["at"]
@@ -86,7 +105,9 @@ def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, 
         if local_fronts or frozen:
             assert inputs.get("opt", 0) == len(log)
         else:
-            assert inputs["opt"] == [len(log), [[slot, step] for slot in slots]], "a gradient is missing, or of another step"
+            assert inputs["opt"] == [len(log), [[slot, step] for slot in slots]], (
+                "a gradient is missing, or of another step"
+            )
         return {"trunk": {"log": [*log, [step, slots]]}, "opt": step}, {}
 
     def split_mean(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
@@ -101,7 +122,9 @@ def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, 
         """Slot k has k + 1 batches. The accuracy tells after how many steps the trunk was evaluated."""
         slot, batch, seen = params["slot"], params["batch"], inputs.get("outputs", [])
         if batch:
-            assert inputs["features"]["rows"] == [slot, batch - 1, inputs["local"]["at"]], "the outputs belong to other rows"
+            assert inputs["features"]["rows"] == [slot, batch - 1, inputs["local"]["at"]], (
+                "the outputs belong to other rows"
+            )
             seen = [*seen, inputs["features"]["steps"]]
         assert len(seen) == batch
         if batch <= slot:
@@ -112,7 +135,10 @@ def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, 
 
     return {
         "front_evaluate": front_evaluate,
-        "trunk_evaluate": lambda task, inputs, params: ({"features": {"rows": inputs["rows"], "steps": len(inputs["trunk"]["log"])}}, {}),
+        "trunk_evaluate": lambda task, inputs, params: (
+            {"features": {"rows": inputs["rows"], "steps": len(inputs["trunk"]["log"])}},
+            {},
+        ),
         "split_init": lambda task, inputs, params: ({"local": {"at": 0}, "trunk": {"log": []}}, {}),
         "front_forward": forward,
         "trunk_step": trunk_step,

@@ -16,7 +16,9 @@ TIMEOUT_S: Final = 60.0
 
 
 @contextlib.contextmanager
-def record_traffic(broker: BrokerConfig, intercept: Callable[[MqttBus, Received], None] = lambda bus, message: None) -> Iterator[list[Received]]:
+def record_traffic(
+    broker: BrokerConfig, intercept: Callable[[MqttBus, Received], None] = lambda bus, message: None
+) -> Iterator[list[Received]]:
     """All messages that pass meanwhile; complete after the block, and with heartbeats in full. meddle: gets each at once."""
     events, received, wiretap = queue.SimpleQueue[BusEvent](), list[Received](), Wiretap()
 
@@ -34,4 +36,8 @@ def record_traffic(broker: BrokerConfig, intercept: Callable[[MqttBus, Received]
         yield received
         bus.publish("tap/end", b"end", qos=1)
         while not isinstance(event := events.get(timeout=TIMEOUT_S), Received) or event.topic != "tap/end":
-            received += [Received(event.topic, wiretap.expand(event.topic, event.payload), event.retain)] if isinstance(event, Received) else []
+            received += (
+                [Received(event.topic, wiretap.expand(event.topic, event.payload), event.retain)]
+                if isinstance(event, Received)
+                else []
+            )

@@ -53,8 +53,14 @@ class SimClient:
     @cached_property
     def connection(self) -> Connection:
         """For frames; questions go past the broker."""
-        connection = Connection(self.world.broker, Port(WIRED), lambda event: self._received.append(event) if isinstance(event, Received) else None)
-        connection.subscribe(topics.from_coordinator(self.world.fleet, CLOUD_SITE, self.user, topics.files_kind(self.session)))
+        connection = Connection(
+            self.world.broker,
+            Port(WIRED),
+            lambda event: self._received.append(event) if isinstance(event, Received) else None,
+        )
+        connection.subscribe(
+            topics.from_coordinator(self.world.fleet, CLOUD_SITE, self.user, topics.files_kind(self.session))
+        )
         connection.subscribe(*topics.inbox_filters(self.world.fleet, CLOUD_SITE, self.user, self.bulk_kind))
         connection.start()
         self.world.kernel.run(self.now() + 60.0, lambda: connection.online)
@@ -116,5 +122,9 @@ class Terminal:
             with redirect_stdout(_Tty()) as out, redirect_stderr(_Tty()) as err:
                 exit_code = app.run(shlex.split(command))
             assert exit_code == code, (command, err.getvalue())
-            lines = [line.rstrip() for text in (out.getvalue(), err.getvalue() if code else "") for line in _COLOUR.sub("", text).splitlines()]
+            lines = [
+                line.rstrip()
+                for text in (out.getvalue(), err.getvalue() if code else "")
+                for line in _COLOUR.sub("", text).splitlines()
+            ]
             self.screens.append((command, "\n".join(lines)))

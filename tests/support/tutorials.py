@@ -78,4 +78,8 @@ def reader(tmp_path: Path) -> Iterator[TutorialReader]:
         yield (reader := TutorialReader(commands))
         reader.demo.send_signal(signal.SIGINT)
         reader.demo.communicate(timeout=TIMEOUT_S)
-        assert reader.demo.returncode == 0 and commands.leftover_processes() == [] and not list((tmp_path / "tmp").glob("foglearn-demo-*"))
+        assert (
+            reader.demo.returncode == 0
+            and commands.leftover_processes() == []
+            and not list((tmp_path / "tmp").glob("foglearn-demo-*"))
+        )

@@ -49,7 +49,14 @@ def write_toy_data(folder: Path) -> Path:
 
 
 def job_for(
-    model: str, optimizer: str, nodes: int, dtype: str = "float32", *, steps: int | None = None, evaluation: str = "none", **method: Any
+    model: str,
+    optimizer: str,
+    nodes: int,
+    dtype: str = "float32",
+    *,
+    steps: int | None = None,
+    evaluation: str = "none",
+    **method: Any,
 ) -> JobFile:
     """An fcddt job on the toy data whose nodes' batches are unequal. steps: as many as STEPS compares."""
     train = OPTIMIZERS[optimizer] if dtype == "float64" else {**OPTIMIZERS[optimizer], "lr": FLOAT32_RATES[optimizer]}
@@ -66,14 +73,18 @@ def job_for(
 
 
 def backend_of(job: JobFile, toy: Path, nodes: int) -> TorchBackend:
-    return TorchBackend(job, {f"front-{slot}": slot for slot in range(nodes)} | {"trunk": -1}, nodes, {"toy": str(toy)}, env={})
+    return TorchBackend(
+        job, {f"front-{slot}": slot for slot in range(nodes)} | {"trunk": -1}, nodes, {"toy": str(toy)}, env={}
+    )
 
 
 def batch_sizes(backend: TorchBackend, nodes: int, step: int = 0) -> list[int]:
     return [len(backend.batches.batch_at(slot, step)[1]) for slot in range(nodes)]
 
 
-def uncut_losses(job: JobFile, backend: TorchBackend, steps: int, nodes: int, frozen: tuple[str, ...] = ()) -> list[float]:
+def uncut_losses(
+    job: JobFile, backend: TorchBackend, steps: int, nodes: int, frozen: tuple[str, ...] = ()
+) -> list[float]:
     """The losses of torch's own optimiser on the uncut model. frozen: beginnings of the names that stay."""
     module = build_module(backend.models.spec, seed=job.seed, dtype=backend.dtype)
     for name, parameter in module.named_parameters():

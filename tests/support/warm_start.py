@@ -50,10 +50,17 @@ def warm_starts(worker_imports=()):
     cold_spawn, cold_forks_workers = LocalFleet.spawn, LocalFleet._uses_spawner
 
     def spawn(fleet, name, command, **options):
-        if command[:2] != [sys.executable, "-m"] or command[2] not in LAZY_IMPORTS or options not in ({}, {"stdin": subprocess.PIPE}):
+        if (
+            command[:2] != [sys.executable, "-m"]
+            or command[2] not in LAZY_IMPORTS
+            or options not in ({}, {"stdin": subprocess.PIPE})
+        ):
             cold_spawn(fleet, name, command, **options)
             return
-        env, imports = child_environment(OMP_NUM_THREADS="1", PYTHONUNBUFFERED="1"), worker_imports if command[2] == SPAWNER else ()
+        env, imports = (
+            child_environment(OMP_NUM_THREADS="1", PYTHONUNBUFFERED="1"),
+            worker_imports if command[2] == SPAWNER else (),
+        )
         with (fleet.folder / f"{name}.log").open("ab") as log:
             fleet.processes[name] = WarmProcess(command, env, imports, log.fileno())
 
@@ -73,12 +80,16 @@ class WarmProcess:
 
     def __init__(self, command, env, imports, log_fd):
         self.args, self.returncode = command, None
-        path = _warm_process(command[2], frozenset(item for item in env.items() if item[0].startswith(STARTUP_VARIABLES)))
+        path = _warm_process(
+            command[2], frozenset(item for item in env.items() if item[0].startswith(STARTUP_VARIABLES))
+        )
         self.stdin, child_end = socket.socketpair()
         with child_end:
             forked = ForkedProcess(path, child_end, log_fd)
         self.pid = forked.pid
-        self.stdin.sendall(json.dumps({"argv": command[2:], "env": env, "cwd": os.getcwd(), "imports": imports}).encode() + b"\n")
+        self.stdin.sendall(
+            json.dumps({"argv": command[2:], "env": env, "cwd": os.getcwd(), "imports": imports}).encode() + b"\n"
+        )
         self._waiter = threading.Thread(target=lambda: setattr(self, "returncode", forked.wait()), daemon=True)
         self._waiter.start()
 
@@ -107,7 +118,9 @@ def _warm_process(program, variables):
     path = f"{folder.name}/socket"
     env = os.environ | dict(variables)
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    process = subprocess.Popen([sys.executable, __file__, program, path], env=env, start_new_session=True, text=True, **pipes)
+    process = subprocess.Popen(
+        [sys.executable, __file__, program, path], env=env, start_new_session=True, text=True, **pipes
+    )
     atexit.register(folder.cleanup)
     atexit.register(process.communicate)
     output_lines = []

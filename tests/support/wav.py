@@ -11,7 +11,9 @@ def tone(hertz: float, rate: int, seconds: float = 0.1) -> np.ndarray:
     return 0.5 * np.sin(2 * np.pi * hertz * np.arange(round(rate * seconds)) / rate)
 
 
-def wav(samples, rate=16_000, bits=16, *, floats=False, extensible=False, size=None, tag=None, before=b"", after=b"") -> bytes:
+def wav(
+    samples, rate=16_000, bits=16, *, floats=False, extensible=False, size=None, tag=None, before=b"", after=b""
+) -> bytes:
     """samples: (frames,) or (frames, channels), from -1 to 1. size: what the header says of them. before, after: further chunks."""
     values = np.asarray(samples, float).reshape(len(samples), *np.shape(samples)[1:] or (1,))
     channels, width = values.shape[1], bits // 8
@@ -21,7 +23,15 @@ def wav(samples, rate=16_000, bits=16, *, floats=False, extensible=False, size=N
         integers = np.round(values * 2 ** (bits - 1)).astype("<i8") + (128 if bits == 8 else 0)
         data = integers.reshape(-1, 1).view(np.uint8)[:, :width].tobytes()
     tag = tag or (3 if floats else 1)
-    header = struct.pack("<HHIIHH", 0xFFFE if extensible else tag, channels, rate, rate * channels * width % 2**32, channels * width, bits)
+    header = struct.pack(
+        "<HHIIHH",
+        0xFFFE if extensible else tag,
+        channels,
+        rate,
+        rate * channels * width % 2**32,
+        channels * width,
+        bits,
+    )
     if extensible:
         header += struct.pack("<HHIH", 22, bits, 0, tag) + bytes.fromhex("000000001000800000aa00389b71")
     body = b"WAVE" + chunk(b"fmt ", header) + before + chunk(b"data", data, size) + after

@@ -18,10 +18,17 @@ class WebApiClient:
 
     def send(self, method, path, body=None, **headers):
         """(status, JSON or bytes). A header of None is left out."""
-        headers = {"Authorization": f"Bearer {self.server.access.token}"} | {name.replace("_", "-"): value for name, value in headers.items()}
+        headers = {"Authorization": f"Bearer {self.server.access.token}"} | {
+            name.replace("_", "-"): value for name, value in headers.items()
+        }
         with closing(http.client.HTTPConnection("127.0.0.1", self.server.port, timeout=120)) as connection:
             content = json.dumps(body) if isinstance(body, dict) else body
-            connection.request(method, path if path[0] == "/" else API_PREFIX + path, content, {k: v for k, v in headers.items() if v is not None})
+            connection.request(
+                method,
+                path if path[0] == "/" else API_PREFIX + path,
+                content,
+                {k: v for k, v in headers.items() if v is not None},
+            )
             response = connection.getresponse()
             self.headers, raw = response.headers, response.read()
         return response.status, json.loads(raw) if self.headers["content-type"] == "application/json" else raw

@@ -31,7 +31,10 @@ class WireAgent:
         self.codec = ControlCodec(f"{self.node.name}-{self.node.boot_count + 1}")
         self.events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
         presence = topics.PRESENCE.format(fleet=FLEET, node=self.node.name)
-        will = Will(topic=presence, payload=messages.encode(Presence(self.node.name, f"{self.node.name}-{self.node.boot_count + 1}", False)))
+        will = Will(
+            topic=presence,
+            payload=messages.encode(Presence(self.node.name, f"{self.node.name}-{self.node.boot_count + 1}", False)),
+        )
         self.bus = MqttBus(self._address, f"{self.node.name}_agent", self.events.put, will=will)
         self.bus.subscribe(*topics.inbox_filters(FLEET, self.node.site, self.node.name, topics.CONTROL), qos=1)
         self.bus.start()
@@ -39,7 +42,12 @@ class WireAgent:
     def send(self, *outgoing: Any) -> None:
         for message in outgoing:
             if isinstance(message, Presence):
-                self.bus.publish(topics.PRESENCE.format(fleet=FLEET, node=self.node.name), messages.encode(message), qos=1, retain=True)
+                self.bus.publish(
+                    topics.PRESENCE.format(fleet=FLEET, node=self.node.name),
+                    messages.encode(message),
+                    qos=1,
+                    retain=True,
+                )
             else:
                 for payload in self.codec.encode(message):
                     self.bus.publish(topics.to_coordinator(FLEET, self.node.name), payload, qos=1)

@@ -18,4 +18,6 @@ def pages() -> dict[str, str]:
         "features.md": features.page(),
         "metrics.md": metrics.page(),
     }
-    return {name: "\n\n".join([*filter(None, blocks), GENERATED_NOTE]) + "\n" for name, blocks in blocks_by_page.items()}
+    return {
+        name: "\n\n".join([*filter(None, blocks), GENERATED_NOTE]) + "\n" for name, blocks in blocks_by_page.items()
+    }

@@ -44,17 +44,27 @@ def page() -> Iterator[str]:
 def _program_sections(commands: list[Command]) -> Iterator[str]:
     program, *subcommands = commands
     shared_options = [
-        option for option, count in Counter(option for each in subcommands for option in each.options).items() if count >= MIN_COMMANDS_FOR_SHARED
+        option
+        for option, count in Counter(option for each in subcommands for option in each.options).items()
+        if count >= MIN_COMMANDS_FOR_SHARED
     ]
     yield from (f"## {program.name}", *_paragraphs(program.help), _parameter_table(program.options))
     yield from ("Many commands share these options:", _parameter_table(shared_options)) if shared_options else ()
     for command in subcommands:
         yield f"### {command.name}"
         yield from _paragraphs(command.help)
-        usage = [command.name, *(argument.usage for argument in command.arguments), *["[OPTIONS]"] * bool(command.options)]
+        usage = [
+            command.name,
+            *(argument.usage for argument in command.arguments),
+            *["[OPTIONS]"] * bool(command.options),
+        ]
         yield f"```text\n{' '.join(usage)}\n```"
-        yield _parameter_table([*command.arguments, *(option for option in command.options if option not in shared_options)])
-        shared_names = ", ".join(f"`{option.usage.split()[0]}`" for option in command.options if option in shared_options)
+        yield _parameter_table(
+            [*command.arguments, *(option for option in command.options if option not in shared_options)]
+        )
+        shared_names = ", ".join(
+            f"`{option.usage.split()[0]}`" for option in command.options if option in shared_options
+        )
         yield f"Shared options: {shared_names}." if shared_names else ""
 
 
@@ -63,14 +73,23 @@ def _paragraphs(help: str) -> list[str]:
 
 
 def _parameter_table(parameters: list[Parameter]) -> str:
-    return markdown.table(("Argument or option", "Description"), ((f"`{each.usage}`", markdown.escape_text(each.help)) for each in parameters))
+    return markdown.table(
+        ("Argument or option", "Description"),
+        ((f"`{each.usage}`", markdown.escape_text(each.help)) for each in parameters),
+    )
 
 
 def _typer_commands(name: str, command: Any) -> Iterator[Command]:
-    subcommands = {subcommand_name: each for subcommand_name, each in getattr(command, "commands", {}).items() if not each.hidden}
+    subcommands = {
+        subcommand_name: each for subcommand_name, each in getattr(command, "commands", {}).items() if not each.hidden
+    }
     if not subcommands or " " not in name:  # a group within a program has nothing of its own to show
         visible_params = [each for each in command.params if not each.hidden]
-        arguments = [Parameter(each.metavar or each.name.upper(), each.help or "") for each in visible_params if each.param_type_name == "argument"]
+        arguments = [
+            Parameter(each.metavar or each.name.upper(), each.help or "")
+            for each in visible_params
+            if each.param_type_name == "argument"
+        ]
         options = [_describe_option(each) for each in visible_params if each.param_type_name == "option"]
         yield Command(name, f"{command.help or ''}\n\n{command.epilog or ''}", arguments, options)
     for subcommand_name in sorted(subcommands):
@@ -94,7 +113,9 @@ def _argparse_commands(name: str, parser: argparse.ArgumentParser) -> Iterator[C
         elif not action.option_strings:
             arguments.append(Parameter(value, action.help or ""))
         elif action.dest != "help":
-            options.append(Parameter(", ".join(action.option_strings) + f" {value}" * (action.nargs != 0), action.help or ""))
+            options.append(
+                Parameter(", ".join(action.option_strings) + f" {value}" * (action.nargs != 0), action.help or "")
+            )
     yield Command(name, parser.description or "", arguments, options)
     for subcommand_name, each in subcommands.items():
         yield from _argparse_commands(f"{name} {subcommand_name}", each)

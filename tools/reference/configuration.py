@@ -21,14 +21,23 @@ INTRODUCTION: Final = """# Configuration
 Every key of the programs' and the simulator's YAML files. They are as strict as [the job file](job-file.md), and the tables read the same way."""
 
 FILES: Final[dict[str, tuple[type[Struct], str]]] = {
-    "agent": (AgentConfig, "`/etc/foglearn/agent.yaml`, or the file of `fog-agent --config`. See [the guide](../how-to/agent.md)."),
+    "agent": (
+        AgentConfig,
+        "`/etc/foglearn/agent.yaml`, or the file of `fog-agent --config`. See [the guide](../how-to/agent.md).",
+    ),
     "coordinator": (
         CoordinatorConfig,
         "`/etc/foglearn/coordinator.yaml`, or the file of `fog-coordinator --config`. See [the guide](../how-to/coordinator.md).",
     ),
-    "fogctl": (Settings, "`~/.config/foglearn/fogctl.yaml`, or the file of `fogctl --config`. `foglearn.connect` reads it too."),
+    "fogctl": (
+        Settings,
+        "`~/.config/foglearn/fogctl.yaml`, or the file of `fogctl --config`. `foglearn.connect` reads it too.",
+    ),
     "loop": (LoopFile, "The file of `fogctl loop start`. See [the guide](../how-to/loop.md)."),
-    "links": (Fleet, "The file of `fogctl sim --links`: simulated links and computers. See [the guide](../how-to/simulate.md)."),
+    "links": (
+        Fleet,
+        "The file of `fogctl sim --links`: simulated links and computers. See [the guide](../how-to/simulate.md).",
+    ),
     "topology": (Shape, "The file of `fogctl sim --topology`: simulated nodes with their tiers and sites."),
     "faults": (Schedule, "The file of `fogctl sim --faults`: faults that the simulator injects."),
 }

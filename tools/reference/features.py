@@ -26,7 +26,12 @@ CONFLICTS_INTRODUCTION: Final = """## Conflicts
 `fogctl validate` refuses a job that has a feature together with one of the settings in its table. Some rows hold only for certain values, or beside
 a further key. A conflict is listed under one of its two features. A [method](../methods/index.md) may have further limits."""
 
-_BASE_JOB: Final[Spec] = {"name": "pair", "model": {"name": "mlp", "hidden": [16, 16]}, "data": {"name": "digits"}, "nodes": {"count": 6}}
+_BASE_JOB: Final[Spec] = {
+    "name": "pair",
+    "model": {"name": "mlp", "hidden": [16, 16]},
+    "data": {"name": "digits"},
+    "nodes": {"count": 6},
+}
 _FEDERATED_EVALUATION: Final[Spec] = {"evaluation": {"where": "federated"}}
 _TWO_SOURCES: Final[Spec] = {"data": {"views": {"left": "none", "right": "none"}}, "nodes": {"count": 2}}
 _CUSTOM_MODULE: Final[Spec] = {"name": None, "hidden": None, "import": "mine:Net"}
@@ -40,7 +45,12 @@ _METHOD_REQUIREMENTS: Final[dict[str, Spec]] = {
     "fmtl": _FEDERATED_EVALUATION,
     "fog": {"method": {"mode": "vertical"}},
     "fpl": _TWO_SOURCES,
-    "network_aware": {"method": {"local_steps": 1}, "data": {"arrive": {"intervals": 3}}, "train": {"rounds": 3}, **_SAMPLE_SHARING},
+    "network_aware": {
+        "method": {"local_steps": 1},
+        "data": {"arrive": {"intervals": 3}},
+        "train": {"rounds": 3},
+        **_SAMPLE_SHARING,
+    },
     "per_fedavg": _FEDERATED_EVALUATION,
     "split": _TWO_SOURCES,
 }
@@ -50,7 +60,10 @@ _FEATURE_OVERRIDES: Final[dict[tuple[str, str], Spec]] = {
     ("fedper", "Custom module"): {"model": _CUSTOM_MODULE, "method": {"head": ["head"]}},
     ("fpl", "Federated evaluation"): {"data": {"local": True}, **_FEDERATED_EVALUATION},
     ("split", "Federated evaluation"): {"data": {"local": True}, **_FEDERATED_EVALUATION},
-    **{(name, "Automatic codec"): {"compression": {"up": "auto", "down": "float16"}} for name in ("ditto", "fedper", "per_fedavg")},
+    **{
+        (name, "Automatic codec"): {"compression": {"up": "auto", "down": "float16"}}
+        for name in ("ditto", "fedper", "per_fedavg")
+    },
 }
 """The form in which a method has a feature, where that is not the one of FEATURES."""
 _LEARNER: Final[Spec] = {"learner": {"import": "mine:Mine"}, "model": None, "data": None}
@@ -71,14 +84,24 @@ FEATURES: Final[dict[str, Spec]] = {
 
 
 def _deep_merge(spec: Spec, changes: Spec) -> Spec:
-    merged_changes = {key: _deep_merge(spec.get(key, {}), value) if isinstance(value, dict) else value for key, value in changes.items()}
+    merged_changes = {
+        key: _deep_merge(spec.get(key, {}), value) if isinstance(value, dict) else value
+        for key, value in changes.items()
+    }
     return {key: value for key, value in (spec | merged_changes).items() if value is not None}
 
 
 def validation_error(method: str, changes: Spec) -> str:
     """Return why a small job of this method with these changes is refused; '' if it is not."""
     try:
-        check_startable(job_from(_deep_merge(_deep_merge({**_BASE_JOB, "method": {"name": method}}, _METHOD_REQUIREMENTS.get(method, {})), changes)))
+        check_startable(
+            job_from(
+                _deep_merge(
+                    _deep_merge({**_BASE_JOB, "method": {"name": method}}, _METHOD_REQUIREMENTS.get(method, {})),
+                    changes,
+                )
+            )
+        )
     except ConfigError as error:
         return str(error)
     return ""
@@ -88,7 +111,10 @@ def validation_errors() -> dict[str, dict[str, str]]:
     """Return method -> column -> the refusal, or '', for all methods that train on a data set."""
     names = [name for name in METHODS if METHODS[name].rates_model]
     return {
-        name: {column: validation_error(name, _FEATURE_OVERRIDES.get((name, column), changes)) for column, changes in FEATURES.items()}
+        name: {
+            column: validation_error(name, _FEATURE_OVERRIDES.get((name, column), changes))
+            for column, changes in FEATURES.items()
+        }
         for name in names
     }
 
@@ -97,7 +123,11 @@ def page() -> Iterator[str]:
     errors_by_method = validation_errors()
     yield INTRODUCTION
     yield markdown.table(
-        ("Method", *FEATURES), [(f"`{name}`", *("no" if error else "yes" for error in row.values())) for name, row in errors_by_method.items()]
+        ("Method", *FEATURES),
+        [
+            (f"`{name}`", *("no" if error else "yes" for error in row.values()))
+            for name, row in errors_by_method.items()
+        ],
     )
     yield "## Reasons"
     reasons: dict[tuple[str, str], list[str]] = {}
@@ -106,7 +136,10 @@ def page() -> Iterator[str]:
             if error:
                 reason = error.partition(": ")[2].rpartition("; ")[0].replace(f"method {name} ", "It ", 1)
                 reasons.setdefault((name, reason), []).append(column.lower().replace("learner", "Learner"))
-    rows = [(f"`{name}`", ", ".join(columns), markdown.escape_text(f"{error[:1].upper()}{error[1:]}.")) for (name, error), columns in reasons.items()]
+    rows = [
+        (f"`{name}`", ", ".join(columns), markdown.escape_text(f"{error[:1].upper()}{error[1:]}."))
+        for (name, error), columns in reasons.items()
+    ]
     yield markdown.table(("Method", "Lacks", "Reason"), rows)
     yield from _conflict_sections()
 
@@ -116,10 +149,15 @@ def _conflict_sections() -> Iterator[str]:
     settings: dict[str, dict[str, list[str]]] = {}  # title -> reason -> settings
     for feature in table.FEATURES:
         for conflict in feature.conflicts:
-            settings.setdefault(feature.title, {}).setdefault(_conflict_reason(conflict), []).append(f"`{conflict.setting}`")
+            settings.setdefault(feature.title, {}).setdefault(_conflict_reason(conflict), []).append(
+                f"`{conflict.setting}`"
+            )
     for title, by_reason in sorted(settings.items()):
         yield f"### {title}"
-        yield markdown.table(("Conflicts with", "Reason"), [(", ".join(conflicting), reason) for reason, conflicting in by_reason.items()])
+        yield markdown.table(
+            ("Conflicts with", "Reason"),
+            [(", ".join(conflicting), reason) for reason, conflicting in by_reason.items()],
+        )
 
 
 def _conflict_reason(conflict: Conflict) -> str:

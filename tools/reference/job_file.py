@@ -26,7 +26,9 @@ Otherwise the file is strict: an unknown key or an impossible value is refused w
 
 def page() -> Iterator[str]:
     yield INTRODUCTION
-    for section, (section_key, *nested_keys) in ((name, list(rows)) for name, rows in groupby(walk_keys(JobFile), _top_level_section)):
+    for section, (section_key, *nested_keys) in (
+        (name, list(rows)) for name, rows in groupby(walk_keys(JobFile), _top_level_section)
+    ):
         yield f"## {section}"
         yield key_table([section_key, *(_model_keys() if section == "model" else nested_keys)])
         yield from _method_sections() if section == "method" else _model_sections() if section == "model" else ()
@@ -38,7 +40,9 @@ def _top_level_section(key: Key) -> str:
 
 def _model_keys() -> Iterator[Key]:
     yield from walk_keys(ExitKeys, "model.")
-    yield from (key._replace(default="") if key.default == "required" else key for key in walk_keys(RegisteredModel, "model."))
+    yield from (
+        key._replace(default="") if key.default == "required" else key for key in walk_keys(RegisteredModel, "model.")
+    )
 
 
 def _method_sections() -> Iterator[str]:
@@ -56,7 +60,11 @@ def _method_sections() -> Iterator[str]:
         rows = list(walk_keys(method.plan))
         inherited_keys = [key for key in rows if key in fedavg_keys and name != "fedavg"]
         yield key_table(key for key in rows if key not in inherited_keys)
-        yield f"As in [`fedavg`](#method-fedavg): {', '.join(f'`{key.path}`' for key in inherited_keys)}." if inherited_keys else ""
+        yield (
+            f"As in [`fedavg`](#method-fedavg): {', '.join(f'`{key.path}`' for key in inherited_keys)}."
+            if inherited_keys
+            else ""
+        )
 
 
 def _model_sections() -> Iterator[str]:

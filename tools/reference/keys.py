@@ -26,7 +26,9 @@ class Key(NamedTuple):
     description: str
 
 
-def walk_keys(struct: type[Struct], prefix: str = "", defaults: Struct | None = None, ancestors: tuple[type, ...] = ()) -> Iterator[Key]:
+def walk_keys(
+    struct: type[Struct], prefix: str = "", defaults: Struct | None = None, ancestors: tuple[type, ...] = ()
+) -> Iterator[Key]:
     """Yield every key of a struct, each followed by the keys below it.
 
     Args:
@@ -47,17 +49,29 @@ def walk_keys(struct: type[Struct], prefix: str = "", defaults: Struct | None = 
         ]
         description = descriptions.get(field.name) or (docstring_summary(nested[0][1].cls) if nested else "")
         if not description:
-            raise ValueError(f"{struct.__module__}.{struct.__qualname__}.{field.name} needs a docstring, which describes the key {path}")
+            raise ValueError(
+                f"{struct.__module__}.{struct.__qualname__}.{field.name} needs a docstring, which describes the key {path}"
+            )
         if description.startswith(INTERNAL_FIELD_PREFIX):
             continue
-        type_text = describe_type(field.type).replace("a mapping (key: value)", "a section" if nested and not nested[0][0] else "a mapping")
+        type_text = describe_type(field.type).replace(
+            "a mapping (key: value)", "a section" if nested and not nested[0][0] else "a mapping"
+        )
         yield Key(path, type_text, _format_default(default), description)
         for path_suffix, type_info in nested:
             tag = "" if type_info.tag_field is None else f"[{type_info.tag}]"
             if tag:
-                yield Key(f"{path}{path_suffix}{tag}", f"{type_info.tag_field}: {type_info.tag}", "", docstring_summary(type_info.cls))
+                yield Key(
+                    f"{path}{path_suffix}{tag}",
+                    f"{type_info.tag_field}: {type_info.tag}",
+                    "",
+                    docstring_summary(type_info.cls),
+                )
             yield from walk_keys(
-                type_info.cls, f"{path}{path_suffix}{tag}.", default if isinstance(default, type_info.cls) else None, (*ancestors, struct)
+                type_info.cls,
+                f"{path}{path_suffix}{tag}.",
+                default if isinstance(default, type_info.cls) else None,
+                (*ancestors, struct),
             )
 
 
@@ -68,7 +82,12 @@ def docstring_summary(struct: type) -> str:
 
 def key_table(rows: Iterable[Key]) -> str:
     cells = (
-        (f"`{key.path}`", key.default, f"{markdown.escape_text(key.description)} *Type: {markdown.escape_text(key.type_text)}.*") for key in rows
+        (
+            f"`{key.path}`",
+            key.default,
+            f"{markdown.escape_text(key.description)} *Type: {markdown.escape_text(key.type_text)}.*",
+        )
+        for key in rows
     )
     return markdown.table(("Key", "Default", "Description"), cells)
 
@@ -93,5 +112,7 @@ def _format_default(value: Any) -> str:
         return "required"
     if value is UNSET or isinstance(value, Struct):
         return ""
-    as_yaml_list = yaml.safe_dump([msgspec.json.decode(msgspec.json.encode(value))], default_flow_style=True, sort_keys=False, width=10_000)
+    as_yaml_list = yaml.safe_dump(
+        [msgspec.json.decode(msgspec.json.encode(value))], default_flow_style=True, sort_keys=False, width=10_000
+    )
     return f"`{as_yaml_list.strip()[1:-1]}`"

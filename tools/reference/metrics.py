@@ -34,4 +34,6 @@ def page() -> Iterator[str]:
 
 
 def _group_of(metric: Metric) -> str:
-    return next((group for group, prefixes in PREFIXES_BY_GROUP.items() if metric.name.startswith(prefixes)), DEFAULT_GROUP)
+    return next(
+        (group for group, prefixes in PREFIXES_BY_GROUP.items() if metric.name.startswith(prefixes)), DEFAULT_GROUP
+    )

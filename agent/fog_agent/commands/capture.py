@@ -30,16 +30,28 @@ CommandOutput = tuple[dict[str, Any], list[str]]
 
 def run_capture(folder: Path, arguments: argparse.Namespace) -> CommandOutput:
     """ConfigError for a wrong command or file, and errors of the store."""
-    if not os.access(folder, os.R_OK | os.X_OK) or ((folder / "captured").exists() and not os.access(folder / "captured", os.R_OK)):
-        raise ConfigError(f"{folder} cannot be read; run this on a node whose agent has run, as the agent's user or with sudo")
+    if not os.access(folder, os.R_OK | os.X_OK) or (
+        (folder / "captured").exists() and not os.access(folder / "captured", os.R_OK)
+    ):
+        raise ConfigError(
+            f"{folder} cannot be read; run this on a node whose agent has run, as the agent's user or with sudo"
+        )
     models = stored_models(folder)
     if not (arguments.model or arguments.labels or arguments.erase or arguments.erase_all):
         states = {model: CaptureStore(folder, model).state(0) for model in models}
-        lines = [f"{model}: {state.rows} examples in {state.size_bytes / 1e6:.1f} MB, {state.labelled} labelled" for model, state in states.items()]
-        stores = [{"model": model, "rows": state.rows, "size_bytes": state.size_bytes, "labelled": state.labelled} for model, state in states.items()]
+        lines = [
+            f"{model}: {state.rows} examples in {state.size_bytes / 1e6:.1f} MB, {state.labelled} labelled"
+            for model, state in states.items()
+        ]
+        stores = [
+            {"model": model, "rows": state.rows, "size_bytes": state.size_bytes, "labelled": state.labelled}
+            for model, state in states.items()
+        ]
         return {"models": stores}, lines or ["nothing is captured on this node; see `fogctl docs drift`"]
     if arguments.model not in models:
-        raise ConfigError(f"name a model of which this node has captured examples: {format_list(models) or 'there is none'}")
+        raise ConfigError(
+            f"name a model of which this node has captured examples: {format_list(models) or 'there is none'}"
+        )
     store = CaptureStore(folder, arguments.model)
     if arguments.labels:
         return import_labels(store, arguments.labels, arguments.replace)
@@ -51,14 +63,28 @@ def run_capture(folder: Path, arguments: argparse.Namespace) -> CommandOutput:
             raise ConfigError(f"no captured example has such an id; `fog-agent capture {store.model}` lists them")
         return {"model": store.model, "erased": count}, [f"erased {count} example(s) of {store.model}"]
     rows = store.rows()
-    cells = [("key", "time", "device", "id", "row", "version", "answer", "confidence", "use", "label"), *map(_format_cells, rows)]
+    cells = [
+        ("key", "time", "device", "id", "row", "version", "answer", "confidence", "use", "label"),
+        *map(_format_cells, rows),
+    ]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return {"rows": rows}, ["  ".join(map(str.ljust, line, widths)).rstrip() for line in cells]
 
 
 def _format_cells(row: CapturedRow) -> tuple[str, ...]:
     timestamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(row.at))
-    values = (row.key, timestamp, row.device, row.id, row.row, row.version, row.answer, f"{row.confidence:.2f}", row.use, row.label)
+    values = (
+        row.key,
+        timestamp,
+        row.device,
+        row.id,
+        row.row,
+        row.version,
+        row.answer,
+        f"{row.confidence:.2f}",
+        row.use,
+        row.label,
+    )
     return tuple("-" if value in (None, "") else printable(str(value), 128) for value in values)
 
 
@@ -67,11 +93,26 @@ def import_labels(store: CaptureStore, file: Path, overwrite: bool = False) -> C
     signature = store.signature()
     located_labels = _read_label_file(file, signature.classes if signature else (), overwrite)
     feedback = [each for _, each in located_labels]
-    outcomes = [each for start in range(0, len(located_labels), MAX_LABELS) for each in store.add_labels(feedback[start : start + MAX_LABELS])]
+    outcomes = [
+        each
+        for start in range(0, len(located_labels), MAX_LABELS)
+        for each in store.add_labels(feedback[start : start + MAX_LABELS])
+    ]
     counts = Counter(each.result for each in outcomes)
     summary = ", ".join(f"{count} {result.replace('_', ' ')}" for result, count in sorted(counts.items()))
-    refused = [(each.result, f"{location}: {each.error}") for (location, _), each in zip(located_labels, outcomes, strict=True) if each.error]
-    if fatal_error := next((text for result, text in refused if result in ("unknown_class", "conflict") or len(refused) == len(located_labels)), ""):
+    refused = [
+        (each.result, f"{location}: {each.error}")
+        for (location, _), each in zip(located_labels, outcomes, strict=True)
+        if each.error
+    ]
+    if fatal_error := next(
+        (
+            text
+            for result, text in refused
+            if result in ("unknown_class", "conflict") or len(refused) == len(located_labels)
+        ),
+        "",
+    ):
         raise ConfigError(f"{fatal_error} ({summary})")
     return {"results": outcomes}, [*(text for _, text in refused[:MAX_SHOWN_ERRORS]), summary]
 
@@ -99,9 +140,14 @@ def _read_label_file(file: Path, classes: Sequence[str], overwrite: bool) -> lis
             continue
         row = normalise_label(cells.get("row", ""))
         if "id" not in cells or not re.fullmatch("[0-9]{0,9}", row):
-            raise ConfigError(f"{table.locate_row(row_index)}: expected an id, and in `row` a whole number or nothing; no label was stored")
+            raise ConfigError(
+                f"{table.locate_row(row_index)}: expected an id, and in `row` a whole number or nothing; no label was stored"
+            )
         located_labels.append(
-            (table.locate_row(row_index), Feedback(cells["id"], cells["label"], int(row) if row else None, cells.get("device"), overwrite))
+            (
+                table.locate_row(row_index),
+                Feedback(cells["id"], cells["label"], int(row) if row else None, cells.get("device"), overwrite),
+            )
         )
     if not located_labels:
         raise ConfigError(f"{file} holds no label; fill in its column `label`")

@@ -22,7 +22,14 @@ from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.shared import hardware_probes
 from fog_agent.shared.config import AgentConfig, datasets, state_dir
 from fog_agent.shared.withheld_errors import WithheldError, read_withheld_errors
-from fog_agent.worker.http.access import PortInUse, bearer_token, disabled_reason, listen, server_tls_context, server_url
+from fog_agent.worker.http.access import (
+    PortInUse,
+    bearer_token,
+    disabled_reason,
+    listen,
+    server_tls_context,
+    server_url,
+)
 from fog_common.bus.base import BusEvent, Connected, Disconnected
 from fog_common.bus.mqtt import MqttBus
 from fog_common.cli import json_envelope
@@ -74,7 +81,11 @@ def check(config: AgentConfig, as_json: bool = False, config_problems: Sequence[
         print(document)  # noqa: T201
     else:
         for key, value in results.items():
-            lines = [each.text for each in value if isinstance(each, DatasetContents | WithheldError)] if isinstance(value, list) else [str(value)]
+            lines = (
+                [each.text for each in value if isinstance(each, DatasetContents | WithheldError)]
+                if isinstance(value, list)
+                else [str(value)]
+            )
             printable_lines = [printable(line) for line in lines] or [printable(", ".join(value)) or "none"]
             print(f"{key:<10} {f'{chr(10):<12}'.join(printable_lines)}")  # noqa: T201
         for problem in problems:
@@ -98,7 +109,11 @@ def _check_datasets(config: AgentConfig, problems: list[FogError]) -> list[Datas
     if missing:
         raise ConfigError(f"datasets: not found: {', '.join(missing)}; correct the paths")
     contents = inspect_datasets(datasets(config))
-    problems += [ConfigError(f"datasets: {each.text}") for each in contents if each.problem and not each.open and each.name in config.datasets]
+    problems += [
+        ConfigError(f"datasets: {each.text}")
+        for each in contents
+        if each.problem and not each.open and each.name in config.datasets
+    ]
     return contents
 
 
@@ -123,13 +138,17 @@ def _check_workers(config: AgentConfig) -> str:
 
         METHODS.allow(config.methods)
     if config.spawner and not _is_socket(config.spawner):
-        raise ConfigError(f"spawner: no socket at {config.spawner}; start `python -m fog_agent.worker.spawner --socket {config.spawner}` first")
+        raise ConfigError(
+            f"spawner: no socket at {config.spawner}; start `python -m fog_agent.worker.spawner --socket {config.spawner}` first"
+        )
     if not hardware_probes.can_train(config):
         return (
             "torch is not installed, so this node cannot train or evaluate (it can aggregate with numpy, and serve with onnxruntime); install "
             "the package foglearn-agent-torch, or torch from PyTorch's CPU index (see `fogctl docs install`)"
         )
-    return f"{config.max_workers} at a time, backend {config.backend}" + (", forked from a warm spawner" if config.warm_spawner else "")
+    return f"{config.max_workers} at a time, backend {config.backend}" + (
+        ", forked from a warm spawner" if config.warm_spawner else ""
+    )
 
 
 def _check_policy(config: AgentConfig, sampler: NodeSampler) -> str:
@@ -138,7 +157,9 @@ def _check_policy(config: AgentConfig, sampler: NodeSampler) -> str:
 
         known_methods = sorted({*METHODS, *config.methods})
         if unknown := [name for name in config.policy.methods if name not in (*known_methods, "stats")]:
-            raise ConfigError(f"policy.methods: {unknown[0]!r} is not a learning method of this node, which has {', '.join(known_methods)}")
+            raise ConfigError(
+                f"policy.methods: {unknown[0]!r} is not a learning method of this node, which has {', '.join(known_methods)}"
+            )
     if config.policy.day.joules is not None and not sampler.meter.source:
         raise ConfigError(
             "policy.day.joules: the energy of this node is unknown, so the limit would never be reached; set energy.idle_w, or remove the limit"
@@ -155,7 +176,13 @@ def _check_http(config: AgentConfig) -> str:
     bearer_token(http, "label_token_file")
     token, tls = bearer_token(http), server_tls_context(http)
     text = server_url(http, http.port) if http.port else f"a free port of {http.host}"
-    text += ", for this machine only" if not token else ", with a token" if tls else ", with a token that is sent unencrypted without tls_cert"
+    text += (
+        ", for this machine only"
+        if not token
+        else ", with a token"
+        if tls
+        else ", with a token that is sent unencrypted without tls_cert"
+    )
     try:
         listen(http).close()
     except PortInUse:
@@ -175,7 +202,9 @@ def check_energy_source(config: AgentConfig, sampler: NodeSampler) -> str:
     """Like `EnergyMeter.source`, 'unknown' without one, and why a sensor does not measure. ConfigError if that is the configured sensor."""
     meter, name = sampler.meter, config.energy.reader
     if (reason := meter.sensor_failures.get(name, ON_MAINS)) != ON_MAINS:
-        raise ConfigError(f"energy.reader: this machine has no readable {name} ({reason}); use auto or model, or give this user the right to read it")
+        raise ConfigError(
+            f"energy.reader: this machine has no readable {name} ({reason}); use auto or model, or give this user the right to read it"
+        )
     mains_note = ", while the battery is not discharging" if ON_MAINS in meter.sensor_failures.values() else ""
     return meter.warning.removeprefix("energy is ") if meter.warning else f"{meter.source or 'unknown'}{mains_note}"
 

@@ -55,7 +55,9 @@ def one_time_broker(token: EnrolmentToken) -> Iterator[BrokerConfig]:
     with tempfile.NamedTemporaryFile("w", suffix=".crt") as pinned_ca_file:
         pinned_ca_file.write(certificate_pem(certificate))
         pinned_ca_file.flush()
-        yield BrokerConfig(token.host, token.password_port, token.key.login, token.key.password, tls_ca=pinned_ca_file.name)
+        yield BrokerConfig(
+            token.host, token.password_port, token.key.login, token.key.password, tls_ca=pinned_ca_file.name
+        )
 
 
 def _is_reachable(host: str, port: int) -> bool:
@@ -70,7 +72,9 @@ def _connect(host: str, port: int) -> socket.socket:
         return socket.create_connection((host, port), CONNECT_TIMEOUT_S)
     except (OSError, UnicodeError) as error:
         reason = getattr(error, "strerror", None) or error
-        raise Unreachable(f"cannot reach the broker at {host}:{port}: {reason}; the line is still valid, so try it again") from None
+        raise Unreachable(
+            f"cannot reach the broker at {host}:{port}: {reason}; the line is still valid, so try it again"
+        ) from None
 
 
 def _fetch_certificate(host: str, port: int) -> bytes:
@@ -117,10 +121,15 @@ class EnrolmentClient:
                         raise Refused(
                             f"the broker at {self._broker_address} refuses user {self._user!r} the topic {refused_filters[0]}; correct its access list"
                         )
-                    connected, reason = True, f"the coordinator of fleet {self._token.fleet!r} does not answer at {self._broker_address}"
+                    connected, reason = (
+                        True,
+                        f"the coordinator of fleet {self._token.fleet!r} does not answer at {self._broker_address}",
+                    )
                     self._send(self._request)
                 case Disconnected(reason):
-                    if self._user == self._request.user and ("Not authorized" in reason or "Bad user name or password" in reason):
+                    if self._user == self._request.user and (
+                        "Not authorized" in reason or "Bad user name or password" in reason
+                    ):
                         raise _refusal_error(self._token, unknown_user_reason(self._token, time.time()))
                     if not connected:
                         break
@@ -137,9 +146,13 @@ class EnrolmentClient:
 
     def _send(self, request: EnrolRequest) -> None:
         signed_request = replace(
-            request, signature=sign_statement(self._key, request.signed_bytes), mac=self._token.key.compute_mac(request.signed_bytes)
+            request,
+            signature=sign_statement(self._key, request.signed_bytes),
+            mac=self._token.key.compute_mac(request.signed_bytes),
         )
-        self._bus.publish(topics.to_coordinator(self._token.fleet, self._user, topics.ENROL), messages.encode(signed_request), qos=1)
+        self._bus.publish(
+            topics.to_coordinator(self._token.fleet, self._user, topics.ENROL), messages.encode(signed_request), qos=1
+        )
 
 
 def verify_answer(token: EnrolmentToken, key: PrivateKey, payload: bytes) -> EnrolAnswer:
@@ -148,7 +161,9 @@ def verify_answer(token: EnrolmentToken, key: PrivateKey, payload: bytes) -> Enr
     if not isinstance(answer, EnrolAnswer) or answer.public_key != encode_public_key(key.public_key()):
         raise WireError("not the answer to this request")
     if answer.refusal == "cannot_store":
-        raise Refused("the coordinator cannot write its journal (`fogctl doctor` says why); run the same line again once it can")
+        raise Refused(
+            "the coordinator cannot write its journal (`fogctl doctor` says why); run the same line again once it can"
+        )
     if answer.refusal is not None:
         raise _refusal_error(token, REFUSAL_MESSAGES[answer.refusal])
     if not token.key.is_valid_mac(answer.signed_bytes, answer.mac):
@@ -176,7 +191,9 @@ def _refusal_error(token: EnrolmentToken, reason: str) -> Refused:
 def unknown_user_reason(token: EnrolmentToken, now: float) -> str:
     """Why the broker does not know the one-time user, as far as this machine's clock tells. now: Unix time."""
     if now < token.made_at:
-        return "the line was used, withdrawn or altered, or has expired (this machine's clock is behind, and cannot tell)"
+        return (
+            "the line was used, withdrawn or altered, or has expired (this machine's clock is behind, and cannot tell)"
+        )
     if now >= token.expires_at:
         return f"the line has expired, at {format_utc(token.expires_at)}"
     return "the line was used already, or was withdrawn or altered: the broker does not know its key"

@@ -12,7 +12,14 @@ from fog_common.system.board import has_nvidia_driver, is_jetson
 from fog_common.system.systemd_units import SystemdUnit, is_hidden_from_services, unit_templates
 
 UNIT: Final = SystemdUnit("fog-agent")
-CREDENTIAL_KEYS: Final = (*PEM_CONFIG_KEYS, "broker.password_file", "http.token_file", "http.label_token_file", "http.tls_cert", "http.tls_key")
+CREDENTIAL_KEYS: Final = (
+    *PEM_CONFIG_KEYS,
+    "broker.password_file",
+    "http.token_file",
+    "http.label_token_file",
+    "http.tls_cert",
+    "http.tls_key",
+)
 
 
 def install(config_path: Path, prefix: Path = Path("/"), start: bool = True, print_only: bool = False) -> int:
@@ -25,27 +32,40 @@ def install(config_path: Path, prefix: Path = Path("/"), start: bool = True, pri
 def plan_files(config: AgentConfig, config_path: Path, prefix: Path = Path("/")) -> dict[Path, str]:
     """Path below the prefix -> content of each file. ConfigError for a configuration that cannot run as a service."""
     if config.state_dir:
-        raise ConfigError(f"{config_path}: state_dir: leave it out for a service, systemd gives it /var/lib/foglearn-agent")
+        raise ConfigError(
+            f"{config_path}: state_dir: leave it out for a service, systemd gives it /var/lib/foglearn-agent"
+        )
     if config.spawner:
-        raise ConfigError(f"{config_path}: spawner: a service starts its own workers; leave it out, or set `warm_spawner: true`")
+        raise ConfigError(
+            f"{config_path}: spawner: a service starts its own workers; leave it out, or set `warm_spawner: true`"
+        )
     if config.http.enabled and 0 < config.http.port < 1024:
         raise ConfigError(f"{config_path}: http.port: the service may not open ports below 1024; choose a higher one")
     files = UNIT.plan_files(config_path, CREDENTIAL_KEYS, prefix)
     paths = sorted({Path(name).expanduser() for name in (*config.datasets.values(), *config.weights.values())})
-    files |= UNIT.plan_drop_in("paths", (f'BindReadOnlyPaths="{path}"' for path in paths if is_hidden_from_services(path)))
+    files |= UNIT.plan_drop_in(
+        "paths", (f'BindReadOnlyPaths="{path}"' for path in paths if is_hidden_from_services(path))
+    )
     if (stop_timeout_s := config.drain_s + config.stop_s + 15) > 60:
         files |= UNIT.plan_drop_in("stop", [f"TimeoutStopSec={stop_timeout_s:.0f}"])
     for name in (
         *_board_drop_ins(prefix),
         config.energy.reader,
     ):  # The drop-in of a sensor grants more, and so needs the sensor's name in the configuration.
-        files |= UNIT.plan_drop_in(name, unit_templates().get(f"boards/{name}.conf", "").partition("[Service]\n")[2].splitlines())
+        files |= UNIT.plan_drop_in(
+            name, unit_templates().get(f"boards/{name}.conf", "").partition("[Service]\n")[2].splitlines()
+        )
     return files
 
 
 def _board_drop_ins(root: Path) -> list[str]:
     """The drop-ins of `systemd/boards` that this machine needs."""
-    if is_jetson(root):  # The list of devices in nvidia.conf closes those of its GPU, so this name sorts after one that is left there.
+    if is_jetson(
+        root
+    ):  # The list of devices in nvidia.conf closes those of its GPU, so this name sorts after one that is left there.
         return ["nvidia_jetson"]
-    needed = {"pi": any((root / "dev" / name).exists() for name in ("vcio_gencmd", "vcio")), "nvidia": has_nvidia_driver(root)}
+    needed = {
+        "pi": any((root / "dev" / name).exists() for name in ("vcio_gencmd", "vcio")),
+        "nvidia": has_nvidia_driver(root),
+    }
     return [name for name, is_needed in needed.items() if is_needed]

@@ -42,7 +42,9 @@ def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: P
     keep_broker = keep_broker or not token.password_port
     text = _read_existing_text(path)
     keys = parse_mapping(text, str(path))
-    existing_config = _existing_config(token, path, config.compose(text, str(path)) if keys else config.Document({}, str(path)), keep_broker)
+    existing_config = _existing_config(
+        token, path, config.compose(text, str(path)) if keys else config.Document({}, str(path)), keep_broker
+    )
     if prefix is not None:
         _check_installable(existing_config, path, prefix)
     with contextlib.ExitStack() as stack:
@@ -61,7 +63,10 @@ def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: P
             raise
         check_not_expired(token, answer, time.time())  # the draft stays, because the line is spent for it
         _write_enrolment_files(
-            path, key, answer, replace_keys(text, _enrolled_settings(token, answer, path.stem, keys.get("broker") or {}, keep_broker))
+            path,
+            key,
+            answer,
+            replace_keys(text, _enrolled_settings(token, answer, path.stem, keys.get("broker") or {}, keep_broker)),
         )
         client.confirm_stored()
     return answer
@@ -84,7 +89,9 @@ def _existing_config(token: EnrolmentToken, path: Path, document: config.Documen
                 f"{path} belongs to {key} {found!r}, but the line is for {expected!r}; use this machine's line, or remove `{key}:` from the file"
             )
     if keep_broker and not keys.get("broker"):
-        raise ConfigError(f"{path}: broker: the node needs its own user to enrol; set host, port, tls_ca, username and password_file there first")
+        raise ConfigError(
+            f"{path}: broker: the node needs its own user to enrol; set host, port, tls_ca, username and password_file there first"
+        )
     return resolve_pem_paths(replace(document, root={**keys, "node": token.node}).to(AgentConfig), path)
 
 
@@ -95,7 +102,9 @@ def _check_installable(existing_config: AgentConfig, path: Path, prefix: Path) -
     else:
         install.UNIT.plan_unit_file(prefix)
     units_folder = prefix.absolute() / UNIT_DIR
-    if not os.access(next(folder for folder in (units_folder, *units_folder.parents) if os.path.exists(folder)), os.W_OK):
+    if not os.access(
+        next(folder for folder in (units_folder, *units_folder.parents) if os.path.exists(folder)), os.W_OK
+    ):
         raise Refused(f"may not write to {units_folder}; run it with sudo, or without --install")
 
 
@@ -113,7 +122,9 @@ def _identity_file_names(stem: str) -> dict[str, str]:
     return {"ca": f"{stem}-ca.crt", "certificate": f"{stem}.crt", "key": f"{stem}.key"}
 
 
-def _enrolled_settings(token: EnrolmentToken, answer: EnrolAnswer, stem: str, broker: dict[str, Any], keep_broker: bool) -> dict[str, Any]:
+def _enrolled_settings(
+    token: EnrolmentToken, answer: EnrolAnswer, stem: str, broker: dict[str, Any], keep_broker: bool
+) -> dict[str, Any]:
     """The keys that enrolment decides. broker: the present section."""
     names = _identity_file_names(stem)
     if not keep_broker:
@@ -122,7 +133,14 @@ def _enrolled_settings(token: EnrolmentToken, answer: EnrolAnswer, stem: str, br
         broker |= {"port": token.port, "tls_ca": names["ca"], "tls_cert": names["certificate"], "tls_key": names["key"]}
     if answer.insecure:
         broker = {**broker, "insecure": True}
-    return {"node": token.node, "tier": answer.tier, "site": answer.site, "fleet": token.fleet, "broker": broker, "identity": names}
+    return {
+        "node": token.node,
+        "tier": answer.tier,
+        "site": answer.site,
+        "fleet": token.fleet,
+        "broker": broker,
+        "identity": names,
+    }
 
 
 def _write_enrolment_files(path: Path, key: PrivateKey, answer: EnrolAnswer, text: str) -> None:
@@ -142,6 +160,10 @@ def _translate_file_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except PermissionError:
-        raise Refused(f"may not use the files in {path.parent}; run it with sudo, or name a file of your own with --config") from None
+        raise Refused(
+            f"may not use the files in {path.parent}; run it with sudo, or name a file of your own with --config"
+        ) from None
     except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"cannot use {path}: {getattr(error, 'strerror', None) or error}; fix that, and run the same line again") from None
+        raise ConfigError(
+            f"cannot use {path}: {getattr(error, 'strerror', None) or error}; fix that, and run the same line again"
+        ) from None

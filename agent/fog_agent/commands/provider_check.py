@@ -19,7 +19,9 @@ def check_providers(configured: Sequence[str] | None) -> str:
         return "cpu, as configured"
     if importlib.util.find_spec("onnxruntime") is None:
         if configured:
-            raise ConfigError(f"providers: onnxruntime is not installed; install a build with {configured[0]} ({DOCS_HINT}), or remove the key")
+            raise ConfigError(
+                f"providers: onnxruntime is not installed; install a build with {configured[0]} ({DOCS_HINT}), or remove the key"
+            )
         return "none: onnxruntime is not installed, so this node cannot serve"
     output, failure = run_module("fog_learning.serving.providers.survey", *(configured or ()))
     if failure and configured:
@@ -32,4 +34,8 @@ def check_providers(configured: Sequence[str] | None) -> str:
         raise ConfigError(f"providers: {failures}; correct that ({DOCS_HINT}), or take it off the list")
     if not error_by_provider:
         return f"cpu; this build of ONNX Runtime has no accelerator ({DOCS_HINT})"
-    return "; ".join(filter(None, [", ".join([*(name for name, reason in error_by_provider.items() if not reason), "cpu"]), failures]))
+    return "; ".join(
+        filter(
+            None, [", ".join([*(name for name, reason in error_by_provider.items() if not reason), "cpu"]), failures]
+        )
+    )

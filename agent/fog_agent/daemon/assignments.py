@@ -56,15 +56,22 @@ class AssignmentTracker:
     def retained_jobs(self, running_jobs: Collection[str]) -> tuple[RetainedJob, ...]:
         """The stored tables of all other jobs than these."""
         other_tables = (table for name, table in self.tables.items() if name not in running_jobs)
-        return tuple(RetainedJob(table.job, table.submitted_at, table.placement.view, table.placement.partial, table.mac) for table in other_tables)
+        return tuple(
+            RetainedJob(table.job, table.submitted_at, table.placement.view, table.placement.partial, table.mac)
+            for table in other_tables
+        )
 
     def fallback_table(self, job: str) -> DesiredJob | None:
         """The stored table of a job whose newest one names a model that is not here yet; otherwise None."""
         return self.tables[job] if job in self._awaiting_model else None
 
-    def on_desired(self, desired: Desired, tables: Collection[DesiredJob], devices: DeviceTable, draining: bool) -> None:
+    def on_desired(
+        self, desired: Desired, tables: Collection[DesiredJob], devices: DeviceTable, draining: bool
+    ) -> None:
         """tables: those of the Desired, with all their rows. draining: the agent shuts down, so the coordinator takes all jobs from it."""
-        live_jobs = {(table.job, table.submitted_at) for table in tables}  # also after their end, if the journal is an older one
+        live_jobs = {
+            (table.job, table.submitted_at) for table in tables
+        }  # also after their end, if the journal is an older one
         valid_ends = (end for end in self.job_ends if (end.job, end.submitted_at) not in live_jobs)
         ends_by_job = {(end.job, end.submitted_at): end for end in (*valid_ends, *desired.ended_jobs)}
         if (newest_ends := tuple(ends_by_job.values())[-MAX_JOB_ENDS:]) != self.job_ends:
@@ -72,10 +79,16 @@ class AssignmentTracker:
             self._effects.append(StoreJobEnds(newest_ends))
         self._drop_ended([*((end.job, end.submitted_at) for end in desired.ended_jobs), *desired.removed_jobs.items()])
         self._store_tables(tables)
-        serving_tables = {job: table for job, table in (self.tables | self._awaiting_model).items() if is_serving_entry(table)}
-        self._store_tables([replace(table, devices=devices) for job, table in serving_tables.items() if job in desired.untouched_jobs])
+        serving_tables = {
+            job: table for job, table in (self.tables | self._awaiting_model).items() if is_serving_entry(table)
+        }
+        self._store_tables(
+            [replace(table, devices=devices) for job, table in serving_tables.items() if job in desired.untouched_jobs]
+        )
         assigned_jobs = {*(table.job for table in tables), *desired.untouched_jobs}
-        self.drop(job for job in serving_tables if job in desired.paused_jobs and job not in assigned_jobs)  # or it would serve after a restart
+        self.drop(
+            job for job in serving_tables if job in desired.paused_jobs and job not in assigned_jobs
+        )  # or it would serve after a restart
         if not draining:
             self.drop(job for job in self.tables if job not in assigned_jobs and job not in desired.paused_jobs)
 
@@ -96,30 +109,46 @@ class AssignmentTracker:
     def on_timer(self, now: float) -> None:
         if self.retry_at is not None and now >= self.retry_at:
             self.retry_at = now + WRITE_RETRY_S
-            self._effects += [StoreTable(job, self.tables.get(job)) if job else StoreJobEnds(self.job_ends) for job in sorted(self._failed_writes)]
+            self._effects += [
+                StoreTable(job, self.tables.get(job)) if job else StoreJobEnds(self.job_ends)
+                for job in sorted(self._failed_writes)
+            ]
 
     def _store_tables(self, tables: Iterable[DesiredJob]) -> None:
         for received_table in tables:
             self._awaiting_model.pop(received_table.job, None)
             table, stored_table = received_table, self.tables.get(received_table.job)
             if stored_table is not None and self._would_stop_serving(received_table, stored_table):
-                self._awaiting_model[received_table.job], table = received_table, replace(stored_table, devices=received_table.devices)
+                self._awaiting_model[received_table.job], table = (
+                    received_table,
+                    replace(stored_table, devices=received_table.devices),
+                )
             if stored_table is None or _stable_fields(stored_table) != _stable_fields(table):
                 self.tables[table.job] = table
                 self._effects.append(StoreTable(table.job, table))
 
     def _drop_ended(self, jobs: Iterable[tuple[str, float]]) -> None:
         """jobs: (name, time of submission)."""
-        self.drop({job: None for job, submitted_at in jobs if job in self.tables and self.tables[job].submitted_at == submitted_at})
+        self.drop(
+            {
+                job: None
+                for job, submitted_at in jobs
+                if job in self.tables and self.tables[job].submitted_at == submitted_at
+            }
+        )
 
     def _would_stop_serving(self, table: DesiredJob, stored_table: DesiredJob) -> bool:
         """Whether the table needs files that are not here, and that the stored one does without."""
-        if table.submitted_at != stored_table.submitted_at or not (is_serving_entry(table) and is_serving_entry(stored_table)):
+        if table.submitted_at != stored_table.submitted_at or not (
+            is_serving_entry(table) and is_serving_entry(stored_table)
+        ):
             return False
         new, old = table.deployment, stored_table.deployment
         assert new is not None and old is not None
         usable_releases = (new.active, new.standby) if new.falls_back and new.standby is not None else (new.active,)
-        return not any(release.files == old.active.files or self._has_release_files(release) for release in usable_releases)
+        return not any(
+            release.files == old.active.files or self._has_release_files(release) for release in usable_releases
+        )
 
 
 def _stable_fields(table: DesiredJob) -> tuple[object, ...]:

@@ -78,10 +78,16 @@ class StatsQueryHandler:
         request_id = query.request.ticket
         if not (refusal or self._measuring or request_id in self._cached_answers):
             self._measuring = True
-            self._effects.append(Log(f"measuring a data set data={printable(query.request.data, 64)!r} user={printable(query.user, 64)!r}"))
+            self._effects.append(
+                Log(
+                    f"measuring a data set data={printable(query.request.data, 64)!r} user={printable(query.user, 64)!r}"
+                )
+            )
             self._effects.append(MeasureDataset(query))
         empty_answer = StatsAnswer(self._node, request_id, refusal=printable(refusal or "", 500))
-        self._effects.append(SendControl(empty_answer if refusal else self._cached_answers.get(request_id, empty_answer)))
+        self._effects.append(
+            SendControl(empty_answer if refusal else self._cached_answers.get(request_id, empty_answer))
+        )
 
     def on_measured(self, answer: StatsAnswer) -> None:
         self._measuring = False
@@ -135,7 +141,15 @@ class AgentCore:
         """As the shell has last read them."""
         self._withheld_statistics = limits.policy.withhold
         self._link_prober = LinkProber(limits.probe_bytes, limits.chunk_bytes, self._effects)
-        self._supervisor = Supervisor(limits, dict(incarnations or {}), rng, self._effects, self._heartbeats.on_state_changed, node, submitted or {})
+        self._supervisor = Supervisor(
+            limits,
+            dict(incarnations or {}),
+            rng,
+            self._effects,
+            self._heartbeats.on_state_changed,
+            node,
+            submitted or {},
+        )
         self._assignments = AssignmentTracker(self._effects, self._has_release_files)
         self.stats_queries = StatsQueryHandler(node, self._effects)
         self._open_store = files
@@ -219,7 +233,9 @@ class AgentCore:
         """What the connections have to keep to. Training workers and the download share the cap equally."""
         max_bytes_per_s = self._supervisor.limits.policy.max_bytes_per_s
         return LinkLimits(
-            self.metered, max_bytes_per_s and max_bytes_per_s / max(1, self._supervisor.training_worker_count + (self._download is not None))
+            self.metered,
+            max_bytes_per_s
+            and max_bytes_per_s / max(1, self._supervisor.training_worker_count + (self._download is not None)),
         )
 
     # -- in ----------------------------------------------------------------------------------
@@ -228,7 +244,11 @@ class AgentCore:
         """Take what the last process has stored, before any message. Jobs that need other nodes wait for the coordinator."""
         self._assignments.restore(stored)
         self._term = stored.term
-        serving_tables = {name: table for name, table in self._assignments.tables.items() if is_serving_entry(table) and self._validate_job(table)}
+        serving_tables = {
+            name: table
+            for name, table in self._assignments.tables.items()
+            if is_serving_entry(table) and self._validate_job(table)
+        }
         for name, table in serving_tables.items():
             self._devices = table.devices or self._devices
             self._effects.append(Log(f"resuming the stored deployment job={name}"))
@@ -250,7 +270,9 @@ class AgentCore:
         if serving_jobs:
             self._effects.append(Log(f"this node stops serving {', '.join(serving_jobs)}: {reason}", warning=True))
             self._assignments.drop(serving_jobs)
-            self._override_desired({name: table for name, table in self._desired_jobs.items() if table.deployment is None}, now)
+            self._override_desired(
+                {name: table for name, table in self._desired_jobs.items() if table.deployment is None}, now
+            )
 
     def on_connected(self, now: float, max_payload: int = 0) -> None:
         """max_payload: largest payload that the broker announces, in bytes; 0 = unknown."""
@@ -269,8 +291,12 @@ class AgentCore:
     def on_link_stats(self, stats: LinkStats, today: Date, now: float) -> None:
         """The agent's own connection has measured this."""
         downloads = []
-        if (download := self._download) is not None and (supervised := self._supervisor.first_job_needing(download.file)) is not None:
-            downloads.append(TransferState(supervised.job, COORDINATOR, False, download.stored_bytes, download.file.size_bytes))
+        if (download := self._download) is not None and (
+            supervised := self._supervisor.first_job_needing(download.file)
+        ) is not None:
+            downloads.append(
+                TransferState(supervised.job, COORDINATOR, False, download.stored_bytes, download.file.size_bytes)
+            )
         self.link.traffic_counter.on_date(today)
         self.link.on_stats(now, AGENT_CONNECTION, stats, downloads)
         self._on_link_changed(now)
@@ -306,7 +332,10 @@ class AgentCore:
         """A payload of the coordinator about a stored file. WireError for a malformed one."""
         if (file_cache := self._active_file_cache) is not None:
             self._supervisor.enforcer.on_fetched(now, len(payload))
-            if file_cache.download is not None and (supervised := self._supervisor.first_job_needing(file_cache.download.file)) is not None:
+            if (
+                file_cache.download is not None
+                and (supervised := self._supervisor.first_job_needing(file_cache.download.file)) is not None
+            ):
                 supervised.downloaded_bytes += len(payload)
             self._set_download_limits(file_cache)
             if file_cache.on_frame(now, payload):
@@ -323,10 +352,16 @@ class AgentCore:
 
     def on_worker_exited(self, job: str, incarnation: int, exit_code: int, now: float, hint: str = "") -> None:
         """code: exit status, or minus the signal. hint: more, for a person (last line of the log, out of memory)."""
-        was_serving = job in self._desired_jobs and self.jobs[job].stop_deadline is None and is_answering_requests(self.jobs[job].state)
+        was_serving = (
+            job in self._desired_jobs
+            and self.jobs[job].stop_deadline is None
+            and is_answering_requests(self.jobs[job].state)
+        )
         self._supervisor.on_exited(job, incarnation, exit_code, now, hint)
         self.link.on_worker_ended(job)
-        if was_serving and (fallback_table := self._assignments.fallback_table(job)) is not None:  # the next worker would wait for a download
+        if (
+            was_serving and (fallback_table := self._assignments.fallback_table(job)) is not None
+        ):  # the next worker would wait for a download
             self._override_desired(self._desired_jobs | {job: fallback_table}, now)
 
     def on_memory(self, used_bytes: dict[str, int], now: float) -> None:
@@ -378,7 +413,9 @@ class AgentCore:
             "", problem="it has a privacy budget, so only `fog-agent check` on the node shows what it holds", open=True
         )
         contents = tuple(
-            replace(private_placeholder, name=dataset.name) if dataset.name in self._supervisor.limits.policy.privacy_budgets else dataset
+            replace(private_placeholder, name=dataset.name)
+            if dataset.name in self._supervisor.limits.policy.privacy_budgets
+            else dataset
             for dataset in contents
         )
         self.profile = replace(self.profile, contents=contents)
@@ -403,7 +440,10 @@ class AgentCore:
         rate = measured_rate and self._cap_rate(measured_rate)
         if rate and (
             not announced_rate
-            or (now >= self._rate_announced_at + MIN_RATE_ANNOUNCE_INTERVAL_S and not announced_rate / 2 < rate < announced_rate * 2)
+            or (
+                now >= self._rate_announced_at + MIN_RATE_ANNOUNCE_INTERVAL_S
+                and not announced_rate / 2 < rate < announced_rate * 2
+            )
         ):
             self._rate_announced_at = now
             self._update_profile(now, bandwidth_bytes_s=rate)
@@ -424,7 +464,9 @@ class AgentCore:
             self._heartbeats.schedule_announcement(now + COALESCE_S)
             self._effects.append(
                 Log(
-                    payload_limit_warning(max_payload_bytes) if max_payload_bytes else "the broker no longer drops long messages",
+                    payload_limit_warning(max_payload_bytes)
+                    if max_payload_bytes
+                    else "the broker no longer drops long messages",
                     warning=bool(max_payload_bytes),
                 )
             )
@@ -493,12 +535,19 @@ class AgentCore:
             self._link_prober.cancel()
         if self.metered != was_metered or self._can_slow_heartbeats != self._heartbeats.slow_heartbeats:
             self._heartbeats.on_state_changed(now)
-        old_coordinator_warning = "`link: metered` saves little, because the coordinator is too old for it; upgrade the coordinator"
+        old_coordinator_warning = (
+            "`link: metered` saves little, because the coordinator is too old for it; upgrade the coordinator"
+        )
         self.on_warning("link", old_coordinator_warning if self.metered and link is UNSET else None, now)
 
     @property
     def _can_slow_heartbeats(self) -> bool:
-        return self.metered and self._coordinator_link_kind is not UNSET and not self._has_bulk_traffic and not self.draining
+        return (
+            self.metered
+            and self._coordinator_link_kind is not UNSET
+            and not self._has_bulk_traffic
+            and not self.draining
+        )
 
     @property
     def _heartbeats_per_report(self) -> int:
@@ -513,9 +562,14 @@ class AgentCore:
             self._heartbeats.on_state_changed(now)  # the heartbeat tells every coordinator which term counts
             if desired.term < self._term:
                 return
-            self._term, self._superseded_nonces = desired.term, tuple(nonce for nonce in self._superseded_nonces if nonce != desired.nonce)
+            self._term, self._superseded_nonces = (
+                desired.term,
+                tuple(nonce for nonce in self._superseded_nonces if nonce != desired.nonce),
+            )
             self._effects.append(StoreTerm(desired.term))
-        if desired.nonce in self._superseded_nonces or (desired.nonce == self._coordinator_nonce and desired.number < self._desired_number):
+        if desired.nonce in self._superseded_nonces or (
+            desired.nonce == self._coordinator_nonce and desired.number < self._desired_number
+        ):
             return  # from a former coordinator process, or older than the last one
         if desired.nonce != self._coordinator_nonce:
             if self._coordinator_nonce:
@@ -527,7 +581,10 @@ class AgentCore:
             self._set_link_kind(desired.link, now)
         previous_jobs = self._desired_jobs
         try:
-            received_tables = {job.job: expand_table(job, previous_jobs.get(job.job)) for job in filter(self._validate_job, desired.jobs)}
+            received_tables = {
+                job.job: expand_table(job, previous_jobs.get(job.job))
+                for job in filter(self._validate_job, desired.jobs)
+            }
             retained_tables = [expand_table(job, None) for job in filter(self._validate_job, desired.retained_jobs)]
             self._devices = self._devices.apply_update(desired.devices)
         except WireError as error:  # a Desired that is not confirmed comes again, with whole tables
@@ -535,15 +592,22 @@ class AgentCore:
             return
         desired_jobs = {
             name: self._with_devices(job)
-            for name, job in ({name: previous_jobs[name] for name in desired.untouched_jobs if name in previous_jobs} | received_tables).items()
+            for name, job in (
+                {name: previous_jobs[name] for name in desired.untouched_jobs if name in previous_jobs}
+                | received_tables
+            ).items()
         }
         changed = desired.number != self._desired_number
         self._desired_number = desired.number
         if self.draining and (desired.drain_done or not desired_jobs):
             self._supervisor.shut_down(now, "released")
         self._ensure_file_cache(desired_jobs, now)
-        changed |= self._supervisor.on_desired(desired_jobs, now, {*desired.paused_jobs, *desired.untouched_jobs}, desired.removed_jobs)
-        changed |= self._store_assignments(desired, [*(desired_jobs[name] for name in received_tables), *retained_tables])
+        changed |= self._supervisor.on_desired(
+            desired_jobs, now, {*desired.paused_jobs, *desired.untouched_jobs}, desired.removed_jobs
+        )
+        changed |= self._store_assignments(
+            desired, [*(desired_jobs[name] for name in received_tables), *retained_tables]
+        )
         if changed or self.draining:
             self._heartbeats.on_state_changed(now)
 
@@ -572,7 +636,9 @@ class AgentCore:
             from fog_agent.daemon.file_cache import FileCache
 
             store = self._open_store() if self._open_store is not None else None
-            self._supervisor.file_cache = FileCache(store, self._effects, bool(self.profile.certificate), self._supervisor.limits.sealed_only)
+            self._supervisor.file_cache = FileCache(
+                store, self._effects, bool(self.profile.certificate), self._supervisor.limits.sealed_only
+            )
             self._supervisor.file_cache.set_suspension(now, self._supervisor.monthly_limit_refusal)
 
     def _has_release_files(self, release: Release) -> bool:
@@ -586,7 +652,9 @@ class AgentCore:
     def _answer_log_query(self, query: LogQuery) -> Effect:
         policy = self._supervisor.limits.policy
         if policy.logs is False:
-            return SendControl(LogChunk(self.node, query.request_id, refusal="policy.logs is false in its agent's configuration"))
+            return SendControl(
+                LogChunk(self.node, query.request_id, refusal="policy.logs is false in its agent's configuration")
+            )
         if policy.logs is None and policy.privacy_budgets:
             return SendControl(LogChunk(self.node, query.request_id, refusal=PRIVATE_LOG_REFUSAL))
         return SendLog(query, query.job in self.jobs and self.jobs[query.job].running)
@@ -595,14 +663,24 @@ class AgentCore:
         limits = self._supervisor.limits
         if limits.sealed_only and not query.request.certificate:
             return "this node sends statistics only sealed, which needs `identity:` in fogctl.yaml"
-        return limits.policy.stats_refusal(query.user, query.request.data) or self._supervisor.enforcer.daily_limit_refusal()
+        return (
+            limits.policy.stats_refusal(query.user, query.request.data)
+            or self._supervisor.enforcer.daily_limit_refusal()
+        )
 
     def _validate_job(self, job: DesiredJob) -> bool:
         """Whether the agent can act on it; the other jobs of the message go on."""
-        if is_id(job.job) and job.placement.job == job.job and 0 <= job.min_incarnation <= MAX_INCARNATION_FLOOR:  # the id becomes a file name
+        if (
+            is_id(job.job) and job.placement.job == job.job and 0 <= job.min_incarnation <= MAX_INCARNATION_FLOOR
+        ):  # the id becomes a file name
             return True
         self.rejected_messages += 1
-        self._effects.append(Log(f"a job that this agent cannot run was left out job={job.job[:40]!r} floor={job.min_incarnation}", warning=True))
+        self._effects.append(
+            Log(
+                f"a job that this agent cannot run was left out job={job.job[:40]!r} floor={job.min_incarnation}",
+                warning=True,
+            )
+        )
         return False
 
     def _on_own_presence(self, presence: Presence, now: float) -> None:
@@ -610,18 +688,24 @@ class AgentCore:
         if rtt_s is not None:
             self._link_prober.record_rtt(rtt_s)
             self._link_prober.start_if_needed(
-                now, self.profile.bandwidth_bytes_s is not None, save_traffic=self.metered or bool(self._supervisor.monthly_limit_refusal)
+                now,
+                self.profile.bandwidth_bytes_s is not None,
+                save_traffic=self.metered or bool(self._supervisor.monthly_limit_refusal),
             )
 
     def _announce(self, now: float) -> None:
         if self.draining:
             self._effects.append(SendControl(Goodbye(self.node, self.nonce)))
         tables = tuple(
-            replace(table, devices=None) for name, table in (self._assignments.tables | self._desired_jobs).items() if name in self._requested_tables
+            replace(table, devices=None)
+            for name, table in (self._assignments.tables | self._desired_jobs).items()
+            if name in self._requested_tables
         )
         self._requested_tables = set()
         profile = replace(self.profile, rtt_s=self._link_prober.min_rtt_s)
-        self._effects.append(SendControl(Announce(self.node, self.nonce, profile, tables, ended_jobs=self._assignments.job_ends)))
+        self._effects.append(
+            SendControl(Announce(self.node, self.nonce, profile, tables, ended_jobs=self._assignments.job_ends))
+        )
         self._heartbeats.slow_heartbeats = self._can_slow_heartbeats
         self._heartbeats.publish_presence(now)
         self._send_heartbeat(now)
@@ -639,7 +723,9 @@ class AgentCore:
             return
         self._heartbeats.slow_heartbeats = self._can_slow_heartbeats
         final_states = self._supervisor.take_final_states()
-        self._heartbeats.on_heartbeat_sent(now, repeat_soon=bool(final_states))  # the next heartbeat reports that these workers are gone
+        self._heartbeats.on_heartbeat_sent(
+            now, repeat_soon=bool(final_states)
+        )  # the next heartbeat reports that these workers are gone
         gauges, counters = dict(self.sample.gauges), dict(self.sample.counters)
         if self.rtt_s is not None:
             gauges["rtt_seconds"] = self.rtt_s

@@ -91,19 +91,29 @@ class FileCache:
                 else f"fetching file {most_failed.file.digest[:12]} of {most_failed.file.size_bytes / 1000000.0:.1f} MB",
                 most_failed.failures >= MAX_FETCH_FAILURES,
             )
-        is_rechecking = any(entry.present and entry.fetch is not None for entry in filter(None, map(self._entries.get, job.all_files)))
+        is_rechecking = any(
+            entry.present and entry.fetch is not None for entry in filter(None, map(self._entries.get, job.all_files))
+        )
         return "checking its files" if is_rechecking else None, False
 
     def with_file_presence(self, job: DesiredJob) -> DesiredJob:
         """The job with `Release.is_stored` as it is here."""
         if (deployment := job.deployment) is None:
             return job
-        active, *others = (release.mark_stored_files(self.has) for release in (deployment.active, *deployment.other_releases))
+        active, *others = (
+            release.mark_stored_files(self.has) for release in (deployment.active, *deployment.other_releases)
+        )
         standby = deployment.standby.mark_stored_files(self.has) if deployment.standby is not None else None
-        return replace(job, deployment=replace(deployment, active=active, standby=standby, other_releases=tuple(others)))
+        return replace(
+            job, deployment=replace(deployment, active=active, standby=standby, other_releases=tuple(others))
+        )
 
     def next_timer(self) -> float | None:
-        times = [entry.fetch.next_timer() for entry in self._entries.values() if entry.fetch is not None and self._can_run(entry.fetch)]
+        times = [
+            entry.fetch.next_timer()
+            for entry in self._entries.values()
+            if entry.fetch is not None and self._can_run(entry.fetch)
+        ]
         if self._can_start_download:
             times += [entry.next_attempt_at for entry in self._entries.values() if entry.fetch is None]
         return min((time for time in times if time is not None), default=None)
@@ -113,10 +123,18 @@ class FileCache:
     def on_desired(self, now: float, jobs: Sequence[DesiredJob]) -> None:
         """All jobs that may run here. For a new job or rollout, files are checked again, and their failures are forgotten."""
         self._set_needed_files(now, [file for job in jobs for file in job.all_files])
-        attempts = {job.job: (job.submitted_at, job.deployment.attempt if job.deployment is not None else 0) for job in jobs}
-        for file in [file for job in jobs if attempts[job.job] != self._job_attempts.get(job.job) for file in job.all_files]:
+        attempts = {
+            job.job: (job.submitted_at, job.deployment.attempt if job.deployment is not None else 0) for job in jobs
+        }
+        for file in [
+            file for job in jobs if attempts[job.job] != self._job_attempts.get(job.job) for file in job.all_files
+        ]:
             entry = self._entries[file]
-            entry.state, entry.next_attempt_at, entry.corruption_count = FileState(file), None if entry.next_attempt_at is None else now, 0
+            entry.state, entry.next_attempt_at, entry.corruption_count = (
+                FileState(file),
+                None if entry.next_attempt_at is None else now,
+                0,
+            )
             self.recheck(now, [file])
         self._job_attempts = attempts
 
@@ -124,8 +142,15 @@ class FileCache:
         """Check those of the files that should be on the disk; a present one stays present meanwhile."""
         for file in files:
             entry = self._entries.get(file)
-            if entry is not None and entry.fetch is None and (entry.present or self._store.size(file.digest) is not None):
-                entry.fetch, entry.next_attempt_at = FileFetch(now, self._store, file, check_first=True, policy=self._chunk_policy), None
+            if (
+                entry is not None
+                and entry.fetch is None
+                and (entry.present or self._store.size(file.digest) is not None)
+            ):
+                entry.fetch, entry.next_attempt_at = (
+                    FileFetch(now, self._store, file, check_first=True, policy=self._chunk_policy),
+                    None,
+                )
 
     def on_connected(self, now: float) -> None:
         """Call once the coordinator can know of the connection: it sends nothing to a node that is offline."""
@@ -167,7 +192,11 @@ class FileCache:
         self._requeue_if_stalled(now)
         for file, entry in self._entries.items():
             if self._can_start_download and entry.next_attempt_at is not None and now >= entry.next_attempt_at:
-                self._active_entry, entry.fetch, entry.next_attempt_at = entry, FileFetch(now, self._store, file, policy=self._chunk_policy), None
+                self._active_entry, entry.fetch, entry.next_attempt_at = (
+                    entry,
+                    FileFetch(now, self._store, file, policy=self._chunk_policy),
+                    None,
+                )
             if (fetch := entry.fetch) is not None and self._can_run(fetch):
                 self._apply_link_limits(fetch)
                 fetch.on_timer(now)
@@ -184,11 +213,17 @@ class FileCache:
         return not (self._offline and fetch.awaits_chunk)
 
     def _apply_link_limits(self, fetch: FileFetch) -> None:
-        fetch.max_payload_bytes, fetch.rtt_s, fetch.max_bytes_per_s = self.max_payload_bytes, self.rtt_s, self.max_bytes_per_s
+        fetch.max_payload_bytes, fetch.rtt_s, fetch.max_bytes_per_s = (
+            self.max_payload_bytes,
+            self.rtt_s,
+            self.max_bytes_per_s,
+        )
 
     def _set_needed_files(self, now: float, files: Iterable[StoredFile]) -> None:
         previous_entries = self._entries
-        self._entries = {file: previous_entries.get(file) or _CacheEntry(FileState(file), next_attempt_at=now) for file in files}
+        self._entries = {
+            file: previous_entries.get(file) or _CacheEntry(FileState(file), next_attempt_at=now) for file in files
+        }
         if self._entries.keys() == previous_entries.keys():
             return
         if self._active_entry is not None and self._active_entry.state.file not in self._entries:
@@ -200,11 +235,18 @@ class FileCache:
 
     def _requeue_if_stalled(self, now: float) -> None:
         entry = self._active_entry
-        stalled = not self._offline and entry is not None and entry.fetch is not None and now >= entry.fetch.progress_at + REQUEUE_AFTER_STALL_S
+        stalled = (
+            not self._offline
+            and entry is not None
+            and entry.fetch is not None
+            and now >= entry.fetch.progress_at + REQUEUE_AFTER_STALL_S
+        )
         if (
             entry is not None
             and stalled
-            and any(other.next_attempt_at is not None and now >= other.next_attempt_at for other in self._entries.values())
+            and any(
+                other.next_attempt_at is not None and now >= other.next_attempt_at for other in self._entries.values()
+            )
         ):
             self._active_entry, entry.fetch, entry.next_attempt_at = None, None, now
             self._entries[entry.state.file] = self._entries.pop(entry.state.file)
@@ -226,7 +268,10 @@ class FileCache:
         elif fetch.found_damaged:
             entry.corruption_count += 1
             self._schedule_retry(
-                now, entry, FileState(fetch.file, 0, "it was damaged or lost on this node's disk", entry.corruption_count), BACKOFF_MAX_S
+                now,
+                entry,
+                FileState(fetch.file, 0, "it was damaged or lost on this node's disk", entry.corruption_count),
+                BACKOFF_MAX_S,
             )
         elif fetch.disk_full and self._delete_unused(0):
             entry.next_attempt_at = now
@@ -238,12 +283,17 @@ class FileCache:
     def _schedule_retry(self, now: float, entry: _CacheEntry, state: FileState, max_backoff_s: float) -> None:
         if state.reason != entry.state.reason:
             self._effects.append(Log(f"{state.text}; trying again", warning=True))
-        entry.state, entry.next_attempt_at = state, now + min(max_backoff_s, BACKOFF_S * 2 ** min(state.failures - 1, 16))
+        entry.state, entry.next_attempt_at = (
+            state,
+            now + min(max_backoff_s, BACKOFF_S * 2 ** min(state.failures - 1, 16)),
+        )
 
     def _delete_unused(self, keep_count: int) -> bool:
         """Returns whether a file has gone."""
         needed_digests = {file.digest for file in self._entries}
-        surplus = [name for name in reversed(self._store.names()) if digest_from_name(name) not in needed_digests][keep_count:]
+        surplus = [name for name in reversed(self._store.names()) if digest_from_name(name) not in needed_digests][
+            keep_count:
+        ]
         for name in surplus:
             self._store.delete(name)
         return any(self._store.size(name) is None for name in surplus)

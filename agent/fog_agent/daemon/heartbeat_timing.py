@@ -30,7 +30,9 @@ def earliest(times: Iterable[float | None]) -> float | None:
 class HeartbeatScheduler:
     """Timers of one node's messages to the coordinator; the core fills the messages."""
 
-    def __init__(self, node: str, nonce: str, site: str, heartbeat_s: float, rng: Random, effects: list[Effect]) -> None:
+    def __init__(
+        self, node: str, nonce: str, site: str, heartbeat_s: float, rng: Random, effects: list[Effect]
+    ) -> None:
         """heartbeat_s: seconds between heartbeats. effects: list to which effects are appended."""
         self.node, self.nonce, self.site = node, nonce, site
         self.connected = False
@@ -73,7 +75,9 @@ class HeartbeatScheduler:
             rtt_s, self._presence_sent_at = now - self._presence_sent_at, None
             return rtt_s
         elif presence.nonce != self.nonce:
-            self._effects.append(Log(f"another agent uses the name {self.node}: give each node a name of its own", warning=True))
+            self._effects.append(
+                Log(f"another agent uses the name {self.node}: give each node a name of its own", warning=True)
+            )
         return None
 
     def on_announce_requested(self, now: float) -> None:
@@ -121,7 +125,9 @@ class HeartbeatScheduler:
     def publish_presence(self, now: float) -> None:
         self._effects.append(PublishPresence(Presence(self.node, self.nonce, online=True, site=self.site)))
         self._presence_sent_at = now
-        self._presence_refresh_at = now + (SLOW_PRESENCE_REFRESH_S if self.slow_heartbeats else PRESENCE_REFRESH_S) * self._rng.uniform(0.9, 1.1)
+        self._presence_refresh_at = now + (
+            SLOW_PRESENCE_REFRESH_S if self.slow_heartbeats else PRESENCE_REFRESH_S
+        ) * self._rng.uniform(0.9, 1.1)
 
     def on_heartbeat_sent(self, now: float, repeat_soon: bool) -> None:
         """A heartbeat was sent. again: the next one follows at once, otherwise after heartbeat_s."""

@@ -15,10 +15,14 @@ UNASSIGNED_RETENTION_S: Final = 3600.0
 class JobFileCleanup:
     """A name's incarnation outlives the files of a removed job, so that no peer mistakes a new worker for one of that job."""
 
-    def __init__(self, incarnations: dict[str, int], submission_times: Mapping[str, float], effects: list[Effect]) -> None:
+    def __init__(
+        self, incarnations: dict[str, int], submission_times: Mapping[str, float], effects: list[Effect]
+    ) -> None:
         """incarnations: job -> highest incarnation ever started here. submitted: job -> `submitted_at` of the one whose files are here."""
         self.incarnations = incarnations
-        self._submission_times = dict.fromkeys(incarnations, 0.0) | dict(submission_times)  # 0: unknown, written by an earlier version
+        self._submission_times = dict.fromkeys(incarnations, 0.0) | dict(
+            submission_times
+        )  # 0: unknown, written by an earlier version
         self._effects = effects
         self._unassigned_since: dict[str, float] = {}
         """Job -> time since which no Desired names it."""
@@ -29,7 +33,9 @@ class JobFileCleanup:
 
     def on_desired(self, now: float, assigned_jobs: Collection[str], removed: Mapping[str, float]) -> None:
         """named: jobs that run here, are paused, or may still be adopted. removed: as in Desired."""
-        self._unassigned_since = {name: self._unassigned_since.get(name, now) for name in self.incarnations if name not in assigned_jobs}
+        self._unassigned_since = {
+            name: self._unassigned_since.get(name, now) for name in self.incarnations if name not in assigned_jobs
+        }
         self._removed_jobs = removed
 
     def on_disconnected(self) -> None:

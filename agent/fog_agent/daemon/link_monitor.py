@@ -33,13 +33,18 @@ class LinkMonitor:
     def on_stats(self, now: float, source: str, stats: LinkStats, transfers: Iterable[TransferState]) -> None:
         """Record the present state of a connection. source: a job, or AGENT."""
         previous, self._stats[source] = self._stats.get(source, LinkStats()), stats
-        self.traffic_counter.add(max(0, stats.sent_bytes + stats.received_bytes - previous.sent_bytes - previous.received_bytes))
+        self.traffic_counter.add(
+            max(0, stats.sent_bytes + stats.received_bytes - previous.sent_bytes - previous.received_bytes)
+        )
         if stats.up_bytes_per_s not in (None, previous.up_bytes_per_s):
             self._up_bytes_per_s = stats.up_bytes_per_s
         if stats.down_bytes_per_s not in (None, previous.down_bytes_per_s):
             self._down_bytes_per_s = stats.down_bytes_per_s
         if source == AGENT_CONNECTION and stats.reconnections > previous.reconnections:
-            self.absence_reason = printable(f"its link to the broker was down for {stats.outage_s:.0f} s ({stats.outage_reason})", MAX_ABSENCE_LENGTH)
+            self.absence_reason = printable(
+                f"its link to the broker was down for {stats.outage_s:.0f} s ({stats.outage_reason})",
+                MAX_ABSENCE_LENGTH,
+            )
             self._outage_recent_until = now + RECENT_OUTAGE_S
         elif self._outage_recent_until is not None and now >= self._outage_recent_until:
             self._outage_recent_until = None

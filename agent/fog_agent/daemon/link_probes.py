@@ -80,7 +80,9 @@ class LinkProber:
     def start_if_needed(self, now: float, rate_known: bool, save_traffic: bool) -> None:
         """Begin a measurement if the last one was interrupted. Unless the node is `save_traffic`, also begin the first one, further ones until the
         rate is `rate_known`, and one on each new connection to a broker that had a limit."""
-        needs_probe = not self._has_probed or not rate_known or (self._connection_unprobed and self.max_payload_bytes > 0)
+        needs_probe = (
+            not self._has_probed or not rate_known or (self._connection_unprobed and self.max_payload_bytes > 0)
+        )
         if self._interrupted or (needs_probe and not save_traffic):
             self._begin_measurement(now)
 
@@ -104,7 +106,12 @@ class LinkProber:
             return
         if not self._interrupted:
             self._smallest_dropped_bytes = self._lost_once_bytes = 0
-        self._connection_unprobed, self._largest_echoed_bytes, self._has_probed, self._interrupted = False, 0, True, False
+        self._connection_unprobed, self._largest_echoed_bytes, self._has_probed, self._interrupted = (
+            False,
+            0,
+            True,
+            False,
+        )
         self._overtaken_probes.clear()
         self._send_probe(RTT_PROBE_BYTES, now)
 
@@ -120,7 +127,9 @@ class LinkProber:
             self._record_lost_probe()
             self._send_next_or_finish(now, self._target_bytes())
             return None
-        if (late_probe := self._overtaken_probes.pop(probe.number, None)) is not None and late_probe[1] > self._largest_echoed_bytes:
+        if (late_probe := self._overtaken_probes.pop(probe.number, None)) is not None and late_probe[
+            1
+        ] > self._largest_echoed_bytes:
             sent_at, size_bytes = late_probe
             self._smallest_dropped_bytes, self._lost_once_bytes = (
                 length if length > size_bytes else 0 for length in (self._smallest_dropped_bytes, self._lost_once_bytes)
@@ -130,22 +139,34 @@ class LinkProber:
         if size_bytes == RTT_PROBE_BYTES:
             self.record_rtt(now - sent_at)
             self._send_probe(
-                RTT_PROBE_BYTES if len(self._rtt_samples) < MAX_RTT_SAMPLES // 2 else min(self._first_probe_bytes, self._target_bytes()), now
+                RTT_PROBE_BYTES
+                if len(self._rtt_samples) < MAX_RTT_SAMPLES // 2
+                else min(self._first_probe_bytes, self._target_bytes()),
+                now,
             )
             return None
         self._largest_echoed_bytes = max(self._largest_echoed_bytes, size_bytes)
         transfer_s = now - sent_at - min(self._rtt_samples)
         rate = 2 * size_bytes / max(transfer_s, MIN_TRANSFER_S)
         target_bytes = self._target_bytes()
-        too_fast_to_measure = transfer_s < MIN_MEASURABLE_S and size_bytes < target_bytes  # too short to distinguish from the round trip
+        too_fast_to_measure = (
+            transfer_s < MIN_MEASURABLE_S and size_bytes < target_bytes
+        )  # too short to distinguish from the round trip
         self._send_next_or_finish(
-            now, target_bytes if too_fast_to_measure or (self._chunk_bytes and target_bytes / rate < MAX_CHUNK_TRANSFER_S) else 0
+            now,
+            target_bytes
+            if too_fast_to_measure or (self._chunk_bytes and target_bytes / rate < MAX_CHUNK_TRANSFER_S)
+            else 0,
         )
         return None if too_fast_to_measure else rate
 
     def _target_bytes(self) -> int:
         """Bytes of the longest message that may pass."""
-        return min(self._max_probe_bytes, self._smallest_dropped_bytes // 2) if self._smallest_dropped_bytes else self._max_probe_bytes
+        return (
+            min(self._max_probe_bytes, self._smallest_dropped_bytes // 2)
+            if self._smallest_dropped_bytes
+            else self._max_probe_bytes
+        )
 
     def _send_next_or_finish(self, now: float, size_bytes: int) -> None:
         """Try this length if none so long has passed, otherwise the measurement is over."""

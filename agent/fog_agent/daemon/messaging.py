@@ -58,25 +58,34 @@ class AgentMessaging:
     def last_will(self) -> Will:
         """Says that the node is offline: published by the broker when the connection breaks, and by the agent when it ends."""
         core = self._core
-        return Will(topic=self._presence_topic, payload=messages.encode(Presence(core.node, core.nonce, online=False, stopped=core.exited)))
+        return Will(
+            topic=self._presence_topic,
+            payload=messages.encode(Presence(core.node, core.nonce, online=False, stopped=core.exited)),
+        )
 
     def messages_for(self, effect: PublishEffect) -> list[OutgoingMessage]:
         """What to publish, in this order. TooLarge for a message that no broker takes, even in parts."""
         match effect:
             case SendControl(Heartbeat() | HeartbeatDelta() as heartbeat):
                 # The next heartbeat replaces a lost one. A slow one has QoS 1, because its acknowledgement spares the connection a ping.
-                return self._encode(self._control_topic, self._delta_encode(heartbeat), qos=int(self._core.slow_heartbeats))
+                return self._encode(
+                    self._control_topic, self._delta_encode(heartbeat), qos=int(self._core.slow_heartbeats)
+                )
             case SendControl(message):
                 if isinstance(message, Announce):
                     self._delta_writer.reset()
                 # A lost piece or answer is asked for again; nothing replaces the others.
-                return self._encode(self._control_topic, message, qos=0 if isinstance(message, LogChunk | StatsAnswer) else 1)
+                return self._encode(
+                    self._control_topic, message, qos=0 if isinstance(message, LogChunk | StatsAnswer) else 1
+                )
             case PublishPresence(presence):
                 return self._encode(self._presence_topic, presence, qos=1, retain=True)
             case SendFileFrame(payload):
                 return [OutgoingMessage(self._files_topic, payload, 0, False)]
             case ProbeLink(probe):
-                return [OutgoingMessage(self._probe_topic, messages.encode(probe), 0, False)]  # in one piece, because its length matters
+                return [
+                    OutgoingMessage(self._probe_topic, messages.encode(probe), 0, False)
+                ]  # in one piece, because its length matters
 
     def on_bus_event(self, now: float, event: BusEvent) -> None:
         """WireError for a message that is dropped; its `reason` says why."""
@@ -97,7 +106,10 @@ class AgentMessaging:
     def _receive(self, now: float, route: topics.Route, payload: bytes, retain: bool) -> None:
         if not payload:
             return  # someone cleared a retained message
-        if route.sender not in (COORDINATOR, self._core.node):  # nothing of it is read: decoding can take much more memory than the message
+        if route.sender not in (
+            COORDINATOR,
+            self._core.node,
+        ):  # nothing of it is read: decoding can take much more memory than the message
             self._core.rejected_messages += 1
             return
         if route.kind == topics.FILES and route.sender == COORDINATOR:
@@ -115,7 +127,9 @@ class AgentMessaging:
             return heartbeat
         if not self._core.sends_deltas:
             self._delta_writer.reset()
-        return self._delta_writer.compress(heartbeat, min_known_limit(self._max_payload_bytes, self._core.profile.payload_bytes))
+        return self._delta_writer.compress(
+            heartbeat, min_known_limit(self._max_payload_bytes, self._core.profile.payload_bytes)
+        )
 
     def _encode(self, topic: str, message: ControlMessage, qos: int, retain: bool = False) -> list[OutgoingMessage]:
         return [OutgoingMessage(topic, payload, qos, retain) for payload in self._codec.encode(message)]

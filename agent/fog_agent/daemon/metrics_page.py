@@ -27,14 +27,20 @@ def collect_samples(config: AgentConfig, core: AgentCore) -> Samples:
     gauges = dict(sample.gauges)
     if core.rtt_s is not None:
         gauges["rtt_seconds"] = core.rtt_s
-    states = [supervised.state for supervised in list(core.jobs.values()) if supervised.running and supervised.state is not None]
+    states = [
+        supervised.state
+        for supervised in list(core.jobs.values())
+        if supervised.running and supervised.state is not None
+    ]
     for state in states:
         add_worker_samples(samples, state.job, config.node, state.gauges)
         if REQUESTS_COUNTER in state.counters:
             add_request_samples(samples, state.job, state.counters, {config.node: state.counters[REQUESTS_COUNTER]})
     if core.profile.bandwidth_bytes_s is not None:
         gauges["bandwidth_bytes_per_second"] = core.profile.bandwidth_bytes_s
-    elif bandwidths := [state.gauges["bandwidth_bytes_per_second"] for state in states if "bandwidth_bytes_per_second" in state.gauges]:
+    elif bandwidths := [
+        state.gauges["bandwidth_bytes_per_second"] for state in states if "bandwidth_bytes_per_second" in state.gauges
+    ]:
         gauges["bandwidth_bytes_per_second"] = max(bandwidths)
     add_node_samples(samples, config.node, config.site, gauges, sample.counters)
     add_link_samples(samples, config.node, config.site, core.link.report(core.metered))

@@ -49,7 +49,9 @@ MAX_SAMPLE_AGE_S: Final = 0.2
 """A heartbeat carries samples that are at most this old, even if many urgent ones follow each other."""
 
 
-DaemonEvent = BusEvent | WorkerEvent | DatasetsInspected | StatsAnswer | UnsealingFinished | RenewalFinished | StopRequested
+DaemonEvent = (
+    BusEvent | WorkerEvent | DatasetsInspected | StatsAnswer | UnsealingFinished | RenewalFinished | StopRequested
+)
 
 
 class Daemon:
@@ -69,11 +71,19 @@ class Daemon:
         measure_profile: Callable[[], Profile],
     ) -> None:
         self._config, self._core, self._messaging, self._inbox, self._bus = config, core, messaging, inbox, bus
-        self._state_dir, self._workers, self._sampler, self._measure_profile = state_dir, workers, sampler, measure_profile
+        self._state_dir, self._workers, self._sampler, self._measure_profile = (
+            state_dir,
+            workers,
+            sampler,
+            measure_profile,
+        )
         self._assignment_files = AssignmentFiles(state_dir.folder, config.fleet, config.node)
         self._privacy_ledgers = PrivacyLedgerReader(config, state_dir.folder)
         self._traffic_file = TrafficFile(state_dir.folder)
-        core.link.traffic_counter.traffic, core.link.absence_reason = self._traffic_file.traffic, self._traffic_file.absence_reason
+        core.link.traffic_counter.traffic, core.link.absence_reason = (
+            self._traffic_file.traffic,
+            self._traffic_file.absence_reason,
+        )
         self._link_limits = LinkLimits()
         self._exit_requested = False
         self._next_sample_at = self._last_sample_at = self._next_expiry_at = 0.0
@@ -122,7 +132,8 @@ class Daemon:
                 log.info("connected broker=%s", self._config.broker.address_text)
                 if refused_filters:
                     log.error(
-                        "this node receives nothing from the coordinator: the broker refuses %s; correct its access list", ", ".join(refused_filters)
+                        "this node receives nothing from the coordinator: the broker refuses %s; correct its access list",
+                        ", ".join(refused_filters),
                     )
                 self._core.on_profile(self._measure_profile())
                 self._measure_link(now)
@@ -171,7 +182,13 @@ class Daemon:
         count, should_log = self._rejection_log_throttle.add(*sender, reason)
         if should_log:
             unexpected_error = None if isinstance(error, WireError) else error  # ours, with the way to it
-            log.warning("message rejected topic=%s count=%d reason=%s", event.topic[:120], count, error, exc_info=unexpected_error)
+            log.warning(
+                "message rejected topic=%s count=%d reason=%s",
+                event.topic[:120],
+                count,
+                error,
+                exc_info=unexpected_error,
+            )
 
     # -- time --------------------------------------------------------------------------------
 
@@ -192,16 +209,22 @@ class Daemon:
             self._core.privacy_ledgers = self._privacy_ledgers.states()
             self._core.on_warning("disk", self._state_dir.disk_full_warning(), now)
             local_time, gauges = time.localtime(), self._core.sample.gauges
-            self._workers.throttle(self._throttler.decide_throttle(now, 60 * local_time.tm_hour + local_time.tm_min, gauges))
+            self._workers.throttle(
+                self._throttler.decide_throttle(now, 60 * local_time.tm_hour + local_time.tm_min, gauges)
+            )
             self._core.on_warning("training", self._throttler.missing_sensor_warning(gauges), now)
             interval_s = 1.0 if rss_by_job and has_memory_limit else self._config.heartbeat_s
-            self._next_sample_at = now + (min(interval_s, self._sampler.meter.period_s) if metrics_enabled else interval_s)
+            self._next_sample_at = now + (
+                min(interval_s, self._sampler.meter.period_s) if metrics_enabled else interval_s
+            )
         if now >= self._next_expiry_at:
             self._next_expiry_at = now + CAPTURE_EXPIRY_INTERVAL_S
             if stored_models(self._state_dir.folder):
                 from fog_agent.shared.capture_store import expire_stores
 
-                threading.Thread(target=expire_stores, args=(self._state_dir.folder,), name="expire", daemon=True).start()
+                threading.Thread(
+                    target=expire_stores, args=(self._state_dir.folder,), name="expire", daemon=True
+                ).start()
         self._watchdog.notify_if_due(now)
         running_workers = sum(supervised.running for supervised in self._core.jobs.values())
         connection_status = "connected" if self._core.connected else "offline"
@@ -268,8 +291,15 @@ class Daemon:
                     case do.UnsealChunks(digest) if self._config.identity is not None:
                         unseal_in_background(self._config.identity, self._state_dir.folder, digest, self._inbox.put)
                     case do.SendLog(query, running):
-                        log_file, share_private = LogFile(self._state_dir.folder, query.job), bool(self._config.policy.logs)
-                        self._publish(do.SendControl(log_file.read_chunk(self._config.node, query, running, share_private=share_private)))
+                        log_file, share_private = (
+                            LogFile(self._state_dir.folder, query.job),
+                            bool(self._config.policy.logs),
+                        )
+                        self._publish(
+                            do.SendControl(
+                                log_file.read_chunk(self._config.node, query, running, share_private=share_private)
+                            )
+                        )
                     case do.MeasureDataset(stats_query):
                         measure_in_background(self._config, stats_query, self._inbox.put)
                     case do.RenewCertificate(certificate):
@@ -281,10 +311,18 @@ class Daemon:
 
     def _http_config_for(self, job: str) -> HttpConfig | None:
         """The `http:` section with the job's own port; None for a job that takes no requests here."""
-        deployments = {supervised.job: supervised.desired.deployment for supervised in self._core.jobs.values() if supervised.desired is not None}
-        serving_jobs = [name for name, deployment in deployments.items() if deployment is not None and not deployment.is_helper]
+        deployments = {
+            supervised.job: supervised.desired.deployment
+            for supervised in self._core.jobs.values()
+            if supervised.desired is not None
+        }
+        serving_jobs = [
+            name for name, deployment in deployments.items() if deployment is not None and not deployment.is_helper
+        ]
         http = self._config.http
-        return replace(http, port=self._state_dir.port_for(job, http.port, serving_jobs)) if job in serving_jobs else None
+        return (
+            replace(http, port=self._state_dir.port_for(job, http.port, serving_jobs)) if job in serving_jobs else None
+        )
 
     def _save_incarnations(self, effect: do.SaveIncarnation | None = None) -> str | None:
         try:

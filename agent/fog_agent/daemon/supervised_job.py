@@ -66,14 +66,18 @@ class SupervisedJob(Struct):
 
 def with_downloaded_bytes(state: WorkerState, supervised: SupervisedJob) -> WorkerState:
     return (
-        replace(state, counters=state.counters | {DOWNLOADED_COUNTER: float(supervised.downloaded_bytes)}) if supervised.downloaded_bytes else state
+        replace(state, counters=state.counters | {DOWNLOADED_COUNTER: float(supervised.downloaded_bytes)})
+        if supervised.downloaded_bytes
+        else state
     )
 
 
 def worker_state(supervised: SupervisedJob, now: float, fetching: tuple[FileState, ...] = ()) -> WorkerState:
     """State of one job in the heartbeat: the worker's own report while it runs, otherwise the agent's. Problems are cut: a job's own module may
     raise an error of any length, and no broker takes a heartbeat with a thousand of them."""
-    submitted_at = supervised.submitted_at if supervised.running or supervised.desired is None else supervised.desired.submitted_at
+    submitted_at = (
+        supervised.submitted_at if supervised.running or supervised.desired is None else supervised.desired.submitted_at
+    )
     state = replace(
         _base_state(supervised, now),
         submitted_at=submitted_at,
@@ -91,25 +95,53 @@ def worker_state(supervised: SupervisedJob, now: float, fetching: tuple[FileStat
     ):
         return state
     overflow_note = (f"and {len(state.problems) - MAX_PROBLEMS} more",) if len(state.problems) > MAX_PROBLEMS else ()
-    return replace(state, problems=(*(printable(problem, MAX_PROBLEM_CHARS) for problem in state.problems[:MAX_PROBLEMS]), *overflow_note))
+    return replace(
+        state,
+        problems=(
+            *(printable(problem, MAX_PROBLEM_CHARS) for problem in state.problems[:MAX_PROBLEMS]),
+            *overflow_note,
+        ),
+    )
 
 
 def _base_state(supervised: SupervisedJob, now: float) -> WorkerState:
     if supervised.running:
         if supervised.state is None:
             return WorkerState(supervised.job, supervised.incarnation, "starting")
-        return replace(supervised.state, age_s=max(0.0, now - supervised.state_received_at), start_s=supervised.startup_s)
+        return replace(
+            supervised.state, age_s=max(0.0, now - supervised.state_received_at), start_s=supervised.startup_s
+        )
     if supervised.refused:
-        problems = supervised.state.problems if supervised.state is not None and supervised.state.problems else (supervised.reason,)
+        problems = (
+            supervised.state.problems
+            if supervised.state is not None and supervised.state.problems
+            else (supervised.reason,)
+        )
         details = UNSET if supervised.state is None else supervised.state.error_details
-        return WorkerState(supervised.job, supervised.incarnation, "refused", problems=problems, given_up=supervised.given_up, error_details=details)
+        return WorkerState(
+            supervised.job,
+            supervised.incarnation,
+            "refused",
+            problems=problems,
+            given_up=supervised.given_up,
+            error_details=details,
+        )
     waited_s = max(0.0, now - supervised.idle_since)
     if supervised.retry_at > now:
         return WorkerState(
-            supervised.job, supervised.incarnation, "exited", problems=(supervised.reason,), waited_s=waited_s, retry_s=supervised.retry_at - now
+            supervised.job,
+            supervised.incarnation,
+            "exited",
+            problems=(supervised.reason,),
+            waited_s=waited_s,
+            retry_s=supervised.retry_at - now,
         )
     return WorkerState(
-        supervised.job, supervised.incarnation, "queued", problems=(supervised.reason,) if supervised.reason else (), waited_s=waited_s
+        supervised.job,
+        supervised.incarnation,
+        "queued",
+        problems=(supervised.reason,) if supervised.reason else (),
+        waited_s=waited_s,
     )
 
 
@@ -131,7 +163,12 @@ def is_serving_steadily(supervised: SupervisedJob) -> bool:
 
 def failed_versions(state: WorkerState | None) -> set[int]:
     """Versions of a model that the worker could not load."""
-    return {version for task in (state.tasks if state is not None else ()) if task.serving is not None for version in task.serving.failed_versions}
+    return {
+        version
+        for task in (state.tasks if state is not None else ())
+        if task.serving is not None
+        for version in task.serving.failed_versions
+    }
 
 
 def memory_need_mb(desired: DesiredJob | None, use_estimate: bool = False) -> int:
@@ -151,5 +188,9 @@ def model_versions(desired: DesiredJob) -> set[int]:
 
 def exit_reason(exit_code: int, hint: str = "") -> str:
     """'exit code 3: disk full', 'killed by SIGABRT: free(): invalid pointer'. code: exit status, or minus the signal."""
-    text = f"killed by {SIGNAL_NAMES.get(-exit_code, f'signal {-exit_code}')}" if exit_code < 0 else f"exit code {exit_code}"
+    text = (
+        f"killed by {SIGNAL_NAMES.get(-exit_code, f'signal {-exit_code}')}"
+        if exit_code < 0
+        else f"exit code {exit_code}"
+    )
     return f"{text}: {hint}" if hint else text

@@ -88,7 +88,9 @@ class PolicyEnforcer:
         for name, used in self._daily_usage.items():
             limit = getattr(self._policy.day, name)
             if limit is not None and used >= limit * (1 - 1e-9):
-                return f"this node has used its daily limit of {limit:g} {name} (policy.day in its agent's configuration)"
+                return (
+                    f"this node has used its daily limit of {limit:g} {name} (policy.day in its agent's configuration)"
+                )
         return None
 
     @property
@@ -192,7 +194,9 @@ class Supervisor:
 
     def take_worker_states(self, now: float) -> tuple[WorkerState, ...]:
         """One state per job, for the heartbeat; the marks of past rounds are returned once."""
-        states = tuple(worker_state(supervised, now, self._missing_files(supervised)) for supervised in self.jobs.values())
+        states = tuple(
+            worker_state(supervised, now, self._missing_files(supervised)) for supervised in self.jobs.values()
+        )
         for supervised in self.jobs.values():
             supervised.reported_bytes = supervised.downloaded_bytes
             if supervised.state is not None:
@@ -207,7 +211,12 @@ class Supervisor:
     def first_job_needing(self, file: StoredFile) -> SupervisedJob | None:
         """Return the first job that needs this file."""
         return next(
-            (supervised for supervised in self.jobs.values() if supervised.desired is not None and file in supervised.desired.all_files), None
+            (
+                supervised
+                for supervised in self.jobs.values()
+                if supervised.desired is not None and file in supervised.desired.all_files
+            ),
+            None,
         )
 
     def take_final_states(self) -> tuple[WorkerState, ...]:
@@ -219,7 +228,11 @@ class Supervisor:
     # -- in ----------------------------------------------------------------------------------
 
     def on_desired(
-        self, desired_jobs: dict[str, DesiredJob], now: float, retained_jobs: Collection[str] = (), removed: Mapping[str, float] = {}
+        self,
+        desired_jobs: dict[str, DesiredJob],
+        now: float,
+        retained_jobs: Collection[str] = (),
+        removed: Mapping[str, float] = {},
     ) -> bool:
         """Take over all jobs that should run here; returns whether there is a change. kept: further jobs whose files stay. removed: as in Desired."""
         self._cleanup.on_desired(now, {*desired_jobs, *retained_jobs}, removed)
@@ -229,7 +242,10 @@ class Supervisor:
         """Run these jobs and no others; returns whether there is a change. Only a Desired decides which files go."""
         changed = False
         if self.file_cache is not None:
-            self.file_cache.on_desired(now, [with_needed_files(job, self._node) for job in desired_jobs.values() if not self.enforcer.refusal(job)])
+            self.file_cache.on_desired(
+                now,
+                [with_needed_files(job, self._node) for job in desired_jobs.values() if not self.enforcer.refusal(job)],
+            )
             desired_jobs = {name: self.file_cache.with_file_presence(job) for name, job in desired_jobs.items()}
         for name, supervised in self.jobs.items():
             if name not in desired_jobs and supervised.desired is not None:
@@ -240,19 +256,34 @@ class Supervisor:
             if supervised.desired == job:
                 continue
             changed = True
-            is_different_job = supervised.desired is not None and (supervised.desired.spec, supervised.desired.submitted_at) != (
+            is_different_job = supervised.desired is not None and (
+                supervised.desired.spec,
+                supervised.desired.submitted_at,
+            ) != (
                 job.spec,
                 job.submitted_at,
             )
             # a new view alone must not undo the backoff of a crash loop; the withdrawal of a model's version may end the loop
-            resets_backoff = supervised.desired is None or is_different_job or bool(model_versions(supervised.desired) - model_versions(job))
+            resets_backoff = (
+                supervised.desired is None
+                or is_different_job
+                or bool(model_versions(supervised.desired) - model_versions(job))
+            )
             has_older_view = (
-                supervised.is_serving_job and supervised.desired is not None and job.placement.view < supervised.desired.placement.view
+                supervised.is_serving_job
+                and supervised.desired is not None
+                and job.placement.view < supervised.desired.placement.view
             )  # its worker would ignore it
             needs_new_worker = is_different_job or has_older_view or supervised.incarnation <= job.stale_incarnation
             supervised.desired, supervised.is_serving_job = job, job.deployment is not None
             if resets_backoff and not supervised.running:
-                supervised.retry_at, supervised.failures, supervised.refused, supervised.crashes_without_progress, supervised.given_up = (
+                (
+                    supervised.retry_at,
+                    supervised.failures,
+                    supervised.refused,
+                    supervised.crashes_without_progress,
+                    supervised.given_up,
+                ) = (
                     0.0,
                     0,
                     False,
@@ -303,7 +334,11 @@ class Supervisor:
         previous_phase = supervised.state.phase if supervised.state is not None else ""
         if failed_versions(state) - failed_versions(supervised.state):
             self._recheck_files(supervised, now)
-        supervised.state = state if supervised.state is None else replace(state, usage=state.usage.merge_earlier(supervised.state.usage))
+        supervised.state = (
+            state
+            if supervised.state is None
+            else replace(state, usage=state.usage.merge_earlier(supervised.state.usage))
+        )
         supervised.state_received_at = now
         self.enforcer.on_worker_state(state)
         supervised.refused = state.phase == "refused"
@@ -329,11 +364,18 @@ class Supervisor:
         if supervised is None or not supervised.running or supervised.incarnation != incarnation:
             return
         stop_requested = supervised.stop_deadline is not None
-        supervised.running, supervised.stop_deadline, supervised.idle_since, supervised.connecting_since = False, None, now, None
+        supervised.running, supervised.stop_deadline, supervised.idle_since, supervised.connecting_since = (
+            False,
+            None,
+            now,
+            None,
+        )
         if supervised.desired is None:
             del self.jobs[job]
             if supervised.state is not None:
-                self._final_states.append(with_downloaded_bytes(replace(supervised.state, submitted_at=supervised.submitted_at), supervised))
+                self._final_states.append(
+                    with_downloaded_bytes(replace(supervised.state, submitted_at=supervised.submitted_at), supervised)
+                )
             self._effects.append(Log(f"worker ended job={job}"))
         elif stop_requested and not supervised.killed:  # the job was stopped, then wanted again
             supervised.retry_at = 0.0
@@ -370,11 +412,17 @@ class Supervisor:
         """Take the resident memory of the workers by job; beyond the limit the largest worker is killed."""
         limit_bytes = self.limits.memory_mb * 1_000_000
         bytes_by_job = {job: size for job, size in used_bytes.items() if job in self.jobs and self.jobs[job].running}
-        if not limit_bytes or sum(bytes_by_job.values()) <= limit_bytes or any(self.jobs[job].killed for job in bytes_by_job):
+        if (
+            not limit_bytes
+            or sum(bytes_by_job.values()) <= limit_bytes
+            or any(self.jobs[job].killed for job in bytes_by_job)
+        ):
             return
         job = max(bytes_by_job, key=lambda name: (bytes_by_job[name], name))
         self._kill_worker(
-            self.jobs[job], f"used {bytes_by_job[job] // 1_000_000} MB, all workers may use {self.limits.memory_mb} MB (memory_mb); stopped", now
+            self.jobs[job],
+            f"used {bytes_by_job[job] // 1_000_000} MB, all workers may use {self.limits.memory_mb} MB (memory_mb); stopped",
+            now,
         )
 
     def on_disconnected(self) -> None:
@@ -406,17 +454,30 @@ class Supervisor:
         for supervised in self.jobs.values():
             if supervised.stop_deadline is not None and now >= supervised.stop_deadline:
                 supervised.stop_deadline = now + self.limits.stop_s
-                self._effects += [Log(f"worker does not exit job={supervised.job}; killing it", warning=True), KillWorker(supervised.job)]
-            elif connected and supervised.connecting_since is not None and now >= supervised.connecting_since + CONNECT_TIMEOUT_S:
+                self._effects += [
+                    Log(f"worker does not exit job={supervised.job}; killing it", warning=True),
+                    KillWorker(supervised.job),
+                ]
+            elif (
+                connected
+                and supervised.connecting_since is not None
+                and now >= supervised.connecting_since + CONNECT_TIMEOUT_S
+            ):
                 if (
                     now > supervised.connecting_since + CONNECT_TIMEOUT_S + LATE_TIMER_GRACE_S
                 ):  # this daemon stood still: newer reports of the worker may wait
                     supervised.connecting_since = now - CONNECT_TIMEOUT_S + LATE_TIMER_GRACE_S
                     continue
                 supervised.connecting_since = None
-                problem_suffix = f" ({'; '.join(supervised.state.problems)})" if supervised.state is not None and supervised.state.problems else ""
+                problem_suffix = (
+                    f" ({'; '.join(supervised.state.problems)})"
+                    if supervised.state is not None and supervised.state.problems
+                    else ""
+                )
                 self._kill_worker(
-                    supervised, f"did not reach the broker within {CONNECT_TIMEOUT_S:.0f} s, although its agent did{problem_suffix}", now
+                    supervised,
+                    f"did not reach the broker within {CONNECT_TIMEOUT_S:.0f} s, although its agent did{problem_suffix}",
+                    now,
                 )
         self._reconcile(now)
         if connected:
@@ -425,7 +486,9 @@ class Supervisor:
     # -- inside ------------------------------------------------------------------------------
 
     def _reconcile(self, now: float) -> None:
-        for name in [name for name, supervised in self.jobs.items() if supervised.desired is None and not supervised.running]:
+        for name in [
+            name for name, supervised in self.jobs.items() if supervised.desired is None and not supervised.running
+        ]:
             del self.jobs[name]
         self._cleanup.delete_removed([name for name, supervised in self.jobs.items() if supervised.running])
         self.enforcer.on_time(now, any(supervised.running for supervised in self.jobs.values()))
@@ -434,7 +497,12 @@ class Supervisor:
             if (
                 supervised.running
                 and supervised.stop_deadline is None
-                and (supervised.desired is None or self.shutting_down or daily_refusal or self._monthly_limit_refusal_for(supervised))
+                and (
+                    supervised.desired is None
+                    or self.shutting_down
+                    or daily_refusal
+                    or self._monthly_limit_refusal_for(supervised)
+                )
             ):
                 supervised.stop_deadline = now + self.limits.stop_s
                 self._effects.append(StopWorker(supervised.job))
@@ -452,7 +520,12 @@ class Supervisor:
                 if supervised.reason != daily_refusal:
                     self._notify_changed(now)
                 # refused, so that tasks that can move do so, and a job that has not begun does not wait for a day
-                supervised.retry_at, supervised.reason, supervised.refused, supervised.state = self.enforcer.resets_at, daily_refusal, True, None
+                supervised.retry_at, supervised.reason, supervised.refused, supervised.state = (
+                    self.enforcer.resets_at,
+                    daily_refusal,
+                    True,
+                    None,
+                )
                 continue
             policy_refusal = self.enforcer.refusal(supervised.desired) or self._monthly_limit_refusal_for(supervised)
             supervised.denied_by_policy = bool(policy_refusal)
@@ -461,7 +534,9 @@ class Supervisor:
                 if supervised.reason != blocker or supervised.refused != is_refusal:
                     supervised.reason, supervised.refused, supervised.state = blocker, is_refusal, None
                     self._notify_changed(now)
-                supervised.retry_at = now + BACKOFF_MAX_S if is_refusal else 0.0  # a job that waits is tried again when another worker ends
+                supervised.retry_at = (
+                    now + BACKOFF_MAX_S if is_refusal else 0.0
+                )  # a job that waits is tried again when another worker ends
                 continue
             self._start_worker(supervised, supervised.desired, now)
 
@@ -470,22 +545,46 @@ class Supervisor:
 
     def _start_blocker(self, supervised: SupervisedJob, now: float) -> tuple[str | None, bool]:
         """(reason for which this job cannot start now, or None; True if waiting does not help)."""
-        others = [other for other in self.jobs.values() if other is not supervised and (other.running or self._keeps_priority(other, now))]
+        others = [
+            other
+            for other in self.jobs.values()
+            if other is not supervised and (other.running or self._keeps_priority(other, now))
+        ]
         needed_mb, limit_mb = memory_need_mb(supervised.desired), self.limits.memory_mb
         if limit_mb and needed_mb > limit_mb:
-            return f"needs {needed_mb} MB, this node's workers may use {limit_mb} MB (memory_mb in the agent's configuration)", True
+            return (
+                f"needs {needed_mb} MB, this node's workers may use {limit_mb} MB (memory_mb in the agent's configuration)",
+                True,
+            )
         training_jobs = [other for other in others if not other.is_serving_job]
         if not supervised.is_serving_job and len(training_jobs) >= self.limits.max_workers:
             names = ", ".join(other.job for other in training_jobs)
-            return f"waits for {names}: this node runs {self.limits.max_workers} worker(s) at a time (max_workers)", False
+            return (
+                f"waits for {names}: this node runs {self.limits.max_workers} worker(s) at a time (max_workers)",
+                False,
+            )
         use_estimates = bool(others) and any(each.is_serving_job for each in (supervised, *others))
-        needed_mb, used_mb = memory_need_mb(supervised.desired, use_estimates), sum(memory_need_mb(other.desired, use_estimates) for other in others)
+        needed_mb, used_mb = (
+            memory_need_mb(supervised.desired, use_estimates),
+            sum(memory_need_mb(other.desired, use_estimates) for other in others),
+        )
         if limit_mb and used_mb + needed_mb > limit_mb:
-            return f"waits for memory: needs {needed_mb} MB, {max(0, limit_mb - used_mb)} of {limit_mb} MB are free (memory_mb)", False
-        return self.file_cache.start_blocker(supervised.desired) if self.file_cache is not None and supervised.desired is not None else (None, False)
+            return (
+                f"waits for memory: needs {needed_mb} MB, {max(0, limit_mb - used_mb)} of {limit_mb} MB are free (memory_mb)",
+                False,
+            )
+        return (
+            self.file_cache.start_blocker(supervised.desired)
+            if self.file_cache is not None and supervised.desired is not None
+            else (None, False)
+        )
 
     def _missing_files(self, supervised: SupervisedJob) -> tuple[FileState, ...]:
-        return self.file_cache.missing_files(supervised.desired.all_files) if self.file_cache is not None and supervised.desired is not None else ()
+        return (
+            self.file_cache.missing_files(supervised.desired.all_files)
+            if self.file_cache is not None and supervised.desired is not None
+            else ()
+        )
 
     def _recheck_files(self, supervised: SupervisedJob, now: float) -> None:
         """A damaged file may be the reason for a worker's failure."""
@@ -502,7 +601,9 @@ class Supervisor:
         )
 
     def _start_worker(self, supervised: SupervisedJob, desired: DesiredJob, now: float) -> None:
-        supervised.incarnation = max(self.incarnations.get(supervised.job, 0), supervised.incarnation, desired.min_incarnation) + 1
+        supervised.incarnation = (
+            max(self.incarnations.get(supervised.job, 0), supervised.incarnation, desired.min_incarnation) + 1
+        )
         jumps_incarnation, supervised.failed_to_start = supervised.is_serving_job and supervised.failed_to_start, False
         if jumps_incarnation:
             supervised.incarnation += self._rng.randrange(MAX_INCARNATION_JUMP)
@@ -526,7 +627,10 @@ class Supervisor:
         """End a worker at once for a reason that the next heartbeats tell; it is started again after a pause."""
         supervised.killed, supervised.reason = True, reason
         supervised.stop_deadline = supervised.stop_deadline or now + self.limits.stop_s
-        self._effects += [Log(f"worker killed job={supervised.job} reason={reason!r}", warning=True), KillWorker(supervised.job)]
+        self._effects += [
+            Log(f"worker killed job={supervised.job} reason={reason!r}", warning=True),
+            KillWorker(supervised.job),
+        ]
 
     def _backoff_s(self, failures: int) -> float:
         """Seconds until the next start: 1, 2, 4 … 60, each ±50 % within 1 to 60."""

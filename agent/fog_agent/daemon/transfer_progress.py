@@ -34,7 +34,11 @@ class TransferTracker:
         for state in transfers:
             key = (state.peer, state.sending)
             tracked = previous.get(key)
-            if tracked is None or state.size_bytes != tracked.state.size_bytes or state.done_bytes < tracked.state.done_bytes:
+            if (
+                tracked is None
+                or state.size_bytes != tracked.state.size_bytes
+                or state.done_bytes < tracked.state.done_bytes
+            ):
                 tracked = _TrackedTransfer(state, now, state.done_bytes, now)
             elif state.done_bytes > tracked.state.done_bytes:
                 tracked.state, tracked.last_progress_at = state, now
@@ -51,7 +55,14 @@ class TransferTracker:
             state, elapsed_s = tracked.state, now - tracked.first_seen_at
             if elapsed_s >= MIN_REPORTED_DURATION_S:
                 transferred_bytes = state.done_bytes - tracked.initial_done_bytes
-                states.append(replace(state, left_s=round(_remaining_bytes(state) * elapsed_s / transferred_bytes, 0) if transferred_bytes else None))
+                states.append(
+                    replace(
+                        state,
+                        left_s=round(_remaining_bytes(state) * elapsed_s / transferred_bytes, 0)
+                        if transferred_bytes
+                        else None,
+                    )
+                )
         return states
 
 

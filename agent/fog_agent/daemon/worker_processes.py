@@ -32,7 +32,15 @@ from fog_agent.shared import pipe, withheld_errors
 from fog_agent.shared.config import AgentConfig
 from fog_agent.shared.hardware_probes import memory_bytes, on_sd_card
 from fog_agent.shared.http_config import HttpConfig
-from fog_agent.shared.pipe_frames import EXIT_NEEDS_FULL_WORKER, Assign, LinkLimits, StateReport, Stop, Throttle, WorkerSetup
+from fog_agent.shared.pipe_frames import (
+    EXIT_NEEDS_FULL_WORKER,
+    Assign,
+    LinkLimits,
+    StateReport,
+    Stop,
+    Throttle,
+    WorkerSetup,
+)
 from fog_agent.shared.policy import is_private
 from fog_agent.shared.spawner_connection import ForkedProcess
 from fog_common.bus.base import LinkStats
@@ -76,7 +84,9 @@ class WarmSpawner:
     def _run_once(self, path: str) -> int:
         """Run one spawner to its end; returns its exit code."""
         command = command_tied_to_parent(sys.executable, "-m", "fog_agent.worker.spawner", "--socket", path)
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=child_environment(), start_new_session=True) as process:
+        with subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=child_environment(), start_new_session=True
+        ) as process:
             for line in process.stdout or ():
                 if line == b"ready\n":
                     self.socket_path = path
@@ -132,7 +142,9 @@ Launcher = Callable[[socket.socket, int], Process]
 class WorkerProcesses:
     """All workers of one daemon. Methods are called by the daemon's owner thread and never block."""
 
-    def __init__(self, config: AgentConfig, state_dir: Path, datasets: dict[str, str], on_event: Callable[[WorkerEvent], None]) -> None:
+    def __init__(
+        self, config: AgentConfig, state_dir: Path, datasets: dict[str, str], on_event: Callable[[WorkerEvent], None]
+    ) -> None:
         self._config, self._state_dir, self._datasets, self._on_event = config, state_dir, datasets, on_event
         self._running: dict[str, _WorkerProcess] = {}
         self._throttle, self._link_limits = Throttle(), LinkLimits()
@@ -175,7 +187,9 @@ class WorkerProcesses:
         )
         try:
             (self._state_dir / "logs").mkdir(parents=True, exist_ok=True)
-            worker = _WorkerProcess(setup, self._choose_launcher(torch_free), LogFile(self._state_dir, job), self._on_event)
+            worker = _WorkerProcess(
+                setup, self._choose_launcher(torch_free), LogFile(self._state_dir, job), self._on_event
+            )
         except OSError as error:  # the disk is full, or no file is left for its socket
             self._on_event(WorkerExited(job, incarnation, EXIT_CANNOT_START, f"cannot start: {error}"))
             return
@@ -237,7 +251,9 @@ class WorkerProcesses:
 
 
 class _WorkerProcess:
-    def __init__(self, setup: WorkerSetup, launch: Launcher, log: LogFile, on_event: Callable[[WorkerEvent], None]) -> None:
+    def __init__(
+        self, setup: WorkerSetup, launch: Launcher, log: LogFile, on_event: Callable[[WorkerEvent], None]
+    ) -> None:
         self._setup, self._launch, self._log, self._on_event = setup, launch, log, on_event
         self._pending_assignment: deque[DesiredJob] = deque(maxlen=1)
         self._pending_throttle: deque[Throttle] = deque(maxlen=1)
@@ -292,14 +308,18 @@ class _WorkerProcess:
                 process = self._process = self._launch(self._worker_socket, log_fd)
                 self._worker_socket.close()
                 exit_code = self._wait_for_exit(process)
-            hint = self._pipe_error or self._redact_hint(exit_code, _exit_hint(exit_code, list(self._last_lines), oom_kills_before))
+            hint = self._pipe_error or self._redact_hint(
+                exit_code, _exit_hint(exit_code, list(self._last_lines), oom_kills_before)
+            )
         except Exception as error:  # any failure must reach the core as an end
             self.kill()
             exit_code, hint = EXIT_CANNOT_START, f"cannot start: {error}"
         self._writer_wakeups.put(False)
         self._daemon_socket.close()
         level, outcome = (
-            ("INFO", "stopped as asked") if self._stop_requested and not exit_code else ("WARNING", f"ended: {exit_reason(exit_code, hint)}")
+            ("INFO", "stopped as asked")
+            if self._stop_requested and not exit_code
+            else ("WARNING", f"ended: {exit_reason(exit_code, hint)}")
         )
         self._log.append(f"{level} agent {setup.node}: the worker {outcome}")
         self._on_event(WorkerExited(setup.job, setup.incarnation, exit_code, hint))
@@ -309,7 +329,9 @@ class _WorkerProcess:
         is_foglearn_output = exit_code == EXIT_NEEDS_FULL_WORKER or not self._runs_user_code
         if not hint or exit_code == -signal.SIGKILL or (is_foglearn_output and not self._log.private):
             return hint if exit_code >= 0 else without_values(hint)
-        withheld_errors.record(Path(self._setup.state_dir), self._setup.job, f"its worker ended: {exit_reason(exit_code, hint)}")
+        withheld_errors.record(
+            Path(self._setup.state_dir), self._setup.job, f"its worker ended: {exit_reason(exit_code, hint)}"
+        )
         return f"its last output may quote rows; {RUN_CHECK_HINT}"
 
     @contextlib.contextmanager
@@ -317,7 +339,9 @@ class _WorkerProcess:
         """A file descriptor for the worker's output; all of it is in the log after the block."""
         read_end, write_end = socket.socketpair()
         with read_end, write_end:
-            copier = threading.Thread(target=self._copy_output_to_log, args=(read_end,), name=f"log {self._setup.job}", daemon=True)
+            copier = threading.Thread(
+                target=self._copy_output_to_log, args=(read_end,), name=f"log {self._setup.job}", daemon=True
+            )
             copier.start()
             try:
                 yield write_end.fileno()
@@ -338,12 +362,16 @@ class _WorkerProcess:
         self.pid = process.pid
         if self._kill_requested:  # kill() was called during the start
             process.kill()
-        reader = threading.Thread(target=self._read_reports, args=(process,), name=f"read {self._setup.job}", daemon=True)
+        reader = threading.Thread(
+            target=self._read_reports, args=(process,), name=f"read {self._setup.job}", daemon=True
+        )
         reader.start()
         exit_code = process.wait()
         self.pid = 0
         self._exited.set()
-        with contextlib.suppress(OSError):  # ends `read` and a blocked `write`, even if a grandchild holds the other end
+        with contextlib.suppress(
+            OSError
+        ):  # ends `read` and a blocked `write`, even if a grandchild holds the other end
             self._daemon_socket.shutdown(socket.SHUT_RDWR)
         reader.join()
         return exit_code
@@ -393,7 +421,13 @@ def _start_subprocess(command: list[str], sock: socket.socket, log_fd: int) -> P
     fd = sock.fileno()
     tethered_command = command_tied_to_parent(*command, "--fd", str(fd))
     return subprocess.Popen(
-        tethered_command, stdin=subprocess.DEVNULL, stdout=log_fd, stderr=log_fd, env=child_environment(), pass_fds=(fd,), start_new_session=True
+        tethered_command,
+        stdin=subprocess.DEVNULL,
+        stdout=log_fd,
+        stderr=log_fd,
+        env=child_environment(),
+        pass_fds=(fd,),
+        start_new_session=True,
     )
 
 
@@ -409,7 +443,10 @@ def _exit_hint(exit_code: int, last_lines: list[str], oom_kills_before: int | No
 
 def _has_user_code(spec: Mapping[str, Any]) -> bool:
     """Whether the job has a Learner or a module of its user, in any section."""
-    return any(key in ("learner", "import", "module") or (isinstance(value, dict) and _has_user_code(value)) for key, value in spec.items())
+    return any(
+        key in ("learner", "import", "module") or (isinstance(value, dict) and _has_user_code(value))
+        for key, value in spec.items()
+    )
 
 
 def oom_kill_count() -> int | None:

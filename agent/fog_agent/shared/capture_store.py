@@ -74,7 +74,9 @@ class CaptureStore:
     def __init__(self, state_dir: Path, model: str) -> None:
         self.state_dir, self.model, self.file = state_dir, model, store_file(state_dir, model)
 
-    def add(self, rows: Sequence[tuple[CapturedRow, InferTensors]], signature: Signature, policy: CapturePolicy) -> None:
+    def add(
+        self, rows: Sequence[tuple[CapturedRow, InferTensors]], signature: Signature, policy: CapturePolicy
+    ) -> None:
         """Keep rows, and erase the oldest beyond the size. A hash of its inputs holds a random row out, so that its copies are held out, too."""
         if shutil.disk_usage(self.state_dir).free < MIN_FREE_DISK_BYTES:
             raise StoreError(f"its disk has less than {MIN_FREE_DISK_BYTES // 10**6} MB free; make room")
@@ -86,10 +88,18 @@ class CaptureStore:
             for row, inputs in rows:
                 content = msgspec.msgpack.encode(inputs)
                 if len(content) > policy.max_mb * 100_000:
-                    raise StoreError(f"one example has {len(content) / 1e6:.2g} MB, over a tenth of the store; raise policy.capture.max_mb")
+                    raise StoreError(
+                        f"one example has {len(content) / 1e6:.2g} MB, over a tenth of the store; raise policy.capture.max_mb"
+                    )
                 is_held_out = row.use == "random" and int.from_bytes(blake3(content).digest(4)) % HELD_OUT_EVERY == 0
-                values = (*msgspec.structs.astuple(replace(row, use="held_out") if is_held_out else row), input_digest, content)
-                database.execute(f"INSERT INTO rows ({_ROW_COLUMNS}, form, inputs) VALUES ({', '.join('?' * len(values))})", values)
+                values = (
+                    *msgspec.structs.astuple(replace(row, use="held_out") if is_held_out else row),
+                    input_digest,
+                    content,
+                )
+                database.execute(
+                    f"INSERT INTO rows ({_ROW_COLUMNS}, form, inputs) VALUES ({', '.join('?' * len(values))})", values
+                )
                 if _used_bytes(database) > policy.max_mb * 1_000_000:
                     _evict_oldest(database, policy.max_mb * 1_000_000)
 
@@ -98,13 +108,17 @@ class CaptureStore:
         with self._open() as database:
             for device, request_ids in ids.items():
                 values = (device, msgspec.json.encode(request_ids).decode())
-                database.execute("UPDATE rows SET id = NULL WHERE device = ? AND id IN (SELECT value FROM json_each(?))", values)
+                database.execute(
+                    "UPDATE rows SET id = NULL WHERE device = ? AND id IN (SELECT value FROM json_each(?))", values
+                )
 
     def add_labels(self, feedback: Iterable[Feedback], sender: str = "") -> list[LabelOutcome]:
         """Store the labels that fit; they are durable on return. sender: the device that gives them."""
         with self._open() as database:
             classes = signature.classes if (signature := _read_signature(database)) else ()
-            class_by_spelling = {normalise_label(name).casefold(): name for name in classes} | {name: name for name in classes}
+            class_by_spelling = {normalise_label(name).casefold(): name for name in classes} | {
+                name: name for name in classes
+            }
             return [_apply_label(database, item, sender, classes, class_by_spelling) for item in feedback]
 
     def signature(self) -> Signature | None:
@@ -115,25 +129,41 @@ class CaptureStore:
     def rows(self, selection: str = "all", limit: int = -1) -> list[CapturedRow]:
         """Return the newest first. selection: all, unlabelled, or the labelled ones that are held_out or for training."""
         with self._open() as database:
-            cursor = database.execute(f"SELECT {_ROW_COLUMNS} FROM rows WHERE {_SELECTIONS[selection]} ORDER BY seq DESC LIMIT ?", (limit,))
+            cursor = database.execute(
+                f"SELECT {_ROW_COLUMNS} FROM rows WHERE {_SELECTIONS[selection]} ORDER BY seq DESC LIMIT ?", (limit,)
+            )
             return [CapturedRow(*row) for row in cursor]
 
     def inputs(self, keys: Iterable[str]) -> dict[str, InferTensors]:
         """Return those of the rows that are still there."""
         with self._open() as database:
-            rows = (row for key in keys for row in database.execute("SELECT key, inputs FROM rows WHERE key = ?", (key,)))
+            rows = (
+                row for key in keys for row in database.execute("SELECT key, inputs FROM rows WHERE key = ?", (key,))
+            )
             return {key: msgspec.msgpack.decode(content, type=tuple[InferTensor, ...]) for key, content in rows}
 
     def state(self, version: int) -> CaptureState:
         """version: whose accuracy is wanted. Rows that were kept for being unsure do not count for it, since they are the harder ones."""
         with self._open() as database:
-            rows, labels_total = database.execute("SELECT (SELECT count(*) FROM rows), labels_total FROM facts").fetchone()
-            labelled, held_out = database.execute(f"SELECT count(*), total(use = 'held_out') FROM rows WHERE {_IS_LABELLED}").fetchone()
-            newest_query = (
-                f"SELECT answer = label AS good FROM rows WHERE {_IS_LABELLED} AND use != 'unsure' AND version = ? ORDER BY seq DESC LIMIT ?"
+            rows, labels_total = database.execute(
+                "SELECT (SELECT count(*) FROM rows), labels_total FROM facts"
+            ).fetchone()
+            labelled, held_out = database.execute(
+                f"SELECT count(*), total(use = 'held_out') FROM rows WHERE {_IS_LABELLED}"
+            ).fetchone()
+            newest_query = f"SELECT answer = label AS good FROM rows WHERE {_IS_LABELLED} AND use != 'unsure' AND version = ? ORDER BY seq DESC LIMIT ?"
+            scored_count, accuracy = database.execute(
+                f"SELECT count(*), avg(good) FROM ({newest_query})", (version, MAX_ACCURACY_ROWS)
+            ).fetchone()
+            return CaptureState(
+                rows,
+                _used_bytes(database) if rows else 0,
+                labelled,
+                int(held_out),
+                labels_total,
+                scored_count,
+                accuracy,
             )
-            scored_count, accuracy = database.execute(f"SELECT count(*), avg(good) FROM ({newest_query})", (version, MAX_ACCURACY_ROWS)).fetchone()
-            return CaptureState(rows, _used_bytes(database) if rows else 0, labelled, int(held_out), labels_total, scored_count, accuracy)
 
     def expire(self) -> None:
         """Erase what is too old, as every call does, and the trainers' copies that hold any of it."""
@@ -146,7 +176,10 @@ class CaptureStore:
     def erase(self, ids: Sequence[str]) -> int:
         """Erase the rows with these keys or ids of requests, and all trainers' copies. Returns the number of rows."""
         with self._open() as database:
-            count = sum(database.execute("DELETE FROM rows WHERE key = :id OR id = :id", {"id": short_id(each)}).rowcount for each in ids)
+            count = sum(
+                database.execute("DELETE FROM rows WHERE key = :id OR id = :id", {"id": short_id(each)}).rowcount
+                for each in ids
+            )
             for snapshot in self._training_snapshots() if count else ():
                 snapshot.unlink()
             return count
@@ -173,7 +206,9 @@ class CaptureStore:
             if create and not self.file.exists():
                 self.file.parent.mkdir(0o700, exist_ok=True)
                 self.file.touch(0o600)
-            with closing(sqlite3.connect(self.file if self.file.exists() else ":memory:", timeout=30, isolation_level=None)) as database:
+            with closing(
+                sqlite3.connect(self.file if self.file.exists() else ":memory:", timeout=30, isolation_level=None)
+            ) as database:
                 database.execute("PRAGMA secure_delete = ON")
                 database.execute("BEGIN IMMEDIATE")
                 if format_version := database.execute("PRAGMA user_version").fetchone()[0]:
@@ -208,42 +243,78 @@ def _read_signature(database: sqlite3.Connection) -> Signature | None:
 
 
 def _used_bytes(database: sqlite3.Connection) -> int:
-    pages, free, page_bytes = (int(database.execute(f"PRAGMA {name}").fetchone()[0]) for name in ("page_count", "freelist_count", "page_size"))
+    pages, free, page_bytes = (
+        int(database.execute(f"PRAGMA {name}").fetchone()[0]) for name in ("page_count", "freelist_count", "page_size")
+    )
     return (pages - free) * page_bytes
 
 
 def _evict_oldest(database: sqlite3.Connection, max_bytes: int) -> None:
     while True:
-        database.execute("DELETE FROM gone WHERE rowid <= (SELECT max(rowid) FROM gone) - ? * (SELECT max_mb FROM facts)", (TOMBSTONES_PER_MB,))
+        database.execute(
+            "DELETE FROM gone WHERE rowid <= (SELECT max(rowid) FROM gone) - ? * (SELECT max_mb FROM facts)",
+            (TOMBSTONES_PER_MB,),
+        )
         if _used_bytes(database) <= max_bytes:
             return
-        rows, labelled = database.execute("SELECT (SELECT count(*) FROM rows), count(*) FROM rows WHERE label IS NOT NULL").fetchone()
+        rows, labelled = database.execute(
+            "SELECT (SELECT count(*) FROM rows), count(*) FROM rows WHERE label IS NOT NULL"
+        ).fetchone()
         oldest_query = "SELECT seq FROM rows WHERE (label IS NOT NULL) = ? ORDER BY seq LIMIT ?"
-        if not database.execute(f"DELETE FROM rows WHERE seq IN ({oldest_query})", (labelled > MAX_LABELLED_SHARE * rows, 1 + rows // 100)).rowcount:
+        if not database.execute(
+            f"DELETE FROM rows WHERE seq IN ({oldest_query})", (labelled > MAX_LABELLED_SHARE * rows, 1 + rows // 100)
+        ).rowcount:
             return
 
 
 def _apply_label(
-    database: sqlite3.Connection, feedback: Feedback, sender: str, classes: Sequence[str], class_by_spelling: Mapping[str, str]
+    database: sqlite3.Connection,
+    feedback: Feedback,
+    sender: str,
+    classes: Sequence[str],
+    class_by_spelling: Mapping[str, str],
 ) -> LabelOutcome:
-    label = class_by_spelling.get(str(feedback.label)) or class_by_spelling.get(normalise_label(str(feedback.label)).casefold())
+    label = class_by_spelling.get(str(feedback.label)) or class_by_spelling.get(
+        normalise_label(str(feedback.label)).casefold()
+    )
     if classes and label is None:
-        return LabelOutcome.of(feedback, "unknown_class", f"the model has no class {str(feedback.label)[:80]!r}, only {format_names(classes)}")
-    query_params = {"id": short_id(str(feedback.id)), "row": feedback.row, "device": sender if feedback.device is None else feedback.device}
+        return LabelOutcome.of(
+            feedback,
+            "unknown_class",
+            f"the model has no class {str(feedback.label)[:80]!r}, only {format_names(classes)}",
+        )
+    query_params = {
+        "id": short_id(str(feedback.id)),
+        "row": feedback.row,
+        "device": sender if feedback.device is None else feedback.device,
+    }
     matched_row = database.execute(f"SELECT seq, label FROM rows WHERE {_MATCHES_ID}", query_params).fetchone()
     if matched_row is None:
         if database.execute(f"SELECT 1 FROM gone WHERE {_MATCHES_ID}", query_params).fetchone():
             return LabelOutcome.of(
-                feedback, "expired", "this example has left the store; label sooner, or raise max_days or max_mb of policy.capture"
+                feedback,
+                "expired",
+                "this example has left the store; label sooner, or raise max_days or max_mb of policy.capture",
             )
-        if feedback.row is None and database.execute("SELECT 1 FROM rows WHERE id = :id AND device = :device", query_params).fetchone():
-            return LabelOutcome.of(feedback, "unknown_id", "this request had several examples; say which one with `row`, counted from 0")
-        return LabelOutcome.of(feedback, "unknown_id", "this node has captured no such example; it keeps only some (policy.capture.rows_per_minute)")
+        if (
+            feedback.row is None
+            and database.execute("SELECT 1 FROM rows WHERE id = :id AND device = :device", query_params).fetchone()
+        ):
+            return LabelOutcome.of(
+                feedback, "unknown_id", "this request had several examples; say which one with `row`, counted from 0"
+            )
+        return LabelOutcome.of(
+            feedback,
+            "unknown_id",
+            "this node has captured no such example; it keeps only some (policy.capture.rows_per_minute)",
+        )
     seq, previous_label = matched_row
     if previous_label == label:
         return LabelOutcome.of(feedback, "repeated")
     if previous_label is not None and not feedback.replace:
-        return LabelOutcome.of(feedback, "conflict", f"this example has the label {previous_label!r} already; `replace` corrects it")
+        return LabelOutcome.of(
+            feedback, "conflict", f"this example has the label {previous_label!r} already; `replace` corrects it"
+        )
     database.execute("UPDATE rows SET label = ? WHERE seq = ?", (label, seq))
     database.execute("UPDATE facts SET labels_total = labels_total + 1")
     return LabelOutcome.of(feedback, "accepted")

@@ -41,15 +41,30 @@ AllowedModule = Annotated[
     ),
 ]
 Seconds = Annotated[float, Meta(gt=0, le=86_400)]
-_EMPTY_LIST_HINT: Final = ("allows all", "List those that are allowed, write `[]` to allow none, or remove the key to allow all")
-_EMPTY_ALLOW_LIST_HINT: Final = ("adds no restriction", "Name `sites` or `nodes`, write `{}` to allow nobody, or remove the key")
+_EMPTY_LIST_HINT: Final = (
+    "allows all",
+    "List those that are allowed, write `[]` to allow none, or remove the key to allow all",
+)
+_EMPTY_ALLOW_LIST_HINT: Final = (
+    "adds no restriction",
+    "Name `sites` or `nodes`, write `{}` to allow nobody, or remove the key",
+)
 _EMPTY_LIMIT_HINT: Final = ("sets no limit", "Give a number, or remove the key")
 PERMISSIVE_IF_EMPTY: Final = {
     **{f"policy.{key}": _EMPTY_LIST_HINT for key in ("operators", "jobs", "methods")},
-    **{f"policy.{key}": _EMPTY_ALLOW_LIST_HINT for key in ("rows_to", "rows_from", "activations_to", "datasets.*.rows_to", "datasets.*.rows_from")},
-    **{f"policy.{key}": _EMPTY_LIMIT_HINT for key in ("day.bytes", "day.joules", "day.hours", "month.bytes", "max_kbit")},
+    **{
+        f"policy.{key}": _EMPTY_ALLOW_LIST_HINT
+        for key in ("rows_to", "rows_from", "activations_to", "datasets.*.rows_to", "datasets.*.rows_from")
+    },
+    **{
+        f"policy.{key}": _EMPTY_LIMIT_HINT
+        for key in ("day.bytes", "day.joules", "day.hours", "month.bytes", "max_kbit")
+    },
     "policy.secure_aggregation.max_row_share": _EMPTY_LIMIT_HINT,
-    "policy.logs": ("shows the logs of jobs without differential privacy", "Write `true` or `false`, or remove the key"),
+    "policy.logs": (
+        "shows the logs of jobs without differential privacy",
+        "Write `true` or `false`, or remove the key",
+    ),
     "identity": ("accepts jobs that are not sealed", "Name `ca`, `certificate` and `key`, or remove the key"),
 }
 """Keys that open access if they have no value; see fog_common.config.empty_keys."""
@@ -178,13 +193,21 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
         if not self.metrics and self.policy.day.joules is not None:
             raise ValueError("policy.day.joules: energy is not measured with `metrics: false`; leave one of them out")
         if not self.metrics and self.policy.training.needs_metrics:
-            raise ValueError("policy.training: heat, battery and latency are not measured with `metrics: false`; leave one of them out")
+            raise ValueError(
+                "policy.training: heat, battery and latency are not measured with `metrics: false`; leave one of them out"
+            )
         if self.spawner and self.worker_command:
             raise ValueError("worker_command: cannot be combined with `spawner`, which forks its own workers")
         if self.warm_spawner and (self.spawner or self.worker_command):
-            raise ValueError("warm_spawner: cannot be combined with `spawner` or `worker_command`; leave one of them out")
-        if self.providers is not None and (not self.providers or "cpu" in self.providers[:-1] or len(set(self.providers)) < len(self.providers)):
-            raise ValueError("providers: name one or more, each once, and `cpu` only as the last; leave the key out to let the node choose")
+            raise ValueError(
+                "warm_spawner: cannot be combined with `spawner` or `worker_command`; leave one of them out"
+            )
+        if self.providers is not None and (
+            not self.providers or "cpu" in self.providers[:-1] or len(set(self.providers)) < len(self.providers)
+        ):
+            raise ValueError(
+                "providers: name one or more, each once, and `cpu` only as the last; leave the key out to let the node choose"
+            )
         check_reader(self.energy.reader)
 
 
@@ -205,7 +228,9 @@ def require_utf8_path(path: str | Path, key: str) -> Path:
     try:
         os.fspath(path).encode()
     except UnicodeEncodeError:
-        raise ConfigError(f"{key}: the name {str(os.fsencode(path))[1:]} is not UTF-8; rename the folder or choose another") from None
+        raise ConfigError(
+            f"{key}: the name {str(os.fsencode(path))[1:]} is not UTF-8; rename the folder or choose another"
+        ) from None
     return Path(path)
 
 
@@ -225,7 +250,11 @@ def datasets(config: AgentConfig, environ: Mapping[str, str] = os.environ) -> di
     folders: dict[str, str] = {}
     if root := environ.get("FOGLEARN_DATA"):
         try:
-            folders = {entry.name: entry.path for entry in sorted(os.scandir(root), key=lambda entry: entry.name) if entry.is_dir()}
+            folders = {
+                entry.name: entry.path
+                for entry in sorted(os.scandir(root), key=lambda entry: entry.name)
+                if entry.is_dir()
+            }
         except OSError:
             folders = {}
         for path in folders.values():

@@ -32,7 +32,12 @@ LIBRARIES: Final = ("torch", "numpy", "onnxruntime")
 
 
 def measure_profile(
-    config: AgentConfig, folder: Path, datasets: Iterable[str], energy_source: str, root: Path = Path("/"), battery: float | None = None
+    config: AgentConfig,
+    folder: Path,
+    datasets: Iterable[str],
+    energy_source: str,
+    root: Path = Path("/"),
+    battery: float | None = None,
 ) -> Profile:
     """The node's profile. FLOP/s come from an earlier worker, if there was one; round trip and bandwidth follow later, from the bus.
 
@@ -67,7 +72,9 @@ def measure_profile(
         links=dict(config.links),
         rows=config.policy.rows,
         insecure=config.broker.insecure,
-        certificate=read_certificate_der(config.identity.certificate, "identity.certificate") if config.identity is not None else b"",
+        certificate=read_certificate_der(config.identity.certificate, "identity.certificate")
+        if config.identity is not None
+        else b"",
         **(msgspec.structs.asdict(speed) if speed else {}),
         machine=machine_id(root) if config.shares_machine else "",
         idle_w=None if config.energy.idle_w is None else power.board.idle_w,
@@ -122,7 +129,10 @@ def memory_bytes(root: Path = Path("/")) -> tuple[int, int]:
         return _memory_from_psutil() if root == Path("/") and sys.platform != "linux" else (0, 0)
     for line in lines.splitlines():
         key, _, rest = line.partition(":")
-        if key in {"MemTotal", "MemAvailable"} and 0 <= (size := (parse_int(rest.removesuffix("kB")) or 0) * 1024) <= MAX_SAFE_INTEGER:
+        if (
+            key in {"MemTotal", "MemAvailable"}
+            and 0 <= (size := (parse_int(rest.removesuffix("kB")) or 0) * 1024) <= MAX_SAFE_INTEGER
+        ):
             sizes[key] = size
     total = sizes.get("MemTotal", 0)
     free = min(total, sizes.get("MemAvailable", 0))
@@ -160,7 +170,9 @@ def battery_level(root: Path = Path("/")) -> float | None:
     """Charge from 0 to 1; None without a battery. It may block."""
     folder = battery_folder(root)
     percent = None if folder is None else read_int(folder / "capacity")
-    return min(1.0, percent / 100) if percent is not None and 0 <= percent <= 110 else None  # a worn gauge shows a little over 100
+    return (
+        min(1.0, percent / 100) if percent is not None and 0 <= percent <= 110 else None
+    )  # a worn gauge shows a little over 100
 
 
 def temperature_c(root: Path = Path("/")) -> float | None:
@@ -172,7 +184,9 @@ def temperature_c(root: Path = Path("/")) -> float | None:
         if reading is None or not -40_000 < reading < 150_000:
             continue
         zone_type = (read_string(zone / "type") or "").lower()
-        (cpu_readings if any(word in zone_type for word in ("cpu", "pkg", "soc", "core")) else other_readings).append(reading / 1000)
+        (cpu_readings if any(word in zone_type for word in ("cpu", "pkg", "soc", "core")) else other_readings).append(
+            reading / 1000
+        )
     return max(cpu_readings or other_readings, default=None)
 
 
@@ -185,7 +199,9 @@ def cpu_ratio(before: tuple[float, float] | None, after: tuple[float, float] | N
 
 def cpu_times(root: Path = Path("/")) -> tuple[float, float] | None:
     """(busy, all) clock ticks of all cores since boot."""
-    parts = (read_string(root / "proc/stat") or "").partition("\n")[0].split()[1:9]  # user … steal; guest is within user
+    parts = (
+        (read_string(root / "proc/stat") or "").partition("\n")[0].split()[1:9]
+    )  # user … steal; guest is within user
     ticks = [tick for tick in map(parse_int, parts) if tick is not None]
     return (sum(ticks) - ticks[3] - ticks[4], sum(ticks)) if len(ticks) == 8 else None  # idle, iowait
 

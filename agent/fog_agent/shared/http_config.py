@@ -36,9 +36,13 @@ class HttpConfig(Struct, frozen=True, forbid_unknown_fields=True):
         try:
             address = ipaddress.ip_address(self.host.replace("%", " "))  # a zone cannot stand in a URL
         except ValueError:
-            raise ValueError(f"host: expected an IP address of this machine, such as 127.0.0.1 or 0.0.0.0, got {self.host!r}") from None
+            raise ValueError(
+                f"host: expected an IP address of this machine, such as 127.0.0.1 or 0.0.0.0, got {self.host!r}"
+            ) from None
         if self.enabled and not address.is_loopback and not self.token_file:
-            raise ValueError(f"host: other machines can reach {self.host}, so `token_file` is needed; `openssl rand -hex 32` makes a token")
+            raise ValueError(
+                f"host: other machines can reach {self.host}, so `token_file` is needed; `openssl rand -hex 32` makes a token"
+            )
         if bool(self.tls_cert) != bool(self.tls_key):
             raise ValueError(f"{'tls_cert' if self.tls_cert else 'tls_key'}: TLS needs both `tls_cert` and `tls_key`")
 

@@ -11,9 +11,15 @@ from fog_common.wire.files.modules import PUBLIC_KEY_PATTERN, ShippedModule
 from fog_common.wire.files.projects import ShippedProject
 
 PublicKeyLine = Annotated[
-    str, Meta(pattern=rf"^{PUBLIC_KEY_PATTERN}( .*)?\Z", description="a line 'ssh-ed25519 AAAA…', as `fogctl model key` prints it")
+    str,
+    Meta(
+        pattern=rf"^{PUBLIC_KEY_PATTERN}( .*)?\Z",
+        description="a line 'ssh-ed25519 AAAA…', as `fogctl model key` prints it",
+    ),
 ]
-FileDigest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z", description="all 64 hex digits of a digest, as `fogctl model show` prints it")]
+FileDigest = Annotated[
+    str, Meta(pattern=r"^[0-9a-f]{64}\Z", description="all 64 hex digits of a digest, as `fogctl model show` prints it")
+]
 CONFIG_HINT: Final = "policy.modules in its agent's configuration"
 
 
@@ -36,7 +42,9 @@ class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
         if not module.key:
             return f"module {module.title} is unsigned, and this node does not trust its digest ({CONFIG_HINT})"
         if not any(line.startswith(module.key) for line in self.keys):
-            return f"module {module.title} is signed by a key that this node does not trust, {module.key} ({CONFIG_HINT})"
+            return (
+                f"module {module.title} is signed by a key that this node does not trust, {module.key} ({CONFIG_HINT})"
+            )
         if verify and not has_valid_signature(module):
             return f"module {module.title} does not match its signature: file, name or factory were altered after signing; push it again"
         return None

@@ -38,12 +38,22 @@ from fog_common.ids import Id
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.control.peers import model_groups_on
-from fog_common.wire.data.consent import RowPolicies, RowPolicy, RowTerms, SharingNode, Statistic, request_refusal, row_refusal
+from fog_common.wire.data.consent import (
+    RowPolicies,
+    RowPolicy,
+    RowTerms,
+    SharingNode,
+    Statistic,
+    request_refusal,
+    row_refusal,
+)
 from fog_common.wire.files.modules import pinned_modules
 from fog_common.wire.files.projects import STRATEGY_NOT_ALLOWED, job_projects
 from fog_common.wire.text import printable
 
-JobNamePattern = Annotated[str, Meta(pattern=r"^[a-z0-9*-]{1,32}\Z", description="a job name, in which * matches any characters")]
+JobNamePattern = Annotated[
+    str, Meta(pattern=r"^[a-z0-9*-]{1,32}\Z", description="a job name, in which * matches any characters")
+]
 PositiveLimit = Annotated[float, Meta(gt=0, le=1e18)]
 CONFIG_HINT: Final = "policy in its agent's configuration"
 
@@ -116,15 +126,27 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         """The first reason for which the job may not run on this node as it is placed now; None if it may."""
         if reason := self._name_refusal(desired.user, desired.job, _section(desired.spec, "method").get("name")):
             return reason
-        if reason := self._module_refusal(node, desired) or self._chain_refusal(node, desired) or self._privacy_refusal(node, desired):
+        if (
+            reason := self._module_refusal(node, desired)
+            or self._chain_refusal(node, desired)
+            or self._privacy_refusal(node, desired)
+        ):
             return reason
-        return self._row_refusal(node, desired) if self.rows != RowPolicies() and _section(desired.spec, "privacy").get("share_samples") else None
+        return (
+            self._row_refusal(node, desired)
+            if self.rows != RowPolicies() and _section(desired.spec, "privacy").get("share_samples")
+            else None
+        )
 
     def stats_refusal(self, user: str, data: str = "") -> str | None:
         """Why the user gets no statistics of the node's data sets; None if it does. The query counts as a job whose name and method are `stats`."""
         if data in self.privacy_budgets:
             return f"data set {data} has a privacy budget, and statistics would get no noise ({CONFIG_HINT})"
-        return f"this node withholds data_stats ({CONFIG_HINT})" if "data_stats" in self.withhold else self._name_refusal(user, "stats", "stats")
+        return (
+            f"this node withholds data_stats ({CONFIG_HINT})"
+            if "data_stats" in self.withhold
+            else self._name_refusal(user, "stats", "stats")
+        )
 
     def _name_refusal(self, user: str, job: str, method: object) -> str | None:
         if self.operators is not None and user not in self.operators:
@@ -144,8 +166,12 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             project = code.shipped if code.is_needed_by(roles_on(desired, node)) else None
             if project is not None and (reason := self.modules.project_refusal(project, verify=False)):
                 return f"{STRATEGY_NOT_ALLOWED}: {reason}" if section == "strategy" else reason
-        needed_modules = (modules[group] for group in model_groups_on(desired.placement.tasks, node) if group in modules)
-        return next((reason for module in needed_modules if (reason := self.modules.refusal(module, verify=False))), None)
+        needed_modules = (
+            modules[group] for group in model_groups_on(desired.placement.tasks, node) if group in modules
+        )
+        return next(
+            (reason for module in needed_modules if (reason := self.modules.refusal(module, verify=False))), None
+        )
 
     def _privacy_refusal(self, node: str, desired: DesiredJob) -> str | None:
         """The worker compares the job with what is left of a budget, once it knows the number of rows."""
@@ -165,10 +191,15 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         runs_learner = "learner" in spec or _section(model, "card").get("learner")
         if trains and "retrain" in spec and not runs_learner and dataset_names[0] not in self.privacy_budgets:
             return f"captured examples count against a privacy budget here; set data.name to one of {_format_names((*self.privacy_budgets,))} ({CONFIG_HINT})"
-        if (name := next((name for name in self.privacy_budgets if runs_learner or name in dataset_names), None)) is None:
+        if (
+            name := next((name for name in self.privacy_budgets if runs_learner or name in dataset_names), None)
+        ) is None:
             return None
         evaluation, remedy = _section(spec, "evaluation"), None
-        evaluates = any(peer.role == "rater" or (peer.task == desired.placement.root and evaluation.get("by", "root") == "root") for peer in tasks)
+        evaluates = any(
+            peer.role == "rater" or (peer.task == desired.placement.root and evaluation.get("by", "root") == "root")
+            for peer in tasks
+        )
         if "registry" in model:
             remedy = "an export measures rows without noise, so choose another node"
         elif not (dp := _section(privacy, "dp")) or dp.get("unit", "row") != "row":
@@ -185,13 +216,31 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             return None
         local_terms = self.to_terms(True)
         sharing_nodes = {
-            peer.task: SharingNode(peer.node, peer.site, local_terms if peer.node == node else RowTerms()) for peer in desired.placement.tasks
+            peer.task: SharingNode(peer.node, peer.site, local_terms if peer.node == node else RowTerms())
+            for peer in desired.placement.tasks
         }
-        chains = [chain for release in desired.deployment.releases if release.split is not None for chain in release.split.chains]
-        local_entry = next((peer.task for peer in desired.placement.tasks if peer.node == node and peer.role != "segment"), "")
-        for chain, hop in [(each, hop) for each in chains for hop in each.hops]:  # an entry takes any chain that it is told, whatever its name
-            entry, receiver = sharing_nodes.get(local_entry or chain.entry, SharingNode("", "")), sharing_nodes.get(hop.task, SharingNode("", ""))
-            if reason := request_refusal(entry, self.rows if entry.node == node else RowPolicies(), receiver, sends_raw_inputs=hop.first_block == 0):
+        chains = [
+            chain
+            for release in desired.deployment.releases
+            if release.split is not None
+            for chain in release.split.chains
+        ]
+        local_entry = next(
+            (peer.task for peer in desired.placement.tasks if peer.node == node and peer.role != "segment"), ""
+        )
+        for chain, hop in [
+            (each, hop) for each in chains for hop in each.hops
+        ]:  # an entry takes any chain that it is told, whatever its name
+            entry, receiver = (
+                sharing_nodes.get(local_entry or chain.entry, SharingNode("", "")),
+                sharing_nodes.get(hop.task, SharingNode("", "")),
+            )
+            if reason := request_refusal(
+                entry,
+                self.rows if entry.node == node else RowPolicies(),
+                receiver,
+                sends_raw_inputs=hop.first_block == 0,
+            ):
                 return f"{'activations' if hop.first_block else 'inputs'} of {entry.node or chain.entry} may not go to {receiver.node or hop.task}: {reason}"
         return None
 
@@ -206,10 +255,17 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         site_by_node = dict(_node_sites(desired))
 
         def sharing_node(name: str) -> SharingNode:
-            return SharingNode(name, site_by_node.get(name, ""), local_policy.to_terms(True) if name == node else RowTerms())
+            return SharingNode(
+                name, site_by_node.get(name, ""), local_policy.to_terms(True) if name == node else RowTerms()
+            )
 
         data_nodes = dict.fromkeys(peer.node for peer in desired.placement.tasks if peer.slot >= 0)
-        for sender, receiver in ((sender, receiver) for receiver in _row_receivers(desired) for sender in data_nodes if node in (sender, receiver)):
+        for sender, receiver in (
+            (sender, receiver)
+            for receiver in _row_receivers(desired)
+            for sender in data_nodes
+            if node in (sender, receiver)
+        ):
             if reason := row_refusal(True, sharing_node(sender), sharing_node(receiver)):
                 return f"samples of {sender} may not go to {receiver}: {reason}"
         return None
@@ -230,12 +286,24 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     @property
     def text(self) -> str:
         """All of it, for a person."""
-        parts = [f"{name} {_format_names(value)}" for name in ("operators", "jobs", "methods") if (value := getattr(self, name)) is not None]
+        parts = [
+            f"{name} {_format_names(value)}"
+            for name in ("operators", "jobs", "methods")
+            if (value := getattr(self, name)) is not None
+        ]
         parts += [
             *_describe_allow_lists(self),
-            *(f"{text} for {name}" for name, dataset_policy in self.datasets.items() for text in _describe_allow_lists(dataset_policy)),
+            *(
+                f"{text} for {name}"
+                for name, dataset_policy in self.datasets.items()
+                for text in _describe_allow_lists(dataset_policy)
+            ),
         ]
-        parts += [f"{value:g} {name} a day" for name in DayLimits.__struct_fields__ if (value := getattr(self.day, name)) is not None]
+        parts += [
+            f"{value:g} {name} a day"
+            for name in DayLimits.__struct_fields__
+            if (value := getattr(self.day, name)) is not None
+        ]
         parts += [f"{self.month.bytes / 1e6:g} MB a month"] if self.month.bytes else []
         parts += [f"{self.max_kbit:g} kbit/s for training and downloads"] if self.max_kbit else []
         parts += [f"withholds {_format_names(self.withhold)}"] if self.withhold else []
@@ -262,13 +330,21 @@ def roles_on(desired: DesiredJob, node: str) -> set[str]:
 def with_needed_files(desired: DesiredJob, node: str) -> DesiredJob:
     """Return the job without the projects and weights of code that no task on this node runs. The policy has accepted the job."""
     projects, roles = job_projects(desired.spec).values(), roles_on(desired, node)
-    needed = {file for code in projects if code.is_needed_by(roles) for file in code.files}  # a Learner and a Strategy may share an archive
+    needed = {
+        file for code in projects if code.is_needed_by(roles) for file in code.files
+    }  # a Learner and a Strategy may share an archive
     unneeded = {file for code in projects for file in code.files} - needed
-    return replace(desired, files=tuple(file for file in desired.files if file not in unneeded)) if unneeded else desired
+    return (
+        replace(desired, files=tuple(file for file in desired.files if file not in unneeded)) if unneeded else desired
+    )
 
 
 def _describe_allow_lists(policy: RowPolicy) -> list[str]:
-    allow_lists = (("rows_to", policy.rows_to), ("rows_from", policy.rows_from), ("activations_to", getattr(policy, "activations_to", None)))
+    allow_lists = (
+        ("rows_to", policy.rows_to),
+        ("rows_from", policy.rows_from),
+        ("activations_to", getattr(policy, "activations_to", None)),
+    )
     return [
         f"{name} {_format_names((*(f'site {site}' for site in allow_list.sites), *allow_list.nodes))}"
         for name, allow_list in allow_lists
@@ -281,7 +357,12 @@ def _row_receivers(desired: DesiredJob) -> tuple[str, ...]:
     table = desired.placement
     slotless_tasks = {peer.task: peer.node for peer in table.tasks if peer.slot < 0}
     return tuple(
-        dict.fromkeys([*slotless_tasks.values(), *(replica_holder for task, replica_holder in table.buddies.items() if task in slotless_tasks)])
+        dict.fromkeys(
+            [
+                *slotless_tasks.values(),
+                *(replica_holder for task, replica_holder in table.buddies.items() if task in slotless_tasks),
+            ]
+        )
     )
 
 

@@ -48,7 +48,9 @@ class TrafficCounter:
 
     def add(self, size_bytes: int) -> None:
         traffic = self.traffic
-        self.traffic = replace(traffic, day_bytes=traffic.day_bytes + size_bytes, month_bytes=traffic.month_bytes + size_bytes)
+        self.traffic = replace(
+            traffic, day_bytes=traffic.day_bytes + size_bytes, month_bytes=traffic.month_bytes + size_bytes
+        )
 
     def on_date(self, today: Date) -> None:
         """Begin a new day or month if the date has advanced.
@@ -58,9 +60,15 @@ class TrafficCounter:
         traffic, next_reset_date = self.traffic, self._limits.next_reset_date
         same_month = next_reset_date(today) == next_reset_date(traffic.day)
         if today < traffic.day:
-            self.traffic = replace(traffic, day=today, date_before_clock_jump=traffic.date_before_clock_jump if same_month else traffic.day)
-        elif traffic.date_before_clock_jump is not None and next_reset_date(today) == next_reset_date(traffic.date_before_clock_jump):
-            self.traffic = Traffic(today, traffic.day_bytes if today == traffic.date_before_clock_jump else 0, traffic.month_bytes)
+            self.traffic = replace(
+                traffic, day=today, date_before_clock_jump=traffic.date_before_clock_jump if same_month else traffic.day
+            )
+        elif traffic.date_before_clock_jump is not None and next_reset_date(today) == next_reset_date(
+            traffic.date_before_clock_jump
+        ):
+            self.traffic = Traffic(
+                today, traffic.day_bytes if today == traffic.date_before_clock_jump else 0, traffic.month_bytes
+            )
         elif today > traffic.day:
             self.traffic = replace(traffic, day=today, day_bytes=0) if same_month else Traffic(today)
 

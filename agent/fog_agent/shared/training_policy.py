@@ -49,7 +49,8 @@ class TrainingPolicy(Struct, frozen=True, forbid_unknown_fields=True):
         """minute: of the day."""
         boundaries = [60 * int(hour) + int(minutes) for hour, minutes in re.findall(r"(\d+):(\d+)", self.hours)]
         return not boundaries or any(
-            (minute_of_day - start) % 1440 < ((end - start) % 1440 or 1440) for start, end in zip(boundaries[::2], boundaries[1::2], strict=True)
+            (minute_of_day - start) % 1440 < ((end - start) % 1440 or 1440)
+            for start, end in zip(boundaries[::2], boundaries[1::2], strict=True)
         )
 
 
@@ -65,9 +66,12 @@ class TrainingThrottler:
         if not self._policy.max_serving_ms or SECONDS_COUNTERS["compute"] not in state.counters:
             return
         request_count, total_s = (
-            sum(state.counters.get(name, 0.0) for name in names) for names in (BUCKET_COUNTERS["compute"], SECONDS_COUNTERS.values())
+            sum(state.counters.get(name, 0.0) for name in names)
+            for names in (BUCKET_COUNTERS["compute"], SECONDS_COUNTERS.values())
         )
-        previous_count, previous_s = last if (last := self._last_request_totals.get(state.job, (0.0, 0.0)))[0] <= request_count else (0.0, 0.0)
+        previous_count, previous_s = (
+            last if (last := self._last_request_totals.get(state.job, (0.0, 0.0)))[0] <= request_count else (0.0, 0.0)
+        )
         if request_count - previous_count >= MIN_LATENCY_SAMPLES:
             self._last_request_totals[state.job] = request_count, total_s
             if 1000 * (total_s - previous_s) / (request_count - previous_count) > self._policy.max_serving_ms:
@@ -77,9 +81,13 @@ class TrainingThrottler:
         """Its reason has no measured figure, so that it changes only with the decision."""
         policy = self._policy
         self._too_hot = (
-            bool(policy.max_celsius) and gauges.get("temperature_celsius", -math.inf) > policy.max_celsius - TEMPERATURE_HYSTERESIS_C * self._too_hot
+            bool(policy.max_celsius)
+            and gauges.get("temperature_celsius", -math.inf)
+            > policy.max_celsius - TEMPERATURE_HYSTERESIS_C * self._too_hot
         )
-        self._battery_low = gauges.get("battery_ratio", math.inf) < policy.min_battery + BATTERY_HYSTERESIS * self._battery_low
+        self._battery_low = (
+            gauges.get("battery_ratio", math.inf) < policy.min_battery + BATTERY_HYSTERESIS * self._battery_low
+        )
         reasons = {
             f"the node got hotter than {policy.max_celsius:g} °C": self._too_hot,
             f"its battery fell below {policy.min_battery:.0%}": self._battery_low,
@@ -89,11 +97,17 @@ class TrainingThrottler:
         if not (reason := " and ".join(text for text, applies in reasons.items() if applies)):
             return Throttle()
         action = f"slowed to {policy.duty:.0%}" if policy.duty else "paused"
-        return Throttle(policy.duty, f"training is {action}, because {reason} (policy.training in its agent's configuration)")
+        return Throttle(
+            policy.duty, f"training is {action}, because {reason} (policy.training in its agent's configuration)"
+        )
 
     def missing_sensor_warning(self, gauges: Mapping[str, float]) -> str | None:
         sensors = {"max_celsius": "temperature_celsius", "min_battery": "battery_ratio"}
-        keys_without_sensor = [key for key, gauge in sensors.items() if getattr(self._policy, key) and gauge not in gauges]
+        keys_without_sensor = [
+            key for key, gauge in sensors.items() if getattr(self._policy, key) and gauge not in gauges
+        ]
         return (
-            f"policy.training cannot apply {' and '.join(keys_without_sensor)}, because the node has no such sensor" if keys_without_sensor else None
+            f"policy.training cannot apply {' and '.join(keys_without_sensor)}, because the node has no such sensor"
+            if keys_without_sensor
+            else None
         )

@@ -49,7 +49,9 @@ def read_withheld_errors(state_dir: Path) -> list[WithheldError]:
     except (FileNotFoundError, NotADirectoryError):
         return []
     except OSError as error:
-        raise ConfigError(f"{state_dir / FOLDER} cannot be read: {error.strerror}; run this as root, or as the agent's user") from None
+        raise ConfigError(
+            f"{state_dir / FOLDER} cannot be read: {error.strerror}; run this as root, or as the agent's user"
+        ) from None
     return sorted(found, key=lambda each: -each.at)
 
 

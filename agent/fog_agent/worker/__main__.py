@@ -11,6 +11,8 @@ if __name__ == "__main__":
     gc.freeze()
     gc.enable()
     code = main(int(sys.argv[sys.argv.index("--fd") + 1]))
-    if "onnxruntime" in sys.modules:  # a run that ends while the interpreter shuts down aborts the process, and a core dump would hold inputs
+    if (
+        "onnxruntime" in sys.modules
+    ):  # a run that ends while the interpreter shuts down aborts the process, and a core dump would hold inputs
         os._exit(code)
     raise SystemExit(code)

@@ -54,25 +54,41 @@ def open_initial_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) 
 def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
     slots = slots_of(desired, setup.node)
     files = FolderFileStore.in_state_dir(Path(setup.state_dir))
-    base_weight_paths = {reference: str(files.path(file.digest)) for reference, file in pinned_base_files(job.model).items()}
-    options: dict[str, Any] = {"paths": setup.datasets, "weights": setup.weights | base_weight_paths, "allow_models": setup.allow_models}
+    base_weight_paths = {
+        reference: str(files.path(file.digest)) for reference, file in pinned_base_files(job.model).items()
+    }
+    options: dict[str, Any] = {
+        "paths": setup.datasets,
+        "weights": setup.weights | base_weight_paths,
+        "allow_models": setup.allow_models,
+    }
     if job.models and setup.backend == "torch":
         options["groups"] = model_groups_on(desired.placement.tasks, setup.node)
     if is_pretrained(job.model) and setup.backend == "torch":
         options["feature_cache"] = Path(setup.state_dir) / "features.sqlite"
-    parent_weight_paths = {job.retrain.model: str(files.path(job.retrain.source.digest))} if job.retrain and job.retrain.source else {}
+    parent_weight_paths = (
+        {job.retrain.model: str(files.path(job.retrain.source.digest))} if job.retrain and job.retrain.source else {}
+    )
     if job.retrain and setup.backend == "torch":
         from fog_agent.worker.monitor.training_snapshot import training_snapshot_path
         from fog_learning.training.captured import CAPTURED_DATASET_NAME
 
         if slots[0] and captured_rows_conflict(job) is None:
-            options["paths"] = setup.datasets | {CAPTURED_DATASET_NAME: str(training_snapshot_path(setup, job.retrain.name))}
+            options["paths"] = setup.datasets | {
+                CAPTURED_DATASET_NAME: str(training_snapshot_path(setup, job.retrain.name))
+            }
         options |= {} if job.learner else {"inherited": desired.inputs}
     if desired.torch_free:
-        os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")  # huge pages in the heap make memory resident that nothing uses
+        os.environ.setdefault(
+            "NUMPY_MADVISE_HUGEPAGE", "0"
+        )  # huge pages in the heap make memory resident that nothing uses
     if method_of(job).serves:
         return open_backend(
-            "onnx" if setup.backend == "torch" else "standin_sessions", job, *slots, providers=setup.providers, memory_bytes=setup.memory_bytes
+            "onnx" if setup.backend == "torch" else "standin_sessions",
+            job,
+            *slots,
+            providers=setup.providers,
+            memory_bytes=setup.memory_bytes,
         )
     if method_of(job).gives_exports:
         options |= _learner_options(setup, job, desired)
@@ -84,7 +100,9 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         elif job.learner.shipped is not None or job.learner.weight_files:
             options |= {
                 "allow_models": (),
-                "on_unfit": lambda reason: _exit_as_unfit("it needs the Learner's files, so a new worker starts with them"),
+                "on_unfit": lambda reason: _exit_as_unfit(
+                    "it needs the Learner's files, so a new worker starts with them"
+                ),
             }
         options["weights"] |= parent_weight_paths
         options |= {"try_export": True, "memory_bytes": setup.memory_bytes}
@@ -101,11 +119,18 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
 def _learner_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> dict[str, Any]:
     """The options `weights` and `project` of a backend that runs a Learner. Only a trusted archive becomes the project, never a path in the job."""
     files, learner_files = FolderFileStore.in_state_dir(Path(setup.state_dir)), job_learner_files(desired.spec)
-    base_weight_paths = {local_name(reference): str(files.path(file.digest).absolute()) for reference, file in learner_files.weight_files.items()}
+    base_weight_paths = {
+        local_name(reference): str(files.path(file.digest).absolute())
+        for reference, file in learner_files.weight_files.items()
+    }
     folder = None
     if (project := learner_files.shipped) is not None:
         folder = _unpack_project(setup, project, "project")
-    elif job.learner is not UNSET and job.learner.project and not is_factory_allowed(job.learner.reference, setup.allow_models):
+    elif (
+        job.learner is not UNSET
+        and job.learner.project
+        and not is_factory_allowed(job.learner.reference, setup.allow_models)
+    ):
         raise Refused(
             f"learner {job.learner.reference}: its project folder was not shipped, and a node does not import from paths that a job names; "
             "submit the job with `fogctl submit`"
@@ -122,14 +147,20 @@ def _with_strategy(backend: Backend, setup: WorkerSetup, job: JobFile, desired: 
     slots = slots_of(desired, setup.node)[1]
     if method_of(job).root not in roles_on(desired, setup.node):
         return with_strategy(
-            backend, job, slots, None, on_unfit=lambda: _exit_as_unfit("it needs the job's strategy, so a new worker starts with it")
+            backend,
+            job,
+            slots,
+            None,
+            on_unfit=lambda: _exit_as_unfit("it needs the job's strategy, so a new worker starts with it"),
         )
     project = job_strategy_files(desired.spec).shipped
     try:
         folder = None if project is None else _unpack_project(setup, project, "strategy")
     except Refused as error:
         raise Refused(f"{STRATEGY_NOT_ALLOWED}: {error}") from None
-    return with_strategy(backend, job, slots, StrategyProcess(job, folder, setup.allow_models), dry_run=desired.inputs is None)
+    return with_strategy(
+        backend, job, slots, StrategyProcess(job, folder, setup.allow_models), dry_run=desired.inputs is None
+    )
 
 
 def _unpack_project(setup: WorkerSetup, project: ShippedProject, name: str) -> Path:
@@ -156,7 +187,9 @@ def with_providers(state: WorkerState, backend: Backend) -> WorkerState:
     def with_provider_state(task: TaskState) -> TaskState:
         if task.serving is None or not task.serving.loaded_versions:
             return task
-        return replace(task, serving=replace(task.serving, provider=providers.state(task.serving.active_version), memory=memory))
+        return replace(
+            task, serving=replace(task.serving, provider=providers.state(task.serving.active_version), memory=memory)
+        )
 
     return replace(state, tasks=tuple(map(with_provider_state, state.tasks)))
 

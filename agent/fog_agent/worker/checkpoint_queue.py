@@ -60,7 +60,13 @@ class CheckpointQueue:
             and all(local.record.task != self._replicas[0].record.task for local in self._local)
         ):
             return self._replicas
-        return self._local if self._local and (disk_accepts_writes or self._refused_was_replica) else self._replicas if disk_accepts_writes else []
+        return (
+            self._local
+            if self._local and (disk_accepts_writes or self._refused_was_replica)
+            else self._replicas
+            if disk_accepts_writes
+            else []
+        )
 
     def on_write_ended(self) -> None:
         """The Save is on the disk, or never will be."""

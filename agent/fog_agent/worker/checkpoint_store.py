@@ -66,7 +66,10 @@ class CheckpointThread:
     """put() and close() from any thread; every put ends as one Saved, CheckpointWriteFailed or CheckpointInvalid, and no Save ends the thread."""
 
     def __init__(
-        self, store: CheckpointStore, read_blob: BlobReader, on_end: Callable[[CheckpointWritten | CheckpointWriteFailed | CheckpointInvalid], None]
+        self,
+        store: CheckpointStore,
+        read_blob: BlobReader,
+        on_end: Callable[[CheckpointWritten | CheckpointWriteFailed | CheckpointInvalid], None],
     ) -> None:
         self._store, self._read_blob, self._on_end = store, read_blob, on_end
         self._queue: queue.SimpleQueue[Persist | None] = queue.SimpleQueue()
@@ -153,7 +156,9 @@ class CheckpointStore:
             FormatError: A record has a newer or unknown version. Nothing on the disk has changed then.
         """
         records_by_path = {
-            path: self._read_record(path) for path in sorted(self._checkpoints_dir.glob("*/*")) if path.suffix in {".save", ".replica"}
+            path: self._read_record(path)
+            for path in sorted(self._checkpoints_dir.glob("*/*"))
+            if path.suffix in {".save", ".replica"}
         }
         for path in [*self._checkpoints_dir.glob("*/*.part"), *self._checkpoints_dir.glob("*/*.spare")]:
             path.unlink(missing_ok=True)
@@ -197,11 +202,20 @@ class CheckpointStore:
             raise WireError(f"checkpoint {record.label} of {record.task[:100]!r} cannot name a file")
         if record.task not in self._record_files:
             self._record_files[record.task] = DurableFolder(self._checkpoints_dir / record.task)
-        record_folder, record_name = self._record_files[record.task], f"{record.label}{'.replica' if replica else '.save'}"
-        missing_blobs = {blob.digest: _blob_bytes(record, blob, read_blob) for blob in record.blobs if not self._has_blob(blob, replica)}
+        record_folder, record_name = (
+            self._record_files[record.task],
+            f"{record.label}{'.replica' if replica else '.save'}",
+        )
+        missing_blobs = {
+            blob.digest: _blob_bytes(record, blob, read_blob)
+            for blob in record.blobs
+            if not self._has_blob(blob, replica)
+        }
         try:
             if replica:
-                self._check_free_space(sum(len(each) for each in missing_blobs.values() if not isinstance(each.obj, MappedFile)))
+                self._check_free_space(
+                    sum(len(each) for each in missing_blobs.values() if not isinstance(each.obj, MappedFile))
+                )
             for digest, data in missing_blobs.items():
                 if isinstance(data.obj, MappedFile):  # that very file may get the name
                     self._mapped_blobs.add(digest)
@@ -229,7 +243,8 @@ class CheckpointStore:
         """OSError if a copy of so many bytes would leave too little of the disk to this node's own Saves."""
         if size_bytes > spare_disk_bytes(self._blobs_dir):
             raise OSError(
-                errno.ENOSPC, f"no room for a replica of {size_bytes >> 20} MB: the remaining space is reserved for this node's own checkpoints"
+                errno.ENOSPC,
+                f"no room for a replica of {size_bytes >> 20} MB: the remaining space is reserved for this node's own checkpoints",
             )
 
     def _has_blob(self, blob: Blob, replica: bool) -> bool:
@@ -276,5 +291,7 @@ def _blob_bytes(record: CheckpointRecord, blob: Blob, read_blob: Callable[[str],
     data = read_blob(blob.digest)
     if data is None or len(data) != blob.size:
         problem = "is not in memory" if data is None else f"has {len(data)} B instead of {blob.size}"
-        raise WireError(f"blob {blob.digest[:12]} of {record.task}'s checkpoint {record.label} {problem}", "missing_blob")
+        raise WireError(
+            f"blob {blob.digest[:12]} of {record.task}'s checkpoint {record.label} {problem}", "missing_blob"
+        )
     return data

@@ -77,7 +77,9 @@ def standalone_desired_job(desired: DesiredJob, node: str, incarnation: int) -> 
     deployment = desired.deployment
     if deployment is None or deployment.is_helper:
         return desired
-    peers = tuple(replace(peer, incarnation=incarnation if peer.node == node else 0) for peer in desired.placement.tasks)
+    peers = tuple(
+        replace(peer, incarnation=incarnation if peer.node == node else 0) for peer in desired.placement.tasks
+    )
     if not deployment.falls_back:
         deployment = replace(deployment, standby=None, shadow=False)
     return replace(desired, placement=replace(desired.placement, tasks=peers), deployment=deployment)
@@ -103,7 +105,11 @@ class WorkerCore:
     """See the module text. All times are `now` as given, in seconds of one monotonic clock."""
 
     def __init__(
-        self, setup: WorkerSetup, now: float, joules: Callable[[], EnergyBreakdown] = EnergyBreakdown, read_keys: ReadKeys | None = None
+        self,
+        setup: WorkerSetup,
+        now: float,
+        joules: Callable[[], EnergyBreakdown] = EnergyBreakdown,
+        read_keys: ReadKeys | None = None,
     ) -> None:
         """joules: modelled joules of this process so far. read_keys: None on a node without an identity."""
         self.setup, self._verifier = setup, DesiredJobVerifier(setup, read_keys)
@@ -168,14 +174,18 @@ class WorkerCore:
     def problems(self) -> tuple[str, ...]:
         """Problems of the job here, each as a sentence for a person."""
         disk_problems = (
-            (f"cannot write a checkpoint: {self._checkpoint_queue.disk_error}; free some space, and the job will continue",)
+            (
+                f"cannot write a checkpoint: {self._checkpoint_queue.disk_error}; free some space, and the job will continue",
+            )
             if self._checkpoint_queue.disk_error
             else ()
         )
-        denied_problem = (
-            f"the broker refuses {self.setup.broker.login_text} the subscription {', '.join(self._denied_filters)}; correct its access list"
+        denied_problem = f"the broker refuses {self.setup.broker.login_text} the subscription {', '.join(self._denied_filters)}; correct its access list"
+        broker_problems = (
+            (f"no connection to the broker: {self._broker_error}",)
+            if self._broker_error and self.phase == "connecting"
+            else ()
         )
-        broker_problems = (f"no connection to the broker: {self._broker_error}",) if self._broker_error and self.phase == "connecting" else ()
         host_problems = self.host.problems if self.host is not None else ()
         if self._throttle_reason and self.phase == "ready" and self._has_training_task:
             host_problems = (*host_problems, self._throttle_reason)
@@ -191,18 +201,28 @@ class WorkerCore:
     @property
     def _has_training_task(self) -> bool:
         job = self.desired
-        return job is not None and "registry" not in job.spec.get("model", {}) and bool(hosting.slots_of(job, self.setup.node)[0])
+        return (
+            job is not None
+            and "registry" not in job.spec.get("model", {})
+            and bool(hosting.slots_of(job, self.setup.node)[0])
+        )
 
     def is_training(self, compute: Compute) -> bool:
         """For any thread."""
-        return (op := self._ops_by_name.get(compute.op)) is not None and op.steps is not no_step and self._has_training_task
+        return (
+            (op := self._ops_by_name.get(compute.op)) is not None
+            and op.steps is not no_step
+            and self._has_training_task
+        )
 
     def node_secrets(self, random: Callable[[int], bytes], has_aes: bool) -> NodeSecrets:
         """Return what the ops of a private job get from this node. aes: of its processor; a sealed job knows those of all its nodes."""
         assert self.desired is not None
         job, grant = self.desired, self.desired.grant
         has_aes = has_aes if grant is None else grant.cipher == "aes-gcm"
-        return NodeSecrets(f"{job.job}@{job.submitted_at:.3f}", random, self._verifier.keys, has_aes, self.setup.max_row_share)
+        return NodeSecrets(
+            f"{job.job}@{job.submitted_at:.3f}", random, self._verifier.keys, has_aes, self.setup.max_row_share
+        )
 
     # -- in: the agent ---------------------------------------------------------------------
 
@@ -213,7 +233,10 @@ class WorkerCore:
             return
         self.desired = desired = self._verifier.unseal_inputs(desired)
         self.metrics.roles |= {peer.task: peer.role for peer in desired.placement.tasks if peer.node == self.setup.node}
-        self._is_placed = any(peer.node == self.setup.node and peer.incarnation == self.setup.incarnation for peer in desired.placement.tasks)
+        self._is_placed = any(
+            peer.node == self.setup.node and peer.incarnation == self.setup.incarnation
+            for peer in desired.placement.tasks
+        )
         self._was_ever_placed |= self._is_placed
         if self.host is not None:
             self._apply_placement(now, self.host)
@@ -229,7 +252,11 @@ class WorkerCore:
 
     def take_unwritten_checkpoints(self) -> list[Persist]:
         """After `on_stop`: the checkpoints to write before the process ends, because each may stand for many rounds."""
-        return self._checkpoint_queue.take_local() if self._prepared is not None and self._prepared.job.checkpoint_every_s else []
+        return (
+            self._checkpoint_queue.take_local()
+            if self._prepared is not None and self._prepared.job.checkpoint_every_s
+            else []
+        )
 
     # -- in: the shell ---------------------------------------------------------------------
 
@@ -274,7 +301,9 @@ class WorkerCore:
         self._transition("refused")
         self._preflight_problems, self._report_is_urgent = tuple(map(self._redact_error, problems)), True
 
-    def on_op_completed(self, now: float, compute: Compute, outputs: dict[str, Any], metrics: Metrics, seconds: float) -> None:
+    def on_op_completed(
+        self, now: float, compute: Compute, outputs: dict[str, Any], metrics: Metrics, seconds: float
+    ) -> None:
         """The op is done. outputs: its values by name; those of `compute.into` are in the host's refs already. seconds: its duration."""
         self.metrics.pending_ops -= 1
         if not self._has_progressed:
@@ -286,7 +315,9 @@ class WorkerCore:
         self._take_warnings()
         op = self._ops_by_name.get(compute.op)
         self.metrics.record_op(compute, op, seconds, metrics)
-        self._opened_host.on_op_completed(now, compute, outputs, hosting.disclosable_metrics(metrics, op, self.setup), seconds)
+        self._opened_host.on_op_completed(
+            now, compute, outputs, hosting.disclosable_metrics(metrics, op, self.setup), seconds
+        )
 
     def on_op_failed(self, now: float, compute: Compute, reason: str) -> None:
         """The op raised an error. why: its text, for a person."""
@@ -315,7 +346,10 @@ class WorkerCore:
         """Something is wrong with the Save itself, so that it is never written. why: for a person."""
         self._checkpoint_queue.on_write_ended()
         self._effects.append(
-            LogMessage(f"checkpoint cannot be written task={persist.record.task} label={persist.record.label} why={reason}", warning=True)
+            LogMessage(
+                f"checkpoint cannot be written task={persist.record.task} label={persist.record.label} why={reason}",
+                warning=True,
+            )
         )
         self._opened_host.on_unwritable(now, persist.record, persist.replica, reason)
 
@@ -333,20 +367,28 @@ class WorkerCore:
 
     def on_link(self, stats: LinkStats, cap_bytes_per_s: float | None = None) -> None:
         """The bus has measured its link anew. cap_bytes_per_s: the bus's limit, if it has one."""
-        self._opened_host.endpoint.set_link(LinkRates.of(stats.up_bytes_per_s, stats.down_bytes_per_s, stats.rtt_s, cap_bytes_per_s))
+        self._opened_host.endpoint.set_link(
+            LinkRates.of(stats.up_bytes_per_s, stats.down_bytes_per_s, stats.rtt_s, cap_bytes_per_s)
+        )
 
     def on_bus(self, now: float, event: BusEvent) -> None:
         match event:
             case Received(topic, payload, retained):
                 self._on_received(now, topic, payload, retained)
             case Connected(max_payload, denied_filters):
-                self._denied_filters, self._report_is_urgent = denied_filters, self._report_is_urgent or bool(denied_filters)
+                self._denied_filters, self._report_is_urgent = (
+                    denied_filters,
+                    self._report_is_urgent or bool(denied_filters),
+                )
                 self._on_connected(now, max_payload)
             case SubscriptionDenied(filters):
                 self._denied_filters, self._report_is_urgent = (*self._denied_filters, *filters), True
             case Disconnected(reason):
                 self._effects.append(LogMessage(f"broker connection lost why={reason}", warning=True))
-                self._broker_error, self._report_is_urgent = reason, self._report_is_urgent or self.phase == "connecting"
+                self._broker_error, self._report_is_urgent = (
+                    reason,
+                    self._report_is_urgent or self.phase == "connecting",
+                )
                 self._opened_host.on_disconnected(now)
 
     def _on_connected(self, now: float, max_payload: int) -> None:
@@ -374,7 +416,9 @@ class WorkerCore:
             elif self._gateway is not None and route.kind == self._gateway.feedback_kind:
                 self._gateway.on_feedback(route.sender, payload, retained)
             else:
-                self._effects += hosting.dropped_frame_warnings(self._opened_host, route.sender, self._opened_host.on_frame(now, route, payload))
+                self._effects += hosting.dropped_frame_warnings(
+                    self._opened_host, route.sender, self._opened_host.on_frame(now, route, payload)
+                )
         except Exception as error:  # whatever a frame does, it does not end the worker
             self._record_internal_error(f"a frame of {route.sender}", error)
 
@@ -398,7 +442,9 @@ class WorkerCore:
         assert self._prepared is not None
         for text in hosting.warnings_of(self._prepared.backend, self.setup, self.desired):
             if text not in self._warnings:
-                is_withheld = is_private(self.desired, self.setup.privacy_budgets) and as_problem(text).public == WITHHELD_TEXT
+                is_withheld = (
+                    is_private(self.desired, self.setup.privacy_budgets) and as_problem(text).public == WITHHELD_TEXT
+                )
                 self._warnings[text] = None if is_withheld else self._redact_error(text)
                 self._report_is_urgent |= not is_withheld
 
@@ -408,7 +454,10 @@ class WorkerCore:
     def _apply_payload_limits(self, host: Host) -> None:
         """Send frames no longer than all brokers on the way are known to take."""
         assert self.desired is not None
-        limits, max_payload_bytes = host.endpoint.limits, min_known_limit(self._max_payload, self.desired.max_payload_bytes)
+        limits, max_payload_bytes = (
+            host.endpoint.limits,
+            min_known_limit(self._max_payload, self.desired.max_payload_bytes),
+        )
         if self._gateway is not None:
             self._gateway.update_devices(self.desired.devices, max_payload_bytes)
         new_limits = limits.for_max_payload(min_known_limit(self.setup.chunk_bytes, max_payload_bytes))
@@ -425,7 +474,10 @@ class WorkerCore:
         self._apply_payload_limits(host)
         self._effects.append(AssignSlots(self.desired))
         host.on_placement(
-            now, self.desired if self._was_ever_placed else standalone_desired_job(self.desired, self.setup.node, self.setup.incarnation)
+            now,
+            self.desired
+            if self._was_ever_placed
+            else standalone_desired_job(self.desired, self.setup.node, self.setup.incarnation),
         )
         self._report_is_urgent = True
 
@@ -471,7 +523,9 @@ class WorkerCore:
     def _subscribe_broadcasts(self, host: Host, broadcasts: tuple[tuple[str, str], ...]) -> None:
         fleet, address = self.setup.fleet, host.me
         filters = tuple(
-            filter_ for role, sender in broadcasts for filter_ in topics.broadcast_filters(fleet, address.site, host.job, role, address.kind, sender)
+            filter_
+            for role, sender in broadcasts
+            for filter_ in topics.broadcast_filters(fleet, address.site, host.job, role, address.kind, sender)
         )
         if removed := tuple(filter_ for filter_ in self._broadcast_filters if filter_ not in filters):
             self._effects.append(Unsubscribe(removed))
@@ -510,7 +564,9 @@ class WorkerCore:
             waited_s=waited_s,
             retry_s=retry_s,
             classes=classes,
-            examples=self._verifier.seal_examples(hosting.disclosable_examples(backend.examples, self.setup, self.desired))
+            examples=self._verifier.seal_examples(
+                hosting.disclosable_examples(backend.examples, self.setup, self.desired)
+            )
             if backend and not self._is_placed
             else None,
             blocks=backend.blocks if backend else (),

@@ -61,7 +61,9 @@ class UsageCounter:
         return Usage(snapshots, first_index, self._preparing_j, joules.work - self._preparing_j).keep_newest(MAX_ITEMS)
 
     def _snapshot(self, joules: EnergyBreakdown) -> UsageSnapshot:
-        return UsageSnapshot(self._round, self._sent_bytes, joules.compute - self._preparing_j + joules.send + self._received_j)
+        return UsageSnapshot(
+            self._round, self._sent_bytes, joules.compute - self._preparing_j + joules.send + self._received_j
+        )
 
 
 class WorkerMetrics:
@@ -94,11 +96,16 @@ class WorkerMetrics:
         """A Save, or the copy of one, is on the disk."""
         previous_blobs = self._last_checkpoint_blobs.get(record.task, ())
         self._last_checkpoint_blobs[record.task] = record.digests()
-        self.add(CHECKPOINT_BYTES_COUNTER, len(record.machine) + sum(blob.size for blob in record.blobs if blob.digest not in previous_blobs))
+        self.add(
+            CHECKPOINT_BYTES_COUNTER,
+            len(record.machine) + sum(blob.size for blob in record.blobs if blob.digest not in previous_blobs),
+        )
         self.add("save_seconds", seconds)
         self.add("saves", 1)
 
-    def record_op(self, compute: Compute, op: Op | None, seconds: float, metrics: Mapping[str, float] | None = None) -> None:
+    def record_op(
+        self, compute: Compute, op: Op | None, seconds: float, metrics: Mapping[str, float] | None = None
+    ) -> None:
         """An op is done. row: None if the method does not name it. numbers: those that it gave; with `train.local_epochs` only they tell its steps."""
         self.add("op_seconds", seconds)
         self.add(f"op_{compute.op}_seconds", seconds)
@@ -108,14 +115,23 @@ class WorkerMetrics:
         if op is not None and (steps := op.steps({**compute.params, **reported_steps})) > 0:
             self._step_s = seconds / steps
 
-    def report(self, host: Host | None, extra_counters: Mapping[str, float]) -> tuple[dict[str, float], dict[str, float]]:
+    def report(
+        self, host: Host | None, extra_counters: Mapping[str, float]
+    ) -> tuple[dict[str, float], dict[str, float]]:
         """(counters, gauges) of the worker, its host and its endpoint. added: counts that add to those of the host."""
         if host is None:
             return _finite_only(self._counters), {}
         if not self._enabled:
-            counts = {name: host.counters.get(name, 0.0) + extra_counters.get(name, 0.0) for name in sorted(ALWAYS_REPORTED_COUNTERS)}
+            counts = {
+                name: host.counters.get(name, 0.0) + extra_counters.get(name, 0.0)
+                for name in sorted(ALWAYS_REPORTED_COUNTERS)
+            }
             return {name: count for name, count in counts.items() if count}, {}
-        gauges = {**host.reported_metrics, "spool_bytes": float(host.spooled_bytes), "ops_queued": float(max(0, self.pending_ops - 1))}
+        gauges = {
+            **host.reported_metrics,
+            "spool_bytes": float(host.spooled_bytes),
+            "ops_queued": float(max(0, self.pending_ops - 1)),
+        }
         if host.outbox.ack_timer.bandwidth_bytes_per_second is not None:
             gauges["bandwidth_bytes_per_second"] = host.outbox.ack_timer.bandwidth_bytes_per_second
         if self._step_s is not None:

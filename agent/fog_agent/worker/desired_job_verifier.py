@@ -75,11 +75,15 @@ class DesiredJobVerifier:
     def _verify_and_install_key(self, now: float, desired: DesiredJob, grant: KeyGrant) -> None:
         setup, previous = self._setup, self._accepted
         if self._read_keys is None:
-            raise ConfigError(f"the job is sealed, and this node has no `identity`; `fogctl enroll {setup.node}` prints the line that makes one")
+            raise ConfigError(
+                f"the job is sealed, and this node has no `identity`; `fogctl enroll {setup.node}` prints the line that makes one"
+            )
         if desired.job != setup.job or (previous is not None and previous.submitted_at != desired.submitted_at):
             raise WireError("it belongs to another job")
         is_new_key = (grant.wrapped, grant.cipher) != self._installed_key
-        keys = self._read_keys() if is_new_key or self.keys is None else self.keys  # the node may have another certificate by now
+        keys = (
+            self._read_keys() if is_new_key or self.keys is None else self.keys
+        )  # the node may have another certificate by now
         if (terms := signed_fields(desired)) != self._terms_and_digest[0]:
             self._terms_and_digest = (terms, fields_digest(terms))
         check_grant(keys, self._terms_and_digest[1], desired, grant)
@@ -87,13 +91,21 @@ class DesiredJobVerifier:
         if self.sealer is None:
             self.sealer = Sealer(keys.primitives, setup.node, f"{topics.BULK}~{setup.job}", setup.incarnation)
             self.challenge = keys.primitives.random_bytes(CHALLENGE_BYTES).hex()
-        if key is not None and (self.sealer.has_key or grant.challenge == self.challenge):  # later tables are ordered by their views
+        if key is not None and (
+            self.sealer.has_key or grant.challenge == self.challenge
+        ):  # later tables are ordered by their views
             self.sealer.set_key(key, grant.cipher, now + OLD_KEY_GRACE_S)
             self._installed_key = (grant.wrapped, grant.cipher)
-        if desired.inputs is not None and desired.inputs.vocabulary is not UNSET and desired.inputs != self._unsealed_inputs_cache[0]:
+        if (
+            desired.inputs is not None
+            and desired.inputs.vocabulary is not UNSET
+            and desired.inputs != self._unsealed_inputs_cache[0]
+        ):
             self._unsealed_inputs_cache = (
                 desired.inputs,
-                open_input_vocabulary(keys.primitives, keys.unwrap(grant.vocabulary_key or b"", VOCABULARY_KEY_CONTEXT), desired.inputs),
+                open_input_vocabulary(
+                    keys.primitives, keys.unwrap(grant.vocabulary_key or b"", VOCABULARY_KEY_CONTEXT), desired.inputs
+                ),
             )
         self.keys = keys
 
@@ -119,6 +131,11 @@ class DesiredJobVerifier:
         if (cache_key := (examples, desired.grant.certificate)) != self._sealed_examples_cache[0]:
             self._sealed_examples_cache = (
                 cache_key,
-                seal_example_vocabulary(keys, keys.verify_certificate(desired.grant.certificate), (desired.job, desired.submitted_at), examples),
+                seal_example_vocabulary(
+                    keys,
+                    keys.verify_certificate(desired.grant.certificate),
+                    (desired.job, desired.submitted_at),
+                    examples,
+                ),
             )
         return self._sealed_examples_cache[1]

@@ -34,16 +34,23 @@ class ErrorFilter:
         if is_private(job, self._privacy_budgets):
             hint = f"{RUN_CHECK_HINT}, or simulate without privacy.dp" if self._simulated else RUN_CHECK_HINT
             return full_text if problem.public == full_text else f"{problem.public}; {hint}"
-        if self._simulated or job.deployment is not None or problem.unsealed == full_text:  # a client needs to know why its request has failed
+        if (
+            self._simulated or job.deployment is not None or problem.unsealed == full_text
+        ):  # a client needs to know why its request has failed
             return full_text
         if keys is None or job.grant is None:
             return f"{problem.unsealed}; {RUN_CHECK_HINT}"
         full_text = printable(full_text, MAX_LENGTH)
-        if known_summary := next((summary for summary, each in self._full_text_by_summary.items() if each == full_text), None):
+        if known_summary := next(
+            (summary for summary, each in self._full_text_by_summary.items() if each == full_text), None
+        ):
             return known_summary
         summary = f"{' '.join(printable(problem.unsealed, MAX_SUMMARY_LENGTH).split())}; {RUN_CHECK_HINT}{new_reference(keys)}"
         self._full_text_by_summary = dict([*self._full_text_by_summary.items(), (summary, full_text)][-MAX_ERRORS:])
         self.sealed_envelope = seal_error_details(
-            keys, keys.verify_certificate(job.grant.certificate), (job.job, job.submitted_at), self._full_text_by_summary
+            keys,
+            keys.verify_certificate(job.grant.certificate),
+            (job.job, job.submitted_at),
+            self._full_text_by_summary,
         )
         return summary

@@ -113,8 +113,12 @@ def _cached_program(
 def program_of(job: JobFile, withhold: tuple[Statistic, ...] = ()) -> Program:
     """Return the part of the job's method that a host needs. withhold: as in the node's policy."""
     method = method_of(job)
-    collection_policy = None if (policy := personalised_model_terms(job)) is None else replace(policy, withheld="own_model" in withhold)
-    needs_newer_format = job.compression is not None and (job.rounds is not None or method.name == "fog")  # see fog_learning.migrations
+    collection_policy = (
+        None if (policy := personalised_model_terms(job)) is None else replace(policy, withheld="own_model" in withhold)
+    )
+    needs_newer_format = job.compression is not None and (
+        job.rounds is not None or method.name == "fog"
+    )  # see fog_learning.migrations
     return _cached_program(
         method.roles,
         method.messages,
@@ -152,7 +156,10 @@ def open_host(setup: WorkerSetup, desired: DesiredJob, prepared: PreparedJob, se
     peer_count = max(desired.placement.slots + 1, len(desired.placement.tasks))
     limits = TransferLimits(chunk_bytes=setup.chunk_bytes, window_chunks=max(2, min(32, 900 // peer_count)))
     if setup.memory_bytes:  # one peer may fill half of it with messages
-        limits, program = replace(limits, peer_bytes=setup.memory_bytes // 2), replace(program, max_replica_bytes=setup.memory_bytes)
+        limits, program = (
+            replace(limits, peer_bytes=setup.memory_bytes // 2),
+            replace(program, max_replica_bytes=setup.memory_bytes),
+        )
     return Host(
         address,
         job=name,
@@ -160,7 +167,9 @@ def open_host(setup: WorkerSetup, desired: DesiredJob, prepared: PreparedJob, se
         program=program,
         build=lambda peer: method.build(job, plan, peer),
         refs=RefStore(prepared.backend, blobs, f"{setup.node}-{setup.incarnation}"),
-        endpoint=Endpoint(address, setup.fleet, name, setup.incarnation, blobs, limits, sealer=sealer, space=prepared.space),
+        endpoint=Endpoint(
+            address, setup.fleet, name, setup.incarnation, blobs, limits, sealer=sealer, space=prepared.space
+        ),
         shelf=prepared.checkpoint_index,
         gate=RowConsentGate(setup.node, job.privacy.share_samples, setup.rows.for_dataset(job.data.name)),
     )
@@ -183,7 +192,11 @@ def plane_of(route: topics.Route, host: Host, tier: str) -> str:
     """The plane of a received frame; between sites it is `up` if the sender's tier is not above this node's."""
     if route.plane in {"d2d", "cast"}:
         return route.plane
-    sender_tier = "thing" if route.kind.startswith((topics.infer_kind(""), topics.feedback_kind(""))) else host.table.tier_of(route.sender)
+    sender_tier = (
+        "thing"
+        if route.kind.startswith((topics.infer_kind(""), topics.feedback_kind("")))
+        else host.table.tier_of(route.sender)
+    )
     return "up" if TIERS.index(tier) >= TIERS.index(sender_tier) else "down"
 
 
@@ -198,19 +211,26 @@ def dropped_frame_warnings(host: Host, node: str, reason: str | None) -> list[Lo
 def slots_of(desired: DesiredJob, node: str) -> tuple[dict[str, int], int]:
     """(task -> slot of the node's data tasks, number of slots in the job's roster)."""
     slot_holders = [peer for peer in desired.placement.tasks if peer.slot >= 0]
-    return {peer.task: peer.slot for peer in slot_holders if peer.node == node}, desired.placement.slots or len({peer.slot for peer in slot_holders})
+    return {peer.task: peer.slot for peer in slot_holders if peer.node == node}, desired.placement.slots or len(
+        {peer.slot for peer in slot_holders}
+    )
 
 
-def disclosable_examples(examples: ExampleSummary | None, setup: WorkerSetup, desired: DesiredJob | None) -> ExampleSummary | None:
+def disclosable_examples(
+    examples: ExampleSummary | None, setup: WorkerSetup, desired: DesiredJob | None
+) -> ExampleSummary | None:
     """The examples with the rows of the node's own slots (simulated nodes share a backend), and their class counts unless its policy withholds them."""
     if examples is None:
         return None
     local_slots = () if desired is None else slots_of(desired, setup.node)[0].values()
     disclosed_slots = () if "class_counts" in setup.withhold else local_slots
     example_sets = (examples, *examples.other_datasets)
-    counts = {slot: each.class_counts[slot] for each in example_sets for slot in disclosed_slots if slot in each.class_counts}
+    counts = {
+        slot: each.class_counts[slot] for each in example_sets for slot in disclosed_slots if slot in each.class_counts
+    }
     first, *others = (
-        replace(each, class_counts={}, rows={slot: each.rows[slot] for slot in local_slots if slot in each.rows}) for each in example_sets
+        replace(each, class_counts={}, rows={slot: each.rows[slot] for slot in local_slots if slot in each.rows})
+        for each in example_sets
     )
     declarations = {slot: digest for slot, digest in (examples.declarations or {}).items() if slot in local_slots}
     return replace(first, class_counts=counts, other_datasets=tuple(others), declarations=declarations or UNSET)

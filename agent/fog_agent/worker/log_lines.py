@@ -30,7 +30,11 @@ class ProgressLog:
         for name, task in tasks.items():
             previous, logged_at = self._last_logged.get(name, (None, now))
             if task.finished and (previous is None or not previous.finished):
-                messages.append(LogMessage(f"{name} failed: {task.reason}", warning=True) if task.reason else LogMessage(f"{name} has finished"))
+                messages.append(
+                    LogMessage(f"{name} failed: {task.reason}", warning=True)
+                    if task.reason
+                    else LogMessage(f"{name} has finished")
+                )
             elif previous is None:
                 messages.append(LogMessage(f"{name} starts"))
             elif task.round != previous.round and now >= logged_at + MIN_LOG_INTERVAL_S:
@@ -39,6 +43,8 @@ class ProgressLog:
                 continue
             self._last_logged[name] = task, now
         if state.problems != self._problems and now >= self._problems_logged_at + MIN_LOG_INTERVAL_S:
-            messages += [LogMessage(problem, warning=True) for problem in state.problems if problem not in self._problems]
+            messages += [
+                LogMessage(problem, warning=True) for problem in state.problems if problem not in self._problems
+            ]
             self._problems, self._problems_logged_at = state.problems, now
         return messages

@@ -66,7 +66,10 @@ class _BytesCodec:
 
 
 def measure_message_seconds(
-    connect: Callable[[OnEvent], Bus], topic: str, clock: Callable[[], float] = time.process_time, timeout_s: float = TIMEOUT_S
+    connect: Callable[[OnEvent], Bus],
+    topic: str,
+    clock: Callable[[], float] = time.process_time,
+    timeout_s: float = TIMEOUT_S,
 ) -> float | None:
     """Processor seconds of one message in its sender and its receiver together, the median of up to MESSAGES; None if none arrived in time.
 
@@ -76,11 +79,18 @@ def measure_message_seconds(
     with closing(connect(inbox.put)) as bus, ThreadPoolExecutor(1, "rally") as executor:
         bus.subscribe(*(topic + name for name in _PEER_OF))
         bus.start()
-        times = [clock() for _ in islice(_exchange_messages(bus, topic, inbox, executor, time.monotonic() + timeout_s), PROBE_MESSAGES + 1)]
+        times = [
+            clock()
+            for _ in islice(
+                _exchange_messages(bus, topic, inbox, executor, time.monotonic() + timeout_s), PROBE_MESSAGES + 1
+            )
+        ]
     return median(after - before for before, after in pairwise(times)) if len(times) > 1 else None
 
 
-def _exchange_messages(bus: Bus, topic: str, inbox: _Inbox, executor: ThreadPoolExecutor, deadline: float) -> Iterator[None]:
+def _exchange_messages(
+    bus: Bus, topic: str, inbox: _Inbox, executor: ThreadPoolExecutor, deadline: float
+) -> Iterator[None]:
     """Yield at the end of each op, until the time is up or the connection fails."""
     hosts, count = {name: _open_probe_host(name) for name in _PEER_OF}, 0
     while (remaining_s := deadline - time.monotonic()) > 0:
@@ -94,7 +104,9 @@ def _exchange_messages(bus: Bus, topic: str, inbox: _Inbox, executor: ThreadPool
             hosts[event.task].on_op_completed(0.0, event, {"blob": count.to_bytes(BLOB_BYTES)}, {})
         elif isinstance(event, Received):
             if (name := event.topic.removeprefix(topic)) in hosts:  # some brokers deliver more than the filters match
-                hosts[name].on_frame(0.0, topics.Route("d2d", _PROBE_NAME, name, _PEER_OF[name], hosts[name].me.kind), event.payload)
+                hosts[name].on_frame(
+                    0.0, topics.Route("d2d", _PROBE_NAME, name, _PEER_OF[name], hosts[name].me.kind), event.payload
+                )
         elif not isinstance(event, Connected) or event.refused:
             return
         for name, host in hosts.items():

@@ -35,7 +35,9 @@ class OpExecutor:
     """Its methods are called under the worker's lock."""
 
     def __init__(
-        self, run: Callable[[Compute], OpSucceeded | OpErrored], on_end: Callable[[OpSucceeded | OpErrored, InlineRunner | None], None]
+        self,
+        run: Callable[[Compute], OpSucceeded | OpErrored],
+        on_end: Callable[[OpSucceeded | OpErrored, InlineRunner | None], None],
     ) -> None:
         """run, on_end: are called without that lock."""
         self._run, self._on_end = run, on_end
@@ -47,12 +49,20 @@ class OpExecutor:
 
     def put(self, compute: Compute, inline_runner: InlineRunner | None = None) -> None:
         """lender: the present thread, if it may compute; only for a task that has one ordinary op at a time."""
-        if inline_runner is not None and compute.refs == self._timed_refs and 0 < _flops(compute) * self._seconds_per_flop <= inline_runner.max_op_s:
-            inline_runner.call_soon(partial(self._execute, compute, inline_runner if inline_runner.runs_follow_up_ops else None))
+        if (
+            inline_runner is not None
+            and compute.refs == self._timed_refs
+            and 0 < _flops(compute) * self._seconds_per_flop <= inline_runner.max_op_s
+        ):
+            inline_runner.call_soon(
+                partial(self._execute, compute, inline_runner if inline_runner.runs_follow_up_ops else None)
+            )
             return
         if (queue := self._queues.get(compute.concurrent)) is None:
             queue = self._queues[compute.concurrent] = OpQueue()
-            threading.Thread(target=self._drain_queue, args=(queue,), name="aside" if compute.concurrent else "ops", daemon=True).start()
+            threading.Thread(
+                target=self._drain_queue, args=(queue,), name="aside" if compute.concurrent else "ops", daemon=True
+            ).start()
         queue.put(compute)
 
     def withdraw(self, serial: int) -> Compute | None:
@@ -71,7 +81,9 @@ class OpExecutor:
         outcome = self._run(compute)
         if isinstance(outcome, OpSucceeded) and (flops := _flops(compute)):
             # The estimate falls at once and rises slowly: the fixed cost of a small op would make a full batch seem long.
-            self._seconds_per_flop = min(outcome.seconds / flops, 1.1 * self._seconds_per_flop if compute.refs == self._timed_refs else math.inf)
+            self._seconds_per_flop = min(
+                outcome.seconds / flops, 1.1 * self._seconds_per_flop if compute.refs == self._timed_refs else math.inf
+            )
             self._timed_refs = compute.refs
         self._on_end(outcome, inline_runner)
 

@@ -8,7 +8,9 @@ from typing import Final
 from fog_common.runtime.serving_events import Respond
 from fog_learning.serving.inference.messages import InferRefusal, InferReply
 
-NOT_SERVING_REFUSAL: Final = InferRefusal("not_ready", "this node is not serving now; try again later, or ask another one")
+NOT_SERVING_REFUSAL: Final = InferRefusal(
+    "not_ready", "this node is not serving now; try again later, or ask another one"
+)
 
 
 class PendingRequests:

@@ -34,7 +34,12 @@ def write_model(setup: WorkerSetup, name: str, content: bytes) -> None:
 
 
 def store_personalised_model(
-    host: Host, job: JobFile, backend: Backend, desired: DesiredJob | None, compute: Compute, write: Callable[[str, bytes], None]
+    host: Host,
+    job: JobFile,
+    backend: Backend,
+    desired: DesiredJob | None,
+    compute: Compute,
+    write: Callable[[str, bytes], None],
 ) -> OpResult:
     """The op KEEP. write: makes the file durable, under the name JOB, or JOB.slot-N for a further slot of the node. OpError, whatever went wrong."""
     from fog_learning.core.model_card import job_card, pack_personalised_model
@@ -44,12 +49,23 @@ def store_personalised_model(
         assert desired is not None
         node, peer = host.me.node, host.table.peers[compute.task]
         contents = {name: backend.encode(host.refs.value(compute.task, ref)) for name, ref in compute.refs.items()}
-        card = job_card(desired.job, job, None if backend.classes is None else backend.classes.output_count, desired.inputs)
+        card = job_card(
+            desired.job, job, None if backend.classes is None else backend.classes.output_count, desired.inputs
+        )
         if backend.examples is not None and backend.examples.moments is not None:
             card = replace(card, scales={node: scale_from_moments(backend.examples.moments)})
-        owner = owner_names({each.slot: node for each in host.table.peers.values() if each.node == node and each.slot >= 0})[peer.slot]
+        owner = owner_names(
+            {each.slot: node for each in host.table.peers.values() if each.node == node and each.slot >= 0}
+        )[peer.slot]
         name = desired.job if owner == node else f"{desired.job}.{owner}"
-        write(name, pack_personalised_model(card, node, job_for_group(job, peer.model or "").model, contents["own"], contents.get("shared")))
+        write(
+            name,
+            pack_personalised_model(
+                card, node, job_for_group(job, peer.model or "").model, contents["own"], contents.get("shared")
+            ),
+        )
     except Exception as error:
-        raise OpError(wrap_problem("the node's personalised model cannot be stored: ", problem_of(error, reads_rows=False))) from error
+        raise OpError(
+            wrap_problem("the node's personalised model cannot be stored: ", problem_of(error, reads_rows=False))
+        ) from error
     return {}, {}

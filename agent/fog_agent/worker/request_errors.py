@@ -11,7 +11,9 @@ from fog_common.errors import WireError
 from fog_common.wire.text import printable
 from fog_learning.serving.inference.messages import HTTP_STATUS
 
-_STATUS: Final = {"unauthorized": 401, "unsupported": 415} | {str(reason): status for reason, status in HTTP_STATUS.items()}
+_STATUS: Final = {"unauthorized": 401, "unsupported": 415} | {
+    str(reason): status for reason, status in HTTP_STATUS.items()
+}
 
 
 class HttpError(WireError):

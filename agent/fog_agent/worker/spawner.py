@@ -198,10 +198,14 @@ def _run_worker(fd: int) -> int:
 
 
 def main(argv: list[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="python -m fog_agent.worker.spawner", description="Forks workers for the agents of one machine.")
+    parser = argparse.ArgumentParser(
+        prog="python -m fog_agent.worker.spawner", description="Forks workers for the agents of one machine."
+    )
     parser.add_argument("--socket", required=True, type=Path, help="Unix socket to listen on")
     arguments: Any = parser.parse_args(argv)
-    spawner = Spawner(str(arguments.socket), _run_worker, sys.stdin.fileno())  # it listens already: an early client waits in the backlog
+    spawner = Spawner(
+        str(arguments.socket), _run_worker, sys.stdin.fileno()
+    )  # it listens already: an early client waits in the backlog
     warm_up()
     print("ready", flush=True)  # noqa: T201 - the parent waits for this line
     try:

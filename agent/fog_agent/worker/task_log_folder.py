@@ -38,7 +38,9 @@ class LogFolder:
     def append(self, number: int, content: bytes | bytearray | memoryview) -> bool:
         try:
             folder = self._folder()
-            if superseded := [entry_number for entry_number in reversed(self._list_entry_numbers()) if entry_number >= number]:
+            if superseded := [
+                entry_number for entry_number in reversed(self._list_entry_numbers()) if entry_number >= number
+            ]:
                 for entry_number in superseded:
                     folder.remove(_entry_name(entry_number))
                 folder.sync()  # no power cut leaves an undone entry behind the new one

@@ -98,14 +98,18 @@ if TYPE_CHECKING:
     from fog_learning.privacy.guard import PrivacyGuard
 
 
-def measure_speed_gauges(setup: WorkerSetup, backend: Backend, folder: Path, connect: Callable[[OnEvent], Bus]) -> dict[str, float]:
+def measure_speed_gauges(
+    setup: WorkerSetup, backend: Backend, folder: Path, connect: Callable[[OnEvent], Bus]
+) -> dict[str, float]:
     """Gauges for placement: the standard op, slowed by `duty` and the CPU quota, a message and a Save; {} if the backend measures nothing."""
     full_speed, quota = backend.speed(), hardware_probes.cpu_quota()
     if full_speed is None:
         return {}
     speed = replace(
         full_speed.with_cpu_share(setup.duty * min(1.0, quota or 1.0)),
-        message_s=measure_message_seconds(connect, topics.message_cost_probe(setup.fleet, setup.site, setup.node, setup.job)),
+        message_s=measure_message_seconds(
+            connect, topics.message_cost_probe(setup.fleet, setup.site, setup.node, setup.job)
+        ),
         save_s=measure_checkpoint_seconds(folder),
     )
     with contextlib.suppress(OSError):
@@ -141,7 +145,12 @@ class Worker:
 
     def __init__(self, sock: socket.socket, setup: WorkerSetup) -> None:
         self._progress_log = ProgressLog()
-        self.core = WorkerCore(setup, time.monotonic(), self._joules, None if setup.identity is None else partial(_read_keys, setup.identity))
+        self.core = WorkerCore(
+            setup,
+            time.monotonic(),
+            self._joules,
+            None if setup.identity is None else partial(_read_keys, setup.identity),
+        )
         self._sock = sock
         self._setup = setup
         self._inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
@@ -215,16 +224,24 @@ class Worker:
     def _on_bus(self, event: BusEvent) -> None:
         """In a job that serves, the bus's thread computes one short op after a read; with further ones it might never read again."""
         is_serving = isinstance(event, Received) and self.served_versions.model
-        self.handle(event, InlineRunner(self._connection.state.call_after_read, MAX_BUS_INLINE_S, runs_follow_up_ops=False) if is_serving else None)
+        self.handle(
+            event,
+            InlineRunner(self._connection.state.call_after_read, MAX_BUS_INLINE_S, runs_follow_up_ops=False)
+            if is_serving
+            else None,
+        )
 
-    def submit_request(self, request: InferRequest, on_reply: Callable[[InferReply], None], call_soon: CallSoon | None = None) -> None:
+    def submit_request(
+        self, request: InferRequest, on_reply: Callable[[InferReply], None], call_soon: CallSoon | None = None
+    ) -> None:
         """See fog_agent.worker.http.worker_interface."""
         with self._core_lock:
             if self._ended.is_set():
                 on_reply(NOT_SERVING_REFUSAL)
             else:
                 self._step_or_stop(
-                    RequestReceived(self._pending_requests.register(on_reply), request), None if call_soon is None else InlineRunner(call_soon)
+                    RequestReceived(self._pending_requests.register(on_reply), request),
+                    None if call_soon is None else InlineRunner(call_soon),
                 )
 
     @property
@@ -301,7 +318,9 @@ class Worker:
                     case PublishReply() if self._connection.queued_bytes > CONGESTED_BYTES:
                         self.core.on_congested()
                     case PublishFrame(topic, payload, _):
-                        with contextlib.suppress(TooLarge):  # the broker takes less since it is back: its `Connected` follows
+                        with contextlib.suppress(
+                            TooLarge
+                        ):  # the broker takes less since it is back: its `Connected` follows
                             self._connection.enqueue(topic, payload, copy=False)
                         published_bytes += len(topic) + len(payload)
                     case Compute():
@@ -349,7 +368,9 @@ class Worker:
         result: PreparedJob | list[str]
         try:
             result = self._build(desired)
-        except FogError as error:  # of the job's file or of a backend that cannot open; a preflight returns its problems
+        except (
+            FogError
+        ) as error:  # of the job's file or of a backend that cannot open; a preflight returns its problems
             result = [problem_of(error, reads_rows=False)]
         except Exception as error:  # a broken node must report it instead of restarting for ever
             log.exception("preparing the job failed job=%s", desired.job)
@@ -365,16 +386,27 @@ class Worker:
         METHODS.allow(self._setup.methods)
         setup, job = self._setup, job_from(desired.spec, f"job {desired.job}")
         backend = open_initial_backend(setup, job, desired)
-        if problems := hosting.preflight(job, backend, {peer.role for peer in desired.placement.tasks if peer.node == setup.node}):
+        if problems := hosting.preflight(
+            job, backend, {peer.role for peer in desired.placement.tasks if peer.node == setup.node}
+        ):
             return problems
         if job.privacy.is_enabled:
             from fog_common.crypto.aes_support import has_aes
             from fog_common.privacy.ledger import FolderLedgerStore
             from fog_learning.privacy.guard import PrivacyGuard
 
-            (local_slots, slot_count), secrets = hosting.slots_of(desired, setup.node), self.core.node_secrets(os.urandom, has_aes())
+            (local_slots, slot_count), secrets = (
+                hosting.slots_of(desired, setup.node),
+                self.core.node_secrets(os.urandom, has_aes()),
+            )
             self._privacy_guard = PrivacyGuard(
-                job, backend, slot_count, secrets, self._store.log, FolderLedgerStore(Path(setup.state_dir)), setup.privacy_budgets
+                job,
+                backend,
+                slot_count,
+                secrets,
+                self._store.log,
+                FolderLedgerStore(Path(setup.state_dir)),
+                setup.privacy_budgets,
             )
             if problems := self._privacy_guard.preflight(local_slots.values()):
                 return problems
@@ -384,8 +416,13 @@ class Worker:
             prefer_memory=setup.sd_card or job.checkpoint_every_s > 0,
             overflow_bytes=setup.memory_bytes // 2,
         )
-        checkpoints, speed = self._store.load(), measure_speed_gauges(setup, backend, self._store.folder, self._connect_probe_bus)
-        self._prepared = PreparedJob(job, backend, self._store, checkpoints, speed, self._spill_folder, self._privacy_guard)
+        checkpoints, speed = (
+            self._store.load(),
+            measure_speed_gauges(setup, backend, self._store.folder, self._connect_probe_bus),
+        )
+        self._prepared = PreparedJob(
+            job, backend, self._store, checkpoints, speed, self._spill_folder, self._privacy_guard
+        )
         return self._prepared
 
     def _connect_probe_bus(self, on_event: OnEvent) -> Bus:
@@ -431,12 +468,17 @@ class Worker:
         sent_bytes = stats.sent_bytes + sum(bus.stats.sent_bytes for bus in self._probe_buses)
         received_bytes = stats.received_bytes + sum(bus.stats.received_bytes for bus in self._probe_buses)
         if sent_bytes:
-            report.state.counters.update({LINK_SENT_COUNTER: float(sent_bytes), LINK_RECEIVED_COUNTER: float(received_bytes)})
+            report.state.counters.update(
+                {LINK_SENT_COUNTER: float(sent_bytes), LINK_RECEIVED_COUNTER: float(received_bytes)}
+            )
         active_transfers = self.core.host.endpoint.transfers() if self.core.host is not None else []
         transfers = tuple(
-            TransferState(self._setup.job, each.node, each.sending, max(0, each.done_bytes), each.size_bytes) for each in active_transfers
+            TransferState(self._setup.job, each.node, each.sending, max(0, each.done_bytes), each.size_bytes)
+            for each in active_transfers
         )
-        return StateReport(report.state, report.urgent, replace(stats, sent_bytes=sent_bytes, received_bytes=received_bytes), transfers)
+        return StateReport(
+            report.state, report.urgent, replace(stats, sent_bytes=sent_bytes, received_bytes=received_bytes), transfers
+        )
 
     def _start_monitor(self, host: Host) -> None:
         assert self._prepared is not None and self.core.desired is not None
@@ -446,11 +488,20 @@ class Worker:
 
         def fetch_sample(max_requests: int) -> tuple[Any, ServedVersions, Deployment | None]:
             with self._core_lock:
-                return host.take_request_sample(max_requests), host.served_versions, self.core.desired.deployment if self.core.desired else None
+                return (
+                    host.take_request_sample(max_requests),
+                    host.served_versions,
+                    self.core.desired.deployment if self.core.desired else None,
+                )
 
         plan: Any = plan_of(self._prepared.job)[1]
         self.monitor = Monitor(
-            self._setup, deployment.model, plan.drift, plan.shadow_budget, fetch_sample, getattr(self._prepared.backend, "sessions", {})
+            self._setup,
+            deployment.model,
+            plan.drift,
+            plan.shadow_budget,
+            fetch_sample,
+            getattr(self._prepared.backend, "sessions", {}),
         )
         if self.monitor.is_enabled:
             self.monitor.start()
@@ -458,7 +509,9 @@ class Worker:
     def _submit_labels(self, device: str, payload: bytes) -> None:
         assert self.monitor is not None
         try:
-            self.monitor.submit_feedback(payload, device).add_done_callback(lambda done: self._inbox.put(FeedbackReply(device, done.result()[1])))
+            self.monitor.submit_feedback(payload, device).add_done_callback(
+                lambda done: self._inbox.put(FeedbackReply(device, done.result()[1]))
+            )
         except HttpError as error:
             self.core.on_feedback_reply(device, encode_feedback_error(error))
 
@@ -477,13 +530,17 @@ class Worker:
         if self._setup.metrics:
             report.state.counters["cpu_seconds"] = child_process.process_time()
             if self._spill_folder is not None:
-                report.state.counters[DISK_WRITTEN_COUNTER] = float(self._store.written_bytes + self._spill_folder.written_bytes)
+                report.state.counters[DISK_WRITTEN_COUNTER] = float(
+                    self._store.written_bytes + self._spill_folder.written_bytes
+                )
             report.state.gauges["rss_bytes"] = self._rss_bytes()
         with contextlib.suppress(OSError):  # the daemon is gone: the reader thread ends the worker
             pipe.send(self._sock, self._add_link_stats(report))
 
     def _joules(self) -> EnergyBreakdown:
-        return self._setup.power.work_energy(child_process.process_time(), sum(self.core.sent.values()), sum(self.core.received.values()))
+        return self._setup.power.work_energy(
+            child_process.process_time(), sum(self.core.sent.values()), sum(self.core.received.values())
+        )
 
     def _free_memory_bytes(self) -> int:
         self._cached_rss = (0.0, -inf)
@@ -507,7 +564,9 @@ class Worker:
                 frame = None
             if frame is None:
                 self._inbox.put(DaemonGone())
-                threading.Timer(2.0, os._exit, (1,)).start()  # an op may block the main thread, but the worker must not outlive its daemon
+                threading.Timer(
+                    2.0, os._exit, (1,)
+                ).start()  # an op may block the main thread, but the worker must not outlive its daemon
                 return
             self._inbox.put(frame)
 
@@ -528,7 +587,11 @@ class Worker:
                     host, prepared.job, prepared.backend, self.core.desired, compute, partial(write_model, self._setup)
                 )
             else:
-                with self._pacer.activate() if self.monitor is None and self.core.is_training(compute) else contextlib.nullcontext():
+                with (
+                    self._pacer.activate()
+                    if self.monitor is None and self.core.is_training(compute)
+                    else contextlib.nullcontext()
+                ):
                     outputs, metrics = hosting.run_op(
                         host,
                         prepared.job,

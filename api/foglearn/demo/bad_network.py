@@ -163,7 +163,9 @@ class ProxyLink:
         for lane in (self.up, self.down):
             lane.latency_s = lane.rate_bytes_s = 0.0
             lane.unblocked.set()
-        for connection in [connection for connection in self._connections if connection.is_half_open or connection.broker is None]:
+        for connection in [
+            connection for connection in self._connections if connection.is_half_open or connection.broker is None
+        ]:
             connection.reset()
 
     # -- on the loop -----------------------------------------------------------------------------
@@ -206,7 +208,9 @@ class ProxyLink:
         try:
             if self._refusing:
                 return
-            await self.up.unblocked.wait()  # the kernel has answered the SYN already; then there is silence, as in a black hole
+            await (
+                self.up.unblocked.wait()
+            )  # the kernel has answered the SYN already; then there is silence, as in a black hole
             if connection.is_closed:
                 return
             connecting = asyncio.open_connection(self.host, self.target_port, limit=self._chunk_bytes)
@@ -245,7 +249,13 @@ class ProxyLane:
 class ProxiedConnection:
     """A connection of an agent, and the proxy's own to the broker for it."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, chunk_bytes: int, on_forwarded: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        chunk_bytes: int,
+        on_forwarded: Callable[[], None],
+    ) -> None:
         self.agent = (reader, writer)
         self._chunk_bytes, self._on_forwarded = chunk_bytes, on_forwarded
         self.broker: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None

@@ -90,11 +90,18 @@ class ShiftScenario:
     def train_and_serve(self) -> None:
         job = submit(self.client, checked_spec(self.training_job, self.model)).job
         require_finished(poll(self.client, ReadJob(job), lambda status: status.state in ENDED_STATES))
-        self.job = start_serving(self.client, checked_spec(serving_job(self.model), changes={"method.drift.every_s": 0})).job
+        self.job = start_serving(
+            self.client, checked_spec(serving_job(self.model), changes={"method.drift.every_s": 0})
+        ).job
         self.wait_for_servers()
 
     def start_loop(self, labels: int = LABELS_PER_CYCLE, **trigger: float) -> None:
-        file = {"model": self.model, "job": self.training_job, "trigger": {"labels": labels, "rest_s": 0, **trigger}, "gate": {"promote": "auto"}}
+        file = {
+            "model": self.model,
+            "job": self.training_job,
+            "trigger": {"labels": labels, "rest_s": 0, **trigger},
+            "gate": {"promote": "auto"},
+        }
         submit_loop(self.client, read_loop(Document(file, "")))
 
     def wait_for_servers(self, windows: int = 0) -> tuple[ServingNodeInfo, ...]:
@@ -102,7 +109,9 @@ class ShiftScenario:
 
         def is_ready(status: JobStatus) -> bool:
             nodes = status.serving.nodes if status.serving else ()
-            if reason := next((each.note or (each.capture and each.capture.problem) for each in nodes if _is_unusable(each)), ""):
+            if reason := next(
+                (each.note or (each.capture and each.capture.problem) for each in nodes if _is_unusable(each)), ""
+            ):
                 raise JobFailed(reason)
             return bool(nodes) and all(each.capture and each.drift and each.drift.windows >= windows for each in nodes)
 
@@ -120,21 +129,29 @@ class ShiftScenario:
         """Send images, and return the feedback that would label them."""
         feedback = []
         for start in range(0, count, REQUEST_ROWS):
-            rows, id = self.rng.integers(len(self.data.train_y), size=min(REQUEST_ROWS, count - start)), self.rng.bytes(8).hex()
+            rows, id = (
+                self.rng.integers(len(self.data.train_y), size=min(REQUEST_ROWS, count - start)),
+                self.rng.bytes(8).hex(),
+            )
             self.infer(url, shift_images(self.data.train_x[rows], right, down), id)
-            feedback += [{"id": id, "row": index, "label": label} for index, label in enumerate(self.data.train_y[rows].tolist())]
+            feedback += [
+                {"id": id, "row": index, "label": label} for index, label in enumerate(self.data.train_y[rows].tolist())
+            ]
         return feedback
 
     def send_labels(self, url: str, feedback: list[dict[str, Any]]) -> int:
         """Return how many labels the node has taken."""
         replies = (
-            post_json(f"{url}/v2/models/{self.model}/feedback", feedback[index : index + MAX_LABELS]) for index in range(0, len(feedback), MAX_LABELS)
+            post_json(f"{url}/v2/models/{self.model}/feedback", feedback[index : index + MAX_LABELS])
+            for index in range(0, len(feedback), MAX_LABELS)
         )
         return sum(each["status"] == 200 for reply in replies for each in reply["results"])
 
     def accuracy(self, version: int, right: int, down: int = 0) -> float:
         """Of a version's ONNX file, here. As requests, the test images would count for drift."""
-        return float((self.scores(version, shift_images(self.data.test_x, right, down)).argmax(1) == self.data.test_y).mean())
+        return float(
+            (self.scores(version, shift_images(self.data.test_x, right, down)).argmax(1) == self.data.test_y).mean()
+        )
 
     def scores(self, version: int, images: Array) -> Array:
         from fog_learning.serving.inference.onnx_sessions import runtime_session
@@ -180,7 +197,10 @@ def run_loop_demo(folder: Path, agents: int, seed: int, log: Callable[[str], Non
     data = demo_data()
     if data.name != "mnist":
         log("MNIST is not in $FOGLEARN_DATA/mnist, so this uses the built-in digits of 8x8 pixels")
-    with LocalFleet(folder, agents, agent_options=capture_options(data.name)) as fleet, fleet.client_without_timeout(log) as client:
+    with (
+        LocalFleet(folder, agents, agent_options=capture_options(data.name)) as fleet,
+        fleet.client_without_timeout(log) as client,
+    ):
         fleet.wait_for_nodes(client, agents + 1, math.inf, log)
         scenario = ShiftScenario(client, data, seed)
         log(f"training {data.name}:1, and serving it on {agents} nodes")
@@ -198,7 +218,9 @@ def run_loop_demo(folder: Path, agents: int, seed: int, log: Callable[[str], Non
             servers = scenario.wait_for_servers(steady_windows + (windows := windows + 1))
             log(f"window {windows} after a shift of {scenario.shift_pixels} px: {_format_drift(servers)}")
         labels = sum(
-            scenario.send_labels(each.url, scenario.send_images(each.url, math.ceil(LABELS_PER_CYCLE / agents), scenario.shift_pixels))
+            scenario.send_labels(
+                each.url, scenario.send_images(each.url, math.ceil(LABELS_PER_CYCLE / agents), scenario.shift_pixels)
+            )
             for each in servers
         )
         log(f"{labels} labels have arrived on the nodes")
@@ -210,7 +232,10 @@ def run_loop_demo(folder: Path, agents: int, seed: int, log: Callable[[str], Non
         )
         if cycle.phase != "promoted":
             raise JobFailed(cycle.outcome)
-        before, after = (Accuracies(scenario.accuracy(each, scenario.shift_pixels), scenario.accuracy(each, 0)) for each in (1, cycle.version))
+        before, after = (
+            Accuracies(scenario.accuracy(each, scenario.shift_pixels), scenario.accuracy(each, 0))
+            for each in (1, cycle.version)
+        )
     return DemoResult(data.name, agents, windows, labels, before, after)
 
 

@@ -15,7 +15,17 @@ from foglearn.fleet.mosquitto import CRL_FILE, STATE_FOLDER
 
 ROOT: Final = Path("/")
 PROFILES_FOLDER: Final = "etc/apparmor.d"
-READABLE_FILES: Final = ("mosquitto.conf", "passwords", "acl", "ca.crt", "broker.crt", "broker.key", "bridge.crt", "bridge.key", CRL_FILE)
+READABLE_FILES: Final = (
+    "mosquitto.conf",
+    "passwords",
+    "acl",
+    "ca.crt",
+    "broker.crt",
+    "broker.key",
+    "bridge.crt",
+    "bridge.key",
+    CRL_FILE,
+)
 """The broker's files in a fleet's or a site's folder. The keys of the CA and of the members stay closed to it."""
 BEGIN_MARKER: Final = "# Written by `fogctl broker init --install`, which replaces the lines up to the next mark.\n"
 END_MARKER: Final = "# End of foglearn's lines.\n"
@@ -40,7 +50,9 @@ class Profile:
         """ConfigError if `allow` would have to edit the profile itself, which is a package's or the admin's."""
         if self.local_rules_file == self.file and not self.has_rules(rules):
             line = "include if exists <local/mosquitto>"
-            raise ConfigError(f"AppArmor confines mosquitto, and {self.file} takes no local rules; add `{line}` inside its braces")
+            raise ConfigError(
+                f"AppArmor confines mosquitto, and {self.file} takes no local rules; add `{line}` inside its braces"
+            )
 
     def allow(self, rules: list[str]) -> None:
         """Put the rules beside the admin's own, and load the profile. ConfigError as of `check`. Refused if it cannot be loaded; the file is
@@ -55,18 +67,28 @@ class Profile:
             self.local_rules_file.parent.mkdir(exist_ok=True)
             write_text_atomically(self.local_rules_file, "".join(f"{line}\n" for line in lines), secret=False)
         except OSError as error:
-            raise Refused(f"AppArmor confines mosquitto, and {self.local_rules_file} cannot be written: {error.strerror}") from None
+            raise Refused(
+                f"AppArmor confines mosquitto, and {self.local_rules_file} cannot be written: {error.strerror}"
+            ) from None
         if reason := self._load():
             write_text_atomically(self.local_rules_file, previous_text, secret=False)
-            raise Refused(f"AppArmor confines mosquitto, and {self.file} cannot be loaded: {reason}; correct that, and run this again")
+            raise Refused(
+                f"AppArmor confines mosquitto, and {self.file} cannot be loaded: {reason}; correct that, and run this again"
+            )
 
     def _load(self) -> str | None:
         """Returns the problem, or None."""
         try:
-            completed = subprocess.run(["apparmor_parser", "-r", "-T", "-W", str(self.file)], check=False, capture_output=True, text=True)
+            completed = subprocess.run(
+                ["apparmor_parser", "-r", "-T", "-W", str(self.file)], check=False, capture_output=True, text=True
+            )
         except OSError as error:
             return f"apparmor_parser: {error.strerror}"
-        return (" ".join(completed.stderr.split()) or f"apparmor_parser ended with code {completed.returncode}") if completed.returncode else None
+        return (
+            (" ".join(completed.stderr.split()) or f"apparmor_parser ended with code {completed.returncode}")
+            if completed.returncode
+            else None
+        )
 
 
 def find_profile() -> Profile | None:

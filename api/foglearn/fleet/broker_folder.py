@@ -48,7 +48,11 @@ class Member:
 
     @property
     def file(self) -> str:
-        files = {"coordinator": COORDINATOR_FILE, "operator": f"fogctl-{self.name}.yaml", "node": f"agent-{self.name}.yaml"}
+        files = {
+            "coordinator": COORDINATOR_FILE,
+            "operator": f"fogctl-{self.name}.yaml",
+            "node": f"agent-{self.name}.yaml",
+        }
         return files.get(self.kind, f"{self.kind}-{self.name}.yaml")
 
     @property
@@ -82,7 +86,9 @@ def members_in(folder: Path) -> list[Member]:
         if name := content.get("user"):
             members.append(Member(name, "operator", role=roles.get(name, unlisted_role), is_discovered=True))
         elif name := content.get("node"):
-            members.append(Member(name, "node", content.get("tier", "edge"), content.get("site", "home"), is_discovered=True))
+            members.append(
+                Member(name, "node", content.get("tier", "edge"), content.get("site", "home"), is_discovered=True)
+            )
         elif name := content.get("device"):
             members.append(Member(name, "device", "thing", content.get("site", "home"), is_discovered=True))
     return members
@@ -116,15 +122,22 @@ def write_fleet_folder(
         if not hosts:
             raise ConfigError(f"{folder} is set up for RabbitMQ; leave --listen out")
         coordinator_config = _read_yaml(folder / COORDINATOR_FILE)
-        previous = Listeners("", coordinator_config["broker"].get("port", 0), coordinator_config.get("password_port", 0))
+        previous = Listeners(
+            "", coordinator_config["broker"].get("port", 0), coordinator_config.get("password_port", 0)
+        )
     listeners = _plan_listeners(previous, listen, plaintext, password_port)
     if not addresses and previous.host == listeners.host and (folder / COORDINATOR_FILE).exists():
         addresses = [_read_yaml(folder / COORDINATOR_FILE).get("broker", {}).get("host", HOST)]
-    addresses = [*(mosquitto.parse_listen_address(address)[0] for address in addresses), mosquitto.reachable_address(listeners.host)]
+    addresses = [
+        *(mosquitto.parse_listen_address(address)[0] for address in addresses),
+        mosquitto.reachable_address(listeners.host),
+    ]
     _check_names(folder, members)
     if listeners.certificates:
         check_clock()
-    site_listeners = site_folder.sites_in(folder) | {site: site_folder.parse_site_listeners(text) for site, text in sites.items()}
+    site_listeners = site_folder.sites_in(folder) | {
+        site: site_folder.parse_site_listeners(text) for site, text in sites.items()
+    }
     if site_listeners and not listeners.certificates:
         raise ConfigError("--site: a bridge needs TLS; leave --insecure out")
     if hosts and (site_listeners or listeners.plain):
@@ -132,40 +145,66 @@ def write_fleet_folder(
             "--rabbitmq: the cluster has neither bridges to sites nor a listener without TLS; close that first (--close-plain), and give no --site"
         )
     folder.mkdir(parents=True, exist_ok=True)
-    member_files, is_new = _MemberFiles(folder, fleet, addresses[0], listeners), not (folder / COORDINATOR_FILE).exists()
+    member_files, is_new = (
+        _MemberFiles(folder, fleet, addresses[0], listeners),
+        not (folder / COORDINATOR_FILE).exists(),
+    )
     new_members = [member for member in members if not member_files.has_credentials(member)]
     for member in new_members:
         member_files.add(member, plaintext == "open")
     existing_members, requested_names = members_in(folder), {member.name for member in members}
-    removed = [each.name for each in existing_members if each.kind == "operator" and not each.role and each.name not in requested_names]
+    removed = [
+        each.name
+        for each in existing_members
+        if each.kind == "operator" and not each.role and each.name not in requested_names
+    ]
     all_members = [Member(COORDINATOR, "coordinator"), *(each for each in existing_members if each.name not in removed)]
-    upgraded = [member for member in all_members if plaintext != "open" and member.is_local and member_files.upgrade_to_certificate(member)]
+    upgraded = [
+        member
+        for member in all_members
+        if plaintext != "open" and member.is_local and member_files.upgrade_to_certificate(member)
+    ]
     if plaintext == "close":
         member_files.close_plaintext(all_members)
     unrecorded = _register_members(folder, members, is_new)
-    operators, devices = ([member.name for member in all_members if member.kind == kind] for kind in ("operator", "device"))
+    operators, devices = (
+        [member.name for member in all_members if member.kind == kind] for kind in ("operator", "device")
+    )
     _write_broker_file(folder / "passwords", mosquitto.password_file(member_files.passwords))
-    acl = mosquitto.access_list(fleet, operators, [*devices, *removed])  # a user without rules would have a node's rights
+    acl = mosquitto.access_list(
+        fleet, operators, [*devices, *removed]
+    )  # a user without rules would have a node's rights
     plugin = mosquitto.find_plugin(find_mosquitto())
     if hosts:
-        rabbitmq.write_node_folders(Identities(folder, fleet), fleet, hosts, listeners, member_files.use_cluster(all_members, hosts), addresses)
+        rabbitmq.write_node_folders(
+            Identities(folder, fleet), fleet, hosts, listeners, member_files.use_cluster(all_members, hosts), addresses
+        )
     else:
         if listeners.certificates:
             _write_tls(Identities(folder, fleet), addresses)
         _write_broker_file(
-            folder / "acl", acl + "".join(mosquitto.bridge_acl(fleet, site, sorted(site_listeners)) for site in sorted(site_listeners))
+            folder / "acl",
+            acl + "".join(mosquitto.bridge_acl(fleet, site, sorted(site_listeners)) for site in sorted(site_listeners)),
         )
         _write_broker_file(
-            conf, mosquitto.configuration(listeners, str(folder), plugin, mosquitto.BRIDGED_QUOTAS if site_listeners else mosquitto.QUOTAS)
+            conf,
+            mosquitto.configuration(
+                listeners, str(folder), plugin, mosquitto.BRIDGED_QUOTAS if site_listeners else mosquitto.QUOTAS
+            ),
         )
-    address, port = f"[{addresses[0]}]" if ":" in addresses[0] else addresses[0], listeners.plain if plaintext == "open" else listeners.certificates
+    address, port = (
+        f"[{addresses[0]}]" if ":" in addresses[0] else addresses[0],
+        listeners.plain if plaintext == "open" else listeners.certificates,
+    )
     for site, site_listener in site_listeners.items():
         passwords = {
             each.name: member_files.passwords[each.name]
             for each in all_members
             if (each.kind, each.site) == ("device", site) and member_files.has_credentials(each)
         }
-        site_folder.write_site_folder(Identities(folder, fleet), site, site_listener, f"{addresses[0]}:{listeners.certificates}", acl, passwords)
+        site_folder.write_site_folder(
+            Identities(folder, fleet), site, site_listener, f"{addresses[0]}:{listeners.certificates}", acl, passwords
+        )
     return {
         "sites": [
             {"site": site, "host": existing_fleet.host, "folder": str(site_folder.site_path(folder, site))}
@@ -178,7 +217,15 @@ def write_fleet_folder(
         "ports": {"certificates": listeners.certificates, "passwords": listeners.passwords, "plain": listeners.plain},
         "fleet": fleet,
         "members": [
-            {"name": m.name, "kind": m.kind, "tier": m.tier, "site": m.site, "role": m.role, "file": str(folder / m.file), "new": m in new_members}
+            {
+                "name": m.name,
+                "kind": m.kind,
+                "tier": m.tier,
+                "site": m.site,
+                "role": m.role,
+                "file": str(folder / m.file),
+                "new": m in new_members,
+            }
             | {"needs": member_files.required_files(m)}
             for m in members
         ],
@@ -193,29 +240,39 @@ def write_fleet_folder(
 def _plan_listeners(previous: Listeners, listen: str, plaintext: PlaintextMode, password_port: int) -> Listeners:
     host, port = mosquitto.parse_listen_address(listen)
     if plaintext == "open":
-        listeners = Listeners(host, previous.certificates, previous.passwords, port or previous.plain or mosquitto.PLAIN_PORT)
+        listeners = Listeners(
+            host, previous.certificates, previous.passwords, port or previous.plain or mosquitto.PLAIN_PORT
+        )
     else:
         if plaintext == "close" and not previous.certificates and previous.plain:
             raise ConfigError(
                 "--close-plain: nobody has a certificate yet; run the command without it, and move all nodes first (see `fogctl docs upgrade`)"
             )
         port = (port if port != previous.plain else 0) or previous.certificates or mosquitto.TLS_PORT
-        listeners = Listeners(host, port, password_port or previous.passwords or port + 1, previous.plain if plaintext == "keep" else 0)
+        listeners = Listeners(
+            host, port, password_port or previous.passwords or port + 1, previous.plain if plaintext == "keep" else 0
+        )
     ports = [port for port in (listeners.certificates, listeners.passwords, listeners.plain) if port]
     if len(set(ports)) < len(ports) or max(ports) > 65_535:
-        raise ConfigError(f"the listeners would have the ports {', '.join(map(str, ports))}; give each its own (--listen, --password-port)")
+        raise ConfigError(
+            f"the listeners would have the ports {', '.join(map(str, ports))}; give each its own (--listen, --password-port)"
+        )
     return listeners
 
 
 def _check_names(folder: Path, members: list[Member]) -> None:
     names = [member.name for member in members]
     if duplicates := sorted({name for name in names if names.count(name) > 1}):
-        raise ConfigError(f"{duplicates[0]!r} is named twice; operators, nodes, devices and the coordinator each need a name of their own")
+        raise ConfigError(
+            f"{duplicates[0]!r} is named twice; operators, nodes, devices and the coordinator each need a name of their own"
+        )
     kinds: tuple[HolderKind, ...] = ("node", "operator", "device")
     for member in members:
         for kind in kinds:
             if kind != member.kind and (other := folder / Member(member.name, kind).file).exists():
-                raise ConfigError(f"{member.name!r} is in use already ({other}); give the {member.kind} a name of its own")
+                raise ConfigError(
+                    f"{member.name!r} is in use already ({other}); give the {member.kind} a name of its own"
+                )
 
 
 class _MemberFiles:
@@ -227,7 +284,9 @@ class _MemberFiles:
         self.passwords = mosquitto.parse_password_file(file.read_text()) if file.exists() else {}
 
     def has_credentials(self, member: Member) -> bool:
-        return (self._folder / member.file).exists() and (member.name in self.passwords or "identity" in _read_yaml(self._folder / member.file))
+        return (self._folder / member.file).exists() and (
+            member.name in self.passwords or "identity" in _read_yaml(self._folder / member.file)
+        )
 
     def is_insecure_node(self, member: Member) -> bool:
         broker = _read_yaml(self._folder / member.file).get("broker", {})
@@ -246,10 +305,16 @@ class _MemberFiles:
             "device": f"device: {name}\nsite: {config_edits.yaml_scalar(member.site)}\n",
             "operator": f"user: {name}\n",
         }.get(member.kind, "")
-        access = self._password_access(member, plaintext) if plaintext or member.kind == "device" else self._certificate_access(member, {})
+        access = (
+            self._password_access(member, plaintext)
+            if plaintext or member.kind == "device"
+            else self._certificate_access(member, {})
+        )
         text = header + fleet + to_flow_yaml(access)
         write_text_atomically(
-            self._folder / member.file, config_edits.add_empty_sections(text) if member.kind == "coordinator" else text, secret=True
+            self._folder / member.file,
+            config_edits.add_empty_sections(text) if member.kind == "coordinator" else text,
+            secret=True,
         )
 
     def upgrade_to_certificate(self, member: Member) -> bool:
@@ -264,10 +329,16 @@ class _MemberFiles:
             broker = _read_yaml(self._folder / member.file).get("broker", {})
             broker.pop("insecure", None)
             if member.kind == "device":
-                self._replace_sections(member, {"broker": broker | {"port": self._listeners.passwords, "tls_ca": CA_FILE}})
+                self._replace_sections(
+                    member, {"broker": broker | {"port": self._listeners.passwords, "tls_ca": CA_FILE}}
+                )
             elif "tls_cert" in broker and member.kind != "node":  # a node may still run jobs that are not sealed
                 self._replace_sections(member, {"broker": broker})
-        self.passwords = {each.name: self.passwords[each.name] for each in members if each.kind == "device" and each.name in self.passwords}
+        self.passwords = {
+            each.name: self.passwords[each.name]
+            for each in members
+            if each.kind == "device" and each.name in self.passwords
+        }
 
     def use_cluster(self, members: list[Member], hosts: Sequence[str]) -> RabbitMQConfig:
         """Point all files at the cluster. Returns the coordinator's access to its management API."""
@@ -282,7 +353,8 @@ class _MemberFiles:
         section = _read_yaml(self._folder / COORDINATOR_FILE).get("rabbitmq") or {"password": mosquitto.new_password()}
         section["password_hashes"] = section.get("password_hashes", {}) | hashes
         self._replace_sections(
-            Member(COORDINATOR, "coordinator"), {"dynamic_security": False, "password_port": self._listeners.passwords, "rabbitmq": section}
+            Member(COORDINATOR, "coordinator"),
+            {"dynamic_security": False, "password_port": self._listeners.passwords, "rabbitmq": section},
         )
         return config.convert(section, RabbitMQConfig, key="rabbitmq")
 
@@ -294,17 +366,30 @@ class _MemberFiles:
         secret = mosquitto.new_password()
         self.passwords[member.name] = mosquitto.hash_password(secret)
         broker = {"host": self._address, "port": self._listeners.plain if plaintext else self._listeners.passwords}
-        return {"broker": broker | {"username": member.name, "password": secret} | ({"insecure": True} if plaintext else {"tls_ca": CA_FILE})}
+        return {
+            "broker": broker
+            | {"username": member.name, "password": secret}
+            | ({"insecure": True} if plaintext else {"tls_ca": CA_FILE})
+        }
 
     def _certificate_access(self, member: Member, previous: dict[str, Any]) -> dict[str, Any]:
         """earlier: the member's section `broker`, whose other keys stay."""
         files = Identities(self._folder, self._fleet).issue(member.name, member.kind)
         certificate, key = Path(files.certificate).name, Path(files.key).name
         broker = {key: value for key, value in previous.items() if key not in ("username", "password", "password_file")}
-        broker |= {"host": self._address, "port": self._listeners.certificates, "tls_ca": CA_FILE, "tls_cert": certificate, "tls_key": key}
+        broker |= {
+            "host": self._address,
+            "port": self._listeners.certificates,
+            "tls_ca": CA_FILE,
+            "tls_cert": certificate,
+            "tls_key": key,
+        }
         if self._listeners.plain and member.is_local:
             broker["insecure"] = True  # nodes without certificates still take part in jobs
-        sections: dict[str, Any] = {"broker": broker, "identity": {"ca": CA_FILE, "certificate": certificate, "key": key}}
+        sections: dict[str, Any] = {
+            "broker": broker,
+            "identity": {"ca": CA_FILE, "certificate": certificate, "key": key},
+        }
         if member.kind == "coordinator":
             sections |= {"ca_key": CA_KEY_FILE, "dynamic_security": True, "password_port": self._listeners.passwords}
         return sections
@@ -335,10 +420,16 @@ def _register_members(folder: Path, members: list[Member], is_new: bool) -> dict
     previous_text = text = file.read_text(encoding="utf-8")
     for section, kinds in (("nodes", ("node", "device")), ("operators", ("operator",))):
         is_allowlist = not is_new and config_edits.is_allowlist(text, section)
-        entries = {member.name: _config_entry(member) for member in members if member.kind in kinds and not (is_allowlist and member.is_discovered)}
+        entries = {
+            member.name: _config_entry(member)
+            for member in members
+            if member.kind in kinds and not (is_allowlist and member.is_discovered)
+        }
         text, leftover_entries = config_edits.add_entries(text, section, entries)
         if leftover_entries and not is_allowlist:  # with the section, a user outside it may do nothing any more
-            leftover_entries = {member.name: _config_entry(member) for member in [*members_in(folder), *members] if member.kind in kinds}
+            leftover_entries = {
+                member.name: _config_entry(member) for member in [*members_in(folder), *members] if member.kind in kinds
+            }
         if leftover_entries:
             unrecorded[section] = leftover_entries
     if text != previous_text:

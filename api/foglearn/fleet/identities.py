@@ -14,7 +14,14 @@ from fog_common.errors import ConfigError
 from fog_common.identity.authority import CertificateAuthority
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.interfaces import HolderKind
-from fog_common.identity.keys import certificate_pem, encode_public_key, generate_key, private_key_pem, read_certificate, read_key
+from fog_common.identity.keys import (
+    certificate_pem,
+    encode_public_key,
+    generate_key,
+    private_key_pem,
+    read_certificate,
+    read_key,
+)
 from fog_common.system.credentials import write_text_atomically
 
 CA_FILE: Final = "ca.crt"
@@ -25,7 +32,9 @@ VALIDITY_S: Final = 10 * 365 * 86_400
 def check_clock() -> None:
     """ConfigError if a new certificate would end before it begins."""
     if time.time() < MIN_VALID_CLOCK:
-        raise ConfigError("this machine's clock is before 2000; set it, because the expiry dates of certificates depend on it")
+        raise ConfigError(
+            "this machine's clock is before 2000; set it, because the expiry dates of certificates depend on it"
+        )
 
 
 class Identities:
@@ -45,17 +54,23 @@ class Identities:
         file = self._file(broker, "broker", "crt")
         if not file.exists():
             return []
-        names = read_certificate(str(file), "the broker's certificate").extensions.get_extension_for_class(x509.SubjectAlternativeName)
+        names = read_certificate(str(file), "the broker's certificate").extensions.get_extension_for_class(
+            x509.SubjectAlternativeName
+        )
         return [str(name.value) for name in names.value]
 
-    def issue(self, name: str, kind: HolderKind, hosts: Sequence[str] = (), valid_s: float = VALIDITY_S) -> IdentityConfig:
+    def issue(
+        self, name: str, kind: HolderKind, hosts: Sequence[str] = (), valid_s: float = VALIDITY_S
+    ) -> IdentityConfig:
         """Write a new certificate, for the key that the name has or a new one. hosts: see CertificateAuthority.issue."""
         key_file, certificate_file = self._file(name, kind, "key"), self._file(name, kind, "crt")
         if not key_file.exists():
             write_text_atomically(key_file, private_key_pem(generate_key()), secret=True)
         public_point = encode_public_key(read_key(str(key_file), f"key of {name}").public_key())
         write_text_atomically(
-            certificate_file, certificate_pem(self.authority.issue(name, kind, public_point, time.time() + valid_s, hosts)), secret=False
+            certificate_file,
+            certificate_pem(self.authority.issue(name, kind, public_point, time.time() + valid_s, hosts)),
+            secret=False,
         )
         return IdentityConfig(str(self.ca), str(certificate_file), str(key_file))
 

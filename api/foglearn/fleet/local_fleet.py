@@ -171,8 +171,12 @@ class LocalFleet:
         self.traffic_counters[CLOUD_SITE] = TrafficCounter(self.fleet, cloud_broker, CLOUD_SITE)
         for site in self.sites:
             config = mosquitto.bridge_config(site, f"{cloud_broker.host}:{self._bridge_port(site, cloud_broker.port)}")
-            self.site_brokers[site] = broker = Broker.start("mosquitto", config=config, log=self.folder / f"broker-{site}.log")
-            self.traffic_counters[site] = TrafficCounter(self.fleet, BrokerConfig(host=broker.host, port=broker.port), site)
+            self.site_brokers[site] = broker = Broker.start(
+                "mosquitto", config=config, log=self.folder / f"broker-{site}.log"
+            )
+            self.traffic_counters[site] = TrafficCounter(
+                self.fleet, BrokerConfig(host=broker.host, port=broker.port), site
+            )
 
     def restart_broker(self) -> None:
         """End the (cloud's) broker as a power cut does, if it runs, and start it again on its port."""
@@ -198,14 +202,18 @@ class LocalFleet:
         def watchdog(silent_s: float) -> None:
             self.check_alive()
             if silent_s >= LOG_INTERVAL_S:
-                throttled_log.log(f"no answer from the coordinator for {silent_s:.0f} s; its process is still running{self._disk_full_hint()}")
+                throttled_log.log(
+                    f"no answer from the coordinator for {silent_s:.0f} s; its process is still running{self._disk_full_hint()}"
+                )
 
         return Client(self._settings, timeout_s=math.inf, watchdog=watchdog)
 
     @property
     def _settings(self) -> Settings:
         identity = self._identity("operator", "operator")
-        return Settings(fleet=self.fleet, broker=self.broker_config, identity=identity, signing_key=str(self.signing_key))
+        return Settings(
+            fleet=self.fleet, broker=self.broker_config, identity=identity, signing_key=str(self.signing_key)
+        )
 
     def _identity(self, name: str, kind: HolderKind) -> IdentityConfig | None:
         return self.identities.issue(name, kind) if self.identities is not None else None
@@ -224,7 +232,15 @@ class LocalFleet:
             **options,
         }
         self.spawn(
-            "coordinator", [sys.executable, "-m", "fog_coordinator.shell.app", "run", "--config", str(self._write_config("coordinator", config))]
+            "coordinator",
+            [
+                sys.executable,
+                "-m",
+                "fog_coordinator.shell.app",
+                "run",
+                "--config",
+                str(self._write_config("coordinator", config)),
+            ],
         )
 
     def _uses_spawner(self) -> bool:
@@ -233,7 +249,11 @@ class LocalFleet:
 
     def start_spawner(self) -> None:
         """Start the process that has imported torch and forks the workers."""
-        self.spawn("spawner", [sys.executable, "-m", "fog_agent.worker.spawner", "--socket", str(self._spawner_socket)], stdin=subprocess.PIPE)
+        self.spawn(
+            "spawner",
+            [sys.executable, "-m", "fog_agent.worker.spawner", "--socket", str(self._spawner_socket)],
+            stdin=subprocess.PIPE,
+        )
 
     def start_agent(self, node: str, **options: Any) -> None:
         """options: keys of this agent's configuration alone."""
@@ -256,11 +276,18 @@ class LocalFleet:
         if self._uses_spawner():
             config["spawner"] = str(self._spawner_socket)
         if data := os.environ.get("FOGLEARN_DATA"):  # NAME/agent-1 stands for that node's own disk
-            node_folders = [folder for folder in Path(data).expanduser().absolute().glob(f"*/{node}") if is_id(folder.parent.name)]
+            node_folders = [
+                folder for folder in Path(data).expanduser().absolute().glob(f"*/{node}") if is_id(folder.parent.name)
+            ]
             config["datasets"] = {folder.parent.name: str(folder) for folder in node_folders}
         config |= self._agent_options | options
-        config["policy"] = {"modules": {"keys": [public_key_line(read_key(self.signing_key))]}, **msgspec.to_builtins(config.get("policy", {}))}
-        self.spawn(node, [sys.executable, "-m", "fog_agent.app", "run", "--config", str(self._write_config(node, config))])
+        config["policy"] = {
+            "modules": {"keys": [public_key_line(read_key(self.signing_key))]},
+            **msgspec.to_builtins(config.get("policy", {})),
+        }
+        self.spawn(
+            node, [sys.executable, "-m", "fog_agent.app", "run", "--config", str(self._write_config(node, config))]
+        )
 
     @property
     def metrics_url(self) -> str:
@@ -306,12 +333,18 @@ class LocalFleet:
         """Process ids of the node's workers: children of its daemon except the short ones, and forks of the spawner that hold its files."""
         pids: list[int] = []
         with contextlib.suppress(psutil.NoSuchProcess):
-            pids += [child.pid for child in psutil.Process(self.processes[node].pid).children(recursive=True) if not _is_short_lived(child)]
+            pids += [
+                child.pid
+                for child in psutil.Process(self.processes[node].pid).children(recursive=True)
+                if not _is_short_lived(child)
+            ]
         if "spawner" in self.processes:
             state_prefix = f"{self.folder / node}{os.sep}"
             with contextlib.suppress(psutil.NoSuchProcess):
                 forks = psutil.Process(self.processes["spawner"].pid).children(recursive=True)
-                pids += [fork.pid for fork in forks if any(file.path.startswith(state_prefix) for file in _open_files(fork))]
+                pids += [
+                    fork.pid for fork in forks if any(file.path.startswith(state_prefix) for file in _open_files(fork))
+                ]
         return pids
 
     def log(self, name: str) -> str:
@@ -328,16 +361,24 @@ class LocalFleet:
         """JobFailed if a process of the fleet has ended by itself, with its name, the way of its end and the last lines of its log."""
         for name, process in self.processes.items():
             if (code := process.poll()) is not None:
-                raise JobFailed(f"{name} ended: {exit_reason(code, last_lines(self.folder / f'{name}.log', LOG_TAIL_LINES))}{self._disk_full_hint()}")
+                raise JobFailed(
+                    f"{name} ended: {exit_reason(code, last_lines(self.folder / f'{name}.log', LOG_TAIL_LINES))}{self._disk_full_hint()}"
+                )
         for broker in (self.broker, *self.site_brokers.values()):
             if broker is not None and not broker.running:
                 raise JobFailed(f"{broker.name} ended{broker.log_tail}{self._disk_full_hint()}")
 
     def _disk_full_hint(self) -> str:
         """The words for a full disk, on which a process can write neither state nor log; '' while there is room."""
-        return f"; there is no room left on the disk of {self.folder}" if shutil.disk_usage(self.folder).free < MIN_FREE_BYTES else ""
+        return (
+            f"; there is no room left on the disk of {self.folder}"
+            if shutil.disk_usage(self.folder).free < MIN_FREE_BYTES
+            else ""
+        )
 
-    def wait_for_nodes(self, client: Client, count: int, timeout_s: float = 60.0, note: Callable[[str], None] = lambda text: None) -> None:
+    def wait_for_nodes(
+        self, client: Client, count: int, timeout_s: float = 60.0, note: Callable[[str], None] = lambda text: None
+    ) -> None:
         """Wait until `count` nodes are online, and the spawner forks workers. TimedOut names missing nodes, JobFailed a process that ended;
         Unreachable says that the coordinator does not answer. note: told now and then what is missing."""
         deadline, throttled_log = time.monotonic() + timeout_s, _ThrottledLog(note)
@@ -351,7 +392,12 @@ class LocalFleet:
             if len(online) >= count and is_spawner_ready:
                 return
             self.check_alive()
-            missing = ", ".join([*sorted({CLOUD_NODE, *self.agents} - online), *([] if is_spawner_ready else ["spawner, which imports torch"])])
+            missing = ", ".join(
+                [
+                    *sorted({CLOUD_NODE, *self.agents} - online),
+                    *([] if is_spawner_ready else ["spawner, which imports torch"]),
+                ]
+            )
             if time.monotonic() > deadline:
                 if unreachable_error is not None:
                     raise unreachable_error
@@ -366,7 +412,9 @@ def raise_open_file_limit(count: int) -> None:
     if soft == resource.RLIM_INFINITY or soft >= count:
         return
     if hard != resource.RLIM_INFINITY and hard < count:
-        raise ConfigError(f"a process may open {hard} files here, and this fleet needs {count}: raise the limit (ulimit -n), or use fewer agents")
+        raise ConfigError(
+            f"a process may open {hard} files here, and this fleet needs {count}: raise the limit (ulimit -n), or use fewer agents"
+        )
     resource.setrlimit(resource.RLIMIT_NOFILE, (count, hard))
 
 

@@ -66,7 +66,13 @@ class Listeners(NamedTuple):
         host, ports = "", {}
         for block in re.split(r"^listener ", conf, flags=re.MULTILINE)[1:]:
             port, _, host = block.partition("\n")[0].partition(" ")
-            ports["certificates" if "\nrequire_certificate true" in block else "passwords" if "\ncertfile " in block else "plain"] = int(port)
+            ports[
+                "certificates"
+                if "\nrequire_certificate true" in block
+                else "passwords"
+                if "\ncertfile " in block
+                else "plain"
+            ] = int(port)
         return cls(host, **ports)
 
 
@@ -158,9 +164,7 @@ plugin {plugin}
 plugin_opt_config_file {folder}/{STATE_FOLDER}/{USERS_FILE}
 
 """
-    plaintext_listener = (
-        f"# Plain text: the network can read passwords and messages.\nlistener {listeners.plain} {listeners.host}\nmax_connections 1000\n\n"
-    )
+    plaintext_listener = f"# Plain text: the network can read passwords and messages.\nlistener {listeners.plain} {listeners.host}\nmax_connections 1000\n\n"
     return f"""\
 # A broker for foglearn. Start: mosquitto -c <this file>. After adding operators or devices: kill -HUP <its pid>.
 {with_tls + (with_plugin if plugin else "") if listeners.certificates else ""}{plaintext_listener if listeners.plain else ""}allow_anonymous false
@@ -185,7 +189,11 @@ def bridge_config(site: str, cloud: str, folder: str = "") -> str:
 
     `to` and `cast/all` cross the bridge; a site's own traffic (`d2d`, casts of the site) never does. folder: of the bridge's certificate; '' = no TLS.
     """
-    tls = f"bridge_cafile {folder}/ca.crt\nbridge_certfile {folder}/bridge.crt\nbridge_keyfile {folder}/bridge.key\n" if folder else ""
+    tls = (
+        f"bridge_cafile {folder}/ca.crt\nbridge_certfile {folder}/bridge.crt\nbridge_keyfile {folder}/bridge.key\n"
+        if folder
+        else ""
+    )
     return f"""\
 connection bridge-{site}
 address {cloud}
@@ -211,7 +219,11 @@ def bridge_user(site: str) -> str:
 def bridge_acl(fleet: str, site: str, sites: Sequence[str]) -> str:
     """Lines of the cloud's access list, as deploy/mosquitto/acl.bridge. A bridge speaks for all users of its site, whose broker has checked them."""
     root, targets = f"{topics.PREFIX}/{fleet}", [CLOUD_SITE, *(other for other in sites if other != site)]
-    rules = [rule for target in targets for rule in (f"write {root}/to/{target}/#", f"deny {root}/to/{target}/+/{COORDINATOR}/#")]
+    rules = [
+        rule
+        for target in targets
+        for rule in (f"write {root}/to/{target}/#", f"deny {root}/to/{target}/+/{COORDINATOR}/#")
+    ]
     rules += [f"write {root}/node/#", f"write {root}/ctl/#", f"read {root}/to/{site}/#", f"readwrite {root}/cast/all/#"]
     return f"\nuser {bridge_user(site)}\n" + "".join(f"topic {rule}\n" for rule in rules)
 
@@ -221,7 +233,9 @@ def access_list(fleet: str, operators: Sequence[str], devices: Sequence[str] = (
 
     A user that the list does not name is a node. A device has no part in casts and presence, and does not reach the coordinator.
     """
-    outbound_topics = [topic.filter(fleet=fleet, sender="%u") for topic in (topics.D2D, topics.CROSS_SITE, topics.BROADCAST)]
+    outbound_topics = [
+        topic.filter(fleet=fleet, sender="%u") for topic in (topics.D2D, topics.CROSS_SITE, topics.BROADCAST)
+    ]
     inbox = [topic.filter(fleet=fleet, node="%u") for topic in (topics.D2D, topics.CROSS_SITE)]
     lines = [
         "# All users: write only as oneself, read one's own inbox.",

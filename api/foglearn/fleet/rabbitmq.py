@@ -31,9 +31,13 @@ def parse_cluster(text: str) -> tuple[list[str], int]:
     if len(set(hosts)) < len(hosts) or len(ports) > 1 or len(hosts) > 16:
         raise ConfigError(f"--rabbitmq {text}: name each machine once, 16 at most; they all listen on the same port")
     if len(hosts) == 2:
-        raise ConfigError(f"--rabbitmq {text}: a cluster needs more than half of its nodes, so two fail more often than one; name three")
+        raise ConfigError(
+            f"--rabbitmq {text}: a cluster needs more than half of its nodes, so two fail more often than one; name three"
+        )
     if any(":" in host or host == "0.0.0.0" for host in hosts) or len({"." in host for host in hosts}) > 1:
-        raise ConfigError(f"--rabbitmq {text}: name the machines by their IPv4 addresses or full names, or else all by names without a dot")
+        raise ConfigError(
+            f"--rabbitmq {text}: name the machines by their IPv4 addresses or full names, or else all by names without a dot"
+        )
     return hosts, max(ports, default=0)
 
 
@@ -51,11 +55,18 @@ def node_folder(folder: Path, host: str) -> Path:
 
 
 def write_node_folders(
-    identities: Identities, fleet: str, hosts: Sequence[str], listeners: Listeners, admin: RabbitMQConfig, aliases: Sequence[str]
+    identities: Identities,
+    fleet: str,
+    hosts: Sequence[str],
+    listeners: Listeners,
+    admin: RabbitMQConfig,
+    aliases: Sequence[str],
 ) -> None:
     """Write the folders. aliases: further names for the certificate, which all nodes share."""
     keys = identities.issue("broker", "broker", list(dict.fromkeys([*hosts, *aliases, *identities.hosts_of("broker")])))
-    cookie = next((file.read_text() for file in identities.folder.glob(f"rabbitmq-*/{COOKIE_FILE}")), secrets.token_hex(24))
+    cookie = next(
+        (file.read_text() for file in identities.folder.glob(f"rabbitmq-*/{COOKIE_FILE}")), secrets.token_hex(24)
+    )
     shared_files = {Path(file).name: Path(file).read_text() for file in (keys.ca, keys.certificate, keys.key)}
     shared_files |= {COOKIE_FILE: cookie, "definitions.json": definitions(fleet, admin)}
     for host in hosts:
@@ -70,7 +81,11 @@ def definitions(fleet: str, admin: RabbitMQConfig) -> str:
     content = {
         "vhosts": [{"name": "/"}],
         "users": [
-            {"name": admin.username, "password_hash": hash_password(admin.username, admin.password), "tags": ["administrator"]},
+            {
+                "name": admin.username,
+                "password_hash": hash_password(admin.username, admin.password),
+                "tags": ["administrator"],
+            },
             {"name": COORDINATOR, "password_hash": "", "tags": []},
         ],
         "permissions": [coordinator_scope | RESOURCE_PERMISSIONS],
@@ -94,7 +109,10 @@ def configuration(host: str, hosts: Sequence[str], listeners: Listeners, managem
         address = str(ipaddress.ip_address(host))
     except ValueError:
         address = "0.0.0.0"
-    peers = "".join(f"cluster_formation.classic_config.nodes.{number} = {_erlang_node_name(each)}\n" for number, each in enumerate(hosts, 1))
+    peers = "".join(
+        f"cluster_formation.classic_config.nodes.{number} = {_erlang_node_name(each)}\n"
+        for number, each in enumerate(hosts, 1)
+    )
     tls = "{0}.cacertfile = {1}/ca.crt\n{0}.certfile = {1}/broker.crt\n{0}.keyfile = {1}/broker.key\n{0}.verify = verify_peer"
     conf = f"""\
 # One node of a RabbitMQ 4 cluster for foglearn, as `fogctl broker init --rabbitmq` writes it.
@@ -148,7 +166,12 @@ CTL_ERL_ARGS="{arguments}"
  {{client, [{{cacertfile, "{ETC}/ca.crt"}}, {{verify, verify_peer}}, {{buffer, 262144}}]}}].
 """
     plugins = "[rabbitmq_management,rabbitmq_mqtt].\n"
-    return {"rabbitmq.conf": conf, "rabbitmq-env.conf": environment, "inter_node_tls.config": inter_node_tls, "enabled_plugins": plugins}
+    return {
+        "rabbitmq.conf": conf,
+        "rabbitmq-env.conf": environment,
+        "inter_node_tls.config": inter_node_tls,
+        "enabled_plugins": plugins,
+    }
 
 
 def _erlang_node_name(host: str) -> str:

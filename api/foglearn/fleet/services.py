@@ -32,7 +32,9 @@ def check_machine(folder: Path) -> None:
     if os.geteuid() != 0:
         raise Refused(f"--install writes {FOLDER} and starts services; run it with sudo")
     if not Path("/run/systemd/system").is_dir():
-        raise ConfigError("--install: systemd does not run on this machine; leave it out, and start the programs your own way")
+        raise ConfigError(
+            "--install: systemd does not run on this machine; leave it out, and start the programs your own way"
+        )
     if not MOSQUITTO.exists():
         raise ConfigError(f"--install: {MOSQUITTO} does not exist; apt install mosquitto")
     for unit in (coordinator.UNIT, agent.UNIT):
@@ -73,10 +75,15 @@ def install_operator_files(operator_file: Path) -> str:
     """Give an operator's files to the user who called sudo; returns a line. The user's configuration for another fleet stays."""
     user = pwd.getpwuid(int(os.environ.get("SUDO_UID", os.geteuid())))
     folder = Path(user.pw_dir, ".config/foglearn") if "SUDO_UID" in os.environ else config_home()
-    files = {name: operator_file.with_name(name).read_text(encoding="utf-8") for name in referenced_files(operator_file, PEM_CONFIG_KEYS)}
+    files = {
+        name: operator_file.with_name(name).read_text(encoding="utf-8")
+        for name in referenced_files(operator_file, PEM_CONFIG_KEYS)
+    }
     config, text = folder / "fogctl.yaml", operator_file.read_text(encoding="utf-8")
     identifying_files = files or {config.name: text}  # Without keys only the text tells the fleet.
-    if config.exists() and any(read_if_present(folder / name) != content for name, content in identifying_files.items()):
+    if config.exists() and any(
+        read_if_present(folder / name) != content for name, content in identifying_files.items()
+    ):
         return f"{config} belongs to another fleet or operator, and was kept; for this fleet: sudo fogctl --config {operator_file} …"
     root_ids = os.geteuid(), os.getegid()
     os.setegid(user.pw_gid)
@@ -88,7 +95,9 @@ def install_operator_files(operator_file: Path) -> str:
         for name, content in (files | {config.name: text}).items():
             write_text_atomically(folder / name, content, secret=True)
     except OSError as error:
-        raise ConfigError(f"the services run, but {folder} cannot be written: {error.strerror}; correct that, and run this again") from None
+        raise ConfigError(
+            f"the services run, but {folder} cannot be written: {error.strerror}; correct that, and run this again"
+        ) from None
     finally:
         os.seteuid(root_ids[0])
         os.setegid(root_ids[1])

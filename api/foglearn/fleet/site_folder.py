@@ -31,20 +31,29 @@ def parse_site_listeners(text: str) -> Listeners:
     """ConfigError unless the text is an address by which the site's nodes can reach their broker."""
     host, port = mosquitto.parse_listen_address(text)
     if mosquitto.reachable_address(host) != host or port == 65_535:
-        raise ConfigError(f"--site: {text!r} must be the address of the site's broker, with room for a second port after its own")
+        raise ConfigError(
+            f"--site: {text!r} must be the address of the site's broker, with room for a second port after its own"
+        )
     return Listeners(host, port or mosquitto.TLS_PORT, (port or mosquitto.TLS_PORT) + 1)
 
 
-def write_site_folder(identities: Identities, site: str, listeners: Listeners, cloud: str, acl: str, passwords: dict[str, str]) -> None:
+def write_site_folder(
+    identities: Identities, site: str, listeners: Listeners, cloud: str, acl: str, passwords: dict[str, str]
+) -> None:
     """cloud: host:port of the broker above. rights: the access list. passwords: device -> hash."""
     folder = site_path(identities.folder, site)
     folder.mkdir(mode=0o700, exist_ok=True)
-    broker, bridge = identities.issue(f"site_{site}", "broker", [listeners.host]), identities.issue(mosquitto.bridge_user(site), "bridge")
+    broker, bridge = (
+        identities.issue(f"site_{site}", "broker", [listeners.host]),
+        identities.issue(mosquitto.bridge_user(site), "bridge"),
+    )
     copies = {CA_FILE: identities.ca, mosquitto.CRL_FILE: identities.folder / mosquitto.CRL_FILE}
     for name, files in (("broker", broker), ("bridge", bridge)):
         copies |= {f"{name}.crt": Path(files.certificate), f"{name}.key": Path(files.key)}
     texts = {name: source.read_text(encoding="utf-8") for name, source in copies.items()}
     texts |= {"acl": acl, "passwords": mosquitto.password_file(passwords)}
-    texts["mosquitto.conf"] = mosquitto.configuration(listeners, SITE_FOLDER, "") + "\n" + mosquitto.bridge_config(site, cloud, SITE_FOLDER)
+    texts["mosquitto.conf"] = (
+        mosquitto.configuration(listeners, SITE_FOLDER, "") + "\n" + mosquitto.bridge_config(site, cloud, SITE_FOLDER)
+    )
     for name, text in texts.items():
         write_text_atomically(folder / name, text, secret=True)

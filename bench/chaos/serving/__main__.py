@@ -28,7 +28,11 @@ MAX_SHOWN_VIOLATIONS: Final = 5
 
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.chaos.serving", description=str(__doc__).splitlines()[0])
-    parser.add_argument("--plays", default=",".join(SCENARIOS), help="the whole model; three segments with and without fallback; a cut that moves")
+    parser.add_argument(
+        "--plays",
+        default=",".join(SCENARIOS),
+        help="the whole model; three segments with and without fallback; a cut that moves",
+    )
     parser.add_argument("--turns", type=int, default=4, help="times that each fault is played")
     parser.add_argument("--only", default="", help="faults, separated by commas; a rollback needs a rollout before it")
     parser.add_argument("--pause", type=float, default=0.0, help="seconds that a client waits after an answer")
@@ -45,7 +49,9 @@ def main(arguments: list[str] | None = None) -> int:
     with tempfile.TemporaryDirectory(prefix="foglearn-chaos-") as folder:
         for name in scenario_names:
             if faults := [fault for fault in only or SCENARIOS[name].faults if fault in SCENARIOS[name].faults]:
-                violations += _run_scenario(name, faults * options.turns, (options.keep or Path(folder)) / name, options.pause)
+                violations += _run_scenario(
+                    name, faults * options.turns, (options.keep or Path(folder)) / name, options.pause
+                )
     return 1 if violations else 0
 
 

@@ -26,7 +26,12 @@ class ChainHarness(ServingHarness):
 
     def submit(self, model: str) -> None:
         entries, helpers = list(self.ports), [node for node in self.fleet.agents if node not in self.ports]
-        spec = {"name": NAME, "method": {"name": "serve", **self.METHOD}, "model": {"registry": model}, "nodes": {"select": {"names": entries}}}
+        spec = {
+            "name": NAME,
+            "method": {"name": "serve", **self.METHOD},
+            "model": {"registry": model},
+            "nodes": {"select": {"names": entries}},
+        }
         self.client.ask(SubmitJob(spec | {"placement": {"names": helpers, **self.PLACEMENT}}))
 
     def inject_on_helper(self, hop: int, strike: Callable[[ServingHarness, str], None]) -> None:
@@ -41,15 +46,24 @@ class ChainHarness(ServingHarness):
     def _chain(self) -> list[str]:
         """The nodes that compute the requests of STRUCK."""
         serving = self.client.ask(ReadJob(NAME)).serving
-        paths = [server.cut.taken for server in (serving.nodes if serving else ()) if server.node == FAULTY_NODE and server.cut is not None]
+        paths = [
+            server.cut.taken
+            for server in (serving.nodes if serving else ())
+            if server.node == FAULTY_NODE and server.cut is not None
+        ]
         return [part.rpartition(" on ")[2] for path in paths for part in path.split(", ")]
 
     def _not_serving_reason(self) -> str:
         status = self.client.ask(ReadJob(NAME))
         servers = status.serving.nodes if status.serving else ()
-        entries = sum(each.state == "answering" and each.version == self._version and bool(each.cut and each.cut.settled) for each in servers)
+        entries = sum(
+            each.state == "answering" and each.version == self._version and bool(each.cut and each.cut.settled)
+            for each in servers
+        )
         helpers = sum(each.state == "helping" for each in servers)
-        return "" if (entries, entries + helpers) == (len(self.ports), self.AGENTS) else f"job: {status.line}: {servers}"
+        return (
+            "" if (entries, entries + helpers) == (len(self.ports), self.AGENTS) else f"job: {status.line}: {servers}"
+        )
 
 
 class NoFallbackChainHarness(ChainHarness):

@@ -26,7 +26,9 @@ ENDING_BY_STATUS: Final[dict[int, ReplyKind]] = {503: "unavailable", 504: "deadl
 SendRequest = Callable[[str, Rows], Reply]
 
 
-def infer_over_http(connection: HTTPConnection, node: str, id: str, rows: Rows, headers: Mapping[str, str] = {}) -> Reply:
+def infer_over_http(
+    connection: HTTPConnection, node: str, id: str, rows: Rows, headers: Mapping[str, str] = {}
+) -> Reply:
     tensor = {"name": "input", "datatype": "FP32", "shape": rows.shape, "data": rows.tolist()}
     request = json.dumps({"id": id, "inputs": [tensor], "parameters": {"deadline_s": DEADLINE_S}}).encode()
     try:
@@ -40,7 +42,12 @@ def infer_over_http(connection: HTTPConnection, node: str, id: str, rows: Rows, 
         return Reply(ENDING_BY_STATUS.get(response.status, "wrong"), node, reason=f"{response.status} {body['error']}")
     if body["id"] != id:
         return Reply("wrong", node, reason=f"the answer has the id {body['id']}")
-    return Reply("answer", node, int(body["model_version"]), digest_of(np.array(body["outputs"][0]["data"], np.float32).tobytes()))
+    return Reply(
+        "answer",
+        node,
+        int(body["model_version"]),
+        digest_of(np.array(body["outputs"][0]["data"], np.float32).tobytes()),
+    )
 
 
 def infer_over_broker(client: Callable[[], InferenceClient], id: str, rows: Rows) -> Reply:

@@ -17,7 +17,17 @@ from fog_common.errors import FogError, TimedOut
 from fog_common.files.folder import FolderFileStore
 from fog_common.system.ports import free_port
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.api.requests import ControlRollout, DrainNode, PushModel, ReadJob, ReadModel, ReadPush, ReadRollout, StartRollout, SubmitJob
+from fog_common.wire.api.requests import (
+    ControlRollout,
+    DrainNode,
+    PushModel,
+    ReadJob,
+    ReadModel,
+    ReadPush,
+    ReadRollout,
+    StartRollout,
+    SubmitJob,
+)
 from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES
 from foglearn.client import Client
 from foglearn.files import upload
@@ -63,7 +73,9 @@ class ServingHarness:
         self.wait(self._not_serving_reason)
         recovered_at = time.monotonic()
         self._wait_for_answers(loop)
-        return Episode(fault, self._fault_started_at, recovered_at, old_version, self._version, kills_entry, loop.take_calls())
+        return Episode(
+            fault, self._fault_started_at, recovered_at, old_version, self._version, kills_entry, loop.take_calls()
+        )
 
     # -- faults ----------------------------------------------------------------------------------
 
@@ -111,7 +123,9 @@ class ServingHarness:
     def roll_out_damaged(self) -> None:
         """A bit of the export flips on the coordinator's disk, after its check."""
         version = self._push()
-        path = FolderFileStore.in_state_dir(self.fleet.folder / "coordinator").path(version.exports["float32"].whole.digest)
+        path = FolderFileStore.in_state_dir(self.fleet.folder / "coordinator").path(
+            version.exports["float32"].whole.digest
+        )
         content = bytearray(path.read_bytes())
         content[len(content) // 2] ^= 1
         path.write_bytes(content)
@@ -131,14 +145,21 @@ class ServingHarness:
         self._push_count += 1
         file = upload(self.client, result_file(self._push_count, inverted))
         self.client.ask(PushModel(NAME, file))
-        return self.client.ask(ReadModel(poll(self.client, ReadPush(NAME, file), lambda pushed: bool(pushed.model)).model)).version
+        return self.client.ask(
+            ReadModel(poll(self.client, ReadPush(NAME, file), lambda pushed: bool(pushed.model)).model)
+        ).version
 
     def _roll_out(self, version: ModelVersion) -> None:
         self._fault_started_at = time.monotonic()
         self.client.ask(StartRollout(NAME, version.ref, self._policy))
 
     def _expect_rollout_phase(self, phase: str) -> None:
-        self.wait(lambda: (rollout := self.client.ask(ReadRollout(NAME))).phase not in ENDED_ROLLOUT_PHASES and f"rollout: {rollout.line}")
+        self.wait(
+            lambda: (
+                (rollout := self.client.ask(ReadRollout(NAME))).phase not in ENDED_ROLLOUT_PHASES
+                and f"rollout: {rollout.line}"
+            )
+        )
         if (rollout := self.client.ask(ReadRollout(NAME))).phase != phase:
             raise FogError(f"the rollout is not {phase}: {rollout.line}")
 

@@ -55,7 +55,9 @@ class SingleNodeHarness(ServingHarness):
 
     def infer(self, token: str) -> Reply:
         with contextlib.closing(HTTPConnection("127.0.0.1", self.ports[FAULTY_NODE], TIMEOUT_S)) as connection:
-            return infer_over_http(connection, FAULTY_NODE, "", request_rows(0, 0), {"Authorization": f"Bearer {token}"})
+            return infer_over_http(
+                connection, FAULTY_NODE, "", request_rows(0, 0), {"Authorization": f"Bearer {token}"}
+            )
 
     def cut_power(self) -> None:
         """SIGKILL for the node's agent and its worker."""
@@ -97,7 +99,9 @@ class SingleNodeHarness(ServingHarness):
         self.wait(self._not_serving_reason)
 
     def _start(self, node: str, **options: object) -> None:
-        self.fleet.start_agent(node, backend="torch", http={"port": self.ports[node], "token_file": str(self._token_file)}, **options)
+        self.fleet.start_agent(
+            node, backend="torch", http={"port": self.ports[node], "token_file": str(self._token_file)}, **options
+        )
 
     def _check(self) -> None:
         if "coordinator" in self.fleet.processes:  # otherwise the fleet would take the broker's end for a failure
@@ -113,22 +117,32 @@ class SingleNodeHarness(ServingHarness):
 @contextlib.contextmanager
 def serving_node(folder: Path) -> Iterator[SingleNodeHarness]:
     """A new fleet whose one node answers."""
-    with TlsFleet(folder, 1, backend="standin", start_agents=False, log_level="INFO") as fleet, fleet.client(TIMEOUT_S) as client:
+    with (
+        TlsFleet(folder, 1, backend="standin", start_agents=False, log_level="INFO") as fleet,
+        fleet.client(TIMEOUT_S) as client,
+    ):
         harness = SingleNodeHarness(fleet, client)
         harness.serve()
         yield harness
 
 
 def main(arguments: list[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench.chaos.serving.restart", description=str(__doc__).splitlines()[0])
-    parser.add_argument("--turns", type=int, default=20, help="restarts with broker and coordinator, and as many without")
+    parser = argparse.ArgumentParser(
+        prog="python -m bench.chaos.serving.restart", description=str(__doc__).splitlines()[0]
+    )
+    parser.add_argument(
+        "--turns", type=int, default=20, help="restarts with broker and coordinator, and as many without"
+    )
     parser.add_argument("--keep", type=Path, default=None, help="new folder for the fleet's state and logs; kept")
     options = parser.parse_args(arguments)
     if options.turns < 1:
         parser.error("expected at least one turn")
     logging.basicConfig(level="ERROR", format="%(levelname)s %(message)s")
     try:
-        with tempfile.TemporaryDirectory(prefix="foglearn-chaos-") as folder, serving_node(options.keep or Path(folder)) as harness:
+        with (
+            tempfile.TemporaryDirectory(prefix="foglearn-chaos-") as folder,
+            serving_node(options.keep or Path(folder)) as harness,
+        ):
             times_with_uplink = [harness.restart() for _ in range(options.turns)]
             harness.lose_uplink()
             times_without_uplink = [harness.restart() for _ in range(options.turns)]
@@ -137,10 +151,14 @@ def main(arguments: list[str] | None = None) -> int:
     except FogError as error:
         sys.stdout.write(f"VIOLATION {error}\n")
         return 1
-    sys.stdout.write(f"| Broker and coordinator | Answered within {MAX_RESTART_S:g} s | Median | Longest |\n|---|---|---|---|\n")
+    sys.stdout.write(
+        f"| Broker and coordinator | Answered within {MAX_RESTART_S:g} s | Median | Longest |\n|---|---|---|---|\n"
+    )
     for name, times in (("Running", times_with_uplink), ("Dead", times_without_uplink)):
         in_time = sum(each <= MAX_RESTART_S for each in times)
-        sys.stdout.write(f"| {name} | {in_time} of {len(times)} | {statistics.median(times):.2f} s | {max(times):.2f} s |\n")
+        sys.stdout.write(
+            f"| {name} | {in_time} of {len(times)} | {statistics.median(times):.2f} s | {max(times):.2f} s |\n"
+        )
     return 1 if max(times_without_uplink) > MAX_RESTART_S else 0
 
 

@@ -31,7 +31,10 @@ UNCUT_FAULTS: Final[Faults] = {
     "rollback": (ServingHarness.roll_back, False),
     "rollout of a damaged file": (ServingHarness.roll_out_damaged, False),
     "rollout of wrong weights": (ServingHarness.roll_out_inverted, False),
-    "coordinator killed in a rollout": (partial(ServingHarness.roll_forward, meanwhile=ServingHarness.kill_coordinator), False),
+    "coordinator killed in a rollout": (
+        partial(ServingHarness.roll_forward, meanwhile=ServingHarness.kill_coordinator),
+        False,
+    ),
 }
 CHAIN_FAULTS: Final[Faults] = {
     "none": UNCUT_FAULTS["none"],
@@ -70,10 +73,19 @@ def run_episodes(
     with contextlib.ExitStack() as stack:
         # the stand-in only spares the fleet a spawner with torch; the agents get the real backend
         fleet = stack.enter_context(
-            LocalFleet(folder, scenario.harness_class.AGENTS, broker="mosquitto", backend="standin", start_agents=False, log_level="INFO")
+            LocalFleet(
+                folder,
+                scenario.harness_class.AGENTS,
+                broker="mosquitto",
+                backend="standin",
+                start_agents=False,
+                log_level="INFO",
+            )
         )
         harness = stack.enter_context(
-            contextlib.closing(scenario.harness_class(fleet, stack.enter_context(fleet.client(TIMEOUT_S)), downtime_s, canary_requests))
+            contextlib.closing(
+                scenario.harness_class(fleet, stack.enter_context(fleet.client(TIMEOUT_S)), downtime_s, canary_requests)
+            )
         )
         harness.serve()
         clients: list[SendRequest] = []
@@ -81,16 +93,24 @@ def run_episodes(
         for _ in range(2):  # in the order of WAYS
             for node, port in harness.ports.items():
                 clients.append(
-                    partial(infer_over_http, stack.enter_context(contextlib.closing(HTTPConnection("127.0.0.1", port, TIMEOUT_S / 3))), node)
+                    partial(
+                        infer_over_http,
+                        stack.enter_context(contextlib.closing(HTTPConnection("127.0.0.1", port, TIMEOUT_S / 3))),
+                        node,
+                    )
                 )
             for node in (FAULTY_NODE, ""):
-                get_client = cache(partial(InferenceClient, stack.enter_context(fleet.client(TIMEOUT_S)), NAME, node=node))
+                get_client = cache(
+                    partial(InferenceClient, stack.enter_context(fleet.client(TIMEOUT_S)), NAME, node=node)
+                )
                 get_client()
                 clients.append(partial(infer_over_broker, get_client))
                 any_node_clients += [] if node else [get_client]
         loop = stack.enter_context(ClientLoop(clients, pause_s))
         for fault in faults:
-            for get_client in any_node_clients:  # or they would still avoid the node of the last fault, and not meet this one
+            for (
+                get_client
+            ) in any_node_clients:  # or they would still avoid the node of the last fault, and not meet this one
                 get_client.cache_clear()
             inject_fault, kills_entry = scenario.faults[fault]
             yield harness.run_episode(fault, partial(inject_fault, harness), kills_entry, loop)

@@ -67,7 +67,9 @@ class Episode(Struct, frozen=True):
         worker_was_killed = self.kills_entry and reply.node == FAULTY_NODE
         if call.ended_at - call.sent_at > max_latency_s:
             return f"{reply.kind} after {call.ended_at - call.sent_at:.2f} s {reply.reason}"
-        if reply.kind == "wrong" or (reply.kind in ("closed", "unavailable") and not (worker_was_killed and call.sent_at < self.recovered_at)):
+        if reply.kind == "wrong" or (
+            reply.kind in ("closed", "unavailable") and not (worker_was_killed and call.sent_at < self.recovered_at)
+        ):
             return f"{reply.kind}: {reply.reason}"
         if reply.kind != "answer":
             return ""
@@ -77,7 +79,8 @@ class Episode(Struct, frozen=True):
             return "a repeat was computed again" if reply.computed or reply.digest != earlier_reply.digest else ""
         return (
             ""
-            if reply.version == self.new_version or (reply.version == self.old_version and call.sent_at < self.recovered_at)
+            if reply.version == self.new_version
+            or (reply.version == self.old_version and call.sent_at < self.recovered_at)
             else f"version {reply.version} answered"
         )
 
@@ -92,7 +95,10 @@ class Episode(Struct, frozen=True):
 
 def format_table(episodes: Sequence[Episode]) -> str:
     """Markdown, for docs/results/serving.md: median / worst seconds."""
-    lines = [f"| fault | times | until it is over | {' | '.join(ROUTES)} | errors | closed |", "|---" * (5 + len(ROUTES)) + "|"]
+    lines = [
+        f"| fault | times | until it is over | {' | '.join(ROUTES)} | errors | closed |",
+        "|---" * (5 + len(ROUTES)) + "|",
+    ]
     for fault in dict.fromkeys(episode.fault for episode in episodes):
         matching = [episode for episode in episodes if episode.fault == fault]
         columns = [
@@ -101,8 +107,12 @@ def format_table(episodes: Sequence[Episode]) -> str:
         ]
         seconds = " | ".join(f"{statistics.median(column):.2f} / {max(column):.2f}" for column in columns)
         kinds = Counter(call.reply.kind for each in matching for call in each.calls)
-        lines.append(f"| {fault} | {len(matching)} | {seconds} | {kinds['deadline'] + kinds['unavailable']} | {kinds['closed']} |")
+        lines.append(
+            f"| {fault} | {len(matching)} | {seconds} | {kinds['deadline'] + kinds['unavailable']} | {kinds['closed']} |"
+        )
     calls = [call for episode in episodes for call in episode.calls]
     repeats = len(calls) - len({(call.client, call.request_number) for call in calls})
     slowest = max(call.ended_at - call.sent_at for call in calls)
-    return "\n".join([*lines, "", f"{len(calls)} requests, {repeats} of them repeats; the slowest ended after {slowest:.2f} s."])
+    return "\n".join(
+        [*lines, "", f"{len(calls)} requests, {repeats} of them repeats; the slowest ended after {slowest:.2f} s."]
+    )

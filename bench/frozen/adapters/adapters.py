@@ -34,6 +34,11 @@ def learner(context: foglearn.Context) -> foglearn.TorchLearner:
     model = nn.Sequential(*adapters, nn.Linear(WIDTH, WIDTH), nn.ReLU(), nn.Linear(WIDTH, 2))
     x = torch.randn(80, WIDTH, generator=torch.Generator().manual_seed(context.slot))
     y = x[:, 0].gt(0).long()
-    training, held_out = DataLoader(TensorDataset(x[16:], y[16:]), batch_size=8), DataLoader(TensorDataset(x[:16], y[:16]))
+    training, held_out = (
+        DataLoader(TensorDataset(x[16:], y[16:]), batch_size=8),
+        DataLoader(TensorDataset(x[:16], y[:16])),
+    )
     optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
-    return foglearn.TorchLearner(context, model, training, held_out, train=train, evaluate=evaluate, optimizer=optimizer)
+    return foglearn.TorchLearner(
+        context, model, training, held_out, train=train, evaluate=evaluate, optimizer=optimizer
+    )

@@ -17,4 +17,6 @@ def train(message: Message, context: Context) -> Message:
     start = {name: array.numpy() for name, array in message.content["arrays"].items()}
     weights = trainer.train(start, message.content["config"]["server-round"])
     arrays = ArrayRecord({name: Array(value) for name, value in weights.items()})
-    return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": trainer.rows})}), reply_to=message)
+    return Message(
+        RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": trainer.rows})}), reply_to=message
+    )

@@ -26,7 +26,10 @@ class Trainer:
         The step is written out, as in foglearn: torch.optim would make the peers import torch's compiler.
         """
         workload = self._workload
-        weights = {name: (value if isinstance(value, torch.Tensor) else torch.tensor(value)).requires_grad_() for name, value in start.items()}
+        weights = {
+            name: (value if isinstance(value, torch.Tensor) else torch.tensor(value)).requires_grad_()
+            for name, value in start.items()
+        }
         order = torch.from_numpy(np.random.default_rng([self._slot, round]).permutation(self.rows))
         for batch in order[: workload.local_steps * workload.batch_size].split(workload.batch_size):
             functional.cross_entropy(scores(workload, weights, self._x[batch]), self._y[batch]).backward()

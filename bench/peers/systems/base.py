@@ -29,7 +29,13 @@ class System(ABC):
         self.start_server()
         self.enrol()
         for slot, node in enumerate(self.nodes):
-            self.deployment.start(node, node, *ON_NODES, *self.node_command(slot), **{SLOT_VARIABLE: str(slot), "HOME": str(self.folder / node)})
+            self.deployment.start(
+                node,
+                node,
+                *ON_NODES,
+                *self.node_command(slot),
+                **{SLOT_VARIABLE: str(slot), "HOME": str(self.folder / node)},
+            )
         self.deployment.wait("the nodes to join", self.have_nodes_joined)
 
     def encryption(self) -> str:

@@ -11,7 +11,12 @@ from bench.peers.network import SERVER_ADDRESS, is_listening
 from bench.peers.systems.base import PORT, System
 
 ADMIN: Final = "admin@example.org"
-BUILDERS: Final = ("workspace.WorkspaceBuilder", "static_file.StaticFileBuilder", "cert.CertBuilder", "signature.SignatureBuilder")
+BUILDERS: Final = (
+    "workspace.WorkspaceBuilder",
+    "static_file.StaticFileBuilder",
+    "cert.CertBuilder",
+    "signature.SignatureBuilder",
+)
 
 
 class Flare(System):
@@ -34,7 +39,9 @@ class Flare(System):
         self.deployment.run("provision", "nvflare", "provision", "-p", "project.yml", "-w", "kits")
         # The default stores are shared by all deployments on a machine.
         local = self._kit(SERVER) / "local"
-        (local / "resources.json").write_text((local / "resources.json.default").read_text().replace("/tmp/nvflare", str(self.folder)))
+        (local / "resources.json").write_text(
+            (local / "resources.json.default").read_text().replace("/tmp/nvflare", str(self.folder))
+        )
         self.deployment.run("export", "python", "-m", "bench.peers.apps.flare_job")
 
     def ca_file(self) -> Path:
@@ -42,7 +49,9 @@ class Flare(System):
 
     def start_server(self) -> None:
         self.deployment.start(SERVER, SERVER, *self._daemon(SERVER))
-        self.deployment.wait("the server to listen", lambda: is_listening(PORT) and self.deployment.has_logged(SERVER, "Server started"))
+        self.deployment.wait(
+            "the server to listen", lambda: is_listening(PORT) and self.deployment.has_logged(SERVER, "Server started")
+        )
 
     def node_command(self, slot: int) -> list[str | Path]:
         return self._daemon(self.nodes[slot])
@@ -63,4 +72,6 @@ class Flare(System):
         return ["bash", self._kit(name) / "startup/sub_start.sh", "--once"]
 
     def _admin(self, command_name: str, *arguments: Path) -> str:
-        return self.deployment.run(command_name, "python", "-m", "bench.peers.apps.flare_admin", self._kit(ADMIN), command_name, *arguments)
+        return self.deployment.run(
+            command_name, "python", "-m", "bench.peers.apps.flare_admin", self._kit(ADMIN), command_name, *arguments
+        )

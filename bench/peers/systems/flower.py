@@ -52,16 +52,29 @@ class Flower(System):
         return Path(self._tls.ca)
 
     def start_server(self) -> None:
-        tls = [f"--ssl-ca-certfile={self._tls.ca}", f"--ssl-certfile={self._tls.certificate}", f"--ssl-keyfile={self._tls.key}"]
+        tls = [
+            f"--ssl-ca-certfile={self._tls.ca}",
+            f"--ssl-certfile={self._tls.certificate}",
+            f"--ssl-keyfile={self._tls.key}",
+        ]
         options = [*tls, f"--host={SERVER_ADDRESS}", f"--port={PORT}", "--disable-runtime-dependency-installation"]
         self.deployment.start(SERVER, "superlink", "flower-superlink", *options, "--database", self.folder / "state.db")
         self.deployment.wait("the SuperLink to listen", lambda: is_listening(PORT))
 
     def node_command(self, slot: int) -> list[str | Path]:
-        return ["flower-supernode", f"--root-certificates={self.ca_file()}", f"--superlink={SERVER_ADDRESS}:{PORT}", f"--port={PORT + 1 + slot}"]
+        return [
+            "flower-supernode",
+            f"--root-certificates={self.ca_file()}",
+            f"--superlink={SERVER_ADDRESS}:{PORT}",
+            f"--port={PORT + 1 + slot}",
+        ]
 
     def have_nodes_joined(self) -> bool:
-        return all(self.deployment.has_logged(node, text) for node in self.nodes for text in ("SuperNode ID", "Starting Flower SuperExec"))
+        return all(
+            self.deployment.has_logged(node, text)
+            for node in self.nodes
+            for text in ("SuperNode ID", "Starting Flower SuperExec")
+        )
 
     def submit(self) -> None:
         answer = json.loads(self.deployment.run("submit", "flwr", "run", "app", "--format=json"))

@@ -33,7 +33,12 @@ def job_file(workload: Workload) -> dict[str, Any]:
         "name": JOB,
         "seed": SEED,
         "method": {"name": "fedavg", "local_steps": workload.local_steps},
-        "model": {"name": "mlp", "hidden": workload.hidden, "input_shape": workload.input_shape, "classes": workload.classes},
+        "model": {
+            "name": "mlp",
+            "hidden": workload.hidden,
+            "input_shape": workload.input_shape,
+            "classes": workload.classes,
+        },
         "data": {"name": "rows", "local": True, "scale": {"shift": [workload.shift], "divide": [workload.divide]}},
         "train": {"rounds": workload.rounds, "batch_size": workload.batch_size, "lr": workload.lr},
         "nodes": {"count": workload.nodes},
@@ -49,11 +54,15 @@ class Foglearn(System):
     _last_round = 0
 
     def configure(self) -> None:
-        self.deployment.run("init", *AS_USER, "fogctl", "broker", "init", f"--listen={SERVER_ADDRESS}:{PORT}", "--out", self.folder)
+        self.deployment.run(
+            "init", *AS_USER, "fogctl", "broker", "init", f"--listen={SERVER_ADDRESS}:{PORT}", "--out", self.folder
+        )
         (self.folder / "job.yaml").write_text(json.dumps(job_file(self.workload)))
 
     def enrol(self) -> None:
-        answer = self.deployment.run("enroll", "fogctl", "enroll", *self.nodes, "--json", "--timeout=60", "--config", OPERATOR)
+        answer = self.deployment.run(
+            "enroll", "fogctl", "enroll", *self.nodes, "--json", "--timeout=60", "--config", OPERATOR
+        )
         for slot, (node, each) in enumerate(zip(self.nodes, json.loads(answer)["data"]["lines"], strict=True)):
             config = self.folder / f"agent-{node}.yaml"
             self.deployment.run(f"join-{node}", *ON_NODES, "fog-agent", "join", each["line"], "--config", config)

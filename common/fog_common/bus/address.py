@@ -25,7 +25,9 @@ def parse_address(text: str, tls: bool = False) -> tuple[str, int]:
             f"--broker {text!r}: TLS needs the broker's CA file; {_format_config_keys(*parts)} belong under `broker:` in a configuration file"
         )
     if parts is None or parts[0] not in PLAIN_SCHEMES:
-        raise ConfigError(f"--broker {without_password(text)!r} is not an address; expected HOST or HOST:PORT, such as 192.168.1.10:1883")
+        raise ConfigError(
+            f"--broker {without_password(text)!r} is not an address; expected HOST or HOST:PORT, such as 192.168.1.10:1883"
+        )
     return parts[1], parts[2] or (8883 if tls else 1883)
 
 
@@ -41,7 +43,11 @@ def host_problem(host: str) -> str | None:
     parts = _split_address(host)
     if parts is None or parts[0] not in (*PLAIN_SCHEMES, *TLS_SCHEMES):
         return f"expected a name or an address, such as 192.168.1.10, got {without_password(host)!r}"
-    return None if parts[1] == host else f"expected a name or an address alone, got {host!r}; write {_format_config_keys(*parts)}"
+    return (
+        None
+        if parts[1] == host
+        else f"expected a name or an address alone, got {host!r}; write {_format_config_keys(*parts)}"
+    )
 
 
 def _split_address(text: str) -> tuple[str, str, int] | None:
@@ -49,11 +55,17 @@ def _split_address(text: str) -> tuple[str, str, int] | None:
     match = _ADDRESS.fullmatch(text)
     if match is None or (match["port"] is not None and not 1 <= int(match["port"]) <= 65535):
         return None
-    return (match["scheme"] or "").lower(), match["bracketed"] or match["name"] or match["bare"], int(match["port"] or 0)
+    return (
+        (match["scheme"] or "").lower(),
+        match["bracketed"] or match["name"] or match["bare"],
+        int(match["port"] or 0),
+    )
 
 
 def _format_config_keys(scheme: str, host: str, port: int) -> str:
     """The address as keys of the `broker:` section."""
     quoted = f'"{host}"' if ":" in host else host
     port = port or (8883 if scheme in TLS_SCHEMES else 0)
-    return ", ".join([f"host: {quoted}", *([f"port: {port}"] if port else []), *(["tls_ca: FILE"] if scheme in TLS_SCHEMES else [])])
+    return ", ".join(
+        [f"host: {quoted}", *([f"port: {port}"] if port else []), *(["tls_ca: FILE"] if scheme in TLS_SCHEMES else [])]
+    )

@@ -150,7 +150,10 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def endpoints(self) -> list[BrokerConfig]:
         """The access to each node of the cluster, or to the single broker."""
-        return [replace(self, host=host, port=port, hosts=()) for host, port in (parse_endpoint(each, self.port) for each in self.hosts)] or [self]
+        return [
+            replace(self, host=host, port=port, hosts=())
+            for host, port in (parse_endpoint(each, self.port) for each in self.hosts)
+        ] or [self]
 
     @property
     def address_text(self) -> str:

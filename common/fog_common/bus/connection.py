@@ -168,7 +168,12 @@ class MqttConnection:
             client = self._client
             if not self.connected_at or client.socket() is None or client.want_write():
                 return False
-            return not (self._send_queued() or client.want_write() or client.socket() is None or self._state.up_throttle.bytes_per_s)
+            return not (
+                self._send_queued()
+                or client.want_write()
+                or client.socket() is None
+                or self._state.up_throttle.bytes_per_s
+            )
         finally:
             self._io_lock.release()
 
@@ -215,7 +220,9 @@ class MqttConnection:
         try:
             if (context := tls_context(config)) is not None:
                 client.tls_set_context(context)
-            client.connect_async(config.host, config.port, self._requested_keepalive_s, clean_start=True, properties=properties)
+            client.connect_async(
+                config.host, config.port, self._requested_keepalive_s, clean_start=True, properties=properties
+            )
             client.reconnect()
         except ConfigError as error:
             return ConnectionEnd("refused", str(error), credentials_refused=True)
@@ -224,10 +231,18 @@ class MqttConnection:
                 return ConnectionEnd("refused", f"{self._address} {refusal_text}", credentials_refused=True)
             if config.has_tls and isinstance(error, ssl.SSLError | ConnectionResetError):
                 reason = getattr(error, "reason", None) or error.strerror
-                return ConnectionEnd("refused", f"{self._address} ends the TLS handshake ({reason}); is broker.port that of a listener with TLS?")
-            no_link = not client.tcp_connected and isinstance(error, OSError) and error.errno not in (errno.ECONNREFUSED, errno.ECONNRESET)
+                return ConnectionEnd(
+                    "refused",
+                    f"{self._address} ends the TLS handshake ({reason}); is broker.port that of a listener with TLS?",
+                )
+            no_link = (
+                not client.tcp_connected
+                and isinstance(error, OSError)
+                and error.errno not in (errno.ECONNREFUSED, errno.ECONNRESET)
+            )
             return ConnectionEnd(
-                "no_link" if no_link else "unreachable", f"cannot reach {self._address}: {getattr(error, 'strerror', None) or error}"
+                "no_link" if no_link else "unreachable",
+                f"cannot reach {self._address}: {getattr(error, 'strerror', None) or error}",
             )
         try:
             limit_unsent(client.socket(), self._send_ahead_bytes // 2)
@@ -249,7 +264,9 @@ class MqttConnection:
             if self.connack_received and self._end is None:
                 self._sync_subscriptions()
             if self._all_refused and now >= self.connected_at + ALL_REFUSED_RETRY_S:
-                self._record_end(ConnectionEnd("lost", f"{self._address} refuses {self._config.login_text} every subscription"))
+                self._record_end(
+                    ConnectionEnd("lost", f"{self._address} refuses {self._config.login_text} every subscription")
+                )
             if now >= next_check_at:
                 self._check_link(now)
                 next_check_at = now + CHECK_INTERVAL_S
@@ -269,7 +286,9 @@ class MqttConnection:
             poll.modify(polled_fd, (0 if read_pause_s else select.POLLIN) | (select.POLLOUT if write_pending else 0))
             buffered = not read_pause_s and isinstance(sock, ssl.SSLSocket) and sock.pending() > 0
             awaits_full_packet = not read_pause_s and client.set_read_low_water()
-            timeout_ms: float = 0 if buffered or has_sendable else POLL_TIMEOUT_MS if self.connected_at else POLL_TIMEOUT_MS // 10
+            timeout_ms: float = (
+                0 if buffered or has_sendable else POLL_TIMEOUT_MS if self.connected_at else POLL_TIMEOUT_MS // 10
+            )
             if read_pause_s or write_pause_s:
                 timeout_ms = min(timeout_ms, *(1000 * pause_s for pause_s in (read_pause_s, write_pause_s) if pause_s))
             self._io_lock.release()
@@ -281,7 +300,9 @@ class MqttConnection:
                 continue
             if waker.fileno() in ready:
                 waker.clear()
-            if buffered or awaits_full_packet or ready.get(polled_fd, 0) & ~select.POLLOUT:  # on a slow link, a part of a packet shows that it lives
+            if (
+                buffered or awaits_full_packet or ready.get(polled_fd, 0) & ~select.POLLOUT
+            ):  # on a slow link, a part of a packet shows that it lives
                 self._read()
                 if (
                     self._options.batch_delay_s
@@ -306,9 +327,15 @@ class MqttConnection:
             return
         if not self.connack_received:
             return
-        if options.keepalive_s > self._requested_keepalive_s and self._broker_keepalive_s is None and self._is_drained():
+        if (
+            options.keepalive_s > self._requested_keepalive_s
+            and self._broker_keepalive_s is None
+            and self._is_drained()
+        ):
             # The broker would end a connection that is silent for longer than it was told.
-            self._record_end(ConnectionEnd("lost", f"connecting anew with a keepalive of {options.keepalive_s} s", planned=True))
+            self._record_end(
+                ConnectionEnd("lost", f"connecting anew with a keepalive of {options.keepalive_s} s", planned=True)
+            )
             self._disconnect()
             return
         self.keepalive.interval_s = min(self._keepalive_s or MAX_IDLE_S, options.nat_timeout.max_idle_s(now))
@@ -316,16 +343,26 @@ class MqttConnection:
         if verdict == "ping":
             client.ping()
         elif verdict == "dead":
-            self._record_end(ConnectionEnd("lost", f"connection to {self._address} lost: no answer for {now - self.keepalive.alive_at:.0f} s"))
+            self._record_end(
+                ConnectionEnd(
+                    "lost", f"connection to {self._address} lost: no answer for {now - self.keepalive.alive_at:.0f} s"
+                )
+            )
 
     @property
     def _keepalive_s(self) -> int:
-        return min(self._requested_keepalive_s, self._options.keepalive_s) if self._broker_keepalive_s is None else self._broker_keepalive_s
+        return (
+            min(self._requested_keepalive_s, self._options.keepalive_s)
+            if self._broker_keepalive_s is None
+            else self._broker_keepalive_s
+        )
 
     def _sample_link(self, now: float, sock: Any) -> TcpInfo | None:
         state, client = self._state, self._client
         if (info := tcp_info(sock)) is not None:
-            receiving = isinstance(client, PahoClient) and client.has_partial_packet and state.down_throttle.bytes_per_s is None
+            receiving = (
+                isinstance(client, PahoClient) and client.has_partial_packet and state.down_throttle.bytes_per_s is None
+            )
             state.meter.sample(now, info, receiving)
         return info
 
@@ -354,12 +391,17 @@ class MqttConnection:
         if refusal_text := certificate_refusal(self._client.last_error, self._config):
             # only here, after the handshake: anybody on the way could forge an alert during it
             return ConnectionEnd(
-                "refused", f"{self._address} {refusal_text}", credentials_refused=True, revoked=is_revocation_alert(self._client.last_error)
+                "refused",
+                f"{self._address} {refusal_text}",
+                credentials_refused=True,
+                revoked=is_revocation_alert(self._client.last_error),
             )
         if not self.connack_received:
             return self._explain_missing_connack("closed the connection instead of answering")
         if not self._client.closed_by_broker:
-            return ConnectionEnd("lost", f"connection to {self._address} lost: {self._client.last_error or self._disconnect_reason}")
+            return ConnectionEnd(
+                "lost", f"connection to {self._address} lost: {self._client.last_error or self._disconnect_reason}"
+            )
         return ConnectionEnd("lost", f"{self._address} closed the connection")
 
     def _explain_missing_connack(self, symptom: str) -> ConnectionEnd:
@@ -394,7 +436,9 @@ class MqttConnection:
             refused = tuple(name for name in subscriptions.refused if claim is None or name != claim.topic)
             self._all_refused = subscriptions.all_refused
             all_refused = self._all_refused and bool(self._config.tls_cert)  # a barred password is refused at the login
-            state.emit(Connected(0 if state.max_payload == MQTT_MAX_PAYLOAD else state.max_payload, refused, all_refused))
+            state.emit(
+                Connected(0 if state.max_payload == MQTT_MAX_PAYLOAD else state.max_payload, refused, all_refused)
+            )
 
     def _send_queued(self) -> bool:
         """Hand messages to paho, as many as SEND_AHEAD_S and the cap allow, and write them. True if more could be sent at once."""
@@ -402,7 +446,8 @@ class MqttConnection:
         throttle, now = state.up_throttle, time.monotonic()
         while (
             batch_bytes < self._send_ahead_bytes
-            and (queued := state.take_message(self._window - len(self._unacknowledged), not throttle.wait_s(now))) is not None
+            and (queued := state.take_message(self._window - len(self._unacknowledged), not throttle.wait_s(now)))
+            is not None
         ):
             if len(queued.payload) > state.max_payload:  # queued before the broker announced its limit
                 state.drop_message(queued, f"over the broker's limit of {state.max_payload} B")
@@ -419,7 +464,9 @@ class MqttConnection:
         if batch_bytes:
             self.keepalive.record_sent(now)
             client.loop_write()
-        return not client.want_write() and state.has_sendable(self._window - len(self._unacknowledged), not throttle.wait_s(now))
+        return not client.want_write() and state.has_sendable(
+            self._window - len(self._unacknowledged), not throttle.wait_s(now)
+        )
 
     def _try_close(self, now: float) -> bool:
         """Drain the queue, publish the farewell, disconnect. True when that is done, or its time is up."""
@@ -447,11 +494,17 @@ class MqttConnection:
 
     # -- paho's callbacks: none may raise --------------------------------------------------
 
-    def _on_connect(self, client: paho.Client, userdata: Any, flags: Any, reason: ReasonCode, properties: Properties | None) -> None:
+    def _on_connect(
+        self, client: paho.Client, userdata: Any, flags: Any, reason: ReasonCode, properties: Properties | None
+    ) -> None:
         options, state = self._options, self._state
         if reason.is_failure:
             if str(reason) == "Unsupported protocol version":
-                self._record_end(ConnectionEnd("refused", f"{self._address} refuses {'MQTT 5' if self.version == V5 else 'MQTT 3.1.1'}", True))
+                self._record_end(
+                    ConnectionEnd(
+                        "refused", f"{self._address} refuses {'MQTT 5' if self.version == V5 else 'MQTT 3.1.1'}", True
+                    )
+                )
             else:
                 denied = str(reason) in ("Not authorized", "Bad user name or password")
                 hint = "; check broker.username and broker.password" if denied and not self._config.tls_cert else ""
@@ -478,7 +531,9 @@ class MqttConnection:
     def _on_socket_close(self, client: paho.Client, userdata: Any, sock: Any) -> None:
         self._sample_link(time.monotonic(), sock)
 
-    def _on_subscribe(self, client: paho.Client, userdata: Any, packet_id: int, reasons: list[ReasonCode], properties: Any) -> None:
+    def _on_subscribe(
+        self, client: paho.Client, userdata: Any, packet_id: int, reasons: list[ReasonCode], properties: Any
+    ) -> None:
         refusals = [str(reason) == "Not authorized" if reason.is_failure else None for reason in reasons]
         refused = self._subscriptions.record_suback(packet_id, refusals, time.monotonic())
         for name in refused:
@@ -503,15 +558,23 @@ class MqttConnection:
             return
         self._state.emit(message)
 
-    def _on_publish(self, client: paho.Client, userdata: Any, packet_id: int, reason: ReasonCode, properties: Any) -> None:
+    def _on_publish(
+        self, client: paho.Client, userdata: Any, packet_id: int, reason: ReasonCode, properties: Any
+    ) -> None:
         if reason.is_failure:
             topic = next((queued.topic for info, queued in self._unacknowledged if info.mid == packet_id), "?")
             if str(reason) == "Not authorized":
                 log.error("the broker refuses the message on %s: %s; check its access list", topic, reason)
             else:
-                log.warning("the broker could not deliver the message on %s: %s; it may be overloaded, or have a node that is down", topic, reason)
+                log.warning(
+                    "the broker could not deliver the message on %s: %s; it may be overloaded, or have a node that is down",
+                    topic,
+                    reason,
+                )
 
-    def _on_disconnect(self, client: paho.Client, userdata: Any, flags: Any, reason: ReasonCode, properties: Any) -> None:
+    def _on_disconnect(
+        self, client: paho.Client, userdata: Any, flags: Any, reason: ReasonCode, properties: Any
+    ) -> None:
         if getattr(flags, "is_disconnect_packet_from_server", False):
             self._client.closed_by_broker = True
             self._record_end(ConnectionEnd("lost", f"{self._address} closed the connection: {reason}"))

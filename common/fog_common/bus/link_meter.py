@@ -39,7 +39,11 @@ class RateEstimate:
         if self._bytes >= BURST_BYTES and self._seconds >= MIN_WINDOW_S:
             self._finish_window()
         self.reset_window()
-        if self.bytes_per_s is not None and size_bytes >= MIN_SAMPLE_BYTES and size_bytes > self.bytes_per_s * seconds > 0:
+        if (
+            self.bytes_per_s is not None
+            and size_bytes >= MIN_SAMPLE_BYTES
+            and size_bytes > self.bytes_per_s * seconds > 0
+        ):
             self._update_average(size_bytes / seconds)
 
     def reset_window(self) -> None:

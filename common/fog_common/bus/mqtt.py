@@ -19,7 +19,15 @@ from typing import Final
 from fog_common.bus.access import payload_limit
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, Disconnected, LinkStats, OnEvent, Will
-from fog_common.bus.connection import CLOSE_TIMEOUT_S, V5, V311, CloseRequest, ConnectionEnd, ConnectionOptions, MqttConnection
+from fog_common.bus.connection import (
+    CLOSE_TIMEOUT_S,
+    V5,
+    V311,
+    CloseRequest,
+    ConnectionEnd,
+    ConnectionOptions,
+    MqttConnection,
+)
 from fog_common.bus.paho_client import CONNECT_TIMEOUT_S
 from fog_common.bus.send_queue import MAX_CONTROL_MESSAGES, MAX_QUEUED_BYTES, SendQueue
 from fog_common.bus.shared_state import BusState, ConnectionClaim
@@ -56,7 +64,11 @@ class MqttBus:
         max_bytes: int = MAX_QUEUED_BYTES,
     ) -> None:
         self._options = ConnectionOptions(
-            config, name, will, ConnectionClaim(claim_topic, secrets.token_hex(16)) if claim_topic else None, batch_delay_s
+            config,
+            name,
+            will,
+            ConnectionClaim(claim_topic, secrets.token_hex(16)) if claim_topic else None,
+            batch_delay_s,
         )
         self.state = BusState(on_event, SendQueue(max_control_messages, max_bytes), payload_limit(config))
         self.close_request = CloseRequest()
@@ -144,7 +156,11 @@ class MqttBus:
         idle_before_s = 0.0  # the silence after which the last connection failed
         while not self.close_request.requested.is_set():
             tcp_timeout_s = (
-                FAILOVER_TIMEOUT_S if fast_failover else RETRY_TIMEOUT_S if no_link_count % 4 != 3 and (no_link_count or uptime_s) else None
+                FAILOVER_TIMEOUT_S
+                if fast_failover
+                else RETRY_TIMEOUT_S
+                if no_link_count % 4 != 3 and (no_link_count or uptime_s)
+                else None
             )
             connection = self._connection = MqttConnection(
                 self._options, self.state, self.close_request, version, endpoints[0], tcp_timeout_s, idle_before_s

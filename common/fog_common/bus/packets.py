@@ -54,7 +54,11 @@ class PacketReader:
             self.missing_bytes -= len(chunk)
             if not self.missing_bytes:
                 content, self._chunks = b"".join(self._chunks), []
-                packets.append(content if self._topic_and_retain is None else Received(self._topic_and_retain[0], content, self._topic_and_retain[1]))
+                packets.append(
+                    content
+                    if self._topic_and_retain is None
+                    else Received(self._topic_and_retain[0], content, self._topic_and_retain[1])
+                )
         return packets
 
     def _parse_header(self, view: memoryview) -> int:

@@ -106,7 +106,11 @@ class PahoClient(PlainClient):
         """Read from the socket once, and handle the complete packets. True if more bytes may wait."""
         read_size = min(self._reader.missing_bytes + READ_AHEAD_BYTES, max_bytes)
         try:
-            data = _read_tls_records(sock, read_size) if isinstance(sock := self.socket(), ssl.SSLSocket) else super()._sock_recv(read_size)
+            data = (
+                _read_tls_records(sock, read_size)
+                if isinstance(sock := self.socket(), ssl.SSLSocket)
+                else super()._sock_recv(read_size)
+            )
             packets = self._reader.feed(data)
         except BlockingIOError:
             return False
@@ -131,9 +135,13 @@ class PahoClient(PlainClient):
         """Queue a message with QoS 0, behind all packets that wait."""
         if super().want_write():
             self.publish(topic, payload, 0, retain)
-        elif isinstance(self.socket(), ssl.SSLSocket):  # it writes one buffer at a time, so the head is joined with the first record's worth
+        elif isinstance(
+            self.socket(), ssl.SSLSocket
+        ):  # it writes one buffer at a time, so the head is joined with the first record's worth
             header, view = publish_header(topic, len(payload), retain, self._v5), memoryview(payload)
-            self._unsent += filter(None, (header + view[: TLS_RECORD_BYTES - len(header)], view[TLS_RECORD_BYTES - len(header) :]))
+            self._unsent += filter(
+                None, (header + view[: TLS_RECORD_BYTES - len(header)], view[TLS_RECORD_BYTES - len(header) :])
+            )
         else:
             self._unsent += publish_header(topic, len(payload), retain, self._v5), payload
 
@@ -152,7 +160,11 @@ class PahoClient(PlainClient):
     def loop_write(self) -> MQTTErrorCode:
         """TLS writes each record by itself; corked, they leave in whole segments, which costs both ends less."""
         sock = self.socket()
-        if _TCP_CORK is None or not isinstance(sock, ssl.SSLSocket) or not any(len(each) > TLS_RECORD_BYTES for each in self._unsent):
+        if (
+            _TCP_CORK is None
+            or not isinstance(sock, ssl.SSLSocket)
+            or not any(len(each) > TLS_RECORD_BYTES for each in self._unsent)
+        ):
             return self._write_unsent()
         _set_cork(sock, _TCP_CORK, True)
         try:
@@ -202,7 +214,9 @@ class PahoClient(PlainClient):
 def client_class() -> type[PlainClient]:
     """Return `PahoClient`, or `PlainClient` with a warning if the installed paho lacks a private name that the former needs."""
     probe = paho.Client(CallbackAPIVersion.VERSION2)
-    if missing := [name for name in ("_sock_recv", "_sock_send", "_loop_rc_handle", "_send_pingreq") if not hasattr(probe, name)]:
+    if missing := [
+        name for name in ("_sock_recv", "_sock_send", "_loop_rc_handle", "_send_pingreq") if not hasattr(probe, name)
+    ]:
         log.warning(
             "this paho-mqtt has no %s, so large messages cost more CPU and thin links fail; install the version in foglearn's constraints.txt",
             missing[0],

@@ -109,10 +109,14 @@ class BusState:
 
     def unsubscribe(self, filters: Iterable[str]) -> None:
         with self._lock:
-            self._subscription_changes.extend((topic_filter, None) for topic_filter in filters if self._filters.pop(topic_filter, None) is not None)
+            self._subscription_changes.extend(
+                (topic_filter, None) for topic_filter in filters if self._filters.pop(topic_filter, None) is not None
+            )
         self.waker.wake()
 
-    def publish(self, topic: str, payload: bytes | bytearray | memoryview, qos: int, retain: bool, copy: bool = True) -> None:
+    def publish(
+        self, topic: str, payload: bytes | bytearray | memoryview, qos: int, retain: bool, copy: bool = True
+    ) -> None:
         """Queue a message; the caller rings. TooLarge, or ValueError if the topic cannot be published on; nothing is queued then.
 
         copy: False if the caller never changes the payload again.
@@ -122,7 +126,9 @@ class BusState:
         size = payload.nbytes if isinstance(payload, memoryview) else len(payload)
         if size > self.max_payload:
             raise TooLarge(size, self.max_payload, f"message on {topic}")
-        message = QueuedMessage(topic, bytes(payload) if copy or isinstance(payload, memoryview) else payload, qos, retain)
+        message = QueuedMessage(
+            topic, bytes(payload) if copy or isinstance(payload, memoryview) else payload, qos, retain
+        )
         with self._lock:
             self._queue.put(message, self._connected)
 
@@ -188,7 +194,9 @@ class BusState:
             self._queue.drop_bulk()
             self._in_flight_bytes = 0
         for message in abandoned:
-            log.error("gave up a message that no connection survived topic=%s size=%d", message.topic, len(message.payload))
+            log.error(
+                "gave up a message that no connection survived topic=%s size=%d", message.topic, len(message.payload)
+            )
 
     def drop_message(self, message: QueuedMessage, reason: str) -> None:
         with self._lock:

@@ -43,7 +43,9 @@ def tcp_info(sock: Any) -> TcpInfo | None:
         return None
     if len(raw) < _FIELDS.size:
         return None
-    options, unacked, rtt_us, acked, received, packets_out, packets_in, unsent, min_rtt_us, busy_us, sent = _FIELDS.unpack(raw)
+    options, unacked, rtt_us, acked, received, packets_out, packets_in, unsent, min_rtt_us, busy_us, sent = (
+        _FIELDS.unpack(raw)
+    )
     ip_header = 40 if sock.family == socket.AF_INET6 else 20
     header = ip_header + _TCP_HEADER_BYTES + (_TIMESTAMP_BYTES if options & _HAS_TIMESTAMPS else 0)
     return TcpInfo(

@@ -18,7 +18,9 @@ class Throttle:
 
     def consume(self, now: float, size_bytes: int) -> None:
         if bytes_per_s := self.bytes_per_s:
-            self._next_allowed_at = max(self._next_allowed_at, now - MAX_CREDIT_S) + size_bytes * IP_OVERHEAD / bytes_per_s
+            self._next_allowed_at = (
+                max(self._next_allowed_at, now - MAX_CREDIT_S) + size_bytes * IP_OVERHEAD / bytes_per_s
+            )
 
     def wait_s(self, now: float) -> float:
         """Seconds until more bytes may pass."""

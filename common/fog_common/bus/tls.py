@@ -62,7 +62,9 @@ def tls_context(config: BrokerConfig) -> ssl.SSLContext | None:
         try:
             context.load_cert_chain(config.tls_cert, config.tls_key or None, password="")
         except OSError as error:
-            raise ConfigError(f"broker.tls_cert, tls_key: cannot use {config.tls_cert} with {config.tls_key or 'the key in it'}: {error}") from None
+            raise ConfigError(
+                f"broker.tls_cert, tls_key: cannot use {config.tls_cert} with {config.tls_key or 'the key in it'}: {error}"
+            ) from None
     return context
 
 
@@ -110,7 +112,10 @@ def speaks_tls(config: BrokerConfig, timeout_s: float) -> bool:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # nothing is sent over this connection
     try:
-        with socket.create_connection((config.host, config.port), timeout_s) as tcp_socket, context.wrap_socket(tcp_socket):
+        with (
+            socket.create_connection((config.host, config.port), timeout_s) as tcp_socket,
+            context.wrap_socket(tcp_socket),
+        ):
             return True
     except OSError:
         return False

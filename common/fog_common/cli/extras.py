@@ -69,4 +69,6 @@ def missing_extra_error(error: Exception) -> ConfigError | None:
 
 def _not_installed_error(purpose: str, libraries: list[str], extra: str) -> ConfigError:
     verb = "is" if len(libraries) == 1 else "are"
-    return ConfigError(f"{purpose} needs {', '.join(libraries)}, which {verb} not installed: pip install 'foglearn[{extra}]'")
+    return ConfigError(
+        f"{purpose} needs {', '.join(libraries)}, which {verb} not installed: pip install 'foglearn[{extra}]'"
+    )

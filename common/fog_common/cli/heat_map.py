@@ -23,7 +23,11 @@ def order_by_clustering(pairs: PairMatrixInfo) -> PairMatrixInfo:
         for other in groups.keys() - {a}:
             linkage_sums[min(a, other), max(a, other)] += linkage_sums.pop((min(b, other), max(b, other)))
     order = groups[0]
-    return replace(pairs, nodes=tuple(pairs.nodes[a] for a in order), values=tuple(tuple(pairs.values[a][b] for b in order) for a in order))
+    return replace(
+        pairs,
+        nodes=tuple(pairs.nodes[a] for a in order),
+        values=tuple(tuple(pairs.values[a][b] for b in order) for a in order),
+    )
 
 
 def value_range(pairs: PairMatrixInfo) -> tuple[float, float]:

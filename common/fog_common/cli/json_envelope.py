@@ -23,7 +23,12 @@ def success_envelope(data: Any) -> dict[str, Any]:
 
 
 def error_json(error: BaseException, exit_code: int) -> str:
-    body = {"kind": type(error).__name__, "message": one_line(error), "exit_code": exit_code, **replace_non_finite(getattr(error, "details", {}))}
+    body = {
+        "kind": type(error).__name__,
+        "message": one_line(error),
+        "exit_code": exit_code,
+        **replace_non_finite(getattr(error, "details", {})),
+    }
     return json.dumps({"schema_version": SCHEMA_VERSION, "status": "error", "error": body}, default=str)
 
 
@@ -35,7 +40,9 @@ def internal_error(error: Exception, program: str) -> RuntimeError:
     """Our own mistake, for people who did not make it: what, and where, without a traceback."""
     last_frames = traceback.extract_tb(error.__traceback__)[-1:]
     location = "".join(f" in {frame.filename.rpartition('/')[2]}:{frame.lineno}" for frame in last_frames)
-    return RuntimeError(f"{type(error).__name__}: {one_line(error)} (internal error in {program}{location}; --debug shows the traceback)")
+    return RuntimeError(
+        f"{type(error).__name__}: {one_line(error)} (internal error in {program}{location}; --debug shows the traceback)"
+    )
 
 
 def replace_non_finite(value: Any) -> Any:

@@ -47,18 +47,30 @@ MODULES: Final[dict[str, str]] = {
         "warden:supervisor",
     ),
     "fog_agent.state": "fog_agent.daemon.node.state_folder",
-    **_moved("fog_agent", "fog_agent.shared", "config module_trust policy spawning:spawner_connection traffic:traffic_budget training_policy"),
+    **_moved(
+        "fog_agent",
+        "fog_agent.shared",
+        "config module_trust policy spawning:spawner_connection traffic:traffic_budget training_policy",
+    ),
     **_moved("fog_agent", "fog_agent.worker", "devices http monitor opqueue:op_queue spawner store:checkpoint_store"),
     "fog_agent.tether": "fog_common.system.die_with_parent",
     **_moved("fog_agent.devices", "fog_agent.worker.devices", "door:gateway forms:formats"),
     "fog_agent.http.ports": "fog_agent.daemon.node.state_folder",
     "fog_agent.http.config": "fog_agent.shared.http_config",
     "fog_agent.http.errors": "fog_agent.worker.request_errors",
-    **_moved("fog_agent.http", "fog_agent.worker.http", "app:routes columns:request frontend:startup inference:worker_interface values:json_tensors"),
+    **_moved(
+        "fog_agent.http",
+        "fog_agent.worker.http",
+        "app:routes columns:request frontend:startup inference:worker_interface values:json_tensors",
+    ),
     **_moved("fog_agent.identity", "fog_agent.commands", "asking:enrolment join"),
     "fog_agent.monitor.command": "fog_agent.commands.capture",
     **_moved("fog_agent.monitor", "fog_agent.shared", "config:capture_config store:capture_store"),
-    **_moved("fog_agent.monitor", "fog_agent.worker.monitor", "comparison:label_comparison drift:drift_references frozen:training_snapshot"),
+    **_moved(
+        "fog_agent.monitor",
+        "fog_agent.worker.monitor",
+        "comparison:label_comparison drift:drift_references frozen:training_snapshot",
+    ),
     "fog_agent.node.providers": "fog_agent.commands.provider_check",
     **_moved(
         "fog_agent.node",
@@ -84,7 +96,9 @@ MODULES: Final[dict[str, str]] = {
     "fog_common.signing": "fog_common.crypto.code_signing",
     **_moved("fog_common", "fog_common.runtime", "effects machine table:placement_table"),
     **_moved("fog_common", "fog_common.runtime.checkpoints", "saves:record shelf:index"),
-    **_moved("fog_common", "fog_common.runtime.delivery", "acks:unacknowledged mail:unacknowledged unheard:undelivered"),
+    **_moved(
+        "fog_common", "fog_common.runtime.delivery", "acks:unacknowledged mail:unacknowledged unheard:undelivered"
+    ),
     "fog_common.host": "fog_common.runtime.host.host",
     **_moved("fog_common", "fog_common.runtime.replicas", "copies:replication fetches"),
     **_moved("fog_common", "fog_common.system", "notify:systemd_notify quiet:quiet_exporter"),
@@ -98,7 +112,9 @@ MODULES: Final[dict[str, str]] = {
     **_moved("fog_common.energy", "fog_common.energy", "guarded:guarded_reader radios:hardware tail:radio_tail"),
     "fog_common.energy.sysfs": "fog_common.system.sysfs",
     **_moved(
-        "fog_common.files", "fog_common.files", "check:digest_check piece:chunk_transfer project:project_archive sealed:sealed_chunks sending:sender"
+        "fog_common.files",
+        "fog_common.files",
+        "check:digest_check piece:chunk_transfer project:project_archive sealed:sealed_chunks sending:sender",
     ),
     **_moved(
         "fog_common.identity",
@@ -107,7 +123,9 @@ MODULES: Final[dict[str, str]] = {
     ),
     "fog_common.program.broker": "fog_common.bus.address",
     **_moved(
-        "fog_common.program", "fog_common.cli", "envelope:json_envelope extras guard:error_exit heat_map streams:standard_streams usage:help_text"
+        "fog_common.program",
+        "fog_common.cli",
+        "envelope:json_envelope extras guard:error_exit heat_map streams:standard_streams usage:help_text",
     ),
     "fog_common.program.version": "fog_common.compat.version",
     "fog_common.program.spill": "fog_common.files.spill_to_disk",
@@ -118,7 +136,9 @@ MODULES: Final[dict[str, str]] = {
         "sizes:bounded_reads tether:die_with_parent units:systemd_units",
     ),
     **_moved(
-        "fog_common.runtime", "fog_common.runtime", "collecting:personalised_models requests:serving_events table:placement_table walk:ref_traversal"
+        "fog_common.runtime",
+        "fog_common.runtime",
+        "collecting:personalised_models requests:serving_events table:placement_table walk:ref_traversal",
     ),
     **_moved(
         "fog_common.runtime",
@@ -145,7 +165,9 @@ MODULES: Final[dict[str, str]] = {
     **_moved("fog_common.runtime", "fog_common.wire.control", "faults:op_failures peers slots"),
     **_moved("fog_common.sealing", "fog_common.crypto", "cipher primitives processor:aes_support"),
     "fog_common.sealing.grants": "fog_common.sealing.signed_tables",
-    **_moved("fog_common.telemetry", "fog_common.telemetry", "pages:http_server requests:inference_counters speed:node_speed"),
+    **_moved(
+        "fog_common.telemetry", "fog_common.telemetry", "pages:http_server requests:inference_counters speed:node_speed"
+    ),
     **_moved(
         "fog_common.transfer",
         "fog_common.transfer",
@@ -174,9 +196,15 @@ MODULES: Final[dict[str, str]] = {
     "fog_coordinator.budgets": "fog_coordinator.jobs.budgets",
     **_moved("fog_coordinator", "fog_coordinator.messaging", "exchange letters:result_intake read_only result_intake"),
     "fog_coordinator.alike": "fog_coordinator.preflight.consistency",
-    **_moved("fog_coordinator", "fog_coordinator.shell", "app config journal results:result_folder scrape:metrics_page"),
+    **_moved(
+        "fog_coordinator", "fog_coordinator.shell", "app config journal results:result_folder scrape:metrics_page"
+    ),
     "fog_coordinator.tallies": "fog_coordinator.state.counters",
-    **_moved("fog_coordinator.accounts", "fog_coordinator.jobs", "budgets own_models:personalised_results results:result_checks spending:budgets"),
+    **_moved(
+        "fog_coordinator.accounts",
+        "fog_coordinator.jobs",
+        "budgets own_models:personalised_results results:result_checks spending:budgets",
+    ),
     **_moved("fog_coordinator.accounts", "fog_coordinator.security", "rate_limit ration:rate_limit"),
     **_moved("fog_coordinator.accounts", "fog_coordinator.state.jobs", "privacy:privacy_spent reports:worker_reports"),
     **_moved("fog_coordinator.accounts", "fog_coordinator.telemetry", "idle:missing_updates intake:heartbeats"),
@@ -188,7 +216,11 @@ MODULES: Final[dict[str, str]] = {
     ),
     "fog_coordinator.api.verbs": "fog_coordinator.messaging.request_dispatch",
     **_moved("fog_coordinator.api", "fog_coordinator.retraining", "cycles:controller loops:commands"),
-    **_moved("fog_coordinator.files", "fog_coordinator.files", "grants:stored_files holdings:stored_files scrubber:stored_files"),
+    **_moved(
+        "fog_coordinator.files",
+        "fog_coordinator.files",
+        "grants:stored_files holdings:stored_files scrubber:stored_files",
+    ),
     **_moved("fog_coordinator.lifecycle", "fog_coordinator.fleet", "docket:fleet_state fleet_state"),
     **_moved(
         "fog_coordinator.lifecycle",
@@ -242,14 +274,22 @@ MODULES: Final[dict[str, str]] = {
         "ingress:inference_access life:lifecycle memory:batch_memory wording:rollout_text",
     ),
     "fog_coordinator.serving.reports": "fog_coordinator.state.jobs.serving_reports",
-    **_moved("fog_coordinator.serving", "fog_coordinator.state.serving", "cuts:splits gates:rollout_gates rollout state:served"),
+    **_moved(
+        "fog_coordinator.serving",
+        "fog_coordinator.state.serving",
+        "cuts:splits gates:rollout_gates rollout state:served",
+    ),
     **_moved(
         "fog_coordinator.shell",
         "fog_coordinator.shell",
         "checker:model_checker faults:internal_errors migrate:migrate_to_postgresql process:leadership results:result_folder scrape:metrics_page",
     ),
     "fog_coordinator.state.tickets": "fog_coordinator.fleet.enrolment",
-    **_moved("fog_coordinator.state", "fog_coordinator.restart", "aside:unreadable_rows migrations:journal_migrations quarantine:unreadable_rows"),
+    **_moved(
+        "fog_coordinator.state",
+        "fog_coordinator.restart",
+        "aside:unreadable_rows migrations:journal_migrations quarantine:unreadable_rows",
+    ),
     **_moved(
         "fog_coordinator.state",
         "fog_coordinator.security",
@@ -291,7 +331,11 @@ MODULES: Final[dict[str, str]] = {
         "fog_learning.training.backends",
         "columns:preflight outline:model_outline plain:numpy rows:row_sources sets:datasets stored:base_weights trial:preflight",
     ),
-    **_moved("fog_learning.backend", "fog_sim.standins", "shares shares_ops standin:integers standin_joint:vertical standin_sessions:sessions"),
+    **_moved(
+        "fog_learning.backend",
+        "fog_sim.standins",
+        "shares shares_ops standin:integers standin_joint:vertical standin_sessions:sessions",
+    ),
     "fog_learning.buffered.coding": "fog_learning.compression.channel",
     **_moved("fog_learning.buffered", "fog_learning.protocols.buffered", "stepping:server turns:server"),
     "fog_learning.choosing.checks": "fog_learning.compression.descriptor",
@@ -315,12 +359,24 @@ MODULES: Final[dict[str, str]] = {
     "fog_learning.core.features": "fog_learning.features.table",
     **_moved("fog_learning.core", "fog_learning.validation", "flower_app job_reader"),
     "fog_learning.core.costs.large": "fog_learning.core.costs.large_models",
-    **_moved("fog_learning.core.job_checks", "fog_learning.features", "adaptive:contributions privacy:differential_privacy retrain:retraining"),
-    **_moved("fog_learning.core.job_checks", "fog_learning.validation", "all_problems startable unused_keys:job_warnings"),
+    **_moved(
+        "fog_learning.core.job_checks",
+        "fog_learning.features",
+        "adaptive:contributions privacy:differential_privacy retrain:retraining",
+    ),
+    **_moved(
+        "fog_learning.core.job_checks", "fog_learning.validation", "all_problems startable unused_keys:job_warnings"
+    ),
     **_moved("fog_learning.costs", "fog_learning.core.costs", "large:large_models steps:demands"),
     **_moved("fog_learning.costs", "fog_learning.job", "objectives place:node_profile"),
-    **_moved("fog_learning.data", "fog_learning.data", "parts:train_test private:private_sets streams:random_streams version1:inputs_v1"),
-    **_moved("fog_learning.data", "fog_learning.data.array_files", "disk_rows idx npz shipped:sklearn_sets sklearn_sets"),
+    **_moved(
+        "fog_learning.data",
+        "fog_learning.data",
+        "parts:train_test private:private_sets streams:random_streams version1:inputs_v1",
+    ),
+    **_moved(
+        "fog_learning.data", "fog_learning.data.array_files", "disk_rows idx npz shipped:sklearn_sets sklearn_sets"
+    ),
     **_moved("fog_learning.data", "fog_learning.data.images", "augment image_rows:rows pixels"),
     **_moved(
         "fog_learning.data",
@@ -335,7 +391,11 @@ MODULES: Final[dict[str, str]] = {
         "asked_tables:prediction choice:column_roles columns doubts:label_warnings encoding features:dataset label_warnings "
         "prediction_tables:prediction table_files:files table_reader:reader",
     ),
-    **_moved("fog_learning.data.table_reader", "fog_learning.data.tables.reader", "layout:header_detection spelling:field_values"),
+    **_moved(
+        "fog_learning.data.table_reader",
+        "fog_learning.data.tables.reader",
+        "layout:header_detection spelling:field_values",
+    ),
     **_moved(
         "fog_learning.environments",
         "fog_learning.research.environments",
@@ -356,9 +416,15 @@ MODULES: Final[dict[str, str]] = {
         "fog_learning.serving.inference",
         "answered:request_sample cutting:split_settings ops:op_table passing:split_messages texts:messages",
     ),
-    **_moved("fog_learning.inference", "fog_learning.serving.runtime", "advancing:block_ops computing:model_ops joining:block_ops"),
     **_moved(
-        "fog_learning.job", "fog_learning.features", "anomalies checks:basics learner_checks:learner metrics train_options window_checks:basics"
+        "fog_learning.inference",
+        "fog_learning.serving.runtime",
+        "advancing:block_ops computing:model_ops joining:block_ops",
+    ),
+    **_moved(
+        "fog_learning.job",
+        "fog_learning.features",
+        "anomalies checks:basics learner_checks:learner metrics train_options window_checks:basics",
     ),
     **_moved(
         "fog_learning.job",
@@ -370,16 +436,28 @@ MODULES: Final[dict[str, str]] = {
     "fog_learning.job.groups": "fog_learning.models.groups",
     **_moved("fog_learning.job", "fog_learning.validation", "effects:job_warnings reading:job_reader startable"),
     **_moved(
-        "fog_learning.joint", "fog_learning.research.vertical", "member:members pace:step_schedule rollcall:junction segment:members source:members"
+        "fog_learning.joint",
+        "fog_learning.research.vertical",
+        "member:members pace:step_schedule rollcall:junction segment:members source:members",
     ),
     "fog_learning.methods.base": "fog_learning.core.method",
     **_moved("fog_learning.methods", "fog_learning.core.costs", "demands needs:demands"),
     **_moved("fog_learning.methods", "fog_learning.protocols.rounds", "alarm:timers rounds:quorum_and_deadline"),
     **_moved("fog_learning.methods", "fog_learning.protocols.tree", "agreement:consensus_head mixing:consensus_member"),
-    **_moved("fog_learning.methods", "fog_learning.research", "centralized distill fcddt fmtl fpl marl network_aware split"),
+    **_moved(
+        "fog_learning.methods", "fog_learning.research", "centralized distill fcddt fmtl fpl marl network_aware split"
+    ),
     "fog_learning.methods.fcddt_front": "fog_learning.research.fcddt.front",
-    **_moved("fog_learning.methods.centralized", "fog_learning.research.centralized", "demands:costs source:center traffic:costs"),
-    **_moved("fog_learning.methods.distill", "fog_learning.research.distill", "costs:method plan:method server:machines student:machines"),
+    **_moved(
+        "fog_learning.methods.centralized",
+        "fog_learning.research.centralized",
+        "demands:costs source:center traffic:costs",
+    ),
+    **_moved(
+        "fog_learning.methods.distill",
+        "fog_learning.research.distill",
+        "costs:method plan:method server:machines student:machines",
+    ),
     "fog_learning.methods.export.converter": "fog_learning.methods.export.method",
     **_moved("fog_learning.methods.fcddt", "fog_learning.research.fcddt", "demands:costs state:trunk traffic:costs"),
     **_moved("fog_learning.methods.fmtl", "fog_learning.research.fmtl", "costs:method server:machines solver:machines"),
@@ -389,10 +467,14 @@ MODULES: Final[dict[str, str]] = {
     "fog_learning.methods.gossip.evaluation": "fog_learning.protocols.evaluator.federated",
     **_moved("fog_learning.methods.marl", "fog_learning.research.marl", "rows:op_table state:messages"),
     "fog_learning.methods.marl.ops.errors": "fog_learning.research.marl.ops.td_error",
-    **_moved("fog_learning.methods.serve", "fog_learning.methods.serve", "remembered:entry shadowing:entry ways:chains"),
+    **_moved(
+        "fog_learning.methods.serve", "fog_learning.methods.serve", "remembered:entry shadowing:entry ways:chains"
+    ),
     **_moved("fog_learning.models", "fog_learning.core", "card:model_card layout:model_card version1:model_card_v1"),
     **_moved(
-        "fog_learning.models", "fog_learning.models", "branched:build drawn:initial_weights imported:module_cuts own:custom_checks shipped:user_code"
+        "fog_learning.models",
+        "fog_learning.models",
+        "branched:build drawn:initial_weights imported:module_cuts own:custom_checks shipped:user_code",
     ),
     **_moved("fog_learning.models", "fog_learning.serving.results", "learner_result:learner loaded result_file"),
     **_moved(
@@ -412,10 +494,18 @@ MODULES: Final[dict[str, str]] = {
     "fog_learning.ops.union": "fog_learning.research.centralized.ops",
     **_moved("fog_learning.ops", "fog_learning.research.distill.ops", "outputs:consensus students:student"),
     "fog_learning.ops.split": "fog_learning.research.fcddt.ops",
-    **_moved("fog_learning.ops", "fog_learning.research.fmtl.ops", "dual:dual_ascent dual_rows:solver relation:relations"),
+    **_moved(
+        "fog_learning.ops", "fog_learning.research.fmtl.ops", "dual:dual_ascent dual_rows:solver relation:relations"
+    ),
     **_moved("fog_learning.ops", "fog_learning.research.vertical.ops", "joint:training joint_rating:evaluation"),
-    **_moved("fog_learning.ops", "fog_learning.strategies", "average:fedavg axpy:fedavg combine:robust vetting:update_checks"),
-    **_moved("fog_learning.ops", "fog_learning.training", "adapt:adaptation evaluate:ops losses optimise:optimizers parcels:packed_rows train:ops"),
+    **_moved(
+        "fog_learning.ops", "fog_learning.strategies", "average:fedavg axpy:fedavg combine:robust vetting:update_checks"
+    ),
+    **_moved(
+        "fog_learning.ops",
+        "fog_learning.training",
+        "adapt:adaptation evaluate:ops losses optimise:optimizers parcels:packed_rows train:ops",
+    ),
     "fog_learning.privacy.trial": "fog_learning.privacy.noise",
     "fog_learning.protocols.vertical": "fog_learning.research.vertical",
     **_moved(
@@ -424,7 +514,11 @@ MODULES: Final[dict[str, str]] = {
         "adapting:adapted_metrics alarm:timers closing:quorum_and_deadline granting:link_grants origin:result_origin resting:slow_members "
         "sums:step_sums valuation:contributions",
     ),
-    **_moved("fog_learning.protocols.star", "fog_learning.protocols.star", "personal:personalised secure:server_channel trainers:participants"),
+    **_moved(
+        "fog_learning.protocols.star",
+        "fog_learning.protocols.star",
+        "personal:personalised secure:server_channel trainers:participants",
+    ),
     **_moved(
         "fog_learning.protocols.tree",
         "fog_learning.protocols.tree",
@@ -457,7 +551,9 @@ MODULES: Final[dict[str, str]] = {
         "fog_learning.serving.inference",
         "answered:request_sample cutting:split_settings ops:op_table passing:split_messages",
     ),
-    **_moved("fog_learning.serving.inference", "fog_learning.serving.runtime", "advancing:block_ops computing:model_ops"),
+    **_moved(
+        "fog_learning.serving.inference", "fog_learning.serving.runtime", "advancing:block_ops computing:model_ops"
+    ),
     **_moved("fog_learning.star", "fog_learning.compression", "server_coding:channel trainer_coding:channel"),
     "fog_learning.star.settings": "fog_learning.core.round_settings",
     **_moved(
@@ -469,11 +565,15 @@ MODULES: Final[dict[str, str]] = {
     "fog_learning.star.averaging": "fog_learning.strategies.commands",
     **_moved("fog_learning.strategies", "fog_learning.strategies", "private:dp_fedavg validation:update_checks"),
     **_moved(
-        "fog_learning.tables", "fog_learning.data.tables.reader", "dialect:delimited layout:header_detection limits:source spelling:field_values"
+        "fog_learning.tables",
+        "fog_learning.data.tables.reader",
+        "dialect:delimited layout:header_detection limits:source spelling:field_values",
     ),
     "fog_learning.training.counts": "fog_learning.core.class_counts",
     "fog_learning.training.segments": "fog_learning.research.segments",
-    **_moved("fog_learning.training", "fog_learning.training", "pacing:throttling restoring:learner supervised:local_loop"),
+    **_moved(
+        "fog_learning.training", "fog_learning.training", "pacing:throttling restoring:learner supervised:local_loop"
+    ),
     **_moved("fog_learning.training", "fog_learning.training.dp", "dp_sgd:sgd row_isolation row_norms"),
     **_moved(
         "fog_learning.training",
@@ -490,7 +590,11 @@ MODULES: Final[dict[str, str]] = {
         "fog_learning.training.torch_learner",
         "torch_checks:checks torch_counts:private_evaluation torch_example:example_input torch_loaders:loaders torch_loop:loop",
     ),
-    **_moved("fog_learning.training.backends", "fog_learning.training.backends", "outline:model_outline plain:numpy sets:datasets"),
+    **_moved(
+        "fog_learning.training.backends",
+        "fog_learning.training.backends",
+        "outline:model_outline plain:numpy sets:datasets",
+    ),
     **_moved("fog_sim", "fog_lab", "campaign:campaigns experiments:papers"),
     "fog_sim.chaos": "fog_lab.campaigns.chaos",
     **_moved("fog_sim", "fog_lab.testbed", "bad_link secure_sum"),
@@ -500,7 +604,11 @@ MODULES: Final[dict[str, str]] = {
         "checker:model_checker direct:direct_calls exact:exact_consensus garbage:garbage_collector kernel:virtual_time keys:identities "
         "lane:interfaces parent:parent_version tracks:position_traces",
     ),
-    **_moved("fog_sim.campaign", "fog_lab.campaigns", "blocks:split_model clients:serving_clients paused:pausing split:split_serving"),
+    **_moved(
+        "fog_sim.campaign",
+        "fog_lab.campaigns",
+        "blocks:split_model clients:serving_clients paused:pausing split:split_serving",
+    ),
     **_moved(
         "fog_sim.campaign",
         "fog_lab.campaigns.oracles",
@@ -511,7 +619,9 @@ MODULES: Final[dict[str, str]] = {
     ),
     **_moved("fog_sim.experiments", "fog_lab.papers.attacks", "hostile leakage leakage_attacks"),
     **_moved(
-        "fog_sim.experiments", "fog_lab.papers.compression", "compression:codecs compression_auto:auto compression_runs:runs distill distill_runs"
+        "fog_sim.experiments",
+        "fog_lab.papers.compression",
+        "compression:codecs compression_auto:auto compression_runs:runs distill distill_runs",
     ),
     **_moved(
         "fog_sim.experiments",
@@ -529,24 +639,48 @@ MODULES: Final[dict[str, str]] = {
         "fog_lab.papers.fpl",
         "fpl_costs:costs fpl_fig5:fig5 fpl_fig6:fig6 fpl_learning:learning fpl_noisy:noisy fpl_runs:runs fpl_table1:table1",
     ),
-    **_moved("fog_sim.experiments", "fog_lab.papers.inference", "early_exit early_exit_runs split_inference split_runs split_setting split_world"),
-    **_moved("fog_sim.experiments", "fog_lab.papers.marl", "marl_agents:agents marl_optimum:optimum marl_runs:runs marl_starts:starts marl_uav:uav"),
+    **_moved(
+        "fog_sim.experiments",
+        "fog_lab.papers.inference",
+        "early_exit early_exit_runs split_inference split_runs split_setting split_world",
+    ),
+    **_moved(
+        "fog_sim.experiments",
+        "fog_lab.papers.marl",
+        "marl_agents:agents marl_optimum:optimum marl_runs:runs marl_starts:starts marl_uav:uav",
+    ),
     **_moved(
         "fog_sim.experiments",
         "fog_lab.papers.network_aware",
         "naware_fig5:fig5 naware_fig6:fig6 naware_fig7:fig7 naware_fig8:fig8 naware_fleet:fleet naware_learning:learning naware_runs:runs "
         "naware_scale:scale naware_solvers:solvers naware_table2:table2 naware_table3:table3 naware_theorems:theorems",
     ),
-    **_moved("fog_sim.experiments", "fog_lab.papers.personalised", "fmtl_har fmtl_runs har personal:adaptation personal_runs:adaptation_runs"),
-    **_moved("fog_sim.experiments", "fog_lab.papers.stragglers", "fedbuff fedbuff_runs fog_async local_steps participation"),
-    **_moved("fog_sim.experiments", "fog_lab.papers.wireless", "aircomp wireless_factors:factors wireless_runs:runs wireless_scheduling:scheduling"),
+    **_moved(
+        "fog_sim.experiments",
+        "fog_lab.papers.personalised",
+        "fmtl_har fmtl_runs har personal:adaptation personal_runs:adaptation_runs",
+    ),
+    **_moved(
+        "fog_sim.experiments", "fog_lab.papers.stragglers", "fedbuff fedbuff_runs fog_async local_steps participation"
+    ),
+    **_moved(
+        "fog_sim.experiments",
+        "fog_lab.papers.wireless",
+        "aircomp wireless_factors:factors wireless_runs:runs wireless_scheduling:scheduling",
+    ),
     "fog_sim.radio.assignment": "fog_sim.radio.scheduler",
     **_moved("fogctl", "fogctl", "mended_learner:learner_override team:marl_replay verbs:commands"),
     **_moved("fogctl", "fogctl.commands", "doctor methods models:model_zoo nodes topology validate"),
-    **_moved("fogctl", "fogctl.prediction", "answers local_model media_rows raw_rows request_rows rows:request_rows served_answers sound_rows"),
+    **_moved(
+        "fogctl",
+        "fogctl.prediction",
+        "answers local_model media_rows raw_rows request_rows rows:request_rows served_answers sound_rows",
+    ),
     "fogctl.output": "fogctl.show.output",
     **_moved(
-        "fogctl", "foglearn", "client files fleet following:job_polling inference module_source:registry result settings signer:client silence:client"
+        "fogctl",
+        "foglearn",
+        "client files fleet following:job_polling inference module_source:registry result settings signer:client silence:client",
     ),
     **_moved("fogctl", "foglearn.fleet", "local_fleet tap:traffic_counter"),
     "fogctl.fleet.testbed": "fog_lab.papers.inference.split_fleet",
@@ -554,8 +688,14 @@ MODULES: Final[dict[str, str]] = {
     **_moved("fogctl.fleet", "foglearn.demo", "loop_demo:retraining_loop proxy:bad_network unequal:unequal_fleet"),
     **_moved("fogctl.fleet", "foglearn.fleet", "embedded:embedded_broker roster:config_edits tap:traffic_counter"),
     **_moved("fogctl.show", "fogctl.show", "rows:row_movement written:result_files"),
-    **_moved("fogctl.verbs", "fogctl.commands", "models:model_zoo pull:registry push:registry supplied:v1_result_options"),
-    **_moved("foglearn", "foglearn", "bundled:bundled_files following:job_polling module_source:registry signer:client silence:client"),
+    **_moved(
+        "fogctl.verbs", "fogctl.commands", "models:model_zoo pull:registry push:registry supplied:v1_result_options"
+    ),
+    **_moved(
+        "foglearn",
+        "foglearn",
+        "bundled:bundled_files following:job_polling module_source:registry signer:client silence:client",
+    ),
     "foglearn.fleet.testbed": "fog_lab.papers.inference.split_fleet",
     "foglearn.fleet.tls_fleet": "fog_lab.testbed.tls_fleet",
     **_moved("foglearn.fleet", "foglearn.demo", "loop_demo:retraining_loop proxy:bad_network unequal:unequal_fleet"),
@@ -607,21 +747,37 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     "fog_agent.worker.odometer.Odometer": "fog_agent.worker.counters.UsageCounter",
     "fog_agent.worker.saving.Saving": "fog_agent.worker.checkpoint_queue.CheckpointQueue",
     "fog_agent.worker.store.JobStore": "fog_agent.worker.checkpoint_store.CheckpointStore",
-    **_moved("fog_agent.worker.threads", "fog_common.system.heap", "KEPT_BYTES:TRIM_THRESHOLD_BYTES MAPPED_BYTES:MMAP_THRESHOLD_BYTES"),
+    **_moved(
+        "fog_agent.worker.threads",
+        "fog_common.system.heap",
+        "KEPT_BYTES:TRIM_THRESHOLD_BYTES MAPPED_BYTES:MMAP_THRESHOLD_BYTES",
+    ),
     "fog_agent.worker.warrant.Warrant": "fog_agent.worker.desired_job_verifier.DesiredJobVerifier",
-    "fog_common.bus.memory.MemoryBroker": Gone("it served only foglearn's own tests; use `foglearn.Fleet` or the simulator"),
-    "fog_common.bus.memory.MemoryBus": Gone("it served only foglearn's own tests; use `foglearn.Fleet` or the simulator"),
+    "fog_common.bus.memory.MemoryBroker": Gone(
+        "it served only foglearn's own tests; use `foglearn.Fleet` or the simulator"
+    ),
+    "fog_common.bus.memory.MemoryBus": Gone(
+        "it served only foglearn's own tests; use `foglearn.Fleet` or the simulator"
+    ),
     "fog_common.copies.Copies": "fog_common.runtime.replicas.replication.Replication",
-    "fog_common.energy.model.JoulesPerByte": Kept("fog_common.energy.deprecated.JoulesPerByte", "fog_common.energy.hardware.RADIOS"),
-    "fog_common.energy.model.modelled": Kept("fog_common.energy.deprecated.modelled", "EnergyConfig.model(tier).work(...)"),
+    "fog_common.energy.model.JoulesPerByte": Kept(
+        "fog_common.energy.deprecated.JoulesPerByte", "fog_common.energy.hardware.RADIOS"
+    ),
+    "fog_common.energy.model.modelled": Kept(
+        "fog_common.energy.deprecated.modelled", "EnergyConfig.model(tier).work(...)"
+    ),
     "fog_common.energy.radios.LTE": Kept("fog_common.energy.deprecated.LTE", "fog_common.energy.hardware.LTE"),
-    "fog_common.energy.radios.OLD_WIFI": Kept("fog_common.energy.deprecated.OLD_WIFI", "fog_common.energy.hardware.OLD_WIFI"),
+    "fog_common.energy.radios.OLD_WIFI": Kept(
+        "fog_common.energy.deprecated.OLD_WIFI", "fog_common.energy.hardware.OLD_WIFI"
+    ),
     "fog_common.energy.radios.Radio": Kept("fog_common.energy.deprecated.Radio", "fog_common.energy.hardware.Radio"),
     "fog_common.energy.radios.WIFI": Kept("fog_common.energy.deprecated.WIFI", "fog_common.energy.hardware.WIFI"),
     "fog_common.energy.radios.radio": Kept("fog_common.energy.deprecated.radio", "fog_common.energy.hardware.Radio"),
     **_moved("fog_common.machine", "fog_common.runtime.ref_traversal", "map_refs refs_in"),
     "fog_common.mail.Mail": "fog_common.runtime.delivery.unacknowledged.HostOutbox",
-    "fog_common.metrics.OP_FAMILIES": Kept("fog_common.telemetry.deprecated.OP_FAMILIES", "fog_learning.core.op.Op.family"),
+    "fog_common.metrics.OP_FAMILIES": Kept(
+        "fog_common.telemetry.deprecated.OP_FAMILIES", "fog_learning.core.op.Op.family"
+    ),
     "fog_common.metrics.REFUSED_UPDATES": Kept("fog_common.telemetry.deprecated.REFUSED_UPDATES", "Measure.reason"),
     **_moved("fog_common.runtime.computes", "fog_common.runtime.host.host", "end:_end_op ran:_store_outputs"),
     "fog_common.runtime.copies.Copies": "fog_common.runtime.replicas.replication.Replication",
@@ -648,10 +804,18 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
         "COMMANDS:COMMAND_TOPIC RESPONSES:RESPONSE_TOPIC USERS_PER_BATCH",
     ),
     "fog_coordinator.state.story.workers_of": "fog_coordinator.state.jobs.worker_reports.workers_of",
-    **_moved("fog_learning.backend.onnx", "fog_learning.serving.inference.onnx_sessions", "FATAL:LOG_LEVEL_FATAL RUNTIME_NAMES"),
+    **_moved(
+        "fog_learning.backend.onnx",
+        "fog_learning.serving.inference.onnx_sessions",
+        "FATAL:LOG_LEVEL_FATAL RUNTIME_NAMES",
+    ),
     "fog_learning.backend.sessions.NOMINAL_FLOPS": "fog_learning.serving.runtime.onnx_backend.NOMINAL_FLOPS",
-    "fog_learning.buffered.coding.BufferCoding": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
-    "fog_learning.buffered.coding.TurnCoding": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
+    "fog_learning.buffered.coding.BufferCoding": Gone(
+        "protocols compress through a channel; see fog_learning.compression.channel"
+    ),
+    "fog_learning.buffered.coding.TurnCoding": Gone(
+        "protocols compress through a channel; see fog_learning.compression.channel"
+    ),
     "fog_learning.buffered.costs.demands": Kept("fog_learning.deprecated.demands", "Method.variant(job).demands"),
     "fog_learning.buffered.descriptor.build": Kept("fog_learning.deprecated.build", "Method.variant(job).build"),
     "fog_learning.buffered.descriptor.check": Kept("fog_learning.deprecated.check", "Method.variant(job).check"),
@@ -660,12 +824,18 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     "fog_learning.clusters.head_coding.HeadCoding": "fog_learning.protocols.tree.compressed.CompressedHeadChannel",
     "fog_learning.clusters.intake.Vetted": "fog_learning.protocols.tree.update_intake.UpdateIntake",
     "fog_learning.clusters.member_coding.MemberCoding": "fog_learning.protocols.tree.compressed.CompressedMemberChannel",
-    "fog_learning.compression.descriptor.allowing": Kept("fog_learning.deprecated.allowing", "fog_learning.compression.channel.decode_update_op"),
+    "fog_learning.compression.descriptor.allowing": Kept(
+        "fog_learning.deprecated.allowing", "fog_learning.compression.channel.decode_update_op"
+    ),
     "fog_learning.compression.link_bytes.check_compression": "fog_learning.features.compression.check_compression",
     "fog_learning.core.job_checks.adaptive.keeps_first_tree": "fog_learning.features.topology.key_that_pins_tree",
     "fog_learning.core.job_checks.privacy.too_few_for_a_group": "fog_learning.features.secure_aggregation.too_few_nodes_reason",
     "fog_learning.data.Scale": "fog_common.wire.data.inputs.Scale",
-    **_moved("fog_learning.data", "fog_learning.data.known", "DATASETS DatasetEntry known_shape known_test_examples known_value_bytes"),
+    **_moved(
+        "fog_learning.data",
+        "fog_learning.data.known",
+        "DATASETS DatasetEntry known_shape known_test_examples known_value_bytes",
+    ),
     **_moved("fog_learning.data", "fog_learning.data.loading", "load_dataset unpacked:innermost_folder"),
     "fog_learning.data.doubts.doubts": "fog_learning.data.tables.label_warnings.likely_label_mistakes",
     "fog_learning.data.images.GREY": "fog_learning.data.images.pixels.GREY_MODES",
@@ -678,11 +848,17 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
         "Partition Placing:PlacementSection Positive Privacy Resources Select:NodeSelector Stragglers Topology "
         "Train Weights:Prices job_spec",
     ),
-    "fog_learning.job.aggregation.applied": Kept("fog_learning.deprecated.applied", "fog_learning.job.aggregation.byzantine_tolerance"),
+    "fog_learning.job.aggregation.applied": Kept(
+        "fog_learning.deprecated.applied", "fog_learning.job.aggregation.byzantine_tolerance"
+    ),
     "fog_learning.job.check": Kept("fog_learning.deprecated.check_job", "fog_learning.validation.job_reader.job_from"),
-    "fog_learning.job.check_topology": Gone("fog_learning.validation.job_reader.job_from checks the topology with the rest of a job"),
+    "fog_learning.job.check_topology": Gone(
+        "fog_learning.validation.job_reader.job_from checks the topology with the rest of a job"
+    ),
     "fog_learning.job.checks.refuse_rule": "fog_learning.features.aggregation.check_decentralised_rule",
-    "fog_learning.job.learner_checks.with_project": Gone("fog_learning.validation.job_reader.load_job makes the path of a project absolute"),
+    "fog_learning.job.learner_checks.with_project": Gone(
+        "fog_learning.validation.job_reader.load_job makes the path of a project absolute"
+    ),
     "fog_learning.job.window_checks.refuse_rule": "fog_learning.features.aggregation.check_decentralised_rule",
     "fog_learning.joint.costs.rated": "fog_learning.research.vertical.costs.collects_parameters",
     "fog_learning.joint.rollcall.RollCall": "fog_learning.research.vertical.junction.JunctionTask",
@@ -695,22 +871,42 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     **_moved("fog_learning.methods", "fog_learning.validation.job_reader", "resolve_method rounds_of"),
     "fog_learning.methods.ditto.method.RATE": "fog_learning.methods.ditto.method.EVALUATE_OP",
     "fog_learning.methods.fcddt.state.TrunkState": "fog_learning.research.fcddt.trunk.Trunk",
-    "fog_learning.methods.fedavg.method.ASYNCHRONOUS": Kept("fog_learning.deprecated.ASYNCHRONOUS", "METHOD.variant(job)"),
+    "fog_learning.methods.fedavg.method.ASYNCHRONOUS": Kept(
+        "fog_learning.deprecated.ASYNCHRONOUS", "METHOD.variant(job)"
+    ),
     "fog_learning.methods.fedavg.method.variant": Kept("fog_learning.deprecated.variant", "METHOD.variant"),
     "fog_learning.methods.fmtl.server.RelatingServer": "fog_learning.research.fmtl.machines.MultiTaskServer",
     "fog_learning.methods.fog.coding.check_coding": "fog_learning.methods.fog.method._check_compression",
-    "fog_learning.methods.fog.coding.InnerCoding": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
-    "fog_learning.methods.fog.coding.LeafCoding": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
-    "fog_learning.methods.fog.coding.RootCoding": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
-    "fog_learning.methods.fog.coding.TreeCodecs": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
-    "fog_learning.methods.fog.coding.without_models": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
-    **_moved("fog_learning.methods.fog.residuals", "fog_learning.methods.fog.aggregator_channel", "HeadResidual KeptResidual"),
-    "fog_learning.methods.fog.residuals.TreeReceipts": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
+    "fog_learning.methods.fog.coding.InnerCoding": Gone(
+        "protocols compress through a channel; see fog_learning.compression.channel"
+    ),
+    "fog_learning.methods.fog.coding.LeafCoding": Gone(
+        "protocols compress through a channel; see fog_learning.compression.channel"
+    ),
+    "fog_learning.methods.fog.coding.RootCoding": Gone(
+        "protocols compress through a channel; see fog_learning.compression.channel"
+    ),
+    "fog_learning.methods.fog.coding.TreeCodecs": Gone(
+        "protocols compress through a channel; see fog_learning.compression.channel"
+    ),
+    "fog_learning.methods.fog.coding.without_models": Gone(
+        "protocols compress through a channel; see fog_learning.compression.channel"
+    ),
+    **_moved(
+        "fog_learning.methods.fog.residuals", "fog_learning.methods.fog.aggregator_channel", "HeadResidual KeptResidual"
+    ),
+    "fog_learning.methods.fog.residuals.TreeReceipts": Gone(
+        "protocols compress through a channel; see fog_learning.compression.channel"
+    ),
     "fog_learning.methods.needs.fedavg": "fog_learning.protocols.star.requirements.requirements",
     "fog_learning.methods.needs.centralized": "fog_learning.research.centralized.costs.requirements",
     "fog_learning.methods.needs.fcddt": "fog_learning.research.fcddt.costs.requirements",
-    "fog_learning.methods.needs.NEEDS": Kept("fog_learning.deprecated.NEEDS", "fog_learning.core.registry.METHODS[name].demands"),
-    "fog_learning.methods.needs.Needs": Kept("fog_learning.deprecated.Needs", "the type of fog_learning.core.method.Method.demands"),
+    "fog_learning.methods.needs.NEEDS": Kept(
+        "fog_learning.deprecated.NEEDS", "fog_learning.core.registry.METHODS[name].demands"
+    ),
+    "fog_learning.methods.needs.Needs": Kept(
+        "fog_learning.deprecated.Needs", "the type of fog_learning.core.method.Method.demands"
+    ),
     "fog_learning.movement.eras.Eras": "fog_learning.protocols.offload.movement.lost_rows.LostTrainers",
     **_moved(
         "fog_learning.movement.stock",
@@ -723,7 +919,9 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     "fog_learning.ops.sharing.SharedRows": "fog_learning.training.packed_rows.SharedRows",
     "fog_learning.rater.messages.RATER": "fog_learning.protocols.evaluator.remote.EVALUATOR",
     **_moved(
-        "fog_learning.rater.remote", "fog_learning.protocols.evaluator.remote", "RemoteRating:RemoteEvaluation rated_remotely:evaluated_remotely"
+        "fog_learning.rater.remote",
+        "fog_learning.protocols.evaluator.remote",
+        "RemoteRating:RemoteEvaluation rated_remotely:evaluated_remotely",
     ),
     "fog_learning.rater.task.Rater": "fog_learning.protocols.evaluator.descriptor.Evaluator",
     "fog_learning.rounds.conduct.Conduct": "fog_learning.protocols.rounds.strikes.StrikeCounter",
@@ -734,13 +932,25 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
         "CpuGraph FATAL:LOG_LEVEL_FATAL RUNTIME_NAMES built_providers runtime_session session_options",
     ),
     "fog_learning.serving.session_backend.NOMINAL_FLOPS": "fog_learning.serving.runtime.onnx_backend.NOMINAL_FLOPS",
-    "fog_learning.star.averaging.averaging": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
-    **_moved("fog_learning.star.counted", "fog_learning.research.network_aware.machines", "SUMS:MAX_SUMMED_METRICS summed:sum_trainer_metrics"),
-    "fog_learning.star.descriptor.idle_at_server": Kept("fog_learning.deprecated.idle_at_server", "plan.idle_optimizer_keys()"),
+    "fog_learning.star.averaging.averaging": Gone(
+        "protocols compress through a channel; see fog_learning.compression.channel"
+    ),
+    **_moved(
+        "fog_learning.star.counted",
+        "fog_learning.research.network_aware.machines",
+        "SUMS:MAX_SUMMED_METRICS summed:sum_trainer_metrics",
+    ),
+    "fog_learning.star.descriptor.idle_at_server": Kept(
+        "fog_learning.deprecated.idle_at_server", "plan.idle_optimizer_keys()"
+    ),
     "fog_learning.star.own_state.OwnState": "fog_learning.protocols.star.trainer.Trainer",
     "fog_learning.star.rounds.ServerRounds": "fog_learning.protocols.star.server.Server",
-    "fog_learning.star.server_coding.ServerCoding": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
-    "fog_learning.star.trainer_coding.TrainerCoding": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
+    "fog_learning.star.server_coding.ServerCoding": Gone(
+        "protocols compress through a channel; see fog_learning.compression.channel"
+    ),
+    "fog_learning.star.trainer_coding.TrainerCoding": Gone(
+        "protocols compress through a channel; see fog_learning.compression.channel"
+    ),
     **_moved("fog_sim.chaos", "fog_lab.campaigns.inspector", "MAX_BACKLOG Outcome:ScheduleOutcome"),
     "fog_sim.experiments.base.Column": "fog_lab.papers.fcddt.training.Column",
     "fog_sim.links.Link": Kept("fog_sim.deprecated.Link", "fog_sim.links.LinkModel"),
@@ -802,7 +1012,9 @@ def _agent_link(by_link: Any, energy: dict[str, Any]) -> dict[str, Any]:
 
 
 def _agent_core(joules_per_flop: Any, energy: dict[str, Any]) -> dict[str, Any]:
-    raise ValueError("only a --links file has this key; for an agent write core_w, the joules per FLOP times the FLOP/s of one core")
+    raise ValueError(
+        "only a --links file has this key; for an agent write core_w, the joules per FLOP times the FLOP/s of one core"
+    )
 
 
 def _simulated_link(joules_per_byte: Any, link: dict[str, Any]) -> dict[str, Any]:

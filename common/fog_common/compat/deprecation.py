@@ -13,7 +13,16 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
-PACKAGES: Final = ("fog_common.", "fog_learning.", "fog_agent.", "fog_coordinator.", "fog_sim.", "fog_lab.", "foglearn.", "fogctl.")
+PACKAGES: Final = (
+    "fog_common.",
+    "fog_learning.",
+    "fog_agent.",
+    "fog_coordinator.",
+    "fog_sim.",
+    "fog_lab.",
+    "foglearn.",
+    "fogctl.",
+)
 _WARNED: Final[dict[Any, Any]] = {}
 
 
@@ -41,7 +50,9 @@ def keep_old_names(module: str) -> None:
 
     def find(name: str) -> Any:
         folders = vars(sys.modules[module]).get("__path__")
-        if folders and PathFinder.find_spec(f"{module}.{name}", folders):  # `from package import module` asks for the attribute first
+        if folders and PathFinder.find_spec(
+            f"{module}.{name}", folders
+        ):  # `from package import module` asks for the attribute first
             raise _attribute_error(module, name)
         return _resolve_old_name(module, name)
 
@@ -159,11 +170,15 @@ class _Loader:
     def get_code(self, name: str) -> CodeType:
         """Return what `python -m OLD` runs."""
         warn_operator(f"python -m {name} is deprecated; use python -m {self._new_name} instead")
-        return compile(f"import runpy; runpy.run_module({self._new_name!r}, run_name='__main__', alter_sys=True)", name, "exec")
+        return compile(
+            f"import runpy; runpy.run_module({self._new_name!r}, run_name='__main__', alter_sys=True)", name, "exec"
+        )
 
 
 class _Finder:
-    def find_spec(self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
         if not name.startswith(PACKAGES):
             return None
         from importlib.util import find_spec
@@ -177,5 +192,7 @@ class _Finder:
         if (new_spec := find_spec(new)) is None:
             return None
         loader: Any = _Loader(new)
-        is_package = new_spec.submodule_search_locations is not None or any(each.startswith(f"{name}.") for each in MODULES)
+        is_package = new_spec.submodule_search_locations is not None or any(
+            each.startswith(f"{name}.") for each in MODULES
+        )
         return ModuleSpec(name, loader, origin=new_spec.origin, is_package=is_package)

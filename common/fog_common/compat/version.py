@@ -48,7 +48,11 @@ def _checked_out_commit(checkout: Path) -> str | None:
     head = _read_or_empty(git / "HEAD")
     if head.startswith("ref: "):
         branch, common_dir = head.removeprefix("ref: "), git / _read_or_empty(git / "commondir")
-        packed_commits = [line.split()[0] for line in _read_or_empty(common_dir / "packed-refs").splitlines() if line.endswith(f" {branch}")]
+        packed_commits = [
+            line.split()[0]
+            for line in _read_or_empty(common_dir / "packed-refs").splitlines()
+            if line.endswith(f" {branch}")
+        ]
         head = _read_or_empty(common_dir / branch) or "".join(packed_commits)
     return head if re.fullmatch(r"[0-9a-f]{40,64}", head) else None
 

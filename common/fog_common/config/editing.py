@@ -22,7 +22,8 @@ def parse_mapping(text: str, source: str = "text") -> dict[str, Any]:
 def to_flow_yaml(sections: Mapping[str, Any]) -> str:
     """One line of YAML for each key."""
     return "".join(
-        yaml.safe_dump([{key: value}], default_flow_style=True, sort_keys=False, width=10_000)[2:-3] + "\n" for key, value in sections.items()
+        yaml.safe_dump([{key: value}], default_flow_style=True, sort_keys=False, width=10_000)[2:-3] + "\n"
+        for key, value in sections.items()
     )
 
 

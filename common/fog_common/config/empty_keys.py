@@ -18,7 +18,9 @@ def empty_key_warnings(document: Document, meanings: Mapping[str, tuple[str, str
     meanings: dotted key, in which `*` stands for a name -> (what it does without a value, what to write instead).
     """
     return {
-        format_key_path(path): str(document.error(path, f"this key has no value, which {effect}; what is meant? {choices}"))
+        format_key_path(path): str(
+            document.error(path, f"this key has no value, which {effect}; what is meant? {choices}")
+        )
         for path in document.blank_keys
         for pattern, (effect, choices) in meanings.items()
         if fnmatchcase(format_key_path(path), pattern)

@@ -11,7 +11,11 @@ from itertools import pairwise
 
 def field_docs(struct: type) -> dict[str, str]:
     """Return the description of each field as one line, inherited fields included. Fields without one, or without source, are left out."""
-    return {name: text for struct_class in reversed(struct.__mro__) for name, text in _declared_field_docs(struct_class).items()}
+    return {
+        name: text
+        for struct_class in reversed(struct.__mro__)
+        for name, text in _declared_field_docs(struct_class).items()
+    }
 
 
 @cache

@@ -71,21 +71,38 @@ class Document:
         root = copy.deepcopy(self.root)
         section: Any = root
         for depth, part in enumerate(path):
-            can_descend = isinstance(section, list) and part < len(section) if isinstance(part, int) else isinstance(section, dict)
+            can_descend = (
+                isinstance(section, list) and part < len(section)
+                if isinstance(part, int)
+                else isinstance(section, dict)
+            )
             if not can_descend:
                 raise ConfigError(
-                    _escape_unprintable(f"{option}: {key}: the file has no such place in {format_key_path(path[:depth])}; set that as a whole")
+                    _escape_unprintable(
+                        f"{option}: {key}: the file has no such place in {format_key_path(path[:depth])}; set that as a whole"
+                    )
                 )
             if depth == len(path) - 1:
                 section[part] = value
             elif isinstance(section, dict) and section.get(part) is None:
                 section[part] = {}
             section = section[part]
-        first_added_path = next((path[:length] for length in range(1, len(path)) if path[:length] not in self.lines), path)
-        number_literals = {key_path: text for key_path, text in self.number_literals.items() if key_path[: len(path)] != path}
+        first_added_path = next(
+            (path[:length] for length in range(1, len(path)) if path[:length] not in self.lines), path
+        )
+        number_literals = {
+            key_path: text for key_path, text in self.number_literals.items() if key_path[: len(path)] != path
+        }
         if type(value) is int:
             number_literals[path] = str(value)
-        return Document(root, self.source, self.lines, {**self.override_options, first_added_path: option}, self.blank_keys, number_literals)
+        return Document(
+            root,
+            self.source,
+            self.lines,
+            {**self.override_options, first_added_path: option},
+            self.blank_keys,
+            number_literals,
+        )
 
     def without_key(self, path: KeyPath) -> Document:
         """The document without that key, if it has it. Lines and options stay, so that errors about other keys read as before."""
@@ -107,7 +124,9 @@ class Document:
     def add_location(self, error: ConfigError) -> ConfigError:
         """The error with the file, and with the line if its text begins with a key of this document (`model.hidden must …`)."""
         text = str(error)
-        if self.source and text.startswith(tuple(f"{location}:" for location in (self.source, *self.override_options.values()))):
+        if self.source and text.startswith(
+            tuple(f"{location}:" for location in (self.source, *self.override_options.values()))
+        ):
             return error
         key = re.match(r"[A-Za-z_][\w-]*(\[\d+\]|\.[\w-]+)*", text)
         path = error.key or (_parse_key_path(key[0]) if key else ())
@@ -165,15 +184,23 @@ def read(path: str | FilePath) -> Document:
 
 def decode_text(raw: bytes | bytearray, source: str) -> str:
     """The text of a file in UTF-8, UTF-16 or Windows-1252. ConfigError for other bytes."""
-    utf16_encoding = "utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else {0: "utf-16-be", 1: "utf-16-le"}.get(raw[:2].find(0))
+    utf16_encoding = (
+        "utf-16"
+        if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        else {0: "utf-16-be", 1: "utf-16-le"}.get(raw[:2].find(0))
+    )
     try:
         return raw.decode(utf16_encoding or "utf-8-sig")
     except UnicodeDecodeError as error:
-        if not utf16_encoding and raw.decode(errors="ignore").isascii():  # with a character of UTF-8 in it, the file is a mix of two encodings
+        if (
+            not utf16_encoding and raw.decode(errors="ignore").isascii()
+        ):  # with a character of UTF-8 in it, the file is a mix of two encodings
             with contextlib.suppress(UnicodeDecodeError):
                 return raw.decode("cp1252")
         line, byte = error.object[: error.start].count(10) + 1, error.object[error.start]
-        raise ConfigError(f"{source}:{line}: not UTF-{16 if utf16_encoding else 8} text (byte {byte:#04x}); save the file as UTF-8") from None
+        raise ConfigError(
+            f"{source}:{line}: not UTF-{16 if utf16_encoding else 8} text (byte {byte:#04x}); save the file as UTF-8"
+        ) from None
 
 
 def compose(text: str, source: str = "text") -> Document:
@@ -222,13 +249,17 @@ class _Composer:
         except yaml.MarkedYAMLError as error:
             mark = error.problem_mark or error.context_mark
             hint = "; indent with spaces, not tabs" if "character '\\t'" in str(error.problem) else ""
-            raise self._error(mark, f"not YAML: {' '.join(str(error.problem or error.context).split())}{hint}") from None
+            raise self._error(
+                mark, f"not YAML: {' '.join(str(error.problem or error.context).split())}{hint}"
+            ) from None
         except yaml.reader.ReaderError as error:
             line = text.count("\n", 0, error.position) + 1
             raise ConfigError(f"{self.source}:{line}: not text: character {error.character!r} is not allowed") from None
         except (yaml.YAMLError, ValueError, OverflowError) as error:
             raise ConfigError(f"{self.source}: not YAML: {' '.join(str(error).split())[:200]}") from None
-        return Document(root, self.source, self.lines, blank_keys=tuple(self.blank_keys), number_literals=self.number_literals)
+        return Document(
+            root, self.source, self.lines, blank_keys=tuple(self.blank_keys), number_literals=self.number_literals
+        )
 
     def _read_document(self, events: Iterator[Any]) -> dict[str, Any]:
         import yaml
@@ -245,7 +276,9 @@ class _Composer:
                     self._require_plain_data(first)
                     if self._describe_event(first) == "nothing":
                         break
-                    raise self._error(first.start_mark, f"expected a mapping (key: value), got {self._describe_event(first)}")
+                    raise self._error(
+                        first.start_mark, f"expected a mapping (key: value), got {self._describe_event(first)}"
+                    )
                 root = self._read_value(first, events, ())
         if root is None:
             raise ConfigError(f"{self.source}: the file is empty; expected a mapping (key: value)")
@@ -270,7 +303,10 @@ class _Composer:
             key = self._read_key(event)
             child_path = (*path, key)
             if key in mapping:
-                raise self._error(event.start_mark, f"{format_key_path(child_path)}: key given twice, first on line {self.lines[child_path]}")
+                raise self._error(
+                    event.start_mark,
+                    f"{format_key_path(child_path)}: key given twice, first on line {self.lines[child_path]}",
+                )
             self.lines[child_path] = event.start_mark.line + 1
             mapping[key] = self._read_value(next(events), events, child_path)
         return mapping
@@ -326,7 +362,11 @@ class _Composer:
         import yaml
 
         if isinstance(event, yaml.ScalarEvent):
-            return "nothing" if event.implicit[0] and event.value in ("", "~", "null") else f"the text {format_value(event.value)}"
+            return (
+                "nothing"
+                if event.implicit[0] and event.value in ("", "~", "null")
+                else f"the text {format_value(event.value)}"
+            )
         return "a list" if isinstance(event, yaml.SequenceStartEvent) else "a mapping"
 
     def _error(self, mark: Any, text: str) -> ConfigError:
@@ -341,8 +381,15 @@ def _convert_value(document: Document, value: Any, type: type[T], path: KeyPath)
     if (too_deep_path := _find_too_deep_path(value)) is not None:
         raise document.error((*path, *too_deep_path), f"nested deeper than {MAX_VALUE_DEPTH} levels")
     if any(find_problems(value, type, path)):
-        value = coerce_scalars(_rewrite_deprecated_keys(document, value, type, path), type, document.number_literals, path)
-        raise_first([document.error(problem_path, text) for problem_path, text in islice(find_problems(value, type, path), MAX_EXTRA_ERRORS + 1)])
+        value = coerce_scalars(
+            _rewrite_deprecated_keys(document, value, type, path), type, document.number_literals, path
+        )
+        raise_first(
+            [
+                document.error(problem_path, text)
+                for problem_path, text in islice(find_problems(value, type, path), MAX_EXTRA_ERRORS + 1)
+            ]
+        )
     try:
         return msgspec.convert(value, type)
     except msgspec.ValidationError as error:  # raised by a __post_init__, or by a type that problems() does not check
@@ -368,12 +415,20 @@ def _rewrite_deprecated_keys(document: Document, value: Any, type: Any, path: Ke
             if isinstance(rewrite, str) and rewrite in section:
                 _fail(document, (*section_path, key), f"{rewrite} replaces this deprecated key; remove one of the two")
             try:
-                new_keys = {rewrite: section.pop(key)} if isinstance(rewrite, str) else rewrite(section.pop(key), section)
+                new_keys = (
+                    {rewrite: section.pop(key)} if isinstance(rewrite, str) else rewrite(section.pop(key), section)
+                )
             except ValueError as error:
                 _fail(document, (*section_path, key), str(error))
             section.update(new_keys)
-            replacement = rewrite if isinstance(rewrite, str) else ", ".join(f"{name}: {_to_flow_yaml(item)}" for name, item in new_keys.items())
-            warn_operator(str(document.error((*section_path, key), f"this key is deprecated; write `{replacement}` instead")))
+            replacement = (
+                rewrite
+                if isinstance(rewrite, str)
+                else ", ".join(f"{name}: {_to_flow_yaml(item)}" for name, item in new_keys.items())
+            )
+            warn_operator(
+                str(document.error((*section_path, key), f"this key is deprecated; write `{replacement}` instead"))
+            )
     return value
 
 
@@ -399,8 +454,13 @@ def _find_too_deep_path(value: Any) -> KeyPath | None:
     for _ in range(MAX_VALUE_DEPTH + 1):
         next_level: list[tuple[KeyPath, Any]] = []
         for path, part in level:
-            children = part.items() if isinstance(part, dict) else enumerate(part) if isinstance(part, list | tuple) else ()
-            next_level += [((*path, key if isinstance(key, int) else str(key)) if len(path) < 2 else path, item) for key, item in children]
+            children = (
+                part.items() if isinstance(part, dict) else enumerate(part) if isinstance(part, list | tuple) else ()
+            )
+            next_level += [
+                ((*path, key if isinstance(key, int) else str(key)) if len(path) < 2 else path, item)
+                for key, item in children
+            ]
         if not next_level:
             return None
         level = next_level

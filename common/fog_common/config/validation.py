@@ -105,7 +105,9 @@ def _find_problems(value: Any, type_info: kinds.Type, path: KeyPath) -> Iterator
                 yield from (
                     nested_problems[0]
                     if len(nested_problems) == 1
-                    else [(path, f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}")]
+                    else [
+                        (path, f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}")
+                    ]
                 )
         case kinds.AnyType():
             yield from _non_finite_problems(value, path)
@@ -124,17 +126,37 @@ def _coerce_scalars(value: Any, type_info: kinds.Type, number_literals: Mapping[
             return int(value) if value.lstrip("+-").isdecimal() else float(value)
         case kinds.StrType(), int() | float():
             return number_literals.get(path, value)
-        case kinds.StructType(), dict() if type_info.tag_field is None or value.get(type_info.tag_field) == type_info.tag:
+        case kinds.StructType(), dict() if (
+            type_info.tag_field is None or value.get(type_info.tag_field) == type_info.tag
+        ):
             fields = {field.encode_name: field.type for field in type_info.fields}
-            return {key: _coerce_scalars(item, fields[key], number_literals, (*path, key)) if key in fields else item for key, item in value.items()}
+            return {
+                key: _coerce_scalars(item, fields[key], number_literals, (*path, key)) if key in fields else item
+                for key, item in value.items()
+            }
         case kinds.DictType(), dict():
-            return {key: _coerce_scalars(item, type_info.value_type, number_literals, (*path, str(key))) for key, item in value.items()}
+            return {
+                key: _coerce_scalars(item, type_info.value_type, number_literals, (*path, str(key)))
+                for key, item in value.items()
+            }
         case kinds.CollectionType(), list() | tuple():
-            return [_coerce_scalars(item, type_info.item_type, number_literals, (*path, index)) for index, item in enumerate(value)]
+            return [
+                _coerce_scalars(item, type_info.item_type, number_literals, (*path, index))
+                for index, item in enumerate(value)
+            ]
         case kinds.UnionType(), _ if any(_find_problems(value, type_info, path)):
-            if isinstance(value, int | float) and any(isinstance(option, kinds.IntType | kinds.FloatType) for option in type_info.types):
+            if isinstance(value, int | float) and any(
+                isinstance(option, kinds.IntType | kinds.FloatType) for option in type_info.types
+            ):
                 return value  # a number out of range
-            return next((coerced for option in type_info.types if (coerced := _coerce_scalars(value, option, number_literals, path)) != value), value)
+            return next(
+                (
+                    coerced
+                    for option in type_info.types
+                    if (coerced := _coerce_scalars(value, option, number_literals, path)) != value
+                ),
+                value,
+            )
         case kinds.Metadata(), _:
             return _coerce_scalars(value, type_info.type, number_literals, path)
         case _:
@@ -143,7 +165,9 @@ def _coerce_scalars(value: Any, type_info: kinds.Type, number_literals: Mapping[
 
 def _iter_sections(value: Any, type_info: kinds.Type, path: KeyPath) -> Iterator[tuple[KeyPath, str, dict[str, Any]]]:
     match type_info, value:
-        case kinds.StructType(), dict() if type_info.tag_field is None or value.get(type_info.tag_field) == type_info.tag:
+        case kinds.StructType(), dict() if (
+            type_info.tag_field is None or value.get(type_info.tag_field) == type_info.tag
+        ):
             yield path, f"{type_info.cls.__module__}.{type_info.cls.__qualname__}", value
             for field in type_info.fields:
                 yield from _iter_sections(value.get(field.encode_name), field.type, (*path, field.encode_name))
@@ -164,11 +188,17 @@ def _iter_sections(value: Any, type_info: kinds.Type, path: KeyPath) -> Iterator
 
 def _structs_by_tag(type_info: kinds.UnionType) -> dict[str, kinds.StructType]:
     """The union's structs by their tags; none if it has other types too."""
-    structs_by_tag = {option.tag: option for option in type_info.types if isinstance(option, kinds.StructType) and isinstance(option.tag, str)}
+    structs_by_tag = {
+        option.tag: option
+        for option in type_info.types
+        if isinstance(option, kinds.StructType) and isinstance(option.tag, str)
+    }
     return structs_by_tag if len(structs_by_tag) == len(type_info.types) else {}
 
 
-def _tagged_union_problems(value: Any, structs_by_tag: dict[str, kinds.StructType], path: KeyPath) -> Iterator[tuple[KeyPath, str]]:
+def _tagged_union_problems(
+    value: Any, structs_by_tag: dict[str, kinds.StructType], path: KeyPath
+) -> Iterator[tuple[KeyPath, str]]:
     tag_field = str(next(iter(structs_by_tag.values())).tag_field)
     if not isinstance(value, Mapping):
         yield path, f"expected a mapping with the key {tag_field!r}, got {_format_redacted_value(path, value)}"
@@ -199,7 +229,12 @@ def _matches_type(value: Any, type_info: kinds.Type) -> bool:
         case kinds.IntType():
             return isinstance(value, int) and not isinstance(value, bool) and _is_within_bounds(value, type_info)
         case kinds.FloatType():
-            return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value) and _is_within_bounds(value, type_info)
+            return (
+                isinstance(value, int | float)
+                and not isinstance(value, bool)
+                and math.isfinite(value)
+                and _is_within_bounds(value, type_info)
+            )
         case kinds.BoolType():
             return isinstance(value, bool)
         case kinds.NoneType():
@@ -221,9 +256,17 @@ def _matches_type(value: Any, type_info: kinds.Type) -> bool:
 
 
 def _is_within_bounds(value: float, type_info: kinds.IntType | kinds.FloatType) -> bool:
-    meets_lower_bound = (type_info.gt is None or value > type_info.gt) and (type_info.ge is None or value >= type_info.ge)
-    meets_upper_bound = (type_info.lt is None or value < type_info.lt) and (type_info.le is None or value <= type_info.le)
-    return meets_lower_bound and meets_upper_bound and (type_info.multiple_of is None or value % type_info.multiple_of == 0)
+    meets_lower_bound = (type_info.gt is None or value > type_info.gt) and (
+        type_info.ge is None or value >= type_info.ge
+    )
+    meets_upper_bound = (type_info.lt is None or value < type_info.lt) and (
+        type_info.le is None or value <= type_info.le
+    )
+    return (
+        meets_lower_bound
+        and meets_upper_bound
+        and (type_info.multiple_of is None or value % type_info.multiple_of == 0)
+    )
 
 
 def _describe_type_info(type_info: kinds.Type) -> str:
@@ -232,7 +275,9 @@ def _describe_type_info(type_info: kinds.Type) -> str:
         case kinds.IntType() | kinds.FloatType():
             name = "an integer" if isinstance(type_info, kinds.IntType) else "a number"
             bounds = [(">", type_info.gt), ("≥", type_info.ge), ("<", type_info.lt), ("≤", type_info.le)]
-            return " ".join([name, " and ".join(f"{sign} {bound}" for sign, bound in bounds if bound is not None)]).strip()
+            return " ".join(
+                [name, " and ".join(f"{sign} {bound}" for sign, bound in bounds if bound is not None)]
+            ).strip()
         case kinds.BoolType():
             return "true or false"
         case kinds.NoneType():
@@ -269,7 +314,11 @@ def _format_redacted_value(path: KeyPath, value: Any) -> str:
     name = next((part for part in reversed(path) if isinstance(part, str)), "")
     if isinstance(value, str) and (name == "broker" or "://" in value):
         value = without_password(value)
-    return "a value that is not shown; put it in quotes" if _SECRET_KEY_PATTERN.search(name) and value is not None else format_value(value)
+    return (
+        "a value that is not shown; put it in quotes"
+        if _SECRET_KEY_PATTERN.search(name) and value is not None
+        else format_value(value)
+    )
 
 
 def format_value(value: Any) -> str:

@@ -23,7 +23,9 @@ def choose_cipher(aes_support: Iterable[bool]) -> CipherName:
 class Cipher(Protocol):
     """One key. The caller never seals twice with one nonce."""
 
-    def seal_into(self, nonce: bytes, plaintext: Buffer, associated_data: bytes, output: bytearray | memoryview) -> None:
+    def seal_into(
+        self, nonce: bytes, plaintext: Buffer, associated_data: bytes, output: bytearray | memoryview
+    ) -> None:
         """into: TAG_BYTES longer than `plaintext`."""
         ...
 

@@ -22,7 +22,9 @@ class _Cipher:
     def __init__(self, name: CipherName, key: bytes) -> None:
         self._aead = AESGCM(key) if name == "aes-gcm" else ChaCha20Poly1305(key)
 
-    def seal_into(self, nonce: bytes, plaintext: Buffer, associated_data: bytes, output: bytearray | memoryview) -> None:
+    def seal_into(
+        self, nonce: bytes, plaintext: Buffer, associated_data: bytes, output: bytearray | memoryview
+    ) -> None:
         self._aead.encrypt_into(nonce, plaintext, associated_data, output)
 
     def open(self, nonce: bytes, ciphertext: Buffer, associated_data: bytes) -> bytes:

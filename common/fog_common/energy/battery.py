@@ -48,7 +48,10 @@ class Battery:
 
     def read_joules(self, now: float) -> float | None:
         gauge, status = self._read_gauge(), read_string(self._folder / "status")
-        self.interval_open, self.failure_reason = False, ON_MAINS if status in {"Charging", "Full", "Not charging", "Unknown"} else None
+        self.interval_open, self.failure_reason = (
+            False,
+            ON_MAINS if status in {"Charging", "Full", "Not charging", "Unknown"} else None,
+        )
         if gauge is None or self._lowest_level is None or status != "Discharging":
             self._reset_baseline(gauge)
             return None
@@ -62,7 +65,11 @@ class Battery:
         if now - self._unchanged_since < GAUGE_STUCK_TIMEOUT_S:
             self.interval_open = True
             return self._joules
-        self._lowest_level, self._joules_per_unit, self.failure_reason = level, [joules_per_unit], "its gauge does not fall"
+        self._lowest_level, self._joules_per_unit, self.failure_reason = (
+            level,
+            [joules_per_unit],
+            "its gauge does not fall",
+        )
         return None
 
     def _reset_baseline(self, gauge: tuple[int, float] | None) -> None:
@@ -74,7 +81,9 @@ class Battery:
         """(level, joules that a unit of it is worth now): energy_now in µWh, or charge_now in µAh at voltage_now in µV."""
         level = read_int(self._folder / ("charge_now" if self._reports_charge else "energy_now"))
         microvolts = read_int(self._folder / "voltage_now") if self._reports_charge else 1_000_000
-        if level is None or microvolts is None or not (0 <= level < 1 << 31 and 0 < microvolts < 1 << 31):  # the kernel's are C ints
+        if (
+            level is None or microvolts is None or not (0 <= level < 1 << 31 and 0 < microvolts < 1 << 31)
+        ):  # the kernel's are C ints
             return None
         return level, microvolts * 3600e-12
 

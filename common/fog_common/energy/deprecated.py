@@ -19,7 +19,9 @@ class JoulesPerByte(Struct, frozen=True, forbid_unknown_fields=True):
     lte: NonNegative = JOULES_PER_BYTE["lte"]
 
 
-def modelled(config: EnergyConfig, seconds: float, cpu_seconds: float, sent_bytes: float, received_bytes: float) -> EnergyBreakdown | None:
+def modelled(
+    config: EnergyConfig, seconds: float, cpu_seconds: float, sent_bytes: float, received_bytes: float
+) -> EnergyBreakdown | None:
     """Return the joules of an edge node over a time span; None if its idle power is unknown."""
     if config.idle_w is None:
         return None
@@ -46,7 +48,9 @@ class Radio(Struct, frozen=True):
         return self.send_j + self.receive_j
 
 
-def radio(send_mw: tuple[float, float], receive_mw: tuple[float, float], send_mbit_s: float, receive_mbit_s: float) -> Radio:
+def radio(
+    send_mw: tuple[float, float], receive_mw: tuple[float, float], send_mbit_s: float, receive_mbit_s: float
+) -> Radio:
     """Return the radio that takes (mW per Mbit/s, mW) in each direction, at these rates."""
     send_j = (send_mw[0] + send_mw[1] / send_mbit_s) * hardware.MW_PER_MBIT_S
     receive_j = (receive_mw[0] + receive_mw[1] / receive_mbit_s) * hardware.MW_PER_MBIT_S

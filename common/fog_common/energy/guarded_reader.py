@@ -46,7 +46,8 @@ class GuardedReader:
         if total is None:
             raise NoReading(self._reader.failure_reason or NO_READING)
         if not math.isfinite(total) or (
-            last_reading is not None and not 0 <= total - last_reading[1] <= MAX_PLAUSIBLE_W * (now - last_reading[0] + 1.0)
+            last_reading is not None
+            and not 0 <= total - last_reading[1] <= MAX_PLAUSIBLE_W * (now - last_reading[0] + 1.0)
         ):
             raise NoReading(IMPLAUSIBLE)
         self._last_reading = last_reading if self._reader.interval_open and last_reading is not None else (now, total)

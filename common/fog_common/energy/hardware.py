@@ -44,11 +44,15 @@ class Radio(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     def send_joules(self, size_bytes: float, seconds: float | None = None) -> float:
         """Joules of sending, without the tail. seconds: on air; None: at the usual rate."""
-        return size_bytes * self.send_j + self.connected_w * (size_bytes / self.send_bytes_s if seconds is None else seconds)
+        return size_bytes * self.send_j + self.connected_w * (
+            size_bytes / self.send_bytes_s if seconds is None else seconds
+        )
 
     def receive_joules(self, size_bytes: float, seconds: float | None = None) -> float:
         """Joules of receiving, as of `sending`."""
-        return size_bytes * self.receive_j + self.connected_w * (size_bytes / self.receive_bytes_s if seconds is None else seconds)
+        return size_bytes * self.receive_j + self.connected_w * (
+            size_bytes / self.receive_bytes_s if seconds is None else seconds
+        )
 
     def transfer_joules(self, sent_bytes: float, received_bytes: float) -> float:
         """Joules of both directions at the usual rates, without the tail."""

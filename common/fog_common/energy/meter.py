@@ -66,8 +66,16 @@ class EnergyMeter:
     @property
     def warning(self) -> str | None:
         """For a person: which sensors fail, and what counts in their place; None if none does."""
-        faults = [f"the sensor {name} cannot be read ({reason})" for name, reason in self.sensor_failures.items() if reason != ON_MAINS]
-        return f"energy is {self.source or 'unknown'}, because {' and '.join(faults)}; see `fogctl docs energy`" if faults else None
+        faults = [
+            f"the sensor {name} cannot be read ({reason})"
+            for name, reason in self.sensor_failures.items()
+            if reason != ON_MAINS
+        ]
+        return (
+            f"energy is {self.source or 'unknown'}, because {' and '.join(faults)}; see `fogctl docs energy`"
+            if faults
+            else None
+        )
 
     @property
     def period_s(self) -> float:
@@ -111,7 +119,11 @@ class EnergyMeter:
             if delta_j is not None:
                 is_gpu_reader = reader.covers == "cards"
                 self._add_joules(
-                    reader.source, delta_j, EnergyBreakdown(compute=1.0) if is_gpu_reader else breakdown and breakdown.scale_to_measurement(delta_j)
+                    reader.source,
+                    delta_j,
+                    EnergyBreakdown(compute=1.0)
+                    if is_gpu_reader
+                    else breakdown and breakdown.scale_to_measurement(delta_j),
                 )
                 interval_j, has_energy = interval_j + delta_j, True
                 board_measured = board_measured or not is_gpu_reader
@@ -137,13 +149,21 @@ class EnergyMeter:
 
     def _track_failures(self, now: float, totals: list[tuple[EnergyReader, float | None]]) -> None:
         """Note the readers that count nothing, which includes one that answers only every other time."""
-        self._failed_readers = {reader.name: self._failed_readers[reader.name] for reader, _ in totals if reader.name in self._failed_readers}
+        self._failed_readers = {
+            reader.name: self._failed_readers[reader.name]
+            for reader, _ in totals
+            if reader.name in self._failed_readers
+        }
         for reader, total in totals:
             name = reader.name
             if total is not None and (name in self._last_totals or name not in self._counted_at):
                 self._counted_at[name] = now
                 self._failed_readers.pop(name, None)
-            elif total is None and reader.failure_reason and now - self._counted_at.setdefault(name, -inf) >= SENSOR_FAILURE_TIMEOUT_S:
+            elif (
+                total is None
+                and reader.failure_reason
+                and now - self._counted_at.setdefault(name, -inf) >= SENSOR_FAILURE_TIMEOUT_S
+            ):
                 self._failed_readers[name] = reader.failure_reason
 
     def _model_interval(self, since: float, seconds: float, deltas: list[float]) -> EnergyBreakdown | None:
@@ -151,11 +171,15 @@ class EnergyMeter:
         if self.config.reader == "none" or self.config.idle_w is None:
             return None
         model, tail_j = self._model, self._tail.joules(since)
-        on_air_s = (deltas[1] + deltas[4]) / model.radio.send_bytes_s + (deltas[2] + deltas[5]) / model.radio.receive_bytes_s
+        on_air_s = (deltas[1] + deltas[4]) / model.radio.send_bytes_s + (
+            deltas[2] + deltas[5]
+        ) / model.radio.receive_bytes_s
         if on_air_s:
             self._tail.record_transfer(since, since + min(on_air_s, seconds))
         idle_j = model.board.idle_w * seconds + model.work_energy(*deltas[3:]).work
-        return model.work_energy(*deltas[:3]) + EnergyBreakdown(idle=idle_j, tail=max(0.0, self._tail.joules(since + seconds) - tail_j))
+        return model.work_energy(*deltas[:3]) + EnergyBreakdown(
+            idle=idle_j, tail=max(0.0, self._tail.joules(since + seconds) - tail_j)
+        )
 
     def _add_joules(self, source: str, delta_j: float, breakdown: EnergyBreakdown | None) -> None:
         """parts: in whose proportions they were used."""

@@ -88,7 +88,9 @@ class EnergyBreakdown(Struct):
         idle_and_tail_j = min(measured_j, self.idle + self.tail)
         idle_scale = idle_and_tail_j / (self.idle + self.tail) if idle_and_tail_j else 0.0
         work = self if self.work else EnergyBreakdown(compute=1.0)
-        compute, send, receive = ((measured_j - idle_and_tail_j) * (part / work.work) for part in (work.compute, work.send, work.receive))
+        compute, send, receive = (
+            (measured_j - idle_and_tail_j) * (part / work.work) for part in (work.compute, work.send, work.receive)
+        )
         return EnergyBreakdown(self.idle * idle_scale, compute, send, receive, self.tail * idle_scale)
 
 
@@ -101,7 +103,9 @@ class PowerModel(Struct, frozen=True):
     def work_energy(self, cpu_seconds: float, sent_bytes: float, received_bytes: float) -> EnergyBreakdown:
         """Joules of a process, beside those of the node at rest."""
         return EnergyBreakdown(
-            compute=self.board.core_w * cpu_seconds, send=self.radio.send_joules(sent_bytes), receive=self.radio.receive_joules(received_bytes)
+            compute=self.board.core_w * cpu_seconds,
+            send=self.radio.send_joules(sent_bytes),
+            receive=self.radio.receive_joules(received_bytes),
         )
 
 

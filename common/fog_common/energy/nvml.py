@@ -63,7 +63,12 @@ class Nvml:
     def _start_child(self) -> None:
         command = [sys.executable, "-m", __name__, self._library]
         self._child = subprocess.Popen(
-            command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=child_environment()
+            command,
+            bufsize=0,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            env=child_environment(),
         )
         self._child_exited, self.failure_reason = False, None
         self._finaliser = weakref.finalize(self, _kill_child, self._child)
@@ -109,7 +114,11 @@ class NvmlDevices:
             if nvml.nvmlInit_v2() or nvml.nvmlDeviceGetCount_v2(ctypes.byref(count)):
                 return None
             devices = [ctypes.c_void_p() for _ in range(min(count.value, 256))]
-            devices = [device for i, device in enumerate(devices) if nvml.nvmlDeviceGetHandleByIndex_v2(ctypes.c_uint(i), ctypes.byref(device)) == 0]
+            devices = [
+                device
+                for i, device in enumerate(devices)
+                if nvml.nvmlDeviceGetHandleByIndex_v2(ctypes.c_uint(i), ctypes.byref(device)) == 0
+            ]
             devices = [device for device in devices if cls(nvml, [device]).read_joules(0.0) is not None]
         except (OSError, AttributeError):
             return None
@@ -128,7 +137,11 @@ class NvmlDevices:
 
     def _read_energy(self, device: ctypes.c_void_p) -> float | None:
         value = ctypes.c_ulonglong(0)
-        return value.value / 1e3 if self._library.nvmlDeviceGetTotalEnergyConsumption(device, ctypes.byref(value)) == 0 else None
+        return (
+            value.value / 1e3
+            if self._library.nvmlDeviceGetTotalEnergyConsumption(device, ctypes.byref(value)) == 0
+            else None
+        )
 
     def _read_watts(self) -> float | None:
         total = 0.0

@@ -67,10 +67,18 @@ def run_vcgencmd() -> str:
     """OSError if the program is missing, slow, or may open neither /dev/vcio_gencmd nor /dev/vcio."""
     try:
         process = subprocess.run(
-            ["vcgencmd", "pmic_read_adc"], stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=2.0, check=False
+            ["vcgencmd", "pmic_read_adc"],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=2.0,
+            check=False,
         )
     except subprocess.TimeoutExpired:
         raise OSError("no answer within 2 s") from None
     if process.returncode:
-        raise OSError((process.stderr.strip() or process.stdout.strip()).partition("\n")[0] or f"exit code {process.returncode}")
+        raise OSError(
+            (process.stderr.strip() or process.stdout.strip()).partition("\n")[0] or f"exit code {process.returncode}"
+        )
     return process.stdout

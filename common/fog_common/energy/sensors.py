@@ -45,7 +45,9 @@ class SensorDiscovery:
         check_reader(config.reader)
         self._config, self._root, self._wait_s = config, root, wait_s
         self._pending_probes: dict[str, GuardedCaller[EnergyReader]] = {
-            name: GuardedCaller(name, wait_s, keep_late_result=True) for name in SENSORS if config.reader in {"auto", name}
+            name: GuardedCaller(name, wait_s, keep_late_result=True)
+            for name in SENSORS
+            if config.reader in {"auto", name}
         }
         self._retry_at: float | None = None
         self._detected_readers: dict[str, EnergyReader] = {}
@@ -83,7 +85,10 @@ class SensorDiscovery:
         """Choose among those found, and forget the sensors that these make needless."""
         selected: list[EnergyReader] = []
         for name, sensor in SENSORS.items():
-            if any(reader.covers == "node" or (reader.covers == "cards") == (sensor.covers == "cards") for reader in selected):
+            if any(
+                reader.covers == "node" or (reader.covers == "cards") == (sensor.covers == "cards")
+                for reader in selected
+            ):
                 for table in (self._pending_probes, self._detected_readers, self.failures):
                     table.pop(name, None)
             elif name in self._detected_readers:

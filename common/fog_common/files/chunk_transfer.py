@@ -41,7 +41,9 @@ class ReceivedChunk(NamedTuple):
 
 
 class OutgoingChunk:
-    def __init__(self, now: float, query: ChunkQuery, content: bytes, incarnation: int, max_payload_bytes: int, sealed: bool) -> None:
+    def __init__(
+        self, now: float, query: ChunkQuery, content: bytes, incarnation: int, max_payload_bytes: int, sealed: bool
+    ) -> None:
         """payload_bytes: longest message that the sender's broker passes on; 0 = of any length."""
         self.query, self.size_bytes = query, len(content)
         self.last_received_at = now
@@ -49,9 +51,16 @@ class OutgoingChunk:
         """Of all frames, repairs included."""
         blobs, digest = MemoryBlobs(), stored_file(content).digest
         blobs.put(digest, content)
-        limits = _LIMITS.for_max_payload(min_known_limit(_LIMITS.chunk_bytes, max_payload_bytes, query.max_payload_bytes))
+        limits = _LIMITS.for_max_payload(
+            min_known_limit(_LIMITS.chunk_bytes, max_payload_bytes, query.max_payload_bytes)
+        )
         self._endpoint = Endpoint(_LOCAL, topics.FILES, topics.FILES, incarnation, blobs, limits)
-        self._endpoint.send(now, _PEER, MessageContent("", "", _message_body(query, sealed), (BlobMeta(digest, len(content)),)), query.request_id)
+        self._endpoint.send(
+            now,
+            _PEER,
+            MessageContent("", "", _message_body(query, sealed), (BlobMeta(digest, len(content)),)),
+            query.request_id,
+        )
         self._blobs = blobs
 
     @property
@@ -83,7 +92,9 @@ class IncomingChunk:
         self.query = query
         self.requested_at = self.progress_at = now
         self._blobs = MemoryBlobs()
-        self._endpoint = Endpoint(_LOCAL, topics.FILES, topics.FILES, query.request_id, self._blobs, _LIMITS, {_PEER.node: _PEER}.get)
+        self._endpoint = Endpoint(
+            _LOCAL, topics.FILES, topics.FILES, query.request_id, self._blobs, _LIMITS, {_PEER.node: _PEER}.get
+        )
 
     def on_frame(self, now: float, payload: bytes) -> ReceivedChunk | None:
         """The piece, if this frame completes it."""
@@ -96,7 +107,11 @@ class IncomingChunk:
             endpoint.accept(message)
             blobs, sealed = message.content.blobs, message.content.body == _message_body(self.query, True)
             max_bytes = self.query.length + (MAX_ENVELOPE_OVERHEAD_BYTES if sealed else 0)
-            if message.content.body == _message_body(self.query, sealed) and len(blobs) == 1 and 0 < blobs[0].size <= max_bytes:
+            if (
+                message.content.body == _message_body(self.query, sealed)
+                and len(blobs) == 1
+                and 0 < blobs[0].size <= max_bytes
+            ):
                 chunk = ReceivedChunk(self._blobs[blobs[0].digest], sealed)
         self._blobs.clear()
         return chunk

@@ -12,7 +12,13 @@ from typing import Final
 from fog_common.errors import WireError
 from fog_common.files.chunk_transfer import IncomingChunk, ReceivedChunk, next_serial
 from fog_common.files.digest_check import DigestCheck
-from fog_common.files.sealed_chunks import REFUSED_CHUNK_MESSAGE, SPOOL_THRESHOLD_BYTES, ChunkPolicy, spool_chunk, spool_name
+from fog_common.files.sealed_chunks import (
+    REFUSED_CHUNK_MESSAGE,
+    SPOOL_THRESHOLD_BYTES,
+    ChunkPolicy,
+    spool_chunk,
+    spool_name,
+)
 from fog_common.files.store import DISK_FULL, FileStore, describe_write_error, disk_space_error, partial_name
 from fog_common.wire.files import chunks
 from fog_common.wire.files.chunks import MAX_CHUNK_BYTES, MIN_CHUNK_BYTES, ChunkQuery, ChunkRefusal, ChunkRefusalReason
@@ -76,7 +82,9 @@ class FileFetch:
         self.awaits_unsealing = False
         """Nothing goes on until the owner has had the spool opened, and calls `on_unsealed`."""
         self._spooled_bytes, self._max_chunk_s = 0, MAX_CHUNK_S
-        self._digest_check = DigestCheck(store, file.digest) if check_first or store.size(file.digest) is not None else None
+        self._digest_check = (
+            DigestCheck(store, file.digest) if check_first or store.size(file.digest) is not None else None
+        )
         self._chunk: IncomingChunk | None = None
         self._chunk_bytes, self._request_id, self._stall_timeout_s = FIRST_CHUNK_BYTES, 0, STALL_TIMEOUT_S
         self._next_timer_at = self._next_request_at = now
@@ -105,7 +113,10 @@ class FileFetch:
             return
         self._chunk.progress_at = now
         if (chunk_s := self._target_chunk_s) > UNSTABLE_LINK_CHUNK_S:
-            self._chunk, self._chunk_bytes = None, max(MIN_CHUNK_BYTES, int(self._chunk_bytes * UNSTABLE_LINK_CHUNK_S / chunk_s))
+            self._chunk, self._chunk_bytes = (
+                None,
+                max(MIN_CHUNK_BYTES, int(self._chunk_bytes * UNSTABLE_LINK_CHUNK_S / chunk_s)),
+            )
             self._max_chunk_s = UNSTABLE_LINK_CHUNK_S
 
     def on_timer(self, now: float) -> None:
@@ -116,8 +127,15 @@ class FileFetch:
                 self._continue_digest_check(now, self._digest_check)
             elif self._chunk is None:
                 self._start_or_resume(now)
-            elif now >= self._chunk.progress_at + self._stall_timeout_s or self._chunk.query.max_payload_bytes != self.max_payload_bytes:
-                self._chunk_bytes, self._stall_timeout_s, self.stalled = MIN_CHUNK_BYTES, 2 * self._stall_timeout_s, True
+            elif (
+                now >= self._chunk.progress_at + self._stall_timeout_s
+                or self._chunk.query.max_payload_bytes != self.max_payload_bytes
+            ):
+                self._chunk_bytes, self._stall_timeout_s, self.stalled = (
+                    MIN_CHUNK_BYTES,
+                    2 * self._stall_timeout_s,
+                    True,
+                )
                 self._advance(now)
             else:
                 self._send_query(now, self._chunk)
@@ -141,7 +159,9 @@ class FileFetch:
             self.received_bytes += len(received_chunk.content)
             self._adapt_chunk_size(len(received_chunk.content), now - chunk.requested_at)
             if self.max_bytes_per_s:
-                self._next_request_at = chunk.requested_at + IP_OVERHEAD * len(received_chunk.content) / self.max_bytes_per_s
+                self._next_request_at = (
+                    chunk.requested_at + IP_OVERHEAD * len(received_chunk.content) / self.max_bytes_per_s
+                )
             try:
                 if self._check_disk_space():  # others write to the same disk
                     self._store_chunk(chunk.query.offset, received_chunk)
@@ -155,7 +175,13 @@ class FileFetch:
         """The spool's content is in the partial file. why: the reason if a part of it is not, otherwise None."""
         self._store.delete(spool_name(self.file.digest))
         self.stored_bytes = self._store.size(self._partial_name) or 0
-        self.awaits_unsealing, self._spooled_bytes, self.error, self.progress_at, self._next_timer_at = False, 0, error, now, now
+        self.awaits_unsealing, self._spooled_bytes, self.error, self.progress_at, self._next_timer_at = (
+            False,
+            0,
+            error,
+            now,
+            now,
+        )
 
     @property
     def _target_chunk_s(self) -> float:
@@ -165,7 +191,12 @@ class FileFetch:
         """Fit the next piece to the rate at which this one came."""
         bytes_per_s = size_bytes / max(seconds - self.rtt_s, seconds / 2, 1e-6)
         max_growth = 4 * self._target_chunk_s / TARGET_CHUNK_S
-        self._chunk_bytes = int(max(MIN_CHUNK_BYTES, min(bytes_per_s * self._target_chunk_s, max_growth * self._chunk_bytes, MAX_CHUNK_BYTES)))
+        self._chunk_bytes = int(
+            max(
+                MIN_CHUNK_BYTES,
+                min(bytes_per_s * self._target_chunk_s, max_growth * self._chunk_bytes, MAX_CHUNK_BYTES),
+            )
+        )
         self._stall_timeout_s, self.stalled = STALL_TIMEOUT_S, False
 
     def _store_chunk(self, offset: int, chunk: ReceivedChunk) -> None:
@@ -173,7 +204,9 @@ class FileFetch:
         policy, digest = self._policy, self.file.digest
         if not chunk.sealed:
             if not policy.allow_plaintext or self._spooled_bytes:
-                raise WireError(f"it is not sealed; while {self._sender} does not seal, the receiver needs `insecure: true` under `broker:`")
+                raise WireError(
+                    f"it is not sealed; while {self._sender} does not seal, the receiver needs `insecure: true` under `broker:`"
+                )
             self._store.append(self._partial_name, chunk.content)
         elif policy.opener is not None:
             self._store.append(self._partial_name, policy.opener(digest, offset, chunk.content))
@@ -187,7 +220,11 @@ class FileFetch:
         self.stored_bytes = (self._store.size(self._partial_name) or 0) + self._spooled_bytes
         if not self._check_disk_space():
             return
-        if self._policy.spool_sealed and not self._spooled_bytes and self._store.size(spool_name(self.file.digest)) is not None:
+        if (
+            self._policy.spool_sealed
+            and not self._spooled_bytes
+            and self._store.size(spool_name(self.file.digest)) is not None
+        ):
             self.awaits_unsealing = True
             return
         if not self.file.size_bytes:
@@ -197,7 +234,11 @@ class FileFetch:
     def _check_disk_space(self) -> bool:
         """Whether the rest of the file fits, beside a spool that is being opened; if not, the try ends."""
         remaining_bytes = self.file.size_bytes - self.stored_bytes
-        spool_overlap_bytes = min(remaining_bytes + self._spooled_bytes, SPOOL_THRESHOLD_BYTES + MAX_CHUNK_BYTES) if self._policy.spool_sealed else 0
+        spool_overlap_bytes = (
+            min(remaining_bytes + self._spooled_bytes, SPOOL_THRESHOLD_BYTES + MAX_CHUNK_BYTES)
+            if self._policy.spool_sealed
+            else 0
+        )
         self.error = disk_space_error(self._store, remaining_bytes + spool_overlap_bytes)
         self.disk_full = bool(self.error)
         return not self.disk_full
@@ -205,19 +246,32 @@ class FileFetch:
     def _advance(self, now: float) -> None:
         """Ask for the next piece, or wait for the spool's opening, or begin the check."""
         self.stored_bytes = (self._store.size(self._partial_name) or 0) + self._spooled_bytes
-        if self._spooled_bytes >= SPOOL_THRESHOLD_BYTES or (self._spooled_bytes and self.stored_bytes >= self.file.size_bytes):
+        if self._spooled_bytes >= SPOOL_THRESHOLD_BYTES or (
+            self._spooled_bytes and self.stored_bytes >= self.file.size_bytes
+        ):
             self._chunk, self.awaits_unsealing = None, True
             return
         if self.stored_bytes >= self.file.size_bytes:
-            self._chunk, self._digest_check, self._next_timer_at = None, DigestCheck(self._store, self._partial_name), now
+            self._chunk, self._digest_check, self._next_timer_at = (
+                None,
+                DigestCheck(self._store, self._partial_name),
+                now,
+            )
             return
         if now < self._next_request_at:
             self._chunk, self._next_timer_at = None, self._next_request_at
             return
         if self.max_bytes_per_s:
-            self._chunk_bytes = max(MIN_CHUNK_BYTES, min(self._chunk_bytes, int(self.max_bytes_per_s * self._target_chunk_s)))
+            self._chunk_bytes = max(
+                MIN_CHUNK_BYTES, min(self._chunk_bytes, int(self.max_bytes_per_s * self._target_chunk_s))
+            )
         self._request_id = next_serial(now, self._request_id)
-        self._chunk = IncomingChunk(now, ChunkQuery(self._request_id, self.file.digest, self.stored_bytes, self._chunk_bytes, self.max_payload_bytes))
+        self._chunk = IncomingChunk(
+            now,
+            ChunkQuery(
+                self._request_id, self.file.digest, self.stored_bytes, self._chunk_bytes, self.max_payload_bytes
+            ),
+        )
         self._send_query(now, self._chunk)
 
     def _send_query(self, now: float, chunk: IncomingChunk) -> None:

@@ -60,11 +60,18 @@ def unpack(project: ShippedProject, archive: Path, folder: Path) -> None:
 def _read_members(content: bytes) -> dict[str, bytes]:
     with zipfile.ZipFile(io.BytesIO(content)) as archive:
         members = archive.infolist()
-        if len(members) > MAX_PROJECT_FILES or sum(max(each.file_size, each.compress_size) for each in members) > MAX_PROJECT_BYTES:
+        if (
+            len(members) > MAX_PROJECT_FILES
+            or sum(max(each.file_size, each.compress_size) for each in members) > MAX_PROJECT_BYTES
+        ):
             raise ValueError(f"it has more than {MAX_PROJECT_FILES} files or {MAX_PROJECT_BYTES} B")
         files: dict[str, bytes] = {}
         for member in members:
-            if not is_safe_name(member.filename) or member.filename in files or member.compress_type != zipfile.ZIP_STORED:
+            if (
+                not is_safe_name(member.filename)
+                or member.filename in files
+                or member.compress_type != zipfile.ZIP_STORED
+            ):
                 raise ValueError(f"its file {member.filename[:80]!r} is outside the folder, compressed, or there twice")
             files[member.filename] = archive.read(member)
         return files

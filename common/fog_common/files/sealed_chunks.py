@@ -86,7 +86,9 @@ def _unseal_spooled_chunks(store: FileStore, digest: str, opener: ChunkOpener) -
             position += _SPOOL_HEADER.size + length
             if position > size_bytes or offset > partial_end:
                 break
-            new_bytes = memoryview(opener(digest, offset, store.read(name, position - length, length)))[partial_end - offset :]
+            new_bytes = memoryview(opener(digest, offset, store.read(name, position - length, length)))[
+                partial_end - offset :
+            ]
             pending += new_bytes
             partial_end += len(new_bytes)
             if len(pending) >= STEP_BYTES:

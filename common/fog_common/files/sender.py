@@ -34,7 +34,13 @@ class ChunkSender:
         self._incarnation = 0
 
     def on_frame(
-        self, now: float, receiver: Hashable, payload: bytes, read: ReadChunk, max_payload_bytes: int = 0, sealer: ChunkSealer | None = None
+        self,
+        now: float,
+        receiver: Hashable,
+        payload: bytes,
+        read: ReadChunk,
+        max_payload_bytes: int = 0,
+        sealer: ChunkSealer | None = None,
     ) -> list[bytes]:
         """The payloads that answer one of a receiver. payload_bytes: see OutgoingChunk. seal: None sends plain text.
 
@@ -57,21 +63,33 @@ class ChunkSender:
         return frames
 
     def drop_idle(self, now: float) -> None:
-        for receiver in [receiver for receiver, chunk in self._chunks.items() if now >= chunk.last_received_at + IDLE_TIMEOUT_S]:
+        for receiver in [
+            receiver for receiver, chunk in self._chunks.items() if now >= chunk.last_received_at + IDLE_TIMEOUT_S
+        ]:
             self._drop_chunk(receiver)
 
     def _start_chunk(
-        self, now: float, receiver: Hashable, query: ChunkQuery, read: ReadChunk, max_payload_bytes: int, sealer: ChunkSealer | None
+        self,
+        now: float,
+        receiver: Hashable,
+        query: ChunkQuery,
+        read: ReadChunk,
+        max_payload_bytes: int,
+        sealer: ChunkSealer | None,
     ) -> list[bytes]:
         self._drop_chunk(receiver)
-        share_bytes = min(MAX_IN_FLIGHT_BYTES // (len(self._chunks) + 1), (MAX_IN_FLIGHT_BYTES - self.in_flight_bytes) // 4)
+        share_bytes = min(
+            MAX_IN_FLIGHT_BYTES // (len(self._chunks) + 1), (MAX_IN_FLIGHT_BYTES - self.in_flight_bytes) // 4
+        )
         content = read(query.digest, query.offset, min(query.length, max(MIN_SHARE_BYTES, share_bytes)))
         if isinstance(content, str) or not content:
             return [chunks.encode(ChunkRefusal(query.request_id, content if isinstance(content, str) else "damaged"))]
         if sealer is not None:
             content = sealer(query.digest, query.offset, content)
         self._incarnation = next_serial(now, self._incarnation)
-        chunk = self._chunks[receiver] = OutgoingChunk(now, query, content, self._incarnation, max_payload_bytes, sealer is not None)
+        chunk = self._chunks[receiver] = OutgoingChunk(
+            now, query, content, self._incarnation, max_payload_bytes, sealer is not None
+        )
         self.in_flight_bytes += chunk.size_bytes
         return chunk.take_frames()
 

@@ -48,7 +48,11 @@ class SpillFolder:
         overflow_bytes: one message up to this size may always lie in memory, so that a full disk stops nothing that needs no file.
         """
         self.folder, self.sync_writes = folder, sync_writes
-        self._available_memory, self._prefer_memory, self._overflow_bytes = available_memory, prefer_memory, overflow_bytes
+        self._available_memory, self._prefer_memory, self._overflow_bytes = (
+            available_memory,
+            prefer_memory,
+            overflow_bytes,
+        )
         self._open_sinks: WeakSet[_SpillSink] = WeakSet()
         self.overflow_buffers: WeakSet[object] = WeakSet()
         """Buffers in memory that stand for a file."""
@@ -69,14 +73,26 @@ class SpillFolder:
         return fits
 
     def open(self, size_bytes: int, purpose: BlobPurpose) -> BlobSink:
-        in_memory = purpose == "use" or (purpose == "wait" and self._prefer_memory and self._fits_memory(size_bytes, 0.5))
-        sink = _SpillSink(self, size_bytes, purpose, None if in_memory or not self._fits_disk(size_bytes, purpose) else self._open_unnamed_file())
+        in_memory = purpose == "use" or (
+            purpose == "wait" and self._prefer_memory and self._fits_memory(size_bytes, 0.5)
+        )
+        sink = _SpillSink(
+            self,
+            size_bytes,
+            purpose,
+            None if in_memory or not self._fits_disk(size_bytes, purpose) else self._open_unnamed_file(),
+        )
         self._open_sinks.add(sink)
         return sink
 
     def _fits(self, size_bytes: int, purpose: BlobPurpose) -> bool:
         fits_as_overflow = not self.overflow_buffers and size_bytes <= self._overflow_bytes
-        return purpose == "use" or fits_as_overflow or self._fits_disk(size_bytes, purpose) or self._fits_memory(size_bytes, 1.0)
+        return (
+            purpose == "use"
+            or fits_as_overflow
+            or self._fits_disk(size_bytes, purpose)
+            or self._fits_memory(size_bytes, 1.0)
+        )
 
     def _fits_disk(self, size_bytes: int, purpose: BlobPurpose) -> bool:
         """Updates leave room for the checkpoint that is made of them."""
@@ -127,7 +143,11 @@ class _SpillSink:
         self._memory[offset : offset + len(content)] = content
 
     def read(self, offset: int, length: int) -> memoryview:
-        return self._memory[offset : offset + length] if self.file is None else memoryview(os.pread(self.file.fileno(), length, offset))
+        return (
+            self._memory[offset : offset + length]
+            if self.file is None
+            else memoryview(os.pread(self.file.fileno(), length, offset))
+        )
 
     def content(self) -> memoryview:
         if self.file is not None:

@@ -50,12 +50,18 @@ class FileStore(Protocol):
 def disk_space_error(store: FileStore, size_bytes: int) -> str | None:
     """Why so many more bytes may not be written, for a person; None if they leave MIN_FREE_BYTES free."""
     needed, free = size_bytes + MIN_FREE_BYTES, store.free_bytes()
-    return f"{DISK_FULL}: {needed / 1000000.0:.0f} MB must be free, but only {free / 1000000.0:.0f} MB are" if needed > free else None
+    return (
+        f"{DISK_FULL}: {needed / 1000000.0:.0f} MB must be free, but only {free / 1000000.0:.0f} MB are"
+        if needed > free
+        else None
+    )
 
 
 def describe_write_error(error: OSError) -> str:
     """Why a write has failed, for a person."""
-    return DISK_FULL if error.errno in (errno.ENOSPC, errno.EDQUOT) else f"it cannot be written: {error.strerror or error}"
+    return (
+        DISK_FULL if error.errno in (errno.ENOSPC, errno.EDQUOT) else f"it cannot be written: {error.strerror or error}"
+    )
 
 
 def partial_name(digest: str) -> str:

@@ -32,7 +32,9 @@ class CertificateAuthority:
     @classmethod
     def new(cls, fleet: str) -> Self:
         key = generate_key()
-        name = _x509_name(f"foglearn CA of {fleet}", x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest.hex()[:16])
+        name = _x509_name(
+            f"foglearn CA of {fleet}", x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest.hex()[:16]
+        )
         builder = _certificate_builder(name, name, key.public_key(), NEVER_EXPIRES, is_ca=True)
         return cls(key, builder.sign(key, hashes.SHA256()))
 
@@ -49,13 +51,21 @@ class CertificateAuthority:
         """The CA's own certificate as DER."""
         return self.ca.public_bytes(serialization.Encoding.DER)
 
-    def issue(self, name: str, kind: HolderKind, public_key: bytes, expires_at: float, hosts: Sequence[str] = ()) -> bytes:
+    def issue(
+        self, name: str, kind: HolderKind, public_key: bytes, expires_at: float, hosts: Sequence[str] = ()
+    ) -> bytes:
         """See Issuer.issue. hosts: names and addresses of a broker, the only kind that may be a TLS server."""
         key_usage = ExtendedKeyUsageOID.SERVER_AUTH if kind == "broker" else ExtendedKeyUsageOID.CLIENT_AUTH
-        valid_until = max(datetime.fromtimestamp(expires_at, timezone.utc), VALID_FROM)  # a clock that was never set gives an expired certificate
-        builder = _certificate_builder(_x509_name(name, kind), self.ca.subject, decode_public_key(public_key), valid_until)
+        valid_until = max(
+            datetime.fromtimestamp(expires_at, timezone.utc), VALID_FROM
+        )  # a clock that was never set gives an expired certificate
+        builder = _certificate_builder(
+            _x509_name(name, kind), self.ca.subject, decode_public_key(public_key), valid_until
+        )
         builder = builder.add_extension(x509.ExtendedKeyUsage([key_usage]), critical=False)
-        builder = builder.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
+        builder = builder.add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False
+        )
         if hosts:
             builder = builder.add_extension(x509.SubjectAlternativeName(map(_alternative_name, hosts)), critical=False)
         return builder.sign(self.key, hashes.SHA256()).public_bytes(serialization.Encoding.DER)
@@ -64,13 +74,20 @@ class CertificateAuthority:
         """See Issuer.revocation_list. A broker refuses all clients once its list has run out."""
         entries = [x509.RevokedCertificateBuilder(serial, VALID_FROM).build() for serial in serials]
         builder = x509.CertificateRevocationListBuilder(self.ca.subject, VALID_FROM, NEVER_EXPIRES, [], entries)
-        builder = builder.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
+        builder = builder.add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False
+        )
         builder = builder.add_extension(x509.CRLNumber(len(entries)), critical=False)
         return builder.sign(self.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
 
 
 def _x509_name(common_name: str, unit: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit), x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+    return x509.Name(
+        [
+            x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit),
+            x509.NameAttribute(NameOID.COMMON_NAME, common_name),
+        ]
+    )
 
 
 def _alternative_name(host: str) -> x509.GeneralName:

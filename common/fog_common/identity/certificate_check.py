@@ -16,20 +16,33 @@ from fog_common.identity.keys import read_certificate
 
 def check_certificates(user: str, broker: BrokerConfig, identity: IdentityConfig | None) -> str:
     """One line for a person; '' without certificates. ConfigError if the user cannot work with them."""
-    for key, path in (("broker.tls_key", broker.tls_key), ("identity.key", identity.key if identity is not None else "")):
+    for key, path in (
+        ("broker.tls_key", broker.tls_key),
+        ("identity.key", identity.key if identity is not None else ""),
+    ):
         if os.path.exists(path) and os.stat(path).st_mode & 0o004:
             raise ConfigError(f"{key}: every user of this machine can read {path}; `chmod 600` it")
     expiry_times = []
     if identity is not None:
         local_identity = Keyring.read(identity).local_holder
-        expiry_times.append(_check_certificate("identity.certificate", identity.certificate, user, [local_identity.name], local_identity.expires_at))
+        expiry_times.append(
+            _check_certificate(
+                "identity.certificate", identity.certificate, user, [local_identity.name], local_identity.expires_at
+            )
+        )
     if broker.tls_cert:
         certificate = read_certificate(broker.tls_cert, "broker.tls_cert")
         names = [str(name.value) for name in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
-        issued_by_fleet = identity is not None and broker.tls_ca == identity.ca  # a hosted broker may have names of its own
+        issued_by_fleet = (
+            identity is not None and broker.tls_ca == identity.ca
+        )  # a hosted broker may have names of its own
         expiry_times.append(
             _check_certificate(
-                "broker.tls_cert", broker.tls_cert, user, names if issued_by_fleet else [user], certificate.not_valid_after_utc.timestamp()
+                "broker.tls_cert",
+                broker.tls_cert,
+                user,
+                names if issued_by_fleet else [user],
+                certificate.not_valid_after_utc.timestamp(),
             )
         )
     return f"of {user}, valid until {_format_date(min(expiry_times))}" if expiry_times else ""

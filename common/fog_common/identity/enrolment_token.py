@@ -80,7 +80,9 @@ class EnrolmentToken(Struct, frozen=True, array_like=True):
     def text(self) -> str:
         """Letters, digits and `.-_`. The node's name stands in front, for people."""
         body = msgspec.msgpack.encode(msgspec.structs.astuple(self)[1:])
-        return f"{FORMAT}.{self.node}.{base64.urlsafe_b64encode(body + _checksum(self.node, body)).decode().rstrip('=')}"
+        return (
+            f"{FORMAT}.{self.node}.{base64.urlsafe_b64encode(body + _checksum(self.node, body)).decode().rstrip('=')}"
+        )
 
 
 def parse_enrolment_token(line: str) -> EnrolmentToken:

@@ -15,20 +15,26 @@ WRAP_OVERHEAD_BYTES: Final = 49
 """By which `SealedEnvelope.wrapped` is longer than its content."""
 
 
-def seal_envelope(keys: IdentityKeys, recipient: CertificateHolder, purpose: tuple[str | int, ...], content: bytes) -> SealedEnvelope:
+def seal_envelope(
+    keys: IdentityKeys, recipient: CertificateHolder, purpose: tuple[str | int, ...], content: bytes
+) -> SealedEnvelope:
     """Each parcel has a key of its own, so that no nonce can repeat. purpose: the receiver must name the same."""
     context = msgspec.msgpack.encode((keys.local_holder.public_key, *purpose))
     wrapped = keys.wrap(content, recipient, context)
     return SealedEnvelope(keys.certificate, keys.sign(_bytes_to_sign(recipient, context, wrapped)), wrapped)
 
 
-def open_envelope(keys: IdentityKeys, envelope: SealedEnvelope, purpose: tuple[str | int, ...], sender: tuple[str, HolderKind]) -> bytes:
+def open_envelope(
+    keys: IdentityKeys, envelope: SealedEnvelope, purpose: tuple[str | int, ...], sender: tuple[str, HolderKind]
+) -> bytes:
     """The content. sender: name and kind. WireError unless that sender has packed it for these keys and this purpose."""
     signer = keys.verify_certificate(envelope.certificate)
     if (signer.name, signer.kind) != sender:
         raise WireError(f"it is signed by {signer.kind} {signer.name}, not by {sender[0]}", "wrong_seal")
     context = msgspec.msgpack.encode((signer.public_key, *purpose))
-    if not keys.is_valid_signature(_bytes_to_sign(keys.local_holder, context, envelope.wrapped), envelope.signature, signer):
+    if not keys.is_valid_signature(
+        _bytes_to_sign(keys.local_holder, context, envelope.wrapped), envelope.signature, signer
+    ):
         raise WireError("it was altered on its way, or is meant for another key", "wrong_seal")
     return keys.unwrap(envelope.wrapped, context)
 

@@ -16,7 +16,14 @@ from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.errors import ConfigError, WireError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.interfaces import CertificateHolder, HolderKind
-from fog_common.identity.keys import PrivateKey, decode_public_key, encode_public_key, generate_key, read_certificate, read_key
+from fog_common.identity.keys import (
+    PrivateKey,
+    decode_public_key,
+    encode_public_key,
+    generate_key,
+    read_certificate,
+    read_key,
+)
 from fog_common.identity.pem_files import read_certificate_der
 
 POINT_BYTES: Final = 33
@@ -30,14 +37,21 @@ def verify_certificate(certificate: bytes, ca: x509.Certificate) -> CertificateH
     try:
         parsed = x509.load_der_x509_certificate(certificate)
         parsed.verify_directly_issued_by(ca)
-        (name,), (kind,) = (parsed.subject.get_attributes_for_oid(oid) for oid in (NameOID.COMMON_NAME, NameOID.ORGANIZATIONAL_UNIT_NAME))
+        (name,), (kind,) = (
+            parsed.subject.get_attributes_for_oid(oid)
+            for oid in (NameOID.COMMON_NAME, NameOID.ORGANIZATIONAL_UNIT_NAME)
+        )
         key = parsed.public_key()
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion):
         raise WireError("the certificate was not issued by this fleet's CA", "foreign_certificate") from None
     if kind.value not in get_args(HolderKind) or not isinstance(key, ec.EllipticCurvePublicKey):
         raise WireError("the certificate does not belong to a member of the fleet", "foreign_certificate")
     return CertificateHolder(
-        str(name.value), cast(HolderKind, kind.value), encode_public_key(key), parsed.serial_number, parsed.not_valid_after_utc.timestamp()
+        str(name.value),
+        cast(HolderKind, kind.value),
+        encode_public_key(key),
+        parsed.serial_number,
+        parsed.not_valid_after_utc.timestamp(),
     )
 
 
@@ -87,7 +101,9 @@ class Keyring:
         return verify_certificate(certificate, self._ca)
 
     def derive_secret(self, purpose: str) -> bytes:
-        return PRIMITIVES.derive_key(self._key.private_numbers().private_value.to_bytes(32), b"foglearn secret: " + purpose.encode())
+        return PRIMITIVES.derive_key(
+            self._key.private_numbers().private_value.to_bytes(32), b"foglearn secret: " + purpose.encode()
+        )
 
     def sign(self, statement: bytes) -> bytes:
         return sign_statement(self._key, statement)
@@ -102,15 +118,23 @@ class Keyring:
     def wrap(self, secret: bytes, recipient: CertificateHolder, context: bytes) -> bytes:
         ephemeral = generate_key()
         point = encode_public_key(ephemeral.public_key())
-        return point + _wrapping_cipher(ephemeral, recipient.public_key, point + recipient.public_key).encrypt(_ZERO_NONCE, secret, context)
+        return point + _wrapping_cipher(ephemeral, recipient.public_key, point + recipient.public_key).encrypt(
+            _ZERO_NONCE, secret, context
+        )
 
     def unwrap(self, wrapped: bytes, context: bytes) -> bytes:
         point = wrapped[:POINT_BYTES]
         try:
-            return _wrapping_cipher(self._key, point, point + self.local_holder.public_key).decrypt(_ZERO_NONCE, wrapped[POINT_BYTES:], context)
+            return _wrapping_cipher(self._key, point, point + self.local_holder.public_key).decrypt(
+                _ZERO_NONCE, wrapped[POINT_BYTES:], context
+            )
         except InvalidTag:
             raise WireError("the secret was wrapped for another key or purpose, or altered", "wrong_seal") from None
 
 
 def _wrapping_cipher(key: PrivateKey, peer_public_key: bytes, both_public_keys: bytes) -> ChaCha20Poly1305:
-    return ChaCha20Poly1305(PRIMITIVES.derive_key(key.exchange(ec.ECDH(), decode_public_key(peer_public_key)), b"foglearn wrap: " + both_public_keys))
+    return ChaCha20Poly1305(
+        PRIMITIVES.derive_key(
+            key.exchange(ec.ECDH(), decode_public_key(peer_public_key)), b"foglearn wrap: " + both_public_keys
+        )
+    )

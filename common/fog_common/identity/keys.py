@@ -33,7 +33,9 @@ def decode_public_key(point: bytes) -> ec.EllipticCurvePublicKey:
 
 def private_key_pem(key: PrivateKey) -> str:
     """The file of a private key: PKCS #8 in PEM, without a passphrase."""
-    return key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()).decode()
+    return key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    ).decode()
 
 
 def certificate_pem(certificate: bytes) -> str:

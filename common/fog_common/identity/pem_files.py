@@ -22,9 +22,14 @@ _PEM: Final = re.compile(r"-----BEGIN CERTIFICATE-----([A-Za-z0-9+/=\s]+)-----EN
 
 def resolve_pem_paths(config: C, path: str | Path) -> C:
     """A configuration with whole paths for its PEM_KEYS_BY_SECTION. path: of the configuration's file."""
-    sections: dict[str, Any] = {name: section for name in PEM_KEYS_BY_SECTION if (section := getattr(config, name)) is not None}
+    sections: dict[str, Any] = {
+        name: section for name in PEM_KEYS_BY_SECTION if (section := getattr(config, name)) is not None
+    }
     for name, section in sections.items():
-        sections[name] = replace(section, **{key: resolve_config_path(Path(path).parent, getattr(section, key)) for key in PEM_KEYS_BY_SECTION[name]})
+        sections[name] = replace(
+            section,
+            **{key: resolve_config_path(Path(path).parent, getattr(section, key)) for key in PEM_KEYS_BY_SECTION[name]},
+        )
     return replace(config, **sections)
 
 

@@ -24,20 +24,29 @@ class StampedReply(Struct, frozen=True):
 
 
 def sign_request(keys: IdentityKeys, session: str, request: Request, stamp: CoordinatorTimestamp) -> Request:
-    return replace(request, proof=RequestProof(keys.certificate, keys.sign(_bytes_to_sign(session, request, stamp)), stamp))
+    return replace(
+        request, proof=RequestProof(keys.certificate, keys.sign(_bytes_to_sign(session, request, stamp)), stamp)
+    )
 
 
 def is_signed_by(keys: IdentityKeys, operator: CertificateHolder, session: str, request: Request) -> bool:
     proof = request.proof
     try:
-        return proof is not None and keys.is_valid_signature(_bytes_to_sign(session, request, proof.timestamp), proof.signature, operator)
+        return proof is not None and keys.is_valid_signature(
+            _bytes_to_sign(session, request, proof.timestamp), proof.signature, operator
+        )
     except RecursionError:
         return False
 
 
-def seal_reply(keys: IdentityKeys, operator: CertificateHolder, session: str, request_id: str, content: StampedReply) -> Reply:
+def seal_reply(
+    keys: IdentityKeys, operator: CertificateHolder, session: str, request_id: str, content: StampedReply
+) -> Reply:
     """id: of the request."""
-    return Reply(request_id, envelope=seal_envelope(keys, operator, ("reply", session, request_id), msgspec.msgpack.encode(content)))
+    return Reply(
+        request_id,
+        envelope=seal_envelope(keys, operator, ("reply", session, request_id), msgspec.msgpack.encode(content)),
+    )
 
 
 def open_reply(keys: IdentityKeys, session: str, request_id: str, envelope: SealedEnvelope) -> StampedReply:
@@ -50,4 +59,6 @@ def open_reply(keys: IdentityKeys, session: str, request_id: str, envelope: Seal
 
 
 def _bytes_to_sign(session: str, request: Request, stamp: CoordinatorTimestamp) -> bytes:
-    return b"foglearn request: " + msgspec.msgpack.encode((session, request.id, request.command, request.arguments, stamp.nonce, stamp.issued_at))
+    return b"foglearn request: " + msgspec.msgpack.encode(
+        (session, request.id, request.command, request.arguments, stamp.nonce, stamp.issued_at)
+    )

@@ -59,12 +59,18 @@ def compute_epsilon(charges: Iterable[Charge], delta: float) -> float:
 
 
 @lru_cache(maxsize=256)
-def noise_multiplier(target_epsilon: float, delta: float, sample_rate: float, steps: int, other_charges: tuple[Charge, ...] = ()) -> float:
+def noise_multiplier(
+    target_epsilon: float, delta: float, sample_rate: float, steps: int, other_charges: tuple[Charge, ...] = ()
+) -> float:
     """Return the smallest σ, to six digits, with which so many steps and the `other_charges` together stay within (target, delta)."""
     low, high = 1e-3, 1e9
     while high > low * (1 + 1e-6):
-        middle = sqrt(low * high) if high < 1e9 else min(4 * low, sqrt(low * high))  # from below, where few orders count
+        middle = (
+            sqrt(low * high) if high < 1e9 else min(4 * low, sqrt(low * high))
+        )  # from below, where few orders count
         low, high = (
-            (low, middle) if compute_epsilon([Charge(middle, sample_rate, steps), *other_charges], delta) <= target_epsilon else (middle, high)
+            (low, middle)
+            if compute_epsilon([Charge(middle, sample_rate, steps), *other_charges], delta) <= target_epsilon
+            else (middle, high)
         )
     return high

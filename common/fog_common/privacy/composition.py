@@ -44,7 +44,9 @@ def combine_accounts(*accounts: LineageAccount) -> LineageAccount:
     return LineageAccount(
         jobs=min(sum(account.jobs for account in accounts), MAX_SAFE_INTEGER),
         units=tuple(sorted({unit for account in accounts for unit in account.units})),
-        rdp=tuple(min(sum(values), MAX_SAFE_INTEGER) for values in zip(*(account.rdp for account in accounts), strict=True)),
+        rdp=tuple(
+            min(sum(values), MAX_SAFE_INTEGER) for values in zip(*(account.rdp for account in accounts), strict=True)
+        ),
         other_epsilon=min(sum(account.other_epsilon for account in accounts), MAX_SAFE_INTEGER),
         other_delta=min(sum(account.other_delta for account in accounts), 1.0),
         unprotected=_first_unique_names([name for account in accounts for name in account.unprotected]),
@@ -56,7 +58,13 @@ def privacy_guarantee(account: LineageAccount, delta: float) -> tuple[float, flo
     """Return (ε, δ) of all jobs in the account, rounded up to three digits. delta: at which the Rényi curve is converted."""
     epsilon, total_delta = account.other_epsilon, account.other_delta
     if any(account.rdp):
-        epsilon += max(0.0, min(rdp + _rdp_to_epsilon_offset(order, delta) for order, rdp in zip(LINEAGE_ORDERS, account.rdp, strict=True)))
+        epsilon += max(
+            0.0,
+            min(
+                rdp + _rdp_to_epsilon_offset(order, delta)
+                for order, rdp in zip(LINEAGE_ORDERS, account.rdp, strict=True)
+            ),
+        )
         total_delta += delta
     return min(_round_up(epsilon), MAX_SAFE_INTEGER), min(_round_up(total_delta), 1.0)
 

@@ -7,7 +7,9 @@ from typing import Final
 
 ERROR_BAR: Final = "accuracy_error_bar"
 """Beside `accuracy` among the metrics of a round or result: half the width of the 95 % interval of its noise."""
-ERROR_BAR_EXPLANATION: Final = "95 % interval of the privacy noise; it leaves out the sampling error of the held-out rows"
+ERROR_BAR_EXPLANATION: Final = (
+    "95 % interval of the privacy noise; it leaves out the sampling error of the held-out rows"
+)
 
 
 def error_bar_text(name: str, metrics: Mapping[str, float | None]) -> str:

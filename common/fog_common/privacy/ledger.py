@@ -123,7 +123,9 @@ class FolderLedgerStore:
         except FileNotFoundError:
             return None
         except OSError as error:
-            raise Refused(f"the privacy ledger {path} cannot be read: {error.strerror}; give it to the agent's user") from None
+            raise Refused(
+                f"the privacy ledger {path} cannot be read: {error.strerror}; give it to the agent's user"
+            ) from None
         entries, line_number = [], 1
         try:
             if not lines or msgspec.json.decode(lines[0]) != HEADER:
@@ -150,7 +152,9 @@ class FolderLedgerStore:
         """Sum up each ledger, and name those that a budget lacks."""
         states: list[PrivacyLedgerState] = []
         for dataset in sorted({*budgets, *(unquote(path.stem) for path in self.folder.glob("*.jsonl"))}):
-            limit, delta = (budgets[dataset].epsilon, budgets[dataset].delta) if dataset in budgets else (None, DEFAULT_DELTA)
+            limit, delta = (
+                (budgets[dataset].epsilon, budgets[dataset].delta) if dataset in budgets else (None, DEFAULT_DELTA)
+            )
             try:
                 if (entries := self.read(dataset)) is None:
                     raise Refused(missing_ledger_message(dataset))

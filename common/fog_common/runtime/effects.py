@@ -12,7 +12,16 @@ from fog_common.runtime.machine import Blob, Handle, Metrics, Ref, RoundRecord, 
 from fog_common.runtime.serving_events import Respond
 from fog_common.transfer.messages import PublishFrame
 from fog_common.wire.control.personalised_models import MissingModelReason
-from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, CheckpointLabel, ShortStr, SlotNumber, Task, Text, decode_checked
+from fog_common.wire.types import (
+    MAX_FLEET_ITEMS,
+    MAX_ITEMS,
+    CheckpointLabel,
+    ShortStr,
+    SlotNumber,
+    Task,
+    Text,
+    decode_checked,
+)
 
 HOST_ADDRESSEE: Final = "@host"
 """Addressee of letters between hosts (replicas of Saves)."""
@@ -119,9 +128,9 @@ class Result(Struct, frozen=True, tag="Result"):
     """Rounds that the coordinator has not acknowledged."""
     reason: Text = field(default="", name="why")
     """Reason of a failed job; '' if it succeeded."""
-    personalised_models: Annotated[dict[SlotNumber, Blob | MissingModelReason], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = field(
-        default=UNSET, name="own"
-    )
+    personalised_models: (
+        Annotated[dict[SlotNumber, Blob | MissingModelReason], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType
+    ) = field(default=UNSET, name="own")
     """Slot -> its node's own model, which travels with the letter too, or why it has none."""
 
 

@@ -36,7 +36,18 @@ from fog_common.wire.control.task_progress import RoundRecord as RoundRecord  # 
 from fog_common.wire.control.task_progress import Waiting as Waiting  # noqa: PLC0414
 from fog_common.wire.facts import NodeLink
 from fog_common.wire.serving.deployment import ServingState
-from fog_common.wire.types import MAX_ITEMS, AnyFloat, CheckpointLabel, Digest, Finite, Integer, NonNegativeFloat, NonNegativeInt, ShortStr, Text
+from fog_common.wire.types import (
+    MAX_ITEMS,
+    AnyFloat,
+    CheckpointLabel,
+    Digest,
+    Finite,
+    Integer,
+    NonNegativeFloat,
+    NonNegativeInt,
+    ShortStr,
+    Text,
+)
 
 MAX_SPOOLED_PER_TYPE: Final = 4
 """Messages with `keep` that a spool holds of a type that fades."""
@@ -316,7 +327,20 @@ class Finish(Struct, frozen=True, tag="Finish"):
     why: Text = ""
 
 
-Command = Send | Broadcast | RunOp | Cancel | SetTimer | SaveCheckpoint | RollBack | CloseRound | ReportMetric | Finish | Respond | ServedVersions
+Command = (
+    Send
+    | Broadcast
+    | RunOp
+    | Cancel
+    | SetTimer
+    | SaveCheckpoint
+    | RollBack
+    | CloseRound
+    | ReportMetric
+    | Finish
+    | Respond
+    | ServedVersions
+)
 
 
 class Machine(Struct, kw_only=True):

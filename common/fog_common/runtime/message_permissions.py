@@ -55,8 +55,20 @@ RULES: Final = (
         "coordinator",
         "facts of the node for placement; jobs that a lost coordinator takes over, if their seal is right",
     ),
-    MessageRule(Heartbeat, "node", "about itself", "coordinator", "state of its own tasks; of the job's history only if it runs the root"),
-    MessageRule(HeartbeatDelta, "node", "about itself", "coordinator", "as the `Heartbeat` that it holds; without one, the node stays online"),
+    MessageRule(
+        Heartbeat,
+        "node",
+        "about itself",
+        "coordinator",
+        "state of its own tasks; of the job's history only if it runs the root",
+    ),
+    MessageRule(
+        HeartbeatDelta,
+        "node",
+        "about itself",
+        "coordinator",
+        "as the `Heartbeat` that it holds; without one, the node stays online",
+    ),
     MessageRule(Goodbye, "node", "about itself", "coordinator", "its tasks move away"),
     MessageRule(
         Desired,
@@ -69,11 +81,35 @@ RULES: Final = (
     MessageRule(Probe, "node", "to itself", "node", "its link is measured"),
     MessageRule(LogQuery, "coordinator", "", "node", "the node sends a piece of a worker's log, if its policy allows"),
     MessageRule(LogChunk, "node", "that was asked", "coordinator", "printable lines for the operator who asked"),
-    MessageRule(StatsQuery, "coordinator", "", "node", "the node measures a data set and seals the figures for the operator, if its policy allows"),
+    MessageRule(
+        StatsQuery,
+        "coordinator",
+        "",
+        "node",
+        "the node measures a data set and seals the figures for the operator, if its policy allows",
+    ),
     MessageRule(StatsAnswer, "node", "that was asked", "coordinator", "its own figures go to the operator who asked"),
-    MessageRule(EnrolRequest, "node", "with a one-time key, or that key's user", "coordinator", "the first public key gets the node's certificate"),
-    MessageRule(EnrolAnswer, "coordinator", "", "node", "`fog-agent join` stores the certificate, if the one-time key has marked the answer"),
-    MessageRule(Renewal, "coordinator", "", "node", "the node uses the certificate, if it is of the same CA, name and key, and ends later"),
+    MessageRule(
+        EnrolRequest,
+        "node",
+        "with a one-time key, or that key's user",
+        "coordinator",
+        "the first public key gets the node's certificate",
+    ),
+    MessageRule(
+        EnrolAnswer,
+        "coordinator",
+        "",
+        "node",
+        "`fog-agent join` stores the certificate, if the one-time key has marked the answer",
+    ),
+    MessageRule(
+        Renewal,
+        "coordinator",
+        "",
+        "node",
+        "the node uses the certificate, if it is of the same CA, name and key, and ends later",
+    ),
     MessageRule(
         Request,
         "operator",
@@ -91,10 +127,24 @@ RULES: Final = (
         "a piece of that file is sent; in an upload the coordinator asks the operator",
     ),
     MessageRule(ChunkRefusal, "all", "who was asked for a piece", "all", "this try to fetch the file fails"),
-    MessageRule(Offer, "host", "of a node that the job's table names", "host", "a message; its blobs are taken in, within the node's budget"),
+    MessageRule(
+        Offer,
+        "host",
+        "of a node that the job's table names",
+        "host",
+        "a message; its blobs are taken in, within the node's budget",
+    ),
     MessageRule(Chunk, "host", "that offered the blob", "host", "a piece of that blob"),
-    MessageRule(StateProbe, "host", "of a node that the job's table names", "host", "an acknowledgement of a bounded length"),
-    MessageRule(Ack, "host", "to which something was sent", "host", "messages to that node count as delivered, or are sent again"),
+    MessageRule(
+        StateProbe, "host", "of a node that the job's table names", "host", "an acknowledgement of a bounded length"
+    ),
+    MessageRule(
+        Ack,
+        "host",
+        "to which something was sent",
+        "host",
+        "messages to that node count as delivered, or are sent again",
+    ),
     MessageRule(
         Replica,
         "host",
@@ -102,7 +152,9 @@ RULES: Final = (
         "host",
         "a replica of the task's checkpoint is kept, if the table makes the receiver its replica holder",
     ),
-    MessageRule(Fetch, "host", "to which the table gives the task", "host", "the task's latest checkpoint is sent there"),
+    MessageRule(
+        Fetch, "host", "to which the table gives the task", "host", "the task's latest checkpoint is sent there"
+    ),
     MessageRule(Missing, "host", "that was asked", "host", "the next replica holder is asked"),
     MessageRule(
         SafeLabelNotice,
@@ -111,7 +163,13 @@ RULES: Final = (
         "host",
         "none; its envelope says which checkpoint of the root is safe, as every message does, and counts from the nodes above",
     ),
-    MessageRule(Result, "host", "that runs the job's root", "coordinator", "the job ends with this model, if it fits the job and its history"),
+    MessageRule(
+        Result,
+        "host",
+        "that runs the job's root",
+        "coordinator",
+        "the job ends with this model, if it fits the job and its history",
+    ),
 )
 
 

@@ -105,7 +105,14 @@ class ModelCollector(Struct):
     def of(cls, policy: CollectionPolicy, finish: Finish, peers: Iterable[Peer], now: float) -> ModelCollector:
         """peers: of the table, live or not. The first event must be Started."""
         owners = [peer for peer in peers if peer.role == policy.role]
-        return cls(policy, finish, now, {peer.task: peer.slot for peer in owners}, {peer.task for peer in owners if not peer.live}, now)
+        return cls(
+            policy,
+            finish,
+            now,
+            {peer.task: peer.slot for peer in owners},
+            {peer.task for peer in owners if not peer.live},
+            now,
+        )
 
     def step(self, event: Event, now: float) -> list[Command]:
         if self.finished:
@@ -120,15 +127,21 @@ class ModelCollector(Struct):
             case Left(peer, False) if peer.task in self.pending_slots:
                 self.offline_tasks.add(peer.task)
                 self.left_at = now
-            case Delivered(sender, PersonalisedModelReply("lacks_shared")) if sender in self.pending_slots and sender not in self.sent_shared_to:
+            case Delivered(sender, PersonalisedModelReply("lacks_shared")) if (
+                sender in self.pending_slots and sender not in self.sent_shared_to
+            ):
                 self.sent_shared_to.add(sender)
                 commands.append(Send(sender, self._build_request(sender), latest=True))
-            case Delivered(sender, PersonalisedModelReply(model)) if sender in self.pending_slots and model != "lacks_shared":
+            case Delivered(sender, PersonalisedModelReply(model)) if (
+                sender in self.pending_slots and model != "lacks_shared"
+            ):
                 self.offline_tasks.discard(sender)
                 self._add_model(self.pending_slots.pop(sender), model)
         if not self.pending_slots or now >= self._deadline():
             self.finished = True
-            self.models |= {slot: "away" if task in self.offline_tasks else "silent" for task, slot in self.pending_slots.items()}
+            self.models |= {
+                slot: "away" if task in self.offline_tasks else "silent" for task, slot in self.pending_slots.items()
+            }
             return [self.finish]
         if self.timer_at != self._deadline():
             self.timer_at = self._deadline()
@@ -148,12 +161,20 @@ class ModelCollector(Struct):
         )
 
     def _build_request(self, task: str = "") -> PersonalisedModelRequest:
-        needs_shared = self.policy.derived_from_shared or (self.policy.stays_on_node and self.policy.overlays_shared) or task in self.sent_shared_to
+        needs_shared = (
+            self.policy.derived_from_shared
+            or (self.policy.stays_on_node and self.policy.overlays_shared)
+            or task in self.sent_shared_to
+        )
         return PersonalisedModelRequest(self.finish.refs.get("weights") if needs_shared else None)
 
     def _deadline(self) -> float:
         latest = self.started_at + self.policy.wait_s
-        return min(latest, self.left_at + RESTART_GRACE_S) if len(self.offline_tasks) == len(self.pending_slots) else latest
+        return (
+            min(latest, self.left_at + RESTART_GRACE_S)
+            if len(self.offline_tasks) == len(self.pending_slots)
+            else latest
+        )
 
     def _add_model(self, slot: int, model: Ref | MissingModelReason) -> None:
         """The largest models go first, so that no node can push out those of the others."""
@@ -193,7 +214,9 @@ class ModelProvider(Struct):
             case OpCompleted((str(tag), "made", _), refs) if tag == _OP_TAG:
                 return self._send_or_keep(root, refs.get("own") or refs.get("weights"))
             case OpCompleted((str(tag), _, _)) | OpFailed((str(tag), _, _)) if tag == _OP_TAG:
-                return self._reply(root, PersonalisedModelReply("stays" if isinstance(event, OpCompleted) else "failed"))
+                return self._reply(
+                    root, PersonalisedModelReply("stays" if isinstance(event, OpCompleted) else "failed")
+                )
         return None
 
     @property
@@ -202,16 +225,26 @@ class ModelProvider(Struct):
 
     def _prepare_model(self, machine: Machine, root: str) -> list[Command]:
         assert self.request is not None
-        if (self.policy.derived_from_shared or self._stays_on_node) and self.policy.overlays_shared and self.request.shared is None:
+        if (
+            (self.policy.derived_from_shared or self._stays_on_node)
+            and self.policy.overlays_shared
+            and self.request.shared is None
+        ):
             return self._reply(root, PersonalisedModelReply("lacks_shared"))
         model = machine.personalised_model(self.request.shared if self.policy.derived_from_shared else None)
-        return [replace(model, tag=(_OP_TAG, "made", self.request_count))] if isinstance(model, RunOp) else self._send_or_keep(root, model)
+        return (
+            [replace(model, tag=(_OP_TAG, "made", self.request_count))]
+            if isinstance(model, RunOp)
+            else self._send_or_keep(root, model)
+        )
 
     def _send_or_keep(self, root: str, model: Ref | None) -> list[Command]:
         assert self.request is not None
         if model is None or not self._stays_on_node:
             return self._reply(root, PersonalisedModelReply(model or "untrained"))
-        shared = {"shared": self.request.shared} if self.policy.overlays_shared and self.request.shared is not None else {}
+        shared = (
+            {"shared": self.request.shared} if self.policy.overlays_shared and self.request.shared is not None else {}
+        )
         return [RunOp(KEEP_MODEL_OP, {"own": model, **shared}, (_OP_TAG, "kept", self.request_count))]
 
     def _reply(self, root: str, reply: PersonalisedModelReply) -> list[Command]:

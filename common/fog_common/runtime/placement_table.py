@@ -106,7 +106,9 @@ class PlacementTable:
     def downstream_peers(self) -> tuple[Peer, ...]:
         """Live tasks of other nodes that hear of the root's Saves from this one; one a node."""
         nodes = {
-            peer.node: peer for peer in self.peers.values() if peer.live and peer.node != self._me.node and self.is_local(peer.parent or self.root)
+            peer.node: peer
+            for peer in self.peers.values()
+            if peer.live and peer.node != self._me.node and self.is_local(peer.parent or self.root)
         }
         return tuple(nodes.values())
 
@@ -116,14 +118,18 @@ class PlacementTable:
         {''}: any node; see CASTERS.
         """
         tasks = [peer for peer in self.peers.values() if may_broadcast(peer.role, role)]
-        nodes = {node for peer in tasks for node in (peer.node, self.placement.buddies.get(peer.task, "")) if node} - {self._me.node}
+        nodes = {node for peer in tasks for node in (peer.node, self.placement.buddies.get(peer.task, "")) if node} - {
+            self._me.node
+        }
         return nodes if len(nodes) <= MAX_NAMED_BROADCASTERS else {""}
 
     def likely_senders(self) -> list[Address]:
         """The other live nodes if they are few, otherwise those above this one."""
         nodes = [node for node in self._incarnations if node != self._me.node]
         return [
-            address for node in (nodes if len(nodes) <= MAX_LIKELY_SENDERS else self.upstream_nodes) if (address := self.address_of(node)) is not None
+            address
+            for node in (nodes if len(nodes) <= MAX_LIKELY_SENDERS else self.upstream_nodes)
+            if (address := self.address_of(node)) is not None
         ]
 
     def holds_replicas_of(self, task: str) -> bool:
@@ -147,7 +153,10 @@ class PlacementTable:
     def may_send_request(self, ingress: str, to: str) -> bool:
         """Whether the ingress peer may ask that task, or all tasks of that role."""
         peer = self.peers.get(to)
-        return self.is_ingress(ingress) and (to if peer is None else peer.role) in self.placement.ingress[ingress.partition(SESSION_SEPARATOR)[0]]
+        return (
+            self.is_ingress(ingress)
+            and (to if peer is None else peer.role) in self.placement.ingress[ingress.partition(SESSION_SEPARATOR)[0]]
+        )
 
     def address(self, peer: Peer) -> Address:
         return Address(peer.node, peer.site, peer.tier, self._me.kind)

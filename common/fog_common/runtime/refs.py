@@ -93,7 +93,9 @@ def refuse_transient(refs: Iterable[Ref], task: str) -> None:
     """OpError if one of these refs, which are to leave the task, is transient."""
     for ref in refs:
         if isinstance(ref, Handle) and ref.transient:
-            raise OpError(f"handle {ref.name!r} of {task} is transient and cannot be sent; let an op give its content as another output")
+            raise OpError(
+                f"handle {ref.name!r} of {task} is transient and cannot be sent; let an op give its content as another output"
+            )
 
 
 class RefStore:

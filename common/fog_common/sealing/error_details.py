@@ -30,14 +30,18 @@ def new_reference(keys: IdentityKeys) -> str:
     return f" (error {int.from_bytes(keys.primitives.random_bytes(4)):010d})"
 
 
-def seal_error_details(keys: IdentityKeys, coordinator: CertificateHolder, job: JobIdentity, details: ErrorDetails) -> SealedEnvelope:
+def seal_error_details(
+    keys: IdentityKeys, coordinator: CertificateHolder, job: JobIdentity, details: ErrorDetails
+) -> SealedEnvelope:
     return seal_envelope(keys, coordinator, _purpose(job), msgspec.msgpack.encode(details))
 
 
 def open_error_details(keys: IdentityKeys, node: str, job: JobIdentity, envelope: SealedEnvelope) -> ErrorDetails:
     """Undo `seal_error_details`. WireError unless that node has sealed them for this job, and each short text has a reference."""
     try:
-        details: ErrorDetails = msgspec.msgpack.decode(open_envelope(keys, envelope, _purpose(job), (node, "node")), type=ErrorDetails)
+        details: ErrorDetails = msgspec.msgpack.decode(
+            open_envelope(keys, envelope, _purpose(job), (node, "node")), type=ErrorDetails
+        )
     except (msgspec.MsgspecError, UnicodeError):
         raise WireError("the details of its errors cannot be read") from None
     if not all(REFERENCE_PATTERN.search(text) for text in details):

@@ -104,7 +104,11 @@ class Sealer:
         if self._sealed_bytes >= BYTES_PER_SALT:
             self.renew_salt()
         self._sealed_bytes += len(frame)
-        (key, cipher_index), (topic_suffix, target, kind), counter = self._sending_key, _split_topic(topic), next(self._counter)
+        (key, cipher_index), (topic_suffix, target, kind), counter = (
+            self._sending_key,
+            _split_topic(topic),
+            next(self._counter),
+        )
         cache_key = (
             key.key_id,
             cipher_index,
@@ -117,7 +121,9 @@ class Sealer:
         header = HEADER.pack(MAGIC, cipher_index, key.key_id, self._salt, self._incarnation, view, counter)
         payload = bytearray(len(frame) + SEAL_OVERHEAD_BYTES)
         payload[: HEADER.size] = header
-        subkey.seal_into(counter.to_bytes(NONCE_BYTES), frame, header + topic_suffix, memoryview(payload)[HEADER.size :])
+        subkey.seal_into(
+            counter.to_bytes(NONCE_BYTES), frame, header + topic_suffix, memoryview(payload)[HEADER.size :]
+        )
         return payload
 
     def open(self, now: float, route: Route, payload: Buffer) -> bytes:
@@ -125,7 +131,11 @@ class Sealer:
         if len(payload) < SEAL_OVERHEAD_BYTES or payload[0] != MAGIC:
             raise WireError("the frame has no seal", "unsealed")
         _, cipher_index, key_id, salt, incarnation, _, counter = HEADER.unpack_from(payload)
-        if cipher_index >= len(_CIPHERS) or route.kind != self._inbox_kind or (route.plane != "cast" and route.target != self._user):
+        if (
+            cipher_index >= len(_CIPHERS)
+            or route.kind != self._inbox_kind
+            or (route.plane != "cast" and route.target != self._user)
+        ):
             raise WireError("the frame is sealed for another receiver, or with an unknown cipher", "wrong_seal")
         if key_id not in self._known_keys:
             raise WireError("the frame is sealed with a key that is not here", UNKNOWN_KEY)
@@ -133,16 +143,29 @@ class Sealer:
         if now > valid_until:
             raise WireError("the frame is sealed with a key that was replaced", OLD_KEY)
         sender, _, session = route.sender.partition(SESSION_SEPARATOR)
-        cache_key = (key_id, cipher_index, sender if self._has_job_key and session else "", route.sender, incarnation, salt)
+        cache_key = (
+            key_id,
+            cipher_index,
+            sender if self._has_job_key and session else "",
+            route.sender,
+            incarnation,
+            salt,
+        )
         cached_subkey, payload_view = self._subkeys.get(cache_key), memoryview(payload)
         subkey = cached_subkey or self._derive_subkey(key, *cache_key[1:])
         topic_suffix = f"{route.plane}/{route.scope}/{route.target}/{sender}/{route.kind}".encode()
-        frame = subkey.open(counter.to_bytes(NONCE_BYTES), payload_view[HEADER.size :], bytes(payload_view[: HEADER.size]) + topic_suffix)
+        frame = subkey.open(
+            counter.to_bytes(NONCE_BYTES),
+            payload_view[HEADER.size :],
+            bytes(payload_view[: HEADER.size]) + topic_suffix,
+        )
         if cached_subkey is None:  # only now, so that forged heads displace no subkey
             self._cache_subkey(cache_key, subkey)
         return frame
 
-    def _derive_subkey(self, key: FrameKey, cipher_index: int, user: str, sender: str, incarnation: int, salt: bytes) -> Cipher:
+    def _derive_subkey(
+        self, key: FrameKey, cipher_index: int, user: str, sender: str, incarnation: int, salt: bytes
+    ) -> Cipher:
         """user: the ingress user whose key counts in place of the job's; '' for none."""
         secret = (user_key(self._primitives, key, user) if user else key).secret
         info = b"foglearn frames: " + struct.pack("<BQ", cipher_index, incarnation) + salt + sender.encode()

@@ -23,7 +23,16 @@ _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
 def signed_fields(table: DesiredJob) -> tuple[object, ...]:
     """The parts of a table that decide what runs and who is a member. table: with all rows that its node knows."""
-    return table.job, table.submitted_at, table.user, table.placement, table.inputs, table.files, _without_file_flags(table.deployment), table.spec
+    return (
+        table.job,
+        table.submitted_at,
+        table.user,
+        table.placement,
+        table.inputs,
+        table.files,
+        _without_file_flags(table.deployment),
+        table.spec,
+    )
 
 
 def fields_digest(signed_values: tuple[object, ...]) -> bytes:
@@ -46,7 +55,9 @@ def check_grant(keys: IdentityKeys, digest: bytes, table: DesiredJob, grant: Key
     signer = keys.verify_certificate(grant.certificate)
     if signer.kind != "coordinator":
         raise WireError(f"it is signed by the {signer.kind} {signer.name}, not by the coordinator", "wrong_signature")
-    if not keys.is_valid_signature(grant_bytes_to_sign(digest, table, keys.local_holder.name, grant), grant.signature, signer):
+    if not keys.is_valid_signature(
+        grant_bytes_to_sign(digest, table, keys.local_holder.name, grant), grant.signature, signer
+    ):
         raise WireError("it was altered on its way, or the coordinator is newer than this agent", "wrong_signature")
 
 
@@ -60,7 +71,10 @@ def _without_file_flags(deployment: Deployment | None) -> Deployment | None:
         return None
     standby = None if deployment.standby is None else clear_flags(deployment.standby)
     return replace(
-        deployment, active=clear_flags(deployment.active), standby=standby, other_releases=tuple(map(clear_flags, deployment.other_releases))
+        deployment,
+        active=clear_flags(deployment.active),
+        standby=standby,
+        other_releases=tuple(map(clear_flags, deployment.other_releases)),
     )
 
 
@@ -70,7 +84,9 @@ def _canonical_form(value: Any) -> Any:
         return value
     if isinstance(value, Struct):
         return {
-            name: _canonical_form(item) for (name, default), item in zip(_field_defaults(type(value)), astuple(value), strict=True) if item != default
+            name: _canonical_form(item)
+            for (name, default), item in zip(_field_defaults(type(value)), astuple(value), strict=True)
+            if item != default
         }
     if isinstance(value, (tuple, list)):
         return [_canonical_form(item) for item in value]
@@ -82,5 +98,6 @@ def _canonical_form(value: Any) -> Any:
 @cache
 def _field_defaults(struct_class: type[Struct]) -> tuple[tuple[str, object], ...]:
     return tuple(
-        (field.name, field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()) for field in fields(struct_class)
+        (field.name, field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory())
+        for field in fields(struct_class)
     )

@@ -38,7 +38,11 @@ def with_vocabulary(schema: _Schema, words: Vocabulary | None) -> _Schema:
     if schema.columns is UNSET:
         return schema
     columns_with_words = zip(schema.columns, words or ((),) * len(schema.columns), strict=True)
-    return replace(schema, columns=tuple(replace(column, words=column_words) for column, column_words in columns_with_words), vocabulary=UNSET)
+    return replace(
+        schema,
+        columns=tuple(replace(column, words=column_words) for column, column_words in columns_with_words),
+        vocabulary=UNSET,
+    )
 
 
 def vocabulary_limit_error(words: Vocabulary) -> str | None:
@@ -49,13 +53,19 @@ def vocabulary_limit_error(words: Vocabulary) -> str | None:
     if (longest := max(map(len, all_words), default=0)) > MAX_WORD_LENGTH:
         return f"a word of {longest} characters, and a job takes at most {MAX_WORD_LENGTH}"
     size = sum(len(word.encode()) for word in all_words)
-    return f"{size} bytes of words, and a job takes at most {MAX_VOCABULARY_BYTES}" if size > MAX_VOCABULARY_BYTES else None
+    return (
+        f"{size} bytes of words, and a job takes at most {MAX_VOCABULARY_BYTES}"
+        if size > MAX_VOCABULARY_BYTES
+        else None
+    )
 
 
 def check_vocabulary(schema: ExampleSummary | Inputs, words: Vocabulary) -> None:
     """Raise WireError unless words from another node can be those of these columns."""
     kinds = [column.kind for column in schema.columns or ()]
-    if len(words) != len(kinds) or any(column_words and kind != "word" for kind, column_words in zip(kinds, words, strict=True)):
+    if len(words) != len(kinds) or any(
+        column_words and kind != "word" for kind, column_words in zip(kinds, words, strict=True)
+    ):
         raise WireError("its words are not those of its columns")
     if any(len(set(column_words)) < len(column_words) or "" in column_words for column_words in words):
         raise WireError("one of its words is empty or repeated")
@@ -66,7 +76,9 @@ def check_vocabulary(schema: ExampleSummary | Inputs, words: Vocabulary) -> None
 # -- from a node to the coordinator ------------------------------------------------------------
 
 
-def seal_example_vocabulary(keys: IdentityKeys, coordinator: CertificateHolder, job: JobIdentity, examples: ExampleSummary) -> ExampleSummary:
+def seal_example_vocabulary(
+    keys: IdentityKeys, coordinator: CertificateHolder, job: JobIdentity, examples: ExampleSummary
+) -> ExampleSummary:
     """Move the words into a parcel for the coordinator."""
     envelope = seal_envelope(keys, coordinator, _purpose(job), msgspec.msgpack.encode(vocabulary_of(examples)))
     return replace(with_vocabulary(examples, None), vocabulary=envelope)
@@ -90,7 +102,10 @@ def vocabulary_key(keys: IdentityKeys, job: JobIdentity) -> bytes:
 def seal_input_vocabulary(primitives: Primitives, key: bytes, inputs: Inputs) -> Inputs:
     """Encrypt the words. The nonce follows from them, so the same words give the same table in every process of the coordinator."""
     plaintext = msgspec.msgpack.encode(vocabulary_of(inputs))
-    nonce, ciphertext = blake3(plaintext, key=primitives.derive_key(key, b"nonce")).digest()[:NONCE_BYTES], bytearray(len(plaintext) + TAG_BYTES)
+    nonce, ciphertext = (
+        blake3(plaintext, key=primitives.derive_key(key, b"nonce")).digest()[:NONCE_BYTES],
+        bytearray(len(plaintext) + TAG_BYTES),
+    )
     primitives.cipher(_CIPHER, key).seal_into(nonce, plaintext, b"", ciphertext)
     return replace(with_vocabulary(inputs, None), vocabulary=nonce + bytes(ciphertext))
 
@@ -101,7 +116,9 @@ def open_input_vocabulary(primitives: Primitives, key: bytes, inputs: Inputs) ->
         return inputs
     if len(key) != KEY_BYTES or len(inputs.vocabulary) < NONCE_BYTES + TAG_BYTES:
         raise WireError("its vocabulary cannot be opened", "wrong_seal")
-    plaintext = primitives.cipher(_CIPHER, key).open(inputs.vocabulary[:NONCE_BYTES], inputs.vocabulary[NONCE_BYTES:], b"")
+    plaintext = primitives.cipher(_CIPHER, key).open(
+        inputs.vocabulary[:NONCE_BYTES], inputs.vocabulary[NONCE_BYTES:], b""
+    )
     return with_vocabulary(inputs, _decode_vocabulary(inputs, plaintext))
 
 

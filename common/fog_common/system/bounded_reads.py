@@ -22,7 +22,10 @@ def check_size(path: Path, limit_bytes: int) -> None:
     if stat.S_ISDIR(file_stat.st_mode):
         raise OSError(errno.EISDIR, "it is a folder; name a file")
     if not stat.S_ISREG(file_stat.st_mode):
-        raise OSError(errno.ESPIPE, "it is a pipe or a device, which has no size and cannot be read twice; save it as a file first")
+        raise OSError(
+            errno.ESPIPE,
+            "it is a pipe or a device, which has no size and cannot be read twice; save it as a file first",
+        )
     if file_stat.st_size > limit_bytes:
         raise _too_large_error(f"{file_stat.st_size} B", limit_bytes)
 
@@ -47,5 +50,7 @@ def read_text(path: Path, limit_bytes: int) -> str:
 
 
 def _too_large_error(size: str, limit_bytes: int) -> OSError:
-    shift, unit = next(each for each in ((30, "GiB"), (20, "MiB"), (10, "KiB"), (0, "B")) if limit_bytes % (1 << each[0]) == 0)
+    shift, unit = next(
+        each for each in ((30, "GiB"), (20, "MiB"), (10, "KiB"), (0, "B")) if limit_bytes % (1 << each[0]) == 0
+    )
     return OSError(errno.EFBIG, f"it has {size}, and the limit is {limit_bytes >> shift} {unit}")

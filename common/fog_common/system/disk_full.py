@@ -21,5 +21,7 @@ def is_full(folder: Path) -> bool:
             continue
         except OSError:
             break
-        return (disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < FULL_THRESHOLD_BYTES) or (disk.f_files > 0 and disk.f_favail == 0)
+        return (disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < FULL_THRESHOLD_BYTES) or (
+            disk.f_files > 0 and disk.f_favail == 0
+        )
     return False

@@ -31,12 +31,17 @@ def link_mapped_file(content: bytes | memoryview, path: Path, mode: int | None =
     mapped = memoryview(content).obj
     if not isinstance(mapped, MappedFile) or mapped.temporary_file is None or len(mapped) != len(content):
         return False
-    file, mapped.temporary_file = mapped.temporary_file, None  # one try, because a second fsync would not report the error of the first
+    file, mapped.temporary_file = (
+        mapped.temporary_file,
+        None,
+    )  # one try, because a second fsync would not report the error of the first
     with suppress(OSError), file:
         if mode is not None:
             os.fchmod(file.fileno(), mode)
         os.fsync(file.fileno())
-        os.link(f"/proc/self/fd/{file.fileno()}", path, src_dir_fd=file.fileno())  # any dir_fd makes Python call linkat, which follows the link
+        os.link(
+            f"/proc/self/fd/{file.fileno()}", path, src_dir_fd=file.fileno()
+        )  # any dir_fd makes Python call linkat, which follows the link
         try:
             os.fsync(file.fileno())  # its count of names
         except OSError:

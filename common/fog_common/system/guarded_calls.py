@@ -41,7 +41,11 @@ class _Call(Generic[Value]):
         try:
             self.result = CallResult(function())
         except Exception as error:
-            self.result = CallResult(failure=printable(str(error) if isinstance(error, FogError) else f"{type(error).__name__}: {error}", 200))
+            self.result = CallResult(
+                failure=printable(
+                    str(error) if isinstance(error, FogError) else f"{type(error).__name__}: {error}", 200
+                )
+            )
         self.duration_s = time.monotonic() - self.started_at
         self.done.set()
 
@@ -54,7 +58,12 @@ class GuardedCaller(Generic[Value]):
 
         keeps: an answer is still good after the call has failed for being stuck; otherwise it is dropped.
         """
-        self._name, self._wait_s, self._keep_late_result, self._last_call_was_slow = name, wait_s, keep_late_result, False
+        self._name, self._wait_s, self._keep_late_result, self._last_call_was_slow = (
+            name,
+            wait_s,
+            keep_late_result,
+            False,
+        )
         self._call: _Call[Value] | None = None
 
     def start(self, function: Callable[[], Value | None]) -> bool:
@@ -67,7 +76,9 @@ class GuardedCaller(Generic[Value]):
         """The answer of the call that was begun, once; None if there is none yet. A call that is stuck fails each time it is asked for."""
         if (call := self._call) is None:
             return None
-        if not call.abandoned and call.done.wait(0.0 if self._last_call_was_slow else max(0.0, call.started_at + self._wait_s - time.monotonic())):
+        if not call.abandoned and call.done.wait(
+            0.0 if self._last_call_was_slow else max(0.0, call.started_at + self._wait_s - time.monotonic())
+        ):
             self._call, self._last_call_was_slow = None, call.duration_s > self._wait_s
             return call.result
         self._last_call_was_slow = True

@@ -77,7 +77,9 @@ def is_systemd_journal(stream: TextIO) -> bool:
 
 def with_timestamp(line: str) -> str:
     """The line behind the present time, unless it has a time stamp."""
-    return line if _TIMESTAMP_PREFIX.match(line) else f"{logging.Formatter().formatTime(logging.makeLogRecord({}))} {line}"
+    return (
+        line if _TIMESTAMP_PREFIX.match(line) else f"{logging.Formatter().formatTime(logging.makeLogRecord({}))} {line}"
+    )
 
 
 def without_timestamp(line: str) -> str:
@@ -90,7 +92,11 @@ def last_lines(path: Path, max_lines: int) -> str:
     try:
         with open(path, "rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))
-            lines = [text for line in file.read().decode(errors="replace").split("\n") if (text := without_timestamp(line.strip()))]
+            lines = [
+                text
+                for line in file.read().decode(errors="replace").split("\n")
+                if (text := without_timestamp(line.strip()))
+            ]
     except OSError:
         return ""
     return " | ".join(printable(line, 300) for line in lines[-max_lines:])

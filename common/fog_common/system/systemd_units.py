@@ -20,7 +20,9 @@ UNIT_DIR: Final = Path("etc/systemd/system")
 PACKAGED_UNIT_DIR: Final = Path("usr/lib/systemd/system")
 HIDDEN_FOLDERS: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
 """Folders that ProtectHome and PrivateTmp hide from a service."""
-GENERATED_HEADER: Final = "# Written by foglearn's `install`, which replaces it; use `systemctl edit` for your own settings.\n"
+GENERATED_HEADER: Final = (
+    "# Written by foglearn's `install`, which replaces it; use `systemctl edit` for your own settings.\n"
+)
 CERTIFICATE_KEY_SUFFIXES: Final = ("ca", "cert", "certificate")
 """Endings of the keys that name certificates."""
 MIN_SYSTEMD_VERSION: Final = 247
@@ -51,7 +53,10 @@ class SystemdUnit:
             )
         text, default = unit_templates()[self.file_name], f"/opt/foglearn/bin/{self.name}"
         text = text.replace(default, str(self._program_path())) if default in text else text
-        matches_package = read_if_present(prefix / PACKAGED_UNIT_DIR / self.file_name) == text and not (prefix / UNIT_DIR / self.file_name).exists()
+        matches_package = (
+            read_if_present(prefix / PACKAGED_UNIT_DIR / self.file_name) == text
+            and not (prefix / UNIT_DIR / self.file_name).exists()
+        )
         return {} if matches_package else {UNIT_DIR / self.file_name: text}
 
     def plan_files(self, config_path: Path, keys: Iterable[str], prefix: Path) -> dict[Path, str]:
@@ -63,9 +68,13 @@ class SystemdUnit:
         names = referenced_files(config_path, keys)
         files = {CONFIG_DIR / name: _read_text(config_path.parent / name) for name in names}
         for path, content in files.items():
-            if read_if_present(prefix / path) not in {None, content} and (other_service := self._other_service_using(path, prefix)):
+            if read_if_present(prefix / path) not in {None, content} and (
+                other_service := self._other_service_using(path, prefix)
+            ):
                 raise ConfigError(f"{config_path}: {other_service} has another /{path}; rename {path.name} here")
-        credentials_drop_in = self.plan_drop_in("credentials", (f"LoadCredential={name}:/{CONFIG_DIR / name}" for name in names))
+        credentials_drop_in = self.plan_drop_in(
+            "credentials", (f"LoadCredential={name}:/{CONFIG_DIR / name}" for name in names)
+        )
         return {**self.plan_unit_file(prefix), **files, **credentials_drop_in, config: text}
 
     def write(self, files: Mapping[Path, str], prefix: Path) -> list[str]:
@@ -93,12 +102,17 @@ class SystemdUnit:
         _systemctl("daemon-reload")
         _systemctl("enable", self.file_name)
         _systemctl("restart", self.file_name)
-        return f"{self.file_name} is enabled and runs; see `systemctl status {self.name}` and `journalctl -u {self.name}`"
+        return (
+            f"{self.file_name} is enabled and runs; see `systemctl status {self.name}` and `journalctl -u {self.name}`"
+        )
 
     def install(self, files: Mapping[Path, str], prefix: Path, start: bool, show: bool) -> str:
         """Write a plan and start the service, or only `show` the plan, without the secrets; returns the text for the user."""
         if show:
-            return "\n".join(f"# {prefix / path}\n{'(a copy)' if path.parent == CONFIG_DIR else content}" for path, content in files.items())
+            return "\n".join(
+                f"# {prefix / path}\n{'(a copy)' if path.parent == CONFIG_DIR else content}"
+                for path, content in files.items()
+            )
         lines = self.write(files, prefix)
         next_step_hint = f"next: systemctl daemon-reload && systemctl enable --now {self.file_name}"
         return "\n".join([*lines, self.start() if start and prefix == Path("/") else next_step_hint])
@@ -116,7 +130,11 @@ class SystemdUnit:
 
     def _other_service_using(self, path: Path, prefix: Path) -> str:
         """Another service that loads the file; '' without one."""
-        credential_files = [file for file in (prefix / UNIT_DIR).glob("fog-*.service.d/credentials.conf") if file.parent.stem != self.file_name]
+        credential_files = [
+            file
+            for file in (prefix / UNIT_DIR).glob("fog-*.service.d/credentials.conf")
+            if file.parent.stem != self.file_name
+        ]
         return next((file.parent.stem for file in credential_files if f":/{path}\n" in _read_text(file)), "")
 
 
@@ -129,7 +147,11 @@ def referenced_files(config_path: Path, keys: Iterable[str]) -> list[str]:
         name = ((document.get(section) or {}) if section else document).get(leaf_key) or ""
         if Path(name).name == name:
             names.add(name)
-        elif not (key.endswith(CERTIFICATE_KEY_SUFFIXES) and Path(name).is_absolute() and not is_hidden_from_services(Path(name))):
+        elif not (
+            key.endswith(CERTIFICATE_KEY_SUFFIXES)
+            and Path(name).is_absolute()
+            and not is_hidden_from_services(Path(name))
+        ):
             raise ConfigError(
                 f"{config_path}: {key}: for a service put the file beside this one and write the bare name; it is copied to /{CONFIG_DIR}"
             )
@@ -145,7 +167,9 @@ def unit_templates() -> dict[str, str]:
     for folder in (Path(__file__).parents[3] / "systemd", Path(sys.prefix) / "share/foglearn/systemd"):
         if any(folder.glob("fog-*.service")):
             return {str(path.relative_to(folder)): _read_text(path) for path in folder.rglob("*.*")}
-    raise ConfigError("the systemd units are not part of this installation; install the wheel, or run from a source tree")
+    raise ConfigError(
+        "the systemd units are not part of this installation; install the wheel, or run from a source tree"
+    )
 
 
 def read_if_present(path: Path) -> str | None:
@@ -189,6 +213,8 @@ def _systemctl(*arguments: str) -> None:
     try:
         subprocess.run(["systemctl", *arguments], check=True, capture_output=True, text=True)
     except FileNotFoundError:
-        raise ConfigError("systemctl is not on PATH: this machine has no systemd; the files are written, start the program your own way") from None
+        raise ConfigError(
+            "systemctl is not on PATH: this machine has no systemd; the files are written, start the program your own way"
+        ) from None
     except subprocess.CalledProcessError as error:
         raise Refused(f"systemctl {' '.join(arguments)}: {(error.stderr or '').strip() or error.returncode}") from None

@@ -53,7 +53,8 @@ def render(samples: Mapping[str, Sequence[Sample]]) -> bytes:
     if unknown := samples.keys() - _KNOWN_SERIES:
         raise KeyError(f"not in METRICS: {', '.join(sorted(unknown))}")
     return b"".join(
-        _render_many_series(metric, samples.get(metric.name, ())) or generate_latest(SampleCollector(metric, samples)) for metric in METRICS
+        _render_many_series(metric, samples.get(metric.name, ())) or generate_latest(SampleCollector(metric, samples))
+        for metric in METRICS
     )
 
 
@@ -65,7 +66,9 @@ class SampleCollector(Collector):
 
     def collect(self) -> Iterator[Family]:
         metric = self._metric
-        family = Family(metric.name.removesuffix("_total") if metric.kind == "counter" else metric.name, metric.help, metric.kind)
+        family = Family(
+            metric.name.removesuffix("_total") if metric.kind == "counter" else metric.name, metric.help, metric.kind
+        )
         for name, labels in series_specs(metric):
             family.samples.extend(_prometheus_samples(name, labels, self._samples.get(name, ())))
         if family.samples:
@@ -88,9 +91,18 @@ def _render_many_series(metric: Metric, series: Sequence[Sample]) -> bytes:
     value_by_labels = dict(series)
     if len(value_by_labels) <= FAST_PATH_THRESHOLD or set(map(len, value_by_labels)) != {len(metric.labels)}:
         return b""
-    if not (all(map(isfinite, value_by_labels.values())) and _SAFE_LABEL_PATTERN.fullmatch("".join(chain.from_iterable(value_by_labels)))):
+    if not (
+        all(map(isfinite, value_by_labels.values()))
+        and _SAFE_LABEL_PATTERN.fullmatch("".join(chain.from_iterable(value_by_labels)))
+    ):
         return b""
     placeholders = tuple(f"<{index}>" for index in range(len(metric.labels)))
-    *header_lines, line = generate_latest(SampleCollector(metric, {metric.name: [(placeholders, 0.0)]})).decode().splitlines(keepends=True)
+    *header_lines, line = (
+        generate_latest(SampleCollector(metric, {metric.name: [(placeholders, 0.0)]}))
+        .decode()
+        .splitlines(keepends=True)
+    )
     pattern = line.rpartition(" ")[0].replace("{", "{{").replace("}", "}}").replace("<", "{").replace(">", "}")
-    return "".join([*header_lines, *(f"{pattern.format(*values)} {float(value)!r}\n" for values, value in value_by_labels.items())]).encode()
+    return "".join(
+        [*header_lines, *(f"{pattern.format(*values)} {float(value)!r}\n" for values, value in value_by_labels.items())]
+    ).encode()

@@ -59,7 +59,9 @@ class PageServer:
                 f"{config_key}: cannot listen on {host}:{port}: {getattr(error, 'strerror', None) or error}; choose another port"
             ) from None
         self.port: int = self._server.server_address[1]
-        self._thread = threading.Thread(target=self._server.serve_forever, kwargs={"poll_interval": 0.1}, name="pages", daemon=True)
+        self._thread = threading.Thread(
+            target=self._server.serve_forever, kwargs={"poll_interval": 0.1}, name="pages", daemon=True
+        )
         self._thread.start()
 
     def close(self) -> None:

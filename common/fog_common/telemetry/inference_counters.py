@@ -11,9 +11,35 @@ from fog_common.telemetry.metrics import Samples, add_histogram, bucket_index
 RequestStage = Literal["queue", "compute", "network"]
 """queue: until the request's batch begins; compute: of that batch; network: the rest of its time on the node (read, decode, encode, write)."""
 STAGES: Final[tuple[RequestStage, ...]] = get_args(RequestStage)
-ERROR_REASONS: Final = ("bad_input", "unauthorized", "not_found", "too_large", "unsupported", "not_ready", "queue_full", "deadline", "failed")
+ERROR_REASONS: Final = (
+    "bad_input",
+    "unauthorized",
+    "not_found",
+    "too_large",
+    "unsupported",
+    "not_ready",
+    "queue_full",
+    "deadline",
+    "failed",
+)
 """Reasons for which a request gets no answer."""
-REQUEST_BUCKET_BOUNDS: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
+REQUEST_BUCKET_BOUNDS: Final = (
+    0.0001,
+    0.00025,
+    0.0005,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    10.0,
+)
 
 REQUESTS_COUNTER: Final = "requests"
 ERROR_COUNTERS: Final = {reason: f"errors/{reason}" for reason in (*ERROR_REASONS, "other")}
@@ -21,7 +47,9 @@ ALWAYS_REPORTED_COUNTERS: Final = frozenset((REQUESTS_COUNTER, *ERROR_COUNTERS.v
 """What a worker reports even with `metrics: false`: a status would otherwise show 0 requests."""
 ROW_COUNTERS: Final = {end: f"rows/{end}" for end in ("exit", "last", "fallback")}
 """Rows that were computed: those that have ended at a side head, at the last block, and there on an entry whose chain has failed."""
-BUCKET_COUNTERS: Final = {stage: tuple(f"{stage}_le_{bound:g}" for bound in (*REQUEST_BUCKET_BOUNDS, math.inf)) for stage in STAGES}
+BUCKET_COUNTERS: Final = {
+    stage: tuple(f"{stage}_le_{bound:g}" for bound in (*REQUEST_BUCKET_BOUNDS, math.inf)) for stage in STAGES
+}
 """Each counter holds its own bucket only."""
 SECONDS_COUNTERS: Final = {stage: f"request_{stage}_seconds" for stage in STAGES}
 
@@ -41,11 +69,26 @@ def observe_latency(counters: dict[str, float], stage: RequestStage, seconds: fl
     counters[total] = counters.get(total, 0.0) + max(0.0, seconds)
 
 
-def add_request_samples(samples: Samples, job: str, sums: Mapping[str, float], requests_by_node: Mapping[str, float]) -> None:
+def add_request_samples(
+    samples: Samples, job: str, sums: Mapping[str, float], requests_by_node: Mapping[str, float]
+) -> None:
     """Samples of a job's requests. sums: the counters of its workers; by_node: their REQUESTS. Series begin at 0, so that a rate sees the first error."""
-    samples.setdefault("fog_serving_requests_total", []).extend(((job, node), count) for node, count in requests_by_node.items())
-    samples.setdefault("fog_serving_errors_total", []).extend(((job, reason), sums.get(name, 0.0)) for reason, name in ERROR_COUNTERS.items())
-    samples.setdefault("fog_serving_rows_total", []).extend(((job, end), sums.get(name, 0.0)) for end, name in ROW_COUNTERS.items())
+    samples.setdefault("fog_serving_requests_total", []).extend(
+        ((job, node), count) for node, count in requests_by_node.items()
+    )
+    samples.setdefault("fog_serving_errors_total", []).extend(
+        ((job, reason), sums.get(name, 0.0)) for reason, name in ERROR_COUNTERS.items()
+    )
+    samples.setdefault("fog_serving_rows_total", []).extend(
+        ((job, end), sums.get(name, 0.0)) for end, name in ROW_COUNTERS.items()
+    )
     for stage in STAGES:
         counts = [sums.get(name, 0.0) for name in BUCKET_COUNTERS[stage]]
-        add_histogram(samples, "fog_serving_latency_seconds", REQUEST_BUCKET_BOUNDS, counts, sums.get(SECONDS_COUNTERS[stage], 0.0), (job, stage))
+        add_histogram(
+            samples,
+            "fog_serving_latency_seconds",
+            REQUEST_BUCKET_BOUNDS,
+            counts,
+            sums.get(SECONDS_COUNTERS[stage], 0.0),
+            (job, stage),
+        )

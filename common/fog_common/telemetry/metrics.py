@@ -44,7 +44,12 @@ SERVING_METRICS: Final = (
         "Inference requests that have ended with an answer or an error. Shadowed copies do not count.",
         _WORKER_LABELS,
     ),
-    Metric("fog_serving_errors_total", "counter", "Inference requests that ended with an error, by reason.", ("job", "reason")),
+    Metric(
+        "fog_serving_errors_total",
+        "counter",
+        "Inference requests that ended with an error, by reason.",
+        ("job", "reason"),
+    ),
     Metric(
         "fog_serving_latency_seconds",
         "histogram",
@@ -65,7 +70,12 @@ SERVING_METRICS: Final = (
         "Version of the model that the node serves. A node that is cut off is absent, although it may still answer.",
         (*_WORKER_LABELS, "model"),
     ),
-    Metric("fog_serving_answering_nodes", "gauge", "Nodes that send heartbeats and have a version ready to answer.", ("job",)),
+    Metric(
+        "fog_serving_answering_nodes",
+        "gauge",
+        "Nodes that send heartbeats and have a version ready to answer.",
+        ("job",),
+    ),
     Metric(
         "fog_serving_request_joules",
         "gauge",
@@ -74,11 +84,26 @@ SERVING_METRICS: Final = (
         ("job", "source", "use"),
     ),
     Metric(
-        "fog_rollout_state", "gauge", "1 for the current phase of the job's last rollout. `version` is the new version.", ("job", "version", "state")
+        "fog_rollout_state",
+        "gauge",
+        "1 for the current phase of the job's last rollout. `version` is the new version.",
+        ("job", "version", "state"),
     ),
-    Metric("fog_rollout_shadowed_requests", "gauge", "Requests that the canaries have run through both versions.", ("job",)),
-    Metric("fog_rollout_agreement_ratio", "gauge", "Fraction of the shadowed requests on which both versions agree.", ("job",)),
-    Metric("fog_rollout_stuck_nodes", "gauge", "Nodes that have failed to switch and still serve another version.", ("job",)),
+    Metric(
+        "fog_rollout_shadowed_requests", "gauge", "Requests that the canaries have run through both versions.", ("job",)
+    ),
+    Metric(
+        "fog_rollout_agreement_ratio",
+        "gauge",
+        "Fraction of the shadowed requests on which both versions agree.",
+        ("job",),
+    ),
+    Metric(
+        "fog_rollout_stuck_nodes",
+        "gauge",
+        "Nodes that have failed to switch and still serve another version.",
+        ("job",),
+    ),
     Metric(
         "fog_serving_drift_ratio",
         "gauge",
@@ -94,7 +119,10 @@ SERVING_METRICS: Final = (
     Metric("fog_serving_captured_rows", "gauge", "Examples in the node's store of captured requests.", ("job", "node")),
     Metric("fog_serving_labelled_rows", "gauge", "Captured examples that have a label.", ("job", "node")),
     Metric(
-        "fog_serving_accuracy_ratio", "gauge", "Accuracy of the answering version on the node's newest 200 labelled random examples.", ("job", "node")
+        "fog_serving_accuracy_ratio",
+        "gauge",
+        "Accuracy of the answering version on the node's newest 200 labelled random examples.",
+        ("job", "node"),
     ),
 )
 """The metrics that only jobs that serve have."""
@@ -104,7 +132,9 @@ METRICS: Final = (
     Metric("fog_build_info", "gauge", "Always 1. The label holds the version of foglearn.", ("version",)),
     Metric("fog_broker_up", "gauge", "1 while the coordinator is connected to its broker."),
     Metric("fog_coordinator_start_timestamp_seconds", "gauge", "Unix time at which the coordinator started."),
-    Metric("fog_coordinator_clock_timestamp_seconds", "gauge", "Unix time by the coordinator's clock when it was scraped."),
+    Metric(
+        "fog_coordinator_clock_timestamp_seconds", "gauge", "Unix time by the coordinator's clock when it was scraped."
+    ),
     Metric("fog_coordinator_disk_free_bytes", "gauge", "Free disk space in the coordinator's state folder."),
     Metric("fog_coordinator_storage_up", "gauge", "1 while the coordinator can write its journal and store results."),
     Metric(
@@ -114,7 +144,10 @@ METRICS: Final = (
         ("holder",),
     ),
     Metric(
-        "fog_clock_lead_seconds", "gauge", "How far a node's clock is ahead of the coordinator's. Absent while they agree within 60 s.", ("node",)
+        "fog_clock_lead_seconds",
+        "gauge",
+        "How far a node's clock is ahead of the coordinator's. Absent while they agree within 60 s.",
+        ("node",),
     ),
     Metric(
         "fog_coordinator_bytes_total",
@@ -123,7 +156,10 @@ METRICS: Final = (
         ("direction",),
     ),
     Metric(
-        "fog_coordinator_rejected_messages_total", "counter", "Messages that the coordinator dropped as malformed, forged or unknown.", ("reason",)
+        "fog_coordinator_rejected_messages_total",
+        "counter",
+        "Messages that the coordinator dropped as malformed, forged or unknown.",
+        ("reason",),
     ),
     Metric("fog_nodes", "gauge", "Number of nodes by state: `online`, `offline` or `unknown`.", ("state",)),
     Metric("fog_jobs", "gauge", "Number of jobs that the coordinator keeps, by state.", ("state",)),
@@ -132,7 +168,9 @@ METRICS: Final = (
         "histogram",
         "Time from sending a message until the receiver acknowledges it with all its tensors, by the sender's clock.",
     ),
-    Metric("fog_round_duration_seconds", "histogram", "Time between the ends of two consecutive rounds, over all jobs."),
+    Metric(
+        "fog_round_duration_seconds", "histogram", "Time between the ends of two consecutive rounds, over all jobs."
+    ),
     # -- data sets with a privacy ledger ----------------------------------------------------
     Metric(
         "fog_data_epsilon_spent",
@@ -140,11 +178,28 @@ METRICS: Final = (
         "The ε that all jobs together have spent of a node's data set. `unit` is `row` or `node`.",
         (*_NODE_LABELS, "data", "unit"),
     ),
-    Metric("fog_data_epsilon_budget", "gauge", "The limit on that ε in the node's policy.", (*_NODE_LABELS, "data", "unit")),
+    Metric(
+        "fog_data_epsilon_budget", "gauge", "The limit on that ε in the node's policy.", (*_NODE_LABELS, "data", "unit")
+    ),
     # -- nodes: at most 26 series each, and one more once they have written checkpoints ----
-    Metric("fog_node_up", "gauge", "1 while the node sends heartbeats, and 0 once it has left or missed three of them.", _NODE_LABELS),
-    Metric("fog_node_stopped", "gauge", "1 while the node is offline because its agent was shut down cleanly. Otherwise absent.", _NODE_LABELS),
-    Metric("fog_node_last_seen_timestamp_seconds", "gauge", "Unix time of the node's last message, by the coordinator's clock.", _NODE_LABELS),
+    Metric(
+        "fog_node_up",
+        "gauge",
+        "1 while the node sends heartbeats, and 0 once it has left or missed three of them.",
+        _NODE_LABELS,
+    ),
+    Metric(
+        "fog_node_stopped",
+        "gauge",
+        "1 while the node is offline because its agent was shut down cleanly. Otherwise absent.",
+        _NODE_LABELS,
+    ),
+    Metric(
+        "fog_node_last_seen_timestamp_seconds",
+        "gauge",
+        "Unix time of the node's last message, by the coordinator's clock.",
+        _NODE_LABELS,
+    ),
     Metric("fog_node_cpu_ratio", "gauge", "CPU load over all cores of the node, from 0 to 1.", _NODE_LABELS),
     Metric("fog_node_memory_used_bytes", "gauge", "Memory in use on the node.", _NODE_LABELS),
     Metric("fog_node_memory_free_bytes", "gauge", "Memory available on the node.", _NODE_LABELS),
@@ -157,7 +212,9 @@ METRICS: Final = (
     ),
     Metric("fog_node_temperature_celsius", "gauge", "Temperature of the node's hottest sensor.", _NODE_LABELS),
     Metric("fog_node_battery_ratio", "gauge", "Battery charge, from 0 to 1.", _NODE_LABELS),
-    Metric("fog_node_agent_resident_bytes", "gauge", "Resident memory of the agent, without its workers.", _NODE_LABELS),
+    Metric(
+        "fog_node_agent_resident_bytes", "gauge", "Resident memory of the agent, without its workers.", _NODE_LABELS
+    ),
     Metric("fog_node_power_watts", "gauge", "Mean power of the node since its previous heartbeat.", _NODE_LABELS),
     Metric(
         "fog_node_energy_joules_total",
@@ -172,10 +229,25 @@ METRICS: Final = (
         "Payload sent and received by the node. `plane` is `ctl` for the agent's control messages, and `data` for all its workers.",
         (*_NODE_LABELS, "plane", "direction"),
     ),
-    Metric("fog_link_day_bytes", "gauge", "IP bytes that the node's agent and workers have sent and received since its midnight.", _NODE_LABELS),
+    Metric(
+        "fog_link_day_bytes",
+        "gauge",
+        "IP bytes that the node's agent and workers have sent and received since its midnight.",
+        _NODE_LABELS,
+    ),
     Metric("fog_link_month_bytes", "gauge", "The same since the first day of its month.", _NODE_LABELS),
-    Metric("fog_link_month_limit_bytes", "gauge", "The limit on those bytes in the node's policy. Absent without one.", _NODE_LABELS),
-    Metric("fog_link_reconnections", "gauge", "Times that the agent has lost its broker and reached it again since it started.", _NODE_LABELS),
+    Metric(
+        "fog_link_month_limit_bytes",
+        "gauge",
+        "The limit on those bytes in the node's policy. Absent without one.",
+        _NODE_LABELS,
+    ),
+    Metric(
+        "fog_link_reconnections",
+        "gauge",
+        "Times that the agent has lost its broker and reached it again since it started.",
+        _NODE_LABELS,
+    ),
     Metric(
         "fog_link_rate_bytes_per_second",
         "gauge",
@@ -219,7 +291,12 @@ METRICS: Final = (
         "Unix time at which the job last completed a round or changed its state, by the coordinator's clock.",
         ("job",),
     ),
-    Metric("fog_job_epsilon_spent", "gauge", "With differential privacy, the largest ε that the job has spent on any node.", ("job",)),
+    Metric(
+        "fog_job_epsilon_spent",
+        "gauge",
+        "With differential privacy, the largest ε that the job has spent on any node.",
+        ("job",),
+    ),
     Metric("fog_job_epsilon_limit", "gauge", "The job's `privacy.dp.epsilon`.", ("job",)),
     Metric("fog_job_loss", "gauge", "Training loss of the last round.", ("job",)),
     Metric(
@@ -228,9 +305,24 @@ METRICS: Final = (
         "Accuracy in the last evaluation, from 0 to 1. A Learner's accuracy in percent appears only in `fog_job_headline`.",
         ("job",),
     ),
-    Metric("fog_job_return", "gauge", "Mean return (the sum of the team's rewards) in the last evaluation episodes.", ("job",)),
-    Metric("fog_job_served_ratio", "gauge", "Fraction of the environment's requests that were served in the last evaluation episodes.", ("job",)),
-    Metric("fog_job_headline", "gauge", "Last value of each metric that the job names, or else of its method's main metrics.", ("job", "name")),
+    Metric(
+        "fog_job_return",
+        "gauge",
+        "Mean return (the sum of the team's rewards) in the last evaluation episodes.",
+        ("job",),
+    ),
+    Metric(
+        "fog_job_served_ratio",
+        "gauge",
+        "Fraction of the environment's requests that were served in the last evaluation episodes.",
+        ("job",),
+    ),
+    Metric(
+        "fog_job_headline",
+        "gauge",
+        "Last value of each metric that the job names, or else of its method's main metrics.",
+        ("job", "name"),
+    ),
     Metric(
         "fog_job_source_adds",
         "gauge",
@@ -239,7 +331,10 @@ METRICS: Final = (
         ("job", "source"),
     ),
     Metric(
-        "fog_job_source_share", "gauge", "A source's share of the weights with which the model combines its sources, from 0 to 1.", ("job", "source")
+        "fog_job_source_share",
+        "gauge",
+        "A source's share of the weights with which the model combines its sources, from 0 to 1.",
+        ("job", "source"),
     ),
     Metric(
         "fog_job_consensus_error",
@@ -248,7 +343,12 @@ METRICS: Final = (
         ("job",),
         measured="most",
     ),
-    Metric("fog_job_stragglers", "gauge", "Tasks that the current round is waiting for, although others have answered.", ("job",)),
+    Metric(
+        "fog_job_stragglers",
+        "gauge",
+        "Tasks that the current round is waiting for, although others have answered.",
+        ("job",),
+    ),
     Metric(
         "fog_job_staleness_rounds",
         "gauge",
@@ -264,7 +364,9 @@ METRICS: Final = (
         "(they miss rounds).",
         ("job", "codec", "reason"),
     ),
-    Metric("fog_job_view", "gauge", "View number of the job. It rises when the placement of the tasks changes.", ("job",)),
+    Metric(
+        "fog_job_view", "gauge", "View number of the job. It rises when the placement of the tasks changes.", ("job",)
+    ),
     Metric(
         "fog_job_bytes_total",
         "counter",
@@ -279,8 +381,18 @@ METRICS: Final = (
         "files that were `downloaded`.",
         ("job", "direction"),
     ),
-    Metric("fog_job_messages_total", "counter", "Messages sent and received by the job's workers, by plane.", ("job", "plane", "direction")),
-    Metric("fog_job_ideal_bytes_total", "counter", "Bytes of the tensors alone, without headers or retransmissions.", ("job",)),
+    Metric(
+        "fog_job_messages_total",
+        "counter",
+        "Messages sent and received by the job's workers, by plane.",
+        ("job", "plane", "direction"),
+    ),
+    Metric(
+        "fog_job_ideal_bytes_total",
+        "counter",
+        "Bytes of the tensors alone, without headers or retransmissions.",
+        ("job",),
+    ),
     Metric("fog_job_repaired_chunks_total", "counter", "Chunks of messages that had to be sent again.", ("job",)),
     Metric(
         "fog_job_rejected_letters_total",
@@ -327,7 +439,9 @@ METRICS: Final = (
     ),
     Metric("fog_worker_queued_ops", "gauge", "Computations waiting in the worker's queue.", _WORKER_LABELS),
     Metric("fog_worker_resident_bytes", "gauge", "Resident memory of the worker.", _WORKER_LABELS),
-    Metric("fog_worker_step_seconds", "gauge", "Time for which the node computes in one training step.", _WORKER_LABELS),
+    Metric(
+        "fog_worker_step_seconds", "gauge", "Time for which the node computes in one training step.", _WORKER_LABELS
+    ),
     *SERVING_METRICS,
 )
 METRICS_BY_NAME: Final = {metric.name: metric for metric in METRICS}
@@ -405,7 +519,11 @@ NODE_GAUGES: Final = {
 }
 NODE_COUNTERS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
     DISK_WRITTEN_COUNTER: ("fog_node_disk_written_bytes_total", ()),
-    **{f"{plane}_{direction}_bytes": ("fog_node_bytes_total", (plane, direction)) for plane in ("ctl", "data") for direction in DIRECTIONS},
+    **{
+        f"{plane}_{direction}_bytes": ("fog_node_bytes_total", (plane, direction))
+        for plane in ("ctl", "data")
+        for direction in DIRECTIONS
+    },
     **{
         joules_counter(source, use): ("fog_node_energy_joules_total", (source, "idle" if use == "tail" else use))
         for source in ENERGY_SOURCES
@@ -415,7 +533,9 @@ NODE_COUNTERS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
 """Counter of a node -> (metric, its last labels). The tail counts as idle, so that a node has few series."""
 
 
-def add_node_samples(samples: Samples, node: str, site: str, gauges: Mapping[str, float], totals: Mapping[str, float]) -> None:
+def add_node_samples(
+    samples: Samples, node: str, site: str, gauges: Mapping[str, float], totals: Mapping[str, float]
+) -> None:
     """Samples of a node's own measurements. totals: its counters."""
     labels = (node, site)
     for name, metric in NODE_GAUGES.items():
@@ -460,7 +580,12 @@ def add_worker_samples(samples: Samples, job: str, node: str, gauges: Mapping[st
 
 
 def add_histogram(
-    samples: Samples, name: str, bounds: tuple[float, ...], counts: Iterable[float], total: float, labels: tuple[str, ...] = ()
+    samples: Samples,
+    name: str,
+    bounds: tuple[float, ...],
+    counts: Iterable[float],
+    total: float,
+    labels: tuple[str, ...] = (),
 ) -> None:
     """counts: observations of each bucket (not cumulative), one more than bounds; total: the sum of all observed values."""
     cumulative_count, buckets = 0.0, samples.setdefault(f"{name}_bucket", [])

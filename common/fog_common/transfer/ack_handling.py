@@ -34,38 +34,59 @@ def apply_ack(outbox: Outbox, now: float, connection: PeerConnection, ack: Ack) 
             flow.defer_again(now)
         answered = is_newest_ack and flow.ask_first and _answers_offer(ack, flow)
         newest_serial = _apply_blob_state(
-            now, connection, flow, mask, is_newest_ack, answered, connection.probe_positions.get(blob_state.number, 0) if echoed else 0
+            now,
+            connection,
+            flow,
+            mask,
+            is_newest_ack,
+            answered,
+            connection.probe_positions.get(blob_state.number, 0) if echoed else 0,
         )
-        if blob_state.status != frames.DONE or blob_state.contiguous_chunks:  # otherwise its chunks, and all before them, may still be on the way
+        if (
+            blob_state.status != frames.DONE or blob_state.contiguous_chunks
+        ):  # otherwise its chunks, and all before them, may still be on the way
             acked_serial = max(acked_serial, newest_serial)
     for state in ack.messages:
         message = connection.messages.get((state.stream, state.seq))
         if message is not None:
-            if state.status != frames.UNKNOWN and message.offer_count == 1:  # otherwise this may answer an earlier offer (Karn's rule)
+            if (
+                state.status != frames.UNKNOWN and message.offer_count == 1
+            ):  # otherwise this may answer an earlier offer (Karn's rule)
                 acked_serial = max(acked_serial, connection.unanswered_offers.get(message.id, 0))
             if state.status == frames.UNKNOWN and message.offered_serial > probed_serial:
                 continue
             _apply_message_state(outbox, now, message, state, is_newest_ack, unknown_blobs)
-            if state.status == frames.KNOWN and message.offered_serial <= probed_serial and _missed_rechunked_offer(message, unknown_blobs):
+            if (
+                state.status == frames.KNOWN
+                and message.offered_serial <= probed_serial
+                and _missed_rechunked_offer(message, unknown_blobs)
+            ):
                 outbox.requeue(message)
     connection.acked_serial = max(connection.acked_serial, acked_serial)
     if connection.acked_serial and not ack.more:
         _resend_lost(outbox, connection, connection.acked_serial)
         connection.acked_serial = 0
     outbox.fit_chunks_to_link(connection)
-    for broadcast_id in {message.broadcast.id: None for message in connection.messages.values() if message.broadcast is not None}:
+    for broadcast_id in {
+        message.broadcast.id: None for message in connection.messages.values() if message.broadcast is not None
+    }:
         outbox.ready_broadcasts[broadcast_id] = outbox.broadcasts[broadcast_id]
 
 
 def _answers_offer(ack: Ack, flow: BlobFlow) -> bool:
     """Whether the peer has seen an offer of this flow. An earlier Ack would lack chunks of a cancelled letter that were still on their way."""
     known_ids = {(state.stream, state.seq) for state in ack.messages if state.status == frames.KNOWN}
-    return any((message.offer_received or message.id in known_ids) and flow in message.flows for message in flow.connection.messages.values())
+    return any(
+        (message.offer_received or message.id in known_ids) and flow in message.flows
+        for message in flow.connection.messages.values()
+    )
 
 
 def _missed_rechunked_offer(message: OutgoingMessage, unknown_blobs: set[int]) -> bool:
     """Whether the peer knows the letter only from an offer before its blobs were cut anew."""
-    return message.id not in message.connection.pending_offers and any(flow.blob.number in unknown_blobs and not flow.done for flow in message.flows)
+    return message.id not in message.connection.pending_offers and any(
+        flow.blob.number in unknown_blobs and not flow.done for flow in message.flows
+    )
 
 
 def _received_masks(connection: PeerConnection, ack: Ack) -> list[tuple[BlobFlow, BlobState, int]]:
@@ -78,13 +99,21 @@ def _received_masks(connection: PeerConnection, ack: Ack) -> list[tuple[BlobFlow
                 raise WireError(f"{connection.to.node} has {state.contiguous_chunks} chunks of {flow.blob.chunk_count}")
             mask = full_mask if state.status == frames.DONE else mask_of(state.contiguous_chunks, state.bitmap)
             if mask & ~full_mask:
-                raise WireError(f"{connection.to.node} has chunks behind the {flow.blob.chunk_count} of blob {flow.blob.digest[:12]}")
+                raise WireError(
+                    f"{connection.to.node} has chunks behind the {flow.blob.chunk_count} of blob {flow.blob.digest[:12]}"
+                )
             masks.append((flow, state, mask | flow.received_mask if state.status == frames.TRUNCATED else mask))
     return masks
 
 
 def _apply_blob_state(
-    now: float, connection: PeerConnection, flow: BlobFlow, mask: int, is_newest_ack: bool, answered: bool, probe_position: int
+    now: float,
+    connection: PeerConnection,
+    flow: BlobFlow,
+    mask: int,
+    is_newest_ack: bool,
+    answered: bool,
+    probe_position: int,
 ) -> int:
     """Apply the state of one blob; returns the newest acknowledged serial. answered: the flow was waiting for this. mark: see PeerConnection.probe_positions."""
     if mask & ~flow.received_mask or answered:
@@ -104,7 +133,12 @@ def _apply_blob_state(
 
 
 def _apply_message_state(
-    outbox: Outbox, now: float, message: OutgoingMessage, state: MessageState, is_newest_ack: bool, unknown_blobs: set[int]
+    outbox: Outbox,
+    now: float,
+    message: OutgoingMessage,
+    state: MessageState,
+    is_newest_ack: bool,
+    unknown_blobs: set[int],
 ) -> None:
     connection = message.connection
     match state.status:
@@ -128,7 +162,11 @@ def _apply_message_state(
             connection.unanswered_offers.pop(message.id, None)
             if not message.offer_received:
                 message.offer_received, message.backoff_s = True, 0.0
-                outbox.set_deadline(connection, message, max([now + outbox.limits.stall_s, *(flow.deferred_until for flow in message.flows)]))
+                outbox.set_deadline(
+                    connection,
+                    message,
+                    max([now + outbox.limits.stall_s, *(flow.deferred_until for flow in message.flows)]),
+                )
         case frames.BUSY:
             connection.unanswered_offers.pop(message.id, None)
             message.offer_received = False

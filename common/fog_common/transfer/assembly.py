@@ -90,7 +90,9 @@ class BlobAssembly:
 
     def chunk_length(self, index: int) -> int:
         """Bytes of a chunk."""
-        return self.chunk_bytes if index < self.chunk_count - 1 else self.size - self.chunk_bytes * (self.chunk_count - 1)
+        return (
+            self.chunk_bytes if index < self.chunk_count - 1 else self.size - self.chunk_bytes * (self.chunk_count - 1)
+        )
 
     def has(self, index: int) -> bool:
         return index < self.contiguous_chunks or index in self.out_of_order
@@ -159,7 +161,9 @@ class StreamedBlobAssembly(BlobAssembly):
         self._sink = self._open_sink()
 
     def add(self, index: int, content: memoryview) -> bool:
-        if self.contiguous_chunks < index <= 2 * (self.contiguous_chunks + len(self.out_of_order)):  # further out, a few bytes could cost a huge page
+        if (
+            self.contiguous_chunks < index <= 2 * (self.contiguous_chunks + len(self.out_of_order))
+        ):  # further out, a few bytes could cost a huge page
             self._sink.write(index * self.chunk_bytes, content)
             content = memoryview(b"")
         return super().add(index, content)

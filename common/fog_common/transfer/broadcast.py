@@ -34,7 +34,11 @@ class QuorumPacer:
 
     def is_blocked(self, window: int) -> bool:
         """Whether the last answer of `allows` was no, and still holds."""
-        return window == self._window and bool(self._counted) and len(self._caught_up) < max(1, int(QUORUM_FRACTION * len(self._counted)))
+        return (
+            window == self._window
+            and bool(self._counted)
+            and len(self._caught_up) < max(1, int(QUORUM_FRACTION * len(self._counted)))
+        )
 
     def allows(self, peers: Iterable[str], lag: LagFunction, window: int) -> bool:
         """Whether the quorum is less than `window` frames behind; False if no peer counts."""
@@ -141,7 +145,9 @@ class BroadcastPass:
             frames_behind = flow.connection.in_flight
         else:
             return None
-        peer_window = window_frames(flow.connection.peer_info.down_bytes_per_s, self.blob.chunk_bytes, FAR_BEHIND_FRAMES)
+        peer_window = window_frames(
+            flow.connection.peer_info.down_bytes_per_s, self.blob.chunk_bytes, FAR_BEHIND_FRAMES
+        )
         return frames_behind if frames_behind < peer_window else FAR_BEHIND_FRAMES
 
     def _next_repair_chunk(self, window: int) -> int | None:
@@ -200,7 +206,15 @@ class OutgoingBroadcast:
         "use",
     )
 
-    def __init__(self, id_: MessageId, stream: Stream, topic: str, blobs: tuple[OutgoingBlob, ...], use: ByteUse, member_count: int) -> None:
+    def __init__(
+        self,
+        id_: MessageId,
+        stream: Stream,
+        topic: str,
+        blobs: tuple[OutgoingBlob, ...],
+        use: ByteUse,
+        member_count: int,
+    ) -> None:
         """size: members at the beginning. All of them receive what is cast again, even after they have left."""
         self.initial_member_count = member_count
         self.id, self.stream, self.topic, self.blobs, self.use = id_, stream, topic, blobs, use
@@ -232,7 +246,9 @@ class OutgoingBroadcast:
         if self._pacer.allows(self.members, self._lag, window):
             return True
         all_silent = not self._pacer.is_blocked(window)  # then all members count
-        return all_silent and QuorumPacer().allows(self.members, lambda peer: len(self.members[peer].connection.unanswered_offers), window)
+        return all_silent and QuorumPacer().allows(
+            self.members, lambda peer: len(self.members[peer].connection.unanswered_offers), window
+        )
 
     def recheck(self, peers: Collection[str]) -> None:
         """The lines of these peers have changed."""

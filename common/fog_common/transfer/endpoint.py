@@ -99,7 +99,10 @@ class UnopenedFrames:
             for node, (since, last, reason) in self._failing.items()
             if since + REPORT_FAILURES_AFTER_S <= last and now <= last + FORGET_FAILURES_AFTER_S
         }
-        return {node: f"cannot open the frames of {node}: {UNSEAL_FAILURE_TEXTS[persistent[node]]}" for node in sorted(persistent)}
+        return {
+            node: f"cannot open the frames of {node}: {UNSEAL_FAILURE_TEXTS[persistent[node]]}"
+            for node in sorted(persistent)
+        }
 
 
 OFFER_OVERHEAD_BYTES = 256 * 1024
@@ -154,14 +157,18 @@ class Endpoint:
         self.rejected_by_node: dict[str, int] = {}
         """Number of dropped frames by the node that sent them, those that were only LATE aside; of the first BLAMED nodes."""
         self._sender = Sender(incarnation, blobs, limits, self.counters, self._route_to)
-        self._receiver = Receiver(incarnation, blobs, limits, self.counters, self._reject, self._route_to, self._address, space, self._purpose)
+        self._receiver = Receiver(
+            incarnation, blobs, limits, self.counters, self._reject, self._route_to, self._address, space, self._purpose
+        )
         self._unknown_senders = UnknownSenderBuffer()
         self._now = 0.0
         self._online = True
 
     # -- sending ---------------------------------------------------------------------------
 
-    def set_header(self, now: float, view: int, root_safe_label: int, rollbacks: int = 0, lag_of: Callable[[str], int] = no_lag) -> None:
+    def set_header(
+        self, now: float, view: int, root_safe_label: int, rollbacks: int = 0, lag_of: Callable[[str], int] = no_lag
+    ) -> None:
         """Set view, root_saved and rewinds of all offers from now on. Letters refused as stale are offered again under a newer view.
 
         lag_of: receiver's node, '' for a cast -> Offer.view_lag.
@@ -178,11 +185,17 @@ class Endpoint:
         self._now = now
         self._sender.send(now, to, content, key, defer_s)
 
-    def broadcast(self, now: float, scope: str, role: str, members: Sequence[Address], content: MessageContent, key: Hashable) -> None:
+    def broadcast(
+        self, now: float, scope: str, role: str, members: Sequence[Address], content: MessageContent, key: Hashable
+    ) -> None:
         """Publish a letter once to all hosts of a role. scope: their site, or `all`. Acked comes once per member. Errors as of send()."""
         self._now = now
         topic = topics.BROADCAST.format(
-            fleet=self.fleet, scope=scope, group=topics.broadcast_group(self.job, role), sender=self.me.node, kind=self.me.kind
+            fleet=self.fleet,
+            scope=scope,
+            group=topics.broadcast_group(self.job, role),
+            sender=self.me.node,
+            kind=self.me.kind,
         )
         self._sender.broadcast(topic, f"{scope}/{role}", members, content, key)
 
@@ -228,7 +241,9 @@ class Endpoint:
             chunked_bytes = sum(flow.blob.size for flow in connection.flows.values())
             done_bytes = chunked_bytes - sum(flow.bytes_left for flow in connection.flows.values())
             lost_frame_sizes = [
-                message.frame_bytes for message in connection.messages.values() if message.offer_count > 1 and not message.offer_received
+                message.frame_bytes
+                for message in connection.messages.values()
+                if message.offer_count > 1 and not message.offer_received
             ]
             if size_bytes := chunked_bytes + sum(size for size in lost_frame_sizes if size > MIN_CHUNK_BYTES):
                 outgoing.append(TransferProgress(connection.peer, True, done_bytes, size_bytes))
@@ -241,12 +256,20 @@ class Endpoint:
     def unacked_bytes(self, node: str, digests: Collection[str]) -> int:
         """Bytes of these blobs that are on their way to the node, and that it has not acknowledged."""
         connection = self._sender.outbox.connections.get(node)
-        return 0 if connection is None else sum(flow.bytes_left for digest, flow in connection.flows.items() if digest in digests)
+        return (
+            0
+            if connection is None
+            else sum(flow.bytes_left for digest, flow in connection.flows.items() if digest in digests)
+        )
 
     def acked_bytes(self, node: str, digests: Collection[str]) -> int:
         """Bytes that the node has acknowledged of those of these blobs that are on their way to it."""
         connection = self._sender.outbox.connections.get(node)
-        return 0 if connection is None else sum(flow.blob.size - flow.bytes_left for digest, flow in connection.flows.items() if digest in digests)
+        return (
+            0
+            if connection is None
+            else sum(flow.blob.size - flow.bytes_left for digest, flow in connection.flows.items() if digest in digests)
+        )
 
     def received_bytes(self, node: str) -> int:
         """Bytes of blobs that have come from that node's present process."""
@@ -301,7 +324,9 @@ class Endpoint:
     def problems(self) -> list[str]:
         """A sentence for each node of the table whose frames cannot be opened for some time, and one for a lack of room."""
         space_problems = [self._space.problem] if self._space is not None and self._space.problem else []
-        return space_problems + [text for node, text in self._unopened.problems(self._now).items() if self._receiver.is_known_sender(node)]
+        return space_problems + [
+            text for node, text in self._unopened.problems(self._now).items() if self._receiver.is_known_sender(node)
+        ]
 
     # -- receiving -------------------------------------------------------------------------
 
@@ -364,14 +389,22 @@ class Endpoint:
         if self._sealer is not None:
             for index, output in enumerate(outputs):
                 if isinstance(output, PublishFrame):
-                    outputs[index] = replace(output, payload=self._sealer.seal(output.topic, output.payload, self._sender.outbox.view))
+                    outputs[index] = replace(
+                        output, payload=self._sealer.seal(output.topic, output.payload, self._sender.outbox.view)
+                    )
         return outputs
 
     # -- inside ----------------------------------------------------------------------------
 
-    def _receive_or_reject(self, now: float, route: topics.Route, payload: frames.Payload, sealer: Sealer | None) -> str | None:
+    def _receive_or_reject(
+        self, now: float, route: topics.Route, payload: frames.Payload, sealer: Sealer | None
+    ) -> str | None:
         """As on_frame. sealer: None for a frame that has no seal, or was opened before."""
-        if route.plane == "cast" and route.sender == self.me.node and route.sender not in self._sender.outbox.connections:
+        if (
+            route.plane == "cast"
+            and route.sender == self.me.node
+            and route.sender not in self._sender.outbox.connections
+        ):
             return None  # the broker returns our own cast
         try:
             if (frame := payload if sealer is None else self._unseal(now, route, payload, sealer)) is not None:
@@ -390,9 +423,13 @@ class Endpoint:
         try:
             frame = sealer.open(now, route, payload)
         except WireError as error:
-            if (is_known_sender := self._receiver.is_known_sender(route.sender)) and topics.SESSION_SEPARATOR not in route.sender:
+            if (
+                is_known_sender := self._receiver.is_known_sender(route.sender)
+            ) and topics.SESSION_SEPARATOR not in route.sender:
                 self._unopened.record_failure(now, route.sender, error.reason)
-            key_may_follow = error.reason == UNKNOWN_KEY and (is_known_sender or view_from_header(payload) > self._sender.outbox.view)
+            key_may_follow = error.reason == UNKNOWN_KEY and (
+                is_known_sender or view_from_header(payload) > self._sender.outbox.view
+            )
             if key_may_follow and self._unopened.keep(now, route, payload, self.limits.unknown_sender_bytes):
                 return None
             raise
@@ -408,7 +445,9 @@ class Endpoint:
             else:
                 self._buffer_unknown_sender(route, payload, None)
             return
-        message = frames.decode(payload, self.limits.max_body_bytes + self.limits.inline_bytes + OFFER_OVERHEAD_BYTES, self.limits.sealed)
+        message = frames.decode(
+            payload, self.limits.max_body_bytes + self.limits.inline_bytes + OFFER_OVERHEAD_BYTES, self.limits.sealed
+        )
         if isinstance(message, Ack):
             self._sender.on_ack(now, node, message)
         elif not self._receiver.is_known_sender(node):
@@ -436,7 +475,9 @@ class Endpoint:
     def _route_to(self, to: Address) -> tuple[str, str]:
         """(topic, plane) to an address. WireError if the address is not a topic."""
         try:
-            topic = topics.inbox(self.fleet, to.site, to.node.partition(topics.SESSION_SEPARATOR)[0], self.me.node, self.me.site, to.kind)
+            topic = topics.inbox(
+                self.fleet, to.site, to.node.partition(topics.SESSION_SEPARATOR)[0], self.me.node, self.me.site, to.kind
+            )
         except ValueError as error:
             raise WireError(f"cannot be reached: {error}") from None
         if topics.parse(topic).plane == "d2d":
@@ -445,7 +486,9 @@ class Endpoint:
 
     def _reject(self, node: str, reason: str) -> None:
         self.rejected[reason] = self.rejected.get(reason, 0) + 1
-        if reason not in BENIGN_DROP_REASONS and (node in self.rejected_by_node or len(self.rejected_by_node) < MAX_COUNTED_NODES):
+        if reason not in BENIGN_DROP_REASONS and (
+            node in self.rejected_by_node or len(self.rejected_by_node) < MAX_COUNTED_NODES
+        ):
             self.rejected_by_node[node] = self.rejected_by_node.get(node, 0) + 1
 
 

@@ -196,7 +196,9 @@ def encode(message: FrameMessage, sealed: bool = False) -> bytearray:
     if isinstance(message, Ack) and not (message.down_bytes_per_s or message.reconnected):
         fields = ("ack", *msgspec.structs.astuple(message)[:-2])  # most Acks have nothing to say of the link
     _encoder.encode_into(fields, frame, len(_EMPTY_HEADER))
-    _MESSAGE_HEADER.pack_into(frame, 0, MESSAGE_MAGIC, VERSION, 0, 0 if sealed else crc32(memoryview(frame)[_MESSAGE_HEADER.size :]))
+    _MESSAGE_HEADER.pack_into(
+        frame, 0, MESSAGE_MAGIC, VERSION, 0, 0 if sealed else crc32(memoryview(frame)[_MESSAGE_HEADER.size :])
+    )
     return frame
 
 
@@ -208,7 +210,9 @@ def decode(payload: Payload, limit_bytes: int, sealed: bool = False) -> FrameMes
         raise WireError(f"not a frame: {len(payload)} B")
     _, version, _, crc = _MESSAGE_HEADER.unpack_from(payload)
     if version != VERSION:
-        raise WireError(f"frame version {version}, this program speaks {VERSION}; update the older one", "unknown_version")
+        raise WireError(
+            f"frame version {version}, this program speaks {VERSION}; update the older one", "unknown_version"
+        )
     content = memoryview(payload)[_MESSAGE_HEADER.size :]
     if not sealed and crc32(content) != crc:
         raise WireError("frame does not match its crc", "wrong_crc")
@@ -258,7 +262,9 @@ def check_offer(offer: Offer, sender: str, limits: TransferLimits) -> None:
     inline_count = 0
     names = set()
     for entry in offer.manifest:
-        limit = limits.max_blob_bytes + (limits.max_body_bytes if offer.has_overflow and entry is offer.manifest[-1] else 0)
+        limit = limits.max_blob_bytes + (
+            limits.max_body_bytes if offer.has_overflow and entry is offer.manifest[-1] else 0
+        )
         if entry.size > limit:
             raise TooLarge(entry.size, limit, "blob")
         if entry.digest in names:
@@ -303,7 +309,9 @@ def decode_chunk(payload: Payload) -> Chunk:
         raise WireError(f"a chunk frame of {len(payload)} B")
     _, version, window, incarnation, number, chunk_index, chunk_count = _CHUNK_HEADER.unpack_from(payload)
     if version != VERSION:
-        raise WireError(f"chunk version {version}, this program speaks {VERSION}; update the older one", "unknown_version")
+        raise WireError(
+            f"chunk version {version}, this program speaks {VERSION}; update the older one", "unknown_version"
+        )
     return Chunk(window, incarnation, number, chunk_index, chunk_count)
 
 

@@ -7,7 +7,19 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.transfer.assembly import BlobAssembly
-from fog_common.transfer.frames import BUSY, DONE, FROM_OTHER_SENDER, KNOWN, LOST, REFUSED, TRUNCATED, UNKNOWN, BlobState, MessageState, Offer
+from fog_common.transfer.frames import (
+    BUSY,
+    DONE,
+    FROM_OTHER_SENDER,
+    KNOWN,
+    LOST,
+    REFUSED,
+    TRUNCATED,
+    UNKNOWN,
+    BlobState,
+    MessageState,
+    Offer,
+)
 from fog_common.transfer.messages import Address, BlobMeta, MessageContent, ReceivedMessage
 from fog_common.transfer.number_sets import RangeSet, encode_bitmap
 from fog_common.transfer.resumable_blobs import ResumableBlobs
@@ -29,15 +41,34 @@ MAX_BITMAP_BYTES: Final = 4096
 def message_from_offer(route: Route, address: Address, offer: Offer) -> ReceivedMessage:
     """The letter of an offer. address: of its sender."""
     entries = offer.manifest[:-1] if offer.has_overflow else offer.manifest
-    content = MessageContent(offer.sender, offer.to, offer.body, tuple(BlobMeta(entry.digest, entry.size) for entry in entries))
+    content = MessageContent(
+        offer.sender, offer.to, offer.body, tuple(BlobMeta(entry.digest, entry.size) for entry in entries)
+    )
     id_ = (address.kind, offer.stream, offer.seq)
-    return ReceivedMessage(content, offer.view, offer.incarnation, offer.root_safe_label, route.sender, id_, offer.rollbacks, offer.view_lag)
+    return ReceivedMessage(
+        content,
+        offer.view,
+        offer.incarnation,
+        offer.root_safe_label,
+        route.sender,
+        id_,
+        offer.rollbacks,
+        offer.view_lag,
+    )
 
 
 class PendingMessage:
     """A letter that waits for blobs."""
 
-    __slots__ = ("chunked_digests", "held_bytes", "last_active_at", "message", "missing_digests", "overflow_digest", "received_blobs")
+    __slots__ = (
+        "chunked_digests",
+        "held_bytes",
+        "last_active_at",
+        "message",
+        "missing_digests",
+        "overflow_digest",
+        "received_blobs",
+    )
 
     def __init__(self, message: ReceivedMessage, offer: Offer, now: float) -> None:
         self.received_blobs: dict[str, memoryview] = {}
@@ -134,7 +165,9 @@ class IncomingPeer:
         "window",
     )
 
-    def __init__(self, address: Address, incarnation: int, topic: str, plane: str, blob_index: IncomingBlobIndex) -> None:
+    def __init__(
+        self, address: Address, incarnation: int, topic: str, plane: str, blob_index: IncomingBlobIndex
+    ) -> None:
         self._blob_index = blob_index
         self.address, self.incarnation, self.topic, self.plane = address, incarnation, topic, plane
         self.credit_bytes = 0
@@ -170,7 +203,9 @@ class IncomingPeer:
             remembered += len(stream_state)
             if stream_state.pending or stream_state.parked:
                 undecided += len(stream_state.pending) + len(stream_state.parked)
-                held_bytes += sum(stream_state.parked.values()) + sum(pending.held_bytes for pending in stream_state.pending.values())
+                held_bytes += sum(stream_state.parked.values()) + sum(
+                    pending.held_bytes for pending in stream_state.pending.values()
+                )
         for assembly in self.assemblies.values():
             held_bytes += assembly.size
         if is_new and remembered >= MAX_REMEMBERED_MESSAGES:  # first, because refusals are remembered, too
@@ -237,7 +272,9 @@ class IncomingPeer:
     def drop_pending_messages(self) -> None:
         """Drop all letters that wait for blobs, and tell the peer if it comes back. What was accepted stays known."""
         self.changed_blobs.update(dict.fromkeys(self.assemblies))
-        self.lost_messages |= {(stream, seq): None for stream, stream_state in self.streams.items() for seq in stream_state.pending}
+        self.lost_messages |= {
+            (stream, seq): None for stream, stream_state in self.streams.items() for seq in stream_state.pending
+        }
         for message_id in self.lost_messages:
             self.changed_messages[message_id] = None
             self.drop_message(*message_id)
@@ -258,10 +295,16 @@ class IncomingPeer:
             if seq in stream_state.accepted:
                 return MessageState(stream, seq, DONE)
             if seq in stream_state.refused:
-                return MessageState(stream, seq, REFUSED, stream_state.refused[seq].view, stream_state.refused[seq].reason)
+                return MessageState(
+                    stream, seq, REFUSED, stream_state.refused[seq].view, stream_state.refused[seq].reason
+                )
             if seq in stream_state.parked or seq in stream_state.pending:
                 return MessageState(stream, seq, KNOWN)
-        return MessageState(stream, seq, BUSY if (stream, seq) in self.busy_messages else LOST if (stream, seq) in self.lost_messages else UNKNOWN)
+        return MessageState(
+            stream,
+            seq,
+            BUSY if (stream, seq) in self.busy_messages else LOST if (stream, seq) in self.lost_messages else UNKNOWN,
+        )
 
     def blob_state(self, number: int, max_bitmap_bytes: int) -> BlobState:
         """room: for the bitmap, in bytes."""
@@ -269,7 +312,11 @@ class IncomingPeer:
         if assembly is not None:
             bitmap, is_complete = encode_bitmap(assembly.contiguous_chunks, assembly.out_of_order, max_bitmap_bytes)
             return BlobState(number, KNOWN if is_complete else TRUNCATED, assembly.contiguous_chunks, bitmap)
-        return BlobState(number, DONE, self.finished_blobs[number]) if number in self.finished_blobs else BlobState(number, UNKNOWN)
+        return (
+            BlobState(number, DONE, self.finished_blobs[number])
+            if number in self.finished_blobs
+            else BlobState(number, UNKNOWN)
+        )
 
     def _other_sender_progressed(self, number: int) -> bool:
         assembly = self.assemblies.get(number)
@@ -277,10 +324,14 @@ class IncomingPeer:
             return False
         bytes_before = assembly.other_sender_bytes
         senders = self._blob_index.by_digest.get(assembly.digest, ())
-        assembly.other_sender_bytes = max([bytes_before, *(source.by_digest[assembly.digest].received_bytes for source in senders)])
+        assembly.other_sender_bytes = max(
+            [bytes_before, *(source.by_digest[assembly.digest].received_bytes for source in senders)]
+        )
         return assembly.other_sender_bytes > bytes_before
 
-    def take_ack_states(self, max_bitmap_bytes: int, link_is_slow: bool) -> tuple[tuple[MessageState, ...], tuple[BlobState, ...]]:
+    def take_ack_states(
+        self, max_bitmap_bytes: int, link_is_slow: bool
+    ) -> tuple[tuple[MessageState, ...], tuple[BlobState, ...]]:
         """States for an Ack: of changed letters, and of changed and all unfinished blobs, so that the sender learns of every lost chunk.
 
         longest: bytes of a bitmap that fits into a frame.
@@ -289,7 +340,11 @@ class IncomingPeer:
         blobs, free_bytes = [], MAX_BITMAP_BYTES
         for number in {**self.changed_blobs, **dict.fromkeys(self.assemblies)}:
             from_other_sender = link_is_slow and self._other_sender_progressed(number)
-            blobs.append(BlobState(number, FROM_OTHER_SENDER) if from_other_sender else self.blob_state(number, min(free_bytes, max_bitmap_bytes)))
+            blobs.append(
+                BlobState(number, FROM_OTHER_SENDER)
+                if from_other_sender
+                else self.blob_state(number, min(free_bytes, max_bitmap_bytes))
+            )
             free_bytes -= len(blobs[-1].bitmap)
         self.changed_messages.clear()
         self.changed_blobs.clear()

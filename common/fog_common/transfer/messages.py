@@ -66,7 +66,9 @@ class TransferLimits(Struct, frozen=True, kw_only=True):
         if not 2 <= self.window_chunks <= 65_535:
             raise ConfigError(f"window_chunks must be 2 to 65535, got {self.window_chunks}")
         if self.stall_s <= 0 or self.stall_max_s < self.stall_s:
-            raise ConfigError(f"stall times must be 0 < stall_s <= stall_max_s, got {self.stall_s} and {self.stall_max_s}")
+            raise ConfigError(
+                f"stall times must be 0 < stall_s <= stall_max_s, got {self.stall_s} and {self.stall_max_s}"
+            )
 
     @property
     def sealed(self) -> bool:

@@ -30,9 +30,20 @@ def no_lag(node: str) -> int:
 
 class Outbox:
     def __init__(
-        self, blob_table: Blobs, limits: TransferLimits, counters: dict[str, int], incarnation: int, route_to: Callable[[Address], tuple[str, str]]
+        self,
+        blob_table: Blobs,
+        limits: TransferLimits,
+        counters: dict[str, int],
+        incarnation: int,
+        route_to: Callable[[Address], tuple[str, str]],
     ) -> None:
-        self._blob_table, self.limits, self.counters, self.incarnation, self._route_to = blob_table, limits, counters, incarnation, route_to
+        self._blob_table, self.limits, self.counters, self.incarnation, self._route_to = (
+            blob_table,
+            limits,
+            counters,
+            incarnation,
+            route_to,
+        )
         self.outputs: list[EndpointOutput] = []
         self.view = 0
         self.lag_of: Callable[[str], int] = no_lag
@@ -93,19 +104,27 @@ class Outbox:
         if len(content.blobs) > frames.MAX_BLOBS:
             raise TooLarge(len(content.blobs), frames.MAX_BLOBS, "number of blobs of a message", unit="")
         contents: dict[str, memoryview] = {}
-        limit = min(self.limits.max_blob_bytes, frames.MAX_CHUNKS * (self.limits.chunk_bytes - frames.CHUNK_HEADER_BYTES))
+        limit = min(
+            self.limits.max_blob_bytes, frames.MAX_CHUNKS * (self.limits.chunk_bytes - frames.CHUNK_HEADER_BYTES)
+        )
         for meta in content.blobs:
             if meta.size > limit:
                 raise TooLarge(meta.size, limit, "blob")
             existing = self.blobs.get(meta.digest)
             blob_content = existing.content if existing is not None else self._blob_table.get(meta.digest)
             if blob_content is None or len(blob_content) != meta.size:
-                raise FogError(f"blob {meta.digest[:12]} of {meta.size} B is not here: it cannot be sent to {content.to}")
+                raise FogError(
+                    f"blob {meta.digest[:12]} of {meta.size} B is not here: it cannot be sent to {content.to}"
+                )
             contents[meta.digest] = blob_content
         overflow_digests = self._overflow_digests(content)
         if (size := sum(len(contents[digest]) for digest in overflow_digests or ())) > limit:
             raise TooLarge(size, limit, f"sum of the {len(overflow_digests or ())} smallest blobs")
-        blobs = [self._acquire_blob(digest, view) for digest, view in contents.items() if overflow_digests is None or digest not in overflow_digests]
+        blobs = [
+            self._acquire_blob(digest, view)
+            for digest, view in contents.items()
+            if overflow_digests is None or digest not in overflow_digests
+        ]
         if overflow_digests is not None:
             blobs.append(self._build_overflow(content, overflow_digests, contents))
         return tuple(blobs), overflow_digests is not None
@@ -114,7 +133,9 @@ class Outbox:
         blob = self.blobs.get(digest)
         if blob is None:
             chunk_bytes = frame_bytes(self.up_bytes_per_s, self.limits.chunk_bytes, content.nbytes)
-            blob = OutgoingBlob(digest, content.cast("B") if content.format != "B" else content, self._next_blob_number(), chunk_bytes)
+            blob = OutgoingBlob(
+                digest, content.cast("B") if content.format != "B" else content, self._next_blob_number(), chunk_bytes
+            )
             self.blobs[digest] = blob
         blob.ref_count += 1
         return blob
@@ -130,10 +151,14 @@ class Outbox:
                 self.blobs.pop(blob.digest, None)
                 self.freed_large_blob |= is_large(blob.size)
 
-    def fits_inline(self, content: MessageContent, blobs: tuple[OutgoingBlob, ...], has_overflow: bool, down_bytes_per_s: int = 0) -> bool:
+    def fits_inline(
+        self, content: MessageContent, blobs: tuple[OutgoingBlob, ...], has_overflow: bool, down_bytes_per_s: int = 0
+    ) -> bool:
         """Whether the blobs travel inside the letter's frame. down_bytes_per_s: of its receiver."""
         total = sum(blob.size for blob in blobs)
-        free_bytes = self.limits.chunk_bytes - OFFER_HEADER_BYTES - len(content.body) - MANIFEST_ENTRY_BYTES * len(blobs)
+        free_bytes = (
+            self.limits.chunk_bytes - OFFER_HEADER_BYTES - len(content.body) - MANIFEST_ENTRY_BYTES * len(blobs)
+        )
         return (
             not has_overflow
             and total <= frame_bytes(slower_rate(self.up_bytes_per_s, down_bytes_per_s), self.limits.inline_bytes)
@@ -253,9 +278,15 @@ class Outbox:
             blob = flow.blob
             fitting_bytes = frame_bytes(bytes_per_s, self.limits.chunk_bytes, blob.size)
             too_large = min(blob.chunk_bytes, blob.size) > RECHUNK_FACTOR * fitting_bytes and not flow.done
-            too_small = RECHUNK_FACTOR * blob.chunk_bytes < fitting_bytes and flow.bytes_left > 8 * fitting_bytes and self._is_last_receiver(flow)
+            too_small = (
+                RECHUNK_FACTOR * blob.chunk_bytes < fitting_bytes
+                and flow.bytes_left > 8 * fitting_bytes
+                and self._is_last_receiver(flow)
+            )
             if too_large and self._has_faster_receivers(flow):
-                flow.ask_first = flow.ask_first or flow.broadcast_pass is None  # it waits, and the answer to a later probe finds the others done
+                flow.ask_first = (
+                    flow.ask_first or flow.broadcast_pass is None
+                )  # it waits, and the answer to a later probe finds the others done
             elif (too_large or too_small) and not self._should_stay_broadcast(flow):
                 self._rechunk(blob, fitting_bytes)
 
@@ -263,14 +294,22 @@ class Outbox:
         """Before a letter is offered: take its blobs out of the frame, if the link has turned out too slow for that frame."""
         down_bytes_per_s = message.connection.peer_info.down_bytes_per_s
         slow = self.up_bytes_per_s or down_bytes_per_s
-        if slow and message.inline and not self.fits_inline(message.content, message.blobs, message.has_overflow, down_bytes_per_s):
+        if (
+            slow
+            and message.inline
+            and not self.fits_inline(message.content, message.blobs, message.has_overflow, down_bytes_per_s)
+        ):
             message.inline = False
             for blob in message.blobs:
                 self._attach_flow(message, blob)
 
     def _is_last_receiver(self, flow: BlobFlow) -> bool:
         """Whether no other peer, which may need the small chunks, is still receiving the blob."""
-        others = (connection.flows.get(flow.blob.digest) for connection in self.connections.values() if connection is not flow.connection)
+        others = (
+            connection.flows.get(flow.blob.digest)
+            for connection in self.connections.values()
+            if connection is not flow.connection
+        )
         return all(other is None or other.done for other in others)
 
     def _has_faster_receivers(self, flow: BlobFlow) -> bool:
@@ -280,7 +319,9 @@ class Outbox:
             if other is None or other.done or connection.probing or not (other.outstanding or other.broadcast_pass):
                 continue
             bytes_per_s = slower_rate(self.up_bytes_per_s, connection.peer_info.down_bytes_per_s)
-            if flow.blob.chunk_bytes <= RECHUNK_FACTOR * frame_bytes(bytes_per_s, self.limits.chunk_bytes, flow.blob.size):
+            if flow.blob.chunk_bytes <= RECHUNK_FACTOR * frame_bytes(
+                bytes_per_s, self.limits.chunk_bytes, flow.blob.size
+            ):
                 return True
         return False
 
@@ -289,17 +330,25 @@ class Outbox:
         shared = flow.broadcast_pass is not None and len(flow.broadcast_pass.flows) > 1
         if not (shared and self.up_bytes_per_s):
             return False
-        return flow.blob.chunk_bytes <= WINDOW_S * slower_rate(self.up_bytes_per_s, flow.connection.peer_info.down_bytes_per_s)
+        return flow.blob.chunk_bytes <= WINDOW_S * slower_rate(
+            self.up_bytes_per_s, flow.connection.peer_info.down_bytes_per_s
+        )
 
     def _rechunk(self, blob: OutgoingBlob, chunk_bytes: int) -> None:
         """Cut a blob anew for all its receivers, and offer their letters again. Chunks that are on their way arrive before those offers."""
-        flows = [(flow, flow.done) for connection in self.connections.values() if (flow := connection.flows.get(blob.digest)) is not None]
+        flows = [
+            (flow, flow.done)
+            for connection in self.connections.values()
+            if (flow := connection.flows.get(blob.digest)) is not None
+        ]
         for flow, _ in flows:
             if flow.broadcast_pass is not None:
                 flow.broadcast_pass.leave(flow)
             del flow.connection.flows_by_number[blob.number]
         for broadcast in self.broadcasts.values():
-            broadcast.passes = [broadcast_pass for broadcast_pass in broadcast.passes if broadcast_pass.blob is not blob]
+            broadcast.passes = [
+                broadcast_pass for broadcast_pass in broadcast.passes if broadcast_pass.blob is not blob
+            ]
         old_chunk_bytes = blob.chunk_bytes
         blob.set_chunking(self._next_blob_number(), chunk_bytes)
         for flow, was_done in flows:
@@ -334,21 +383,42 @@ class Outbox:
             connection.flows_by_number = {flow.blob.number: flow for flow in connection.flows.values()}
             for flow in connection.flows.values():
                 flow.restart(ask_first=True)
-        unicasts = [message for connection in self.connections.values() for message in connection.messages.values() if message.broadcast is None]
-        for group in [[message] for message in unicasts] + [list(broadcast.members.values()) for broadcast in self.broadcasts.values()]:
+        unicasts = [
+            message
+            for connection in self.connections.values()
+            for message in connection.messages.values()
+            if message.broadcast is None
+        ]
+        for group in [[message] for message in unicasts] + [
+            list(broadcast.members.values()) for broadcast in self.broadcasts.values()
+        ]:
             self._refit(group)
 
     def _refit(self, group: list[OutgoingMessage]) -> None:
         """Fit one letter, to all its receivers, into smaller limits."""
-        content, old_blobs, blobs, has_overflow = group[0].content, group[0].blobs, group[0].blobs, group[0].has_overflow
+        content, old_blobs, blobs, has_overflow = (
+            group[0].content,
+            group[0].blobs,
+            group[0].blobs,
+            group[0].has_overflow,
+        )
         new_overflow: tuple[OutgoingBlob, ...] = ()
         overflow_digests = self._overflow_digests(content)
-        if overflow_digests is not None and (not has_overflow or any(blob.digest in overflow_digests for blob in old_blobs)):
+        if overflow_digests is not None and (
+            not has_overflow or any(blob.digest in overflow_digests for blob in old_blobs)
+        ):
             contents = {blob.digest: blob.content for blob in old_blobs}
             if has_overflow:
                 contents |= dict(frames.decode_overflow(old_blobs[-1].content, self.limits.max_body_bytes).blobs)
             new_overflow = (self._build_overflow(content, overflow_digests, contents),)
-            blobs = tuple(blob for blob in (old_blobs[:-1] if has_overflow else old_blobs) if blob.digest not in overflow_digests) + new_overflow
+            blobs = (
+                tuple(
+                    blob
+                    for blob in (old_blobs[:-1] if has_overflow else old_blobs)
+                    if blob.digest not in overflow_digests
+                )
+                + new_overflow
+            )
             has_overflow = True
         inline = group[0].inline and self.fits_inline(content, blobs, has_overflow)
         for message in group:
@@ -363,7 +433,11 @@ class Outbox:
                     flow.connection.drop_flow(flow)
             self._offer_again(message)
             if message.broadcast is not None:
-                message.broadcast.blobs, message.broadcast.has_overflow, message.broadcast.inline = blobs, has_overflow, inline
+                message.broadcast.blobs, message.broadcast.has_overflow, message.broadcast.inline = (
+                    blobs,
+                    has_overflow,
+                    inline,
+                )
         self.release(blob for blob in old_blobs if blob not in blobs)
 
     def _overflow_digests(self, content: MessageContent) -> set[str] | None:
@@ -378,10 +452,17 @@ class Outbox:
             return None
         return set(sorted(sizes, key=sizes.__getitem__)[: max(0, len(sizes) + 1 - entries)])
 
-    def _build_overflow(self, content: MessageContent, overflow_digests: set[str], contents: dict[str, memoryview]) -> OutgoingBlob:
+    def _build_overflow(
+        self, content: MessageContent, overflow_digests: set[str], contents: dict[str, memoryview]
+    ) -> OutgoingBlob:
         self._overflow_count += 1
-        overflow_blobs = [(digest, blob_content) for digest, blob_content in contents.items() if digest in overflow_digests]
-        return self._acquire_blob(f"{OVERFLOW_PREFIX}{self.incarnation}-{self._overflow_count}", frames.encode_overflow(content.body, overflow_blobs))
+        overflow_blobs = [
+            (digest, blob_content) for digest, blob_content in contents.items() if digest in overflow_digests
+        ]
+        return self._acquire_blob(
+            f"{OVERFLOW_PREFIX}{self.incarnation}-{self._overflow_count}",
+            frames.encode_overflow(content.body, overflow_blobs),
+        )
 
     def _attach_flow(self, message: OutgoingMessage, blob: OutgoingBlob) -> None:
         if blob.size:

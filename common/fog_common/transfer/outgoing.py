@@ -203,7 +203,11 @@ class BlobFlow:
         """The parcel has been cut anew. The peer keeps its bytes up to the first gap, and is asked before more are sent."""
         contiguous_chunks = (~self.received_mask & (self.received_mask + 1)).bit_length() - 1
         self.restart(ask_first=not was_done)
-        self.received_mask = self.blob.full_mask if was_done else (1 << (contiguous_chunks * old_chunk_bytes // self.blob.chunk_bytes)) - 1
+        self.received_mask = (
+            self.blob.full_mask
+            if was_done
+            else (1 << (contiguous_chunks * old_chunk_bytes // self.blob.chunk_bytes)) - 1
+        )
 
     def mark_nothing_received(self) -> None:
         """The peer has nothing of a parcel that is being cast."""
@@ -314,9 +318,22 @@ class OutgoingMessage:
     )
 
     def __init__(
-        self, connection: PeerConnection, stream: Stream, id_: MessageId, key: Hashable, content: MessageContent, blobs: tuple[OutgoingBlob, ...]
+        self,
+        connection: PeerConnection,
+        stream: Stream,
+        id_: MessageId,
+        key: Hashable,
+        content: MessageContent,
+        blobs: tuple[OutgoingBlob, ...],
     ) -> None:
-        self.connection, self.stream, self.id, self.key, self.content, self.blobs = connection, stream, id_, key, content, blobs
+        self.connection, self.stream, self.id, self.key, self.content, self.blobs = (
+            connection,
+            stream,
+            id_,
+            key,
+            content,
+            blobs,
+        )
         self.has_overflow = False
         """The last parcel is the body, which is too long for a frame."""
         self.broadcast: BroadcastLike | None = None
@@ -334,7 +351,11 @@ class OutgoingMessage:
     @property
     def frame_bytes(self) -> int:
         """Bytes of the body and the blobs inside the letter's own frame."""
-        return 0 if self.has_overflow else len(self.content.body) + (sum(blob.size for blob in self.blobs) if self.inline else 0)
+        return (
+            0
+            if self.has_overflow
+            else len(self.content.body) + (sum(blob.size for blob in self.blobs) if self.inline else 0)
+        )
 
 
 class PeerConnection:
@@ -402,7 +423,9 @@ class PeerConnection:
         bytes_per_s = slower_rate(up_bytes_per_s, self.peer_info.down_bytes_per_s)
         if not bytes_per_s:
             return max_frames
-        largest = max((min(flow.blob.chunk_bytes, flow.blob.size) for flow in self.flows.values() if not flow.done), default=1)
+        largest = max(
+            (min(flow.blob.chunk_bytes, flow.blob.size) for flow in self.flows.values() if not flow.done), default=1
+        )
         return window_frames(bytes_per_s, largest, max_frames)
 
     def begin_probe(self) -> None:

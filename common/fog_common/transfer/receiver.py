@@ -15,8 +15,25 @@ from fog_common.transfer import frames
 from fog_common.transfer.assembly import BlobAssembly, StreamedBlobAssembly
 from fog_common.transfer.blobs import BlobPurpose, Blobs, LargeBlobSpace
 from fog_common.transfer.frame_sizes import window_frames
-from fog_common.transfer.frames import MAX_STATES, Ack, BlobState, ManifestEntry, MessageState, Offer, StateProbe, is_hash
-from fog_common.transfer.incoming import MAX_STREAMS, IncomingBlobIndex, IncomingPeer, PendingMessage, Refusal, StreamState, message_from_offer
+from fog_common.transfer.frames import (
+    MAX_STATES,
+    Ack,
+    BlobState,
+    ManifestEntry,
+    MessageState,
+    Offer,
+    StateProbe,
+    is_hash,
+)
+from fog_common.transfer.incoming import (
+    MAX_STREAMS,
+    IncomingBlobIndex,
+    IncomingPeer,
+    PendingMessage,
+    Refusal,
+    StreamState,
+    message_from_offer,
+)
 from fog_common.transfer.messages import (
     OVERFLOW_PREFIX,
     Address,
@@ -77,21 +94,39 @@ class AckScheduler:
         acks: list[PublishFrame] = []
         for source in due:
             self._delayed.pop(source.address.node, None)
-            source.last_grants = (source.last_grants[1], max(2, min(limits.window_chunks, limits.inbox_messages // max(1, sender_count))))
-            acks += self._encode_acks(source, *source.take_ack_states(limits.chunk_bytes // 4, self.down_bytes_per_s > 0), limits, False)
+            source.last_grants = (
+                source.last_grants[1],
+                max(2, min(limits.window_chunks, limits.inbox_messages // max(1, sender_count))),
+            )
+            acks += self._encode_acks(
+                source, *source.take_ack_states(limits.chunk_bytes // 4, self.down_bytes_per_s > 0), limits, False
+            )
             source.reconnected = False
         if not self._delayed:
             self.delayed_until = math.inf
         return acks
 
     def _encode_acks(
-        self, source: IncomingPeer, messages: tuple[MessageState, ...], blobs: tuple[BlobState, ...], limits: TransferLimits, more: bool
+        self,
+        source: IncomingPeer,
+        messages: tuple[MessageState, ...],
+        blobs: tuple[BlobState, ...],
+        limits: TransferLimits,
+        more: bool,
     ) -> Iterator[PublishFrame]:
         """An Ack, or several of at most `chunk_bytes`."""
         self._last_ack_number += 1
         link = (self.down_bytes_per_s, source.reconnected and not more)
         ack = Ack(
-            self._incarnation, source.incarnation, self._last_ack_number, source.last_probe, source.last_grants[1], messages, blobs, more, *link
+            self._incarnation,
+            source.incarnation,
+            self._last_ack_number,
+            source.last_probe,
+            source.last_grants[1],
+            messages,
+            blobs,
+            more,
+            *link,
         )
         frame = frames.encode(ack, limits.sealed)
         count = len(messages) + len(blobs)
@@ -181,11 +216,24 @@ class Receiver:
         transfers = []
         for node, source in self._sources.items():
             if source.assemblies:
-                pending_messages = [pending for stream_state in source.streams.values() for pending in stream_state.pending.values()]
-                complete_bytes = sum({digest: len(blob) for pending in pending_messages for digest, blob in pending.chunked_blobs().items()}.values())
+                pending_messages = [
+                    pending for stream_state in source.streams.values() for pending in stream_state.pending.values()
+                ]
+                complete_bytes = sum(
+                    {
+                        digest: len(blob)
+                        for pending in pending_messages
+                        for digest, blob in pending.chunked_blobs().items()
+                    }.values()
+                )
                 done_bytes = complete_bytes + sum(assembly.received_bytes for assembly in source.assemblies.values())
                 transfers.append(
-                    TransferProgress(node, False, done_bytes, complete_bytes + sum(assembly.size for assembly in source.assemblies.values()))
+                    TransferProgress(
+                        node,
+                        False,
+                        done_bytes,
+                        complete_bytes + sum(assembly.size for assembly in source.assemblies.values()),
+                    )
                 )
         return transfers
 
@@ -213,7 +261,11 @@ class Receiver:
         source.ack_due = source.ack_due or offer.ask_first
         self.acks.mark_changed(source)
         refusal = stream_state.refused.get(seq)
-        if seq in stream_state.accepted or seq in stream_state.parked or (refusal is not None and offer.view <= refusal.view):
+        if (
+            seq in stream_state.accepted
+            or seq in stream_state.parked
+            or (refusal is not None and offer.view <= refusal.view)
+        ):
             self._count("repeated_offers")
             source.ack_due = True
             for entry in offer.manifest:
@@ -246,7 +298,9 @@ class Receiver:
         else:
             source.ack_due = True
             pending.update(message, offer, now)
-        pending.held_bytes += sum(len(content) for digest, content in inline_blobs.items() if digest not in pending.received_blobs)
+        pending.held_bytes += sum(
+            len(content) for digest, content in inline_blobs.items() if digest not in pending.received_blobs
+        )
         pending.received_blobs.update(inline_blobs)
         for entry in offer.manifest:
             if entry.digest not in pending.received_blobs:
@@ -271,7 +325,9 @@ class Receiver:
         source = self._sources.get(route.sender)
         if source is None or source.incarnation != header.incarnation:
             dead = source is not None and header.incarnation < source.incarnation
-            raise WireError(f"chunk of blob {header.number} that was not offered", "dead_incarnation" if dead else "unknown_blob")
+            raise WireError(
+                f"chunk of blob {header.number} that was not offered", "dead_incarnation" if dead else "unknown_blob"
+            )
         source.window = max(2, window_frames(self.acks.down_bytes_per_s, len(payload), header.window))
         assembly = source.assemblies.get(header.number)
         if assembly is None:
@@ -288,7 +344,8 @@ class Receiver:
             or len(payload) - frames.CHUNK_HEADER_BYTES != assembly.chunk_length(header.chunk_index)
         ):
             raise WireError(
-                f"chunk {header.chunk_index} of {header.chunk_count} with {len(payload)} B does not fit blob {assembly.digest[:12]}", "misfit"
+                f"chunk {header.chunk_index} of {header.chunk_count} with {len(payload)} B does not fit blob {assembly.digest[:12]}",
+                "misfit",
             )
         content = frames.chunk_content(payload, self.limits.sealed)
         source.count_frame()
@@ -358,7 +415,13 @@ class Receiver:
         """Send an Ack to every peer that is due one."""
         while self._reconnect_notices:
             topic, plane = self._route_to(self._reconnect_notices.pop())
-            self.outputs.append(PublishFrame(topic, frames.encode(Ack(self._incarnation, 0, 0, 0, 0, reconnected=True), self.limits.sealed), plane))
+            self.outputs.append(
+                PublishFrame(
+                    topic,
+                    frames.encode(Ack(self._incarnation, 0, 0, 0, 0, reconnected=True), self.limits.sealed),
+                    plane,
+                )
+            )
         if self.acks.changed_peers:
             self.outputs += self.acks.take(self.limits, len(self._blob_index.sources))
 
@@ -377,7 +440,11 @@ class Receiver:
                     last_active_at = max(
                         [
                             pending.last_active_at,
-                            *(source.by_digest[digest].last_active_at for digest in pending.missing_digests if digest in source.by_digest),
+                            *(
+                                source.by_digest[digest].last_active_at
+                                for digest in pending.missing_digests
+                                if digest in source.by_digest
+                            ),
                         ]
                     )
                     if last_active_at + self.limits.idle_s <= now:
@@ -397,8 +464,18 @@ class Receiver:
 
     def digests(self) -> set[str]:
         """Blobs received for letters that are not complete yet."""
-        stream_states = [stream_state for source in self._sources.values() for stream_state in source.streams.values() if stream_state.pending]
-        return {digest for stream_state in stream_states for pending in stream_state.pending.values() for digest in pending.received_blobs}
+        stream_states = [
+            stream_state
+            for source in self._sources.values()
+            for stream_state in source.streams.values()
+            if stream_state.pending
+        ]
+        return {
+            digest
+            for stream_state in stream_states
+            for pending in stream_state.pending.values()
+            for digest in pending.received_blobs
+        }
 
     # -- inside ----------------------------------------------------------------------------
 
@@ -411,7 +488,9 @@ class Receiver:
         if source is not None and source.incarnation == incarnation:
             return source
         if source is not None and incarnation < source.incarnation:
-            raise WireError(f"frame of {node}'s incarnation {incarnation}, {source.incarnation} is known", "dead_incarnation")
+            raise WireError(
+                f"frame of {node}'s incarnation {incarnation}, {source.incarnation} is known", "dead_incarnation"
+            )
         address = source.address if source is not None else self._address_of(node)
         if address is None:
             raise WireError(f"{node} may send nothing here", "stranger")
@@ -428,11 +507,17 @@ class Receiver:
         if self._space is None or not (large := [entry for entry in offer.manifest if is_large(entry.size)]):
             return source.refusal_reason(offer, is_new, self.limits.peer_bytes)
         purpose = self._purpose_of(source.address.node, offer)
-        stored_bytes = sum(entry.size for entry in large if not entry.digest.startswith(OVERFLOW_PREFIX)) if purpose == "store" else 0
+        stored_bytes = (
+            sum(entry.size for entry in large if not entry.digest.startswith(OVERFLOW_PREFIX))
+            if purpose == "store"
+            else 0
+        )
         if reason := source.refusal_reason(offer, is_new, self.limits.peer_bytes + stored_bytes):
             return reason
         size = sum(
-            entry.size for entry in large if not any(entry.digest in store for store in (source.by_digest, source.resumable_blobs, self._blobs))
+            entry.size
+            for entry in large
+            if not any(entry.digest in store for store in (source.by_digest, source.resumable_blobs, self._blobs))
         )
         if not size or self._space.has_capacity(size, purpose):
             return None
@@ -446,9 +531,13 @@ class Receiver:
         credit_bytes, source.credit_bytes = source.credit_bytes, 0
         if self._space is None or not is_large(entry.size):
             return BlobAssembly(entry, now, credit_bytes)
-        return StreamedBlobAssembly(entry, now, partial(self._space.open, entry.size, self._purpose_of(source.address.node, offer)))
+        return StreamedBlobAssembly(
+            entry, now, partial(self._space.open, entry.size, self._purpose_of(source.address.node, offer))
+        )
 
-    def _expect_blob(self, now: float, source: IncomingPeer, offer: Offer, pending: PendingMessage, entry: ManifestEntry) -> None:
+    def _expect_blob(
+        self, now: float, source: IncomingPeer, offer: Offer, pending: PendingMessage, entry: ManifestEntry
+    ) -> None:
         """Take a blob that a letter names from the table or the leftovers, or wait for the chunks that are missing."""
         resumable = source.resumable_blobs.take(entry.digest, entry.size)
         available = None if entry.digest.startswith(OVERFLOW_PREFIX) else self._blobs.get(entry.digest)
@@ -530,7 +619,9 @@ class Receiver:
         message = pending.message
         if pending.overflow_digest:
             try:
-                overflow = frames.decode_overflow(pending.received_blobs[pending.overflow_digest], self.limits.max_body_bytes)
+                overflow = frames.decode_overflow(
+                    pending.received_blobs[pending.overflow_digest], self.limits.max_body_bytes
+                )
                 for name, _ in overflow.blobs:
                     frames.check_blob_name(name, message.node)
             except WireError as error:
@@ -538,8 +629,12 @@ class Receiver:
             content, overflow_blobs = message.content, {name: memoryview(bytes(blob)) for name, blob in overflow.blobs}
             pending.received_blobs |= overflow_blobs
             blob_metas = (*content.blobs, *(BlobMeta(name, len(blob)) for name, blob in overflow_blobs.items()))
-            message = structs.replace(message, content=MessageContent(content.sender, content.to, overflow.body, blob_metas))
-        for meta in message.content.blobs:  # also those that were on the disk: a Save may remove them there before the host has used them
+            message = structs.replace(
+                message, content=MessageContent(content.sender, content.to, overflow.body, blob_metas)
+            )
+        for meta in (
+            message.content.blobs
+        ):  # also those that were on the disk: a Save may remove them there before the host has used them
             self._blobs.put(meta.digest, pending.received_blobs[meta.digest])
             stored = self._blobs.get(meta.digest)
             if stored is None or len(stored) != meta.size:  # its sender gave two things one name

@@ -30,7 +30,11 @@ class ResumableBlobs:
     @property
     def small_bytes(self) -> int:
         """The full sizes of the blobs that are not large, which always lie on the heap."""
-        return sum(size for blob, _ in self._entries.values() if not is_large(size := _size_bytes(blob))) if self._entries else 0
+        return (
+            sum(size for blob, _ in self._entries.values() if not is_large(size := _size_bytes(blob)))
+            if self._entries
+            else 0
+        )
 
     def keep(self, digest: str, blob: BlobAssembly | memoryview) -> None:
         held_bytes = blob.received_bytes if isinstance(blob, BlobAssembly) else len(blob)
@@ -52,7 +56,9 @@ class ResumableBlobs:
         """Record new bytes of another blob."""
         self._received_bytes += size_bytes
         if self._entries and self._received_bytes > self._next_eviction_bytes:
-            self._entries = {digest: entry for digest, entry in self._entries.items() if entry[1] >= self._received_bytes}
+            self._entries = {
+                digest: entry for digest, entry in self._entries.items() if entry[1] >= self._received_bytes
+            }
             self._next_eviction_bytes = min((evict_at for _, evict_at in self._entries.values()), default=0)
 
     def clear(self) -> bool:

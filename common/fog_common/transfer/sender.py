@@ -24,7 +24,12 @@ SLOW_LINK_STALL_FACTOR = 3
 
 class Sender:
     def __init__(
-        self, incarnation: int, blobs: Blobs, limits: TransferLimits, counters: dict[str, int], route_to: Callable[[Address], tuple[str, str]]
+        self,
+        incarnation: int,
+        blobs: Blobs,
+        limits: TransferLimits,
+        counters: dict[str, int],
+        route_to: Callable[[Address], tuple[str, str]],
     ) -> None:
         self._incarnation = incarnation
         self.outbox = Outbox(blobs, limits, counters, incarnation, route_to)
@@ -35,17 +40,24 @@ class Sender:
     def send(self, now: float, to: Address, content: MessageContent, key: Hashable, defer_s: float) -> None:
         blobs, has_overflow = self.outbox.pack(content)
         connection = self.outbox.connection_to(to)
-        message = OutgoingMessage(connection, connection.stream, ("", connection.stream.next_seq()), key, content, blobs)
+        message = OutgoingMessage(
+            connection, connection.stream, ("", connection.stream.next_seq()), key, content, blobs
+        )
         message.has_overflow, message.inline = (
             has_overflow,
-            defer_s <= 0.0 and self.outbox.fits_inline(content, blobs, has_overflow, connection.peer_info.down_bytes_per_s),
+            defer_s <= 0.0
+            and self.outbox.fits_inline(content, blobs, has_overflow, connection.peer_info.down_bytes_per_s),
         )
         self.outbox.add(message)
         for flow in message.flows:
             if defer_s <= 0.0:
                 flow.deferred_until = 0.0
-                flow.ask_first = flow.ask_first or (flow.ref_count == 1 and self._should_ask_first(connection, flow.blob))
-            elif flow.ref_count == 1 and frames.is_hash(flow.blob.digest):  # otherwise an earlier letter carries it already
+                flow.ask_first = flow.ask_first or (
+                    flow.ref_count == 1 and self._should_ask_first(connection, flow.blob)
+                )
+            elif flow.ref_count == 1 and frames.is_hash(
+                flow.blob.digest
+            ):  # otherwise an earlier letter carries it already
                 flow.defer(now, defer_s)
         connection.pending_offers[message.id] = message
         self.outbox.ready_connections[connection.peer] = connection
@@ -53,9 +65,13 @@ class Sender:
     def _should_ask_first(self, connection: PeerConnection, blob: OutgoingBlob) -> bool:
         """Whether a round trip is worth it, to learn whether the peer has the blob from a cast or from another node."""
         bytes_per_s = slower_rate(self.outbox.up_bytes_per_s, connection.peer_info.down_bytes_per_s)
-        return frames.is_hash(blob.digest) and (connection.peer_info.has_returned or 0 < bytes_per_s * WINDOW_S < blob.size)
+        return frames.is_hash(blob.digest) and (
+            connection.peer_info.has_returned or 0 < bytes_per_s * WINDOW_S < blob.size
+        )
 
-    def broadcast(self, topic: str, stream_name: str, members: Sequence[Address], content: MessageContent, key: Hashable) -> None:
+    def broadcast(
+        self, topic: str, stream_name: str, members: Sequence[Address], content: MessageContent, key: Hashable
+    ) -> None:
         if not members:
             return
         outbox = self.outbox
@@ -63,7 +79,10 @@ class Sender:
         stream = outbox.stream(stream_name)
         broadcast = OutgoingBroadcast((stream_name, stream.next_seq()), stream, topic, blobs, content.use, len(members))
         slowest = min(filter(None, (outbox.connection_to(to).peer_info.down_bytes_per_s for to in members)), default=0)
-        broadcast.has_overflow, broadcast.inline = has_overflow, outbox.fits_inline(content, blobs, has_overflow, slowest)
+        broadcast.has_overflow, broadcast.inline = (
+            has_overflow,
+            outbox.fits_inline(content, blobs, has_overflow, slowest),
+        )
         passes = {blob.digest: BroadcastPass(broadcast, blob) for blob in blobs if blob.size and not broadcast.inline}
         for to in members:
             connection = outbox.connection_to(to)
@@ -78,7 +97,9 @@ class Sender:
             if broadcast_pass.flows:
                 broadcast.passes.append(broadcast_pass)
                 if all(flow.ask_first for flow in broadcast_pass.flows.values()):
-                    broadcast_pass.next_index = broadcast_pass.blob.chunk_count  # all members probably hold the blob: ask first
+                    broadcast_pass.next_index = (
+                        broadcast_pass.blob.chunk_count
+                    )  # all members probably hold the blob: ask first
                 else:
                     for flow in broadcast_pass.flows.values():
                         flow.ask_first = False
@@ -106,7 +127,9 @@ class Sender:
             if (
                 is_newer_view and self._online and connection.unanswered_offers
             ):  # a peer whose table did not name this node was silent; it may have a newer one now
-                self._send_probe(connection, [connection.messages[message_id] for message_id in connection.unanswered_offers])
+                self._send_probe(
+                    connection, [connection.messages[message_id] for message_id in connection.unanswered_offers]
+                )
 
     def connected(self, now: float) -> None:
         """Probe the receivers of all offered letters, because frames on the way may be lost."""
@@ -135,7 +158,9 @@ class Sender:
         if connection.incarnation is None:
             connection.incarnation = incarnation
         elif incarnation < connection.incarnation:
-            raise WireError(f"frame of {node}'s incarnation {incarnation}, {connection.incarnation} is known", "dead_incarnation")
+            raise WireError(
+                f"frame of {node}'s incarnation {incarnation}, {connection.incarnation} is known", "dead_incarnation"
+            )
         elif incarnation > connection.incarnation:
             connection.incarnation = incarnation
             self.outbox.restart_connection(connection)
@@ -145,7 +170,10 @@ class Sender:
         """WireError for an Ack to another incarnation, or one that contradicts the outbox."""
         is_reconnect_notice = ack.sender_incarnation == 0 and ack.reconnected
         if ack.sender_incarnation != self._incarnation and not is_reconnect_notice:
-            raise WireError(f"{node} answers our incarnation {ack.sender_incarnation}, this is {self._incarnation}", "dead_incarnation")
+            raise WireError(
+                f"{node} answers our incarnation {ack.sender_incarnation}, this is {self._incarnation}",
+                "dead_incarnation",
+            )
         connection = self.record_incarnation(node, ack.incarnation)
         if connection is not None:
             for flow in connection.flows.values() if ack.reconnected else ():
@@ -190,19 +218,31 @@ class Sender:
             broadcast.recheck((connection.peer,))
         for message in messages:
             if message.broadcast is not None:
-                outbox.ready_broadcasts[message.broadcast.id] = outbox.broadcasts[message.broadcast.id]  # the other members do not wait for this one
+                outbox.ready_broadcasts[message.broadcast.id] = outbox.broadcasts[
+                    message.broadcast.id
+                ]  # the other members do not wait for this one
 
     def _encode_probe(self, connection: PeerConnection, messages: list[OutgoingMessage]) -> bytearray:
         flows = {flow.blob.number: flow for message in messages for flow in message.flows}
         blob_numbers = tuple(flows)[: min(MAX_STATES, self.outbox.limits.chunk_bytes // 16)]
         connection.probe_positions = {
-            number: flow.broadcast_pass.next_index for number in blob_numbers if (flow := flows[number]).broadcast_pass is not None
+            number: flow.broadcast_pass.next_index
+            for number in blob_numbers
+            if (flow := flows[number]).broadcast_pass is not None
         }
         bases = tuple({message.id[0]: message.stream.base for message in messages}.items())
         message_ids = tuple(message.id for message in messages)
         limits = self.outbox.limits
         return frames.encode(
-            StateProbe(self._incarnation, self.outbox.view, connection.last_probe, bases, message_ids, blob_numbers, limits.window_chunks),
+            StateProbe(
+                self._incarnation,
+                self.outbox.view,
+                connection.last_probe,
+                bases,
+                message_ids,
+                blob_numbers,
+                limits.window_chunks,
+            ),
             limits.sealed,
         )
 
@@ -238,7 +278,10 @@ class Sender:
             if connection.ready_flows:
                 round_robin.append(connection)
         round_robin.extend(
-            broadcast_pass for broadcast in ready_broadcasts.values() if not broadcast.offer_due for broadcast_pass in broadcast.passes
+            broadcast_pass
+            for broadcast in ready_broadcasts.values()
+            if not broadcast.offer_due
+            for broadcast_pass in broadcast.passes
         )
         while round_robin:
             item = round_robin.popleft()
@@ -263,7 +306,9 @@ class Sender:
         flow, index = found
         flow.record_sent(index)
         frame = flow.blob.frame(index, limits, self._incarnation, window)
-        self.outbox.outputs.append(PublishFrame(connection.topic, frame, connection.plane, flow.use, len(frame) - CHUNK_HEADER_BYTES))
+        self.outbox.outputs.append(
+            PublishFrame(connection.topic, frame, connection.plane, flow.use, len(frame) - CHUNK_HEADER_BYTES)
+        )
         return True
 
     def _send_broadcast_chunk(self, broadcast_pass: BroadcastPass) -> bool:
@@ -274,7 +319,13 @@ class Sender:
             return False
         frame = broadcast_pass.blob.frame(index, limits, self._incarnation, window)
         self.outbox.outputs.append(
-            PublishFrame(broadcast_pass.broadcast.topic, frame, "cast", broadcast_pass.broadcast.use, len(frame) - CHUNK_HEADER_BYTES)
+            PublishFrame(
+                broadcast_pass.broadcast.topic,
+                frame,
+                "cast",
+                broadcast_pass.broadcast.use,
+                len(frame) - CHUNK_HEADER_BYTES,
+            )
         )
         return True
 
@@ -300,9 +351,18 @@ class Sender:
         self._record_offer(now, message)
         ask_first = any(flow.ask_first for flow in message.flows)
         frame = self._encode_offer(
-            message.content, message.id, message.stream.base, message.blobs, message.inline, message.has_overflow, ask_first, connection.to.node
+            message.content,
+            message.id,
+            message.stream.base,
+            message.blobs,
+            message.inline,
+            message.has_overflow,
+            ask_first,
+            connection.to.node,
         )
-        self.outbox.outputs.append(PublishFrame(connection.topic, frame, connection.plane, message.content.use, _inline_tensor_bytes(message)))
+        self.outbox.outputs.append(
+            PublishFrame(connection.topic, frame, connection.plane, message.content.use, _inline_tensor_bytes(message))
+        )
 
     def _record_offer(self, now: float, message: OutgoingMessage) -> None:
         connection = message.connection
@@ -326,9 +386,17 @@ class Sender:
         first = next(iter(broadcast.members.values()))
         ask_first = any(flow.ask_first for message in broadcast.members.values() for flow in message.flows)
         frame = self._encode_offer(
-            first.content, broadcast.id, broadcast.stream.base, broadcast.blobs, broadcast.inline, broadcast.has_overflow, ask_first
+            first.content,
+            broadcast.id,
+            broadcast.stream.base,
+            broadcast.blobs,
+            broadcast.inline,
+            broadcast.has_overflow,
+            ask_first,
         )
-        self.outbox.outputs.append(PublishFrame(broadcast.topic, frame, "cast", broadcast.use, _inline_tensor_bytes(first)))
+        self.outbox.outputs.append(
+            PublishFrame(broadcast.topic, frame, "cast", broadcast.use, _inline_tensor_bytes(first))
+        )
 
     def _encode_offer(
         self,
@@ -369,4 +437,6 @@ class Sender:
 
 def _inline_tensor_bytes(message: OutgoingMessage) -> int:
     """Bytes of the tensors that travel inside the letter's offer. The body of a long letter is one of its parcels."""
-    return (sum(blob.size for blob in message.blobs) if message.inline else 0) + (0 if message.has_overflow else message.content.tensor_bytes)
+    return (sum(blob.size for blob in message.blobs) if message.inline else 0) + (
+        0 if message.has_overflow else message.content.tensor_bytes
+    )

@@ -57,7 +57,9 @@ class UnknownSenderBuffer:
             self.size_bytes -= sender.drop_frame()
         while self.size_bytes > max_bytes:
             exceeds_fair_share = sender.size_bytes * len(self._nodes) > self.size_bytes  # then no search is needed
-            self._drop_frame(route.sender if exceeds_fair_share else max(self._nodes, key=lambda node: self._nodes[node].size_bytes))
+            self._drop_frame(
+                route.sender if exceeds_fair_share else max(self._nodes, key=lambda node: self._nodes[node].size_bytes)
+            )
         return True
 
     def _drop_frame(self, node: str) -> None:

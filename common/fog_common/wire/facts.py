@@ -9,7 +9,17 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 from fog_common.ids import Id
-from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, MAX_SAFE_INTEGER, NonNegativeFloat, NonNegativeInt, ShortStr, Text, Texts, Tier
+from fog_common.wire.types import (
+    MAX_FLEET_ITEMS,
+    MAX_ITEMS,
+    MAX_SAFE_INTEGER,
+    NonNegativeFloat,
+    NonNegativeInt,
+    ShortStr,
+    Text,
+    Texts,
+    Tier,
+)
 
 Rate = Annotated[float, Meta(gt=0, le=MAX_SAFE_INTEGER)]
 
@@ -91,7 +101,9 @@ class LinkMatrix:
     Memory grows with the nodes and the entries, never with the pairs.
     """
 
-    def __init__(self, nodes: Mapping[str, NodeLink], entries: Mapping[tuple[str, str], Link] = {}, *, default: NodeLink) -> None:
+    def __init__(
+        self, nodes: Mapping[str, NodeLink], entries: Mapping[tuple[str, str], Link] = {}, *, default: NodeLink
+    ) -> None:
         """nodes: by id. entries: (sender, receiver) -> link, for that direction only. usual: for what is unknown of a node's link."""
         self._default_hop = _broker_hop(default, default)
         self._hops = {name: _broker_hop(link, default) for name, link in nodes.items()}
@@ -103,7 +115,11 @@ class LinkMatrix:
         known_facts = {name: node_facts for name, node_facts in facts if node_facts is not None}
         return cls(
             known_facts,
-            {(name, other): link for name, node_facts in known_facts.items() for other, link in node_facts.links.items()},
+            {
+                (name, other): link
+                for name, node_facts in known_facts.items()
+                for other, link in node_facts.links.items()
+            },
             default=default,
         )
 

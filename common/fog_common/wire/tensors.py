@@ -21,7 +21,21 @@ from msgspec import Struct
 from fog_common.buffers import MAX_BLOB_BYTES, allocate, is_large
 from fog_common.errors import TooLarge, WireError
 
-ITEM_BYTES: Final = {"F64": 8, "F32": 4, "F16": 2, "BF16": 2, "I64": 8, "I32": 4, "I16": 2, "I8": 1, "U64": 8, "U32": 4, "U16": 2, "U8": 1, "BOOL": 1}
+ITEM_BYTES: Final = {
+    "F64": 8,
+    "F32": 4,
+    "F16": 2,
+    "BF16": 2,
+    "I64": 8,
+    "I32": 4,
+    "I16": 2,
+    "I8": 1,
+    "U64": 8,
+    "U32": 4,
+    "U16": 2,
+    "U8": 1,
+    "BOOL": 1,
+}
 MAX_HEADER_BYTES: Final = 4_000_000
 MAX_TENSORS: Final = 65_536
 MAX_DIMENSIONS: Final = 16
@@ -61,7 +75,9 @@ def size_bytes(dtype: str, shape: Iterable[int]) -> int:
     return size
 
 
-def pack(entries: Iterable[tuple[str, str, Iterable[int], Buffer]], metadata: dict[str, str] | None = None) -> bytearray:
+def pack(
+    entries: Iterable[tuple[str, str, Iterable[int], Buffer]], metadata: dict[str, str] | None = None
+) -> bytearray:
     """Tensors as one blob, in the given order. entries: (name, dtype, shape, raw bytes), each copied once. ValueError if one does not fit its shape."""
     views = [(name, dtype, list(shape), _byte_view(buffer)) for name, dtype, shape, buffer in entries]
     header_bytes, sizes = _build_header((entry[:3] for entry in views), metadata)
@@ -71,7 +87,9 @@ def pack(entries: Iterable[tuple[str, str, Iterable[int], Buffer]], metadata: di
     return bytearray().join((header_bytes, *(entry[3] for entry in views)))
 
 
-def zeros(entries: Iterable[tuple[str, str, Iterable[int]]], allocator: Callable[[int], memoryview] = allocate) -> bytearray | memoryview:
+def zeros(
+    entries: Iterable[tuple[str, str, Iterable[int]]], allocator: Callable[[int], memoryview] = allocate
+) -> bytearray | memoryview:
     """A blob of tensors (name, dtype, shape) that are to be written in place. ValueError as of pack().
 
     allocator: gives a large blob its memory, and so its first values.
@@ -83,7 +101,9 @@ def zeros(entries: Iterable[tuple[str, str, Iterable[int]]], allocator: Callable
     return blob
 
 
-def _build_header(entries: Iterable[tuple[str, str, Iterable[int]]], metadata: dict[str, str] | None) -> tuple[bytes, list[int]]:
+def _build_header(
+    entries: Iterable[tuple[str, str, Iterable[int]]], metadata: dict[str, str] | None
+) -> tuple[bytes, list[int]]:
     """(all that stands before the buffers, bytes of each buffer)."""
     header: dict[str, Any] = {} if metadata is None else {METADATA_KEY: metadata}
     sizes, end = [], 0
@@ -112,7 +132,9 @@ def unpack(buffer: Buffer) -> list[Tensor]:
     view = _byte_view(buffer)
     header_json = _read_header_json(view)
     data = view[_HEADER_LENGTH.size + len(header_json) :]
-    slices = (_tensor_slices if len(header_json) <= _MAX_CACHED_HEADER_BYTES else _tensor_slices.__wrapped__)(header_json, len(data))
+    slices = (_tensor_slices if len(header_json) <= _MAX_CACHED_HEADER_BYTES else _tensor_slices.__wrapped__)(
+        header_json, len(data)
+    )
     return [Tensor(name, dtype, shape, data[data_slice]) for name, dtype, shape, data_slice in slices]
 
 
@@ -133,14 +155,18 @@ def _tensor_slices(header_json: bytes, data_bytes: int) -> tuple[tuple[str, str,
             raise WireError(f"tensor {name[:40]!r} lies at {start}..{stop} of {data_bytes} B", "offsets")
         if size_bytes(entry.dtype, entry.shape) != stop - start:
             size = size_bytes(entry.dtype, entry.shape)
-            raise WireError(f"tensor {name[:40]!r}: {entry.dtype} {entry.shape} is {size} B, its place has {stop - start} B", "shape")
+            raise WireError(
+                f"tensor {name[:40]!r}: {entry.dtype} {entry.shape} is {size} B, its place has {stop - start} B",
+                "shape",
+            )
         entries.append((start, stop, name, entry))
     entries.sort(key=lambda entry: entry[:2])
     previous_stop = 0
     for start, stop, name, _ in entries:
         if start != previous_stop:
             raise WireError(
-                f"tensor {name[:40]!r} begins at {start}, the one before ends at {previous_stop}", "overlap" if start < previous_stop else "gap"
+                f"tensor {name[:40]!r} begins at {start}, the one before ends at {previous_stop}",
+                "overlap" if start < previous_stop else "gap",
             )
         previous_stop = stop
     if previous_stop != data_bytes:
@@ -150,7 +176,9 @@ def _tensor_slices(header_json: bytes, data_bytes: int) -> tuple[tuple[str, str,
 
 def layout(tensors: Iterable[tuple[str, str, Iterable[int]]]) -> str:
     """Digest of (name, dtype, shape) of a model's tensors, in any order: two models have the same if one's weights fit into the other."""
-    return str(blake3(msgspec.json.encode(sorted((name, dtype, list(shape)) for name, dtype, shape in tensors))).hexdigest())
+    return str(
+        blake3(msgspec.json.encode(sorted((name, dtype, list(shape)) for name, dtype, shape in tensors))).hexdigest()
+    )
 
 
 def layout_of(buffer: Buffer) -> str:
@@ -219,4 +247,6 @@ def replace_metadata(buffer: Buffer, metadata: dict[str, str]) -> tuple[bytes, m
     """(header, buffers) of the same tensors with other metadata; written one after the other they are a file. WireError as of unpack()."""
     view = _byte_view(buffer)
     header_json = _read_header_json(view)
-    return _encode_header({**_decode_header(header_json), METADATA_KEY: metadata}), view[_HEADER_LENGTH.size + len(header_json) :]
+    return _encode_header({**_decode_header(header_json), METADATA_KEY: metadata}), view[
+        _HEADER_LENGTH.size + len(header_json) :
+    ]

@@ -19,7 +19,8 @@ def printable(text: str, max_length: int = MAX_TEXT_LENGTH) -> str:
         return text
     truncated = text if len(text) <= max_length else text[: max_length - 1] + "…"
     return "".join(
-        "�" if unicodedata.category(character) in _UNPRINTABLE_CATEGORIES else character for character in truncated.translate(_WHITESPACE_TO_SPACE)
+        "�" if unicodedata.category(character) in _UNPRINTABLE_CATEGORIES else character
+        for character in truncated.translate(_WHITESPACE_TO_SPACE)
     )
 
 

@@ -137,5 +137,6 @@ def inbox_filters(fleet: str, site: str, node: str, kind: str) -> list[str]:
 def broadcast_filters(fleet: str, site: str, job: str, role: str, kind: str, sender: str = "") -> list[str]:
     """Filters of the casts to a role. sender: the node that publishes them; '' = any."""
     return [
-        BROADCAST.filter(fleet=fleet, scope=scope, group=broadcast_group(job, role), sender=sender or "+", kind=kind) for scope in (site, ALL_SITES)
+        BROADCAST.filter(fleet=fleet, scope=scope, group=broadcast_group(job, role), sender=sender or "+", kind=kind)
+        for scope in (site, ALL_SITES)
     ]

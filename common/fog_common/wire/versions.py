@@ -23,11 +23,11 @@ def is_before(version: str, other: str) -> bool:
 def version_mismatch(agent_version: str, min_coordinator_version: str) -> str | None:
     """Why this coordinator and an agent of that version do not work together, after the node's name; None if they do."""
     if is_before(agent_version, MIN_PEER_VERSION):
-        return f"{_describe_versions(agent_version)}, which needs agents of {MIN_PEER_VERSION} or later: upgrade the node"
-    if is_before(VERSION, min_coordinator_version):
         return (
-            f"{_describe_versions(agent_version)}, but the agent needs {_sanitise_version(min_coordinator_version)} or later: upgrade the coordinator"
+            f"{_describe_versions(agent_version)}, which needs agents of {MIN_PEER_VERSION} or later: upgrade the node"
         )
+    if is_before(VERSION, min_coordinator_version):
+        return f"{_describe_versions(agent_version)}, but the agent needs {_sanitise_version(min_coordinator_version)} or later: upgrade the coordinator"
     return None
 
 

@@ -19,7 +19,10 @@ def contribution_report(core: Core, entry: JobEntry) -> ContributionReport | Uns
     gains_by_node: dict[str, list[tuple[float, int, int]]] = {}
     for slot, node in enumerate(job.roster if entry.history.gains else ()):
         gains_by_node.setdefault(node, []).append(entry.history.gains.get(slot, (0.0, 0, 0)))
-    gains, usage = {node: sum(gain for gain, _, _ in slot_gains) for node, slot_gains in gains_by_node.items()}, usage_by_node(core, job)
+    gains, usage = (
+        {node: sum(gain for gain, _, _ in slot_gains) for node, slot_gains in gains_by_node.items()},
+        usage_by_node(core, job),
+    )
     total_gain = sum(max(0.0, gain) for gain in gains.values())
     nodes = tuple(
         NodeContribution(

@@ -27,14 +27,20 @@ def add_devices(core: Core, now: float, user: str, request: AddDevices) -> Devic
     records, record = core.node_table.records, NodeRecord("thing", request.site, device=True)
     for name in request.devices:
         if name in (user, COORDINATOR) or name in core.operators:
-            raise ConfigError(f"device {name!r} is the user of an operator or of the coordinator; a device needs a name of its own")
+            raise ConfigError(
+                f"device {name!r} is the user of an operator or of the coordinator; a device needs a name of its own"
+            )
         if reason := core.revocations.refusal(name):
             raise Refused(reason)
         old_record = records.get(name)
-        if (old_record is not None and not old_record.device) or (old_record is None and core.node_table.get(name) is not None):
+        if (old_record is not None and not old_record.device) or (
+            old_record is None and core.node_table.get(name) is not None
+        ):
             raise ConfigError(f"{name!r} is a node; `fogctl node set {name} --right infer` lets it send requests")
     if (count := len({*records.inference_clients(), *request.devices})) > MAX_DEVICES:
-        raise Refused(f"a fleet has at most {MAX_DEVICES} devices, these would make {count}; `fogctl node rm` forgets one")
+        raise Refused(
+            f"a fleet has at most {MAX_DEVICES} devices, these would make {count}; `fogctl node rm` forgets one"
+        )
     for name in request.devices:
         if records.get(name) != record:
             core.admit_node(now, name, record)
@@ -48,7 +54,9 @@ def revoke_devices(core: Core, now: float, request: RevokeDevices) -> DeviceList
         raise ConfigError(f"device {unknown[0]!r} has no record; `fogctl device list` shows the devices")
     for name in request.devices:
         if (record := records.get(name)) is not None and "infer" in record.effective_rights:
-            core.admit_node(now, name, replace(record, rights=tuple(right for right in record.effective_rights if right != "infer")))
+            core.admit_node(
+                now, name, replace(record, rights=tuple(right for right in record.effective_rights if right != "infer"))
+            )
     return _device_list(core, request.devices)
 
 

@@ -33,7 +33,9 @@ MAX_UNENDED_JOBS: Final = 1000
 def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJob) -> JobSubmitted:
     if len(request.token) > 64:
         raise ConfigError(f"token: {len(request.token)} characters, at most 64")
-    token = f"{user}/{request.token}" if request.token else f"{user}/request/{request_id}"  # a request that came twice is one
+    token = (
+        f"{user}/{request.token}" if request.token else f"{user}/request/{request_id}"
+    )  # a request that came twice is one
     if len(msgspec.msgpack.encode(request.spec)) > MAX_SPEC_BYTES:
         raise ConfigError(f"spec: larger than {MAX_SPEC_BYTES // 1024} KiB: too large for a job file")
     file, method = core.check_job(request.spec)
@@ -47,12 +49,18 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
     check_files(job_spec(file), core.files)
     if method.serves:
         check_serving_job(file, core.job_table, core.models, core.node_table)
-    same_name_job = next((job for job in core.job_table.jobs if job.name == file.name and job.state not in ENDED_STATES), None)
+    same_name_job = next(
+        (job for job in core.job_table.jobs if job.name == file.name and job.state not in ENDED_STATES), None
+    )
     if same_name_job is not None:
-        raise Refused(f"a job named {file.name!r} is {same_name_job.state.replace('_', ' ')}; cancel it, wait for its end, or choose another name")
+        raise Refused(
+            f"a job named {file.name!r} is {same_name_job.state.replace('_', ' ')}; cancel it, wait for its end, or choose another name"
+        )
     if sum(job.state not in ENDED_STATES for job in core.job_table.jobs) >= MAX_UNENDED_JOBS:
         raise Refused(f"{MAX_UNENDED_JOBS} jobs have not ended yet; cancel some first")
-    job = new_job(file, method, job_spec(file), id=_free_id(core, file.name, user), user=user, token=token, submitted_at=now)
+    job = new_job(
+        file, method, job_spec(file), id=_free_id(core, file.name, user), user=user, token=token, submitted_at=now
+    )
     job.files = files
     job.apply_job_file(file, method)
     job.inputs = inherited_inputs(file, core.models)
@@ -60,10 +68,20 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
     job.inherited_privacy = inherited_account(job.spec, core.models)
     if file.privacy.dp:
         job.rdp = ZERO_RDP
-    if method.gives_exports and job.pinned_model is not None and (version := core.models.get(*job.pinned_model)) is not None:
+    if (
+        method.gives_exports
+        and job.pinned_model is not None
+        and (version := core.models.get(*job.pinned_model)) is not None
+    ):
         check_owner(core, user, version.ref, version.user)
-        if version.card is not None and version.card.inputs is not None and any(vocabulary_of(inputs := version.card.inputs)):
-            job.inputs = Inputs(inputs.shape, columns=inputs.columns)  # the way on which the words reach the node sealed
+        if (
+            version.card is not None
+            and version.card.inputs is not None
+            and any(vocabulary_of(inputs := version.card.inputs))
+        ):
+            job.inputs = Inputs(
+                inputs.shape, columns=inputs.columns
+            )  # the way on which the words reach the node sealed
     replaced_entry = core.job_table.get(job.id)
     if replaced_entry is not None:
         core.remove_job(now, replaced_entry.job)
@@ -77,7 +95,9 @@ def _free_id(core: Core, name: str, user: str) -> str:
     A job that only nodes know has its name too: they would delete its checkpoints.
     """
     job_id, number = name, 1
-    while core.adoption.nodes_with_job(job_id) or (job_id in core.job_table and not _is_failed_attempt(core, core.job_table[job_id].job, name, user)):
+    while core.adoption.nodes_with_job(job_id) or (
+        job_id in core.job_table and not _is_failed_attempt(core, core.job_table[job_id].job, name, user)
+    ):
         number += 1
         suffix = f"-{number}"
         job_id = name[: 32 - len(suffix)] + suffix
@@ -91,14 +111,20 @@ def _is_failed_attempt(core: Core, job: Job, name: str, user: str) -> bool:
         and not core.job_table[job.id].history.newest_round
         and not (job.serves and job.started_at is not None)
     )
-    return produced_nothing and (job.name, job.user) == (name, user) and job_status.displayed_state(core, job) in (FAILED, CANCELLED)
+    return (
+        produced_nothing
+        and (job.name, job.user) == (name, user)
+        and job_status.displayed_state(core, job) in (FAILED, CANCELLED)
+    )
 
 
 def stop(core: Core, now: float, job: Job) -> JobStateReply:
     if job.state in ENDED_STATES and not job.stop_reason:
         raise Refused(f"{job.id} is {job.state} already; nothing to stop")
     if job.state not in ENDED_STATES and not (job.under_way or job.serves):
-        raise Refused(f"{job.id} is {job.state.replace('_', ' ')} and has no model yet; `fogctl job cancel {job.id}` ends it")
+        raise Refused(
+            f"{job.id} is {job.state.replace('_', ' ')} and has no model yet; `fogctl job cancel {job.id}` ends it"
+        )
     if not job.stop_reason:  # a repeated stop is the same stop
         core.stop(now, job)
     return JobStateReply(job=job.id, state=job.state)
@@ -137,6 +163,8 @@ def remove(core: Core, now: float, job: Job, discard_digest: str) -> None:
     if (job.digest or next(iter(job.personalised_digests), "")) not in ("", discard_digest):
         version = core.models.get(job.name, job.registered_as)
         consequence = "be lost" if version is None else f"stay only as {version.ref} in the registry"
-        raise Refused(f"{job.id} has a model, which would {consequence}; `fogctl job result {job.id}` fetches it, --yes removes the job")
+        raise Refused(
+            f"{job.id} has a model, which would {consequence}; `fogctl job result {job.id}` fetches it, --yes removes the job"
+        )
     core.remove_job(now, job)
     core.files.release(now, (job.digest, *job.kept_digests.values(), *job.personalised_digests))

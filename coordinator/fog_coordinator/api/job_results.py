@@ -16,10 +16,16 @@ from fog_learning.core.source_contributions import without_breakdowns
 
 def job_result(core: Core, now: float, job: Job, requested_round: str) -> JobResult:
     if (serving := serving_info(core, job)) is not None:
-        raise Refused(f"{job.id} is a serving job and has no result; `fogctl model pull {serving.model}:{serving.version}` fetches its model")
-    has_model = job.state in ENDED_STATES and (job.digest or job.personalised_digests)  # a job that was cancelled, or failed at its end, may have one
+        raise Refused(
+            f"{job.id} is a serving job and has no result; `fogctl model pull {serving.model}:{serving.version}` fetches its model"
+        )
+    has_model = job.state in ENDED_STATES and (
+        job.digest or job.personalised_digests
+    )  # a job that was cancelled, or failed at its end, may have one
     if job.state != FINISHED and not has_model:
-        raise Refused(f"{job.id} is {job.state.replace('_', ' ')} and has no result{': ' + job.reason if job.reason else ''}")
+        raise Refused(
+            f"{job.id} is {job.state.replace('_', ' ')} and has no result{': ' + job.reason if job.reason else ''}"
+        )
     history, round_ = core.job_table[job.id].history, _resolve_round(core, job, requested_round)
     return JobResult(
         now=now,
@@ -52,5 +58,7 @@ def _resolve_round(core: Core, job: Job, requested_round: str) -> int:
         return 0
     if round_number not in job.kept_digests:
         kept_rounds = ", ".join(str(each) for each in (*sorted(job.kept_digests), last_round))
-        raise Refused(f"the model of round {round_number} was not kept, only of {kept_rounds}; set {hint} in the job file")
+        raise Refused(
+            f"the model of round {round_number} was not kept, only of {kept_rounds}; set {hint} in the job file"
+        )
     return round_number

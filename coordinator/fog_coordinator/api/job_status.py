@@ -14,7 +14,16 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import RoundRecord
 from fog_common.transfer.number_sets import set_bits
 from fog_common.wire.api.class_metrics import ClassInfo, ClassMetrics
-from fog_common.wire.api.jobs import BytesByUse, JobStatus, JobSummary, MetricInfo, RoundInfo, SentBytes, TaskInfo, WaitInfo
+from fog_common.wire.api.jobs import (
+    BytesByUse,
+    JobStatus,
+    JobSummary,
+    MetricInfo,
+    RoundInfo,
+    SentBytes,
+    TaskInfo,
+    WaitInfo,
+)
 from fog_common.wire.api.plans import StepBytes
 from fog_common.wire.api.states import ENDED_STATES, FAILED, PAUSED, PLACED_STATES, QUEUED, RUNNING, WAITING
 from fog_common.wire.byte_counters import CHECKPOINT_BYTES_COUNTER, SENT_COUNTER_BY_USE
@@ -27,7 +36,14 @@ from fog_coordinator.api.primary_metrics import missing_metric_problems, primary
 from fog_coordinator.api.row_movement import row_movement_report
 from fog_coordinator.api.secure_aggregation import secure_aggregation_problems
 from fog_coordinator.api.serving_status import abridge_serving_info, serving_info, serving_line
-from fog_coordinator.api.slots import data_slots, evaluated_peer, node_evaluations, peer_models, personalised_models, slot_pairs
+from fog_coordinator.api.slots import (
+    data_slots,
+    evaluated_peer,
+    node_evaluations,
+    peer_models,
+    personalised_models,
+    slot_pairs,
+)
 from fog_coordinator.api.source_values import source_infos
 from fog_coordinator.api.usage import RoundSums, usage_by_round
 from fog_coordinator.api.waits import JobWait, job_waits, root_state
@@ -44,7 +60,13 @@ from fog_coordinator.state.jobs.privacy_spent import job_privacy
 from fog_coordinator.state.jobs.worker_reports import worker_of, workers_of
 from fog_coordinator.state.problem_texts import merge_similar_problems
 from fog_coordinator.telemetry.missing_updates import missing_update_lines
-from fog_learning.core.class_counts import are_counts_consistent, canonical_class_counts, class_totals, confusion_matrix, extract_counts
+from fog_learning.core.class_counts import (
+    are_counts_consistent,
+    canonical_class_counts,
+    class_totals,
+    confusion_matrix,
+    extract_counts,
+)
 from fog_learning.core.evaluation_sums import is_plausible
 from fog_learning.core.job_metrics import CLASS_COUNTS_ROUND
 from fog_learning.core.source_contributions import GAIN_PREFIX, metrics_by_slot, without_breakdowns
@@ -56,7 +78,11 @@ from fog_learning.validation.job_warnings import flat_tree_warnings
 def class_metrics(job: Job) -> ClassMetrics | UnsetType:
     """Return UNSET unless the job has ended with counts of classes that are credible."""
     counts, round_number = extract_counts(job.metrics), job.metrics.get(CLASS_COUNTS_ROUND, 0.0)
-    if not is_plausible(round_number, 1, job.rounds) or not are_counts_consistent(counts) or not (totals := class_totals(counts)):
+    if (
+        not is_plausible(round_number, 1, job.rounds)
+        or not are_counts_consistent(counts)
+        or not (totals := class_totals(counts))
+    ):
         return UNSET
     names = dict(enumerate(job.inputs.classes if job.inputs is not None else ()))
     classes = tuple(
@@ -71,7 +97,9 @@ def class_metrics(job: Job) -> ClassMetrics | UnsetType:
         for k, class_total in totals.items()
     )
     cells = confusion_matrix(canonical_class_counts(counts))
-    matrix = tuple(tuple(int(cells.get((true, predicted), 0)) for predicted in totals) for true in totals) if cells else ()
+    matrix = (
+        tuple(tuple(int(cells.get((true, predicted), 0)) for predicted in totals) for true in totals) if cells else ()
+    )
     return ClassMetrics(round=int(round_number), classes=classes, confusion=matrix)
 
 
@@ -132,7 +160,9 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
     entry, sent = core.job_table[job.id], job.sent_bytes()
     records = [closed_round.record for closed_round in entry.history.rounds_after(0)]
     job_summary = summary(core, now, job, with_all_nodes=True)
-    nodes_by_slot = dict(sorted((assignment.slot, assignment.node) for assignment in job.assignments if assignment.slot >= 0))
+    nodes_by_slot = dict(
+        sorted((assignment.slot, assignment.node) for assignment in job.assignments if assignment.slot >= 0)
+    )
     averaged_peers = peer_models(job, nodes_by_slot)
     sums, slot_infos = usage_by_round(core, job), () if job.serves else data_slots(entry)
     return JobStatus(
@@ -164,7 +194,15 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         metrics=without_breakdowns(job.metrics)
         if averaged_peers
         else _latest_metrics(job, records),  # no figure of one peer's model may pass for the result's
-        bytes=SentBytes(up=sent.up, down=sent.down, d2d=sent.d2d, cast=sent.cast, ctl=sent.ctl, total=sent.payload, ideal=job.ideal_bytes()),
+        bytes=SentBytes(
+            up=sent.up,
+            down=sent.down,
+            d2d=sent.d2d,
+            cast=sent.cast,
+            ctl=sent.ctl,
+            total=sent.payload,
+            ideal=job.ideal_bytes(),
+        ),
         byte_parts=_bytes_by_use(entry, records),
         link_bytes=link_bytes(core, job),
         transfers=transfers(core, job),
@@ -195,7 +233,9 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
 
 def _bytes_by_use(entry: JobEntry, records: Sequence[RoundRecord]) -> BytesByUse:
     job = entry.job
-    parts: dict[str, int] = {use: int(entry.worker_counters.sums.get(name, 0.0)) for use, name in SENT_COUNTER_BY_USE.items()}
+    parts: dict[str, int] = {
+        use: int(entry.worker_counters.sums.get(name, 0.0)) for use, name in SENT_COUNTER_BY_USE.items()
+    }
     try:
         dense = plans.dense_bytes(job, entry.file, records)
     except ConfigError:
@@ -291,9 +331,13 @@ def _worker_problems(core: Core, job: Job) -> list[str]:
 
 def _task_infos(core: Core, job: Job) -> tuple[TaskInfo, ...]:
     history = core.job_table[job.id].history
-    last_rounds = _last_rounds(history.rounds_after(0), [assignment.slot for assignment in job.assignments if assignment.slot >= 0])
+    last_rounds = _last_rounds(
+        history.rounds_after(0), [assignment.slot for assignment in job.assignments if assignment.slot >= 0]
+    )
     return tuple(
-        task_info(core, job, assignment, last_rounds.get(assignment.slot, 0) if assignment.slot >= 0 else history.newest_round)
+        task_info(
+            core, job, assignment, last_rounds.get(assignment.slot, 0) if assignment.slot >= 0 else history.newest_round
+        )
         for assignment in job.assignments
     )
 
@@ -303,7 +347,11 @@ def _last_rounds(rounds: Sequence[ClosedRound], slots: Sequence[int]) -> dict[in
     last_rounds: dict[int, int] = {}
     remaining_mask = sum(1 << slot for slot in set(slots))
     for closed_round in reversed(rounds):
-        counted_mask = remaining_mask & int.from_bytes(closed_round.record.slots, "little") if closed_round.record.slots else remaining_mask
+        counted_mask = (
+            remaining_mask & int.from_bytes(closed_round.record.slots, "little")
+            if closed_round.record.slots
+            else remaining_mask
+        )
         remaining_mask ^= counted_mask
         while counted_mask:
             slot = counted_mask.bit_length() - 1
@@ -315,8 +363,12 @@ def _last_rounds(rounds: Sequence[ClosedRound], slots: Sequence[int]) -> dict[in
 
 def task_info(core: Core, job: Job, assignment: Assignment, last_round: int) -> TaskInfo:
     """last_round: shown for a task that reports none, because it has ended, starts again, or its node is away."""
-    worker: WorkerState | None = None if job.state in ENDED_STATES else worker_of(job, core.node_table.get(assignment.node))
-    state = next((state for state in worker.tasks if state.task == assignment.task), None) if worker is not None else None
+    worker: WorkerState | None = (
+        None if job.state in ENDED_STATES else worker_of(job, core.node_table.get(assignment.node))
+    )
+    state = (
+        next((state for state in worker.tasks if state.task == assignment.task), None) if worker is not None else None
+    )
     return TaskInfo(
         task=assignment.task,
         role=assignment.role,
@@ -342,14 +394,19 @@ def _first_page(rounds: list[ClosedRound]) -> list[ClosedRound]:
     return first[
         : bisect_right(
             list(
-                accumulate(len(closed_round.record.order) + len(metrics_by_slot(closed_round.record.numbers, GAIN_PREFIX)) for closed_round in first)
+                accumulate(
+                    len(closed_round.record.order) + len(metrics_by_slot(closed_round.record.numbers, GAIN_PREFIX))
+                    for closed_round in first
+                )
             ),
             MAX_ARRIVALS,
         )
     ]
 
 
-def _round_info(closed_round: ClosedRound, sums: RoundSums, primary_metrics: tuple[MetricInfo, ...], nodes_by_slot: dict[int, str]) -> RoundInfo:
+def _round_info(
+    closed_round: ClosedRound, sums: RoundSums, primary_metrics: tuple[MetricInfo, ...], nodes_by_slot: dict[int, str]
+) -> RoundInfo:
     """slots: of the whole job, in order, with their nodes."""
     record = closed_round.record
     return RoundInfo(
@@ -358,9 +415,14 @@ def _round_info(closed_round: ClosedRound, sums: RoundSums, primary_metrics: tup
         updates=record.updates,
         examples=record.examples,
         **msgspec.structs.asdict(sums),
-        absent=() if record.updates == len(nodes_by_slot) else tuple(islice(_absent_slots(record, nodes_by_slot), MAX_ABSENT_SLOTS)),
+        absent=()
+        if record.updates == len(nodes_by_slot)
+        else tuple(islice(_absent_slots(record, nodes_by_slot), MAX_ABSENT_SLOTS)),
         order=record.order,
-        numbers={**dict.fromkeys((metric.name for metric in primary_metrics), None), **without_breakdowns(record.numbers)},
+        numbers={
+            **dict.fromkeys((metric.name for metric in primary_metrics), None),
+            **without_breakdowns(record.numbers),
+        },
         evaluated_peer=evaluated_peer(record, nodes_by_slot),
         gains=tuple(sorted(metrics_by_slot(record.numbers, GAIN_PREFIX).items())) or UNSET,
     )
@@ -369,7 +431,11 @@ def _round_info(closed_round: ClosedRound, sums: RoundSums, primary_metrics: tup
 def _absent_slots(record: RoundRecord, nodes_by_slot: dict[int, str]) -> Iterator[int]:
     """The slots that a round neither counted nor left out, without a step for each of the others."""
     width = next(reversed(nodes_by_slot), 0) // 8 + 1 if record.slots else 0
-    absent_mask = (1 << 8 * width) - 1 & ~int.from_bytes(record.slots[:width], "little") & ~int.from_bytes(record.unchosen[:width], "little")
+    absent_mask = (
+        (1 << 8 * width) - 1
+        & ~int.from_bytes(record.slots[:width], "little")
+        & ~int.from_bytes(record.unchosen[:width], "little")
+    )
     return (slot for slot in set_bits(absent_mask) if slot in nodes_by_slot)
 
 
@@ -381,4 +447,6 @@ def _latest_metrics(job: Job, records: Sequence[RoundRecord]) -> dict[str, float
 
 
 def budget_usages(core: Core, job: Job, now: float) -> list[budgets.BudgetUsage]:
-    return budgets.budget_usages(job, msgspec.convert(job.spec.get("budgets", {}), Budgets), core.job_table[job.id].worker_counters, now)
+    return budgets.budget_usages(
+        job, msgspec.convert(job.spec.get("budgets", {}), Budgets), core.job_table[job.id].worker_counters, now
+    )

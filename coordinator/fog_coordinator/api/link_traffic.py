@@ -28,7 +28,8 @@ def link_bytes(core: Core, job: Job) -> LinkBytes | UnsetType:
         if name in worker_counters.sums
     }
     unreported = sum(
-        sent_bytes > 0 and worker_counters.node_total(node, LINK_SENT_COUNTER) is None for node, sent_bytes in job.traffic.by_node.items()
+        sent_bytes > 0 and worker_counters.node_total(node, LINK_SENT_COUNTER) is None
+        for node, sent_bytes in job.traffic.by_node.items()
     )
     return LinkBytes(
         sent=counts.get(LINK_SENT_COUNTER),
@@ -42,13 +43,25 @@ def transfers(core: Core, job: Job) -> tuple[TransferInfo, ...]:
     """Return the transfers with the most bytes left. If both ends report one, the newer report counts."""
     if job.state not in PLACED_STATES:
         return ()
-    nodes = [node for node in map(core.node_table.get, sorted(job.participants())) if node and node.online and node.link and node.link.transfers]
+    nodes = [
+        node
+        for node in map(core.node_table.get, sorted(job.participants()))
+        if node and node.online and node.link and node.link.transfers
+    ]
     by_pair: dict[tuple[str, str], TransferInfo] = {}
     for node in sorted(nodes, key=lambda node: node.last_heartbeat_at):
         for transfer in node.link.transfers if node.link else ():
             if transfer.job == job.id:
-                sender, receiver = (node.node, printable(transfer.peer)) if transfer.sending else (printable(transfer.peer), node.node)
-                by_pair[sender, receiver] = TransferInfo(
-                    sender=sender, receiver=receiver, done_bytes=transfer.done_bytes, size_bytes=transfer.size_bytes, left_s=transfer.left_s
+                sender, receiver = (
+                    (node.node, printable(transfer.peer)) if transfer.sending else (printable(transfer.peer), node.node)
                 )
-    return tuple(sorted(by_pair.values(), key=lambda transfer: transfer.done_bytes - transfer.size_bytes)[:MAX_LISTED_TRANSFERS])
+                by_pair[sender, receiver] = TransferInfo(
+                    sender=sender,
+                    receiver=receiver,
+                    done_bytes=transfer.done_bytes,
+                    size_bytes=transfer.size_bytes,
+                    left_s=transfer.left_s,
+                )
+    return tuple(
+        sorted(by_pair.values(), key=lambda transfer: transfer.done_bytes - transfer.size_bytes)[:MAX_LISTED_TRANSFERS]
+    )

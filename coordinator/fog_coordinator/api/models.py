@@ -58,7 +58,11 @@ def list_models(core: Core, now: float, name: str) -> ModelList:
 
 def model_details(core: Core, now: float, request: ReadModel) -> ModelDetails:
     version = core.models.resolve(request.model)
-    if request.wanted is not None and isinstance(export := core.models.export(version, request.wanted), MissingExport) and not export.pending:
+    if (
+        request.wanted is not None
+        and isinstance(export := core.models.export(version, request.wanted), MissingExport)
+        and not export.pending
+    ):
         raise FogError(export.reason)
     return ModelDetails(
         now=now,
@@ -70,9 +74,13 @@ def model_details(core: Core, now: float, request: ReadModel) -> ModelDetails:
 
 
 def _find_pushed_version(core: Core, check: CheckModel) -> ModelPushed | None:
-    if (version := next((each for each in core.models.versions(check.name) if each.source == check.source), None)) is None:
+    if (
+        version := next((each for each in core.models.versions(check.name) if each.source == check.source), None)
+    ) is None:
         return None
-    return ModelPushed(model=version.ref, notes=version.exports["float32"].notes if "float32" in version.exports else UNSET)
+    return ModelPushed(
+        model=version.ref, notes=version.exports["float32"].notes if "float32" in version.exports else UNSET
+    )
 
 
 def push(core: Core, user: str, request: PushModel) -> ModelPushed:
@@ -91,14 +99,18 @@ def push_state(core: Core, request: ReadPush) -> ModelPushed:
     check = CheckModel(request.model, 0, request.file)
     if (pushed := _find_pushed_version(core, check)) is not None or core.models.checks.has(check):
         return pushed or ModelPushed(model="")
-    raise ConfigError(f"no version of {check.name} was made: {core.models.checks.recent_failure(check) or 'push the file again to learn why'}")
+    raise ConfigError(
+        f"no version of {check.name} was made: {core.models.checks.recent_failure(check) or 'push the file again to learn why'}"
+    )
 
 
 def set_tag(core: Core, user: str, request: TagModel) -> ModelTagged:
     version, tag = core.models.resolve(request.model), request.tag
     if tag == LATEST:
         raise ConfigError(f"the tag {LATEST} always means the newest version; choose another")
-    tagged_version = next((other for other in core.models.versions(version.name) if tag in other.tags and other is not version), None)
+    tagged_version = next(
+        (other for other in core.models.versions(version.name) if tag in other.tags and other is not version), None
+    )
     if tagged_version is not None and request.remove:
         raise ConfigError(f"{tagged_version.ref} has the tag {tag}, not {version.ref}")
     for changed_version in filter(None, (version, tagged_version)):
@@ -109,7 +121,9 @@ def set_tag(core: Core, user: str, request: TagModel) -> ModelTagged:
     if tagged_version is not None:
         core.models.set_tags(tagged_version, tuple(other for other in tagged_version.tags if other != tag))
     core.models.set_tags(version, tags)
-    return ModelTagged(model=version.ref, tags=tags, moved_from=tagged_version.ref if tagged_version is not None else "")
+    return ModelTagged(
+        model=version.ref, tags=tags, moved_from=tagged_version.ref if tagged_version is not None else ""
+    )
 
 
 def remove(core: Core, user: str, ref: str) -> ModelRemoved:
@@ -123,7 +137,9 @@ def remove(core: Core, user: str, ref: str) -> ModelRemoved:
     if uses := model_uses(core.job_table, core.node_table, core.models).get(ref):
         raise Refused(f"{ref} is {' and '.join(use.text for use in uses)}; remove it when nothing needs it")
     if version is not None and version.tags:
-        raise Refused(f"{ref} is tagged {', '.join(version.tags)}; first `fogctl model tag {ref} {version.tags[0]} --remove`")
+        raise Refused(
+            f"{ref} is tagged {', '.join(version.tags)}; first `fogctl model tag {ref} {version.tags[0]} --remove`"
+        )
     core.models.remove(name, number)
     return ModelRemoved(model=ref)
 
@@ -134,18 +150,29 @@ def push_module(core: Core, now: float, user: str, request: PushModule) -> Model
         raise ConfigError(f"module: it is signed as {module.name!r}, not as {name!r}")
     _check_uploaded(core, module.file)
     versions = core.models.versions(name)
-    upcoming_names = [*(entry.job.name for entry in core.job_table.live if entry.method.gives_model), *(check.name for check in core.models.checks)]
+    upcoming_names = [
+        *(entry.job.name for entry in core.job_table.live if entry.method.gives_model),
+        *(check.name for check in core.models.checks),
+    ]
     if name in upcoming_names or any(version.module is None for version in versions):
-        raise ConfigError(f"{name!r} is the name of a trained model, and a module needs a name of its own; choose another (--name)")
+        raise ConfigError(
+            f"{name!r} is the name of a trained model, and a module needs a name of its own; choose another (--name)"
+        )
     if versions and versions[-1].module == replace(module, version=versions[-1].number):
         return ModelPushed(model=versions[-1].ref, repeated=True)
-    return ModelPushed(model=core.registrar.add(now, ModelVersion(name=name, source=module.file, format="py", user=user, module=module)).ref)
+    return ModelPushed(
+        model=core.registrar.add(
+            now, ModelVersion(name=name, source=module.file, format="py", user=user, module=module)
+        ).ref
+    )
 
 
 def push_weights(core: Core, now: float, user: str, request: PushWeights) -> ModelPushed:
     _check_uploaded(core, request.file)
     check_model_name(core.models, request.model)
-    if existing := next((version for version in core.models.versions(request.model) if version.source == request.file), None):
+    if existing := next(
+        (version for version in core.models.versions(request.model) if version.source == request.file), None
+    ):
         return ModelPushed(model=existing.ref, repeated=True)
     base = ModelVersion(name=request.model, source=request.file, user=user, is_base=True, provenance=request.provenance)
     return ModelPushed(model=core.registrar.add(now, base).ref)
@@ -159,4 +186,6 @@ def _check_uploaded(core: Core, file: StoredFile) -> None:
 def check_owner(core: Core, user: str, ref: str, owner: str) -> None:
     """Refused unless the user may change this version."""
     if not core.operators.may_change(user, owner):
-        raise Refused(f"{ref} belongs to {owner or 'an unknown operator'}; operator {user!r} may change its own versions only")
+        raise Refused(
+            f"{ref} belongs to {owner or 'an unknown operator'}; operator {user!r} may change its own versions only"
+        )

@@ -20,17 +20,29 @@ def drain(core: Core, now: float, request: DrainNode) -> NodeDrained:
     node = require_node(core, request.node)
     if node.drain == request.undo:
         core.drain(now, node, request.undo)
-    return NodeDrained(node=node.node, state=node.state, moving=() if request.undo else tuple(movable_tasks_on(core, node.node)))
+    return NodeDrained(
+        node=node.node, state=node.state, moving=() if request.undo else tuple(movable_tasks_on(core, node.node))
+    )
 
 
 def remove(core: Core, now: float, name: str) -> None:
     """A node that has only a record, or only a line of `fogctl enroll`, can be removed, too."""
-    node = core.node_table.get(name) if name in core.node_table.records or name in core.enrolments else require_node(core, name)
+    node = (
+        core.node_table.get(name)
+        if name in core.node_table.records or name in core.enrolments
+        else require_node(core, name)
+    )
     if node is not None and node.state != OFFLINE:
-        raise Refused(f"{name} {'is' if node.online else 'may still be'} online; stop its agent, and remove it once it is shown as offline")
+        raise Refused(
+            f"{name} {'is' if node.online else 'may still be'} online; stop its agent, and remove it once it is shown as offline"
+        )
     for job in (entry.job for entry in core.job_table.live if not entry.job.serves):
-        if name in job.roster or any(name in (assignment.node, assignment.checkpoint_source) for assignment in job.assignments):
-            raise Refused(f"{name} has a task of {job.id}, which is {job.state.replace('_', ' ')}; remove it when that job has ended")
+        if name in job.roster or any(
+            name in (assignment.node, assignment.checkpoint_source) for assignment in job.assignments
+        ):
+            raise Refused(
+                f"{name} has a task of {job.id}, which is {job.state.replace('_', ' ')}; remove it when that job has ended"
+            )
     core.enrolments.withdraw_token(name)
     core.remove_node(now, name)
 
@@ -45,19 +57,37 @@ def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdat
     labels, node = _updated_labels(core, name, request), core.node_table.get(name)
     if request.link is not UNSET:
         node = require_node(core, name)
-    if old_record is None and (labels is not None or request.link) and not (request.tier or request.site or request.rights or request.without):
+    if (
+        old_record is None
+        and (labels is not None or request.link)
+        and not (request.tier or request.site or request.rights or request.without)
+    ):
         node = require_node(core, name)
         _set_labels_and_link(core, now, request, labels)
-        rights = tuple(right for right in RIGHTS if core.node_table.records.is_open_fleet and right != "infer")  # that one always needs a record
-        return NodeUpdated(node=name, tier=node.profile.tier, site=node.profile.site, rights=rights, seen=True, labels=node.labels)
+        rights = tuple(
+            right for right in RIGHTS if core.node_table.records.is_open_fleet and right != "infer"
+        )  # that one always needs a record
+        return NodeUpdated(
+            node=name, tier=node.profile.tier, site=node.profile.site, rights=rights, seen=True, labels=node.labels
+        )
     missing_keys = [key for key in ("tier", "site") if not getattr(request, key)] if old_record is None else []
     if missing_keys:
-        raise ConfigError(f"node {name!r} has no record yet: pass {' and '.join(f'--{key}' for key in missing_keys)}, too")
+        raise ConfigError(
+            f"node {name!r} has no record yet: pass {' and '.join(f'--{key}' for key in missing_keys)}, too"
+        )
     if conflicting := sorted({*request.rights} & {*request.without}):
         raise ConfigError(f"rights: {conflicting[0]} is both granted and taken away; choose one")
-    tier, site = request.tier or (old_record.tier if old_record else ""), request.site or (old_record.site if old_record else "")
+    tier, site = (
+        request.tier or (old_record.tier if old_record else ""),
+        request.site or (old_record.site if old_record else ""),
+    )
     record = config.convert(
-        {"tier": tier, "site": site, "rights": old_record.rights if old_record else None, "device": bool(old_record and old_record.device)},
+        {
+            "tier": tier,
+            "site": site,
+            "rights": old_record.rights if old_record else None,
+            "device": bool(old_record and old_record.device),
+        },
         NodeRecord,
     )
     if request.rights or request.without:
@@ -67,7 +97,14 @@ def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdat
         core.admit_node(now, name, record)
     _set_labels_and_link(core, now, request, labels)
     current_labels = node.labels if node is not None else core.node_table.records.labels(name)
-    return NodeUpdated(node=name, tier=record.tier, site=record.site, rights=record.effective_rights, seen=node is not None, labels=current_labels)
+    return NodeUpdated(
+        node=name,
+        tier=record.tier,
+        site=record.site,
+        rights=record.effective_rights,
+        seen=node is not None,
+        labels=current_labels,
+    )
 
 
 def _set_labels_and_link(core: Core, now: float, request: SetNode, labels: dict[str, str] | None) -> None:
@@ -87,7 +124,9 @@ def _updated_labels(core: Core, name: str, request: SetNode) -> dict[str, str] |
         raise ConfigError(f"labels.{unprintable_keys[0]}: expected printable characters on one line")
     labels = {key: value for key, value in (core.node_table.records.labels(name) | added).items() if key not in removed}
     if len(labels) > MAX_LABELS:
-        raise ConfigError(f"labels: {name} would have {len(labels)}, and the limit is {MAX_LABELS}; remove some with --no-label")
+        raise ConfigError(
+            f"labels: {name} would have {len(labels)}, and the limit is {MAX_LABELS}; remove some with --no-label"
+        )
     return labels if added or removed else None
 
 
@@ -97,12 +136,19 @@ def revoke_node(core: Core, now: float, user: str, name: str) -> NodeRevoked:
     repeated = name in core.revocations
     if not repeated:
         if name == user or name in core.operators:
-            raise ConfigError(f"{name!r} is an operator; remove it from `operators:` of the coordinator's configuration, and restart the coordinator")
+            raise ConfigError(
+                f"{name!r} is an operator; remove it from `operators:` of the coordinator's configuration, and restart the coordinator"
+            )
         if name not in core.node_table.records and name not in core.node_table.public_keys:
             require_node(core, name)  # ConfigError if it was never seen either
         jobs = tuple(entry.job.id for entry in core.job_table.live if entry.job.involves(name))
         core.revoke(now, name, user)
-    return NodeRevoked(node=name, jobs=jobs, repeated=repeated, barred=core.broker_users.is_confirmed(name) if core.broker_users.managed else None)
+    return NodeRevoked(
+        node=name,
+        jobs=jobs,
+        repeated=repeated,
+        barred=core.broker_users.is_confirmed(name) if core.broker_users.managed else None,
+    )
 
 
 def revocation_list(core: Core) -> RevocationList:
@@ -110,7 +156,9 @@ def revocation_list(core: Core) -> RevocationList:
         raise Refused("the coordinator cannot sign the list: its configuration has no `ca_key:`")
     serials = core.revocations.revoked_serials()
     return RevocationList(
-        pem=core.credentials.issuer.revocation_list(serial for node_serials in serials.values() for serial in node_serials),
+        pem=core.credentials.issuer.revocation_list(
+            serial for node_serials in serials.values() for serial in node_serials
+        ),
         nodes=tuple(name for name, node_serials in serials.items() if node_serials),
         unknown=tuple(name for name, node_serials in serials.items() if not node_serials),
     )

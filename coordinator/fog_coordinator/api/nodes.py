@@ -56,7 +56,9 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
 
 
 def node_problems(core: Core, now: float, node: Node) -> list[str]:
-    version_problem = sealing_refusal(node.profile.version) if core.credentials.seals_jobs and not node.exclusion_reason else None
+    version_problem = (
+        sealing_refusal(node.profile.version) if core.credentials.seals_jobs and not node.exclusion_reason else None
+    )
     return [*filter(None, [version_problem]), *node.problems(now), *core.enrolments.problems(now, node)]
 
 
@@ -67,7 +69,11 @@ def clock_skew_s(core: Core, node: Node) -> float | None:
 
 def _clock_warning(core: Core, node: Node) -> str | None:
     skew_s = clock_skew_s(core, node) or 0.0
-    return f"its clock is {format_clock_skew(skew_s)} the coordinator's (see `fogctl doctor`)" if abs(skew_s) > MAX_CLOCK_SKEW_S else None
+    return (
+        f"its clock is {format_clock_skew(skew_s)} the coordinator's (see `fogctl doctor`)"
+        if abs(skew_s) > MAX_CLOCK_SKEW_S
+        else None
+    )
 
 
 def node_details(core: Core, now: float, node: Node) -> NodeDetails:
@@ -85,7 +91,9 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
             provider_note=provider_note,
         )
         for worker in node.workers.values()
-        for provider, provider_note in [provider_info(next((task.serving for task in worker.tasks if task.serving is not None), None))]
+        for provider, provider_note in [
+            provider_info(next((task.serving for task in worker.tasks if task.serving is not None), None))
+        ]
     )
     return NodeDetails(
         **msgspec.structs.asdict(node_summary(core, now, node)),
@@ -104,7 +112,9 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
 def require_node(core: Core, name: str) -> Node:
     node = core.node_table.get(name)
     if node is None:
-        raise ConfigError(f"node {name!r}: {config.unknown_name_message(name, [node.node for node in core.node_table], 'node')}")
+        raise ConfigError(
+            f"node {name!r}: {config.unknown_name_message(name, [node.node for node in core.node_table], 'node')}"
+        )
     return node
 
 
@@ -114,7 +124,10 @@ def movable_tasks_on(core: Core, name: str) -> list[str]:
         core,
         name,
         lambda assignment: (
-            assignment.movable and (assignment.node == name or (assignment.checkpoint_source == name and not assignment.checkpoint_fetched))
+            assignment.movable
+            and (
+                assignment.node == name or (assignment.checkpoint_source == name and not assignment.checkpoint_fetched)
+            )
         ),
     )
 
@@ -136,14 +149,20 @@ def _state_note(core: Core, now: float, node: Node) -> str:
         return f"offline{format_elapsed(now, node.since)}: {node.reason}"
     if node.leaving:
         moving, finishing = movable_tasks_on(core, node.node), _finishing_tasks_on(core, node.node)
-        remaining = [f"{', '.join(tasks)} to {action}" for tasks, action in ((moving, "move"), (finishing, "finish the round")) if tasks]
+        remaining = [
+            f"{', '.join(tasks)} to {action}"
+            for tasks, action in ((moving, "move"), (finishing, "finish the round"))
+            if tasks
+        ]
         return f"draining: {'; '.join(remaining)}" if remaining else "drained: nothing of any job runs here"
     return "; ".join(core.adoption.describe_unknown_jobs(node))
 
 
 def _finishing_tasks_on(core: Core, name: str) -> list[str]:
     """Tasks with data that are still live there."""
-    return _matching_tasks(core, name, lambda assignment: not assignment.movable and assignment.node == name and assignment.incarnation > 0)
+    return _matching_tasks(
+        core, name, lambda assignment: not assignment.movable and assignment.node == name and assignment.incarnation > 0
+    )
 
 
 def _matching_tasks(core: Core, name: str, predicate: Callable[[Assignment], bool]) -> list[str]:

@@ -19,7 +19,15 @@ from fog_coordinator.state.problem_texts import merge_problems
 MAX_JOBS: Final = 50
 PLOTTED_ROUNDS: Final = 40
 """Rounds of the headline numbers that are drawn."""
-GAUGES: Final = ("cpu_ratio", "memory_used_bytes", "temperature_celsius", "battery_ratio", "power_watts", "rtt_seconds", "bandwidth_bytes_per_second")
+GAUGES: Final = (
+    "cpu_ratio",
+    "memory_used_bytes",
+    "temperature_celsius",
+    "battery_ratio",
+    "power_watts",
+    "rtt_seconds",
+    "bandwidth_bytes_per_second",
+)
 
 
 def overview(core: Core, now: float) -> FleetOverview:
@@ -45,13 +53,20 @@ def ping(core: Core, now: float, user: str) -> Pong:
         nodes_online=sum(node.online for node in core.node_table),
         jobs_active=len(core.job_table.live),
         denied=core.denied_subscriptions,
-        unknown=tuple(f"{node.node} {text}" for node in core.node_table for text in core.adoption.describe_unknown_jobs(node)),
+        unknown=tuple(
+            f"{node.node} {text}" for node in core.node_table for text in core.adoption.describe_unknown_jobs(node)
+        ),
         open=tuple(
             name
-            for name, is_restricted in (("nodes", not core.node_table.records.is_open_fleet), ("operators", not core.operators.is_unrestricted))
+            for name, is_restricted in (
+                ("nodes", not core.node_table.records.is_open_fleet),
+                ("operators", not core.operators.is_unrestricted),
+            )
             if not is_restricted
         ),
-        clocks={node.node: round(skew_s, 1) for node in core.node_table if (skew_s := clock_skew_s(core, node)) is not None},
+        clocks={
+            node.node: round(skew_s, 1) for node in core.node_table if (skew_s := clock_skew_s(core, node)) is not None
+        },
         disk=next(iter(core.storage_problems), ""),
         role=core.operators.role(user),
         troubles=(
@@ -61,7 +76,10 @@ def ping(core: Core, now: float, user: str) -> Pong:
             *core.files.damage_reports(),
             *core.models.problems(),
             *merge_problems(
-                [*((node.node, text) for node in core.node_table for text in node_problems(core, now, node)), *core.refused_senders.problems(now)]
+                [
+                    *((node.node, text) for node in core.node_table for text in node_problems(core, now, node)),
+                    *core.refused_senders.problems(now),
+                ]
             ),
         ),
     )
@@ -85,7 +103,9 @@ def _overview_node(live_jobs: set[str], node: Node) -> OverviewNode:
 
 def _overview_job(core: Core, now: float, job: Job) -> OverviewJob:
     history, sent = core.job_table[job.id].history, job.sent_bytes()
-    round_metrics = [history.rounds[round_number].record.numbers for round_number in sorted(history.rounds)[-PLOTTED_ROUNDS:]]
+    round_metrics = [
+        history.rounds[round_number].record.numbers for round_number in sorted(history.rounds)[-PLOTTED_ROUNDS:]
+    ]
     summary = job_status.summary(core, now, job)
     names = names_with_error_bar((metric.name for metric in summary.headline), history.metric_names)
     return OverviewJob(

@@ -9,7 +9,15 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.runtime.machine import RoundRecord
-from fog_common.wire.api.plans import DryRun, MeasuredStepCosts, PlanInfo, PlannedTask, PlanReport, StepBytes, StepTimePart
+from fog_common.wire.api.plans import (
+    DryRun,
+    MeasuredStepCosts,
+    PlanInfo,
+    PlannedTask,
+    PlanReport,
+    StepBytes,
+    StepTimePart,
+)
 from fog_common.wire.api.states import FINISHED
 from fog_common.wire.facts import NodeLink
 from fog_coordinator.api.row_movement import row_node_profiles
@@ -46,11 +54,17 @@ from fog_learning.validation.job_reader import resolve_method
 
 def planned_codecs(job: Job, file: JobFile, node_table: NodeTable) -> tuple[str, ...]:
     """Sentences for a person; () for any other job, or if the costs of the job's model are not known here."""
-    chooser, assignments = SchemeChooser.from_job(file), [assignment for assignment in job.assignments if assignment.slot >= 0]
+    chooser, assignments = (
+        SchemeChooser.from_job(file),
+        [assignment for assignment in job.assignments if assignment.slot >= 0],
+    )
     if chooser is None or not assignments:
         return ()
     try:
-        chooser.value_count, training_phase = planner.model_spec_of(file).parameters, planner.requirement_options(file, len(assignments))[0].cycle[0]
+        chooser.value_count, training_phase = (
+            planner.model_spec_of(file).parameters,
+            planner.requirement_options(file, len(assignments))[0].cycle[0],
+        )
     except ConfigError:
         return ()
     if not chooser.value_count:
@@ -88,14 +102,24 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
         automatic=planner.is_automatic(file) or file.topology == "auto",
         rounds=job.rounds,
         tasks=tuple(
-            PlannedTask(task=assignment.task, role=assignment.role, node=assignment.node, tier=assignment.tier, site=assignment.site)
+            PlannedTask(
+                task=assignment.task,
+                role=assignment.role,
+                node=assignment.node,
+                tier=assignment.tier,
+                site=assignment.site,
+            )
             for assignment in job.assignments
         ),
         choice=None if job.plan is None else plan_info(job.plan, job.rounds),
         runner_up=None if job.runner_up is None else plan_info(job.runner_up, job.rounds),
         with_placement=None if faster_plan is None else plan_info(faster_plan, job.rounds),
-        waits_for=tuple(sorted({busy_nodes[assignment.node] for assignment in job.assignments if assignment.node in busy_nodes})),
-        unknown=tuple(sorted({assignment.node for assignment in job.assignments if core.node_table.get(assignment.node) is None})),
+        waits_for=tuple(
+            sorted({busy_nodes[assignment.node] for assignment in job.assignments if assignment.node in busy_nodes})
+        ),
+        unknown=tuple(
+            sorted({assignment.node for assignment in job.assignments if core.node_table.get(assignment.node) is None})
+        ),
         note=helper_note or _dry_run_note(job),
         heads_with_data=heads_with_data_warning(job) or "",
         rows_stay=row_move_refusals(job, core.node_table),
@@ -129,11 +153,17 @@ def _assign_helpers(job: Job, file: JobFile, method: Method, node_table: NodeTab
 
 def _dry_run_note(job: Job) -> str:
     if job.serves:
-        memory_suffix = "" if job.serving is not None else " and room for two versions, whose size is known after the export"
+        memory_suffix = (
+            "" if job.serving is not None else " and room for two versions, whose size is known after the export"
+        )
         return f"serves {job.spec['model']['registry']} until it is stopped; each node keeps {job.serving_bytes() / 1e6:.0f} MB for it{memory_suffix}"
     if job.spec.get("topology") == "auto":
         return "the tree is chosen from the links"
-    return "" if job.plan is not None else f"the costs of {job.method} on this model are not known here: tasks are placed by tier"
+    return (
+        ""
+        if job.plan is not None
+        else f"the costs of {job.method} on this model are not known here: tasks are placed by tier"
+    )
 
 
 def _faster_plan_by_placement(core: Core, job: Job) -> PlacementPlan | None:
@@ -141,7 +171,12 @@ def _faster_plan_by_placement(core: Core, job: Job) -> PlacementPlan | None:
     file, method = core.check_job({**job.spec, "placement": {}})
     tasks = free_tasks(file, method)
     candidates = {
-        task.task: eligible_nodes(core.node_table, TaskNeeds(task.role.name, "free", constraints=constraints_of(file, task.role.name)), job, {})
+        task.task: eligible_nodes(
+            core.node_table,
+            TaskNeeds(task.role.name, "free", constraints=constraints_of(file, task.role.name)),
+            job,
+            {},
+        )
         for task in tasks
     }
     try:
@@ -150,7 +185,11 @@ def _faster_plan_by_placement(core: Core, job: Job) -> PlacementPlan | None:
         )
     except ConfigError:
         return None
-    return choice.plan if choice.plan is not None and job.plan is not None and choice.plan.seconds < job.plan.seconds else None
+    return (
+        choice.plan
+        if choice.plan is not None and job.plan is not None and choice.plan.seconds < job.plan.seconds
+        else None
+    )
 
 
 def plan_info(plan: PlacementPlan, rounds: int) -> PlanInfo:
@@ -180,7 +219,9 @@ def plan_report(job: Job, history: RoundHistory, sums: Mapping[int, RoundSums]) 
         predicted=plan_info(job.plan, job.rounds),
         runner_up=None if job.runner_up is None else plan_info(job.runner_up, job.rounds),
         measured=measured,
-        error=None if measured is None or not measured.step_s else (job.plan.seconds - measured.step_s) / measured.step_s,
+        error=None
+        if measured is None or not measured.step_s
+        else (job.plan.seconds - measured.step_s) / measured.step_s,
     )
 
 
@@ -192,12 +233,17 @@ def measure_step_costs(job: Job, history: RoundHistory, sums: Mapping[int, Round
     rounds = history.rounds_after(0)
     if len(rounds) < 2 or job.plan is None:
         return None
-    first, last = rounds[1 if len(rounds) > 3 else 0], rounds[-1]  # the first evaluation loads its rows during the second round
+    first, last = (
+        rounds[1 if len(rounds) > 3 else 0],
+        rounds[-1],
+    )  # the first evaluation loads its rows during the second round
     default_steps = job.plan.round_steps
 
     def steps_between(start: int, end: int) -> int:
         return default_steps * (end - start) + sum(
-            local_steps_of(each.record, default_steps) - default_steps for each in rounds if start < each.record.round <= end
+            local_steps_of(each.record, default_steps) - default_steps
+            for each in rounds
+            if start < each.record.round <= end
         )
 
     steps = steps_between(first.record.round, last.record.round)
@@ -208,10 +254,16 @@ def measure_step_costs(job: Job, history: RoundHistory, sums: Mapping[int, Round
     seconds = (last.record.closed_at - first.record.closed_at) / steps
     complete_rounds = [round_number for round_number, each in sums.items() if each.counted != "pending"]
     if len(complete_rounds) > 1:
-        start, end, counted_steps = sums[complete_rounds[0]], sums[complete_rounds[-1]], steps_between(complete_rounds[0], complete_rounds[-1])
+        start, end, counted_steps = (
+            sums[complete_rounds[0]],
+            sums[complete_rounds[-1]],
+            steps_between(complete_rounds[0], complete_rounds[-1]),
+        )
         sent = (end.bytes - start.bytes) / counted_steps
         if start.joules is not None and end.joules is not None and last.record.closed_at:
-            joules = (end.joules - start.joules) / counted_steps + (job.energy().idle or 0.0) / last.record.closed_at * seconds
+            joules = (end.joules - start.joules) / counted_steps + (
+                job.energy().idle or 0.0
+            ) / last.record.closed_at * seconds
     return MeasuredStepCosts(step_s=seconds, steps=float(steps), step_bytes=sent, step_joules=joules)
 
 
@@ -227,7 +279,13 @@ def step_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> StepB
         traffic.paper_bytes and traffic.paper_bytes / traffic.steps,
         {title: sent / traffic.steps for title, sent in traffic.comparison_bytes.items()},
     )
-    body = StepBytes(steps=traffic.steps, formula=traffic.formula_bytes / traffic.steps, paper=paper_bytes, step=traffic.step_name, compared=compared)
+    body = StepBytes(
+        steps=traffic.steps,
+        formula=traffic.formula_bytes / traffic.steps,
+        paper=paper_bytes,
+        step=traffic.step_name,
+        compared=compared,
+    )
     if job.state != FINISHED:
         return body
     measured = job.sent_bytes().payload
@@ -237,7 +295,11 @@ def step_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> StepB
 
 def dense_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> float | None:
     """As BytesByUse.dense."""
-    traffic = _predicted_traffic(job, replace(file, compression=None), records) if file.compression is not None and job.state == FINISHED else None
+    traffic = (
+        _predicted_traffic(job, replace(file, compression=None), records)
+        if file.compression is not None and job.state == FINISHED
+        else None
+    )
     return None if traffic is None else traffic.formula_bytes
 
 
@@ -249,6 +311,8 @@ def _predicted_traffic(job: Job, file: JobFile, records: Sequence[RoundRecord]) 
     if method.traffic is None:
         return None
     try:
-        return method.traffic(planned_file, plan, planner.model_spec_of(planned_file), records, known_value_bytes(file.data.name))
+        return method.traffic(
+            planned_file, plan, planner.model_spec_of(planned_file), records, known_value_bytes(file.data.name)
+        )
     except ConfigError:
         return None

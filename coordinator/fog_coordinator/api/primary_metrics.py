@@ -34,7 +34,11 @@ def primary_metrics_of(entry: JobEntry) -> tuple[PrimaryMetric, ...]:
     named_count = len(file.learner.metrics)
     return (
         *method_metrics[:named_count],
-        *(primary_metric for primary_metric in method_metrics[named_count:] if primary_metric.name in entry.history.metric_names),
+        *(
+            primary_metric
+            for primary_metric in method_metrics[named_count:]
+            if primary_metric.name in entry.history.metric_names
+        ),
     ) or method_metrics[-1:]
 
 
@@ -43,12 +47,18 @@ def missing_metric_problems(entry: JobEntry) -> list[str]:
     if not primary_metrics_of(entry) or (learner := entry.file.learner) is UNSET:
         return []
     lines, first_evaluated_round = [], min(entry.file.evaluation.every, entry.job.rounds)
-    for (name, metric), primary_metric in zip(learner.resolved_metrics.items(), primary_metrics_of(entry), strict=False):
+    for (name, metric), primary_metric in zip(
+        learner.resolved_metrics.items(), primary_metrics_of(entry), strict=False
+    ):
         is_training_metric = name.startswith(TRAIN_PREFIX)
         if primary_metric.name not in entry.history.metric_names and entry.history.newest_round > (
             0 if is_training_metric else min(first_evaluated_round, entry.job.rounds - 1)
         ):
-            reason = "its formula divides by zero, or reads a name that no node returns" if metric.formula else "no node has returned it"
+            reason = (
+                "its formula divides by zero, or reads a name that no node returns"
+                if metric.formula
+                else "no node has returned it"
+            )
             reason += f", or too few have ({METRIC_RULE})" if entry.file.privacy.secure else ""
             lines.append(
                 f"learner.metrics: {name} has no value in any round: {reason}; check the Learner's {'train' if is_training_metric else 'evaluate'}"
@@ -82,5 +92,7 @@ def best_round(entry: JobEntry, candidate_rounds: Collection[int] | None) -> int
         for closed_round in entry.history.rounds_after(0)
         if candidate_rounds is None or closed_round.record.round in candidate_rounds
     )
-    values = {record.round: value for record in records if isfinite(value := record.numbers.get(primary_metrics[0].name, nan))}
+    values = {
+        record.round: value for record in records if isfinite(value := record.numbers.get(primary_metrics[0].name, nan))
+    }
     return (max if primary_metrics[0].better == "more" else min)(values, key=values.__getitem__, default=None)

@@ -70,8 +70,12 @@ def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, report
         samples.setdefault(metric, []).append(((job.id, *labels), float(value)))
 
     add_request_samples(samples, job.id, entry.persisted_counters.sums, entry.persisted_counters.requests)
-    states = {node: serving_state(job, node_table.get(node)) for node in sorted(reporting_nodes.intersection(job.roster))}
-    served_versions = {node: state.active_version for node, state in states.items() if state is not None and state.active_version}
+    states = {
+        node: serving_state(job, node_table.get(node)) for node in sorted(reporting_nodes.intersection(job.roster))
+    }
+    served_versions = {
+        node: state.active_version for node, state in states.items() if state is not None and state.active_version
+    }
     add("fog_serving_answering_nodes", len(served_versions))
     for node, version in served_versions.items():
         add("fog_serving_version", version, node, serving.model)
@@ -130,7 +134,9 @@ class MetricsExporter:
         self._removed_node_carbon: dict[str, float] = {}
         """site -> grams of removed nodes, without which the site's sum would fall"""
 
-    def collect(self, now: float, *, connected: bool, rejected: Mapping[str, int], traffic: Mapping[str, int] | None = None) -> Samples:
+    def collect(
+        self, now: float, *, connected: bool, rejected: Mapping[str, int], traffic: Mapping[str, int] | None = None
+    ) -> Samples:
         """All samples at `now`. rejected: messages that the service dropped, by reason; traffic: bytes by direction."""
         core, samples = self._core, Samples()
         samples["fog_build_info"] = [((core.version or "unknown",), 1.0)]
@@ -141,12 +147,17 @@ class MetricsExporter:
             samples["fog_coordinator_disk_free_bytes"] = [((), float(core.files.store.free_bytes()))]
         if core.started_at is not None:
             samples["fog_coordinator_start_timestamp_seconds"] = [((), core.wall_clock.unix_time(core.started_at))]
-        samples["fog_coordinator_rejected_messages_total"] = [((reason,), float(count)) for reason, count in sorted(rejected.items())]
-        samples["fog_coordinator_bytes_total"] = [((direction,), float(count)) for direction, count in (traffic or {}).items()]
+        samples["fog_coordinator_rejected_messages_total"] = [
+            ((reason,), float(count)) for reason, count in sorted(rejected.items())
+        ]
+        samples["fog_coordinator_bytes_total"] = [
+            ((direction,), float(count)) for direction, count in (traffic or {}).items()
+        ]
         nodes = list(core.node_table)
         samples["fog_nodes"] = [((state,), float(sum(node.state == state for node in nodes))) for state in NODE_STATES]
         samples["fog_jobs"] = [
-            ((state,), float(sum(job_status.displayed_state(core, job) == state for job in core.job_table.jobs))) for state in JOB_STATES
+            ((state,), float(sum(job_status.displayed_state(core, job) == state for job in core.job_table.jobs)))
+            for state in JOB_STATES
         ]
         reporting_nodes = {node.node for node in nodes if self._has_recent_report(now, node)}
         self._add_nodes(samples, nodes, reporting_nodes)
@@ -172,16 +183,25 @@ class MetricsExporter:
         certificate_holders = [
             node.certificate_holder
             for node in nodes
-            if node.certificate_holder is not None and node.certificate_holder.expires_at < overdue_at and not node.revoked
+            if node.certificate_holder is not None
+            and node.certificate_holder.expires_at < overdue_at
+            and not node.revoked
         ]
-        for certificate_holder in certificate_holders + ([core.credentials.keys.local_holder] if core.credentials.keys is not None else []):
-            samples.setdefault("fog_certificate_end_timestamp_seconds", []).append(((certificate_holder.name,), certificate_holder.expires_at))
+        for certificate_holder in certificate_holders + (
+            [core.credentials.keys.local_holder] if core.credentials.keys is not None else []
+        ):
+            samples.setdefault("fog_certificate_end_timestamp_seconds", []).append(
+                ((certificate_holder.name,), certificate_holder.expires_at)
+            )
         for node in nodes:
             if abs(skew_s := clock_skew_s(core, node) or 0.0) > MAX_CLOCK_SKEW_S:
                 samples.setdefault("fog_clock_lead_seconds", []).append(((node.node,), skew_s))
 
     def _add_nodes(self, samples: Samples, nodes: list[Node], reporting_nodes: set[str]) -> None:
-        up_samples, last_seen_samples = samples.setdefault("fog_node_up", []), samples.setdefault("fog_node_last_seen_timestamp_seconds", [])
+        up_samples, last_seen_samples = (
+            samples.setdefault("fog_node_up", []),
+            samples.setdefault("fog_node_last_seen_timestamp_seconds", []),
+        )
         for name in sorted(self._carbon_by_node.keys() - {node.node for node in nodes}):
             _add_counts(self._removed_node_carbon, self._carbon_by_node.pop(name))
         carbon = dict(self._removed_node_carbon)
@@ -198,10 +218,13 @@ class MetricsExporter:
             if node.node in reporting_nodes:
                 add_node_samples(samples, *labels, node.measurements, node.persisted_totals)
                 add_link_samples(samples, *labels, node.link)
-                for key, ledger in list({(each.data[:64], each.unit): each for each in node.privacy_ledgers if not each.problem}.items())[
-                    :MAX_LEDGERS_PER_NODE
-                ]:
-                    for metric, value in (("fog_data_epsilon_spent", ledger.epsilon_spent), ("fog_data_epsilon_budget", ledger.budget)):
+                for key, ledger in list(
+                    {(each.data[:64], each.unit): each for each in node.privacy_ledgers if not each.problem}.items()
+                )[:MAX_LEDGERS_PER_NODE]:
+                    for metric, value in (
+                        ("fog_data_epsilon_spent", ledger.epsilon_spent),
+                        ("fog_data_epsilon_budget", ledger.budget),
+                    ):
                         if value is not None:
                             samples.setdefault(metric, []).append(((*labels, *key), value))
         samples["fog_site_carbon_grams_total"] = [((site,), grams) for site, grams in sorted(carbon.items())]
@@ -226,14 +249,25 @@ class MetricsExporter:
             add("fog_job_round", float(job_status.current_round(core, job)))
             add("fog_job_rounds", float(job.rounds))
             progress_at = max(job.since, newest_round.received_at if newest_round is not None else 0.0)
-            checkpoint_interval_s = job.spec.get("checkpoint", {}).get("every_s", 0.0)  # rounds that wait for their checkpoint are no stall
-            add("fog_job_progress_timestamp_seconds", core.wall_clock.unix_time(max(progress_at, min(now, progress_at + checkpoint_interval_s))))
+            checkpoint_interval_s = job.spec.get("checkpoint", {}).get(
+                "every_s", 0.0
+            )  # rounds that wait for their checkpoint are no stall
+            add(
+                "fog_job_progress_timestamp_seconds",
+                core.wall_clock.unix_time(max(progress_at, min(now, progress_at + checkpoint_interval_s))),
+            )
         if newest_round is not None:
             previous = history.rounds.get(history.newest_round - 1)
-            add("fog_job_round_seconds", round_duration_s(newest_round.record, previous.record if previous is not None else None))
+            add(
+                "fog_job_round_seconds",
+                round_duration_s(newest_round.record, previous.record if previous is not None else None),
+            )
         if job.plan is not None:
             add("fog_job_predicted_step_seconds", job.plan.seconds)
-            add("fog_job_step_seconds", measured.step_s if (measured := plans.measure_step_costs(job, history)) is not None else None)
+            add(
+                "fog_job_step_seconds",
+                measured.step_s if (measured := plans.measure_step_costs(job, history)) is not None else None,
+            )
         for primary_metric in primary_metrics_of(core.job_table[job.id]):
             value = last_metric_value(history, primary_metric.name)
             add("fog_job_headline", value, primary_metric.name)
@@ -248,11 +282,19 @@ class MetricsExporter:
         sums = persisted.sums
         for plane in PLANES:
             for direction in DIRECTIONS:
-                count = float(getattr(persisted.sent, plane)) if direction == "sent" else sums.get(f"received_bytes/{plane}", 0.0)
+                count = (
+                    float(getattr(persisted.sent, plane))
+                    if direction == "sent"
+                    else sums.get(f"received_bytes/{plane}", 0.0)
+                )
                 if count:
                     add("fog_job_bytes_total", count, plane, direction)
                 add("fog_job_messages_total", sums.get(f"{direction}_messages_{plane}"), plane, direction)
-        for direction, counter in (("sent", LINK_SENT_COUNTER), ("received", LINK_RECEIVED_COUNTER), ("downloaded", DOWNLOADED_COUNTER)):
+        for direction, counter in (
+            ("sent", LINK_SENT_COUNTER),
+            ("received", LINK_RECEIVED_COUNTER),
+            ("downloaded", DOWNLOADED_COUNTER),
+        ):
             add("fog_job_link_bytes_total", sums.get(counter), direction)
         add("fog_job_ideal_bytes_total", float(persisted.ideal_bytes))
         add("fog_job_repaired_chunks_total", _sum_with_prefix(sums, "repaired_"))
@@ -287,18 +329,26 @@ class MetricsExporter:
             add_worker_samples(samples, job.id, name, worker.gauges)
         if job.serves:
             return
-        states = {(name, state.task): state for name, worker in workers.items() for state in worker.tasks if state.since_view}
+        states = {
+            (name, state.task): state for name, worker in workers.items() for state in worker.tasks if state.since_view
+        }
         for assignment in job.assignments:
             state = states.get((assignment.node, assignment.task))
             if state is None:
                 continue
-            rounds[assignment.node, assignment.role] = max(state.round, rounds.get((assignment.node, assignment.role), 0))
+            rounds[assignment.node, assignment.role] = max(
+                state.round, rounds.get((assignment.node, assignment.role), 0)
+            )
             if assignment.task == job.root:
                 root, root_node = state, assignment.node
-        samples.setdefault("fog_task_round", []).extend(((job.id, node, role), float(round_number)) for (node, role), round_number in rounds.items())
+        samples.setdefault("fog_task_round", []).extend(
+            ((job.id, node, role), float(round_number)) for (node, role), round_number in rounds.items()
+        )
         for metric in WORKER_GAUGE_METRICS:
             name = metric.name.removeprefix("fog_job_")
-            source_workers = workers.values() if metric.measured == "most" else [workers[root_node]] if root_node else []
+            source_workers = (
+                workers.values() if metric.measured == "most" else [workers[root_node]] if root_node else []
+            )
             if values := [worker.gauges[name] for worker in source_workers if name in worker.gauges]:
                 samples.setdefault(metric.name, []).append(((job.id,), max(values)))
         if root is not None:
@@ -325,11 +375,15 @@ class MetricsExporter:
         total = dict(self._removed_job_acks)
         for entry in self._core.job_table:
             sums = entry.persisted_counters.sums
-            self._acks_by_job[entry.job.order] = {counter: sums[counter] for counter in (*ACK_COUNTERS, ACK_SUM_COUNTER) if counter in sums}
+            self._acks_by_job[entry.job.order] = {
+                counter: sums[counter] for counter in (*ACK_COUNTERS, ACK_SUM_COUNTER) if counter in sums
+            }
             _add_counts(total, self._acks_by_job[entry.job.order])
         counts = [total.get(counter, 0.0) for counter in ACK_COUNTERS]
         add_histogram(samples, "fog_ack_round_trip_seconds", ACK_BUCKET_BOUNDS, counts, total.get(ACK_SUM_COUNTER, 0.0))
-        add_histogram(samples, "fog_round_duration_seconds", ROUND_BUCKET_BOUNDS, self._round_buckets, self._round_sum_s)
+        add_histogram(
+            samples, "fog_round_duration_seconds", ROUND_BUCKET_BOUNDS, self._round_buckets, self._round_sum_s
+        )
 
     def _observe_round_durations(self, order: int, history: RoundHistory) -> None:
         """Rounds that are new since the last look. One that is closed again after a fall-back counts once."""
@@ -338,7 +392,9 @@ class MetricsExporter:
             return
         for round_number in sorted(round_number for round_number in history.rounds if round_number > last_timed):
             previous = history.rounds.get(round_number - 1)
-            seconds = round_duration_s(history.rounds[round_number].record, previous.record if previous is not None else None)
+            seconds = round_duration_s(
+                history.rounds[round_number].record, previous.record if previous is not None else None
+            )
             if seconds is not None:
                 self._round_buckets[bucket_index(ROUND_BUCKET_BOUNDS, seconds)] += 1.0
                 self._round_sum_s += seconds

@@ -45,27 +45,37 @@ def control_rollout(core: Core, now: float, user: str, request_id: str, request:
 
 def _require_serving_state(job: Job) -> ServingJobState:
     if job.serving is None or job.state in ENDED_STATES:
-        raise Refused(f"{job.id} is {job.state.replace('_', ' ')} and serves no version; see `fogctl job status {job.id}`")
+        raise Refused(
+            f"{job.id} is {job.state.replace('_', ' ')} and serves no version; see `fogctl job status {job.id}`"
+        )
     return job.serving
 
 
 def _require_serving_job(core: Core, name: str) -> Job:
     names = sorted(job.id for job in core.job_table.jobs if job.serves)
     if name not in names:
-        raise ConfigError(f"job {name!r}: {config.unknown_name_message(name, names, 'serving job') if names else 'no job serves a model'}")
+        raise ConfigError(
+            f"job {name!r}: {config.unknown_name_message(name, names, 'serving job') if names else 'no job serves a model'}"
+        )
     return core.job_table[name].job
 
 
 def _resolve_serving_job(core: Core, request: ReadRollout) -> Job:
     """The job that is named, or that serves the model, or the only one."""
-    jobs = [_require_serving_job(core, request.job)] if request.job else [entry.job for entry in core.job_table.live if entry.job.serves]
+    jobs = (
+        [_require_serving_job(core, request.job)]
+        if request.job
+        else [entry.job for entry in core.job_table.live if entry.job.serves]
+    )
     jobs_by_model = {job.pinned_model[0]: job for job in jobs if job.pinned_model is not None}
     if request.model in jobs_by_model or (not request.model and len(jobs_by_model) == 1):
         return jobs_by_model[request.model or next(iter(jobs_by_model))]
     if request.job or (jobs_by_model and not request.model):
         raise ConfigError(f"name the model that is served: {' or '.join(sorted(jobs_by_model))}")
     served_suffix = f" (served: {', '.join(sorted(jobs_by_model))})" if jobs_by_model else ""
-    raise ConfigError(f"no job serves {request.model or 'a model'}{served_suffix}; `fogctl serve {request.model or 'NAME'}` starts one")
+    raise ConfigError(
+        f"no job serves {request.model or 'a model'}{served_suffix}; `fogctl serve {request.model or 'NAME'}` starts one"
+    )
 
 
 def _was_started_by(job: Job, request_id: str) -> bool:
@@ -79,8 +89,12 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
         raise ConfigError(f"{job.id} serves {serving.model}, not {version.name}")
     if last_rollout is not None and not last_rollout.settled:
         if last_rollout.new_version != version.number or last_rollout.phase not in FORWARD_PHASES:
-            raise Refused(f"{rollout_line(serving.model, last_rollout)}; wait for its end, or `fogctl rollout {serving.model} --abort`")
-        if (policy := _parse_policy({**msgspec.to_builtins(last_rollout.policy), **request.policy})) != last_rollout.policy:
+            raise Refused(
+                f"{rollout_line(serving.model, last_rollout)}; wait for its end, or `fogctl rollout {serving.model} --abort`"
+            )
+        if (
+            policy := _parse_policy({**msgspec.to_builtins(last_rollout.policy), **request.policy})
+        ) != last_rollout.policy:
             if policy.labels:
                 check_label_gate(serving)
             with core.rollout_controller.edit_rollout(now, job, f"{user} changes the gates of {version.ref}"):
@@ -91,21 +105,31 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
         return
     policy = _parse_policy(request.policy)
     if job.state != RUNNING:
-        raise Refused(f"{job.id} is {job.state.replace('_', ' ')}, and a rollout needs a job that runs; see `fogctl job status {job.id}`")
+        raise Refused(
+            f"{job.id} is {job.state.replace('_', ' ')}, and a rollout needs a job that runs; see `fogctl job status {job.id}`"
+        )
     if version.number != serving.active.version:
         validate_candidate(job, version, policy, core.models, core.node_table)
-        core.rollout_controller.start(now, job, Rollout(serving.active.version, version.number, policy, now, request_id=request_id), user)
+        core.rollout_controller.start(
+            now, job, Rollout(serving.active.version, version.number, policy, now, request_id=request_id), user
+        )
     elif last_rollout is not None and any(transition.reason for transition in last_rollout.lagging.values()):
-        with core.rollout_controller.edit_rollout(now, job, f"{user} retries {version.ref} on the nodes that are behind"):
+        with core.rollout_controller.edit_rollout(
+            now, job, f"{user} retries {version.ref} on the nodes that are behind"
+        ):
             last_rollout.retry(policy.load_timeout_s)
 
 
 def _parse_policy(keys: dict[str, Any]) -> RolloutPolicy:
     policy = config.convert(keys, RolloutPolicy)
     if policy.labels and policy.breaking:
-        raise ConfigError("--breaking: labels cannot compare versions with different inputs or outputs; leave --gate out")
+        raise ConfigError(
+            "--breaking: labels cannot compare versions with different inputs or outputs; leave --gate out"
+        )
     if policy.breaking and policy.canary:
-        raise ConfigError("--breaking: a canary cannot compare versions with different inputs or outputs; leave --canary out")
+        raise ConfigError(
+            "--breaking: a canary cannot compare versions with different inputs or outputs; leave --canary out"
+        )
     return policy
 
 
@@ -116,28 +140,46 @@ def _apply_action(core: Core, now: float, user: str, job: Job, action: str) -> N
         raise Refused(f"{job.id} has had no rollout; `fogctl rollout {model}:N` starts one")
     is_rolled_back = rollout.phase not in (*FORWARD_PHASES, "done")
     if action == "promote" and is_rolled_back:
-        raise Refused(f"{rollout_line(model, rollout)}; `fogctl rollout {model}:{rollout.new_version} --canary 0%` repeats it without the gates")
+        raise Refused(
+            f"{rollout_line(model, rollout)}; `fogctl rollout {model}:{rollout.new_version} --canary 0%` repeats it without the gates"
+        )
     if action == "abort" and rollout.phase == "done":
         raise Refused(f"{rollout_line(model, rollout)} already; `fogctl rollout {model} --rollback` goes back")
-    if action == "rollback" and rollout.phase == "rolled_back" and rollout.previous_version and not rollout.not_rolled_back:
-        raise Refused(f"{model}:{rollout.new_version} was rolled back already; {earlier_version_advice(model, rollout)}")
+    if (
+        action == "rollback"
+        and rollout.phase == "rolled_back"
+        and rollout.previous_version
+        and not rollout.not_rolled_back
+    ):
+        raise Refused(
+            f"{model}:{rollout.new_version} was rolled back already; {earlier_version_advice(model, rollout)}"
+        )
     if action == "promote" and rollout.phase in ("exporting", "canary"):
         with core.rollout_controller.edit_rollout(
-            now, job, f"{user} promotes {model}:{rollout.new_version}{'' if rollout.label_gate_passed else ' without the gates'}"
+            now,
+            job,
+            f"{user} promotes {model}:{rollout.new_version}{'' if rollout.label_gate_passed else ' without the gates'}",
         ):
             rollout.promote()
     elif action != "promote" and not is_rolled_back:
         with core.rollout_controller.edit_rollout(now, job):
             rollout.rejected = True
-            rollout.roll_back(f"{user} asked for it", [node for node in job.roster if not node_report(job, core.node_table.get(node)).crashing])
+            rollout.roll_back(
+                f"{user} asked for it",
+                [node for node in job.roster if not node_report(job, core.node_table.get(node)).crashing],
+            )
 
 
 def _rollout_status(core: Core, now: float, job: Job, unchanged: bool = False) -> RolloutStatus:
     """unchanged: no rollout was begun, so that the end of the last one is not the answer."""
     serving = _require_serving_state(job)
-    reports = {name: node_report(job, core.node_table.get(name)) for name in (job.roster if job.state == RUNNING else ())}
+    reports = {
+        name: node_report(job, core.node_table.get(name)) for name in (job.roster if job.state == RUNNING else ())
+    }
     nodes_per_version = Counter(
-        report.state.active_version for report in reports.values() if report.state is not None and report.state.active_version
+        report.state.active_version
+        for report in reports.values()
+        if report.state is not None and report.state.active_version
     )
     rollout, model, stable_version = serving.rollout, serving.model, serving.active.version
     lagging = rollout.lagging if rollout is not None else {}
@@ -149,7 +191,10 @@ def _rollout_status(core: Core, now: float, job: Job, unchanged: bool = False) -
         new=stable_version,
         line=f"{job.id} serves {model}:{stable_version}{' already' if unchanged else ', and has had no rollout'}",
         answering=dict(sorted(nodes_per_version.items())),
-        behind={node: transition.reason and f"stays with {model}:{transition.fallback}: {transition.reason}" for node, transition in lagging.items()},
+        behind={
+            node: transition.reason and f"stays with {model}:{transition.fallback}: {transition.reason}"
+            for node, transition in lagging.items()
+        },
     )
     if rollout is None or (unchanged and rollout.settled):
         return status

@@ -22,7 +22,12 @@ from fog_learning.core.evaluation_sums import is_plausible
 from fog_learning.data.known import known_value_bytes
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.offload.movement.costs import COST_COMPONENTS, MEASURED_COST_PREFIX, PLANNED_COST_PREFIX, flows_by_pair
+from fog_learning.protocols.offload.movement.costs import (
+    COST_COMPONENTS,
+    MEASURED_COST_PREFIX,
+    PLANNED_COST_PREFIX,
+    flows_by_pair,
+)
 
 MAX_FLOWS: Final = 100
 """Flows in a reply."""
@@ -41,7 +46,9 @@ def row_node_profiles(job: Job, file: JobFile, node_table: NodeTable) -> tuple[R
     batch_size, terms, profiles = file.train.batch_size, row_terms(job, node_table), []
     step = Phase("", TRAINING_STEP_COST * spec.flops * batch_size + UPDATE_FLOPS * spec.parameters)
     bytes_per_value = known_value_bytes(file.data.name) or value_bytes(file)
-    for assignment in sorted((assignment for assignment in job.assignments if assignment.slot >= 0), key=lambda assignment: assignment.slot):
+    for assignment in sorted(
+        (assignment for assignment in job.assignments if assignment.slot >= 0), key=lambda assignment: assignment.slot
+    ):
         node = node_table.get(assignment.node)
         node_profile = NodeProfile(assignment.node, node.facts if node is not None else None)
         profiles.append(
@@ -50,7 +57,9 @@ def row_node_profiles(job: Job, file: JobFile, node_table: NodeTable) -> tuple[R
                 row_s=compute_s(step, node_profile) / batch_size,
                 row_bytes=float(prod(spec.input_shape) * bytes_per_value),
                 link=NodeLink.of(node_profile.effective_facts),
-                guessed=tuple(GUESSED_FIELD_NAMES[name] for name in node_profile.unmeasured_fields if name in GUESSED_FIELD_NAMES),
+                guessed=tuple(
+                    GUESSED_FIELD_NAMES[name] for name in node_profile.unmeasured_fields if name in GUESSED_FIELD_NAMES
+                ),
             )
         )
     return tuple(profiles)
@@ -61,15 +70,23 @@ def row_movement_report(job: Job, records: Sequence[RoundRecord]) -> RowMovement
     reporting_records = [record for record in records if MEASURED_COST_PREFIX + COST_COMPONENTS[0] in record.numbers]
     if not reporting_records:
         return None
-    nodes, flows = {assignment.slot: assignment.node for assignment in job.assignments if assignment.slot >= 0}, Counter[tuple[str, str]]()
+    nodes, flows = (
+        {assignment.slot: assignment.node for assignment in job.assignments if assignment.slot >= 0},
+        Counter[tuple[str, str]](),
+    )
     for record in reporting_records:
         for (sender, receiver), rows in flows_by_pair(record.numbers).items():
             if sender in nodes and receiver in nodes and is_plausible(rows, 0.0):
                 flows[nodes[sender], nodes[receiver]] += int(rows)
     # in the first round of a plan some trainers may not have it yet
-    planned_records = [record for record in reporting_records if PLANNED_COST_PREFIX + COST_COMPONENTS[0] in record.numbers][1:]
+    planned_records = [
+        record for record in reporting_records if PLANNED_COST_PREFIX + COST_COMPONENTS[0] in record.numbers
+    ][1:]
     return RowMovementReport(
-        flows=tuple(RowFlow(sender=sender, receiver=receiver, rows=rows) for (sender, receiver), rows in flows.most_common(MAX_FLOWS)),
+        flows=tuple(
+            RowFlow(sender=sender, receiver=receiver, rows=rows)
+            for (sender, receiver), rows in flows.most_common(MAX_FLOWS)
+        ),
         sent=int(_sum_metric(reporting_records, "rows_sent")),
         discarded=int(_sum_metric(reporting_records, "rows_discarded")),
         measured=_sum_costs(reporting_records, MEASURED_COST_PREFIX),

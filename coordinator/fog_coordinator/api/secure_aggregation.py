@@ -61,7 +61,8 @@ def _exposure_problems(entry: JobEntry) -> list[str]:
         sample_indices = [(2 * index + 1) * (len(row_counts) - 1) // (2 * (size - 1)) for index in range(size - 1)]
         for rank, assignment in enumerate(sorted(cluster, key=lambda assignment: assignment.examples)):
             share = assignment.examples / (
-                assignment.examples + sum(row_counts[sample_index + (sample_index >= rank)] for sample_index in sample_indices)
+                assignment.examples
+                + sum(row_counts[sample_index + (sample_index >= rank)] for sample_index in sample_indices)
             )
             if share > EXPOSED_SHARE:
                 exposed.append(f"{assignment.node} ({share:.0%})")
@@ -76,8 +77,22 @@ def _exposure_problems(entry: JobEntry) -> list[str]:
 def _hidden_metric_problems(entry: JobEntry) -> list[str]:
     """`absent_metrics` speaks for a Learner."""
     file, history = entry.file, entry.history
-    if file.learner is not UNSET or file.evaluation.where != "federated" or history.newest_round <= min(file.evaluation.every, entry.job.rounds - 1):
+    if (
+        file.learner is not UNSET
+        or file.evaluation.where != "federated"
+        or history.newest_round <= min(file.evaluation.every, entry.job.rounds - 1)
+    ):
         return []
     metrics = evaluation_metrics_of(file)
-    names = [metric.name for metric in (metrics if file.evaluation.metrics else metrics[:1]) if metric.name not in history.metric_names]
-    return [f"evaluation: no round has a value of {format_list(names)}: {METRIC_RULE}; use larger groups, or evaluate centrally"] if names else []
+    names = [
+        metric.name
+        for metric in (metrics if file.evaluation.metrics else metrics[:1])
+        if metric.name not in history.metric_names
+    ]
+    return (
+        [
+            f"evaluation: no round has a value of {format_list(names)}: {METRIC_RULE}; use larger groups, or evaluate centrally"
+        ]
+        if names
+        else []
+    )

@@ -32,7 +32,12 @@ MAX_NOTE_CHARS: Final = 400
 """Characters of a node's own words."""
 _URL: Final = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\]):[0-9]{1,5}")
 """People paste a node's URL into a shell."""
-_STATE_BY_REFUSAL: Final[dict[str, ServingNodeState]] = {"unseen": "offline", "offline": "offline", "unheard": "offline", "leaving": "draining"}
+_STATE_BY_REFUSAL: Final[dict[str, ServingNodeState]] = {
+    "unseen": "offline",
+    "offline": "offline",
+    "unheard": "offline",
+    "leaving": "draining",
+}
 
 
 def serving_info(core: Core, job: Job) -> ServingInfo | None:
@@ -46,7 +51,9 @@ def serving_info(core: Core, job: Job) -> ServingInfo | None:
         precision=active.export.precision if active else job.spec["model"].get("precision", "float32"),
         requests=_sum_counters(sums, REQUESTS_COUNTER),
         errors=_sum_counters(sums, *ERROR_COUNTERS.values()),
-        nodes=tuple(sorted(_node_infos(core, job), key=lambda server: server.node)) if job.state in PLACED_STATES else (),
+        nodes=tuple(sorted(_node_infos(core, job), key=lambda server: server.node))
+        if job.state in PLACED_STATES
+        else (),
         exits=active.exits if active else (),
         signature=active.export.signature if active else None,
     )
@@ -54,12 +61,19 @@ def serving_info(core: Core, job: Job) -> ServingInfo | None:
 
 def abridge_serving_info(info: ServingInfo) -> ServingInfo:
     """For a list of jobs."""
-    return replace(info, nodes=info.nodes[:MAX_LISTED_NODES], nodes_hidden=max(0, len(info.nodes) - MAX_LISTED_NODES), signature=None)
+    return replace(
+        info,
+        nodes=info.nodes[:MAX_LISTED_NODES],
+        nodes_hidden=max(0, len(info.nodes) - MAX_LISTED_NODES),
+        signature=None,
+    )
 
 
 def serving_line(job: Job, info: ServingInfo) -> str:
     """'digits:3 answers on pi-1, pi-2; 1 node offline; 120 requests'."""
-    requests = f"{info.requests} request{'s' * (info.requests != 1)}" + (f" ({info.errors} failed)" if info.errors else "")
+    requests = f"{info.requests} request{'s' * (info.requests != 1)}" + (
+        f" ({info.errors} failed)" if info.errors else ""
+    )
     if job.state in ENDED_STATES:
         return f"{job.reason if job.stop_reason or job.reason.startswith(job.state) else f'{job.state}: {job.reason}'}; {requests}"
     if job.state == PAUSED:
@@ -70,9 +84,12 @@ def serving_line(job: Job, info: ServingInfo) -> str:
     for server in info.nodes:
         if server.version:
             nodes.setdefault(server.version, []).append(server.node)
-    versions = [f"{info.model}:{version} answers on {format_list(names, 4)}" for version, names in sorted(nodes.items())]
+    versions = [
+        f"{info.model}:{version} answers on {format_list(names, 4)}" for version, names in sorted(nodes.items())
+    ]
     remarks = [
-        f"{count} node{'s' * (count > 1)} {state}" for state, count in Counter(server.state for server in info.nodes if not server.version).items()
+        f"{count} node{'s' * (count > 1)} {state}"
+        for state, count in Counter(server.state for server in info.nodes if not server.version).items()
     ]
     if drifting := [server.node for server in info.nodes if server.drift and server.drift.state == "drifting"]:
         remarks.append(f"drift on {format_list(drifting, 4)}")
@@ -90,14 +107,26 @@ def provider_info(report: ServingState | None) -> tuple[str, str]:
 
 def _node_infos(core: Core, job: Job) -> list[ServingNodeInfo]:
     entry = core.job_table[job.id]
-    servers = [_member_info(job, node) for node in (core.node_table.get(assignment.node) for assignment in job.assignments) if node is not None]
+    servers = [
+        _member_info(job, node)
+        for node in (core.node_table.get(assignment.node) for assignment in job.assignments)
+        if node is not None
+    ]
     if entry.file.nodes.count is None or len(job.roster) < entry.file.nodes.count:
-        non_members = candidates_with_refusals(job, entry.file, entry.method, core.node_table, [other.job for other in core.job_table.placed])
+        non_members = candidates_with_refusals(
+            job, entry.file, entry.method, core.node_table, [other.job for other in core.job_table.placed]
+        )
         servers += [_excluded_node_info(node.node, reasons[0] if reasons else None) for node, reasons in non_members]
-        servers += [_excluded_node_info(name, absence_refusal(None)) for name in entry.file.nodes.select.names if core.node_table.get(name) is None]
+        servers += [
+            _excluded_node_info(name, absence_refusal(None))
+            for name in entry.file.nodes.select.names
+            if core.node_table.get(name) is None
+        ]
     with_counters = ((server, entry.worker_counters.node_totals(server.node)) for server in servers)
     return [
-        replace(server, requests=_sum_counters(sums, REQUESTS_COUNTER), errors=_sum_counters(sums, *ERROR_COUNTERS.values()))
+        replace(
+            server, requests=_sum_counters(sums, REQUESTS_COUNTER), errors=_sum_counters(sums, *ERROR_COUNTERS.values())
+        )
         for server, sums in with_counters
     ]
 
@@ -106,7 +135,9 @@ def _excluded_node_info(node: str, reason: Refusal | None) -> ServingNodeInfo:
     if reason is None:
         return ServingNodeInfo(node=node, state="starting", note="is about to join")
     state = _STATE_BY_REFUSAL.get(reason.kind, "refused")
-    return ServingNodeInfo(node=node, state=state, note=printable(reason.text.removeprefix(state).removeprefix(": "), MAX_NOTE_CHARS))
+    return ServingNodeInfo(
+        node=node, state=state, note=printable(reason.text.removeprefix(state).removeprefix(": "), MAX_NOTE_CHARS)
+    )
 
 
 def _member_info(job: Job, node: Node) -> ServingNodeInfo:
@@ -115,17 +146,33 @@ def _member_info(job: Job, node: Node) -> ServingNodeInfo:
     worker, report = worker_of(job, node), serving_state(job, node)
     if worker is None:
         return ServingNodeInfo(node=node.node, state="starting", note="its worker is not started yet")
-    load_failures = [f"version {version}: {provider_note}" for version, provider_note in report.failed_versions.items()] if report is not None else []
-    split_errors = [report.split.error] if report is not None and report.split is not None and report.split.error and not load_failures else []
+    load_failures = (
+        [f"version {version}: {provider_note}" for version, provider_note in report.failed_versions.items()]
+        if report is not None
+        else []
+    )
+    split_errors = (
+        [report.split.error]
+        if report is not None and report.split is not None and report.split.error and not load_failures
+        else []
+    )
     provider, provider_note = provider_info(report)
     notes = [*worker.problems, *load_failures, *(file.text for file in worker.fetching), *split_errors]
-    if report is not None and not notes and not report.loading_version and job.assignment_index.on_node(node.node)[0].slot < 0:
+    if (
+        report is not None
+        and not notes
+        and not report.loading_version
+        and job.assignment_index.on_node(node.node)[0].slot < 0
+    ):
         return ServingNodeInfo(node=node.node, state="helping", provider=provider, provider_note=provider_note)
     if report is not None and report.active_version:
         if job.serving is not None and (memory := job.serving.memory.get(node.node)) and memory.max_batch:
             notes.append(f"its batches are limited to {memory.max_batch} instead of {job.max_batch}, to fit its memory")
         drift, capture = (report.monitor.drift, report.monitor.capture) if report.monitor else (None, None)
-        url, note = report.url if _URL.fullmatch(report.url) else "", "; ".join(filter(None, [*notes, report.no_url_reason]))
+        url, note = (
+            report.url if _URL.fullmatch(report.url) else "",
+            "; ".join(filter(None, [*notes, report.no_url_reason])),
+        )
         return ServingNodeInfo(
             node=node.node,
             state="answering",
@@ -139,11 +186,21 @@ def _member_info(job: Job, node: Node) -> ServingNodeInfo:
             provider_note=provider_note,
         )
     is_refused = worker.phase == REFUSED or (worker.phase == "queued" and worker.problems)
-    has_no_chain = report is not None and report.split is not None and _lacks_chain(job, node) and not worker.fetching and not report.loading_version
-    has_failed = load_failures or has_no_chain or worker.phase == "exited" or any(file.failures >= 2 for file in worker.fetching)
+    has_no_chain = (
+        report is not None
+        and report.split is not None
+        and _lacks_chain(job, node)
+        and not worker.fetching
+        and not report.loading_version
+    )
+    has_failed = (
+        load_failures or has_no_chain or worker.phase == "exited" or any(file.failures >= 2 for file in worker.fetching)
+    )
     note = "; ".join(notes) or ("loading the model" if worker.phase == READY else "its worker is starting")
     return ServingNodeInfo(
-        node=node.node, state="refused" if is_refused else "failed" if has_failed else "starting", note=printable(note, MAX_NOTE_CHARS)
+        node=node.node,
+        state="refused" if is_refused else "failed" if has_failed else "starting",
+        note=printable(note, MAX_NOTE_CHARS),
     )
 
 
@@ -151,7 +208,11 @@ def _lacks_chain(job: Job, node: Node) -> bool:
     """Whether the coordinator has found no way for an entry, and waits for no worker."""
     if job.serving is None or job.serving.split_state is None:
         return False
-    split_state, task, active = job.serving.split_state, job.assignment_index.on_node(node.node)[0].task, job.serving.active
+    split_state, task, active = (
+        job.serving.split_state,
+        job.assignment_index.on_node(node.node)[0].task,
+        job.serving.active,
+    )
     choice = split_state.entries[task].versions.get(active.version) if task in split_state.entries else None
     return (
         choice is not None
@@ -163,14 +224,29 @@ def _lacks_chain(job: Job, node: Node) -> bool:
 
 def _split_info(job: Job, node: Node, report: ServingState) -> ModelSplitInfo | None:
     serving, task, split = job.serving, job.assignment_index.on_node(node.node)[0].task, report.split
-    served = next((each for each in serving.all_versions if each.version == report.active_version), None) if serving is not None else None
+    served = (
+        next((each for each in serving.all_versions if each.version == report.active_version), None)
+        if serving is not None
+        else None
+    )
     if serving is None or serving.split_state is None or served is None or split is None:
         return None
     split_state, export = serving.split_state, served.export
     choice = split_state.entries[task].versions.get(served.version) if task in split_state.entries else None
-    chosen_chain = choice.chain if choice is not None else None if split_state.plan.is_cut else SegmentChain(task, served.version)
-    active_chain = next((chain for chain in split_state.entry_split(task, served.version, export).chains if chain.key in split.active_chains), None)
-    row_s, row_j, row_bytes = choice.predicted if choice is not None and choice.predicted is not None else (None, None, None)
+    chosen_chain = (
+        choice.chain if choice is not None else None if split_state.plan.is_cut else SegmentChain(task, served.version)
+    )
+    active_chain = next(
+        (
+            chain
+            for chain in split_state.entry_split(task, served.version, export).chains
+            if chain.key in split.active_chains
+        ),
+        None,
+    )
+    row_s, row_j, row_bytes = (
+        choice.predicted if choice is not None and choice.predicted is not None else (None, None, None)
+    )
     return ModelSplitInfo(
         taken="" if active_chain is None else describe_chain(job, active_chain, export),
         chosen="" if chosen_chain is None else describe_chain(job, chosen_chain, export),

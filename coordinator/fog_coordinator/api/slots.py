@@ -37,16 +37,25 @@ def data_slots(entry: JobEntry) -> tuple[SlotInfo, ...]:
     """In the order of the roster."""
     job, history, primary_metrics = entry.job, entry.history, primary_metrics_of(entry)
     assignments = {assignment.slot: assignment for assignment in job.assignments if assignment.slot >= 0}
-    rounds, class_names = _participation_by_slot(history, assignments), dict(enumerate(job.inputs.classes if job.inputs is not None else ()))
+    rounds, class_names = (
+        _participation_by_slot(history, assignments),
+        dict(enumerate(job.inputs.classes if job.inputs is not None else ())),
+    )
     max_value = primary_metrics[0].most if primary_metrics and primary_metrics[0].most is not None else MAX_METRIC_VALUE
     min_value = -MAX_METRIC_VALUE if primary_metrics and entry.file.learner is not UNSET else 0.0
-    adaptation = entry.file.adaptation if primary_metrics else None  # without a headline the job file may be one that this version cannot read
+    adaptation = (
+        entry.file.adaptation if primary_metrics else None
+    )  # without a headline the job file may be one that this version cannot read
     steps, held_out = ((), 0) if adaptation is None else (adaptation.steps, adaptation.held_out)
     last_metrics = history.rounds[history.newest_round].record.numbers if history.newest_round in history.rounds else {}
     slots = []
     for slot, assignment in sorted(assignments.items()):
         evaluated_round = history.last_evaluated_round.get(slot)
-        evaluation = None if evaluated_round is None else history.rounds[evaluated_round].record.numbers.get(f"{PER_SLOT_PREFIX}{slot}")
+        evaluation = (
+            None
+            if evaluated_round is None
+            else history.rounds[evaluated_round].record.numbers.get(f"{PER_SLOT_PREFIX}{slot}")
+        )
         if not is_plausible(evaluation, min_value, max_value):
             evaluated_round = evaluation = None
         counts = assignment.class_counts if sum(assignment.class_counts) == assignment.examples else ()
@@ -103,7 +112,13 @@ def personalised_models(job: Job) -> tuple[PersonalisedModelInfo, ...]:
 
 def peer_models(job: Job, nodes: Mapping[int, str]) -> tuple[PeerModelInfo, ...] | UnsetType:
     """UNSET unless the result is the mean of the peers' models. nodes: by slot."""
-    return tuple(PeerModelInfo(slot=slot, node=nodes[slot], part=part) for slot, part in decode_peer_parts(job.metrics, nodes).items()) or UNSET
+    return (
+        tuple(
+            PeerModelInfo(slot=slot, node=nodes[slot], part=part)
+            for slot, part in decode_peer_parts(job.metrics, nodes).items()
+        )
+        or UNSET
+    )
 
 
 def evaluated_peer(record: RoundRecord, nodes: Mapping[int, str]) -> EvaluatedPeer | UnsetType:
@@ -142,7 +157,10 @@ def _participation_by_slot(history: RoundHistory, slots: Collection[int]) -> dic
     )
     return {
         slot: SlotRounds(
-            counted=count, unchosen=unsampled_rounds[slot], missed=max(0, len(records) - count - unsampled_rounds[slot]), share=count / len(records)
+            counted=count,
+            unchosen=unsampled_rounds[slot],
+            missed=max(0, len(records) - count - unsampled_rounds[slot]),
+            share=count / len(records),
         )
         for slot, count in counted_rounds.items()
     }

@@ -23,16 +23,25 @@ def source_infos(entry: JobEntry) -> tuple[SourceInfo, ...]:
         return ()
     names, primary_metrics = _view_names(entry), primary_metrics_of(entry)
     max_value = primary_metrics[0].most if primary_metrics and primary_metrics[0].most is not None else MAX_METRIC_VALUE
-    total_bytes, sent_by_node, present_slots = job.traffic.payload_bytes, job.traffic.by_node, history.rounds[history.newest_round].record.slots
+    total_bytes, sent_by_node, present_slots = (
+        job.traffic.payload_bytes,
+        job.traffic.by_node,
+        history.rounds[history.newest_round].record.slots,
+    )
     tasks_by_node: dict[str, set[str]] = {}
-    for task, node in (*((assignment.task, assignment.node) for assignment in job.assignments), *job.replica_holders.items()):
+    for task, node in (
+        *((assignment.task, assignment.node) for assignment in job.assignments),
+        *job.replica_holders.items(),
+    ):
         tasks_by_node.setdefault(node, set()).add(task)
     infos = []
     for slot, assignment in sorted(assignments.items()):
         measured_round = history.last_contribution_round.get(slot)
         metrics = history.rounds[measured_round].record.numbers if measured_round is not None else {}
         added_value, share = metrics.get(f"{ADDED_VALUE_PREFIX}{slot}"), metrics.get(f"{SHARE_PREFIX}{slot}")
-        transferred_bytes = sent_by_node.get(assignment.node, 0.0) + entry.worker_counters.received_bytes(assignment.node)
+        transferred_bytes = sent_by_node.get(assignment.node, 0.0) + entry.worker_counters.received_bytes(
+            assignment.node
+        )
         infos.append(
             SourceInfo(
                 name=names.get(slot, f"source-{slot}"),

@@ -30,13 +30,22 @@ def read_tree(core: Core, now: float, request: ReadTree) -> TreeReply:
         file, method = core.check_job(request.spec)
         job = _dry_run(core, file, method)
         return TreeReply(
-            now=now, job=file.name, nodes=tuple(assignment_tree(core, job.assignments)), explanation=explain_tree(job, file, core.node_table)
+            now=now,
+            job=file.name,
+            nodes=tuple(assignment_tree(core, job.assignments)),
+            explanation=explain_tree(job, file, core.node_table),
         )
     if not request.job:
         return TreeReply(now=now, job="", nodes=tuple(fleet_tree(core)))
     job = require_job(core, request.job)
-    explanation = explain_tree(job, core.job_table[job.id].file, core.node_table) if job.assignments and job.state not in ENDED_STATES else ()
-    return TreeReply(now=now, job=job.id, nodes=tuple(job_tree(core, job)), usage=usage_by_node(core, job), explanation=explanation)
+    explanation = (
+        explain_tree(job, core.job_table[job.id].file, core.node_table)
+        if job.assignments and job.state not in ENDED_STATES
+        else ()
+    )
+    return TreeReply(
+        now=now, job=job.id, nodes=tuple(job_tree(core, job)), usage=usage_by_node(core, job), explanation=explanation
+    )
 
 
 def job_tree(core: Core, job: Job) -> list[TreeEntry]:
@@ -45,7 +54,11 @@ def job_tree(core: Core, job: Job) -> list[TreeEntry]:
         notes = {assignment.task: task_info(core, job, assignment, 0).note for assignment in job.assignments}
         return [replace(entry, note=notes[entry.id]) for entry in assignment_tree(core, job.assignments)]
     entry = core.job_table[job.id]
-    return [] if job.state in ENDED_STATES else assignment_tree(core, _dry_run(core, entry.file, entry.method, job.roster).assignments)
+    return (
+        []
+        if job.state in ENDED_STATES
+        else assignment_tree(core, _dry_run(core, entry.file, entry.method, job.roster).assignments)
+    )
 
 
 def _dry_run(core: Core, file: JobFile, method: Method, slots: Sequence[str] = ()) -> Job:
@@ -69,11 +82,17 @@ def fleet_tree(core: Core) -> list[TreeEntry]:
     entries = [_tree_entry("root", None, "root", root.node, nodes_by_name)]
     names = [f"cluster-{number}" for number in range(1, len(plan.heads) + 1)]
     for name, head in zip(names, plan.heads, strict=True):
-        entries.append(_tree_entry(name, names[head.parent] if head.parent != tree.ROOT else "root", "aggregator", head.node, nodes_by_name))
+        entries.append(
+            _tree_entry(
+                name, names[head.parent] if head.parent != tree.ROOT else "root", "aggregator", head.node, nodes_by_name
+            )
+        )
     for name, index in zip(data_nodes, plan.parents, strict=True):
         entries.append(_tree_entry(name, names[index] if index != tree.ROOT else "root", "data", name, nodes_by_name))
     listed_nodes = {entry.node for entry in entries}
-    entries += [_tree_entry(name, "root", "", name, nodes_by_name) for name in sorted(nodes_by_name.keys() - listed_nodes)]
+    entries += [
+        _tree_entry(name, "root", "", name, nodes_by_name) for name in sorted(nodes_by_name.keys() - listed_nodes)
+    ]
     return _depth_first_order(entries)
 
 
@@ -83,16 +102,26 @@ def assignment_tree(core: Core, assignments: list[Assignment]) -> list[TreeEntry
     entries = []
     for assignment in assignments:
         entry = _tree_entry(
-            assignment.task, assignment.parent if assignment.parent in tasks else None, assignment.role, assignment.node, nodes_by_name
+            assignment.task,
+            assignment.parent if assignment.parent in tasks else None,
+            assignment.role,
+            assignment.node,
+            nodes_by_name,
         )
-        entries.append(replace(entry, site=assignment.site, tier=assignment.tier, slot=assignment.slot, live=assignment.incarnation > 0))
+        entries.append(
+            replace(
+                entry, site=assignment.site, tier=assignment.tier, slot=assignment.slot, live=assignment.incarnation > 0
+            )
+        )
     return _depth_first_order(entries)
 
 
 def _tree_entry(id: str, parent: str | None, role: str, node: str, nodes_by_name: Mapping[str, Node]) -> TreeEntry:
     entry = nodes_by_name.get(node)
     site, tier = (entry.profile.site, entry.profile.tier) if entry else ("", "")
-    return TreeEntry(id=id, parent=parent, role=role, node=node, site=site, tier=tier, state=entry.state if entry else UNKNOWN)
+    return TreeEntry(
+        id=id, parent=parent, role=role, node=node, site=site, tier=tier, state=entry.state if entry else UNKNOWN
+    )
 
 
 def _depth_first_order(entries: list[TreeEntry]) -> list[TreeEntry]:

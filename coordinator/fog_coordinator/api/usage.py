@@ -38,7 +38,10 @@ def usage_by_node(core: Core, job: Job) -> dict[str, NodeUsage]:
             received_bytes=int(min(worker_counters.received_bytes(node), MAX_SAFE_INTEGER)),
             up_bytes=min(up_bytes[node], MAX_SAFE_INTEGER),
             down_bytes=int(
-                min(sum(worker_counters.node_total(node, f"received_bytes/{plane}") or 0 for plane in ("down", "cast")), MAX_SAFE_INTEGER)
+                min(
+                    sum(worker_counters.node_total(node, f"received_bytes/{plane}") or 0 for plane in ("down", "cast")),
+                    MAX_SAFE_INTEGER,
+                )
             ),
             joules=job.node_joules.get(node),
         )
@@ -54,7 +57,10 @@ def usage_by_round(core: Core, job: Job) -> dict[int, RoundSums]:
         return {}
     spans, total_bytes, total_j = list(entry.usage), job.sent_bytes().payload, job.energy().value
     unattributed = UsageSpan(
-        round_numbers[0], round_numbers[-1], max(0, total_bytes - sum(span.sent_bytes for span in spans)), 0.0 if entry.usage.joules else 1.0
+        round_numbers[0],
+        round_numbers[-1],
+        max(0, total_bytes - sum(span.sent_bytes for span in spans)),
+        0.0 if entry.usage.joules else 1.0,
     )
     ended = job.state in ENDED_STATES and job.id not in core.ending_jobs
     last_complete_round = round_numbers[-1] if ended else _last_fully_reported_round(core, job, round_numbers)
@@ -65,7 +71,10 @@ def usage_by_round(core: Core, job: Job) -> dict[int, RoundSums]:
     ):
         is_final_round = ended and round_number == round_numbers[-1]
         sent = total_bytes if is_final_round else min(total_bytes, max(bytes_before, round(attributed_bytes)))
-        joules = max(joules_before, (total_j or 0.0) * (1.0 if is_final_round else min(1.0, attributed_j / (entry.usage.joules or 1.0))))
+        joules = max(
+            joules_before,
+            (total_j or 0.0) * (1.0 if is_final_round else min(1.0, attributed_j / (entry.usage.joules or 1.0))),
+        )
         sums[round_number] = RoundSums(
             bytes=sent,
             joules=None if total_j is None else joules,
@@ -81,7 +90,11 @@ def _cumulative_usage(spans: Iterable[UsageSpan], round_numbers: Sequence[int]) 
     """(bytes so far, joules so far, spans with bytes that it shares with other rounds) for each of these rounds. A round that the history lacks
     counts with the next one."""
     count = len(round_numbers)
-    byte_deltas, joule_deltas, shared_deltas = [0.0] * (count + 1), [0.0] * (count + 1), [0] * (count + 1)  # differences from round to round
+    byte_deltas, joule_deltas, shared_deltas = (
+        [0.0] * (count + 1),
+        [0.0] * (count + 1),
+        [0] * (count + 1),
+    )  # differences from round to round
     for span in spans:
         start, end = bisect_left(round_numbers, span.first), min(count, bisect_left(round_numbers, span.last) + 1)
         if start < count:
@@ -90,7 +103,12 @@ def _cumulative_usage(spans: Iterable[UsageSpan], round_numbers: Sequence[int]) 
                 byte_deltas[index] += sign * span.sent_bytes / rounds
                 joule_deltas[index] += sign * span.joules / rounds
                 shared_deltas[index] += sign * (rounds > 1 and span.sent_bytes > 0)
-    return zip(accumulate(accumulate(byte_deltas[:-1])), accumulate(accumulate(joule_deltas[:-1])), accumulate(shared_deltas[:-1]), strict=True)
+    return zip(
+        accumulate(accumulate(byte_deltas[:-1])),
+        accumulate(accumulate(joule_deltas[:-1])),
+        accumulate(shared_deltas[:-1]),
+        strict=True,
+    )
 
 
 def _last_fully_reported_round(core: Core, job: Job, round_numbers: Sequence[int]) -> int:
@@ -102,9 +120,17 @@ def _last_fully_reported_round(core: Core, job: Job, round_numbers: Sequence[int
     )  # the last round waits for the end
     for name in (*job.participants(), *core.ending_jobs.awaited_nodes(job.id)):
         node = core.node_table.get(name)
-        if node is not None and node.online and (worker := node.workers.get(job.id)) is not None and worker.usage.snapshots:
-            reported_count = bisect_left(received_at, node.last_heartbeat_at - min(worker.age_s, core.rules.offline_after_s))
+        if (
+            node is not None
+            and node.online
+            and (worker := node.workers.get(job.id)) is not None
+            and worker.usage.snapshots
+        ):
+            reported_count = bisect_left(
+                received_at, node.last_heartbeat_at - min(worker.age_s, core.rules.offline_after_s)
+            )
             last_complete_round = min(
-                last_complete_round, max(worker.usage.snapshots[-1].round - 1, round_numbers[reported_count - 1] if reported_count else 0)
+                last_complete_round,
+                max(worker.usage.snapshots[-1].round - 1, round_numbers[reported_count - 1] if reported_count else 0),
             )
     return last_complete_round

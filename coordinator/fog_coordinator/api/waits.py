@@ -17,7 +17,14 @@ from fog_common.wire.text import format_list, mask_paths_and_numbers
 from fog_coordinator.core import Core
 from fog_coordinator.moves.live_workers import drain_deadline, grace_deadline
 from fog_coordinator.moves.recovery import plan_recovery, takeover_time
-from fog_coordinator.placement.eligible import NOT_SEEN_YET, absence_refusal, needs_of_task, occupied_nodes, refusals, rights_refusal
+from fog_coordinator.placement.eligible import (
+    NOT_SEEN_YET,
+    absence_refusal,
+    needs_of_task,
+    occupied_nodes,
+    refusals,
+    rights_refusal,
+)
 from fog_coordinator.preflight.consistency import late_worker_problem
 from fog_coordinator.preflight.readiness import WaitReason, preflight, wait_reason_of
 from fog_coordinator.state.jobs.assignments import Assignment
@@ -54,7 +61,14 @@ def job_waits(core: Core, now: float, job: Job) -> list[JobWait]:
     """All that the job waits for now, the most telling first."""
     if job.id in core.ending_jobs:
         nodes = core.ending_jobs.awaited_nodes(job.id)
-        return [JobWait(f"the result has arrived; waiting for {format_list(nodes)} to finish", nodes, job.since, core.ending_jobs.deadline(job.id))]
+        return [
+            JobWait(
+                f"the result has arrived; waiting for {format_list(nodes)} to finish",
+                nodes,
+                job.since,
+                core.ending_jobs.deadline(job.id),
+            )
+        ]
     if job.state in (PAUSED, *ENDED_STATES):
         return []
     if job.state == WAITING:
@@ -93,7 +107,12 @@ def _drop_idle_waits(waits: list[JobWait]) -> Iterator[JobWait]:
         elif (other := wait_by_awaited_task.get(wait.idle_task)) is not None:
             since = max(wait.since, other.since)
             if min(wait.reported_at, other.reported_at) - since >= MIN_REPORTED_WAIT_S:
-                yield JobWait(f"a message to or from {wait.idle_task} on {wait.nodes[0]} has been in transit", wait.nodes, since, minor=True)
+                yield JobWait(
+                    f"a message to or from {wait.idle_task} on {wait.nodes[0]} has been in transit",
+                    wait.nodes,
+                    since,
+                    minor=True,
+                )
 
 
 def _preflight_waits(core: Core, now: float, job: Job) -> list[JobWait]:
@@ -101,14 +120,20 @@ def _preflight_waits(core: Core, now: float, job: Job) -> list[JobWait]:
     since = {pending_node.node: pending_node.since for pending_node in pending}
     waits = []
     for group in group_similar(
-        (pending_node.node, _wait_reason_text(job, core.node_table.get(pending_node.node), pending_node.wait_reason)) for pending_node in pending
+        (pending_node.node, _wait_reason_text(job, core.node_table.get(pending_node.node), pending_node.wait_reason))
+        for pending_node in pending
     ):
         nodes = tuple(group.nodes)
-        waits.append(JobWait(f"waiting for {format_list(nodes)}: {group.text}", nodes, min(since[name] for name in nodes)))
+        waits.append(
+            JobWait(f"waiting for {format_list(nodes)}: {group.text}", nodes, min(since[name] for name in nodes))
+        )
     if not pending:
         waits.append(
             JobWait(
-                f"preflight done, {'training' if job.rounds else 'the job'} is about to begin" if not problems else "; ".join(problems), since=now
+                f"preflight done, {'training' if job.rounds else 'the job'} is about to begin"
+                if not problems
+                else "; ".join(problems),
+                since=now,
             )
         )
     return waits
@@ -145,7 +170,9 @@ def _group_by_reason(wait_by_task: dict[str, JobWait]) -> dict[str, JobWait]:
     groups: dict[str, list[str]] = {}
     for task, wait in wait_by_task.items():
         prefix, _, reason = wait.text.partition(": ")
-        groups.setdefault(mask_paths_and_numbers(reason) if prefix == f"{task} waits for {wait.nodes[0]}" else task, []).append(task)
+        groups.setdefault(
+            mask_paths_and_numbers(reason) if prefix == f"{task} waits for {wait.nodes[0]}" else task, []
+        ).append(task)
     grouped_waits = {}
     for tasks in groups.values():
         similar_waits = [wait_by_task[task] for task in tasks]
@@ -158,7 +185,10 @@ def _group_by_reason(wait_by_task: dict[str, JobWait]) -> dict[str, JobWait]:
 def _merge_waits(text: str, nodes: tuple[str, ...], similar_waits: list[JobWait]) -> JobWait:
     """One wait from the first beginning to the last end of several."""
     return JobWait(
-        text, nodes, min(wait.since for wait in similar_waits), max((wait.until for wait in similar_waits if wait.until is not None), default=None)
+        text,
+        nodes,
+        min(wait.since for wait in similar_waits),
+        max((wait.until for wait in similar_waits if wait.until is not None), default=None),
     )
 
 
@@ -173,7 +203,11 @@ def _live_task_wait(core: Core, job: Job, assignment: Assignment, busy_nodes: Ma
         if assignment.successor:
             return JobWait(f"{prefix}: {assignment.successor} is prepared to take it", (assignment.successor,), since)
         remedy = "; it continues there until another node is started" if assignment.dataless_slot else ""
-        return JobWait(f"{prefix}: no other node can take it{_refusals_suffix(core, job, assignment, busy_nodes)}{remedy}", (name,), since)
+        return JobWait(
+            f"{prefix}: no other node can take it{_refusals_suffix(core, job, assignment, busy_nodes)}{remedy}",
+            (name,),
+            since,
+        )
     if node is not None and assignment.gone_since is not None:
         until = None if job.lockstep else grace_deadline(job, assignment, node, assignment.gone_since, core.rules)
         return JobWait(_gone_text(job, task, node), (name,), assignment.gone_since, until)
@@ -196,7 +230,9 @@ def _gone_text(job: Job, task: str, node: Node) -> str:
     return f"{prefix}: {missing_text}; the round continues without it in"
 
 
-def _absent_task_wait(core: Core, now: float, job: Job, assignment: Assignment, busy_nodes: Mapping[str, str]) -> JobWait:
+def _absent_task_wait(
+    core: Core, now: float, job: Job, assignment: Assignment, busy_nodes: Mapping[str, str]
+) -> JobWait:
     """The coordinator's wait for a task that is not live."""
     node = core.node_table.get(assignment.node)
 
@@ -214,14 +250,25 @@ def _absent_task_wait(core: Core, now: float, job: Job, assignment: Assignment, 
     if worker is None or wait_reason in ("unheard", "start", "anew"):
         return make_wait(_wait_reason_text(job, node, "start"), node.since)
     if wait_reason is None:
-        return JobWait(f"{assignment.task} is about to join on {assignment.node}", (assignment.node,), node.silent_since)
+        return JobWait(
+            f"{assignment.task} is about to join on {assignment.node}", (assignment.node,), node.silent_since
+        )
     text, since = _wait_reason_text(job, node, "worker"), node.last_heartbeat_at - (worker.waited_s or 0.0)
-    return make_wait(text, since) if worker.retry_s is None else make_wait(f"{text}, restarts in", since, node.last_heartbeat_at + worker.retry_s)
+    return (
+        make_wait(text, since)
+        if worker.retry_s is None
+        else make_wait(f"{text}, restarts in", since, node.last_heartbeat_at + worker.retry_s)
+    )
 
 
-def _offline_outlook(core: Core, now: float, job: Job, assignment: Assignment, node: Node, busy_nodes: Mapping[str, str]) -> tuple[str, float | None]:
+def _offline_outlook(
+    core: Core, now: float, job: Job, assignment: Assignment, node: Node, busy_nodes: Mapping[str, str]
+) -> tuple[str, float | None]:
     """(what becomes of a task whose node is offline, the time at which it goes to another node)."""
-    lost_at, offline = assignment.away_since if assignment.away_since is not None else node.since, f"offline, {node.reason}"
+    lost_at, offline = (
+        assignment.away_since if assignment.away_since is not None else node.since,
+        f"offline, {node.reason}",
+    )
     if not assignment.movable:
         if (until := takeover_time(assignment, lost_at, core.rules)) is None:
             return f"{node.reason}; offline", None
@@ -233,14 +280,20 @@ def _offline_outlook(core: Core, now: float, job: Job, assignment: Assignment, n
     if until > now:
         return f"{offline}; it moves to another node in", until
     remedy = f"; bring {node.node} back, or start another node" if assignment.dataless_slot else ""
-    return f"{offline}; no other node is available to take it{_refusals_suffix(core, job, assignment, busy_nodes)}{remedy}", None
+    return (
+        f"{offline}; no other node is available to take it{_refusals_suffix(core, job, assignment, busy_nodes)}{remedy}",
+        None,
+    )
 
 
 def _refusals_suffix(core: Core, job: Job, assignment: Assignment, busy_nodes: Mapping[str, str]) -> str:
     """Why no other node takes the task, as the end of a sentence; empty if there is no other node."""
     task = needs_of_task(job, assignment)
     reasons = merge_problems(
-        (node.node, reason.text) for node in core.node_table if node.node != assignment.node for reason in refusals(node, task, job, busy_nodes)
+        (node.node, reason.text)
+        for node in core.node_table
+        if node.node != assignment.node
+        for reason in refusals(node, task, job, busy_nodes)
     )
     return f": {'; '.join(reasons[:MAX_REASONS])}" if reasons else ""
 
@@ -258,7 +311,9 @@ def _wait_reason_text(job: Job, node: Node | None, wait_reason: WaitReason) -> s
         return "its worker is not started yet"
     if wait_reason == "anew" or (node is not None and job.is_stale(node.node, worker.incarnation)):
         return "its worker is restarting"
-    return late_worker_problem(job, worker) or f"worker {worker.phase}" + (f": {'; '.join(worker.problems)}" if worker.problems else "")
+    return late_worker_problem(job, worker) or f"worker {worker.phase}" + (
+        f": {'; '.join(worker.problems)}" if worker.problems else ""
+    )
 
 
 # -- what tasks and workers say themselves ---------------------------------------------------
@@ -276,7 +331,11 @@ def _machine_wait(job: Job, state: TaskState, node: Node) -> JobWait:
     """The task's own words, its task ids as nodes, its job time as coordinator time."""
     waiting = state.waiting
     assert waiting is not None
-    nodes = tuple(dict.fromkeys(assignment.node if (assignment := job.assignment_of(task)) is not None else task for task in waiting.who))
+    nodes = tuple(
+        dict.fromkeys(
+            assignment.node if (assignment := job.assignment_of(task)) is not None else task for task in waiting.who
+        )
+    )
     text = f"{waiting.have} of {waiting.need} {waiting.what}" if waiting.need else waiting.what
     if nodes:
         text += f", waiting for {format_list(nodes)}"
@@ -301,7 +360,9 @@ def _self_reported_wait(job: Job, assignment: Assignment, node: Node) -> JobWait
     state = task_state(job, assignment, node)
     if state is None and assignment.checkpoint_source and not assignment.checkpoint_fetched:
         return JobWait(
-            f"{assignment.task} is restored on {node.node} from {assignment.checkpoint_source}", (assignment.checkpoint_source,), assignment.live_at
+            f"{assignment.task} is restored on {node.node} from {assignment.checkpoint_source}",
+            (assignment.checkpoint_source,),
+            assignment.live_at,
         )
     if (
         state is None
@@ -315,7 +376,11 @@ def _self_reported_wait(job: Job, assignment: Assignment, node: Node) -> JobWait
     verb = "has" if state.waiting.need else "waits for"
     idle_task = "" if state.waiting.need or state.waiting.who else assignment.task
     return replace(
-        wait, text=f"{assignment.task} on {node.node} {verb} {wait.text}", nodes=wait.nodes or (node.node,), minor=True, idle_task=idle_task
+        wait,
+        text=f"{assignment.task} on {node.node} {verb} {wait.text}",
+        nodes=wait.nodes or (node.node,),
+        minor=True,
+        idle_task=idle_task,
     )
 
 
@@ -335,8 +400,17 @@ def _disk_waits(core: Core, job: Job) -> Iterator[JobWait]:
     for name in sorted(job.participants()):
         node = core.node_table.get(name)
         worker = worker_of(job, node)
-        if node is not None and node.online and worker is not None and worker.phase == READY and worker.waited_s is not None:
-            since, until = node.last_heartbeat_at - worker.waited_s, None if worker.retry_s is None else node.last_heartbeat_at + worker.retry_s
+        if (
+            node is not None
+            and node.online
+            and worker is not None
+            and worker.phase == READY
+            and worker.waited_s is not None
+        ):
+            since, until = (
+                node.last_heartbeat_at - worker.waited_s,
+                None if worker.retry_s is None else node.last_heartbeat_at + worker.retry_s,
+            )
             text = "; ".join(worker.problems)
             waits_by_problem.setdefault(mask_paths_and_numbers(text), []).append(JobWait(text, (name,), since, until))
     for similar_waits in waits_by_problem.values():

@@ -101,7 +101,11 @@ class StoredFiles:
     """The stored files: serves them to those who may read them, takes uploads, and deletes what nothing claims."""
 
     def __init__(
-        self, store: FileStore, grant_of: Callable[[str], FileGrant], effects: EffectQueue, credentials: Credentials = Credentials()
+        self,
+        store: FileStore,
+        grant_of: Callable[[str], FileGrant],
+        effects: EffectQueue,
+        credentials: Credentials = Credentials(),
     ) -> None:
         """named: node -> the files that its last Desired names."""
         self.store, self._grant_of, self._effects, self._credentials = store, grant_of, effects, credentials
@@ -131,7 +135,8 @@ class StoredFiles:
         """For a person."""
         damaged_shared = self.shared_store.damaged if self.shared_store is not None else ()
         return [
-            f"files/{digest} in the coordinator's state folder is damaged: restore it from a backup" for digest in sorted(self._scrubber.damaged)
+            f"files/{digest} in the coordinator's state folder is damaged: restore it from a backup"
+            for digest in sorted(self._scrubber.damaged)
         ] + [
             f"file {digest} is damaged in the store or in the state folder, and the other lacks it: restore it from a backup"
             for digest in sorted(damaged_shared)
@@ -143,7 +148,10 @@ class StoredFiles:
         """Let a session read a file. operator: of the certificate that has signed the request. FogError if that is not here."""
         size = self.store.size(digest)
         if size is None:
-            raise FogError(f"file {digest[:12]} is missing on the disk of the coordinator" + (f", and {self.problem}" if self.problem else ""))
+            raise FogError(
+                f"file {digest[:12]} is missing on the disk of the coordinator"
+                + (f", and {self.problem}" if self.problem else "")
+            )
         self._readers.pop(peer, None)
         self._readers[peer] = FileGrant((digest,), operator)
         if len(self._readers) > MAX_READERS:
@@ -153,8 +161,15 @@ class StoredFiles:
     def receive(self, now: float, peer: FilePeer, file: StoredFile, operator: CertificateHolder | None) -> UploadState:
         """Fetch a file from a session. operator: as for `open`. Errors as of Uploads.begin."""
         keys = self._credentials.keys
-        opener = ChunkOpener(keys, (operator.name, operator.kind)) if keys is not None and operator is not None else None
-        self.uploads.begin(now, peer, file, ChunkPolicy(allow_plaintext=opener is None and not self._credentials.seals_jobs, opener=opener))
+        opener = (
+            ChunkOpener(keys, (operator.name, operator.kind)) if keys is not None and operator is not None else None
+        )
+        self.uploads.begin(
+            now,
+            peer,
+            file,
+            ChunkPolicy(allow_plaintext=opener is None and not self._credentials.seals_jobs, opener=opener),
+        )
         self._expires_at[file.digest] = now + UNCLAIMED_TTL_S
         return UploadState(state="receiving")
 
@@ -174,8 +189,15 @@ class StoredFiles:
 
     def on_frame(self, now: float, peer: FilePeer, payload: bytes, payload_bytes: int) -> list[bytes]:
         """A payload of a peer that reads; as ChunkSender.on_frame."""
-        grant, keys = self._readers.get(peer, FileGrant()) if peer.session else self._grant_of(peer.user), self._credentials.keys
-        seal = ChunkSealer(keys, grant.certificate_holder) if keys is not None and grant.certificate_holder is not None else None
+        grant, keys = (
+            self._readers.get(peer, FileGrant()) if peer.session else self._grant_of(peer.user),
+            self._credentials.keys,
+        )
+        seal = (
+            ChunkSealer(keys, grant.certificate_holder)
+            if keys is not None and grant.certificate_holder is not None
+            else None
+        )
         return self.sender.on_frame(now, peer, payload, partial(self._read, now, peer, grant), payload_bytes, seal)
 
     def next_timer(self) -> float | None:
@@ -197,7 +219,9 @@ class StoredFiles:
         lifetime_s = ORPHAN_TTL_S if self._sweep_at is None else UNCLAIMED_TTL_S
         names = self.store.names()
         digests, claimed = {*map(digest_from_name, names)}, self._claimed_digests() if names else set[str]()
-        self._expires_at = {digest: now if digest in claimed else self._expires_at.get(digest, now + lifetime_s) for digest in digests}
+        self._expires_at = {
+            digest: now if digest in claimed else self._expires_at.get(digest, now + lifetime_s) for digest in digests
+        }
         self.uploads.retain_unclaimed(digests - claimed)
         if expired := self._expired_names(now, names, claimed):
             self._effects.emit(EraseFiles(expired))
@@ -215,10 +239,16 @@ class StoredFiles:
         return {digest for claim in self.claims for digest in claim()}
 
     def _expired_names(self, now: float, names: Iterable[str], claimed: set[str]) -> tuple[str, ...]:
-        due = {digest for digest, expires_at in self._expires_at.items() if now >= expires_at} - claimed - self.uploads.active_digests()
+        due = (
+            {digest for digest, expires_at in self._expires_at.items() if now >= expires_at}
+            - claimed
+            - self.uploads.active_digests()
+        )
         return tuple(name for name in names if digest_from_name(name) in due)
 
-    def _read(self, now: float, peer: FilePeer, grant: FileGrant, digest: str, offset: int, length: int) -> bytes | ChunkRefusalReason:
+    def _read(
+        self, now: float, peer: FilePeer, grant: FileGrant, digest: str, offset: int, length: int
+    ) -> bytes | ChunkRefusalReason:
         if digest not in grant.digests:
             raise WireError(f"{peer.user} asks for file {digest[:12]}, which it may not fetch", FILE_NOT_NAMED)
         if self._credentials.seals_jobs and grant.certificate_holder is None and digest not in grant.unsealed:

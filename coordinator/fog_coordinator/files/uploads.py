@@ -70,7 +70,9 @@ class Uploads:
             upload.last_seen_at = now
         fetch = upload.fetch
         return UploadState(
-            state="stored" if fetch.done else "failed" if fetch.error else "receiving", have_bytes=fetch.stored_bytes, why=fetch.error or ""
+            state="stored" if fetch.done else "failed" if fetch.error else "receiving",
+            have_bytes=fetch.stored_bytes,
+            why=fetch.error or "",
         )
 
     def active_digests(self) -> set[str]:
@@ -89,12 +91,18 @@ class Uploads:
         return upload is not None
 
     def next_timer(self) -> float | None:
-        times = (time for upload in self._uploads.values() for time in (upload.fetch.next_timer(), upload.last_seen_at + SESSION_TIMEOUT_S))
+        times = (
+            time
+            for upload in self._uploads.values()
+            for time in (upload.fetch.next_timer(), upload.last_seen_at + SESSION_TIMEOUT_S)
+        )
         return min((time for time in times if time is not None), default=None)
 
     def on_timer(self, now: float) -> list[str]:
         """Returns the digests of the files that are now stored."""
-        self._uploads = {digest: upload for digest, upload in self._uploads.items() if now < upload.last_seen_at + SESSION_TIMEOUT_S}
+        self._uploads = {
+            digest: upload for digest, upload in self._uploads.items() if now < upload.last_seen_at + SESSION_TIMEOUT_S
+        }
         fetches = [upload.fetch for upload in self._uploads.values() if not upload.fetch.ended]
         for fetch in fetches:
             fetch.max_payload_bytes = self.payload_bytes
@@ -106,4 +114,6 @@ class Uploads:
         return [(upload.peer, payload) for upload in self._uploads.values() for payload in upload.fetch.take_frames()]
 
     def _active_upload(self, peer: FilePeer) -> _Upload | None:
-        return next((upload for upload in self._uploads.values() if upload.peer == peer and not upload.fetch.ended), None)
+        return next(
+            (upload for upload in self._uploads.values() if upload.peer == peer and not upload.fetch.ended), None
+        )

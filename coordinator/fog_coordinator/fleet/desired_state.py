@@ -41,13 +41,19 @@ class PausedTables:
     Of one job, as its row in the journal is now. They carry no key, also if the job is sealed.
     """
 
-    def __init__(self, entry: JobEntry, excerpts: TableExcerpts, table_mac: TableMac, inline_rows: int, inputs: Inputs | None) -> None:
+    def __init__(
+        self, entry: JobEntry, excerpts: TableExcerpts, table_mac: TableMac, inline_rows: int, inputs: Inputs | None
+    ) -> None:
         """inputs: of the job, as its nodes are told them."""
         self._inputs = inputs
         job = self._job = entry.job
         self._excerpts, self._table_mac, self._inline_rows = excerpts, table_mac, inline_rows
-        self._basic_pause = PauseRecord(entry.last_round, job.reason if job.state == PAUSED else "", job.sealed, job.age_s(job.since))
-        movable_tasks = (assignment.task for assignment in job.assignments if assignment.movable or assignment.inheritable)
+        self._basic_pause = PauseRecord(
+            entry.last_round, job.reason if job.state == PAUSED else "", job.sealed, job.age_s(job.since)
+        )
+        movable_tasks = (
+            assignment.task for assignment in job.assignments if assignment.movable or assignment.inheritable
+        )
         self._full_pause = replace(
             self._basic_pause,
             stale_incarnations=dict(job.stale_incarnations),
@@ -76,7 +82,11 @@ class PausedTables:
             if job.serves or not excerpt.mac:
                 excerpt.mac = self._table_mac.compute(table)
             if not job.serves and len(excerpt.placement.tasks) > self._inline_rows:
-                table = replace(table, placement=delta_header(excerpt.placement, self._excerpts.tasks_on(node)), delta=excerpt.delta_from(None))
+                table = replace(
+                    table,
+                    placement=delta_header(excerpt.placement, self._excerpts.tasks_on(node)),
+                    delta=excerpt.delta_from(None),
+                )
             self._tables[node] = replace(table, mac=excerpt.mac)
         return self._tables[node]
 
@@ -87,7 +97,15 @@ class DesiredStateTracker:
     Call `index` after a job's table has changed, and `mark_changed` for one node. `take_changed_messages` and `tell` return the messages to send.
     """
 
-    def __init__(self, nonce: str, node_table: NodeTable, job_table: JobTable, rules: Rules, table_mac: TableMac, job_keys: JobKeys) -> None:
+    def __init__(
+        self,
+        nonce: str,
+        node_table: NodeTable,
+        job_table: JobTable,
+        rules: Rules,
+        table_mac: TableMac,
+        job_keys: JobKeys,
+    ) -> None:
         self._nonce = nonce
         self.table_mac = table_mac
         self.job_keys = job_keys
@@ -103,10 +121,14 @@ class DesiredStateTracker:
         self._sent_devices: dict[str, DeviceTable] = {}  # node -> table of its last Desired, shared by all that have it
         self._file_grants: dict[str, FileGrant] = {}  # node -> files that its last Desired names
         self._payload_limits: dict[str, int] = {}  # job -> longest message that passes all brokers on its way
-        self._nodes_ahead: dict[str, set[str]] = {}  # job -> nodes whose last heartbeat showed more of it than is known here
+        self._nodes_ahead: dict[
+            str, set[str]
+        ] = {}  # job -> nodes whose last heartbeat showed more of it than is known here
         self._paused_job_nodes: dict[str, set[str]] = {}  # job -> nodes that keep its Saves
         self._paused_tables: dict[str, PausedTables] = {}  # by job, from their first use until its row is written again
-        self._stored_tables: dict[str, dict[str, RetainedJob]] = {}  # node -> job -> table on its disk without a worker, by its last heartbeat
+        self._stored_tables: dict[
+            str, dict[str, RetainedJob]
+        ] = {}  # node -> job -> table on its disk without a worker, by its last heartbeat
         self.ended_jobs: dict[tuple[str, float], None] = {}
         """(job, submitted_at) of jobs that are not in the book, and have ended: by the ends that nodes keep, or by an operator's word."""
         self._dirty_nodes: set[str] = set()  # nodes whose Desired may have changed
@@ -115,8 +137,14 @@ class DesiredStateTracker:
     def reindex_job(self, job: Job) -> list[str]:
         """Note the nodes that run this job now, and mark the nodes whose Desired changes. Returns the lost members of a sealed job."""
         nodes, lost_members = job.participants(), []
-        if job.sealed and job.state in PLACED_STATES:  # a node that drains is a member while it keeps a task, so that its restart costs no key
-            members = [node for node in map(self._node_table.get, nodes) if node is not None and key_recipient(node) is not None]
+        if (
+            job.sealed and job.state in PLACED_STATES
+        ):  # a node that drains is a member while it keeps a task, so that its restart costs no key
+            members = [
+                node
+                for node in map(self._node_table.get, nodes)
+                if node is not None and key_recipient(node) is not None
+            ]
             nodes, lost_members = {node.node for node in members}, self.job_keys.set_members(job, members)
         nodes = {name for name in nodes if not self._is_released(job, name)}
         for name, jobs in self._jobs_by_node.items():
@@ -159,7 +187,9 @@ class DesiredStateTracker:
 
     def has_membership_changed(self, job: Job, names: Iterable[str]) -> bool:
         """Whether one of these nodes of a sealed job has got or lost the right to its key since `index`."""
-        return any(self.job_keys.is_outdated(job, name, self._node_table.get(name)) for name in names if job.involves(name))
+        return any(
+            self.job_keys.is_outdated(job, name, self._node_table.get(name)) for name in names if job.involves(name)
+        )
 
     def forget_tables(self, job: Job) -> None:
         """It is unknown which tables the job's nodes have: each is told the next one."""
@@ -174,14 +204,18 @@ class DesiredStateTracker:
 
     def jobs_to_adopt(self, node: Node) -> tuple[str, ...]:
         """Jobs of which this node knows more than the coordinator: unknown ones, and those with a newer view there. They go on as they are."""
-        return tuple(report.job for report in self.reported_jobs(node).values() if self._needs_adoption(node, report))[:MAX_ITEMS]
+        return tuple(report.job for report in self.reported_jobs(node).values() if self._needs_adoption(node, report))[
+            :MAX_ITEMS
+        ]
 
     def _needs_adoption(self, node: Node, report: WorkerState | RetainedJob) -> bool:
         if self._has_ended(node, report):
             return False
         if (entry := self._job_table.get(report.job)) is None or entry.job.state in ENDED_STATES:
             return True
-        return (report.view > entry.job.view or self.lacks_assignment(entry.job, node.node)) and node.node not in entry.distrusted_nodes
+        return (
+            report.view > entry.job.view or self.lacks_assignment(entry.job, node.node)
+        ) and node.node not in entry.distrusted_nodes
 
     def _has_ended(self, node: Node, report: WorkerState | RetainedJob) -> bool:
         if (report.job, report.submitted_at) in self.ended_jobs or self.is_obsolete(node, report):
@@ -192,7 +226,11 @@ class DesiredStateTracker:
 
     def _job_ends(self, node: Node) -> tuple[JobEnd, ...]:
         """Of the jobs that the node has to give up for good."""
-        reported_ends = ((report.job, report.submitted_at) for report in self.reported_jobs(node).values() if self._has_ended(node, report))
+        reported_ends = (
+            (report.job, report.submitted_at)
+            for report in self.reported_jobs(node).values()
+            if self._has_ended(node, report)
+        )
         return tuple(
             self.table_mac.make_job_end(job, submitted_at)
             for job, submitted_at in list(dict.fromkeys((*node.removed_jobs.items(), *reported_ends)))[-MAX_JOB_ENDS:]
@@ -215,15 +253,24 @@ class DesiredStateTracker:
             if entry.job.state in PLACED_STATES or node not in self._paused_job_nodes.get(name, ()):
                 continue
             if name not in self._paused_tables:
-                excerpts, inputs = self._build_excerpts(entry.job, None, None), self.job_keys.inputs_for_table(entry.job)
-                self._paused_tables[name] = PausedTables(entry, excerpts, self.table_mac, self._rules.inline_rows, inputs)
+                excerpts, inputs = (
+                    self._build_excerpts(entry.job, None, None),
+                    self.job_keys.inputs_for_table(entry.job),
+                )
+                self._paused_tables[name] = PausedTables(
+                    entry, excerpts, self.table_mac, self._rules.inline_rows, inputs
+                )
             tables.append(self._paused_tables[name].table_for(node))
         return [table for table in tables if table is not None]
 
     def lacks_assignment(self, job: Job, node: str) -> bool:
         """Whether the node's seat may have been lost with the journal: no other node of a serving job knows of it."""
         return (
-            job.adopted and job.serves and job.state in PLACED_STATES and node not in job.max_incarnations and not job.assignment_index.on_node(node)
+            job.adopted
+            and job.serves
+            and job.state in PLACED_STATES
+            and node not in job.max_incarnations
+            and not job.assignment_index.on_node(node)
         )
 
     def is_obsolete(self, node: Node, worker: WorkerState | RetainedJob) -> bool:
@@ -252,7 +299,9 @@ class DesiredStateTracker:
         """Whether a node may know a newer table of the job."""
         names = self._nodes_ahead.pop(job.id, set()) - self._job_table[job.id].up_to_date_nodes
         nodes_ahead = {
-            name for name in names if (node := self._node_table.get(name)) is not None and node.online and job.id in self.jobs_to_adopt(node)
+            name
+            for name in names
+            if (node := self._node_table.get(name)) is not None and node.online and job.id in self.jobs_to_adopt(node)
         }
         if nodes_ahead:
             self._nodes_ahead[job.id] = nodes_ahead
@@ -270,24 +319,50 @@ class DesiredStateTracker:
     def _payload_limit(self, job: Job) -> int:
         """Longest message that passes the brokers of the job's nodes, and that of the cloud, where its result comes in; 0 = of any length."""
         nodes = job.participants()
-        return min_known_limit(*(node.profile.payload_bytes for node in self._node_table if node.profile.site == CLOUD_SITE or node.node in nodes))
+        return min_known_limit(
+            *(
+                node.profile.payload_bytes
+                for node in self._node_table
+                if node.profile.site == CLOUD_SITE or node.node in nodes
+            )
+        )
 
     def placement(self, job: Job) -> Placement:
         """The job's whole table. An ingress peer that is not a node is an operator, whose inbox is in the cloud. A task that stays
         on a revoked node has no site, and so no address."""
-        referenced_nodes = {*job.replica_holders.values(), *job.published_ingress, *(assignment.checkpoint_source for assignment in job.assignments)}
-        nodes = {name: (node.profile.site, node.profile.tier) for name in referenced_nodes if (node := self._node_table.get(name)) is not None}
+        referenced_nodes = {
+            *job.replica_holders.values(),
+            *job.published_ingress,
+            *(assignment.checkpoint_source for assignment in job.assignments),
+        }
+        nodes = {
+            name: (node.profile.site, node.profile.tier)
+            for name in referenced_nodes
+            if (node := self._node_table.get(name)) is not None
+        }
         table = job.placement(dict.fromkeys(job.published_ingress, (CLOUD_SITE, "cloud")) | nodes)
         revoked = self._node_table.records.revoked
-        return replace(table, tasks=tuple(replace(peer, site="") if peer.node in revoked else peer for peer in table.tasks))
+        return replace(
+            table, tasks=tuple(replace(peer, site="") if peer.node in revoked else peer for peer in table.tasks)
+        )
 
     def _excerpts(self, job: Job) -> TableExcerpts:
         """The tables of the job's nodes, made once for a view."""
         tables = self._tables.get(job.id)
         if tables is None or job.id in self._outdated_jobs:
             self._outdated_jobs.discard(job.id)
-            common_fields = (job.worker_spec, job.submitted_at, job.inputs, job.user, epoch.number if (epoch := self.job_keys.epoch_of(job)) else 0)
-            if tables is None or not job.view or (tables.full_table.view, tables.common_fields) != (job.view, common_fields):
+            common_fields = (
+                job.worker_spec,
+                job.submitted_at,
+                job.inputs,
+                job.user,
+                epoch.number if (epoch := self.job_keys.epoch_of(job)) else 0,
+            )
+            if (
+                tables is None
+                or not job.view
+                or (tables.full_table.view, tables.common_fields) != (job.view, common_fields)
+            ):
                 tables = self._tables[job.id] = self._build_excerpts(job, common_fields, tables)
         return tables
 
@@ -295,7 +370,11 @@ class DesiredStateTracker:
         entry, full_table = self._job_table[job.id], self.placement(job)
         split_state = job.serving.split_state if job.serving is not None else None
         contacts = TableVisibility(
-            full_table, entry.file, entry.method, self._rules.witnesses, {} if split_state is None else split_state.index.partners
+            full_table,
+            entry.file,
+            entry.method,
+            self._rules.witnesses,
+            {} if split_state is None else split_state.index.partners,
         )
         return TableExcerpts(full_table, contacts, common_fields, previous)
 
@@ -304,19 +383,30 @@ class DesiredStateTracker:
         if node.confirmed_desired_number != node.desired_number:
             return True
         sent = self._sent_tables.get(node.node, {})
-        return any(worker.phase == READY and worker.job in sent and worker.view < sent[worker.job].placement.view for worker in node.workers.values())
+        return any(
+            worker.phase == READY and worker.job in sent and worker.view < sent[worker.job].placement.view
+            for worker in node.workers.values()
+        )
 
     def take_changed_messages(self, now: float) -> list[SendToNode]:
         """Desired messages that changed since the last call."""
         if self._node_table.records.devices.digest != self._devices.digest:
             self._devices = self._node_table.records.devices
-            self._sent_devices = {name: sent for name, sent in self._sent_devices.items() if (node := self._node_table.get(name)) and node.online}
+            self._sent_devices = {
+                name: sent
+                for name, sent in self._sent_devices.items()
+                if (node := self._node_table.get(name)) and node.online
+            }
             self._dirty_nodes |= self._sent_devices.keys()
         dirty_nodes, self._dirty_nodes = sorted(self._dirty_nodes), set()
         messages = []
         for name in dirty_nodes:
             node = self._node_table.get(name)
-            if node is not None and not node.awaits_heartbeat and (message := self.message_if_due(now, node)) is not None:
+            if (
+                node is not None
+                and not node.awaits_heartbeat
+                and (message := self.message_if_due(now, node)) is not None
+            ):
                 messages.append(message)
         return messages
 
@@ -327,14 +417,26 @@ class DesiredStateTracker:
         jobs_to_adopt = self.jobs_to_adopt(node)
         for name in filter(self._job_table.get, jobs_to_adopt):
             self._nodes_ahead.setdefault(name, set()).add(node.node)
-        jobs = [self._job_table[name].job for name in self._jobs_by_node.get(node.node, ()) if name not in jobs_to_adopt]
+        jobs = [
+            self._job_table[name].job for name in self._jobs_by_node.get(node.node, ()) if name not in jobs_to_adopt
+        ]
         release = node.leaving and not jobs and not jobs_to_adopt
         paused = self._retained_jobs(node)
         stored = self._tables_to_store(node.node, (name for name in paused if name not in jobs_to_adopt))
         excerpts = {job.id: self._excerpts(job).excerpt_for(node.node) for job in jobs}
         devices = self._devices if jobs_to_adopt or any(job.serves for job in jobs) else None
-        views = tuple((job.id, excerpts[job.id].placement.view, deployment_of(job, node.node), self._key_state(job, node.node)) for job in jobs)
-        content = views, release, jobs_to_adopt, paused, tuple(table.mac for table in stored), devices.digest if devices else ""
+        views = tuple(
+            (job.id, excerpts[job.id].placement.view, deployment_of(job, node.node), self._key_state(job, node.node))
+            for job in jobs
+        )
+        content = (
+            views,
+            release,
+            jobs_to_adopt,
+            paused,
+            tuple(table.mac for table in stored),
+            devices.digest if devices else "",
+        )
         if (
             content == node.last_desired_content
             and node.node not in self._forced_nodes
@@ -342,7 +444,11 @@ class DesiredStateTracker:
         ):
             return None
         sent = self._sent_tables.pop(node.node, {})
-        confirmed = sent if node.last_desired_content is not None and node.confirmed_desired_number == node.desired_number else {}
+        confirmed = (
+            sent
+            if node.last_desired_content is not None and node.confirmed_desired_number == node.desired_number
+            else {}
+        )
         known_devices = self._sent_devices.pop(node.node, None)
         if devices is not None:
             self._sent_devices[node.node], devices = devices, devices.delta_since(known_devices if confirmed else None)
@@ -360,8 +466,14 @@ class DesiredStateTracker:
                 digests, unsealed={file.digest for table in tables if table.grant is None for file in table.all_files}
             )
         stored_macs = {each.mac for each in self._stored_tables.get(node.node, {}).values()}
-        desired = Desired(node.desired_number, self._nonce, tables, release, jobs_to_adopt, paused, node.removed_jobs, devices)
-        desired = replace(desired, retained_jobs=tuple(table for table in stored if table.mac not in stored_macs), ended_jobs=self._job_ends(node))
+        desired = Desired(
+            node.desired_number, self._nonce, tables, release, jobs_to_adopt, paused, node.removed_jobs, devices
+        )
+        desired = replace(
+            desired,
+            retained_jobs=tuple(table for table in stored if table.mac not in stored_macs),
+            ended_jobs=self._job_ends(node),
+        )
         return SendToNode(node.node, node.profile.site, desired)
 
     def _desired_job(self, now: float, job: Job, node: str, base: TableExcerpt | None) -> DesiredJob:
@@ -374,7 +486,9 @@ class DesiredStateTracker:
             placement=excerpt.placement,
             min_incarnation=min(job.max_incarnations.get(node, 0) + 1, MAX_SAFE_INTEGER),
             stale_incarnation=job.stale_incarnations.get(node, 0),
-            stored_rounds=history.last_reported_round if root is not None and root.node == node else history.newest_round,
+            stored_rounds=history.last_reported_round
+            if root is not None and root.node == node
+            else history.newest_round,
             age_s=job.age_s(now),
             inputs=self.job_keys.inputs_for_table(job),
             submitted_at=job.submitted_at,
@@ -395,7 +509,12 @@ class DesiredStateTracker:
         excerpt.mac = excerpt.mac or self.table_mac.compute(desired_job)
         if len(excerpt.placement.tasks) > self._rules.inline_rows:
             table_header = delta_header(excerpt.placement, tables.tasks_on(node))
-            desired_job = replace(desired_job, placement=table_header, delta=excerpt.delta_from(base), base_mac=base.mac if base is not None else "")
+            desired_job = replace(
+                desired_job,
+                placement=table_header,
+                delta=excerpt.delta_from(base),
+                base_mac=base.mac if base is not None else "",
+            )
         return replace(desired_job, mac=excerpt.mac)
 
     def _key_state(self, job: Job, node: str) -> tuple[int, str, str] | None:

@@ -75,7 +75,8 @@ class Enrolments:
         self._fleet_state, self._audit, self._operators, self._admit_node = fleet_state, audit, operators, admit_node
         self._wall_clock = wall_clock
         self._tokens = {
-            token.node: self._adjust_for_downtime(token) for token in (decode_enrolment_token(body) for _, body in tables.get("tickets", []))
+            token.node: self._adjust_for_downtime(token)
+            for token in (decode_enrolment_token(body) for _, body in tables.get("tickets", []))
         }
         if fleet_state.credentials.issuer is None:
             self._tokens.clear()
@@ -94,13 +95,17 @@ class Enrolments:
         operator: the signer of the question, for whom the reply is sealed.
         """
         if self._fleet_state.credentials.issuer is None:
-            raise Refused("the coordinator cannot sign certificates: its configuration lacks `ca_key:`; `fogctl broker init` makes a CA")
+            raise Refused(
+                "the coordinator cannot sign certificates: its configuration lacks `ca_key:`; `fogctl broker init` makes a CA"
+            )
         if operator is None:
             raise Refused(
                 "the lines are secret, and are sent only to a fogctl with `identity:` in its configuration; `fogctl broker init` writes one"
             )
         names = tuple(dict.fromkeys(request.nodes))
-        new_names = [name for name in names if name not in self._tokens or self._tokens[name].request_token != request.token]
+        new_names = [
+            name for name in names if name not in self._tokens or self._tokens[name].request_token != request.token
+        ]
         for token in [self._new_token(now, operator.name, name, request) for name in new_names]:
             self.withdraw_token(token.node)
             self._store_token(token)
@@ -117,11 +122,15 @@ class Enrolments:
             for token in (self._tokens[name] for name in names)
         )
         users = self._fleet_state.broker_users
-        token_list = EnrolmentTokenList(tickets=token_infos, password_port=0, certificate_ends_at=self._certificate_expiry(now))
+        token_list = EnrolmentTokenList(
+            tickets=token_infos, password_port=0, certificate_ends_at=self._certificate_expiry(now)
+        )
         if not users.managed:
             return token_list
         is_ready = all(users.is_confirmed(self._one_time_key(self._tokens[name]).login) for name in names)
-        pending = "" if is_ready else "; ".join(users.problems(now)) or "the broker has not confirmed the one-time users"
+        pending = (
+            "" if is_ready else "; ".join(users.problems(now)) or "the broker has not confirmed the one-time users"
+        )
         return replace(token_list, password_port=self._fleet_state.credentials.password_port, pending=pending)
 
     def withdraw_token(self, node: str) -> None:
@@ -137,12 +146,27 @@ class Enrolments:
         if reason := self._name_refusal(name):
             raise Refused(reason)
         node = node_table.get(name)
-        if not request.replace and (name in node_table.public_keys or (node is not None and node.certificate_holder is not None)):
-            raise Refused(f"{name} has a key already; with --replace, that key becomes invalid once the new line is used")
+        if not request.replace and (
+            name in node_table.public_keys or (node is not None and node.certificate_holder is not None)
+        ):
+            raise Refused(
+                f"{name} has a key already; with --replace, that key becomes invalid once the new line is used"
+            )
         defaults = node_table.records.get(name) or (node.profile if node is not None else NodeRecord("edge", "home"))
-        salt = f"{name} {now!r} {request.token}"  # with the time, a token that is used again never brings back an old line
+        salt = (
+            f"{name} {now!r} {request.token}"  # with the time, a token that is used again never brings back an old line
+        )
         tier, site = request.tier or defaults.tier, request.site or defaults.site
-        return EnrolmentToken(name, tier, site, request.token, salt, now, now + request.expires_s, clock_offset_s=self._wall_clock.offset_s)
+        return EnrolmentToken(
+            name,
+            tier,
+            site,
+            request.token,
+            salt,
+            now,
+            now + request.expires_s,
+            clock_offset_s=self._wall_clock.offset_s,
+        )
 
     def _adjust_for_downtime(self, token: EnrolmentToken) -> EnrolmentToken:
         """A ticket of an earlier process. While `now` is ahead of the wall clock it stands still between processes; that time counts too."""
@@ -184,7 +208,9 @@ class Enrolments:
         keys, _ = self._authority
         if not self._one_time_key(token).is_valid_mac(request.signed_bytes, request.mac):
             return "altered"
-        if not keys.is_valid_signature(request.signed_bytes, request.signature, CertificateHolder(token.node, "node", request.public_key, 0, now)):
+        if not keys.is_valid_signature(
+            request.signed_bytes, request.signature, CertificateHolder(token.node, "node", request.public_key, 0, now)
+        ):
             return "altered"
         if token.used_by not in (b"", request.public_key):
             return "used"
@@ -200,17 +226,31 @@ class Enrolments:
             self._store_token(replace(token, used_by=public_key))
             fleet_state.effects.write(fleet_state.node_table.enrol(name, public_key))
             old_record = fleet_state.node_table.records.get(name)
-            self._admit_node(now, name, NodeRecord(token.tier, token.site, old_record.rights if old_record is not None else None))
-            self._audit.record_change(now, name, token.request_token, "node.join", f"{name} key={public_key.hex()[:16]}")
+            self._admit_node(
+                now, name, NodeRecord(token.tier, token.site, old_record.rights if old_record is not None else None)
+            )
+            self._audit.record_change(
+                now, name, token.request_token, "node.join", f"{name} key={public_key.hex()[:16]}"
+            )
             fleet_state.send_changed_desired(now)
         answer = EnrolAnswer(
-            public_key, None, certificate, self._authority[1].certificate, token.tier, token.site, not fleet_state.credentials.seals_jobs
+            public_key,
+            None,
+            certificate,
+            self._authority[1].certificate,
+            token.tier,
+            token.site,
+            not fleet_state.credentials.seals_jobs,
         )
         return replace(answer, mac=self._one_time_key(token).compute_mac(answer.signed_bytes))
 
     def renew_certificate(self, now: float, node: Node) -> None:
         """Send a new certificate for the same key if less than half of a lifetime is left of the announced one."""
-        fleet_state, certificate_holder, lifetime_s = self._fleet_state, node.certificate_holder, self._fleet_state.rules.certificate_s
+        fleet_state, certificate_holder, lifetime_s = (
+            self._fleet_state,
+            node.certificate_holder,
+            self._fleet_state.rules.certificate_s,
+        )
         if (
             certificate_holder is None
             or not 0 < certificate_holder.expires_at - self._wall_clock.unix_time(now) < lifetime_s / 2
@@ -233,10 +273,10 @@ class Enrolments:
 
     def problems(self, now: float, node: Node) -> list[str]:
         """Faults of the node's certificate, and ways for the broker to bypass it, as sentences for a person."""
-        accepts_unsealed = node.profile.insecure and node.certificate_holder is not None and self._fleet_state.credentials.seals_jobs
-        downgrade = (
-            "would accept jobs that are not sealed; remove `insecure: true` from its agent.yaml once its older jobs have ended, and restart it"
+        accepts_unsealed = (
+            node.profile.insecure and node.certificate_holder is not None and self._fleet_state.credentials.seals_jobs
         )
+        downgrade = "would accept jobs that are not sealed; remove `insecure: true` from its agent.yaml once its older jobs have ended, and restart it"
         return [*self._certificate_problems(now, node), *([downgrade] if accepts_unsealed else [])]
 
     def _certificate_problems(self, now: float, node: Node) -> list[str]:
@@ -247,9 +287,13 @@ class Enrolments:
             return [f"{reason}; restart its agent if it has just joined, otherwise {remedy}"] if is_foreign else []
         if (remaining_s := node.certificate_holder.expires_at - self._wall_clock.unix_time(now)) <= 0:
             today = format_utc(self._wall_clock.unix_time(now)).partition(" ")[0]
-            return [f"its certificate has expired, and can no longer be renewed; {remedy}, unless the coordinator's date, {today}, is wrong"]
+            return [
+                f"its certificate has expired, and can no longer be renewed; {remedy}, unless the coordinator's date, {today}, is wrong"
+            ]
         if remaining_s < self._fleet_state.rules.certificate_s / 4:
-            return [f"its certificate expires in {remaining_s / 86400:.1f} days; renewal needs the node online, and `ca_key:` at the coordinator"]
+            return [
+                f"its certificate expires in {remaining_s / 86400:.1f} days; renewal needs the node online, and `ca_key:` at the coordinator"
+            ]
         return []
 
     def sweep(self, now: float) -> None:

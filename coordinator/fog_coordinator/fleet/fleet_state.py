@@ -61,11 +61,18 @@ class FleetState:
         self.credentials = credentials
         self.effects = EffectQueue()
         self.broker_users = BrokerUsers(
-            credentials.dynamic_security or credentials.rabbitmq, nonce, self.effects, ManagementApi() if credentials.rabbitmq else None
+            credentials.dynamic_security or credentials.rabbitmq,
+            nonce,
+            self.effects,
+            ManagementApi() if credentials.rabbitmq else None,
         )
-        self.revocations = Revocations({str(name): body for (name, *_), body in tables.get("standings", [])}, self.broker_users, self.effects)
+        self.revocations = Revocations(
+            {str(name): body for (name, *_), body in tables.get("standings", [])}, self.broker_users, self.effects
+        )
         labels = {str(node): body for (node, *_), body in tables.get("labels", [])}
-        records = OperatorRecords(nodes, {str(node): body for (node, *_), body in tables.get("records", [])}, self.revocations, labels)
+        records = OperatorRecords(
+            nodes, {str(node): body for (node, *_), body in tables.get("records", [])}, self.revocations, labels
+        )
         keys = {str(node): body for (node, *_), body in tables.get("keys", [])}
         for name in records.inference_clients():
             if (record := records.get(name)) is not None and not (
@@ -73,11 +80,18 @@ class FleetState:
             ):  # see heed_bars
                 self._update_device_access(name, record)
         self.node_table = NodeTable(
-            rules.offline_after_s, [body for _, body in tables.get("nodes", [])], records, credentials, keys, rules.slow_offline_after_s
+            rules.offline_after_s,
+            [body for _, body in tables.get("nodes", [])],
+            records,
+            credentials,
+            keys,
+            rules.slow_offline_after_s,
         )
         self.job_table = JobTable(check_job, tables)
         self.models = ModelRegistry(tables, self.effects)
-        self.desired_state = DesiredStateTracker(nonce, self.node_table, self.job_table, rules, TableMac(secret), JobKeys(nonce, credentials.keys))
+        self.desired_state = DesiredStateTracker(
+            nonce, self.node_table, self.job_table, rules, TableMac(secret), JobKeys(nonce, credentials.keys)
+        )
         self.ending_jobs = EndingJobs(rules.final_report_wait_s)
         self.next_admission_at: float | None = None
         """Time of the next admission; None: no change could let a waiting job start."""
@@ -163,7 +177,12 @@ class FleetState:
         """Mark nodes that have not confirmed their Desired, in turns."""
         for name in list(islice(self._unconfirmed, MAX_RESENDS_PER_SWEEP)):
             del self._unconfirmed[name]
-            if (node := self.node_table.get(name)) is not None and node.online and node.desired_number and self.desired_state.is_unconfirmed(node):
+            if (
+                (node := self.node_table.get(name)) is not None
+                and node.online
+                and node.desired_number
+                and self.desired_state.is_unconfirmed(node)
+            ):
                 self.desired_state.mark_changed(name)
                 self._unconfirmed[name] = None
 
@@ -177,7 +196,9 @@ class FleetState:
         """Write one second's share of the sums that have changed. A scrape shows sums as the journal has them, so that no kill makes one fall."""
         for entry in self.job_table.live:
             if entry.has_unsaved_reports and now >= entry.next_persist_at:
-                entry.next_persist_at = self._next_write_at[entry.job.id] = now + len(entry.job.assignments) / PERSISTED_PER_S
+                entry.next_persist_at = self._next_write_at[entry.job.id] = (
+                    now + len(entry.job.assignments) / PERSISTED_PER_S
+                )
                 self._deferred_writes.pop(entry.job.id, None)
                 self.effects.write(*entry.rows())
         if self.job_table.placed:
@@ -194,7 +215,9 @@ class FleetState:
         old_key = self.desired_state.job_keys.epoch_of(job)
         if (lost_members := self.desired_state.reindex_job(job)) and old_key is not None and old_key.wrapped_keys:
             job.view = max(job.view, old_key.last_granted_view + 1)
-            self.log(now, job, f"the job has a new key, because {format_list(lost_members, 20)} must not keep the old one")
+            self.log(
+                now, job, f"the job has a new key, because {format_list(lost_members, 20)} must not keep the old one"
+            )
             self.write_job(job)
 
     def raise_view(self, now: float, job: Job, text: str) -> None:
@@ -294,6 +317,10 @@ class FleetState:
 
     def next_timer(self) -> float | None:
         return min(
-            (time for time in (*self._reconcile_at.values(), *self._deferred_writes.values(), self.next_admission_at) if time is not None),
+            (
+                time
+                for time in (*self._reconcile_at.values(), *self._deferred_writes.values(), self.next_admission_at)
+                if time is not None
+            ),
             default=None,
         )

@@ -16,7 +16,10 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
         return None
     assignment = next(iter(job.assignment_index.on_node(node)), None)
     if serving.split_state is None or assignment is None:
-        unsplit, memory = _entry_deployment(serving, node, "" if assignment is None else assignment.task), serving.memory.get(node)
+        unsplit, memory = (
+            _entry_deployment(serving, node, "" if assignment is None else assignment.task),
+            serving.memory.get(node),
+        )
         return replace(unsplit, max_batch=memory.max_batch) if memory and memory.max_batch else unsplit
     if assignment.slot < 0:
         return _segment_deployment(serving, serving.split_state, assignment.task)
@@ -26,7 +29,12 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
         return replace(release, split=split_state.entry_split(assignment.task, release.version, release.export))
 
     links = tuple(split_state.entries[assignment.task].helpers) if assignment.task in split_state.entries else ()
-    return replace(unsplit, active=with_split(unsplit.active), standby=None if unsplit.standby is None else with_split(unsplit.standby), links=links)
+    return replace(
+        unsplit,
+        active=with_split(unsplit.active),
+        standby=None if unsplit.standby is None else with_split(unsplit.standby),
+        links=links,
+    )
 
 
 def _entry_deployment(serving: ServingJobState, node: str, task: str) -> Deployment:
@@ -34,10 +42,18 @@ def _entry_deployment(serving: ServingJobState, node: str, task: str) -> Deploym
         return Deployment(serving.model, serving.active.release(node), task=task)
     versions = serving.rollout.versions_for(node)
     standby = None if versions.standby is None else serving.release(versions.standby, node)
-    stable = serving.active.release(node) if versions.active != serving.active.version and not versions.falls_back else None
+    stable = (
+        serving.active.release(node) if versions.active != serving.active.version and not versions.falls_back else None
+    )
     active = serving.release(versions.active, node)
-    deployment = Deployment(serving.model, active, standby, versions.falls_back, versions.shadow, serving.rollout.attempt, stable, task)
-    return replace(deployment, shadow=False, compare_on_labels=True) if versions.shadow and serving.rollout.policy.labels else deployment
+    deployment = Deployment(
+        serving.model, active, standby, versions.falls_back, versions.shadow, serving.rollout.attempt, stable, task
+    )
+    return (
+        replace(deployment, shadow=False, compare_on_labels=True)
+        if versions.shadow and serving.rollout.policy.labels
+        else deployment
+    )
 
 
 def _segment_deployment(serving: ServingJobState, split_state: SplitState, task: str) -> Deployment:
@@ -46,6 +62,18 @@ def _segment_deployment(serving: ServingJobState, split_state: SplitState, task:
     def with_split(served: ServedVersion) -> Release:
         return replace(served.release(""), split=split_state.segment_split(task, served.version, served.export))
 
-    others = tuple(with_split(served) for version, served in serving.other_versions.items() if version in split_state.index.chains.get(task, ()))
+    others = tuple(
+        with_split(served)
+        for version, served in serving.other_versions.items()
+        if version in split_state.index.chains.get(task, ())
+    )
     attempt, links = serving.attempt, tuple(sorted(split_state.index.downstream.get(task, ())))
-    return Deployment(serving.model, with_split(serving.active), attempt=attempt, task=task, is_helper=True, other_releases=others, links=links)
+    return Deployment(
+        serving.model,
+        with_split(serving.active),
+        attempt=attempt,
+        task=task,
+        is_helper=True,
+        other_releases=others,
+        links=links,
+    )

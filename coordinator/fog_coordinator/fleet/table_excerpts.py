@@ -45,7 +45,9 @@ class TableExcerpt:
 class TableExcerpts:
     """The tables of a job's nodes under one view."""
 
-    def __init__(self, full_table: Placement, visibility: TableVisibility, common_fields: object, previous: TableExcerpts | None) -> None:
+    def __init__(
+        self, full_table: Placement, visibility: TableVisibility, common_fields: object, previous: TableExcerpts | None
+    ) -> None:
         """common: what all nodes are told beside their tables; if it differs from that of `previous`, or without `previous`, all tables are new."""
         self.full_table = full_table
         self.common_fields = common_fields
@@ -53,12 +55,18 @@ class TableExcerpts:
         self._locations = full_table.places | {peer.node: (peer.site, peer.tier) for peer in full_table.tasks}
         self._slot_count = len({peer.slot for peer in full_table.tasks if peer.slot >= 0})
         self._shared: dict[tuple[frozenset[TaskGroup], bool], TableExcerpt] = {}
-        unchanged = {} if previous is None or previous.common_fields != common_fields else self._unchanged_excerpts(previous)
+        unchanged = (
+            {} if previous is None or previous.common_fields != common_fields else self._unchanged_excerpts(previous)
+        )
         self._base_view: int = previous._base_view if previous is not None and unchanged else full_table.view
-        self._views = {node: unchanged[node].placement.view if node in unchanged else full_table.view for node in visibility.groups_by_node}
+        self._views = {
+            node: unchanged[node].placement.view if node in unchanged else full_table.view
+            for node in visibility.groups_by_node
+        }
         slotless_task_nodes = {peer.node for peer in full_table.tasks if peer.slot < 0}
         self._by_node: dict[str, TableExcerpt] = {
-            node: unchanged.get(node) or self._excerpt(groups, node in slotless_task_nodes) for node, groups in visibility.groups_by_node.items()
+            node: unchanged.get(node) or self._excerpt(groups, node in slotless_task_nodes)
+            for node, groups in visibility.groups_by_node.items()
         }
 
     def excerpt_for(self, node: str) -> TableExcerpt:
@@ -75,7 +83,8 @@ class TableExcerpts:
         if (
             not old.view
             or old.tree != new.tree
-            or (old.root, old.stop, old.ingress, old.terms, old.places) != (new.root, new.stop, new.ingress, new.terms, new.places)
+            or (old.root, old.stop, old.ingress, old.terms, old.places)
+            != (new.root, new.stop, new.ingress, new.terms, new.places)
         ):
             return {}
         old_entries, new_entries = previous._task_entries(), self._task_entries()
@@ -99,13 +108,18 @@ class TableExcerpts:
     def _partial_table(self, groups: frozenset[TaskGroup], with_links: bool) -> Placement:
         """The table with the rows of these groups. links: with the measured links, which take more bytes than all else in a packed row."""
         full_table = self.full_table
-        rows = [full_table.tasks[index] for index in sorted({index for group in groups for index in self._visibility.members.get(group, ())})]
+        rows = [
+            full_table.tasks[index]
+            for index in sorted({index for group in groups for index in self._visibility.members.get(group, ())})
+        ]
         replica_holders = {peer.task: full_table.buddies[peer.task] for peer in rows if peer.task in full_table.buddies}
         nodes = dict.fromkeys(peer.node for peer in rows)
         others = sorted({*replica_holders.values(), *full_table.fetch.values(), *full_table.ingress} - nodes.keys())
         return replace(
             full_table,
-            tasks=tuple(rows if with_links else (peer if _has_slow_link(peer) else replace(peer, link=NO_LINK) for peer in rows)),
+            tasks=tuple(
+                rows if with_links else (peer if _has_slow_link(peer) else replace(peer, link=NO_LINK) for peer in rows)
+            ),
             buddies=replica_holders,
             places={node: self._locations[node] for node in others if node in self._locations},
             partial=groups != FULL_TABLE,
@@ -118,7 +132,8 @@ class TableExcerpts:
         """All that the table says of each task: its row, and its buddy and the node with its Save, each with site and tier."""
         full_table = self.full_table
         replica_holders, sources = (
-            {task: (node, self._locations.get(node)) for task, node in nodes.items()} for nodes in (full_table.buddies, full_table.fetch)
+            {task: (node, self._locations.get(node)) for task, node in nodes.items()}
+            for nodes in (full_table.buddies, full_table.fetch)
         )
         return {(peer, replica_holders.get(peer.task), sources.get(peer.task)) for peer in full_table.tasks}
 

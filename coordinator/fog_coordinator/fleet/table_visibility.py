@@ -32,13 +32,23 @@ FULL_TABLE: Final = frozenset({ALL})
 class TableVisibility:
     """The groups of one table, and those that each of its nodes needs. Time and memory are linear in the table."""
 
-    def __init__(self, table: Placement, file: JobFile, method: Method, witnesses: int, serving_partners: Mapping[str, Collection[str]] = {}) -> None:
+    def __init__(
+        self,
+        table: Placement,
+        file: JobFile,
+        method: Method,
+        witnesses: int,
+        serving_partners: Mapping[str, Collection[str]] = {},
+    ) -> None:
         """witnesses: nodes beside the root's that get the whole table without needing it. pairs: of a serving job, task -> its partners."""
         self._table, self._serving_partners = table, serving_partners if method.serves else None
         self._shares_samples = bool(file.privacy.share_samples)
         self._clustered_roles = {role.name for role in method.roles if role.clustered and not role.casts_to}
         self._partner_roles = {
-            role.name: {other.name for other in method.roles if other.name in role.talks_to or role.name in other.talks_to} for role in method.roles
+            role.name: {
+                other.name for other in method.roles if other.name in role.talks_to or role.name in other.talks_to
+            }
+            for role in method.roles
         }
         self.members: dict[TaskGroup, list[int]] = {}
         """Group -> indices of its rows in the table."""
@@ -46,13 +56,19 @@ class TableVisibility:
         for index, peer in enumerate(table.tasks):
             for group in self.groups_of(peer):
                 self.members.setdefault(group, []).append(index)
-            groups_by_node.setdefault(peer.node, set()).update([ALL] if file.data.may_move_rows else self._needed_by(peer))
+            groups_by_node.setdefault(peer.node, set()).update(
+                [ALL] if file.data.may_move_rows else self._needed_by(peer)
+            )
             if replica_holder := table.buddies.get(peer.task):
                 groups_by_node[peer.node].add(("node", replica_holder))
-                groups_by_node.setdefault(replica_holder, {PUBLIC}).add(ALL if self._is_public(peer) else ("node", peer.node))
+                groups_by_node.setdefault(replica_holder, {PUBLIC}).add(
+                    ALL if self._is_public(peer) else ("node", peer.node)
+                )
         for node in self._witnesses()[: 0 if method.serves else witnesses]:
             groups_by_node[node].add(ALL)
-        self.groups_by_node = {node: FULL_TABLE if ALL in groups else frozenset(groups) for node, groups in groups_by_node.items() if node}
+        self.groups_by_node = {
+            node: FULL_TABLE if ALL in groups else frozenset(groups) for node, groups in groups_by_node.items() if node
+        }
         """Node -> its groups. Nodes of one cluster or crew have equal sets, and so share a table."""
 
     def groups_of(self, peer: Peer) -> Iterator[TaskGroup]:
@@ -88,4 +104,8 @@ class TableVisibility:
         """Nodes beside the root's in the table's order, those with a live task first."""
         tasks = self._table.tasks
         root_node = next((peer.node for peer in tasks if peer.task == self._table.root), "")
-        return list(dict.fromkeys(peer.node for peer in sorted(tasks, key=lambda peer: not peer.live) if peer.node not in ("", root_node)))
+        return list(
+            dict.fromkeys(
+                peer.node for peer in sorted(tasks, key=lambda peer: not peer.live) if peer.node not in ("", root_node)
+            )
+        )

@@ -55,7 +55,9 @@ def parse_job_spec(spec: Mapping[str, Any]) -> tuple[JobFile, Method]:
     return job, method_of(job)
 
 
-def admit_waiting_jobs(now: float, job_table: JobTable, node_table: NodeTable, rules: Rules) -> Iterator[tuple[Job, str]]:
+def admit_waiting_jobs(
+    now: float, job_table: JobTable, node_table: NodeTable, rules: Rules
+) -> Iterator[tuple[Job, str]]:
     """Start the jobs that can start, in the order of submission; a waiting job keeps its claim on the nodes that it needs.
 
     Yields each job whose state or reason has changed, with a line for its log.
@@ -66,10 +68,20 @@ def admit_waiting_jobs(now: float, job_table: JobTable, node_table: NodeTable, r
         job, file, method = entry.job, entry.file, entry.method
         old_state, old_reason = job.state, job.reason
         if job.assignments:  # a resumed job returns to the nodes that have its Saves
-            blocked = [node for assignment in job.assignments for node in (assignment.node, assignment.checkpoint_source) if node in busy_nodes]
+            blocked = [
+                node
+                for assignment in job.assignments
+                for node in (assignment.node, assignment.checkpoint_source)
+                if node in busy_nodes
+            ]
             job.state, job.reason = (QUEUED, _describe_busy(blocked, busy_nodes)) if blocked else (PREPARING, "")
-            if job.adopted and (unadmitted_names := unadmitted_nodes(node_table, (assignment.node for assignment in job.assignments))):
-                job.state, job.reason = WAITING, f"{format_list(unadmitted_names)} must be admitted again (`fogctl node set`), or revoked"
+            if job.adopted and (
+                unadmitted_names := unadmitted_nodes(node_table, (assignment.node for assignment in job.assignments))
+            ):
+                job.state, job.reason = (
+                    WAITING,
+                    f"{format_list(unadmitted_names)} must be admitted again (`fogctl node set`), or revoked",
+                )
         elif job.roster or choose_slots(job, file, method, node_table, busy_nodes):
             job.state, reason = place_tasks(job, file, method, node_table, busy_nodes)
             job.reason = reason or ""
@@ -77,13 +89,18 @@ def admit_waiting_jobs(now: float, job_table: JobTable, node_table: NodeTable, r
             busy_nodes.setdefault(node, job.id)
         if (job.state, job.reason) != (old_state, old_reason):
             job.since = now if job.state != old_state else job.since
-            yield job, describe_placement(job) if job.state == PREPARING else f"{job.state.replace('_', ' ')}: {job.reason}"
+            yield (
+                job,
+                describe_placement(job) if job.state == PREPARING else f"{job.state.replace('_', ' ')}: {job.reason}",
+            )
 
 
 def unadmitted_nodes(node_table: NodeTable, names: Iterable[str]) -> list[str]:
     """Those of the nodes that are online and have no record, as after the loss of the journal."""
     return sorted(
-        name for name in set(names) if node_table.records.is_unadmitted(name) and (node := node_table.get(name)) is not None and node.online
+        name
+        for name in set(names)
+        if node_table.records.is_unadmitted(name) and (node := node_table.get(name)) is not None and node.online
     )
 
 
@@ -96,19 +113,34 @@ def choose_slots(job: Job, file: JobFile, method: Method, node_table: NodeTable,
     matching, task = node_selection.matching_nodes(file.nodes, node_table), slot_task_needs(file, method)
     refusals_by_node = {node.node: refusals(node, task, job, {}) for node in matching}
     job.roster, problem = node_selection.choose_roster(
-        file.nodes, [node for node in matching if file.nodes.select.names or not refusals_by_node[node.node]], busy_nodes
+        file.nodes,
+        [node for node in matching if file.nodes.select.names or not refusals_by_node[node.node]],
+        busy_nodes,
     )
     job.reason = problem or ""
     if not job.roster:
-        out_of_memory = [name for name, reasons in refusals_by_node.items() if reasons and all(reason.kind == "memory" for reason in reasons)]
+        out_of_memory = [
+            name
+            for name, reasons in refusals_by_node.items()
+            if reasons and all(reason.kind == "memory" for reason in reasons)
+        ]
         exclusions = merge_problems(
-            (name, reason.text) for name, reasons in refusals_by_node.items() for reason in reasons if reason.kind in ("record", "torch")
+            (name, reason.text)
+            for name, reasons in refusals_by_node.items()
+            for reason in reasons
+            if reason.kind in ("record", "torch")
         )
         job.reason = memory_shortage(task, job, node_table, out_of_memory) or "; ".join([job.reason, *exclusions])
     return bool(job.roster)
 
 
-def dry_run(file: JobFile, method: Method, node_table: NodeTable, slots: Sequence[str] = (), serving: ServingJobState | None = None) -> Job:
+def dry_run(
+    file: JobFile,
+    method: Method,
+    node_table: NodeTable,
+    slots: Sequence[str] = (),
+    serving: ServingJobState | None = None,
+) -> Job:
     """The job as it would be placed now if no other job were there; without seats, `why` says what is missing. slots: nodes that it has already."""
     job = new_job(file, method, job_spec(file), id="plan", user="", token="", submitted_at=0.0)
     job.roster, job.serving, job.sealed = list(slots), serving, node_table.seals_jobs
@@ -122,7 +154,9 @@ def dry_run(file: JobFile, method: Method, node_table: NodeTable, slots: Sequenc
 
 def describe_placement(job: Job) -> str:
     """'preparing: server on cloud-1; data on pi-1, pi-2'."""
-    slotless_tasks = [f"{assignment.task} on {assignment.node}" for assignment in job.assignments if assignment.slot < 0]
+    slotless_tasks = [
+        f"{assignment.task} on {assignment.node}" for assignment in job.assignments if assignment.slot < 0
+    ]
     owner = next((assignment.role for assignment in job.assignments if assignment.dataless_slot), "data")
     cut = [job.plan.title.split(",")[0]] if job.plan is not None and job.planned_settings else []
     data = [f"{owner} on {format_list(job.roster, MAX_NAMED_NODES)}"] if job.roster else []
@@ -134,7 +168,9 @@ def describe_placement(job: Job) -> str:
     return "preparing: " + "; ".join([*cut, *slotless_tasks, *data, *models])
 
 
-def place_tasks(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> tuple[str, str | None]:
+def place_tasks(
+    job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]
+) -> tuple[str, str | None]:
     """Give all tasks seats if their nodes are free; returns (the job's new state, its reason to wait or None). taken: node -> job that has it."""
     nodes_by_name = {node.node: node for node in node_table}
     job.apply_job_file(file, method)
@@ -160,7 +196,8 @@ def place_tasks(job: Job, file: JobFile, method: Method, node_table: NodeTable, 
         for name in (named_root, *job.roster)
         if name in nodes_by_name
         and not any(
-            rights_refusal(nodes_by_name[name], role, "free", job) or capability_refusal(nodes_by_name[name], role, job) for role in free_roles
+            rights_refusal(nodes_by_name[name], role, "free", job) or capability_refusal(nodes_by_name[name], role, job)
+            for role in free_roles
         )
     ]
     last_resort = next(iter(fallback_nodes), None)
@@ -172,7 +209,9 @@ def place_tasks(job: Job, file: JobFile, method: Method, node_table: NodeTable, 
             if (refusal := rights_refusal(node, role, "free", job) or capability_refusal(node, role, job)) is not None
         )
         return WAITING, "; ".join([f"no node is online that could run {role}", *refusal_lines])
-    choice = by_cost.choose_placement(file, method, tasks, job.roster, nodes_by_name, candidates, memory_needs, last_resort)
+    choice = by_cost.choose_placement(
+        file, method, tasks, job.roster, nodes_by_name, candidates, memory_needs, last_resort
+    )
     if choice.reason:
         return QUEUED, choice.reason
     groups = {name: group_for_slot(file, slot, name, nodes_by_name.get(name)) for slot, name in enumerate(job.roster)}
@@ -181,7 +220,9 @@ def place_tasks(job: Job, file: JobFile, method: Method, node_table: NodeTable, 
         out_of_memory = [
             name
             for name in job.roster
-            if groups[name] == group and name in nodes_by_name and memory_refusal(nodes_by_name[name], slot, job) is not None
+            if groups[name] == group
+            and name in nodes_by_name
+            and memory_refusal(nodes_by_name[name], slot, job) is not None
         ]
         if shortage := memory_shortage(slot, job, node_table, out_of_memory):
             return QUEUED, shortage
@@ -193,11 +234,19 @@ def place_tasks(job: Job, file: JobFile, method: Method, node_table: NodeTable, 
         needed_bytes = worker_bytes(memory_needs.get(role.name, 0) for role in head_roles)
         head_needs = TaskNeeds(head_roles[0].name, "tree", needed_bytes, constraints_of(file, head_roles[0].name))
         state, problem, tree_plan = _plan_tree(
-            job, file, node_table, busy_nodes, head_needs, root.node if root is not None else "", memory_by_node(assignments, memory_needs)
+            job,
+            file,
+            node_table,
+            busy_nodes,
+            head_needs,
+            root.node if root is not None else "",
+            memory_by_node(assignments, memory_needs),
         )
         if problem:
             return state, problem
-        assignments = tree.add_tree_assignments(assignments, head_roles, tree_plan, nodes_by_name, root.task if root is not None else method.root)
+        assignments = tree.add_tree_assignments(
+            assignments, head_roles, tree_plan, nodes_by_name, root.task if root is not None else method.root
+        )
     job.plan, job.runner_up = choice.plan, choice.runner_up
     job.planned_settings = dict(choice.plan.settings) if choice.plan is not None and planner.is_automatic(file) else {}
     job.memory_needs = {**memory_needs, **(choice.plan.memory if choice.plan is not None else {})}
@@ -216,7 +265,9 @@ def exclusion_reasons(job: Job, node_table: NodeTable) -> str | None:
             return node_table.records.exclusion_reason(name)
         return node.exclusion_reason or (refusal.text if (refusal := certificate_refusal(node, job)) else None)
 
-    return "; ".join(merge_problems((name, reason) for name in job.roster if (reason := exclusion_reason(name)))) or None
+    return (
+        "; ".join(merge_problems((name, reason) for name in job.roster if (reason := exclusion_reason(name)))) or None
+    )
 
 
 def mark_inheritable_tasks(assignments: Sequence[Assignment], file: JobFile, method: Method) -> None:
@@ -226,12 +277,20 @@ def mark_inheritable_tasks(assignments: Sequence[Assignment], file: JobFile, met
         assignment.dataless_slot = assignment.role in heritable and not method.reads_data
         # Every node can read and train every slot's part of a data set that is not local.
         assignment.inheritable = (
-            assignment.role in heritable and not assignment.dataless_slot and bool(file.privacy.share_samples) and not file.data.local
+            assignment.role in heritable
+            and not assignment.dataless_slot
+            and bool(file.privacy.share_samples)
+            and not file.data.local
         )
 
 
 def _root_refusal(
-    job: Job, file: JobFile, method: Method, nodes_by_name: Mapping[str, Node], busy_nodes: Mapping[str, str], named_root: str
+    job: Job,
+    file: JobFile,
+    method: Method,
+    nodes_by_name: Mapping[str, Node],
+    busy_nodes: Mapping[str, str],
+    named_root: str,
 ) -> str | None:
     """Why the node that the user wants for the root cannot take it; None if it can, is only busy, or none is named. Its memory: see by_cost."""
     task = TaskNeeds(method.root, "free", constraints=constraints_of(file, method.root))
@@ -241,7 +300,13 @@ def _root_refusal(
 
 
 def _candidates_by_task(
-    job: Job, file: JobFile, method: Method, tasks: Sequence[FreeTask], node_table: NodeTable, busy_nodes: Mapping[str, str], named_root: str
+    job: Job,
+    file: JobFile,
+    method: Method,
+    tasks: Sequence[FreeTask],
+    node_table: NodeTable,
+    busy_nodes: Mapping[str, str],
+    named_root: str,
 ) -> tuple[dict[str, list[Node]], list[str]]:
     """(task -> nodes that may take it now, busy nodes that are worth waiting for). named: the node that the job names for the root; '' for any."""
     candidates: dict[str, list[Node]] = {}
@@ -251,12 +316,22 @@ def _candidates_by_task(
             task.role.name, "free", constraints=constraints_of(file, task.role.name)
         )  # by_cost checks the memory, which depends on the cut
         fitting_nodes = eligible_nodes(
-            (node for node in node_table if task.role.name != method.root or named_root in ("", node.node)), task_needs, job, {}
+            (node for node in node_table if task.role.name != method.root or named_root in ("", node.node)),
+            task_needs,
+            job,
+            {},
         )
         candidates[task.task] = [node for node in fitting_nodes if node.node not in busy_nodes]
         if file.placement is None:
-            best, best_available = node_selection.best_node(fitting_nodes, job.roster), node_selection.best_node(candidates[task.task], job.roster)
-            if best is not None and best.profile.tier == "cloud" and (best_available is None or best_available.profile.tier != "cloud"):
+            best, best_available = (
+                node_selection.best_node(fitting_nodes, job.roster),
+                node_selection.best_node(candidates[task.task], job.roster),
+            )
+            if (
+                best is not None
+                and best.profile.tier == "cloud"
+                and (best_available is None or best_available.profile.tier != "cloud")
+            ):
                 awaited_nodes.append(best.node)  # a better node, only busy
     return candidates, awaited_nodes
 
@@ -273,38 +348,57 @@ def _plan_tree(
     """(state, reason to wait or None, the tree). task: needs of a head. others: node -> bytes of each task of the job there."""
     nodes_by_name = {node.node: node for node in node_table}
     needs_by_node = {
-        name: replace(task, memory_bytes=worker_bytes([*other_task_bytes.get(name, ()), task.memory_bytes]) if task.memory_bytes else 0)
+        name: replace(
+            task,
+            memory_bytes=worker_bytes([*other_task_bytes.get(name, ()), task.memory_bytes]) if task.memory_bytes else 0,
+        )
         for name in nodes_by_name
     }
-    refusals_by_node = {name: refusals(node, needs_by_node[name], job, busy_nodes) for name, node in nodes_by_name.items()}
+    refusals_by_node = {
+        name: refusals(node, needs_by_node[name], job, busy_nodes) for name, node in nodes_by_name.items()
+    }
     eligible_nodes = [name for name, reasons in refusals_by_node.items() if not reasons]
     limits = {
         name: max_heads
         for name in eligible_nodes
-        if (max_heads := max_tasks_that_fit(nodes_by_name[name], other_task_bytes.get(name, ()), task.memory_bytes)) is not None
+        if (max_heads := max_tasks_that_fit(nodes_by_name[name], other_task_bytes.get(name, ()), task.memory_bytes))
+        is not None
     }
     tree_plan = tree.plan_tree(file.given_topology, job.roster, nodes_by_name, eligible_nodes, root, limits)
     if busy := [head.node for head in tree_plan.heads if head.node in busy_nodes]:
         return QUEUED, _describe_busy(busy, busy_nodes), tree_plan
     if file.given_topology.parents:
         refused = {
-            head.node: refusals_by_node.get(head.node) or refusals(nodes_by_name.get(head.node), task, job, busy_nodes) for head in tree_plan.heads
+            head.node: refusals_by_node.get(head.node) or refusals(nodes_by_name.get(head.node), task, job, busy_nodes)
+            for head in tree_plan.heads
         }
         problems = merge_problems((name, reason.text) for name, reasons in refused.items() for reason in reasons)
-        return (WAITING, f"topology.parents: {'; '.join(problems)}", tree_plan) if problems else (PREPARING, None, tree_plan)
+        return (
+            (WAITING, f"topology.parents: {'; '.join(problems)}", tree_plan)
+            if problems
+            else (PREPARING, None, tree_plan)
+        )
     if not tree_plan.shortage:
         return PREPARING, None, tree_plan
     tier, owners = tree_plan.shortage.head_tier, set(job.roster)
     candidates = [
-        name for name, node in nodes_by_name.items() if name != root and (name in owners if tier == tree.MEMBER else node.profile.tier == tier)
+        name
+        for name, node in nodes_by_name.items()
+        if name != root and (name in owners if tier == tree.MEMBER else node.profile.tier == tier)
     ]
     refused = {name: refusals_by_node[name] for name in candidates}
-    if busy := [name for name, reasons in refused.items() if reasons and all(reason.kind == "busy" for reason in reasons)]:
+    if busy := [
+        name for name, reasons in refused.items() if reasons and all(reason.kind == "busy" for reason in reasons)
+    ]:
         return QUEUED, _describe_busy(busy, busy_nodes), tree_plan
     if not file.nodes.select.names:
         job.roster = []  # nodes that join may make the layer possible
     problems = merge_problems((name, reason.text) for name, reasons in refused.items() for reason in reasons)
-    return WAITING, f"topology.{tree_plan.shortage.text}{' (' + '; '.join(problems) + ')' if problems else ''}", tree_plan
+    return (
+        WAITING,
+        f"topology.{tree_plan.shortage.text}{' (' + '; '.join(problems) + ')' if problems else ''}",
+        tree_plan,
+    )
 
 
 def memory_by_node(assignments: Sequence[Assignment], memory_needs: Mapping[str, int]) -> dict[str, list[int]]:

@@ -49,7 +49,13 @@ class BudgetUsage(Struct, frozen=True):
         return f"{self.budget}/{self.node}" if self.node else self.budget
 
     def to_api(self) -> BudgetUse:
-        return BudgetUse(budget=self.budget, used=self.used, limit=self.limit, ratio=None if self.used is None else self.ratio, node=self.node)
+        return BudgetUse(
+            budget=self.budget,
+            used=self.used,
+            limit=self.limit,
+            ratio=None if self.used is None else self.ratio,
+            node=self.node,
+        )
 
 
 def enforce_budgets(now: float, entry: JobEntry, fleet_state: FleetState, *reporters: str) -> None:
@@ -61,7 +67,9 @@ def enforce_budgets(now: float, entry: JobEntry, fleet_state: FleetState, *repor
         if usage.ratio >= 1.0 and (node := find_overspending_node(job, usage)):
             job.overspending_node = node
             fleet_state.log(
-                now, job, f"{node} is removed from the job, which continues: according to this node's reports alone, the job used {usage.text}"
+                now,
+                job,
+                f"{node} is removed from the job, which continues: according to this node's reports alone, the job used {usage.text}",
             )
             fleet_state.write_job(job)
             fleet_state.schedule_reconcile(now, job)
@@ -78,7 +86,9 @@ def enforce_budgets(now: float, entry: JobEntry, fleet_state: FleetState, *repor
 def budget_usages(job: Job, budgets: Budgets, worker_counters: WorkerCounters, now: float) -> list[BudgetUsage]:
     """Use of all budgets of the job; for a budget of single nodes, that of the node with the highest use."""
     usages = _job_usages(job, budgets, now)
-    for budget, limit, by_node in _node_usages(job, budgets, worker_counters, {*worker_counters.nodes(), *job.traffic.by_node, *job.node_joules}):
+    for budget, limit, by_node in _node_usages(
+        job, budgets, worker_counters, {*worker_counters.nodes(), *job.traffic.by_node, *job.node_joules}
+    ):
         node = max(by_node, key=lambda name: (by_node[name], name), default="")
         usages.append(BudgetUsage(budget, by_node.get(node), limit, node))
     return usages
@@ -89,14 +99,22 @@ def _job_usages(job: Job, budgets: Budgets, now: float) -> list[BudgetUsage]:
     if budgets.time_s is not None:
         usages.append(BudgetUsage("time", job.wall_s(now), budgets.time_s))
     if budgets.bytes is not None:
-        usages.append(BudgetUsage("bytes", job.traffic.payload_bytes - job.traffic.by_node.get(job.overspending_node, 0.0), float(budgets.bytes)))
+        usages.append(
+            BudgetUsage(
+                "bytes",
+                job.traffic.payload_bytes - job.traffic.by_node.get(job.overspending_node, 0.0),
+                float(budgets.bytes),
+            )
+        )
     if budgets.joules is not None:
         joules = sum(job.energy_j.values()) - job.node_joules.get(job.overspending_node, 0.0) if job.energy_j else None
         usages.append(BudgetUsage("joules", joules, budgets.joules))
     return usages
 
 
-def nearly_spent_budgets(job: Job, budgets: Budgets, worker_counters: WorkerCounters, now: float, nodes: Collection[str]) -> list[BudgetUsage]:
+def nearly_spent_budgets(
+    job: Job, budgets: Budgets, worker_counters: WorkerCounters, now: float, nodes: Collection[str]
+) -> list[BudgetUsage]:
     """Budgets of the job and of these nodes of which WARNING_RATIO is used."""
     usages = _job_usages(job, budgets, now)
     usages += [
@@ -120,7 +138,9 @@ def find_overspending_node(job: Job, usage: BudgetUsage) -> str:
     if usage.node:
         return usage.node if usage.node in data_nodes else ""
     by_node = job.traffic.by_node if usage.budget == "bytes" else job.node_joules if usage.budget == "joules" else {}
-    ranked_usage = sorted((by_node[name], name) for name in data_nodes if name in by_node)  # not every node knows its energy
+    ranked_usage = sorted(
+        (by_node[name], name) for name in data_nodes if name in by_node
+    )  # not every node knows its energy
     if len(ranked_usage) < 3:
         return ""
     *others, (highest, name) = ranked_usage
@@ -138,4 +158,12 @@ def _node_usages(
     )
     for budget, limit, usage_of in kinds:
         if limit is not None:
-            yield budget, float(limit), {node: used for node in nodes if node != job.overspending_node and (used := usage_of(node)) is not None}
+            yield (
+                budget,
+                float(limit),
+                {
+                    node: used
+                    for node in nodes
+                    if node != job.overspending_node and (used := usage_of(node)) is not None
+                },
+            )

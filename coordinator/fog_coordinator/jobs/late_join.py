@@ -28,10 +28,14 @@ def free_slots(entry: JobEntry, node_table: NodeTable, rules: Rules, now: float)
         assignment
         for assignment in entry.watched_assignments
         if not assignment.movable
-        and ((node := node_table.get(assignment.node)) is None or (node.state == OFFLINE and now - node.lost_since >= rules.orphan_after_s))
+        and (
+            (node := node_table.get(assignment.node)) is None
+            or (node.state == OFFLINE and now - node.lost_since >= rules.orphan_after_s)
+        )
     ]
     return sorted(
-        {assignment.slot for assignment in abandoned} - {assignment.slot for assignment in abandoned if assignment.has_run and entry.file.data.local}
+        {assignment.slot for assignment in abandoned}
+        - {assignment.slot for assignment in abandoned if assignment.has_run and entry.file.data.local}
     )
 
 
@@ -45,7 +49,9 @@ def has_slot(job: Job, node: str) -> bool:
 
 def eligible_newcomers(entry: JobEntry, nodes: Iterable[Node], busy_nodes: Mapping[str, str]) -> list[Node]:
     """Those of the nodes that are eligible and have no slot of the job. taken: node -> job that has it."""
-    others = [node for node in node_selection.matching_nodes(entry.file.nodes, nodes) if not has_slot(entry.job, node.node)]
+    others = [
+        node for node in node_selection.matching_nodes(entry.file.nodes, nodes) if not has_slot(entry.job, node.node)
+    ]
     return eligible_nodes(others, slot_task_needs(entry.file, entry.method), entry.job, busy_nodes) if others else []
 
 
@@ -66,7 +72,12 @@ def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_tab
         assignments = _slot_assignments(job, slot)
         has_run = any(assignment.has_run for assignment in assignments)
         text = f"{newcomer.node} takes slot {slot} of {job.roster[slot]}, which {'is gone for good' if has_run else 'never came'}"
-    elif file.data.local and file.nodes.count is None and not (file.nodes.select.names or method.branches) and has_capacity(group):
+    elif (
+        file.data.local
+        and file.nodes.count is None
+        and not (file.nodes.select.names or method.branches)
+        and has_capacity(group)
+    ):
         slot = len(job.roster)
         text = f"{newcomer.node} joins with its own data, slot {slot}"
         job.roster.append(newcomer.node)
@@ -83,7 +94,12 @@ def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_tab
     job.standby_nodes = [name for name in job.standby_nodes if name != newcomer.node]
     parent_node = file.given_topology.parents.get(newcomer.node, "")
     head = next(
-        (assignment.task for assignment in job.assignment_index.in_order(job.assignment_index.on_node(parent_node)) if assignment.home[0]), ""
+        (
+            assignment.task
+            for assignment in job.assignment_index.in_order(job.assignment_index.on_node(parent_node))
+            if assignment.home[0]
+        ),
+        "",
     )
     if not any(role.bound == "tree" for role in method.roles):
         head = job.root
@@ -92,5 +108,7 @@ def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_tab
         if job.tree_view is not UNSET:  # only a new tree changes a parent
             assignment.parent = assignment.parent or job.root
         elif assignment.task != job.root:
-            assignment.parent = head or tree.parent_for_new_node(job, newcomer.profile.site, newcomer.profile.tier, job.root)
+            assignment.parent = head or tree.parent_for_new_node(
+                job, newcomer.profile.site, newcomer.profile.tier, job.root
+            )
     return text

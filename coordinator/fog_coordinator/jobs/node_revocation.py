@@ -55,13 +55,17 @@ def _forget_checkpoints(now: float, job: Job, name: str, fleet_state: FleetState
     """A task that fetches its Save from the node asks the node with the newest other one, or begins anew."""
     for labels_by_node in job.checkpoints.values():
         labels_by_node.pop(name, None)
-    job.replica_holders = {task: replica_holder for task, replica_holder in job.replica_holders.items() if replica_holder != name}
+    job.replica_holders = {
+        task: replica_holder for task, replica_holder in job.replica_holders.items() if replica_holder != name
+    }
     for assignment in job.assignments:
         if assignment.checkpoint_source != name:
             continue
         assignment.checkpoint_source = ""
         if not assignment.checkpoint_fetched:
-            source = newest_holder({node: labels[-1] for node, labels in job.checkpoints.get(assignment.task, {}).items() if labels})
+            source = newest_holder(
+                {node: labels[-1] for node, labels in job.checkpoints.get(assignment.task, {}).items() if labels}
+            )
             assignment.checkpoint_source, assignment.last_instance = (
                 source if source != assignment.node else "",
                 ("", assignment.last_instance[1]),

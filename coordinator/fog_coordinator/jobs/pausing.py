@@ -39,7 +39,9 @@ def mark_paused(now: float, job: Job, reason: str) -> None:
     if job.state == RUNNING:
         job.paused_at = now
     job.state, job.since, job.reason = PAUSED, now, reason
-    job.stale_incarnations = dict(job.max_incarnations)  # a worker that misses a short pause is replaced like the others
+    job.stale_incarnations = dict(
+        job.max_incarnations
+    )  # a worker that misses a short pause is replaced like the others
     for assignment in job.assignments:
         assignment.incarnation, assignment.successor, assignment.preferred_node = 0, "", ""
         assignment.away_since = assignment.gone_since = assignment.drain_round = None
@@ -58,7 +60,10 @@ def continue_if_ready(now: float, job: Job, fleet_state: FleetState) -> None:
     """Let a resumed job run if it waits for no node. Unlike the first preflight this never fails the job, which has a model to lose."""
     root = job.assignment_of(job.root)
     root_node = root.node if root is not None else ""
-    if any(_is_awaited(now, job, name, name == root_node, fleet_state.node_table, fleet_state.rules) for name in job.participants()):
+    if any(
+        _is_awaited(now, job, name, name == root_node, fleet_state.node_table, fleet_state.rules)
+        for name in job.participants()
+    ):
         return
     job.paused_s, job.paused_at = job.total_paused_s(now), None
     job.state, job.since, job.reason = RUNNING, now, ""
@@ -79,5 +84,7 @@ def _is_awaited(now: float, job: Job, name: str, is_root_node: bool, node_table:
     if node.leaving and not any(assignment.movable and assignment.node == name for assignment in job.assignments):
         return False
     worker, wait_reason = node.workers.get(job.id), wait_reason_of(job, node)
-    cannot_take_part = wait_reason == "refused" or (wait_reason == "worker" and worker is not None and worker.phase == READY)
+    cannot_take_part = wait_reason == "refused" or (
+        wait_reason == "worker" and worker is not None and worker.phase == READY
+    )
     return wait_reason is not None and not cannot_take_part and (is_root_node or now < job.since + rules.prepare_s)

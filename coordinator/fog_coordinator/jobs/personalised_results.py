@@ -18,7 +18,10 @@ from fog_learning.models.groups import job_for_group
 
 
 def validate_personalised_models(
-    entry: JobEntry, reported: Mapping[int, Blob | MissingModelReason], shared: Buffer | None, contents: Mapping[str, Buffer]
+    entry: JobEntry,
+    reported: Mapping[int, Blob | MissingModelReason],
+    shared: Buffer | None,
+    contents: Mapping[str, Buffer],
 ) -> dict[int, Blob | MissingModelReason]:
     """Slot -> its model, or why it has none; {} for a job that collects none. told: by the root. shared: the result's weights. contents: by digest."""
     if (terms := personalised_model_terms(entry.file)) is None:
@@ -27,15 +30,21 @@ def validate_personalised_models(
     models = {slot: reported.get(slot, "silent") for slot in sorted(groups)}
     blobs = {slot: model for slot, model in models.items() if isinstance(model, Blob)}
     received = {
-        slot: contents[blob.digest] for slot, blob in blobs.items() if is_hash(blob.digest) and blob.digest in contents and not terms.stays_on_node
+        slot: contents[blob.digest]
+        for slot, blob in blobs.items()
+        if is_hash(blob.digest) and blob.digest in contents and not terms.stays_on_node
     }
     if entry.job.layout:  # otherwise the values may be no tensors
-        layouts = {slot: _layout(content, shared if terms.overlays_shared else None) for slot, content in received.items()}
+        layouts = {
+            slot: _layout(content, shared if terms.overlays_shared else None) for slot, content in received.items()
+        }
         expected_layouts = {
             group: _expected_layouts(entry, group, [each for slot, each in layouts.items() if groups[slot] == group])
             for group in set(groups.values())
         }
-        received = {slot: content for slot, content in received.items() if layouts[slot] in expected_layouts[groups[slot]]}
+        received = {
+            slot: content for slot, content in received.items() if layouts[slot] in expected_layouts[groups[slot]]
+        }
     return models | {slot: "unfit" for slot in blobs if slot not in received}
 
 
@@ -55,7 +64,11 @@ def _expected_layouts(entry: JobEntry, group: str, layouts: list[str]) -> set[st
             shapes = resolve_model(model, model_card.inputs.shape, model_card.outputs).parameter_shapes()
         except ConfigError:
             return set()
-        return {layout((name, "F64" if entry.file.train.dtype == "float64" else "F32", shape) for name, shape in shapes.items())}
+        return {
+            layout(
+                (name, "F64" if entry.file.train.dtype == "float64" else "F32", shape) for name, shape in shapes.items()
+            )
+        }
     counts = Counter(filter(None, layouts))
     max_count = max(counts.values(), default=0)
     return {each for each, count in counts.items() if count == max_count}

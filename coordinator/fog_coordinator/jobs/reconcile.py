@@ -39,7 +39,8 @@ class Reconciler:
         fleet_state = self._fleet_state
         fleet_state.next_admission_at = None
         for job, log_line in chain(
-            admit_serving_jobs(now, fleet_state), admission.admit_waiting_jobs(now, fleet_state.job_table, fleet_state.node_table, fleet_state.rules)
+            admit_serving_jobs(now, fleet_state),
+            admission.admit_waiting_jobs(now, fleet_state.job_table, fleet_state.node_table, fleet_state.rules),
         ):
             fleet_state.log(now, job, log_line)
             fleet_state.write_job(job)
@@ -49,7 +50,9 @@ class Reconciler:
     def reconcile(self, now: float, job: Job, nodes: Collection[str] = ()) -> None:
         """Bring a placed job's table up to date; in PREPARING also see whether it can begin. nodes: those that have changed."""
         entry, fleet_state = self._fleet_state.job_table[job.id], self._fleet_state
-        if job.sealed and fleet_state.desired_state.has_membership_changed(job, job.participants() if entry.unsettled_assignments is None else nodes):
+        if job.sealed and fleet_state.desired_state.has_membership_changed(
+            job, job.participants() if entry.unsettled_assignments is None else nodes
+        ):
             fleet_state.reindex_job(now, job)
         if (
             job.state not in PLACED_STATES
@@ -62,13 +65,22 @@ class Reconciler:
             entry.round_closed = False
             change_tree_if_cheaper(now, entry, fleet_state)
         assignments = job.assignment_index.in_order(
-            [*entry.watched_assignments, *(assignment for node in nodes for assignment in job.assignment_index.on_node(node))]
+            [
+                *entry.watched_assignments,
+                *(assignment for node in nodes for assignment in job.assignment_index.on_node(node)),
+            ]
         )
         record_node_scales(job, fleet_state.node_table, {assignment.node for assignment in assignments})
-        if job.state == RUNNING and not job.serves and (reason := all_workers_failed_reason(job, fleet_state.node_table)):
+        if (
+            job.state == RUNNING
+            and not job.serves
+            and (reason := all_workers_failed_reason(job, fleet_state.node_table))
+        ):
             fleet_state.end_job(now, job, FAILED, reason)
             return
-        view_raised, log_lines = update_table(now, job, fleet_state.node_table, fleet_state.rules, fleet_state.occupied_by_others(job), assignments)
+        view_raised, log_lines = update_table(
+            now, job, fleet_state.node_table, fleet_state.rules, fleet_state.occupied_by_others(job), assignments
+        )
         for text in log_lines:
             fleet_state.log(now, job, text)
         if view_raised or log_lines:
@@ -76,11 +88,15 @@ class Reconciler:
         root = job.assignment_of(job.root)
         if view_raised and root is not None and root.live_since_view == job.view:
             entry.history.last_reported_round = 0
-        unsettled = [assignment for assignment in assignments if not assignment.is_settled or self._is_leaving(assignment.node)]
+        unsettled = [
+            assignment for assignment in assignments if not assignment.is_settled or self._is_leaving(assignment.node)
+        ]
         moves = [
             (assignment.task, assignment.successor, assignment.checkpoint_source, leaving)
             for assignment in unsettled
-            if (leaving := list(filter(self._is_leaving, assignment.nodes))) or assignment.successor or assignment.checkpoint_source
+            if (leaving := list(filter(self._is_leaving, assignment.nodes)))
+            or assignment.successor
+            or assignment.checkpoint_source
         ]
         if (indexed_state := (job.state, job.view, moves)) != entry.indexed_state:
             fleet_state.reindex_job(now, job)
@@ -107,14 +123,18 @@ class Reconciler:
         if entry.file.privacy.is_enabled and (problems := privacy_problems(job, entry.file, fleet_state.node_table)):
             return self._refuse_job(now, entry, problems)
         pending, problems = preflight(job, fleet_state.node_table)
-        if problems and (text := place_root_elsewhere(job, fleet_state.node_table, fleet_state.occupied_by_others(job))):
+        if problems and (
+            text := place_root_elsewhere(job, fleet_state.node_table, fleet_state.occupied_by_others(job))
+        ):
             fleet_state.raise_view(now, job, text)
             return True
         if problems and not any(item.online for item in pending):
             return self._refuse_job(now, entry, problems)
         skipped_nodes = skippable_nodes(now, job, entry.file, pending, fleet_state.rules)
         if skipped_nodes is not None and not problems:
-            if text := replan(job, entry.file, entry.method, fleet_state.node_table, fleet_state.occupied_by_others(job)):
+            if text := replan(
+                job, entry.file, entry.method, fleet_state.node_table, fleet_state.occupied_by_others(job)
+            ):
                 fleet_state.raise_view(now, job, text)  # the workers' job file has changed, if not their table
                 return True
             try:
@@ -133,6 +153,14 @@ class Reconciler:
             for text in flattened_column_warnings(job, fleet_state.node_table):
                 fleet_state.log(now, job, text)
             nodes = len(job.participants())
-            passed = f"{nodes - len(skipped_nodes)} of {nodes} nodes, without {', '.join(skipped_nodes)}" if skipped_nodes else f"{nodes} nodes"
-            fleet_state.log(now, job, f"preflight passed on {passed}: {'training' if job.rounds else 'the job'} begins{strategy_suffix(entry)}")
+            passed = (
+                f"{nodes - len(skipped_nodes)} of {nodes} nodes, without {', '.join(skipped_nodes)}"
+                if skipped_nodes
+                else f"{nodes} nodes"
+            )
+            fleet_state.log(
+                now,
+                job,
+                f"preflight passed on {passed}: {'training' if job.rounds else 'the job'} begins{strategy_suffix(entry)}",
+            )
         return True

@@ -40,16 +40,24 @@ def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy
         return ""
     job.replanned = True
     nodes_by_name = {node.node: node for node in node_table}
-    current_plan, better_plan = by_cost.replan_before_start(file, method, job, nodes_by_name, _candidates_by_task(job, node_table, busy_nodes))
+    current_plan, better_plan = by_cost.replan_before_start(
+        file, method, job, nodes_by_name, _candidates_by_task(job, node_table, busy_nodes)
+    )
     job.plan = current_plan or job.plan
     if current_plan is not None and job.blocks:  # only now is the size of the model known
         job.memory_needs = {**job.memory_needs, **current_plan.memory}
     if current_plan is None or better_plan is None:
-        if current_plan is not None and job.runner_up is not None and job.runner_up.objective_value < current_plan.objective_value:
+        if (
+            current_plan is not None
+            and job.runner_up is not None
+            and job.runner_up.objective_value < current_plan.objective_value
+        ):
             job.runner_up = None  # its price is from before the measurements
         return ""
     job.runner_up, job.plan = current_plan, better_plan
-    if job.planned_settings and better_plan.settings != job.planned_settings:  # keys that the job file fixes are not in `planned_settings`
+    if (
+        job.planned_settings and better_plan.settings != job.planned_settings
+    ):  # keys that the job file fixes are not in `planned_settings`
         job.planned_settings = dict(better_plan.settings)
         job.stale_incarnations = {name: worker.incarnation for name, worker in workers_of(job, node_table).items()}
     job.memory_needs = {**job.memory_needs, **better_plan.memory}
@@ -61,19 +69,25 @@ def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy
     return f"measured: a step takes {current_plan.seconds * 1000:.1f} ms with {current_plan.title}; better: {better_plan.title}, {better_plan.seconds * 1000:.1f} ms"
 
 
-def relocate(now: float, job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> str:
+def relocate(
+    now: float, job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]
+) -> str:
     """Mark tasks to move to a place that has been better for long enough; returns a line for the log, '' if none moves."""
     assignments = [assignment for assignment in job.assignments if assignment.binding == "free"]
     if not assignments or file.placement is None or not planner.can_plan(file, job.blocks):
         return ""
-    if any(not assignment.incarnation or assignment.successor or assignment.preferred_node for assignment in assignments):
+    if any(
+        not assignment.incarnation or assignment.successor or assignment.preferred_node for assignment in assignments
+    ):
         return ""
     nodes_by_name = {node.node: node for node in node_table}
     if job.plan is not None and any(
         job.plan.node_by_task.get(assignment.task) != assignment.node for assignment in assignments
     ):  # a task has moved: predict again
         job.plan = by_cost.current_plan(file, method, job, nodes_by_name) or job.plan
-    moves = by_cost.moves_while_running(now, file, method, job, nodes_by_name, _candidates_by_task(job, node_table, busy_nodes))
+    moves = by_cost.moves_while_running(
+        now, file, method, job, nodes_by_name, _candidates_by_task(job, node_table, busy_nodes)
+    )
     for assignment in assignments:
         assignment.preferred_node = moves.get(assignment.task, "")
     return "; ".join(
@@ -86,7 +100,9 @@ def relocate(now: float, job: Job, file: JobFile, method: Method, node_table: No
 def _candidates_by_task(job: Job, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> dict[str, list[Node]]:
     """Free task -> nodes that may take it, without regard to memory, which the plan counts."""
     return {
-        assignment.task: eligible_nodes(node_table, replace(needs_of_task(job, assignment), memory_bytes=0), job, busy_nodes)
+        assignment.task: eligible_nodes(
+            node_table, replace(needs_of_task(job, assignment), memory_bytes=0), job, busy_nodes
+        )
         for assignment in job.assignments
         if assignment.binding == "free"
     }

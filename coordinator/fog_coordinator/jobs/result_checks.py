@@ -30,12 +30,19 @@ def sender_refusal(entry: JobEntry | None, task: str, node: str) -> str | None:
 
 
 def result_problem(
-    now: float, entry: JobEntry, reason: str, metrics: Mapping[str, float], rounds: Iterable[RoundRecord], models: Mapping[int, Buffer | None]
+    now: float,
+    entry: JobEntry,
+    reason: str,
+    metrics: Mapping[str, float],
+    rounds: Iterable[RoundRecord],
+    models: Mapping[int, Buffer | None],
 ) -> str | None:
     """Why a result is refused, for a person; None if it fits. why: reason of a failed job. models: 0 -> the result's weights, an earlier round ->
     those that the job keeps; None: they did not come."""
     records = list(rounds)
-    problem = _rounds_problem(now, entry, {record.round for record in records}, ran_all_rounds=not reason and not entry.job.stop_reason)
+    problem = _rounds_problem(
+        now, entry, {record.round for record in records}, ran_all_rounds=not reason and not entry.job.stop_reason
+    )
     problem = problem or _metrics_problem(entry, [metrics, *(record.numbers for record in records)])
     return problem or (None if reason else _models_problem(entry, models))
 
@@ -51,7 +58,9 @@ def _rounds_problem(now: float, entry: JobEntry, reported_rounds: set[int], ran_
     first = min(reported_rounds, default=0) if job.adopted and not newest else newest + 1
     missing_count = sum(round_number not in reported_rounds for round_number in range(first, last))
     if missing_count and missing_count > _max_unreported_rounds(now, entry):
-        return f"it lacks {missing_count} of the rounds after round {newest}, and there was not enough time for that many"
+        return (
+            f"it lacks {missing_count} of the rounds after round {newest}, and there was not enough time for that many"
+        )
     return None
 
 

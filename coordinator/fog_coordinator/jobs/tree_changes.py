@@ -29,7 +29,8 @@ def change_tree_if_cheaper(now: float, entry: JobEntry, fleet_state: FleetState)
         return
     rounds_left = job.rounds - entry.history.newest_round
     if rounds_left < 2 or any(
-        not assignment.incarnation or assignment.successor or assignment.preferred_node for assignment in job.assignment_index.without_slot
+        not assignment.incarnation or assignment.successor or assignment.preferred_node
+        for assignment in job.assignment_index.without_slot
     ):
         return
     placement = entry.file.placement or PlacementSection()
@@ -37,7 +38,9 @@ def change_tree_if_cheaper(now: float, entry: JobEntry, fleet_state: FleetState)
     entry.next_tree_search_at = now + max(1.0, hold_s / SEARCHES_PER_HOLD)
     parents, best_cost, current_cost = best_tree(job, entry.file, node_table, fleet_state.occupied_by_others(job))
     # among nodes that move the best tree is another each time, so what must last is that the standing one is poor
-    if not job.hysteresis.should_switch(now, current_cost, best_cost, "another tree", margin=max(margin, 1 / rounds_left), hold_s=hold_s):
+    if not job.hysteresis.should_switch(
+        now, current_cost, best_cost, "another tree", margin=max(margin, 1 / rounds_left), hold_s=hold_s
+    ):
         return
     assign_tree(job, parents, node_table)
     root, root_node = job.assignment_index.by_task[job.root], next(iter(parents))

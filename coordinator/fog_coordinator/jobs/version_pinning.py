@@ -35,9 +35,14 @@ def pin_versions(file: JobFile, method: Method, models: ModelRegistry) -> tuple[
     module = _shipped_module(file, method, models)
     file, files = _pin_version(file, method, models)
     group_modules = {name: _module_of_section(group.model, models) for name, group in (file.models or {}).items()}
-    groups = file.models and {name: replace(group, model=_with_module(group.model, group_modules[name])) for name, group in file.models.items()}
+    groups = file.models and {
+        name: replace(group, model=_with_module(group.model, group_modules[name]))
+        for name, group in file.models.items()
+    }
     code = dict.fromkeys(each.file for each in (module, *group_modules.values()) if each is not None)
-    file = _pin_learner(replace(file, model=_pin_base(_with_module(file.model, module), models), models=groups), method, models)
+    file = _pin_learner(
+        replace(file, model=_pin_base(_with_module(file.model, module), models), models=groups), method, models
+    )
     if file.strategy is not UNSET:
         file = replace(file, strategy=replace(file.strategy, roles=(method.root,) if file.strategy.shipped else ()))
     projects = (stored for each in job_projects(job_spec(file)).values() for stored in each.files)
@@ -49,10 +54,16 @@ def _pin_parent(file: JobFile, models: ModelRegistry) -> JobFile:
         return file
     version = _resolve_weights("retrain.model", file.retrain.model, models)
     if (card := version.card) is None or card.inputs is None:
-        raise ConfigError(f"retrain.model: {version.ref} does not describe its inputs; only the result of a job can be retrained")
-    parent_model, job_model = ("a Learner" if each.learner else model_name(each.model).partition(":")[0] for each in (card, file))
+        raise ConfigError(
+            f"retrain.model: {version.ref} does not describe its inputs; only the result of a job can be retrained"
+        )
+    parent_model, job_model = (
+        "a Learner" if each.learner else model_name(each.model).partition(":")[0] for each in (card, file)
+    )
     if parent_model != job_model:
-        raise ConfigError(f"model: {version.ref} is {parent_model}, and this job trains {job_model}; copy the section from the job that has made it")
+        raise ConfigError(
+            f"model: {version.ref} is {parent_model}, and this job trains {job_model}; copy the section from the job that has made it"
+        )
     outputs = {"classes": card.outputs} if card.outputs else {}
     model = file.model if file.learner else {**outputs, **file.model, "weights": version.ref}
     return replace(file, model=model, retrain=replace(file.retrain, model=version.ref, source=version.source))
@@ -85,7 +96,11 @@ def _pin_base(model: dict[str, Any], models: ModelRegistry) -> dict[str, Any]:
 def _pin_learner(file: JobFile, method: Method, models: ModelRegistry) -> JobFile:
     if (learner := file.learner) is UNSET:
         return file
-    versions = {name: _resolve_weights("learner.weights", name, models) for name in learner.weight_references if is_registry_reference(name)}
+    versions = {
+        name: _resolve_weights("learner.weights", name, models)
+        for name in learner.weight_references
+        if is_registry_reference(name)
+    }
     weights = tuple(versions[name].ref if name in versions else name for name in learner.weight_references)
     files = {version.ref: version.source for version in versions.values()}
     roles = tuple(method.learner_roles(file)) if files or learner.shipped else ()
@@ -98,7 +113,9 @@ def _resolve_weights(key: str, reference: str, models: ModelRegistry) -> ModelVe
     except ConfigError as error:
         raise ConfigError(f"{key}: {error}") from None
     if version.format != "safetensors":
-        raise ConfigError(f"{key}: {version.ref} is a .{version.format} file; `fogctl model push FILE.safetensors` adds weights")
+        raise ConfigError(
+            f"{key}: {version.ref} is a .{version.format} file; `fogctl model push FILE.safetensors` adds weights"
+        )
     return version
 
 
@@ -133,12 +150,16 @@ def _pin_version(file: JobFile, method: Method, models: ModelRegistry) -> tuple[
         return file, ()
     version = models.resolve(requested.registry)
     model = {**_without_pinned_keys(file.model), "registry": version.ref}
-    if requested.learner is not None and not (method.gives_exports and version.card is not None and version.card.learner):
+    if requested.learner is not None and not (
+        method.gives_exports and version.card is not None and version.card.learner
+    ):
         raise ConfigError("model.learner: only the export of a Learner's result takes other code; remove the key")
     if method.serves:
         return replace(file, model=model), ()
     if version.card is None:
-        raise ConfigError(f"model.registry: method {method.name} needs the result of a job, and {version.ref} is not one")
+        raise ConfigError(
+            f"model.registry: method {method.name} needs the result of a job, and {version.ref} is not one"
+        )
     names = file.nodes.select.names
     card = replace(version.card, learner=_exporting_learner(version, requested.learner))
     pinned_keys = {"source": version.source, "card": card_for_exporter(card, names[0] if len(names) == 1 else "")}
@@ -163,7 +184,12 @@ def unpinned_spec(spec: dict[str, Any]) -> dict[str, Any]:
         spec["model"] = {key: value for key, value in spec["model"].items() if key not in ("weights", "classes")}
     if learner := spec.get("learner"):
         names = learner.get("weights", [])
-        spec["learner"] = {**learner, "weights": [names] if isinstance(names, str) else list(names), "weight_files": {}, "roles": ()}
+        spec["learner"] = {
+            **learner,
+            "weights": [names] if isinstance(names, str) else list(names),
+            "weight_files": {},
+            "roles": (),
+        }
     if strategy := spec.get("strategy"):
         spec["strategy"] = {**strategy, "roles": ()}
     if spec.get("models"):
@@ -171,7 +197,9 @@ def unpinned_spec(spec: dict[str, Any]) -> dict[str, Any]:
     model = {key: value for key, value in _without_pinned_keys(spec["model"]).items() if key != "module"}
     if "module" in spec["model"] and "registry" not in model:
         return {**spec, "model": {**model, "module": model_name(spec["model"]).partition(":")[0]}}
-    return {**spec, "model": {**model, "registry": model["registry"].partition(":")[0]}} if "registry" in model else spec
+    return (
+        {**spec, "model": {**model, "registry": model["registry"].partition(":")[0]}} if "registry" in model else spec
+    )
 
 
 def _without_pinned_keys(model: dict[str, Any]) -> dict[str, Any]:

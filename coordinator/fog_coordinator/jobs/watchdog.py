@@ -57,7 +57,12 @@ class Watchdog:
             if job.state == PREPARING or is_full_check or needs_reconcile(entry, fleet_state.node_table):
                 fleet_state.schedule_reconcile(now, job, None if is_full_check else "")
             enforce_budgets(now, entry, fleet_state)
-            if job.state == RUNNING and job.cancel_by is not None and now >= job.cancel_by and not has_root_finished(job, fleet_state.node_table):
+            if (
+                job.state == RUNNING
+                and job.cancel_by is not None
+                and now >= job.cancel_by
+                and not has_root_finished(job, fleet_state.node_table)
+            ):
                 extra_wait_s = 0.0 if (terms := personalised_model_terms(entry.file)) is None else terms.wait_s
                 if now >= job.cancel_by + extra_wait_s:
                     reason = f"{job.root} did not deliver its model within {rules.cancel_s + extra_wait_s:.0f} s, so none is kept"
@@ -67,7 +72,9 @@ class Watchdog:
             if is_full_check or late_join.free_slots(entry, fleet_state.node_table, rules, now):
                 self._assign_slots(now, entry, fleet_state.node_table.all_except(job.roster))
         fleet_state.resend_unconfirmed()
-        if self._sweeps % sweep_stride == 0 and any(job.state in {WAITING, QUEUED} for job in fleet_state.job_table.jobs):
+        if self._sweeps % sweep_stride == 0 and any(
+            job.state in {WAITING, QUEUED} for job in fleet_state.job_table.jobs
+        ):
             fleet_state.schedule_admission(now)
 
     def on_node_changed(self, now: float, node: Node) -> None:
@@ -82,7 +89,9 @@ class Watchdog:
         """The node begins or ends a drain."""
         node.leaving_since = now
         self.on_node_changed(now, node)
-        self._fleet_state.desired_state.mark_changed(node.node, force=True)  # its workers answer with their present round
+        self._fleet_state.desired_state.mark_changed(
+            node.node, force=True
+        )  # its workers answer with their present round
 
     def on_node_announced(self, now: float, node: Node) -> None:
         """The node has announced itself, or has a new record: it may take a slot."""
@@ -103,7 +112,10 @@ class Watchdog:
             and (without_slot := self._assign_slots(now, entry, nodes))
             and (standby_nodes := sorted(without_slot.difference(job.standby_nodes)))
         ):
-            job.standby_nodes = [*(name for name in job.standby_nodes if fleet_state.node_table.get(name)), *standby_nodes]
+            job.standby_nodes = [
+                *(name for name in job.standby_nodes if fleet_state.node_table.get(name)),
+                *standby_nodes,
+            ]
             for name in standby_nodes:
                 fleet_state.log(now, job, f"{name} is online, but no slot is free: it stands by for the next one")
             fleet_state.write_job_soon(now, job)
@@ -111,17 +123,26 @@ class Watchdog:
     def _assign_slots(self, now: float, entry: JobEntry, nodes: list[Node]) -> set[str]:
         """Give slots to the eligible ones of these nodes, all in one view; returns those for which none is free."""
         job, fleet_state = entry.job, self._fleet_state
-        if not (nodes or job.serves) or job.state not in PLACED_STATES or not job.view or fleet_state.desired_state.may_have_newer_table(job):
+        if (
+            not (nodes or job.serves)
+            or job.state not in PLACED_STATES
+            or not job.view
+            or fleet_state.desired_state.may_have_newer_table(job)
+        ):
             return set()
         if job.serves:
             update_members(now, entry, nodes, fleet_state)
             return set()
-        claimed = {name for other in fleet_state.job_table.jobs if other.state in {WAITING, QUEUED} for name in other.roster}
+        claimed = {
+            name for other in fleet_state.job_table.jobs if other.state in {WAITING, QUEUED} for name in other.roster
+        }
         eligible_nodes = late_join.eligible_newcomers(
             entry, (node for node in nodes if node.node not in claimed), fleet_state.occupied_by_others(job)
         )
         slots = late_join.free_slots(entry, fleet_state.node_table, fleet_state.rules, now)
-        texts = {node.node: late_join.assign_slot(entry, node, slots, fleet_state.node_table) for node in eligible_nodes}
+        texts = {
+            node.node: late_join.assign_slot(entry, node, slots, fleet_state.node_table) for node in eligible_nodes
+        }
         if lines := [text for text in texts.values() if text]:
             for text in lines[:-1]:
                 fleet_state.log(now, job, text)
@@ -132,7 +153,9 @@ class Watchdog:
     def _relocate(self, now: float, entry: JobEntry) -> None:
         """Move the job's free tasks, in order, to places that have been clearly better for long enough."""
         job, fleet_state = entry.job, self._fleet_state
-        if text := relocate(now, job, entry.file, entry.method, fleet_state.node_table, fleet_state.occupied_by_others(job)):
+        if text := relocate(
+            now, job, entry.file, entry.method, fleet_state.node_table, fleet_state.occupied_by_others(job)
+        ):
             fleet_state.log(now, job, text)
             fleet_state.schedule_reconcile(now, job)
 
@@ -142,7 +165,11 @@ def has_root_finished(job: Job, node_table: NodeTable) -> bool:
     assignment = job.assignment_of(job.root)
     node = node_table.get(assignment.node) if assignment is not None else None
     worker = worker_of(job, node)
-    return is_available(node) and worker is not None and any(state.task == job.root and state.finished for state in worker.tasks)
+    return (
+        is_available(node)
+        and worker is not None
+        and any(state.task == job.root and state.finished for state in worker.tasks)
+    )
 
 
 def needs_reconcile(entry: JobEntry, node_table: NodeTable) -> bool:
@@ -152,11 +179,18 @@ def needs_reconcile(entry: JobEntry, node_table: NodeTable) -> bool:
         return True
     if any(
         (assignment.movable or assignment.inheritable)
-        and (assignment.away_since is not None or assignment.successor or (assignment.checkpoint_source and not assignment.checkpoint_fetched))
+        and (
+            assignment.away_since is not None
+            or assignment.successor
+            or (assignment.checkpoint_source and not assignment.checkpoint_fetched)
+        )
         for assignment in assignments
     ):
         return True
     return any(
         not is_available(node_table.get(name))
-        for name in (*job.replica_holders.values(), *(assignment.node for assignment in assignments if assignment.movable))
+        for name in (
+            *job.replica_holders.values(),
+            *(assignment.node for assignment in assignments if assignment.movable),
+        )
     )

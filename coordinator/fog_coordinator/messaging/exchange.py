@@ -22,7 +22,17 @@ from fog_common.wire import topics
 from fog_common.wire.control import heartbeat_delta
 from fog_common.wire.control.fragments import MAX_MESSAGE_BYTES, ControlCodec, min_known_limit
 from fog_common.wire.control.logs import LogChunk
-from fog_common.wire.control.messages import Announce, ControlMessage, Desired, Goodbye, Heartbeat, HeartbeatDelta, Presence, Reply, Request
+from fog_common.wire.control.messages import (
+    Announce,
+    ControlMessage,
+    Desired,
+    Goodbye,
+    Heartbeat,
+    HeartbeatDelta,
+    Presence,
+    Reply,
+    Request,
+)
 from fog_common.wire.data.data_stats import StatsAnswer
 from fog_common.wire.security.enrolment import EnrolRequest
 from fog_coordinator.core import Core
@@ -93,7 +103,14 @@ def inbox_filters(fleet: str) -> tuple[str, ...]:
 class Exchange:
     """Owns the letters; the core belongs to the shell."""
 
-    def __init__(self, fleet: str, core: Core, incarnation: int, publish: Callable[[str, bytes], None], space: LargeBlobSpace | None = None) -> None:
+    def __init__(
+        self,
+        fleet: str,
+        core: Core,
+        incarnation: int,
+        publish: Callable[[str, bytes], None],
+        space: LargeBlobSpace | None = None,
+    ) -> None:
         """boots: grows with every start of the coordinator. publish: takes every frame of letters, as (topic, payload), for QoS 0."""
         self._core = core
         self._fleet = fleet
@@ -104,7 +121,9 @@ class Exchange:
         """Largest payload that the broker announces, in bytes; 0 = unknown."""
         self._cached_payload_limit = (0.0, 0)
         """(time until which it holds, `_payload_limit` for frames of files)."""
-        self._result_intake = ResultIntake(fleet, incarnation, publish, self._root_site_and_tier, self._sealer_of, space)
+        self._result_intake = ResultIntake(
+            fleet, incarnation, publish, self._root_site_and_tier, self._sealer_of, space
+        )
         self._notified_revoked = UnknownNodes(core.rules.resend_s)
         """Revoked nodes that were told so lately."""
         self._effects: list[Effect] = []
@@ -124,14 +143,20 @@ class Exchange:
         self._core.take_effects()
         self._effects = []
         current_request, self._current_request = self._current_request, None
-        return SendReply(*current_request[:2], Reply(current_request[2], exit_code=1, error=reason)) if current_request is not None else None
+        return (
+            SendReply(*current_request[:2], Reply(current_request[2], exit_code=1, error=reason))
+            if current_request is not None
+            else None
+        )
 
     def encode_frames(self, now: float, effect: SendToNode | SendReply) -> list[tuple[str, bytes]]:
         """(topic, payload) pairs of a control message, for QoS 1, in this order. Of a message that is too large: the error instead of an
         answer; for a node nothing, and the core knows why."""
         if isinstance(effect, SendReply):
             self._codec.on_connected(self._payload_limit)
-            topic = topics.CROSS_SITE.format(fleet=self._fleet, site=CLOUD_SITE, node=effect.user, sender=COORDINATOR, kind=f"reply~{effect.session}")
+            topic = topics.CROSS_SITE.format(
+                fleet=self._fleet, site=CLOUD_SITE, node=effect.user, sender=COORDINATOR, kind=f"reply~{effect.session}"
+            )
             try:
                 payloads = self._codec.encode(effect.reply)
             except TooLarge as error:
@@ -140,7 +165,9 @@ class Exchange:
             return [(topic, payload) for payload in payloads]
         topic = topics.from_coordinator(self._fleet, effect.site, effect.node, effect.kind)
         node = self._core.node_table.get(effect.node)
-        self._codec.on_connected(min_known_limit(self._max_payload, node.profile.payload_bytes if node is not None else 0))
+        self._codec.on_connected(
+            min_known_limit(self._max_payload, node.profile.payload_bytes if node is not None else 0)
+        )
         message = effect.message
         if isinstance(message, Desired) and not message.revoked:
             link = "metered" if node is not None and node.metered else "normal"
@@ -211,13 +238,17 @@ class Exchange:
     def on_result(self, now: float, received: ReceivedResult) -> None:
         """A result arrived; called again for one that the shell could not store."""
         result, node = received.result, received.message.node
-        reason = "revoked" if node in self._core.revocations else self._core.result_refusal(result.job, result.task, node)
+        reason = (
+            "revoked" if node in self._core.revocations else self._core.result_refusal(result.job, result.task, node)
+        )
         if reason is None and (problem := self._validate_result(now, received)):
             self._effects.append(ResultRefused(result.job, node, problem))
             self._queue_acknowledgement(received, "unfit")
         elif reason is None:
             contents = received.contents
-            self._effects.append(StoreResult(received, tuple(contents[digest] for digest in self._files_of(received).digests)))
+            self._effects.append(
+                StoreResult(received, tuple(contents[digest] for digest in self._files_of(received).digests))
+            )
         elif reason:
             self._effects.append(ResultRefused(result.job, node, reason))
             self._queue_acknowledgement(received, reason)
@@ -228,7 +259,16 @@ class Exchange:
         """The result is durable."""
         result = received.result
         kept_digests = {round_number: blob.digest for round_number, blob in received.kept_models.items()}
-        self._core.on_result(now, result.job, result.metrics, received.digest, result.reason, result.history, kept_digests, self._files_of(received))
+        self._core.on_result(
+            now,
+            result.job,
+            result.metrics,
+            received.digest,
+            result.reason,
+            result.history,
+            kept_digests,
+            self._files_of(received),
+        )
         self._queue_acknowledgement(received)
 
     def on_accepted(self, effect: AcknowledgeResult) -> None:
@@ -250,13 +290,19 @@ class Exchange:
             if isinstance(effect, EraseResult):
                 self._result_intake.forget(effect.job)
             if isinstance(effect, SendReply):
-                self._effects.append(replace(effect, reply=self._core.callers.seal_reply(effect.user, effect.session, effect.reply)))
+                self._effects.append(
+                    replace(effect, reply=self._core.callers.seal_reply(effect.user, effect.session, effect.reply))
+                )
             else:
                 self._effects.append(effect)
 
     def _files_of(self, received: ReceivedResult) -> ResultFiles:
         entry, result, contents = self._core.job_table[received.result.job], received.result, received.contents
-        personalised = {} if result.reason else validate_personalised_models(entry, result.personalised_models or {}, received.weights, contents)
+        personalised = (
+            {}
+            if result.reason
+            else validate_personalised_models(entry, result.personalised_models or {}, received.weights, contents)
+        )
         return replace(result_files(entry.method, result, received.digest, contents), personalised=personalised)
 
     def _validate_result(self, now: float, received: ReceivedResult) -> str | None:
@@ -267,14 +313,22 @@ class Exchange:
         return self._core.validate_result(
             now,
             received.result,
-            {0: received.weights, **{round_number: received.content(blob) for round_number, blob in received.kept_models.items()}},
+            {
+                0: received.weights,
+                **{round_number: received.content(blob) for round_number, blob in received.kept_models.items()},
+            },
         )
 
     def _root_site_and_tier(self, job: str, node: str) -> tuple[str, str] | None:
         """(site, tier) of the node that has the job's root, which alone may hand in a result; None for any other."""
         entry, known_node = self._core.job_table.get(job), self._core.node_table.get(node)
         root = entry.job.assignment_of(entry.job.root) if entry is not None else None
-        if known_node is None or root is None or root.node != node or (entry is not None and entry.job.sealed and key_recipient(known_node) is None):
+        if (
+            known_node is None
+            or root is None
+            or root.node != node
+            or (entry is not None and entry.job.sealed and key_recipient(known_node) is None)
+        ):
             return None
         return known_node.profile.site, known_node.profile.tier
 
@@ -294,7 +348,10 @@ class Exchange:
             self._send_files(core.files.uploads.take_outgoing())
             return
         if not self._rate_limit.try_acquire(now, route.sender, amount=len(payload)):
-            raise WireError(f"{route.sender!r} sends more than {CONTROL_BYTES_PER_S // 1_000_000} MB of control messages a second", "too_many_bytes")
+            raise WireError(
+                f"{route.sender!r} sends more than {CONTROL_BYTES_PER_S // 1_000_000} MB of control messages a second",
+                "too_many_bytes",
+            )
         if kind == topics.FILES:
             self._serve_file(now, FilePeer(route.sender, session), payload)
         else:
@@ -307,13 +364,17 @@ class Exchange:
     def _serve_file(self, now: float, peer: FilePeer, payload: bytes) -> None:
         if now >= self._cached_payload_limit[0]:
             self._cached_payload_limit = (now + 1.0, self._payload_limit)  # not for each frame: it looks at all nodes
-        self._send_files([(peer, frame) for frame in self._core.files.on_frame(now, peer, payload, self._cached_payload_limit[1])])
+        self._send_files(
+            [(peer, frame) for frame in self._core.files.on_frame(now, peer, payload, self._cached_payload_limit[1])]
+        )
 
     def _send_files(self, frames: list[tuple[FilePeer, bytes]]) -> None:
         for peer, payload in frames:
             node = self._core.node_table.get(peer.user)
             site = node.profile.site if node is not None else CLOUD_SITE
-            self._publish(topics.from_coordinator(self._fleet, site, peer.user, topics.files_kind(peer.session)), payload)
+            self._publish(
+                topics.from_coordinator(self._fleet, site, peer.user, topics.files_kind(peer.session)), payload
+            )
 
     def _on_control_frame(self, now: float, route: topics.Route, payload: bytes) -> None:
         core = self._core
@@ -340,7 +401,11 @@ class Exchange:
             message.node != route.sender or message.node == COORDINATOR
         ):
             raise WireError(f"{type(message).__name__} of {message.node!r} came from {route.sender!r}", "wrong_sender")
-        if isinstance(message, Heartbeat) and message.term and not core.node_table.records.exclusion_reason(message.node):
+        if (
+            isinstance(message, Heartbeat)
+            and message.term
+            and not core.node_table.records.exclusion_reason(message.node)
+        ):
             core.term.on_claim(now, message.node, message.term)
             if message.term < core.term.term_for(message.node):  # the number that it confirms is one of an earlier term
                 message = replace(message, desired_number=0)
@@ -366,4 +431,6 @@ class Exchange:
             case EnrolRequest() if route.kind == topics.ENROL:
                 core.enrolments.on_request(now, route.sender, message)
             case _:
-                raise WireError(f"the coordinator takes no {type(message).__name__} on this topic", "not_for_coordinator")
+                raise WireError(
+                    f"the coordinator takes no {type(message).__name__} on this topic", "not_for_coordinator"
+                )

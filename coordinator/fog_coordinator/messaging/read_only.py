@@ -12,7 +12,15 @@ from fog_common.bus.base import BusEvent, Connected, Disconnected
 from fog_common.transfer.blobs import LargeBlobSpace
 from fog_common.wire import topics
 from fog_common.wire.control.logs import LogQuery
-from fog_common.wire.control.messages import Announce, ControlMessage, Goodbye, Heartbeat, HeartbeatDelta, Identify, Presence
+from fog_common.wire.control.messages import (
+    Announce,
+    ControlMessage,
+    Goodbye,
+    Heartbeat,
+    HeartbeatDelta,
+    Identify,
+    Presence,
+)
 from fog_common.wire.data.data_stats import StatsQuery
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest
 from fog_coordinator.core import Core
@@ -24,7 +32,14 @@ from fog_coordinator.state.nodes.unknown_nodes import UnknownNodes
 class ReadOnlyExchange(Exchange):
     """Answers requests that only read and follows which nodes are online, and drops every other effect."""
 
-    def __init__(self, fleet: str, core: Core, incarnation: int, publish: Callable[[str, bytes], None], space: LargeBlobSpace | None = None) -> None:
+    def __init__(
+        self,
+        fleet: str,
+        core: Core,
+        incarnation: int,
+        publish: Callable[[str, bytes], None],
+        space: LargeBlobSpace | None = None,
+    ) -> None:
         super().__init__(fleet, core, incarnation, publish, space)
         self._unknown_nodes = UnknownNodes(core.rules.resend_s)
         self._next_sweep_at: float | None = None
@@ -74,7 +89,11 @@ class ReadOnlyExchange(Exchange):
                 pass  # the next heartbeat says it too
             case EnrolRequest() if route.kind == topics.ENROL:
                 if not message.certificate_stored:
-                    self._effects.append(SendToNode(route.sender, message.site, EnrolAnswer(message.public_key, "cannot_store"), topics.ENROL))
+                    self._effects.append(
+                        SendToNode(
+                            route.sender, message.site, EnrolAnswer(message.public_key, "cannot_store"), topics.ENROL
+                        )
+                    )
             case _:
                 super()._dispatch_node_message(now, route, message)
 

@@ -98,10 +98,14 @@ def with_unix_times(body: Struct, wall_clock: WallClock, now: float) -> Struct:
                 if name in EVENT_TIME_FIELDS
                 else value
             )
-        if isinstance(value, tuple) and value and isinstance(value[0], Struct) and name != "history":  # rounds are many, and in job time
+        if (
+            isinstance(value, tuple) and value and isinstance(value[0], Struct) and name != "history"
+        ):  # rounds are many, and in job time
             return tuple(convert_times(name, each) for each in value)
         if isinstance(value, Struct) and type(value).__module__.startswith(_REPLY_MODULE_PREFIX):
-            return replace(value, **{field: convert_times(field, getattr(value, field)) for field in value.__struct_fields__})
+            return replace(
+                value, **{field: convert_times(field, getattr(value, field)) for field in value.__struct_fields__}
+            )
         return value
 
     converted: Struct = body if wall_clock.has_no_offset else convert_times("", body)
@@ -129,16 +133,26 @@ def _build_reply(core: Core, now: float, user: str, request: Request) -> tuple[R
         api_request = config.convert(request.arguments, request_type)
         body = with_unix_times(_dispatch(core, now, user, request.id, api_request), core.wall_clock, now)
     except FogError as error:
-        if core.disk_status.writable and (isinstance(error, Forbidden) or (request_type is not None and request_type.required_role != "read")):
-            command = request.command if request_type is not None else "unknown"  # names that a user makes up would push out the other entries
+        if core.disk_status.writable and (
+            isinstance(error, Forbidden) or (request_type is not None and request_type.required_role != "read")
+        ):
+            command = (
+                request.command if request_type is not None else "unknown"
+            )  # names that a user makes up would push out the other entries
             core.audit.record_refusal(now, user, command, _audit_subject(request), str(error))
         return Reply(request.id, exit_code=error.exit_code, error=str(error)), None
     if api_request.required_role != "read" and not (isinstance(body, NodeRevoked) and body.repeated):
-        subject = body.job if isinstance(body, JobSubmitted) else _audit_subject(request)  # a name that was used before gets a number
-        request_id = api_request.token if isinstance(api_request, EnrolNodes) else request.id  # fogctl asks until the broker has the users
+        subject = (
+            body.job if isinstance(body, JobSubmitted) else _audit_subject(request)
+        )  # a name that was used before gets a number
+        request_id = (
+            api_request.token if isinstance(api_request, EnrolNodes) else request.id
+        )  # fogctl asks until the broker has the users
         core.audit.record_change(now, user, request_id, request.command, subject)
         core.files.sweep(now)
-    return Reply(request.id, body), ShareResult(body.job, body.digest, body.round) if isinstance(body, JobResult) and body.digest else None
+    return Reply(request.id, body), ShareResult(body.job, body.digest, body.round) if isinstance(
+        body, JobResult
+    ) and body.digest else None
 
 
 class Forbidden(Refused):
@@ -152,10 +166,18 @@ def _authorise(core: Core, user: str, request: Request) -> None:
             f"{user!r} is a node, and nodes may not send requests to the coordinator: use an operator's user (`fogctl broker init --operator NAME`)"
         )
     request_type, owner = API_REQUESTS.get(request.command), None
-    is_owner_only = request_type is not None and (request_type.required_role == "submit" or request_type is ReadWorkerLog)
+    is_owner_only = request_type is not None and (
+        request_type.required_role == "submit" or request_type is ReadWorkerLog
+    )
     if is_owner_only and (entry := core.job_table.get(str(request.arguments.get("job")))) is not None:
         owner = entry.job.user
-    required_role = "submit" if request_type is ReadDataStats else request_type.required_role if request_type is not None else "read"
+    required_role = (
+        "submit"
+        if request_type is ReadDataStats
+        else request_type.required_role
+        if request_type is not None
+        else "read"
+    )
     if request_type is CancelJob and owner is None and core.adoption.nodes_with_job(str(request.arguments.get("job"))):
         required_role = "admin"  # it may be anybody's
     if reason := core.operators.refusal(user, request.command, required_role, owner):
@@ -164,7 +186,9 @@ def _authorise(core: Core, user: str, request: Request) -> None:
 
 def _audit_subject(request: Request) -> str:
     """What a request is about, for the audit log: 'digits', 'pi-1 tier=fog'."""
-    arguments = {name: value for name, value in request.arguments.items() if value and name not in ("spec", "token", "session")}
+    arguments = {
+        name: value for name, value in request.arguments.items() if value and name not in ("spec", "token", "session")
+    }
     if isinstance(module := arguments.pop("module", None), dict):
         arguments |= {name: module.get(name) for name in ("file", "factory")}
     if isinstance(file := arguments.get("file"), dict):
@@ -173,13 +197,24 @@ def _audit_subject(request: Request) -> str:
         arguments["labels"] = [f"{key}={value}" for key, value in labels.items()]
     if "discard" in arguments:
         arguments["discard"] = "model"  # its digest would fill the line
-    subject = arguments.pop("job", "") or arguments.pop("node", "") or arguments.pop("model", "") or str(arguments.pop("digest", ""))[:12]
+    subject = (
+        arguments.pop("job", "")
+        or arguments.pop("node", "")
+        or arguments.pop("model", "")
+        or str(arguments.pop("digest", ""))[:12]
+    )
     if isinstance(arguments.get("nodes"), list | tuple) and not subject:
         subject = ",".join(map(str, arguments.pop("nodes")))
     if isinstance(spec := request.arguments.get("spec"), dict):
         subject = spec.get("name", subject)
     return " ".join(
-        [str(subject), *(f"{name}={','.join(map(str, value)) if isinstance(value, list | tuple) else value}" for name, value in arguments.items())]
+        [
+            str(subject),
+            *(
+                f"{name}={','.join(map(str, value)) if isinstance(value, list | tuple) else value}"
+                for name, value in arguments.items()
+            ),
+        ]
     )
 
 
@@ -194,7 +229,9 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
             return plans.dry_run(core, now, request.spec)
         case ListJobs():
             jobs = sorted(core.job_table.jobs, key=lambda job: -job.order)
-            summaries = tuple(job_status.summary(core, now, job) for job in jobs if not (request.active and job.state in ENDED_STATES))
+            summaries = tuple(
+                job_status.summary(core, now, job) for job in jobs if not (request.active and job.state in ENDED_STATES)
+            )
             return JobList(now=now, jobs=summaries)
         case ReadJob():
             status = job_status.status(core, now, require_job(core, request.job), request.after)
@@ -218,16 +255,22 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
         case ReadLog():
             return job_log(core, now, require_job(core, request.job), request)
         case ReadWorkerLog():
-            return worker_log(core, now, user, require_job(core, request.job), require_node(core, request.node), request)
+            return worker_log(
+                core, now, user, require_job(core, request.job), require_node(core, request.node), request
+            )
         case ReadDataStats():
             return core.stats_relay.fetch(now, user, require_node(core, request.node), request.ask)
         case FetchResult():
             return job_result(core, now, require_job(core, request.job), request.round)
         case OpenFile():
-            return core.files.open(FilePeer(user, request.session), request.digest, core.callers.signer_of(user, request_id))
+            return core.files.open(
+                FilePeer(user, request.session), request.digest, core.callers.signer_of(user, request_id)
+            )
         case PutFile():
             file = StoredFile(request.digest, request.size_bytes)
-            return core.files.receive(now, FilePeer(user, request.session), file, core.callers.signer_of(user, request_id))
+            return core.files.receive(
+                now, FilePeer(user, request.session), file, core.callers.signer_of(user, request_id)
+            )
         case ReadUpload():
             return core.files.upload_state(now, FilePeer(user, request.session), request.digest)
         case ListModels():

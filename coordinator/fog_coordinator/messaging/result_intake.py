@@ -56,7 +56,10 @@ class ReceivedResult:
     @property
     def contents(self) -> dict[str, memoryview]:
         """Digest -> bytes, of the result's blobs that came with it."""
-        blobs = [*self.result.refs.values(), *(model for model in (self.result.personalised_models or {}).values() if isinstance(model, Blob))]
+        blobs = [
+            *self.result.refs.values(),
+            *(model for model in (self.result.personalised_models or {}).values() if isinstance(model, Blob)),
+        ]
         return {blob.digest: content for blob in blobs if (content := self.content(blob)) is not None}
 
     def content(self, blob: Blob) -> memoryview | None:
@@ -103,7 +106,10 @@ class ResultIntake:
         """WireError for a frame that is dropped, as those of an unknown job or sender are."""
         if route.kind not in self._inboxes:
             if self._sender_address(route.kind, route.sender) is None:
-                raise WireError(f"frame of {route.sender} for an unknown job, or one that is not its own: {route.kind!r}", "unknown_job")
+                raise WireError(
+                    f"frame of {route.sender} for an unknown job, or one that is not its own: {route.kind!r}",
+                    "unknown_job",
+                )
             self._open_inbox(route.kind)
         inbox = self._inboxes[route.kind]
         reason = inbox.endpoint.on_frame(now, route, payload)
@@ -146,7 +152,16 @@ class ResultIntake:
         blobs, limits = MemoryBlobs(), TransferLimits(unknown_sender_bytes=0)
         local_address = Address(COORDINATOR, CLOUD_SITE, "cloud", kind)
         job = kind.split("~", 1)[1]
-        endpoint = Endpoint(local_address, self._fleet, job, self._incarnation, blobs, limits, sealer=self._sealer_of(job), space=self._space)
+        endpoint = Endpoint(
+            local_address,
+            self._fleet,
+            job,
+            self._incarnation,
+            blobs,
+            limits,
+            sealer=self._sealer_of(job),
+            space=self._space,
+        )
         endpoint.address_of = lambda node: self._sender_address(kind, node)
         self._inboxes[kind] = JobInbox(endpoint, blobs)
 

@@ -28,16 +28,26 @@ def _live_incarnation(job: Job, assignment: Assignment, node: Node | None) -> in
         return assignment.incarnation
     worker = node.workers.get(job.id)
     is_running = (
-        worker is not None and worker.phase == READY and not job.is_stale(node.node, worker.incarnation) and not late_worker_problem(job, worker)
+        worker is not None
+        and worker.phase == READY
+        and not job.is_stale(node.node, worker.incarnation)
+        and not late_worker_problem(job, worker)
     )
-    if worker is None or not is_running or (not assignment.movable and (assignment.node == job.overspending_node or _has_failed(assignment, worker))):
+    if (
+        worker is None
+        or not is_running
+        or (not assignment.movable and (assignment.node == job.overspending_node or _has_failed(assignment, worker)))
+    ):
         return 0
     return worker.incarnation
 
 
 def _has_failed(assignment: Assignment, worker: WorkerState) -> bool:
     return any(
-        state.finished and state.reason and (state.task, state.since_view) == (assignment.task, assignment.live_since_view) for state in worker.tasks
+        state.finished
+        and state.reason
+        and (state.task, state.since_view) == (assignment.task, assignment.live_since_view)
+        for state in worker.tasks
     )
 
 
@@ -47,7 +57,9 @@ def incarnation_with_grace(now: float, job: Job, assignment: Assignment, node: N
     Such a task may have an update that no other task has. A new instance counts at once; a node that leaves in order keeps its task
     until the round is finished.
     """
-    if node is None and job.serves and assignment.slot < 0:  # a helper that is not heard yet after a lost journal; its seat goes if it stays so
+    if (
+        node is None and job.serves and assignment.slot < 0
+    ):  # a helper that is not heard yet after a lost journal; its seat goes if it stays so
         return assignment.incarnation
     incarnation = _live_incarnation(job, assignment, node)
     if node is not None and incarnation != assignment.incarnation and node.is_flapping(now):
@@ -87,7 +99,9 @@ def not_live_reason(now: float, job: Job, assignment: Assignment, node: Node | N
     if _has_failed(assignment, worker):
         return "the task has failed"
     if worker.phase != READY and worker.problems:
-        return printable(f"its worker {'ended' if worker.phase == 'exited' else 'cannot run'}: {'; '.join(worker.problems)}", 300)
+        return printable(
+            f"its worker {'ended' if worker.phase == 'exited' else 'cannot run'}: {'; '.join(worker.problems)}", 300
+        )
     if node.is_flapping(now):
         return "its worker restarts too often"
     return printable(late_worker_problem(job, worker) or "its worker restarts", 300)
@@ -100,7 +114,9 @@ def runs_last_instance(job: Job, assignment: Assignment, node: Node | None) -> b
         worker is not None
         and assignment.has_run
         and not assignment.last_instance[0]
-        and any((state.task, state.since_view) == (assignment.task, assignment.live_since_view) for state in worker.tasks)
+        and any(
+            (state.task, state.since_view) == (assignment.task, assignment.live_since_view) for state in worker.tasks
+        )
     )
 
 
@@ -120,7 +136,12 @@ def _outage_wait_s(job: Job, node: Node, rules: Rules) -> float:
     If rounds went on without such a node at each outage, none of its updates might ever count.
     """
     link = node.link
-    if link is None or not node.awaits_heartbeat or node.stopped or node.outages.stalled_connections >= MAX_STALLED_CONNECTIONS:
+    if (
+        link is None
+        or not node.awaits_heartbeat
+        or node.stopped
+        or node.outages.stalled_connections >= MAX_STALLED_CONNECTIONS
+    ):
         return 0.0
     wait_s = MAX_RETURN_WAIT_S if any(transfer.job == job.id for transfer in link.transfers) else 0.0
     if link.recent_outage_s is not None and node.outages.node_at_fault:
@@ -156,6 +177,13 @@ def round_at_drain(job: Job, assignment: Assignment, node: Node | None) -> int |
 
 def _draining_task_state(job: Job, assignment: Assignment, node: Node | None) -> TaskState | None:
     """Last report of a live task with data, if its node drains; otherwise None. A task that serves has no round to finish."""
-    if job.serves or node is None or not node.online or not node.leaving or assignment.movable or not assignment.incarnation:
+    if (
+        job.serves
+        or node is None
+        or not node.online
+        or not node.leaving
+        or assignment.movable
+        or not assignment.incarnation
+    ):
         return None
     return task_state(job, assignment, node)

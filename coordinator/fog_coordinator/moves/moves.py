@@ -17,7 +17,15 @@ from fog_common.wire.files.projects import STRATEGY_NOT_ALLOWED
 from fog_coordinator.moves.live_workers import is_finishing_round
 from fog_coordinator.moves.recovery import available_replicas, newest_holder, plan_recovery, takeover_time
 from fog_coordinator.placement import tree
-from fog_coordinator.placement.eligible import eligible_nodes, is_available, needs_of_task, record_refusal, refusals, rights_refusal, worker_refusal
+from fog_coordinator.placement.eligible import (
+    eligible_nodes,
+    is_available,
+    needs_of_task,
+    record_refusal,
+    refusals,
+    rights_refusal,
+    worker_refusal,
+)
 from fog_coordinator.placement.node_selection import best_node
 from fog_coordinator.preflight.consistency import late_worker_problem
 from fog_coordinator.state.jobs.assignments import Assignment
@@ -30,7 +38,14 @@ from fog_coordinator.state.timeouts import Rules
 # -- places --------------------------------------------------------------------------------
 
 
-def move_tasks(now: float, job: Job, node_table: NodeTable, rules: Rules, busy: Mapping[str, str], assignments: Iterable[Assignment]) -> list[str]:
+def move_tasks(
+    now: float,
+    job: Job,
+    node_table: NodeTable,
+    rules: Rules,
+    busy: Mapping[str, str],
+    assignments: Iterable[Assignment],
+) -> list[str]:
     """Give new places to those of the seats that need them; returns lines for the log. busy: node -> another job that has it."""
     log_lines: list[str] = []
     for assignment in assignments:
@@ -38,7 +53,9 @@ def move_tasks(now: float, job: Job, node_table: NodeTable, rules: Rules, busy: 
         if node is not None and node.revoked:
             assignment.away_since = node.lost_since
         elif node is None or node.state == OFFLINE:
-            assignment.away_since = assignment.away_since if assignment.away_since is not None else (node.since if node else now)
+            assignment.away_since = (
+                assignment.away_since if assignment.away_since is not None else (node.since if node else now)
+            )
         else:
             assignment.away_since = None
             if (assignment.site, assignment.tier) != (node.profile.site, node.profile.tier):
@@ -65,7 +82,9 @@ def move_tasks(now: float, job: Job, node_table: NodeTable, rules: Rules, busy: 
         elif node is not None and job.state == RUNNING and not node.awaits_heartbeat and worker_refusal(node, job):
             log_lines += _recover(now, job, assignment, node_table, rules, busy)
         elif node is not None and (
-            node.leaving or rights_refusal(node, assignment.role, assignment.binding, job) or _check_preferred_node(job, assignment, node_table, busy)
+            node.leaving
+            or rights_refusal(node, assignment.role, assignment.binding, job)
+            or _check_preferred_node(job, assignment, node_table, busy)
         ):
             log_lines += _drain(job, assignment, node_table, busy)
         else:
@@ -82,7 +101,12 @@ def place_root_elsewhere(job: Job, node_table: NodeTable, busy: Mapping[str, str
     """
     assignment = job.assignment_of(job.root)
     node = node_table.get(assignment.node) if assignment is not None and assignment.movable else None
-    if assignment is None or node is None or (refusal := worker_refusal(node, job)) is None or not refusal.text.startswith(STRATEGY_NOT_ALLOWED):
+    if (
+        assignment is None
+        or node is None
+        or (refusal := worker_refusal(node, job)) is None
+        or not refusal.text.startswith(STRATEGY_NOT_ALLOWED)
+    ):
         return ""
     task_nodes = {other.node for other in job.assignments if other is not assignment}
     peers = (other for other in node_table if other.profile.tier == node.profile.tier and other.node not in task_nodes)
@@ -96,7 +120,11 @@ def place_root_elsewhere(job: Job, node_table: NodeTable, busy: Mapping[str, str
 
 def _reassign_parent(job: Job, assignment: Assignment) -> list[str]:
     """Give a node with data that is at another site now a parent there, unless the job names its parent or forms its own tree."""
-    if not any(other.home[0] for other in job.assignments) or job.tree_view is not UNSET or tree.configured_topology(job).parents:
+    if (
+        not any(other.home[0] for other in job.assignments)
+        or job.tree_view is not UNSET
+        or tree.configured_topology(job).parents
+    ):
         return []
     old_parent, assignment.parent = assignment.parent, ""
     assignment.parent = tree.parent_for_new_node(job, assignment.site, assignment.tier, job.root)
@@ -117,14 +145,25 @@ def _hand_over_slot(now: float, job: Job, assignment: Assignment, node_table: No
     if not is_leaving and (takeover_at is None or now < takeover_at):
         return []
     neighbours = (
-        other for other in job.assignments if other.role == assignment.role and other.site == assignment.site and other.node != assignment.node
+        other
+        for other in job.assignments
+        if other.role == assignment.role and other.site == assignment.site and other.node != assignment.node
     )
     load = Counter(other.node for other in neighbours if other.incarnation)
-    peers = eligible_nodes((peer for name in sorted(load) if (peer := node_table.get(name)) is not None), needs_of_task(job, assignment), job, {})
+    peers = eligible_nodes(
+        (peer for name in sorted(load) if (peer := node_table.get(name)) is not None),
+        needs_of_task(job, assignment),
+        job,
+        {},
+    )
     if not peers:
         return []
     target = min(peers, key=lambda peer: (load[peer.node], tree.connectivity_sort_key(peer)))
-    source = assignment.node if is_leaving else newest_holder(available_replicas(job, assignment.task, node_table, exclude=assignment.node))
+    source = (
+        assignment.node
+        if is_leaving
+        else newest_holder(available_replicas(job, assignment.task, node_table, exclude=assignment.node))
+    )
     text = f"{assignment.task} moves from {assignment.node}, which {'leaves' if is_leaving else 'is gone'}, to its neighbour {target.node}, with its samples"
     _assign_to_node(job, assignment, target, source)
     return [text]
@@ -138,9 +177,13 @@ def _check_preferred_node(job: Job, assignment: Assignment, node_table: NodeTabl
     return bool(assignment.preferred_node)
 
 
-def _choose_target(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mapping[str, str], replica_holder: str) -> Node | None:
+def _choose_target(
+    job: Job, assignment: Assignment, node_table: NodeTable, busy: Mapping[str, str], replica_holder: str
+) -> Node | None:
     """New node of a task that must leave its node; None without one. holder: node with a copy of its Saves."""
-    candidates = eligible_nodes((node for node in node_table if node.node != assignment.node), needs_of_task(job, assignment), job, busy)
+    candidates = eligible_nodes(
+        (node for node in node_table if node.node != assignment.node), needs_of_task(job, assignment), job, busy
+    )
     if preferred := [node for node in candidates if node.node == assignment.preferred_node]:
         return preferred[0]
     if assignment.dataless_slot:
@@ -154,21 +197,25 @@ def _choose_target(job: Job, assignment: Assignment, node_table: NodeTable, busy
 
 def _load_sort_key(job: Job, assignment: Assignment, node: Node) -> tuple[int, int, bool, str]:
     """Sorts the best node for a slot first: the fewest slots of the job, the fewest tasks, the site of the seat. Tasks on their way count."""
-    others = [other for other in job.assignment_index.involving(node.node) if (other.successor or other.node) == node.node]
+    others = [
+        other for other in job.assignment_index.involving(node.node) if (other.successor or other.node) == node.node
+    ]
     return sum(other.slot >= 0 for other in others), len(others), node.profile.site != assignment.site, node.node
 
 
-def _recover(now: float, job: Job, assignment: Assignment, node_table: NodeTable, rules: Rules, busy: Mapping[str, str]) -> list[str]:
+def _recover(
+    now: float, job: Job, assignment: Assignment, node_table: NodeTable, rules: Rules, busy: Mapping[str, str]
+) -> list[str]:
     """Move a task whose node is gone or cannot run it."""
-    recovery_plan = plan_recovery(job, assignment, assignment.away_since if assignment.away_since is not None else now, node_table, rules)
+    recovery_plan = plan_recovery(
+        job, assignment, assignment.away_since if assignment.away_since is not None else now, node_table, rules
+    )
     if recovery_plan.due_at is None or (assignment.away_since is not None and now < recovery_plan.due_at):
         return []
     target = _choose_target(job, assignment, node_table, busy, recovery_plan.source)
     if target is None:
         return []
-    text = (
-        f"{assignment.task} moves from {assignment.node}, which {'is gone' if assignment.away_since is not None else 'refuses it'}, to {target.node}"
-    )
+    text = f"{assignment.task} moves from {assignment.node}, which {'is gone' if assignment.away_since is not None else 'refuses it'}, to {target.node}"
     _assign_to_node(job, assignment, target, recovery_plan.source)
     return [
         text
@@ -185,7 +232,11 @@ def _recover(now: float, job: Job, assignment: Assignment, node_table: NodeTable
 def _drain(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mapping[str, str]) -> list[str]:
     """Prepare a successor for a task whose node drains, and move the task when the successor's worker is ready."""
     node = node_table.get(assignment.node)
-    refusal = rights_refusal(node, assignment.role, assignment.binding, job) if node is not None and not node.leaving else None
+    refusal = (
+        rights_refusal(node, assignment.role, assignment.binding, job)
+        if node is not None and not node.leaving
+        else None
+    )
     reason = (
         f"{assignment.node} {refusal.text}"
         if refusal is not None
@@ -210,13 +261,20 @@ def _drain(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mappin
     else:
         log_lines = []
     worker = worker_of(job, successor)
-    if worker is not None and worker.phase == READY and not late_worker_problem(job, worker) and not successor.awaits_heartbeat:
+    if (
+        worker is not None
+        and worker.phase == READY
+        and not late_worker_problem(job, worker)
+        and not successor.awaits_heartbeat
+    ):
         log_lines.append(f"{assignment.task} moves from {assignment.node} to {successor.node}: {reason}")
         _assign_to_node(job, assignment, successor, assignment.node)
     return log_lines
 
 
-def _switch_checkpoint_source(now: float, job: Job, assignment: Assignment, node_table: NodeTable, rules: Rules) -> list[str]:
+def _switch_checkpoint_source(
+    now: float, job: Job, assignment: Assignment, node_table: NodeTable, rules: Rules
+) -> list[str]:
     """Ask another node for the Save, if the one that was asked is gone."""
     source = node_table.get(assignment.checkpoint_source)
     if source is not None and (source.state != OFFLINE or now - source.since < rules.move_after_s):
@@ -235,7 +293,13 @@ def _switch_checkpoint_source(now: float, job: Job, assignment: Assignment, node
 def _assign_to_node(job: Job, assignment: Assignment, node: Node, source: str) -> None:
     """source: the node with the task's newest checkpoint; '' if there is none."""
     assignment.node, assignment.site, assignment.tier = node.node, node.profile.site, node.profile.tier
-    assignment.incarnation, assignment.successor, assignment.preferred_node, assignment.away_since, assignment.gone_since = 0, "", "", None, None
+    (
+        assignment.incarnation,
+        assignment.successor,
+        assignment.preferred_node,
+        assignment.away_since,
+        assignment.gone_since,
+    ) = 0, "", "", None, None
     assignment.checkpoint_source, assignment.checkpoint_fetched = "" if source == node.node else source, False
     if assignment.slot >= 0:
         job.roster[assignment.slot] = node.node
@@ -244,4 +308,9 @@ def _assign_to_node(job: Job, assignment: Assignment, node: Node, source: str) -
 
 def take_over(job: Job, assignment: Assignment, node: Node, node_table: NodeTable) -> None:
     """Give a task of a node that is gone for good to another node, with a copy of the newest Save if there is one."""
-    _assign_to_node(job, assignment, node, newest_holder(available_replicas(job, assignment.task, node_table, exclude=assignment.node)))
+    _assign_to_node(
+        job,
+        assignment,
+        node,
+        newest_holder(available_replicas(job, assignment.task, node_table, exclude=assignment.node)),
+    )

@@ -7,7 +7,12 @@ from collections.abc import Mapping, Sequence
 from fog_common.wire.api.states import PREPARING
 from fog_common.wire.facts import NodeLink
 from fog_common.wire.text import printable
-from fog_coordinator.moves.live_workers import incarnation_with_grace, not_live_reason, round_at_drain, runs_last_instance
+from fog_coordinator.moves.live_workers import (
+    incarnation_with_grace,
+    not_live_reason,
+    round_at_drain,
+    runs_last_instance,
+)
 from fog_coordinator.moves.moves import move_tasks
 from fog_coordinator.moves.recovery import NO_CHECKPOINT, available_replicas, newest_holder, newest_label
 from fog_coordinator.moves.replica_holders import update_replica_holders
@@ -20,29 +25,50 @@ from fog_coordinator.state.timeouts import Rules
 
 
 def update_table(
-    now: float, job: Job, node_table: NodeTable, rules: Rules, busy: Mapping[str, str], assignments: Sequence[Assignment]
+    now: float,
+    job: Job,
+    node_table: NodeTable,
+    rules: Rules,
+    busy: Mapping[str, str],
+    assignments: Sequence[Assignment],
 ) -> tuple[bool, list[str]]:
     """Bring the job's table up to date; returns (whether its view was raised, lines for the log).
 
     busy: node -> another job that has it. seats: those that may have to change; all others are at rest.
     """
-    old_table = {assignment.task: assignment.peer() for assignment in assignments}, job.replica_holders, job.published_ingress, job.row_terms
+    old_table = (
+        {assignment.task: assignment.peer() for assignment in assignments},
+        job.replica_holders,
+        job.published_ingress,
+        job.row_terms,
+    )
     for assignment in assignments:
         assignment.drain_round = round_at_drain(job, assignment, node_table.get(assignment.node))
     log_lines = move_tasks(now, job, node_table, rules, busy, assignments)
     for assignment in assignments:
-        assignment.incarnation = 0 if job.state == PREPARING else incarnation_with_grace(now, job, assignment, node_table.get(assignment.node), rules)
+        assignment.incarnation = (
+            0
+            if job.state == PREPARING
+            else incarnation_with_grace(now, job, assignment, node_table.get(assignment.node), rules)
+        )
         if assignment.incarnation and runs_last_instance(job, assignment, node_table.get(assignment.node)):
             assignment.last_instance = (assignment.node, assignment.incarnation)
     update_replica_holders(now, job, node_table, rules)
     job.row_terms = row_terms(job, node_table)
     has_new_instance = any(
-        assignment.incarnation and (assignment.node, assignment.incarnation) != assignment.last_instance for assignment in assignments
+        assignment.incarnation and (assignment.node, assignment.incarnation) != assignment.last_instance
+        for assignment in assignments
     )  # a live task asks another node for its Save
     if (
         job.view
         and not has_new_instance
-        and old_table == ({assignment.task: assignment.peer() for assignment in assignments}, job.replica_holders, job.ingress, job.row_terms)
+        and old_table
+        == (
+            {assignment.task: assignment.peer() for assignment in assignments},
+            job.replica_holders,
+            job.ingress,
+            job.row_terms,
+        )
     ):
         return False, log_lines
     job.view += 1
@@ -59,7 +85,11 @@ def update_table(
             if assignment.has_run:
                 restarted_nodes.add(assignment.node)
                 log_lines += _fetch_root_replica(job, assignment, node_table)
-            assignment.live_since_view, assignment.last_instance, assignment.live_at = job.view, (assignment.node, assignment.incarnation), now
+            assignment.live_since_view, assignment.last_instance, assignment.live_at = (
+                job.view,
+                (assignment.node, assignment.incarnation),
+                now,
+            )
             node = node_table.get(assignment.node)
             assignment.live_link = NodeLink.of(node.profile) if node is not None else NodeLink()
             worker = node.workers.get(job.id) if node is not None else None
@@ -69,7 +99,9 @@ def update_table(
                 assignment.class_counts = worker.examples.class_counts.get(assignment.slot, ())
         elif assignment.incarnation and old_peer is not None and not old_peer.live:
             restarted_nodes.add(assignment.node)
-            log_lines.append(f"{assignment.task} is back on {assignment.node}{_absence_suffix(now, node_table.get(assignment.node), rules)}")
+            log_lines.append(
+                f"{assignment.task} is back on {assignment.node}{_absence_suffix(now, node_table.get(assignment.node), rules)}"
+            )
         elif not assignment.incarnation and old_peer is not None and old_peer.live:
             assignment.left_reason = (
                 f"it moves to {assignment.node}"
@@ -85,7 +117,11 @@ def update_table(
 
 def _absence_suffix(now: float, node: Node | None, rules: Rules) -> str:
     """Why a node that has just returned was away, as the end of a line; '' if it has not said."""
-    reason = node.link.absence if node is not None and node.link is not None and now - node.since < rules.offline_after_s else ""
+    reason = (
+        node.link.absence
+        if node is not None and node.link is not None and now - node.since < rules.offline_after_s
+        else ""
+    )
     return reason and f": {printable(reason)}"
 
 

@@ -36,7 +36,9 @@ def available_replicas(job: Job, task: str, node_table: NodeTable, exclude: str 
             newest_labels[name] = labels[-1]
     if newest_labels and convert(job.spec.get("privacy") or {}, Privacy).forbids_repeated_rounds:
         best = max(labels[-1] for name, labels in job.checkpoints[task].items() if labels and name != exclude)
-        if newest_labels.get(holder := job.replica_holders.get(task, "")) == best:  # a label is saved twice, and an earlier holder may have the first
+        if (
+            newest_labels.get(holder := job.replica_holders.get(task, "")) == best
+        ):  # a label is saved twice, and an earlier holder may have the first
             return {holder: best}
         return {name: label for name, label in newest_labels.items() if label == best or task != job.root}
     return newest_labels
@@ -50,10 +52,15 @@ def newest_holder(replicas: dict[str, int]) -> str:
 def newest_label(job: Job, assignment: Assignment) -> int:
     """Of the task's Saves where it runs and where it fetches them; NOTHING if there is none."""
     labels_by_node = job.checkpoints.get(assignment.task, {})
-    return max((*labels_by_node.get(assignment.node, ()), *labels_by_node.get(assignment.checkpoint_source, ())), default=NO_CHECKPOINT)
+    return max(
+        (*labels_by_node.get(assignment.node, ()), *labels_by_node.get(assignment.checkpoint_source, ())),
+        default=NO_CHECKPOINT,
+    )
 
 
-def plan_recovery(job: Job, assignment: Assignment, gone_since: float, node_table: NodeTable, rules: Rules) -> RecoveryPlan:
+def plan_recovery(
+    job: Job, assignment: Assignment, gone_since: float, node_table: NodeTable, rules: Rules
+) -> RecoveryPlan:
     """Recovery of a task whose node is gone since `gone_since`.
 
     A head may begin anew after `move_after_s`: its members keep the inputs that they gave it. So may the evaluator, which has no state.
@@ -66,9 +73,18 @@ def plan_recovery(job: Job, assignment: Assignment, gone_since: float, node_tabl
         source = newest_holder(replicas)
         if not source and not can_restart_fresh:
             return RecoveryPlan(None)
-        return RecoveryPlan(gone_since + (rules.orphan_after_s if assignment.dataless_slot else rules.move_after_s), source, replicas.get(source, 0))
+        return RecoveryPlan(
+            gone_since + (rules.orphan_after_s if assignment.dataless_slot else rules.move_after_s),
+            source,
+            replicas.get(source, 0),
+        )
     return RecoveryPlan(
-        gone_since + (rules.orphan_after_s if assignment.has_run and assignment.stateful and not can_restart_fresh else rules.move_after_s)
+        gone_since
+        + (
+            rules.orphan_after_s
+            if assignment.has_run and assignment.stateful and not can_restart_fresh
+            else rules.move_after_s
+        )
     )
 
 

@@ -18,15 +18,23 @@ def update_replica_holders(now: float, job: Job, node_table: NodeTable, rules: R
     """Bring `job.buddies` up to date. They stay as they are while no task runs."""
 
     def is_running(assignment: Assignment) -> bool:
-        return assignment.incarnation > 0 and (assignment.gone_since is None or now - assignment.gone_since < rules.move_after_s)
+        return assignment.incarnation > 0 and (
+            assignment.gone_since is None or now - assignment.gone_since < rules.move_after_s
+        )
 
     def is_usable(name: str) -> bool:
-        return any(name in recently_changed or is_running(assignment) for assignment in job.assignment_index.on_node(name))
+        return any(
+            name in recently_changed or is_running(assignment) for assignment in job.assignment_index.on_node(name)
+        )
 
     def bandwidth(name: str) -> float:
         return (node.profile.bandwidth_bytes_s if (node := node_table.get(name)) else None) or 0.0
 
-    recently_changed = {name for name in job.replica_holders.values() if (node := node_table.get(name)) and now - node.since < rules.move_after_s}
+    recently_changed = {
+        name
+        for name in job.replica_holders.values()
+        if (node := node_table.get(name)) and now - node.since < rules.move_after_s
+    }
     if any(map(is_running, job.assignments)):
         job.replica_holders = choose_replica_holders(
             job,
@@ -78,10 +86,14 @@ def choose_replica_holders(
             ]
             if assignment.task == job.root and all(disk_rank(candidate.node) for candidate in candidates):
                 candidates = []  # the largest writer is worth a way to another site
-            candidates = candidates or [candidate for site in sites.values() for candidate in site if candidate.node != assignment.node]
+            candidates = candidates or [
+                candidate for site in sites.values() for candidate in site if candidate.node != assignment.node
+            ]
             if not candidates:
                 continue
-            min_bandwidth = max(bandwidth(candidate.node) for candidate in candidates) / 10 if job.spec.get("compression") else 0.0
+            min_bandwidth = (
+                max(bandwidth(candidate.node) for candidate in candidates) / 10 if job.spec.get("compression") else 0.0
+            )
             *_, replica_holder = min(
                 (
                     candidate.node in refusing_nodes,
@@ -102,7 +114,9 @@ def choose_replica_holders(
 
 def _refusing_nodes(job: Job, node_table: NodeTable) -> dict[str, tuple[str, ...]]:
     """Task -> nodes that kept no copies of its Saves, as the node of the task says."""
-    workers = {assignment.task: worker_of(job, node_table.get(assignment.node)) for assignment in job.assignment_index.stateful}
+    workers = {
+        assignment.task: worker_of(job, node_table.get(assignment.node)) for assignment in job.assignment_index.stateful
+    }
     return {
         state.task: state.refusing_holders
         for task, worker in workers.items()

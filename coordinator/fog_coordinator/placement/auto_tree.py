@@ -33,14 +33,24 @@ MAX_CLUSTERS_SHOWN: Final = 8
 def tree_costs_of(job: Job, file: JobFile, node_table: NodeTable, extra_nodes: Iterable[str] = ()) -> TreeCosts:
     """For the nodes of the job's seats, and further ones."""
     names = sorted({*extra_nodes, *(assignment.node for assignment in job.assignments)})
-    node_profiles = by_cost.node_profiles(names, {name: node for name in names if (node := node_table.get(name)) is not None})
-    return TreeCosts(round_work(file, len(job.roster), job.blocks)[0], node_profiles, job.roster, convert(file.method.get("costs", {}), LinkCosts))
+    node_profiles = by_cost.node_profiles(
+        names, {name: node for name in names if (node := node_table.get(name)) is not None}
+    )
+    return TreeCosts(
+        round_work(file, len(job.roster), job.blocks)[0],
+        node_profiles,
+        job.roster,
+        convert(file.method.get("costs", {}), LinkCosts),
+    )
 
 
 def current_tree(job: Job, costs: TreeCosts) -> Parents | None:
     """Return the tree of the job's seats; None if recovery has put a node both above and below another."""
     assignments = job.assignment_index.by_task
-    tree_assignments = sorted((assignment for assignment in job.assignments if assignment.binding != "free"), key=lambda assignment: assignment.layer)
+    tree_assignments = sorted(
+        (assignment for assignment in job.assignments if assignment.binding != "free"),
+        key=lambda assignment: assignment.layer,
+    )
     parents = {
         assignment.node: parent_node
         for assignment in tree_assignments
@@ -49,7 +59,9 @@ def current_tree(job: Job, costs: TreeCosts) -> Parents | None:
     return costs.pruned_tree(parents | {assignments[job.root].node: ""})
 
 
-def best_tree(job: Job, file: JobFile, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> tuple[Parents, float, float | None]:
+def best_tree(
+    job: Job, file: JobFile, node_table: NodeTable, busy_nodes: Mapping[str, str]
+) -> tuple[Parents, float, float | None]:
     """Return the best tree for a job with seats, its price, and that of the standing tree. taken: node -> other job that has it."""
     root, placement = job.assignment_index.by_task[job.root], file.placement or PlacementSection()
     root_needs, head_needs = (
@@ -62,13 +74,18 @@ def best_tree(job: Job, file: JobFile, node_table: NodeTable, busy_nodes: Mappin
         return not refusals(node, replace(task, memory_bytes=0) if runs_role else task, job, busy_nodes)
 
     data_nodes = set(job.roster)
-    root_candidates = [node for node in node_table if node.node != root.node and can_take(node, root_needs) and _may_move_root(file, root)]
+    root_candidates = [
+        node
+        for node in node_table
+        if node.node != root.node and can_take(node, root_needs) and _may_move_root(file, root)
+    ]
     roots = [
         root.node,
         *(
             node.node
             for node in sorted(
-                root_candidates, key=lambda node: (tree.connectivity_sort_key(node)[:2], node_selection.node_sort_key(node, data_nodes))
+                root_candidates,
+                key=lambda node: (tree.connectivity_sort_key(node)[:2], node_selection.node_sort_key(node, data_nodes)),
             )
         ),
     ]
@@ -76,7 +93,11 @@ def best_tree(job: Job, file: JobFile, node_table: NodeTable, busy_nodes: Mappin
     costs = tree_costs_of(job, file, node_table, [*roots, *heads])
     current = current_tree(job, costs)
     best = TreeSearch(costs, placement, roots, heads).best_tree(current)
-    return best, objective_value(costs.cost(best)[0], placement), objective_value(costs.cost(current)[0], placement) if current else None
+    return (
+        best,
+        objective_value(costs.cost(best)[0], placement),
+        objective_value(costs.cost(current)[0], placement) if current else None,
+    )
 
 
 def _may_move_root(file: JobFile, root: Assignment) -> bool:
@@ -92,14 +113,29 @@ def assign_tree(job: Job, parents: Parents, node_table: NodeTable) -> None:
     """
     nodes_by_name = {name: node for name in parents if (node := node_table.get(name)) is not None}
     root = next(iter(parents))
-    tree_plan = tree.plan_tree(Topology(parents={name: head or name for name, head in parents.items()}), job.roster, nodes_by_name, (), root)
-    old_heads = {(assignment.node, assignment.layer): assignment for assignment in job.assignments if assignment.binding == "tree"}
+    tree_plan = tree.plan_tree(
+        Topology(parents={name: head or name for name, head in parents.items()}), job.roster, nodes_by_name, (), root
+    )
+    old_heads = {
+        (assignment.node, assignment.layer): assignment
+        for assignment in job.assignments
+        if assignment.binding == "tree"
+    }
     used_task_ids, heads = {assignment.task for assignment in job.assignments}, []
     for head in tree_plan.heads:
         if (assignment := old_heads.get((head.node, head.layer))) is None:
-            task = next(name for number in count(1) if (name := f"{HEAD_ROLE}-{head.layer}-{number}") not in used_task_ids)
+            task = next(
+                name for number in count(1) if (name := f"{HEAD_ROLE}-{head.layer}-{number}") not in used_task_ids
+            )
             assignment = Assignment(
-                task, HEAD_ROLE, -1, head.node, *head.home, home=head.home, layer=head.layer, stateful=bool(job.spec.get("compression"))
+                task,
+                HEAD_ROLE,
+                -1,
+                head.node,
+                *head.home,
+                home=head.home,
+                layer=head.layer,
+                stateful=bool(job.spec.get("compression")),
             )
             used_task_ids.add(task)
         heads.append(assignment)
@@ -135,18 +171,30 @@ def explain_tree(job: Job, file: JobFile, node_table: NodeTable) -> tuple[str, .
     for name, head in parents.items():
         clusters.setdefault(head, []).append(name)
     heads = [head for head in clusters if head not in ("", root)]
-    lines = [f"chosen for {placement.objective}, with the root on {root}: a round takes {_format_cost(costs.cost(parents)[0])} (modelled)"]
+    lines = [
+        f"chosen for {placement.objective}, with the root on {root}: a round takes {_format_cost(costs.cost(parents)[0])} (modelled)"
+    ]
     star = {root: ""} | {name: root for name in job.roster if name != root}
-    lines.append(f"a star would take {_format_cost(costs.cost(star)[0])}" if heads else "it is a star, because no cluster has paid so far")
+    lines.append(
+        f"a star would take {_format_cost(costs.cost(star)[0])}"
+        if heads
+        else "it is a star, because no cluster has paid so far"
+    )
     for head in heads[:MAX_CLUSTERS_SHOWN]:
         link_kinds = sorted({_LINK_DESCRIPTIONS[costs.hop(name, head).kind] for name in clusters[head]})
-        lines.append(f"{head} averages {format_list(sorted(clusters[head]), 6)} over {' and '.join(link_kinds)}, for {parents[head]}")
+        lines.append(
+            f"{head} averages {format_list(sorted(clusters[head]), 6)} over {' and '.join(link_kinds)}, for {parents[head]}"
+        )
     if len(heads) > MAX_CLUSTERS_SHOWN:
         lines.append(f"and {len(heads) - MAX_CLUSTERS_SHOWN} more clusters")
     if costs.lan_sites:
-        lines.append(f"assumed: each site shares an uplink of {costs.assumed_links.up_bytes_s / 1e6:.3g} MB/s (method.costs)")
+        lines.append(
+            f"assumed: each site shares an uplink of {costs.assumed_links.up_bytes_s / 1e6:.3g} MB/s (method.costs)"
+        )
     if not round_work(file, len(job.roster), job.blocks)[1]:
-        lines.append(f"assumed: a model of {costs.work.model_bytes / 1e6:g} MB, because the coordinator does not know its size")
+        lines.append(
+            f"assumed: a model of {costs.work.model_bytes / 1e6:g} MB, because the coordinator does not know its size"
+        )
     margin, hold_s = placement.hysteresis()
     blocking_key = key_that_pins_tree(file)
     return (

@@ -52,7 +52,9 @@ def place_by_rank(
             )
         chosen[task.task] = min(
             fitting_nodes,
-            key=lambda node: node_sort_key(node, memory.data_task_bytes, task_count=sum(other.node == node.node for other in chosen.values())),
+            key=lambda node: node_sort_key(
+                node, memory.data_task_bytes, task_count=sum(other.node == node.node for other in chosen.values())
+            ),
         )
     return chosen, None
 
@@ -83,10 +85,15 @@ class _MemoryCheck:
         return f"{task.task} needs {needed_bytes / 1e6:.0f} MB, largest free is {(largest.free_bytes or 0) / 1e6:.0f} MB on {largest.node}"
 
 
-def _place_jointly(tasks: Sequence[FreeTask], candidates_by_task: Mapping[str, Sequence[Node]], memory: _MemoryCheck) -> dict[str, Node] | None:
+def _place_jointly(
+    tasks: Sequence[FreeTask], candidates_by_task: Mapping[str, Sequence[Node]], memory: _MemoryCheck
+) -> dict[str, Node] | None:
     """Nodes on which all tasks have room, the best first."""
     names = sorted((task.task for task in tasks), key=lambda name: -memory.needs[name])
-    ranked_candidates = {name: sorted(candidates_by_task[name], key=lambda node: node_sort_key(node, memory.data_task_bytes)) for name in names}
+    ranked_candidates = {
+        name: sorted(candidates_by_task[name], key=lambda node: node_sort_key(node, memory.data_task_bytes))
+        for name in names
+    }
     return find_feasible_assignment(names, ranked_candidates, memory.all_fit, 2 * MAX_EXACT_ASSIGNMENTS)
 
 
@@ -139,7 +146,11 @@ def choose_placement(
         node_profiles(roster, nodes_by_name), set(roster) if file.models else set()
     )  # a plan knows the memory of the job's model only
     result = planner.best_plans(
-        file, method, data_profiles, _candidate_profiles(candidates_by_task), allowed_nodes=_candidate_names(candidates_by_task)
+        file,
+        method,
+        data_profiles,
+        _candidate_profiles(candidates_by_task),
+        allowed_nodes=_candidate_names(candidates_by_task),
     )
     if not result.plans:
         if planner.is_automatic(file) or (result.reason is not None and " needs " in result.reason):
@@ -147,7 +158,9 @@ def choose_placement(
         return PlacementChoice(ranked_nodes)
     best = result.plans[0]
     return PlacementChoice(
-        {task: nodes_by_name[node] for task, node in best.node_by_task.items()}, best, result.plans[1] if len(result.plans) > 1 else None
+        {task: nodes_by_name[node] for task, node in best.node_by_task.items()},
+        best,
+        result.plans[1] if len(result.plans) > 1 else None,
     )
 
 
@@ -185,7 +198,13 @@ def current_plan(file: JobFile, method: Method, job: Job, nodes_by_name: Mapping
     roster = [profile.without_memory_limit() for profile in node_profiles(job.roster, nodes_by_name)]
     candidates = [profile.without_memory_limit() for profile in _candidate_profiles(current_nodes)]
     result = planner.best_plans(
-        fixed_file, method, roster, candidates, keep=1, block_reports=job.blocks, allowed_nodes=_candidate_names(current_nodes)
+        fixed_file,
+        method,
+        roster,
+        candidates,
+        keep=1,
+        block_reports=job.blocks,
+        allowed_nodes=_candidate_names(current_nodes),
     )
     return result.plans[0] if result.plans else None
 
@@ -198,7 +217,11 @@ def replan_before_start(
     if current is None or not planner.is_automatic(file):
         return current, None
     if file.placement is None:
-        candidates_by_task = {assignment.task: [nodes_by_name[assignment.node]] for assignment in job.assignments if assignment.binding == "free"}
+        candidates_by_task = {
+            assignment.task: [nodes_by_name[assignment.node]]
+            for assignment in job.assignments
+            if assignment.binding == "free"
+        }
     best = _best_plan(file, method, job, nodes_by_name, candidates_by_task)
     if best is None or (best.settings, best.node_by_task) == (current.settings, current.node_by_task):
         return current, None
@@ -207,7 +230,12 @@ def replan_before_start(
 
 
 def moves_while_running(
-    now: float, file: JobFile, method: Method, job: Job, nodes_by_name: Mapping[str, Node], candidates_by_task: CandidatesByTask
+    now: float,
+    file: JobFile,
+    method: Method,
+    job: Job,
+    nodes_by_name: Mapping[str, Node],
+    candidates_by_task: CandidatesByTask,
 ) -> dict[str, str]:
     """Task -> the node to which it should move now; {} = all stay."""
     if file.placement is None or job.plan is None:
@@ -220,7 +248,9 @@ def moves_while_running(
     moves = {task: node for task, node in best.node_by_task.items() if current.node_by_task.get(task) != node}
     plan_name = ", ".join(f"{task} on {node}" for task, node in sorted(best.node_by_task.items()))
     margin, hold_s = file.placement.hysteresis()
-    ready = job.hysteresis.should_switch(now, current.objective_value, best.objective_value, plan_name, margin=margin, hold_s=hold_s)
+    ready = job.hysteresis.should_switch(
+        now, current.objective_value, best.objective_value, plan_name, margin=margin, hold_s=hold_s
+    )
     return moves if ready else {}
 
 
@@ -230,6 +260,12 @@ def _best_plan(
     roster = [profile.without_memory_limit() for profile in node_profiles(job.roster, nodes_by_name)]
     candidates = _lift_memory_limits(_candidate_profiles(candidates_by_task), job.participants())
     result = planner.best_plans(
-        file, method, roster, candidates, keep=1, block_reports=job.blocks, allowed_nodes=_candidate_names(candidates_by_task)
+        file,
+        method,
+        roster,
+        candidates,
+        keep=1,
+        block_reports=job.blocks,
+        allowed_nodes=_candidate_names(candidates_by_task),
     )
     return result.plans[0] if result.plans else None

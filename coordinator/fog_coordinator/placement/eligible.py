@@ -61,7 +61,20 @@ def describe_constraints(constraints: NodeConstraints) -> str:
 
 
 RefusalKind = Literal[
-    "unseen", "offline", "leaving", "unheard", "busy", "record", "torch", "onnx", "scale", "constraint", "memory", "disk", "refused", "data"
+    "unseen",
+    "offline",
+    "leaving",
+    "unheard",
+    "busy",
+    "record",
+    "torch",
+    "onnx",
+    "scale",
+    "constraint",
+    "memory",
+    "disk",
+    "refused",
+    "data",
 ]
 TaskBinding = Literal["slot", "free", "tree"]
 
@@ -96,21 +109,33 @@ def needs_of_task(job: Job, assignment: Assignment) -> TaskNeeds:
     """A placed task. Its memory is what placement counted with."""
     section = job.spec.get("placement") if assignment.binding != "slot" else None
     constraints = (
-        msgspec.convert(section, PlacementSection).constraints_for(assignment.role, assignment.role == job.evaluator_role)
+        msgspec.convert(section, PlacementSection).constraints_for(
+            assignment.role, assignment.role == job.evaluator_role
+        )
         if section is not None
         else None
     )
     if assignment.dataless_slot:
         select = msgspec.convert(job.spec.get("nodes", {}), Nodes).select
-        constraints = NodeConstraints(tier=[] if select.names else select.tier, site=select.site, names=select.names, labels=select.labels or {})
-    return TaskNeeds(assignment.role, assignment.binding, job.memory_needs.get(assignment.memory_key, 0), constraints, assignment.task)
+        constraints = NodeConstraints(
+            tier=[] if select.names else select.tier, site=select.site, names=select.names, labels=select.labels or {}
+        )
+    return TaskNeeds(
+        assignment.role,
+        assignment.binding,
+        job.memory_needs.get(assignment.memory_key, 0),
+        constraints,
+        assignment.task,
+    )
 
 
 def constraints_of(file: JobFile, role: str) -> NodeConstraints | None:
     """Conditions of the job file for the tasks of a role; None: no conditions."""
     if file.placement is None:
         return None
-    return file.placement.constraints_for(role, any(method_role.rates and method_role.name == role for method_role in method_of(file).roles))
+    return file.placement.constraints_for(
+        role, any(method_role.rates and method_role.name == role for method_role in method_of(file).roles)
+    )
 
 
 # -- the answer ----------------------------------------------------------------------------
@@ -152,7 +177,10 @@ def _run_checks(node: Node, task: TaskNeeds, job: Job, busy_nodes: Mapping[str, 
     if node.link is not None and node.link.month_used_up and not job.serves:
         yield Refusal("constraint", "has used up its bytes of the month (policy.month in its agent's configuration)")
     if task.constraints is not None and not meets_constraints(task.constraints, node):
-        yield Refusal("constraint", f"not {describe_constraints(task.constraints)} ({'nodes.select' if task.binding == 'slot' else 'placement'})")
+        yield Refusal(
+            "constraint",
+            f"not {describe_constraints(task.constraints)} ({'nodes.select' if task.binding == 'slot' else 'placement'})",
+        )
     yield memory_refusal(node, task, job)
     yield worker_refusal(node, job)
 
@@ -165,7 +193,11 @@ def rights_refusal(node: Node, role: str, binding: TaskBinding, job: Job) -> Ref
         return refusal
     required_rights: list[Right] = [] if binding == "slot" else ["head" if binding == "tree" else "aggregate"]
     missing_rights = node.missing_rights([*required_rights, *_sample_rights(job, role)])
-    return Refusal("record", f"has no right to {' and '.join(missing_rights)} (`fogctl node set`)") if missing_rights else None
+    return (
+        Refusal("record", f"has no right to {' and '.join(missing_rights)} (`fogctl node set`)")
+        if missing_rights
+        else None
+    )
 
 
 def certificate_refusal(node: Node, job: Job) -> Refusal | None:
@@ -179,7 +211,9 @@ def certificate_refusal(node: Node, job: Job) -> Refusal | None:
 def capability_refusal(node: Node, role: str, job: Job) -> Refusal | None:
     """The node lacks a library, room on its disk, the data or its scale, and a task of this role needs it."""
     if job.serves and not node.profile.onnx:
-        return Refusal("onnx", "has no onnxruntime; install foglearn with the extra `serve` there, and restart its agent")
+        return Refusal(
+            "onnx", "has no onnxruntime; install foglearn with the extra `serve` there, and restart its agent"
+        )
     if (
         job.serving is not None
         and role not in job.sample_receiving_roles
@@ -200,7 +234,11 @@ def capability_refusal(node: Node, role: str, job: Job) -> Refusal | None:
 def _disk_refusal(node: Node, job: Job) -> Refusal | None:
     """A node that has the root's checkpoints has spent the room already."""
     free_bytes = free_disk_bytes(node)
-    if free_bytes is None or node.node in job.checkpoints.get(job.root, {}) or (needed_bytes := root_disk_bytes(node, job)) <= free_bytes:
+    if (
+        free_bytes is None
+        or node.node in job.checkpoints.get(job.root, {})
+        or (needed_bytes := root_disk_bytes(node, job)) <= free_bytes
+    ):
         return None
     return Refusal("disk", f"{needed_bytes / 1e6:.0f} MB of disk needed, {free_bytes / 1e6:.0f} MB free")
 
@@ -254,7 +292,8 @@ def memory_refusal(node: Node, task: TaskNeeds, job: Job) -> Refusal | None:
     incoming_task_bytes = [
         job.memory_needs.get(assignment.memory_key, 0)
         for assignment in job.assignment_index.involving(node.node)
-        if assignment.task != task.task and (assignment.successor == node.node or (assignment.node == node.node and not assignment.incarnation))
+        if assignment.task != task.task
+        and (assignment.successor == node.node or (assignment.node == node.node and not assignment.incarnation))
     ]
     running_bytes = 0
     if worker_of(job, node) is not None:
@@ -263,12 +302,19 @@ def memory_refusal(node: Node, task: TaskNeeds, job: Job) -> Refusal | None:
             if job.is_torch_free(node.node, [assignment.role for assignment in job.assignment_index.on_node(node.node)])
             else WORKER_BYTES
         )
-    needed_bytes = worker_bytes([*incoming_task_bytes, task.memory_bytes, *([running_bytes] if running_bytes else [])]) - running_bytes
+    needed_bytes = (
+        worker_bytes([*incoming_task_bytes, task.memory_bytes, *([running_bytes] if running_bytes else [])])
+        - running_bytes
+    )
     return _refuse_if_too_little(needed_bytes, max(0, free_bytes - task.promised_bytes))
 
 
 def _refuse_if_too_little(needed_bytes: int, free_bytes: int) -> Refusal | None:
-    return Refusal("memory", f"{needed_bytes / 1e6:.0f} MB needed, {free_bytes / 1e6:.0f} MB free") if needed_bytes > free_bytes else None
+    return (
+        Refusal("memory", f"{needed_bytes / 1e6:.0f} MB needed, {free_bytes / 1e6:.0f} MB free")
+        if needed_bytes > free_bytes
+        else None
+    )
 
 
 # -- what workers found --------------------------------------------------------------------
@@ -293,7 +339,9 @@ def record_refusal(node: Node, job: Job) -> None:
     if worker is None:
         return
     if refusal is not None:
-        job.worker_refusals[node.node] = WorkerRefusal(worker.incarnation, node.nonce, _profile_digest(node.profile), truncate_text(refusal.text))
+        job.worker_refusals[node.node] = WorkerRefusal(
+            worker.incarnation, node.nonce, _profile_digest(node.profile), truncate_text(refusal.text)
+        )
     elif worker.phase == READY:
         job.worker_refusals.pop(node.node, None)
 
@@ -301,13 +349,32 @@ def record_refusal(node: Node, job: Job) -> None:
 def _has_changed_since(old_refusal: WorkerRefusal, node: Node, worker: WorkerState | None) -> bool:
     """The node may have been mended: another connection, another profile, or a newer worker. Each is asked once."""
     has_newer_worker = worker is not None and worker.incarnation > old_refusal.incarnation
-    return has_newer_worker or node.nonce != old_refusal.nonce or _profile_digest(node.profile) != old_refusal.profile_digest
+    return (
+        has_newer_worker
+        or node.nonce != old_refusal.nonce
+        or _profile_digest(node.profile) != old_refusal.profile_digest
+    )
 
 
 def _profile_digest(profile: Profile) -> str:
     """Digest of the parts of a profile that only a repair changes; measured figures are left out."""
-    names = ("tier", "site", "cores", "memory_bytes", "arch", "python", "version", "libraries", "torch", "onnx", "datasets", "labels")
-    return str(blake3(msgspec.json.encode({name: getattr(profile, name) for name in names}, order="sorted")).hexdigest())
+    names = (
+        "tier",
+        "site",
+        "cores",
+        "memory_bytes",
+        "arch",
+        "python",
+        "version",
+        "libraries",
+        "torch",
+        "onnx",
+        "datasets",
+        "labels",
+    )
+    return str(
+        blake3(msgspec.json.encode({name: getattr(profile, name) for name in names}, order="sorted")).hexdigest()
+    )
 
 
 # -- busy nodes ----------------------------------------------------------------------------
@@ -318,7 +385,10 @@ def occupied_nodes(jobs: Iterable[Job], rules: Rules, exclude_job: str = "") -> 
 
     Serving jobs do not count: they take memory only (Node.reserved_bytes).
     """
-    return _OccupiedNodes([job for job in jobs if job.state in PLACED_STATES and job.id != exclude_job and not job.serves], rules.jobs_per_node)
+    return _OccupiedNodes(
+        [job for job in jobs if job.state in PLACED_STATES and job.id != exclude_job and not job.serves],
+        rules.jobs_per_node,
+    )
 
 
 class _OccupiedNodes(Mapping[str, str]):
@@ -362,16 +432,27 @@ def _role_memory_bytes(file: JobFile, method: Method) -> dict[str, int]:
         options = planner.requirement_options(file, max(1, len(file.nodes.select.names)))
     except ConfigError:
         return {}
-    return {role.name: min(option.memory[role.name] for option in options) for role in method.roles if all(role.name in o.memory for o in options)}
+    return {
+        role.name: min(option.memory[role.name] for option in options)
+        for role in method.roles
+        if all(role.name in o.memory for o in options)
+    }
 
 
 def slot_task_needs(file: JobFile, method: Method, group: str | None = None) -> TaskNeeds:
     """The data tasks of a slot, which share a worker, by the name of the one that needs most memory. group: of its model; None: the smallest."""
     if group is None:
-        return min((slot_task_needs(file, method, group_name) for group_name in ("", *(file.models or ()))), key=lambda task: task.memory_bytes)
+        return min(
+            (slot_task_needs(file, method, group_name) for group_name in ("", *(file.models or ()))),
+            key=lambda task: task.memory_bytes,
+        )
     roles = [role.name for role in method.roles if role.bound == "slot"]
     needs = _role_memory_bytes(job_for_group(file, group), method)
-    return TaskNeeds(max(roles, key=lambda name: needs.get(name, 0), default=""), "slot", worker_bytes(needs.get(name, 0) for name in roles))
+    return TaskNeeds(
+        max(roles, key=lambda name: needs.get(name, 0), default=""),
+        "slot",
+        worker_bytes(needs.get(name, 0) for name in roles),
+    )
 
 
 def memory_shortage(task: TaskNeeds, job: Job, node_table: NodeTable, names: Collection[str]) -> str | None:
@@ -379,4 +460,6 @@ def memory_shortage(task: TaskNeeds, job: Job, node_table: NodeTable, names: Col
     nodes = [node for name in sorted(names) if (node := node_table.get(name)) is not None]
     if not nodes or any(memory_refusal(node, task, job) is None for node in nodes):
         return None
-    return planner.describe_memory_shortage(task.role, task.memory_bytes, [NodeProfile(node.node, node.facts) for node in nodes])
+    return planner.describe_memory_shortage(
+        task.role, task.memory_bytes, [NodeProfile(node.node, node.facts) for node in nodes]
+    )

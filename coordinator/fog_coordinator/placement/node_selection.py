@@ -33,7 +33,11 @@ def choose_roster(nodes: Nodes, usable: Sequence[Node], busy_nodes: Collection[s
     if nodes.select.names and nodes.count is None:
         return list(nodes.select.names), None
     if nodes.count is None:
-        return ([node.node for node in usable], None) if usable else ([], f"no node online that is {describe_selector(nodes)}")
+        return (
+            ([node.node for node in usable], None)
+            if usable
+            else ([], f"no node online that is {describe_selector(nodes)}")
+        )
     if len(usable) < nodes.count:
         return [], f"{len(usable)} of {nodes.count} nodes that are {describe_selector(nodes)}"
     chosen = sorted(usable, key=lambda node: (not node.online, node.node in busy_nodes, node.node))
@@ -43,22 +47,34 @@ def choose_roster(nodes: Nodes, usable: Sequence[Node], busy_nodes: Collection[s
 def describe_selector(nodes: Nodes) -> str:
     """'of tier thing or edge, of site hall-2': what nodes.select asks for, for a person."""
     select = nodes.select
-    parts = [f"named {', '.join(select.names)}"] if select.names else [f"of tier {' or '.join(select.tier)}"] if select.tier else []
+    parts = (
+        [f"named {', '.join(select.names)}"]
+        if select.names
+        else [f"of tier {' or '.join(select.tier)}"]
+        if select.tier
+        else []
+    )
     if select.site:
         parts.append(f"of site {' or '.join(select.site)}")
     parts += [f"labelled {key}={value}" for key, value in (select.labels or {}).items()]
     return ", ".join(parts) or "of any kind"
 
 
-def best_node(candidates: Iterable[Node], data_nodes: Collection[str], replica_holder: str = "", site: str = "") -> Node | None:
+def best_node(
+    candidates: Iterable[Node], data_nodes: Collection[str], replica_holder: str = "", site: str = ""
+) -> Node | None:
     """The node for a free task: of `site` (where it is now), then by `node_sort_key`. None if there is no candidate."""
     data_nodes = set(data_nodes)
     return min(
-        candidates, key=lambda node: (bool(site) and node.profile.site != site, *node_sort_key(node, data_nodes, replica_holder)), default=None
+        candidates,
+        key=lambda node: (bool(site) and node.profile.site != site, *node_sort_key(node, data_nodes, replica_holder)),
+        default=None,
     )
 
 
-def node_sort_key(node: Node, data_nodes: Collection[str], replica_holder: str = "", task_count: int = 0) -> tuple[Any, ...]:
+def node_sort_key(
+    node: Node, data_nodes: Collection[str], replica_holder: str = "", task_count: int = 0
+) -> tuple[Any, ...]:
     """Sorts the best node for a free task first: tier cloud, then nodes without data, the mightiest tier, torch, `replica_holder` (it has the task's
     newest Save), the fewest free tasks of the job, most free memory."""
     profile = node.profile
@@ -75,12 +91,20 @@ def node_sort_key(node: Node, data_nodes: Collection[str], replica_holder: str =
 
 
 def build_assignments(
-    method: Method, tasks: Sequence[FreeTask], nodes: list[str], nodes_by_name: Mapping[str, Node], node_by_task: Mapping[str, Node]
+    method: Method,
+    tasks: Sequence[FreeTask],
+    nodes: list[str],
+    nodes_by_name: Mapping[str, Node],
+    node_by_task: Mapping[str, Node],
 ) -> list[Assignment]:
     """One seat per task; tasks: the free ones, places: their nodes. Ids of data tasks: role-slot. Those of the tree: placement.tree."""
     result: list[Assignment] = []
     root = next(role for role in method.roles if role.name == method.root)
-    root_task = f"{root.name}-0" if root.bound == "slot" else next((task.task for task in tasks if task.role.name == root.name), root.name)
+    root_task = (
+        f"{root.name}-0"
+        if root.bound == "slot"
+        else next((task.task for task in tasks if task.role.name == root.name), root.name)
+    )
     for role in method.roles:
         if role.bound == "slot":
             for slot, name in enumerate(nodes):
@@ -88,7 +112,17 @@ def build_assignments(
     for task in tasks:
         node, role = node_by_task[task.task], task.role
         result.append(
-            Assignment(task.task, role.name, -1, node.node, node.profile.site, node.profile.tier, role.stateful, root_task, index=task.index)
+            Assignment(
+                task.task,
+                role.name,
+                -1,
+                node.node,
+                node.profile.site,
+                node.profile.tier,
+                role.stateful,
+                root_task,
+                index=task.index,
+            )
         )
     for assignment in result:
         if assignment.task == root_task:
@@ -101,7 +135,9 @@ def data_task_id(role: str, slot: int) -> str:
     return f"{role}-{slot}"
 
 
-def data_assignment(role: str, slot: int, node: str, known_node: Node | None, stateful: bool, parent: str) -> Assignment:
+def data_assignment(
+    role: str, slot: int, node: str, known_node: Node | None, stateful: bool, parent: str
+) -> Assignment:
     """A node that was never seen gets the first tier and site that it announces."""
     site, tier = (known_node.profile.site, known_node.profile.tier) if known_node else ("home", "edge")
     return Assignment(data_task_id(role, slot), role, slot, node, site, tier, stateful=stateful, parent=parent)

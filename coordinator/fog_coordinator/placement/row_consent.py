@@ -21,9 +21,13 @@ def row_terms(job: Job, node_table: NodeTable) -> dict[str, RowTerms]:
     terms_by_node: dict[str, RowTerms] = {}
     for name in {assignment.node: None for assignment in job.assignments} if job.shared_dataset else ():
         node = node_table.get(name)
-        adopted_terms = job.row_terms.get(name, RowTerms())  # by a table that was taken over, of a node that is not heard of yet
+        adopted_terms = job.row_terms.get(
+            name, RowTerms()
+        )  # by a table that was taken over, of a node that is not heard of yet
         terms = (
-            adopted_terms if node is None else node.profile.rows.for_dataset(job.shared_dataset).to_terms(not node.missing_rights(["see_samples"]))
+            adopted_terms
+            if node is None
+            else node.profile.rows.for_dataset(job.shared_dataset).to_terms(not node.missing_rights(["see_samples"]))
         )
         if terms != RowTerms():
             terms_by_node[name] = terms
@@ -35,10 +39,15 @@ def row_move_refusals(job: Job, node_table: NodeTable) -> tuple[RowMoveRefusal, 
     sharing, terms = msgspec.convert(job.spec.get("privacy", {}), Privacy).share_samples, row_terms(job, node_table)
     if not job.shared_dataset or (sharing is True and not terms):
         return ()
-    nodes = {assignment.node: SharingNode(assignment.node, assignment.site, terms.get(assignment.node, RowTerms())) for assignment in job.assignments}
+    nodes = {
+        assignment.node: SharingNode(assignment.node, assignment.site, terms.get(assignment.node, RowTerms()))
+        for assignment in job.assignments
+    }
     data_nodes = dict.fromkeys(assignment.node for assignment in job.assignments if assignment.slot >= 0)
     receivers = dict.fromkeys(
-        assignment.node for assignment in job.assignments if assignment.slot >= 0 or assignment.role in job.sample_receiving_roles
+        assignment.node
+        for assignment in job.assignments
+        if assignment.slot >= 0 or assignment.role in job.sample_receiving_roles
     )
     refused_receivers: dict[tuple[str, str], list[str]] = {}
     for sender in data_nodes:

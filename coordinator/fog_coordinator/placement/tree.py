@@ -100,7 +100,10 @@ def plan_tree(
     if topology.parents:
         return _tree_from_parents(topology.parents, roster, nodes, root)
     tree = Tree([], [ROOT] * len(roster), max_clusters=dict(max_clusters))
-    pending_members = [_Member(name, nodes[name].profile.site if name in nodes else "home", slot=slot) for slot, name in enumerate(roster)]
+    pending_members = [
+        _Member(name, nodes[name].profile.site if name in nodes else "home", slot=slot)
+        for slot, name in enumerate(roster)
+    ]
     candidates = [nodes[name] for name in sorted(usable) if name in nodes and name != root]
     layers = topology.layers if topology.layers is not None else _layers_from_tiers(roster, nodes, candidates)
     for layer_number, layer in enumerate(layers, 1):
@@ -112,7 +115,8 @@ def plan_tree(
         if topology.layers is not None and tree.headless_clusters:
             head_count = sum(head.layer == layer_number for head in tree.heads)
             tree.shortage = LayerShortage(
-                layer.on, f"layers[{layer_number - 1}]: {head_count} of {head_count + tree.headless_clusters} clusters have a head that has room"
+                layer.on,
+                f"layers[{layer_number - 1}]: {head_count} of {head_count + tree.headless_clusters} clusters have a head that has room",
             )
             return tree
     if topology.layers is None and len({member.site for member in pending_members}) > 1:
@@ -124,18 +128,25 @@ def _layers_from_tiers(roster: Sequence[str], nodes: Mapping[str, Node], candida
     """A layer for each tier above the lowest that owns data."""
     lowest_data_tier = min((tier_rank(nodes[name].profile.tier) for name in roster if name in nodes), default=0)
     available_tiers = {node.profile.tier for node in candidates}
-    return [Layer(on=tier) for tier in ("edge", "fog") if tier in available_tiers and tier_rank(tier) > lowest_data_tier]
+    return [
+        Layer(on=tier) for tier in ("edge", "fog") if tier in available_tiers and tier_rank(tier) > lowest_data_tier
+    ]
 
 
 def tier_rank(tier: str) -> int:
     return TIERS.index(tier) if tier in TIERS else 0
 
 
-def _layer_shortage(pending_members: Sequence[_Member], layer: Layer, layer_number: int, candidates: Sequence[Node]) -> LayerShortage | None:
+def _layer_shortage(
+    pending_members: Sequence[_Member], layer: Layer, layer_number: int, candidates: Sequence[Node]
+) -> LayerShortage | None:
     """Why a layer that the job asks for has no cluster; None: it has one."""
     name = f"layers[{layer_number - 1}]"
     if len(pending_members) < 2:
-        return LayerShortage("", f"{name}: {len(pending_members)} member{'' if len(pending_members) == 1 else 's'}, 2 are needed for a cluster")
+        return LayerShortage(
+            "",
+            f"{name}: {len(pending_members)} member{'' if len(pending_members) == 1 else 's'}, 2 are needed for a cluster",
+        )
     member_nodes = {member.node for member in pending_members}
     if layer.on == MEMBER and not any(node.node in member_nodes for node in candidates):
         return LayerShortage(MEMBER, f"{name}: 0 of {len(member_nodes)} members may head a cluster, 1 is needed")
@@ -144,7 +155,9 @@ def _layer_shortage(pending_members: Sequence[_Member], layer: Layer, layer_numb
     return None
 
 
-def _build_layer(tree: Tree, pending_members: list[_Member], layer: Layer, layer_number: int, candidates: Sequence[Node]) -> list[_Member]:
+def _build_layer(
+    tree: Tree, pending_members: list[_Member], layer: Layer, layer_number: int, candidates: Sequence[Node]
+) -> list[_Member]:
     """One layer: the units that remain for the next one."""
     heads = sorted((node for node in candidates if node.profile.tier == layer.on), key=connectivity_sort_key)
     next_layer: list[_Member] = []
@@ -153,8 +166,12 @@ def _build_layer(tree: Tree, pending_members: list[_Member], layer: Layer, layer
     for site in sorted({member.site for member in pending_members}):
         group = [member for member in pending_members if member.site == site]
         local_heads = [node for node in heads if node.profile.site == site]
-        if len(group) > 1 and (local_heads or layer_number == 1 or not heads):  # the lowest clusters are those of sites, wherever their heads are
-            next_layer += _form_clusters(tree, group, layer, layer_number, local_heads or heads, bool(local_heads), candidates, clusters_headed)
+        if len(group) > 1 and (
+            local_heads or layer_number == 1 or not heads
+        ):  # the lowest clusters are those of sites, wherever their heads are
+            next_layer += _form_clusters(
+                tree, group, layer, layer_number, local_heads or heads, bool(local_heads), candidates, clusters_headed
+            )
         else:
             unclustered += group
     if heads and len(unclustered) > 1:  # without a head at their site: they meet elsewhere
@@ -176,7 +193,11 @@ def _form_clusters(
 ) -> list[_Member]:
     """Clusters of these units. spread: over all heads, when the layer gives no size; else they stay one cluster."""
     cluster_count = (
-        -(-len(pending_members) // layer.size) if layer.size else max(1, min(len(heads), len(pending_members) // 2)) if use_all_heads and heads else 1
+        -(-len(pending_members) // layer.size)
+        if layer.size
+        else max(1, min(len(heads), len(pending_members) // 2))
+        if use_all_heads and heads
+        else 1
     )
     next_layer = []
     for members in _split_evenly(pending_members, cluster_count):
@@ -184,12 +205,19 @@ def _form_clusters(
             next_layer += members
             continue
         member_nodes = {member.node for member in members}
-        possible_heads = [node for node in heads or (node for node in candidates if node.node in member_nodes) if tree.can_head_another(node)]
+        possible_heads = [
+            node
+            for node in heads or (node for node in candidates if node.node in member_nodes)
+            if tree.can_head_another(node)
+        ]
         if not possible_heads:
             tree.headless_clusters += 1
             next_layer += members
             continue
-        node = min(possible_heads, key=lambda candidate: (clusters_headed.get(candidate.node, 0), connectivity_sort_key(candidate)))
+        node = min(
+            possible_heads,
+            key=lambda candidate: (clusters_headed.get(candidate.node, 0), connectivity_sort_key(candidate)),
+        )
         clusters_headed[node.node] = clusters_headed.get(node.node, 0) + 1
         next_layer.append(_add_head(tree, members, node, layer_number))
     return next_layer
@@ -277,7 +305,14 @@ def add_tree_assignments(
         site, tier = (nodes[head.node].profile.site, nodes[head.node].profile.tier) if head.node in nodes else head.home
         for role in roles:
             assignment = Assignment(
-                f"{role.name}-{ids[head_index]}", role.name, -1, head.node, site, tier, stateful=role.stateful, parent=task(head.parent)
+                f"{role.name}-{ids[head_index]}",
+                role.name,
+                -1,
+                head.node,
+                site,
+                tier,
+                stateful=role.stateful,
+                parent=task(head.parent),
             )
             assignment.home, assignment.layer = head.home, head.layer
             assignments.append(assignment)

@@ -38,7 +38,9 @@ PriceFunction = Callable[[Segment[P], Segment[P] | None], float | None]
 stage, place and last may be asked: its first block is not decided yet."""
 
 
-def best_chains(blocks: int, stages: Sequence[Sequence[P]], price: PriceFunction[P], *, keep: int = 1) -> list[PricedChain[P]]:
+def best_chains(
+    blocks: int, stages: Sequence[Sequence[P]], price: PriceFunction[P], *, keep: int = 1
+) -> list[PricedChain[P]]:
     """The `keep` cheapest ways to place all blocks, cheapest first; [] if there is none."""
     # ways that end with stage s: (blocks placed, place) -> the cheapest; each is closed, so a later stage may follow any earlier one
     chains_by_stage: list[dict[tuple[int, P], list[PricedChain[P]]]] = []
@@ -46,18 +48,33 @@ def best_chains(blocks: int, stages: Sequence[Sequence[P]], price: PriceFunction
         stage_chains: dict[tuple[int, P], list[PricedChain[P]]] = {}
         for location, stop in product(locations, range(1, blocks + 1)):
             first_segment = Segment(stage, location, 0, stop)
-            chains = [] if (first_price := price(first_segment, None)) is None else [PricedChain(first_price, (first_segment,))]
+            chains = (
+                []
+                if (first_price := price(first_segment, None)) is None
+                else [PricedChain(first_price, (first_segment,))]
+            )
             for earlier_stage in reversed(chains_by_stage):
                 for (placed_blocks, _), prefixes in earlier_stage.items():
                     if (
                         placed_blocks < stop
-                        and (added_price := price(segment := Segment(stage, location, placed_blocks, stop), prefixes[0].segments[-1])) is not None
+                        and (
+                            added_price := price(
+                                segment := Segment(stage, location, placed_blocks, stop), prefixes[0].segments[-1]
+                            )
+                        )
+                        is not None
                     ):
-                        chains += [PricedChain(chain.price + added_price, (*chain.segments, segment)) for chain in prefixes]
+                        chains += [
+                            PricedChain(chain.price + added_price, (*chain.segments, segment)) for chain in prefixes
+                        ]
             if chains:
                 stage_chains[stop, location] = sorted(chains, key=lambda chain: chain.price)[:keep]
         chains_by_stage.append(stage_chains)
     complete_chains = [
-        chain for stage_end in chains_by_stage for (placed_blocks, _), prefixes in stage_end.items() if placed_blocks == blocks for chain in prefixes
+        chain
+        for stage_end in chains_by_stage
+        for (placed_blocks, _), prefixes in stage_end.items()
+        if placed_blocks == blocks
+        for chain in prefixes
     ]
     return sorted(complete_chains, key=lambda chain: chain.price)[:keep]

@@ -31,7 +31,9 @@ def free_tasks(file: JobFile, method: Method) -> tuple[FreeTask, ...]:
     for role in method.roles:
         if role.bound == "free":
             count = role.count if isinstance(role.count, int) else role.count(file, plan_of(file)[1])
-            tasks += [FreeTask(role, index, role.name if count == 1 else f"{role.name}-{index}") for index in range(count)]
+            tasks += [
+                FreeTask(role, index, role.name if count == 1 else f"{role.name}-{index}") for index in range(count)
+            ]
     return tuple(tasks)
 
 

@@ -20,7 +20,11 @@ def assign_greedily(
     """
     chosen: dict[T, P] = {}
     for task, _ in sorted(tasks, key=lambda item: -item[1]):
-        prices = [(cost, index) for index, candidate in enumerate(candidates[task]) if (cost := price({**chosen, task: candidate})) is not None]
+        prices = [
+            (cost, index)
+            for index, candidate in enumerate(candidates[task])
+            if (cost := price({**chosen, task: candidate})) is not None
+        ]
         if not prices:
             return None
         chosen[task] = candidates[task][min(prices)[1]]

@@ -13,7 +13,9 @@ class Hysteresis(Struct):
     better_plan: Text = field(default="", name="better")
     better_since: Finite = field(default=0.0, name="since")
 
-    def should_switch(self, now: float, current: float | None, best: float, name: str, *, margin: float, hold_s: float) -> bool:
+    def should_switch(
+        self, now: float, current: float | None, best: float, name: str, *, margin: float, hold_s: float
+    ) -> bool:
         """Whether to change to the plan `name` now. current, best: what is to be small, of the plan that stands and of the best one.
 
         current None: the plan that stands is not possible any more; then it changes at once. The time begins anew when another plan

@@ -21,7 +21,17 @@ from fog_common.errors import ConfigError
 from fog_common.ids import Id
 from fog_common.wire.control.preflight_findings import BlockReport
 from fog_common.wire.text import format_list
-from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, AnyFloat, Builtins, Names, NonNegativeInt, ShortStr, Task, Text
+from fog_common.wire.types import (
+    MAX_FLEET_ITEMS,
+    MAX_ITEMS,
+    AnyFloat,
+    Builtins,
+    Names,
+    NonNegativeInt,
+    ShortStr,
+    Task,
+    Text,
+)
 from fog_coordinator.planning.free_tasks import MAX_EXACT_ASSIGNMENTS, FreeTask, free_tasks, worker_bytes
 from fog_coordinator.planning.greedy import assign_greedily, find_feasible_assignment
 from fog_coordinator.planning.training_cost import links_of, messaging_s, objective_value, step_cost
@@ -44,7 +54,9 @@ BASE_PRICING_EFFORT: Final = 10
 MIN_SHORTLIST: Final = 8
 
 
-def shortlist(candidates: Sequence[NodeProfile], data_node_names: Collection[str], objective: str, data_node_count: int) -> list[NodeProfile]:
+def shortlist(
+    candidates: Sequence[NodeProfile], data_node_names: Collection[str], objective: str, data_node_count: int
+) -> list[NodeProfile]:
     """Which nodes are priced when there are too many to price all of them.
 
     A step's price looks at every data node and grows with candidates x data nodes x cuts. Up to MAX_PRICING_EFFORT all candidates are priced and the
@@ -62,7 +74,11 @@ def shortlist(candidates: Sequence[NodeProfile], data_node_names: Collection[str
     shortlisted: dict[str, NodeProfile] = {}
     # the first by each measure in turns, those of nodes with data beside those of the others
     for same_rank in zip_longest(
-        *(sorted(group, key=sort_key) for sort_key in OBJECTIVES[objective].shortlist_keys for group in (with_data, without_data))
+        *(
+            sorted(group, key=sort_key)
+            for sort_key in OBJECTIVES[objective].shortlist_keys
+            for group in (with_data, without_data)
+        )
     ):
         for profile in same_rank:
             if profile is not None and len(shortlisted) < max_candidates:
@@ -91,7 +107,9 @@ class PlacementPlan(Struct, frozen=True):
     bytes: AnyFloat = 0.0
     objective_value: AnyFloat = field(default=0.0, name="value")
     """Cost under the job's objective; smaller is better."""
-    phase_seconds: Annotated[tuple[tuple[Text, AnyFloat], ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="parts")
+    phase_seconds: Annotated[tuple[tuple[Text, AnyFloat], ...], Meta(max_length=MAX_ITEMS)] = field(
+        default=(), name="parts"
+    )
     """Seconds by phase."""
     round_steps: NonNegativeInt = 1
     unmeasured: Names = field(default=(), name="guessed")
@@ -151,7 +169,11 @@ def requirement_options(file: JobFile, slots: int, block_reports: BlockReports =
 
 def declared_memory(file: JobFile, method: Method) -> dict[str, int]:
     """role -> bytes of its worker, as the job file says for all; {} if it does not."""
-    return {} if file.resources.memory_mb is None else {role.name: file.resources.memory_mb * 1_000_000 for role in method.roles}
+    return (
+        {}
+        if file.resources.memory_mb is None
+        else {role.name: file.resources.memory_mb * 1_000_000 for role in method.roles}
+    )
 
 
 def estimate_memory(file: JobFile, method: Method) -> dict[str, int]:
@@ -176,7 +198,10 @@ def estimate_memory(file: JobFile, method: Method) -> dict[str, int]:
 
 def model_spec_of(file: JobFile, block_reports: BlockReports = ()) -> ModelSpec:
     if file.learner is not UNSET:
-        blocks = tuple(BlockFacts(block.name, (), (), block.parameters, 4 * block.parameters, block.flops, 0) for block in block_reports)
+        blocks = tuple(
+            BlockFacts(block.name, (), (), block.parameters, 4 * block.parameters, block.flops, 0)
+            for block in block_reports
+        )
         return ModelSpec(file.learner.reference, (), 0, factory=file.learner.reference, told=blocks)
     shape, classes = known_shape(file.data.name, file.regression, file.data.view(file.data.default_view_slot)) or (
         None,
@@ -199,7 +224,9 @@ def model_spec_of(file: JobFile, block_reports: BlockReports = ()) -> ModelSpec:
         )
         for block in block_reports
     )
-    return ModelSpec(model_name(file.model), block_reports[0].input_shape, outputs, factory=model_name(file.model), told=facts)
+    return ModelSpec(
+        model_name(file.model), block_reports[0].input_shape, outputs, factory=model_name(file.model), told=facts
+    )
 
 
 def count_test_examples(file: JobFile) -> int:
@@ -226,7 +253,15 @@ def best_plans(
     data_roles = tuple(role.name for role in method.roles if role.bound == "slot")
     if not tasks or not candidates or (data_roles and not roster):
         return PlanningResult(reason=f"no node could run {tasks[0].task}" if tasks else "nothing is to be placed")
-    search = _PlanSearch(file.placement or PlacementSection(), options, data_roles, tasks, tuple(roster), tuple(candidates), allowed_nodes or {})
+    search = _PlanSearch(
+        file.placement or PlacementSection(),
+        options,
+        data_roles,
+        tasks,
+        tuple(roster),
+        tuple(candidates),
+        allowed_nodes or {},
+    )
     found_plans = search.plans_for_many_tasks(keep) if len(tasks) > 1 else search.plans_for_one_task(keep)
     return PlanningResult(tuple(found_plans), None if found_plans else search.describe_shortage())
 
@@ -251,8 +286,16 @@ class _PlanSearch:
         self.data_nodes = {profile.node for profile in roster}
         self.candidates_by_task: dict[str, list[NodeProfile]] = {}
         for task in tasks:
-            allowed = [profile for profile in all_candidates if task.task not in allowed_nodes or profile.node in allowed_nodes[task.task]]
-            fitting = [profile for profile in allowed if any(self._fits_memory(option, {task.task: profile}) for option in options)]
+            allowed = [
+                profile
+                for profile in all_candidates
+                if task.task not in allowed_nodes or profile.node in allowed_nodes[task.task]
+            ]
+            fitting = [
+                profile
+                for profile in allowed
+                if any(self._fits_memory(option, {task.task: profile}) for option in options)
+            ]
             self.candidates_by_task[task.task] = shortlist(fitting, self.data_nodes, placement.objective, len(roster))
 
     def plans_for_one_task(self, keep: int) -> list[PlacementPlan]:
@@ -261,7 +304,11 @@ class _PlanSearch:
         options = self.options[:1] if self.options[0].blocks is None else [cuts[blocks] for blocks in sorted(cuts)]
         task, options = self.tasks[0].task, list(filter(self._data_tasks_fit, options))
         combinations = ((option, {task: profile}) for profile in self.candidates_by_task[task] for option in options)
-        priced = [(price, option, assignment) for option, assignment in combinations if (price := self._price(option, assignment)) is not None]
+        priced = [
+            (price, option, assignment)
+            for option, assignment in combinations
+            if (price := self._price(option, assignment)) is not None
+        ]
         priced.sort(key=lambda item: item[0])
         return [self._build_plan(option, assignment) for _, option, assignment in priced[:keep]]
 
@@ -276,7 +323,9 @@ class _PlanSearch:
                 self._record_price(option, assignment, prices)
             priced += [(price, option_index, names, assignment) for names, (price, assignment) in prices.items()]
         priced.sort(key=lambda item: item[:3])
-        return [self._build_plan(self.options[option_index], assignment) for _, option_index, _, assignment in priced[:keep]]
+        return [
+            self._build_plan(self.options[option_index], assignment) for _, option_index, _, assignment in priced[:keep]
+        ]
 
     def _assignments_to_price(
         self, option: Requirements, prices: Mapping[tuple[str, ...], tuple[float, dict[str, NodeProfile]]]
@@ -284,14 +333,21 @@ class _PlanSearch:
         """Assignments worth a price. seen: assignments that have one; the search goes on from the best of them."""
         names = [task.task for task in self.tasks]
         if prod(len(self.candidates_by_task[name]) for name in names) <= MAX_EXACT_ASSIGNMENTS:
-            yield from (dict(zip(names, assignment, strict=True)) for assignment in product(*(self.candidates_by_task[name] for name in names)))
+            yield from (
+                dict(zip(names, assignment, strict=True))
+                for assignment in product(*(self.candidates_by_task[name] for name in names))
+            )
             return
         task_flops = [(task.task, self._role_flops(option, task.role.name)) for task in self.tasks]
-        current = assign_greedily(task_flops, self.candidates_by_task, lambda assignment: self._price(option, assignment))
+        current = assign_greedily(
+            task_flops, self.candidates_by_task, lambda assignment: self._price(option, assignment)
+        )
         if current is None:
             largest = sorted(self.tasks, key=lambda task: -option.memory.get(task.role.name, 0))
             fits = partial(self._fits_memory, option)
-            current = find_feasible_assignment([task.task for task in largest], self.candidates_by_task, fits, 2 * MAX_EXACT_ASSIGNMENTS)
+            current = find_feasible_assignment(
+                [task.task for task in largest], self.candidates_by_task, fits, 2 * MAX_EXACT_ASSIGNMENTS
+            )
         best_price: float | None = None
         while current is not None:
             current = {name: current[name] for name in names}
@@ -304,14 +360,19 @@ class _PlanSearch:
             best_price, current = best
 
     def _record_price(
-        self, option: Requirements, assignment: dict[str, NodeProfile], prices: dict[tuple[str, ...], tuple[float, dict[str, NodeProfile]]]
+        self,
+        option: Requirements,
+        assignment: dict[str, NodeProfile],
+        prices: dict[tuple[str, ...], tuple[float, dict[str, NodeProfile]]],
     ) -> None:
         key = tuple(profile.node for profile in assignment.values())
         if key not in prices and (price := self._price(option, assignment)) is not None:
             prices[key] = price, assignment
 
     def _role_flops(self, option: Requirements, role: str) -> float:
-        return sum(phase.flops * phase.often for phase in (*option.cycle, *option.beside, *option.round) if phase.role == role)
+        return sum(
+            phase.flops * phase.often for phase in (*option.cycle, *option.beside, *option.round) if phase.role == role
+        )
 
     def _cost(self, option: Requirements, assignment: Mapping[str, NodeProfile]) -> Cost:
         return step_cost(option, self._profiles_by_role(assignment), self.links)
@@ -320,22 +381,31 @@ class _PlanSearch:
         """places: of all free tasks, or of some, while others are not placed yet."""
         profiles_by_role: dict[str, Sequence[NodeProfile]] = dict.fromkeys(self.data_roles, self.roster)
         for role in dict.fromkeys(task.role.name for task in self.tasks):
-            profiles_by_role[role] = [assignment[task.task] for task in self.tasks if task.role.name == role and task.task in assignment]
+            profiles_by_role[role] = [
+                assignment[task.task] for task in self.tasks if task.role.name == role and task.task in assignment
+            ]
         return profiles_by_role
 
     def _price(self, option: Requirements, assignment: Mapping[str, NodeProfile]) -> float | None:
-        return objective_value(self._cost(option, assignment), self.placement) if self._fits_memory(option, assignment) else None
+        return (
+            objective_value(self._cost(option, assignment), self.placement)
+            if self._fits_memory(option, assignment)
+            else None
+        )
 
     def _fits_memory(self, option: Requirements, assignment: Mapping[str, NodeProfile]) -> bool:
         nodes = {profile.node: profile for profile in assignment.values()}
         return all(
-            profile.memory_bytes is None or self._needed_bytes(option, assignment, profile) <= profile.memory_bytes for profile in nodes.values()
+            profile.memory_bytes is None or self._needed_bytes(option, assignment, profile) <= profile.memory_bytes
+            for profile in nodes.values()
         )
 
     def _needed_bytes(self, option: Requirements, assignment: Mapping[str, NodeProfile], profile: NodeProfile) -> int:
         """Bytes of the worker on a place with the free tasks that are to be there."""
         needs = [
-            option.memory.get(task.role.name, 0) for task in self.tasks if task.task in assignment and assignment[task.task].node == profile.node
+            option.memory.get(task.role.name, 0)
+            for task in self.tasks
+            if task.task in assignment and assignment[task.task].node == profile.node
         ]
         if profile.node in self.data_nodes:  # one worker for all tasks
             needs.append(self._data_worker_need(option)[1])
@@ -354,7 +424,9 @@ class _PlanSearch:
         cost = self._cost(option, assignment)
         profiles_by_node = {node_profile.node: node_profile for node_profile in (*assignment.values(), *self.roster)}
         return PlacementPlan(
-            title=", ".join(filter(None, (option.title, *(f"{task} on {profile.node}" for task, profile in assignment.items())))),
+            title=", ".join(
+                filter(None, (option.title, *(f"{task} on {profile.node}" for task, profile in assignment.items())))
+            ),
             settings=dict(option.settings),
             node_by_task={task: profile.node for task, profile in assignment.items()},
             memory=dict(option.memory),
@@ -370,16 +442,26 @@ class _PlanSearch:
                 for name, node_profile in sorted(profiles_by_node.items())
                 if node_profile.unmeasured_fields
             ),
-            assumed_energy=_describe_assumed_energy([node_profile for _, node_profile in sorted(profiles_by_node.items())]),
+            assumed_energy=_describe_assumed_energy(
+                [node_profile for _, node_profile in sorted(profiles_by_node.items())]
+            ),
         )
 
     def describe_shortage(self) -> str:
         """Why nothing fits, with the numbers: '{task} needs 900 MB, largest free is 512 MB on pi-1'."""
         options = [option for option in self.options if self._data_tasks_fit(option)]
         if not options:
-            role, needed_bytes = min(((self._data_worker_need(option)) for option in self.options), key=lambda item: item[1])
+            role, needed_bytes = min(
+                ((self._data_worker_need(option)) for option in self.options), key=lambda item: item[1]
+            )
             return describe_memory_shortage(
-                role, needed_bytes, [profile for profile in self.roster if profile.memory_bytes is not None and profile.memory_bytes < needed_bytes]
+                role,
+                needed_bytes,
+                [
+                    profile
+                    for profile in self.roster
+                    if profile.memory_bytes is not None and profile.memory_bytes < needed_bytes
+                ],
             )
         unplaceable = [task for task in self.tasks if not self.candidates_by_task[task.task]]
         task = (unplaceable or self.tasks)[0]
@@ -387,7 +469,9 @@ class _PlanSearch:
         largest = max(self.all_candidates, key=_free_memory_sort_key)
         if not unplaceable and len(self.tasks) > 1:
             needed_bytes = worker_bytes(option.memory.get(each.role.name, 0) for each in self.tasks)
-            return describe_memory_shortage(", ".join(each.task for each in self.tasks) + " together", needed_bytes, [largest])
+            return describe_memory_shortage(
+                ", ".join(each.task for each in self.tasks) + " together", needed_bytes, [largest]
+            )
         return describe_memory_shortage(task.task, self._needed_bytes(option, {task.task: largest}, largest), [largest])
 
 

@@ -44,7 +44,11 @@ def transfer_s(size: float, sender: NodeProfile, receiver: NodeProfile, links: L
 
 
 def compute_s(phase: Phase, profile: NodeProfile) -> float:
-    return phase.ops * profile.op_s + phase.steps * profile.step_s + phase.flops / (profile.forward_flops if phase.rates else profile.flops)
+    return (
+        phase.ops * profile.op_s
+        + phase.steps * profile.step_s
+        + phase.flops / (profile.forward_flops if phase.rates else profile.flops)
+    )
 
 
 def finish_times(work: Sequence[tuple[NodeProfile, float]], active_fraction: float = 1.0) -> list[float]:
@@ -60,24 +64,35 @@ def finish_times(work: Sequence[tuple[NodeProfile, float]], active_fraction: flo
     for members in machines.values():
         cores, clock, done_work_s = max(1, *(work[index][0].effective_facts.cores for index in members)), 0.0, 0.0
         for finished_count, index in enumerate(sorted(members, key=end_times.__getitem__)):
-            clock += (work[index][1] - done_work_s) * max(1.0, active_fraction * (len(members) - finished_count) / cores)
+            clock += (work[index][1] - done_work_s) * max(
+                1.0, active_fraction * (len(members) - finished_count) / cores
+            )
             end_times[index], done_work_s = clock, work[index][1]
     return end_times
 
 
-def messaging_s(requirements: Requirements, profiles_by_role: Mapping[str, Sequence[NodeProfile]], links: LinkMatrix | None = None) -> float:
+def messaging_s(
+    requirements: Requirements, profiles_by_role: Mapping[str, Sequence[NodeProfile]], links: LinkMatrix | None = None
+) -> float:
     """Seconds of a step with empty messages and no other work: the fixed costs of its messages, latency included. Arguments as of step_cost."""
     cycle = tuple(replace(phase, flops=0.0, steps=0.0, ops=0.0, bytes=0.0, saves=0.0) for phase in requirements.cycle)
     return step_cost(replace(requirements, cycle=cycle, round=(), beside=()), profiles_by_role, links).seconds
 
 
-def step_cost(requirements: Requirements, profiles_by_role: Mapping[str, Sequence[NodeProfile]], links: LinkMatrix | None = None) -> Cost:
+def step_cost(
+    requirements: Requirements, profiles_by_role: Mapping[str, Sequence[NodeProfile]], links: LinkMatrix | None = None
+) -> Cost:
     """where: role -> places of its tasks, any number of them; a role without a place costs nothing. links: between all places; None: as
     their nodes announced them."""
     accumulator = _CostAccumulator(
-        requirements, profiles_by_role, links or links_of(profile for profiles in profiles_by_role.values() for profile in profiles)
+        requirements,
+        profiles_by_role,
+        links or links_of(profile for profiles in profiles_by_role.values() for profile in profiles),
     )
-    cycles = [accumulator.add_phase(phase, concurrent_phases=() if index else requirements.beside) for index, phase in enumerate(requirements.cycle)]
+    cycles = [
+        accumulator.add_phase(phase, concurrent_phases=() if index else requirements.beside)
+        for index, phase in enumerate(requirements.cycle)
+    ]
     cycle_s = max(cycles, default=0.0) if requirements.overlaps else sum(cycles)
     seconds = cycle_s / requirements.steps
     fraction = 1.0 / requirements.round_steps
@@ -89,7 +104,9 @@ def step_cost(requirements: Requirements, profiles_by_role: Mapping[str, Sequenc
     return Cost(seconds, idle_j + accumulator.joules, accumulator.bytes, phase_seconds)
 
 
-def _handling_s(hub: NodeProfile, others: Sequence[NodeProfile], active_fraction: float, is_broadcast: bool = False) -> float:
+def _handling_s(
+    hub: NodeProfile, others: Sequence[NodeProfile], active_fraction: float, is_broadcast: bool = False
+) -> float:
     """Fixed costs of one message between a hub and each other place: the hub's ends follow each other, the others' run side by side.
 
     Half of an end is the acknowledgement, of which a cast gets one from each.
@@ -105,7 +122,9 @@ def buffer_period(times: Sequence[float], size: int) -> float:
     low, high = 0.0, max(times)
     for _ in range(20 if high else 0):
         period = (low + high) / 2
-        low, high = (low, period) if sum(1 / max(1, ceil(time / period)) for time in times) >= size - 1e-9 else (period, high)
+        low, high = (
+            (low, period) if sum(1 / max(1, ceil(time / period)) for time in times) >= size - 1e-9 else (period, high)
+        )
     return high
 
 
@@ -123,15 +142,21 @@ def sampled_period(times: Sequence[float], size: int, concurrency: int) -> float
 class _CostAccumulator:
     """Adds up joules and bytes of a step while the phases are timed."""
 
-    def __init__(self, requirements: Requirements, profiles_by_role: Mapping[str, Sequence[NodeProfile]], links: LinkMatrix) -> None:
+    def __init__(
+        self, requirements: Requirements, profiles_by_role: Mapping[str, Sequence[NodeProfile]], links: LinkMatrix
+    ) -> None:
         self.requirements, self.profiles_by_role, self.links = requirements, profiles_by_role, links
         self.joules = self.bytes = 0.0
         self.phase_seconds: dict[str, float] = {}
         colocated = (
-            profile for profiles in profiles_by_role.values() for profile in profiles if profile.effective_facts.machine and profile.checkpoint_s
+            profile
+            for profiles in profiles_by_role.values()
+            for profile in profiles
+            if profile.effective_facts.machine and profile.checkpoint_s
         )
         self._checkpoint_s_by_machine = {
-            profile.effective_facts.machine: profile.checkpoint_s for profile in sorted(colocated, key=lambda profile: -profile.checkpoint_s)
+            profile.effective_facts.machine: profile.checkpoint_s
+            for profile in sorted(colocated, key=lambda profile: -profile.checkpoint_s)
         }
 
     def add_phase(self, phase: Phase, fraction: float | None = None, concurrent_phases: Sequence[Phase] = ()) -> float:
@@ -142,17 +167,28 @@ class _CostAccumulator:
             return 0.0
         work = [(profile, compute_s(phase, profile)) for profile in role_profiles]
         work += [
-            (profile, other.often * compute_s(other, profile)) for other in concurrent_phases for profile in self.profiles_by_role.get(other.role, ())
+            (profile, other.often * compute_s(other, profile))
+            for other in concurrent_phases
+            for profile in self.profiles_by_role.get(other.role, ())
         ]
-        active_fraction, joules = self._active_fraction(len(role_profiles)), [seconds * profile.core_w for profile, seconds in work]
-        self.joules += fraction * (active_fraction * sum(joules[: len(role_profiles)]) + sum(joules[len(role_profiles) :]))
+        active_fraction, joules = (
+            self._active_fraction(len(role_profiles)),
+            [seconds * profile.core_w for profile, seconds in work],
+        )
+        self.joules += fraction * (
+            active_fraction * sum(joules[: len(role_profiles)]) + sum(joules[len(role_profiles) :])
+        )
         end_times = finish_times(work, active_fraction)
         checkpointed_at = end_times[: len(role_profiles)]
         if phase.saves:
-            checkpoint_times = finish_times([(profile, phase.saves * self._checkpoint_s(profile)) for profile in role_profiles], active_fraction)
+            checkpoint_times = finish_times(
+                [(profile, phase.saves * self._checkpoint_s(profile)) for profile in role_profiles], active_fraction
+            )
             checkpointed_at = [end + seconds for end, seconds in zip(checkpointed_at, checkpoint_times, strict=True)]
         computed_at, ready_at = self._quorum_time(end_times[: len(role_profiles)]), self._quorum_time(checkpointed_at)
-        arrived_at = self._arrival_time(phase, role_profiles, checkpointed_at, self.profiles_by_role.get(phase.to, ()), fraction)
+        arrived_at = self._arrival_time(
+            phase, role_profiles, checkpointed_at, self.profiles_by_role.get(phase.to, ()), fraction
+        )
         phase_s = max([arrived_at, *end_times[len(role_profiles) :]])
         if phase_s > arrived_at and self.requirements.head_start:
             head_start = _CostAccumulator(self.requirements, self.profiles_by_role, self.links)
@@ -182,12 +218,20 @@ class _CostAccumulator:
             return 0.0
         participants = min(len(times), self.requirements.chosen or len(times))
         if self.requirements.buffered:
-            return max(buffer_period(times, participants), sampled_period(times, participants, self.requirements.concurrency or len(times)))
+            return max(
+                buffer_period(times, participants),
+                sampled_period(times, participants, self.requirements.concurrency or len(times)),
+            )
         quorum_size = max(1, ceil(self.requirements.waits_for * participants - 1e-9))
         return sorted(times)[round(quorum_size * (len(times) + 1) / (participants + 1)) - 1]
 
     def _arrival_time(
-        self, phase: Phase, role_profiles: Sequence[NodeProfile], ready_times: Sequence[float], others: Sequence[NodeProfile], fraction: float
+        self,
+        phase: Phase,
+        role_profiles: Sequence[NodeProfile],
+        ready_times: Sequence[float],
+        others: Sequence[NodeProfile],
+        fraction: float,
     ) -> float:
         """When what the phase sends is there."""
         if not others:
@@ -199,30 +243,54 @@ class _CostAccumulator:
         remote = [profile for profile in others if profile.node != hub.node]
         sent_bytes, seconds = self._hub_traffic(size, hub, [(hub.node, profile.node) for profile in remote], phase.cast)
         active_fraction = self._active_fraction(len(others))
-        self._add_traffic(sent_bytes, fraction * active_fraction, [(profile, size) for profile in remote], (hub, sent_bytes))
+        self._add_traffic(
+            sent_bytes, fraction * active_fraction, [(profile, size) for profile in remote], (hub, sent_bytes)
+        )
         sending_s = _handling_s(hub, others, active_fraction, phase.cast) + active_fraction * seconds
         queue_end = max(start_at / phase.parts + sending_s, start_at + sending_s / phase.parts)
-        return max(start_at + self._quorum_time([transfer_s(size, hub, profile, self.links) for profile in others]), queue_end)
+        return max(
+            start_at + self._quorum_time([transfer_s(size, hub, profile, self.links) for profile in others]), queue_end
+        )
 
     def _gather_time(
-        self, size: float, role_profiles: Sequence[NodeProfile], ready_times: Sequence[float], hub: NodeProfile, fraction: float
+        self,
+        size: float,
+        role_profiles: Sequence[NodeProfile],
+        ready_times: Sequence[float],
+        hub: NodeProfile,
+        fraction: float,
     ) -> float:
         """When all that one receiver waits for is there."""
         remote = [profile for profile in role_profiles if profile.node != hub.node]
         received_bytes, queued_s = self._hub_traffic(size, hub, [(profile.node, hub.node) for profile in remote])
         active_fraction = self._active_fraction(len(role_profiles))
-        self._add_traffic(received_bytes, fraction * active_fraction, [(profile, size) for profile in remote], (hub, received_bytes))
-        end_times = [seconds + transfer_s(size, profile, hub, self.links) for seconds, profile in zip(ready_times, role_profiles, strict=True)]
+        self._add_traffic(
+            received_bytes, fraction * active_fraction, [(profile, size) for profile in remote], (hub, received_bytes)
+        )
+        end_times = [
+            seconds + transfer_s(size, profile, hub, self.links)
+            for seconds, profile in zip(ready_times, role_profiles, strict=True)
+        ]
         queue_end = min(ready_times) + _handling_s(hub, role_profiles, active_fraction) + active_fraction * queued_s
         return max(self._quorum_time(end_times), queue_end)
 
-    def _hub_traffic(self, size: float, hub: NodeProfile, pairs: Sequence[tuple[str, str]], is_broadcast: bool = False) -> tuple[float, float]:
+    def _hub_traffic(
+        self, size: float, hub: NodeProfile, pairs: Sequence[tuple[str, str]], is_broadcast: bool = False
+    ) -> tuple[float, float]:
         """(bytes, seconds) at the hub's interfaces for `size` bytes of each pair, one after another; a cast passes the broker once for all."""
         direct = self.links.direct_links(pairs)
         relayed = len(pairs) - len(direct)
         broker_bytes = size * (min(1, relayed) if is_broadcast else relayed)
-        return broker_bytes + size * len(direct), broker_bytes / hub.bytes_s + sum(size / link.bytes_per_s for link in direct)
+        return broker_bytes + size * len(direct), broker_bytes / hub.bytes_s + sum(
+            size / link.bytes_per_s for link in direct
+        )
 
-    def _add_traffic(self, size: float, fraction: float, endpoints: Iterable[tuple[NodeProfile, float]], hub: tuple[NodeProfile, float]) -> None:
+    def _add_traffic(
+        self,
+        size: float,
+        fraction: float,
+        endpoints: Iterable[tuple[NodeProfile, float]],
+        hub: tuple[NodeProfile, float],
+    ) -> None:
         self.bytes += fraction * size
         self.joules += fraction * sum(profile.byte_j * moved_bytes for profile, moved_bytes in [*endpoints, hub])

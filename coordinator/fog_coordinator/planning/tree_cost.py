@@ -59,15 +59,29 @@ class TreeHop(Struct, frozen=True):
 class TreeCosts:
     """Prices trees over one set of nodes."""
 
-    def __init__(self, work: RoundWork, profiles: Iterable[NodeProfile], roster: Sequence[str], assumed_links: LinkCosts) -> None:
+    def __init__(
+        self, work: RoundWork, profiles: Iterable[NodeProfile], roster: Sequence[str], assumed_links: LinkCosts
+    ) -> None:
         """places: of all nodes that a tree may have. roster: the node of each slot. assumed: for what nobody measures."""
-        self.work, self.profiles, self.assumed_links = work, {profile.node: profile for profile in profiles}, assumed_links
-        self.training_s = {name: slots * compute_s(work.training, self.profiles[name]) for name, slots in Counter(roster).items()}
+        self.work, self.profiles, self.assumed_links = (
+            work,
+            {profile.node: profile for profile in profiles},
+            assumed_links,
+        )
+        self.training_s = {
+            name: slots * compute_s(work.training, self.profiles[name]) for name, slots in Counter(roster).items()
+        }
         """Of each node with data."""
-        self._broker_links = LinkMatrix({name: profile.effective_facts for name, profile in self.profiles.items()}, default=DEFAULT_LINK)
-        sites_with_links = {profile.effective_facts.site for profile in self.profiles.values() if profile.effective_facts.links}
+        self._broker_links = LinkMatrix(
+            {name: profile.effective_facts for name, profile in self.profiles.items()}, default=DEFAULT_LINK
+        )
+        sites_with_links = {
+            profile.effective_facts.site for profile in self.profiles.values() if profile.effective_facts.links
+        }
         self.lan_sites = (
-            {profile.effective_facts.site for profile in self.profiles.values()} - sites_with_links - {UNKNOWN_NODE_FACTS.site, CLOUD_SITE}
+            {profile.effective_facts.site for profile in self.profiles.values()}
+            - sites_with_links
+            - {UNKNOWN_NODE_FACTS.site, CLOUD_SITE}
         )
         """Those that count as a local network behind one uplink."""
         self._hops: dict[tuple[str, str], TreeHop] = {}
@@ -78,7 +92,11 @@ class TreeCosts:
         return self._hops[node, head]
 
     def _compute_hop(self, node: NodeProfile, head: NodeProfile) -> TreeHop:
-        size, assumed_links, sites = self.work.model_bytes, self.assumed_links, {node.effective_facts.site, head.effective_facts.site}
+        size, assumed_links, sites = (
+            self.work.model_bytes,
+            self.assumed_links,
+            {node.effective_facts.site, head.effective_facts.site},
+        )
         averaging_s = compute_s(self.work.averaging, head) + 2 * head.message_end_s
         fixed_s, averaging_j, cpu = (
             averaging_s + 2 * node.message_end_s + head.checkpoint_s,
@@ -86,19 +104,32 @@ class TreeCosts:
             (f"cpu {head.node}", averaging_s),
         )
         relayed = self._broker_links.between(node.node, head.node)
-        declared = [link for link in (node.effective_facts.links.get(head.node), head.effective_facts.links.get(node.node)) if link]
+        declared = [
+            link
+            for link in (node.effective_facts.links.get(head.node), head.effective_facts.links.get(node.node))
+            if link
+        ]
         if declared or (len(sites) == 1 and sites <= self.lan_sites):
-            links = declared or [Link(min(relayed.latency_s, assumed_links.d2d_latency_s), max(relayed.bytes_per_s, assumed_links.d2d_bytes_s))]
+            links = declared or [
+                Link(
+                    min(relayed.latency_s, assumed_links.d2d_latency_s),
+                    max(relayed.bytes_per_s, assumed_links.d2d_bytes_s),
+                )
+            ]
             sending_s = fmean(size / max(1.0, local_link.bytes_per_s) for local_link in links)
             seconds = fixed_s + 2 * (sending_s + fmean(local_link.latency_s for local_link in links))
             joules = averaging_j + 2 * size * min(assumed_links.d2d_j_per_byte, node.byte_j + head.byte_j)
             return TreeHop("direct" if declared else "site", seconds, joules, (cpu, (f"local {head.node}", sending_s)))
         uplinks = [(f"site {site}", size / assumed_links.up_bytes_s) for site in sorted(sites & self.lan_sites)]
         crossing_s = sum(assumed_links.up_latency_s + seconds for _, seconds in uplinks)
-        seconds = fixed_s + 2 * max(crossing_s, transfer_s(size, node, head, self._broker_links) - node.message_end_s - head.message_end_s)
+        seconds = fixed_s + 2 * max(
+            crossing_s, transfer_s(size, node, head, self._broker_links) - node.message_end_s - head.message_end_s
+        )
         shared_resources = (cpu, (f"link {head.node}", size / head.bytes_s), *uplinks)
         uplink_crossings = 1 if "cloud" in (node.effective_facts.tier, head.effective_facts.tier) else 2
-        return TreeHop("broker", seconds, averaging_j + 2 * size * (node.byte_j + head.byte_j), shared_resources, uplink_crossings)
+        return TreeHop(
+            "broker", seconds, averaging_j + 2 * size * (node.byte_j + head.byte_j), shared_resources, uplink_crossings
+        )
 
     def pruned_tree(self, parents: Parents) -> Parents | None:
         """Return the nodes that count, each after its parent; None for a cycle or too many hops."""
@@ -123,15 +154,19 @@ class TreeCosts:
         root = self.profiles[next(iter(tree))]
         path_s = {root.node: 0.0}
         for name, hop in hops.items():
-            path_s[name] = path_s[tree[name]] + hop.seconds + max([load[resource] - seconds for resource, seconds in hop.shared_resources])
+            path_s[name] = (
+                path_s[tree[name]]
+                + hop.seconds
+                + max([load[resource] - seconds for resource, seconds in hop.shared_resources])
+            )
         evaluating_s = compute_s(self.work.evaluating, root)
         end_times = [path_s[name] + seconds for name, seconds in self.training_s.items()]
         seconds = max(evaluating_s + self.training_s.get(root.node, 0.0), *end_times)
         joules = self._training_j + evaluating_s * root.core_w + sum([hop.joules for hop in hops.values()])
         joules += seconds * sum([self.profiles[name].idle_w for name in tree])
-        return Cost(seconds, joules, 2 * self.work.model_bytes * sum([hop.uplink_crossings for hop in hops.values()])), sum(end_times) / len(
-            end_times
-        )
+        return Cost(
+            seconds, joules, 2 * self.work.model_bytes * sum([hop.uplink_crossings for hop in hops.values()])
+        ), sum(end_times) / len(end_times)
 
     @cached_property
     def _training_j(self) -> float:
@@ -145,10 +180,14 @@ def round_work(file: JobFile, slots: int, block_reports: planner.BlockReports = 
     except ConfigError:
         spec = None
     if spec is None or not spec.parameters:
-        return RoundWork(DEFAULT_MODEL_BYTES, Phase("trainer", 0.0, 1), Phase("head", DEFAULT_MODEL_BYTES, 1), Phase("root", 0.0, 0)), False
+        return RoundWork(
+            DEFAULT_MODEL_BYTES, Phase("trainer", 0.0, 1), Phase("head", DEFAULT_MODEL_BYTES, 1), Phase("root", 0.0, 0)
+        ), False
     steps = file.method.get("local_steps")
     (star,) = requirements(file, StarSettings(local_steps=steps) if steps else StarSettings(), spec, slots, 0)
     training, averaging = star.cycle
     flops = file.evaluation.at_root * spec.flops * planner.count_test_examples(file) / file.evaluation.every
     per_update = Phase("head", UPDATE_FLOPS * spec.parameters, 1)
-    return RoundWork((training.bytes + averaging.bytes) / 2, training, per_update, Phase("root", flops, 0, rates=True)), True
+    return RoundWork(
+        (training.bytes + averaging.bytes) / 2, training, per_update, Phase("root", flops, 0, rates=True)
+    ), True

@@ -25,7 +25,9 @@ SMOOTHING: Final = 0.3
 class TreeSearch:
     """One search, which ends when it has used up EFFORT."""
 
-    def __init__(self, costs: TreeCosts, placement: PlacementSection, roots: Sequence[str], heads: Collection[str]) -> None:
+    def __init__(
+        self, costs: TreeCosts, placement: PlacementSection, roots: Sequence[str], heads: Collection[str]
+    ) -> None:
         """roots: nodes that may be the root, the likeliest first. heads: those that may head a cluster."""
         self._costs, self._placement, self._roots, self._heads = costs, placement, roots, set(heads)
         self._names = sorted(costs.profiles)
@@ -92,13 +94,17 @@ class TreeSearch:
         neighbours = {name: sites.get(profile.effective_facts.site, set()) for name, profile in profiles.items()}
         for name, profile in profiles.items():
             neighbours[name].add(name)
-            min_bytes_s = min_rate_fraction * max((link.bytes_per_s for link in profile.effective_facts.links.values()), default=0.0)
+            min_bytes_s = min_rate_fraction * max(
+                (link.bytes_per_s for link in profile.effective_facts.links.values()), default=0.0
+            )
             for other, link in profile.effective_facts.links.items():
                 if other in profiles and link.bytes_per_s >= min_bytes_s:
                     neighbours[name].add(other)
                     neighbours[other].add(name)
         parents, unclustered = self.star(root), unclustered - neighbours[root]
-        for head in sorted(self._heads - {root}, key=lambda name: (-len(neighbours[name]), self._costs.hop(name, root).seconds, name)):
+        for head in sorted(
+            self._heads - {root}, key=lambda name: (-len(neighbours[name]), self._costs.hop(name, root).seconds, name)
+        ):
             if parents[head] == root and len(members := neighbours[head] & unclustered) > 1:
                 parents |= dict.fromkeys(members - {head}, head)
                 unclustered -= members

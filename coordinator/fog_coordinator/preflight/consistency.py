@@ -45,13 +45,23 @@ def fix_shared_facts(job: Job, node_table: NodeTable) -> None:
     root = job.assignment_of(job.root)
     if root is not None and (node := node_table.get(root.node)) is not None:
         profile = node.profile
-        job.versions = dict(list({"foglearn": profile.version, "python": profile.python, **profile.libraries}.items())[:MAX_ITEMS])
+        job.versions = dict(
+            list({"foglearn": profile.version, "python": profile.python, **profile.libraries}.items())[:MAX_ITEMS]
+        )
     for worker in workers_of(job, node_table).values():
-        job.classes, job.initial_weights_digest = job.classes or worker.classes, job.initial_weights_digest or worker.weights_digest
+        job.classes, job.initial_weights_digest = (
+            job.classes or worker.classes,
+            job.initial_weights_digest or worker.weights_digest,
+        )
     job.layout = job.layout or _majority_layout(
-        {name: worker.layout for name, worker in workers_of(job, node_table).items()}, root.node if root is not None else ""
+        {name: worker.layout for name, worker in workers_of(job, node_table).items()},
+        root.node if root is not None else "",
     )
-    if job.inputs is None and (sets := example_sets(job, node_table)) and not any(example_set.columns for example_set in sets.get("", {}).values()):
+    if (
+        job.inputs is None
+        and (sets := example_sets(job, node_table))
+        and not any(example_set.columns for example_set in sets.get("", {}).values())
+    ):
         job.inputs = raw_inputs(job, sets)  # those with columns need a vocabulary: see vocabulary.py
 
 
@@ -82,7 +92,11 @@ def flattened_column_warnings(job: Job, node_table: NodeTable) -> list[str]:
         for data, examples in example_sets(job, node_table).items()
         for name, example_set in examples.items()
     )
-    flattened_columns = {name: columns_losing_precision(example_set, inputs) for name, example_set, inputs in node_inputs if inputs is not None}
+    flattened_columns = {
+        name: columns_losing_precision(example_set, inputs)
+        for name, example_set, inputs in node_inputs
+        if inputs is not None
+    }
     return [
         f"{name}: after scaling, all its samples have nearly the same {format_list(columns)}, because the values differ far more between the "
         "nodes; set data.scale: per_node or data.ignore"
@@ -94,8 +108,12 @@ def flattened_column_warnings(job: Job, node_table: NodeTable) -> list[str]:
 def record_node_scales(job: Job, node_table: NodeTable, nodes: Iterable[str]) -> None:
     """Note the scales of nodes that each have their own (data.scale: per_node), for the job's result."""
     if job.inputs is not None and not job.inputs.shift:
-        node_examples = (pair for examples in example_sets(job, node_table, nodes).values() for pair in examples.items())
-        job.node_moments |= {name: example_set.moments for name, example_set in node_examples if example_set.moments is not None}
+        node_examples = (
+            pair for examples in example_sets(job, node_table, nodes).values() for pair in examples.items()
+        )
+        job.node_moments |= {
+            name: example_set.moments for name, example_set in node_examples if example_set.moments is not None
+        }
 
 
 def late_worker_problem(job: Job, worker: WorkerState) -> str | None:
@@ -110,11 +128,23 @@ def late_worker_problem(job: Job, worker: WorkerState) -> str | None:
             f"its labels mean {_describe_classes(worker_classes)}, but those of the job mean {_describe_classes(job_classes)}; give it the same classes under the same names and "
             "restart its agent"
         )
-    if worker_classes is not None and job_classes is not None and worker_classes.output_count != job_classes.output_count:
+    if (
+        worker_classes is not None
+        and job_classes is not None
+        and worker_classes.output_count != job_classes.output_count
+    ):
         return f"its data has {worker_classes.output_count} classes, but the job's model has {job_classes.output_count}; set model.classes in the job file"
-    if worker_classes is not None and job_classes is not None and worker_classes.public_data_digest != job_classes.public_data_digest:
+    if (
+        worker_classes is not None
+        and job_classes is not None
+        and worker_classes.public_data_digest != job_classes.public_data_digest
+    ):
         return "its samples of data.public differ from those with which the job began; copy their files from another node and restart its agent"
-    if worker.examples is not None and job.inputs is not None and (reason := _late_examples_problem(worker.examples, job.inputs)):
+    if (
+        worker.examples is not None
+        and job.inputs is not None
+        and (reason := _late_examples_problem(worker.examples, job.inputs))
+    ):
         return reason
     if job.initial_weights_digest and worker.weights_digest != job.initial_weights_digest:
         name = (job.spec.get("model") or {}).get("weights", "")
@@ -134,10 +164,16 @@ def _late_examples_problem(examples: ExampleSummary, inputs: Inputs) -> str | No
         return f"its windows have {examples.windows}, but those of the job {job_inputs.windows}; give it rows at the same rate and restart its agent"
     if (examples.shape, examples.features) == (job_inputs.raw_shape, job_inputs.features):
         kinds = zip(job_inputs.features, column_kinds(examples), column_kinds(job_inputs), strict=False)
-        mismatches = (f"its column {name} holds {local}s, but that of the job holds {common}s" for name, local, common in kinds if local != common)
+        mismatches = (
+            f"its column {name} holds {local}s, but that of the job holds {common}s"
+            for name, local, common in kinds
+            if local != common
+        )
         return next((f"{text}; correct its files and restart its agent" for text in mismatches), None)
     local, common = _describe_shape(examples, job_inputs), _describe_shape(job_inputs, examples)
-    return f"its examples have {local}, but those of the job have {common}; give it the same columns and restart its agent"
+    return (
+        f"its examples have {local}, but those of the job have {common}; give it the same columns and restart its agent"
+    )
 
 
 def _examples_mismatch(job: Job, node_table: NodeTable) -> str | None:
@@ -155,37 +191,59 @@ def _examples_mismatch(job: Job, node_table: NodeTable) -> str | None:
 
 
 def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | None:
-    shape_groups = group_by_value({name: (example_set.shape, example_set.features) for name, example_set in examples.items()})
+    shape_groups = group_by_value(
+        {name: (example_set.shape, example_set.features) for name, example_set in examples.items()}
+    )
     if len(shape_groups) > 1:
         representatives = [examples[nodes[0]] for nodes in shape_groups]
-        groups = "; ".join(f"{_format_nodes_have(nodes)} {_describe_shape(examples[nodes[0]], *representatives)}" for nodes in shape_groups)
+        groups = "; ".join(
+            f"{_format_nodes_have(nodes)} {_describe_shape(examples[nodes[0]], *representatives)}"
+            for nodes in shape_groups
+        )
         if any(example_set.image for example_set in representatives):
             return f"the nodes' images differ: {groups}; set model.input_shape, to which all are then resized"
         return f"the nodes' examples differ: {groups}; give every node the same columns, or choose common ones with data.features"
-    kinds = {name: dict(zip(example_set.features, column_kinds(example_set), strict=False)) for name, example_set in examples.items()}
-    for column in examples[shape_groups[0][0]].features if any(example_set.columns for example_set in examples.values()) else ():
+    kinds = {
+        name: dict(zip(example_set.features, column_kinds(example_set), strict=False))
+        for name, example_set in examples.items()
+    }
+    for column in (
+        examples[shape_groups[0][0]].features if any(example_set.columns for example_set in examples.values()) else ()
+    ):
         if len(kind_groups := group_by_value({name: node_kinds.get(column) for name, node_kinds in kinds.items()})) > 1:
             groups = "; ".join(f"{_format_nodes_have(nodes)} {kinds[nodes[0]].get(column)}s" for nodes in kind_groups)
             return f"column {column} is not of one kind on all nodes: {groups}; name its kind in data.kinds, or leave it out with data.ignore"
     node_windows = sorted(
-        ((name, example_set.windows) for name, example_set in examples.items() if example_set.windows), key=lambda pair: pair[1].period
+        ((name, example_set.windows) for name, example_set in examples.items() if example_set.windows),
+        key=lambda pair: pair[1].period,
     )
-    if other := next((pair for pair in reversed(node_windows) if not pair[1].is_compatible_with(node_windows[0][1])), None):
+    if other := next(
+        (pair for pair in reversed(node_windows) if not pair[1].is_compatible_with(node_windows[0][1])), None
+    ):
         groups = "; ".join(f"{name} has {windows}" for name, windows in (node_windows[0], other))
         return f"the nodes' windows differ: {groups}; resample the rows to one rate, and write their times in one unit"
     if (
         len(
             media := group_by_value(
-                {name: (example_set.image, example_set.text) for name, example_set in examples.items() if example_set.image or example_set.text}
+                {
+                    name: (example_set.image, example_set.text)
+                    for name, example_set in examples.items()
+                    if example_set.image or example_set.text
+                }
             )
         )
         > 1
     ):
-        groups = "; ".join(f"{_format_nodes_have(nodes)} {examples[nodes[0]].image or examples[nodes[0]].text}" for nodes in media)
+        groups = "; ".join(
+            f"{_format_nodes_have(nodes)} {examples[nodes[0]].image or examples[nodes[0]].text}" for nodes in media
+        )
         return f"the nodes read their images or texts in different ways: {groups}; name the column of a text in data.features"
     shift_groups = group_by_value({name: example_set.shift for name, example_set in examples.items()})
     if len(shift_groups) > 1:
-        groups = "; ".join(f"{_format_nodes_have(nodes)} {'bytes' if examples[nodes[0]].shift else 'other values'}" for nodes in shift_groups)
+        groups = "; ".join(
+            f"{_format_nodes_have(nodes)} {'bytes' if examples[nodes[0]].shift else 'other values'}"
+            for nodes in shift_groups
+        )
         return f"data set {data} is usually stored as bytes (0 to 255): {groups}; give every node the same files"
     return None
 
@@ -208,7 +266,11 @@ def _classes_mismatch(job: Job, node_table: NodeTable) -> str | None:
 
 def _public_data_mismatch(job: Job, node_table: NodeTable) -> str | None:
     """None if all nodes with data have the same public rows."""
-    digests = {name: worker.classes.public_data_digest for name, worker in workers_of(job, node_table).items() if worker.classes}
+    digests = {
+        name: worker.classes.public_data_digest
+        for name, worker in workers_of(job, node_table).items()
+        if worker.classes
+    }
     sets = group_by_value(digests)
     if len(sets) < 2:
         return None
@@ -246,7 +308,9 @@ def _data_section(job: Job) -> Data:
     return msgspec.convert(job.spec.get("data", {}), Data)
 
 
-def example_sets(job: Job, node_table: NodeTable, nodes: Iterable[str] | None = None) -> dict[str, dict[str, ExampleSummary]]:
+def example_sets(
+    job: Job, node_table: NodeTable, nodes: Iterable[str] | None = None
+) -> dict[str, dict[str, ExampleSummary]]:
     """Data set, as ExampleSummary.data names it -> node -> its examples; those of the job's `data.name` come first."""
     by_dataset: dict[str, dict[str, ExampleSummary]] = {
         data: {} for data in ("", *(view.data for view in _data_section(job).resolved_views.values() if view.data))
@@ -261,4 +325,6 @@ def example_sets(job: Job, node_table: NodeTable, nodes: Iterable[str] | None = 
 def _describe_classes(classes: ClassSet) -> str:
     if not classes.digest:
         return f"the numbers 0 to {classes.label_count - 1}"
-    return ", ".join(classes.names) + (f" and {classes.label_count - len(classes.names)} more" if classes.label_count > len(classes.names) else "")
+    return ", ".join(classes.names) + (
+        f" and {classes.label_count - len(classes.names)} more" if classes.label_count > len(classes.names) else ""
+    )

@@ -41,7 +41,11 @@ def apply_flower_strategy(entry: JobEntry, node_table: NodeTable) -> str | None:
 
 def strategy_suffix(entry: JobEntry) -> str:
     """Return the end of the line with which a job begins."""
-    return f", with the strategy {describe_strategy(entry.file)}" if entry.file.learner and entry.file.learner.flower else ""
+    return (
+        f", with the strategy {describe_strategy(entry.file)}"
+        if entry.file.learner and entry.file.learner.flower
+        else ""
+    )
 
 
 def _agreed_strategy(job: Job, node_table: NodeTable) -> FlowerStrategy | None:
@@ -59,6 +63,11 @@ def _agreed_strategy(job: Job, node_table: NodeTable) -> FlowerStrategy | None:
         else:
             nodes.append(name)
     if len(groups) > 1:
-        details = "; ".join(f"{format_call(strategy.name, strategy.arguments)} on {format_list(nodes, 4)}" for strategy, nodes in groups[:4])
-        raise ConfigError(f"the ServerApp builds different strategies on the nodes: {details}; let it depend on the run config alone")
+        details = "; ".join(
+            f"{format_call(strategy.name, strategy.arguments)} on {format_list(nodes, 4)}"
+            for strategy, nodes in groups[:4]
+        )
+        raise ConfigError(
+            f"the ServerApp builds different strategies on the nodes: {details}; let it depend on the run config alone"
+        )
     return groups[0][0] if groups else None

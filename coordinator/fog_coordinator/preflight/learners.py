@@ -30,7 +30,9 @@ from fog_learning.job.sections import JobFile
 
 DEFAULT_MODEL_COPIES: Final = 7
 """Of the shared arrays in a worker, for a role that does not say how many it holds."""
-SAME_ARRAYS_REMEDY: Final = "make initial_weights return the same names, shapes and dtypes on every node, whatever its data"
+SAME_ARRAYS_REMEDY: Final = (
+    "make initial_weights return the same names, shapes and dtypes on every node, whatever its data"
+)
 SAME_BASE_REMEDY: Final = "give every node the same pretrained weights"
 MAX_VERSIONS_CHARS: Final = 128
 BASE_MISMATCH_WARNING: Final = (
@@ -86,12 +88,20 @@ def learners_mismatch(job: Job, node_table: NodeTable) -> str | None:
         return "no node has reported which arrays the Learner shares"
     if len(groups := _groups(reports, lambda report: report.array_signature)) > 1:
         group_arrays = ((nodes, reports[nodes[0]].shared) for nodes in groups)
-        details = "; ".join(f"{shared.values} values (layout {shared.layout[:8]}) on {format_list(nodes, 4)}" for nodes, shared in group_arrays)
+        details = "; ".join(
+            f"{shared.values} values (layout {shared.layout[:8]}) on {format_list(nodes, 4)}"
+            for nodes, shared in group_arrays
+        )
         return f"the nodes' Learners share different arrays: {details}; {SAME_ARRAYS_REMEDY}"
     if len(groups := _groups(reports, lambda report: report.base_digest)) > 1:
         details = "; ".join(f"{reports[nodes[0]].base_digest or 'none'} on {format_list(nodes, 4)}" for nodes in groups)
         return f"the frozen base is not the same on all nodes: {details}; {SAME_BASE_REMEDY}"
-    rows = [count for worker in _learner_workers(job, node_table).values() if worker.examples for count in worker.examples.rows.values()]
+    rows = [
+        count
+        for worker in _learner_workers(job, node_table).values()
+        if worker.examples
+        for count in worker.examples.rows.values()
+    ]
     if rows and not any(rows):
         return "num_examples is 0 on every node, so there is nothing to train on; check where the Learner looks for its data"
     return None
@@ -106,9 +116,15 @@ def agree_on_learner(job: Job, node_table: NodeTable) -> None:
         if job.initial_weights_digest not in ("", majority.base_digest):  # so far that of `retrain.model`
             for name in reports:
                 record_warnings(job, name, [BASE_MISMATCH_WARNING])
-        job.inputs, job.layout, job.initial_weights_digest = Inputs((), shared=majority.shared), majority.shared.layout, majority.base_digest
+        job.inputs, job.layout, job.initial_weights_digest = (
+            Inputs((), shared=majority.shared),
+            majority.shared.layout,
+            majority.base_digest,
+        )
     elif not job.layout and (workers := _learner_workers(job, node_table)):  # a job that the coordinator has taken over
-        job.layout, job.initial_weights_digest = mode((worker.layout, worker.weights_digest) for worker in workers.values())
+        job.layout, job.initial_weights_digest = mode(
+            (worker.layout, worker.weights_digest) for worker in workers.values()
+        )
 
 
 def _compare_declarations(job: Job, node_table: NodeTable) -> None:
@@ -134,7 +150,9 @@ def _versions(job: Job, node_table: NodeTable) -> dict[str, str]:
         libraries = examples.libraries if examples is not None and examples.libraries is not UNSET else {}
         for library, version in {"foglearn": node.profile.version, **libraries}.items():
             counts[library][version] += 1
-    common_first = sorted(counts, key=lambda library: -counts[library].total())  # so one node cannot crowd out the libraries of the others
+    common_first = sorted(
+        counts, key=lambda library: -counts[library].total()
+    )  # so one node cannot crowd out the libraries of the others
     return {library: _format_versions(counts[library]) for library in common_first[: 1 + MAX_LIBRARIES]}
 
 
@@ -164,8 +182,17 @@ def learner_blocks(job: Job, file: JobFile, node_table: NodeTable) -> tuple[Bloc
         return ()
     slowest = max(reports, key=lambda name: reports[name].costs.round_s)
     node, examples = node_table.get(slowest), file.train.batch_size * StarSettings().nominal_steps
-    flops = reports[slowest].costs.round_s * NodeProfile(slowest, node.facts if node is not None else None).flops / TRAINING_STEP_COST / examples
-    return (BlockReport("learner", (), (), _majority_report(reports).shared.size_bytes // 4, int(min(MAX_SAFE_INTEGER, flops))),)
+    flops = (
+        reports[slowest].costs.round_s
+        * NodeProfile(slowest, node.facts if node is not None else None).flops
+        / TRAINING_STEP_COST
+        / examples
+    )
+    return (
+        BlockReport(
+            "learner", (), (), _majority_report(reports).shared.size_bytes // 4, int(min(MAX_SAFE_INTEGER, flops))
+        ),
+    )
 
 
 def record_memory_needs(job: Job, file: JobFile, method: Method, node_table: NodeTable) -> str:
@@ -175,11 +202,16 @@ def record_memory_needs(job: Job, file: JobFile, method: Method, node_table: Nod
     """
     if not (reports := _reports(job, node_table)):
         return ""
-    size, memory = _majority_report(reports).shared.size_bytes, median_high(report.costs.memory_bytes for report in reports.values())
+    size, memory = (
+        _majority_report(reports).shared.size_bytes,
+        median_high(report.costs.memory_bytes for report in reports.values()),
+    )
     if file.resources.memory_mb is None:
         learner_roles = method.learner_roles(file)
         needs = {
-            role.name: TORCH_FREE_WORKER_BYTES + (role.copies or DEFAULT_MODEL_COPIES) * size + memory * (role.name in learner_roles)
+            role.name: TORCH_FREE_WORKER_BYTES
+            + (role.copies or DEFAULT_MODEL_COPIES) * size
+            + memory * (role.name in learner_roles)
             for role in method.roles
         }
         job.memory_needs = {role: int(min(MAX_SAFE_INTEGER, need)) for role, need in needs.items()}

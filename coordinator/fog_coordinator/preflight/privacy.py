@@ -19,7 +19,11 @@ from fog_learning.protocols.secure.row_share import group_count, max_row_share, 
 
 def privacy_problems(job: Job, file: JobFile, node_table: NodeTable) -> list[str]:
     """Also notes whether the nodes are simulated."""
-    kinds = {name: node.profile.privacy for name in sorted(job.participants()) if (node := node_table.get(name)) is not None and node.online}
+    kinds = {
+        name: node.profile.privacy
+        for name in sorted(job.participants())
+        if (node := node_table.get(name)) is not None and node.online
+    }
     job.simulated = "simulated" in kinds.values()
     if outdated_nodes := [name for name, kind in kinds.items() if not kind]:
         return [
@@ -55,7 +59,9 @@ def _row_share_refusals(job: Job, file: JobFile, node_table: NodeTable) -> Itera
             for assignment in cluster
             if (node := node_table.get(assignment.node)) and node.profile.max_row_share
         }
-        if not limits or not all((rows := {assignment.node: _example_count(job, assignment, node_table) for assignment in cluster}).values()):
+        if not limits or not all(
+            (rows := {assignment.node: _example_count(job, assignment, node_table) for assignment in cluster}).values()
+        ):
             continue
         size = group_size(file, len(cluster))
         for name, limit in limits.items():
@@ -72,11 +78,17 @@ def _example_count(job: Job, assignment: Assignment, node_table: NodeTable) -> i
 
 
 def _cluster_problem(job: Job, file: JobFile) -> str | None:
-    clusters = {head: [assignment.node for assignment in cluster] for head, cluster in aggregation_clusters(job).items()}
-    lowest_heads = {assignment.task for assignment in job.assignments if assignment.binding == "tree" and assignment.layer <= 1}
+    clusters = {
+        head: [assignment.node for assignment in cluster] for head, cluster in aggregation_clusters(job).items()
+    }
+    lowest_heads = {
+        assignment.task for assignment in job.assignments if assignment.binding == "tree" and assignment.layer <= 1
+    }
     for head, nodes in clusters.items():
         if len(nodes) < MIN_GROUP_SIZE:
             return f"the cluster of {format_list(nodes)} has fewer than the {MIN_GROUP_SIZE} nodes that a sum needs; add nodes to it, change `topology`, or use fedavg"
-        if head not in lowest_heads and (("compressed" in file.method and file.compression) or (not lowest_heads and file.averaging.rule != "mean")):
+        if head not in lowest_heads and (
+            ("compressed" in file.method and file.compression) or (not lowest_heads and file.averaging.rule != "mean")
+        ):
             return f"`compression` and `aggregation` apply only above the lowest cluster heads, and {format_list(nodes, 4)} have none; add a layer to `topology`"
     return None

@@ -62,7 +62,9 @@ def preflight(job: Job, node_table: NodeTable) -> tuple[list[PendingNode], list[
     for name in sorted(job.participants()):
         node = node_table.get(name)
         if node is None or node.state == OFFLINE or node.leaving:
-            pending.append(PendingNode(name, "absent", node.since if node is not None and not node.online else job.since))
+            pending.append(
+                PendingNode(name, "absent", node.since if node is not None and not node.online else job.since)
+            )
             continue
         wait_reason = wait_reason_of(job, node)
         if wait_reason == "refused":
@@ -89,7 +91,9 @@ def all_workers_failed_reason(job: Job, node_table: NodeTable) -> str | None:
     return "; ".join(merge_similar_problems(reasons)) or None
 
 
-def skippable_nodes(now: float, job: Job, file: JobFile, pending: Iterable[PendingNode], rules: Rules) -> tuple[str, ...] | None:
+def skippable_nodes(
+    now: float, job: Job, file: JobFile, pending: Iterable[PendingNode], rules: Rules
+) -> tuple[str, ...] | None:
     """Nodes without which the job begins: with a quorum below 1, nodes that only own data, if they are absent or have not become ready for
     long. None: the job waits."""
     absent = list(pending)

@@ -11,7 +11,13 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_learning.core.model_card import shared_layout
-from fog_learning.data.tables.columns import column_kinds, encoding_changes_shape, merge_vocabularies, with_encoded_columns, with_encoded_input_shape
+from fog_learning.data.tables.columns import (
+    column_kinds,
+    encoding_changes_shape,
+    merge_vocabularies,
+    with_encoded_columns,
+    with_encoded_input_shape,
+)
 from fog_learning.models import resolve_model
 
 
@@ -33,7 +39,9 @@ def _node_vocabulary(job: Job, node: str, examples: ExampleSummary, keys: Identi
         check_vocabulary(examples, words := vocabulary_of(examples))
         return words
     except WireError as error:
-        raise ConfigError(f"the vocabulary of {node} is refused: {error}; submit the job again, or leave the node out") from None
+        raise ConfigError(
+            f"the vocabulary of {node} is refused: {error}; submit the job again, or leave the node out"
+        ) from None
 
 
 def recompute_layout(entry: JobEntry) -> None:
@@ -48,4 +56,6 @@ def recompute_layout(entry: JobEntry) -> None:
     except ConfigError:  # a job was taken over before any worker had told its classes
         job.layout = ""
         return
-    job.layout = shared_layout(file, {name: ("F64" if file.train.dtype == "float64" else "F32", shape) for name, shape in shapes.items()})
+    job.layout = shared_layout(
+        file, {name: ("F64" if file.train.dtype == "float64" else "F32", shape) for name, shape in shapes.items()}
+    )

@@ -34,7 +34,9 @@ class CheckQueue:
 
     def __init__(self, tables: JournalTables, effects: EffectQueue) -> None:
         self._effects = effects
-        self._checks = {int(key[0]): msgspec.json.decode(body, type=CheckModel) for key, body in tables.get("checks", [])}
+        self._checks = {
+            int(key[0]): msgspec.json.decode(body, type=CheckModel) for key, body in tables.get("checks", [])
+        }
         self._failures: dict[tuple[str, int, str], tuple[str, float]] = {}
         """CheckModel.subject -> (reason, time until which it holds). Not in the journal: another installation may succeed."""
         self._started = False
@@ -69,7 +71,10 @@ class CheckQueue:
         self._effects.write(JournalRow("checks", (number,), None))
         self._failures.pop(check.subject, None)
         if outcome.verdict != "sound" and check.claimed_export is None:
-            self._failures[check.subject] = (outcome.reason, now + RETRY_S if outcome.verdict == "unknown" and check.number else inf)
+            self._failures[check.subject] = (
+                outcome.reason,
+                now + RETRY_S if outcome.verdict == "unknown" and check.number else inf,
+            )
             if len(self._failures) > MAX_REMEMBERED_FAILURES:
                 del self._failures[next(iter(self._failures))]
 

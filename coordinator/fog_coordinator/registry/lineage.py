@@ -46,7 +46,11 @@ def inherited_account(spec: Mapping[str, Any], models: ModelRegistry) -> Lineage
             counted.add(version.ref)
             accounts.append(card.lineage or single_job_account(card.privacy))
             if card.lineage:  # it includes these, which a loop's job may name again in each cycle
-                counted.update(found.ref for grandparent in grandparents if (found := _find_version(grandparent, models)) is not None)
+                counted.update(
+                    found.ref
+                    for grandparent in grandparents
+                    if (found := _find_version(grandparent, models)) is not None
+                )
             else:
                 parents.extend(grandparents)
             if not (card.privacy and card.privacy.unit):
@@ -66,7 +70,11 @@ def version_privacy(version: ModelVersion, models: ModelRegistry) -> JobPrivacy 
 
 
 def with_version_privacy(version: ModelVersion, models: ModelRegistry) -> ModelVersion:
-    return version if version.card is None else replace(version, card=replace(version.card, privacy=version_privacy(version, models)))
+    return (
+        version
+        if version.card is None
+        else replace(version, card=replace(version.card, privacy=version_privacy(version, models)))
+    )
 
 
 def _spec_of(version: ModelVersion) -> dict[str, Any]:

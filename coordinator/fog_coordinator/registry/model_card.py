@@ -24,9 +24,16 @@ def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterab
     """Of a job that has begun. kept: the earlier round whose model it describes; 0: the last one. last: rounds that its history lacks so far."""
     job, file, final_records = entry.job, entry.file, tuple(final_records)
     sources = _source_inputs(entry) if entry.method.branches else {}
-    class_names = job.classes.names if job.classes is not None and len(job.classes.names) == job.classes.output_count else ()
+    class_names = (
+        job.classes.names if job.classes is not None and len(job.classes.names) == job.classes.output_count else ()
+    )
     base_card = job_card(
-        job.id, file, job.classes.output_count if job.classes is not None else None, job.inputs, class_names, job.initial_weights_digest
+        job.id,
+        file,
+        job.classes.output_count if job.classes is not None else None,
+        job.inputs,
+        class_names,
+        job.initial_weights_digest,
     )
     privacy = job_privacy(entry, max((record.round for record in final_records), default=0))
     return replace(
@@ -44,9 +51,14 @@ def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterab
 
 def _anomaly_threshold(entry: JobEntry, kept_round: int, final_records: Iterable[RoundRecord]) -> Threshold | UnsetType:
     """That of the newest evaluated round up to the model's own."""
-    records = {record.round: record for record in (*(item.record for item in entry.history.rounds.values()), *final_records)}
+    records = {
+        record.round: record for record in (*(item.record for item in entry.history.rounds.values()), *final_records)
+    }
     for round_number in sorted(records, reverse=True):
-        if round_number <= (kept_round or round_number) and 0 < (score := records[round_number].numbers.get(THRESHOLD, 0.0)) <= MAX_SAFE_INTEGER:
+        if (
+            round_number <= (kept_round or round_number)
+            and 0 < (score := records[round_number].numbers.get(THRESHOLD, 0.0)) <= MAX_SAFE_INTEGER
+        ):
             return Threshold(score, entry.file.evaluation.false_alarm_share, round_number)
     return UNSET
 

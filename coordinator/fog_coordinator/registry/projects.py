@@ -33,7 +33,10 @@ def project_digests(job_table: JobTable, models: ModelRegistry) -> Iterator[str]
     """List the archives that stay: those of results and their exports, and of jobs until they are removed, so that a second try uploads nothing."""
     export_specs = ({"learner": section} for version in models for section in (version.exported_with or {}).values())
     specs = (*(job.spec for job in job_table.jobs), *export_specs)
-    projects = (*(project for spec in specs for project in _job_projects_or_empty(spec).values()), *map(_result_learner_files, models))
+    projects = (
+        *(project for spec in specs for project in _job_projects_or_empty(spec).values()),
+        *map(_result_learner_files, models),
+    )
     return (project.shipped.file.digest for project in projects if project.shipped is not None)
 
 
@@ -48,7 +51,11 @@ def job_base_weights(spec: Mapping[str, Any]) -> dict[str, StoredFile]:
 def result_base_weights(version: ModelVersion) -> list[str]:
     """List `NAME:N` of the base weights that a result needs, because it holds only what was trained."""
     card = version.card
-    base_references = [str(card.model.get("weights"))] if card is not None and card.seed is not UNSET and "weights_file" in card.model else []
+    base_references = (
+        [str(card.model.get("weights"))]
+        if card is not None and card.seed is not UNSET and "weights_file" in card.model
+        else []
+    )
     if card is not None and is_pretrained(card.model):
         base_references.append(str(card.model.get("source")))
     return [name for name in (*base_references, *_result_learner_files(version).weight_files) if name != version.ref]

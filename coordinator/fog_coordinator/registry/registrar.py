@@ -80,7 +80,9 @@ class Registrar:
 
     def add(self, now: float, version: ModelVersion) -> ModelVersion:
         """Give a version its number, and remove those that it pushes out."""
-        served = [number for job in self._job_table.jobs for name, number in job.model_versions() if name == version.name]
+        served = [
+            number for job in self._job_table.jobs for name, number in job.model_versions() if name == version.name
+        ]
         version = self._models.add(replace(version, created_at=now), after=max(served, default=0))
         if self._keep_versions is not None:
             self._prune(now, version, self._keep_versions)
@@ -90,14 +92,17 @@ class Registrar:
         """The files are stored. No effect is emitted, so that the rows share one transaction with the end of the job."""
         job = entry.job
         if files.model is not None:
-            version = self.add(now, replace(_version_from_result(entry, files.model), provenance=self._base_provenance(entry)))
+            version = self.add(
+                now, replace(_version_from_result(entry, files.model), provenance=self._base_provenance(entry))
+            )
             job.registered_as = version.number
             self._effects.write(entry.log.add(now, f"its model is {version.ref} in the registry"))
         job.personalised_models = files.personalised
         if job.personalised_digests:
             self._effects.write(
                 entry.log.add(
-                    now, f"its result has the personalised models of {len(job.personalised_digests)} of {len(job.personalised_models)} nodes"
+                    now,
+                    f"its result has the personalised models of {len(job.personalised_digests)} of {len(job.personalised_models)} nodes",
                 )
             )
         for export in files.exports:
@@ -111,7 +116,11 @@ class Registrar:
         if check != self._models.checks.running:
             return  # a core before this one has asked for it
         if outcome.export is not None and not all(map(self._files.has, files_of(outcome.export))):
-            outcome = CheckOutcome(check, "unknown", reason="one of its files is missing or damaged on the disk of the coordinator; try again")
+            outcome = CheckOutcome(
+                check,
+                "unknown",
+                reason="one of its files is missing or damaged on the disk of the coordinator; try again",
+            )
         self._models.checks.finish(now, outcome)
         if not check.number:
             self._on_pushed(now, outcome)
@@ -133,7 +142,9 @@ class Registrar:
     def _accept_export(self, version: ModelVersion, export: Export, entry: JobEntry) -> None:
         user = entry.job.user
         if export.precision == "float32" and not needs_torch(version) and export.exit_table is None:
-            self._models.export(version, "float32")  # the coordinator can write this one, so it takes no node's word for it
+            self._models.export(
+                version, "float32"
+            )  # the coordinator can write this one, so it takes no node's word for it
         elif not self._operators.may_change(user, version.user):
             self._models.set_export(version, export.precision, f"operator {user!r} may export its own versions only")
         else:
@@ -161,7 +172,9 @@ class Registrar:
         for version in user_versions[:-keep_versions]:
             if not (version.tags or version.ref in uses or version.ref in self._protected_refs):
                 self._models.remove(version.name, version.number)
-                self._audit.record_change(now, COORDINATOR, "", RemoveModel.command, f"{version.ref} keep={keep_versions}")
+                self._audit.record_change(
+                    now, COORDINATOR, "", RemoveModel.command, f"{version.ref} keep={keep_versions}"
+                )
 
     def _needed_digests(self) -> Iterator[str]:
         """Of the files that must stay. A record that cannot be read may name any file."""
@@ -170,12 +183,17 @@ class Registrar:
         yield from (file.digest for version in self._models for file in version.files)
         for job in (entry.job for entry in self._job_table.live):  # the version's export may have been replaced since
             served = (
-                (file for served_version in job.serving.all_versions for file in files_of(served_version.export)) if job.serving is not None else ()
+                (file for served_version in job.serving.all_versions for file in files_of(served_version.export))
+                if job.serving is not None
+                else ()
             )
             yield from (file.digest for file in (*job.files, *served))
         yield from (digest for job in self._job_table.jobs for digest in job.personalised_digests)
         for check in self._models.checks:
-            yield from (file.digest for file in (check.source, *(files_of(check.claimed_export) if check.claimed_export else ())))
+            yield from (
+                file.digest
+                for file in (check.source, *(files_of(check.claimed_export) if check.claimed_export else ()))
+            )
 
 
 def _card_for_export(version: ModelVersion, entry: JobEntry) -> ModelCard | None:
@@ -190,7 +208,9 @@ def _version_from_result(entry: JobEntry, source: StoredFile) -> ModelVersion:
     job, retrain = entry.job, entry.file.retrain
     metrics, reads_data = without_breakdowns(job.metrics), entry.method.reads_data and entry.file.learner is UNSET
     reads_data &= not retrain or retrain.old_rows > 0
-    primary_metrics = {metric.name: metrics[metric.name] for metric in entry.method.headline_of(entry.file) if metric.name in metrics}
+    primary_metrics = {
+        metric.name: metrics[metric.name] for metric in entry.method.headline_of(entry.file) if metric.name in metrics
+    }
     return ModelVersion(
         name=job.name,
         source=source,

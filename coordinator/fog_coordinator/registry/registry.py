@@ -32,7 +32,9 @@ class MissingExport(Struct, frozen=True):
 
 
 def module_only_message(version: ModelVersion) -> str:
-    return f"{version.ref} is a module without weights; train it first, by a job with `model: {{module: {version.ref}}}`"
+    return (
+        f"{version.ref} is a module without weights; train it first, by a job with `model: {{module: {version.ref}}}`"
+    )
 
 
 def weights_only_message(version: ModelVersion) -> str:
@@ -58,7 +60,9 @@ class ModelRegistry:
         self.unreadable: dict[tuple[str, int], FormatError | None] = {}
         """(name, number) of versions whose record has an unknown format version (the error) or is damaged (None); it is left as it is."""
         for name, number, record, copies_differ in load_records(tables):
-            self._records.setdefault(name, {})[number] = record if isinstance(record, VersionRecord) else VersionRecord(0, None)
+            self._records.setdefault(name, {})[number] = (
+                record if isinstance(record, VersionRecord) else VersionRecord(0, None)
+            )
             if not isinstance(record, VersionRecord):
                 self.unreadable[name, number] = record
             elif copies_differ:
@@ -76,29 +80,45 @@ class ModelRegistry:
         return record.version if record is not None else None
 
     def was_removed(self, name: str, number: int) -> bool:
-        return number <= self._last_number(name) and self.get(name, number) is None and (name, number) not in self.unreadable
+        return (
+            number <= self._last_number(name)
+            and self.get(name, number) is None
+            and (name, number) not in self.unreadable
+        )
 
     def resolve(self, reference: str) -> ModelVersion:
         """The version that `NAME[:N|:TAG]` names now. ConfigError, which says what there is."""
         name, selector = split_reference(reference)
         versions = self.versions(name)
-        is_unknown_tag = isinstance(selector, str) and selector != LATEST and not any(selector in version.tags for version in versions)
+        is_unknown_tag = (
+            isinstance(selector, str)
+            and selector != LATEST
+            and not any(selector in version.tags for version in versions)
+        )
         for model, number in sorted(self.unreadable):
             if model == name and (
-                selector == number or is_unknown_tag or (selector == LATEST and all(version.number < number for version in versions))
+                selector == number
+                or is_unknown_tag
+                or (selector == LATEST and all(version.number < number for version in versions))
             ):
                 raise ConfigError(self._unreadable_reason(name, number))
         if not versions and name in MODELS:
-            raise ConfigError(f"{name} is an architecture (`fogctl models show {name}`); trained models have their job's name (`fogctl model list`)")
+            raise ConfigError(
+                f"{name} is an architecture (`fogctl models show {name}`); trained models have their job's name (`fogctl model list`)"
+            )
         if not versions:
             names = sorted({version.name for version in self})
             empty_message = "the registry is empty; a finished job or `fogctl model push` adds a version"
-            raise ConfigError(f"model {name!r}: {config.unknown_name_message(name, names, 'model') if names else empty_message}")
+            raise ConfigError(
+                f"model {name!r}: {config.unknown_name_message(name, names, 'model') if names else empty_message}"
+            )
         for version in reversed(versions):
             if selector in (LATEST, version.number, *version.tags):
                 return version
         available = ", ".join(str(each) for version in versions for each in (version.number, *version.tags))
-        raise ConfigError(f"model {name!r} has no {'version' if isinstance(selector, int) else 'tag'} {selector}; it has {available}")
+        raise ConfigError(
+            f"model {name!r} has no {'version' if isinstance(selector, int) else 'tag'} {selector}; it has {available}"
+        )
 
     def export(self, version: ModelVersion, precision: Precision, start: bool = True) -> Export | MissingExport:
         """The version's export, or why there is none. start: float32 is written if nobody has wanted it before."""
@@ -126,11 +146,15 @@ class ModelRegistry:
 
     def pending_exports(self, version: ModelVersion) -> tuple[Precision, ...]:
         """Its exports that are being written or checked."""
-        return tuple(check.precision for check in self.checks if (check.name, check.number) == (version.name, version.number))
+        return tuple(
+            check.precision for check in self.checks if (check.name, check.number) == (version.name, version.number)
+        )
 
     def problems(self) -> list[str]:
         """For a person."""
-        return [f"{self._unreadable_reason(*key)}; until then no stored file is deleted" for key in sorted(self.unreadable)]
+        return [
+            f"{self._unreadable_reason(*key)}; until then no stored file is deleted" for key in sorted(self.unreadable)
+        ]
 
     # -- changes -----------------------------------------------------------------------------
 
@@ -145,14 +169,18 @@ class ModelRegistry:
     def set_tags(self, version: ModelVersion, tags: tuple[str, ...]) -> None:
         self._write_record(version.name, version.number, replace(version, tags=tags))
 
-    def set_export(self, version: ModelVersion, precision: Precision, outcome: Export | str, card: ModelCard | None = None) -> None:
+    def set_export(
+        self, version: ModelVersion, precision: Precision, outcome: Export | str, card: ModelCard | None = None
+    ) -> None:
         """outcome: an export that has been checked, or why the attempt has failed; an earlier export then stays. card: with which it was made."""
         if isinstance(outcome, str):
             version = replace(version, failed={**version.failed, precision: outcome})
         else:
             failed = {other: reason for other, reason in version.failed.items() if other != precision}
             version = replace(version, exports={**version.exports, precision: outcome}, failed=failed)
-            learner_overrides = {other: section for other, section in (version.exported_with or {}).items() if other != precision}
+            learner_overrides = {
+                other: section for other, section in (version.exported_with or {}).items() if other != precision
+            }
             if card is not None and card.learner and version.card is not None and card.learner != version.card.learner:
                 learner_overrides[precision] = card.learner
             version = replace(version, exported_with=learner_overrides or UNSET)
@@ -179,6 +207,4 @@ class ModelRegistry:
     def _unreadable_reason(self, name: str, number: int) -> str:
         if (error := self.unreadable[name, number]) is not None:
             return str(error)
-        return (
-            f"the record of model {name}:{number} cannot be read: restore files/versions/{name}.{number}.json, or `fogctl model rm {name}:{number}`"
-        )
+        return f"the record of model {name}:{number} cannot be read: restore files/versions/{name}.{number}.json, or `fogctl model rm {name}:{number}`"

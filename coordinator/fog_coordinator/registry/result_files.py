@@ -45,7 +45,9 @@ def result_files(method: Method, result: Result, weights: str, contents: Mapping
         return ResultFiles()
     if method.gives_exports:
         return ResultFiles(exports=_decode_exports(result, contents))
-    return ResultFiles(StoredFile(weights, len(contents[weights])) if method.gives_model and weights in contents else None)
+    return ResultFiles(
+        StoredFile(weights, len(contents[weights])) if method.gives_model and weights in contents else None
+    )
 
 
 def _decode_exports(result: Result, contents: Mapping[str, memoryview]) -> tuple[Export, ...]:
@@ -61,6 +63,8 @@ def _decode_exports(result: Result, contents: Mapping[str, memoryview]) -> tuple
     if len({export.precision for export in exports}) < len(exports):
         raise WireError("it has two exports of one precision")
     for file in (file for export in exports for file in files_of(export)):
-        if file.digest not in contents or len(contents[file.digest]) != file.size_bytes:  # else a node could name the file of another model
+        if (
+            file.digest not in contents or len(contents[file.digest]) != file.size_bytes
+        ):  # else a node could name the file of another model
             raise WireError(f"file {file.digest[:12]} of an export did not come with it")
     return exports

@@ -31,4 +31,6 @@ def find_registered_module(models: ModelRegistry, requested: ShippedModule) -> S
 def check_model_name(models: ModelRegistry, name: str) -> None:
     """ConfigError if a trained model would become a version of a module: `NAME` would then mean now one, now the other."""
     if any(version.module is not None for version in models.versions(name)):
-        raise ConfigError(f"name: {name!r} is a module in the registry, and a trained model needs a name of its own; choose another (--name)")
+        raise ConfigError(
+            f"name: {name!r} is a module in the registry, and a trained model needs a name of its own; choose another (--name)"
+        )

@@ -18,8 +18,13 @@ def model_uses(job_table: JobTable, nodes: NodeTable, models: ModelRegistry) -> 
     for job in (entry.job for entry in job_table.live):
         for name, number in sorted(job.model_versions()):
             states = {assignment.node: serving_state(job, nodes.get(assignment.node)) for assignment in job.assignments}
-            serving_nodes = tuple(sorted(node for node, state in states.items() if state is not None and state.active_version == number))
-            uses[f"{name}:{number}"] = (*uses.get(f"{name}:{number}", ()), ModelUse(job=job.id, purpose=_purpose(job, number), nodes=serving_nodes))
+            serving_nodes = tuple(
+                sorted(node for node, state in states.items() if state is not None and state.active_version == number)
+            )
+            uses[f"{name}:{number}"] = (
+                *uses.get(f"{name}:{number}", ()),
+                ModelUse(job=job.id, purpose=_purpose(job, number), nodes=serving_nodes),
+            )
         for module_pin in pinned_modules(job.spec).values():
             uses[module_pin.reference] = (*uses.get(module_pin.reference, ()), ModelUse(job=job.id, purpose="code"))
         for base in job_base_weights(job.spec):
@@ -29,7 +34,9 @@ def model_uses(job_table: JobTable, nodes: NodeTable, models: ModelRegistry) -> 
         for base in result_base_weights(version):
             uses[base] = (*uses.get(base, ()), ModelUse(model=version.ref, purpose="input"))
         if (module := version.trained_module) is not None:
-            uses_by_module.setdefault((module.name, *module.code_identity), []).append(ModelUse(model=version.ref, purpose="code"))
+            uses_by_module.setdefault((module.name, *module.code_identity), []).append(
+                ModelUse(model=version.ref, purpose="code")
+            )
     for version in models:
         if version.module is not None and (users := uses_by_module.get((version.name, *version.module.code_identity))):
             uses[version.ref] = (*uses.get(version.ref, ()), *users)

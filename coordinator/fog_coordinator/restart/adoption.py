@@ -87,7 +87,11 @@ class Adoption:
         """Ask the node for the tables of jobs of which it knows more, one node at a time; of a job that serves, every node."""
         job_table, rules = self._fleet_state.job_table, self._fleet_state.rules
         for worker in node.workers.values():
-            if worker.phase == READY and (entry := job_table.get(worker.job)) is not None and 0 < worker.view <= entry.job.view:
+            if (
+                worker.phase == READY
+                and (entry := job_table.get(worker.job)) is not None
+                and 0 < worker.view <= entry.job.view
+            ):
                 entry.up_to_date_nodes.add(node.node)
         jobs, reported_jobs = [], self._fleet_state.desired_state.reported_jobs(node)
         for job in self._fleet_state.desired_state.jobs_to_adopt(node):
@@ -123,14 +127,19 @@ class Adoption:
                 _remember(fleet_state.desired_state.ended_jobs, (end.job, end.submitted_at), None)
             else:
                 fleet_state.end_job(
-                    now, job, CANCELLED, "it had ended before the journal was lost, and was taken over from a node that had missed that"
+                    now,
+                    job,
+                    CANCELLED,
+                    "it had ended before the journal was lost, and was taken over from a node that had missed that",
                 )
 
     def nodes_with_job(self, name: str) -> list[Node]:
         """Nodes that run or hold a job that is not taken over."""
         if name in self._fleet_state.job_table:
             return []
-        return [node for node in self._fleet_state.node_table if name in self._fleet_state.desired_state.jobs_to_adopt(node)]
+        return [
+            node for node in self._fleet_state.node_table if name in self._fleet_state.desired_state.jobs_to_adopt(node)
+        ]
 
     def discard_job(self, name: str) -> bool:
         """End a job that nodes have and that is not taken over; False if there is none."""
@@ -161,20 +170,32 @@ class Adoption:
             if not is_authentic:
                 reason = "its table was not made by this coordinator; the one that made it had another password at the broker, or ran another version"
                 _remember(self.unadoptable, table.job, reason)
-            elif entry is None and fleet_state.job_table.would_be_pruned(table.submitted_at, fleet_state.rules.keep_jobs):
+            elif entry is None and fleet_state.job_table.would_be_pruned(
+                table.submitted_at, fleet_state.rules.keep_jobs
+            ):
                 fleet_state.job_table.forgotten.add(table.job)
                 fleet_state.desired_state.mark_changed(node.node)
-            elif entry is not None and entry.job.submitted_at != table.submitted_at:  # an earlier job of this name: its worker ends
+            elif (
+                entry is not None and entry.job.submitted_at != table.submitted_at
+            ):  # an earlier job of this name: its worker ends
                 entry.job.view = max(entry.job.view, table.placement.view)
                 fleet_state.raise_view(now, entry.job, f"{node.node} still ran an earlier job of this name")
                 if fleet_state.desired_state.reported_jobs(node)[table.job].view > entry.job.view:
                     entry.distrusted_nodes.add(node.node)
-            elif not (should_pause := self._should_pause(table)) and (unadmitted_names := unadmitted_nodes(fleet_state.node_table, live)):
-                _remember(self.unadoptable, table.job, f"it is taken over when an operator has admitted or revoked {format_list(unadmitted_names)}")
+            elif not (should_pause := self._should_pause(table)) and (
+                unadmitted_names := unadmitted_nodes(fleet_state.node_table, live)
+            ):
+                _remember(
+                    self.unadoptable,
+                    table.job,
+                    f"it is taken over when an operator has admitted or revoked {format_list(unadmitted_names)}",
+                )
                 self._first_asked_at.pop((node.node, table.job), None)
             elif table.deployment is not None and not should_pause:
                 self._on_serving_table(now, node, table)
-            elif entry is not None and table.placement.view <= entry.job.view:  # an old table: what the node says of its view is not true
+            elif (
+                entry is not None and table.placement.view <= entry.job.view
+            ):  # an old table: what the node says of its view is not true
                 entry.distrusted_nodes.add(node.node)
             elif table.placement.partial and table.deployment is None:
                 self._on_partial_table(now, node, table, in_grace_period)
@@ -191,7 +212,10 @@ class Adoption:
         entry = self._fleet_state.job_table.get(table.job)
         if table.deployment is not None or table.placement.stop or (entry is not None and entry.job.state != PAUSED):
             return False
-        return not any(node.online and not node.awaits_heartbeat and table.job in node.workers for node in self._fleet_state.node_table)
+        return not any(
+            node.online and not node.awaits_heartbeat and table.job in node.workers
+            for node in self._fleet_state.node_table
+        )
 
     def _on_partial_table(self, now: float, node: Node, table: DesiredJob, in_grace_period: bool) -> None:
         """A node has shown a part of a newer table: it counts once the whole does not come."""
@@ -211,14 +235,22 @@ class Adoption:
             *(peer.node for peer in partial_table.tasks if peer.task == partial_table.root),
             *filter(None, [partial_table.buddies.get(partial_table.root)]),
         ]
-        _remember(self.unadoptable, table.job, f"it is taken over when {' or '.join(full_table_nodes)} is back with its table and its model")
+        _remember(
+            self.unadoptable,
+            table.job,
+            f"it is taken over when {' or '.join(full_table_nodes)} is back with its table and its model",
+        )
         if entry is not None:
             entry.distrusted_nodes.add(node.node)
 
     def _on_serving_table(self, now: float, node: Node, table: DesiredJob) -> None:
         """A node has shown its part of a serving job."""
         fleet_state, entry = self._fleet_state, self._fleet_state.job_table.get(table.job)
-        is_newer = entry is None or table.placement.view > entry.job.view or fleet_state.desired_state.lacks_assignment(entry.job, node.node)
+        is_newer = (
+            entry is None
+            or table.placement.view > entry.job.view
+            or fleet_state.desired_state.lacks_assignment(entry.job, node.node)
+        )
         if not is_newer or [peer.node for peer in _receiver_rows(table)] != [node.node]:
             if entry is not None:
                 entry.distrusted_nodes.add(node.node)
@@ -243,10 +275,16 @@ class Adoption:
             pending = self._pending_tables[table.job] = _PendingTables(now, table.submitted_at)
         is_first = not pending.tables
         pending.tables[node.node] = table
-        pending.awaited_nodes.update(peer.node for peer in table.placement.tasks if peer.live and peer.node not in pending.tables)
+        pending.awaited_nodes.update(
+            peer.node for peer in table.placement.tasks if peer.live and peer.node not in pending.tables
+        )
         pending.awaited_nodes.discard(node.node)
-        if now - pending.since <= TABLE_TIMEOUT_S and any(self._may_send_table(name, table.job) for name in pending.awaited_nodes):
-            for other in self.nodes_with_job(table.job) if is_first else ():  # their next heartbeats may come after TABLE_TIMEOUT_S
+        if now - pending.since <= TABLE_TIMEOUT_S and any(
+            self._may_send_table(name, table.job) for name in pending.awaited_nodes
+        ):
+            for other in (
+                self.nodes_with_job(table.job) if is_first else ()
+            ):  # their next heartbeats may come after TABLE_TIMEOUT_S
                 if other.online and other is not node:
                     self.request_tables(now, other)
             return {}
@@ -269,7 +307,10 @@ class Adoption:
             restore_scales(entry.job.serving, self._fleet_state.models)
             restore_capacities(entry.job, self._fleet_state.node_table)
             self._fleet_state.log(now, entry.job, f"taken over from {format_list(sorted(received_tables))}")
-            if any(table.deployment is not None and table.deployment.active.split is not None for table in received_tables.values()):
+            if any(
+                table.deployment is not None and table.deployment.active.split is not None
+                for table in received_tables.values()
+            ):
                 entry.job.view += 1  # helpers and entries have more rows, which a host reads only under a new view
             self._fleet_state.desired_state.forget_tables(entry.job)
             self._fleet_state.reindex_job(now, entry.job)
@@ -277,16 +318,31 @@ class Adoption:
 
     def describe_unknown_jobs(self, node: Node) -> list[str]:
         """Jobs that the coordinator does not know and a node runs or holds, one line each, for a person."""
-        jobs = [job for job in self._fleet_state.desired_state.jobs_to_adopt(node) if job not in self._fleet_state.job_table] if node.online else []
-        lines = {job: f"{'runs' if job in node.workers else 'holds'} {job}, which this coordinator does not know" for job in jobs}
+        jobs = (
+            [
+                job
+                for job in self._fleet_state.desired_state.jobs_to_adopt(node)
+                if job not in self._fleet_state.job_table
+            ]
+            if node.online
+            else []
+        )
+        lines = {
+            job: f"{'runs' if job in node.workers else 'holds'} {job}, which this coordinator does not know"
+            for job in jobs
+        }
         return [
-            f"{line}: {self.unadoptable[job]}; `fogctl job cancel {job} --discard` ends it" if job in self.unadoptable else f"{line} yet"
+            f"{line}: {self.unadoptable[job]}; `fogctl job cancel {job} --discard` ends it"
+            if job in self.unadoptable
+            else f"{line} yet"
             for job, line in lines.items()
         ]
 
     def _have_all_reported(self, table: DesiredJob, should_pause: bool) -> bool:
         """Whether every node with a live task of the table has said what it runs; of an idle job, every node with a task."""
-        nodes = [self._fleet_state.node_table.get(peer.node) for peer in table.placement.tasks if peer.live or should_pause]
+        nodes = [
+            self._fleet_state.node_table.get(peer.node) for peer in table.placement.tasks if peer.live or should_pause
+        ]
         return all(node is not None and node.online and not node.awaits_heartbeat for node in nodes)
 
     def _adopt(self, now: float, node: str, table: DesiredJob) -> None:
@@ -360,9 +416,14 @@ def _pause(now: float, job: Job, pause: PauseRecord, fleet_state: FleetState) ->
     """Pause a job that has just got its table. The view stays, so that any later table of a node still counts."""
     if job.under_way:
         job.started_at, job.paused_s = now - pause.age_s, 0.0
-    job.max_incarnations |= {node: max(incarnation, job.max_incarnations.get(node, 0)) for node, incarnation in pause.stale_incarnations.items()}
+    job.max_incarnations |= {
+        node: max(incarnation, job.max_incarnations.get(node, 0))
+        for node, incarnation in pause.stale_incarnations.items()
+    }
     for task, labels_by_node in pause.checkpoints.items():
-        job.checkpoints[task] = {node: labels for node, labels in labels_by_node.items() if node not in fleet_state.revocations}
+        job.checkpoints[task] = {
+            node: labels for node, labels in labels_by_node.items() if node not in fleet_state.revocations
+        }
         for node in job.checkpoints[task]:
             job.checkpointed_tasks.setdefault(node, set()).add(task)
     job.adopted_round = pause.round
@@ -381,13 +442,21 @@ def _merge_tables(old: Placement, partial_table: Placement) -> Placement | None:
     slots = {peer.slot for peer in rows.values() if peer.slot >= 0}
     if slots != set(range(len(slots))):
         return None
-    return replace(partial_table, view=partial_table.view + 1, tasks=tuple(rows.values()), buddies=old.buddies | partial_table.buddies, partial=False)
+    return replace(
+        partial_table,
+        view=partial_table.view + 1,
+        tasks=tuple(rows.values()),
+        buddies=old.buddies | partial_table.buddies,
+        partial=False,
+    )
 
 
 def _job_from_table(now: float, table: DesiredJob, file: JobFile, method: Method) -> Job:
     """A job that is known only by its table. Its plan and its first rounds are lost."""
     token = f"{table.job}/{table.submitted_at}"
-    job = new_job(file, method, table.spec, id=table.job, user=table.user, token=token, submitted_at=table.submitted_at or now)
+    job = new_job(
+        file, method, table.spec, id=table.job, user=table.user, token=token, submitted_at=table.submitted_at or now
+    )
     job.replanned = True
     job.sealed = table.grant is not None if table.pause is UNSET else table.pause.sealed
     return job
@@ -407,7 +476,9 @@ def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, me
     job.adopted, job.files = True, table.files
     job.apply_job_file(file, method)
     if job.serves:
-        drop_assignments(job, [assignment.node for assignment in job.assignments])  # the other nodes show their rows themselves
+        drop_assignments(
+            job, [assignment.node for assignment in job.assignments]
+        )  # the other nodes show their rows themselves
         job.max_incarnations = {}
         _adopt_serving_row(now, job, table, file, method)
         return
@@ -415,7 +486,12 @@ def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, me
     mark_inheritable_tasks(job.assignments, file, method)
     nodes = {peer.slot: peer.node for peer in placement.tasks if peer.slot >= 0}
     job.roster = [nodes[slot] for slot in sorted(nodes)]
-    job.view, job.replica_holders, job.row_terms, job.stop_reason = placement.view, dict(placement.buddies), dict(placement.terms), placement.stop
+    job.view, job.replica_holders, job.row_terms, job.stop_reason = (
+        placement.view,
+        dict(placement.buddies),
+        dict(placement.terms),
+        placement.stop,
+    )
     job.tree_view = placement.tree
     for assignment in job.assignments if placement.tree is not UNSET else ():
         assignment.stateful &= assignment.binding != "tree"  # as in auto_tree.seat_tree
@@ -449,12 +525,18 @@ def _adopt_serving_row(now: float, job: Job, table: DesiredJob, file: JobFile, m
     job.adopted, job.view = True, max(job.view, table.placement.view)
     job.max_incarnations[peer.node] = max(job.max_incarnations.get(peer.node, 0), peer.incarnation)
     if split_state is not None and split_state.plan.is_cut and not deployment.is_helper:
-        for helper in (row for row in table.placement.tasks if row.task in deployment.links and not job.assignment_index.on_node(row.node)):
+        for helper in (
+            row
+            for row in table.placement.tasks
+            if row.task in deployment.links and not job.assignment_index.on_node(row.node)
+        ):
             add_assignment(job, _assignment_from_peer(now, helper, method, {}, {}))
         adopt_cuts(now, job, split_state, deployment)
 
 
-def _assignment_from_peer(now: float, peer: Peer, method: Method, checkpoint_sources: Mapping[str, str], index: Mapping[str, int]) -> Assignment:
+def _assignment_from_peer(
+    now: float, peer: Peer, method: Method, checkpoint_sources: Mapping[str, str], index: Mapping[str, int]
+) -> Assignment:
     """A head counts as at home where it is; a task that is not live counts as one that ran, until its node says more (moves.live_workers.goes_on)."""
     role = method.role(peer.role)
     return Assignment(

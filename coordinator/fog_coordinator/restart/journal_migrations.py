@@ -46,7 +46,8 @@ def _migrate_job(stored: dict[str, Any]) -> Job:
     """`unfit` is dropped, since such a node refuses again when it is asked. No method of version 1 used `rewind`."""
     for assignment in stored["seats"]:
         assignment["live_link"] = {
-            name: value or None for name, value in zip(("bandwidth_bytes_s", "rtt_s", "byte_j"), assignment["link"], strict=True)
+            name: value or None
+            for name, value in zip(("bandwidth_bytes_s", "rtt_s", "byte_j"), assignment["link"], strict=True)
         }
     job = msgspec.convert(stored, Job)
     job.max_incarnations = dict.fromkeys(sorted(job.nodes_with_files()), stored["top"])
@@ -74,6 +75,14 @@ def _migrate_history(job: Job, rounds: list[dict[str, Any]]) -> list[JournalRow]
     if not spans:
         return []
     next_round = spans[-1].last + 1
-    spans.append(UsageSpan(next_round, next_round, max(0, job.sent_bytes().payload - sent), max(0.0, total_j - joules) * share))
-    pages = [UsageRow(joules=total_j * share), *(UsageRow(spans[first : first + SPANS_PER_PAGE]) for first in range(0, len(spans), SPANS_PER_PAGE))]
-    return [*rows, *(JournalRow("usage", (job.id, number), msgspec.msgpack.encode(page)) for number, page in enumerate(pages))]
+    spans.append(
+        UsageSpan(next_round, next_round, max(0, job.sent_bytes().payload - sent), max(0.0, total_j - joules) * share)
+    )
+    pages = [
+        UsageRow(joules=total_j * share),
+        *(UsageRow(spans[first : first + SPANS_PER_PAGE]) for first in range(0, len(spans), SPANS_PER_PAGE)),
+    ]
+    return [
+        *rows,
+        *(JournalRow("usage", (job.id, number), msgspec.msgpack.encode(page)) for number, page in enumerate(pages)),
+    ]

@@ -17,7 +17,9 @@ LOST_REASON: Final = "the reason was lost with the coordinator's journal"
 def adopt_serving_state(now: float, job: Job, node: str, deployment: Deployment, view: int) -> ServingJobState:
     """A rollout that was under way ends with the job's version by the newest table. A stuck node keeps its own. view: of the node's table."""
     serving, stable = job.serving, deployment.stable_release or deployment.active
-    adopted_view = serving.active.adopted_view if serving is not None and _has_no_known_rollout(serving) else 0  # a later rollout stands
+    adopted_view = (
+        serving.active.adopted_view if serving is not None and _has_no_known_rollout(serving) else 0
+    )  # a later rollout stands
     if serving is None or view > (adopted_view or job.view):
         scales = dict(serving.active.scales) if serving is not None and serving.active.export == stable.export else {}
         active = ServedVersion(stable.version, stable.export, scales, view, stable.exits)
@@ -27,13 +29,21 @@ def adopt_serving_state(now: float, job: Job, node: str, deployment: Deployment,
             serving = ServingJobState(deployment.model, active, memory=serving.memory if serving else {})
     if deployment.max_batch:
         serving.memory.setdefault(node, NodeMemory(deployment.max_batch))
-    if deployment.stable_release is not None and stable.version == serving.active.version and _has_no_known_rollout(serving):
+    if (
+        deployment.stable_release is not None
+        and stable.version == serving.active.version
+        and _has_no_known_rollout(serving)
+    ):
         node_version = deployment.active.version
         old, new = sorted((node_version, stable.version))
         phase: RolloutPhase = "done" if node_version == old else "rolled_back"
-        serving.rollout = serving.rollout or Rollout(old, new, RolloutPolicy(), now, phase=phase, reason=LOST_REASON, adopted=True)
+        serving.rollout = serving.rollout or Rollout(
+            old, new, RolloutPolicy(), now, phase=phase, reason=LOST_REASON, adopted=True
+        )
         serving.rollout.lagging[node] = NodeTransition(node_version, reason=LOST_REASON)
-        serving.other_versions.setdefault(node_version, ServedVersion(node_version, deployment.active.export, exits=deployment.active.exits))
+        serving.other_versions.setdefault(
+            node_version, ServedVersion(node_version, deployment.active.export, exits=deployment.active.exits)
+        )
     for release in (stable, deployment.active):
         served = serving.other_versions.get(release.version, serving.active)
         if release.scale is not None and served.export == release.export:
@@ -43,7 +53,9 @@ def adopt_serving_state(now: float, job: Job, node: str, deployment: Deployment,
 
 def adopt_cuts(now: float, job: Job, split_state: SplitState, deployment: Deployment) -> None:
     """An entry goes on with its helpers and its chain, so that no request notices."""
-    cuts = split_state.entries[deployment.task] = EntryCuts([task for task in deployment.links if job.assignment_of(task) is not None])
+    cuts = split_state.entries[deployment.task] = EntryCuts(
+        [task for task in deployment.links if job.assignment_of(task) is not None]
+    )
     chains = deployment.active.split.chains if deployment.active.split is not None else ()
     if chains := tuple(chain for chain in chains if set(chain.tasks[1:]).issubset(cuts.helpers)):
         is_local_fallback = not chains[0].hops and bool(split_state.plan.cuts)  # it only stands in

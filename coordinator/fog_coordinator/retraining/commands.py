@@ -33,7 +33,9 @@ def start_loop(core: Core, now: float, user: str, request: StartLoop) -> LoopSta
     if (serving_job := serving_job_of(core, file.model)) is None or serving_job.serving is None:
         raise Refused(f"no job serves {file.model}; `fogctl serve {file.model}` starts one")
     if serving_job.name == file.model:
-        raise Refused(f"the loop's jobs need the name {file.model}, which the serving job has; serve the model under another --name")
+        raise Refused(
+            f"the loop's jobs need the name {file.model}, which the serving job has; serve the model under another --name"
+        )
     check_owner(core, user, serving_job.id, serving_job.user)
     check_label_gate(serving_job.serving)
     job, method = core.check_job(file.cycle_job(f"{file.model}:{serving_job.serving.active.version}"))
@@ -78,13 +80,17 @@ def _loop_status(core: Core, now: float, loop: Loop) -> LoopStatus:
     model, serving_job = loop.file.model, serving_job_of(core, loop.file.model)
     labels = FleetLabels.from_reports(serving_job, core.node_table) if serving_job else FleetLabels()
     state: Any = "stopped" if loop.stopped else loop.current_cycle.phase if loop.current_cycle else "watching"
-    version = core.models.get(model, serving_job.serving.active.version) if serving_job and serving_job.serving else None
+    version = (
+        core.models.get(model, serving_job.serving.active.version) if serving_job and serving_job.serving else None
+    )
     return LoopStatus(
         now=now,
         model=model,
         user=loop.user,
         state=state,
-        line="`fogctl loop start FILE` lets it go on" if loop.stopped else core.loops.wait_reasons.get(model, "the coordinator has just started"),
+        line="`fogctl loop start FILE` lets it go on"
+        if loop.stopped
+        else core.loops.wait_reasons.get(model, "the coordinator has just started"),
         new_labels=labels.count_new_since(loop.used_label_counts | loop.pending_label_counts),
         accuracy=labels.accuracy,
         drifting=labels.drifting,

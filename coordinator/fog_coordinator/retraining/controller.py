@@ -48,7 +48,11 @@ def step_loops(core: Core, now: float) -> None:
 
 def step_loop(core: Core, now: float, loop: Loop) -> None:
     try:
-        status_line = _advance_cycle(core, now, loop, loop.current_cycle) if loop.current_cycle else _start_cycle_if_due(core, now, loop)
+        status_line = (
+            _advance_cycle(core, now, loop, loop.current_cycle)
+            if loop.current_cycle
+            else _start_cycle_if_due(core, now, loop)
+        )
     except FogError as error:
         status_line = str(error)
         if loop.current_cycle:
@@ -57,7 +61,14 @@ def step_loop(core: Core, now: float, loop: Loop) -> None:
 
 
 def serving_job_of(core: Core, model: str) -> Job | None:
-    return next((entry.job for entry in core.job_table.live if entry.job.serving is not None and entry.job.serving.model == model), None)
+    return next(
+        (
+            entry.job
+            for entry in core.job_table.live
+            if entry.job.serving is not None and entry.job.serving.model == model
+        ),
+        None,
+    )
 
 
 def end_cycle(core: Core, now: float, loop: Loop, phase: CyclePhase, outcome: str) -> str:
@@ -65,7 +76,11 @@ def end_cycle(core: Core, now: float, loop: Loop, phase: CyclePhase, outcome: st
     for step in ("train", "export"):
         if (job := _find_job(core, loop, step)) is not None and job.state not in ENDED_STATES:
             core.cancel(now, job)
-    if (serving_job := serving_job_of(core, loop.file.model)) and (rollout := _find_rollout(serving_job, loop)) and not rollout.settled:
+    if (
+        (serving_job := serving_job_of(core, loop.file.model))
+        and (rollout := _find_rollout(serving_job, loop))
+        and not rollout.settled
+    ):
         with core.rollout_controller.edit_rollout(now, serving_job):
             rollout.roll_back(truncate_text(outcome))
     loop.used_label_counts, loop.pending_label_counts, loop.cycle_file = (
@@ -86,7 +101,9 @@ def _start_cycle_if_due(core: Core, now: float, loop: Loop) -> str:
     check_label_gate(serving_job.serving)
     labels = FleetLabels.from_reports(serving_job, core.node_table)
     if reset_nodes := [
-        name for name, capture in labels.captures.items() if not capture.problem and capture.labels_total < loop.used_label_counts.get(name, 0)
+        name
+        for name, capture in labels.captures.items()
+        if not capture.problem and capture.labels_total < loop.used_label_counts.get(name, 0)
     ]:
         loop.used_label_counts |= dict.fromkeys(reset_nodes, 0)
         core.loops.write(loop)
@@ -97,14 +114,20 @@ def _start_cycle_if_due(core: Core, now: float, loop: Loop) -> str:
         return f"waits for the rollout of {file.model}:{serving_job.serving.rollout.new_version}"
     if same_name_job := next((entry.job for entry in core.job_table.live if entry.job.name == file.model), None):
         return f"waits for the end of job {same_name_job.id}, which has the model's name"
-    if now < (core.started_at or 0.0) + core.rules.offline_after_s and any(node.awaits_heartbeat for node in core.node_table):
+    if now < (core.started_at or 0.0) + core.rules.offline_after_s and any(
+        node.awaits_heartbeat for node in core.node_table
+    ):
         return "waits for the first reports of the nodes"
     if not (nodes := _training_nodes(core, file, labels)):
         return "none of the nodes that job.nodes.select admits has labelled examples"
     cycle_number = loop.cycles[-1].number + 1 if loop.cycles else 1
-    loop.cycles.append(cycle := Cycle(number=cycle_number, started_at=now, parent=serving_job.serving.active.version, reason=reason))
+    loop.cycles.append(
+        cycle := Cycle(number=cycle_number, started_at=now, parent=serving_job.serving.active.version, reason=reason)
+    )
     loop.pending_label_counts = {name: capture.labels_total for name, capture in labels.captures.items()}
-    loop.cycle_file = replace(file, job={**file.job, "nodes": {**file.job.get("nodes", {}), "select": {"names": nodes}, "count": None}})
+    loop.cycle_file = replace(
+        file, job={**file.job, "nodes": {**file.job.get("nodes", {}), "select": {"names": nodes}, "count": None}}
+    )
     core.loops.write(loop)
     core.audit.record_change(now, loop.user, loop.token("begin"), "loop.cycle", f"{file.model} cycle={cycle_number}")
     return _advance_cycle(core, now, loop, cycle)
@@ -133,11 +156,21 @@ def _advance_cycle(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:
     if (rollout := _find_rollout(serving_job, loop)) is not None:
         status_line = rollout_line(file.model, rollout)
         if rollout.settled:
-            return end_cycle(core, now, loop, "promoted" if rollout.phase == "done" else "rejected" if rollout.rejected else "failed", status_line)
+            return end_cycle(
+                core,
+                now,
+                loop,
+                "promoted" if rollout.phase == "done" else "rejected" if rollout.rejected else "failed",
+                status_line,
+            )
         return "; ".join(filter(None, (status_line, rollout_advice(file.model, rollout) if rollout.stalled else "")))
     if (active_version := serving.active.version) != cycle.parent:
         return end_cycle(
-            core, now, loop, "promoted" if active_version == cycle.version else "stopped", f"an operator has chosen {file.model}:{active_version}"
+            core,
+            now,
+            loop,
+            "promoted" if active_version == cycle.version else "stopped",
+            f"an operator has chosen {file.model}:{active_version}",
         )
     version = core.models.resolve(f"{file.model}:{cycle.version}")
     if wait_reason := _advance_export(core, now, loop, version, serving.active.export.precision):
@@ -147,7 +180,9 @@ def _advance_cycle(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:
     check_owner(core, loop.user, serving_job.id, serving_job.user)
     _update_cycle(core, loop, phase="gating")
     policy = {"canary": 1.0, "labels": msgspec.to_builtins(file.gate)}
-    return start_rollout(core, now, loop.user, loop.token("gate"), StartRollout(serving_job.id, version.ref, policy)).line
+    return start_rollout(
+        core, now, loop.user, loop.token("gate"), StartRollout(serving_job.id, version.ref, policy)
+    ).line
 
 
 def _advance_training(core: Core, now: float, loop: Loop, cycle: Cycle, file: LoopFile) -> str:
@@ -186,7 +221,10 @@ def _job_line(core: Core, now: float, job: Job) -> str:
 
 
 def _find_or_submit_job(core: Core, now: float, loop: Loop, step: str, spec: dict[str, Any]) -> Job:
-    return _find_job(core, loop, step) or core.job_table[job_commands.submit(core, now, loop.user, "", SubmitJob(spec, loop.token(step))).job].job
+    return (
+        _find_job(core, loop, step)
+        or core.job_table[job_commands.submit(core, now, loop.user, "", SubmitJob(spec, loop.token(step))).job].job
+    )
 
 
 def _find_job(core: Core, loop: Loop, step: str) -> Job | None:

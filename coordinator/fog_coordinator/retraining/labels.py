@@ -31,9 +31,19 @@ class FleetLabels(Struct, frozen=True):
 
     @classmethod
     def from_reports(cls, job: Job, node_table: NodeTable) -> FleetLabels:
-        states = ((name, serving_state(job, node_table.get(name))) for name in sorted(job.roster) if is_available(node_table.get(name)))
-        monitors = {name: state.monitor for name, state in states if state is not None and state.active_version and state.monitor}
-        drifting = tuple(name for name, monitor in monitors.items() if monitor.drift and monitor.drift.state == "drifting")
+        states = (
+            (name, serving_state(job, node_table.get(name)))
+            for name in sorted(job.roster)
+            if is_available(node_table.get(name))
+        )
+        monitors = {
+            name: state.monitor
+            for name, state in states
+            if state is not None and state.active_version and state.monitor
+        }
+        drifting = tuple(
+            name for name, monitor in monitors.items() if monitor.drift and monitor.drift.state == "drifting"
+        )
         return cls({name: monitor.capture for name, monitor in monitors.items() if monitor.capture}, drifting)
 
     @property
@@ -43,41 +53,63 @@ class FleetLabels(Struct, frozen=True):
     @property
     def accuracy(self) -> float | None:
         return (
-            sum(capture.judged * (capture.accuracy or 0.0) for capture in self.captures.values()) / self.scored_count if self.scored_count else None
+            sum(capture.judged * (capture.accuracy or 0.0) for capture in self.captures.values()) / self.scored_count
+            if self.scored_count
+            else None
         )
 
     def count_new_since(self, used_label_counts: Mapping[str, int]) -> int:
         return min(
             MAX_SAFE_INTEGER,
-            sum(max(0, min(capture.labelled, capture.labels_total - used_label_counts.get(name, 0))) for name, capture in self.captures.items()),
+            sum(
+                max(0, min(capture.labelled, capture.labels_total - used_label_counts.get(name, 0)))
+                for name, capture in self.captures.items()
+            ),
         )
 
 
 def check_triggers(now: float, loop: Loop, labels: FleetLabels) -> tuple[bool, str]:
     """Return whether a cycle begins, and why or why not."""
-    file, trigger, new_labels, accuracy = loop.file, loop.file.trigger, labels.count_new_since(loop.used_label_counts), labels.accuracy
+    file, trigger, new_labels, accuracy = (
+        loop.file,
+        loop.file.trigger,
+        labels.count_new_since(loop.used_label_counts),
+        labels.accuracy,
+    )
     last_cycle = loop.cycles[-1] if loop.cycles else None
     drift_suffix = f"; drift on {format_list(labels.drifting)}" if labels.drifting else ""
     if not labels.captures:
         return False, f"no node reports that it captures {file.model}; check policy.capture.models of their agents"
     if new_labels < trigger.labels:
         return False, f"waits for labels: {new_labels} of {trigger.labels} new ones{drift_suffix}"
-    if (held_out := sum(min(MAX_COMPARED_ROWS, capture.held_out) for capture in labels.captures.values())) < file.gate.min_labels:
+    if (
+        held_out := sum(min(MAX_COMPARED_ROWS, capture.held_out) for capture in labels.captures.values())
+    ) < file.gate.min_labels:
         return False, f"waits for labels: {held_out} are held out, and the gate needs {file.gate.min_labels}"
     failures = len(list(itertools.takewhile(lambda cycle: cycle.phase == "failed", reversed(loop.cycles))))
     backoff_s = max(trigger.rest_s, min(86_400.0, RETRY_S * 2 ** (failures - 1)) if failures else 0.0)
-    if last_cycle is not None and (ended_at := last_cycle.ended_at or 0.0) >= loop.started_at and now < ended_at + backoff_s:
+    if (
+        last_cycle is not None
+        and (ended_at := last_cycle.ended_at or 0.0) >= loop.started_at
+        and now < ended_at + backoff_s
+    ):
         return False, f"rests for another {ended_at + backoff_s - now:.0f} s after cycle {last_cycle.number}"
     unmet_conditions = []
     if trigger.accuracy_below is not UNSET:
         if accuracy is None or labels.scored_count < MIN_SCORED_LABELS:
             unmet_conditions.append("too few of them tell the served version's accuracy")
         elif accuracy < trigger.accuracy_below:
-            return True, f"{new_labels} new labels; accuracy {accuracy:.3f} is below {trigger.accuracy_below:g}{drift_suffix}"
+            return (
+                True,
+                f"{new_labels} new labels; accuracy {accuracy:.3f} is below {trigger.accuracy_below:g}{drift_suffix}",
+            )
         else:
             unmet_conditions.append(f"accuracy {accuracy:.3f} is not below {trigger.accuracy_below:g}")
     if trigger.every_s is not UNSET:
-        if failures or (remaining_s := (last_cycle.started_at if last_cycle else loop.started_at) + trigger.every_s - now) <= 0:
+        if (
+            failures
+            or (remaining_s := (last_cycle.started_at if last_cycle else loop.started_at) + trigger.every_s - now) <= 0
+        ):
             return True, f"{new_labels} new labels; the schedule is due{drift_suffix}"
         unmet_conditions.append(f"the schedule is due in {remaining_s:.0f} s")
     return not unmet_conditions, "; ".join([f"{new_labels} new labels", *unmet_conditions]) + drift_suffix

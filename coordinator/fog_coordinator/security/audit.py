@@ -31,7 +31,9 @@ class AuditTrail:
     def __init__(self, rows: Iterable[bytes], effects: EffectQueue) -> None:
         """rows: of the journal, in any order."""
         self._effects = effects
-        self._entries = {entry.number: entry for entry in sorted(map(decode_entry, rows), key=lambda entry: entry.number)}
+        self._entries = {
+            entry.number: entry for entry in sorted(map(decode_entry, rows), key=lambda entry: entry.number)
+        }
         self._next_number = max(self._entries, default=-1) + 1
         self._last_refusals: dict[tuple[str, str], int] = {}
         """(user, verb) -> number of its last refusal."""
@@ -67,7 +69,9 @@ class AuditTrail:
             self._write(entry)
 
     def _add(self, now: float, user: str, command: str, subject: str, outcome: str) -> None:
-        user, command, subject, outcome = (printable(text, MAX_FIELD_CHARS) for text in (user, command, subject, outcome))
+        user, command, subject, outcome = (
+            printable(text, MAX_FIELD_CHARS) for text in (user, command, subject, outcome)
+        )
         entry = self._entries[self._next_number] = AuditEntry(self._next_number, now, user, command, subject, outcome)
         self._next_number += 1
         if len(self._entries) > MAX_ENTRIES:

@@ -11,7 +11,14 @@ from itertools import islice
 from typing import Final, Literal
 
 from fog_coordinator.security.user_directories import DynamicSecurity, UserDirectory, UserListing
-from fog_coordinator.state.effects import BLOCKED_MARKER, MEMBER_PREFIX, TEMPORARY_USER_PREFIX, EffectQueue, TemporaryUser, UserChange
+from fog_coordinator.state.effects import (
+    BLOCKED_MARKER,
+    MEMBER_PREFIX,
+    TEMPORARY_USER_PREFIX,
+    EffectQueue,
+    TemporaryUser,
+    UserChange,
+)
 
 RETRY_S: Final = 2.0
 """Time after which a batch without its effect is repeated."""
@@ -63,16 +70,26 @@ class BrokerUsers:
 
     def is_confirmed(self, user: str) -> bool:
         """Whether the broker has the user as it was last wished."""
-        return self._broker_markers is not None and user not in self._batch_users and self._broker_markers.get(user, "") == self._target_marker(user)
+        return (
+            self._broker_markers is not None
+            and user not in self._batch_users
+            and self._broker_markers.get(user, "") == self._target_marker(user)
+        )
 
     def untracked_blocked_users(self) -> list[str]:
         """Users that the broker bars, and for which this core has no wish."""
-        return [user for user, marker in (self._broker_markers or {}).items() if marker == BLOCKED_MARKER and user not in self._desired_markers]
+        return [
+            user
+            for user, marker in (self._broker_markers or {}).items()
+            if marker == BLOCKED_MARKER and user not in self._desired_markers
+        ]
 
     def problems(self, now: float) -> list[str]:
         if self._unconfirmed_since is None or now < self._unconfirmed_since + WARN_AFTER_S:
             return []
-        return [f"the broker does not accept changes to its users ({self._error or 'no answer'}): {self._directory.remedy}"]
+        return [
+            f"the broker does not accept changes to its users ({self._error or 'no answer'}): {self._directory.remedy}"
+        ]
 
     def on_connected(self) -> None:
         self._connected, self._broker_markers, self._awaits_response, self._due_at = True, None, False, 0.0
@@ -97,7 +114,9 @@ class BrokerUsers:
         self._awaits_response, self._due_at = True, now + self._directory.timeout_s
         if self._unconfirmed_since is None:
             self._unconfirmed_since = now
-        changes = tuple(UserChange(user, self._target_marker(user), self._temporary_users.get(user)) for user in self._batch_users)
+        changes = tuple(
+            UserChange(user, self._target_marker(user), self._temporary_users.get(user)) for user in self._batch_users
+        )
         self._effects.emit(self._directory.request(self._batch_id, changes))
 
     def on_response(self, now: float, payload: bytes | UserListing) -> None:
@@ -106,7 +125,11 @@ class BrokerUsers:
         if not self._awaits_response or listing.batch != self._batch_id:
             return
         markers = self._broker_markers = listing.markers
-        self._desired_markers = {user: marker for user, marker in self._desired_markers.items() if marker or markers is None or user in markers}
+        self._desired_markers = {
+            user: marker
+            for user, marker in self._desired_markers.items()
+            if marker or markers is None or user in markers
+        }
         batch_users, self._batch_users, self._awaits_response = self._batch_users, [], False
         if markers is None or (listing.error and not all(map(self.is_confirmed, batch_users))):
             self._error, self._due_at = listing.error, now + RETRY_S
@@ -132,9 +155,15 @@ class BrokerUsers:
         return (
             marker
             if marker == BLOCKED_MARKER
-            else self._members.get(user, "" if marker.startswith((TEMPORARY_USER_PREFIX, f"{MEMBER_PREFIX}operator")) else marker)
+            else self._members.get(
+                user, "" if marker.startswith((TEMPORARY_USER_PREFIX, f"{MEMBER_PREFIX}operator")) else marker
+            )
         )
 
     def _users_to_change(self) -> Iterator[str]:
         if (markers := self._broker_markers) is not None:
-            yield from (user for user in self._desired_markers | self._members | markers if markers.get(user, "") != self._target_marker(user))
+            yield from (
+                user
+                for user in self._desired_markers | self._members | markers
+                if markers.get(user, "") != self._target_marker(user)
+            )

@@ -30,11 +30,17 @@ class ErrorDetailsTable:
 
     def receive(self, keys: IdentityKeys, node: str, old_report: WorkerState | None, new_report: WorkerState) -> None:
         """Take the details in a worker's report, if they are new and that node has sealed them. Otherwise the short texts stay."""
-        if new_report.error_details is UNSET or (old_report is not None and old_report.error_details == new_report.error_details):
+        if new_report.error_details is UNSET or (
+            old_report is not None and old_report.error_details == new_report.error_details
+        ):
             return
         with suppress(WireError):
-            for short_text, full_text in open_error_details(keys, node, (new_report.job, new_report.submitted_at), new_report.error_details).items():
-                self._by_reference.setdefault(REFERENCE_PATTERN.findall(short_text)[-1], (short_text, printable(full_text)))
+            for short_text, full_text in open_error_details(
+                keys, node, (new_report.job, new_report.submitted_at), new_report.error_details
+            ).items():
+                self._by_reference.setdefault(
+                    REFERENCE_PATTERN.findall(short_text)[-1], (short_text, printable(full_text))
+                )
         while len(self._by_reference) > MAX_STORED_ERRORS:
             del self._by_reference[next(iter(self._by_reference))]
 
@@ -42,7 +48,11 @@ class ErrorDetailsTable:
         """Return the reply with the full texts. It must not travel unsealed."""
         if not self._by_reference or b" (error " not in (encoded := msgspec.msgpack.encode(reply)):
             return reply
-        return replace(reply, body=self._expand_references(msgspec.msgpack.decode(encoded)["body"]), error=self._expand_references(reply.error))
+        return replace(
+            reply,
+            body=self._expand_references(msgspec.msgpack.decode(encoded)["body"]),
+            error=self._expand_references(reply.error),
+        )
 
     def _expand_references(self, value: Any) -> Any:
         if isinstance(value, dict):

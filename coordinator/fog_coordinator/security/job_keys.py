@@ -73,18 +73,24 @@ class JobKeys:
 
     def set_members(self, job: Job, nodes: Collection[Node]) -> list[str]:
         """These nodes belong to the job from now on, and each has a `key_recipient`. Returns the lost members, because of which the key is new."""
-        members = {node.node: certificate_holder for node in nodes if (certificate_holder := key_recipient(node)) is not None}
+        members = {
+            node.node: certificate_holder for node in nodes if (certificate_holder := key_recipient(node)) is not None
+        }
         previous = self._epochs.get(job.id)
         lost_members = (
             []
             if previous is None
             else sorted(
-                name for name, certificate_holder in previous.members.items() if not _has_same_public_key(certificate_holder, members.get(name))
+                name
+                for name, certificate_holder in previous.members.items()
+                if not _has_same_public_key(certificate_holder, members.get(name))
             )
         )
         if self._keys is None:
             return []
-        epoch = self._epochs[job.id] = self._new_epoch(job, self._keys) if previous is None or lost_members else previous
+        epoch = self._epochs[job.id] = (
+            self._new_epoch(job, self._keys) if previous is None or lost_members else previous
+        )
         epoch.members, epoch.cipher = members, choose_cipher(node.profile.aes for node in nodes)
         self._sealer(job, self._keys).set_key(epoch.key, epoch.cipher)
         return lost_members
@@ -106,7 +112,11 @@ class JobKeys:
                 vocabulary_key(self._keys, (job.id, job.submitted_at)), epoch.members[node], VOCABULARY_KEY_CONTEXT
             )
         return KeyGrant(
-            epoch.cipher, epoch.wrapped_keys[node], self._keys.certificate, challenge, vocabulary_key=epoch.vocabulary_keys.get(node, UNSET)
+            epoch.cipher,
+            epoch.wrapped_keys[node],
+            self._keys.certificate,
+            challenge,
+            vocabulary_key=epoch.vocabulary_keys.get(node, UNSET),
         )
 
     def inputs_for_table(self, job: Job) -> Inputs | None:
@@ -115,7 +125,9 @@ class JobKeys:
             return job.inputs
         if self._keys is None:
             return with_vocabulary(job.inputs, None)
-        return seal_input_vocabulary(self._keys.primitives, vocabulary_key(self._keys, (job.id, job.submitted_at)), job.inputs)
+        return seal_input_vocabulary(
+            self._keys.primitives, vocabulary_key(self._keys, (job.id, job.submitted_at)), job.inputs
+        )
 
     def decrypt_inputs(self, table: DesiredJob) -> Inputs | None:
         """Undo `inputs_for_table`. WireError unless a coordinator with this private key has made the table."""
@@ -123,7 +135,9 @@ class JobKeys:
             return table.inputs
         if self._keys is None:
             raise WireError("the coordinator has no identity", "wrong_seal")
-        return open_input_vocabulary(self._keys.primitives, vocabulary_key(self._keys, (table.job, table.submitted_at)), table.inputs)
+        return open_input_vocabulary(
+            self._keys.primitives, vocabulary_key(self._keys, (table.job, table.submitted_at)), table.inputs
+        )
 
     def sign_grant(self, table: DesiredJob, digest: bytes, node: str, grant: KeyGrant) -> KeyGrant:
         """digest: of the table's terms."""
@@ -138,7 +152,10 @@ class JobKeys:
         """The key of an ingress user of a job that has members."""
         assert self._keys is not None
         epoch = self._epochs[job.id]
-        return IngressKey(epoch.cipher, self._keys.wrap(user_key(self._keys.primitives, epoch.key, user.name).secret, user, USER_KEY_CONTEXT))
+        return IngressKey(
+            epoch.cipher,
+            self._keys.wrap(user_key(self._keys.primitives, epoch.key, user.name).secret, user, USER_KEY_CONTEXT),
+        )
 
     def sealer(self, job: Job) -> Sealer | None:
         """The coordinator's own, for the job's result; None if it has no identity."""
@@ -152,7 +169,10 @@ class JobKeys:
         self._epoch_count += 1
         return KeyEpoch(
             self._epoch_count,
-            job_key(keys.primitives, keys.derive_secret(f"key {self._epoch_count} of process {self._nonce}: {job.id} {job.submitted_at}")),
+            job_key(
+                keys.primitives,
+                keys.derive_secret(f"key {self._epoch_count} of process {self._nonce}: {job.id} {job.submitted_at}"),
+            ),
         )
 
     def _sealer(self, job: Job, keys: IdentityKeys) -> Sealer:

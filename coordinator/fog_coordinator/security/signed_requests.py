@@ -57,16 +57,23 @@ class RequestAuthenticator:
     def authenticate(self, now: float, user: str, session: str, request: Request) -> Reply | None:
         """None if the request is to be done; otherwise its reply. WireError for a forged one."""
         self._now, keys, proof = now, self._credentials.keys, request.proof
-        while self._signed_requests and now >= next(iter(self._signed_requests.values())).received_at + REQUEST_RETENTION_S:
+        while (
+            self._signed_requests
+            and now >= next(iter(self._signed_requests.values())).received_at + REQUEST_RETENTION_S
+        ):
             self._signed_requests.popitem(last=False)
         request_type = API_REQUESTS.get(request.command)
         is_write = request_type is not None and request_type.required_role != "read"
-        operator = self._credentials.verify_certificate(proof.certificate, user, "operator") if proof is not None else None
+        operator = (
+            self._credentials.verify_certificate(proof.certificate, user, "operator") if proof is not None else None
+        )
         if keys is None or proof is None or operator is None:
             if (user, request.id) in self._signed_requests:
                 raise WireError("an unsigned request with the id of a signed one", "wrong_seal")
             if keys is not None and proof is not None:
-                return _refusal_reply(request, f"fogctl's certificate does not belong to operator {user} in this fleet", user)
+                return _refusal_reply(
+                    request, f"fogctl's certificate does not belong to operator {user} in this fleet", user
+                )
             if self._credentials.seals_jobs and (is_write or request_type is OpenFile):
                 requirement = f"the operator's certificate and fogctl {MIN_VERSION_FOR_SEALING} or later"
                 return _refusal_reply(request, f"this fleet is sealed, and {request.command} needs {requirement}", user)
@@ -83,9 +90,13 @@ class RequestAuthenticator:
         ):  # kept, so that it is not done when it comes again after a correction
             dates = f"it ended on {format_utc(operator.expires_at)}, and the coordinator's clock says {format_utc(self._wall_clock.unix_time(now))}"
             refusal = _refusal_reply(
-                request, f"fogctl's certificate has expired: {dates}; if that is wrong, set the coordinator's clock; otherwise", user
+                request,
+                f"fogctl's certificate has expired: {dates}; if that is wrong, set the coordinator's clock; otherwise",
+                user,
             )
-            signed_request.reply = seal_reply(keys, operator, session, request.id, StampedReply(self._timestamp, refusal))
+            signed_request.reply = seal_reply(
+                keys, operator, session, request.id, StampedReply(self._timestamp, refusal)
+            )
         return signed_request.reply
 
     def seal_reply(self, user: str, session: str, reply: Reply) -> Reply:
@@ -93,7 +104,13 @@ class RequestAuthenticator:
         signed_request, keys = self._signed_requests.get((user, reply.id)), self._credentials.keys
         if signed_request is None or keys is None or reply.envelope is not None:
             return _without_vocabulary(reply) if self._credentials.seals_jobs else reply
-        reply = seal_reply(keys, signed_request.operator, session, reply.id, StampedReply(self._timestamp, self.error_details.with_full_texts(reply)))
+        reply = seal_reply(
+            keys,
+            signed_request.operator,
+            session,
+            reply.id,
+            StampedReply(self._timestamp, self.error_details.with_full_texts(reply)),
+        )
         if signed_request.is_write:
             signed_request.reply = reply
         return reply
@@ -109,7 +126,9 @@ def _without_vocabulary(reply: Reply) -> Reply:
     if isinstance(body, JobResult) and body.model is not None:
         return replace(reply, body=replace(body, model=without_vocabulary(body.model)))
     if isinstance(body, ModelDetails) and body.version.card is not None:
-        return replace(reply, body=replace(body, version=replace(body.version, card=without_vocabulary(body.version.card))))
+        return replace(
+            reply, body=replace(body, version=replace(body.version, card=without_vocabulary(body.version.card)))
+        )
     return reply
 
 

@@ -28,11 +28,15 @@ class TableMac:
         model = (table.files, _authenticated_fields(table.deployment)) if table.files or table.deployment else ()
         sealed = () if table.grant is None else ("sealed",)
         paused = () if table.pause is msgspec.UNSET else (table.pause,)
-        return self._mac((spec_bytes, table.submitted_at, table.placement, table.inputs, table.user, *model, *sealed, *paused))
+        return self._mac(
+            (spec_bytes, table.submitted_at, table.placement, table.inputs, table.user, *model, *sealed, *paused)
+        )
 
     def verify(self, table: DesiredJob) -> bool:
         """Whether a coordinator with this secret made the table."""
-        return table.job == table.placement.job and hmac.compare_digest(self.compute(table).encode(), table.mac.encode())
+        return table.job == table.placement.job and hmac.compare_digest(
+            self.compute(table).encode(), table.mac.encode()
+        )
 
     def make_job_end(self, job: str, submitted_at: float) -> JobEnd:
         return JobEnd(job, submitted_at, self._mac(("ended", job, float(submitted_at))))

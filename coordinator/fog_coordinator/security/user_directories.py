@@ -9,7 +9,14 @@ import msgspec
 from msgspec import Struct
 
 from fog_common.errors import WireError
-from fog_coordinator.state.effects import BLOCKED_MARKER, TEMPORARY_USER_PREFIX, ChangeUsers, Effect, SendToBroker, UserChange
+from fog_coordinator.state.effects import (
+    BLOCKED_MARKER,
+    TEMPORARY_USER_PREFIX,
+    ChangeUsers,
+    Effect,
+    SendToBroker,
+    UserChange,
+)
 
 COMMAND_TOPIC: Final = "$CONTROL/dynamic-security/v1"
 RESPONSE_TOPIC: Final = f"{COMMAND_TOPIC}/response"
@@ -69,9 +76,14 @@ class DynamicSecurity:
             raise WireError(f"not an answer of the broker's plugin: {error}", "bad_broker_answer") from None
         if not responses or (listing := responses[-1].data) is None:
             return UserListing("", None)
-        markers = {client.username: client.textname if client.disabled == (client.textname == BLOCKED_MARKER) else "?" for client in listing.clients}
+        markers = {
+            client.username: client.textname if client.disabled == (client.textname == BLOCKED_MARKER) else "?"
+            for client in listing.clients
+        }
         errors = [
-            response.error for response in responses if response.error and response.command.startswith("create") and "exists" not in response.error
+            response.error
+            for response in responses
+            if response.error and response.command.startswith("create") and "exists" not in response.error
         ]
         return UserListing(responses[-1].correlation_data, markers, ascii(errors[0][:100]) if errors else None)
 
@@ -112,7 +124,9 @@ def _commands(change: UserChange) -> Iterator[dict[str, Any]]:
         yield {"command": "disableClient", "username": user}
 
 
-def _create_role_command(name: str, publish_topics: tuple[str, ...], subscribe_topics: tuple[str, ...]) -> dict[str, Any]:
+def _create_role_command(
+    name: str, publish_topics: tuple[str, ...], subscribe_topics: tuple[str, ...]
+) -> dict[str, Any]:
     """A role that refuses all other topics, because the plugin leaves a topic without a rule to the access list."""
     allowed = [
         (acl_type, topic)

@@ -42,7 +42,11 @@ def corrected_memory(job: Job, node: Node, measured: MeasuredMemory) -> NodeMemo
     if not export.whole.size_bytes < measured.peak_bytes <= (node.profile.memory_bytes or measured.peak_bytes):
         return None
     full_batch_rows = (current.max_batch or job.max_batch) if export.signature.batches else 1
-    extra_bytes = PEAK_SAFETY_FACTOR * measured.peak_bytes - SERVING_WORKER_BYTES - export.session_bytes(min(measured.rows, job.max_batch))
+    extra_bytes = (
+        PEAK_SAFETY_FACTOR * measured.peak_bytes
+        - SERVING_WORKER_BYTES
+        - export.session_bytes(min(measured.rows, job.max_batch))
+    )
     change_bytes = extra_bytes - (current.extra_bytes if current.version == measured.version else 0.0)
     if abs(change_bytes) < MIN_CHANGE_BYTES or (change_bytes < 0 and measured.rows < full_batch_rows):
         return None

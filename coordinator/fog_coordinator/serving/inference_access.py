@@ -35,7 +35,9 @@ class InferenceAccess:
         for entry in fleet_state.job_table.live:
             entry.job.ingress = self._allowed_users(entry.job)
 
-    def open_route(self, now: float, user: str, request: OpenInference, certificate_holder: CertificateHolder | None = None) -> InferenceRoute:
+    def open_route(
+        self, now: float, user: str, request: OpenInference, certificate_holder: CertificateHolder | None = None
+    ) -> InferenceRoute:
         """Let the user ask the tasks that serve a model. holder: of the certificate with which the user has signed the question.
 
         ConfigError if no job serves it (on that node), Refused if all are paused, or one is sealed and there is no holder.
@@ -44,9 +46,13 @@ class InferenceAccess:
         version_number = self._fleet_state.models.resolve(request.model).number if ":" in request.model else 0
         jobs = self._jobs_serving(model, version_number, request.node)
         if SESSION_SEPARATOR in user or len(user) > 64 or any(job.assignment_of(user) for job in jobs):
-            raise Refused(f"user {printable(user, 80)!r} cannot send requests to nodes; use a name of a-z, 0-9 and '-' that no task has")
+            raise Refused(
+                f"user {printable(user, 80)!r} cannot send requests to nodes; use a name of a-z, 0-9 and '-' that no task has"
+            )
         if certificate_holder is None and (sealed := next((job for job in jobs if job.sealed), None)) is not None:
-            raise Refused(f"job {sealed.id} is sealed, and a request needs the operator's certificate: {REMEDY.format(user=printable(user))}")
+            raise Refused(
+                f"job {sealed.id} is sealed, and a request needs the operator's certificate: {REMEDY.format(user=printable(user))}"
+            )
         job_keys = self._fleet_state.desired_state.job_keys
         for job in jobs:
             if job.under_way and job.assignments and user not in job.published_ingress:
@@ -55,10 +61,18 @@ class InferenceAccess:
         return InferenceRoute(
             model=model,
             version=version_number or (serving_states[0].active.version if serving_states else 0),
-            signatures={each.version: each.export.signature for serving in serving_states for each in serving.all_versions},
+            signatures={
+                each.version: each.export.signature for serving in serving_states for each in serving.all_versions
+            },
             targets=tuple(
                 islice(
-                    (each for job in jobs if user in job.published_ingress for each in self._targets(job, version_number, request.node)), MAX_TARGETS
+                    (
+                        each
+                        for job in jobs
+                        if user in job.published_ingress
+                        for each in self._targets(job, version_number, request.node)
+                    ),
+                    MAX_TARGETS,
                 )
             ),
             jobs=tuple(job.id for job in jobs),
@@ -75,9 +89,15 @@ class InferenceAccess:
             [entry.job for entry in self._fleet_state.job_table.live if entry.job.serves],
             f"{model}:{version_number}" if version_number else model,
         )
-        jobs = [job for job in serving_jobs if any(name == model and version_number in (0, version) for name, version in _running_versions(job))]
+        jobs = [
+            job
+            for job in serving_jobs
+            if any(name == model and version_number in (0, version) for name, version in _running_versions(job))
+        ]
         if not jobs:
-            served = ", ".join(sorted({f"{name}:{version}" for job in serving_jobs for name, version in _running_versions(job)}))
+            served = ", ".join(
+                sorted({f"{name}:{version}" for job in serving_jobs for name, version in _running_versions(job)})
+            )
             advice = (
                 f"`fogctl rollout {reference}` changes the version"
                 if self._fleet_state.job_table.serving_entry(model)
@@ -86,8 +106,12 @@ class InferenceAccess:
             raise ConfigError(f"no job serves {reference}{f', only {served}' if served else ''}; {advice}")
         if not (running := [job for job in jobs if job.state != PAUSED]):
             raise Refused(f"{jobs[0].id}, which serves {reference}, is paused; see `fogctl job resume`")
-        if node and not (running := [job for job in running if job.assignment_index.on_node(node) or not job.assignments]):
-            raise ConfigError(f"node {node[:80]!r} does not serve {reference}; `fogctl job status {jobs[0].id}` lists those that do")
+        if node and not (
+            running := [job for job in running if job.assignment_index.on_node(node) or not job.assignments]
+        ):
+            raise ConfigError(
+                f"node {node[:80]!r} does not serve {reference}; `fogctl job status {jobs[0].id}` lists those that do"
+            )
         return running
 
     def _allowed_users(self, job: Job) -> dict[str, tuple[str, ...]]:

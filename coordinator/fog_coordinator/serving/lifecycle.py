@@ -28,7 +28,9 @@ from fog_learning.job.registry_model import registered_model
 from fog_learning.job.sections import JobFile
 
 
-def check_serving_job(file: JobFile, job_table: JobTable, models: ModelRegistry, node_table: NodeTable) -> ServingJobState | None:
+def check_serving_job(
+    file: JobFile, job_table: JobTable, models: ModelRegistry, node_table: NodeTable
+) -> ServingJobState | None:
     """What a new job would serve; None before its export. Refused if it never could. Changes nothing."""
     version = models.resolve(file.model["registry"])
     if (other := job_table.serving_entry(version.name)) is not None:
@@ -36,7 +38,10 @@ def check_serving_job(file: JobFile, job_table: JobTable, models: ModelRegistry,
         raise Refused(f"job {other.job.id} serves {version.name} already; {advice}")
     if version.card is not None and version.card.scale == "per_node":
         scaled_nodes = sorted(version.card.scales)
-        selected = {*file.nodes.select.names, *(node.node for node in node_selection.matching_nodes(file.nodes, node_table))}
+        selected = {
+            *file.nodes.select.names,
+            *(node.node for node in node_selection.matching_nodes(file.nodes, node_table)),
+        }
         if selected.isdisjoint(scaled_nodes):
             raise Refused(
                 f"{version.ref} was trained with data.scale: per_node, and has the input scaling of {format_list(scaled_nodes) or 'no node'} only; none "
@@ -48,7 +53,8 @@ def check_serving_job(file: JobFile, job_table: JobTable, models: ModelRegistry,
 def admit_serving_jobs(now: float, fleet_state: FleetState) -> Iterator[tuple[Job, str]]:
     """Start the serving jobs that can start. Yields as jobs.admission.admit does."""
     for entry in sorted(
-        (entry for entry in fleet_state.job_table if entry.job.serves and entry.job.state in (WAITING, QUEUED)), key=lambda each: each.job.order
+        (entry for entry in fleet_state.job_table if entry.job.serves and entry.job.state in (WAITING, QUEUED)),
+        key=lambda each: each.job.order,
     ):
         job = entry.job
         try:
@@ -60,7 +66,14 @@ def admit_serving_jobs(now: float, fleet_state: FleetState) -> Iterator[tuple[Jo
             state, reason = QUEUED, f"{entry.file.model['registry']} is being exported"
         else:
             reason = truncate_text(
-                assign_first_nodes(job, entry.file, entry.method, fleet_state.node_table, [other.job for other in fleet_state.job_table.placed]) or ""
+                assign_first_nodes(
+                    job,
+                    entry.file,
+                    entry.method,
+                    fleet_state.node_table,
+                    [other.job for other in fleet_state.job_table.placed],
+                )
+                or ""
             )
             state = WAITING if reason else PREPARING
         if (state, reason) != (job.state, job.reason):
@@ -73,7 +86,10 @@ def admit_serving_jobs(now: float, fleet_state: FleetState) -> Iterator[tuple[Jo
 
 def start_serving_if_ready(now: float, job: Job, fleet_state: FleetState) -> None:
     """Let a job that is prepared run as soon as one of its workers is ready."""
-    if not any(node is not None and is_available(node) and wait_reason_of(job, node) is None for node in map(fleet_state.node_table.get, job.roster)):
+    if not any(
+        node is not None and is_available(node) and wait_reason_of(job, node) is None
+        for node in map(fleet_state.node_table.get, job.roster)
+    ):
         return
     fleet_state.log(now, job, "serving resumes" if job.under_way else "serving begins")
     job.paused_s, job.paused_at = job.total_paused_s(now), None

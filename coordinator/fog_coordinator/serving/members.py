@@ -32,28 +32,48 @@ def candidates_with_refusals(
 
     def refusals_of(node: Node) -> tuple[Refusal, ...]:
         needed_bytes = job.serving_bytes(memory=_memory_for(job, node, jobs))
-        return refusals(node, TaskNeeds(method.root, "slot", needed_bytes, promised_bytes=_promised_bytes(node, jobs)), job, {})
+        return refusals(
+            node, TaskNeeds(method.root, "slot", needed_bytes, promised_bytes=_promised_bytes(node, jobs)), job, {}
+        )
 
-    return [(node, refusals_of(node)) for node in node_selection.matching_nodes(file.nodes, nodes) if not job.assignment_index.on_node(node.node)]
+    return [
+        (node, refusals_of(node))
+        for node in node_selection.matching_nodes(file.nodes, nodes)
+        if not job.assignment_index.on_node(node.node)
+    ]
 
 
-def assign_first_nodes(job: Job, file: JobFile, method: Method, node_table: NodeTable, jobs: Sequence[Job]) -> str | None:
+def assign_first_nodes(
+    job: Job, file: JobFile, method: Method, node_table: NodeTable, jobs: Sequence[Job]
+) -> str | None:
     """Seat the nodes with which the job begins, or goes on after a pause; returns why there is none, or None."""
     drop_assignments(job, [assignment.node for assignment in job.assignments])
     nodes = candidates_with_refusals(job, file, method, node_table, jobs)
     for node in [node for node, reasons in nodes if not reasons][: file.nodes.count]:
         _assign_node(job, node, method, jobs)
     reasons = merge_problems((node.node, reason.text) for node, reasons in nodes for reason in reasons)
-    return None if job.assignments else "; ".join(reasons) or f"no node is known that is {node_selection.describe_selector(file.nodes)}"
+    return (
+        None
+        if job.assignments
+        else "; ".join(reasons) or f"no node is known that is {node_selection.describe_selector(file.nodes)}"
+    )
 
 
 def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_state: FleetState) -> None:
     """Seat those of these nodes that may join, and let go those that the job may not use any more; all in one view."""
     job, file, node_table = entry.job, entry.file, fleet_state.node_table
-    members = [node for node in node_selection.matching_nodes(file.nodes, filter(None, map(node_table.get, job.roster))) if not node.exclusion_reason]
+    members = [
+        node
+        for node in node_selection.matching_nodes(file.nodes, filter(None, map(node_table.get, job.roster)))
+        if not node.exclusion_reason
+    ]
     leaving = set(job.roster) - {node.node for node in members}
     if job.adopted:  # a node may run the job already, and keeps its task then
-        nodes = [node for node in nodes if not node.awaits_heartbeat and job.id not in fleet_state.desired_state.jobs_to_adopt(node)]
+        nodes = [
+            node
+            for node in nodes
+            if not node.awaits_heartbeat and job.id not in fleet_state.desired_state.jobs_to_adopt(node)
+        ]
     jobs = [other.job for other in fleet_state.job_table.placed]
     joining = [node for node, reasons in candidates_with_refusals(job, file, entry.method, nodes, jobs) if not reasons]
     if (count := file.nodes.count) is not None:
@@ -69,7 +89,9 @@ def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_sta
     for node in joining:
         _assign_node(job, node, entry.method, jobs)
     changes = (("joined", [node.node for node in joining]), ("left", sorted(leaving)))
-    fleet_state.raise_view(now, job, "; ".join(f"{format_list(names)} {verb} the job" for verb, names in changes if names))
+    fleet_state.raise_view(
+        now, job, "; ".join(f"{format_list(names)} {verb} the job" for verb, names in changes if names)
+    )
     fleet_state.schedule_reconcile(now, job)
 
 
@@ -92,7 +114,9 @@ def _memory_for(job: Job, node: Node, jobs: Sequence[Job]) -> NodeMemory:
 def _assign_node(job: Job, node: Node, method: Method, jobs: Sequence[Job]) -> None:
     if job.serving is not None and (memory := _memory_for(job, node, jobs)).max_batch:
         job.serving.memory[node.node] = memory
-    add_assignment(job, Assignment(f"{method.root}-{node.node}", method.root, 0, node.node, node.profile.site, node.profile.tier))
+    add_assignment(
+        job, Assignment(f"{method.root}-{node.node}", method.root, 0, node.node, node.profile.site, node.profile.tier)
+    )
 
 
 def drop_assignments(job: Job, nodes: Collection[str]) -> None:
@@ -102,13 +126,18 @@ def drop_assignments(job: Job, nodes: Collection[str]) -> None:
         job.serving.memory = {node: memory for node, memory in job.serving.memory.items() if node not in nodes}
     if job.serving is not None and job.serving.split_state is not None:
         job.serving.split_state.forget({assignment.task for assignment in job.assignments if assignment.node in nodes})
-    assignments = sorted((assignment for assignment in job.assignments if assignment.slot >= 0), key=lambda assignment: assignment.slot)
+    assignments = sorted(
+        (assignment for assignment in job.assignments if assignment.slot >= 0), key=lambda assignment: assignment.slot
+    )
     for slot in reversed([assignment.slot for assignment in assignments if assignment.node in nodes]):
         last = assignments.pop()
         if slot < len(assignments):
             assignments[slot], last.slot = last, slot
     job.assignments, job.roster = (
-        [*assignments, *(assignment for assignment in job.assignment_index.without_slot if assignment.node not in nodes)],
+        [
+            *assignments,
+            *(assignment for assignment in job.assignment_index.without_slot if assignment.node not in nodes),
+        ],
         [assignment.node for assignment in assignments],
     )
 

@@ -22,7 +22,9 @@ from fog_coordinator.state.serving.served import ServedVersion, ServingJobState
 from fog_learning.serving.inference.checks import labelling_problem
 
 
-def validate_candidate(job: Job, version: ModelVersion, policy: RolloutPolicy, models: ModelRegistry, node_table: NodeTable) -> ServedVersion | None:
+def validate_candidate(
+    job: Job, version: ModelVersion, policy: RolloutPolicy, models: ModelRegistry, node_table: NodeTable
+) -> ServedVersion | None:
     """The version in the job's precision; None while its export is pending. Refused if it has none, would break clients, or does not fit a node."""
     assert job.serving is not None
     active = job.serving.active
@@ -30,25 +32,38 @@ def validate_candidate(job: Job, version: ModelVersion, policy: RolloutPolicy, m
         check_label_gate(job.serving)
     if (served := served_version(models, version, active.export.precision, job.serving.split_state)) is None:
         return None
-    if not policy.breaking and (changes := "; ".join(_breaking_changes(active.export.signature, served.export.signature))):
+    if not policy.breaking and (
+        changes := "; ".join(_breaking_changes(active.export.signature, served.export.signature))
+    ):
         raise Refused(
             f"{version.ref} would break clients of {version.name}:{active.version}: {printable(changes, 1000)}; if they are ready for that, "
             "pass --breaking"
         )
     if policy.canary and (split_state := job.serving.split_state) is not None and split_state.plan.is_cut:
-        entries = [assignment for assignment in job.assignments if assignment.slot >= 0 and is_available(node_table.get(assignment.node))]
+        entries = [
+            assignment
+            for assignment in job.assignments
+            if assignment.slot >= 0 and is_available(node_table.get(assignment.node))
+        ]
         has_fallback = split_state.plan.fallback
         if incomplete_entries := [
             assignment.node
             for assignment in entries
-            if not (has_fallback and all(split_state.fits_all_blocks(assignment.task, each.export) for each in (active, served)))
+            if not (
+                has_fallback
+                and all(split_state.fits_all_blocks(assignment.task, each.export) for each in (active, served))
+            )
         ]:
             raise Refused(
                 f"a canary compares both versions on one node, and {format_list(incomplete_entries)} would not have all their blocks; pass --canary 0%"
             )
     nodes = (node for node in map(node_table.get, job.roster) if node is not None and is_available(node))
-    if refusal_lines := merge_problems((node.node, reason.text) for node in nodes if (reason := version_refusal(node, served, job)) is not None):
-        raise Refused(f"{version.ref} cannot run on {'; '.join(refusal_lines[:3])}; `fogctl node drain NODE` leaves a node out")
+    if refusal_lines := merge_problems(
+        (node.node, reason.text) for node in nodes if (reason := version_refusal(node, served, job)) is not None
+    ):
+        raise Refused(
+            f"{version.ref} cannot run on {'; '.join(refusal_lines[:3])}; `fogctl node drain NODE` leaves a node out"
+        )
     return served
 
 
@@ -57,7 +72,9 @@ def check_label_gate(serving: ServingJobState) -> None:
     if reason := labelling_problem(serving.active.export.signature):
         raise Refused(f"{serving.model}: {reason}")
     if serving.split_state is not None:
-        raise Refused(f"the gate on labels needs the whole model on each node; serve {serving.model} without a cut and without exits")
+        raise Refused(
+            f"the gate on labels needs the whole model on each node; serve {serving.model} without a cut and without exits"
+        )
 
 
 def _breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
@@ -67,7 +84,9 @@ def _breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
     elif old.takes_files and (old_units := _input_units(old)) != (new_units := _input_units(new)):
         yield f"its tensors hold {new_units}, not {old_units}"
     if old.windows and new.windows:
-        same_windows = replace(new.windows, step=old.windows.step, skips_missing=old.windows.skips_missing).is_compatible_with(old.windows)
+        same_windows = replace(
+            new.windows, step=old.windows.step, skips_missing=old.windows.skips_missing
+        ).is_compatible_with(old.windows)
         if not same_windows or (old.windows.forecast and old.windows.label != new.windows.label):
             yield f"its windows have {new.windows}, not {old.windows}"
     for kind, before, after in (

@@ -54,11 +54,17 @@ class RolloutController:
                 self._correct_memory(now, job)
         for job in fleet_state.job_table.jobs:
             rollout = job.serving.rollout if job.serving is not None and job.state == RUNNING else None
-            if rollout is None or (rollout.settled and not rollout.lagging) or fleet_state.desired_state.may_have_newer_table(job):
+            if (
+                rollout is None
+                or (rollout.settled and not rollout.lagging)
+                or fleet_state.desired_state.may_have_newer_table(job)
+            ):
                 continue
             stepped_at, requests = self._last_steps[job.id] = last_steps.get(job.id, (now, {}))
             interval_s = len(job.roster) / NODES_PER_S
-            if job.id not in last_steps or now - stepped_at >= interval_s:  # the time for which the coordinator stood still does not count
+            if (
+                job.id not in last_steps or now - stepped_at >= interval_s
+            ):  # the time for which the coordinator stood still does not count
                 self._step(now, job, min(now - stepped_at, interval_s + 2 * fleet_state.rules.sweep_s), requests)
 
     def _correct_memory(self, now: float, job: Job) -> None:
@@ -66,17 +72,27 @@ class RolloutController:
         if job.serving is None or job.state != RUNNING or fleet_state.desired_state.may_have_newer_table(job):
             return
         for node in filter(None, map(fleet_state.node_table.get, job.roster)):
-            if (state := serving_state(job, node)) and state.memory and (memory := corrected_memory(job, node, state.memory)):
+            if (
+                (state := serving_state(job, node))
+                and state.memory
+                and (memory := corrected_memory(job, node, state.memory))
+            ):
                 job.serving.memory[node.node] = memory
                 changed.append(f"{job.serving_bytes(node.node) / 1e6:.0f} MB on {node.node}")
         if changed:
-            fleet_state.raise_view(now, job, f"by the memory that its workers have measured, the job keeps {format_list(changed)}")
+            fleet_state.raise_view(
+                now, job, f"by the memory that its workers have measured, the job keeps {format_list(changed)}"
+            )
 
     def start(self, now: float, job: Job, rollout: Rollout, user: str) -> None:
         """Begin a rollout in a job whose last one has ended."""
         assert job.serving is not None
         if (last_rollout := job.serving.rollout) is not None:
-            rollout.attempt, rollout.lagging, rollout.previous_version = last_rollout.attempt + 1, last_rollout.lagging, last_rollout.rollback_version
+            rollout.attempt, rollout.lagging, rollout.previous_version = (
+                last_rollout.attempt + 1,
+                last_rollout.lagging,
+                last_rollout.rollback_version,
+            )
         job.serving.rollout = rollout
         self._fleet_state.raise_view(now, job, f"{user} rolls out {job.serving.model}:{rollout.new_version}")
         self._step(now, job, 0.0, {})
@@ -85,20 +101,41 @@ class RolloutController:
     def edit_rollout(self, now: float, job: Job, line: str = "") -> Iterator[Rollout]:
         """The job's rollout; what the block changes is journalled, logged and told. line: for the log, if a person has asked."""
         (serving, rollout), fleet_state = _serving_and_rollout(job), self._fleet_state
-        old_stage, old_stable_version = (rollout.phase, rollout.attempt, rollout.label_gate_passed), rollout.stable_version
-        old_transitions, old_lagging = set(rollout.transitions), {node: transition.reason for node, transition in rollout.lagging.items()}
+        old_stage, old_stable_version = (
+            (rollout.phase, rollout.attempt, rollout.label_gate_passed),
+            rollout.stable_version,
+        )
+        old_transitions, old_lagging = (
+            set(rollout.transitions),
+            {node: transition.reason for node, transition in rollout.lagging.items()},
+        )
         yield rollout
         lines = [line] if line else []
-        lagging_changes = [node for node, reason in old_lagging.items() if node not in rollout.lagging or rollout.lagging[node].reason != reason]
+        lagging_changes = [
+            node
+            for node, reason in old_lagging.items()
+            if node not in rollout.lagging or rollout.lagging[node].reason != reason
+        ]
         changed_nodes = [*old_transitions.symmetric_difference(rollout.transitions), *lagging_changes]
-        stuck = [(node, transition) for node in lagging_changes if (transition := rollout.lagging.get(node)) is not None and transition.reason]
-        lines += merge_problems((node, f"stays with {serving.model}:{transition.fallback}: {transition.reason}") for node, transition in stuck)[:3]
+        stuck = [
+            (node, transition)
+            for node in lagging_changes
+            if (transition := rollout.lagging.get(node)) is not None and transition.reason
+        ]
+        lines += merge_problems(
+            (node, f"stays with {serving.model}:{transition.fallback}: {transition.reason}")
+            for node, transition in stuck
+        )[:3]
         if old_stage[0] == rollout.phase == "canary" and old_transitions != rollout.transitions.keys():
-            lines.append(f"canaries of {serving.model}:{rollout.new_version}: {format_list(sorted(rollout.transitions)) or 'none'}")
+            lines.append(
+                f"canaries of {serving.model}:{rollout.new_version}: {format_list(sorted(rollout.transitions)) or 'none'}"
+            )
         for text in lines:
             fleet_state.log(now, job, text)
         serving.sync_with_rollout()
-        if rollout.stable_version != old_stable_version:  # every node's table gets the new view, by which an older journal is found out
+        if (
+            rollout.stable_version != old_stable_version
+        ):  # every node's table gets the new view, by which an older journal is found out
             fleet_state.desired_state.forget_tables(job)
         if (rollout.phase, rollout.attempt, rollout.label_gate_passed) != old_stage:
             fleet_state.raise_view(now, job, rollout_line(serving.model, rollout))
@@ -114,7 +151,10 @@ class RolloutController:
                 self._check_export(job)
             nodes = filter(job.assignment_index.on_node, rollout.lagging) if rollout.settled else job.roster
             reports = {
-                name: node_report(job, fleet_state.node_table.get(name), requests.get(name), fleet_state.node_table.listening_since) for name in nodes
+                name: node_report(
+                    job, fleet_state.node_table.get(name), requests.get(name), fleet_state.node_table.listening_since
+                )
+                for name in nodes
             }
             self._last_steps[job.id] = now, {name: report.requests for name, report in reports.items()}
             for name in rollout.step(now, elapsed_s, reports):
@@ -126,7 +166,11 @@ class RolloutController:
         (serving, rollout), models = _serving_and_rollout(job), self._fleet_state.models
         try:
             served = validate_candidate(
-                job, models.resolve(f"{serving.model}:{rollout.new_version}"), rollout.policy, models, self._fleet_state.node_table
+                job,
+                models.resolve(f"{serving.model}:{rollout.new_version}"),
+                rollout.policy,
+                models,
+                self._fleet_state.node_table,
             )
         except FogError as error:
             rollout.roll_back(truncate_text(str(error)))
@@ -136,7 +180,9 @@ class RolloutController:
             rollout.on_exported()
 
 
-def node_report(job: Job, node: Node | None, previous_requests: float | None = None, listening_since: float = 0.0) -> NodeReport:
+def node_report(
+    job: Job, node: Node | None, previous_requests: float | None = None, listening_since: float = 0.0
+) -> NodeReport:
     """A node that has not been heard since the coordinator's start counts as there; one that refuses the job does not."""
     if node is None:
         return NodeReport(available=False)
@@ -145,12 +191,20 @@ def node_report(job: Job, node: Node | None, previous_requests: float | None = N
     available = absence_refusal(node) in (None, NOT_SEEN_YET) and (worker is None or worker.phase != REFUSED)
     if worker is None or state is None or job.serving is None or job.is_stale(node.node, worker.incarnation):
         lost = not (available or node.online or node.reason == STOPPED) and node.silent_since > listening_since
-        return NodeReport(available, crashing=crashing, lost_at=node.silent_since if lost else None, site=node.profile.site)
+        return NodeReport(
+            available, crashing=crashing, lost_at=node.silent_since if lost else None, site=node.profile.site
+        )
     if worker.age_s >= STALE_REPORT_S:
         return NodeReport(available, silent=True)
     state = replace(state, failed_versions=failed_on_helpers(job, node, state) | failed_versions(job, node))
     requests = worker.counters.get(REQUESTS_COUNTER, 0.0)
-    return NodeReport(available, state, 0.0 if previous_requests is None else max(0.0, requests - previous_requests), requests, crashing=crashing)
+    return NodeReport(
+        available,
+        state,
+        0.0 if previous_requests is None else max(0.0, requests - previous_requests),
+        requests,
+        crashing=crashing,
+    )
 
 
 def _serving_and_rollout(job: Job) -> tuple[ServingJobState, Rollout]:

@@ -25,7 +25,8 @@ def rollout_line(model: str, rollout: Rollout, awaited: Sequence[str] = ()) -> s
         "canary": f"{new} {'stays' if rollout.stalled else 'is'} a canary on {nodes}: {_canary_progress(rollout)}",
         "loading": f"{new} is being loaded beside {old} on {nodes}",
         "switching": f"{new} takes over on {nodes}",
-        "done": f"{new} has replaced {old}" + (f": {format_accuracies(rollout.label_counts)}" if rollout.label_gate_passed else ""),
+        "done": f"{new} has replaced {old}"
+        + (f": {format_accuracies(rollout.label_counts)}" if rollout.label_gate_passed else ""),
         "rolling_back": f"{new} is being rolled back: {rollout.reason}",
         "rolled_back": f"{new} was rolled back to {old}{exceptions}: {rollout.reason}",
     }[rollout.phase]
@@ -41,8 +42,14 @@ def rollout_advice(model: str, rollout: Rollout) -> str:
     if rollout.phase == "canary":
         needed = "labels" if rollout.policy.labels else "requests"
         return f"it continues automatically as {needed} arrive; `fogctl rollout {model} --promote` skips the gates, `--abort` goes back"
-    if rollout.phase == "rolled_back" and (gates := [each.gate for each in failed_gates(rollout.policy, rollout.shadow_counts) or ()]):
-        prefix = "a better model also disagrees with the old one; if this one is better" if gates == ["agreement"] else "if that is acceptable"
+    if rollout.phase == "rolled_back" and (
+        gates := [each.gate for each in failed_gates(rollout.policy, rollout.shadow_counts) or ()]
+    ):
+        prefix = (
+            "a better model also disagrees with the old one; if this one is better"
+            if gates == ["agreement"]
+            else "if that is acceptable"
+        )
         return f"{prefix}, repeat `fogctl rollout {model}:{rollout.new_version}` with {' and '.join(_GATE_OPTIONS[gate] for gate in gates)}"
     if rollout.settled and any(transition.reason for transition in rollout.lagging.values()):
         return f"`fogctl rollout {model}:{rollout.stable_version}` retries on the nodes that are behind"

@@ -75,9 +75,15 @@ class HelperPool:
         for node in node_table:
             if node.node not in self.entries and meets_constraints(constraints, node):
                 tier = node.profile.tier
-                self._nodes.setdefault((tier, "" if self._has_constraints or tier in CROSS_SITE_TIERS else node.profile.site), []).append(node)
+                self._nodes.setdefault(
+                    (tier, "" if self._has_constraints or tier in CROSS_SITE_TIERS else node.profile.site), []
+                ).append(node)
         split_state = job.serving.split_state if job.serving is not None else None
-        self.entry_counts = Counter(helper for cuts in (split_state.entries.values() if split_state is not None else ()) for helper in cuts.helpers)
+        self.entry_counts = Counter(
+            helper
+            for cuts in (split_state.entries.values() if split_state is not None else ())
+            for helper in cuts.helpers
+        )
         """Task -> entries that have it among their helpers."""
 
     def task_id_on(self, node: Node) -> str:
@@ -100,14 +106,17 @@ class HelperPool:
             )
 
         tiers = [
-            nsmallest(max_helpers, (node for node in nodes if not self.refusal(entry, node)), key=sort_key) for nodes in self._nodes_by_tier(entry)
+            nsmallest(max_helpers, (node for node in nodes if not self.refusal(entry, node)), key=sort_key)
+            for nodes in self._nodes_by_tier(entry)
         ]
         return [node for node in chain.from_iterable(zip_longest(*tiers)) if node is not None][:max_helpers]
 
     def refusal(self, entry: Node, node: Node) -> str | None:
         """Why the node does not help the entry now; None if it does."""
         assignments = self._job.assignment_index.on_node(node.node)
-        if self._node_table.get(node.node) is not node or any(assignment.slot >= 0 for assignment in assignments):  # since the pool was made
+        if self._node_table.get(node.node) is not node or any(
+            assignment.slot >= 0 for assignment in assignments
+        ):  # since the pool was made
             return "has left the fleet, or is an entry"
         if reason := self.topology_refusal(entry, node):
             return reason
@@ -121,7 +130,9 @@ class HelperPool:
         if node.node in self.entries:
             return "is selected as an entry"
         tier, same_site = node.profile.tier, node.profile.site == entry.profile.site
-        if self._has_constraints or (TIERS.index(tier) > TIERS.index(entry.profile.tier) and (same_site or tier in CROSS_SITE_TIERS)):
+        if self._has_constraints or (
+            TIERS.index(tier) > TIERS.index(entry.profile.tier) and (same_site or tier in CROSS_SITE_TIERS)
+        ):
             return None
         return "is not of a higher tier than the entry, or is in another site"
 
@@ -136,10 +147,16 @@ class HelperPool:
 
     def shortage_reason(self, entry: Node) -> str:
         """Why the entry has no more helpers, for a person."""
-        nodes = sorted((node for nodes in self._nodes_by_tier(entry) for node in nodes), key=lambda node: not is_available(node))
+        nodes = sorted(
+            (node for nodes in self._nodes_by_tier(entry) for node in nodes), key=lambda node: not is_available(node)
+        )
         if reasons := merge_problems((node.node, reason) for node in nodes if (reason := self.refusal(entry, node))):
             return "; ".join(reasons[:MAX_NAMED_REASONS])
-        requirement = describe_constraints(self._constraints) if self._has_constraints else f"of a higher tier than {entry.profile.tier}"
+        requirement = (
+            describe_constraints(self._constraints)
+            if self._has_constraints
+            else f"of a higher tier than {entry.profile.tier}"
+        )
         return f"no {'further ' * bool(nodes)}node is known that is {requirement}, and is not an entry itself"
 
     def _nodes_by_tier(self, entry: Node) -> list[list[Node]]:

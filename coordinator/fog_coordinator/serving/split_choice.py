@@ -43,7 +43,11 @@ def describe_chain(job: Job, chain: SegmentChain, export: Export) -> str:
     names, parts = list(export.borders), []
     for task in chain.tasks:
         if (blocks := chain.blocks_of(task, len(names))) and (assignment := job.assignment_of(task)) is not None:
-            span = "all blocks" if len(blocks) == len(names) else " to ".join(dict.fromkeys((names[blocks[0]], names[blocks[-1]])))
+            span = (
+                "all blocks"
+                if len(blocks) == len(names)
+                else " to ".join(dict.fromkeys((names[blocks[0]], names[blocks[-1]])))
+            )
             parts.append(f"{span} on {assignment.node}")
     return ", ".join(parts)
 
@@ -78,7 +82,9 @@ class CutChooser:
         """Returns whether any node must be told something else. New helpers get their seats."""
         cuts, serving, old_state = self._cuts, self._serving, self._published_state()
         shortlist = self._assign_shortlist()
-        for task in (task for task in (self._task, *cuts.helpers, *shortlist) if task not in self._split_state.capacities):
+        for task in (
+            task for task in (self._task, *cuts.helpers, *shortlist) if task not in self._split_state.capacities
+        ):
             self._split_state.capacities[task] = block_capacity_bytes(self._job, self._node_of(task))
         assigned_versions = serving.versions_of(self._node.node)
         served_versions = {served.version: served for served in serving.all_versions}
@@ -91,7 +97,9 @@ class CutChooser:
             report = self._report(self._task)
             used_chain_keys = {*report.active_chains, *report.draining_chains} if version in served_versions else set()
             choice.older_chains = [
-                chain for chain in choice.older_chains if chain.key in used_chain_keys and chain != choice.chain and not self._policy_refusal(chain)
+                chain
+                for chain in choice.older_chains
+                if chain.key in used_chain_keys and chain != choice.chain and not self._policy_refusal(chain)
             ]
             del choice.older_chains[:-MAX_OLDER_CHAINS]
             if version not in assigned_versions and not choice.older_chains:
@@ -104,7 +112,8 @@ class CutChooser:
 
     def _published_state(self) -> object:
         versions = {
-            version: (list(choice.chains), choice.reason, choice.measured, choice.failed_attempt) for version, choice in self._cuts.versions.items()
+            version: (list(choice.chains), choice.reason, choice.measured, choice.failed_attempt)
+            for version, choice in self._cuts.versions.items()
         }
         return len(self._split_state.capacities), list(self._cuts.helpers), versions
 
@@ -124,39 +133,68 @@ class CutChooser:
             cost_model.best_chain(),
             None if current is None else self._policy_refusal(current) or self._first_problem(current, problems),
         )
-        measured = choice.measured or self._now >= choice.first_chosen_at + MAX_MEASUREMENT_WAIT_S or self._is_measured(served, shortlist)
+        measured = (
+            choice.measured
+            or self._now >= choice.first_chosen_at + MAX_MEASUREMENT_WAIT_S
+            or self._is_measured(served, shortlist)
+        )
         if current is None or broken_reason:
-            if not measured and self._split_state.plan.cut == AUTO and self._split_state.fits_all_blocks(self._task, served.export):
+            if (
+                not measured
+                and self._split_state.plan.cut == AUTO
+                and self._split_state.fits_all_blocks(self._task, served.export)
+            ):
                 best = entry_only
             if best is None and current is not None and self._may_recover(current, served):
                 return
             self._change_chain(choice, served, best, broken_reason)
             choice.reason = "" if best is not None else printable(self._no_chain_reason(tasks, problems), 1000)
             choice.awaits_helper = STARTING_REASON in problems.values()
-            failed = best is None and not choice.awaits_helper and any(self._load_failure(task, served.version) for task in problems)
+            failed = (
+                best is None
+                and not choice.awaits_helper
+                and any(self._load_failure(task, served.version) for task in problems)
+            )
             choice.failed_attempt = self._serving.attempt if failed else None
             choice.first_chosen_at = self._now if best is None else choice.first_chosen_at
         elif best is not None and measured:
             margin, hold_s = self._placement.hysteresis(serves=True) if choice.measured else (0.0, 0.0)
             current_price, best_price = cost_model.price(current), cost_model.price(best)
-            if choice.hysteresis.should_switch(self._now, current_price, best_price, "another", margin=margin, hold_s=hold_s):
-                self._change_chain(choice, served, best, f"{1 - best_price / current_price:.0%} better by the measurements")
+            if choice.hysteresis.should_switch(
+                self._now, current_price, best_price, "another", margin=margin, hold_s=hold_s
+            ):
+                self._change_chain(
+                    choice, served, best, f"{1 - best_price / current_price:.0%} better by the measurements"
+                )
         choice.measured = measured and (choice.measured or choice.chain is not None)
         if choice.chain is not None:
             cost = cost_model.cost(choice.chain)
-            choice.predicted = min(cost.seconds, MAX_SAFE_INTEGER), min(cost.joules, MAX_SAFE_INTEGER), min(cost.bytes, MAX_SAFE_INTEGER)
+            choice.predicted = (
+                min(cost.seconds, MAX_SAFE_INTEGER),
+                min(cost.joules, MAX_SAFE_INTEGER),
+                min(cost.bytes, MAX_SAFE_INTEGER),
+            )
             self.compute_s = self.compute_s or cost_model.compute_s(choice.chain)
 
-    def _change_chain(self, choice: CutChoice, served: ServedVersion, chain: SegmentChain | None, reason: str | None) -> None:
+    def _change_chain(
+        self, choice: CutChoice, served: ServedVersion, chain: SegmentChain | None, reason: str | None
+    ) -> None:
         if chain != choice.chain:
             description = "has no chain" if chain is None else f"runs {describe_chain(self._job, chain, served.export)}"
-            self.log_lines.append(f"{self._serving.model}:{served.version} of {self._node.node} {description}{f': {reason}' if reason else ''}")
+            self.log_lines.append(
+                f"{self._serving.model}:{served.version} of {self._node.node} {description}{f': {reason}' if reason else ''}"
+            )
             self._replace_chain(choice, chain)
             if chain is None:
                 choice.older_chains = []
 
     def _replace_chain(self, choice: CutChoice, chain: SegmentChain | None) -> None:
-        choice.older_chains, choice.chain, choice.predicted, choice.hysteresis.better_plan = choice.chains, chain, None, ""
+        choice.older_chains, choice.chain, choice.predicted, choice.hysteresis.better_plan = (
+            choice.chains,
+            chain,
+            None,
+            "",
+        )
 
     def _cost_model(self, served: ServedVersion, helpers: list[str]) -> ChainCostModel:
         byte_inputs = self._report(self._task).byte_inputs
@@ -164,12 +202,20 @@ class CutChooser:
             byte_inputs = len(served.export.signature.inputs[0].shape) > 2 and not served.export.signature.windows
         tasks = [self._serving_task(task, served.version) for task in (self._task, *helpers)]
         return ChainCostModel(
-            served.version, served.export, served.exits, tasks, plan=self._split_state.plan, placement=self._placement, byte_inputs=byte_inputs
+            served.version,
+            served.export,
+            served.exits,
+            tasks,
+            plan=self._split_state.plan,
+            placement=self._placement,
+            byte_inputs=byte_inputs,
         )
 
     def _serving_task(self, task: str, version: int) -> ServingTask:
         node, report = self._node_of(task), self._report(task)
-        inputs, activations = (node is self._node or not self._pool.policy_refusal(self._node, node, each) for each in (True, False))
+        inputs, activations = (
+            node is self._node or not self._pool.policy_refusal(self._node, node, each) for each in (True, False)
+        )
         return ServingTask(
             task,
             NodeProfile(node.node, node.facts),
@@ -188,9 +234,16 @@ class CutChooser:
         if not set(helpers).issubset(self._cuts.helpers):
             return False
         for index, task in enumerate(tasks):
-            split, report = (split_state.segment_split if index else split_state.entry_split)(task, served.version, served.export), self._report(task)
+            split, report = (
+                (split_state.segment_split if index else split_state.entry_split)(task, served.version, served.export),
+                self._report(task),
+            )
             profiled_s = report.block_s.get(served.version)
-            if profiled_s is None or not profiled_s.keys() >= set(split.blocks) or not report.links.keys() >= set(tasks[index + 1 :]):
+            if (
+                profiled_s is None
+                or not profiled_s.keys() >= set(split.blocks)
+                or not report.links.keys() >= set(tasks[index + 1 :])
+            ):
                 return False
         return bool(self._cuts.versions[served.version].chain) or len(tasks) > 1
 
@@ -200,33 +253,66 @@ class CutChooser:
         if reason := self._pool.refusal(self._node, node) or self._load_failure(task, served.version):
             return reason
         ended = (worker := node.workers.get(self._job.id)) is not None and worker.phase == "exited"
-        return None if assignment is not None and assignment.incarnation else "its worker has ended" if ended else STARTING_REASON
+        return (
+            None
+            if assignment is not None and assignment.incarnation
+            else "its worker has ended"
+            if ended
+            else STARTING_REASON
+        )
 
     def _load_failure(self, task: str, version: int) -> str | None:
         """Why a segment cannot get or load the version, by its report or by a recent one; None if it can."""
         node, assignment, failures = self._node_of(task), self._job.assignment_of(task), self._split_state.failures
-        state, attempt_key = serving_state(self._job, node), (self._serving.attempt, 0 if assignment is None else assignment.incarnation)
-        if state is not None and state.attempt == attempt_key[0] and (reason := failed_versions(self._job, node).get(version)) is not None:
+        state, attempt_key = (
+            serving_state(self._job, node),
+            (self._serving.attempt, 0 if assignment is None else assignment.incarnation),
+        )
+        if (
+            state is not None
+            and state.attempt == attempt_key[0]
+            and (reason := failed_versions(self._job, node).get(version)) is not None
+        ):
             failures[task, version] = HelperFailure(reason or "no reason given", self._now + RETRY_S, attempt_key)
         failure = failures.get((task, version))
-        return failure.reason if failure is not None and failure.attempt_key == attempt_key and self._now < failure.retry_at else None
+        return (
+            failure.reason
+            if failure is not None and failure.attempt_key == attempt_key and self._now < failure.retry_at
+            else None
+        )
 
     def _may_recover(self, chain: SegmentChain, served: ServedVersion) -> bool:
         """Whether a broken chain is only waiting for a node or a worker."""
         nodes = {task: self._node_of(task) for task in chain.tasks[1:]}
         is_leaving = any(node.leaving or self._pool.topology_refusal(self._node, node) for node in nodes.values())
-        return not (is_leaving or self._policy_refusal(chain) or any(self._load_failure(task, served.version) for task in nodes))
+        return not (
+            is_leaving or self._policy_refusal(chain) or any(self._load_failure(task, served.version) for task in nodes)
+        )
 
     def _policy_refusal(self, chain: SegmentChain) -> str | None:
         return self._first_problem(
-            chain, {hop.task: self._pool.policy_refusal(self._node, self._node_of(hop.task), hop.first_block == 0) for hop in chain.hops}
+            chain,
+            {
+                hop.task: self._pool.policy_refusal(self._node, self._node_of(hop.task), hop.first_block == 0)
+                for hop in chain.hops
+            },
         )
 
     def _first_problem(self, chain: SegmentChain, problems: Mapping[str, str | None]) -> str | None:
-        return next((f"{self._node_of(task).node}: {printable(reason, 300)}" for task in chain.tasks if (reason := problems.get(task))), None)
+        return next(
+            (
+                f"{self._node_of(task).node}: {printable(reason, 300)}"
+                for task in chain.tasks
+                if (reason := problems.get(task))
+            ),
+            None,
+        )
 
     def _no_chain_reason(self, tasks: list[str], problems: Mapping[str, str]) -> str:
-        plan, reasons = self._split_state.plan, merge_problems((self._node_of(task).node, reason) for task, reason in problems.items())
+        plan, reasons = (
+            self._split_state.plan,
+            merge_problems((self._node_of(task).node, reason) for task, reason in problems.items()),
+        )
         needed = max(1, len(plan.cuts))
         if len(tasks) - len(problems) < needed:
             reasons += [self._pool.shortage_reason(self._node)] * (len(tasks) < needed)
@@ -238,7 +324,9 @@ class CutChooser:
         ]
         reasons += merge_problems((node, f"{capacity / 2e6:.0f} MB for blocks") for node, capacity in capacities)
         policy_refusals = (
-            (node, self._pool.policy_refusal(self._node, node, inputs)) for node in map(self._node_of, tasks) for inputs in (True, False)
+            (node, self._pool.policy_refusal(self._node, node, inputs))
+            for node in map(self._node_of, tasks)
+            for inputs in (True, False)
         )
         return f"no cut fits the memory and the policies of the nodes: {'; '.join(reasons + merge_problems((n.node, reason) for n, reason in policy_refusals if reason))}"
 

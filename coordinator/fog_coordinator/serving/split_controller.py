@@ -56,7 +56,9 @@ class _SweepState:
     def set_load(self, entry: str, fractions: dict[str, float]) -> None:
         previous, self.loads[entry] = self.loads.get(entry, {}), fractions
         for task in previous | fractions:
-            self.utilisation[task] = self.utilisation.get(task, 0.0) - previous.get(task, 0.0) + fractions.get(task, 0.0)
+            self.utilisation[task] = (
+                self.utilisation.get(task, 0.0) - previous.get(task, 0.0) + fractions.get(task, 0.0)
+            )
 
 
 class SplitController:
@@ -90,13 +92,23 @@ class SplitController:
             del split_state.failures[key]
         lines: list[str] = []
         segments, changed, helpers_changed = set(sweep_state.was_running), False, False
-        for task in dict.fromkeys([*islice(sweep_state.urgent, MAX_URGENT_PER_SWEEP), *islice(sweep_state.round_robin, MAX_ROUTINE_PER_SWEEP)]):
+        for task in dict.fromkeys(
+            [*islice(sweep_state.urgent, MAX_URGENT_PER_SWEEP), *islice(sweep_state.round_robin, MAX_ROUTINE_PER_SWEEP)]
+        ):
             sweep_state.urgent.pop(task, None)
             sweep_state.round_robin[task] = sweep_state.round_robin.pop(task, None)
-            if (assignment := job.assignment_of(task)) is None or not self._has_fresh_reports(job, assignment, split_state):
+            if (assignment := job.assignment_of(task)) is None or not self._has_fresh_reports(
+                job, assignment, split_state
+            ):
                 continue
-            helpers, entry_load = list(split_state.entries[task].helpers) if task in split_state.entries else [], sweep_state.loads.get(task, {})
-            utilisation = {helper: max(0.0, sweep_state.utilisation.get(helper, 0.0) - entry_load.get(helper, 0.0)) for helper in helpers}
+            helpers, entry_load = (
+                list(split_state.entries[task].helpers) if task in split_state.entries else [],
+                sweep_state.loads.get(task, {}),
+            )
+            utilisation = {
+                helper: max(0.0, sweep_state.utilisation.get(helper, 0.0) - entry_load.get(helper, 0.0))
+                for helper in helpers
+            }
             chooser = CutChooser(
                 now,
                 job,
@@ -110,14 +122,21 @@ class SplitController:
                 changed, lines = True, lines + chooser.log_lines
                 helpers_changed |= helpers != split_state.entries[task].helpers
             self._record_load(now, job, assignment, sweep_state, chooser.compute_s)
-        for line in [*lines[:MAX_LOG_LINES], *([f"and {len(lines) - MAX_LOG_LINES} more cuts"] if lines[MAX_LOG_LINES:] else [])]:
+        for line in [
+            *lines[:MAX_LOG_LINES],
+            *([f"and {len(lines) - MAX_LOG_LINES} more cuts"] if lines[MAX_LOG_LINES:] else []),
+        ]:
             fleet_state.log(now, job, line)
         if changed:
             split_state.invalidate_index()
-        new_helpers = [assignment.node for assignment in job.assignment_index.without_slot if assignment.task not in segments]
+        new_helpers = [
+            assignment.node for assignment in job.assignment_index.without_slot if assignment.task not in segments
+        ]
         if helpers_changed or new_helpers or dropped_nodes:
             changes = [
-                f"{format_list(nodes)} {verb}" for nodes, verb in ((new_helpers, "may compute segments"), (dropped_nodes, "left the job")) if nodes
+                f"{format_list(nodes)} {verb}"
+                for nodes, verb in ((new_helpers, "may compute segments"), (dropped_nodes, "left the job"))
+                if nodes
             ]
             fleet_state.raise_view(now, job, "; ".join(changes) or "entries have other helpers")
             fleet_state.schedule_reconcile(now, job)
@@ -127,24 +146,42 @@ class SplitController:
 
     def _has_fresh_reports(self, job: Job, assignment: Assignment, split_state: SplitState) -> bool:
         """Whether the entry is there, and it and its helpers have been heard since the coordinator's start."""
-        helpers = map(job.assignment_of, split_state.entries[assignment.task].helpers if assignment.task in split_state.entries else ())
+        helpers = map(
+            job.assignment_of,
+            split_state.entries[assignment.task].helpers if assignment.task in split_state.entries else (),
+        )
         nodes = [self._fleet_state.node_table.get(each.node) for each in (assignment, *helpers) if each is not None]
-        return is_available(nodes[0]) and not any(node is None or node.state == UNKNOWN or (node.online and node.awaits_heartbeat) for node in nodes)
+        return is_available(nodes[0]) and not any(
+            node is None or node.state == UNKNOWN or (node.online and node.awaits_heartbeat) for node in nodes
+        )
 
-    def _drop_unused_helpers(self, now: float, job: Job, split_state: SplitState, sweep_state: _SweepState) -> list[str]:
+    def _drop_unused_helpers(
+        self, now: float, job: Job, split_state: SplitState, sweep_state: _SweepState
+    ) -> list[str]:
         """Drop the segments that no entry has needed for long, or whose nodes go; returns these nodes."""
         rules, dropped_nodes = self._fleet_state.rules, []
         for assignment in job.assignment_index.without_slot:
-            node, used = self._fleet_state.node_table.get(assignment.node), assignment.task in split_state.index.partners
-            used_at = sweep_state.used_at[assignment.task] = now if used else sweep_state.used_at.get(assignment.task, now)
+            node, used = (
+                self._fleet_state.node_table.get(assignment.node),
+                assignment.task in split_state.index.partners,
+            )
+            used_at = sweep_state.used_at[assignment.task] = (
+                now if used else sweep_state.used_at.get(assignment.task, now)
+            )
             drained = node is not None and node.leaving and (not used or now >= node.leaving_since + rules.finish_s)
-            unneeded = not used and (now - used_at >= rules.orphan_after_s or assignment.node in sweep_state.pool.entries)
+            unneeded = not used and (
+                now - used_at >= rules.orphan_after_s or assignment.node in sweep_state.pool.entries
+            )
             in_grace_period = (
                 job.adopted and now < self._fleet_state.node_table.listening_since + rules.offline_after_s
             )  # its record was lost with the journal
             if (not in_grace_period if node is None else node.exclusion_reason) or drained or unneeded:
                 sweep_state.urgent |= dict.fromkeys(
-                    sorted(task for task in split_state.index.partners.get(assignment.task, ()) if task in split_state.entries)
+                    sorted(
+                        task
+                        for task in split_state.index.partners.get(assignment.task, ())
+                        if task in split_state.entries
+                    )
                 )
                 dropped_nodes.append(assignment.node)
                 del sweep_state.used_at[assignment.task]
@@ -156,32 +193,52 @@ class SplitController:
         assert job.serving is not None
         rollout, previous = job.serving.rollout, sweep_state.was_running
         sweep_state.was_running = {
-            assignment.task: assignment.incarnation > 0 and is_available(self._fleet_state.node_table.get(assignment.node))
+            assignment.task: assignment.incarnation > 0
+            and is_available(self._fleet_state.node_table.get(assignment.node))
             for assignment in job.assignment_index.without_slot
         }
         for task in (task for task, is_running in sweep_state.was_running.items() if is_running != previous.get(task)):
-            sweep_state.urgent |= dict.fromkeys(sorted(other for other in split_state.index.partners.get(task, ()) if other in split_state.entries))
+            sweep_state.urgent |= dict.fromkeys(
+                sorted(other for other in split_state.index.partners.get(task, ()) if other in split_state.entries)
+            )
         if (
-            state_key := (job.view, None if rollout is None else (rollout.phase, rollout.attempt, len(rollout.transitions)))
+            state_key := (
+                job.view,
+                None if rollout is None else (rollout.phase, rollout.attempt, len(rollout.transitions)),
+            )
         ) != sweep_state.queued_for:
-            entries, sweep_state.queued_for = {assignment.task: assignment for assignment in job.assignments if assignment.slot >= 0}, state_key
-            sweep_state.round_robin = dict.fromkeys(task for task in (*sweep_state.round_robin, *entries) if task in entries)
+            entries, sweep_state.queued_for = (
+                {assignment.task: assignment for assignment in job.assignments if assignment.slot >= 0},
+                state_key,
+            )
+            sweep_state.round_robin = dict.fromkeys(
+                task for task in (*sweep_state.round_robin, *entries) if task in entries
+            )
             for task in sweep_state.loads.keys() - entries.keys():
                 sweep_state.set_load(task, {})
                 del sweep_state.loads[task], sweep_state.row_rates[task]
-            sweep_state.urgent |= {task: None for task, assignment in entries.items() if self._lacks_choice(job, assignment, split_state)}
+            sweep_state.urgent |= {
+                task: None for task, assignment in entries.items() if self._lacks_choice(job, assignment, split_state)
+            }
 
     def _lacks_choice(self, job: Job, assignment: Assignment, split_state: SplitState) -> bool:
         assert job.serving is not None
-        return assignment.task not in split_state.entries or not split_state.entries[assignment.task].versions.keys() >= set(
-            job.serving.versions_of(assignment.node)
-        )
+        return assignment.task not in split_state.entries or not split_state.entries[
+            assignment.task
+        ].versions.keys() >= set(job.serving.versions_of(assignment.node))
 
-    def _record_load(self, now: float, job: Job, assignment: Assignment, sweep_state: _SweepState, compute_s: dict[str, float]) -> None:
+    def _record_load(
+        self, now: float, job: Job, assignment: Assignment, sweep_state: _SweepState, compute_s: dict[str, float]
+    ) -> None:
         node = self._fleet_state.node_table.get(assignment.node)
         state = serving_state(job, node)
         rows = state.split.rows if state is not None and state.split is not None else 0
         counted_at, previous, rate = sweep_state.row_rates.setdefault(assignment.task, (now, rows, 0.0))
-        if now - counted_at >= MIN_RATE_WINDOW_S and not (node is not None and node.slow_heartbeats and node.last_heartbeat_at <= counted_at):
+        if now - counted_at >= MIN_RATE_WINDOW_S and not (
+            node is not None and node.slow_heartbeats and node.last_heartbeat_at <= counted_at
+        ):
             sweep_state.row_rates[assignment.task] = now, rows, (rate := max(0, rows - previous) / (now - counted_at))
-        sweep_state.set_load(assignment.task, {task: min(1.0, rate * seconds) for task, seconds in compute_s.items() if task != assignment.task})
+        sweep_state.set_load(
+            assignment.task,
+            {task: min(1.0, rate * seconds) for task, seconds in compute_s.items() if task != assignment.task},
+        )

@@ -33,7 +33,11 @@ def new_split_state(file: JobFile) -> SplitState | None:
 
 
 def served_version(
-    models: ModelRegistry, version: ModelVersion, precision: Precision, split_state: SplitState | None, start: bool = True
+    models: ModelRegistry,
+    version: ModelVersion,
+    precision: Precision,
+    split_state: SplitState | None,
+    start: bool = True,
 ) -> ServedVersion | None:
     """None while its export is pending; Refused if none will come, or it has not the job's cut or exits. start: see ModelRegistry.export."""
     export = models.export(version, precision, start)
@@ -43,7 +47,9 @@ def served_version(
         raise Refused(export.reason)
     scales = version.card.scales if version.card is not None and export.signature.own_scale else {}
     try:
-        return ServedVersion(version.number, export, scales, exits=() if split_state is None else _choose_exits(export, split_state.plan))
+        return ServedVersion(
+            version.number, export, scales, exits=() if split_state is None else _choose_exits(export, split_state.plan)
+        )
     except ConfigError as error:
         raise Refused(f"{version.ref}: {str(error).replace('MODEL', version.ref)}") from None
 

@@ -44,10 +44,18 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     help="The coordinator of a foglearn fleet. It places the tasks of jobs on nodes, keeps results and models, and answers fogctl.",
 )
-File = Annotated[Path | None, typer.Option("--config", metavar="FILE", help="Configuration file. Without it, every key has its default.")]
-Broker = Annotated[str | None, typer.Option("--broker", metavar="HOST[:PORT]", help="Override the broker's address in the configuration.")]
+File = Annotated[
+    Path | None,
+    typer.Option("--config", metavar="FILE", help="Configuration file. Without it, every key has its default."),
+]
+Broker = Annotated[
+    str | None,
+    typer.Option("--broker", metavar="HOST[:PORT]", help="Override the broker's address in the configuration."),
+]
 Fleet = Annotated[str | None, typer.Option("--fleet", help="Override `fleet` in the configuration.")]
-Folder = Annotated[Path | None, typer.Option("--state-dir", metavar="DIR", help="Override `state_dir` in the configuration.")]
+Folder = Annotated[
+    Path | None, typer.Option("--state-dir", metavar="DIR", help="Override `state_dir` in the configuration.")
+]
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON on standard output.")]
 Debug = Annotated[bool, typer.Option("--debug", help="Show a traceback for errors, and log in more detail.")]
 
@@ -60,13 +68,22 @@ def _print_version(requested: bool) -> None:
 
 @app.callback()
 def _options(
-    _: Annotated[bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")] = False,
+    _: Annotated[
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")
+    ] = False,
 ) -> None:
     """Options before the command."""
 
 
 @app.command()
-def run(config: File = None, broker: Broker = None, fleet: Fleet = None, state: Folder = None, json: Json = False, debug: Debug = False) -> None:
+def run(
+    config: File = None,
+    broker: Broker = None,
+    fleet: Fleet = None,
+    state: Folder = None,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
     """Run the coordinator in the foreground until SIGTERM.
 
     Running jobs continue while the coordinator is down, and it takes them over again when it starts.
@@ -76,7 +93,14 @@ def run(config: File = None, broker: Broker = None, fleet: Fleet = None, state: 
 
 
 @app.command()
-def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state: Folder = None, json: Json = False, debug: Debug = False) -> None:
+def check(
+    config: File = None,
+    broker: Broker = None,
+    fleet: Fleet = None,
+    state: Folder = None,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
     """Check the configuration, the journal and the store, without connecting to the broker.
 
     Exit codes: 0 ok, 2 bad configuration, 4 another coordinator uses the state folder.
@@ -94,7 +118,15 @@ def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state
     broker_address, nodes, jobs = settings.broker.address_text, rows["nodes"], rows["jobs"]
     if json:
         typer.echo(
-            json_envelope.success_json({"fleet": settings.fleet, "broker": broker_address, "state_dir": str(folder), "nodes": nodes, "jobs": jobs})
+            json_envelope.success_json(
+                {
+                    "fleet": settings.fleet,
+                    "broker": broker_address,
+                    "state_dir": str(folder),
+                    "nodes": nodes,
+                    "jobs": jobs,
+                }
+            )
         )
     else:
         typer.echo(f"ok: fleet {settings.fleet}, broker {broker_address}, state in {folder}")
@@ -104,9 +136,14 @@ def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state
 
 @app.command()
 def install(
-    config: Annotated[Path, typer.Option(metavar="FILE", help="Configuration file. The files that it names must be in the same folder.")],
+    config: Annotated[
+        Path,
+        typer.Option(metavar="FILE", help="Configuration file. The files that it names must be in the same folder."),
+    ],
     prefix: Annotated[Path, typer.Option(metavar="DIR", help="Write the files below this root directory.")] = Path("/"),
-    no_start: Annotated[bool, typer.Option("--no-start", help="Write the files, but do not enable or start the service.")] = False,
+    no_start: Annotated[
+        bool, typer.Option("--no-start", help="Write the files, but do not enable or start the service.")
+    ] = False,
     show: Annotated[bool, typer.Option("--print", help="Print what would be written, and change nothing.")] = False,
     debug: Debug = False,
 ) -> None:
@@ -122,7 +159,9 @@ def install(
 @app.command()
 def backup(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The new archive, such as fleet.tgz.")],
-    config: Annotated[Path | None, typer.Option(metavar="FILE", help=f"Configuration file (default: {SERVICE_CONFIG} if it exists).")] = None,
+    config: Annotated[
+        Path | None, typer.Option(metavar="FILE", help=f"Configuration file (default: {SERVICE_CONFIG} if it exists).")
+    ] = None,
     state: Folder = None,
     json: Json = False,
     debug: Debug = False,
@@ -133,16 +172,26 @@ def backup(
     settings, config, folder = _installed_settings(config, state, debug)
     manifest = back_up(file, settings, config, folder)
     data = {"file": str(file), "size_bytes": file.stat().st_size, **asdict(manifest)}
-    hint = "keep it secret, and on another machine" if config else "it lacks the configuration and its keys; pass --config to include them"
+    hint = (
+        "keep it secret, and on another machine"
+        if config
+        else "it lacks the configuration and its keys; pass --config to include them"
+    )
     typer.echo(json_envelope.success_json(data) if json else f"wrote {file}, {manifest.summary}\n{hint}")
 
 
 @app.command()
 def restore(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="An archive of `fog-coordinator backup`.")],
-    config_dir: Annotated[Path, typer.Option(metavar="DIR", help="Folder for the configuration and the keys.")] = SERVICE_CONFIG.parent,
-    state: Annotated[Path, typer.Option("--state-dir", metavar="DIR", help="Folder for the state. It must hold no journal.")] = SERVICE_STATE,
-    state_only: Annotated[bool, typer.Option("--state-only", help="Keep this machine's configuration and keys.")] = False,
+    config_dir: Annotated[
+        Path, typer.Option(metavar="DIR", help="Folder for the configuration and the keys.")
+    ] = SERVICE_CONFIG.parent,
+    state: Annotated[
+        Path, typer.Option("--state-dir", metavar="DIR", help="Folder for the state. It must hold no journal.")
+    ] = SERVICE_STATE,
+    state_only: Annotated[
+        bool, typer.Option("--state-only", help="Keep this machine's configuration and keys.")
+    ] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
@@ -156,13 +205,23 @@ def restore(
     with _lock_folder(state.resolve()):
         manifest = restoring.restore(file, state, folder)
     steps = restoring.remaining_steps(manifest, state, folder)
-    lines = [f"restored {manifest.summary}", f"state in {state}" + (f", configuration in {folder}" if folder and manifest.config else ""), *steps]
-    typer.echo(json_envelope.success_json({**asdict(manifest), "state_dir": str(state), "steps": steps}) if json else "\n".join(lines))
+    lines = [
+        f"restored {manifest.summary}",
+        f"state in {state}" + (f", configuration in {folder}" if folder and manifest.config else ""),
+        *steps,
+    ]
+    typer.echo(
+        json_envelope.success_json({**asdict(manifest), "state_dir": str(state), "steps": steps})
+        if json
+        else "\n".join(lines)
+    )
 
 
 @app.command()
 def migrate(
-    config: Annotated[Path | None, typer.Option(metavar="FILE", help=f"Configuration file (default: {SERVICE_CONFIG} if it exists).")] = None,
+    config: Annotated[
+        Path | None, typer.Option(metavar="FILE", help=f"Configuration file (default: {SERVICE_CONFIG} if it exists).")
+    ] = None,
     state: Folder = None,
     json: Json = False,
     debug: Debug = False,
@@ -201,7 +260,9 @@ def serve(config: CoordinatorConfig, questions: Sequence[str] = ()) -> int:
         return process.run()
 
 
-def _installed_settings(config: Path | None, state: Path | None, debug: bool) -> tuple[CoordinatorConfig, Path | None, Path]:
+def _installed_settings(
+    config: Path | None, state: Path | None, debug: bool
+) -> tuple[CoordinatorConfig, Path | None, Path]:
     """(settings, their file, state folder); those of this machine's service unless others are named."""
     if config is None and state in (None, SERVICE_STATE) and os.path.exists(SERVICE_CONFIG):
         config = SERVICE_CONFIG
@@ -232,7 +293,9 @@ def _load_settings(
 def _load_credentials(config: CoordinatorConfig) -> Credentials:
     """ConfigError if the files cannot be read, or are not those of the coordinator."""
     if config.identity is None:
-        return Credentials(insecure=config.broker.insecure, dynamic_security=config.dynamic_security, rabbitmq=bool(config.rabbitmq))
+        return Credentials(
+            insecure=config.broker.insecure, dynamic_security=config.dynamic_security, rabbitmq=bool(config.rabbitmq)
+        )
     from fog_common.identity.authority import CertificateAuthority
     from fog_common.identity.keyring import Keyring
 
@@ -279,12 +342,16 @@ def _lock_folder(folder: Path) -> Any:
         folder.mkdir(parents=True, exist_ok=True, mode=0o750)
         lock = open(folder / "coordinator.lock", "a+")  # noqa: SIM115 - held while the service runs
     except OSError as error:
-        raise ConfigError(f"state_dir: cannot use {folder}: {error.strerror}; choose a folder that this user may write") from None
+        raise ConfigError(
+            f"state_dir: cannot use {folder}: {error.strerror}; choose a folder that this user may write"
+        ) from None
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         lock.close()
-        raise Refused(f"{folder} is in use by another coordinator; stop it, or give this one its own state_dir") from None
+        raise Refused(
+            f"{folder} is in use by another coordinator; stop it, or give this one its own state_dir"
+        ) from None
     return lock
 
 
@@ -302,7 +369,9 @@ def _run(arguments: list[str]) -> int:
     except typer.Abort:
         return 130
     except Exception as error:
-        return error_exit.report_error(error_exit.usage_error(error, "fog-coordinator") or error, arguments, "fog-coordinator", "error")
+        return error_exit.report_error(
+            error_exit.usage_error(error, "fog-coordinator") or error, arguments, "fog-coordinator", "error"
+        )
     return code if isinstance(code, int) else 0
 
 

@@ -64,7 +64,9 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
             raise ConfigError(f"{state} holds no journal; pass the coordinator's --config or --state-dir")
         if not file.parent.is_dir():
             raise ConfigError(f"{file.parent} is not a folder; create it first")
-        config_files, external_files = _config_files(config, config_file.absolute(), state) if config_file is not None else ({}, {})
+        config_files, external_files = (
+            _config_files(config, config_file.absolute(), state) if config_file is not None else ({}, {})
+        )
         for _ in range(MAX_ATTEMPTS):
             with tempfile.TemporaryDirectory(prefix=".backup-", dir=file.parent) as name:
                 scratch, stored_files = Path(name), _stored_files(state)
@@ -88,7 +90,9 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
                 members |= {f"state/{path.relative_to(state)}": path for path in stored_files} | {
                     f"config/{key}": path for key, path in config_files.items()
                 }
-                members |= _download_shared_only_files(config, {path.name for path in stored_files}, FolderFileStore.in_state_dir(scratch))
+                members |= _download_shared_only_files(
+                    config, {path.name for path in stored_files}, FolderFileStore.in_state_dir(scratch)
+                )
                 try:
                     _write_archive(scratch / "draft", members)
                 except FileNotFoundError:
@@ -99,13 +103,17 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
                     return manifest
     except OSError as error:
         remedy = "; run it with sudo" if isinstance(error, PermissionError) else ""
-        raise ConfigError(f"no backup was written: {error.filename or file}: {error.strerror or error}{remedy}") from None
+        raise ConfigError(
+            f"no backup was written: {error.filename or file}: {error.strerror or error}{remedy}"
+        ) from None
     raise FogError(
         f"no backup was written: results or models in {state} changed during each of {MAX_ATTEMPTS} tries; try again, or stop the coordinator first"
     )
 
 
-def _download_shared_only_files(config: CoordinatorConfig, local_names: set[str], scratch: FolderFileStore) -> dict[str, Path]:
+def _download_shared_only_files(
+    config: CoordinatorConfig, local_names: set[str], scratch: FolderFileStore
+) -> dict[str, Path]:
     """Fetch the files of the shared store that this machine has not copied yet; returns them as members."""
     if config.store is None:
         return {}
@@ -137,8 +145,17 @@ def _config_files(config: CoordinatorConfig, file: Path, state: Path) -> tuple[d
     """(name in `config/` -> path, Manifest.elsewhere): the configuration, the files that it names, and the rest of a folder of `broker init`."""
     folder, paths = Path(os.path.abspath(file.parent)), [file]
     if (folder / "mosquitto.conf").is_file() or any(folder.glob("rabbitmq-*/rabbitmq.conf")):
-        nearby_paths = [path for pattern in ("[!.]*", "[!.]*/[!.]*") for path in sorted(folder.glob(pattern)) if path.is_file() or path.is_dir()]
-        paths += [path for path in nearby_paths if not path.resolve().is_relative_to(state.resolve()) and path.suffix not in (".tgz", ".gz")]
+        nearby_paths = [
+            path
+            for pattern in ("[!.]*", "[!.]*/[!.]*")
+            for path in sorted(folder.glob(pattern))
+            if path.is_file() or path.is_dir()
+        ]
+        paths += [
+            path
+            for path in nearby_paths
+            if not path.resolve().is_relative_to(state.resolve()) and path.suffix not in (".tgz", ".gz")
+        ]
     files, external_files = {os.path.relpath(path, folder): path for path in paths}, dict[str, str]()
     for key in CREDENTIAL_KEYS:
         if getattr(config, key.partition(".")[0]) is None or not (configured_path := attrgetter(key)(config)):
@@ -159,7 +176,10 @@ def _write_archive(file: Path, members: dict[str, Path]) -> None:
         with tarfile.open(fileobj=stream, mode="w:gz", compresslevel=1) as archive:
             for name, path in members.items():
                 is_sibling_link = (
-                    path.is_symlink() and path.is_file() and "/" not in os.readlink(path) and str(Path(name).parent / os.readlink(path)) in members
+                    path.is_symlink()
+                    and path.is_file()
+                    and "/" not in os.readlink(path)
+                    and str(Path(name).parent / os.readlink(path)) in members
                 )
                 archive.add(path if is_sibling_link else path.resolve(), name, recursive=False)
         stream.flush()

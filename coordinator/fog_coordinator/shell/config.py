@@ -30,9 +30,18 @@ from fog_coordinator.state.timeouts import Rules
 
 Seconds = Annotated[float, Meta(gt=0, le=86_400)]
 PERMISSIVE_IF_EMPTY: Final = {
-    "nodes": ("admits every node", "List the nodes, write `{}` to admit only those that you enrol or set, or remove the key to admit all"),
-    "operators": ("makes every operator an admin", "List them with their roles, or remove the key to let all do everything"),
-    "nodes.*.rights": ("gives the node the rights of its tier", "List its rights, write `[]` to give it none, or remove the key"),
+    "nodes": (
+        "admits every node",
+        "List the nodes, write `{}` to admit only those that you enrol or set, or remove the key to admit all",
+    ),
+    "operators": (
+        "makes every operator an admin",
+        "List them with their roles, or remove the key to let all do everything",
+    ),
+    "nodes.*.rights": (
+        "gives the node the rights of its tier",
+        "List its rights, write `[]` to give it none, or remove the key",
+    ),
     "identity": ("leaves jobs unsealed", "Name `ca`, `certificate` and `key`, or remove the key"),
     "metrics.host": ("opens the pages on all interfaces", "Write 127.0.0.1 for this machine alone, or 0.0.0.0 for all"),
 }
@@ -187,7 +196,9 @@ def read_config(path: str | Path) -> tuple[CoordinatorConfig, list[str]]:
     if config.rabbitmq is not None and not (config.operators and config.broker.has_tls):
         raise ConfigError(f"{path}: rabbitmq: it needs TLS under `broker:`, and `operators:`, whose users it creates")
     if config.store is not None:
-        config = replace(config, store=replace(config.store, tls_ca=resolve_config_path(Path(path).parent, config.store.tls_ca)))
+        config = replace(
+            config, store=replace(config.store, tls_ca=resolve_config_path(Path(path).parent, config.store.tls_ca))
+        )
     return replace(config, ca_key=resolve_config_path(Path(path).parent, config.ca_key)), list(
         empty_key_warnings(document, PERMISSIVE_IF_EMPTY).values()
     )

@@ -14,7 +14,12 @@ from fog_common.urls import without_password
 
 DATABASE_ERRORS: Final = (SQLAlchemyError, ImportError, ValueError, TypeError)
 """What a wrong URL, a missing driver or an absent server raises."""
-_TIMEOUTS: Final = {"connect_timeout": "2", "tcp_user_timeout": "4000", "keepalives_idle": "2", "keepalives_interval": "1"}
+_TIMEOUTS: Final = {
+    "connect_timeout": "2",
+    "tcp_user_timeout": "4000",
+    "keepalives_idle": "2",
+    "keepalives_interval": "1",
+}
 """Of libpq, which would otherwise wait minutes for a machine that has lost its power."""
 
 
@@ -37,7 +42,9 @@ def create_engine(url: str, name: str = "foglearn", **options: Any) -> sql.Engin
 
 
 def describe_error(error: Exception, url: str) -> str:
-    return " ".join(redact_url_secrets(str(getattr(error, "orig", None) or error), url).split("\n", maxsplit=1)[0].split())
+    return " ".join(
+        redact_url_secrets(str(getattr(error, "orig", None) or error), url).split("\n", maxsplit=1)[0].split()
+    )
 
 
 def unusable_journal_error(error: Exception, url: str) -> ConfigError:

@@ -21,11 +21,17 @@ def plan_service_files(config_path: Path, prefix: Path = Path("/")) -> dict[Path
     config = load_config(config_path)
     check_plain_text(config.broker)
     if config.state_dir:
-        raise ConfigError(f"{config_path}: state_dir: leave it out for a service, systemd gives it /var/lib/foglearn-coordinator")
+        raise ConfigError(
+            f"{config_path}: state_dir: leave it out for a service, systemd gives it /var/lib/foglearn-coordinator"
+        )
     if 0 < config.metrics.port < 1024:
-        raise ConfigError(f"{config_path}: metrics.port: the service may not open ports below 1024; choose a higher one")
+        raise ConfigError(
+            f"{config_path}: metrics.port: the service may not open ports below 1024; choose a higher one"
+        )
     files = UNIT.plan_files(config_path, CREDENTIAL_KEYS, prefix)
     ca_key_path = CONFIG_DIR / Path(config.ca_key).name
     if config.ca_key and read_if_present(prefix / ca_key_path) not in {None, files[ca_key_path]}:
-        raise ConfigError(f"{config_path}: ca_key: {prefix / ca_key_path} is the key of another CA, and would be lost; move it away first")
+        raise ConfigError(
+            f"{config_path}: ca_key: {prefix / ca_key_path} is the key of another CA, and would be lost; move it away first"
+        )
     return files

@@ -50,7 +50,12 @@ class FaultTracker:
         self._last_fault = (sender, job_from_traceback(error), text)
         if count & (count - 1) == 0:  # 1, 2, 4, 8 …: a flood must not fill the log
             lines = "".join(traceback.format_exception(error)).splitlines()[-MAX_TRACEBACK_LINES:]
-            log.error("internal error, reloading the state from the journal sender=%r count=%d\n%s", sender, count, "\n".join(lines))
+            log.error(
+                "internal error, reloading the state from the journal sender=%r count=%d\n%s",
+                sender,
+                count,
+                "\n".join(lines),
+            )
         return text
 
     def attribute_last_fault(self, now: float, core: Core) -> None:

@@ -58,7 +58,23 @@ VERSIONS = _table(VERSION_ROWS, _text_key("model"), _integer_key("number"))
 CHECKS = _table("checks", _integer_key("number"))
 TABLES: Final = {
     table.name: table
-    for table in (NODES, JOBS, ROUNDS, LOG, COUNTS, USAGE, RECORDS, LABELS, STANDINGS, TICKETS, KEYS, AUDIT, VERSIONS, CHECKS, LOOPS)
+    for table in (
+        NODES,
+        JOBS,
+        ROUNDS,
+        LOG,
+        COUNTS,
+        USAGE,
+        RECORDS,
+        LABELS,
+        STANDINGS,
+        TICKETS,
+        KEYS,
+        AUDIT,
+        VERSIONS,
+        CHECKS,
+        LOOPS,
+    )
 }
 _META = sql.Table("meta", _metadata, _text_key("name"), sql.Column("value", sql.String(128), nullable=False))
 _PROBE_TABLE = _table("ballast", _integer_key("number"))
@@ -91,7 +107,9 @@ class Journal:
         self.problem: str | None = None
         """Set if the disk was too full to note this start. The journal can only be read until `probe` succeeds."""
         try:
-            self._engine: Engine = create_engine(url) if lease is None else create_engine(url, lease.name, pool_pre_ping=True)
+            self._engine: Engine = (
+                create_engine(url) if lease is None else create_engine(url, lease.name, pool_pre_ping=True)
+            )
             if self._engine.dialect.name == "sqlite":
                 sql.event.listen(self._engine, "connect", _make_sqlite_durable)
             try:
@@ -105,7 +123,11 @@ class Journal:
         except DATABASE_ERRORS as error:
             if lease is not None and isinstance(error, OperationalError):  # the database was there a moment ago
                 raise self._journal_error(error, "opened") from None
-            remedy = "free some space on its disk" if self.problem else "check state_dir (or `journal`) of the coordinator's configuration"
+            remedy = (
+                "free some space on its disk"
+                if self.problem
+                else "check state_dir (or `journal`) of the coordinator's configuration"
+            )
             raise ConfigError(f"journal {self._display_url}: {describe_error(error, url)}; {remedy}") from None
 
     @classmethod
@@ -149,7 +171,9 @@ class Journal:
             if row.body is not None:
                 cached_table[row.key] = row.body
             elif cached_table.pop(row.key, None) is None:
-                self._cached_rows[row.table] = {key: body for key, body in cached_table.items() if key[: len(row.key)] != row.key}
+                self._cached_rows[row.table] = {
+                    key: body for key, body in cached_table.items() if key[: len(row.key)] != row.key
+                }
         if self._version_copies is not None:
             self._version_copies.write(rows)
 
@@ -173,7 +197,9 @@ class Journal:
                 self.problem = None
             with self._transaction() as connection:
                 connection.execute(sql.delete(_PROBE_TABLE))
-                connection.execute(sql.insert(_PROBE_TABLE).values(number=0, body=b"\xff" * (PROBE_BYTES + self._failed_write_bytes)))
+                connection.execute(
+                    sql.insert(_PROBE_TABLE).values(number=0, body=b"\xff" * (PROBE_BYTES + self._failed_write_bytes))
+                )
             with self._transaction() as connection:
                 connection.execute(sql.delete(_PROBE_TABLE))
         except SQLAlchemyError as error:
@@ -231,7 +257,9 @@ class Journal:
         has_meta_table = sql.inspect(connection).has_table(_META.name)
         meta = {row.name: row.value for row in connection.execute(sql.select(_META))} if has_meta_table else {}
         stored_format = meta.get("format", str(FORMAT))
-        self._format_version = check_format(f"the journal {self._display_url}", int(stored_format) if stored_format.isdecimal() else stored_format)
+        self._format_version = check_format(
+            f"the journal {self._display_url}", int(stored_format) if stored_format.isdecimal() else stored_format
+        )
         self.start_count = int(meta.get("boots", "0")) + 1
         self.term = int(meta.get("term", "0")) + 1
         self.clock = float(meta.get("clock", "0"))
@@ -247,7 +275,9 @@ class Journal:
         is_exclusive = bool(self.problem) and self._sqlite_path is not None
         if is_exclusive:
             self._engine.dispose()
-        with (sql.create_engine(self._url, poolclass=sql.NullPool) if is_exclusive else self._engine).connect() as connection:
+        with (
+            sql.create_engine(self._url, poolclass=sql.NullPool) if is_exclusive else self._engine
+        ).connect() as connection:
             if is_exclusive:
                 connection.exec_driver_sql("PRAGMA locking_mode=EXCLUSIVE")
             yield connection
@@ -261,13 +291,19 @@ class Journal:
     def _is_disk_full(self, error: SQLAlchemyError) -> bool:
         """SQLite reports some failures to grow a file as an I/O error."""
         reason = describe_error(error, self._url)
-        return "disk is full" in reason or "No space left" in reason or (self._sqlite_path is not None and is_full(self._sqlite_path.parent))
+        return (
+            "disk is full" in reason
+            or "No space left" in reason
+            or (self._sqlite_path is not None and is_full(self._sqlite_path.parent))
+        )
 
     def _journal_error(self, error: SQLAlchemyError, action: str) -> JournalError:
         journal = f"the coordinator's journal {self._sqlite_path or self._display_url}"
         if self._is_disk_full(error):
             return JournalError(f"the disk of {journal} is full; free some space there")
-        return JournalError(f"{journal} cannot be {action} ({describe_error(error, self._url)}); repair its disk or database")
+        return JournalError(
+            f"{journal} cannot be {action} ({describe_error(error, self._url)}); repair its disk or database"
+        )
 
 
 def count_rows(url: str) -> dict[str, int]:
@@ -276,7 +312,8 @@ def count_rows(url: str) -> dict[str, int]:
         with create_engine(url, poolclass=sql.NullPool).connect() as connection:
             existing_tables, count = sql.inspect(connection).get_table_names(), sql.select(sql.func.count())
             return {
-                name: connection.execute(count.select_from(table)).scalar_one() if name in existing_tables else 0 for name, table in TABLES.items()
+                name: connection.execute(count.select_from(table)).scalar_one() if name in existing_tables else 0
+                for name, table in TABLES.items()
             }
     except DATABASE_ERRORS as error:
         raise unusable_journal_error(error, url) from None
@@ -295,8 +332,13 @@ def copy_journal(url: str, file: Path | str) -> dict[str, int]:
                 source_connection.exec_driver_sql("BEGIN")  # its driver begins no transaction for reading
             else:
                 source_connection.execution_options(isolation_level="REPEATABLE READ")
-            stored_format = source_connection.scalar(sql.select(_META.c.value).where(_META.c.name == "format")) or str(FORMAT)
-            check_format(f"the journal {without_password(url)}", int(stored_format) if stored_format.isdecimal() else stored_format)
+            stored_format = source_connection.scalar(sql.select(_META.c.value).where(_META.c.name == "format")) or str(
+                FORMAT
+            )
+            check_format(
+                f"the journal {without_password(url)}",
+                int(stored_format) if stored_format.isdecimal() else stored_format,
+            )
             _metadata.create_all(target_connection)
             target_connection.execute(sql.delete(_META))
             for table in (_META, *TABLES.values()):
@@ -314,15 +356,23 @@ def copy_journal(url: str, file: Path | str) -> dict[str, int]:
 
 def _load(connection: Connection) -> JournalTables:
     tables: JournalTables = {}
-    existing_tables = sql.inspect(connection).get_table_names()  # on a full disk, an older journal has not got the newer tables
+    existing_tables = sql.inspect(
+        connection
+    ).get_table_names()  # on a full disk, an older journal has not got the newer tables
     for name, table in TABLES.items():
-        rows = connection.execute(sql.select(table)) if name not in (LABELS.name, LOOPS.name) or name in existing_tables else ()
+        rows = (
+            connection.execute(sql.select(table))
+            if name not in (LABELS.name, LOOPS.name) or name in existing_tables
+            else ()
+        )
         tables[name] = sorted((tuple(row[:-1]), bytes(row[-1])) for row in rows)  # a server would sort by its locale
     return tables
 
 
 def _write(connection: Connection, rows: Iterable[JournalRow]) -> None:
-    for (name, key_length, is_deletion), group in itertools.groupby(rows, key=lambda row: (row.table, len(row.key), row.body is None)):
+    for (name, key_length, is_deletion), group in itertools.groupby(
+        rows, key=lambda row: (row.table, len(row.key), row.body is None)
+    ):
         table, group_rows = TABLES[name], list(group)
         keys = list(table.primary_key.columns)[:key_length]
         names = [*(key.name for key in keys), "body"]

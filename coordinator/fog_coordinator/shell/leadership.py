@@ -58,8 +58,16 @@ class CoordinatorProcess:
         self._stopping = False
         self._lease = Lease(config.journal) if is_postgresql(config.journal) else None
         self._results = ResultFolder(folder / "results")
-        self._shared_files = SharedFiles(folder, open_store(config.store, config.fleet), self._is_leader) if config.store is not None else None
-        self._rabbitmq_users = RabbitMQUsers(config.broker, config.rabbitmq, config.fleet, self._is_leader) if config.rabbitmq is not None else None
+        self._shared_files = (
+            SharedFiles(folder, open_store(config.store, config.fleet), self._is_leader)
+            if config.store is not None
+            else None
+        )
+        self._rabbitmq_users = (
+            RabbitMQUsers(config.broker, config.rabbitmq, config.fleet, self._is_leader)
+            if config.rabbitmq is not None
+            else None
+        )
         self._checker = ModelChecker(folder, self._inbox.put, shared_files=self._shared_files)
 
     def stop(self, stop_request: StopRequested) -> None:
@@ -69,7 +77,11 @@ class CoordinatorProcess:
     def run(self) -> int:
         """Until `stop`. Without PostgreSQL there is no lease, and the process leads at once."""
         metrics = self._config.metrics
-        with contextlib.closing(MetricsPages(self._inbox.put).serve(metrics.host, metrics.port)) if metrics.port else contextlib.nullcontext():
+        with (
+            contextlib.closing(MetricsPages(self._inbox.put).serve(metrics.host, metrics.port))
+            if metrics.port
+            else contextlib.nullcontext()
+        ):
             if self._shared_files is not None:
                 self._results.link_all_into_store()
                 self._shared_files.start(self._inbox.put)
@@ -91,7 +103,9 @@ class CoordinatorProcess:
         """Wait for the lease, off the broker. False: the process is to stop."""
         notify("READY=1")
         watchdog, state, due_at = WatchdogNotifier(), "standing by", time.monotonic() + POLL_S
-        store_warning = "" if self._shared_files is not None else "; without `store`, this one will lack its results and models"
+        store_warning = (
+            "" if self._shared_files is not None else "; without `store`, this one will lack its results and models"
+        )
         while not self._stopping:
             if isinstance(item := self._inbox.next(due_at - time.monotonic()), ScrapeRequest):
                 item.answer(ScrapeResult({}, (state,)))
@@ -117,7 +131,11 @@ class CoordinatorProcess:
         clock = Clock(journal.clock)
         wall_clock = WallClock(clock(), journal.offsets)
         wall_clock.update_offset(clock.offset_s())
-        secret = credentials.keys.derive_secret("tables").hex() if credentials.keys is not None else read_password(config.broker) or ""
+        secret = (
+            credentials.keys.derive_secret("tables").hex()
+            if credentials.keys is not None
+            else read_password(config.broker) or ""
+        )
 
         def make_core(tables: JournalTables) -> Core:
             core = Core(

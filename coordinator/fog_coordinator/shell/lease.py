@@ -66,7 +66,9 @@ class Lease:
                     return False
                 if holder != self.name:  # one that froze inside a transaction would keep its locks
                     sessions = "pg_stat_activity WHERE application_name = :holder AND usename = current_user"
-                    connection.execute(sql.text(f"SELECT pg_terminate_backend(pid) FROM {sessions}"), {"holder": holder})
+                    connection.execute(
+                        sql.text(f"SELECT pg_terminate_backend(pid) FROM {sessions}"), {"holder": holder}
+                    )
                 if not self._extend(connection, _LEASE.c.until < _NOW):
                     return False
         except DATABASE_ERRORS as error:
@@ -80,7 +82,9 @@ class Lease:
     def problem(self) -> str | None:
         """Why this coordinator may not act; None if it may. After a pause of the process it waits for the database's verdict. LeaseLost."""
         with self._renewal_attempted:
-            if not self._renewal_attempted.wait_for(lambda: self.is_held() or self._lost or self._error, 3 * RENEW_INTERVAL_S):
+            if not self._renewal_attempted.wait_for(
+                lambda: self.is_held() or self._lost or self._error, 3 * RENEW_INTERVAL_S
+            ):
                 self._error = "no answer"
         if self._lost:
             raise LeaseLost
@@ -92,7 +96,9 @@ class Lease:
 
     def fence(self, connection: sql.Connection) -> None:
         """Begin a transaction with this: nobody takes over before it ends. LeaseLost if somebody has."""
-        if not connection.scalar(sql.select(_LEASE.c.holder).where(_LEASE.c.holder == self.name).with_for_update(read=True, key_share=True)):
+        if not connection.scalar(
+            sql.select(_LEASE.c.holder).where(_LEASE.c.holder == self.name).with_for_update(read=True, key_share=True)
+        ):
             self._lost = True
             raise LeaseLost
 
@@ -106,7 +112,9 @@ class Lease:
 
     def _extend(self, connection: sql.Connection, condition: sql.ColumnElement[bool], seconds: float = LEASE_S) -> bool:
         requested_at = time.monotonic()
-        if not connection.execute(sql.update(_LEASE).where(condition).values(holder=self.name, until=_NOW + timedelta(seconds=seconds))).rowcount:
+        if not connection.execute(
+            sql.update(_LEASE).where(condition).values(holder=self.name, until=_NOW + timedelta(seconds=seconds))
+        ).rowcount:
             return False
         self._valid_until = requested_at + seconds
         return True

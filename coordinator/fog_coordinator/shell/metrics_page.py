@@ -57,7 +57,9 @@ class MetricsPages:
 
     def serve(self, host: str, port: int) -> PageServer:
         """ConfigError if the port cannot be had."""
-        return PageServer(host, port, {"/metrics": self.metrics, "/healthz": self.healthz, "/readyz": self.readyz}, "metrics")
+        return PageServer(
+            host, port, {"/metrics": self.metrics, "/healthz": self.healthz, "/readyz": self.readyz}, "metrics"
+        )
 
     def metrics(self) -> Page:
         gc.disable()  # the samples are many short-lived tuples, for which the collector would walk through the whole state

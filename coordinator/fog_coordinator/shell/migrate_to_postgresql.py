@@ -19,7 +19,9 @@ from fog_coordinator.shell.shared_files import SharedFiles
 def check_source(config: CoordinatorConfig, state: Path) -> None:
     """ConfigError unless there is something to migrate, and a place for it."""
     if not is_postgresql(config.journal) or config.store is None:
-        raise ConfigError("first add the destination to the configuration: `journal: postgresql://…` and `store:`; see `fogctl docs cluster`")
+        raise ConfigError(
+            "first add the destination to the configuration: `journal: postgresql://…` and `store:`; see `fogctl docs cluster`"
+        )
     if not (state / JOURNAL_FILE).is_file():
         raise ConfigError(f"{state} holds no {JOURNAL_FILE}; pass the coordinator's --state-dir")
 
@@ -45,4 +47,9 @@ def migrate(config: CoordinatorConfig, state: Path) -> dict[str, int]:
                 f"{files.path(min(files.damaged))} is damaged, so the journal was not copied; restore the file from a backup, or delete it"
             )
         row_counts = copy_journal(f"sqlite:///{state / JOURNAL_FILE}", config.journal)
-    return {"nodes": row_counts["nodes"], "jobs": row_counts["jobs"], "model_versions": row_counts[VERSIONS.name], "files": len(digests)}
+    return {
+        "nodes": row_counts["nodes"],
+        "jobs": row_counts["jobs"],
+        "model_versions": row_counts[VERSIONS.name],
+        "files": len(digests),
+    }

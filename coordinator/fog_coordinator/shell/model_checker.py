@@ -63,7 +63,10 @@ class ModelChecker:
         """Wait for the child. Raises nothing."""
         try:
             if self._shared_files is not None:
-                self._shared_files.pull(file.digest for file in (check.source, *(files_of(check.claimed_export) if check.claimed_export else ())))
+                self._shared_files.pull(
+                    file.digest
+                    for file in (check.source, *(files_of(check.claimed_export) if check.claimed_export else ()))
+                )
             if not self._is_intact(check):
                 reason = f"files/{check.source.digest} in the coordinator's state folder is missing or damaged: restore it from a backup"
                 return CheckOutcome(check, "unknown", reason=reason)
@@ -76,16 +79,30 @@ class ModelChecker:
         except subprocess.TimeoutExpired:
             return CheckOutcome(check, "unknown", reason=f"the check took more than {self._timeout_s:g} s")
         except TooLarge as error:
-            return CheckOutcome(check, "broken", reason=f"the model's description takes {error.size_bytes} B, more than {error.limit_bytes} B")
+            return CheckOutcome(
+                check,
+                "broken",
+                reason=f"the model's description takes {error.size_bytes} B, more than {error.limit_bytes} B",
+            )
         except Exception as error:  # the queue must go on
-            return CheckOutcome(check, "unknown", reason=f"on the coordinator, the check failed: {printable(str(error), MAX_REASON_CHARS)}")
+            return CheckOutcome(
+                check,
+                "unknown",
+                reason=f"on the coordinator, the check failed: {printable(str(error), MAX_REASON_CHARS)}",
+            )
         finally:
             shutil.rmtree(self._scratch, ignore_errors=True)
 
     def _run_checks(self) -> None:
         while True:
             outcome = self.run(check := self._checks.get())
-            log.info("model checked model=%s file=%s verdict=%s why=%s", check.name, check.source.digest[:12], outcome.verdict, outcome.reason)
+            log.info(
+                "model checked model=%s file=%s verdict=%s why=%s",
+                check.name,
+                check.source.digest[:12],
+                outcome.verdict,
+                outcome.reason,
+            )
             self._on_done(outcome)
 
     def _is_intact(self, check: CheckModel) -> bool:
@@ -99,7 +116,11 @@ class ModelChecker:
 
     def _run_child(self, check: CheckModel) -> int:
         """The child's exit code."""
-        arguments = [str(self._files.path(check.source.digest)), str(self._files.folder), f"--card-out={self._scratch / 'card-out'}"]
+        arguments = [
+            str(self._files.path(check.source.digest)),
+            str(self._files.folder),
+            f"--card-out={self._scratch / 'card-out'}",
+        ]
         for option, value in (("card", check.card), ("claimed", check.claimed_export)):
             if value is not None:
                 (self._scratch / option).write_bytes(msgspec.json.encode(value))
@@ -125,7 +146,10 @@ class ModelChecker:
             return CheckOutcome(check, "sound", msgspec.json.decode(output, type=Export), card)
         if exit_code == Refused.exit_code and card is not None:
             return CheckOutcome(check, "sound", None, card)
-        reason = printable(output.decode(errors="replace").strip(), MAX_REASON_CHARS) or f"the check ended with exit code {exit_code}"
+        reason = (
+            printable(output.decode(errors="replace").strip(), MAX_REASON_CHARS)
+            or f"the check ended with exit code {exit_code}"
+        )
         if exit_code in (ConfigError.exit_code, Refused.exit_code):
             return CheckOutcome(check, "broken", reason=reason)
         return CheckOutcome(check, "unknown", reason=f"on the coordinator, {reason}")

@@ -59,7 +59,9 @@ def open_store(config: StoreConfig, fleet: str) -> ObjectStore:
     if os.path.isabs(config.url):
         return FolderStore(Path(config.url), fleet)
     if not (url := re.fullmatch(r"s3://([\w.-]+)(/[\w./=-]*)?", config.url)):
-        raise ConfigError(f"store.url: expected s3://BUCKET[/PREFIX] or the absolute path of a folder, got {without_password(config.url)!r}")
+        raise ConfigError(
+            f"store.url: expected s3://BUCKET[/PREFIX] or the absolute path of a folder, got {without_password(config.url)!r}"
+        )
     return S3Store(config, url[1], f"{(url[2] or '').strip('/')}/{fleet}".lstrip("/"))
 
 
@@ -88,7 +90,11 @@ class FolderStore:
 
     def sizes(self) -> dict[str, int]:
         self._make_folder()
-        return {name: size for name in filter(is_digest, os.listdir(self._files.folder)) if (size := self._files.size(name)) is not None}
+        return {
+            name: size
+            for name in filter(is_digest, os.listdir(self._files.folder))
+            if (size := self._files.size(name)) is not None
+        }
 
     def read(self, digest: str, offset: int, length: int) -> bytes:
         return self._files.read(digest, offset, length)
@@ -150,7 +156,10 @@ class S3Store:
     def sizes(self) -> dict[str, int]:
         with _as_os_error():
             return {
-                each["path"]: each["size"] for page in self._short_timeout_client.list(chunk_size=1000) for each in page if is_digest(each["path"])
+                each["path"]: each["size"]
+                for page in self._short_timeout_client.list(chunk_size=1000)
+                for each in page
+                if is_digest(each["path"])
             }
 
     def read(self, digest: str, offset: int, length: int) -> bytes:
@@ -171,16 +180,22 @@ def _check_s3_config(config: StoreConfig) -> None:
     if not (config.endpoint and config.access_key and config.secret_key):
         raise ConfigError("store: an S3 store needs endpoint, access_key and secret_key")
     if not re.fullmatch(r"[!-~]+", config.access_key.strip() + config.region):
-        raise ConfigError("store: access_key and region are single words in ASCII; look for a space or a line break in them")
+        raise ConfigError(
+            "store: access_key and region are single words in ASCII; look for a space or a line break in them"
+        )
     url = re.fullmatch(r"https?://([\w.:\[\]-]+)(/[\w./-]*)?", config.endpoint, re.ASCII)
     try:
         host = parse_endpoint(url[1] if url else "", 0)[0]
         if ":" in host or host.rpartition(".")[2].isdecimal():
             ipaddress.ip_address(urlsplit(config.endpoint).hostname or "")
     except ValueError:
-        raise ConfigError(f"store.endpoint: expected a URL such as https://10.0.0.5:8333, got {without_password(config.endpoint)!r}") from None
+        raise ConfigError(
+            f"store.endpoint: expected a URL such as https://10.0.0.5:8333, got {without_password(config.endpoint)!r}"
+        ) from None
     if config.endpoint.startswith("http:") and not (config.insecure or is_loopback(host)):
-        raise ConfigError(f"store.endpoint: the network can read all that goes to {config.endpoint}; use https, or set store.insecure: true")
+        raise ConfigError(
+            f"store.endpoint: the network can read all that goes to {config.endpoint}; use https, or set store.insecure: true"
+        )
 
 
 @contextlib.contextmanager
@@ -192,4 +207,6 @@ def _as_os_error() -> Iterator[None]:
         text = str(error)
         status = re.search(r"status code: (\d{3}[ A-Za-z]*)", text)
         fallback_message = f"it answers {status[1]}" if status else "no answer as from an S3 service"
-        raise OSError(next((message for code, message in _S3_ERRORS.items() if code in text), fallback_message)) from None
+        raise OSError(
+            next((message for code, message in _S3_ERRORS.items() if code in text), fallback_message)
+        ) from None

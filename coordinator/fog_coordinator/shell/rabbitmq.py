@@ -32,7 +32,10 @@ from fog_coordinator.state.effects import BLOCKED_MARKER, MEMBER_PREFIX, ChangeU
 log = logging.getLogger(__name__)
 
 TIMEOUT_S: Final = 3.0
-RESOURCE_PERMISSIONS: Final = {"configure": "^mqtt-subscription-", **dict.fromkeys(("write", "read"), r"^(mqtt-subscription-|amq\.topic$)")}
+RESOURCE_PERMISSIONS: Final = {
+    "configure": "^mqtt-subscription-",
+    **dict.fromkeys(("write", "read"), r"^(mqtt-subscription-|amq\.topic$)"),
+}
 """The queues and the exchange that the MQTT plugin uses for a client."""
 
 
@@ -46,12 +49,22 @@ def topic_permissions(fleet: str, kind: str) -> dict[str, str]:
         write_patterns += [f"ctl/{username}/+"]
     else:
         write_patterns += [f"cast/+/+/{username}/+", f"node/{username}/presence"]
-        read_patterns += ["cast/+/+/+/+", *(["node/+/presence", "ctl/+/+"] if kind == "coordinator" else [f"node/{username}/presence"])]
-    return _permissions(*([f"{topics.PREFIX}/{fleet}/({'|'.join(rules)})".replace("+", "[^.#]+")] for rules in (write_patterns, read_patterns)))
+        read_patterns += [
+            "cast/+/+/+/+",
+            *(["node/+/presence", "ctl/+/+"] if kind == "coordinator" else [f"node/{username}/presence"]),
+        ]
+    return _permissions(
+        *(
+            [f"{topics.PREFIX}/{fleet}/({'|'.join(rules)})".replace("+", "[^.#]+")]
+            for rules in (write_patterns, read_patterns)
+        )
+    )
 
 
 def _permissions(write_patterns: Iterable[str], read_patterns: Iterable[str]) -> dict[str, str]:
-    write, read = (rf"^({'|'.join(patterns) or '(?!)'})\z".replace("/", r"\.") for patterns in (write_patterns, read_patterns))
+    write, read = (
+        rf"^({'|'.join(patterns) or '(?!)'})\z".replace("/", r"\.") for patterns in (write_patterns, read_patterns)
+    )
     return {"exchange": "amq.topic", "write": write, "read": read}
 
 
@@ -63,7 +76,9 @@ class _User(msgspec.Struct):
 
 
 class RabbitMQUsers:
-    def __init__(self, broker: BrokerConfig, config: RabbitMQConfig, fleet: str, is_leader: Callable[[], bool] = lambda: True) -> None:
+    def __init__(
+        self, broker: BrokerConfig, config: RabbitMQConfig, fleet: str, is_leader: Callable[[], bool] = lambda: True
+    ) -> None:
         """leads: whether this coordinator may still change anything."""
         self._endpoints, self._config, self._fleet, self._is_leader = deque(broker.endpoints), config, fleet, is_leader
         self._users: dict[str, _User] = {}
@@ -82,12 +97,25 @@ class RabbitMQUsers:
         for _ in range(len(self._endpoints)):
             broker, port = self._endpoints[0], self._config.port
             try:
-                with contextlib.closing(http.client.HTTPSConnection(broker.host, port, timeout=TIMEOUT_S, context=tls_context(broker))) as api:
+                with contextlib.closing(
+                    http.client.HTTPSConnection(broker.host, port, timeout=TIMEOUT_S, context=tls_context(broker))
+                ) as api:
                     errors = [error for change in batch.changes if (error := self._apply_change(api, change))]
-                    self._users = {user.name: user for user in msgspec.json.decode(self._request(api, "GET", "users"), type=list[_User])}
-                return UserListing(batch.batch, {name: self._marker_of(user) for name, user in self._users.items()}, "; ".join(errors[:3]) or None)
+                    self._users = {
+                        user.name: user
+                        for user in msgspec.json.decode(self._request(api, "GET", "users"), type=list[_User])
+                    }
+                return UserListing(
+                    batch.batch,
+                    {name: self._marker_of(user) for name, user in self._users.items()},
+                    "; ".join(errors[:3]) or None,
+                )
             except (OSError, http.client.HTTPException, msgspec.DecodeError, FogError) as error:
-                detail = str(error) if isinstance(error, FogError) else certificate_refusal(error, broker) or f"cannot be reached: {error}"
+                detail = (
+                    str(error)
+                    if isinstance(error, FogError)
+                    else certificate_refusal(error, broker) or f"cannot be reached: {error}"
+                )
                 reason = f"RabbitMQ's management API at {broker.host}:{port} {detail}"
                 if isinstance(error, Refused):
                     break
@@ -107,20 +135,34 @@ class RabbitMQUsers:
     def _marker_of(self, user: _User) -> str:
         """A bar counts whatever the password; another user whose password differs from the configured one is written again."""
         marker = " ".join(user.tags).replace("_", " ")
-        return marker if marker == BLOCKED_MARKER or self._config.password_hashes.get(user.name, user.password_hash) == user.password_hash else "?"
+        return (
+            marker
+            if marker == BLOCKED_MARKER
+            or self._config.password_hashes.get(user.name, user.password_hash) == user.password_hash
+            else "?"
+        )
 
     def _apply_change(self, api: http.client.HTTPSConnection, change: UserChange) -> str | None:
         """Returns why the user is left alone; None once it is changed. The mark is written last, so that an interrupted change is repeated."""
-        name, temporary_user, old_user = quote(change.user, safe=""), change.temporary_user, self._users.get(change.user, _User(""))
+        name, temporary_user, old_user = (
+            quote(change.user, safe=""),
+            change.temporary_user,
+            self._users.get(change.user, _User("")),
+        )
         if any(not tag.startswith("foglearn") for tag in old_user.tags):
             return f"RabbitMQ's user {change.user!r} has the tag {old_user.tags[0]!r}, so it is not one of the fleet's"
-        login = {"password_hash": old_user.password_hash, "hashing_algorithm": old_user.hashing_algorithm or "rabbit_password_hashing_sha256"}
+        login = {
+            "password_hash": old_user.password_hash,
+            "hashing_algorithm": old_user.hashing_algorithm or "rabbit_password_hashing_sha256",
+        }
         if change.user in self._config.password_hashes:
             login = {"password_hash": self._config.password_hashes[change.user]}
         if temporary_user is not None:
             login, rights = (
                 {"password": temporary_user.password},
-                _permissions(map(re.escape, temporary_user.publish_topics), map(re.escape, temporary_user.subscribe_topics)),
+                _permissions(
+                    map(re.escape, temporary_user.publish_topics), map(re.escape, temporary_user.subscribe_topics)
+                ),
             )
         else:
             rights = (

@@ -28,7 +28,9 @@ def restore(file: Path, state: Path, config: Path | None) -> Manifest:
     ConfigError for a damaged file or a folder that cannot be written; Refused if something would be overwritten.
     """
     if any(state.glob(f"{JOURNAL_FILE}*")):
-        raise Refused(f"{state} holds a journal already; move the folder's contents away first, or pass another --state-dir")
+        raise Refused(
+            f"{state} holds a journal already; move the folder's contents away first, or pass another --state-dir"
+        )
     try:
         with gzip.open(file) as stream, tarfile.open(fileobj=stream, mode="r|") as archive, ExitStack() as stack:
             manifest = _read_manifest(file, archive)
@@ -36,21 +38,29 @@ def restore(file: Path, state: Path, config: Path | None) -> Manifest:
             staging_folders = {}
             for part, folder in folders.items():
                 folder.mkdir(parents=True, exist_ok=True)
-                staging_folders[part] = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=".restore-", dir=folder)))
+                staging_folders[part] = Path(
+                    stack.enter_context(tempfile.TemporaryDirectory(prefix=".restore-", dir=folder))
+                )
             _unpack(archive, staging_folders)
             while stream.read(1 << 20):  # gzip compares its checksum at the end
                 pass
             if not (staging_folders["state"] / JOURNAL_FILE).is_file():
                 raise tarfile.ReadError("it has no journal")
-            if os.geteuid() == 0:  # systemd corrects the owners of a state folder's files only if that of the folder is wrong
+            if (
+                os.geteuid() == 0
+            ):  # systemd corrects the owners of a state folder's files only if that of the folder is wrong
                 for path in staging_folders["state"].rglob("*"):
                     os.lchown(path, state.stat().st_uid, state.stat().st_gid)
             moves = [move for part, folder in folders.items() for move in _plan_moves(staging_folders[part], folder)]
-            for source, target in sorted(moves, key=lambda move: move[1].name == JOURNAL_FILE):  # last, so that a broken restore can be repeated
+            for source, target in sorted(
+                moves, key=lambda move: move[1].name == JOURNAL_FILE
+            ):  # last, so that a broken restore can be repeated
                 source.rename(target)
                 sync_folder(target.parent)
     except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, msgspec.MsgspecError, ValueError) as error:
-        raise ConfigError(f"{file} is damaged, or is no file of `fog-coordinator backup` ({error}); nothing was restored") from None
+        raise ConfigError(
+            f"{file} is damaged, or is no file of `fog-coordinator backup` ({error}); nothing was restored"
+        ) from None
     except OSError as error:
         remedy = "; run it with sudo" if isinstance(error, PermissionError) else ""
         raise ConfigError(f"cannot restore: {error.filename or state}: {error.strerror or error}{remedy}") from None
@@ -61,11 +71,16 @@ def remaining_steps(manifest: Manifest, state: Path, config: Path | None) -> lis
     """What a person has to do before the configuration finds all that was restored."""
     steps = []
     if manifest.journal_url:
-        steps.append(f"remove `journal` from {manifest.config}: the journal is now {state / JOURNAL_FILE}; or run `fog-coordinator migrate`")
+        steps.append(
+            f"remove `journal` from {manifest.config}: the journal is now {state / JOURNAL_FILE}; or run `fog-coordinator migrate`"
+        )
     if manifest.state_dir and Path(manifest.state_dir).expanduser().resolve() != state.resolve():
         steps.append(f"the state was in {manifest.state_dir}; start the coordinator with {state} as its state_dir")
     if config is not None:
-        steps += [f"copy {config / name} to {path}, where {manifest.config} expects it" for name, path in manifest.elsewhere.items()]
+        steps += [
+            f"copy {config / name} to {path}, where {manifest.config} expects it"
+            for name, path in manifest.elsewhere.items()
+        ]
     return steps
 
 
@@ -106,7 +121,9 @@ def _unpack(archive: tarfile.TarFile, staging_folders: dict[str, Path]) -> None:
         else:
             raise tarfile.ReadError(f"{member.name[:80]!r} is no plain file")
         path.chmod(member.mode & 0o777)
-        with suppress(LookupError, PermissionError):  # mosquitto's files belong to its user, whose number differs between machines
+        with suppress(
+            LookupError, PermissionError
+        ):  # mosquitto's files belong to its user, whose number differs between machines
             shutil.chown(path, member.uname, member.gname)
     for folder in {path.parent for path in files.values()}:
         sync_folder(folder)

@@ -36,14 +36,21 @@ class ResultFolder:
         try:
             folder.mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            raise ConfigError(f"state_dir: cannot use {folder}: {error.strerror}; choose a folder that this user may write") from None
+            raise ConfigError(
+                f"state_dir: cannot use {folder}: {error.strerror}; choose a folder that this user may write"
+            ) from None
 
-    def save(self, job: str, weights: bytes | memoryview | None, metadata: dict[str, Any], stored_digest: str = "") -> None:
+    def save(
+        self, job: str, weights: bytes | memoryview | None, metadata: dict[str, Any], stored_digest: str = ""
+    ) -> None:
         """Durable when it returns. stored: digest of the weights, if the store of files has them. OSError if the disk is full."""
         self._move_unknown_format_aside(job)
         if weights is not None and not (stored_digest and self._link_from_store(job, stored_digest)):
             write_durably(self.folder / _weights_filename(job), weights)
-        write_durably(self.folder / f"{job}.json", msgspec.json.format(msgspec.json.encode({"format": FORMAT, **metadata}), indent=1))
+        write_durably(
+            self.folder / f"{job}.json",
+            msgspec.json.format(msgspec.json.encode({"format": FORMAT, **metadata}), indent=1),
+        )
 
     def save_round(self, job: str, round_number: int, weights: bytes | memoryview) -> None:
         """The model of an earlier round, durable when it returns. OSError if the disk is full."""
@@ -107,7 +114,12 @@ class ResultFolder:
             aside_folder = Path(tempfile.mkdtemp(prefix=f"unknown-format_{job}_", dir=self.folder))
             for path in sorted(self.folder.glob(f"{job}.*"), key=lambda path: path.suffix == ".json"):
                 path.rename(aside_folder / path.name)
-            log.warning("a new job has the name of a stored result, which is moved job=%s to=%s why=%s", job, aside_folder, error)
+            log.warning(
+                "a new job has the name of a stored result, which is moved job=%s to=%s why=%s",
+                job,
+                aside_folder,
+                error,
+            )
 
     def _link_from_store(self, job: str, digest: str) -> bool:
         """Whether the weights are a second name of a stored file now; not without that file, or without hard links."""

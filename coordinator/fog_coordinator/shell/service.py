@@ -22,7 +22,15 @@ from fog_common.wire import topics
 from fog_common.wire.clocks import format_utc
 from fog_coordinator.api.prometheus import MetricsExporter
 from fog_coordinator.core import Core
-from fog_coordinator.messaging.exchange import AcknowledgeResult, DesiredTooLarge, Effect, Exchange, ResultRefused, StoreResult, inbox_filters
+from fog_coordinator.messaging.exchange import (
+    AcknowledgeResult,
+    DesiredTooLarge,
+    Effect,
+    Exchange,
+    ResultRefused,
+    StoreResult,
+    inbox_filters,
+)
 from fog_coordinator.messaging.read_only import ReadOnlyExchange
 from fog_coordinator.messaging.result_intake import ReceivedResult
 from fog_coordinator.registry.export_queue import CheckOutcome
@@ -110,7 +118,14 @@ class Service:
         """begin: makes a core from what the journal holds, should the present one meet a fault. scraped: metrics are served.
         check: starts a check, whose outcome comes to the inbox. offset_s: the wall clock minus `clock`."""
         self._fleet, self._serves_metrics = fleet, serves_metrics
-        self._core, self._journal, self._results, self._bus, self._inbox, self._clock = core, journal, results, bus, inbox, clock
+        self._core, self._journal, self._results, self._bus, self._inbox, self._clock = (
+            core,
+            journal,
+            results,
+            bus,
+            inbox,
+            clock,
+        )
         self._rabbitmq_users, core.term = rabbitmq_users, LeaderTerm(journal.term)
         self._incarnation = incarnation(clock(), journal.start_count)
         self._spill_folder = SpillFolder(results.folder, sync_writes=True)
@@ -169,8 +184,14 @@ class Service:
             self._collect_effects(now)
             now = self._clock()
             # A fault in a later message drops what waits, and only messages to nodes are sent again.
-            must_commit_now = bool(self._pending_effects) and not isinstance(self._pending_effects[-1], SendToNode | JournalRecord)
-            item = None if must_commit_now or self._core_faulted or self._stopped or now >= started_at + BATCH_S else self._inbox.next(0.0)
+            must_commit_now = bool(self._pending_effects) and not isinstance(
+                self._pending_effects[-1], SendToNode | JournalRecord
+            )
+            item = (
+                None
+                if must_commit_now or self._core_faulted or self._stopped or now >= started_at + BATCH_S
+                else self._inbox.next(0.0)
+            )
         self._run_timers(now)
         self._commit_and_perform(now)
 
@@ -187,7 +208,11 @@ class Service:
         wall_clock = self._core.wall_clock
         old_offset_s = wall_clock.offset_s
         if wall_clock.update_offset(self._offset_s()):
-            log.warning("the machine's clock was set by_s=%.0f to=%r", wall_clock.offset_s - old_offset_s, format_utc(wall_clock.unix_time(now)))
+            log.warning(
+                "the machine's clock was set by_s=%.0f to=%r",
+                wall_clock.offset_s - old_offset_s,
+                format_utc(wall_clock.unix_time(now)),
+            )
         self._journal.set_clock_offset(wall_clock.started_at, wall_clock.offset_s)
 
     def _next_wakeup_at(self) -> float:
@@ -241,7 +266,9 @@ class Service:
             self._count_rejection("internal")
             text = self._faults.record_fault(error, sender)
             self._core_faulted = True
-            self._fault_reply = self._exchange.discard_effects(f"internal error in the coordinator: {text}; see its log")
+            self._fault_reply = self._exchange.discard_effects(
+                f"internal error in the coordinator: {text}; see its log"
+            )
 
     def _rebuild_core(self, now: float, problem: str | None = None) -> None:
         """Go on with a core from the journal, as after a crash. problem: why the journal takes nothing; the core then only answers questions.
@@ -256,17 +283,25 @@ class Service:
         self._core = core = self._make_core(tables)
         core.refused_senders, core.term, self._unshared_results = old_core.refused_senders, old_core.term, {}
         self._incarnation += 1
-        self._exchange = (ReadOnlyExchange if problem else Exchange)(self._fleet, core, self._incarnation, self._send, self._spill_folder)
+        self._exchange = (ReadOnlyExchange if problem else Exchange)(
+            self._fleet, core, self._incarnation, self._send, self._spill_folder
+        )
         self._exporter, self._unsaved_results, self._core_faulted = MetricsExporter(core), [], False
         self._journal_problem, self._retry_at = problem, self._clock() + RETRY_S if problem else None
         if problem:
             core.disk_status = DiskStatus(
-                f"{problem}; until then jobs keep running, but the coordinator records and changes nothing", False, readable
+                f"{problem}; until then jobs keep running, but the coordinator records and changes nothing",
+                False,
+                readable,
             )
             log.error("%s", core.disk_status.problem)
         self._notify_status()
         if self._connected:
-            self._call_guarded(lambda: self._exchange.on_bus(now, replace(self._last_connected_event, refused=old_core.denied_subscriptions)))
+            self._call_guarded(
+                lambda: self._exchange.on_bus(
+                    now, replace(self._last_connected_event, refused=old_core.denied_subscriptions)
+                )
+            )
         if self._fault_reply is not None:
             self._pending_effects.append(self._fault_reply)
             self._fault_reply = None
@@ -297,7 +332,10 @@ class Service:
                 self._uncommitted_message = item
                 self._traffic_bytes["received"] += len(payload)
                 try:
-                    self._call_guarded(lambda: self._exchange.on_bus(now, item), "" if topic == RESPONSE_TOPIC else topics.parse(topic).sender)
+                    self._call_guarded(
+                        lambda: self._exchange.on_bus(now, item),
+                        "" if topic == RESPONSE_TOPIC else topics.parse(topic).sender,
+                    )
                 except WireError as error:
                     self._reject(error.reason, topic, error)
             case CheckOutcome() if not self._journal_problem:  # otherwise the next core starts the check again
@@ -306,7 +344,9 @@ class Service:
                 self._call_guarded(lambda: self._core.on_broker_users(now, item))
             case StoreSynced() if (shared_store := self._core.files.shared_store) is not None:
                 for job, (received, digests) in list(self._unshared_results.items()):
-                    if all(map(shared_store.is_shared, digests)) or any(self._core.files.store.size(digest) is None for digest in digests):
+                    if all(map(shared_store.is_shared, digests)) or any(
+                        self._core.files.store.size(digest) is None for digest in digests
+                    ):
                         del self._unshared_results[job]
                         self._call_guarded(partial(self._exchange.on_result, now, received))
             case StopRequested():
@@ -319,13 +359,18 @@ class Service:
 
     def _log_denied_subscriptions(self, denied_filters: tuple[str, ...]) -> None:
         if denied_filters:
-            log.error("the coordinator receives nothing: the broker refuses %s; correct its access list", ", ".join(denied_filters))
+            log.error(
+                "the coordinator receives nothing: the broker refuses %s; correct its access list",
+                ", ".join(denied_filters),
+            )
 
     def _persist_counters(self, now: float) -> None:
         self._next_persist_at = now + (SCRAPED_PERSIST_INTERVAL_S if self._serves_metrics else PERSIST_INTERVAL_S)
         if not self._journal_problem:
             self._call_guarded(
-                partial(self._core.persist_some_counters, now) if self._serves_metrics and not self._stopped else self._core.persist_counters
+                partial(self._core.persist_some_counters, now)
+                if self._serves_metrics and not self._stopped
+                else self._core.persist_counters
             )
             self._commit_and_perform(now)
 
@@ -335,7 +380,12 @@ class Service:
         if not with_samples:
             return ScrapeResult({}, problems)
         try:
-            return ScrapeResult(self._exporter.collect(now, connected=self._connected, rejected=self.rejected, traffic=self._traffic_bytes), problems)
+            return ScrapeResult(
+                self._exporter.collect(
+                    now, connected=self._connected, rejected=self.rejected, traffic=self._traffic_bytes
+                ),
+                problems,
+            )
         except Exception as error:  # a failed scrape must not end the service
             log.exception("the metrics cannot be collected")
             return ScrapeResult({}, problems, f"the metrics cannot be collected: {type(error).__name__}: {error}")
@@ -354,7 +404,10 @@ class Service:
     def _commit_and_perform(self, now: float) -> None:
         """All records in one transaction, then the other effects in order. If the journal refuses, they are dropped with their core."""
         self._collect_effects(now)
-        records, term = [effect for effect in self._pending_effects if isinstance(effect, JournalRecord)], self._core.term
+        records, term = (
+            [effect for effect in self._pending_effects if isinstance(effect, JournalRecord)],
+            self._core.term,
+        )
         if term.needs_commit and not self._journal_problem:
             self._journal.set_term(term.number)
             records.append(JournalRecord(()))
@@ -424,7 +477,9 @@ class Service:
         except OSError as error:
             log.error("result cannot be stored, trying again job=%s error=%s", result.job, error)
             where = f"the result of {result.job} cannot be stored in {self._results.folder} on the coordinator's disk"
-            self._core.disk_status = DiskStatus(f"{where} ({error.strerror or error}); the job ends once there is room for it")
+            self._core.disk_status = DiskStatus(
+                f"{where} ({error.strerror or error}); the job ends once there is room for it"
+            )
             self._unsaved_results.append(received)
             self._retry_at = now + RETRY_S
             return
@@ -437,13 +492,19 @@ class Service:
 
     def _save_to_result_folder(self, received: ReceivedResult, files: tuple[memoryview, ...]) -> None:
         result, entry = received.result, self._core.job_table[received.result.job]
-        history = {record.round: record for record in (*(closed_round.record for closed_round in entry.history.rounds_after(0)), *result.history)}
+        history = {
+            record.round: record
+            for record in (*(closed_round.record for closed_round in entry.history.rounds_after(0)), *result.history)
+        }
         metadata = {
             "job": result.job,
             "numbers": result.metrics,
             "why": result.reason,
             "digest": received.digest,
-            "history": [{name: getattr(history[round_number], name) for name in SAVED_ROUND_FIELDS} for round_number in sorted(history)],
+            "history": [
+                {name: getattr(history[round_number], name) for name in SAVED_ROUND_FIELDS}
+                for round_number in sorted(history)
+            ],
             "spec": entry.job.spec,
             "model": msgspec.to_builtins(build_model_card(entry, final_records=result.history)),
         }
@@ -451,7 +512,9 @@ class Service:
             if (content := received.content(blob)) is not None:
                 self._results.save_round(result.job, round_number, content)
         stored_digests = {self._core.files.store.put(file).digest for file in files}
-        self._results.save(result.job, received.weights, metadata, received.digest if received.digest in stored_digests else "")
+        self._results.save(
+            result.job, received.weights, metadata, received.digest if received.digest in stored_digests else ""
+        )
 
     def _share_result(self, effect: ShareResult) -> None:
         try:

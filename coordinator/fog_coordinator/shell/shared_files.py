@@ -104,7 +104,9 @@ class SharedFiles(FolderFileStore):
                 self._pending_deletions.discard(digest)
             sizes = self._store.sizes()
             with self._state_lock:
-                self._stored_sizes = {digest: size for digest, size in sizes.items() if digest not in self._pending_deletions}
+                self._stored_sizes = {
+                    digest: size for digest, size in sizes.items() if digest not in self._pending_deletions
+                }
 
     def push(self, digests: Iterable[str]) -> None:
         """Copy these files of the folder to the store, unless it has them."""

@@ -26,11 +26,17 @@ class VersionCopies:
     def load(self) -> list[tuple[tuple[str | int, ...], bytes]]:
         """As rows of the journal; the body of a file that cannot be read is empty. OSError if the folder cannot be listed."""
         paths = sorted(self.folder.iterdir()) if self.folder.is_dir() else []
-        return [((match[1], int(match[2])), _read_or_empty(path)) for path in paths if (match := _FILENAME_PATTERN.fullmatch(path.name))]
+        return [
+            ((match[1], int(match[2])), _read_or_empty(path))
+            for path in paths
+            if (match := _FILENAME_PATTERN.fullmatch(path.name))
+        ]
 
     def write(self, rows: Iterable[JournalRow]) -> None:
         """rows: which the journal has committed. A copy that the disk refuses is tried again with the next rows, and after a restart."""
-        self._pending_writes |= {f"{row.key[0]}.{row.key[1]}.json": row.body for row in rows if row.table == VERSION_ROWS}
+        self._pending_writes |= {
+            f"{row.key[0]}.{row.key[1]}.json": row.body for row in rows if row.table == VERSION_ROWS
+        }
         try:
             for name, body in list(self._pending_writes.items()):
                 self.folder.mkdir(parents=True, exist_ok=True)

@@ -16,7 +16,15 @@ from msgspec import Meta, Struct, field
 from fog_common.ids import Id
 from fog_common.telemetry.metrics import PLANES
 from fog_common.wire.control.messages import WorkerState
-from fog_common.wire.types import MAX_FLEET_ITEMS, CounterValues, Finite, FleetCounters, NonNegativeFloat, NonNegativeInt, ShortStr
+from fog_common.wire.types import (
+    MAX_FLEET_ITEMS,
+    CounterValues,
+    Finite,
+    FleetCounters,
+    NonNegativeFloat,
+    NonNegativeInt,
+    ShortStr,
+)
 from fog_coordinator.state.effects import JournalRow
 
 MAX_COUNTERS_PER_PROCESS: Final = 200
@@ -56,7 +64,9 @@ class CounterTotals(Struct):
         last_values = self.last_values
         for name, value in values.items():
             previous = last_values.get(name, 0.0)
-            if previous < value < inf or (value == previous and name not in last_values):  # a counter that falls is wrong: the old value stays
+            if previous < value < inf or (
+                value == previous and name not in last_values
+            ):  # a counter that falls is wrong: the old value stays
                 last_values[name], growth[name] = value, value - previous
         return growth
 

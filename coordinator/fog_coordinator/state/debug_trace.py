@@ -41,9 +41,17 @@ class DebugTrace:
 
     def lines_for(self, job: str, nodes: Collection[str], log_lines: Iterable[LogLine]) -> list[str]:
         """Stimuli of the job, of the given nodes and of neither, and the events of the job's log between them, in order of time."""
-        lines = [(each.time, each.line()) for each in self._events if each.job == job or (not each.job and (each.node in nodes or not each.node))]
+        lines = [
+            (each.time, each.line())
+            for each in self._events
+            if each.job == job or (not each.job and (each.node in nodes or not each.node))
+        ]
         oldest = self._events[0].time if self._events else float("-inf")
-        lines += [(log_line.logged_at, f"{log_line.logged_at:12.3f}    -> {log_line.text}") for log_line in log_lines if log_line.logged_at >= oldest]
+        lines += [
+            (log_line.logged_at, f"{log_line.logged_at:12.3f}    -> {log_line.text}")
+            for log_line in log_lines
+            if log_line.logged_at >= oldest
+        ]
         return [line for _, line in sorted(lines, key=lambda pair: pair[0])]
 
 
@@ -51,4 +59,7 @@ def worker_lines(node: Node | None) -> list[str]:
     """'digits: ready, incarnation 2, view 5', of each worker on the node."""
     if node is None:
         return []
-    return [f"{worker.job}: {worker.phase}, incarnation {worker.incarnation}, view {worker.view}" for worker in node.workers.values()]
+    return [
+        f"{worker.job}: {worker.phase}, incarnation {worker.incarnation}, view {worker.view}"
+        for worker in node.workers.values()
+    ]

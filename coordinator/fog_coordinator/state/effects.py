@@ -145,7 +145,17 @@ class CheckModel(Struct, frozen=True):
         return "float32" if self.claimed_export is None else self.claimed_export.precision
 
 
-Effect = JournalRecord | CheckModel | EraseFiles | SendToNode | SendToBroker | ChangeUsers | SendReply | ShareResult | EraseResult
+Effect = (
+    JournalRecord
+    | CheckModel
+    | EraseFiles
+    | SendToNode
+    | SendToBroker
+    | ChangeUsers
+    | SendReply
+    | ShareResult
+    | EraseResult
+)
 
 JournalTables = dict[str, list[tuple[tuple[str | int, ...], bytes]]]
 """A loaded journal: table -> rows (key, body), sorted by key."""

@@ -16,7 +16,9 @@ def violations(job_table: JobTable) -> Iterator[str]:
     if len(orders) != len(set(orders)):
         yield f"two jobs have the same place in the order of submission: {sorted(orders)}"
     for entry in job_table:
-        yield from (f"{entry.job.id} ({entry.job.state}, view {entry.job.view}): {text}" for text in _job_violations(entry))
+        yield from (
+            f"{entry.job.id} ({entry.job.state}, view {entry.job.view}): {text}" for text in _job_violations(entry)
+        )
 
 
 def _job_violations(entry: JobEntry) -> Iterator[str]:
@@ -24,7 +26,9 @@ def _job_violations(entry: JobEntry) -> Iterator[str]:
     tasks = [assignment.task for assignment in job.assignments]
     if len(tasks) != len(set(tasks)):
         yield f"a task has two seats: {sorted(tasks)}"
-    if job.state in PLACED_STATES and entry.assignments != {assignment.task: assignment for assignment in job.assignments}:
+    if job.state in PLACED_STATES and entry.assignments != {
+        assignment.task: assignment for assignment in job.assignments
+    }:
         yield f"the index of seats ({sorted(entry.assignments)}) differs from the table ({sorted(tasks)})"
     if job.state in PLACED_STATES and not (job.assignments or job.serves):
         yield "the job is placed, and has no seats"
@@ -63,7 +67,9 @@ def _split_violations(job: Job, split_state: SplitState) -> Iterator[str]:
     )
     if len({assignment.node for assignment in job.assignments}) != len(job.assignments):
         yield "a node has two tasks"
-    if unassigned_tasks := (split_state.entries.keys() - entries) | (split_state.capacities.keys() - entries - segments):
+    if unassigned_tasks := (split_state.entries.keys() - entries) | (
+        split_state.capacities.keys() - entries - segments
+    ):
         yield f"the cuts name {sorted(unassigned_tasks)}, which have no such seat"
     rebuilt_index = HelperIndex(split_state.entries)
     if (split_state.index.partners, split_state.index.chains) != (rebuilt_index.partners, rebuilt_index.chains):

@@ -32,7 +32,10 @@ def merge_problems(problems: Iterable[tuple[str, str]]) -> list[str]:
     nodes: dict[str, list[str]] = {}
     for name, text in dict.fromkeys(problems):
         nodes.setdefault(text, []).append(name)
-    return [f"{format_list(names, MAX_NAMED_NODES if len(names) <= MAX_NAMED_NODES else 2)}: {text}" for text, names in nodes.items()]
+    return [
+        f"{format_list(names, MAX_NAMED_NODES if len(names) <= MAX_NAMED_NODES else 2)}: {text}"
+        for text, names in nodes.items()
+    ]
 
 
 class SimilarProblems:
@@ -73,4 +76,8 @@ def merge_similar_problems(problems: Iterable[tuple[str, str]]) -> list[str]:
 
 def add_node_names(text: str, owners: Mapping[str, str]) -> str:
     """A task's text with the node before each task and slot: 'slot 2: no data' -> 'pi-3 (slot 2): no data'. owners: see Job.owners."""
-    return re.sub(r"\b(slot \d+|[a-z][a-z0-9-]*-\d+)\b", lambda match: f"{owners[match[0]]} ({match[0]})" if match[0] in owners else match[0], text)
+    return re.sub(
+        r"\b(slot \d+|[a-z][a-z0-9-]*-\d+)\b",
+        lambda match: f"{owners[match[0]]} ({match[0]})" if match[0] in owners else match[0],
+        text,
+    )

@@ -66,5 +66,7 @@ class LoopTable:
 
     def digests(self) -> list[str]:
         """Of the projects that later cycles will run."""
-        projects = (code for loop in self.by_model.values() if not loop.stopped for code in job_projects(loop.file.job).values())
+        projects = (
+            code for loop in self.by_model.values() if not loop.stopped for code in job_projects(loop.file.job).values()
+        )
         return [code.shipped.file.digest for code in projects if code.shipped is not None]

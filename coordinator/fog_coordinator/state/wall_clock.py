@@ -39,7 +39,9 @@ class WallClock:
     def unix_time_of_event(self, now: float, event_at: float) -> float:
         """Unix time of a past event, by the clock of the process that saw it. If that lies in the future, by the present clock."""
         if event_at <= self.started_at:
-            recorded_time = event_at + next((offset_s for started_at, offset_s in self._earlier_offsets if started_at < event_at), 0.0)
+            recorded_time = event_at + next(
+                (offset_s for started_at, offset_s in self._earlier_offsets if started_at < event_at), 0.0
+            )
             if recorded_time <= self.unix_time(now):
                 return recorded_time
         return self.unix_time(event_at)

@@ -16,7 +16,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fog_common.telemetry.metrics import ENERGY_SOURCES, ENERGY_USES, PREPARE_USE, TRAINING_USES, UNKNOWN_USE, joules_counter
+from fog_common.telemetry.metrics import (
+    ENERGY_SOURCES,
+    ENERGY_USES,
+    PREPARE_USE,
+    TRAINING_USES,
+    UNKNOWN_USE,
+    joules_counter,
+)
 from fog_common.wire.api.states import PREPARING, RUNNING
 from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import Heartbeat, WorkerState
@@ -27,13 +34,19 @@ from fog_coordinator.state.jobs.job import Job
 NO_ROLE: Final = "none"
 """Role of a worker that only keeps copies."""
 MAX_PLAUSIBLE_W: Final = 20_000.0
-_COUNTERS: Final = {source: {joules_counter(source, use): use for use in (*ENERGY_USES, UNKNOWN_USE)} for source in ENERGY_SOURCES}
+_COUNTERS: Final = {
+    source: {joules_counter(source, use): use for use in (*ENERGY_USES, UNKNOWN_USE)} for source in ENERGY_SOURCES
+}
 _WORK_INDEX: Final = {"compute": 0, "send": 1, "receive": 2}
 """Use -> index of the number in EnergyReading.work by which it is divided."""
 
 
 def share_energy(
-    heartbeat_at: float, jobs: list[Job], heartbeat: Heartbeat, last_reading: EnergyReading | None = None, seconds: float = inf
+    heartbeat_at: float,
+    jobs: list[Job],
+    heartbeat: Heartbeat,
+    last_reading: EnergyReading | None = None,
+    seconds: float = inf,
 ) -> EnergyReading:
     """Charge jobs for the joules since the last heartbeat, and return the node's reading at this one.
 
@@ -46,7 +59,11 @@ def share_energy(
     workers = {worker.job: worker for worker in heartbeat.workers}
     old_readings = {job.id: job.energy_readings.get(heartbeat.node) for job in jobs}
     new_readings = {job.id: _with_worker(node_reading, workers[job.id]) for job in jobs}
-    work_shares = _work_shares({job.id: _work_between(old_readings[job.id], new_readings[job.id]) for job in jobs}) if len(jobs) > 1 else {}
+    work_shares = (
+        _work_shares({job.id: _work_between(old_readings[job.id], new_readings[job.id]) for job in jobs})
+        if len(jobs) > 1
+        else {}
+    )
     for job in jobs:
         before, current = old_readings[job.id], new_readings[job.id]
         job.energy_readings[heartbeat.node] = current
@@ -58,12 +75,15 @@ def share_energy(
         compute_shares = even_shares = dict.fromkeys(roles, 1 / len(roles))
         if len(roles) > 1:
             role_seconds = _growth(before.role_seconds, current.role_seconds, _is_same_worker(before, current))
-            compute_shares = _normalise({role: seconds for role, seconds in role_seconds.items() if role in roles}) or even_shares
+            compute_shares = (
+                _normalise({role: seconds for role, seconds in role_seconds.items() if role in roles}) or even_shares
+            )
         for source, growth in _growth(before.joules, current.joules, before.process == current.process).items():
             if growth > MAX_PLAUSIBLE_W * (seconds + 1.0):
                 continue  # not true: as unknown
             joules_by_use = {
-                use: growth * ratio * job_shares.get(use, 1 / len(jobs)) for use, ratio in _shares_by_use(source, before, current).items()
+                use: growth * ratio * job_shares.get(use, 1 / len(jobs))
+                for use, ratio in _shares_by_use(source, before, current).items()
             }
             joules_by_use = _split_off_preparation(job, joules_by_use, before, current)
             total_j = fsum(joules_by_use.values())
@@ -87,14 +107,23 @@ def forget_readings(jobs: Iterable[Job], heartbeat: Heartbeat) -> None:
 def _work_shares(work: Mapping[str, tuple[float, ...]]) -> dict[str, dict[str, float]]:
     """Job -> use -> its part of the node's work of this kind, if there was any."""
     total = [sum(kind) for kind in zip(*work.values(), strict=True)]
-    return {job: {use: job_work[index] / total[index] for use, index in _WORK_INDEX.items() if total[index] > 0} for job, job_work in work.items()}
+    return {
+        job: {use: job_work[index] / total[index] for use, index in _WORK_INDEX.items() if total[index] > 0}
+        for job, job_work in work.items()
+    }
 
 
 def _node_reading(heartbeat_at: float, heartbeat: Heartbeat) -> EnergyReading:
     return EnergyReading(
         process=heartbeat.nonce,
-        joules={source: value for source, value in heartbeat.energy_j.items() if source in ENERGY_SOURCES and 0 <= value < inf},
-        joules_by_use={name: value for name, value in heartbeat.counters.items() if name.startswith("joules/") and 0 <= value < inf},
+        joules={
+            source: value
+            for source, value in heartbeat.energy_j.items()
+            if source in ENERGY_SOURCES and 0 <= value < inf
+        },
+        joules_by_use={
+            name: value for name, value in heartbeat.counters.items() if name.startswith("joules/") and 0 <= value < inf
+        },
         incarnation=0,
         work=(0.0, 0.0, 0.0),
         role_seconds={},
@@ -107,24 +136,38 @@ def _with_worker(node_reading: EnergyReading, worker: WorkerState) -> EnergyRead
         node_reading,
         incarnation=worker.incarnation,
         work=(worker.counters.get("cpu_seconds", 0.0), _total_bytes(worker.sent), _total_bytes(worker.received)),
-        role_seconds={name[len("role_") : -len("_seconds")]: value for name, value in worker.counters.items() if name.startswith("role_")},
+        role_seconds={
+            name[len("role_") : -len("_seconds")]: value
+            for name, value in worker.counters.items()
+            if name.startswith("role_")
+        },
         modelled_joules=(worker.usage.preparing_j, worker.usage.training_j),
     )
 
 
-def _split_off_preparation(job: Job, joules_by_use: dict[str, float], old: EnergyReading, new: EnergyReading) -> dict[str, float]:
+def _split_off_preparation(
+    job: Job, joules_by_use: dict[str, float], old: EnergyReading, new: EnergyReading
+) -> dict[str, float]:
     """The job's joules between two readings by use, with those of preparing set apart."""
     before = old.modelled_joules if _is_same_worker(old, new) else (0.0, 0.0)
-    if job.state == RUNNING and max(job.since, job.submitted_at) <= old.taken_at and new.modelled_joules[0] <= before[0]:
+    if (
+        job.state == RUNNING
+        and max(job.since, job.submitted_at) <= old.taken_at
+        and new.modelled_joules[0] <= before[0]
+    ):
         return joules_by_use
-    preparing, training = (max(0.0, after - earlier) for earlier, after in zip(before, new.modelled_joules, strict=True))
+    preparing, training = (
+        max(0.0, after - earlier) for earlier, after in zip(before, new.modelled_joules, strict=True)
+    )
     preparing_fraction, running_fraction = _phase_fractions(job, old.taken_at, new.taken_at)
     ratio = preparing / (preparing + training) if preparing + training else float(job.state == PREPARING)
     remaining_j = ratio * fsum(joules_by_use.get(use, 0.0) for use in TRAINING_USES)
     parts = {use: part * running_fraction for use, part in joules_by_use.items() if use not in TRAINING_USES}
     if prepared_j := remaining_j + preparing_fraction * fsum(joules_by_use[use] for use in parts):
         parts[PREPARE_USE] = prepared_j
-    for use in (use for use in TRAINING_USES if use in joules_by_use):  # preparing is mostly computing, which comes first
+    for use in (
+        use for use in TRAINING_USES if use in joules_by_use
+    ):  # preparing is mostly computing, which comes first
         parts[use], remaining_j = max(0.0, joules_by_use[use] - remaining_j), max(0.0, remaining_j - joules_by_use[use])
     return parts
 
@@ -138,7 +181,9 @@ def _phase_fractions(job: Job, start: float, end: float) -> tuple[float, float]:
     if job.state == PREPARING:
         return fraction_after(job.since), 0.0
     if job.state == RUNNING:
-        return fraction_after(job.submitted_at) - fraction_after(max(job.since, job.submitted_at)), fraction_after(job.since)
+        return fraction_after(job.submitted_at) - fraction_after(max(job.since, job.submitted_at)), fraction_after(
+            job.since
+        )
     return 0.0, 1.0 - fraction_after(job.since)
 
 
@@ -158,13 +203,18 @@ def _work_between(old: EnergyReading | None, new: EnergyReading) -> tuple[float,
 
 def _growth(old: Mapping[str, float], new: Mapping[str, float], is_same_process: bool) -> dict[str, float]:
     """Growth of sums. same: both are of one process; a sum that fell, or of another process, began at 0."""
-    return {name: value - old.get(name, 0.0) if is_same_process and value >= old.get(name, 0.0) else value for name, value in new.items()}
+    return {
+        name: value - old.get(name, 0.0) if is_same_process and value >= old.get(name, 0.0) else value
+        for name, value in new.items()
+    }
 
 
 def _shares_by_use(source: str, old: EnergyReading, new: EnergyReading) -> dict[str, float]:
     """Use -> its part of the joules of this source, 0 to 1; undivided if the agent reports no uses."""
     growth = _growth(old.joules_by_use, new.joules_by_use, old.process == new.process)
-    return _normalise({use: growth[name] for name, use in _COUNTERS[source].items() if name in growth}) or {UNKNOWN_USE: 1.0}
+    return _normalise({use: growth[name] for name, use in _COUNTERS[source].items() if name in growth}) or {
+        UNKNOWN_USE: 1.0
+    }
 
 
 def _normalise(parts: Mapping[str, float]) -> dict[str, float]:

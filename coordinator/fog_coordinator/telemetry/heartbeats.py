@@ -20,7 +20,12 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.job_warnings import record_warnings
 from fog_coordinator.state.jobs.privacy_spent import record_noise
-from fog_coordinator.state.jobs.worker_reports import READY, are_counters_plausible, drop_non_finite_metrics, record_checkpoints
+from fog_coordinator.state.jobs.worker_reports import (
+    READY,
+    are_counters_plausible,
+    drop_non_finite_metrics,
+    record_checkpoints,
+)
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.problem_texts import add_node_names, truncate_text
 from fog_coordinator.telemetry.energy import forget_readings, share_energy
@@ -48,7 +53,11 @@ class HeartbeatHandler:
         fleet_state = self._fleet_state
         job_table, node_table = fleet_state.job_table, fleet_state.node_table
         known_node = node_table.get(heartbeat.node)
-        old_flags = (known_node.online, known_node.awaits_heartbeat, known_node.said_goodbye) if known_node else (False, True, False)
+        old_flags = (
+            (known_node.online, known_node.awaits_heartbeat, known_node.said_goodbye)
+            if known_node
+            else (False, True, False)
+        )
         old_process = known_node.totals.process if known_node else ""
         last_heartbeat_at = known_node.last_heartbeat_at if known_node else 0.0
         node = node_table.on_heartbeat(now, heartbeat)
@@ -57,7 +66,11 @@ class HeartbeatHandler:
         heartbeat = self._drop_obsolete_workers(node, heartbeat)
         fleet_state.desired_state.record_stored_tables(node, heartbeat.retained_jobs)
         old_workers, node.workers = node.workers, {worker.job: worker for worker in heartbeat.workers}
-        entries = [entry for name in node.workers if (entry := job_table.get(name)) is not None and self._is_participant(entry, node)]
+        entries = [
+            entry
+            for name in node.workers
+            if (entry := job_table.get(name)) is not None and self._is_participant(entry, node)
+        ]
         placed = [entry for entry in entries if entry.job.state in PLACED_STATES]
         paused = [entry for entry in entries if entry.job.state not in (*PLACED_STATES, *ENDED_STATES)]
         if old_flags[1] or old_workers.keys() != node.workers.keys():
@@ -71,7 +84,10 @@ class HeartbeatHandler:
             entry
             for entry in entries
             if entry.job.id in ending
-            or (entry.job.state in ENDED_STATES and now < entry.job.since + fleet_state.rules.final_report_wait_s(len(entry.job.assignments)))
+            or (
+                entry.job.state in ENDED_STATES
+                and now < entry.job.since + fleet_state.rules.final_report_wait_s(len(entry.job.assignments))
+            )
         ]
         charged_jobs = [entry.job for entry in (*placed, *paused, *ended)]
         node.energy_reading = share_energy(now, charged_jobs, heartbeat, node.energy_reading, now - last_heartbeat_at)
@@ -119,10 +135,16 @@ class HeartbeatHandler:
 
     def _drop_obsolete_workers(self, node: Node, heartbeat: Heartbeat) -> Heartbeat:
         """The heartbeat without workers of removed jobs. A node that has none and has applied its Desired has deleted their files."""
-        workers = [worker for worker in heartbeat.workers if not self._fleet_state.desired_state.is_obsolete(node, worker)]
+        workers = [
+            worker for worker in heartbeat.workers if not self._fleet_state.desired_state.is_obsolete(node, worker)
+        ]
         if len(workers) < len(heartbeat.workers):
             return replace(heartbeat, workers=tuple(workers))
-        if node.removed_jobs and node.last_desired_content is not None and node.confirmed_desired_number == node.desired_number:
+        if (
+            node.removed_jobs
+            and node.last_desired_content is not None
+            and node.confirmed_desired_number == node.desired_number
+        ):
             node.removed_jobs = {}
             self._fleet_state.effects.write(node.row())
         return heartbeat
@@ -156,24 +178,38 @@ class HeartbeatHandler:
         if state.checkpoint_labels and last_checkpoint < newest:
             self._fleet_state.effects.write(*entry.history.truncate_after(last_checkpoint))
             start = f"resumes after round {last_checkpoint}" if last_checkpoint else "restarts from scratch"
-            lost_rounds = f"round {newest}" if last_checkpoint + 1 == newest else f"rounds {last_checkpoint + 1} to {newest}"
-            self._fleet_state.log(now, entry.job, f"{state.task} {start}: no later checkpoint is available, so it repeats {lost_rounds}")
+            lost_rounds = (
+                f"round {newest}" if last_checkpoint + 1 == newest else f"rounds {last_checkpoint + 1} to {newest}"
+            )
+            self._fleet_state.log(
+                now, entry.job, f"{state.task} {start}: no later checkpoint is available, so it repeats {lost_rounds}"
+            )
         if state.history:
             self.record_rounds(now, entry, state.history)
 
-    def _on_worker_report(self, now: float, entry: JobEntry, node: Node, old: WorkerState | None, new: WorkerState) -> None:
+    def _on_worker_report(
+        self, now: float, entry: JobEntry, node: Node, old: WorkerState | None, new: WorkerState
+    ) -> None:
         job, fleet_state = entry.job, self._fleet_state
         self._record_counters(now, entry, node.node, new)
         if fleet_state.desired_state.lacks_assignment(job, node.node):
             return
         job.max_incarnations[node.node] = max(job.max_incarnations.get(node.node, 0), new.incarnation)
         newest_incarnation = max(
-            (assignment.last_instance[1] for assignment in job.assignment_index.involving(node.node) if assignment.last_instance[0] == node.node),
+            (
+                assignment.last_instance[1]
+                for assignment in job.assignment_index.involving(node.node)
+                if assignment.last_instance[0] == node.node
+            ),
             default=0,
         )
-        if 0 < new.incarnation < newest_incarnation and not job.is_stale(node.node, new.incarnation):  # 0: this agent has started none yet
+        if 0 < new.incarnation < newest_incarnation and not job.is_stale(
+            node.node, new.incarnation
+        ):  # 0: this agent has started none yet
             job.stale_incarnations[node.node] = new.incarnation
-            self._log_node_message(now, job, node.node, "the worker on {} restarts", "a newer one has run on another machine with this id")
+            self._log_node_message(
+                now, job, node.node, "the worker on {} restarts", "a newer one has run on another machine with this id"
+            )
             fleet_state.desired_state.mark_changed(node.node, force=True)
         for note in new.classes.notes if new.classes is not None else ():
             if note not in job.warned and self._rate_limit.try_acquire(now, job.id, node.node):
@@ -209,8 +245,16 @@ class HeartbeatHandler:
                 self._on_root_report(now, entry, state)
                 if len(state.history) > MAX_UNACKNOWLEDGED_ROUNDS:
                     fleet_state.desired_state.mark_changed(node.node, force=True)
-            if state.task == job.root and state.finished and not (state.busy or state.reason) and job.state == RUNNING and new.view >= job.view:
-                fleet_state.raise_view(now, job, f"an earlier coordinator had the result; {state.task} delivers it again")
+            if (
+                state.task == job.root
+                and state.finished
+                and not (state.busy or state.reason)
+                and job.state == RUNNING
+                and new.view >= job.view
+            ):
+                fleet_state.raise_view(
+                    now, job, f"an earlier coordinator had the result; {state.task} delivers it again"
+                )
             if (
                 state.finished
                 and state.reason
@@ -218,7 +262,10 @@ class HeartbeatHandler:
                 and (assignment.movable or not self._tolerate_task_failure(now, entry, assignment, state.reason))
             ):
                 fleet_state.end_job(
-                    now, job, job.final_state(state.reason), f"{state.task} on {node.node}: {add_node_names(state.reason, job.owners)}"
+                    now,
+                    job,
+                    job.final_state(state.reason),
+                    f"{state.task} on {node.node}: {add_node_names(state.reason, job.owners)}",
                 )
         if node.leaving:
             fleet_state.schedule_reconcile(now, job, node.node)
@@ -226,7 +273,9 @@ class HeartbeatHandler:
 
     def _is_participant(self, entry: JobEntry, node: Node) -> bool:
         """Whether the node runs the job by the table, or did: what any other says of it counts nowhere."""
-        return self._fleet_state.desired_state.should_run(node.node, entry.job.id) or entry.worker_counters.has_node(node.node)
+        return self._fleet_state.desired_state.should_run(node.node, entry.job.id) or entry.worker_counters.has_node(
+            node.node
+        )
 
     def _record_counters(self, now: float, entry: JobEntry, node: str, worker: WorkerState) -> None:
         """Take over a worker's sums, if they are possible."""
@@ -246,7 +295,10 @@ class HeartbeatHandler:
         """Whether the job goes on without a task with data that has failed: other nodes have data, too, or it serves, and the worker is replaced."""
         job = entry.job
         if _failure_key(assignment) not in job.warned:
-            job.warned = {*(name for name in job.warned if not name.startswith(f"{assignment.task} failed")), _failure_key(assignment)}
+            job.warned = {
+                *(name for name in job.warned if not name.startswith(f"{assignment.task} failed")),
+                _failure_key(assignment),
+            }
             self._log_node_message(
                 now,
                 job,
@@ -263,7 +315,9 @@ class HeartbeatHandler:
     def _log_node_message(self, now: float, job: Job, node: str, prefix: str, text: str) -> None:
         """A line of the job's log with a node's words, see NodeMessageLog.add."""
         if self._rate_limit.try_acquire(now, job.id, node):
-            self._fleet_state.effects.write(self._fleet_state.job_table[job.id].node_messages.add(now, node, prefix, text))
+            self._fleet_state.effects.write(
+                self._fleet_state.job_table[job.id].node_messages.add(now, node, prefix, text)
+            )
 
     def _on_worker_crashed(self, now: float, entry: JobEntry, node: Node, worker: WorkerState) -> None:
         job = entry.job
@@ -271,7 +325,9 @@ class HeartbeatHandler:
         count = record_crash(entry, node.node, worker, reason)
         if not count:
             return
-        self._log_node_message(now, job, node.node, "{} gave up the job" if worker.given_up else "the worker on {} ended", reason)
+        self._log_node_message(
+            now, job, node.node, "{} gave up the job" if worker.given_up else "the worker on {} ended", reason
+        )
         if job.serving is not None and job.serving.rollout is not None:
             job.serving.rollout.on_worker_crashed(node.node, reason, worker.given_up)
         if job.state == PREPARING and not (job.under_way or job.serves) and count >= MAX_CRASHES:

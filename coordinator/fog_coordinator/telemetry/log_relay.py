@@ -44,7 +44,9 @@ class LogRelay:
         open_query = self._open_queries.pop((user, request), None)
         if open_query is None or now > open_query.last_polled_at + ABANDONED_AFTER_S:
             self._query_count += 1
-            open_query = OpenQuery(LogQuery(f"{self._nonce}-{self._query_count}", request.job, request.lines, request.after), now, now, now)
+            open_query = OpenQuery(
+                LogQuery(f"{self._nonce}-{self._query_count}", request.job, request.lines, request.after), now, now, now
+            )
         if open_query.chunk is None:
             self._open_queries[user, request], open_query.last_polled_at = open_query, now
             if len(self._open_queries) > MAX_OPEN_QUERIES:
@@ -57,5 +59,8 @@ class LogRelay:
     def on_chunk(self, chunk: LogChunk) -> None:
         """piece: its `node` is its sender."""
         for (_, request), open_query in self._open_queries.items():
-            if (request.node, open_query.query.request_id) == (chunk.node, chunk.request_id) and open_query.chunk is None:
+            if (request.node, open_query.query.request_id) == (
+                chunk.node,
+                chunk.request_id,
+            ) and open_query.chunk is None:
                 open_query.chunk = chunk

@@ -46,7 +46,9 @@ def record_faults(entry: JobEntry, node: str, worker: WorkerState) -> list[str]:
         key = f"{state.task}/{worker.incarnation}"
         if state.op_failure is None:
             job.faults.pop(key, None)
-        elif (assignment := assignments.get(state.task)) is not None and assignment.slot >= 0 and assignment.node == node:
+        elif (
+            (assignment := assignments.get(state.task)) is not None and assignment.slot >= 0 and assignment.node == node
+        ):
             if key not in job.faults:
                 new_reasons.append(state.op_failure.reason)
                 earlier = [other for other in job.faults if other.rpartition("/")[0] == state.task]
@@ -74,11 +76,18 @@ def find_missing_updates(entry: JobEntry) -> Iterator[MissingUpdates]:
     faults_by_task: dict[str, list[OpFailure]] = {}
     for key, fault in job.faults.items():
         faults_by_task.setdefault(key.rpartition("/")[0], []).append(fault)
-    silent_slots = history.silent_slots(assignment.slot for assignment in job.assignments if assignment.slot >= 0 and not assignment.has_no_examples)
+    silent_slots = history.silent_slots(
+        assignment.slot for assignment in job.assignments if assignment.slot >= 0 and not assignment.has_no_examples
+    )
     assignments = [
         assignment
         for assignment in job.assignments
-        if assignment.slot >= 0 and (assignment.node in job.worker_crashes or assignment.task in faults_by_task or assignment.slot in silent_slots)
+        if assignment.slot >= 0
+        and (
+            assignment.node in job.worker_crashes
+            or assignment.task in faults_by_task
+            or assignment.slot in silent_slots
+        )
     ]
     expected_by_slot = history.expected_rounds([assignment.slot for assignment in assignments])
     for assignment in assignments:
@@ -88,7 +97,9 @@ def find_missing_updates(entry: JobEntry) -> Iterator[MissingUpdates]:
             and crashes.count >= CRASH_LOOP_THRESHOLD
             and (rounds := history.expected_rounds([assignment.slot], crashes.since_round)[assignment.slot]) > 0
         ):
-            yield MissingUpdates(assignment.node, rounds, expected_rounds, crashes.reason, never_contributed=not crashes.since_round)
+            yield MissingUpdates(
+                assignment.node, rounds, expected_rounds, crashes.reason, never_contributed=not crashes.since_round
+            )
         elif faults := faults_by_task.get(assignment.task):
             rounds = min(sum(fault.rounds for fault in faults), max(1, expected_rounds))
             yield MissingUpdates(
@@ -100,7 +111,14 @@ def find_missing_updates(entry: JobEntry) -> Iterator[MissingUpdates]:
             )
         elif (rounds := silent_slots.get(assignment.slot, 0)) >= min(MIN_SILENT_ROUNDS, job.rounds):
             reason = assignment.left_reason or "its update came too late or was refused"
-            yield MissingUpdates(assignment.node, rounds, expected_rounds, reason, never_contributed=False, in_latest_rounds=rounds < expected_rounds)
+            yield MissingUpdates(
+                assignment.node,
+                rounds,
+                expected_rounds,
+                reason,
+                never_contributed=False,
+                in_latest_rounds=rounds < expected_rounds,
+            )
 
 
 def missing_update_lines(entry: JobEntry) -> list[str]:
@@ -123,4 +141,6 @@ def fail_if_quorum_missed(now: float, entry: JobEntry, fleet_state: FleetState) 
     if (job.worker_crashes or len(job.faults) > allowed_missing) and sum(
         missing.never_contributed for missing in find_missing_updates(entry)
     ) > allowed_missing:
-        fleet_state.end_job(now, job, FAILED, "; ".join([*([job.reason] if job.reason else []), *missing_update_lines(entry)]))
+        fleet_state.end_job(
+            now, job, FAILED, "; ".join([*([job.reason] if job.reason else []), *missing_update_lines(entry)])
+        )

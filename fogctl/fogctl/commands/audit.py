@@ -11,7 +11,10 @@ from fogctl.session import Session
 from fogctl.show.output import format_timestamp
 
 
-def audit(session: Session, lines: Annotated[int, typer.Option(min=1, max=5000, help="Number of recent entries to show.")] = 100) -> None:
+def audit(
+    session: Session,
+    lines: Annotated[int, typer.Option(min=1, max=5000, help="Number of recent entries to show.")] = 100,
+) -> None:
     """Show the audit log of requests that changed something or were refused, oldest first."""
     reply = session.ask(ReadAudit(lines))
     rows = [

@@ -37,16 +37,22 @@ def init(
             help="Address on which the broker listens: this machine's address on the network, or 0.0.0.0 for all interfaces.",
         ),
     ] = "",
-    out: Annotated[Path | None, typer.Option(metavar="DIR", help="Folder for the files. It is created if needed.")] = None,
+    out: Annotated[
+        Path | None, typer.Option(metavar="DIR", help="Folder for the files. It is created if needed.")
+    ] = None,
     install: Annotated[
         bool,
         typer.Option(
-            "--install", help="Write to /etc/foglearn, start the broker, the coordinator and the cloud agent as services, and configure your fogctl."
+            "--install",
+            help="Write to /etc/foglearn, start the broker, the coordinator and the cloud agent as services, and configure your fogctl.",
         ),
     ] = False,
     node: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME[:TIER[:SITE]]", help="Create a node's key here, for a machine that cannot use `fogctl enroll`. Repeatable."),
+        typer.Option(
+            metavar="NAME[:TIER[:SITE]]",
+            help="Create a node's key here, for a machine that cannot use `fogctl enroll`. Repeatable.",
+        ),
     ] = None,
     operator: Annotated[
         list[str] | None,
@@ -56,15 +62,25 @@ def init(
         ),
     ] = None,
     device: Annotated[
-        list[str] | None, typer.Option(metavar="NAME[:SITE]", help="Add a device that may send requests to served models. Repeatable.")
+        list[str] | None,
+        typer.Option(metavar="NAME[:SITE]", help="Add a device that may send requests to served models. Repeatable."),
     ] = None,
     site: Annotated[
-        list[str] | None, typer.Option(metavar="NAME:ADDRESS", help="Add a site that has its own broker, bridged to this one. Repeatable.")
+        list[str] | None,
+        typer.Option(
+            metavar="NAME:ADDRESS", help="Add a site that has its own broker, bridged to this one. Repeatable."
+        ),
     ] = None,
-    fleet: Annotated[str | None, typer.Option(help="Name of the fleet on this broker (default: that of the earlier run, otherwise main).")] = None,
+    fleet: Annotated[
+        str | None,
+        typer.Option(help="Name of the fleet on this broker (default: that of the earlier run, otherwise main)."),
+    ] = None,
     address: Annotated[
         list[str] | None,
-        typer.Option(metavar="HOST", help="Host name or address by which others reach this machine, if it differs from --listen. Repeatable."),
+        typer.Option(
+            metavar="HOST",
+            help="Host name or address by which others reach this machine, if it differs from --listen. Repeatable.",
+        ),
     ] = None,
     password_port: Annotated[
         int,
@@ -77,13 +93,23 @@ def init(
         ),
     ] = 0,
     insecure: Annotated[
-        bool, typer.Option("--insecure", help="Listen without TLS on --listen, and give new users passwords for that listener.")
+        bool,
+        typer.Option(
+            "--insecure", help="Listen without TLS on --listen, and give new users passwords for that listener."
+        ),
     ] = False,
     close_plain: Annotated[
-        bool, typer.Option("--close-plain", help="Remove the listener without TLS. Use this once all nodes have certificates.")
+        bool,
+        typer.Option(
+            "--close-plain", help="Remove the listener without TLS. Use this once all nodes have certificates."
+        ),
     ] = False,
     rabbitmq: Annotated[
-        str, typer.Option(metavar="A,B,C", help="Write the files for a RabbitMQ cluster on these machines, in place of --listen and mosquitto.")
+        str,
+        typer.Option(
+            metavar="A,B,C",
+            help="Write the files for a RabbitMQ cluster on these machines, in place of --listen and mosquitto.",
+        ),
     ] = "",
 ) -> None:
     """Create a CA, a mosquitto configuration with TLS, and the files for the coordinator, the operators and a cloud node.
@@ -106,14 +132,18 @@ def init(
     if insecure and close_plain:
         raise ConfigError("--insecure opens the listener that --close-plain removes; give one of them")
     if rabbitmq and (listen or install):
-        raise ConfigError("--rabbitmq takes the place of --listen, and installs nothing; give --out DIR, and run the commands that it prints")
+        raise ConfigError(
+            "--rabbitmq takes the place of --listen, and installs nothing; give --out DIR, and run the commands that it prints"
+        )
     out = _output_folder(out, install)
     hosts: list[str] = []
     if not listen:
         from foglearn.fleet.rabbitmq import parse_cluster
 
         if install or not (rabbitmq := rabbitmq or ",".join(cluster_in(out))):
-            raise ConfigError("give --listen ADDRESS for mosquitto on this machine, or --rabbitmq A,B,C with --out for a cluster")
+            raise ConfigError(
+                "give --listen ADDRESS for mosquitto on this machine, or --rabbitmq A,B,C with --out for a cluster"
+            )
         hosts, port = parse_cluster(rabbitmq)
         listen = f"{hosts[0]}:{port}" if port else hosts[0]
     fleet = validate_id(fleet_in(out) or DEFAULT_FLEET if fleet is None else fleet, "--fleet")
@@ -123,10 +153,14 @@ def init(
         members_in(out),
     )
     if not any(agent.tier == "cloud" for agent in agents):
-        agents += [member for member in existing_members if member.tier == "cloud"] or [Member("cloud-1", "node", "cloud", "cloud")]
+        agents += [member for member in existing_members if member.tier == "cloud"] or [
+            Member("cloud-1", "node", "cloud", "cloud")
+        ]
     operators = operators or [member for member in existing_members if member.role]
     if not operators and any(member.kind == "operator" for member in existing_members):
-        raise ConfigError(f"{out / COORDINATOR_FILE} lists none of the earlier operators under `operators:`; name one with --operator NAME[:ROLE]")
+        raise ConfigError(
+            f"{out / COORDINATOR_FILE} lists none of the earlier operators under `operators:`; name one with --operator NAME[:ROLE]"
+        )
     operators = operators or [_parse_operator("operator")]
     members = [Member("coordinator", "coordinator"), *operators, *agents, *map(_parse_device, device or [])]
     if not hosts:
@@ -155,7 +189,10 @@ def init(
 
 @command(app, "crl")
 def crl(
-    session: Session, out: Annotated[Path, typer.Argument(metavar="FILE", help="File to write, such as revoked.crl next to mosquitto.conf.")]
+    session: Session,
+    out: Annotated[
+        Path, typer.Argument(metavar="FILE", help="File to write, such as revoked.crl next to mosquitto.conf.")
+    ],
 ) -> None:
     """Write the certificate revocation list, for brokers whose users the coordinator cannot manage."""
     from fog_common.system.credentials import write_text_atomically
@@ -172,7 +209,9 @@ def crl(
             "next connection"
         )
     ]
-    session.out.result(reply, lines + ([f"no certificate is known for {', '.join(reply.unknown)}"] if reply.unknown else []))
+    session.out.result(
+        reply, lines + ([f"no certificate is known for {', '.join(reply.unknown)}"] if reply.unknown else [])
+    )
 
 
 def _output_folder(out: Path | None, install: bool) -> Path:
@@ -204,7 +243,10 @@ def _apparmor_instructions(folder: Path) -> list[str]:
     rules = apparmor.fleet_rules(folder, find_plugin(find_mosquitto()))
     if (profile := apparmor.find_profile()) is None or profile.has_rules(rules):
         return []
-    return [f"AppArmor confines mosquitto on this machine: first add these lines {profile.remedy}", *(f"  {rule}" for rule in rules)]
+    return [
+        f"AppArmor confines mosquitto on this machine: first add these lines {profile.remedy}",
+        *(f"  {rule}" for rule in rules),
+    ]
 
 
 def _parse_operator(text: str) -> Member:
@@ -231,7 +273,9 @@ def _parse_node(text: str) -> Member:
 def _parse_site(text: str) -> tuple[str, str]:
     name, _, address = text.partition(":")
     if not address or name in (CLOUD_SITE, ALL_SITES):
-        raise ConfigError(f"--site {text}: expected a site other than {CLOUD_SITE} and {ALL_SITES}, and its broker's address, such as hall:10.1.0.5")
+        raise ConfigError(
+            f"--site {text}: expected a site other than {CLOUD_SITE} and {ALL_SITES}, and its broker's address, such as hall:10.1.0.5"
+        )
     return validate_id(name, "--site"), address
 
 
@@ -253,7 +297,9 @@ def _check_mosquitto_can_enter(folder: Path) -> None:
     """ConfigError, as root, if mosquitto's own user cannot enter the folder: mosquitto changes to it before it reads password file and ACL."""
     if os.geteuid() != 0:
         return
-    if inaccessible := [path for path in (folder, *folder.parents) if path.exists() and not path.stat().st_mode & 0o001]:
+    if inaccessible := [
+        path for path in (folder, *folder.parents) if path.exists() and not path.stat().st_mode & 0o001
+    ]:
         raise ConfigError(
             f"{inaccessible[-1]} cannot be read by the user mosquitto, which a broker switches to when root starts it; choose --out /etc/foglearn"
         )
@@ -283,11 +329,17 @@ def _setup_instructions(setup: dict[str, Any]) -> list[str]:
     for member in setup["members"]:
         if member["kind"] == "node" and member["tier"] != "cloud":
             lines += ["", f"# node {member['name']} ({member['tier']}, site {member['site']}): copy it there"]
-            lines += [f"scp {shlex.join([member['file'], *member['needs']])} {member['name']}:", f"# on {member['name']}: the agent"]
+            lines += [
+                f"scp {shlex.join([member['file'], *member['needs']])} {member['name']}:",
+                f"# on {member['name']}: the agent",
+            ]
             lines += [f"fog-agent run --config ~/{Path(member['file']).name}"]
     for member in setup["members"]:
         if member["kind"] == "device":
-            lines += ["", f"# device {member['name']} (site {member['site']}): its port, user and password are in {member['file']}"]
+            lines += [
+                "",
+                f"# device {member['name']} (site {member['site']}): its port, user and password are in {member['file']}",
+            ]
             lines += [f"#{line}" for line in topic_lines(setup["fleet"], member["name"], member["site"])]
     coordinator, *others = setup["members"]
     new_members = [member for member in others if member["new"]]
@@ -299,21 +351,39 @@ def _setup_instructions(setup: dict[str, Any]) -> list[str]:
         for section, entries in setup["unrecorded"].items():
             lines += [f"{section}:", *(f"  {line}" for line in config_edits.format_entries(entries))]
     elif new_members and not coordinator["new"] and "installed" not in setup:
-        needs_restart = any(member["kind"] == "operator" or (member["kind"] == "device" and setup["rabbitmq"]) for member in new_members)
-        lines += ["", f"# if the coordinator is already running, restart it{'' if needs_restart else ', or admit the new ones at once'}"]
+        needs_restart = any(
+            member["kind"] == "operator" or (member["kind"] == "device" and setup["rabbitmq"]) for member in new_members
+        )
+        lines += [
+            "",
+            f"# if the coordinator is already running, restart it{'' if needs_restart else ', or admit the new ones at once'}",
+        ]
         if not needs_restart:
             for member in new_members:
-                admit_command = f"device add {member['name']}" if member["kind"] == "device" else f"node set {member['name']} --tier {member['tier']}"
+                admit_command = (
+                    f"device add {member['name']}"
+                    if member["kind"] == "device"
+                    else f"node set {member['name']} --tier {member['tier']}"
+                )
                 lines.append(f"fogctl {admit_command} --site {member['site']}")
     for name in setup["removed"]:
-        lines += ["", f"# {name} is not under `operators:` in {coordinator['file']}, and has no rights; --operator {name}:ROLE would restore them"]
+        lines += [
+            "",
+            f"# {name} is not under `operators:` in {coordinator['file']}, and has no rights; --operator {name}:ROLE would restore them",
+        ]
     return [*lines, *_next_steps(setup)]
 
 
 def _start_instructions(setup: dict[str, Any], config_files: dict[str, str]) -> list[str]:
-    restart_hint = "" if setup["members"][0]["new"] else "; if it is already running, restart it, and its clients will reconnect"
+    restart_hint = (
+        "" if setup["members"][0]["new"] else "; if it is already running, restart it, and its clients will reconnect"
+    )
     lines = [f"# {line}" for line in setup["apparmor"]]
-    lines += _cluster_start_instructions(setup["rabbitmq"]) or [f"# on this machine: the broker{restart_hint}", shlex.join(setup["start"]), ""]
+    lines += _cluster_start_instructions(setup["rabbitmq"]) or [
+        f"# on this machine: the broker{restart_hint}",
+        shlex.join(setup["start"]),
+        "",
+    ]
     lines += ["# on this machine, in other terminals"]
     for member in setup["members"]:
         if member["kind"] == "coordinator":
@@ -344,7 +414,10 @@ def _next_steps(setup: dict[str, Any]) -> list[str]:
 
     ports, lines = setup["ports"], []
     if setup["missing_plugin"]:
-        lines += ["", f"# {setup['missing_plugin']} is missing: install mosquitto 2 with its plugin for dynamic security, and run this again"]
+        lines += [
+            "",
+            f"# {setup['missing_plugin']} is missing: install mosquitto 2 with its plugin for dynamic security, and run this again",
+        ]
     for site in setup["sites"]:
         lines += ["", f"# site {site['site']}: its nodes name {site['host']} as broker.host"]
         lines += [f"scp -r {shlex.quote(site['folder'])} {site['host']}:", f"# on {site['host']}: the site's broker"]
@@ -361,7 +434,11 @@ def _next_steps(setup: dict[str, Any]) -> list[str]:
             f"# when the jobs that are not sealed have ended: remove `insecure: true` from {unsealed_files} and the other nodes' files, and restart them",
         ]
     if ports["plain"]:
-        advice = "when all nodes have certificates, run this again with --close-plain" if ports["certificates"] else "without --insecure it gets TLS"
+        advice = (
+            "when all nodes have certificates, run this again with --close-plain"
+            if ports["certificates"]
+            else "without --insecure it gets TLS"
+        )
         lines += ["", f"# port {ports['plain']} is plain text, and jobs are not sealed; {advice}"]
     if ports["certificates"]:
         lines += ["", "# each further node: `fogctl enroll NAME --tier edge --site home` prints the line to type there"]

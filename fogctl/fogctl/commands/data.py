@@ -16,15 +16,36 @@ app = typer.Typer(no_args_is_help=True, help="Look at the nodes' data sets. No r
 @command(app, "stats")
 def stats(
     session: Session,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the data set, as under `datasets:` in the agents' configuration.")],
-    label: Annotated[str, typer.Option(metavar="COLUMN", help="Column with the label (default: one named label, class, target or y).")] = "",
-    node: Annotated[list[str] | None, typer.Option("--node", metavar="NODE", help="Ask only this node. Repeatable.")] = None,
-    column: Annotated[str, typer.Option("--column", metavar="COLUMN", help="Show this column in detail, with its figures on each node.")] = "",
-    format: Annotated[
-        list[str] | None, typer.Option("--format", metavar="KEY=VALUE", help="A key of `data.format` in a job file, such as skip_rows=2. Repeatable.")
+    name: Annotated[
+        str,
+        typer.Argument(metavar="NAME", help="Name of the data set, as under `datasets:` in the agents' configuration."),
+    ],
+    label: Annotated[
+        str,
+        typer.Option(metavar="COLUMN", help="Column with the label (default: one named label, class, target or y)."),
+    ] = "",
+    node: Annotated[
+        list[str] | None, typer.Option("--node", metavar="NODE", help="Ask only this node. Repeatable.")
     ] = None,
-    min_rows: Annotated[int, typer.Option(min=MIN_REPORTED_COUNT, help="A node with fewer rows gives no statistics.")] = MIN_ROWS,
-    wait: Annotated[float, typer.Option(metavar="SECONDS", help="Time that a node gets to read its files, in each of the two rounds.")] = 300.0,
+    column: Annotated[
+        str,
+        typer.Option("--column", metavar="COLUMN", help="Show this column in detail, with its figures on each node."),
+    ] = "",
+    format: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--format",
+            metavar="KEY=VALUE",
+            help="A key of `data.format` in a job file, such as skip_rows=2. Repeatable.",
+        ),
+    ] = None,
+    min_rows: Annotated[
+        int, typer.Option(min=MIN_REPORTED_COUNT, help="A node with fewer rows gives no statistics.")
+    ] = MIN_ROWS,
+    wait: Annotated[
+        float,
+        typer.Option(metavar="SECONDS", help="Time that a node gets to read its files, in each of the two rounds."),
+    ] = 300.0,
 ) -> None:
     """Show rows, missing values, classes and histograms of a data set over all nodes, and what stands out.
 
@@ -36,7 +57,14 @@ def stats(
     table_format = dict(map(_parse_format_option, format or ()))
     with session.client() as client:
         statistics = data_stats(
-            client, name, label=label, nodes=node or (), min_rows=min_rows, format=table_format, wait_s=wait, log=session.out.note
+            client,
+            name,
+            label=label,
+            nodes=node or (),
+            min_rows=min_rows,
+            format=table_format,
+            wait_s=wait,
+            log=session.out.note,
         )
     session.out.result(statistics, column_lines(statistics, column) if column else stats_lines(statistics))
 

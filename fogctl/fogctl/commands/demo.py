@@ -41,25 +41,56 @@ DEFAULT_SITES_JOB_FILE: Final = examples_folder() / "fog.yaml"
 
 def demo(
     session: Session,
-    job: Annotated[Path | None, typer.Option("--job", metavar="FILE", help="Job file (default: the job in examples/digits.yaml).")] = None,
+    job: Annotated[
+        Path | None, typer.Option("--job", metavar="FILE", help="Job file (default: the job in examples/digits.yaml).")
+    ] = None,
     name: NameOption = None,
     sets: SetOption = None,
     agents: Annotated[
-        int | None, typer.Option("--agents", min=1, max=64, help="Number of nodes with data (default: as many as the job names, otherwise 4).")
+        int | None,
+        typer.Option(
+            "--agents",
+            min=1,
+            max=64,
+            help="Number of nodes with data (default: as many as the job names, otherwise 4).",
+        ),
     ] = None,
     seed: Annotated[int | None, typer.Option("--seed", help="Override the job's seed.")] = None,
-    sites: Annotated[int, typer.Option("--sites", min=0, max=16, help="Number of sites. Each has its own broker, bridged to the cloud's.")] = 0,
-    unequal: Annotated[bool, typer.Option("--unequal", help="Slow down one agent, and give another a bad link.")] = False,
+    sites: Annotated[
+        int,
+        typer.Option(
+            "--sites", min=0, max=16, help="Number of sites. Each has its own broker, bridged to the cloud's."
+        ),
+    ] = 0,
+    unequal: Annotated[
+        bool, typer.Option("--unequal", help="Slow down one agent, and give another a bad link.")
+    ] = False,
     broker: Annotated[
-        str, typer.Option("--broker", help="Broker to start: mosquitto, embedded, or auto (mosquitto if it is installed and starts).")
+        str,
+        typer.Option(
+            "--broker", help="Broker to start: mosquitto, embedded, or auto (mosquitto if it is installed and starts)."
+        ),
     ] = "auto",
     details: Annotated[
-        bool, typer.Option("--details", help="Add predicted costs, and bytes by formula and as the paper counts them, to the summary.")
+        bool,
+        typer.Option(
+            "--details", help="Add predicted costs, and bytes by formula and as the paper counts them, to the summary."
+        ),
     ] = False,
-    out: Annotated[Path | None, typer.Option("--out", metavar="DIR", help="Write the result to this folder, as `fogctl job result` does.")] = None,
-    keep: Annotated[bool, typer.Option("--keep", help="Keep the temporary folder with the state, the logs and the result.")] = False,
-    stay: Annotated[bool, typer.Option("--stay", help="Keep the fleet running until Ctrl-C, so that you can try other commands on it.")] = False,
-    ui: Annotated[bool, typer.Option("--ui", help="Show the fleet in a browser while it trains. Implies --stay.")] = False,
+    out: Annotated[
+        Path | None,
+        typer.Option("--out", metavar="DIR", help="Write the result to this folder, as `fogctl job result` does."),
+    ] = None,
+    keep: Annotated[
+        bool, typer.Option("--keep", help="Keep the temporary folder with the state, the logs and the result.")
+    ] = False,
+    stay: Annotated[
+        bool,
+        typer.Option("--stay", help="Keep the fleet running until Ctrl-C, so that you can try other commands on it."),
+    ] = False,
+    ui: Annotated[
+        bool, typer.Option("--ui", help="Show the fleet in a browser while it trains. Implies --stay.")
+    ] = False,
     write: WriteOption = False,
     allow_model: AllowModelOption = None,
 ) -> None:
@@ -82,13 +113,19 @@ def demo(
     folder = Path(tempfile.mkdtemp(prefix="foglearn-demo-"))
     try:
         session.allow_methods()
-        spec = without_labels(read_job_spec(job or (DEFAULT_SITES_JOB_FILE if sites else DEFAULT_JOB_FILE), name=name, overrides=sets, seed=seed))
+        spec = without_labels(
+            read_job_spec(
+                job or (DEFAULT_SITES_JOB_FILE if sites else DEFAULT_JOB_FILE), name=name, overrides=sets, seed=seed
+            )
+        )
         refuse_registry_models(spec)
         require_extra("demo", "sqlalchemy", "numpy" if spec.get("learner") else "torch", purpose="the demo")
         agent_count = agents or spec["nodes"]["count"] or 4
         with (
             interrupt_on_signals(),
-            run_demo(session, folder, spec, agent_count, broker, sites, details, unequal, allow_model or (), ui, write) as demo_run,
+            run_demo(
+                session, folder, spec, agent_count, broker, sites, details, unequal, allow_model or (), ui, write
+            ) as demo_run,
         ):
             fleet, data, lines = demo_run
             if out is not None:
@@ -97,7 +134,9 @@ def demo(
                 lines += result_file_lines(data["result"])
             lines += [f"kept in {folder}"] if keep else []
             if stay or ui:
-                _keep_fleet_running(session, fleet, spec["name"] if method_of(job_from(spec)).gives_model else "", data, lines)
+                _keep_fleet_running(
+                    session, fleet, spec["name"] if method_of(job_from(spec)).gives_model else "", data, lines
+                )
                 return
         session.out.result(data, lines)
     finally:
@@ -105,16 +144,24 @@ def demo(
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _keep_fleet_running(session: Session, fleet: LocalFleet, model: str, data: dict[str, Any], lines: list[str]) -> None:
+def _keep_fleet_running(
+    session: Session, fleet: LocalFleet, model: str, data: dict[str, Any], lines: list[str]
+) -> None:
     """Print the result, and wait for a signal. model: '' if the job gives none to the registry. JobFailed if a process of the fleet ends."""
     address = f"{fleet.broker_config.host}:{fleet.broker_config.port}"
     commands = [
         f"  export FOGLEARN_BROKER={address}",
         f"  fogctl {COMMAND_NAME} {model} --on tier=edge" if model else f"  fogctl job result {data['job']}",
     ]
-    commands += ["to submit your own training code there, also:", f"  export FOGLEARN_SIGNING_KEY={shlex.quote(str(fleet.signing_key))}"]
+    commands += [
+        "to submit your own training code there, also:",
+        f"  export FOGLEARN_SIGNING_KEY={shlex.quote(str(fleet.signing_key))}",
+    ]
     with contextlib.suppress(KeyboardInterrupt):
-        session.out.result({**data, "broker_address": address}, [*lines, "", "the fleet runs until Ctrl-C; in another terminal:", *commands])
+        session.out.result(
+            {**data, "broker_address": address},
+            [*lines, "", "the fleet runs until Ctrl-C; in another terminal:", *commands],
+        )
         while True:
             fleet.check_alive()
             time.sleep(1.0)
@@ -148,7 +195,9 @@ def run_demo(
     out = session.out
     started_at = time.monotonic()
     if sites > agents or (sites and broker == "embedded"):
-        raise ConfigError(f"--sites {sites}: at least one agent for each, and mosquitto as the broker (the embedded one does not support bridges)")
+        raise ConfigError(
+            f"--sites {sites}: at least one agent for each, and mosquitto as the broker (the embedded one does not support bridges)"
+        )
     method_options = {"methods": list(session.methods())}
     if unequal and agents < 3:
         raise ConfigError(f"--unequal: expected 3 agents or more, got {agents}")
@@ -166,7 +215,9 @@ def run_demo(
         if unequal:
             out.note(DESCRIPTION)
         for site, site_broker in fleet.site_brokers.items():
-            out.note(f"{site}: broker {site_broker.name}, bridged to it; {', '.join(name for name in fleet.agents if fleet.site_of(name) == site)}")
+            out.note(
+                f"{site}: broker {site_broker.name}, bridged to it; {', '.join(name for name in fleet.agents if fleet.site_of(name) == site)}"
+            )
         with fleet.client_without_timeout(out.note) as client:
             fleet.wait_for_nodes(client, agents + 1, math.inf, out.note)
             web_server = stack.enter_context(_serve_web_page(session, fleet, client.user, write)) if ui else None
@@ -184,7 +235,9 @@ def run_demo(
         lines = ["", *summary_lines(status, details, ("broker", broker_name)), *broker_traffic_lines(broker_bytes)]
         if broker_bytes:
             data |= {"broker_bytes": broker_bytes, "stray_bytes": stray_bytes}
-            lines.append(f"{stray_bytes} bytes of a site's own traffic (d2d, broadcasts within the site) were seen at another broker")
+            lines.append(
+                f"{stray_bytes} bytes of a site's own traffic (d2d, broadcasts within the site) were seen at another broker"
+            )
         if web_server is not None:
             data["ui_link"] = web_server.link
             lines += ["", f"web page: {web_server.link}"]
@@ -195,7 +248,9 @@ def _with_withheld_details(error: FogError, fleet: LocalFleet) -> FogError:
     """Put what the agents have withheld in place of the advice to ask them. They run on this machine, and their folders are about to go."""
     from fog_agent.shared.withheld_errors import read_withheld_errors
 
-    details = dict.fromkeys(record.error for node in fleet.tiers_and_sites() for record in read_withheld_errors(fleet.folder / node))
+    details = dict.fromkeys(
+        record.error for node in fleet.tiers_and_sites() for record in read_withheld_errors(fleet.folder / node)
+    )
     if RUN_CHECK_HINT not in str(error) or not details:
         return error
     return type(error)(f"{str(error).replace(f'; {RUN_CHECK_HINT}', '')}; in full: {'; '.join(details)}")
@@ -206,7 +261,10 @@ def _serve_web_page(session: Session, fleet: LocalFleet, user: str, write: bool)
     from fogctl.web.gateway import ClientPool
     from fogctl.web.operations import About
 
-    with contextlib.closing(ClientPool(fleet.client)) as pool, start_web_server(session, pool, About(fleet.fleet, user, write)) as server:
+    with (
+        contextlib.closing(ClientPool(fleet.client)) as pool,
+        start_web_server(session, pool, About(fleet.fleet, user, write)) as server,
+    ):
         session.out.note(f"web page: {server.link}")
         yield server
 
@@ -214,7 +272,12 @@ def _serve_web_page(session: Session, fleet: LocalFleet, user: str, write: bool)
 def check_node_selection(spec: dict[str, Any], node_locations: dict[str, tuple[str, str]]) -> None:
     """ConfigError for a job whose `nodes` the demo's fleet can never provide. places: node -> (tier, site)."""
     nodes = spec["nodes"]
-    names, tiers, sites, count = nodes["select"]["names"], nodes["select"]["tier"], nodes["select"]["site"], nodes["count"]
+    names, tiers, sites, count = (
+        nodes["select"]["names"],
+        nodes["select"]["tier"],
+        nodes["select"]["site"],
+        nodes["count"],
+    )
     available_text = ", ".join(f"{name} ({tier}, {site})" for name, (tier, site) in node_locations.items())
     if unknown := sorted(set(names) - node_locations.keys()):
         raise ConfigError(f"nodes.select.names: the demo has no {', '.join(unknown)}; it has {available_text}")
@@ -226,7 +289,9 @@ def check_node_selection(spec: dict[str, Any], node_locations: dict[str, tuple[s
     if not matching_nodes:
         raise ConfigError(f"nodes.select: the demo has no such node; it has {available_text}")
     if count is not None and count > len(matching_nodes):
-        raise ConfigError(f"nodes.count: {count} nodes wanted, the demo has {len(matching_nodes)} that fit; pass --agents {count}")
+        raise ConfigError(
+            f"nodes.count: {count} nodes wanted, the demo has {len(matching_nodes)} that fit; pass --agents {count}"
+        )
 
 
 def broker_traffic_lines(bytes_by_broker: dict[str, dict[str, int]]) -> list[str]:
@@ -235,8 +300,14 @@ def broker_traffic_lines(bytes_by_broker: dict[str, dict[str, int]]) -> list[str
         return []
     planes = ("d2d", "to", "cast", "node", "ctl")
     names = sorted(bytes_by_broker, key=lambda name: (name != "cloud", name))
-    rows = [("bytes through", *planes), *((name, *(format_bytes(bytes_by_broker[name].get(plane, 0)) for plane in planes)) for name in names)]
-    return ["", *align_columns(rows if len(rows) <= 14 else [*rows[:12], (f"… {len(rows) - 12} more", *("" for _ in planes))])]
+    rows = [
+        ("bytes through", *planes),
+        *((name, *(format_bytes(bytes_by_broker[name].get(plane, 0)) for plane in planes)) for name in names),
+    ]
+    return [
+        "",
+        *align_columns(rows if len(rows) <= 14 else [*rows[:12], (f"… {len(rows) - 12} more", *("" for _ in planes))]),
+    ]
 
 
 def summary_json(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
@@ -244,7 +315,11 @@ def summary_json(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
     reported_metrics = names_with_error_bar((metric.name for metric in status.headline), status.metrics)
     cost_fields = ("wall_s", "bytes", "joules", "round_bytes", "round_joules", "counted")
     history = [
-        {"round": entry.round, **{name: entry.numbers.get(name) for name in reported_metrics}, **{name: getattr(entry, name) for name in cost_fields}}
+        {
+            "round": entry.round,
+            **{name: entry.numbers.get(name) for name in reported_metrics},
+            **{name: getattr(entry, name) for name in cost_fields},
+        }
         for entry in status.history
     ]
     status_json = reply_to_json(status)
@@ -259,7 +334,9 @@ def summary_json(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
         "step_bytes": status_json["step_bytes"],
         "energy_j": status_json["energy_j"],
         "sources": status_json["sources"],
-        **{key: status_json[key] for key in ("by_node", "own_models", "pairs", "class_metrics") if status_json.get(key)},
+        **{
+            key: status_json[key] for key in ("by_node", "own_models", "pairs", "class_metrics") if status_json.get(key)
+        },
         "broker": broker,
         "history": history,
     }

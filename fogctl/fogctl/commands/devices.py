@@ -13,15 +13,22 @@ from fog_common.wire.api.devices import DeviceList
 from fog_common.wire.api.requests import AddDevices, ListDevices, RevokeDevices
 from fogctl.session import Session, command
 
-app = typer.Typer(no_args_is_help=True, help="Manage devices, which send requests to served models as plain MQTT messages.")
-DeviceNamesArgument = Annotated[list[str], typer.Argument(metavar="NAME...", help="User names of the devices at the broker.")]
+app = typer.Typer(
+    no_args_is_help=True, help="Manage devices, which send requests to served models as plain MQTT messages."
+)
+DeviceNamesArgument = Annotated[
+    list[str], typer.Argument(metavar="NAME...", help="User names of the devices at the broker.")
+]
 
 
 @command(app, "add")
 def add(
     session: Session,
     names: DeviceNamesArgument,
-    site: Annotated[str, typer.Option("--site", metavar="SITE", help="Site of the devices. Replies go to their inboxes at this site.")] = "home",
+    site: Annotated[
+        str,
+        typer.Option("--site", metavar="SITE", help="Site of the devices. Replies go to their inboxes at this site."),
+    ] = "home",
 ) -> None:
     """Give devices the right `infer`.
 
@@ -33,7 +40,11 @@ def add(
     user = names[0] if len(reply.devices) == 1 else "NAME"
     session.out.result(
         reply,
-        [f"{_device_names_text(reply)}: may send requests, at site {site}", *topic_lines(fleet, user, site), *_offline_lines(reply)],
+        [
+            f"{_device_names_text(reply)}: may send requests, at site {site}",
+            *topic_lines(fleet, user, site),
+            *_offline_lines(reply),
+        ],
         wrap=False,
     )
 
@@ -52,8 +63,16 @@ def revoke(session: Session, names: DeviceNamesArgument) -> None:
 def list_(session: Session) -> None:
     """List all devices, and the nodes that have the right `infer`."""
     reply = session.ask(ListDevices())
-    rows = [(device.name, device.site, "node" if device.node else "device", "yes" if device.infer else "revoked") for device in reply.devices]
-    session.out.table(reply, ("name", "site", "kind", "may send requests"), rows, "no devices yet: `fogctl device add NAME --site SITE`")
+    rows = [
+        (device.name, device.site, "node" if device.node else "device", "yes" if device.infer else "revoked")
+        for device in reply.devices
+    ]
+    session.out.table(
+        reply,
+        ("name", "site", "kind", "may send requests"),
+        rows,
+        "no devices yet: `fogctl device add NAME --site SITE`",
+    )
 
 
 def topic_lines(fleet: str, user: str, site: str) -> list[str]:
@@ -61,7 +80,11 @@ def topic_lines(fleet: str, user: str, site: str) -> list[str]:
     same_site_topic, other_site_topic = (
         topics.inbox(fleet, node_site, "NODE", user, site, topics.infer_kind("MODEL")) for node_site in (site, "SITE")
     )
-    return [f"  subscribe  {topics.answer_filter(fleet, site, user, 'MODEL')}", f"  publish    {same_site_topic}", f"  other site {other_site_topic}"]
+    return [
+        f"  subscribe  {topics.answer_filter(fleet, site, user, 'MODEL')}",
+        f"  publish    {same_site_topic}",
+        f"  other site {other_site_topic}",
+    ]
 
 
 def _validate_names(names: Sequence[str]) -> tuple[str, ...]:
@@ -69,7 +92,11 @@ def _validate_names(names: Sequence[str]) -> tuple[str, ...]:
 
 
 def _device_names_text(reply: DeviceList) -> str:
-    return ", ".join(device.name for device in reply.devices) if len(reply.devices) <= 5 else f"{len(reply.devices)} devices"
+    return (
+        ", ".join(device.name for device in reply.devices)
+        if len(reply.devices) <= 5
+        else f"{len(reply.devices)} devices"
+    )
 
 
 def _offline_lines(reply: DeviceList) -> list[str]:

@@ -11,7 +11,10 @@ from fogctl.session import Session
 
 def docs(
     session: Session,
-    page: Annotated[str | None, typer.Argument(metavar="[PAGE]", help="A page such as tls or how-to/tls. Without it, all pages are listed.")] = None,
+    page: Annotated[
+        str | None,
+        typer.Argument(metavar="[PAGE]", help="A page such as tls or how-to/tls. Without it, all pages are listed."),
+    ] = None,
 ) -> None:
     """Read the manual, which comes with the package."""
     from foglearn import manual
@@ -19,7 +22,12 @@ def docs(
     files = manual.pages()
     if page is None:
         rows = [(name, manual.page_title(file)) for name, file in files.items()]
-        session.out.table({"pages": [{"page": name, "title": title} for name, title in rows]}, ("page", "title"), rows, "no pages are installed")
+        session.out.table(
+            {"pages": [{"page": name, "title": title} for name, title in rows]},
+            ("page", "title"),
+            rows,
+            "no pages are installed",
+        )
         return
     name = manual.find_page(page)
     text = files[name].read_text(encoding="utf-8")

@@ -52,7 +52,9 @@ class Unwell(FogError):
 
     def __init__(self, checks: list[Check]) -> None:
         failed_checks = [check for check in checks if check.state == "failed"]
-        super().__init__(f"{len(failed_checks)} of {len(checks)} checks failed: {', '.join(check.name for check in failed_checks)}")
+        super().__init__(
+            f"{len(failed_checks)} of {len(checks)} checks failed: {', '.join(check.name for check in failed_checks)}"
+        )
         self.exit_code = failed_checks[0].exit_code
         self.details = {"checks": [asdict(check) for check in checks]}
 
@@ -62,7 +64,10 @@ def doctor(session: Session) -> None:
     checks = [*check_machine(), *check_fleet(session)]
     lines = []
     for check in checks:
-        lines += [f"{STATE_LABELS[check.state]}  {check.name}: {check.found}", *([f"      {check.do}"] if check.do else [])]
+        lines += [
+            f"{STATE_LABELS[check.state]}  {check.name}: {check.found}",
+            *([f"      {check.do}"] if check.do else []),
+        ]
     has_failed = any(check.state == "failed" for check in checks)
     if not (has_failed and session.out.json):
         session.out.result({"checks": [asdict(check) for check in checks]}, lines)
@@ -77,14 +82,24 @@ def check_machine() -> Iterator[Check]:
     bits = 64 if sys.maxsize > 2**32 else 32
     python = f"{'.'.join(map(str, sys.version_info[:3]))}, {bits} bit"
     is_supported = sys.version_info >= (3, 11) and bits == 64
-    yield Check("python", "ok" if is_supported else "failed", python, "" if is_supported else "install a 64-bit Python 3.11 or newer")
+    yield Check(
+        "python",
+        "ok" if is_supported else "failed",
+        python,
+        "" if is_supported else "install a 64-bit Python 3.11 or newer",
+    )
     installed, missing = [], []
     for name in ("foglearn", "paho-mqtt", "msgspec", "pyyaml", "blake3"):
         try:
             installed.append(f"{name} {version(name)}")
         except PackageNotFoundError:
             missing.append(name)
-    yield Check("packages", "failed" if missing else "ok", ", ".join(installed), f"pip install {' '.join(missing)}" if missing else "")
+    yield Check(
+        "packages",
+        "failed" if missing else "ok",
+        ", ".join(installed),
+        f"pip install {' '.join(missing)}" if missing else "",
+    )
     if find_spec("torch") is None:
         yield Check(
             "torch",
@@ -110,15 +125,27 @@ def check_fleet(session: Session) -> Iterator[Check]:
     try:
         with session.client() as client:
             anonymous = not (settings.broker.username or settings.broker.tls_cert)
-            yield Check("broker", "ok", f"{client.broker_address}, as {'an anonymous user' if anonymous else settings.user}")
+            yield Check(
+                "broker", "ok", f"{client.broker_address}, as {'an anonymous user' if anonymous else settings.user}"
+            )
             yield from _check_broker_nodes(settings, client.timeout_s)
             yield from _check_messaging(client, anonymous)
             yield from _check_coordinator(client)
     except Refused as error:
-        yield Check("broker", "failed", str(error), "use the files that `fogctl broker init` made (its fogctl-*.yaml)", error.exit_code)
+        yield Check(
+            "broker",
+            "failed",
+            str(error),
+            "use the files that `fogctl broker init` made (its fogctl-*.yaml)",
+            error.exit_code,
+        )
     except Unreachable as error:
         yield Check(
-            "broker", "failed", str(error), "start it, or name it with --broker HOST:PORT; for a network: `fogctl broker init`", error.exit_code
+            "broker",
+            "failed",
+            str(error),
+            "start it, or name it with --broker HOST:PORT; for a network: `fogctl broker init`",
+            error.exit_code,
         )
     except FogError as error:
         yield Check("broker", "failed", str(error), "", error.exit_code)
@@ -134,7 +161,10 @@ def _check_broker_nodes(settings: Settings, timeout_s: float) -> Iterator[Check]
                 yield Check("broker node", "ok", endpoint.address_text)
         except FogError as error:
             yield Check(
-                "broker node", "warning", str(error).partition("; is it")[0], "clients use the other nodes; a cluster needs more than half of them"
+                "broker node",
+                "warning",
+                str(error).partition("; is it")[0],
+                "clients use the other nodes; a cluster needs more than half of them",
             )
 
 
@@ -148,8 +178,17 @@ def _check_security(settings: Settings) -> Iterator[Check]:
     except FogError as error:
         yield Check("certificate", "failed", str(error), "", error.exit_code)
     if settings.broker.insecure:
-        exposure = "unsealed files and answers are accepted" if settings.broker.has_tls else "the network can read passwords and messages"
-        yield Check("plain text", "warning", f"`insecure: true`: {exposure}", "`fogctl docs upgrade` explains how to move a fleet to TLS")
+        exposure = (
+            "unsealed files and answers are accepted"
+            if settings.broker.has_tls
+            else "the network can read passwords and messages"
+        )
+        yield Check(
+            "plain text",
+            "warning",
+            f"`insecure: true`: {exposure}",
+            "`fogctl docs upgrade` explains how to move a fleet to TLS",
+        )
 
 
 def _check_messaging(client: Client, anonymous: bool) -> Iterator[Check]:
@@ -177,7 +216,9 @@ def _check_messaging(client: Client, anonymous: bool) -> Iterator[Check]:
     yield Check("round trip", "ok", f"{(arrival_times[own_echo] - started_at) * 1000:.1f} ms")
     size_check = _check_message_size(client)  # first, because a forgery may cost the connection
     forged_echo = client.send_echo("forged", sender="doctor-forged")
-    if client.wait_for_echoes({forged_echo}, required_ids={forged_echo}, timeout_s=arrival_times[own_echo] - started_at + GRACE_PERIOD_S):
+    if client.wait_for_echoes(
+        {forged_echo}, required_ids={forged_echo}, timeout_s=arrival_times[own_echo] - started_at + GRACE_PERIOD_S
+    ):
         message = "anybody may send in anybody's name" if anonymous else "a message in another's name was delivered"
         yield Check(
             "access list",
@@ -199,7 +240,9 @@ def _check_message_size(client: Client) -> Check:
         except TooLarge as error:
             return Check("message size", "ok", f"up to {error.limit_bytes} B, as the broker announces")
         short_echo = client.send_echo("short")
-        arrival_times = client.wait_for_echoes({long_echo, short_echo}, required_ids={short_echo}, timeout_s=client.timeout_s)
+        arrival_times = client.wait_for_echoes(
+            {long_echo, short_echo}, required_ids={short_echo}, timeout_s=client.timeout_s
+        )
         if long_echo in arrival_times or client.wait_for_echoes(
             {long_echo}, required_ids={long_echo}, timeout_s=GRACE_PERIOD_S
         ):  # some brokers keep no order
@@ -209,7 +252,12 @@ def _check_message_size(client: Client) -> Check:
                 else Check("message size", "warning", payload_limit_warning(size))
             )
         size //= 2
-    return Check("message size", "failed", f"the broker drops messages of {size * 2} B", "raise its limit (message_size_limit in mosquitto.conf)")
+    return Check(
+        "message size",
+        "failed",
+        f"the broker drops messages of {size * 2} B",
+        "raise its limit (message_size_limit in mosquitto.conf)",
+    )
 
 
 def _check_coordinator(client: Client) -> Iterator[Check]:
@@ -231,7 +279,12 @@ def _check_coordinator(client: Client) -> Iterator[Check]:
         return
     online = reply.nodes_online
     text = f"answers, {online} of {reply.nodes} nodes online, {reply.jobs_active} active job{'' if reply.jobs_active == 1 else 's'}, version {reply.version}"
-    yield Check("coordinator", "ok" if online else "warning", text, "" if online else "start `fog-agent run --config FILE` on the machines")
+    yield Check(
+        "coordinator",
+        "ok" if online else "warning",
+        text,
+        "" if online else "start `fog-agent run --config FILE` on the machines",
+    )
     if reply.unknown:
         hint = "restore its state from a backup, or end these jobs: see `fogctl docs upgrade`"
         yield Check("coordinator", "warning", "; ".join(reply.unknown), hint)
@@ -240,13 +293,19 @@ def _check_coordinator(client: Client) -> Iterator[Check]:
             "nodes": "every node is admitted as it announces itself, and may run any task",
             "operators": "every operator may do everything",
         }
-        message = (
-            f"its configuration has no {' and no '.join(f'`{name}:`' for name in reply.open)}: {'; '.join(consequences[name] for name in reply.open)}"
-        )
+        message = f"its configuration has no {' and no '.join(f'`{name}:`' for name in reply.open)}: {'; '.join(consequences[name] for name in reply.open)}"
         yield Check(
-            "trust", "warning", message, "fine for a test on one machine; for a network see `fogctl docs coordinator` and `fogctl broker init`"
+            "trust",
+            "warning",
+            message,
+            "fine for a test on one machine; for a network see `fogctl docs coordinator` and `fogctl broker init`",
         )
     if reply.disk:
-        yield Check("disk", "failed", reply.disk, "the coordinator notices by itself when it can store again; see `fogctl docs coordinator`")
+        yield Check(
+            "disk",
+            "failed",
+            reply.disk,
+            "the coordinator notices by itself when it can store again; see `fogctl docs coordinator`",
+        )
     yield from (Check("clocks", *finding) for finding in compare_clocks(reply, time.time()))
     yield from (Check("node", "warning", error) for error in reply.troubles if error != reply.disk)

@@ -32,17 +32,33 @@ def enroll(
     session: Session,
     nodes: Annotated[list[str], typer.Argument(metavar="NODE...", help="Names of the new nodes.")],
     tier: Annotated[
-        str, typer.Option(metavar="TIER", help="Tier of the nodes: thing, edge, fog or cloud (default: the node's known tier, otherwise edge).")
+        str,
+        typer.Option(
+            metavar="TIER",
+            help="Tier of the nodes: thing, edge, fog or cloud (default: the node's known tier, otherwise edge).",
+        ),
     ] = "",
     site: Annotated[
-        str, typer.Option(metavar="SITE", help="Site of the nodes, which share a local network (default: the node's known site, otherwise home).")
+        str,
+        typer.Option(
+            metavar="SITE",
+            help="Site of the nodes, which share a local network (default: the node's known site, otherwise home).",
+        ),
     ] = "",
-    expires: Annotated[str, typer.Option(metavar="TIME", help="How long the lines stay valid, such as 10m, 1h or 7d.")] = "1h",
+    expires: Annotated[
+        str, typer.Option(metavar="TIME", help="How long the lines stay valid, such as 10m, 1h or 7d.")
+    ] = "1h",
     replace: Annotated[
-        bool, typer.Option("--replace", help="Enrol a node that already has a key. The old key becomes invalid once the line is used.")
+        bool,
+        typer.Option(
+            "--replace", help="Enrol a node that already has a key. The old key becomes invalid once the line is used."
+        ),
     ] = False,
     address: Annotated[
-        str, typer.Option(metavar="HOST", help="Address at which the nodes reach the broker (default: the one that fogctl uses).")
+        str,
+        typer.Option(
+            metavar="HOST", help="Address at which the nodes reach the broker (default: the one that fogctl uses)."
+        ),
     ] = "",
 ) -> None:
     """Enrol new nodes: print a command to run on each machine.
@@ -64,28 +80,47 @@ def enroll(
     with session.client() as client:
         reply, tokens = issue_enrolment_tokens(client, request, address)
     join_entries = [
-        {"node": issued.node, "tier": issued.tier, "site": issued.site, "line": token.text, "expires_at": issued.expires_at}
+        {
+            "node": issued.node,
+            "tier": issued.tier,
+            "site": issued.site,
+            "line": token.text,
+            "expires_at": issued.expires_at,
+        }
         for issued, token in zip(reply.tickets, tokens, strict=True)
     ]
-    session.out.result({"lines": join_entries}, [f"sudo fog-agent join '{token.text}' --install" for token in tokens], wrap=False)
+    session.out.result(
+        {"lines": join_entries}, [f"sudo fog-agent join '{token.text}' --install" for token in tokens], wrap=False
+    )
     locations = ", ".join(dict.fromkeys(f"tier {issued.tier} at site {issued.site}" for issued in reply.tickets))
-    session.out.note(f"{locations}; a line works once, within {format_duration(request.expires_s)}, and must stay secret until then")
-    if reply.tickets and abs(clock_offset_s := max(issued.made_at for issued in reply.tickets) - time.time()) > MAX_CLOCK_SKEW_S:
+    session.out.note(
+        f"{locations}; a line works once, within {format_duration(request.expires_s)}, and must stay secret until then"
+    )
+    if (
+        reply.tickets
+        and abs(clock_offset_s := max(issued.made_at for issued in reply.tickets) - time.time()) > MAX_CLOCK_SKEW_S
+    ):
         session.out.note(
             f"the coordinator's clock is {format_clock_skew(clock_offset_s)} this machine's, and certificates follow it; run `fogctl doctor`"
         )
     if not reply.password_port:
-        session.out.note("the coordinator cannot create users at this broker: each node needs its own user under `broker:` in its agent.yaml first")
+        session.out.note(
+            "the coordinator cannot create users at this broker: each node needs its own user under `broker:` in its agent.yaml first"
+        )
 
 
-def issue_enrolment_tokens(client: Client, request: EnrolNodes, host: str = "") -> tuple[EnrolmentTokenList, list[EnrolmentToken]]:
+def issue_enrolment_tokens(
+    client: Client, request: EnrolNodes, host: str = ""
+) -> tuple[EnrolmentTokenList, list[EnrolmentToken]]:
     """The tickets, once they work, and their lines. host: '' = that of the client's broker. ConfigError, Refused, TimedOut."""
     from fog_common.identity.enrolment_token import EnrolmentToken
     from fog_common.identity.keyring import Keyring
 
     settings, deadline = client.settings, time.monotonic() + client.timeout_s
     if settings.identity is None:
-        raise ConfigError("fogctl's configuration has no `identity:`, for which the lines are sealed; `fogctl broker init` writes one")
+        raise ConfigError(
+            "fogctl's configuration has no `identity:`, for which the lines are sealed; `fogctl broker init` writes one"
+        )
     ca_key = Keyring.read(settings.identity).ca_key
     while (reply := client.ask(request)).pending:
         if time.monotonic() >= deadline:
@@ -116,5 +151,7 @@ def issue_enrolment_tokens(client: Client, request: EnrolNodes, host: str = "") 
 def _parse_expiry_s(text: str) -> float:
     match = re.fullmatch(r"(\d{1,7})([smhd])", text)
     if match is None or not 0 < (seconds := int(match[1]) * SECONDS_PER_UNIT[match[2]]) <= MAX_TOKEN_LIFETIME_S:
-        raise ConfigError(f"--expires: expected a time of up to {MAX_TOKEN_LIFETIME_S // 86_400}d, such as 90s, 10m, 1h or 7d, got {text!r}")
+        raise ConfigError(
+            f"--expires: expected a time of up to {MAX_TOKEN_LIFETIME_S // 86_400}d, such as 90s, 10m, 1h or 7d, got {text!r}"
+        )
     return seconds

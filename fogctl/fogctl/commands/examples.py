@@ -13,18 +13,28 @@ from foglearn.bundled_files import write_examples
 
 def examples(
     session: Session,
-    folder: Annotated[Path, typer.Argument(metavar="[FOLDER]", help="Folder that receives examples/ and deploy/. It is created if needed.")] = Path(
-        "."
-    ),
+    folder: Annotated[
+        Path,
+        typer.Argument(metavar="[FOLDER]", help="Folder that receives examples/ and deploy/. It is created if needed."),
+    ] = Path("."),
     force: Annotated[
-        bool, typer.Option("--force", help="Also replace files that differ from the bundled ones, including those that you changed.")
+        bool,
+        typer.Option(
+            "--force", help="Also replace files that differ from the bundled ones, including those that you changed."
+        ),
     ] = False,
 ) -> None:
     """Write the bundled example jobs, Grafana dashboards and Prometheus rules to a folder."""
     outcomes = write_examples(folder, force=force)
-    data = {kind: [str(path) for path, outcome in outcomes.items() if outcome == kind] for kind in ("written", "unchanged", "kept")}
+    data = {
+        kind: [str(path) for path, outcome in outcomes.items() if outcome == kind]
+        for kind in ("written", "unchanged", "kept")
+    }
     counts = ", ".join(f"{len(paths)} {kind}" for kind, paths in data.items() if paths)
     lines = [f"files in {folder / 'examples'} and {folder / 'deploy'}: {counts}"]
     if data["kept"]:
-        lines += ["these differ from the bundled files and were kept; --force replaces them:", *(f"  {path}" for path in data["kept"])]
+        lines += [
+            "these differ from the bundled files and were kept; --force replaces them:",
+            *(f"  {path}" for path in data["kept"]),
+        ]
     session.out.result(data, [*lines, f"try: fogctl sim {folder / 'examples' / 'digits.yaml'}"], wrap=False)

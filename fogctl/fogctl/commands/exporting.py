@@ -50,12 +50,17 @@ def export(
     ],
     precision: Annotated[
         list[str] | None,
-        typer.Option(metavar="|".join(PRECISIONS), help="Precision of the weights. Repeatable (default: all that have not been exported yet)."),
+        typer.Option(
+            metavar="|".join(PRECISIONS),
+            help="Precision of the weights. Repeatable (default: all that have not been exported yet).",
+        ),
     ] = None,
     on: Annotated[
         list[str] | None,
         typer.Option(
-            "--on", metavar="KEY=VALUE", help="Where to export: tier=edge, site=hall-2 or node=pi-1 (default: a node that trained the model)."
+            "--on",
+            metavar="KEY=VALUE",
+            help="Where to export: tier=edge, site=hall-2 or node=pi-1 (default: a node that trained the model).",
         ),
     ] = None,
     sets: SetOption = None,
@@ -68,7 +73,10 @@ def export(
         ),
     ] = None,
     key: KeyOption = None,
-    unsigned: Annotated[bool, typer.Option("--unsigned", help="Do not sign the project. It then runs only on nodes that trust its digest.")] = False,
+    unsigned: Annotated[
+        bool,
+        typer.Option("--unsigned", help="Do not sign the project. It then runs only on nodes that trust its digest."),
+    ] = False,
 ) -> None:
     """Export a version to ONNX, and measure what lower precision and early exits cost in accuracy.
 
@@ -80,7 +88,9 @@ def export(
     from foglearn.projects import ship_projects
 
     if unknown := [each for each in precision or () if each not in PRECISIONS]:
-        raise ConfigError(f"--precision: {unknown[0]!r}: {unknown_name_message(unknown[0], list(PRECISIONS), 'precision')}")
+        raise ConfigError(
+            f"--precision: {unknown[0]!r}: {unknown_name_message(unknown[0], list(PRECISIONS), 'precision')}"
+        )
     if model.endswith(".safetensors"):
         if on or key or unsigned:
             raise ConfigError("a file is exported on this machine; leave out --on, --key and --unsigned")
@@ -95,10 +105,17 @@ def export(
         has_learner = version.card.learner is not UNSET
         if has_learner and "int8" in (precision or ()):
             raise ConfigError(f"--precision: {NO_INT8_MESSAGE}")
-        exported_on_node, has_side_heads = has_learner or needs_torch_to_export(version.card.model), bool(version.card.model.get("exits"))
-        already_exported = [name for name, each in version.exports.items() if each.exit_table is not None or not has_side_heads]
+        exported_on_node, has_side_heads = (
+            has_learner or needs_torch_to_export(version.card.model),
+            bool(version.card.model.get("exits")),
+        )
+        already_exported = [
+            name for name, each in version.exports.items() if each.exit_table is not None or not has_side_heads
+        ]
         supported_precisions = [each for each in PRECISIONS if not (has_learner and each == "int8")]
-        to_export = [each for each in supported_precisions if (each in precision if precision else each not in already_exported)]
+        to_export = [
+            each for each in supported_precisions if (each in precision if precision else each not in already_exported)
+        ]
         learner_override = None
         if project is not None or learner_overrides:
             section = override_learner(version.ref, version.exporting_learner, project, learner_overrides)
@@ -121,11 +138,15 @@ def export(
                 and job.state not in ENDED_STATES
                 and (job.serving.model, job.serving.version) == (version.name, version.number)
             ):
-                write_note(f"warning: {job.job} still serves the earlier file; run `fogctl job stop {job.job}`, and `fogctl serve {version.ref}`")
+                write_note(
+                    f"warning: {job.job} still serves the earlier file; run `fogctl job stop {job.job}`, and `fogctl serve {version.ref}`"
+                )
     session.out.result(reply, version_lines(reply))
 
 
-def _export_file(session: Session, path: Path, project: Path | None, overrides: Sequence[str], precisions: Sequence[str]) -> None:
+def _export_file(
+    session: Session, path: Path, project: Path | None, overrides: Sequence[str], precisions: Sequence[str]
+) -> None:
     """Write the result of a Learner as ONNX, beside it."""
     from fog_learning.serving.export.plan import NO_INT8_MESSAGE
     from fog_learning.serving.results.result_file import read_learner_card
@@ -140,10 +161,15 @@ def _export_file(session: Session, path: Path, project: Path | None, overrides: 
     if "int8" in precisions:
         raise ConfigError(f"--precision: {NO_INT8_MESSAGE}")
     if missing_packages := [name for name in ("onnx", "onnxruntime") if find_spec(name) is None]:
-        raise ConfigError(f"the export needs {', '.join(missing_packages)}: pip install 'foglearn[export-torch]', or [export-sklearn]")
+        raise ConfigError(
+            f"the export needs {', '.join(missing_packages)}: pip install 'foglearn[export-torch]', or [export-sklearn]"
+        )
     from fog_learning.serving.export.local import export_result
 
-    section, written_files = config.convert(override_learner(str(path), card.learner, project, overrides), LearnerSection), []
+    section, written_files = (
+        config.convert(override_learner(str(path), card.learner, project, overrides), LearnerSection),
+        [],
+    )
     for precision in (each for each in PRECISIONS if each in precisions):
         files = export_result(path, section, precision)
         written_files.append(target := path.with_suffix(".onnx" if precision == "float32" else f".{precision}.onnx"))
@@ -151,17 +177,25 @@ def _export_file(session: Session, path: Path, project: Path | None, overrides: 
         for text in files.export.notes or ():
             session.out.note(f"warning: {text}")
     session.out.result(
-        {"files": [*map(str, written_files)]}, [f"wrote {each}; `fogctl model push {each}` adds it to the registry" for each in written_files]
+        {"files": [*map(str, written_files)]},
+        [f"wrote {each}; `fogctl model push {each}` adds it to the registry" for each in written_files],
     )
 
 
 def _export_job_spec(
-    client: Client, version: ModelVersion, precision: Precision, selectors: Sequence[str], overrides: Sequence[str], learner: dict[str, Any] | None
+    client: Client,
+    version: ModelVersion,
+    precision: Precision,
+    selectors: Sequence[str],
+    overrides: Sequence[str],
+    learner: dict[str, Any] | None,
 ) -> dict[str, Any]:
     """The job file for one precision. learner: replaces that of the version. ConfigError names the option."""
     from foglearn.exporting import export_job
 
-    job_file = export_job(client, version, precision, not selectors, any(text.startswith(("data.name=", "data=")) for text in overrides))
+    job_file = export_job(
+        client, version, precision, not selectors, any(text.startswith(("data.name=", "data=")) for text in overrides)
+    )
     if learner is not None:
         job_file["model"]["learner"] = learner
     job, _ = validate_job(with_node_selection(config.Document(job_file, ""), selectors), overrides=overrides)

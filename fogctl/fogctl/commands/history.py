@@ -26,10 +26,15 @@ def history(
     session: Session,
     job: JobArgument,
     csv: Annotated[bool, typer.Option("--csv", help="Print CSV with all metrics at full precision.")] = False,
-    order: Annotated[bool, typer.Option("--order", help="List the updates of asynchronous rounds in the order of their arrival.")] = False,
-    tensorboard: Annotated[Path | None, typer.Option(metavar="DIR", help="Log to this TensorBoard folder (needs the extra `tensorboard`).")] = None,
+    order: Annotated[
+        bool, typer.Option("--order", help="List the updates of asynchronous rounds in the order of their arrival.")
+    ] = False,
+    tensorboard: Annotated[
+        Path | None, typer.Option(metavar="DIR", help="Log to this TensorBoard folder (needs the extra `tensorboard`).")
+    ] = None,
     mlflow: Annotated[
-        str | None, typer.Option(metavar="URI", help="Log to this MLflow server, or to sqlite:///FILE (needs the extra `mlflow`).")
+        str | None,
+        typer.Option(metavar="URI", help="Log to this MLflow server, or to sqlite:///FILE (needs the extra `mlflow`)."),
     ] = None,
     follow: Annotated[bool, typer.Option("--follow", help="Keep logging until the job ends.")] = False,
 ) -> None:
@@ -40,12 +45,16 @@ def history(
     if csv and (uses_tracker or session.out.json):
         raise ConfigError("--csv cannot be combined with --json, --tensorboard or --mlflow; use a command for each")
     if order and (csv or uses_tracker):
-        raise ConfigError("--order cannot be combined with --csv, --tensorboard or --mlflow; --json prints the order as data")
+        raise ConfigError(
+            "--order cannot be combined with --csv, --tensorboard or --mlflow; --json prints the order as data"
+        )
     if uses_tracker:
         _log_to_trackers(session, job, tensorboard, mlflow, follow)
         return
     if follow:
-        raise ConfigError(f"--follow needs --tensorboard or --mlflow; `fogctl job watch {job}` shows the rounds as they complete")
+        raise ConfigError(
+            f"--follow needs --tensorboard or --mlflow; `fogctl job watch {job}` shows the rounds as they complete"
+        )
     with session.client() as client:
         status = training_status(client, job)
     if csv:
@@ -88,7 +97,10 @@ def _log_to_trackers(session: Session, job: str, logdir: Path | None, uri: str |
             status = follow_job(client, job, session.out, initial_status=status, on_status=log_status)
         log_status(status)
     runs = [{"place": logger.location, "rounds": logger.last_logged_round} for logger in loggers]
-    session.out.result({"job": job, "state": status.state, "runs": runs}, [f"{job}: {run['rounds']} rounds in {run['place']}" for run in runs])
+    session.out.result(
+        {"job": job, "state": status.state, "runs": runs},
+        [f"{job}: {run['rounds']} rounds in {run['place']}" for run in runs],
+    )
 
 
 def compare(
@@ -96,7 +108,9 @@ def compare(
     jobs: Annotated[list[str], typer.Argument(metavar="JOB JOB...", help="Names of two or more jobs.")],
     target: Annotated[
         float | None,
-        typer.Option(help="Compare the costs of reaching this value, such as an accuracy (default: the best value that all jobs reach)."),
+        typer.Option(
+            help="Compare the costs of reaching this value, such as an accuracy (default: the best value that all jobs reach)."
+        ),
     ] = None,
 ) -> None:
     """Compare jobs: their results, their costs at equal quality, and the keys in which their files differ."""
@@ -110,7 +124,9 @@ def compare(
 
 
 def contributions(
-    session: Session, job: JobArgument, csv: Annotated[bool, typer.Option("--csv", help="Print CSV at full precision.")] = False
+    session: Session,
+    job: JobArgument,
+    csv: Annotated[bool, typer.Option("--csv", help="Print CSV at full precision.")] = False,
 ) -> None:
     """Show each node's share of what the model has gained, beside the bytes and joules that it has spent."""
     from fogctl.show.contributions import contribution_csv, contribution_lines
@@ -135,6 +151,8 @@ def nodes(session: Session, job: JobArgument) -> None:
     with session.client() as client:
         status = brief_status(client, job)
     if (serving := status.serving) is not None:
-        session.out.result({"job": job, "serving": msgspec.to_builtins(serving)}, server_lines(serving) or [status.line])
+        session.out.result(
+            {"job": job, "serving": msgspec.to_builtins(serving)}, server_lines(serving) or [status.line]
+        )
         return
     session.out.result({"job": job, "slots": msgspec.to_builtins(status.slots)}, slot_lines(status))

@@ -18,7 +18,11 @@ MAX_ID_LENGTH: Final = 100
 def infer(
     session: Session,
     model: Annotated[
-        str, typer.Argument(metavar="NAME[:N]", help="A model that a job serves. Without a number or tag, the version that is being served.")
+        str,
+        typer.Argument(
+            metavar="NAME[:N]",
+            help="A model that a job serves. Without a number or tag, the version that is being served.",
+        ),
     ],
     files: Annotated[
         list[str],
@@ -30,11 +34,23 @@ def infer(
             "For a model with several inputs, give NAME=FILE for each.",
         ),
     ],
-    node: Annotated[str, typer.Option("--node", metavar="NODE", help="Use only this node (default: any node, and the next one if it fails).")] = "",
-    id: Annotated[str, typer.Option("--id", metavar="ID", help="Request id. A node answers a repeated id with its first answer.")] = "",
+    node: Annotated[
+        str,
+        typer.Option(
+            "--node", metavar="NODE", help="Use only this node (default: any node, and the next one if it fails)."
+        ),
+    ] = "",
+    id: Annotated[
+        str, typer.Option("--id", metavar="ID", help="Request id. A node answers a repeated id with its first answer.")
+    ] = "",
     deadline: Annotated[
         float | None,
-        typer.Option(min=0.001, max=86_400, metavar="SECONDS", help="Time limit for each request, including retries (default: --timeout)."),
+        typer.Option(
+            min=0.001,
+            max=86_400,
+            metavar="SECONDS",
+            help="Time limit for each request, including retries (default: --timeout).",
+        ),
     ] = None,
     format: FormatOption = None,
 ) -> None:
@@ -50,5 +66,9 @@ def infer(
     for note in predictions["notes"]:
         session.out.note(note)
     session.out.result(
-        predictions, [*answer_lines(predictions), f"answered by {predictions['model']}:{predictions['version']} on {', '.join(predictions['nodes'])}"]
+        predictions,
+        [
+            *answer_lines(predictions),
+            f"answered by {predictions['model']}:{predictions['version']} on {', '.join(predictions['nodes'])}",
+        ],
     )

@@ -18,7 +18,14 @@ from fogctl.commands.key import KeyOption
 from fogctl.completion import job_names
 from fogctl.jobfile import NameOption, SetOption, read_job_spec
 from fogctl.session import Session, command
-from fogctl.show.output import error_bar_rows, format_duration, format_named_metrics, rounds_text, write_line, write_note
+from fogctl.show.output import (
+    error_bar_rows,
+    format_duration,
+    format_named_metrics,
+    rounds_text,
+    write_line,
+    write_note,
+)
 from fogctl.show.servers import example_request_lines, server_lines
 from foglearn.job_polling import brief_status, require_finished, training_status, wait_until_ended, wait_until_serving
 
@@ -28,12 +35,21 @@ if TYPE_CHECKING:
 app = typer.Typer(no_args_is_help=True, help="Watch and manage jobs, and fetch their results.")
 MAX_NOTE_CHARS: Final = 160
 """Longest sentence in the list, characters; `fogctl job status` has the whole."""
-JobArgument = Annotated[str, typer.Argument(metavar="JOB", help="Name of the job, as `fogctl submit` printed it.", autocompletion=job_names)]
+JobArgument = Annotated[
+    str, typer.Argument(metavar="JOB", help="Name of the job, as `fogctl submit` printed it.", autocompletion=job_names)
+]
 WaitOption = Annotated[
-    bool, typer.Option("--wait", help="Wait until the job ends or, for a serving job, until it answers. The exit code reports the outcome.")
+    bool,
+    typer.Option(
+        "--wait",
+        help="Wait until the job ends or, for a serving job, until it answers. The exit code reports the outcome.",
+    ),
 ]
 AtMostOption = Annotated[
-    float | None, typer.Option(min=0.0, metavar="SECONDS", help="Stop waiting after this long, with exit code 5. The job keeps running.")
+    float | None,
+    typer.Option(
+        min=0.0, metavar="SECONDS", help="Stop waiting after this long, with exit code 5. The job keeps running."
+    ),
 ]
 
 
@@ -46,13 +62,17 @@ def submit(
     token: Annotated[
         str | None,
         typer.Option(
-            metavar="TEXT", help="Idempotency token of up to 64 characters. Repeating the command with the same token submits no second job."
+            metavar="TEXT",
+            help="Idempotency token of up to 64 characters. Repeating the command with the same token submits no second job.",
         ),
     ] = None,
     at_most: AtMostOption = None,
     key: KeyOption = None,
     unsigned: Annotated[
-        bool, typer.Option("--unsigned", help="Do not sign the Learner's project. It then runs only on nodes that trust its digest.")
+        bool,
+        typer.Option(
+            "--unsigned", help="Do not sign the Learner's project. It then runs only on nodes that trust its digest."
+        ),
     ] = False,
 ) -> None:
     """Validate a job file and submit it to the coordinator."""
@@ -65,7 +85,13 @@ def submit(
         raise ConfigError("--token: expected 1 to 64 characters")
     with session.client() as client:
         reply = submission.submit(
-            client, spec, token, key=key, unsigned=unsigned, log=session.out.note, warn=lambda text: write_note(f"warning: {text}")
+            client,
+            spec,
+            token,
+            key=key,
+            unsigned=unsigned,
+            log=session.out.note,
+            warn=lambda text: write_note(f"warning: {text}"),
         )
         remark = " (submitted before, with this token)" if reply.repeated else ""
         if not remark and reply.job != spec["name"]:
@@ -76,15 +102,37 @@ def submit(
             session.out.result(reply, [f"{reply.job}: {reply.state}{remark}"])
             return
         session.out.note(f"{reply.job}: submitted{remark}")
-        (show_serving_progress if METHODS[spec["method"]["name"]].serves else _follow_to_end)(session, client, reply.job, at_most)
+        (show_serving_progress if METHODS[spec["method"]["name"]].serves else _follow_to_end)(
+            session, client, reply.job, at_most
+        )
 
 
 @command(app, "list")
-def list_(session: Session, active: Annotated[bool, typer.Option("--active", help="List only the jobs that have not ended.")] = False) -> None:
+def list_(
+    session: Session,
+    active: Annotated[bool, typer.Option("--active", help="List only the jobs that have not ended.")] = False,
+) -> None:
     """List all jobs, newest first."""
     reply = session.ask(ListJobs(active))
-    rows = [(job.job, job.method, job.state, rounds_text(job), str(job.nodes), _run_time_text(job, reply.now), _note_cell(job)) for job in reply.jobs]
-    session.out.table(reply, ("job", "method", "state", "round", "nodes", "time", "note"), rows, "no jobs: `fogctl submit FILE`", ("nodes", "time"))
+    rows = [
+        (
+            job.job,
+            job.method,
+            job.state,
+            rounds_text(job),
+            str(job.nodes),
+            _run_time_text(job, reply.now),
+            _note_cell(job),
+        )
+        for job in reply.jobs
+    ]
+    session.out.table(
+        reply,
+        ("job", "method", "state", "round", "nodes", "time", "note"),
+        rows,
+        "no jobs: `fogctl submit FILE`",
+        ("nodes", "time"),
+    )
 
 
 @command(app, "status")
@@ -127,7 +175,9 @@ def cancel(
             if not discard:
                 raise
             state = client.ask(CancelJob(job)).state  # perhaps only nodes know it
-            session.out.result({"job": job, "state": state, "why": "", "digest": ""}, [f"{job}: ended on the nodes that had it"])
+            session.out.result(
+                {"job": job, "state": state, "why": "", "digest": ""}, [f"{job}: ended on the nodes that had it"]
+            )
             return
         if current.state not in ENDED_STATES and not yes and not session.out.json and sys.stdin.isatty():
             model_text = "lose its model" if discard else "keep its newest model"
@@ -141,7 +191,10 @@ def cancel(
         final_status = wait_until_ended(client, job)
     if final_status.state not in ENDED_STATES:
         advice = f"it ends once it has delivered its model; `fogctl job cancel {job} --discard` ends it now, without the model"
-        session.out.result({"job": job, "state": final_status.state, "why": final_status.why, "digest": ""}, [f"{job}: {final_status.line}", advice])
+        session.out.result(
+            {"job": job, "state": final_status.state, "why": final_status.why, "digest": ""},
+            [f"{job}: {final_status.line}", advice],
+        )
         return
     model_text = (
         f"its model is kept{final_status.version and f' as {final_status.version}'}: `fogctl job result {job}`"
@@ -177,7 +230,9 @@ def resume(session: Session, job: JobArgument, wait: WaitOption = False, at_most
         elif wait:
             _follow_to_end(session, client, job, at_most, previous_status)
         else:
-            session.out.result(reply, [f"{job}: {brief_status(client, job).line if reply.state == QUEUED else reply.state}"])
+            session.out.result(
+                reply, [f"{job}: {brief_status(client, job).line if reply.state == QUEUED else reply.state}"]
+            )
 
 
 @command(app, "rm")
@@ -185,7 +240,11 @@ def remove(
     session: Session,
     job: JobArgument,
     yes: Annotated[
-        bool, typer.Option("--yes", help="Delete the result without asking. Without a terminal, a job that has a model needs this option.")
+        bool,
+        typer.Option(
+            "--yes",
+            help="Delete the result without asking. Without a terminal, a job that has a model needs this option.",
+        ),
     ] = False,
 ) -> None:
     """Delete an ended job with its history, log, result and files on the nodes.
@@ -197,9 +256,13 @@ def remove(
         digest = current.digest or next((model.digest for model in current.own_models if model.digest), "")
         if digest and not yes and not session.out.json and sys.stdin.isatty():
             model = f", and keep only {current.version} in the registry" if current.version else " and its model"
-            yes = typer.confirm(f"{job} has a model of {current.round} rounds. Delete the job{model}?", abort=True, err=True)
+            yes = typer.confirm(
+                f"{job} has a model of {current.round} rounds. Delete the job{model}?", abort=True, err=True
+            )
         reply = client.ask(RemoveJob(job, digest if yes else ""))
-    session.out.result(reply, [f"{job}: removed" + (f"; {current.version} stays in the registry" if current.version else "")])
+    session.out.result(
+        reply, [f"{job}: removed" + (f"; {current.version} stays in the registry" if current.version else "")]
+    )
 
 
 @command(app, "result")
@@ -207,10 +270,19 @@ def result(
     session: Session,
     job: JobArgument,
     out: Annotated[
-        Path, typer.Option(metavar="DIR", help="Folder for JOB.safetensors, JOB.json and any personalised models. It is created if needed.")
+        Path,
+        typer.Option(
+            metavar="DIR",
+            help="Folder for JOB.safetensors, JOB.json and any personalised models. It is created if needed.",
+        ),
     ] = Path("."),
     round_: Annotated[
-        str, typer.Option("--round", metavar="best|N", help="Download the model of an earlier round, if the job kept it; see `fogctl docs train`.")
+        str,
+        typer.Option(
+            "--round",
+            metavar="best|N",
+            help="Download the model of an earlier round, if the job kept it; see `fogctl docs train`.",
+        ),
     ] = "",
 ) -> None:
     """Download the weights and metrics of an ended job."""
@@ -248,7 +320,9 @@ def show_serving_progress(session: Session, client: Client, job: str, timeout_s:
     try:
         status = wait_until_serving(client, job, session.out.note, timeout_s)
     except KeyboardInterrupt:
-        raise KeyboardInterrupt(f"{job} keeps running; `fogctl job status {job}` shows it, `fogctl job stop {job}` ends it") from None
+        raise KeyboardInterrupt(
+            f"{job} keeps running; `fogctl job status {job}` shows it, `fogctl job stop {job}` ends it"
+        ) from None
     serving = status.serving
     assert serving is not None
     heading = f"{serving.model}:{serving.version} ({serving.precision}) answers until `fogctl job stop {job}`"
@@ -257,7 +331,9 @@ def show_serving_progress(session: Session, client: Client, job: str, timeout_s:
         write_line(line)  # unbroken, to be copied
 
 
-def _follow_to_end(session: Session, client: Client, job: str, timeout_s: float | None, initial_status: JobStatus | None = None) -> None:
+def _follow_to_end(
+    session: Session, client: Client, job: str, timeout_s: float | None, initial_status: JobStatus | None = None
+) -> None:
     from fogctl.show.watch import summary_lines
     from fogctl.watching import follow_job
 
@@ -265,16 +341,28 @@ def _follow_to_end(session: Session, client: Client, job: str, timeout_s: float 
     try:
         final_status = follow_job(client, job, session.out, timeout_s=timeout_s, initial_status=initial_status)
     except KeyboardInterrupt:
-        raise KeyboardInterrupt(f"{job} keeps running; `fogctl job watch {job}` shows it, `fogctl job stop {job}` ends it with its model") from None
+        raise KeyboardInterrupt(
+            f"{job} keeps running; `fogctl job watch {job}` shows it, `fogctl job stop {job}` ends it with its model"
+        ) from None
     session.out.result(require_finished(final_status), summary_lines(final_status))
 
 
 def _note_cell(job: JobSummary) -> str:
     """The job's sentence without its state and its round, which have columns."""
-    if job.serving is not None and (urls := list(dict.fromkeys(server.url for server in job.serving.nodes if server.url))):
+    if job.serving is not None and (
+        urls := list(dict.fromkeys(server.url for server in job.serving.nodes if server.url))
+    ):
         return shorten(f"{job.line}; {', '.join(urls)}", MAX_NOTE_CHARS, placeholder=" …")
-    return shorten(re.sub(rf"^(round \d+|{job.state}( after \d+ of \d+ rounds)?)([:,] |$)", "", job.line), MAX_NOTE_CHARS, placeholder=" …")
+    return shorten(
+        re.sub(rf"^(round \d+|{job.state}( after \d+ of \d+ rounds)?)([:,] |$)", "", job.line),
+        MAX_NOTE_CHARS,
+        placeholder=" …",
+    )
 
 
 def _run_time_text(job: JobSummary, now: float) -> str:
-    return "-" if job.started_at is None else format_duration((job.ended_at if job.ended_at is not None else now) - job.started_at - job.paused_s)
+    return (
+        "-"
+        if job.started_at is None
+        else format_duration((job.ended_at if job.ended_at is not None else now) - job.started_at - job.paused_s)
+    )

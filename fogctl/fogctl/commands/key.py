@@ -12,11 +12,19 @@ from fogctl.session import Session
 
 KeyOption = Annotated[
     Path | None,
-    typer.Option("--key", metavar="FILE", help="Private Ed25519 signing key in OpenSSL or OpenSSH format (default: ~/.config/foglearn/signing.pem)."),
+    typer.Option(
+        "--key",
+        metavar="FILE",
+        help="Private Ed25519 signing key in OpenSSL or OpenSSH format (default: ~/.config/foglearn/signing.pem).",
+    ),
 ]
 
 
-def key_(session: Session, key: KeyOption = None, new: Annotated[bool, typer.Option("--new", help="Create the signing key first.")] = False) -> None:
+def key_(
+    session: Session,
+    key: KeyOption = None,
+    new: Annotated[bool, typer.Option("--new", help="Create the signing key first.")] = False,
+) -> None:
     """Print the public key that belongs to your signing key.
 
     A node runs your signed projects and modules once this key is listed under policy.modules.keys in its agent's configuration.
@@ -26,6 +34,8 @@ def key_(session: Session, key: KeyOption = None, new: Annotated[bool, typer.Opt
     path = key_path(key or session.settings().signing_key)
     if new:
         write_new_key(path)
-        session.out.note(f"wrote {path}; keep it secret: whoever has it can run code on the nodes that trust this public key")
+        session.out.note(
+            f"wrote {path}; keep it secret: whoever has it can run code on the nodes that trust this public key"
+        )
     line = code_signing.public_key_line(read_key(path))
     session.out.result({"file": str(path), "key": line}, [line], wrap=False)

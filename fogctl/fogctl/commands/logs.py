@@ -28,7 +28,11 @@ def logs(
     job: JobArgument,
     node: Annotated[
         str | None,
-        typer.Option("--node", metavar="NODE", help="Show the log of the job's worker on this node. Only the job's owner and admins may read it."),
+        typer.Option(
+            "--node",
+            metavar="NODE",
+            help="Show the log of the job's worker on this node. Only the job's owner and admins may read it.",
+        ),
     ] = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines until the job ends.")] = False,
     lines: Annotated[int, typer.Option(min=1, max=MAX_LINES, help="Number of recent lines to show.")] = 100,
@@ -49,7 +53,11 @@ def logs(
             out.result(events, [_event_line(event) for event in events.events] or [f"{job}: nothing yet"])
         else:
             log = _fetch_worker_log(client, ReadWorkerLog(job, node, lines), session.timeout)
-            out.result(log, log.lines or [f"{node} has no log of {job}: no worker has written yet, or the job ended over an hour ago"])
+            out.result(
+                log,
+                log.lines
+                or [f"{node} has no log of {job}: no worker has written yet, or the job ended over an hour ago"],
+            )
 
 
 def follow_events(client: RequestClient, request: ReadLog, out: Output) -> None:
@@ -82,7 +90,10 @@ def follow_worker_log(client: RequestClient, request: ReadWorkerLog, out: Output
             write_line(line)
         if log.ended:
             return
-        last_absence_reason, request = log.absent, ReadWorkerLog(request.job, request.node, request.lines, log.end or request.after)
+        last_absence_reason, request = (
+            log.absent,
+            ReadWorkerLog(request.job, request.node, request.lines, log.end or request.after),
+        )
         time.sleep(FETCH_RETRY_S if log.lines else job_polling.POLL_S)
 
 
@@ -96,7 +107,9 @@ def _fetch_worker_log(client: RequestClient, request: ReadWorkerLog, timeout_s: 
 
 
 def _log_unavailable_error(log: WorkerLog) -> TimedOut:
-    return TimedOut(f"{log.absent or f'{log.node} does not answer'}; the log is logs/{log.job}.log in its agent's state folder")
+    return TimedOut(
+        f"{log.absent or f'{log.node} does not answer'}; the log is logs/{log.job}.log in its agent's state folder"
+    )
 
 
 def _event_line(event: JobEvent) -> str:

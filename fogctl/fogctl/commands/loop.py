@@ -16,7 +16,9 @@ from fogctl.session import Session, command
 from fogctl.show.output import format_table, format_timestamp, write_note
 from fogctl.stopping import interrupt_on_signals
 
-app = typer.Typer(no_args_is_help=True, help="Retrain a served model on the examples that its nodes capture and people label.")
+app = typer.Typer(
+    no_args_is_help=True, help="Retrain a served model on the examples that its nodes capture and people label."
+)
 MAX_CYCLES_SHOWN: Final = 5
 
 
@@ -39,14 +41,22 @@ def start(
 
 
 @command(app, "status")
-def status(session: Session, model: Annotated[str, typer.Argument(metavar="MODEL", help="Only the loop of this model.")] = "") -> None:
+def status(
+    session: Session, model: Annotated[str, typer.Argument(metavar="MODEL", help="Only the loop of this model.")] = ""
+) -> None:
     """Show what each loop does or waits for, and its last cycles."""
     reply = session.ask(ReadLoops(model))
-    session.out.result(reply, [line for loop in reply.loops for line in _loop_status_lines(loop)] or ["no model has a loop; see `fogctl docs loop`"])
+    session.out.result(
+        reply,
+        [line for loop in reply.loops for line in _loop_status_lines(loop)]
+        or ["no model has a loop; see `fogctl docs loop`"],
+    )
 
 
 @command(app, "stop")
-def stop(session: Session, model: Annotated[str, typer.Argument(metavar="MODEL", help="The model whose loop stops.")]) -> None:
+def stop(
+    session: Session, model: Annotated[str, typer.Argument(metavar="MODEL", help="The model whose loop stops.")]
+) -> None:
     """Stop a loop, and end its cycle if one is under way. Serving and capture go on."""
     reply = session.ask(StopLoop(model))
     session.out.result(reply, _loop_status_lines(reply))
@@ -56,18 +66,37 @@ def stop(session: Session, model: Annotated[str, typer.Argument(metavar="MODEL",
 def demo(
     session: Session,
     agents: Annotated[int, typer.Option("--agents", min=1, max=16, help="Number of nodes that serve.")] = 4,
-    seed: Annotated[int, typer.Option("--seed", min=0, max=2**31 - 1, help="Seed of the training and of the requests.")] = 0,
+    seed: Annotated[
+        int, typer.Option("--seed", min=0, max=2**31 - 1, help="Seed of the training and of the requests.")
+    ] = 0,
 ) -> None:
     """Show a whole cycle on this machine: the images shift, drift is reported, labels arrive, and a better version takes over.
 
     It uses MNIST if that is in $FOGLEARN_DATA/mnist, and otherwise the small built-in digits.
     """
-    require_extra("demo", "sqlalchemy", "torch", "sklearn", "onnx", "onnxruntime", "starlette", "uvicorn", "httptools", purpose="the demo")
+    require_extra(
+        "demo",
+        "sqlalchemy",
+        "torch",
+        "sklearn",
+        "onnx",
+        "onnxruntime",
+        "starlette",
+        "uvicorn",
+        "httptools",
+        purpose="the demo",
+    )
     from foglearn.demo.retraining_loop import run_loop_demo
 
-    with interrupt_on_signals(), tempfile.TemporaryDirectory(prefix="foglearn-demo-", ignore_cleanup_errors=True) as folder:
+    with (
+        interrupt_on_signals(),
+        tempfile.TemporaryDirectory(prefix="foglearn-demo-", ignore_cleanup_errors=True) as folder,
+    ):
         data = run_loop_demo(Path(folder), agents, seed, session.out.note)
-    rows = [(f"{kind} images", *(f"{getattr(accuracies, kind):.3f}" for accuracies in (data.before, data.after))) for kind in ("shifted", "old")]
+    rows = [
+        (f"{kind} images", *(f"{getattr(accuracies, kind):.3f}" for accuracies in (data.before, data.after)))
+        for kind in ("shifted", "old")
+    ]
     session.out.result(data, ["", *format_table(("test accuracy", "before", "after"), rows)])
 
 
@@ -78,6 +107,8 @@ def _loop_status_lines(loop: LoopStatus) -> list[str]:
     if loop.privacy:
         lines.append(f"  privacy of the served version: {loop.privacy.text}")
     for cycle in loop.cycles[-MAX_CYCLES_SHOWN:]:
-        lines.append(f"  cycle {cycle.number}, {format_timestamp(cycle.started_at)}, from {loop.model}:{cycle.parent}: {cycle.reason}")
+        lines.append(
+            f"  cycle {cycle.number}, {format_timestamp(cycle.started_at)}, from {loop.model}:{cycle.parent}: {cycle.reason}"
+        )
         lines.append(f"    {cycle.phase}{cycle.outcome and ': '}{cycle.outcome}")
     return lines

@@ -23,11 +23,19 @@ def list_(session: Session) -> None:
     session.allow_methods()
     methods = [METHODS[name] for name in sorted(METHODS)]
     data = [{"name": method.name, "title": method.title, "source": method.source} for method in methods]
-    session.out.table({"methods": data}, ("name", "what", "source"), [(m.name, m.title, m.source) for m in methods], "no methods", ("source",))
+    session.out.table(
+        {"methods": data},
+        ("name", "what", "source"),
+        [(m.name, m.title, m.source) for m in methods],
+        "no methods",
+        ("source",),
+    )
 
 
 @command(app, "show", connects=False)
-def show(session: Session, name: Annotated[str, typer.Argument(metavar="NAME", help="A method that `fogctl methods` lists.")]) -> None:
+def show(
+    session: Session, name: Annotated[str, typer.Argument(metavar="NAME", help="A method that `fogctl methods` lists.")]
+) -> None:
     """Show a method's roles and the keys of its section in the job file."""
     from fog_learning.core.registry import METHODS
 
@@ -47,9 +55,18 @@ def show(session: Session, name: Annotated[str, typer.Argument(metavar="NAME", h
         for role in method.roles
     ]
     primary_metrics = [msgspec.to_builtins(metric) for metric in method.judged_by()]
-    data = {"name": name, "title": method.title, "source": method.source, "root": method.root, "roles": roles, "keys": keys}
+    data = {
+        "name": name,
+        "title": method.title,
+        "source": method.source,
+        "root": method.root,
+        "roles": roles,
+        "keys": keys,
+    }
     data |= {"sections": list(method.sections), "headline": primary_metrics}
-    placement_texts = _TRAINING_PLACEMENT_TEXTS | ({} if method.reads_data else {"slot": _SERVING_PLACEMENT_TEXTS["slot"]})
+    placement_texts = _TRAINING_PLACEMENT_TEXTS | (
+        {} if method.reads_data else {"slot": _SERVING_PLACEMENT_TEXTS["slot"]}
+    )
     lines = [f"{name}: {method.title}", f"  {method.source}", "", "roles"]
     lines += [
         "  " + line
@@ -66,17 +83,27 @@ def show(session: Session, name: Annotated[str, typer.Argument(metavar="NAME", h
         )
     ]
     lines += ["", "main metrics"] if primary_metrics else []
-    lines += [f"  {metric.title}{f', in {metric.unit}' if metric.unit else ''}: {metric.better} is better" for metric in method.judged_by()]
+    lines += [
+        f"  {metric.title}{f', in {metric.unit}' if metric.unit else ''}: {metric.better} is better"
+        for metric in method.judged_by()
+    ]
     lines += ["", "sections of the job file that it reads", "  " + (", ".join(method.sections) or "none")]
     lines += ["", "keys of the `method` section"]
     for key in keys:
-        lines += [f"  {key['key']} = {key['default']} ({key['type']})", *([f"    {key['about']}"] if key["about"] else [])]
+        lines += [
+            f"  {key['key']} = {key['default']} ({key['type']})",
+            *([f"    {key['about']}"] if key["about"] else []),
+        ]
     session.out.result(data, lines if keys else [*lines, "  none"])
 
 
 _LEGACY_WHERE_BY_BOUND = {"slot": "data", "free": "cloud", "tree": "layer"}
 """`bound` in the words of the older key `where`, which programs still read."""
-_TRAINING_PLACEMENT_TEXTS = {"slot": "on every node with data", "free": "where placement puts it", "tree": "on the inner nodes of the job's tree"}
+_TRAINING_PLACEMENT_TEXTS = {
+    "slot": "on every node with data",
+    "free": "where placement puts it",
+    "tree": "on the inner nodes of the job's tree",
+}
 _SERVING_PLACEMENT_TEXTS = {"slot": "on every chosen node", "free": "with a cut: on the nodes that help them"}
 
 

@@ -29,7 +29,10 @@ def list_(session: Session) -> None:
     """List the models that a job file can name."""
     from fog_learning.models import MODELS, NON_ZOO_MODELS
 
-    rows = [(name, entry.title, _parameter_defaults_text(entry.parameters)) for name, entry in sorted((MODELS | NON_ZOO_MODELS).items())]
+    rows = [
+        (name, entry.title, _parameter_defaults_text(entry.parameters))
+        for name, entry in sorted((MODELS | NON_ZOO_MODELS).items())
+    ]
     data = [{"name": name, "title": title, "parameters": parameters} for name, title, parameters in rows]
     session.out.table({"models": data}, ("name", "what", "parameters (default)"), rows, "no models")
 
@@ -40,26 +43,41 @@ def show(
     name: Annotated[
         str,
         typer.Argument(
-            metavar="NAME", help="A model that `fogctl models` lists, or a custom one as package.module:Factory (needs torch on this machine)."
+            metavar="NAME",
+            help="A model that `fogctl models` lists, or a custom one as package.module:Factory (needs torch on this machine).",
         ),
     ],
     input_: Annotated[
-        str | None, typer.Option("--input", metavar="CxHxW", help="Shape of one example (default: the model's usual shape, or 1x28x28).")
+        str | None,
+        typer.Option(
+            "--input", metavar="CxHxW", help="Shape of one example (default: the model's usual shape, or 1x28x28)."
+        ),
     ] = None,
     classes: Annotated[int, typer.Option(min=2, help="Number of classes.")] = 10,
     set_: Annotated[
-        list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Set a parameter of the model, as in the job file. Repeatable.")
+        list[str] | None,
+        typer.Option(
+            "--set", metavar="KEY=VALUE", help="Set a parameter of the model, as in the job file. Repeatable."
+        ),
     ] = None,
 ) -> None:
     """Show each block of a model with its output shape, parameters, forward FLOPs and activation bytes per example."""
     from fog_learning.models import MODELS, NON_ZOO_MODELS, resolve_model
 
     if name in NON_ZOO_MODELS:
-        raise ConfigError(f"model {name} has no blocks to show, since its source decides them; see `fogctl docs {name}`")
+        raise ConfigError(
+            f"model {name} has no blocks to show, since its source decides them; see `fogctl docs {name}`"
+        )
     is_custom = ":" in name
-    section = {"import": name, "arguments": _parse_settings(set_ or [])} if is_custom else {"name": name, **_parse_settings(set_ or [])}
+    section = (
+        {"import": name, "arguments": _parse_settings(set_ or [])}
+        if is_custom
+        else {"name": name, **_parse_settings(set_ or [])}
+    )
     spec = resolve_model(
-        section, _parse_shape(input_) if input_ is not None else MODELS[name].example_shape if name in MODELS else (1, 28, 28), classes
+        section,
+        _parse_shape(input_) if input_ is not None else MODELS[name].example_shape if name in MODELS else (1, 28, 28),
+        classes,
     )
     blocks, no_cut_reasons = _custom_model_facts(spec) if is_custom else (spec.facts(), {})
     blocks += tuple(head.spec.facts()[0] for head in spec.exits)
@@ -99,7 +117,9 @@ def show(
             for block in blocks
         ],
     }
-    session.out.table(data, ("block", "output", "parameters", "bytes", "FLOPs forward", "activation"), rows, "no blocks")
+    session.out.table(
+        data, ("block", "output", "parameters", "bytes", "FLOPs forward", "activation"), rows, "no blocks"
+    )
 
 
 @command(app, "init", connects=False)
@@ -107,7 +127,9 @@ def init(
     session: Session,
     file: Annotated[Path, typer.Argument(metavar="JOB.yaml", help="The job file.")],
     to: Annotated[Path, typer.Argument(metavar="FILE", help="File to create, NAME.safetensors.")],
-    allow_model: Annotated[list[str] | None, typer.Option(metavar="MODULE", help="Allow the job to import this Python module here.")] = None,
+    allow_model: Annotated[
+        list[str] | None, typer.Option(metavar="MODULE", help="Allow the job to import this Python module here.")
+    ] = None,
 ) -> None:
     """Write the initial weights of a job's model to a file.
 
@@ -118,9 +140,13 @@ def init(
 
     job = load_job(file)
     if "registry" in job.model:
-        raise ConfigError(f"the job takes a trained model; `fogctl model pull {job.model['registry']}` fetches its weights")
+        raise ConfigError(
+            f"the job takes a trained model; `fogctl model pull {job.model['registry']}` fetches its weights"
+        )
     if "import" in job.model and not is_factory_allowed(job.model["import"], allow_model or ()):
-        raise ConfigError(f"the job runs the code of {job.model['import']}; if you trust it, pass --allow-model {job.model['import']}")
+        raise ConfigError(
+            f"the job runs the code of {job.model['import']}; if you trust it, pass --allow-model {job.model['import']}"
+        )
     if "" not in sys.path:
         sys.path.append("")  # last, so that a torch.py there is not taken for torch
     try:
@@ -154,7 +180,9 @@ def _custom_model_facts(spec: ModelSpec) -> tuple[tuple[BlockFacts, ...], dict[s
 def _parse_shape(text: str) -> tuple[int, ...]:
     """'1x28x28' -> (1, 28, 28)."""
     parts = text.lower().split("x")
-    if not 1 <= len(parts) <= 3 or not all(part.isascii() and part.isdigit() and 0 < int(part) < 100_000 for part in parts):
+    if not 1 <= len(parts) <= 3 or not all(
+        part.isascii() and part.isdigit() and 0 < int(part) < 100_000 for part in parts
+    ):
         raise ConfigError(f"--input {text!r} is not a shape; expected 1 to 3 sizes such as 64, or 1x28x28")
     return tuple(int(part) for part in parts)
 

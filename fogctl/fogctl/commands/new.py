@@ -43,7 +43,10 @@ def new(
     folder: Annotated[Path, typer.Argument(metavar="NAME", help="A new or empty folder. The job is named after it.")],
     template: Annotated[
         Template,
-        typer.Option("--template", help="Starting point: torch (images), lora (a language model), sklearn (no torch) or table (a CSV file)."),
+        typer.Option(
+            "--template",
+            help="Starting point: torch (images), lora (a language model), sklearn (no torch) or table (a CSV file).",
+        ),
     ] = Template.TORCH,
 ) -> None:
     """Create a project for your own training code. It runs unchanged on sample data."""

@@ -47,7 +47,9 @@ def list_(session: Session) -> None:
             "yes" if node.torch else "no",
             printable(node.version) or "-",
             format_bytes(node.disk_free_bytes),
-            "-" if node.certificate_ends_at is None else time.strftime("%Y-%m-%d", time.gmtime(node.certificate_ends_at)),
+            "-"
+            if node.certificate_ends_at is None
+            else time.strftime("%Y-%m-%d", time.gmtime(node.certificate_ends_at)),
             _labels_text(node.labels) or "-",
             ", ".join(node.jobs) or "-",
             format_duration(reply.now - node.since),
@@ -55,9 +57,37 @@ def list_(session: Session) -> None:
         )
         for node in reply.nodes
     ]
-    columns = ("node", "state", "tier", "site", "cores", "memory", "torch", "version", "disk free", "cert ends", "labels", "jobs", "since", "note")
-    optional_columns = ("torch", "cores", "memory", "site", "tier", "since", "cert ends", "disk free", "labels", "version")
-    session.out.table(reply, columns, rows, "no nodes yet: start `fog-agent run --config FILE` on a machine", optional_columns)
+    columns = (
+        "node",
+        "state",
+        "tier",
+        "site",
+        "cores",
+        "memory",
+        "torch",
+        "version",
+        "disk free",
+        "cert ends",
+        "labels",
+        "jobs",
+        "since",
+        "note",
+    )
+    optional_columns = (
+        "torch",
+        "cores",
+        "memory",
+        "site",
+        "tier",
+        "since",
+        "cert ends",
+        "disk free",
+        "labels",
+        "version",
+    )
+    session.out.table(
+        reply, columns, rows, "no nodes yet: start `fog-agent run --config FILE` on a machine", optional_columns
+    )
 
 
 @command(app, "show")
@@ -68,7 +98,11 @@ def show(session: Session, node: NodeArgument) -> None:
 
 
 @command(app, "drain")
-def drain(session: Session, node: NodeArgument, undo: Annotated[bool, typer.Option("--undo", help="Let the node take tasks again.")] = False) -> None:
+def drain(
+    session: Session,
+    node: NodeArgument,
+    undo: Annotated[bool, typer.Option("--undo", help="Let the node take tasks again.")] = False,
+) -> None:
     """Move a node's tasks elsewhere, and give it no new ones.
 
     Tasks that need the node's data finish their round and then wait for the node.
@@ -76,7 +110,12 @@ def drain(session: Session, node: NodeArgument, undo: Annotated[bool, typer.Opti
     reply = session.ask(DrainNode(node, undo))
     moving_text = f", moving {', '.join(reply.moving)}" if reply.moving else ""
     session.out.result(
-        reply, [f"{node}: takes tasks again" if undo else f"{node}: draining{moving_text}; `fogctl node show {node}` says what it waits for"]
+        reply,
+        [
+            f"{node}: takes tasks again"
+            if undo
+            else f"{node}: draining{moving_text}; `fogctl node show {node}` says what it waits for"
+        ],
     )
 
 
@@ -85,15 +124,30 @@ def set_(
     session: Session,
     node: NodeArgument,
     tier: Annotated[str, typer.Option(metavar="TIER", help="Tier of the node: thing, edge, fog or cloud.")] = "",
-    site: Annotated[str, typer.Option(metavar="SITE", help="Site of the node. It must match `site:` in the agent's configuration.")] = "",
-    right: Annotated[list[str] | None, typer.Option("--right", metavar="RIGHT", help=f"Grant a right: {', '.join(RIGHTS)}. Repeatable.")] = None,
-    no_right: Annotated[list[str] | None, typer.Option("--no-right", metavar="RIGHT", help="Take a right away. Repeatable.")] = None,
-    label: Annotated[
-        list[str] | None, typer.Option("--label", metavar="KEY=VALUE", help="Set a label, by which jobs select nodes. Repeatable.")
+    site: Annotated[
+        str, typer.Option(metavar="SITE", help="Site of the node. It must match `site:` in the agent's configuration.")
+    ] = "",
+    right: Annotated[
+        list[str] | None,
+        typer.Option("--right", metavar="RIGHT", help=f"Grant a right: {', '.join(RIGHTS)}. Repeatable."),
     ] = None,
-    no_label: Annotated[list[str] | None, typer.Option("--no-label", metavar="KEY", help="Remove a label that was set here. Repeatable.")] = None,
+    no_right: Annotated[
+        list[str] | None, typer.Option("--no-right", metavar="RIGHT", help="Take a right away. Repeatable.")
+    ] = None,
+    label: Annotated[
+        list[str] | None,
+        typer.Option("--label", metavar="KEY=VALUE", help="Set a label, by which jobs select nodes. Repeatable."),
+    ] = None,
+    no_label: Annotated[
+        list[str] | None,
+        typer.Option("--no-label", metavar="KEY", help="Remove a label that was set here. Repeatable."),
+    ] = None,
     link: Annotated[
-        str, typer.Option(metavar="KIND", help="`metered` makes the node save bytes. `normal` leaves that to `link:` in the agent's configuration.")
+        str,
+        typer.Option(
+            metavar="KIND",
+            help="`metered` makes the node save bytes. `normal` leaves that to `link:` in the agent's configuration.",
+        ),
     ] = "",
 ) -> None:
     """Admit a node, or change its tier, site, rights, labels and link.
@@ -137,7 +191,10 @@ def revoke(session: Session, node: NodeArgument) -> None:
         None: "the broker still lets it in: remove its password there, or give the broker the list of `fogctl broker crl`",
     }
     session.out.result(
-        reply, [f"{node}: revoked{', and removed from ' + ', '.join(reply.jobs) if reply.jobs else ''}; {broker_outcomes[reply.barred]}"]
+        reply,
+        [
+            f"{node}: revoked{', and removed from ' + ', '.join(reply.jobs) if reply.jobs else ''}; {broker_outcomes[reply.barred]}"
+        ],
     )
 
 
@@ -194,19 +251,26 @@ def node_detail_lines(reply: NodeDetails) -> list[str]:
     if reply.disk_free_bytes is not None:
         lines.append(f"  disk: {format_bytes(reply.disk_free_bytes)} free")
     if reply.certificate_ends_at is not None:
-        lines.append(f"  certificate: until {time.strftime('%Y-%m-%d %H:%M', time.gmtime(reply.certificate_ends_at))} UTC")
+        lines.append(
+            f"  certificate: until {time.strftime('%Y-%m-%d %H:%M', time.gmtime(reply.certificate_ends_at))} UTC"
+        )
     if reply.note:
         lines.append(f"  {reply.note}")
     if reply.link is not None:
         lines += [f"  {line}" for line in link_lines(reply.link)]
     if reply.datasets:
         dataset_descriptions = {dataset.name: dataset.text for dataset in reply.profile.contents}
-        lines += ["  data sets, as they were when the agent started:", *(f"    {dataset_descriptions.get(name, name)}" for name in reply.datasets)]
+        lines += [
+            "  data sets, as they were when the agent started:",
+            *(f"    {dataset_descriptions.get(name, name)}" for name in reply.datasets),
+        ]
     if reply.ledgers:
         lines += ["  privacy ledgers:", *(f"    {ledger.text}" for ledger in reply.ledgers)]
     for worker in reply.workers:
         tasks = ", ".join(worker.tasks)
-        lines.append(f"  job {worker.job}: {worker.phase}, {tasks or 'no tasks'}, memory {format_bytes(worker.gauges.get('rss_bytes'))}")
+        lines.append(
+            f"  job {worker.job}: {worker.phase}, {tasks or 'no tasks'}, memory {format_bytes(worker.gauges.get('rss_bytes'))}"
+        )
         if worker.provider:
             lines.append(f"    {provider_text(worker.provider, worker.provider_note)}")
         lines += [f"    {problem}" for problem in worker.problems]

@@ -26,7 +26,9 @@ if TYPE_CHECKING:
     from fog_lab.papers import Experiment, ExperimentOutcome, ExperimentSettings
     from fog_sim.runs.progress import RunsProgress
 
-app = typer.Typer(no_args_is_help=True, help="Reproduce the experiments of the papers, and compare the results with theirs.")
+app = typer.Typer(
+    no_args_is_help=True, help="Reproduce the experiments of the papers, and compare the results with theirs."
+)
 
 
 @command(app, "list", connects=False)
@@ -36,11 +38,21 @@ def list_(session: Session) -> None:
 
     experiments = list(EXPERIMENTS.values())
     data = [
-        {"name": experiment.name, "title": experiment.title, "source": experiment.source, "data": [list(group) for group in experiment.data]}
+        {
+            "name": experiment.name,
+            "title": experiment.title,
+            "source": experiment.source,
+            "data": [list(group) for group in experiment.data],
+        }
         for experiment in experiments
     ]
     rows = [
-        (experiment.name, experiment.title, experiment.source, ", ".join(group[0] for group in experiment.data) or "none")
+        (
+            experiment.name,
+            experiment.title,
+            experiment.source,
+            ", ".join(group[0] for group in experiment.data) or "none",
+        )
         for experiment in experiments
     ]
     session.out.table({"experiments": data}, ("name", "what", "source", "data"), rows, "no experiments", ("source",))
@@ -50,14 +62,28 @@ def list_(session: Session) -> None:
 def run(
     session: Session,
     names: Annotated[
-        list[str], typer.Argument(metavar="NAME...", help="Experiments that `fogctl paper list` shows. Runs that several of them need are made once.")
+        list[str],
+        typer.Argument(
+            metavar="NAME...",
+            help="Experiments that `fogctl paper list` shows. Runs that several of them need are made once.",
+        ),
     ],
-    quick: Annotated[bool, typer.Option("--quick", help="Use fewer steps, seeds and points, so that a run takes minutes on two cores.")] = False,
+    quick: Annotated[
+        bool,
+        typer.Option("--quick", help="Use fewer steps, seeds and points, so that a run takes minutes on two cores."),
+    ] = False,
     seeds: Annotated[
-        int | None, typer.Option("--seeds", min=1, max=100, metavar="K", help="Number of repetitions (default: set by the experiment).")
+        int | None,
+        typer.Option(
+            "--seeds", min=1, max=100, metavar="K", help="Number of repetitions (default: set by the experiment)."
+        ),
     ] = None,
-    live: Annotated[bool, typer.Option("--live", help="Also make a small run with real processes and brokers on this machine.")] = False,
-    out: Annotated[Path | None, typer.Option("--out", metavar="DIR", help="Write Markdown, JSON and plots to this folder.")] = None,
+    live: Annotated[
+        bool, typer.Option("--live", help="Also make a small run with real processes and brokers on this machine.")
+    ] = False,
+    out: Annotated[
+        Path | None, typer.Option("--out", metavar="DIR", help="Write Markdown, JSON and plots to this folder.")
+    ] = None,
     parallel: Annotated[
         int,
         typer.Option(
@@ -68,8 +94,15 @@ def run(
             help="Run seeds and settings in N processes, each of which loads torch and the data set. Only timings of this machine change.",
         ),
     ] = 1,
-    fresh: Annotated[bool, typer.Option("--fresh", help="Start afresh, and ignore the runs of an interrupted command.")] = False,
-    gif: Annotated[bool, typer.Option("--gif", help="Write animations as GIF as well as SVG. Without --out, they go to the folder NAME.")] = False,
+    fresh: Annotated[
+        bool, typer.Option("--fresh", help="Start afresh, and ignore the runs of an interrupted command.")
+    ] = False,
+    gif: Annotated[
+        bool,
+        typer.Option(
+            "--gif", help="Write animations as GIF as well as SVG. Without --out, they go to the folder NAME."
+        ),
+    ] = False,
 ) -> None:
     """Run experiments, and report their results next to those of the papers.
 
@@ -83,18 +116,28 @@ def run(
     from fog_sim.runs.store import PACKAGES, RunStore, cache_folder, package_folders
 
     experiments = [find_experiment(name) for name in names]
-    settings = ExperimentSettings(quick=quick, seeds=seeds, log=session.out.note, run_live=partial(_run_on_local_fleet, session) if live else None)
+    settings = ExperimentSettings(
+        quick=quick, seeds=seeds, log=session.out.note, run_live=partial(_run_on_local_fleet, session) if live else None
+    )
     for selected in experiments:
         selected.check_settings(settings)
     if gif:
         _check_gif_option(experiments)
-    flags = {"--quick": quick, "--gif": gif, f"--seeds {seeds}": seeds, "--live": live, f"--parallel {parallel}": parallel > 1}
+    flags = {
+        "--quick": quick,
+        "--gif": gif,
+        f"--seeds {seeds}": seeds,
+        "--live": live,
+        f"--parallel {parallel}": parallel > 1,
+    }
     command_line = " ".join(["fogctl paper run", *names, *(flag for flag, is_set in flags.items() if is_set)])
     folder = out or cache_folder("paper")
     try:
         store = RunStore(folder / ".runs", data_paths(settings.env), package_folders((*PACKAGES, "fog_lab")))
     except OSError as error:
-        raise ConfigError(f"results cannot be kept in {folder}: {error.strerror}; name another folder with --out") from None
+        raise ConfigError(
+            f"results cannot be kept in {folder}: {error.strerror}; name another folder with --out"
+        ) from None
     reports: list[dict[str, Any]] = []
     with interrupt_on_signals(), closing(RunPool(parallel)) if parallel > 1 else nullcontext() as pool:
         settings = replace(settings, runner=Runner(store, pool, fresh))
@@ -105,7 +148,8 @@ def run(
                 selected,
                 outcome,
                 data,
-                out or (Path(selected.name) if selected.always_writes_plots or (gif and selected.has_animations) else None),
+                out
+                or (Path(selected.name) if selected.always_writes_plots or (gif and selected.has_animations) else None),
                 gif,
             )
             if not session.out.json:
@@ -149,18 +193,33 @@ def _run_experiment(
     report.partial_file(folder, experiment).unlink(missing_ok=True)
     date, runs = time.strftime("%Y-%m-%d", time.gmtime()), list(runner.finished.values())[earlier_run_count:]
     return outcome, report.as_json(
-        experiment, outcome, quick=settings.quick, took_s=time.monotonic() - started_at, command=command_line, date=date, runs=runs
+        experiment,
+        outcome,
+        quick=settings.quick,
+        took_s=time.monotonic() - started_at,
+        command=command_line,
+        date=date,
+        runs=runs,
     )
 
 
 def _show_progress(view: ProgressView, name: str, progress: RunsProgress) -> None:
-    count = f"{progress.finished} of {progress.total} runs" + (f", {progress.reused} from before" if progress.reused else "")
-    running = "".join(label for label, _ in progress.running[:1]) + (f" and {len(progress.running) - 1} more" if len(progress.running) > 1 else "")
+    count = f"{progress.finished} of {progress.total} runs" + (
+        f", {progress.reused} from before" if progress.reused else ""
+    )
+    running = "".join(label for label, _ in progress.running[:1]) + (
+        f" and {len(progress.running) - 1} more" if len(progress.running) > 1 else ""
+    )
     view.show(f"{name}, {progress.title}" if progress.title else name, progress.fraction, count, running)
 
 
 def _render_report(
-    session: Session, experiment: Experiment, outcome: ExperimentOutcome, data: dict[str, Any], out: Path | None, gif: bool
+    session: Session,
+    experiment: Experiment,
+    outcome: ExperimentOutcome,
+    data: dict[str, Any],
+    out: Path | None,
+    gif: bool,
 ) -> list[str]:
     """The report as lines for a person. With `out` its files are written there, and added to `data`."""
     from fog_lab.papers import report
@@ -173,7 +232,11 @@ def _render_report(
     for table in outcome.tables:
         lines += ["", table.title, *format_full_table(table.columns, table.rows)]
     lines += ["", "setting: " + ", ".join(f"{key} {value}" for key, value in outcome.setting.items())]
-    for title, sentences in (("findings", outcome.findings), ("simulated", outcome.simulated), ("assumptions", outcome.assumptions)):
+    for title, sentences in (
+        ("findings", outcome.findings),
+        ("simulated", outcome.simulated),
+        ("assumptions", outcome.assumptions),
+    ):
         lines += ["", title, *(f"- {sentence}" for sentence in sentences)] if sentences else []
     if out is not None:
         files, no_plots_reason = report.write_report(out, experiment, outcome, data, gif)
@@ -200,4 +263,8 @@ def _run_on_local_fleet(session: Session, spec: dict[str, Any], agents: int, sit
         status = follow_job(client, client.ask(SubmitJob(spec)).job, session.out)
         require_finished(status)
         broker_bytes = {name: dict(tap.bytes) for name, tap in fleet.traffic_counters.items()}
-        return {**reply_to_json(status), "broker_bytes": broker_bytes, "stray_bytes": sum(tap.stray_bytes for tap in fleet.traffic_counters.values())}
+        return {
+            **reply_to_json(status),
+            "broker_bytes": broker_bytes,
+            "stray_bytes": sum(tap.stray_bytes for tap in fleet.traffic_counters.values()),
+        }

@@ -17,7 +17,13 @@ from fogctl.show.output import format_bytes, format_duration, format_step_time, 
 from fogctl.show.row_movement import planned_movement_lines
 
 MAX_NODES_NAMED: Final = 6
-MEASUREMENT_TITLES: Final = {"flops": "speed", "op_s": "speed", "rtt_s": "round trip", "bytes_s": "link rate", "message_s": "message cost"}
+MEASUREMENT_TITLES: Final = {
+    "flops": "speed",
+    "op_s": "speed",
+    "rtt_s": "round trip",
+    "bytes_s": "link rate",
+    "message_s": "message cost",
+}
 EPILOG: Final = f"What the job's `placement.objective` minimises: {'; '.join(f'{row.name}: {row.help}' for row in OBJECTIVES.values())}."
 
 
@@ -42,7 +48,11 @@ def plan(
 
 def _plan_lines(reply: DryRun) -> Iterator[str]:
     criterion = f"by {reply.objective}" if reply.automatic else "by tier (no `placement` section)"
-    yield f"{reply.name} ({reply.method}), placed {criterion}" if reply.choice else f"{reply.name} ({reply.method}): {reply.note}"
+    yield (
+        f"{reply.name} ({reply.method}), placed {criterion}"
+        if reply.choice
+        else f"{reply.name} ({reply.method}): {reply.note}"
+    )
     yield from format_table(("task", "nodes", "tier", "site"), _task_rows(reply.tasks), indent="  ")
     if reply.waits_for:
         yield f"  it would wait for {', '.join(reply.waits_for)}"
@@ -56,7 +66,11 @@ def _plan_lines(reply: DryRun) -> Iterator[str]:
         yield f"  samples of {item.sender} do not go to {', '.join(item.receivers)}{others}: {item.why}"
     if reply.checkpoint_bytes:
         yield f"  memory: {', '.join(f'{role} {memory_bytes / 1e6:.0f} MB' for role, memory_bytes in reply.memory_bytes.items())}"
-        pending_updates_text = f", and up to {reply.waiting_bytes / 1e6:.0f} MB more on the server for updates" if reply.waiting_bytes else ""
+        pending_updates_text = (
+            f", and up to {reply.waiting_bytes / 1e6:.0f} MB more on the server for updates"
+            if reply.waiting_bytes
+            else ""
+        )
         yield f"  disk: {reply.checkpoint_bytes / 1e6:.0f} MB each on the server and its replica holder{pending_updates_text}"
     if reply.codecs:
         yield "  compression chosen from the announced links; the job measures them and may choose again:"
@@ -66,7 +80,13 @@ def _plan_lines(reply: DryRun) -> Iterator[str]:
     plans = [("choice", reply.choice), *([("runner-up", reply.runner_up)] if reply.runner_up is not None else [])]
     columns = ("modelled", "time per step", "bytes per step", "J per step, with idle", f"all {reply.rounds} rounds")
     rows = [
-        (name, format_step_time(item.step_s), format_bytes(item.step_bytes), f"{item.step_joules:.3g}", format_duration(item.total_s))
+        (
+            name,
+            format_step_time(item.step_s),
+            format_bytes(item.step_bytes),
+            f"{item.step_joules:.3g}",
+            format_duration(item.total_s),
+        )
         for name, item in plans
     ]
     yield ""
@@ -93,7 +113,10 @@ def _guessed_values_text(guessed: Sequence[str]) -> str:
         nodes_by_measurements.setdefault(
             ", ".join(dict.fromkeys(MEASUREMENT_TITLES.get(name, name) for name in measurements.split(", "))), []
         ).append(node)
-    return "; ".join(f"{measurements} of {format_list(names, MAX_NODES_NAMED)}" for measurements, names in nodes_by_measurements.items())
+    return "; ".join(
+        f"{measurements} of {format_list(names, MAX_NODES_NAMED)}"
+        for measurements, names in nodes_by_measurements.items()
+    )
 
 
 def _task_rows(tasks: Sequence[PlannedTask]) -> list[tuple[str, str, str, str]]:
@@ -103,7 +126,10 @@ def _task_rows(tasks: Sequence[PlannedTask]) -> list[tuple[str, str, str, str]]:
     for task in tasks:
         tasks_by_role.setdefault(task.role, []).append(task)
     for role, members in tasks_by_role.items():
-        tiers, sites = (", ".join(sorted(names)) for names in ({member.tier for member in members}, {member.site for member in members}))
+        tiers, sites = (
+            ", ".join(sorted(names))
+            for names in ({member.tier for member in members}, {member.site for member in members})
+        )
         node_list = format_list([member.node for member in members], MAX_NODES_NAMED)
         rows.append((role if len(members) == 1 else f"{role} x {len(members)}", node_list, tiers, sites))
     return rows

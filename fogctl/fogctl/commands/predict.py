@@ -17,13 +17,19 @@ from fogctl.show.answers import answer_lines
 
 FormatOption = Annotated[
     list[str] | None,
-    typer.Option(metavar="KEY=VALUE", help="How the table is written, where that cannot be inferred: a key of data.format, such as day_first=true."),
+    typer.Option(
+        metavar="KEY=VALUE",
+        help="How the table is written, where that cannot be inferred: a key of data.format, such as day_first=true.",
+    ),
 ]
 
 
 def predict(
     session: Session,
-    result: Annotated[Path, typer.Argument(metavar="RESULT", help="JOB.safetensors, as `fogctl job result` wrote it, or an ONNX file.")],
+    result: Annotated[
+        Path,
+        typer.Argument(metavar="RESULT", help="JOB.safetensors, as `fogctl job result` wrote it, or an ONNX file."),
+    ],
     files: Annotated[
         list[str],
         typer.Argument(
@@ -33,7 +39,12 @@ def predict(
             "For a model with several sources, give one file for all of them or NAME=FILE for each. The features of a source without a file are 0.",
         ),
     ],
-    node: Annotated[str, typer.Option(metavar="NODE", help="Use this node's personalised model, or its input scaling (data.scale: per_node).")] = "",
+    node: Annotated[
+        str,
+        typer.Option(
+            metavar="NODE", help="Use this node's personalised model, or its input scaling (data.scale: per_node)."
+        ),
+    ] = "",
     allow_model: Annotated[
         list[str] | None,
         typer.Option(
@@ -42,7 +53,11 @@ def predict(
         ),
     ] = None,
     project: Annotated[
-        Path | None, typer.Option(metavar="FOLDER", help="For the result of a Learner: the folder of its code, which is run to export the model.")
+        Path | None,
+        typer.Option(
+            metavar="FOLDER",
+            help="For the result of a Learner: the folder of its code, which is run to export the model.",
+        ),
     ] = None,
     trained_on: TrainedOnOption = "",
     scale: ScaleOption = "",
@@ -63,7 +78,9 @@ def predict(
         raise ConfigError(f"--project: {result} is not the result of a Learner; leave the option out")
     if card is not None or path.suffix == ".onnx":
         if node or trained_on or scale or model:
-            raise ConfigError("--node, --trained-on, --scale and --model do not apply to a Learner's result or an ONNX file; leave them out")
+            raise ConfigError(
+                "--node, --trained-on, --scale and --model do not apply to a Learner's result or an ONNX file; leave them out"
+            )
         predictions = _predict_as_served(path, card, project, allow_model or (), files, format or ())
     else:
         if find_spec("torch") is None:
@@ -73,7 +90,10 @@ def predict(
 
         v1_metadata = parse_v1_options(trained_on, scale, model)
         predictions = predict_with_stdin(
-            files, lambda file_args: predict_from_result(path, file_args, node, allow_model or (), v1_metadata, parse_table_format(format or ()))
+            files,
+            lambda file_args: predict_from_result(
+                path, file_args, node, allow_model or (), v1_metadata, parse_table_format(format or ())
+            ),
         )
     for note in predictions["notes"]:
         session.out.note(note)
@@ -81,17 +101,27 @@ def predict(
 
 
 def _predict_as_served(
-    path: Path, card: ModelCard | None, project: Path | None, allow_models: Sequence[str], files: Sequence[str], format: Sequence[str]
+    path: Path,
+    card: ModelCard | None,
+    project: Path | None,
+    allow_models: Sequence[str],
+    files: Sequence[str],
+    format: Sequence[str],
 ) -> dict[str, Any]:
     """The data of --json, from the model as a node would serve it. card: of a Learner's result; None for an ONNX file."""
     from fogctl.prediction.local_model import load_learner_model, load_onnx_model
     from fogctl.prediction.request_rows import parse_table_format, predict_with_stdin
     from fogctl.prediction.served_answers import served_answers
 
-    local_model = load_onnx_model(path) if card is None else load_learner_model(path, card, project and project.expanduser(), allow_models)
+    local_model = (
+        load_onnx_model(path)
+        if card is None
+        else load_learner_model(path, card, project and project.expanduser(), allow_models)
+    )
     source_info = {"result": str(path), "file": " ".join(files)}
     predictions = predict_with_stdin(
-        files, lambda file_args: source_info | served_answers(local_model, file_args, "", 0.0, parse_table_format(format))
+        files,
+        lambda file_args: source_info | served_answers(local_model, file_args, "", 0.0, parse_table_format(format)),
     )
     predictions["notes"][:0] = local_model.notes
     return {key: value for key, value in predictions.items() if key not in ("model", "version", "nodes", "id")}

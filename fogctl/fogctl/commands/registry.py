@@ -20,26 +20,47 @@ from fogctl.completion import model_names, node_names
 from fogctl.session import Session, command
 from fogctl.show.versions import VERSION_COLUMNS, version_cells, version_lines
 
-app = typer.Typer(no_args_is_help=True, help="Manage the versions of trained models in the registry. For architectures, see `fogctl models`.")
-ModelArgument = Annotated[str, typer.Argument(metavar="MODEL", help="NAME:N, NAME:TAG, or NAME for the latest version.", autocompletion=model_names)]
+app = typer.Typer(
+    no_args_is_help=True,
+    help="Manage the versions of trained models in the registry. For architectures, see `fogctl models`.",
+)
+ModelArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="MODEL", help="NAME:N, NAME:TAG, or NAME for the latest version.", autocompletion=model_names
+    ),
+]
 
 
 def pull(
     session: Session,
     model: ModelArgument,
-    out: Annotated[Path, typer.Option(metavar="DIR", help="Folder for the files. It is created if needed.")] = Path("."),
+    out: Annotated[Path, typer.Option(metavar="DIR", help="Folder for the files. It is created if needed.")] = Path(
+        "."
+    ),
     onnx: Annotated[
-        bool, typer.Option("--onnx", help="Download the ONNX export, which takes raw samples. --precision, --blocks and --node imply this.")
+        bool,
+        typer.Option(
+            "--onnx",
+            help="Download the ONNX export, which takes raw samples. --precision, --blocks and --node imply this.",
+        ),
     ] = False,
-    precision: Annotated[str, typer.Option(metavar="|".join(get_args(Precision)), help="Precision of the weights (default: float32).")] = "",
+    precision: Annotated[
+        str, typer.Option(metavar="|".join(get_args(Precision)), help="Precision of the weights (default: float32).")
+    ] = "",
     blocks: Annotated[bool, typer.Option("--blocks", help="Write one file for each block and side head.")] = False,
     node: Annotated[
         str,
         typer.Option(
-            "--node", metavar="NODE", help="Build this node's input scaling into the file (data.scale: per_node).", autocompletion=node_names
+            "--node",
+            metavar="NODE",
+            help="Build this node's input scaling into the file (data.scale: per_node).",
+            autocompletion=node_names,
         ),
     ] = "",
-    project: Annotated[bool, typer.Option("--project", help="Also download the project folder with which a Learner was trained.")] = False,
+    project: Annotated[
+        bool, typer.Option("--project", help="Also download the project folder with which a Learner was trained.")
+    ] = False,
 ) -> None:
     """Download a version: the .safetensors file for `fogctl predict`, its ONNX export, or a module's source."""
     from foglearn import registry
@@ -55,27 +76,60 @@ def pull(
 
 def push(
     session: Session,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="A .onnx file, or a .safetensors file with a result or pretrained weights.")],
+    file: Annotated[
+        Path,
+        typer.Argument(
+            metavar="FILE", help="A .onnx file, or a .safetensors file with a result or pretrained weights."
+        ),
+    ],
     name: Annotated[
-        str, typer.Option("--name", metavar="NAME", help="Name of the model (default: the name of the file).", autocompletion=model_names)
+        str,
+        typer.Option(
+            "--name",
+            metavar="NAME",
+            help="Name of the model (default: the name of the file).",
+            autocompletion=model_names,
+        ),
     ] = "",
     module: Annotated[
-        bool, typer.Option("--module", help="Treat FILE as Python code for jobs (model.module). It is signed, but not run on this machine.")
+        bool,
+        typer.Option(
+            "--module",
+            help="Treat FILE as Python code for jobs (model.module). It is signed, but not run on this machine.",
+        ),
     ] = False,
-    factory: Annotated[str, typer.Option(metavar="NAME", help="Class or function in the module that builds the model.")] = "",
+    factory: Annotated[
+        str, typer.Option(metavar="NAME", help="Class or function in the module that builds the model.")
+    ] = "",
     key: KeyOption = None,
-    unsigned: Annotated[bool, typer.Option("--unsigned", help="Do not sign the module. It then runs only on nodes that trust its digest.")] = False,
+    unsigned: Annotated[
+        bool,
+        typer.Option("--unsigned", help="Do not sign the module. It then runs only on nodes that trust its digest."),
+    ] = False,
     trained_on: TrainedOnOption = "",
     scale: ScaleOption = "",
     model: ModelOption = "",
-    weights: Annotated[bool, typer.Option("--weights", help="Treat FILE as pretrained weights for jobs, even if it looks like a result.")] = False,
+    weights: Annotated[
+        bool,
+        typer.Option("--weights", help="Treat FILE as pretrained weights for jobs, even if it looks like a result."),
+    ] = False,
     image: Annotated[
         list[str] | None,
-        typer.Option(metavar="KEY=VALUE", help="Let an ONNX model take JPEG and PNG files, as in --image scale=0,1 --image fit=stretch."),
+        typer.Option(
+            metavar="KEY=VALUE",
+            help="Let an ONNX model take JPEG and PNG files, as in --image scale=0,1 --image fit=stretch.",
+        ),
     ] = None,
-    sound: Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="Let an ONNX model take WAV files, as in --sound rate=16000.")] = None,
+    sound: Annotated[
+        list[str] | None,
+        typer.Option(metavar="KEY=VALUE", help="Let an ONNX model take WAV files, as in --sound rate=16000."),
+    ] = None,
     classes: Annotated[
-        str, typer.Option(metavar="[OUTPUT=]A,B,…", help="The classes of an ONNX model, and if it has several outputs, the one with their scores.")
+        str,
+        typer.Option(
+            metavar="[OUTPUT=]A,B,…",
+            help="The classes of an ONNX model, and if it has several outputs, the one with their scores.",
+        ),
     ] = "",
 ) -> None:
     """Upload a file as the next version of a model or module.
@@ -86,24 +140,34 @@ def push(
     from foglearn.declaration import Declaration
 
     file = file.expanduser()
-    declaration = Declaration(_parse_key_values("--image", image), _parse_key_values("--sound", sound), _parse_classes(classes))
+    declaration = Declaration(
+        _parse_key_values("--image", image), _parse_key_values("--sound", sound), _parse_classes(classes)
+    )
     declaration.check_file(file)
     if (trained_on or scale or model) and (module or file.suffix != ".safetensors"):
-        raise ConfigError("--trained-on, --scale and --model describe a .safetensors file of format version 1; leave them out")
+        raise ConfigError(
+            "--trained-on, --scale and --model describe a .safetensors file of format version 1; leave them out"
+        )
     if weights and (module or trained_on or scale or model):
         raise ConfigError("--weights takes the file as it is; leave out --module, --trained-on, --scale and --model")
     if module:
         _push_module(session, file, registry.model_name(file, name), factory, key, unsigned)
         return
     if factory or key or unsigned or file.suffix == ".py":
-        raise ConfigError("code is pushed as `fogctl model push --module FILE.py --factory NAME`; other files take no --factory, --key or --unsigned")
+        raise ConfigError(
+            "code is pushed as `fogctl model push --module FILE.py --factory NAME`; other files take no --factory, --key or --unsigned"
+        )
     if weights or (not (trained_on or scale or model) and registry.is_plain_weights(file)):
         _push_weights(session, file, registry.model_name(file, name))
         return
-    source = registry.model_source(file, parse_v1_options(trained_on, scale, model) if file.suffix == ".safetensors" else None, session.out.note)
+    source = registry.model_source(
+        file, parse_v1_options(trained_on, scale, model) if file.suffix == ".safetensors" else None, session.out.note
+    )
     name, source = registry.model_name(file, name), declaration.apply_to(file, source)
     with session.client() as client:
-        reply = registry.push_model(client, name, source, lambda: session.out.note(f"the coordinator is checking {file.name}"))
+        reply = registry.push_model(
+            client, name, source, lambda: session.out.note(f"the coordinator is checking {file.name}")
+        )
         reply = declaration.note_if_ignored(client, reply)
     notes = [printable(text, 500) for text in reply.notes or ()]
     session.out.result(reply, [f"{file.name} is {reply.model}{' already' if reply.repeated else ''}", *notes])
@@ -119,7 +183,9 @@ def _parse_key_values(option: str, settings: list[str] | None) -> dict[str, Any]
         if "=" in value:
             raise ConfigError(f"{option}: give one KEY=VALUE at a time, as in {option} {key}=… {option} …")
         if not value:
-            raise ConfigError(f"{option}: expected KEY=VALUE, got {printable(setting, 60)!r}; `fogctl docs photos-and-sound` lists the keys")
+            raise ConfigError(
+                f"{option}: expected KEY=VALUE, got {printable(setting, 60)!r}; `fogctl docs photos-and-sound` lists the keys"
+            )
         keys[key] = parse_assignment(f"{key}=[{value.strip('[]()')}]" if "," in value else setting, option)[1]
     return keys
 
@@ -141,7 +207,10 @@ def _push_weights(session: Session, file: Path, name: str) -> None:
         reply = push_weights(client, name, file)
     repeated_remark = " already" if reply.repeated else ""
     session.out.result(
-        reply, [f"{file.name} is {reply.model}{repeated_remark}, as weights without a model; use it in a job with `weights: {reply.model}`"]
+        reply,
+        [
+            f"{file.name} is {reply.model}{repeated_remark}, as weights without a model; use it in a job with `weights: {reply.model}`"
+        ],
     )
 
 
@@ -165,12 +234,16 @@ def _push_module(session: Session, file: Path, name: str, factory: str, key: Pat
 @command(app, "list")
 def list_(
     session: Session,
-    name: Annotated[str, typer.Argument(metavar="[NAME]", help="List only the versions of this model.", autocompletion=model_names)] = "",
+    name: Annotated[
+        str, typer.Argument(metavar="[NAME]", help="List only the versions of this model.", autocompletion=model_names)
+    ] = "",
 ) -> None:
     """List all versions, newest first for each model."""
     reply = session.ask(ListModels(name))
     empty_text = "no versions: a finished job adds one, or `fogctl model push FILE`"
-    session.out.table(reply, VERSION_COLUMNS, [*map(version_cells, reply.versions)], empty_text, ("digest", "size", "exports", "from"))
+    session.out.table(
+        reply, VERSION_COLUMNS, [*map(version_cells, reply.versions)], empty_text, ("digest", "size", "exports", "from")
+    )
 
 
 @command(app, "show")
@@ -190,7 +263,9 @@ command(app, COMMAND_NAME)(export)
 def tag_(
     session: Session,
     model: ModelArgument,
-    tag: Annotated[str, typer.Argument(metavar="TAG", help="A tag such as stable. NAME:TAG then refers to this version.")],
+    tag: Annotated[
+        str, typer.Argument(metavar="TAG", help="A tag such as stable. NAME:TAG then refers to this version.")
+    ],
     remove: Annotated[bool, typer.Option("--remove", help="Remove the tag.")] = False,
 ) -> None:
     """Tag a version, or move an existing tag to it. A tagged version is never deleted."""
@@ -199,13 +274,20 @@ def tag_(
     with session.client() as client:
         reply = set_tag(client, model, tag, remove)
     tags = f"is tagged {', '.join(reply.tags)}" if reply.tags else "has no tag"
-    session.out.result(reply, [f"{reply.model} {tags}" + (f"; {tag} was on {reply.moved_from}" if reply.moved_from else "")])
+    session.out.result(
+        reply, [f"{reply.model} {tags}" + (f"; {tag} was on {reply.moved_from}" if reply.moved_from else "")]
+    )
 
 
 @command(app, "rm")
 def remove_(
     session: Session,
-    model: Annotated[str, typer.Argument(metavar="NAME:N", help="The version to delete, given by its number.", autocompletion=model_names)],
+    model: Annotated[
+        str,
+        typer.Argument(
+            metavar="NAME:N", help="The version to delete, given by its number.", autocompletion=model_names
+        ),
+    ],
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Delete a version and its exports, unless it is tagged or still in use."""

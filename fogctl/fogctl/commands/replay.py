@@ -15,11 +15,22 @@ from fogctl.session import Session
 
 def replay(
     session: Session,
-    result: Annotated[Path, typer.Argument(metavar="RESULT", help="JOB.json as `fogctl job result` wrote it, with the models in the same folder.")],
+    result: Annotated[
+        Path,
+        typer.Argument(
+            metavar="RESULT", help="JOB.json as `fogctl job result` wrote it, with the models in the same folder."
+        ),
+    ],
     out: Annotated[
-        Path | None, typer.Option("--out", metavar="FILE", help="Draw the first episode of the uav environment to FILE.svg or FILE.gif.")
+        Path | None,
+        typer.Option(
+            "--out", metavar="FILE", help="Draw the first episode of the uav environment to FILE.svg or FILE.gif."
+        ),
     ] = None,
-    episodes: Annotated[int, typer.Option("--episodes", min=1, max=1024, metavar="K", help="Number of episodes. Each uses the next seed.")] = 100,
+    episodes: Annotated[
+        int,
+        typer.Option("--episodes", min=1, max=1024, metavar="K", help="Number of episodes. Each uses the next seed."),
+    ] = 100,
     seed: Annotated[int, typer.Option("--seed", min=0, max=2**31 - 1025, help="Seed of the first episode.")] = 0,
     allow_model: AllowModelOption = None,
 ) -> None:
@@ -28,4 +39,6 @@ def replay(
         raise ConfigError("the agents need torch to act: pip install 'foglearn[torch]'")
     from fogctl.marl_replay import replay_episodes
 
-    session.out.result(*replay_episodes(result.expanduser(), range(seed, seed + episodes), out and out.expanduser(), allow_model or ()))
+    session.out.result(
+        *replay_episodes(result.expanduser(), range(seed, seed + episodes), out and out.expanduser(), allow_model or ())
+    )

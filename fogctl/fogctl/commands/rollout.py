@@ -30,40 +30,84 @@ MAX_LAGGING_NODES_SHOWN: Final = 10
 
 def _gate_option(metavar: str, text: str, default: float, **limits: Any) -> Any:
     default_text = f"{default * 100:g}%" if metavar == "N%" else f"{default:g}"
-    return typer.Option(metavar=metavar, help=f"{text} (default: {default_text}).", rich_help_panel="Canary and gates", **limits)
+    return typer.Option(
+        metavar=metavar, help=f"{text} (default: {default_text}).", rich_help_panel="Canary and gates", **limits
+    )
 
 
 def rollout(
     session: Session,
-    model: Annotated[str, typer.Argument(metavar="NAME[:N|:TAG]", help="With a version, roll it out. Without one, show the last rollout.")] = "",
-    job: Annotated[str, typer.Option("--job", metavar="JOB", help="Name the serving job instead of the model.", autocompletion=job_names)] = "",
+    model: Annotated[
+        str,
+        typer.Argument(
+            metavar="NAME[:N|:TAG]", help="With a version, roll it out. Without one, show the last rollout."
+        ),
+    ] = "",
+    job: Annotated[
+        str,
+        typer.Option(
+            "--job", metavar="JOB", help="Name the serving job instead of the model.", autocompletion=job_names
+        ),
+    ] = "",
     canary: Annotated[
-        str | None, _gate_option("N%", "Share of the nodes that try it first, at least one; 0% skips canaries and gates", DEFAULT_POLICY.canary)
+        str | None,
+        _gate_option(
+            "N%",
+            "Share of the nodes that try it first, at least one; 0% skips canaries and gates",
+            DEFAULT_POLICY.canary,
+        ),
     ] = None,
     min_requests: Annotated[
-        int | None, _gate_option("N", "Shadowed requests needed before the gates decide", DEFAULT_POLICY.min_requests, min=1)
+        int | None,
+        _gate_option("N", "Shadowed requests needed before the gates decide", DEFAULT_POLICY.min_requests, min=1),
     ] = None,
     min_agreement: Annotated[
-        str | None, _gate_option("N%", "Share of the answers that must agree with the old version", DEFAULT_POLICY.min_agreement)
+        str | None,
+        _gate_option("N%", "Share of the answers that must agree with the old version", DEFAULT_POLICY.min_agreement),
     ] = None,
     max_slowdown: Annotated[
-        float | None, _gate_option("FACTOR", "Highest ratio of the new version's p95 latency to the old one's", DEFAULT_POLICY.max_slowdown, min=0.01)
+        float | None,
+        _gate_option(
+            "FACTOR",
+            "Highest ratio of the new version's p95 latency to the old one's",
+            DEFAULT_POLICY.max_slowdown,
+            min=0.01,
+        ),
     ] = None,
     max_more_errors: Annotated[
-        str | None, _gate_option("N%", "Largest increase of the error rate over the old version", DEFAULT_POLICY.max_more_errors)
+        str | None,
+        _gate_option("N%", "Largest increase of the error rate over the old version", DEFAULT_POLICY.max_more_errors),
     ] = None,
     load_timeout: Annotated[
-        float | None, _gate_option("SECONDS", "Time allowed for a node to fetch and load the new version", DEFAULT_POLICY.load_timeout_s, min=1)
+        float | None,
+        _gate_option(
+            "SECONDS", "Time allowed for a node to fetch and load the new version", DEFAULT_POLICY.load_timeout_s, min=1
+        ),
     ] = None,
     breaking: Annotated[
-        bool, typer.Option("--breaking", help="Allow different inputs, outputs or classes. Canaries cannot compare such versions.")
+        bool,
+        typer.Option(
+            "--breaking", help="Allow different inputs, outputs or classes. Canaries cannot compare such versions."
+        ),
     ] = False,
-    promote: Annotated[bool, typer.Option("--promote", help="Continue from the canaries to all nodes without checking the gates.")] = False,
-    abort: Annotated[bool, typer.Option("--abort", help="Abort the rollout in progress, and return to the old version.")] = False,
-    rollback: Annotated[bool, typer.Option("--rollback", help="Roll back the last rollout, even if it has finished.")] = False,
-    wait: Annotated[bool | None, typer.Option("--wait/--no-wait", help="Wait until the rollout ends (default: wait after making a change).")] = None,
+    promote: Annotated[
+        bool, typer.Option("--promote", help="Continue from the canaries to all nodes without checking the gates.")
+    ] = False,
+    abort: Annotated[
+        bool, typer.Option("--abort", help="Abort the rollout in progress, and return to the old version.")
+    ] = False,
+    rollback: Annotated[
+        bool, typer.Option("--rollback", help="Roll back the last rollout, even if it has finished.")
+    ] = False,
+    wait: Annotated[
+        bool | None,
+        typer.Option("--wait/--no-wait", help="Wait until the rollout ends (default: wait after making a change)."),
+    ] = None,
     at_most: Annotated[
-        float | None, typer.Option(min=0.0, metavar="SECONDS", help="Stop waiting after this long (default: wait as long as requests arrive).")
+        float | None,
+        typer.Option(
+            min=0.0, metavar="SECONDS", help="Stop waiting after this long (default: wait as long as requests arrive)."
+        ),
     ] = None,
     gate: Annotated[
         str,
@@ -74,9 +118,14 @@ def rollout(
         ),
     ] = "agreement",
     min_labels: Annotated[
-        int | None, _gate_option("N", "With --gate labels, held-out labels needed before it decides", LabelGate().min_labels, min=5)
+        int | None,
+        _gate_option(
+            "N", "With --gate labels, held-out labels needed before it decides", LabelGate().min_labels, min=5
+        ),
     ] = None,
-    significance: Annotated[str | None, _gate_option("N%", "With --gate labels, the level of the sign test", LabelGate().significance)] = None,
+    significance: Annotated[
+        str | None, _gate_option("N%", "With --gate labels, the level of the sign test", LabelGate().significance)
+    ] = None,
 ) -> None:
     """Replace a served version, first on canary nodes and then on all, or roll back."""
     from foglearn.exporting import ensure_export
@@ -91,12 +140,16 @@ def rollout(
         "breaking": breaking or None,
     }
     policy = _with_gate(
-        gate, _without_none(options), _without_none({"min_labels": min_labels, "significance": _parse_percent("--significance", significance)})
+        gate,
+        _without_none(options),
+        _without_none({"min_labels": min_labels, "significance": _parse_percent("--significance", significance)}),
     )
     config.convert(policy, RolloutPolicy)
     name, has_version, _ = model.partition(":")
     if (action_count := bool(has_version) + promote + abort + rollback) > 1:
-        raise ConfigError(f"give only one of {name or 'NAME'}:N, --promote, --abort and --rollback; the last three take the name without a version")
+        raise ConfigError(
+            f"give only one of {name or 'NAME'}:N, --promote, --abort and --rollback; the last three take the name without a version"
+        )
     if policy and not has_version:
         raise ConfigError(f"name the version to roll out: {name or 'NAME'}:N or {name or 'NAME'}:latest")
     with session.client(watching=True) as client:
@@ -121,8 +174,12 @@ def _without_none(options: dict[str, Any]) -> dict[str, Any]:
 def _with_gate(gate: str, policy: dict[str, Any], label_options: dict[str, Any]) -> dict[str, Any]:
     if gate not in ("agreement", "labels"):
         raise ConfigError(f"--gate: expected agreement or labels, got {gate!r}")
-    if inapplicable_keys := sorted(label_options if gate == "agreement" else policy.keys() - {"canary", "load_timeout_s"}):
-        raise ConfigError(f"--{inapplicable_keys[0].replace('_', '-')} does not go with --gate {gate}; leave it out, or choose the other gate")
+    if inapplicable_keys := sorted(
+        label_options if gate == "agreement" else policy.keys() - {"canary", "load_timeout_s"}
+    ):
+        raise ConfigError(
+            f"--{inapplicable_keys[0].replace('_', '-')} does not go with --gate {gate}; leave it out, or choose the other gate"
+        )
     return policy if gate == "agreement" else {"canary": 1.0, **policy, "labels": {**label_options, "promote": "auto"}}
 
 
@@ -139,7 +196,9 @@ def _parse_percent(option: str, text: str | None) -> float | None:
     return percent / 100
 
 
-def _follow_rollout(client: RequestClient, status: RolloutStatus, out: Output, timeout_s: float | None) -> RolloutStatus:
+def _follow_rollout(
+    client: RequestClient, status: RolloutStatus, out: Output, timeout_s: float | None
+) -> RolloutStatus:
     """The status of the rollout's end. TimedOut after at_most_s; without that, once it waits for something that may never come."""
     initial_status, last_printed = status, None
     try:
@@ -161,7 +220,9 @@ def _follow_rollout(client: RequestClient, status: RolloutStatus, out: Output, t
                     f"another rollout has followed that of {initial_status.model}:{initial_status.new}; `fogctl job logs {initial_status.job}` shows how it ended"
                 )
     except KeyboardInterrupt:
-        raise KeyboardInterrupt(f"the rollout continues; `fogctl rollout --job {initial_status.job}` shows it, and --abort undoes it") from None
+        raise KeyboardInterrupt(
+            f"the rollout continues; `fogctl rollout --job {initial_status.job}` shows it, and --abort undoes it"
+        ) from None
     return status
 
 
@@ -173,7 +234,10 @@ def _rollout_status_lines(status: RolloutStatus) -> list[str]:
     lines = [status.line]
     if rows := [(gate.gate, gate.measured, gate.needed, "yes" if gate.passed else "no") for gate in status.gates]:
         lines += format_table(("gate", "measured", "needed", "passed"), rows, indent="  ")
-    lines += [f"{status.model}:{version} answers on {count} node{'s' * (count != 1)}" for version, count in status.answering.items()]
+    lines += [
+        f"{status.model}:{version} answers on {count} node{'s' * (count != 1)}"
+        for version, count in status.answering.items()
+    ]
     lagging_nodes = sorted(status.behind.items(), key=lambda entry: not entry[1])
     lines += [f"{node} {reason or 'has yet to catch up'}" for node, reason in lagging_nodes[:MAX_LAGGING_NODES_SHOWN]]
     if len(lagging_nodes) > MAX_LAGGING_NODES_SHOWN:

@@ -17,7 +17,12 @@ COMMAND_NAME: Final = "serve"
 
 def serve(
     session: Session,
-    model: Annotated[str, typer.Argument(metavar="NAME[:N]", help="A version that `fogctl model list` shows. NAME alone means the latest.")],
+    model: Annotated[
+        str,
+        typer.Argument(
+            metavar="NAME[:N]", help="A version that `fogctl model list` shows. NAME alone means the latest."
+        ),
+    ],
     on: Annotated[
         list[str] | None,
         typer.Option(
@@ -39,20 +44,33 @@ def serve(
     via: Annotated[
         list[str] | None,
         typer.Option(
-            "--via", metavar="KEY=VALUE", help="Nodes that run the blocks after a cut, selected as with --on (default: nodes of higher tiers)."
+            "--via",
+            metavar="KEY=VALUE",
+            help="Nodes that run the blocks after a cut, selected as with --on (default: nodes of higher tiers).",
         ),
     ] = None,
-    objective: Annotated[str | None, typer.Option(help="What the choice of cuts minimises: latency (default), energy or bytes.")] = None,
+    objective: Annotated[
+        str | None, typer.Option(help="What the choice of cuts minimises: latency (default), energy or bytes.")
+    ] = None,
     activations: Annotated[
-        str | None, typer.Option(help="Encoding of activations between nodes: float32 (default), float16, int8, or a codec such as quantize=4.")
+        str | None,
+        typer.Option(
+            help="Encoding of activations between nodes: float32 (default), float16, int8, or a codec such as quantize=4."
+        ),
     ] = None,
     exits: Annotated[
-        str | None, typer.Option(metavar="BLOCKS", help="Early exits: all, none (default), or the blocks whose side heads may answer.")
+        str | None,
+        typer.Option(
+            metavar="BLOCKS", help="Early exits: all, none (default), or the blocks whose side heads may answer."
+        ),
     ] = None,
     exit_loss: Annotated[
-        float | None, typer.Option(metavar="POINTS", help="Percentage points of accuracy that early exits may cost (default: 0.5).")
+        float | None,
+        typer.Option(metavar="POINTS", help="Percentage points of accuracy that early exits may cost (default: 0.5)."),
     ] = None,
-    name: Annotated[str | None, typer.Option("--name", metavar="NAME", help=f"Name of the job (default: {COMMAND_NAME}-NAME).")] = None,
+    name: Annotated[
+        str | None, typer.Option("--name", metavar="NAME", help=f"Name of the job (default: {COMMAND_NAME}-NAME).")
+    ] = None,
     sets: SetOption = None,
     at_most: AtMostOption = None,
 ) -> None:
@@ -63,6 +81,8 @@ def serve(
     from foglearn.submission import start_serving
 
     method_keys: dict[str, Any] = {"cut": cut, "activations": activations, "exits": exits, "exit_loss": exit_loss}
-    spec = serving_spec(model, on or (), precision, name, sets or (), helper_selectors=via or (), objective=objective, **method_keys)
+    spec = serving_spec(
+        model, on or (), precision, name, sets or (), helper_selectors=via or (), objective=objective, **method_keys
+    )
     with session.client() as client:
         show_serving_progress(session, client, start_serving(client, spec, session.out.note, at_most).job, at_most)

@@ -76,7 +76,11 @@ def sim(
     ] = None,
     topology: Annotated[
         Path | None,
-        typer.Option("--topology", metavar="FILE", help="YAML file that lists all nodes by tier and site. Use it instead of --nodes."),
+        typer.Option(
+            "--topology",
+            metavar="FILE",
+            help="YAML file that lists all nodes by tier and site. Use it instead of --nodes.",
+        ),
     ] = None,
     links: Annotated[
         str,
@@ -94,24 +98,49 @@ def sim(
             "for large models on many nodes.",
         ),
     ] = LinkLevel.CHUNK,
-    faults: Annotated[Path | None, typer.Option("--faults", metavar="FILE", help="YAML file with a schedule of faults to inject.")] = None,
-    trace: Annotated[Path | None, typer.Option("--trace", metavar="FILE", help="Write the event log to this file, one JSON object per line.")] = None,
-    out: Annotated[Path | None, typer.Option("--out", metavar="DIR", help="Write the result to this folder, as `fogctl job result` does.")] = None,
+    faults: Annotated[
+        Path | None, typer.Option("--faults", metavar="FILE", help="YAML file with a schedule of faults to inject.")
+    ] = None,
+    trace: Annotated[
+        Path | None,
+        typer.Option("--trace", metavar="FILE", help="Write the event log to this file, one JSON object per line."),
+    ] = None,
+    out: Annotated[
+        Path | None,
+        typer.Option("--out", metavar="DIR", help="Write the result to this folder, as `fogctl job result` does."),
+    ] = None,
     local: Annotated[
         bool,
-        typer.Option("--local", help="Only train, without links, times, bytes and energy. It is faster, and learns the same unless timing matters."),
+        typer.Option(
+            "--local",
+            help="Only train, without links, times, bytes and energy. It is faster, and learns the same unless timing matters.",
+        ),
     ] = False,
     seed: Annotated[
-        int, typer.Option("--seed", help="Seed for the differences between nodes, jitter and packet loss. The job has its own seed.")
+        int,
+        typer.Option(
+            "--seed", help="Seed for the differences between nodes, jitter and packet loss. The job has its own seed."
+        ),
     ] = 0,
     seeds: Annotated[
         int,
-        typer.Option("--seeds", min=1, max=1000, metavar="K", help="Run K times, and increase the seeds of the fleet and the job by one each time."),
+        typer.Option(
+            "--seeds",
+            min=1,
+            max=1000,
+            metavar="K",
+            help="Run K times, and increase the seeds of the fleet and the job by one each time.",
+        ),
     ] = 1,
     parallel: Annotated[
-        int, typer.Option("--parallel", min=1, max=256, metavar="N", help="Run the seeds in N processes. The results are the same.")
+        int,
+        typer.Option(
+            "--parallel", min=1, max=256, metavar="N", help="Run the seeds in N processes. The results are the same."
+        ),
     ] = 1,
-    limit: Annotated[float, typer.Option("--limit", min=1, metavar="SECONDS", help="Give up after this many simulated seconds.")] = 86_400.0,
+    limit: Annotated[
+        float, typer.Option("--limit", min=1, metavar="SECONDS", help="Give up after this many simulated seconds.")
+    ] = 86_400.0,
     ui: Annotated[bool, typer.Option("--ui", help="Show the finished run in a browser, until Ctrl-C.")] = False,
     allow_model: AllowModelOption = None,
 ) -> None:
@@ -129,7 +158,9 @@ def sim(
     if parallel > 1 and seeds == 1:
         raise ConfigError("--parallel runs seeds side by side, one simulation uses one core; add --seeds K")
     if local and (faults or trace or links != DEFAULT_LINKS or level != LinkLevel.CHUNK):
-        raise ConfigError("--local has no links, faults or event log; leave it out, or leave out --links, --level, --faults and --trace")
+        raise ConfigError(
+            "--local has no links, faults or event log; leave it out, or leave out --links, --level, --faults and --trace"
+        )
     if ui and (seeds > 1 or local):
         raise ConfigError("--ui shows one run with its links; leave out --seeds and --local")
     if ui:
@@ -137,13 +168,37 @@ def sim(
     session.allow_methods()
     spec = read_job_spec(job, name=name, overrides=sets, flat_fleet=not topology)
     check_folder((out or Path()).expanduser())
-    setting = SimSetting(spec, nodes, str(topology or ""), links, level.value, str(faults or ""), seed, limit, tuple(allow_model or ()), local)
+    setting = SimSetting(
+        spec,
+        nodes,
+        str(topology or ""),
+        links,
+        level.value,
+        str(faults or ""),
+        seed,
+        limit,
+        tuple(allow_model or ()),
+        local,
+    )
     worlds: list[Simulation] = []
-    with interrupt_on_signals(), ProgressView() as view, open(trace, "w", encoding="utf-8") if trace else contextlib.nullcontext() as trace_file:
+    with (
+        interrupt_on_signals(),
+        ProgressView() as view,
+        open(trace, "w", encoding="utf-8") if trace else contextlib.nullcontext() as trace_file,
+    ):
         show_progress = partial(view.show, spec["name"])
         with breakpoints_allowed(view.paused):
             results = (
-                [_simulate(setting, show_progress, trace_file, out, worlds.append, lambda text: write_note(f"warning: {text}"))]
+                [
+                    _simulate(
+                        setting,
+                        show_progress,
+                        trace_file,
+                        out,
+                        worlds.append,
+                        lambda text: write_note(f"warning: {text}"),
+                    )
+                ]
                 if seeds == 1
                 else _simulate_seeds(setting, tuple(session.methods()), seeds, parallel, show_progress)
             )
@@ -153,10 +208,18 @@ def sim(
     elif seeds == 1:
         session.out.result(results[0].data, [heading, *results[0].lines])
     else:
-        table = format_table(list(results[0].cells), [list(result.cells.values()) for result in results], optional_columns=("event log",))
-        for warning in WarningDeduplicator().new_in_lines(dict.fromkeys(text for result in results for text in result.data.get("warnings", ()))):
+        table = format_table(
+            list(results[0].cells), [list(result.cells.values()) for result in results], optional_columns=("event log",)
+        )
+        for warning in WarningDeduplicator().new_in_lines(
+            dict.fromkeys(text for result in results for text in result.data.get("warnings", ()))
+        ):
             write_note(f"warning: {warning}")
-        problems = [f"problem with seed {seed + k}: {text}" for k, result in enumerate(results) for text in result.data.get("problems", ())]
+        problems = [
+            f"problem with seed {seed + k}: {text}"
+            for k, result in enumerate(results)
+            for text in result.data.get("problems", ())
+        ]
         session.out.result({"runs": [result.data for result in results]}, [heading, *table, *problems])
 
 
@@ -166,20 +229,39 @@ def _serve_web_page(session: Session, world: Simulation, data: dict[str, Any], l
     from fogctl.web.operations import About
 
     server_info = About(world.fleet, USER, simulated=True)
-    with interrupt_on_signals(), start_web_server(session, SimulatedGateway(world), server_info) as server, contextlib.suppress(KeyboardInterrupt):
-        session.out.result({**data, "ui_link": server.link}, [*lines, "", "the web page runs until Ctrl-C:", server.link])
+    with (
+        interrupt_on_signals(),
+        start_web_server(session, SimulatedGateway(world), server_info) as server,
+        contextlib.suppress(KeyboardInterrupt),
+    ):
+        session.out.result(
+            {**data, "ui_link": server.link}, [*lines, "", "the web page runs until Ctrl-C:", server.link]
+        )
         server.wait()
 
 
-def _simulate_seeds(setting: SimSetting, methods: tuple[str, ...], seeds: int, parallel: int, show_progress: Callable[..., None]) -> list[SimResult]:
+def _simulate_seeds(
+    setting: SimSetting, methods: tuple[str, ...], seeds: int, parallel: int, show_progress: Callable[..., None]
+) -> list[SimResult]:
     from fog_sim.runs.pool import RunPool
     from fog_sim.runs.runner import Runner
 
-    settings = [replace(setting, seed=setting.seed + k, spec={**setting.spec, "seed": setting.spec["seed"] + k}) for k in range(seeds)]
+    settings = [
+        replace(setting, seed=setting.seed + k, spec={**setting.spec, "seed": setting.spec["seed"] + k})
+        for k in range(seeds)
+    ]
     with contextlib.closing(RunPool(parallel)) if parallel > 1 else contextlib.nullcontext() as pool:
         runner = Runner(pool=pool)
-        runner.on_progress = lambda progress: show_progress(progress.fraction, f"{progress.finished} of {progress.total} runs")
-        return runner.results("", [(f"seed {seed_setting.seed}", partial(_simulate_one_seed, seed_setting, methods)) for seed_setting in settings])
+        runner.on_progress = lambda progress: show_progress(
+            progress.fraction, f"{progress.finished} of {progress.total} runs"
+        )
+        return runner.results(
+            "",
+            [
+                (f"seed {seed_setting.seed}", partial(_simulate_one_seed, seed_setting, methods))
+                for seed_setting in settings
+            ],
+        )
 
 
 def _simulate_one_seed(setting: Any, methods: tuple[str, ...]) -> SimResult:
@@ -209,11 +291,19 @@ def _simulate(
     new_warnings = WarningDeduplicator()
 
     def on_progress(world: Simulation, closed_rounds: int, rounds: int, ended: bool = False) -> None:
-        if (core := world.coordinator.core) is not None and (entry := core.job_table.get(setting.spec["name"])) and entry.job.started_at is not None:
+        if (
+            (core := world.coordinator.core) is not None
+            and (entry := core.job_table.get(setting.spec["name"]))
+            and entry.job.started_at is not None
+        ):
             for warning in new_warnings.new_in_lines(warning_lines(entry.job)):
                 warn(warning)
         simulated = () if setting.local else (f"{format_duration(world.kernel.now)} simulated",)
-        show_progress(1.0 if ended else min(closed_rounds / max(1, rounds), 0.999), f"round {closed_rounds} of {rounds}", *simulated)
+        show_progress(
+            1.0 if ended else min(closed_rounds / max(1, rounds), 0.999),
+            f"round {closed_rounds} of {rounds}",
+            *simulated,
+        )
 
     world, status, real_s = run_simulation(setting, on_progress, trace, lambda: show_progress(0.0, "the nodes start"))
     on_progress(world, status.round, status.rounds, ended=True)
@@ -257,17 +347,29 @@ def _local_result(setting: SimSetting, world: Simulation, status: JobStatus, rea
 
     reported_metrics = names_with_error_bar((metric.name for metric in status.headline), status.metrics)
     data: dict[str, Any] = {"job": status.job, **{name: status.metrics.get(name) for name in reported_metrics}}
-    data |= {"rounds": status.round, "nodes": len(world.nodes) - 1, "local": True, "real_s": round(real_s, 3), "job_seed": setting.spec["seed"]}
+    data |= {
+        "rounds": status.round,
+        "nodes": len(world.nodes) - 1,
+        "local": True,
+        "real_s": round(real_s, 3),
+        "job_seed": setting.spec["seed"],
+    }
     data["history"] = [{"round": entry.round, **entry.numbers} for entry in status.history]
     data |= {"class_metrics": reply_to_json(status.class_metrics)} if status.class_metrics else {}
-    rows = [*model_quality_rows(status, details=False), ("rounds", f"{status.round} of {status.rounds}"), ("real time", format_duration(real_s))]
+    rows = [
+        *model_quality_rows(status, details=False),
+        ("rounds", f"{status.round} of {status.rounds}"),
+        ("real time", format_duration(real_s)),
+    ]
     lines = [*align_columns(rows), *heat_map_lines(status.pairs), *class_metric_lines(status.class_metrics)]
     return SimResult(data, lines, {"job seed": str(setting.spec["seed"]), **_learning_cells(status)})
 
 
 def _learning_cells(status: JobStatus) -> dict[str, str]:
     cells = {metric_label(metric): format_metric(status.metrics, metric) for metric in status.headline}
-    return cells | ({"worst node": format_metric_value(status.by_node.worst, status.headline[0].unit)} if status.by_node else {})
+    return cells | (
+        {"worst node": format_metric_value(status.by_node.worst, status.headline[0].unit)} if status.by_node else {}
+    )
 
 
 def _simulated_result(setting: SimSetting, world: Simulation, status: JobStatus, real_s: float) -> SimResult:
@@ -275,7 +377,13 @@ def _simulated_result(setting: SimSetting, world: Simulation, status: JobStatus,
 
     events, digest = world.kernel.events, world.digest.hexdigest()
     data = summary_json(status, "simulated", len(world.nodes) - 1)
-    data |= {"broker_bytes": world.broker.bytes, "simulated": True, "events": events, "real_s": round(real_s, 3), "log_digest": digest}
+    data |= {
+        "broker_bytes": world.broker.bytes,
+        "simulated": True,
+        "events": events,
+        "real_s": round(real_s, 3),
+        "log_digest": digest,
+    }
     data |= {"links": setting.links, "level": setting.level, "seed": setting.seed, "job_seed": setting.spec["seed"]}
     summary_table = summary_lines(replace(status, version=""))  # the registry ends with the simulation
     radio = world.radio_report(status.job)
@@ -284,8 +392,14 @@ def _simulated_result(setting: SimSetting, world: Simulation, status: JobStatus,
         summary_table += radio_lines(radio)
     if (mobility := world.broker.mobility) is not None:
         data["detour_bytes"] = mobility.detour_bytes
-        summary_table.append(f"{format_bytes(mobility.detour_bytes)} went over the uplinks between nodes out of each other's range")
-    lines = [*summary_table, *broker_traffic_lines(world.broker.bytes), f"{events} events in {real_s:.1f} s of real time; event log {digest}"]
+        summary_table.append(
+            f"{format_bytes(mobility.detour_bytes)} went over the uplinks between nodes out of each other's range"
+        )
+    lines = [
+        *summary_table,
+        *broker_traffic_lines(world.broker.bytes),
+        f"{events} events in {real_s:.1f} s of real time; event log {digest}",
+    ]
     cells = {
         "seed": str(setting.seed),
         "job seed": str(setting.spec["seed"]),

@@ -28,17 +28,34 @@ def sweep(
     session: Session,
     job: Annotated[Path, typer.Argument(metavar="JOB", help="The job file.")],
     grid: Annotated[
-        list[str] | None, typer.Option(metavar="KEY=A,B", help="Values to try for a key of the job, such as train.lr=0.01,0.1. Repeatable.")
+        list[str] | None,
+        typer.Option(
+            metavar="KEY=A,B", help="Values to try for a key of the job, such as train.lr=0.01,0.1. Repeatable."
+        ),
     ] = None,
-    seeds: Annotated[int, typer.Option(min=1, max=1000, metavar="K", help="Run each combination K times, with a rising seed.")] = 1,
+    seeds: Annotated[
+        int, typer.Option(min=1, max=1000, metavar="K", help="Run each combination K times, with a rising seed.")
+    ] = 1,
     sets: SetOption = None,
-    live: Annotated[bool, typer.Option("--live", help="Run the jobs on your fleet. Without it, they are simulated.")] = False,
-    parallel: Annotated[int, typer.Option(min=1, max=256, metavar="N", help="Simulate in N processes, or keep N jobs submitted.")] = 1,
+    live: Annotated[
+        bool, typer.Option("--live", help="Run the jobs on your fleet. Without it, they are simulated.")
+    ] = False,
+    parallel: Annotated[
+        int, typer.Option(min=1, max=256, metavar="N", help="Simulate in N processes, or keep N jobs submitted.")
+    ] = 1,
     fresh: Annotated[bool, typer.Option("--fresh", help="Repeat the runs that an earlier sweep has finished.")] = False,
-    nodes: Annotated[int | None, typer.Option(min=1, max=MAX_NODES, help="Number of simulated nodes with data, as in `fogctl sim`.")] = None,
-    topology: Annotated[str, typer.Option(metavar="FILE", help="YAML file that lists the simulated nodes, as in `fogctl sim`.")] = "",
-    links: Annotated[str, typer.Option(metavar="NAME|FILE", help="Model of the simulated links, as in `fogctl sim`.")] = "wifi",
-    local: Annotated[bool, typer.Option("--local", help="Only train, without simulating links, times and bytes. It is faster.")] = False,
+    nodes: Annotated[
+        int | None, typer.Option(min=1, max=MAX_NODES, help="Number of simulated nodes with data, as in `fogctl sim`.")
+    ] = None,
+    topology: Annotated[
+        str, typer.Option(metavar="FILE", help="YAML file that lists the simulated nodes, as in `fogctl sim`.")
+    ] = "",
+    links: Annotated[
+        str, typer.Option(metavar="NAME|FILE", help="Model of the simulated links, as in `fogctl sim`.")
+    ] = "wifi",
+    local: Annotated[
+        bool, typer.Option("--local", help="Only train, without simulating links, times and bytes. It is faster.")
+    ] = False,
     allow_model: AllowModelOption = None,
 ) -> None:
     """Run a job for every combination of some values, and print a table of the results.
@@ -99,11 +116,14 @@ def _results_table(runs: list[SweepRun], seeds: int) -> list[str]:
     rows, scores = [], {}
     for start in range(0, len(runs), seeds):
         finished = [run for run in runs[start : start + seeds] if not run.error]
-        row = {key: _format_value(value) for key, value in runs[start].values.items()} | {"runs": f"{len(finished)} of {seeds}"}
+        row = {key: _format_value(value) for key, value in runs[start].values.items()} | {
+            "runs": f"{len(finished)} of {seeds}"
+        }
         for metric in metrics:
             if values := [run.metrics[metric.name] for run in finished if metric.name in run.metrics]:
                 row[metric_label(metric)] = " ± ".join(
-                    format_metric_value(statistic, metric.unit) for statistic in [fmean(values), *([stdev(values)] if values[1:] else [])]
+                    format_metric_value(statistic, metric.unit)
+                    for statistic in [fmean(values), *([stdev(values)] if values[1:] else [])]
                 )
                 if metric is metrics[0] and len(values) == seeds:
                     scores[_combination_text(runs[start])] = fmean(values) * (1 if metric.better == "more" else -1)

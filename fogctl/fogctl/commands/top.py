@@ -16,7 +16,16 @@ from fog_common.wire.api.requests import ReadTop
 from fog_common.wire.api.states import FAILED, OFFLINE, ONLINE, RUNNING, UNKNOWN
 from fogctl.session import Session
 from fogctl.show.layout import MIN_PROSE_WIDTH, wrap_line
-from fogctl.show.output import format_bytes, format_metric, format_table, metric_label, node_state_text, rounds_text, safe_rich_text, screen_width
+from fogctl.show.output import (
+    format_bytes,
+    format_metric,
+    format_table,
+    metric_label,
+    node_state_text,
+    rounds_text,
+    safe_rich_text,
+    screen_width,
+)
 from fogctl.show.servers import server_lines
 from fogctl.show.sources import source_gains_text
 from fogctl.show.usage import joules_text
@@ -33,7 +42,20 @@ ByteRates = dict[str, float | None]
 SPARKLINE_BARS: Final = "▁▂▃▄▅▆▇█"
 SPARKLINE_WIDTH: Final = 12
 """Largest number of rounds of a headline number in a line of bars."""
-NODE_COLUMNS: Final = ("node", "state", "site", "tier", "CPU", "memory", "temp", "battery", "power", "round trip", "link", "jobs")
+NODE_COLUMNS: Final = (
+    "node",
+    "state",
+    "site",
+    "tier",
+    "CPU",
+    "memory",
+    "temp",
+    "battery",
+    "power",
+    "round trip",
+    "link",
+    "jobs",
+)
 NODE_OPTIONAL_COLUMNS: Final = ("tier", "link", "round trip", "site", "temp", "battery")
 JOB_COLUMNS: Final = ("job", "state", "round", "result", "trend, low..high", "sending", "energy so far", "budget used")
 JOB_OPTIONAL_COLUMNS: Final = ("sending", "energy so far", "budget used")
@@ -42,8 +64,12 @@ STATE_STYLES: Final = {OFFLINE: "red", UNKNOWN: "dim", FAILED: "red"}
 
 def top(
     session: Session,
-    once: Annotated[bool, typer.Option("--once", help="Print one snapshot and exit. This is the default without a terminal.")] = False,
-    interval: Annotated[float, typer.Option(min=0.2, max=3600.0, metavar="SECONDS", help="Seconds between refreshes.")] = 2.0,
+    once: Annotated[
+        bool, typer.Option("--once", help="Print one snapshot and exit. This is the default without a terminal.")
+    ] = False,
+    interval: Annotated[
+        float, typer.Option(min=0.2, max=3600.0, metavar="SECONDS", help="Seconds between refreshes.")
+    ] = 2.0,
 ) -> None:
     """Show nodes, jobs and traffic live, until Ctrl-C."""
     with session.client() as client:
@@ -102,7 +128,10 @@ def snapshot_with_rates(reply: FleetOverview, previous_reply: FleetOverview | No
         previous_job = previous_jobs.get(job.job)
         rates: ByteRates = dict.fromkeys(PLANES)
         if previous_job is not None and elapsed_s > 0:
-            rates = {plane: max(0, getattr(job.bytes, plane) - getattr(previous_job.bytes, plane)) / elapsed_s for plane in PLANES}
+            rates = {
+                plane: max(0, getattr(job.bytes, plane) - getattr(previous_job.bytes, plane)) / elapsed_s
+                for plane in PLANES
+            }
             total = {plane: (total[plane] or 0.0) + (rates[plane] or 0.0) for plane in PLANES}
         rates_by_job[job.job] = rates
     return FleetSnapshot(reply, total, rates_by_job)
@@ -123,7 +152,11 @@ def sparkline(values: Sequence[float | None], width: int = SPARKLINE_WIDTH) -> s
         return ""
     low, span = min(known_values), max(known_values) - min(known_values)
     bars = "".join(
-        "·" if value is None else SPARKLINE_BARS[round((value - low) / span * (len(SPARKLINE_BARS) - 1)) if span else len(SPARKLINE_BARS) // 2]
+        "·"
+        if value is None
+        else SPARKLINE_BARS[
+            round((value - low) / span * (len(SPARKLINE_BARS) - 1)) if span else len(SPARKLINE_BARS) // 2
+        ]
         for value in recent_values
     )
     digits = next((digits for digits in range(3, 7) if f"{low:.{digits}g}" != f"{max(known_values):.{digits}g}"), 3)
@@ -146,7 +179,8 @@ def header_lines(snapshot: FleetSnapshot) -> list[str]:
     ]
     return [
         "   ".join(parts),
-        "traffic: " + "   ".join(f"{_PLANE_LABELS.get(plane, plane)} {_format_rate(snapshot.rates[plane])}" for plane in PLANES),
+        "traffic: "
+        + "   ".join(f"{_PLANE_LABELS.get(plane, plane)} {_format_rate(snapshot.rates[plane])}" for plane in PLANES),
     ]
 
 
@@ -181,11 +215,15 @@ def job_row(job: OverviewJob, rates: ByteRates) -> tuple[str, ...]:
         job.job,
         job.state.replace("_", " "),
         rounds_text(job),
-        "-" if metric is None or metric.name not in latest_metrics else f"{metric_label(metric)} {format_metric(latest_metrics, metric)}",
+        "-"
+        if metric is None or metric.name not in latest_metrics
+        else f"{metric_label(metric)} {format_metric(latest_metrics, metric)}",
         sparkline(values),
         _format_rate(sum(known_rates) if known_rates else None),
         "-" if energy.value is None else f"{joules_text(energy.value)} {energy.source}",
-        "-" if most_used_budget is None or most_used_budget.ratio is None else f"{most_used_budget.ratio:.0%} of {most_used_budget.budget}",
+        "-"
+        if most_used_budget is None or most_used_budget.ratio is None
+        else f"{most_used_budget.ratio:.0%} of {most_used_budget.budget}",
     )
 
 
@@ -206,7 +244,13 @@ def render(snapshot: FleetSnapshot, stale_reason: str | None = None) -> Renderab
     """The screen in colour. trouble: why its figures are old."""
     from rich.console import Group
 
-    return Group(*(safe_rich_text(part, style) for line, style in _styled_lines(snapshot, stale_reason) for part in wrap_line(line, screen_width())))
+    return Group(
+        *(
+            safe_rich_text(part, style)
+            for line, style in _styled_lines(snapshot, stale_reason)
+            for part in wrap_line(line, screen_width())
+        )
+    )
 
 
 def _styled_lines(snapshot: FleetSnapshot, stale_reason: str | None = None) -> Iterator[tuple[str, str]]:
@@ -216,10 +260,15 @@ def _styled_lines(snapshot: FleetSnapshot, stale_reason: str | None = None) -> I
     if stale_reason:
         yield stale_reason, "red"
     if reply.nodes:
-        yield from _style_rows_by_state(format_table(NODE_COLUMNS, [node_row(node) for node in reply.nodes], NODE_OPTIONAL_COLUMNS), reply.nodes)
+        yield from _style_rows_by_state(
+            format_table(NODE_COLUMNS, [node_row(node) for node in reply.nodes], NODE_OPTIONAL_COLUMNS), reply.nodes
+        )
     if reply.jobs:
         yield from _style_rows_by_state(
-            format_table(JOB_COLUMNS, [job_row(job, snapshot.of_job[job.job]) for job in reply.jobs], JOB_OPTIONAL_COLUMNS), reply.jobs
+            format_table(
+                JOB_COLUMNS, [job_row(job, snapshot.of_job[job.job]) for job in reply.jobs], JOB_OPTIONAL_COLUMNS
+            ),
+            reply.jobs,
         )
     if reply.jobs_hidden:
         yield f"and {reply.jobs_hidden} more jobs", "dim"
@@ -231,7 +280,12 @@ def _styled_lines(snapshot: FleetSnapshot, stale_reason: str | None = None) -> I
             yield from (("", ""), (header, "dim"), *((row, "") for row in rows))
 
 
-def _style_rows_by_state(table: Sequence[str], items: Sequence[OverviewNode | OverviewJob]) -> Iterator[tuple[str, str]]:
+def _style_rows_by_state(
+    table: Sequence[str], items: Sequence[OverviewNode | OverviewJob]
+) -> Iterator[tuple[str, str]]:
     yield "", ""
-    styles = ("dim" if isinstance(item, OverviewNode) and (item.stopped or item.revoked) else STATE_STYLES.get(item.state, "") for item in items)
+    styles = (
+        "dim" if isinstance(item, OverviewNode) and (item.stopped or item.revoked) else STATE_STYLES.get(item.state, "")
+        for item in items
+    )
     yield from zip(table, ("dim", *styles, "dim"), strict=False)

@@ -16,8 +16,13 @@ from fogctl.session import Session
 
 def topology(
     session: Session,
-    job: Annotated[str | None, typer.Argument(metavar="JOB|FILE", help="A job or a job file. Without it, the whole fleet is shown.")] = None,
-    out: Annotated[Path | None, typer.Option("--out", metavar="FILE", help="Write a diagram: .svg, or .dot for Graphviz.")] = None,
+    job: Annotated[
+        str | None,
+        typer.Argument(metavar="JOB|FILE", help="A job or a job file. Without it, the whole fleet is shown."),
+    ] = None,
+    out: Annotated[
+        Path | None, typer.Option("--out", metavar="FILE", help="Write a diagram: .svg, or .dot for Graphviz.")
+    ] = None,
 ) -> None:
     """Show the tree of a job, of a job file as it would be placed now, or of the whole fleet."""
     from fogctl.show import draw
@@ -27,10 +32,18 @@ def topology(
     reply = session.ask(_tree_request(job))
     title = f"job {reply.job}" if reply.job else "fleet"
     if out is not None:
-        out.write_text((draw.render_svg if out.suffix == ".svg" else draw.render_dot)(reply.nodes, title), encoding="utf-8")
-        session.out.result({**reply_to_json(reply), "file": str(out)}, [f"{title}: {len(reply.nodes)} entries drawn in {out}"])
+        out.write_text(
+            (draw.render_svg if out.suffix == ".svg" else draw.render_dot)(reply.nodes, title), encoding="utf-8"
+        )
+        session.out.result(
+            {**reply_to_json(reply), "file": str(out)}, [f"{title}: {len(reply.nodes)} entries drawn in {out}"]
+        )
     else:
-        session.out.result(reply, [*draw.render_text(reply.nodes), *reply.explanation] or ["no node matches; `fogctl node list` shows all nodes"])
+        session.out.result(
+            reply,
+            [*draw.render_text(reply.nodes), *reply.explanation]
+            or ["no node matches; `fogctl node list` shows all nodes"],
+        )
 
 
 def _tree_request(job: str | None) -> ReadTree:

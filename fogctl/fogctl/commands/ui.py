@@ -23,16 +23,25 @@ if TYPE_CHECKING:
     from fogctl.web.operations import About
     from fogctl.web.server import ListenOptions, WebServer
 
-WriteOption = Annotated[bool, typer.Option("--write", help="Let the web page change the fleet. Otherwise it is read-only.")]
+WriteOption = Annotated[
+    bool, typer.Option("--write", help="Let the web page change the fleet. Otherwise it is read-only.")
+]
 
 
 def ui(
     session: Session,
     write: WriteOption = False,
-    host: Annotated[str, typer.Option(metavar="ADDRESS", help="Address to listen on. Beyond loopback it needs TLS and --token-file.")] = "127.0.0.1",
+    host: Annotated[
+        str,
+        typer.Option(metavar="ADDRESS", help="Address to listen on. Beyond loopback it needs TLS and --token-file."),
+    ] = "127.0.0.1",
     port: Annotated[int, typer.Option(min=0, max=65_535, help="Port to listen on. 0 takes a free one.")] = 8780,
-    token_file: Annotated[Path | None, typer.Option(metavar="FILE", help="File with the token (default: a new one for each start).")] = None,
-    tls_cert: Annotated[Path | None, typer.Option(metavar="FILE", help="Certificate of this server, in PEM format.")] = None,
+    token_file: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="File with the token (default: a new one for each start).")
+    ] = None,
+    tls_cert: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Certificate of this server, in PEM format.")
+    ] = None,
     tls_key: Annotated[Path | None, typer.Option(metavar="FILE", help="Private key of that certificate.")] = None,
     no_browser: Annotated[bool, typer.Option("--no-browser", help="Only print the link.")] = False,
 ) -> None:
@@ -49,7 +58,9 @@ def ui(
     session.allow_methods()
     with interrupt_on_signals(), contextlib.closing(ClientPool(session.client)) as pool:
         role = pool.ask(Ping()).role
-        with start_web_server(session, pool, About(settings.fleet, settings.user, write), listen_options, not no_browser) as server:
+        with start_web_server(
+            session, pool, About(settings.fleet, settings.user, write), listen_options, not no_browser
+        ) as server:
             mode = f"with the role {role or 'that it has'}" if write else "read-only (--write allows changes)"
             lines = [f"fleet {settings.fleet} as {settings.user}, {mode}; Ctrl-C ends the server", server.link]
             with contextlib.suppress(KeyboardInterrupt):
@@ -64,7 +75,11 @@ def require_web_packages() -> None:
 
 @contextlib.contextmanager
 def start_web_server(
-    session: Session, gateway: Gateway, server_info: About, listen_options: ListenOptions | None = None, open_browser: bool = True
+    session: Session,
+    gateway: Gateway,
+    server_info: About,
+    listen_options: ListenOptions | None = None,
+    open_browser: bool = True,
 ) -> Iterator[WebServer]:
     """Run the server, by default on a free port, and show its page if a person sits at a desktop."""
     import webbrowser
@@ -72,9 +87,14 @@ def start_web_server(
     from fogctl.web.server import ListenOptions, WebServer
 
     with WebServer(
-        gateway, server_info, listen_options or ListenOptions(), lambda link: session.out.note(f"a browser has signed in; the next link is {link}")
+        gateway,
+        server_info,
+        listen_options or ListenOptions(),
+        lambda link: session.out.note(f"a browser has signed in; the next link is {link}"),
     ) as server:
         has_desktop = sys.platform == "darwin" or os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
         if open_browser and has_desktop and sys.stdout.isatty() and not session.out.json:
-            threading.Thread(target=webbrowser.open, args=(server.link,), daemon=True).start()  # some browsers return only when they are closed
+            threading.Thread(
+                target=webbrowser.open, args=(server.link,), daemon=True
+            ).start()  # some browsers return only when they are closed
         yield server

@@ -31,7 +31,9 @@ ScaleOption = Annotated[
 ModelOption = Annotated[
     str,
     typer.Option(
-        "--model", metavar="YAML", help="For a result of format version 1: the model section of its job file, or keys to add to that section."
+        "--model",
+        metavar="YAML",
+        help="For a result of format version 1: the model section of its job file, or keys to add to that section.",
     ),
 ]
 
@@ -43,5 +45,7 @@ def parse_v1_options(trained_on: str, scale: str, model: str) -> SuppliedDetails
     scale_values = config.parse_assignment(f"scale={scale}", "--scale")[1] if scale else None
     model_section = config.parse_assignment(f"model={model}", "--model")[1] if model else None
     if model and not isinstance(model_section, dict):
-        raise ConfigError(f"--model: expected keys as in a job file, such as '{{input_shape: [1, 8, 8]}}', got {model[:40]!r}")
+        raise ConfigError(
+            f"--model: expected keys as in a job file, such as '{{input_shape: [1, 8, 8]}}', got {model[:40]!r}"
+        )
     return SuppliedDetails(trained_on, scale_values if isinstance(scale_values, dict) else scale or None, model_section)

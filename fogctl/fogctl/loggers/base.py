@@ -42,13 +42,26 @@ class RoundLogger(ABC):
     def log(self, status: JobStatus) -> None:
         """Write the new rounds of a status, up to the first whose bytes are still to be reported."""
         new_rounds = list(
-            takewhile(lambda entry: entry.counted != "pending", (entry for entry in status.history if entry.round > self.last_logged_round))
+            takewhile(
+                lambda entry: entry.counted != "pending",
+                (entry for entry in status.history if entry.round > self.last_logged_round),
+            )
         )
         if not new_rounds:
             return
         started_at = status.started_at or status.submitted_at
-        values = ((entry, name, value) for entry in new_rounds for name, value in round_metrics(entry).items() if value is not None)
-        self.write([Scalar(name, value, entry.round, min(started_at + entry.wall_s, status.now)) for entry, name, value in values])
+        values = (
+            (entry, name, value)
+            for entry in new_rounds
+            for name, value in round_metrics(entry).items()
+            if value is not None
+        )
+        self.write(
+            [
+                Scalar(name, value, entry.round, min(started_at + entry.wall_s, status.now))
+                for entry, name, value in values
+            ]
+        )
         self.last_logged_round = new_rounds[-1].round
 
     @abstractmethod

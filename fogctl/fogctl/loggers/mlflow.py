@@ -31,7 +31,11 @@ def _redacted_errors(uri: str) -> Iterator[None]:
 
     def redacting_factory(*arguments: Any, **options: Any) -> logging.LogRecord:
         log_record = original_factory(*arguments, **options)
-        log_record.msg, log_record.args, log_record.exc_info = redact_url_secrets(logging.Formatter().format(log_record), uri), None, None
+        log_record.msg, log_record.args, log_record.exc_info = (
+            redact_url_secrets(logging.Formatter().format(log_record), uri),
+            None,
+            None,
+        )
         log_record.exc_text = log_record.stack_info = None
         return log_record
 
@@ -50,23 +54,41 @@ class MlflowLogger(RoundLogger):
 
     def __init__(self, uri: str, status: JobStatus) -> None:
         self._uri = uri
-        os.environ.setdefault("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "2")  # by default a wrong address costs minutes of silence
+        os.environ.setdefault(
+            "MLFLOW_HTTP_REQUEST_MAX_RETRIES", "2"
+        )  # by default a wrong address costs minutes of silence
         with _redacted_errors(uri):
-            client, experiment_name, name = MlflowClient(uri), os.environ.get("MLFLOW_EXPERIMENT_NAME", "foglearn"), run_name(status)
+            client, experiment_name, name = (
+                MlflowClient(uri),
+                os.environ.get("MLFLOW_EXPERIMENT_NAME", "foglearn"),
+                run_name(status),
+            )
             existing = client.get_experiment_by_name(experiment_name)
             experiment_id = client.create_experiment(experiment_name) if existing is None else existing.experiment_id
             runs = client.search_runs([experiment_id], f"tags.`{RUN_TAG}` = '{name}'", max_results=1)
-            run = runs[0] if runs else client.create_run(experiment_id, int(1000 * status.submitted_at), {RUN_TAG: name}, status.job)
+            run = (
+                runs[0]
+                if runs
+                else client.create_run(experiment_id, int(1000 * status.submitted_at), {RUN_TAG: name}, status.job)
+            )
             self._client, self._run_id = client, run.info.run_id
             client.log_batch(
-                self._run_id, params=[Param(key, value) for key, value in flatten_settings(status.spec).items() if key not in run.data.params]
+                self._run_id,
+                params=[
+                    Param(key, value)
+                    for key, value in flatten_settings(status.spec).items()
+                    if key not in run.data.params
+                ],
             )
-        super().__init__(f"MLflow run {self._run_id} of experiment {experiment_name}", int(run.data.tags.get(LAST_ROUND_TAG, 0)))
+        super().__init__(
+            f"MLflow run {self._run_id} of experiment {experiment_name}", int(run.data.tags.get(LAST_ROUND_TAG, 0))
+        )
 
     def write(self, scalars: Sequence[Scalar]) -> None:
         with _redacted_errors(self._uri):
             self._client.log_batch(
-                self._run_id, [Metric(scalar.name, scalar.value, int(1000 * scalar.timestamp), scalar.round) for scalar in scalars]
+                self._run_id,
+                [Metric(scalar.name, scalar.value, int(1000 * scalar.timestamp), scalar.round) for scalar in scalars],
             )
             self._client.set_tag(self._run_id, LAST_ROUND_TAG, scalars[-1].round)
 
@@ -74,4 +96,6 @@ class MlflowLogger(RoundLogger):
         with _redacted_errors(self._uri):
             self._client.set_tag(self._run_id, ENERGY_SOURCE_TAG, status.energy_j.source or "unknown")
             if status.state in RUN_STATUS_BY_STATE:
-                self._client.set_terminated(self._run_id, RUN_STATUS_BY_STATE[status.state], int(1000 * (status.ended_at or status.now)))
+                self._client.set_terminated(
+                    self._run_id, RUN_STATUS_BY_STATE[status.state], int(1000 * (status.ended_at or status.now))
+                )

@@ -20,10 +20,16 @@ class TensorBoardLogger(RoundLogger):
         folder = logdir / run_name(status)
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            steps = [event.step for file in folder.glob("events.out.tfevents.*") for event in EventFileLoader(str(file)).Load()]
+            steps = [
+                event.step
+                for file in folder.glob("events.out.tfevents.*")
+                for event in EventFileLoader(str(file)).Load()
+            ]
             self._writer = Writer(str(folder))
         except OSError as error:
-            raise ConfigError(f"--tensorboard {logdir}: {error.strerror}; name a folder that you may write to") from None
+            raise ConfigError(
+                f"--tensorboard {logdir}: {error.strerror}; name a folder that you may write to"
+            ) from None
         super().__init__(str(folder), max(steps, default=0))
 
     def write(self, scalars: Sequence[Scalar]) -> None:

@@ -22,7 +22,14 @@ from fog_learning.serving.results.loaded import LoadedModel, load
 from fog_learning.serving.results.result_file import SuppliedDetails, assumptions
 from fogctl.prediction.media_rows import load_media_samples
 from fogctl.prediction.raw_rows import rows_from_request, served_signature
-from fogctl.prediction.request_rows import ALL_SOURCES, anomaly_answers, load_rows_of_shape, parse_source_files, read_request_file, row_answers
+from fogctl.prediction.request_rows import (
+    ALL_SOURCES,
+    anomaly_answers,
+    load_rows_of_shape,
+    parse_source_files,
+    read_request_file,
+    row_answers,
+)
 
 BATCH_SIZE: Final = 512
 MEDIA_BATCH_SIZE: Final = 8
@@ -48,29 +55,55 @@ def predict_from_result(
     samples, row_indices = align_sources(samples_by_file)
     notes = [*assumptions(model.card), *samples.notes]
     if model.card.version1 and not model.features and any(map(table_suffix, paths.values())):
-        notes.append(f"{result_file} stores no column names, so they are taken in the order of the file, which must be that of the training data")
-    if model.card.version1 and not (model.card.inputs and model.card.inputs.classes) and not all(map(str.isdecimal, filter(None, samples.labels))):
-        notes.append(f"{result_file} stores no class names, so the answers are their numbers, in alphabetical order; --trained-on gives the names")
+        notes.append(
+            f"{result_file} stores no column names, so they are taken in the order of the file, which must be that of the training data"
+        )
+    if (
+        model.card.version1
+        and not (model.card.inputs and model.card.inputs.classes)
+        and not all(map(str.isdecimal, filter(None, samples.labels)))
+    ):
+        notes.append(
+            f"{result_file} stores no class names, so the answers are their numbers, in alphabetical order; --trained-on gives the names"
+        )
         samples = replace(samples, labels=())
-    outputs = _run_model(model, {name: each.x for name, each in samples_by_source.items()}, dict(zip(samples_by_source, row_indices, strict=True)))
-    samples, source_info = replace(samples, notes=tuple(notes)), {"result": str(result_file), "file": " ".join(samples_by_file)}
+    outputs = _run_model(
+        model,
+        {name: each.x for name, each in samples_by_source.items()},
+        dict(zip(samples_by_source, row_indices, strict=True)),
+    )
+    samples, source_info = (
+        replace(samples, notes=tuple(notes)),
+        {"result": str(result_file), "file": " ".join(samples_by_file)},
+    )
     if model.threshold is not None:
         return source_info | anomaly_answers(samples, outputs.numpy(), model.is_anomaly(outputs).numpy())
     return source_info | row_answers(samples, outputs.numpy(), model.classes)
 
 
 def _load_samples(path: Path, model: LoadedModel, source: str, format: TableFormat) -> PredictionInputs:
-    shape, features = (model.shape, model.features) if source == ALL_SOURCES else (model.sources[source].shape, model.sources[source].features)
+    shape, features = (
+        (model.shape, model.features)
+        if source == ALL_SOURCES
+        else (model.sources[source].shape, model.sources[source].features)
+    )
     inputs = model.card.inputs if source == ALL_SOURCES else model.sources[source]
     raw_columns = (inputs and inputs.columns) or ()
     signature = served_signature(features, shape, raw_columns)
     if (request := read_request_file(path, signature)) is not None:
         if raw_columns:
-            return _require_finite(path, rows_from_request(path, request.inputs, request.has_named_columns, signature, raw_columns))
+            return _require_finite(
+                path, rows_from_request(path, request.inputs, request.has_named_columns, signature, raw_columns)
+            )
         request_tensors = request.inputs
-        tensor = next((each for each in request_tensors if each.name == source), request_tensors[0] if len(request_tensors) == 1 else None)
+        tensor = next(
+            (each for each in request_tensors if each.name == source),
+            request_tensors[0] if len(request_tensors) == 1 else None,
+        )
         if tensor is None:
-            raise ConfigError(f"{path} is a request with {len(request_tensors)} inputs; give one FILE with one input, or NAME=FILE for each source")
+            raise ConfigError(
+                f"{path} is a request with {len(request_tensors)} inputs; give one FILE with one input, or NAME=FILE for each source"
+            )
         if tensor.shape[1:] != shape or not tensor.shape[0]:
             raise ConfigError(
                 f"{path} has an input of shape {list(tensor.shape)}, but {source or 'the model'} takes one or more samples of shape {shape}"
@@ -78,7 +111,9 @@ def _load_samples(path: Path, model: LoadedModel, source: str, format: TableForm
         return _require_finite(
             path,
             PredictionInputs(
-                to_torch_compatible(path, tensor_array(tensor).copy()), (), assumed_column_order=() if request.has_named_columns else features
+                to_torch_compatible(path, tensor_array(tensor).copy()),
+                (),
+                assumed_column_order=() if request.has_named_columns else features,
             ),
         )
     load_options = LoadOptions(
@@ -92,8 +127,14 @@ def _load_samples(path: Path, model: LoadedModel, source: str, format: TableForm
     load_options = load_options if model.threshold is None else replace(load_options, regression=False, labelled=False)
     if not model.sources and (media := load_media_samples(path, load_options, model.image, model.text)):
         return media
-    load_options = replace(load_options, image_input=inputs.image) if inputs and inputs.image and inputs.image.shape == shape else load_options
-    if model.card.version1 and model.card.model.get("name") == "mlp" and len(shape) == 1:  # the weights give only the number of values
+    load_options = (
+        replace(load_options, image_input=inputs.image)
+        if inputs and inputs.image and inputs.image.shape == shape
+        else load_options
+    )
+    if (
+        model.card.version1 and model.card.model.get("name") == "mlp" and len(shape) == 1
+    ):  # the weights give only the number of values
         samples = load_prediction_inputs(path, load_options, shape)
         if samples.x[0].size == shape[0]:
             return _require_finite(path, replace(samples, x=samples.x.reshape(-1, *shape)))
@@ -111,7 +152,12 @@ def _run_model(model: LoadedModel, x: Mapping[str, Array], row_indices: Mapping[
     if ALL_SOURCES in x and x[ALL_SOURCES].dtype == object:
         examples = x[ALL_SOURCES][row_indices[ALL_SOURCES]].tolist()
         with torch.no_grad():
-            return torch.cat([model(examples[start : start + MEDIA_BATCH_SIZE]) for start in range(0, len(examples), MEDIA_BATCH_SIZE)])
+            return torch.cat(
+                [
+                    model(examples[start : start + MEDIA_BATCH_SIZE])
+                    for start in range(0, len(examples), MEDIA_BATCH_SIZE)
+                ]
+            )
     has_source = np.stack([each >= 0 for each in row_indices.values()], axis=1)
     order, outputs = [], []
     with torch.no_grad():

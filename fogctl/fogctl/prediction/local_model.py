@@ -33,12 +33,16 @@ class LocalModel:
         self.route, self.signature, self.notes = _Route(name), files.export.signature, files.export.notes or ()
         if self.signature.text:
             raise ConfigError(f"{name} is the export of a text model; give the job's .safetensors file")
-        self._session = ModelSession(CpuGraph(runtime_session(files.full_model_bytes)), Release(1, files.export), DEFAULT_MAX_BATCH)
+        self._session = ModelSession(
+            CpuGraph(runtime_session(files.full_model_bytes)), Release(1, files.export), DEFAULT_MAX_BATCH
+        )
 
     def signature_of(self, version: int) -> Signature:
         return self.signature
 
-    def infer(self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 0.0, version: int = 0) -> tuple[str, InferAnswer]:
+    def infer(
+        self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 0.0, version: int = 0
+    ) -> tuple[str, InferAnswer]:
         """Raises ConfigError for inputs that the model does not take, and JobFailed if it fails on them."""
         from fog_learning.serving.runtime.model_ops import run_requests
 
@@ -75,11 +79,20 @@ def load_learner_model(result: Path, card: ModelCard, project: Path | None, allo
     section = card_learner(card)
     assert section is not None
     if project is not None and not project.is_dir():
-        raise ConfigError(f"--project: {project} is not a folder; give the one that holds the code of {section.reference}")
-    with closing(LearnerProcess(section, project=project and project.resolve(), allow_models=allow_models, seed=card.seed or 0)) as process:
+        raise ConfigError(
+            f"--project: {project} is not a folder; give the one that holds the code of {section.reference}"
+        )
+    with closing(
+        LearnerProcess(section, project=project and project.resolve(), allow_models=allow_models, seed=card.seed or 0)
+    ) as process:
         try:
-            check_base_digest(str(result), card, process.call_function("fog_learning.training.learner:describe", {})[1]["base"])
-            return LocalModel(str(result), write_and_check_export(partial(write_in_process, process, Arrays.decode(result.read_bytes()))))
+            check_base_digest(
+                str(result), card, process.call_function("fog_learning.training.learner:describe", {})[1]["base"]
+            )
+            return LocalModel(
+                str(result),
+                write_and_check_export(partial(write_in_process, process, Arrays.decode(result.read_bytes()))),
+            )
         except OpError as error:
             raise ConfigError(f"{result}: {error}") from None
 

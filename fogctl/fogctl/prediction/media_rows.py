@@ -14,17 +14,27 @@ from fog_learning.data import LoadOptions
 from fog_learning.data.images.folders import IMAGE_SUFFIXES
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.requests.prediction_inputs import PredictionInputs, load_prediction_inputs
-from fog_learning.data.tables.column_roles import LABEL_COLUMNS, ColumnSelection, find_id_column, format_column_names, named_column_positions
+from fog_learning.data.tables.column_roles import (
+    LABEL_COLUMNS,
+    ColumnSelection,
+    find_id_column,
+    format_column_names,
+    named_column_positions,
+)
 from fog_learning.data.tables.dataset import column_texts, open_table_part, read_selected_columns
 from fog_learning.data.tables.files import table_suffix
 from fog_learning.job.images import ImageSection
 
 
-def load_media_samples(path: Path, load_options: LoadOptions, image: ImageInput | None, text: TextInput | None) -> PredictionInputs | None:
+def load_media_samples(
+    path: Path, load_options: LoadOptions, image: ImageInput | None, text: TextInput | None
+) -> PredictionInputs | None:
     """Rows whose x holds the path of each image, or each text; None if the place holds nothing of the kind that the model takes. ConfigError."""
     if image is not None and (path.is_dir() or path.suffix.lower() in IMAGE_SUFFIXES):
         samples = load_prediction_inputs(
-            path, replace(load_options, image=ImageSection(cache_mb=0), image_input=image, read_mode="lazy"), image.shape
+            path,
+            replace(load_options, image=ImageSection(cache_mb=0), image_input=image, read_mode="lazy"),
+            image.shape,
         )
         return replace(samples, x=np.array([path / name if path.is_dir() else path for name in samples.names], object))
     try:
@@ -52,12 +62,21 @@ def _load_text_lines(file: Path) -> PredictionInputs:
 def _load_text_column(file: Path, load_options: LoadOptions) -> PredictionInputs:
     source, (name,) = open_table_part([file], load_options), load_options.features
     column_indices = named_column_positions(file, source.names)
-    name = next((candidate for candidate in (name, *column_indices) if candidate in column_indices and candidate.casefold() == name.casefold()), name)
+    name = next(
+        (
+            candidate
+            for candidate in (name, *column_indices)
+            if candidate in column_indices and candidate.casefold() == name.casefold()
+        ),
+        name,
+    )
     if name not in column_indices:
         raise ConfigError(
             f"{file} has no column {name}, which holds the model's text (found: {format_column_names(column_indices)}); a .txt file has a text on each line"
         )
-    label = load_options.label or next((candidate for candidate in column_indices if candidate.lower() in LABEL_COLUMNS), "")
+    label = load_options.label or next(
+        (candidate for candidate in column_indices if candidate.lower() in LABEL_COLUMNS), ""
+    )
     selection = ColumnSelection(
         column_indices.get(label),
         {name: column_indices[name]},
@@ -65,8 +84,14 @@ def _load_text_column(file: Path, load_options: LoadOptions) -> PredictionInputs
     )
     table = read_selected_columns(source, selection, replace(load_options, kinds=((name, "word"),)))
     if "" in (texts := column_texts(table.columns[column_indices[name]])):
-        raise ConfigError(f"{table.locate_row(texts.index(''))}, column {name}: the text is missing; complete or remove the row")
-    samples = PredictionInputs(np.array(texts, object), () if selection.id is None else column_texts(table.columns[selection.id]), notes=table.notes)
+        raise ConfigError(
+            f"{table.locate_row(texts.index(''))}, column {name}: the text is missing; complete or remove the row"
+        )
+    samples = PredictionInputs(
+        np.array(texts, object),
+        () if selection.id is None else column_texts(table.columns[selection.id]),
+        notes=table.notes,
+    )
     if selection.label is None:
         return samples
     labels = table.columns[selection.label]

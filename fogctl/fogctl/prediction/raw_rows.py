@@ -27,7 +27,11 @@ from foglearn.prediction import input_arrays
 def takes_raw_rows(signature: Signature) -> bool:
     """Whether a served model takes one row of a table at a time, with words, booleans, times or missing values."""
     has_raw_columns = bool(signature.columns) or (bool(signature.features) and signature.inputs[0].datatype == "BYTES")
-    return has_raw_columns and len(column_inputs(signature)) == len(signature.inputs) and all(len(spec.shape) == 2 for spec in signature.inputs)
+    return (
+        has_raw_columns
+        and len(column_inputs(signature)) == len(signature.inputs)
+        and all(len(spec.shape) == 2 for spec in signature.inputs)
+    )
 
 
 def load_raw_rows(file: Path, load_options: LoadOptions, signature: Signature) -> tuple[PredictionInputs, list[Array]]:
@@ -40,7 +44,10 @@ def load_raw_rows(file: Path, load_options: LoadOptions, signature: Signature) -
     ):  # NA may be a word of the vocabulary
         reloaded = load_prediction_inputs(
             file,
-            replace(load_options, format=changed(load_options.format, not_missing=(*load_options.format.not_missing, *missing_markers))),
+            replace(
+                load_options,
+                format=changed(load_options.format, not_missing=(*load_options.format.not_missing, *missing_markers)),
+            ),
             (-1,),
             inputs,
         )
@@ -52,11 +59,18 @@ def load_raw_rows(file: Path, load_options: LoadOptions, signature: Signature) -
     return samples, input_arrays(values, signature)
 
 
-def load_rows_by_input(file: Path, load_options: LoadOptions, signature: Signature) -> tuple[PredictionInputs, list[Array]]:
+def load_rows_by_input(
+    file: Path, load_options: LoadOptions, signature: Signature
+) -> tuple[PredictionInputs, list[Array]]:
     """As `load_raw_rows`, for a model that has an input for each column."""
     inputs = [InputColumn(spec.name, "word" if spec.datatype == "BYTES" else "number") for spec in signature.inputs]
-    samples = load_prediction_inputs(file, replace(load_options, features=tuple(each.name for each in inputs)), (-1,), inputs)
-    values = (np.array(column_texts(column), object) if column.kind == "word" else column.values for column in samples.raw_columns)
+    samples = load_prediction_inputs(
+        file, replace(load_options, features=tuple(each.name for each in inputs)), (-1,), inputs
+    )
+    values = (
+        np.array(column_texts(column), object) if column.kind == "word" else column.values
+        for column in samples.raw_columns
+    )
     return samples, input_arrays({each.name: x[:, None] for each, x in zip(inputs, values, strict=True)}, signature)
 
 
@@ -65,18 +79,29 @@ def served_signature(features: tuple[str, ...], shape: tuple[int, ...], inputs: 
     if not inputs:
         return Signature((TensorSpec("input", "FP64", (-1, *shape)),), (), features=features)
     word_column_count = sum(each.kind == "word" for each in inputs)
-    specs = (TensorSpec("input", "FP64", (-1, len(inputs) - word_column_count)), TensorSpec("words", "BYTES", (-1, word_column_count)))
-    return Signature(tuple(spec for spec in specs if spec.shape[1]), (), features=features, columns=served_columns(inputs))
+    specs = (
+        TensorSpec("input", "FP64", (-1, len(inputs) - word_column_count)),
+        TensorSpec("words", "BYTES", (-1, word_column_count)),
+    )
+    return Signature(
+        tuple(spec for spec in specs if spec.shape[1]), (), features=features, columns=served_columns(inputs)
+    )
 
 
-def rows_from_request(file: Path, tensors: InferTensors, by_name: bool, signature: Signature, inputs: Sequence[InputColumn]) -> PredictionInputs:
+def rows_from_request(
+    file: Path, tensors: InferTensors, by_name: bool, signature: Signature, inputs: Sequence[InputColumn]
+) -> PredictionInputs:
     """The encoded rows of a request to a model with raw columns. ConfigError if they do not fit."""
     tensors_by_name = {tensor.name: tensor for tensor in tensors}
     values: dict[str, list[Any]] = {}
     for spec, columns in column_inputs(signature):
         if spec.name not in tensors_by_name or tensors_by_name[spec.name].shape != (tensors[0].shape[0], len(columns)):
-            raise ConfigError(f"{file}: the request needs an input {spec.name!r} of shape [rows, {len(columns)}], or an input for each column")
-        values |= zip((column.name for column in columns), tensor_array(tensors_by_name[spec.name]).T.tolist(), strict=True)
+            raise ConfigError(
+                f"{file}: the request needs an input {spec.name!r} of shape [rows, {len(columns)}], or an input for each column"
+            )
+        values |= zip(
+            (column.name for column in columns), tensor_array(tensors_by_name[spec.name]).T.tolist(), strict=True
+        )
     rows = [
         [None if isinstance(value, float) and isnan(value) else value for value in row]
         for row in zip(*(values[name] for name in signature.features), strict=True)

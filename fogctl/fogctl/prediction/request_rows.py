@@ -54,13 +54,21 @@ def parse_table_format(settings: Sequence[str]) -> TableFormat:
     """The format that `--format KEY=VALUE` gives. ConfigError for an unknown key or a wrong value."""
     pairs = (setting.partition("=") for setting in settings)
     try:
-        return msgspec.convert({key: value.split(",") if key == "not_missing" else value for key, _, value in pairs}, TableFormat, strict=False)
+        return msgspec.convert(
+            {key: value.split(",") if key == "not_missing" else value for key, _, value in pairs},
+            TableFormat,
+            strict=False,
+        )
     except msgspec.ValidationError as error:
         keys = ", ".join(TableFormat.__struct_fields__)
-        raise ConfigError(f"--format: {error}; expected KEY=VALUE with one of the keys {keys}; see `fogctl docs tables`") from None
+        raise ConfigError(
+            f"--format: {error}; expected KEY=VALUE with one of the keys {keys}; see `fogctl docs tables`"
+        ) from None
 
 
-def predict_with_stdin(file_args: Sequence[str], predict: Callable[[Sequence[str]], dict[str, Any]], text: TextInput | None = None) -> dict[str, Any]:
+def predict_with_stdin(
+    file_args: Sequence[str], predict: Callable[[Sequence[str]], dict[str, Any]], text: TextInput | None = None
+) -> dict[str, Any]:
     """Call `predict` with the words of the command, for `-` with a file that holds standard input. Notes and errors speak of what the user typed.
 
     text: of a model for which standard input has a text on each line, unless its first line is a header with that column.
@@ -77,7 +85,11 @@ def predict_with_stdin(file_args: Sequence[str], predict: Callable[[Sequence[str
             if in_user_terms(str(error)) == str(error):
                 raise
             raise ConfigError(in_user_terms(str(error))) from None
-    return predictions | {"notes": [*map(in_user_terms, predictions["notes"])]} | ({"file": "-"} if uses_stdin and "file" in predictions else {})
+    return (
+        predictions
+        | {"notes": [*map(in_user_terms, predictions["notes"])]}
+        | ({"file": "-"} if uses_stdin and "file" in predictions else {})
+    )
 
 
 @contextmanager
@@ -86,7 +98,10 @@ def _stdin_as_file(text: TextInput | None) -> Iterator[str]:
     if not content.strip():
         raise ConfigError("standard input is empty; pipe samples into it, or name a FILE")
     with tempfile.TemporaryDirectory() as folder:
-        file = Path(folder, "stdin" + next(suffix for pattern, suffix in SUFFIX_BY_MAGIC_BYTES.items() if re.match(pattern, content)))
+        file = Path(
+            folder,
+            "stdin" + next(suffix for pattern, suffix in SUFFIX_BY_MAGIC_BYTES.items() if re.match(pattern, content)),
+        )
         header = re.split("[,;\t]", content.partition(b"\n")[0].decode("utf-8-sig", "replace").replace('"', "").strip())
         if text is not None and file.suffix == ".csv" and text.column not in header:
             file = file.with_suffix(".txt")
@@ -104,7 +119,9 @@ def parse_source_files(file_args: Sequence[str], sources: Collection[str]) -> di
     for argument in file_args:
         name, _, file = argument.partition("=")
         if name not in sources or not file or name in paths:
-            raise ConfigError(f"{argument}: expected one file for each source, as NAME=FILE; the model has the sources {', '.join(sources)}")
+            raise ConfigError(
+                f"{argument}: expected one file for each source, as NAME=FILE; the model has the sources {', '.join(sources)}"
+            )
         paths[name] = Path(file).expanduser()
     return paths
 
@@ -115,12 +132,18 @@ def load_rows_of_shape(
     """As `load_prediction_inputs`; ConfigError for rows of another shape. Images are turned for a model that has its channels last, or none."""
     channels_last = len(shape) == 3 and shape[2] in (1, 3) and shape[0] not in (1, 3)
     is_image = path.is_dir() or path.suffix.lower() in IMAGE_SUFFIXES
-    samples = load_prediction_inputs(path, load_options, (shape[2], *shape[:2]) if channels_last and is_image else shape, inputs)
+    samples = load_prediction_inputs(
+        path, load_options, (shape[2], *shape[:2]) if channels_last and is_image else shape, inputs
+    )
     if samples.x.ndim == 4 and ((channels_last and is_image) or not shape_matches(samples.x.shape[1:], shape)):
         transposed = samples.x[:, 0] if len(shape) == 2 and samples.x.shape[1] == 1 else samples.x.transpose(0, 2, 3, 1)
-        samples = replace(samples, x=transposed) if channels_last or shape_matches(transposed.shape[1:], shape) else samples
+        samples = (
+            replace(samples, x=transposed) if channels_last or shape_matches(transposed.shape[1:], shape) else samples
+        )
     if not shape_matches(samples.x.shape[1:], shape):
-        raise ConfigError(f"{path} has samples of shape {samples.x.shape[1:]}, but {source or 'the model'} takes {shape}")
+        raise ConfigError(
+            f"{path} has samples of shape {samples.x.shape[1:]}, but {source or 'the model'} takes {shape}"
+        )
     return samples
 
 
@@ -137,7 +160,10 @@ def read_request_file(file: Path, signature: Signature) -> ParsedRequest | None:
 
 
 def row_answers(
-    samples: PredictionInputs, outputs: Array, classes: tuple[str, ...], model_classification: tuple[list[str], Array | None] | None = None
+    samples: PredictionInputs,
+    outputs: Array,
+    classes: tuple[str, ...],
+    model_classification: tuple[list[str], Array | None] | None = None,
 ) -> dict[str, Any]:
     """`rows`, `answers` with one for each, and `accuracy` (without classes `rmse`) on the rows that are `labelled`, null without any.
 
@@ -147,7 +173,12 @@ def row_answers(
     with np.errstate(all="ignore"):
         if classes:
             predictions = _classification_answers(
-                samples, classes, *(model_classification or ([classes[class_index] for class_index in outputs.argmax(1).tolist()], softmax(outputs)))
+                samples,
+                classes,
+                *(
+                    model_classification
+                    or ([classes[class_index] for class_index in outputs.argmax(1).tolist()], softmax(outputs))
+                ),
             )
         else:
             predictions = _regression_answers(samples, outputs)
@@ -177,7 +208,14 @@ def _match_labels_to_classes(labels: Sequence[str], classes: tuple[str, ...]) ->
     casefold_counts = Counter(map(str.casefold, classes))
     class_by_casefold = {name.casefold(): name for name in classes if casefold_counts[name.casefold()] == 1}
     unmatched_labels = sorted({*labels} - {"", *classes})
-    class_by_label, notes = {label: class_by_casefold[label.casefold()] for label in unmatched_labels if label.casefold() in class_by_casefold}, []
+    class_by_label, notes = (
+        {
+            label: class_by_casefold[label.casefold()]
+            for label in unmatched_labels
+            if label.casefold() in class_by_casefold
+        },
+        [],
+    )
     if class_by_label:
         notes.append(
             f"the labels are taken whatever their letter case: {format_column_names((f'{label} as {name}' for label, name in class_by_label.items()), 3)}"
@@ -199,11 +237,21 @@ def _classification_answers(
         else [dict(zip(classes, row_scores, strict=True)) for row_scores in probabilities.tolist()]
     )
     answers = [
-        {"row": row, "answer": name, "scores": row_scores} for row, name, row_scores in zip(samples.names, predicted_classes, scores, strict=True)
+        {"row": row, "answer": name, "scores": row_scores}
+        for row, name, row_scores in zip(samples.names, predicted_classes, scores, strict=True)
     ]
     class_by_label, notes = _match_labels_to_classes(samples.labels, classes)
-    is_correct = [name == class_by_label.get(label, label) for name, label in zip(predicted_classes, samples.labels, strict=False) if label]
-    return {"answers": answers, "accuracy": fmean(is_correct) if is_correct else None, "labelled": len(is_correct), "notes": notes}
+    is_correct = [
+        name == class_by_label.get(label, label)
+        for name, label in zip(predicted_classes, samples.labels, strict=False)
+        if label
+    ]
+    return {
+        "answers": answers,
+        "accuracy": fmean(is_correct) if is_correct else None,
+        "labelled": len(is_correct),
+        "notes": notes,
+    }
 
 
 def _regression_answers(samples: PredictionInputs, outputs: Array) -> dict[str, Any]:
@@ -217,4 +265,8 @@ def _regression_answers(samples: PredictionInputs, outputs: Array) -> dict[str, 
             f"the file has {samples.targets[0].size} target values per sample, but the model outputs {outputs.shape[1]}; leave them out"
         )
     labelled = int((~np.isnan(samples.targets.reshape(len(values), -1))).any(1).sum())
-    return {"answers": answers, "rmse": float(np.sqrt(np.nanmean(np.square(values - samples.targets.reshape(values.shape))))), "labelled": labelled}
+    return {
+        "answers": answers,
+        "rmse": float(np.sqrt(np.nanmean(np.square(values - samples.targets.reshape(values.shape))))),
+        "labelled": labelled,
+    }

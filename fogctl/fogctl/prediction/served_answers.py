@@ -55,7 +55,9 @@ def query_served_model(
     )
 
 
-def served_answers(model: ServedModel, file_args: Sequence[str], id: str, deadline_s: float, format: TableFormat = TableFormat()) -> dict[str, Any]:
+def served_answers(
+    model: ServedModel, file_args: Sequence[str], id: str, deadline_s: float, format: TableFormat = TableFormat()
+) -> dict[str, Any]:
     """The data of --json: that of `row_answers` for the first output, all `outputs`, and which version and nodes gave them.
 
     words: FILE, or NAME=FILE for each input. deadline_s: of each request. ConfigError if the rows do not fit; errors of `infer`.
@@ -65,22 +67,35 @@ def served_answers(model: ServedModel, file_args: Sequence[str], id: str, deadli
     first_output = prediction.output
     if first_output.shape[:1] != (len(samples.names),):  # not one answer for each row
         samples, first_output = (
-            PredictionInputs(samples.x, ("all",), notes=samples.notes, assumed_column_order=samples.assumed_column_order),
+            PredictionInputs(
+                samples.x, ("all",), notes=samples.notes, assumed_column_order=samples.assumed_column_order
+            ),
             first_output[None],
         )
     is_ragged = first_output.size > 0 and isinstance(first_output.flat[0], np.ndarray)  # in length, from row to row
     first_output = first_output.reshape(len(first_output), first_output.size // len(first_output))
-    if samples.targets is not None and samples.targets.size != first_output.size:  # classes of a model that does not name them
+    if (
+        samples.targets is not None and samples.targets.size != first_output.size
+    ):  # classes of a model that does not name them
         samples = dataclasses.replace(samples, targets=None)
     classes, predicted_classes = prediction.classes, prediction.labels
     if prediction.signature and (label := prediction.signature.label):
-        classes, predicted_classes = classes or label.values, predicted_classes or [str(value) for value in first_output.ravel().tolist()]
+        classes, predicted_classes = (
+            classes or label.values,
+            predicted_classes or [str(value) for value in first_output.ravel().tolist()],
+        )
         if not {*samples.labels} <= {"", *classes}:  # a file may have the model's own labels in place of their names
             samples = dataclasses.replace(samples, labels=tuple(label.class_names(samples.labels, classes)))
     model_classification = (
-        (predicted_classes, prediction.probabilities) if predicted_classes and len(predicted_classes) == len(first_output) else None
+        (predicted_classes, prediction.probabilities)
+        if predicted_classes and len(predicted_classes) == len(first_output)
+        else None
     )
-    if prediction.signature and _is_anomaly_detector(prediction.signature) and len(prediction.output) == len(samples.names):
+    if (
+        prediction.signature
+        and _is_anomaly_detector(prediction.signature)
+        and len(prediction.output) == len(samples.names)
+    ):
         answers = anomaly_answers(samples, prediction.outputs[SCORE_OUTPUT], prediction.outputs[ANOMALY_OUTPUT])
     else:
         answers = row_answers(samples, first_output, classes if model_classification else (), model_classification)
@@ -103,22 +118,33 @@ def _as_lists(values: Array) -> Any:
 
 
 def _is_anomaly_detector(signature: Signature) -> bool:
-    return [(spec.name, spec.datatype, spec.shape) for spec in signature.outputs] == [(SCORE_OUTPUT, "FP64", (-1,)), (ANOMALY_OUTPUT, "BOOL", (-1,))]
+    return [(spec.name, spec.datatype, spec.shape) for spec in signature.outputs] == [
+        (SCORE_OUTPUT, "FP64", (-1,)),
+        (ANOMALY_OUTPUT, "BOOL", (-1,)),
+    ]
 
 
-def _load_inputs(file_args: Sequence[str], signature: Signature, format: TableFormat) -> tuple[PredictionInputs, list[Array]]:
+def _load_inputs(
+    file_args: Sequence[str], signature: Signature, format: TableFormat
+) -> tuple[PredictionInputs, list[Array]]:
     """(names and labels of the rows, the array of each input)."""
     specs = signature.inputs
     has_raw_rows = takes_raw_rows(signature)
     paths = parse_source_files(file_args, [spec.name for spec in specs] if len(specs) > 1 and not has_raw_rows else ())
     if ALL_SOURCES in paths and (from_request := _load_request_file(paths[ALL_SOURCES], signature)):
         return align_sources({ALL_SOURCES: from_request[0]})[0], from_request[1]
-    load_options = LoadOptions(regression=not (signature.classes or signature.label or _is_anomaly_detector(signature)), format=format)
+    load_options = LoadOptions(
+        regression=not (signature.classes or signature.label or _is_anomaly_detector(signature)), format=format
+    )
     if ALL_SOURCES in paths and (media := _load_media(paths[ALL_SOURCES], load_options, signature)):
         return align_sources({ALL_SOURCES: media})[0], [media.x]
     if has_raw_rows or (ALL_SOURCES in paths and inputs_are_columns(signature)):
-        load_options = LoadOptions(features=signature.features, regression=not (signature.classes or signature.label), format=format)
-        samples, arrays = (load_raw_rows if has_raw_rows else load_rows_by_input)(paths[ALL_SOURCES], load_options, signature)
+        load_options = LoadOptions(
+            features=signature.features, regression=not (signature.classes or signature.label), format=format
+        )
+        samples, arrays = (load_raw_rows if has_raw_rows else load_rows_by_input)(
+            paths[ALL_SOURCES], load_options, signature
+        )
         return align_sources({ALL_SOURCES: samples})[0], arrays
     if len(paths) != len(specs):
         raise ConfigError(f"the model takes a file for each input: {' '.join(f'{spec.name}=FILE' for spec in specs)}")
@@ -132,12 +158,20 @@ def _load_inputs(file_args: Sequence[str], signature: Signature, format: TableFo
             format=format,
             windows=signature.windows or None,
         )
-        load_options = dataclasses.replace(load_options, regression=False, labelled=False) if _is_anomaly_detector(signature) else load_options
-        samples_by_file[f"{source}={paths[source]}".removeprefix("=")] = _load_tensor_rows(paths[source], load_options, spec, source)
+        load_options = (
+            dataclasses.replace(load_options, regression=False, labelled=False)
+            if _is_anomaly_detector(signature)
+            else load_options
+        )
+        samples_by_file[f"{source}={paths[source]}".removeprefix("=")] = _load_tensor_rows(
+            paths[source], load_options, spec, source
+        )
     samples, row_indices = align_sources(samples_by_file)
     for file, file_rows in zip(samples_by_file, row_indices, strict=True):
         if file_rows.min() < 0:
-            raise ConfigError(f"{file} has no row {samples.names[file_rows.argmin()]}; a served model needs all its inputs")
+            raise ConfigError(
+                f"{file} has no row {samples.names[file_rows.argmin()]}; a served model needs all its inputs"
+            )
     return samples, [
         cast_to_input_type(file, samples_by_file[file].x[file_rows], spec)
         for file, file_rows, spec in zip(samples_by_file, row_indices, specs, strict=True)
@@ -176,8 +210,19 @@ def _load_request_file(file: Path, signature: Signature) -> tuple[PredictionInpu
     if problem := request_problem(InferRequest(request.inputs), signature):
         raise ConfigError(f"{file}: {problem}")
     if is_media(request.inputs, signature):
-        examples = np.array((unpack_bytes if signature.takes_files else unpack_texts)(request.inputs[0].data, request.inputs[0].shape[0]), object)
+        examples = np.array(
+            (unpack_bytes if signature.takes_files else unpack_texts)(
+                request.inputs[0].data, request.inputs[0].shape[0]
+            ),
+            object,
+        )
         return PredictionInputs(examples, ()), [examples]
-    arrays = [tensor_array(tensor) for spec in signature.inputs for tensor in request.inputs if tensor.name == spec.name]
-    order = () if request.has_named_columns else tuple(column.name for _, columns in column_inputs(signature) for column in columns)
+    arrays = [
+        tensor_array(tensor) for spec in signature.inputs for tensor in request.inputs if tensor.name == spec.name
+    ]
+    order = (
+        ()
+        if request.has_named_columns
+        else tuple(column.name for _, columns in column_inputs(signature) for column in columns)
+    )
     return PredictionInputs(np.atleast_1d(arrays[0]), (), assumed_column_order=order), arrays

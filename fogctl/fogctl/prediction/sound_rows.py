@@ -15,7 +15,20 @@ from fog_learning.data.sound import BadSound, read_wav
 from fog_learning.data.train_test import list_visible
 from fog_learning.serving.inference.media import read_sound_file
 
-SOUND_SUFFIXES: Final = (".wav", ".wave", ".flac", ".mp3", ".ogg", ".oga", ".opus", ".m4a", ".aac", ".webm", ".aif", ".aiff")
+SOUND_SUFFIXES: Final = (
+    ".wav",
+    ".wave",
+    ".flac",
+    ".mp3",
+    ".ogg",
+    ".oga",
+    ".opus",
+    ".m4a",
+    ".aac",
+    ".webm",
+    ".aif",
+    ".aiff",
+)
 """Only WAV is read, but the others get an error that says so."""
 
 
@@ -25,7 +38,9 @@ def load_sound_samples(path: Path, sound: SoundInput) -> PredictionInputs | None
         return _sound_samples({path.name: path}, (), sound) if path.suffix.lower() in SOUND_SUFFIXES else None
     try:
         top_level_files = _sounds_in(path)
-        files = top_level_files or [file for folder in list_visible(path) if folder.is_dir() for file in _sounds_in(folder)]
+        files = top_level_files or [
+            file for folder in list_visible(path) if folder.is_dir() for file in _sounds_in(folder)
+        ]
     except OSError as error:
         raise ConfigError(f"{error.filename} cannot be read: {error.strerror}") from None
     if not files:
@@ -42,7 +57,11 @@ def _sound_samples(files: dict[str, Path], labels: tuple[str, ...], sound: Sound
     max_duration_s = sound.length / sound.rate
     truncated_files = [name for name, file in files.items() if _wav_duration_s(file) > max_duration_s + 1 / sound.rate]
     others = f" and of {len(truncated_files) - 1} more" if len(truncated_files) > 1 else ""
-    notes = (f"the model takes {max_duration_s:.3g} s, so it got only the start of {truncated_files[0]}{others}",) if truncated_files else ()
+    notes = (
+        (f"the model takes {max_duration_s:.3g} s, so it got only the start of {truncated_files[0]}{others}",)
+        if truncated_files
+        else ()
+    )
     return PredictionInputs(np.array([*files.values()], object), tuple(files), labels, notes=notes)
 
 

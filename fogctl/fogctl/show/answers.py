@@ -25,8 +25,15 @@ def answer_lines(predictions: dict[str, Any]) -> list[Any]:
         footer_lines.append(printable(f"the values have no names, and were taken in the order {', '.join(order)}"))
     extra_columns = ("probability",) if "accuracy" in predictions else ("score",) if "anomalies" in predictions else ()
     if not _needs_output_table(predictions):
-        return [*format_full_table(("row", "answer", *extra_columns), [*map(_answer_cells, predictions["answers"])]), *footer_lines]
-    class_table = [*format_full_table(("row", "answer", *extra_columns), [*map(_answer_cells, predictions["answers"])]), ""] if extra_columns else []
+        return [
+            *format_full_table(("row", "answer", *extra_columns), [*map(_answer_cells, predictions["answers"])]),
+            *footer_lines,
+        ]
+    class_table = (
+        [*format_full_table(("row", "answer", *extra_columns), [*map(_answer_cells, predictions["answers"])]), ""]
+        if extra_columns
+        else []
+    )
     return [*class_table, *_output_lines(predictions), *footer_lines]
 
 
@@ -41,13 +48,18 @@ def _needs_output_table(predictions: dict[str, Any]) -> bool:
 def _output_lines(predictions: dict[str, Any]) -> list[str]:
     """Each row's outputs by name, and then those that are not by row."""
     rows, outputs = [answer["row"] for answer in predictions["answers"]], predictions["outputs"]
-    per_row_outputs = [name for name, values in outputs.items() if isinstance(values, list) and len(values) == len(rows)]
+    per_row_outputs = [
+        name for name, values in outputs.items() if isinstance(values, list) and len(values) == len(rows)
+    ]
     entries = [(row, name, outputs[name][index]) for index, row in enumerate(rows) for name in per_row_outputs]
     entries += [("all", name, values) for name, values in outputs.items() if name not in per_row_outputs]
     table, any_shortened = [("row", "output", "shape", "values")], False
     for row, name, values in entries:
         lines = value_lines(values)
-        table += [(printable(row), printable(name), str(shape_of(values) or ""), lines[0]), *(("", "", "", line) for line in lines[1:])]
+        table += [
+            (printable(row), printable(name), str(shape_of(values) or ""), lines[0]),
+            *(("", "", "", line) for line in lines[1:]),
+        ]
         any_shortened |= is_shortened(lines)
     return [*align_columns(table), *(["--json gives all values"] if any_shortened else [])]
 
@@ -57,6 +69,10 @@ def _answer_cells(answer: dict[str, Any]) -> tuple[str, ...]:
     if "score" in answer:
         return answer["row"], predicted, format_number(answer["score"])
     if "scores" in answer:
-        return answer["row"], printable(predicted), format_number(answer["scores"][predicted]) if predicted in answer["scores"] else ""
+        return (
+            answer["row"],
+            printable(predicted),
+            format_number(answer["scores"][predicted]) if predicted in answer["scores"] else "",
+        )
     values = predicted if isinstance(predicted, list) else [predicted]
     return answer["row"], ", ".join(printable(value) if isinstance(value, str) else f"{value:.6g}" for value in values)

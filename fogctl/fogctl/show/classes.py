@@ -26,9 +26,21 @@ def class_metric_lines(metrics: ClassMetrics | Mapping[str, Any] | UnsetType | N
         classes = tuple(sorted(classes, key=lambda entry: (entry.recall is None, entry.recall))[:MAX_CLASSES_SHOWN])
         heading += f", the {MAX_CLASSES_SHOWN} of {len(class_metrics.classes)} with the lowest recall (--json has all)"
     rows = [
-        (entry.name, str(entry.examples), format_number(entry.recall), format_number(entry.precision), format_number(entry.f1)) for entry in classes
+        (
+            entry.name,
+            str(entry.examples),
+            format_number(entry.recall),
+            format_number(entry.precision),
+            format_number(entry.f1),
+        )
+        for entry in classes
     ]
-    return ["", f"{heading}:", *format_table(("class", "examples", "recall", "precision", "f1"), rows), *_confusion_matrix_lines(class_metrics)]
+    return [
+        "",
+        f"{heading}:",
+        *format_table(("class", "examples", "recall", "precision", "f1"), rows),
+        *_confusion_matrix_lines(class_metrics),
+    ]
 
 
 def _confusion_matrix_lines(metrics: ClassMetrics) -> list[str]:
@@ -38,7 +50,10 @@ def _confusion_matrix_lines(metrics: ClassMetrics) -> list[str]:
     names, labels = [entry.name for entry in metrics.classes], [str(entry.label) for entry in metrics.classes]
     numbered_names = [label if label == name else f"{label} {name}" for label, name in zip(labels, names, strict=True)]
     for columns, rows in ((names, names), (labels, numbered_names)):
-        widths = [max(len(title), *(len(str(count)) for count in column)) for title, *column in zip(columns, *metrics.confusion, strict=True)]
+        widths = [
+            max(len(title), *(len(str(count)) for count in column))
+            for title, *column in zip(columns, *metrics.confusion, strict=True)
+        ]
         table = [
             (title, *(str(cell).rjust(width) for cell, width in zip(cells, widths, strict=True)))
             for title, cells in (("", columns), *zip(rows, metrics.confusion, strict=True))

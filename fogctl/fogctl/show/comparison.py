@@ -8,7 +8,15 @@ from typing import Any
 from msgspec import Struct
 
 from fog_common.wire.api.jobs import Energy, JobStatus, MetricInfo, RoundInfo
-from fogctl.show.output import format_bytes, format_duration, format_literal, format_metric, format_metric_value, format_table, metric_label
+from fogctl.show.output import (
+    format_bytes,
+    format_duration,
+    format_literal,
+    format_metric,
+    format_metric_value,
+    format_table,
+    metric_label,
+)
 from fogctl.show.usage import joules_text, mark_if_inexact
 
 
@@ -62,7 +70,11 @@ def compare_jobs(statuses: Sequence[JobStatus], target: float | None = None) -> 
         if _have_opposite_directions(of_this_job, metric)
     }
     ranking_metric = next(
-        (metric for metric in primary_metrics if metric.name not in ambiguous_metrics and all(_metric_curve(status, metric) for status in statuses)),
+        (
+            metric
+            for metric in primary_metrics
+            if metric.name not in ambiguous_metrics and all(_metric_curve(status, metric) for status in statuses)
+        ),
         None,
     )
     sign = -1.0 if ranking_metric is not None and ranking_metric.better == "less" else 1.0
@@ -72,7 +84,12 @@ def compare_jobs(statuses: Sequence[JobStatus], target: float | None = None) -> 
         target = min((best for best in best_values if best is not None), key=lambda best: sign * best, default=None)
     settings = [flatten_settings(status.spec) for status in statuses]
     differing_keys = sorted(
-        {key for of_this_job in settings for key in of_this_job if key != "name" and any(other.get(key) != of_this_job[key] for other in settings)}
+        {
+            key
+            for of_this_job in settings
+            for key in of_this_job
+            if key != "name" and any(other.get(key) != of_this_job[key] for other in settings)
+        }
     )
     jobs = tuple(
         ComparedJob(
@@ -85,7 +102,9 @@ def compare_jobs(statuses: Sequence[JobStatus], target: float | None = None) -> 
             wall_s=status.wall_s,
             bytes=status.bytes.total,
             energy_j=status.energy_j,
-            reached=next((entry for entry, value in curve if target is not None and sign * value >= sign * target), None),
+            reached=next(
+                (entry for entry, value in curve if target is not None and sign * value >= sign * target), None
+            ),
             settings={key: of_this_job.get(key) for key in differing_keys},
         )
         for status, curve, best, of_this_job in zip(statuses, curves, best_values, settings, strict=True)
@@ -105,7 +124,9 @@ def comparison_lines(comparison: JobComparison) -> list[str]:
     """A table with a column for each job."""
     jobs, ranking_metric = comparison.jobs, comparison.by
 
-    def until_target_row(title: str, format_cell: Callable[[RoundInfo], str], unreached_text: str = "-") -> tuple[str, ...]:
+    def until_target_row(
+        title: str, format_cell: Callable[[RoundInfo], str], unreached_text: str = "-"
+    ) -> tuple[str, ...]:
         return (title, *(unreached_text if job.reached is None else format_cell(job.reached) for job in jobs))
 
     rows: list[tuple[str, ...]] = [
@@ -116,13 +137,22 @@ def comparison_lines(comparison: JobComparison) -> list[str]:
         ("bytes in all", *(format_bytes(job.bytes) for job in jobs)),
         (
             "energy of training",
-            *("-" if job.energy_j.value is None else f"{joules_text(job.energy_j.value)} ({job.energy_j.source})" for job in jobs),
+            *(
+                "-" if job.energy_j.value is None else f"{joules_text(job.energy_j.value)} ({job.energy_j.source})"
+                for job in jobs
+            ),
         ),
-        *((f"last {metric_label(metric)}", *(format_metric(job.last, metric) for job in jobs)) for metric in comparison.headline),
+        *(
+            (f"last {metric_label(metric)}", *(format_metric(job.last, metric) for job in jobs))
+            for metric in comparison.headline
+        ),
     ]
     if ranking_metric is not None:
         rows += [
-            (f"best {metric_label(ranking_metric)}", *(format_metric_value(job.best, ranking_metric.unit) for job in jobs)),
+            (
+                f"best {metric_label(ranking_metric)}",
+                *(format_metric_value(job.best, ranking_metric.unit) for job in jobs),
+            ),
             until_target_row(
                 f"{metric_label(ranking_metric)} {format_metric_value(comparison.target, ranking_metric.unit)}",
                 lambda entry: f"in round {entry.round}",
@@ -134,5 +164,9 @@ def comparison_lines(comparison: JobComparison) -> list[str]:
         ]
     names = [job.job for job in jobs]
     setting_rows = [(key, *(job.settings[key] or "-" for job in jobs)) for key in jobs[0].settings]
-    differences = format_table(("the files differ in", *names), setting_rows) if setting_rows else ["the job files have the same settings"]
+    differences = (
+        format_table(("the files differ in", *names), setting_rows)
+        if setting_rows
+        else ["the job files have the same settings"]
+    )
     return [*format_table(("job", *names), rows), "", *differences]

@@ -27,10 +27,19 @@ def contribution_lines(report: ContributionReport) -> list[str]:
         )
         for contribution in report.nodes
     ]
-    pooled_note = ["~ the members of a cluster share its value by their examples"] * any(contribution.pooled_rounds for contribution in report.nodes)
+    pooled_note = ["~ the members of a cluster share its value by their examples"] * any(
+        contribution.pooled_rounds for contribution in report.nodes
+    )
     table = format_table(("node", "gain", "share", "rounds", "sent", "received", "J, with idle"), rows)
-    caveat = ["a node that does not train can get a large share; see `fogctl docs contributions`"] * (report.by == "shapley")
-    return [f"how much each node has improved the {report.metric}, by {RULE_TITLES.get(report.by, report.by)}", *table, *caveat, *pooled_note]
+    caveat = ["a node that does not train can get a large share; see `fogctl docs contributions`"] * (
+        report.by == "shapley"
+    )
+    return [
+        f"how much each node has improved the {report.metric}, by {RULE_TITLES.get(report.by, report.by)}",
+        *table,
+        *caveat,
+        *pooled_note,
+    ]
 
 
 def contribution_csv(report: ContributionReport) -> list[str]:

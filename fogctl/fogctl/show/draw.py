@@ -26,7 +26,11 @@ def entry_label(entry: TreeEntry) -> str:
 
 def entry_details(entry: TreeEntry) -> str:
     """'edge, site hall-1, offline'"""
-    parts = [entry.tier or "unknown", f"site {entry.site}" if entry.site else "", entry.state if entry.state != ONLINE else ""]
+    parts = [
+        entry.tier or "unknown",
+        f"site {entry.site}" if entry.site else "",
+        entry.state if entry.state != ONLINE else "",
+    ]
     return ", ".join([part for part in parts if part])
 
 
@@ -51,7 +55,9 @@ def render_text(entries: Sequence[TreeEntry]) -> list[str]:
     return lines
 
 
-def _fold_leaves(children: list[TreeEntry], children_by_parent: dict[str | None, list[TreeEntry]]) -> list[TreeEntry | str]:
+def _fold_leaves(
+    children: list[TreeEntry], children_by_parent: dict[str | None, list[TreeEntry]]
+) -> list[TreeEntry | str]:
     groups: dict[str, list[TreeEntry]] = {}
     for child in children:
         groups.setdefault(entry_details(child) if child.id not in children_by_parent else child.id, []).append(child)
@@ -73,14 +79,22 @@ def _children_by_parent(entries: Sequence[TreeEntry]) -> dict[str | None, list[T
 
 def render_dot(entries: Sequence[TreeEntry], title: str) -> str:
     """The tree for Graphviz, e.g. `dot -Tpdf`."""
-    lines = [f'digraph "{_escape_dot(title)}" {{', "  rankdir=LR;", '  node [shape=box, style=filled, fontname="sans-serif", fontsize=10];']
+    lines = [
+        f'digraph "{_escape_dot(title)}" {{',
+        "  rankdir=LR;",
+        '  node [shape=box, style=filled, fontname="sans-serif", fontsize=10];',
+    ]
     for entry in entries:
         style = "" if entry.state == ONLINE else ", style=dashed"
         colour = TIER_COLOURS.get(entry.tier, "#ffffff")
         lines.append(
             f'  "{_escape_dot(entry.id)}" [label="{_escape_dot(entry_label(entry))}\\n{_escape_dot(entry_details(entry))}", fillcolor="{colour}"{style}];'
         )
-    lines += [f'  "{_escape_dot(entry.id)}" -> "{_escape_dot(entry.parent)}";' for entry in entries if entry.parent is not None]
+    lines += [
+        f'  "{_escape_dot(entry.id)}" -> "{_escape_dot(entry.parent)}";'
+        for entry in entries
+        if entry.parent is not None
+    ]
     return "\n".join([*lines, "}", ""])
 
 

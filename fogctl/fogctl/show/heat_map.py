@@ -25,8 +25,15 @@ def heat_map_lines(pairs: PairMatrixInfo | None) -> list[str]:
     grouped_pairs, (low, high) = order_by_clustering(pairs), value_range(pairs)
 
     def shade(value: float) -> str:
-        return SHADES[min(len(SHADES) - 1, int(len(SHADES) * (value - low) / (high - low)))] if high > low else SHADES[len(SHADES) // 2]
+        return (
+            SHADES[min(len(SHADES) - 1, int(len(SHADES) * (value - low) / (high - low)))]
+            if high > low
+            else SHADES[len(SHADES) // 2]
+        )
 
-    cells = ["".join(("\\" if a == b else shade(value)) * cell_width for b, value in enumerate(row)) for a, row in enumerate(grouped_pairs.values)]
+    cells = [
+        "".join(("\\" if a == b else shade(value)) * cell_width for b, value in enumerate(row))
+        for a, row in enumerate(grouped_pairs.values)
+    ]
     rows = [f"{node.ljust(name_width)}  {line}" for node, line in zip(grouped_pairs.nodes, cells, strict=True)]
     return [f"{heading}:", *rows, f"{low:.2f} {SHADES} {high:.2f}; columns in the order of the rows"]

@@ -18,16 +18,32 @@ SAFE_METRIC_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_]*")
 """A node names the numbers of a round; any other name could be a formula in a spreadsheet."""
 MAX_METRIC_COLUMNS: Final = 100
 """Columns for the numbers of the method."""
-COST_COLUMNS: Final = ("updates", "examples", "cumulative_seconds", "round_bytes", "cumulative_bytes", "round_joules", "cumulative_joules")
+COST_COLUMNS: Final = (
+    "updates",
+    "examples",
+    "cumulative_seconds",
+    "round_bytes",
+    "cumulative_bytes",
+    "round_joules",
+    "cumulative_joules",
+)
 REMARK_COLUMNS: Final = ("counted", "energy_source")
 LOST_REPORTS_NOTE: Final = "~ reports were lost; their sums are divided evenly over these rounds"
-SINGLE_PEER_NOTE: Final = "rounds before the last evaluate one peer's model; the result is the mean of the peers' last models"
+SINGLE_PEER_NOTE: Final = (
+    "rounds before the last evaluate one peer's model; the result is the mean of the peers' last models"
+)
 
 
 def round_metrics(entry: RoundInfo) -> dict[str, float | None]:
     """The numbers of the method, and COSTS; None where unknown or not complete."""
-    usage = (None,) * 4 if entry.counted == "pending" else (entry.round_bytes, entry.bytes, entry.round_joules, entry.joules)
-    names = (name for name in entry.numbers if SAFE_METRIC_NAME.fullmatch(name) and name not in ("round", *REMARK_COLUMNS))
+    usage = (
+        (None,) * 4
+        if entry.counted == "pending"
+        else (entry.round_bytes, entry.bytes, entry.round_joules, entry.joules)
+    )
+    names = (
+        name for name in entry.numbers if SAFE_METRIC_NAME.fullmatch(name) and name not in ("round", *REMARK_COLUMNS)
+    )
     method_metrics = {name: entry.numbers[name] for name in islice(names, MAX_METRIC_COLUMNS)}
     return method_metrics | dict(zip(COST_COLUMNS, (entry.updates, entry.examples, entry.wall_s, *usage), strict=True))
 
@@ -45,12 +61,21 @@ def extra_learner_metrics(status: JobStatus) -> list[MetricInfo]:
 def csv_lines(status: JobStatus) -> list[str]:
     """A head line and one line per round, with all digits; an unknown value is an empty cell."""
     rows = [round_metrics(entry) for entry in status.history]
-    names = dict.fromkeys([*(metric.name for metric in status.headline), *(name for row in rows for name in row if name not in COST_COLUMNS)])
+    names = dict.fromkeys(
+        [
+            *(metric.name for metric in status.headline),
+            *(name for row in rows for name in row if name not in COST_COLUMNS),
+        ]
+    )
     text = io.StringIO()
-    writer = csv.DictWriter(text, ["round", *islice(names, MAX_METRIC_COLUMNS), *COST_COLUMNS, *REMARK_COLUMNS], extrasaction="ignore")
+    writer = csv.DictWriter(
+        text, ["round", *islice(names, MAX_METRIC_COLUMNS), *COST_COLUMNS, *REMARK_COLUMNS], extrasaction="ignore"
+    )
     writer.writeheader()
     for entry, row in zip(status.history, rows, strict=True):
-        writer.writerow({"round": entry.round, **row, "counted": entry.counted, "energy_source": status.energy_j.source})
+        writer.writerow(
+            {"round": entry.round, **row, "counted": entry.counted, "energy_source": status.energy_j.source}
+        )
     return text.getvalue().splitlines()
 
 
@@ -58,12 +83,19 @@ def arrival_order_lines(status: JobStatus) -> list[str]:
     """The updates of asynchronous rounds as they arrived. node: the one that has the slot now."""
     node_by_slot = {slot.slot: slot.node for slot in status.slots}
     rows = [
-        tuple(map(str, (entry.round, slot, node_by_slot.get(slot, "-"), local_round, base_round, entry.round - 1 - base_round)))
+        tuple(
+            map(
+                str,
+                (entry.round, slot, node_by_slot.get(slot, "-"), local_round, base_round, entry.round - 1 - base_round),
+            )
+        )
         for entry in status.history
         for slot, local_round, base_round in entry.order
     ]
     if not rows:
-        return [f"{status.job} has completed no asynchronous round; only a job with `rounds: {{mode: async}}` keeps the order of its updates"]
+        return [
+            f"{status.job} has completed no asynchronous round; only a job with `rounds: {{mode: async}}` keeps the order of its updates"
+        ]
     return format_table(("round", "slot", "node", "turn", "from round", "staleness"), rows, ("node",))
 
 
@@ -71,7 +103,16 @@ def history_lines(status: JobStatus) -> list[str]:
     if not status.history:
         return [f"{status.job} has completed no round: {status.line}"]
     metrics = (*status.headline, *extra_learner_metrics(status))
-    columns = ("round", *map(metric_label, metrics), "updates", "bytes", "energy", "bytes so far", "energy so far", "time so far")
+    columns = (
+        "round",
+        *map(metric_label, metrics),
+        "updates",
+        "bytes",
+        "energy",
+        "bytes so far",
+        "energy so far",
+        "time so far",
+    )
     rows = [
         (
             str(entry.round),
@@ -79,7 +120,12 @@ def history_lines(status: JobStatus) -> list[str]:
             str(entry.updates),
             *(
                 mark_if_inexact(entry, text)
-                for text in (format_bytes(entry.round_bytes), joules_text(entry.round_joules), format_bytes(entry.bytes), joules_text(entry.joules))
+                for text in (
+                    format_bytes(entry.round_bytes),
+                    joules_text(entry.round_joules),
+                    format_bytes(entry.bytes),
+                    joules_text(entry.joules),
+                )
             ),
             format_duration(entry.wall_s),
         )
@@ -91,7 +137,11 @@ def history_lines(status: JobStatus) -> list[str]:
     notes = [f"energy counts training only ({status.energy_j.source})"] if status.energy_j.source else []
     notes += map(": ".join, error_bar_rows(status.metrics))
     notes += [LOST_REPORTS_NOTE] if any(entry.counted == "spread" for entry in status.history) else []
-    return [*format_table(columns, rows, ("energy so far", "bytes so far", "updates")), *notes, *([SINGLE_PEER_NOTE] if has_peer_evaluation else [])]
+    return [
+        *format_table(columns, rows, ("energy so far", "bytes so far", "updates")),
+        *notes,
+        *([SINGLE_PEER_NOTE] if has_peer_evaluation else []),
+    ]
 
 
 def _evaluated_peer_text(entry: RoundInfo) -> str:

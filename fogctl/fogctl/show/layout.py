@@ -23,11 +23,20 @@ def fit_table(table: Cells, width: int, optional_columns: Sequence[str] = ()) ->
     """
     names, columns = table[0], list(zip(*table, strict=True))
     widths = {i: max(map(len, column)) for i, column in enumerate(columns)}
-    min_widths = {i: min(widths[i], max(MIN_PROSE_WIDTH, *(len(shorten_text(cell, 0)) for cell in columns[i]))) for i in widths}
+    min_widths = {
+        i: min(widths[i], max(MIN_PROSE_WIDTH, *(len(shorten_text(cell, 0)) for cell in columns[i]))) for i in widths
+    }
     empty_columns = [i for i in widths if i and {*columns[i][1:]} <= {"", "-"}]
-    for i in (*reversed(empty_columns), *(names.index(name) for name in optional_columns if name in names), *range(len(names) - 1, 0, -1)):
+    for i in (
+        *reversed(empty_columns),
+        *(names.index(name) for name in optional_columns if name in names),
+        *range(len(names) - 1, 0, -1),
+    ):
         is_optional_prose = names[i] in optional_columns and widths.get(i, 0) > MIN_PROSE_WIDTH
-        if _table_width([(widths if is_optional_prose else min_widths)[column_index] for column_index in widths]) > width:
+        if (
+            _table_width([(widths if is_optional_prose else min_widths)[column_index] for column_index in widths])
+            > width
+        ):
             widths.pop(i, None)
     for _ in range(_table_width(list(widths.values())) - width):
         if shrinkable := [i for i in widths if widths[i] > min_widths[i]]:
@@ -40,14 +49,21 @@ def split_table(table: Cells, width: int) -> list[Cells]:
     """A table of which nothing may be lost, as tables that fit, one below the other. Each repeats the first columns that tell the
     rows apart, up to three; later ones leave out the rows for which they have nothing."""
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-    key_column_count = next((count for count in (1, 2, 3) if len({tuple(row[:count]) for row in table}) == len(table)), 1)
+    key_column_count = next(
+        (count for count in (1, 2, 3) if len({tuple(row[:count]) for row in table}) == len(table)), 1
+    )
     groups: list[list[int]] = [[]]
     for i in range(key_column_count, len(widths)):
         if groups[-1] and _table_width([widths[each] for each in (*range(key_column_count), *groups[-1], i)]) > width:
             groups.append([])
         groups[-1].append(i)
     return [
-        [[*row[:key_column_count], *(row[i] for i in group)] for row in table if group is groups[0] or any(row[i] for i in group)] for group in groups
+        [
+            [*row[:key_column_count], *(row[i] for i in group)]
+            for row in table
+            if group is groups[0] or any(row[i] for i in group)
+        ]
+        for group in groups
     ]
 
 

@@ -26,7 +26,9 @@ def link_lines(link: LinkReport) -> list[str]:
     lines = [f"link: {', '.join(facts)}"]
     if link.month_bytes is not None:
         limit = f" of {format_bytes(link.max_month_bytes)}" if link.max_month_bytes else ""
-        lines.append(f"  traffic: {format_bytes(link.day_bytes)} today, {format_bytes(link.month_bytes)}{limit} this month")
+        lines.append(
+            f"  traffic: {format_bytes(link.day_bytes)} today, {format_bytes(link.month_bytes)}{limit} this month"
+        )
     if link.max_bytes_per_s:
         lines.append(f"  training and downloads may use {_format_bit_rate(link.max_bytes_per_s)}")
     if link.absence:
@@ -40,16 +42,24 @@ def link_lines(link: LinkReport) -> list[str]:
 
 def transfer_lines(status: JobStatus) -> list[str]:
     lines = [
-        f"{transfer.sender} sends to {transfer.receiver}: {_transfer_progress_text(transfer)}" for transfer in status.transfers[:MAX_TRANSFERS_SHOWN]
+        f"{transfer.sender} sends to {transfer.receiver}: {_transfer_progress_text(transfer)}"
+        for transfer in status.transfers[:MAX_TRANSFERS_SHOWN]
     ]
     return [*lines, "and more transfers"] if len(status.transfers) > MAX_TRANSFERS_SHOWN else lines
 
 
 def link_rows(counts: LinkBytes) -> list[tuple[str, str]]:
     """Rows of a job's summary."""
-    unreported_remark = f", without {counts.nodes_unreported} node(s) that do not count them" if counts.nodes_unreported else ""
+    unreported_remark = (
+        f", without {counts.nodes_unreported} node(s) that do not count them" if counts.nodes_unreported else ""
+    )
     rows = (
-        [("bytes on the links", f"{format_bytes(counts.sent)} sent, {format_bytes(counts.received)} received{unreported_remark}")]
+        [
+            (
+                "bytes on the links",
+                f"{format_bytes(counts.sent)} sent, {format_bytes(counts.received)} received{unreported_remark}",
+            )
+        ]
         if counts.sent
         else []
     )

@@ -51,7 +51,9 @@ class Output:
         for line in lines:
             (write_wrapped if wrap else write_line)(line)
 
-    def table(self, data: Any, columns: Sequence[str], rows: Cells, empty_text: str, optional_columns: Sequence[str] = ()) -> None:
+    def table(
+        self, data: Any, columns: Sequence[str], rows: Cells, empty_text: str, optional_columns: Sequence[str] = ()
+    ) -> None:
         """Print the result as a list with one line per row. empty: text without rows. spare: see `format_table`."""
         self.result(data, format_table(columns, rows, optional_columns) if rows and not self.json else [empty_text])
 
@@ -86,7 +88,9 @@ def screen_width() -> int:
     return shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
 
 
-def format_table(columns: Sequence[str], rows: Cells, optional_columns: Sequence[str] = (), indent: str = "") -> list[str]:
+def format_table(
+    columns: Sequence[str], rows: Cells, optional_columns: Sequence[str] = (), indent: str = ""
+) -> list[str]:
     """A head line and one line per row, within the terminal's width; a last line names the columns that had no room.
 
     spare: columns that a narrow terminal does without, the least important first.
@@ -170,7 +174,11 @@ def format_metric(metrics: Mapping[str, float | None], metric: MetricInfo) -> st
 
 def format_named_metrics(metrics: Mapping[str, float]) -> list[str]:
     """Each metric after its name: 'accuracy 0.9125 ± 0.0080'."""
-    return [f"{name} {format_number(value)}{error_bar_text(name, metrics)}" for name, value in metrics.items() if name != ERROR_BAR]
+    return [
+        f"{name} {format_number(value)}{error_bar_text(name, metrics)}"
+        for name, value in metrics.items()
+        if name != ERROR_BAR
+    ]
 
 
 def error_bar_rows(metrics: Mapping[str, float]) -> list[tuple[str, str]]:

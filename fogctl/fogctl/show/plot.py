@@ -59,7 +59,11 @@ def build_figure(status: JobStatus) -> Picture:
     from matplotlib.figure import Figure  # pyplot would need a display and global state
 
     series = series_by_name(status)
-    shown_metrics = [metric for index, metric in enumerate(status.headline) if not index or any(value is not None for value in series[metric.name])]
+    shown_metrics = [
+        metric
+        for index, metric in enumerate(status.headline)
+        if not index or any(value is not None for value in series[metric.name])
+    ]
     groups = (
         [shown_metrics]
         if len(shown_metrics) <= MAX_METRICS_PER_CHART
@@ -68,10 +72,16 @@ def build_figure(status: JobStatus) -> Picture:
     figure = Figure(figsize=(16 if status.pairs else 8, 8 / 3 * (len(groups) + 2)), layout="constrained")
     figure.suptitle(f"{status.job}: {status.method}, {status.line}")
     grid = figure.add_gridspec(1, 2 if status.pairs else 1)
-    *metric_charts, traffic_axes, energy_axes = cast("Sequence[Axes]", grid[0].subgridspec(len(groups) + 2, 1).subplots(sharex=True))
+    *metric_charts, traffic_axes, energy_axes = cast(
+        "Sequence[Axes]", grid[0].subgridspec(len(groups) + 2, 1).subplots(sharex=True)
+    )
 
     def plot_series(axes: Axes, name: str, style: str, label: str, scale: float = 1.0) -> bool:
-        points = [(x, y * scale) for x, y in zip(series["round"], series[name], strict=True) if x is not None and y is not None]
+        points = [
+            (x, y * scale)
+            for x, y in zip(series["round"], series[name], strict=True)
+            if x is not None and y is not None
+        ]
         if points:
             axes.plot(*zip(*points, strict=True), style, label=label)
         return bool(points)
@@ -87,11 +97,15 @@ def build_figure(status: JobStatus) -> Picture:
                 axes.set_ylim(axis_lower_limit(series[metric.name]), metric.most)
         if handles:
             chart.legend(handles=handles)
-    lost_reports_remark = ",\nspread where reports were lost" if any(entry.counted == "spread" for entry in status.history) else ""
+    lost_reports_remark = (
+        ",\nspread where reports were lost" if any(entry.counted == "spread" for entry in status.history) else ""
+    )
     plot_series(traffic_axes, "bytes", ".-", "bytes", 1e-6)
     traffic_axes.set_ylabel(f"MB per round, all planes{lost_reports_remark}")
     has_energy = plot_series(energy_axes, "joules", "C2.-", "joules")
-    energy_axes.set_ylabel(f"J of training per round\n({status.energy_j.source}){lost_reports_remark}" if has_energy else "energy unknown")
+    energy_axes.set_ylabel(
+        f"J of training per round\n({status.energy_j.source}){lost_reports_remark}" if has_energy else "energy unknown"
+    )
     energy_axes.set_xlabel("round")
     for axes in (*metric_charts, traffic_axes, energy_axes):
         axes.grid(alpha=0.3)

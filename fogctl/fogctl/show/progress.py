@@ -49,7 +49,11 @@ class WorkProgress(Struct, frozen=True):
 
     def remaining_s(self, now: float) -> float | None:
         """Seconds until the end at the mean pace so far; None while the pace is unknown, and at the end."""
-        if self.first_advance is None or now - self.first_advance[0] < MIN_ESTIMATE_WINDOW_S or not self.first_advance[1] < self.fraction < 1:
+        if (
+            self.first_advance is None
+            or now - self.first_advance[0] < MIN_ESTIMATE_WINDOW_S
+            or not self.first_advance[1] < self.fraction < 1
+        ):
             return None
         return (now - self.first_advance[0]) * (1 - self.fraction) / (self.fraction - self.first_advance[1])
 
@@ -58,7 +62,11 @@ class WorkProgress(Struct, frozen=True):
         elapsed, remaining_s = _format_rounded_duration(now - self.started_at), self.remaining_s(now)
         if self.fraction >= 1:
             return f"took {elapsed}"
-        return f"{elapsed} so far" if remaining_s is None else f"{elapsed} so far, about {_format_rounded_duration(max(1.0, remaining_s))} left"
+        return (
+            f"{elapsed} so far"
+            if remaining_s is None
+            else f"{elapsed} so far, about {_format_rounded_duration(max(1.0, remaining_s))} left"
+        )
 
     def line(self, now: float) -> str:
         return f"{self.title}: {self.count}, {self.timing_text(now)}" + (f" ({self.detail})" if self.detail else "")
@@ -130,9 +138,13 @@ class ProgressView:
 
     def _draw(self, now: float, work: WorkProgress) -> None:
         if self._live is not None:
-            self._live.update(_render_bar(work, now, self._live.console.width) if work.fraction < 1 else "", refresh=True)
+            self._live.update(
+                _render_bar(work, now, self._live.console.width) if work.fraction < 1 else "", refresh=True
+            )
         if self._live is None or work.fraction >= 1:
-            self._next_line_at = now + min(max(LINE_INTERVAL_RANGE_S[0], (now - work.started_at) / 10), LINE_INTERVAL_RANGE_S[1])
+            self._next_line_at = now + min(
+                max(LINE_INTERVAL_RANGE_S[0], (now - work.started_at) / 10), LINE_INTERVAL_RANGE_S[1]
+            )
             write_note(work.line(now))
 
 
@@ -142,7 +154,11 @@ def _render_bar(work: WorkProgress, now: float, width: int) -> RenderableType:
     from rich.table import Table
 
     row = Table.grid(padding=(0, 2))
-    row.add_row(ProgressBar(total=1, completed=work.fraction, width=BAR_COLUMNS), f"{int(100 * work.fraction)} %", work.timing_text(now))
+    row.add_row(
+        ProgressBar(total=1, completed=work.fraction, width=BAR_COLUMNS),
+        f"{int(100 * work.fraction)} %",
+        work.timing_text(now),
+    )
     heading = f"{work.title}: {work.count}" + (f"; {work.detail}" if work.detail else "")
     return Group(safe_rich_text(shorten(heading, max(width, BAR_COLUMNS), placeholder=" …")), row)
 

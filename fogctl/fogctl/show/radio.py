@@ -19,25 +19,43 @@ def _loss_or_none(report: RadioReport) -> float | None:
 
 
 def radio_json(report: RadioReport) -> dict[str, Any]:
-    metrics = {"loss": _loss_or_none(report), "seconds": report.seconds, "joules": report.joules, "reliability": report.reliability}
+    metrics = {
+        "loss": _loss_or_none(report),
+        "seconds": report.seconds,
+        "joules": report.joules,
+        "reliability": report.reliability,
+    }
     return {**metrics, "rounds": msgspec.to_builtins(report.rounds)}
 
 
 def radio_cells(report: RadioReport) -> dict[str, str]:
     """Columns of a table of seeds."""
-    return {"evaluation loss": format_number(_loss_or_none(report)), "energy": f"{report.joules:.3g} J", "reliability": f"{report.reliability:.1%}"}
+    return {
+        "evaluation loss": format_number(_loss_or_none(report)),
+        "energy": f"{report.joules:.3g} J",
+        "reliability": f"{report.reliability:.1%}",
+    }
 
 
 def radio_lines(report: RadioReport) -> list[str]:
     rounds = report.rounds
-    granted_updates, counted_updates = sum(round_report.granted for round_report in rounds), sum(round_report.counted for round_report in rounds)
+    granted_updates, counted_updates = (
+        sum(round_report.granted for round_report in rounds),
+        sum(round_report.counted for round_report in rounds),
+    )
     if not granted_updates:
-        return ["", "no node was allowed to send in any round, so the model is untrained; raise the cell's budgets or its power, or lower air.cutoff"]
+        return [
+            "",
+            "no node was allowed to send in any round, so the model is untrained; raise the cell's budgets or its power, or lower air.cutoff",
+        ]
     send_s, train_s = (
         sum(round_report.send_s for round_report in rounds) / len(rounds),
         sum(round_report.train_s for round_report in rounds) / len(rounds),
     )
-    send_j, empty_rounds = sum(round_report.send_j for round_report in rounds), sum(not round_report.counted for round_report in rounds)
+    send_j, empty_rounds = (
+        sum(round_report.send_j for round_report in rounds),
+        sum(not round_report.counted for round_report in rounds),
+    )
     rows = [
         ("loss", f"{format_number(_loss_or_none(report))} on the held-out data"),
         (
@@ -60,8 +78,14 @@ def _over_the_air_rows(report: RadioReport) -> list[tuple[str, str]]:
         return []
     silent_count = sum(round_report.silent for round_report in rounds)
     rows = [
-        ("over the air", f"{sum(round_report.symbols for round_report in rounds)} channel uses; the bytes above have reports in place of updates"),
-        ("silent", f"{silent_count} of {silent_count + sum(round_report.granted for round_report in report.rounds)} times that a node was scheduled"),
+        (
+            "over the air",
+            f"{sum(round_report.symbols for round_report in rounds)} channel uses; the bytes above have reports in place of updates",
+        ),
+        (
+            "silent",
+            f"{silent_count} of {silent_count + sum(round_report.granted for round_report in report.rounds)} times that a node was scheduled",
+        ),
     ]
     if errors := [
         (10 * math.log10(round_report.error), 10 * math.log10(round_report.formula))
@@ -69,5 +93,10 @@ def _over_the_air_rows(report: RadioReport) -> list[tuple[str, str]]:
         if round_report.error and round_report.formula
     ]:
         measured, formula = map(fmean, zip(*errors, strict=True))
-        rows.append(("error of the sum", f"{measured:.1f} dB of the exact sum on average over the rounds; {formula:.1f} dB by formula"))
+        rows.append(
+            (
+                "error of the sum",
+                f"{measured:.1f} dB of the exact sum on average over the rounds; {formula:.1f} dB by formula",
+            )
+        )
     return rows

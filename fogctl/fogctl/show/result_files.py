@@ -19,4 +19,8 @@ def result_file_lines(written: dict[str, Any]) -> list[str]:
         else []
     )
     files = [str(written[kind]) for kind in ("weights", "metrics") if written[kind]]
-    return [*files, *folder_lines, *(f"no model of {text}" for text in group_nodes_by_reason(written.get("without_model", {})))]
+    return [
+        *files,
+        *folder_lines,
+        *(f"no model of {text}" for text in group_nodes_by_reason(written.get("without_model", {}))),
+    ]

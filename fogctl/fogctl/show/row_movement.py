@@ -25,14 +25,24 @@ def planned_movement_lines(spec: dict[str, Any], dry_run: DryRun) -> Iterator[st
         return
     if plan is None:
         return
-    note = f", if each node has room for them (after {INSTALL_COMMAND}, the plan takes capacities into account)" if plan.ignores_capacity else ""
+    note = (
+        f", if each node has room for them (after {INSTALL_COMMAND}, the plan takes capacities into account)"
+        if plan.ignores_capacity
+        else ""
+    )
     yield f"moving the samples saves {plan.saved_fraction:.0%} of their cost{note}; modelled, with the same number of samples on each node:"
-    yield from (f"  {sender} sends {fraction:.0%} of its samples to {receiver}" for fraction, sender, receiver in plan.flows)
+    yield from (
+        f"  {sender} sends {fraction:.0%} of its samples to {receiver}" for fraction, sender, receiver in plan.flows
+    )
     yield from (f"  {node} discards {fraction:.0%} of its samples" for fraction, node in plan.discarded)
     if not plan.flows and not plan.discarded:
         yield "  each node processes its own samples"
-    yield "  1000 samples take " + ", ".join(f"{format_step_time(1000 * node_rows.row_s)} on {node_rows.sharer.node}" for node_rows in dry_run.rows)
-    if guessed := [f"{node_rows.sharer.node} ({', '.join(node_rows.guessed)})" for node_rows in dry_run.rows if node_rows.guessed]:
+    yield "  1000 samples take " + ", ".join(
+        f"{format_step_time(1000 * node_rows.row_s)} on {node_rows.sharer.node}" for node_rows in dry_run.rows
+    )
+    if guessed := [
+        f"{node_rows.sharer.node} ({', '.join(node_rows.guessed)})" for node_rows in dry_run.rows if node_rows.guessed
+    ]:
         yield f"  not measured yet, guessed by tier: {'; '.join(guessed)}"
 
 
@@ -42,7 +52,9 @@ def movement_summary_rows(movement: RowMovementReport | None) -> list[tuple[str,
         return []
     flows = ", ".join(f"{flow.sender} -> {flow.receiver} {flow.rows:,}" for flow in movement.flows[:MAX_FLOWS_SHOWN])
     more = ", …" if len(movement.flows) > MAX_FLOWS_SHOWN else ""
-    lines = [("samples", f"{movement.sent:,} sent{f' ({flows}{more})' if flows else ''}, {movement.discarded:,} discarded")]
+    lines = [
+        ("samples", f"{movement.sent:,} sent{f' ({flows}{more})' if flows else ''}, {movement.discarded:,} discarded")
+    ]
     if movement.planned is None or movement.measured_since is None:
         return [*lines, ("cost of the samples", _format_costs(movement.measured))]
     return [

@@ -26,14 +26,33 @@ LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
 def server_lines(serving: ServingInfo, indent: str = "") -> list[str]:
     """A table of the nodes, and their notes below it; [] without nodes."""
     rows = [
-        (server.node, server.state, f"{serving.model}:{server.version}" if server.version else "-", server.url or "-", *_request_count_cells(server))
+        (
+            server.node,
+            server.state,
+            f"{serving.model}:{server.version}" if server.version else "-",
+            server.url or "-",
+            *_request_count_cells(server),
+        )
         for server in serving.nodes
     ]
-    table = format_table(("node", "state", "version", "URL", "requests", "errors"), rows, ("errors",), indent) if rows else []
+    table = (
+        format_table(("node", "state", "version", "URL", "requests", "errors"), rows, ("errors",), indent)
+        if rows
+        else []
+    )
     more = [f"and {serving.nodes_hidden} more nodes"] if serving.nodes_hidden else []
     return [
         *table,
-        *(indent + line for line in (*more, *provider_lines(serving), *cut_lines(serving), *monitor_lines(serving), *server_notes(serving))),
+        *(
+            indent + line
+            for line in (
+                *more,
+                *provider_lines(serving),
+                *cut_lines(serving),
+                *monitor_lines(serving),
+                *server_notes(serving),
+            )
+        ),
     ]
 
 
@@ -44,7 +63,9 @@ def _request_count_cells(server: ServingNodeInfo) -> tuple[str, str]:
 
 def monitor_lines(serving: ServingInfo) -> list[str]:
     """Drift and labels, of the nodes that have any to tell."""
-    return group_nodes_by_text((server.node, text) for server in serving.nodes if (text := "; ".join(_monitor_facts(server))))
+    return group_nodes_by_text(
+        (server.node, text) for server in serving.nodes if (text := "; ".join(_monitor_facts(server)))
+    )
 
 
 def _monitor_facts(server: ServingNodeInfo) -> Iterator[str]:
@@ -64,7 +85,11 @@ def _monitor_facts(server: ServingNodeInfo) -> Iterator[str]:
 
 def provider_lines(serving: ServingInfo) -> list[str]:
     """'pi-1, pi-2: provider cpu', each text once."""
-    return group_nodes_by_text((server.node, provider_text(server.provider, server.provider_note)) for server in serving.nodes if server.provider)
+    return group_nodes_by_text(
+        (server.node, provider_text(server.provider, server.provider_note))
+        for server in serving.nodes
+        if server.provider
+    )
 
 
 def provider_text(provider: str, note: str) -> str:
@@ -82,7 +107,9 @@ def cut_lines(serving: ServingInfo) -> list[str]:
         if cut.chosen not in ("", cut.taken):
             parts.append(f"chosen: {cut.chosen}")
         if cut.settled and cut.row_s is not None and cut.row_j is not None and cut.row_bytes is not None:
-            parts.append(f"a sample is modelled at {1000.0 * cut.row_s:.3g} ms, {1000.0 * cut.row_j:.3g} mJ, {cut.row_bytes:.0f} B")
+            parts.append(
+                f"a sample is modelled at {1000.0 * cut.row_s:.3g} ms, {1000.0 * cut.row_j:.3g} mJ, {cut.row_bytes:.0f} B"
+            )
         if serving.exits and cut.rows:
             parts.append(f"{cut.early_rows / cut.rows:.0%} of {cut.rows} samples exited early")
         lines.append(f"{node}: {'; '.join(parts)}")
@@ -114,8 +141,16 @@ def example_request_lines(serving: ServingInfo) -> list[str]:
             f"  curl {shlex.quote(f'{model_url}/infer')}{auth_option} --data-binary {curl_data}",
         ]
     if not body:
-        return [*lines, f"on {server.node}, the model's inputs and outputs:", f"  curl {shlex.quote(model_url)}{auth_option}"]
-    return [*lines, f"on {server.node}, with a sample of zeros:", f"  curl {shlex.quote(f'{model_url}/infer')}{auth_option} -d {body}"]
+        return [
+            *lines,
+            f"on {server.node}, the model's inputs and outputs:",
+            f"  curl {shlex.quote(model_url)}{auth_option}",
+        ]
+    return [
+        *lines,
+        f"on {server.node}, with a sample of zeros:",
+        f"  curl {shlex.quote(f'{model_url}/infer')}{auth_option} -d {body}",
+    ]
 
 
 def _zero_request_body(signature: Signature) -> str:
@@ -126,7 +161,13 @@ def _zero_request_body(signature: Signature) -> str:
         value_count += (count := prod(shape))
         if value_count > MAX_ARGUMENT_VALUES or spec.datatype == "FP16":
             return ""
-        json_prefix = json.dumps({"name": spec.name, "datatype": spec.datatype, "shape": shape}, separators=(",", ":"))[:-1].replace("'", r"\u0027")
-        data = ",".join([zero] * count) if count <= MAX_INLINE_VALUES else f"'$(yes {shlex.quote(zero)} | head -n {count} | paste -sd, -)'"
+        json_prefix = json.dumps({"name": spec.name, "datatype": spec.datatype, "shape": shape}, separators=(",", ":"))[
+            :-1
+        ].replace("'", r"\u0027")
+        data = (
+            ",".join([zero] * count)
+            if count <= MAX_INLINE_VALUES
+            else f"'$(yes {shlex.quote(zero)} | head -n {count} | paste -sd, -)'"
+        )
         input_jsons.append(f'{json_prefix},"data":[{data}]}}')
     return "'" + f'{{"inputs":[{",".join(input_jsons)}]}}' + "'"

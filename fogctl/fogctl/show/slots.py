@@ -34,7 +34,9 @@ def slot_lines(status: JobStatus) -> list[str]:
     elif status.privacy and status.privacy.unit:
         notes = ["a job with privacy.dp shows no accuracy of a single node"]
     else:
-        notes = ["no node has evaluated the model on its own data; set `evaluation.where: federated` (see `fogctl docs manage-jobs`)"]
+        notes = [
+            "no node has evaluated the model on its own data; set `evaluation.where: federated` (see `fogctl docs manage-jobs`)"
+        ]
     return [*format_table(columns, rows, ("of round", "not chosen", "rows")), *notes, *_adaptation_table(status)]
 
 
@@ -46,7 +48,11 @@ def _adaptation_table(status: JobStatus) -> list[str]:
     for slot in status.slots:
         evaluations = {each.steps: format_metric_value(each.rating, metric.unit) for each in slot.adapted}
         rows.append([slot.node, "no" if slot.held_out else "yes", *(evaluations.get(count, "-") for count in steps)])
-    return ["", f"{metric_label(metric)} by number of adaptation steps:", *format_table(["node", "trained", *map(str, steps)], rows)]
+    return [
+        "",
+        f"{metric_label(metric)} by number of adaptation steps:",
+        *format_table(["node", "trained", *map(str, steps)], rows),
+    ]
 
 
 def _slot_cells(status: JobStatus, slot: SlotInfo) -> dict[str, object]:
@@ -61,7 +67,10 @@ def _slot_cells(status: JobStatus, slot: SlotInfo) -> dict[str, object]:
         "share": rounds and f"{100 * rounds.share:.0f} %",
         "not chosen": rounds.unchosen if rounds and status.spec.get("participation") else None,
         "missed": rounds and rounds.missed,
-        **{metric_label(metric): None if slot.rating is None else format_metric_value(slot.rating, metric.unit) for metric in status.headline[:1]},
+        **{
+            metric_label(metric): None if slot.rating is None else format_metric_value(slot.rating, metric.unit)
+            for metric in status.headline[:1]
+        },
         "of round": slot.rated_round,
         "class:rows": " ".join(f"{name}:{count}" for name, count in classes_by_size) or None,
     }
@@ -71,10 +80,19 @@ def adaptation_rows(status: JobStatus) -> list[tuple[str, str]]:
     """Rows for the summary of a job with `adaptation`: means over the nodes that have trained, and over those that were held out."""
     steps, rows = sorted({each.steps for slot in status.slots for each in slot.adapted}), []
     for held_out, kind in ((False, "trained"), (True, "held-out")):
-        if nodes := [slot.adapted for slot in status.slots if slot.held_out == held_out and len(slot.adapted) == len(steps) > 0]:
-            means = [format_metric_value(fmean(each.rating for each in column), status.headline[0].unit) for column in zip(*nodes, strict=True)]
+        if nodes := [
+            slot.adapted for slot in status.slots if slot.held_out == held_out and len(slot.adapted) == len(steps) > 0
+        ]:
+            means = [
+                format_metric_value(fmean(each.rating for each in column), status.headline[0].unit)
+                for column in zip(*nodes, strict=True)
+            ]
             rows.append((f"{len(nodes)} {kind} node{'s' * (len(nodes) > 1)}", ", ".join(means)))
-    return [("adaptation", f"mean {metric_label(status.headline[0])} after {', '.join(map(str, steps))} steps"), *rows] if rows else []
+    return (
+        [("adaptation", f"mean {metric_label(status.headline[0])} after {', '.join(map(str, steps))} steps"), *rows]
+        if rows
+        else []
+    )
 
 
 def per_node_summary_rows(status: JobStatus) -> list[tuple[str, str]]:
@@ -82,11 +100,20 @@ def per_node_summary_rows(status: JobStatus) -> list[tuple[str, str]]:
     rows = []
     if (by_node := status.by_node) is not None and len(by_node.nodes) > 1:
         metric = status.headline[0]
-        worst, median, best = (format_metric_value(value, metric.unit) for value in (by_node.worst, by_node.median, by_node.best))
-        rows.append((f"{metric_label(metric)} by node", f"worst {worst} ({by_node.worst_node}), median {median}, best {best} ({by_node.best_node})"))
+        worst, median, best = (
+            format_metric_value(value, metric.unit) for value in (by_node.worst, by_node.median, by_node.best)
+        )
+        rows.append(
+            (
+                f"{metric_label(metric)} by node",
+                f"worst {worst} ({by_node.worst_node}), median {median}, best {best} ({by_node.best_node})",
+            )
+        )
     if included_count := sum(bool(model.digest) for model in status.own_models):
         rows.append(("personalised models", f"of {included_count} of {len(status.own_models)} nodes in the result"))
-    missing_reasons = {model.node: MISSING_MODEL_TEXTS[model.lack] for model in status.own_models if model.lack is not None}
+    missing_reasons = {
+        model.node: MISSING_MODEL_TEXTS[model.lack] for model in status.own_models if model.lack is not None
+    }
     return [*rows, *(("not in the result", f"the model of {text}") for text in group_nodes_by_reason(missing_reasons))]
 
 
@@ -95,10 +122,17 @@ def peer_summary_rows(status: JobStatus) -> list[tuple[str, str]]:
     if not status.peer_models:
         newest = next((entry for entry in reversed(status.history) if entry.evaluated_peer), None)
         return [("evaluated", evaluated_peer_text(newest))] if newest else []
-    missing_reasons = {model.node: PEER_EXCLUSION_REASONS[model.part] for model in status.peer_models if model.part != "averaged"}
+    missing_reasons = {
+        model.node: PEER_EXCLUSION_REASONS[model.part] for model in status.peer_models if model.part != "averaged"
+    }
     averaged_count = sum(model.part == "averaged" for model in status.peer_models)
-    mean_text = f"the mean of the last models of {averaged_count} of {len(status.peer_models)} peers, weighted by examples"
-    return [("result", mean_text), *(("not in the result", f"the model of {text}") for text in group_nodes_by_reason(missing_reasons))]
+    mean_text = (
+        f"the mean of the last models of {averaged_count} of {len(status.peer_models)} peers, weighted by examples"
+    )
+    return [
+        ("result", mean_text),
+        *(("not in the result", f"the model of {text}") for text in group_nodes_by_reason(missing_reasons)),
+    ]
 
 
 def evaluated_peer_text(entry: RoundInfo) -> str:

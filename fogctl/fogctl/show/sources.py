@@ -16,13 +16,19 @@ def gain_text(gain: float, metric: MetricInfo) -> str:
     """'adds 0.3 points' to a ratio, 'improves rmse by 0.0123' for any other number."""
     if metric.most == 1 and not metric.unit:
         return f"adds {round(100 * gain, 1) + 0.0:.1f} points"  # + 0.0: not -0.0
-    return f"improves {metric_label(metric)} by {format_metric_value(gain, metric.unit) if metric.unit else f'{gain:.4g}'}"
+    return (
+        f"improves {metric_label(metric)} by {format_metric_value(gain, metric.unit) if metric.unit else f'{gain:.4g}'}"
+    )
 
 
-def source_rows(sources: Sequence[SourceInfo], primary_metrics: Sequence[MetricInfo], details: bool = True) -> list[tuple[str, str]]:
+def source_rows(
+    sources: Sequence[SourceInfo], primary_metrics: Sequence[MetricInfo], details: bool = True
+) -> list[tuple[str, str]]:
     """('source camera-4', 'adds 0.3 points, costs 21 % of the bytes'), the one that adds most first. details: include weight, node and round."""
     ranked_sources = sorted(sources, key=lambda source: (source.adds is None, -(source.adds or 0.0)))
-    rows = [(f"source {source.name}", _contribution_text(source, primary_metrics, details)) for source in ranked_sources]
+    rows = [
+        (f"source {source.name}", _contribution_text(source, primary_metrics, details)) for source in ranked_sources
+    ]
     if (more := len(rows) - MAX_SOURCES_SHOWN) > 0:
         half = MAX_SOURCES_SHOWN // 2
         return [*rows[:half], (f"{more} more sources", "--json names them"), *rows[-half:]]
@@ -30,7 +36,11 @@ def source_rows(sources: Sequence[SourceInfo], primary_metrics: Sequence[MetricI
 
 
 def _contribution_text(source: SourceInfo, primary_metrics: Sequence[MetricInfo], details: bool) -> str:
-    parts = [gain_text(source.adds, primary_metrics[0]) if source.adds is not None and primary_metrics else "contribution unknown"]
+    parts = [
+        gain_text(source.adds, primary_metrics[0])
+        if source.adds is not None and primary_metrics
+        else "contribution unknown"
+    ]
     if source.bytes_ratio is not None:
         parts.append(f"costs {'at most ' if source.serves else ''}{100 * source.bytes_ratio:.0f} % of the bytes")
     if source.share is not None and details:
@@ -46,5 +56,7 @@ def _contribution_text(source: SourceInfo, primary_metrics: Sequence[MetricInfo]
 def source_gains_text(sources: Sequence[SourceInfo], primary_metrics: Sequence[MetricInfo]) -> str:
     """'blurred adds 4.2 points, cropped adds 0.3 points'; '' without sources."""
     return ", ".join(
-        f"{source.name} {gain_text(source.adds, primary_metrics[0])}" for source in sources if source.adds is not None and primary_metrics
+        f"{source.name} {gain_text(source.adds, primary_metrics[0])}"
+        for source in sources
+        if source.adds is not None and primary_metrics
     )

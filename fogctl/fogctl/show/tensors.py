@@ -33,7 +33,9 @@ def value_lines(values: Any) -> list[str]:
     if len(flat) <= MAX_COLUMNS:
         return [", ".join(map(_format_value, flat))]
     finite_values = [value for value in flat if not isinstance(value, str) and isfinite(value)]
-    range_text = f" (min {_format_value(min(finite_values))}, max {_format_value(max(finite_values))})" if finite_values else ""
+    range_text = (
+        f" (min {_format_value(min(finite_values))}, max {_format_value(max(finite_values))})" if finite_values else ""
+    )
     return [f"{', '.join(map(_format_value, flat[:4]))}, …{range_text}"]
 
 

@@ -44,9 +44,16 @@ def energy_rows(energy: Energy, activity: str = "training") -> list[tuple[str, s
     """Rows of a job's summary: the energy of its work, then the other uses."""
     if energy.value is None:
         return [("energy", "unknown")]
-    source = energy.source if energy.source == "modelled" or not energy.idle else f"{energy.source}, less the modelled idle power"
+    source = (
+        energy.source
+        if energy.source == "modelled" or not energy.idle
+        else f"{energy.source}, less the modelled idle power"
+    )
     if energy.idle is None:  # a job of format version 1
         return [("energy", f"{joules_text(energy.value)} ({source}, with the idle power)")]
     uses = {"preparing": energy.preparing, "idle": energy.idle, "radio tail": energy.tail}
     other_uses_text = ", ".join(f"{joules_text(joules)} {use}" for use, joules in uses.items() if joules)
-    return [(f"energy of {activity}", f"{joules_text(energy.value)} ({source})"), *([("other energy", other_uses_text)] if other_uses_text else [])]
+    return [
+        (f"energy of {activity}", f"{joules_text(energy.value)} ({source})"),
+        *([("other energy", other_uses_text)] if other_uses_text else []),
+    ]

@@ -15,7 +15,15 @@ from fog_common.wire.files.projects import pinned_project
 from fog_common.wire.serving.deployment import Export, Signature, TensorSpec
 from fog_common.wire.text import format_list, printable
 from fog_learning.data.requests.served_columns import describe_column_order, format_names
-from fogctl.show.output import align_columns, error_bar_rows, format_bytes, format_named_metrics, format_number, format_table, format_timestamp
+from fogctl.show.output import (
+    align_columns,
+    error_bar_rows,
+    format_bytes,
+    format_named_metrics,
+    format_number,
+    format_table,
+    format_timestamp,
+)
 
 VERSION_COLUMNS: Final = ("model", "tags", "from", "result", "size", "exports", "used by", "created", "digest")
 MAX_NAMES_SHOWN: Final = 12
@@ -42,19 +50,38 @@ def version_lines(details: ModelDetails) -> Iterator[str]:
     """The lines of `model show`."""
     version = details.version
     yield version.ref + (f" ({', '.join(version.tags)})" if version.tags else "")
-    uses = [("in use", use.text + (f"; answers on {_format_names(use.nodes)}" if use.nodes else "")) for use in details.uses]
-    yield from (f"  {line}" for line in align_columns([row for row in (*_version_facts(version), *(uses or [("in use", "no")])) if row[1]]))
+    uses = [
+        ("in use", use.text + (f"; answers on {_format_names(use.nodes)}" if use.nodes else "")) for use in details.uses
+    ]
+    yield from (
+        f"  {line}"
+        for line in align_columns([row for row in (*_version_facts(version), *(uses or [("in use", "no")])) if row[1]])
+    )
     if exports := [
         (name, format_bytes(export.whole.size_bytes), str(len(export.blocks) or "-"), _precision_loss_text(export))
         for name, export in version.exports.items()
     ]:
         yield ""
         yield from format_table(("export", "size", "blocks", "lost against float32"), exports, ("blocks",), "  ")
-    yield from (f"  {name}: {_early_exits_text(version.ref, export)}" for name, export in version.exports.items() if export.exits)
-    yield from (f"  {name}: exported with {_learner_override_text(section)}" for name, section in (version.exported_with or {}).items())
+    yield from (
+        f"  {name}: {_early_exits_text(version.ref, export)}"
+        for name, export in version.exports.items()
+        if export.exits
+    )
+    yield from (
+        f"  {name}: exported with {_learner_override_text(section)}"
+        for name, section in (version.exported_with or {}).items()
+    )
     yield from (f"  {precision}: the coordinator is preparing it" for precision in details.pending)
-    yield from (f"  {precision} failed: {reason}" for precision, reason in version.failed.items() if precision not in details.pending)
-    yield from (f"  problem: file {digest[:12]} is missing or damaged at the coordinator; restore it from a backup" for digest in details.missing)
+    yield from (
+        f"  {precision} failed: {reason}"
+        for precision, reason in version.failed.items()
+        if precision not in details.pending
+    )
+    yield from (
+        f"  problem: file {digest[:12]} is missing or damaged at the coordinator; restore it from a backup"
+        for digest in details.missing
+    )
 
 
 def _version_facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
@@ -83,7 +110,10 @@ def _version_facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
         yield from _column_facts(export.signature)
         yield from _media_facts(export.signature)
         yield "outputs", _tensor_specs_text(export.signature.outputs)
-        yield from (("note", printable(note, 500)) for note in dict.fromkeys(note for each in version.exports.values() for note in each.notes or ()))
+        yield from (
+            ("note", printable(note, 500))
+            for note in dict.fromkeys(note for each in version.exports.values() for note in each.notes or ())
+        )
     elif version.card is not None:
         yield "columns", format_names(version.card.inputs.features) if version.card.inputs is not None else ""
         yield "windows", str(version.card.inputs.windows or "") if version.card.inputs is not None else ""
@@ -117,16 +147,28 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
         shared = card.inputs.shared if card.inputs is not None else UNSET
         yield "holds", "" if shared is UNSET else f"the {shared.values} values that the nodes shared"
         yield "frozen base", f"{card.base_digest[:16]}, not in the file" if card.base_digest else ""
-        yield "trained with", _format_names([f"{name} {version.replace(', ', ' or ')}" for name, version in card.versions.items()])
+        yield (
+            "trained with",
+            _format_names([f"{name} {version.replace(', ', ' or ')}" for name, version in card.versions.items()]),
+        )
         return
     yield "model", "" if "module" in card.model else model_name(card.model)
     class_names = card.inputs.classes if card.inputs is not None else ()
-    yield "classes", _format_names(class_names) or (f"0 to {card.outputs - 1}" if card.outputs and card.loss == "cross_entropy" else "")
+    yield (
+        "classes",
+        _format_names(class_names)
+        or (f"0 to {card.outputs - 1}" if card.outputs and card.loss == "cross_entropy" else ""),
+    )
     if (threshold := card.threshold) is not UNSET:
-        yield "threshold", f"{format_number(threshold.score)}, for {100 * threshold.false_alarms:g} % false alarms, from round {threshold.round}"
+        yield (
+            "threshold",
+            f"{format_number(threshold.score)}, for {100 * threshold.false_alarms:g} % false alarms, from round {threshold.round}",
+        )
     scale = card.scale
     if card.version1 and scale == "shared":
-        scale = "never stored" + (f"; assumed from the usual files of {card.version1.name}" if card.inputs is not None else "")
+        scale = "never stored" + (
+            f"; assumed from the usual files of {card.version1.name}" if card.inputs is not None else ""
+        )
     yield "scaling", scale + (f", known for {_format_names(list(card.scales))}" if card.scales else "")
 
 
@@ -142,7 +184,10 @@ def _tensor_specs_text(specs: Sequence[TensorSpec]) -> str:
 
 
 def _precision_loss_text(export: Export) -> str:
-    losses = (f"accuracy {100 * value:.2f} points" if name == "accuracy" else f"{name} {value:.3g}" for name, value in export.lost.items())
+    losses = (
+        f"accuracy {100 * value:.2f} points" if name == "accuracy" else f"{name} {value:.3g}"
+        for name, value in export.lost.items()
+    )
     sample_text = f" on {export.held_out_rows} samples" if export.held_out_rows else ""
     return ", ".join(losses) + sample_text or ("-" if export.precision == "float32" else "not measured")
 

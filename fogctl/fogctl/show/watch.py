@@ -35,7 +35,13 @@ from fogctl.show.output import (
 )
 from fogctl.show.row_movement import movement_summary_rows
 from fogctl.show.servers import server_lines
-from fogctl.show.slots import adaptation_rows, evaluated_peer_text, participation_rows, peer_summary_rows, per_node_summary_rows
+from fogctl.show.slots import (
+    adaptation_rows,
+    evaluated_peer_text,
+    participation_rows,
+    peer_summary_rows,
+    per_node_summary_rows,
+)
 from fogctl.show.sources import source_rows
 from fogctl.show.usage import byte_breakdown_rows, bytes_so_far, energy_rows, joules_text
 from foglearn.job_warnings import WarningDeduplicator
@@ -44,7 +50,12 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
     from rich.live import Live
 
-STATE_MESSAGES: Final = {WAITING: "waiting for nodes", QUEUED: "queued", PREPARING: "workers start", RUNNING: "training begins"}
+STATE_MESSAGES: Final = {
+    WAITING: "waiting for nodes",
+    QUEUED: "queued",
+    PREPARING: "workers start",
+    RUNNING: "training begins",
+}
 MAX_METRICS_SHOWN: Final = 6
 """Headline numbers in the refreshed view."""
 MAX_ROUNDS_SHOWN: Final = 8
@@ -110,7 +121,11 @@ class JobProgressView:
             return
         state_changed, self._state = status.state != self._state, status.state
         if state_changed and self._state not in ENDED_STATES:
-            write_line("training resumes" if self._state == RUNNING and status.paused_s else STATE_MESSAGES.get(self._state, self._state))
+            write_line(
+                "training resumes"
+                if self._state == RUNNING and status.paused_s
+                else STATE_MESSAGES.get(self._state, self._state)
+            )
         for entry in new_rounds:
             if entry.round > self._skip_through_round:
                 write_line(_round_line(entry, status))
@@ -130,13 +145,17 @@ class JobProgressView:
                 write_line(f"problem: {problem}")
 
     def _print_transfers(self, status: JobStatus) -> None:
-        if status.transfers and (self._transfers_printed_at is None or status.now >= self._transfers_printed_at + TRANSFER_LINE_INTERVAL_S):
+        if status.transfers and (
+            self._transfers_printed_at is None or status.now >= self._transfers_printed_at + TRANSFER_LINE_INTERVAL_S
+        ):
             self._transfers_printed_at = status.now
             write_line("; ".join(transfer_lines(status)))
 
     def _print_serving_changes(self, status: JobStatus, serving: ServingInfo) -> None:
         """Print the job's line when a node changes; further requests alone do not count."""
-        change_key = repr((status.state, status.why, [(server.node, server.state, server.version) for server in serving.nodes]))
+        change_key = repr(
+            (status.state, status.why, [(server.node, server.state, server.version) for server in serving.nodes])
+        )
         if change_key != self._last_printed_key and (status.state == FINISHED or status.state not in ENDED_STATES):
             write_line(status.line)
         self._last_printed_key = change_key
@@ -157,21 +176,36 @@ class JobProgressView:
         from rich.table import Table
 
         if status.serving is not None:
-            return Group(*map(safe_rich_text, [f"{status.job}: {status.line}", *server_lines(status.serving), *transfer_lines(status)]))
+            return Group(
+                *map(
+                    safe_rich_text,
+                    [f"{status.job}: {status.line}", *server_lines(status.serving), *transfer_lines(status)],
+                )
+            )
         heading = Table.grid(padding=(0, 2))
         heading.add_row(
             safe_rich_text(f"{status.job} {status.method}", style="bold"),
             ProgressBar(total=max(1, status.rounds), completed=min(status.round, status.rounds), width=20),
             safe_rich_text(f"round {status.round}/{status.rounds}"),
             safe_rich_text(f"time {format_duration(status.wall_s)}"),
-            safe_rich_text(f"sent {format_bytes((status.link_bytes.sent if status.link_bytes else None) or status.bytes.total)}"),
+            safe_rich_text(
+                f"sent {format_bytes((status.link_bytes.sent if status.link_bytes else None) or status.bytes.total)}"
+            ),
         )
         table = Table(box=None, pad_edge=False, header_style="dim")
-        for column in ("round", *map(metric_label, status.headline[:MAX_METRICS_SHOWN]), "updates", "bytes so far", "time so far"):
+        for column in (
+            "round",
+            *map(metric_label, status.headline[:MAX_METRICS_SHOWN]),
+            "updates",
+            "bytes so far",
+            "time so far",
+        ):
             table.add_column(column, justify="right")
         for entry in [*self._history[-MAX_ROUNDS_SHOWN:], *self._pending_rounds][-MAX_ROUNDS_SHOWN:]:
             metric_texts = (format_metric(entry.numbers, metric) for metric in status.headline[:MAX_METRICS_SHOWN])
-            table.add_row(str(entry.round), *metric_texts, str(entry.updates), bytes_so_far(entry), format_duration(entry.wall_s))
+            table.add_row(
+                str(entry.round), *metric_texts, str(entry.updates), bytes_so_far(entry), format_duration(entry.wall_s)
+            )
         parts: list[RenderableType] = [heading]
         if table.rows:
             parts.append(table)
@@ -184,7 +218,8 @@ class JobProgressView:
             parts.append(safe_rich_text(f"and {more} more", style="yellow"))
         parts += map(safe_rich_text, transfer_lines(status))
         parts += [
-            safe_rich_text(problem, style="red") for problem in _unmentioned_problems(status, [wait.what for wait in status.waits[:MAX_WAITS_SHOWN]])
+            safe_rich_text(problem, style="red")
+            for problem in _unmentioned_problems(status, [wait.what for wait in status.waits[:MAX_WAITS_SHOWN]])
         ]
         if not status.waits:
             parts.append(safe_rich_text(status.line, style="dim"))
@@ -194,7 +229,9 @@ class JobProgressView:
 def model_quality_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
     """The rows of `summary_rows` that say how good the model is."""
     extra_metrics = [] if status.spec.get("learner", {}).get("metrics") else extra_learner_metrics(status)
-    measured_metrics = [metric for metric in (*status.headline, *extra_metrics) if status.metrics.get(metric.name) is not None]
+    measured_metrics = [
+        metric for metric in (*status.headline, *extra_metrics) if status.metrics.get(metric.name) is not None
+    ]
     rows = [(metric.title, format_metric(status.metrics, metric)) for metric in measured_metrics]
     rows += error_bar_rows(status.metrics)
     return [
@@ -211,10 +248,15 @@ def summary_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str
     sent_bytes = status.bytes
     rows = model_quality_rows(status, details)
     if (serving := status.serving) is not None:
-        rows += [("model", f"{serving.model}:{serving.version}, {serving.precision}"), ("requests", f"{serving.requests}, {serving.errors} failed")]
+        rows += [
+            ("model", f"{serving.model}:{serving.version}, {serving.precision}"),
+            ("requests", f"{serving.requests}, {serving.errors} failed"),
+        ]
     elif status.rounds:
         rows.append(("rounds", f"{status.round} of {status.rounds}"))
-    helper_count = sum(server.state == "helping" for server in status.serving.nodes) if status.serving is not None else 0
+    helper_count = (
+        sum(server.state == "helping" for server in status.serving.nodes) if status.serving is not None else 0
+    )
     rows += [
         ("nodes", f"{status.nodes}, and {helper_count} helping" if helper_count else str(status.nodes)),
         ("wall time", format_duration(status.wall_s)),
@@ -232,19 +274,35 @@ def summary_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str
     rows += link_rows(status.link_bytes) if status.link_bytes else []
     by_plane = {"up": sent_bytes.up, "down": sent_bytes.down, "d2d": sent_bytes.d2d, "broadcast": sent_bytes.cast}
     rows += [(f"bytes {plane}", format_bytes(count)) for plane, count in by_plane.items() if count]
-    ratio = f" ({sent_bytes.total / sent_bytes.ideal:.3f} times the tensors alone)" if sent_bytes.ideal and details else ""
+    ratio = (
+        f" ({sent_bytes.total / sent_bytes.ideal:.3f} times the tensors alone)" if sent_bytes.ideal and details else ""
+    )
     rows.append(
-        ("bytes in all", format_bytes(sent_bytes.total) + (" of queued messages" if status.link_bytes and status.link_bytes.sent else "") + ratio)
+        (
+            "bytes in all",
+            format_bytes(sent_bytes.total)
+            + (" of queued messages" if status.link_bytes and status.link_bytes.sent else "")
+            + ratio,
+        )
     )
     if details or status.byte_parts.dense:
         rows += byte_breakdown_rows(status.byte_parts, sent_bytes.total)
     if (step := status.step_bytes) is not None and (details or step.compared):
         rows += _step_bytes_rows(step, status.wall_s)
     for budget in status.budgets:
-        format_amount = joules_text if "joules" in budget.budget else format_bytes if "bytes" in budget.budget else format_duration
-        used = "unknown" if budget.used is None else f"{format_amount(budget.used)} of {format_amount(budget.limit)} ({budget.ratio or 0.0:.0%})"
+        format_amount = (
+            joules_text if "joules" in budget.budget else format_bytes if "bytes" in budget.budget else format_duration
+        )
+        used = (
+            "unknown"
+            if budget.used is None
+            else f"{format_amount(budget.used)} of {format_amount(budget.limit)} ({budget.ratio or 0.0:.0%})"
+        )
         rows.append(
-            (f"budget {budget.budget}", f"{used}, including preparation and idle time" if "joules" in budget.budget and budget.used else used)
+            (
+                f"budget {budget.budget}",
+                f"{used}, including preparation and idle time" if "joules" in budget.budget and budget.used else used,
+            )
         )
     return [*rows, *energy_rows(status.energy_j, "serving" if status.serving else "training")]
 
@@ -271,21 +329,33 @@ def _step_bytes_rows(step: StepBytes, wall_s: float) -> list[tuple[str, str]]:
     if step.error is not None and step.tensors is not None:
         text += f", {100 * step.error:+.1f} % (tensors alone {100 * (step.tensors / step.formula - 1):+.1f} %)"
     text += "" if step.paper is None else f"; the source paper's formula gives {format_bytes(step.paper)}"
-    step_rate_rows = [(f"{step.step}s", f"{step.steps:.0f}, {step.steps / wall_s:.1f} per second")] if step.compared and wall_s else []
-    comparison_rows = [(f"  {title}", f"{format_bytes(sent_bytes)} by formula") for title, sent_bytes in step.compared.items()]
+    step_rate_rows = (
+        [(f"{step.step}s", f"{step.steps:.0f}, {step.steps / wall_s:.1f} per second")]
+        if step.compared and wall_s
+        else []
+    )
+    comparison_rows = [
+        (f"  {title}", f"{format_bytes(sent_bytes)} by formula") for title, sent_bytes in step.compared.items()
+    ]
     return [*step_rate_rows, (f"bytes per {step.step}", text), *comparison_rows]
 
 
 def summary_lines(status: JobStatus, details: bool = True, *extra_rows: tuple[str, str]) -> list[str]:
     """The closing table of a job. more: further rows."""
-    return [*align_columns([*summary_rows(status, details), *extra_rows]), *heat_map_lines(status.pairs), *class_metric_lines(status.class_metrics)]
+    return [
+        *align_columns([*summary_rows(status, details), *extra_rows]),
+        *heat_map_lines(status.pairs),
+        *class_metric_lines(status.class_metrics),
+    ]
 
 
 def job_status_lines(status: JobStatus) -> Iterator[str]:
     """The lines of `job status`."""
     if status.serving is not None:
         yield f"{status.job} ({status.method}): {status.line}"
-        yield from (f"  {line}" for line in (*(_wait_line(wait) for wait in status.waits if wait.who), *summary_lines(status)))
+        yield from (
+            f"  {line}" for line in (*(_wait_line(wait) for wait in status.waits if wait.who), *summary_lines(status))
+        )
         yield from ("", *server_lines(status.serving, "  ")) if status.serving.nodes else ()
         return
     problems_text = "; ".join(status.problems)
@@ -305,7 +375,16 @@ def job_status_lines(status: JobStatus) -> Iterator[str]:
     if status.tasks:
         columns = ("task", "role", "node", "tier", "site", "state", "round", "memory")
         rows = [
-            (task.task, task.role, task.node, task.tier, task.site, _task_state(task, status), str(task.round), format_bytes(task.rss_bytes))
+            (
+                task.task,
+                task.role,
+                task.node,
+                task.tier,
+                task.site,
+                _task_state(task, status),
+                str(task.round),
+                format_bytes(task.rss_bytes),
+            )
             for task in status.tasks
         ]
         yield ""
@@ -321,7 +400,11 @@ def problem_lines(status: JobStatus) -> list[str]:
 def _unmentioned_problems(status: JobStatus, shown_lines: Sequence[str]) -> list[str]:
     """The problems, each 'NODES: CAUSE (REMARK)', whose cause is in none of the lines that are shown."""
     shown_gist = mask_paths_and_numbers("\n".join(shown_lines))
-    return [problem for problem in status.problems if mask_paths_and_numbers(problem.split(": ", 1)[-1].partition(" (on ")[0]) not in shown_gist]
+    return [
+        problem
+        for problem in status.problems
+        if mask_paths_and_numbers(problem.split(": ", 1)[-1].partition(" (on ")[0]) not in shown_gist
+    ]
 
 
 def _task_state(task: TaskInfo, status: JobStatus) -> str:
@@ -334,7 +417,9 @@ def _task_state(task: TaskInfo, status: JobStatus) -> str:
 
 def _round_line(entry: RoundInfo, status: JobStatus) -> str:
     metric_texts = [
-        f"{metric_label(metric)} {format_metric(entry.numbers, metric)}" for metric in status.headline if entry.numbers.get(metric.name) is not None
+        f"{metric_label(metric)} {format_metric(entry.numbers, metric)}"
+        for metric in status.headline
+        if entry.numbers.get(metric.name) is not None
     ]
     metric_texts += [f"(evaluated {evaluated_peer_text(entry)})"] if entry.evaluated_peer else []
     return "  ".join(
@@ -349,10 +434,18 @@ def _round_line(entry: RoundInfo, status: JobStatus) -> str:
 
 def _wait_line(wait: WaitInfo) -> str:
     """A wait with its length so far and the time left: '3 of 4 updates, closes in 12 s at the latest (for 4 s so far)'."""
-    elapsed_text = "" if wait.since_s < 1 else f"for {wait.since_s:.0f} s" if wait.since_s < 60 else f"for {format_duration(wait.since_s)}"
+    elapsed_text = (
+        ""
+        if wait.since_s < 1
+        else f"for {wait.since_s:.0f} s"
+        if wait.since_s < 60
+        else f"for {format_duration(wait.since_s)}"
+    )
     if wait.until_s is None:
         return f"{wait.what} {elapsed_text}".rstrip()
-    deadline_text = f"{wait.what}{' ' if wait.what.endswith(' in') else ', '}{max(0.0, wait.until_s):.0f} s at the latest"
+    deadline_text = (
+        f"{wait.what}{' ' if wait.what.endswith(' in') else ', '}{max(0.0, wait.until_s):.0f} s at the latest"
+    )
     return f"{deadline_text} ({elapsed_text} so far)" if elapsed_text else deadline_text
 
 

@@ -16,7 +16,9 @@ _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::[0-9]{1,5})?
 
 
 class AccessControl:
-    def __init__(self, token: str = "", host_names: Iterable[str] = (), on_login: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self, token: str = "", host_names: Iterable[str] = (), on_login: Callable[[], None] = lambda: None
+    ) -> None:
         """token: '' makes a random one, and a code for it. names: of this server, beside loopback. on_login: called once there is a new code."""
         self.token = token or secrets.token_urlsafe(32)
         self.login_code = "" if token else secrets.token_urlsafe(16)
@@ -51,7 +53,9 @@ def read_token(file: Path) -> str:
     except OSError as error:
         raise ConfigError(f"--token-file {file}: {error.strerror}") from None
     if not re.fullmatch(r"[!-~]{16,512}", token):
-        raise ConfigError(f"--token-file {file}: expected one word of 16 to 512 ASCII characters; `openssl rand -hex 32` makes one")
+        raise ConfigError(
+            f"--token-file {file}: expected one word of 16 to 512 ASCII characters; `openssl rand -hex 32` makes one"
+        )
     return token
 
 
@@ -60,9 +64,15 @@ def certificate_names(file: Path) -> list[str]:
     from cryptography import x509
 
     try:
-        names = x509.load_pem_x509_certificate(file.read_bytes()).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        names = (
+            x509.load_pem_x509_certificate(file.read_bytes())
+            .extensions.get_extension_for_class(x509.SubjectAlternativeName)
+            .value
+        )
     except OSError as error:
         raise ConfigError(f"--tls-cert {file}: {error.strerror}") from None
     except (ValueError, x509.ExtensionNotFound):
-        raise ConfigError(f"--tls-cert {file}: expected a PEM certificate whose subjectAltName has this machine's name or address") from None
+        raise ConfigError(
+            f"--tls-cert {file}: expected a PEM certificate whose subjectAltName has this machine's name or address"
+        ) from None
     return [*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress))]

@@ -32,7 +32,13 @@ log = logging.getLogger(__name__)
 STATIC_FOLDER: Final = Path(__file__).parent / "static"
 POLL_PERIOD_S: Final = 2.0
 """The period of the page's polls."""
-MEDIA_TYPES: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml", ".txt": "text/plain"}
+MEDIA_TYPES: Final = {
+    ".html": "text/html",
+    ".css": "text/css",
+    ".js": "text/javascript",
+    ".svg": "image/svg+xml",
+    ".txt": "text/plain",
+}
 SECURITY_HEADERS: Final = {
     "Content-Security-Policy": "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
     "X-Content-Type-Options": "nosniff",
@@ -59,7 +65,10 @@ class ResponseCache:
 
     async def get(self, key: str, fetch: Callable[[], Coroutine[Any, Any, str]]) -> str:
         if (period := self._clock() // POLL_PERIOD_S) != self._period:
-            self._period, self._responses = period, {key: task for key, task in self._responses.items() if not task.done()}
+            self._period, self._responses = (
+                period,
+                {key: task for key, task in self._responses.items() if not task.done()},
+            )
         if key not in self._responses:
             self._responses[key] = asyncio.create_task(fetch())
         return await asyncio.shield(self._responses[key])
@@ -72,7 +81,11 @@ class WebApp:
     def __init__(self, gateway: Gateway, server_info: About, access: AccessControl) -> None:
         self._gateway, self._server_info, self._access = gateway, server_info, access
         self._response_cache = ResponseCache(time.monotonic)
-        self._assets = {f"/{path.relative_to(STATIC_FOLDER)}": path for path in STATIC_FOLDER.rglob("*") if path.suffix in MEDIA_TYPES}
+        self._assets = {
+            f"/{path.relative_to(STATIC_FOLDER)}": path
+            for path in STATIC_FOLDER.rglob("*")
+            if path.suffix in MEDIA_TYPES
+        }
         self._assets["/"] = STATIC_FOLDER / "index.html"
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -82,21 +95,30 @@ class WebApp:
             except ClientDisconnect:
                 response = Response(status_code=400)
             except asyncio.CancelledError:  # uvicorn would answer in plain text, and log a traceback
-                response = _json_response(json_envelope.error_json(Unreachable("`fogctl ui` is stopping; start it again"), 3), 503)
+                response = _json_response(
+                    json_envelope.error_json(Unreachable("`fogctl ui` is stopping; start it again"), 3), 503
+                )
             except HttpError as error:
                 response = _json_response(json_envelope.error_json(error, error.exit_code), error.status, error.headers)
             except FogError as error:
-                response = _json_response(json_envelope.error_json(error, error.exit_code), HTTP_STATUS_BY_EXIT_CODE[error.exit_code])
+                response = _json_response(
+                    json_envelope.error_json(error, error.exit_code), HTTP_STATUS_BY_EXIT_CODE[error.exit_code]
+                )
             except Exception as error:
                 log.exception("a request has failed")
-                response = _json_response(json_envelope.error_json(json_envelope.internal_error(error, "fogctl ui"), 1), 500)
+                response = _json_response(
+                    json_envelope.error_json(json_envelope.internal_error(error, "fogctl ui"), 1), 500
+                )
             response.headers.update(SECURITY_HEADERS)
             await response(scope, receive, send)
 
     async def _respond(self, request: Request, cleanup_stack: ExitStack) -> Response:
         path, host = request.scope["path"], request.headers.get("host", "")
         if not self._access.is_allowed_host(host):
-            raise HttpError(403, "this server does not answer under that name; use the address that `fogctl ui` printed, or one in its certificate")
+            raise HttpError(
+                403,
+                "this server does not answer under that name; use the address that `fogctl ui` printed, or one in its certificate",
+            )
         if request.headers.get("origin") not in (None, f"{request.scope['scheme']}://{host}"):
             raise HttpError(403, "pages of another origin may not use this server")
         if (asset := self._assets.get(path)) is not None and request.method in ("GET", "HEAD"):
@@ -105,27 +127,42 @@ class WebApp:
             raise HttpError(404, f"there is no such page; the API is under {API_PREFIX}")
         name = path.removeprefix(API_PREFIX)
         if name != "login" and not self._access.is_authorised(request.headers.get("authorization", "")):
-            raise HttpError(401, "the token is missing or wrong; send `Authorization: Bearer TOKEN`", {"WWW-Authenticate": "Bearer"})
+            raise HttpError(
+                401, "the token is missing or wrong; send `Authorization: Bearer TOKEN`", {"WWW-Authenticate": "Bearer"}
+            )
         if (operation := OPERATIONS.get(name)) is None:
             raise HttpError(404, f"there is no operation {name[:64]!r}; {API_PREFIX}openapi.json lists them")
         if request.method not in operation.methods:
-            raise HttpError(405, f"{name} takes {' or '.join(operation.methods)}", {"Allow": ", ".join(operation.methods)})
+            raise HttpError(
+                405, f"{name} takes {' or '.join(operation.methods)}", {"Allow": ", ".join(operation.methods)}
+            )
         if operation.writes and not self._server_info.write:
             raise HttpError(403, f"this server is read-only; start it with --write to allow {name}")
-        return await self._run_operation(name, operation, await _parse_arguments(request, operation), request, cleanup_stack)
+        return await self._run_operation(
+            name, operation, await _parse_arguments(request, operation), request, cleanup_stack
+        )
 
     async def _run_operation(
         self, name: str, operation: Operation, arguments: msgspec.Struct, request: Request, cleanup_stack: ExitStack
     ) -> Response:
         if isinstance(arguments, Login):
             if not self._access.redeem_code(arguments.code):
-                raise HttpError(401, "this link was used already, or is from an earlier start; open the newest one that fogctl has printed")
+                raise HttpError(
+                    401,
+                    "this link was used already, or is from an earlier start; open the newest one that fogctl has printed",
+                )
             return _json_response(_ok_envelope(Token(self._access.token)))
         if (run := operation.run) is None:
-            return _json_response(_ok_envelope(self._server_info)) if operation.returns is About else JSONResponse(openapi.openapi_document())
+            return (
+                _json_response(_ok_envelope(self._server_info))
+                if operation.returns is About
+                else JSONResponse(openapi.openapi_document())
+            )
         context = OperationContext(self._gateway)
         if operation.has_files:
-            context = OperationContext(self._gateway, Path(cleanup_stack.enter_context(tempfile.TemporaryDirectory(prefix="foglearn-ui-"))))
+            context = OperationContext(
+                self._gateway, Path(cleanup_stack.enter_context(tempfile.TemporaryDirectory(prefix="foglearn-ui-")))
+            )
         if operation.max_upload_bytes:
             with context.upload_path.open("wb") as upload:
                 async for chunk in _stream_body(request, operation.max_upload_bytes):
@@ -139,7 +176,11 @@ class WebApp:
 
         try:
             return _json_response(
-                await (self._response_cache.get(f"{name} {arguments!r}", compute_response) if request.method == "GET" else compute_response())
+                await (
+                    self._response_cache.get(f"{name} {arguments!r}", compute_response)
+                    if request.method == "GET"
+                    else compute_response()
+                )
             )
         finally:
             if operation.writes:
@@ -156,19 +197,26 @@ async def _parse_arguments(request: Request, operation: Operation) -> msgspec.St
         else:
             if query:
                 raise ConfigError("a POST takes its arguments as JSON in the body, not in the query")
-            raw_arguments = msgspec.json.decode(b"".join([chunk async for chunk in _stream_body(request, MAX_JSON_BYTES)]) or b"{}", type=dict)
+            raw_arguments = msgspec.json.decode(
+                b"".join([chunk async for chunk in _stream_body(request, MAX_JSON_BYTES)]) or b"{}", type=dict
+            )
             if (key := request.headers.get("idempotency-key")) and "token" in operation.arguments.__struct_fields__:
                 raw_arguments["token"] = key
             arguments = msgspec.convert(raw_arguments, operation.arguments)
             config.convert(raw_arguments, dict[str, Any])  # limits the depth
         msgspec.msgpack.encode(arguments)  # JSON has integers that no message can hold
     except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
-        raise ConfigError(f"the arguments are wrong: {str(error)[:300]}; {API_PREFIX}openapi.json describes them") from None
+        raise ConfigError(
+            f"the arguments are wrong: {str(error)[:300]}; {API_PREFIX}openapi.json describes them"
+        ) from None
     return arguments
 
 
 async def _stream_body(request: Request, max_bytes: int) -> AsyncIterator[bytes]:
-    too_large, size = HttpError(413, f"the request is larger than {max_bytes >> 20} MiB; use fogctl for files of this size"), 0
+    too_large, size = (
+        HttpError(413, f"the request is larger than {max_bytes >> 20} MiB; use fogctl for files of this size"),
+        0,
+    )
     if int(request.headers.get("content-length", 0)) > max_bytes:
         raise too_large
     async for chunk in request.stream():

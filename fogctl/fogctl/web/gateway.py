@@ -52,7 +52,9 @@ class ClientPool:
     @contextmanager
     def client(self) -> Iterator[Client]:
         if self._closed or not self._free_slots.acquire(timeout=ACQUIRE_TIMEOUT_S):
-            raise Unreachable(f"all {MAX_CONNECTIONS} connections to the coordinator are waiting for answers; try again")
+            raise Unreachable(
+                f"all {MAX_CONNECTIONS} connections to the coordinator are waiting for answers; try again"
+            )
         try:
             try:
                 client = self._idle_clients.pop()

@@ -79,7 +79,9 @@ def openapi_document() -> Json:
     )
     struct_types = list(dict.fromkeys((ApiError, *used_types)))
     generated = msgspec.json.schema_components(struct_types, ref_template="#/components/schemas/{name}")
-    references, by_class_name = json.loads(json.dumps(generated), object_hook=lambda schema: _with_schema_names(_with_ecma_pattern(schema)))
+    references, by_class_name = json.loads(
+        json.dumps(generated), object_hook=lambda schema: _with_schema_names(_with_ecma_pattern(schema))
+    )
     schemas = dict(zip(struct_types, references, strict=True))
     components = {_SCHEMA_NAMES.get(name, name): schema for name, schema in by_class_name.items()}
     for name, field in (("RoundShown", "numbers"), ("TopJob", "recent")):  # see fog_common.wire.api.json_form
@@ -87,17 +89,29 @@ def openapi_document() -> Json:
         schema["additionalProperties"] = schema["properties"].pop(field)["additionalProperties"]
         schema["required"] = [key for key in schema["required"] if key != field]
     paths = {
-        API_PREFIX + name: {method.lower(): _operation_object(name, method, operation, schemas, components) for method in operation.methods}
+        API_PREFIX + name: {
+            method.lower(): _operation_object(name, method, operation, schemas, components)
+            for method in operation.methods
+        }
         for name, operation in OPERATIONS.items()
     }
     return {
         "openapi": "3.1.0",
-        "info": {"title": "foglearn", "version": VERSION, "description": "The API of `fogctl ui`. `fogctl docs http-api` explains it."},
+        "info": {
+            "title": "foglearn",
+            "version": VERSION,
+            "description": "The API of `fogctl ui`. `fogctl docs http-api` explains it.",
+        },
         "security": [{"token": []}],
         "paths": paths,
         "components": {
             "schemas": components,
-            "responses": {"Error": {"description": "What went wrong.", "content": _envelope_content("error", "error", schemas[ApiError])}},
+            "responses": {
+                "Error": {
+                    "description": "What went wrong.",
+                    "content": _envelope_content("error", "error", schemas[ApiError]),
+                }
+            },
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }
@@ -111,7 +125,10 @@ def _operation_object(name: str, method: str, operation: Operation, schemas: dic
     entry: Json = {
         "operationId": f"{method.lower()}_{name.replace('.', '_')}",
         "description": f"{operation.description} {'Needs --write.' if operation.writes else ''}".strip(),
-        "responses": {"200": {"description": "Done.", "content": content}, "default": {"$ref": "#/components/responses/Error"}},
+        "responses": {
+            "200": {"description": "Done.", "content": content},
+            "default": {"$ref": "#/components/responses/Error"},
+        },
     }
     arguments = components[schemas[operation.arguments]["$ref"].rpartition("/")[2]]
     if method == "GET" or operation.max_upload_bytes:
@@ -121,9 +138,15 @@ def _operation_object(name: str, method: str, operation: Operation, schemas: dic
             if not any("$ref" in option or option.get("type") == "object" for option in schema.get("anyOf", [schema]))
         ]
     elif operation.writes and "token" in arguments["properties"]:
-        entry["parameters"] = [{"name": "Idempotency-Key", "in": "header", "schema": {"type": "string", "maxLength": 64}}]
+        entry["parameters"] = [
+            {"name": "Idempotency-Key", "in": "header", "schema": {"type": "string", "maxLength": 64}}
+        ]
     if method == "POST":
-        body = _BINARY_CONTENT if operation.max_upload_bytes else {"application/json": {"schema": schemas[operation.arguments]}}
+        body = (
+            _BINARY_CONTENT
+            if operation.max_upload_bytes
+            else {"application/json": {"schema": schemas[operation.arguments]}}
+        )
         entry["requestBody"] = {"required": bool(operation.max_upload_bytes or arguments["required"]), "content": body}
     return entry | ({"security": []} if name == "login" else {})
 
@@ -134,7 +157,11 @@ def _envelope_content(status: str, key: str, schema: Json) -> Json:
 
 
 def _with_ecma_pattern(schema: Json) -> Json:
-    return schema | {"pattern": schema["pattern"].replace(r"\Z", "$")} if isinstance(schema.get("pattern"), str) else schema
+    return (
+        schema | {"pattern": schema["pattern"].replace(r"\Z", "$")}
+        if isinstance(schema.get("pattern"), str)
+        else schema
+    )
 
 
 def _with_schema_names(schema: Json) -> Json:

@@ -18,7 +18,13 @@ API_PREFIX: Final = "/api/v1/"
 MAX_JSON_BYTES: Final = 2**20
 MAX_SAMPLES_BYTES: Final = 32 * 2**20
 MAX_FILE_BYTES: Final = 2**30
-UNEXPOSED_REQUESTS: Final = (requests.EnrolNodes, requests.OpenInference, requests.OpenFile, requests.PutFile, requests.ReadUpload)
+UNEXPOSED_REQUESTS: Final = (
+    requests.EnrolNodes,
+    requests.OpenInference,
+    requests.OpenFile,
+    requests.PutFile,
+    requests.ReadUpload,
+)
 """Their replies hold keys, or belong to one MQTT session."""
 _POST_ONLY_REQUESTS: Final = (requests.PlanJob, requests.ReadPush)
 """They change nothing, but their arguments do not fit into a query."""
@@ -72,7 +78,11 @@ def _request_operation(request_type: type[requests.ApiRequest[Any]]) -> Operatio
 
 
 def _workflow_operation(
-    run: Callable[[OperationContext, Any], Any], method: str = "POST", *, writes: bool = False, max_upload_bytes: int = 0
+    run: Callable[[OperationContext, Any], Any],
+    method: str = "POST",
+    *,
+    writes: bool = False,
+    max_upload_bytes: int = 0,
 ) -> Operation:
     hints = get_type_hints(run)
     return Operation(hints["asked"], hints["return"], run.__doc__ or "", (method,), run, writes, max_upload_bytes)
@@ -80,9 +90,15 @@ def _workflow_operation(
 
 OPERATIONS: Final = {
     "login": Operation(Login, Token, "Trade the one-time code of the printed link for the token.", ("POST",)),
-    "about": Operation(NoArguments, About, "Which fleet this server shows, as whom, and whether it may change it.", ("GET",)),
+    "about": Operation(
+        NoArguments, About, "Which fleet this server shows, as whom, and whether it may change it.", ("GET",)
+    ),
     "openapi.json": Operation(NoArguments, None, "This document, without an envelope.", ("GET",)),
-    **{name: _request_operation(request_type) for name, request_type in requests.API_REQUESTS.items() if request_type not in UNEXPOSED_REQUESTS},
+    **{
+        name: _request_operation(request_type)
+        for name, request_type in requests.API_REQUESTS.items()
+        if request_type not in UNEXPOSED_REQUESTS
+    },
     "jobfile.check": _workflow_operation(workflows.check_job),
     "jobfile.submit": _workflow_operation(workflows.submit_job, writes=True),
     "serve": _workflow_operation(workflows.serve, writes=True),

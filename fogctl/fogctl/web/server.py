@@ -37,7 +37,9 @@ class ListenOptions:
         except ValueError:
             is_loopback = self.host == "localhost"
         if not is_loopback and not (self.tls_cert and self.token_file):
-            raise ConfigError(f"--host {self.host}: beyond loopback the server needs --tls-cert, --tls-key and --token-file; or use an SSH tunnel")
+            raise ConfigError(
+                f"--host {self.host}: beyond loopback the server needs --tls-cert, --tls-key and --token-file; or use an SSH tunnel"
+            )
 
 
 class WebServer:
@@ -53,7 +55,9 @@ class WebServer:
         """on_link: gets the next link when one was used. ConfigError if a file is wrong, or the port is taken."""
         host_names = certificate_names(listen_options.tls_cert) if listen_options.tls_cert else [listen_options.host]
         self.access = AccessControl(
-            read_token(listen_options.token_file) if listen_options.token_file else "", host_names, lambda: on_link(self.link)
+            read_token(listen_options.token_file) if listen_options.token_file else "",
+            host_names,
+            lambda: on_link(self.link),
         )
         uvicorn_config = uvicorn.Config(
             WebApp(gateway, server_info, self.access),
@@ -70,19 +74,28 @@ class WebServer:
         try:
             uvicorn_config.load()
         except OSError as error:
-            raise ConfigError(f"--tls-key {listen_options.tls_key}: expected the PEM key of {listen_options.tls_cert} ({error.strerror})") from None
+            raise ConfigError(
+                f"--tls-key {listen_options.tls_key}: expected the PEM key of {listen_options.tls_cert} ({error.strerror})"
+            ) from None
         try:
             self._socket = socket.create_server(
-                (listen_options.host, listen_options.port), family=socket.AF_INET6 if ":" in listen_options.host else socket.AF_INET
+                (listen_options.host, listen_options.port),
+                family=socket.AF_INET6 if ":" in listen_options.host else socket.AF_INET,
             )
         except OSError as error:
             raise ConfigError(
                 f"cannot listen on {listen_options.host}:{listen_options.port}: {error.strerror}; choose another --port or --host"
             ) from None
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
-        name = listen_options.host if listen_options.host in host_names else next((name for name in host_names if "*" not in name), "localhost")
+        name = (
+            listen_options.host
+            if listen_options.host in host_names
+            else next((name for name in host_names if "*" not in name), "localhost")
+        )
         self.port: int = self._socket.getsockname()[1]
-        self.url = f"{'https' if listen_options.tls_cert else 'http'}://{f'[{name}]' if ':' in name else name}:{self.port}"
+        self.url = (
+            f"{'https' if listen_options.tls_cert else 'http'}://{f'[{name}]' if ':' in name else name}:{self.port}"
+        )
         self._server = uvicorn.Server(uvicorn_config)
         self._stopped = threading.Event()  # in Python 3.11, Ctrl-C during Thread.join marks the thread as ended
 

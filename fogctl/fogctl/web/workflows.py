@@ -74,7 +74,11 @@ def check_job(call: OperationContext, asked: JobText) -> JobCheck:
                 return JobCheck(warnings=warnings, waits=str(error))
         except ConfigError as error:
             location = re.match(rf"{DOCUMENT_NAME}(?::(\d+))?(?::\d+)?: ", str(error))
-            problem = str(error)[location.end() if location else 0 :].replace(f"\n{DOCUMENT_NAME}: ", "\n").replace(f"\n{DOCUMENT_NAME}:", "\nLine ")
+            problem = (
+                str(error)[location.end() if location else 0 :]
+                .replace(f"\n{DOCUMENT_NAME}: ", "\n")
+                .replace(f"\n{DOCUMENT_NAME}:", "\nLine ")
+            )
             return JobCheck(problem=problem, line=int(location[1]) if location and location[1] else None)
 
 
@@ -89,7 +93,9 @@ def _parse_job(text: str) -> tuple[dict[str, Any], tuple[str, ...]]:
     document = config.compose(text, DOCUMENT_NAME)
     _reject_local_references(document, document.root)
     job = job_from_document(document, require_startable=True)
-    _reject_local_references(document, spec := job_spec(job))  # the reader also finds a project in the working directory
+    _reject_local_references(
+        document, spec := job_spec(job)
+    )  # the reader also finds a project in the working directory
     return spec, tuple(text.replace(f"{DOCUMENT_NAME}:", "line ", 1) for text in collect_warnings(document, job, False))
 
 
@@ -98,7 +104,9 @@ def _reject_local_references(document: config.Document, job: dict[str, Any]) -> 
     for section, key in (("learner", "project"), ("strategy", "project"), ("model", "source")):
         reference = job[section].get(key) if isinstance(job.get(section), dict) else None
         if reference and not (key == "source" and re.fullmatch(r"[a-z0-9-]+:[a-z0-9-]+", str(reference))):
-            raise document.error((section, key), "the web page ships no folder and downloads no model; use `fogctl submit` for this job")
+            raise document.error(
+                (section, key), "the web page ships no folder and downloads no model; use `fogctl submit` for this job"
+            )
 
 
 class ServeModel(Struct, frozen=True, forbid_unknown_fields=True):

@@ -78,15 +78,31 @@ class LinkConditions(Struct, frozen=True):
     links: dict[str, LinkSchedule]
 
     def __str__(self) -> str:
-        links = (f"{node} {each.link.up_bytes_s:.0f} B/s up, {each.link.down_bytes_s:.0f} B/s down" for node, each in self.links.items())
+        links = (
+            f"{node} {each.link.up_bytes_s:.0f} B/s up, {each.link.down_bytes_s:.0f} B/s down"
+            for node, each in self.links.items()
+        )
         return f"updates of {self.update_bytes} B, training for {self.train_s:g} s; {'; '.join(links)}"
 
 
-STAR_JOB: Final = {"name": "chaos", "method": {"name": "fedavg", "local_steps": 1}, "model": {"name": "mlp"}, "train": {"rounds": 2}}
-TREE_JOB: Final = STAR_JOB | {"method": {"name": "fog", "mode": "vertical", "local_steps": 1}, "nodes": {"select": {"tier": ["thing"]}}}
-GOSSIP_JOB: Final = STAR_JOB | {"method": {"name": "gossip", "local_steps": 1, "consensus": {"graph": "ring", "turns": 1}}}
+STAR_JOB: Final = {
+    "name": "chaos",
+    "method": {"name": "fedavg", "local_steps": 1},
+    "model": {"name": "mlp"},
+    "train": {"rounds": 2},
+}
+TREE_JOB: Final = STAR_JOB | {
+    "method": {"name": "fog", "mode": "vertical", "local_steps": 1},
+    "nodes": {"select": {"tier": ["thing"]}},
+}
+GOSSIP_JOB: Final = STAR_JOB | {
+    "method": {"name": "gossip", "local_steps": 1, "consensus": {"graph": "ring", "turns": 1}}
+}
 COMPRESSED_JOB: Final = STAR_JOB | {"compression": {"up": {"quantize": 8}, "down": {"quantize": 8}}}
-GATEWAY_ROOT_JOB: Final = STAR_JOB | {"nodes": {"select": {"tier": ["edge"]}}, "placement": {"roles": {"server": {"names": ["gateway"]}}}}
+GATEWAY_ROOT_JOB: Final = STAR_JOB | {
+    "nodes": {"select": {"tier": ["edge"]}},
+    "placement": {"roles": {"server": {"names": ["gateway"]}}},
+}
 MOMENTUM_JOB: Final = STAR_JOB | {"method": {"name": "fedavg", "local_steps": 1, "server_optimizer": "momentum"}}
 QUORUM_JOB: Final = STAR_JOB | {"train": {"rounds": 5}, "stragglers": {"quorum": 0.5, "late": "accept"}}
 ONE_NODE, TWO_NODES, THREE_NODES = (tuple(flat_fleet(count)) for count in (1, 2, 3))
@@ -101,14 +117,30 @@ SCENARIOS: Final = {
         # the last replica has the whole model
         LinkScenario("link-compressed", COMPRESSED_JOB, ONE_NODE, ("node-1",), end=TrafficBound(down=5), compression=4),
         # the trainer holds the server's replicas, which have the optimiser's state beside the model
-        LinkScenario("link-replicas", MOMENTUM_JOB, ONE_NODE, ("node-1",), TrafficBound(up=1, down=2), end=TrafficBound(down=2)),
+        LinkScenario(
+            "link-replicas", MOMENTUM_JOB, ONE_NODE, ("node-1",), TrafficBound(up=1, down=2), end=TrafficBound(down=2)
+        ),
         # at the end the root sends its last replica, and the result
-        LinkScenario("link-root", GATEWAY_ROOT_JOB, (*ONE_NODE, NodeSpec("gateway", "fog", "far")), ("gateway",), end=TrafficBound(up=2)),
+        LinkScenario(
+            "link-root",
+            GATEWAY_ROOT_JOB,
+            (*ONE_NODE, NodeSpec("gateway", "fog", "far")),
+            ("gateway",),
+            end=TrafficBound(up=2),
+        ),
         # a member may hold its head's replica
         LinkScenario("link-tree", TREE_JOB, ONE_SITE, ("thing-1", "thing-2"), TrafficBound(up=1, down=2)),
         # a head sends the model to each member, their mean to the root, and a replica with both
         LinkScenario("link-tree-head", TREE_JOB, TWO_SITES, ("edge-1",), TrafficBound(up=5, down=3)),
-        LinkScenario("link-gossip", GOSSIP_JOB, TWO_NODES, ("node-1",), start=TrafficBound(down=1), end=TrafficBound(up=1), train_s=LONG_TRAINING_S),
+        LinkScenario(
+            "link-gossip",
+            GOSSIP_JOB,
+            TWO_NODES,
+            ("node-1",),
+            start=TrafficBound(down=1),
+            end=TrafficBound(up=1),
+            train_s=LONG_TRAINING_S,
+        ),
     )
 }
 
@@ -147,7 +179,12 @@ def draw_conditions(scenario: LinkScenario, seed: int) -> LinkConditions:
         slow_bytes_s = rng.uniform(4000.0, 8000.0) if is_slow else update_bytes / (on_s * rng.uniform(2.0, 5.0))
         fast_bytes_s = 250_000.0 if is_slow else 10 * slow_bytes_s
         up, down = rng.choice(
-            [(slow_bytes_s, fast_bytes_s), (slow_bytes_s, fast_bytes_s), (fast_bytes_s, slow_bytes_s), (slow_bytes_s, slow_bytes_s)]
+            [
+                (slow_bytes_s, fast_bytes_s),
+                (slow_bytes_s, fast_bytes_s),
+                (fast_bytes_s, slow_bytes_s),
+                (slow_bytes_s, slow_bytes_s),
+            ]
         )
         link = LinkModel(up_bytes_s=up, down_bytes_s=down, latency_s=0.3 if is_slow else 0.04)
         links[node] = LinkSchedule(link, _draw_cycles(rng, on_s) if flaps else ())
@@ -159,7 +196,10 @@ def _draw_cycles(rng: random.Random, on_s: float) -> tuple[OnOffCycle, ...]:
     if rng.random() < 0.5:
         cycles = [OnOffCycle(on_s, rng.choice([3.0, 12.0, 18.0, 40.0, 40.0, 150.0]))] * CYCLES_PER_LINK
     else:
-        cycles = [OnOffCycle(on_s * rng.uniform(0.1, 1.9), math.exp(rng.uniform(math.log(0.5), math.log(200.0)))) for _ in range(CYCLES_PER_LINK)]
+        cycles = [
+            OnOffCycle(on_s * rng.uniform(0.1, 1.9), math.exp(rng.uniform(math.log(0.5), math.log(200.0))))
+            for _ in range(CYCLES_PER_LINK)
+        ]
     if rng.random() < 0.2:  # longer than any timeout
         cycles[rng.randrange(6)] = OnOffCycle(on_s, rng.choice([700.0, 1500.0, 7500.0]))
     return tuple(cycles)
@@ -170,7 +210,9 @@ def deadline_s(scenario: LinkScenario, conditions: LinkConditions) -> float:
 
     def transfer_end(start: float, traffic: TrafficBound) -> float:
         size = conditions.update_bytes
-        return max(transfer_deadline(link, start, traffic.up * size, traffic.down * size) for link in conditions.links.values())
+        return max(
+            transfer_deadline(link, start, traffic.up * size, traffic.down * size) for link in conditions.links.values()
+        )
 
     now = transfer_end(0.0, scenario.start)
     for _ in range(scenario.rounds):
@@ -179,7 +221,9 @@ def deadline_s(scenario: LinkScenario, conditions: LinkConditions) -> float:
     return transfer_end(now, scenario.end)
 
 
-def run_scenario(seed: int, scenario: LinkScenario, conditions: LinkConditions, sealed: bool = False) -> ScheduleOutcome:
+def run_scenario(
+    seed: int, scenario: LinkScenario, conditions: LinkConditions, sealed: bool = False
+) -> ScheduleOutcome:
     """Run the job until it ends or its deadline passes, and apply the oracles."""
     backends: list[SizedBackend] = []
     model_bytes = conditions.update_bytes * scenario.compression
@@ -194,7 +238,11 @@ def run_scenario(seed: int, scenario: LinkScenario, conditions: LinkConditions, 
     repeat_oracles = [RepeatOracle(node, link) for node, link in links.items()]
     world.start(limit_s=60.0)
     job = world.submit(scenario.job)
-    inspector, started_at, limit_s = Inspector(world, job, MAX_HOST_MODELS * model_bytes), world.kernel.now, deadline_s(scenario, conditions)
+    inspector, started_at, limit_s = (
+        Inspector(world, job, MAX_HOST_MODELS * model_bytes),
+        world.kernel.now,
+        deadline_s(scenario, conditions),
+    )
     for link in links.values():
         link.start_flapping()
     status = world.run(job, limit_s, lambda: None if int(world.kernel.now) % INSPECT_EVERY_S else inspector.inspect())
@@ -209,12 +257,26 @@ def run_scenario(seed: int, scenario: LinkScenario, conditions: LinkConditions, 
     violations += [text for oracle in repeat_oracles for text in oracle.violations()]
     violations += [text for backend in backends for text in backend.violations]
     violations += [*inspector.host_violations.values(), *inspector.coordinator_violations.values()]
-    outages = tuple(Fault(start - started_at, "black_hole", node, end - start) for node, link in links.items() for start, end in link.outages)
+    outages = tuple(
+        Fault(start - started_at, "black_hole", node, end - start)
+        for node, link in links.items()
+        for start, end in link.outages
+    )
     trainers = sum(task["slot"] >= 0 for task in status["tasks"])
-    all_counted = len(rounds) == scenario.rounds and all((record.get("slots") or record["updates"]) == trainers for record in status["history"])
+    all_counted = len(rounds) == scenario.rounds and all(
+        (record.get("slots") or record["updates"]) == trainers for record in status["history"]
+    )
     debug_trace = (str(conditions), *inspector.debug_trace()) if violations else ()
     return ScheduleOutcome(
-        seed, scenario.name, outages, status["state"], status["line"], world.kernel.now - started_at, all_counted, tuple(violations), debug_trace
+        seed,
+        scenario.name,
+        outages,
+        status["state"],
+        status["line"],
+        world.kernel.now - started_at,
+        all_counted,
+        tuple(violations),
+        debug_trace,
     )
 
 

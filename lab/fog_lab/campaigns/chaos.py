@@ -159,21 +159,44 @@ LATE = Scenario(
     max_bytes=300_000,  # a new server is sent all spools at once: 4 slots, 24 rounds, 2 kB each, and what it has itself
 )
 SITE_FAULTS: Final[tuple[FaultKind, ...]] = (*NODE_FAULTS, *FLEET_FAULTS, "cut_site")
-UPWARDS = Scenario("upwards", {**TREE, "method": {**TREE["method"], "mode": "vertical"}}, CAMPUS, SITES, TreeOracle, SITE_FAULTS, slots=6)
+UPWARDS = Scenario(
+    "upwards",
+    {**TREE, "method": {**TREE["method"], "mode": "vertical"}},
+    CAMPUS,
+    SITES,
+    TreeOracle,
+    SITE_FAULTS,
+    slots=6,
+)
 EXACT_CONSENSUS: Final = {"mode": "d2d", "consensus": {"shrink": 1e-9}}
 """A cluster that lost a link needs several turns; their error must be below the book's tolerance."""
 SIDEWAYS = replace(UPWARDS, name="sideways", job={**TREE, "method": {**TREE["method"], **EXACT_CONSENSUS}})
 FEDERATED_EVALUATION: Final = {"evaluation": {"where": "federated"}}
-TREE_FEDERATED = replace(SIDEWAYS, name="tree-federated", job={**SIDEWAYS.job, **FEDERATED_EVALUATION, "train": {"rounds": 4}})
+TREE_FEDERATED = replace(
+    SIDEWAYS, name="tree-federated", job={**SIDEWAYS.job, **FEDERATED_EVALUATION, "train": {"rounds": 4}}
+)
 """It ends while faults still begin, so that they hit the evaluation of the result."""
 RING_GOSSIP = Scenario("around", RING_JOB, tuple(flat_fleet(4)), SLOW, RingOracle)
-RING_GOSSIP_SHORT = replace(RING_GOSSIP, name="around-briefly", job={**RING_JOB, "train": {"rounds": 3}}, nodes=(*flat_fleet(4), CLOUD_2))
+RING_GOSSIP_SHORT = replace(
+    RING_GOSSIP, name="around-briefly", job={**RING_JOB, "train": {"rounds": 3}}, nodes=(*flat_fleet(4), CLOUD_2)
+)
 """It ends while faults still begin, so that they hit the collection of the result."""
-RING_GOSSIP_CODED = Scenario("around-coded", {**RING_JOB, "compression": {"up": {"ternary": 0.1}}}, tuple(flat_fleet(4)), SLOW, CodedGossipOracle)
+RING_GOSSIP_CODED = Scenario(
+    "around-coded", {**RING_JOB, "compression": {"up": {"ternary": 0.1}}}, tuple(flat_fleet(4)), SLOW, CodedGossipOracle
+)
 MULTI_SOURCE = Scenario("joined", MULTI_SOURCE_JOB, (*flat_fleet(4), CLOUD_2), STEPWISE_FLEET, MultiSourceOracle)
-NODE_EVALUATED_JOB: Final = {"name": "chaos", "model": MULTI_SOURCE_JOB["model"], "train": {"rounds": 8}, "evaluation": {"where": "federated"}}
+NODE_EVALUATED_JOB: Final = {
+    "name": "chaos",
+    "model": MULTI_SOURCE_JOB["model"],
+    "train": {"rounds": 8},
+    "evaluation": {"where": "federated"},
+}
 CUT_JOB: Final = {**NODE_EVALUATED_JOB, "method": {"name": "fcddt", "u_shaped": True, "round_steps": 3}}
-CENTRALIZED_JOB: Final = {**NODE_EVALUATED_JOB, "method": {"name": "centralized", "round_steps": 3}, "privacy": {"share_samples": True}}
+CENTRALIZED_JOB: Final = {
+    **NODE_EVALUATED_JOB,
+    "method": {"name": "centralized", "round_steps": 3},
+    "privacy": {"share_samples": True},
+}
 STEPWISE_SCENARIOS: Final = tuple(
     Scenario(name, job, (*flat_fleet(4), CLOUD_2), STEPWISE_FLEET, SplitTrainingOracle)
     for name, job in {
@@ -185,10 +208,16 @@ STEPWISE_SCENARIOS: Final = tuple(
 MOVING_ROWS = Scenario(
     "moving", MOVING_ROWS_JOB, (*flat_fleet(4), CLOUD_2), STEPWISE_FLEET, MovingRowsOracle, max_bytes=200_000
 )  # the model grows by every row
-MOVING_ROWS_SAMPLED = replace(MOVING_ROWS, name="moving-sampled", job={**MOVING_ROWS_JOB, "participation": {"count": 2}})
+MOVING_ROWS_SAMPLED = replace(
+    MOVING_ROWS, name="moving-sampled", job={**MOVING_ROWS_JOB, "participation": {"count": 2}}
+)
 SAMPLED_TOPK: Final = {"participation": {"count": 3}, "compression": {"up": {"topk": 0.03}, "down": {"topk": 0.05}}}
-MOVING_ROWS_CODED = replace(MOVING_ROWS, name="moving-coded", job={**MOVING_ROWS_JOB, **SAMPLED_TOPK}, book=CodedMovingRowsOracle)
-MOVING_ROWS_TREE = replace(UPWARDS, name="moving-up", job=MOVING_ROWS_TREE_JOB, book=MovingRowsOracle, max_bytes=400_000)
+MOVING_ROWS_CODED = replace(
+    MOVING_ROWS, name="moving-coded", job={**MOVING_ROWS_JOB, **SAMPLED_TOPK}, book=CodedMovingRowsOracle
+)
+MOVING_ROWS_TREE = replace(
+    UPWARDS, name="moving-up", job=MOVING_ROWS_TREE_JOB, book=MovingRowsOracle, max_bytes=400_000
+)
 RESTRICTED_ROW_POLICIES: Final = RowPolicies(rows_to=NodeAllowList(nodes=("cloud-1", "cloud-2", "node-2")))
 SHARED_ROWS = Scenario(
     "shared",
@@ -199,16 +228,24 @@ SHARED_ROWS = Scenario(
     rows={"node-1": RESTRICTED_ROW_POLICIES, "node-4": RowPolicies(rows_to=NodeAllowList())},
 )
 TWO_SAMPLED_PER_ROUND: Final = {"participation": {"count": 2}, "train": {"rounds": 32}}
-SAMPLED = Scenario("sampled", {**JOB, **TWO_SAMPLED_PER_ROUND}, (*flat_fleet(4), CLOUD_2), LONG_ROUNDS_FLEET, StarOracle)
+SAMPLED = Scenario(
+    "sampled", {**JOB, **TWO_SAMPLED_PER_ROUND}, (*flat_fleet(4), CLOUD_2), LONG_ROUNDS_FLEET, StarOracle
+)
 SAMPLED_TREE = replace(SIDEWAYS, name="sampled-tree", job={**SIDEWAYS.job, **TWO_SAMPLED_PER_ROUND})
-HETEROGENEOUS_FLEET = Fleet(link=SLOW.link, node=NodeModel(op_overhead_s=1.0), cloud=NodeModel(op_overhead_s=0.1), spread=0.5)
-BUFFERED = Scenario("buffered", read(JOBS_DIR / "buffered.yaml").root, (*flat_fleet(4), CLOUD_2), HETEROGENEOUS_FLEET, BufferedOracle)
+HETEROGENEOUS_FLEET = Fleet(
+    link=SLOW.link, node=NodeModel(op_overhead_s=1.0), cloud=NodeModel(op_overhead_s=0.1), spread=0.5
+)
+BUFFERED = Scenario(
+    "buffered", read(JOBS_DIR / "buffered.yaml").root, (*flat_fleet(4), CLOUD_2), HETEROGENEOUS_FLEET, BufferedOracle
+)
 COMPRESSED_ASYNC: Final = {
     "compression": {"up": {"ternary": 0.1}, "down": {"quantize": 4}},
     "rounds": {"mode": "async", "buffer": 3, "max_staleness": 2},
 }
 """Two nodes that are away leave too few for a buffer."""
-BUFFERED_CODED = replace(BUFFERED, name="buffered-coded", job={**BUFFERED.job, **COMPRESSED_ASYNC}, book=CodedBufferedOracle)
+BUFFERED_CODED = replace(
+    BUFFERED, name="buffered-coded", job={**BUFFERED.job, **COMPRESSED_ASYNC}, book=CodedBufferedOracle
+)
 FEDOPT: Final = {
     "method": {"name": "fedavg", "server_optimizer": "momentum", "beta1": 0.5},
     "participation": {"count": 3},
@@ -232,27 +269,52 @@ SIDEWAYS_CODED = replace(
     job={**CODED_TREE_JOB, "method": {**TREE["method"], "mode": "d2d", "compressed": "upper", "period": [2]}},
     book=CodedTreeOracle,
 )
-TREE_AUTO = replace(UPWARDS, name="tree-auto", job={**CODED_TREE_JOB, "compression": {"up": "auto", "down": {"quantize": 8}}}, book=CodedTreeOracle)
+TREE_AUTO = replace(
+    UPWARDS,
+    name="tree-auto",
+    job={**CODED_TREE_JOB, "compression": {"up": "auto", "down": {"quantize": 8}}},
+    book=CodedTreeOracle,
+)
 DISK_LOSS_FAULTS: Final[tuple[FaultKind, ...]] = (*NODE_FAULTS, *FLEET_FAULTS, *("lose_disk",) * 6, *("drain",) * 2)
 CODED_JOB: Final[dict[str, Any]] = read(JOBS_DIR / "coded.yaml").root
 FAST_HETEROGENEOUS_FLEET = replace(HETEROGENEOUS_FLEET, node=NodeModel(op_overhead_s=0.4))
-CODED = Scenario("coded", CODED_JOB, (*flat_fleet(4), CLOUD_2), FAST_HETEROGENEOUS_FLEET, CodedStarOracle, DISK_LOSS_FAULTS)
-TWO_BITS_LATE: Final = {"compression": {"up": {"quantize": 2}}, "stragglers": {**CODED_JOB["stragglers"], "late": "accept", "late_rounds": 2}}
+CODED = Scenario(
+    "coded", CODED_JOB, (*flat_fleet(4), CLOUD_2), FAST_HETEROGENEOUS_FLEET, CodedStarOracle, DISK_LOSS_FAULTS
+)
+TWO_BITS_LATE: Final = {
+    "compression": {"up": {"quantize": 2}},
+    "stragglers": {**CODED_JOB["stragglers"], "late": "accept", "late_rounds": 2},
+}
 CODED_LATE = replace(CODED, name="coded-late", job={**CODED_JOB, **TWO_BITS_LATE})
-CODED_SAMPLED = replace(CODED, name="coded-sampled", job={**JOB, **TWO_SAMPLED_PER_ROUND, "compression": {"up": {"tcs": 0.2}, "down": "union"}})
+CODED_SAMPLED = replace(
+    CODED,
+    name="coded-sampled",
+    job={**JOB, **TWO_SAMPLED_PER_ROUND, "compression": {"up": {"tcs": 0.2}, "down": "union"}},
+)
 CODED_AUTO = replace(CODED, name="coded-auto", job={**CODED_JOB, "compression": {"up": "auto"}})
 """Nodes that miss rounds get the leanest codec and come back from it, so that most rounds have several."""
 TWO_BLOCK_SCHEDULER: Final = SchedulerModel(blocks=2, time_s=0.8, energy_j=0.0005, waterfall_db=3.0)
 """Far nodes miss the time, and the energy holds the power down. About every third update is garbled."""
 SCHEDULED_CELL_FLEET = Fleet(
-    cell=CellModel(speed_m_s=20.0, latency_s=0.1, scheduler=TWO_BLOCK_SCHEDULER), node=NodeModel(op_overhead_s=0.7, core_w=0.0)
+    cell=CellModel(speed_m_s=20.0, latency_s=0.1, scheduler=TWO_BLOCK_SCHEDULER),
+    node=NodeModel(op_overhead_s=0.7, core_w=0.0),
 )
-SCHEDULED = Scenario("scheduled", {**JOB, "train": {"rounds": 24}}, (*flat_fleet(4), CLOUD_2), SCHEDULED_CELL_FLEET, GrantedUplinkOracle)
+SCHEDULED = Scenario(
+    "scheduled", {**JOB, "train": {"rounds": 24}}, (*flat_fleet(4), CLOUD_2), SCHEDULED_CELL_FLEET, GrantedUplinkOracle
+)
 FADING_CELL_FLEET = Fleet(cell=CellModel(latency_s=0.1, air=AirModel(cutoff=1.5)), node=NodeModel(op_overhead_s=0.7))
 """About half of the nodes are silent in a round, and sometimes all."""
-OVER_AIR = Scenario("air", {**JOB, "train": {"rounds": 24, "dtype": "float64"}}, (*flat_fleet(4), CLOUD_2), FADING_CELL_FLEET, OverTheAirOracle)
+OVER_AIR = Scenario(
+    "air",
+    {**JOB, "train": {"rounds": 24, "dtype": "float64"}},
+    (*flat_fleet(4), CLOUD_2),
+    FADING_CELL_FLEET,
+    OverTheAirOracle,
+)
 PERSONALISED: Final = tuple(
-    Scenario(name, read(JOBS_DIR / f"{name}.yaml").root, (*flat_fleet(4), CLOUD_2), HETEROGENEOUS_FLEET, PersonalisedOracle)
+    Scenario(
+        name, read(JOBS_DIR / f"{name}.yaml").root, (*flat_fleet(4), CLOUD_2), HETEROGENEOUS_FLEET, PersonalisedOracle
+    )
     for name in ("own-models", "own-heads", "adapting")
 )
 PERSONALISED_BUFFERED: Final = tuple(
@@ -264,24 +326,55 @@ PERSONALISED_BUFFERED: Final = tuple(
     )
     for each in PERSONALISED
 )
-DISTILLED = Scenario("distilled", read(JOBS_DIR / "distilled.yaml").root, (*flat_fleet(4), CLOUD_2), FAST_HETEROGENEOUS_FLEET, DistillationOracle)
-DISTILLED_REGRESSION = replace(DISTILLED, name="distilled-regression", job=read(JOBS_DIR / "distilled-regression.yaml").root)
+DISTILLED = Scenario(
+    "distilled",
+    read(JOBS_DIR / "distilled.yaml").root,
+    (*flat_fleet(4), CLOUD_2),
+    FAST_HETEROGENEOUS_FLEET,
+    DistillationOracle,
+)
+DISTILLED_REGRESSION = replace(
+    DISTILLED, name="distilled-regression", job=read(JOBS_DIR / "distilled-regression.yaml").root
+)
 MULTI_TASK = Scenario(
-    "related", read(JOBS_DIR / "related.yaml").root, (*flat_fleet(4), CLOUD_2), HETEROGENEOUS_FLEET, DualAscentOracle, DISK_LOSS_FAULTS
+    "related",
+    read(JOBS_DIR / "related.yaml").root,
+    (*flat_fleet(4), CLOUD_2),
+    HETEROGENEOUS_FLEET,
+    DualAscentOracle,
+    DISK_LOSS_FAULTS,
 )
 FAST_FLEET = Fleet(
-    link=LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.02), node=NodeModel(op_overhead_s=0.08), cloud=NodeModel(op_overhead_s=0.04)
+    link=LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.02),
+    node=NodeModel(op_overhead_s=0.08),
+    cloud=NodeModel(op_overhead_s=0.04),
 )
 MARL_TEAMS: Final = tuple(
-    Scenario(name, read(JOBS_DIR / f"{name}.yaml").root, (*flat_fleet(4), CLOUD_2), FAST_FLEET, MarlTeamOracle, DISK_LOSS_FAULTS, slots=3)
+    Scenario(
+        name,
+        read(JOBS_DIR / f"{name}.yaml").root,
+        (*flat_fleet(4), CLOUD_2),
+        FAST_FLEET,
+        MarlTeamOracle,
+        DISK_LOSS_FAULTS,
+        slots=3,
+    )
     for name in ("team-summed", "team-mixed", "team-sharing")
 )
 LEARNER_JOB: Final[dict[str, Any]] = read(JOBS_DIR / "learner.yaml").root
 LEARNER = Scenario("learner", LEARNER_JOB, (*flat_fleet(4), CLOUD_2), SLOW, LearnerOracle)
 UNEVALUATED_LEARNER_JOB: Final = {**LEARNER_JOB, "evaluation": {"where": "none"}}
 SPARSE_COMPRESSION: Final = {"compression": {"up": {"ternary": 0.1}, "down": {"quantize": 4}}}
-BUFFERED_LEARNER_JOB: Final = {**UNEVALUATED_LEARNER_JOB, "train": {"rounds": 30}, "rounds": {"mode": "async", "buffer": 2}}
-TREE_LEARNER_JOB: Final = {**UNEVALUATED_LEARNER_JOB, "method": {"name": "fog", "mode": "vertical"}, "nodes": TREE["nodes"]}
+BUFFERED_LEARNER_JOB: Final = {
+    **UNEVALUATED_LEARNER_JOB,
+    "train": {"rounds": 30},
+    "rounds": {"mode": "async", "buffer": 2},
+}
+TREE_LEARNER_JOB: Final = {
+    **UNEVALUATED_LEARNER_JOB,
+    "method": {"name": "fog", "mode": "vertical"},
+    "nodes": TREE["nodes"],
+}
 PERIODIC_TREE_SECTIONS: Final = {
     "method": {"name": "fog", "period": 2, **EXACT_CONSENSUS},
     "train": {"rounds": 6},
@@ -308,8 +401,15 @@ LEARNERS: Final = (
         fleet=FAST_HETEROGENEOUS_FLEET,
     ),
     replace(LEARNER, name="learner-buffered", job=BUFFERED_LEARNER_JOB, fleet=HETEROGENEOUS_FLEET),
-    replace(LEARNER, name="learner-buffered-coded", job={**BUFFERED_LEARNER_JOB, **SPARSE_COMPRESSION}, fleet=HETEROGENEOUS_FLEET),
-    replace(LEARNER, name="learner-buffered-federated", job={**BUFFERED_LEARNER_JOB, **FEDOPT}, fleet=HETEROGENEOUS_FLEET),
+    replace(
+        LEARNER,
+        name="learner-buffered-coded",
+        job={**BUFFERED_LEARNER_JOB, **SPARSE_COMPRESSION},
+        fleet=HETEROGENEOUS_FLEET,
+    ),
+    replace(
+        LEARNER, name="learner-buffered-federated", job={**BUFFERED_LEARNER_JOB, **FEDOPT}, fleet=HETEROGENEOUS_FLEET
+    ),
     replace(UPWARDS, name="learner-tree", job=TREE_LEARNER_JOB, book=LearnerOracle),
     replace(
         UPWARDS,
@@ -348,14 +448,27 @@ LEARNERS: Final = (
     replace(UPWARDS, name="learner-strategy-tree", job={**TREE_LEARNER_JOB, **TRACED_STRATEGY}, book=LearnerOracle),
     replace(LEARNER, name="learner-ring", job=RING_LEARNER_JOB),
     replace(LEARNER, name="learner-ring-coded", job={**RING_LEARNER_JOB, "compression": {"up": {"ternary": 0.1}}}),
-    replace(LEARNER, name="learner-ring-federated", job={**RING_LEARNER_JOB, "train": {"rounds": 3}, "evaluation": {"where": "federated"}}),
+    replace(
+        LEARNER,
+        name="learner-ring-federated",
+        job={**RING_LEARNER_JOB, "train": {"rounds": 3}, "evaluation": {"where": "federated"}},
+    ),
 )
-ASYNC_SITES_JOB: Final = {**UPWARDS.job, "train": {"rounds": 24}, "rounds": {"mode": "async", "buffer": 2, "server_lr": 0.8}}
+ASYNC_SITES_JOB: Final = {
+    **UPWARDS.job,
+    "train": {"rounds": 24},
+    "rounds": {"mode": "async", "buffer": 2, "server_lr": 0.8},
+}
 ROOT_CODED_METHOD: Final = {**TREE_LEARNER_JOB["method"], "compressed": "root"}
 ASYNC_SITES_LEARNER_JOB: Final = {**TREE_LEARNER_JOB, "train": {"rounds": 16}, "rounds": BUFFERED_LEARNER_JOB["rounds"]}
 THREE_SITES = tuple(nodes_of_groups([Group("thing", 3, 2), Group("edge", 3, 1)]))
 ASYNC_SITES = replace(
-    UPWARDS, name="sites", job=ASYNC_SITES_JOB, nodes=(*THREE_SITES, CLOUD_2), fleet=replace(SITES, spread=0.5), book=AsyncFogOracle
+    UPWARDS,
+    name="sites",
+    job=ASYNC_SITES_JOB,
+    nodes=(*THREE_SITES, CLOUD_2),
+    fleet=replace(SITES, spread=0.5),
+    book=AsyncFogOracle,
 )
 SITES_FAMILY: Final = (
     ASYNC_SITES,
@@ -390,7 +503,10 @@ LOST_PAUSES: Final = tuple(
 )
 LARGE_MODELS: Final = (
     *(replace(each, name=f"large-{each.name}", large=True) for each in (STAR, SAMPLED, UPWARDS)),
-    *(replace(each, name=f"seldom-{each.name}", job={**each.job, "checkpoint": {"every_s": 20}}, large=True) for each in (STAR, UPWARDS, BUFFERED)),
+    *(
+        replace(each, name=f"seldom-{each.name}", job={**each.job, "checkpoint": {"every_s": 20}}, large=True)
+        for each in (STAR, UPWARDS, BUFFERED)
+    ),
 )
 SECURE_AGGREGATION: Final = {"privacy": {"secure_aggregation": True}}
 SECURE_SUM_FLEET = Fleet(
@@ -399,12 +515,27 @@ SECURE_SUM_FLEET = Fleet(
     cloud=NodeModel(op_overhead_s=0.1),
     spread=0.3,
 )
-SECURE_STAR = Scenario("secure-star", JOB | SECURE_AGGREGATION, (*flat_fleet(4), CLOUD_2), SECURE_SUM_FLEET, PrivacyOracle)
-SECURE_TREE = replace(UPWARDS, name="secure-tree", job=TREE | SECURE_AGGREGATION | FEDERATED_EVALUATION, book=PrivacyOracle)
-QUORUM_SECTIONS: Final = {"stragglers": {"quorum": 0.6}, "method": FEDOPT["method"], "compression": {"down": {"quantize": 8}}, **FEDERATED_EVALUATION}
+SECURE_STAR = Scenario(
+    "secure-star", JOB | SECURE_AGGREGATION, (*flat_fleet(4), CLOUD_2), SECURE_SUM_FLEET, PrivacyOracle
+)
+SECURE_TREE = replace(
+    UPWARDS, name="secure-tree", job=TREE | SECURE_AGGREGATION | FEDERATED_EVALUATION, book=PrivacyOracle
+)
+QUORUM_SECTIONS: Final = {
+    "stragglers": {"quorum": 0.6},
+    "method": FEDOPT["method"],
+    "compression": {"down": {"quantize": 8}},
+    **FEDERATED_EVALUATION,
+}
 SECURE: Final = (
     SECURE_STAR,
-    replace(SECURE_STAR, name="secure-quorum", job=SECURE_STAR.job | QUORUM_SECTIONS, nodes=(*flat_fleet(7), CLOUD_2), slots=7),
+    replace(
+        SECURE_STAR,
+        name="secure-quorum",
+        job=SECURE_STAR.job | QUORUM_SECTIONS,
+        nodes=(*flat_fleet(7), CLOUD_2),
+        slots=7,
+    ),
     replace(
         SECURE_STAR,
         name="secure-few-evaluate",
@@ -417,7 +548,10 @@ SECURE: Final = (
     replace(
         SECURE_TREE,
         name="secure-tree-coded",
-        job=TREE | SECURE_AGGREGATION | SPARSE_COMPRESSION | {"method": {"name": "fog", "compressed": "upper"}, "stragglers": {"quorum": 0.5}},
+        job=TREE
+        | SECURE_AGGREGATION
+        | SPARSE_COMPRESSION
+        | {"method": {"name": "fog", "compressed": "upper"}, "stragglers": {"quorum": 0.5}},
     ),
 )
 DIFFERENTIAL_PRIVACY: Final = {"privacy": {"dp": {"epsilon": 3}}}
@@ -428,7 +562,11 @@ PRIVATE: Final = (
     replace(PRIVATE_STAR, name="private-seldom", job=PRIVATE_STAR.job | {"checkpoint": {"every_s": 20}}),
     replace(PRIVATE_STAR, name="private-evaluated", job=PRIVATE_STAR.job | {"evaluation": {"where": "federated"}}),
     replace(PRIVATE_STAR, name="private-nodes", job=JOB | {"privacy": {"dp": {"epsilon": 3, "unit": "node"}}}),
-    replace(SECURE_TREE, name="private-tree", job=TREE | {"privacy": {**DIFFERENTIAL_PRIVACY["privacy"], **SECURE_AGGREGATION["privacy"]}}),
+    replace(
+        SECURE_TREE,
+        name="private-tree",
+        job=TREE | {"privacy": {**DIFFERENTIAL_PRIVACY["privacy"], **SECURE_AGGREGATION["privacy"]}},
+    ),
 )
 MOBILE_FLEET = Fleet(
     cell=CellModel(radius_m=150.0, speed_m_s=10.0, latency_s=0.1),
@@ -437,23 +575,70 @@ MOBILE_FLEET = Fleet(
     node=SITES.node,
     cloud=SITES.cloud,
 )
-AUTO_TOPOLOGY: Final = {"topology": "auto", "placement": {"objective": "bytes", "margin": 0, "hold_s": 0}, "train": {"rounds": 16}}
+AUTO_TOPOLOGY: Final = {
+    "topology": "auto",
+    "placement": {"objective": "bytes", "margin": 0, "hold_s": 0},
+    "train": {"rounds": 16},
+}
 """The tree changes after most rounds, and the root often moves."""
 CHANGING_TREE = Scenario(
-    "regrouped", TREE | AUTO_TOPOLOGY, (*flat_fleet(6, "thing"), NodeSpec("edge-1", "edge", "home"), CLOUD_2), MOBILE_FLEET, TreeOracle, slots=6
+    "regrouped",
+    TREE | AUTO_TOPOLOGY,
+    (*flat_fleet(6, "thing"), NodeSpec("edge-1", "edge", "home"), CLOUD_2),
+    MOBILE_FLEET,
+    TreeOracle,
+    slots=6,
 )
 FAST_MOBILE_FLEET = replace(MOBILE_FLEET, node=FAST_FLEET.node, cloud=FAST_FLEET.cloud)
 MOBILE: Final = (
     CHANGING_TREE,
-    replace(CHANGING_TREE, name="regrouped-learner", job=TREE_LEARNER_JOB | AUTO_TOPOLOGY | FEDERATED_EVALUATION, book=LearnerOracle),
-    replace(CHANGING_TREE, name="regrouped-sideways", job=SIDEWAYS.job | AUTO_TOPOLOGY | {"train": {"rounds": 10}}, fleet=FAST_MOBILE_FLEET),
-    replace(CHANGING_TREE, name="drifting-apart", job=SIDEWAYS.job | {"topology": {"layers": [{"size": 3}]}}, fleet=FAST_MOBILE_FLEET),
+    replace(
+        CHANGING_TREE,
+        name="regrouped-learner",
+        job=TREE_LEARNER_JOB | AUTO_TOPOLOGY | FEDERATED_EVALUATION,
+        book=LearnerOracle,
+    ),
+    replace(
+        CHANGING_TREE,
+        name="regrouped-sideways",
+        job=SIDEWAYS.job | AUTO_TOPOLOGY | {"train": {"rounds": 10}},
+        fleet=FAST_MOBILE_FLEET,
+    ),
+    replace(
+        CHANGING_TREE,
+        name="drifting-apart",
+        job=SIDEWAYS.job | {"topology": {"layers": [{"size": 3}]}},
+        fleet=FAST_MOBILE_FLEET,
+    ),
     replace(RING_GOSSIP, name="drifting-peers", fleet=MOBILE_FLEET),
     replace(MOVING_ROWS, name="drifting-rows", fleet=MOBILE_FLEET),
 )
 SCENARIOS: Final = (
-    *(STAR, LATE, UPWARDS, SIDEWAYS, RING_GOSSIP, MULTI_SOURCE, MOVING_ROWS, MOVING_ROWS_TREE, SHARED_ROWS, SAMPLED, SAMPLED_TREE),
-    *(BUFFERED, BUFFERED_CODED, RING_GOSSIP_CODED, RING_GOSSIP_SHORT, UPWARDS_CODED, SIDEWAYS_CODED, CODED, CODED_LATE, CODED_SAMPLED, CODED_AUTO),
+    *(
+        STAR,
+        LATE,
+        UPWARDS,
+        SIDEWAYS,
+        RING_GOSSIP,
+        MULTI_SOURCE,
+        MOVING_ROWS,
+        MOVING_ROWS_TREE,
+        SHARED_ROWS,
+        SAMPLED,
+        SAMPLED_TREE,
+    ),
+    *(
+        BUFFERED,
+        BUFFERED_CODED,
+        RING_GOSSIP_CODED,
+        RING_GOSSIP_SHORT,
+        UPWARDS_CODED,
+        SIDEWAYS_CODED,
+        CODED,
+        CODED_LATE,
+        CODED_SAMPLED,
+        CODED_AUTO,
+    ),
     TREE_FEDERATED,
     *(BUFFERED_SAMPLED, BUFFERED_SAMPLED_CODED),
     TREE_AUTO,
@@ -508,7 +693,9 @@ REPEATABLE: Final = (
 SCHEDULES_PER_BATCH: Final = 16
 
 
-def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: bytes | None = None) -> tuple[ScheduleOutcome, bytes]:
+def play(
+    seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: bytes | None = None
+) -> tuple[ScheduleOutcome, bytes]:
     """(what happened, the final weights). reference: the undisturbed run's weights."""
     default_large_bytes = buffers.LARGE_BYTES
     buffers.LARGE_BYTES = 0 if scenario.large else default_large_bytes
@@ -518,7 +705,9 @@ def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: by
         buffers.LARGE_BYTES = default_large_bytes
 
 
-def _run_schedule(seed: int, schedule: Schedule, scenario: Scenario, reference: bytes | None) -> tuple[ScheduleOutcome, bytes]:
+def _run_schedule(
+    seed: int, schedule: Schedule, scenario: Scenario, reference: bytes | None
+) -> tuple[ScheduleOutcome, bytes]:
     oracles: list[Any] = []
 
     def open_oracle(job_file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, OpCosts]:
@@ -530,7 +719,12 @@ def _run_schedule(seed: int, schedule: Schedule, scenario: Scenario, reference: 
         return oracles[-1], nominal_costs(job_file, 256)
 
     world = Simulation(
-        scenario.nodes, scenario.fleet, open_oracle, seed=seed, rules=LARGE_FLEET_RULES if seed % 4 else Rules(), sealed=scenario.sealed
+        scenario.nodes,
+        scenario.fleet,
+        open_oracle,
+        seed=seed,
+        rules=LARGE_FLEET_RULES if seed % 4 else Rules(),
+        sealed=scenario.sealed,
     )
     for node, policies in scenario.rows.items():
         world.nodes[node].profile = replace(world.nodes[node].profile, rows=policies)
@@ -545,7 +739,11 @@ def _run_schedule(seed: int, schedule: Schedule, scenario: Scenario, reference: 
     weights = world.coordinator.results.get(name, b"")
     closed_rounds, rounds = [record["round"] for record in status["history"]], scenario.job["train"]["rounds"]
     violations, all_counted = (
-        [*inspector.host_violations.values(), *inspector.coordinator_violations.values(), *(operator.violations if operator else ())],
+        [
+            *inspector.host_violations.values(),
+            *inspector.coordinator_violations.values(),
+            *(operator.violations if operator else ()),
+        ],
         False,
     )
     if _faults_are_disjoint(schedule):  # else both nodes with the newest Save may be away at once
@@ -559,12 +757,16 @@ def _run_schedule(seed: int, schedule: Schedule, scenario: Scenario, reference: 
         verdict: Verdict = oracles[-1].verify(status, weights, range(scenario.slots))
         violations, all_counted = [*violations, *verdict.violations], verdict.all_counted
         if scenario.name == LATE.name and not verdict.violations:
-            violations += _lost_update_violations(inspector.durable_at, verdict, schedule, started_at, world.kernel.now, status)
+            violations += _lost_update_violations(
+                inspector.durable_at, verdict, schedule, started_at, world.kernel.now, status
+            )
         if scenario.fleet.mobility is not None and scenario.job["method"]["name"] == "fog":
             violations += inspector.missing_update_violations(status["history"])
         faults_ended = _faults_ended_by(schedule, started_at, world.kernel.now - REJOIN_LIMIT_S)
         if faults_ended and (
-            missing_models := {each["node"]: each["lack"] for each in status["own_models"] if each["lack"] not in (None, "untrained")}
+            missing_models := {
+                each["node"]: each["lack"] for each in status["own_models"] if each["lack"] not in (None, "untrained")
+            }
         ):
             violations.append(
                 f"the result lacks personalised models, though all faults were over {REJOIN_LIMIT_S:g} s before the end: {missing_models}"
@@ -580,23 +782,44 @@ def _run_schedule(seed: int, schedule: Schedule, scenario: Scenario, reference: 
             and (absent := status["history"][-1]["absent"])
             and _faults_ended_by(schedule, started_at, world.kernel.now - ON_ITS_WAY_S)
         ):
-            violations.append(f"slots {absent} take no part, though all faults were over {ON_ITS_WAY_S:g} s before the end")
+            violations.append(
+                f"slots {absent} take no part, though all faults were over {ON_ITS_WAY_S:g} s before the end"
+            )
         if "participation" in scenario.job and "rounds" not in scenario.job:
-            all_live_records = status["history"] if inspector.all_live else status["history"][-1:] if faults_ended else []
-            violations += sampling_violations(job_from(scenario.job), scenario.slots, oracles[-1].trainings, all_live_records)
+            all_live_records = (
+                status["history"] if inspector.all_live else status["history"][-1:] if faults_ended else []
+            )
+            violations += sampling_violations(
+                job_from(scenario.job), scenario.slots, oracles[-1].trainings, all_live_records
+            )
             all_counted = inspector.all_live
         if isinstance(oracles[-1], GrantedUplinkOracle) and world.station is not None:
-            violations += oracles[-1].grant_violations(verdict, world.station.log, TWO_BLOCK_SCHEDULER, fault_free=not schedule.faults)
+            violations += oracles[-1].grant_violations(
+                verdict, world.station.log, TWO_BLOCK_SCHEDULER, fault_free=not schedule.faults
+            )
         if isinstance(oracles[-1], PersonalisedOracle) and inspector.all_live:
             violations += oracles[-1].adaptation_violations(status)
-        if all_counted and reference is not None and weights != reference and not _may_differ(scenario, oracles[-1], weights, reference):
+        if (
+            all_counted
+            and reference is not None
+            and weights != reference
+            and not _may_differ(scenario, oracles[-1], weights, reference)
+        ):
             violations.append("every update was counted, and the weights differ from the undisturbed run's")
     for oracle in oracles:
         if isinstance(oracle, LearnerOracle):
             oracle.close()
     debug_trace = inspector.debug_trace() if violations else ()
     outcome = ScheduleOutcome(
-        seed, scenario.name, tuple(schedule.faults), status["state"], status["line"], status["wall_s"], all_counted, tuple(violations), debug_trace
+        seed,
+        scenario.name,
+        tuple(schedule.faults),
+        status["state"],
+        status["line"],
+        status["wall_s"],
+        all_counted,
+        tuple(violations),
+        debug_trace,
     )
     return replace(outcome, new_trees=max(0, len(inspector.trees) - 1)), weights
 
@@ -620,10 +843,17 @@ def _faults_are_disjoint(schedule: Schedule) -> bool:
 
 
 def _lost_update_violations(
-    durable: dict[tuple[int, int], float], verdict: Verdict, schedule: Schedule, started_at: float, ended_at: float, status: dict[str, Any]
+    durable: dict[tuple[int, int], float],
+    verdict: Verdict,
+    schedule: Schedule,
+    started_at: float,
+    ended_at: float,
+    status: dict[str, Any],
 ) -> list[str]:
     """Updates that were on a disk and are in no round, though there was time for them to come."""
-    absent_nodes = {fault.node for fault in schedule.faults if started_at + fault.at + fault.seconds + ON_ITS_WAY_S > ended_at}
+    absent_nodes = {
+        fault.node for fault in schedule.faults if started_at + fault.at + fault.seconds + ON_ITS_WAY_S > ended_at
+    }
     nodes = {task["slot"]: task["node"] for task in status["tasks"] if task["slot"] >= 0}
     return [
         f"the update of slot {slot} in round {round_number} was durable at {durable_at - started_at:.1f} s and is in no round"
@@ -641,11 +871,19 @@ def draw_schedule(scenario: Scenario, seed: int, kinds: tuple[FaultKind, ...] = 
     scenario_seed = seed + (zlib.crc32(scenario.name.encode()) << 32)
     faults = 1 + seed // 4 % 4  # seed % 4 chooses the coordinator's rules
     return random_schedule(
-        scenario_seed, nodes, horizon_s=30.0, faults=faults, max_duration_s=25.0, kinds=kinds or scenario.kinds, sites=scenario.sites
+        scenario_seed,
+        nodes,
+        horizon_s=30.0,
+        faults=faults,
+        max_duration_s=25.0,
+        kinds=kinds or scenario.kinds,
+        sites=scenario.sites,
     )
 
 
-def campaign(first: int, count: int, *, kinds: tuple[FaultKind, ...] = (), scenarios: tuple[Scenario, ...] = SCENARIOS) -> list[ScheduleOutcome]:
+def campaign(
+    first: int, count: int, *, kinds: tuple[FaultKind, ...] = (), scenarios: tuple[Scenario, ...] = SCENARIOS
+) -> list[ScheduleOutcome]:
     """`count` schedules: every scenario plays the seed `first`, then every one the next seed, and so on."""
     outcomes, references = [], dict[str, bytes]()
     for index in range(count):
@@ -696,7 +934,11 @@ def _run_batch(name: str, first: int, count: int, sealed: bool) -> list[Schedule
         return serving_campaign(first, count, name, sealed)
     if name in bad_links.SCENARIOS:
         return link_campaign(first, count, name, sealed)
-    return campaign(first, count, scenarios=tuple(replace(scenario, sealed=sealed) for scenario in SCENARIOS if scenario.name == name))
+    return campaign(
+        first,
+        count,
+        scenarios=tuple(replace(scenario, sealed=sealed) for scenario in SCENARIOS if scenario.name == name),
+    )
 
 
 def _format_violation(outcome: ScheduleOutcome, sealed: bool) -> str:
@@ -714,7 +956,10 @@ def _format_violation(outcome: ScheduleOutcome, sealed: bool) -> str:
 
 
 def _format_summary(name: str, outcomes: list[ScheduleOutcome]) -> str:
-    faults, violating_count = sum(len(outcome.faults) for outcome in outcomes), sum(bool(outcome.violations) for outcome in outcomes)
+    faults, violating_count = (
+        sum(len(outcome.faults) for outcome in outcomes),
+        sum(bool(outcome.violations) for outcome in outcomes),
+    )
     prefix = f"{name}: {len(outcomes)} schedules, {faults} faults, {violating_count} with violations"
     if name in SERVING_CAMPAIGNS:
         return f"{prefix}; {sum(outcome.requests[0] for outcome in outcomes)} requests, {sum(outcome.requests[1] for outcome in outcomes)} answered"
@@ -729,14 +974,22 @@ def main(arguments: list[str] | None = None) -> int:
     """Print one JSON line per violation as it is found, then a line per scenario; 1 if there was a violation."""
     names = [*(scenario.name for scenario in SCENARIOS), *SERVING_CAMPAIGNS, *bad_links.SCENARIOS]
     parser = argparse.ArgumentParser(prog="fog_lab.campaigns.chaos", description=str(__doc__).splitlines()[0])
-    parser.add_argument("--schedules", type=int, default=5000, help="number of schedules, shared equally by the scenarios")
+    parser.add_argument(
+        "--schedules", type=int, default=5000, help="number of schedules, shared equally by the scenarios"
+    )
     parser.add_argument("--first", type=int, default=0, help="seed of each scenario's first schedule")
     parser.add_argument("--only", choices=[*names, *FAMILIES], help="one kind of job, or a family of them")
     parser.add_argument("--sealed", action="store_true", help="all jobs are sealed")
     parser.add_argument("--processes", type=int, default=1, help="number of processes that play schedules at once")
     options = parser.parse_args(arguments)
     started_at = time.perf_counter()
-    names = [scenario.name for scenario in FAMILIES[options.only]] if options.only in FAMILIES else [options.only] if options.only else names
+    names = (
+        [scenario.name for scenario in FAMILIES[options.only]]
+        if options.only in FAMILIES
+        else [options.only]
+        if options.only
+        else names
+    )
     counts = {name: len(range(index, options.schedules, len(names))) for index, name in enumerate(names)}
     batches = [
         (name, options.first + offset, min(SCHEDULES_PER_BATCH, count - offset), options.sealed)
@@ -754,7 +1007,9 @@ def main(arguments: list[str] | None = None) -> int:
     for name, results in outcomes.items():
         print(_format_summary(name, results))  # noqa: T201
     violating_count = sum(bool(outcome.violations) for results in outcomes.values() for outcome in results)
-    print(f"{sum(counts.values())} schedules: {violating_count} with violations; {time.perf_counter() - started_at:.0f} s real")  # noqa: T201
+    print(
+        f"{sum(counts.values())} schedules: {violating_count} with violations; {time.perf_counter() - started_at:.0f} s real"
+    )  # noqa: T201
     return 1 if violating_count else 0
 
 

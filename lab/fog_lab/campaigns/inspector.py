@@ -101,13 +101,19 @@ class Inspector:
             sim_node = self.world.nodes[node]
             desired = sim_node.workers[self.job].core.desired
             assert desired is not None
-            machine_type = next(each.machine for each in method_of(self.world.prepare_backend(desired).job).roles if each.name == record.role)
+            machine_type = next(
+                each.machine
+                for each in method_of(self.world.prepare_backend(desired).job).roles
+                if each.name == record.role
+            )
             self.on_machine(record.task, decoder_of(machine_type).decode(record.machine), sim_node.disk.blobs[self.job])
 
     def inspect(self) -> None:
         core = self.world.coordinator.core
         for violation in core.validate_state() if core is not None else ():
-            self.coordinator_violations.setdefault(violation, f"coordinator at {self.world.kernel.now:.1f} s: {violation}")
+            self.coordinator_violations.setdefault(
+                violation, f"coordinator at {self.world.kernel.now:.1f} s: {violation}"
+            )
         rounds = core.job_table[self.job].history.rounds if core is not None and self.job in core.job_table else {}
         for round_number, item in rounds.items():
             counts = (item.record.updates, item.record.examples)
@@ -125,11 +131,24 @@ class Inspector:
                 for violation in host.validate():
                     self.host_violations[violation] = f"{node.name}: {violation}"
                 if blob_bytes > self.max_bytes or backlog > MAX_BACKLOG:
-                    self.host_violations[node.name] = f"{node.name} holds {blob_bytes} B of blobs, {backlog} messages and events"
+                    self.host_violations[node.name] = (
+                        f"{node.name} holds {blob_bytes} B of blobs, {backlog} messages and events"
+                    )
 
     def debug_trace(self) -> tuple[str, ...]:
         core = self.world.coordinator.core
-        lines = core.debug_trace(self.job)[-COORDINATOR_TRACE_LINES:] if core is not None and self.job in core.job_table else []
-        hosts = [(node.name, worker.core.host) for node in self.world.nodes.values() for worker in node.workers.values()]
-        host_lines = [f"{name} {line}" for name, host in hosts if host is not None for line in list(host.recent_events())[-HOST_TRACE_LINES:]]
+        lines = (
+            core.debug_trace(self.job)[-COORDINATOR_TRACE_LINES:]
+            if core is not None and self.job in core.job_table
+            else []
+        )
+        hosts = [
+            (node.name, worker.core.host) for node in self.world.nodes.values() for worker in node.workers.values()
+        ]
+        host_lines = [
+            f"{name} {line}"
+            for name, host in hosts
+            if host is not None
+            for line in list(host.recent_events())[-HOST_TRACE_LINES:]
+        ]
         return (*(f"coordinator {line}" for line in lines), *host_lines)

@@ -42,7 +42,11 @@ class LostPauseOperator:
         self._wait_until(lambda: self._job_state() == RUNNING, limit_s)
         older_journal = copy.deepcopy(world.coordinator.rows)
         self._wait_until(
-            lambda: self._job_state() in ENDED_STATES or (self._job_state() == RUNNING and world.status(self._job)["round"] > pause_at), limit_s
+            lambda: (
+                self._job_state() in ENDED_STATES
+                or (self._job_state() == RUNNING and world.status(self._job)["round"] > pause_at)
+            ),
+            limit_s,
         )
         if not world.coordinator.request("job.pause", job=self._job).exit_code:
             for rows in rng.choice(([{}], [{}], [older_journal], [{}, {}])):
@@ -62,21 +66,28 @@ class LostPauseOperator:
         world = self._world
         status_before = world.status(self._job)
         self._history |= {record["round"]: record for record in status_before["history"]}
-        all_stored_pause = all(self._stored_round(task["node"]) == status_before["round"] for task in status_before["tasks"])
+        all_stored_pause = all(
+            self._stored_round(task["node"]) == status_before["round"] for task in status_before["tasks"]
+        )
         world.coordinator.kill()
         world.coordinator.rows = copy.deepcopy(rows)
         new_faults = [Fault(0.0, "kill_coordinator", "", 2.0)]
         if self._rng.random() < 0.5:
             new_faults += [Fault(0.0, "power_loss", name, self._rng.uniform(1.0, 30.0)) for name in world.nodes]
         world.inject(Schedule(new_faults))
-        self._faults += [Fault(world.kernel.now - self._started_at, fault.kind, fault.node, fault.seconds) for fault in new_faults]
+        self._faults += [
+            Fault(world.kernel.now - self._started_at, fault.kind, fault.node, fault.seconds) for fault in new_faults
+        ]
         faults_left_s = max(fault.at + fault.seconds for fault in self._faults) - (world.kernel.now - self._started_at)
         if not all_stored_pause:  # an operator in a hurry
             self._wait_until(self._job_state, faults_left_s + TAKEOVER_LIMIT_S)
         elif not self._wait_until(
-            lambda: self._job_state() == PAUSED and world.status(self._job)["round"] >= status_before["round"], faults_left_s + TAKEOVER_LIMIT_S
+            lambda: self._job_state() == PAUSED and world.status(self._job)["round"] >= status_before["round"],
+            faults_left_s + TAKEOVER_LIMIT_S,
         ):
-            self.violations.append(f"the job was paused after round {status_before['round']}, and is {self._job_state() or 'unknown'}")
+            self.violations.append(
+                f"the job was paused after round {status_before['round']}, and is {self._job_state() or 'unknown'}"
+            )
         elif world.status(self._job)["sealed"] != status_before["sealed"]:
             self.violations.append("the job is sealed otherwise than before")
 
@@ -91,7 +102,9 @@ class LostPauseOperator:
         world.kernel.run(world.kernel.now + UNASSIGNED_RETENTION_S + TAKEOVER_LIMIT_S)
         task_nodes = {task["node"] for task in world.status(self._job)["tasks"]}
         self.violations += [
-            f"{name} has lost its checkpoints" for name in holders if name in task_nodes and not world.nodes[name].disk.blobs.get(self._job)
+            f"{name} has lost its checkpoints"
+            for name in holders
+            if name in task_nodes and not world.nodes[name].disk.blobs.get(self._job)
         ]
 
     def _resume_and_check_ended(self) -> bool:

@@ -35,7 +35,10 @@ NODES: Final = tuple(nodes_of_groups([Group("edge", 2, 2)]))
 LATE_NODE: Final = "late-1"
 _LOCAL_LINK: Final = LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.005)
 FLEET: Final = Fleet(
-    link=_LOCAL_LINK, d2d=_LOCAL_LINK, bridge=LinkModel(up_bytes_s=1e5, down_bytes_s=1e5, latency_s=0.1), node=NodeModel(op_overhead_s=0.2)
+    link=_LOCAL_LINK,
+    d2d=_LOCAL_LINK,
+    bridge=LinkModel(up_bytes_s=1e5, down_bytes_s=1e5, latency_s=0.1),
+    node=NodeModel(op_overhead_s=0.2),
 )
 FILE_BYTES: Final = 150_000
 """A file takes several pieces and seconds, so that faults hit its transfer."""
@@ -59,7 +62,13 @@ def serving_schedule(seed: int) -> Schedule:
     """1 to 6 faults or a storm of them, and a node that joins."""
     nodes, sites = [node.name for node in NODES], sorted({node.site for node in NODES})
     schedule = random_schedule(
-        seed, nodes, horizon_s=HORIZON_S, faults=seed % 7 or BURST_FAULT_COUNT, max_duration_s=25.0, kinds=FAULT_KINDS, sites=sites
+        seed,
+        nodes,
+        horizon_s=HORIZON_S,
+        faults=seed % 7 or BURST_FAULT_COUNT,
+        max_duration_s=25.0,
+        kinds=FAULT_KINDS,
+        sites=sites,
     )
     return Schedule([*schedule.faults, Fault(float(seed * 7 % 60), "join", LATE_NODE)])
 
@@ -73,7 +82,12 @@ class ServingRun:
     """The nodes whose files may rot."""
 
     def __init__(
-        self, seed: int, schedule: Schedule, job: dict[str, Any] = JOB, policy: Mapping[str, float] = ROLLOUT_POLICY, sealed: bool = False
+        self,
+        seed: int,
+        schedule: Schedule,
+        job: dict[str, Any] = JOB,
+        policy: Mapping[str, float] = ROLLOUT_POLICY,
+        sealed: bool = False,
     ) -> None:
         """policy: of the rollouts."""
         self._rng, self._faults, self._policy = random.Random(f"serving-{seed}"), schedule.faults, policy
@@ -119,7 +133,16 @@ class ServingRun:
         status, debug_trace = world.status(self._job), inspector.debug_trace() if violations else ()
         requests = self.clients.sent_count, self.clients.answered_count
         return ScheduleOutcome(
-            world.seed, self.name, tuple(self._faults), status["state"], status["line"], self._elapsed_s, False, violations, debug_trace, requests
+            world.seed,
+            self.name,
+            tuple(self._faults),
+            status["state"],
+            status["line"],
+            self._elapsed_s,
+            False,
+            violations,
+            debug_trace,
+            requests,
         )
 
     def _new_world(self, seed: int, sealed: bool) -> Simulation:
@@ -143,7 +166,9 @@ class ServingRun:
 
     def _retry_rollout(self) -> Iterator[str]:
         if self._may_fail and any(self._rollout().behind.values()):
-            yield from self._request_until_accepted("rollout.start", model=f"m:{self._stable_version()}")  # as the status advises
+            yield from self._request_until_accepted(
+                "rollout.start", model=f"m:{self._stable_version()}"
+            )  # as the status advises
 
     def _roll_out(self, version: int) -> Iterator[str]:
         yield from self._request_until_accepted("rollout.start", model=f"m:{version}", policy=self._policy)
@@ -154,7 +179,11 @@ class ServingRun:
             self.world.coordinator.request("rollout.steer", job=self._job, action="abort")
         yield from self._await_rollout_end()
         rollout, flaw = self._rollout(), self._flaws[version]
-        if rollout.phase == "done" if flaw else rollout.phase != "done" and action != "abort" and not self._faults_explain_rollback(rollout):
+        if (
+            rollout.phase == "done"
+            if flaw
+            else rollout.phase != "done" and action != "abort" and not self._faults_explain_rollback(rollout)
+        ):
             self.violations.append(f"version {version} ({flaw or 'good'}) is {rollout.phase}: {rollout.line}")
         if action == "rollback" and rollout.phase == "done":
             yield from self._request_until_accepted("rollout.steer", action="rollback")
@@ -163,7 +192,9 @@ class ServingRun:
     def _faults_explain_rollback(self, rollout: RolloutStatus) -> bool:
         """Whether faults may have taken a good version back."""
         related_faults = sum(bool(fault.node) and fault.node in rollout.line for fault in self._faults)
-        return self._may_fail or (related_faults > 1 and "went offline" in rollout.line)  # faults took a canary and its replacement
+        return self._may_fail or (
+            related_faults > 1 and "went offline" in rollout.line
+        )  # faults took a canary and its replacement
 
     def _request_until_accepted(self, command: str, **arguments: Any) -> Iterator[str]:
         while (reply := self.world.coordinator.request(command, job=self._job, **arguments)).exit_code:
@@ -188,7 +219,11 @@ class ServingRun:
                 continue
             slot = node.core.jobs.get(self._job) if node.core is not None and node.alive else None
             tasks = slot.state.tasks if slot is not None and slot.running and slot.state is not None else ()
-            states = [(task.serving.active_version, task.serving.loaded_versions) for task in tasks if task.serving is not None]
+            states = [
+                (task.serving.active_version, task.serving.loaded_versions)
+                for task in tasks
+                if task.serving is not None
+            ]
             if states != [(stable, (stable,))] or (name != LATE_NODE and self.clients.versions.get(name) != stable):
                 return f"{name} has (answering, loaded) {states}, not version {stable}"
         rollout = self._rollout()
@@ -224,6 +259,8 @@ class ServingRun:
                 return
             if query.offset < offset:
                 if key not in self._corrupted_files:
-                    self.violations.append(f"{key[0]} asks for {query.digest[:12]} from byte {query.offset}, and has had {offset}")
+                    self.violations.append(
+                        f"{key[0]} asks for {query.digest[:12]} from byte {query.offset}, and has had {offset}"
+                    )
                 self._corrupted_files.discard(key)
             self._offsets[key] = query.request_id, query.offset

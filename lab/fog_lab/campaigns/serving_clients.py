@@ -15,7 +15,9 @@ from fog_sim.faults import Fault
 from fog_sim.standins.sessions import standin_outputs
 from fog_sim.world import Simulation
 
-SIGNATURE: Final = Signature((TensorSpec("input", "FP32", (-1, 2)),), (TensorSpec("output", "FP32", (-1, 3)),), classes=("a", "b", "c"))
+SIGNATURE: Final = Signature(
+    (TensorSpec("input", "FP32", (-1, 2)),), (TensorSpec("output", "FP32", (-1, 3)),), classes=("a", "b", "c")
+)
 CLIENT_COUNT: Final = 8
 DEADLINE_S: Final = 2.0
 RECOVERY_LIMIT_S: Final = 45.0
@@ -29,9 +31,22 @@ class ClientOracle:
 
     client_count, deadline_s = CLIENT_COUNT, DEADLINE_S
 
-    def __init__(self, world: Simulation, job: str, nodes: Sequence[str], good_versions: Mapping[int, bytes], faults: Sequence[Fault]) -> None:
+    def __init__(
+        self,
+        world: Simulation,
+        job: str,
+        nodes: Sequence[str],
+        good_versions: Mapping[int, bytes],
+        faults: Sequence[Fault],
+    ) -> None:
         """sound: version -> its file, of those that may answer. faults: counted from now."""
-        self._world, self._job, self._nodes, self._good_versions, self._faults = world, job, nodes, good_versions, faults
+        self._world, self._job, self._nodes, self._good_versions, self._faults = (
+            world,
+            job,
+            nodes,
+            good_versions,
+            faults,
+        )
         self._rng = random.Random(f"clients-{world.seed}")
         self._started_at = world.kernel.now
         self.sent_count = self.answered_count = 0
@@ -65,10 +80,17 @@ class ClientOracle:
         """earlier: of a repeat, (the worker's incarnation, the version) of the first answer."""
         self.sent_count += 1
         self._pending_requests[self.sent_count] = node, self._world.kernel.now
-        self._world.nodes[node].send_request(self._job, request, partial(self._on_reply, self.sent_count, node, request, first_answer))
+        self._world.nodes[node].send_request(
+            self._job, request, partial(self._on_reply, self.sent_count, node, request, first_answer)
+        )
 
     def _on_reply(
-        self, request_number: int, node: str, request: InferRequest, first_answer: tuple[int, int] | None, reply: InferReply | None
+        self,
+        request_number: int,
+        node: str,
+        request: InferRequest,
+        first_answer: tuple[int, int] | None,
+        reply: InferReply | None,
     ) -> None:
         if request_number not in self._pending_requests:
             self._record_violation("a second end", node, str(reply))
@@ -82,13 +104,17 @@ class ClientOracle:
             if first_answer is None:
                 self.versions[node] = reply.version
             elif first_answer[0] == incarnation and first_answer[1] != reply.version:
-                self._record_violation("another answer to a repeat", node, f"version {first_answer[1]}, then {reply.version}")
+                self._record_violation(
+                    "another answer to a repeat", node, f"version {first_answer[1]}, then {reply.version}"
+                )
             if request.id and self._rng.random() < 0.2:
                 next_request = partial(self._send_request, node, request, (incarnation, reply.version))
         elif node in self.versions:
             self.versions[node] = 0
             if not self._may_fail(node):
-                self._record_violation("an error without a cause", node, reply.detail if reply is not None else "closed connection")
+                self._record_violation(
+                    "an error without a cause", node, reply.detail if reply is not None else "closed connection"
+                )
         self._world.kernel.at(floor(self._world.kernel.now) + 1.0, next_request)
 
     def _check_answer(self, node: str, request: InferRequest, answer: InferAnswer) -> None:
@@ -102,14 +128,20 @@ class ClientOracle:
 
     def _is_late(self, node: str, sent_at: float) -> bool:
         """A frozen process cannot keep a deadline: its time counts from the thaw."""
-        freezes = [(self._started_at + fault.at, fault.seconds) for fault in self._faults if (fault.kind, fault.node) == ("freeze", node)]
+        freezes = [
+            (self._started_at + fault.at, fault.seconds)
+            for fault in self._faults
+            if (fault.kind, fault.node) == ("freeze", node)
+        ]
         now = self._world.kernel.now
         return now > max([sent_at, *(at + seconds for at, seconds in freezes if at <= now)]) + self.deadline_s + 1e-6
 
     def _may_fail(self, node: str) -> bool:
         elapsed_s = self._world.kernel.now - self._started_at
         started_faults = [fault for fault in self._faults if fault.at <= elapsed_s + 1e-6]
-        stopped = any(fault.kind == "pause" or (fault.node == node and fault.kind in STOPPING_FAULTS) for fault in started_faults)
+        stopped = any(
+            fault.kind == "pause" or (fault.node == node and fault.kind in STOPPING_FAULTS) for fault in started_faults
+        )
         return stopped and any(elapsed_s < fault.at + fault.seconds + RECOVERY_LIMIT_S for fault in started_faults)
 
     def _record_violation(self, kind: str, node: str, text: str) -> None:

@@ -36,7 +36,9 @@ class StandinBlocks:
         """flawed: the block whose file names the flaw."""
 
         def content(name: str) -> bytes:
-            return f"standin:{flaw * (name == flawed_block)} {name} {name == 'b2' or rng.random()}".encode().ljust(BLOCK_BYTES)
+            return f"standin:{flaw * (name == flawed_block)} {name} {name == 'b2' or rng.random()}".encode().ljust(
+                BLOCK_BYTES
+            )
 
         self.full_model, self.blocks = content("whole"), {name: content(name) for name in CUT_POINTS}
         self.exit_heads = {name: content(f"{name}-exit") for name in EXITS}
@@ -71,5 +73,7 @@ class StandinBlocks:
 
 def _run_block(content: bytes, input_spec: TensorSpec, output_spec: TensorSpec, row: bytes) -> bytes:
     return standin_outputs(
-        content, Signature((input_spec,), (output_spec,)), [InferTensor(input_spec.name, "FP32", (1, *input_spec.shape[1:]), row)]
+        content,
+        Signature((input_spec,), (output_spec,)),
+        [InferTensor(input_spec.name, "FP32", (1, *input_spec.shape[1:]), row)],
     )[0].data

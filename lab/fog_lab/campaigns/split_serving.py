@@ -44,7 +44,9 @@ from fog_sim.world import Simulation
 
 NAME: Final = "split-serving"
 JOB: Final[dict[str, Any]] = read(Path(__file__).parent / "jobs" / f"{NAME}.yaml").root
-NODES: Final = tuple(nodes_of_groups([Group("thing", 2, 2), Group("edge", 2, 1), Group("fog", ["hub"]), Group("cloud", ["cloud"])]))
+NODES: Final = tuple(
+    nodes_of_groups([Group("thing", 2, 2), Group("edge", 2, 1), Group("fog", ["hub"]), Group("cloud", ["cloud"])])
+)
 ENTRIES: Final = tuple(node.name for node in NODES if node.tier == "thing")
 HELPERS: Final = ("cloud-1", *(node.name for node in NODES if node.tier != "thing"))
 FLEET: Final = replace(
@@ -55,7 +57,9 @@ FLEET: Final = replace(
 )
 """A row takes 0.2 s on a device and 0.05 s at its site; the way to the cloud and back takes 0.2 s."""
 PRIVATE_ENTRY: Final = ENTRIES[-1]
-ROW_POLICIES: Final = RowPolicies(rows_to=NodeAllowList(sites=("site-2",)), activations_to=NodeAllowList(sites=("site-2", "hub"), nodes=("cloud-2",)))
+ROW_POLICIES: Final = RowPolicies(
+    rows_to=NodeAllowList(sites=("site-2",)), activations_to=NodeAllowList(sites=("site-2", "hub"), nodes=("cloud-2",))
+)
 """Of PRIVATE. It leaves no spare helper for the first and for the longest chains."""
 CUTS: Final = ("auto", "b2", "input,b2", "auto", "b1,b2,b3", "input", "b1,b3")
 ROW_POOL_SIZE: Final = 6
@@ -73,10 +77,23 @@ def split_schedule(seed: int) -> Schedule:
     """Gentle: the drain of a helper, and restarts of the coordinator. Otherwise 1 to 4 faults or a storm of them."""
     if has_mild_faults(seed):
         drains = random_schedule(seed, HELPERS, horizon_s=HORIZON_S, faults=1, max_duration_s=40.0, kinds=("drain",))
-        return Schedule([*drains.faults, *random_schedule(-seed, (), horizon_s=HORIZON_S, faults=seed // 3 % 2, kinds=("kill_coordinator",)).faults])
+        return Schedule(
+            [
+                *drains.faults,
+                *random_schedule(
+                    -seed, (), horizon_s=HORIZON_S, faults=seed // 3 % 2, kinds=("kill_coordinator",)
+                ).faults,
+            ]
+        )
     nodes, sites = (*ENTRIES, *HELPERS, *HELPERS), ("site-1", "site-2", "hub")
     return random_schedule(
-        seed, nodes, horizon_s=HORIZON_S, faults=seed % 5 or BURST_FAULT_COUNT, max_duration_s=25.0, kinds=serving.FAULT_KINDS, sites=sites
+        seed,
+        nodes,
+        horizon_s=HORIZON_S,
+        faults=seed % 5 or BURST_FAULT_COUNT,
+        max_duration_s=25.0,
+        kinds=serving.FAULT_KINDS,
+        sites=sites,
     )
 
 
@@ -90,17 +107,32 @@ class SplitClientOracle(ClientOracle):
     client_count, deadline_s = 5, JOB["method"]["deadline_s"]
 
     def __init__(
-        self, world: Simulation, job: str, versions: Sequence[StandinBlocks], good_versions: Mapping[int, bytes], faults: Sequence[Fault]
+        self,
+        world: Simulation,
+        job: str,
+        versions: Sequence[StandinBlocks],
+        good_versions: Mapping[int, bytes],
+        faults: Sequence[Fault],
     ) -> None:
         """faults: those of the schedule, and what the operator does that amounts to one; the list grows."""
         rng, method = random.Random(f"rows-{world.seed}"), method_section(world.seed)
         exits, self._fallback = EXITS if method["exits"] == "all" else (), method["fallback"]
-        self._rows = {node: [rng.randbytes(4 * INPUT.shape[1]).translate(bytes(range(64)) * 4) for _ in range(ROW_POOL_SIZE)] for node in ENTRIES}
+        self._rows = {
+            node: [rng.randbytes(4 * INPUT.shape[1]).translate(bytes(range(64)) * 4) for _ in range(ROW_POOL_SIZE)]
+            for node in ENTRIES
+        }
         """Small bytes make finite numbers."""
         rows = [row for pool in self._rows.values() for row in pool]
-        self._traces = {version: {row: versions[version - 1].trace(row, exits) for row in rows} for version in good_versions}
+        self._traces = {
+            version: {row: versions[version - 1].trace(row, exits) for row in rows} for version in good_versions
+        }
         inputs = [row[:FINGERPRINT_BYTES] for row in self._rows[PRIVATE_ENTRY]]
-        activations = [each[:FINGERPRINT_BYTES] for traces in self._traces.values() for row in self._rows[PRIVATE_ENTRY] for each in traces[row][:-1]]
+        activations = [
+            each[:FINGERPRINT_BYTES]
+            for traces in self._traces.values()
+            for row in self._rows[PRIVATE_ENTRY]
+            for each in traces[row][:-1]
+        ]
         self._forbidden_fingerprints = {
             name: [
                 fingerprint
@@ -116,28 +148,46 @@ class SplitClientOracle(ClientOracle):
 
     def check_for_leak(self, topic: str, payload: bytes) -> None:
         node = topics.parse(topic).target
-        if len(payload) < BLOCK_BYTES and any(fingerprint in payload for fingerprint in self._forbidden_fingerprints.get(node, ())):
+        if len(payload) < BLOCK_BYTES and any(
+            fingerprint in payload for fingerprint in self._forbidden_fingerprints.get(node, ())
+        ):
             self._record_violation(f"rows of {PRIVATE_ENTRY} against its policy", node, topic)
 
     def _draw_request(self, rows: int) -> tuple[str, InferTensor, str]:
         node = self._rng.choice(ENTRIES)
         data = b"".join(self._rng.choices(self._rows[node], k=rows))
-        return node, InferTensor(INPUT.name, "FP32", (rows, *INPUT.shape[1:]), data), self._rng.choice(("", f"r{self.sent_count}"))
+        return (
+            node,
+            InferTensor(INPUT.name, "FP32", (rows, *INPUT.shape[1:]), data),
+            self._rng.choice(("", f"r{self.sent_count}")),
+        )
 
     def _expected_outputs(self, version: int, request: InferRequest) -> InferTensors:
         (tensor,), size = request.inputs, 4 * INPUT.shape[1]
-        scores = b"".join(self._traces[version][bytes(tensor.data[offset : offset + size])][-1] for offset in range(0, len(tensor.data), size))
+        scores = b"".join(
+            self._traces[version][bytes(tensor.data[offset : offset + size])][-1]
+            for offset in range(0, len(tensor.data), size)
+        )
         return (InferTensor(OUTPUT.name, "FP32", (tensor.shape[0], *OUTPUT.shape[1:]), scores),)
 
     def _may_fail(self, node: str) -> bool:
-        if self._fallback and self._world.kernel.now > self.fetching_at.get(node, -RECOVERY_LIMIT_S) + self.deadline_s + 1.0:
+        if (
+            self._fallback
+            and self._world.kernel.now > self.fetching_at.get(node, -RECOVERY_LIMIT_S) + self.deadline_s + 1.0
+        ):
             return super()._may_fail(node)
         elapsed_s = self._world.kernel.now - self._started_at
         started_faults = [fault for fault in self._faults if fault.at <= elapsed_s + 1e-6]
-        harmful = [fault for fault in started_faults if fault.kind != "kill_coordinator" and (fault.node not in ENTRIES or fault.node == node)]
+        harmful = [
+            fault
+            for fault in started_faults
+            if fault.kind != "kill_coordinator" and (fault.node not in ENTRIES or fault.node == node)
+        ]
         if len(harmful) == 1 and harmful[0].kind == "drain" and node not in (PRIVATE_ENTRY, harmful[0].node):
             return False
-        return bool(harmful) and any(elapsed_s < fault.at + fault.seconds + RECOVERY_LIMIT_S for fault in started_faults)
+        return bool(harmful) and any(
+            elapsed_s < fault.at + fault.seconds + RECOVERY_LIMIT_S for fault in started_faults
+        )
 
 
 class SplitServingRun(ServingRun):
@@ -150,12 +200,22 @@ class SplitServingRun(ServingRun):
         self._versions: list[StandinBlocks] = []
         self._pending_events = 0
         """Events that are still to come."""
-        policy = {"canary": 0.5 * self._method["fallback"], "min_requests": 8, "min_agreement": 0.0, "load_timeout_s": 90.0}
+        policy = {
+            "canary": 0.5 * self._method["fallback"],
+            "min_requests": 8,
+            "min_agreement": 0.0,
+            "load_timeout_s": 90.0,
+        }
         super().__init__(seed, Schedule(list(schedule.faults)), {**JOB, "method": self._method}, policy, sealed)
         self._older_journal = copy.deepcopy(self.world.coordinator.rows)
         self._may_forget_until_s = 0.0
         """A rollout that began before this age may be forgotten with the journal."""
-        events: list[Callable[[], None]] = [self._change_link, self._change_link, self._drain_battery, self._lose_journal]
+        events: list[Callable[[], None]] = [
+            self._change_link,
+            self._change_link,
+            self._drain_battery,
+            self._lose_journal,
+        ]
         events += [] if has_mild_faults(seed) else [self._remove_helper, self._revoke_right, self._swap_role]
         for event in self._event_rng.sample(events, self._event_rng.randrange(4)):
             self._schedule_event(self._event_rng.uniform(10.0, HORIZON_S), event)
@@ -176,7 +236,9 @@ class SplitServingRun(ServingRun):
         self._versions.append(blocks := StandinBlocks(self._rng, flawed_block, flaw))
         self.world.coordinator.add_export("m", blocks.export, blocks.contents)
         if flaw == "damaged":
-            self.world.coordinator.files.contents[blocks.export.blocks[flawed_block].digest] = b"?" + blocks.blocks[flawed_block][1:]
+            self.world.coordinator.files.contents[blocks.export.blocks[flawed_block].digest] = (
+                b"?" + blocks.blocks[flawed_block][1:]
+            )
         return blocks.full_model
 
     def _on_message(self, topic: str, payload: bytes) -> None:
@@ -226,7 +288,9 @@ class SplitServingRun(ServingRun):
         coordinator.boot()
         self._record_fault("kill_coordinator", "", 0.0)
         for version, blocks in enumerate(self._versions if lost else (), 1):
-            coordinator.add_export("m", blocks.export, [blocks.full_model] if self._flaws[version] == "damaged" else blocks.contents)
+            coordinator.add_export(
+                "m", blocks.export, [blocks.full_model] if self._flaws[version] == "damaged" else blocks.contents
+            )
 
     def _remove_helper(self) -> None:
         node = self.world.nodes[self._event_rng.choice(HELPERS)]
@@ -285,7 +349,12 @@ class SplitServingRun(ServingRun):
     def _workers(self) -> Iterator[tuple[str, Host, Deployment]]:
         for name, node in self.world.nodes.items():
             core = node.workers[self._job].core if self._job in node.workers else None
-            if core is not None and core.host is not None and core.desired is not None and core.desired.deployment is not None:
+            if (
+                core is not None
+                and core.host is not None
+                and core.desired is not None
+                and core.desired.deployment is not None
+            ):
                 yield name, core.host, core.desired.deployment
 
     def _inspect_hosts(self) -> None:
@@ -306,7 +375,12 @@ class SplitServingRun(ServingRun):
         servers = {server.node: server for server in serving_status.nodes}
         for name in ENTRIES:
             server = servers.get(name)
-            if server is None or server.cut is None or not server.cut.settled or {server.version, self.clients.versions.get(name)} != {stable}:
+            if (
+                server is None
+                or server.cut is None
+                or not server.cut.settled
+                or {server.version, self.clients.versions.get(name)} != {stable}
+            ):
                 return f"{name} has not settled on version {stable}: {server}"
         choices = [cuts.versions for cuts in cut_state.entries.values()]
         if any(list(each) != [stable] or each[stable].older_chains for each in choices):
@@ -326,8 +400,12 @@ def _leftover_problem(host: Host, deployment: Deployment, chosen: Sequence[Segme
     expected_chains = {chain for chain in chosen if task in chain.tasks} | (
         {SegmentChain(task, version)} if fallback and not deployment.is_helper else set()
     )
-    deployed_chains = {release.version: set(release.split.chains) for release in deployment.releases if release.split is not None}
+    deployed_chains = {
+        release.version: set(release.split.chains) for release in deployment.releases if release.split is not None
+    }
     if deployed_chains != {version: expected_chains}:
         return f"is told {deployed_chains}, not {expected_chains}"
-    sessions = len({chain.blocks_of(task, len(CUT_POINTS)) for chain in expected_chains}) + 1  # one block stays, to be timed again
+    sessions = (
+        len({chain.blocks_of(task, len(CUT_POINTS)) for chain in expected_chains}) + 1
+    )  # one block stays, to be timed again
     return f"has loaded {len(host.refs)} sessions, and needs {sessions}" if len(host.refs) > sessions else None

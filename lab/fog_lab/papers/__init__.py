@@ -18,7 +18,13 @@ _NETWORK_AWARE: Final = "network-aware learning"
 EXPERIMENTS: Final[dict[str, Experiment]] = {
     each.name: each
     for each in (
-        Experiment("fcddt-table2", "MNIST accuracy: centralized, federated, decomposed", f"{_FCDDT}, Table 2", "fcddt.table2", (("mnist",),)),
+        Experiment(
+            "fcddt-table2",
+            "MNIST accuracy: centralized, federated, decomposed",
+            f"{_FCDDT}, Table 2",
+            "fcddt.table2",
+            (("mnist",),),
+        ),
         Experiment(
             "fcddt-table3",
             "CIFAR-10 accuracy: centralized, federated, decomposed",
@@ -26,9 +32,23 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             "fcddt.table3",
             (("cifar10", "cifar10-subset"),),
         ),
-        Experiment("fcddt-fig7", "accuracy by batch size", f"{_FCDDT}, Fig. 7", "fcddt.fig7", (("cifar10", "cifar10-subset"),)),
-        Experiment("fcddt-fig8", "accuracy by straggler rate and batch size", f"{_FCDDT}, Fig. 8", "fcddt.fig8", (("cifar10", "cifar10-subset"),)),
-        Experiment("fcddt-table4", "learning alongside critical traffic: delay and bandwidth", f"{_FCDDT}, Table 4", "fcddt.table4", ()),
+        Experiment(
+            "fcddt-fig7", "accuracy by batch size", f"{_FCDDT}, Fig. 7", "fcddt.fig7", (("cifar10", "cifar10-subset"),)
+        ),
+        Experiment(
+            "fcddt-fig8",
+            "accuracy by straggler rate and batch size",
+            f"{_FCDDT}, Fig. 8",
+            "fcddt.fig8",
+            (("cifar10", "cifar10-subset"),),
+        ),
+        Experiment(
+            "fcddt-table4",
+            "learning alongside critical traffic: delay and bandwidth",
+            f"{_FCDDT}, Table 4",
+            "fcddt.table4",
+            (),
+        ),
         Experiment(
             "fog-vs-fl",
             "parameters sent and device energy: a star against a tree of D2D clusters",
@@ -46,7 +66,12 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
         *(
             Experiment(name, title, f"{_FPL}, {paper_section}", module, (("emnist-byclass-subset",),))
             for name, title, paper_section, module in (
-                ("fpl-fig5", "validation loss by epoch: five sources that see the same characters", "Fig. 5", "fpl.fig5"),
+                (
+                    "fpl-fig5",
+                    "validation loss by epoch: five sources that see the same characters",
+                    "Fig. 5",
+                    "fpl.fig5",
+                ),
                 ("fpl-fig6", "accuracy, parameters, training time and network overhead", "Fig. 6", "fpl.fig6"),
                 ("fpl-table1", "energy and carbon", "Table I", "fpl.table1"),
                 ("fpl-noisy", "a source turns to noise: its share of the junction", "section II", "fpl.noisy"),
@@ -54,7 +79,11 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
         ),
         *(
             Experiment(
-                f"naware-{name}", title, f"{_NETWORK_AWARE}, {paper_section}", f"network_aware.{name}", (("mnist",),) if needs_training else ()
+                f"naware-{name}",
+                title,
+                f"{_NETWORK_AWARE}, {paper_section}",
+                f"network_aware.{name}",
+                (("mnist",),) if needs_training else (),
             )
             for name, title, paper_section, needs_training in (
                 ("table2", "MNIST accuracy: centralised, federated, network-aware", "Table II", True),
@@ -77,13 +106,24 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             )
         ),
         Experiment(
-            "local-steps", "time to an accuracy: automatic against fixed local steps", "Chen et al. 2021", "stragglers.local_steps", (("mnist",),)
+            "local-steps",
+            "time to an accuracy: automatic against fixed local steps",
+            "Chen et al. 2021",
+            "stragglers.local_steps",
+            (("mnist",),),
         ),
         Experiment(
-            "fmtl-har", "error of a model per person: MOCHA, global, local", "Smith et al. 2017, Table 1", "personalised.fmtl_har", (("uci-har",),)
+            "fmtl-har",
+            "error of a model per person: MOCHA, global, local",
+            "Smith et al. 2017, Table 1",
+            "personalised.fmtl_har",
+            (("uci-har",),),
         ),
         Experiment(
-            "hostile-nodes", "accuracy with 4 hostile nodes of 20, by aggregation rule", "Yin et al. 2018; Blanchard et al. 2017", "attacks.hostile"
+            "hostile-nodes",
+            "accuracy with 4 hostile nodes of 20, by aggregation rule",
+            "Yin et al. 2018; Blanchard et al. 2017",
+            "attacks.hostile",
         ),
         Experiment(
             "compression-auto",
@@ -93,7 +133,10 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             (("mnist",),),
         ),
         Experiment(
-            "participation", "rounds and seconds to an accuracy, by the rule that chooses the nodes", "Chen et al. 2021", "stragglers.participation"
+            "participation",
+            "rounds and seconds to an accuracy, by the rule that chooses the nodes",
+            "Chen et al. 2021",
+            "stragglers.participation",
         ),
         Experiment(
             "personal",
@@ -109,9 +152,18 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             "wireless.scheduling",
             (("mnist",),),
         ),
-        Experiment("marl-starts", "served fraction on unseen layouts: meta-learned, trained and random starts", "Hu et al. 2021", "marl.starts"),
         Experiment(
-            "fedbuff", "time to an accuracy on unequal nodes: asynchronous and synchronous", "Nguyen et al. 2022", "stragglers.fedbuff", (("mnist",),)
+            "marl-starts",
+            "served fraction on unseen layouts: meta-learned, trained and random starts",
+            "Hu et al. 2021",
+            "marl.starts",
+        ),
+        Experiment(
+            "fedbuff",
+            "time to an accuracy on unequal nodes: asynchronous and synchronous",
+            "Nguyen et al. 2022",
+            "stragglers.fedbuff",
+            (("mnist",),),
         ),
         Experiment(
             "fog-async",
@@ -135,10 +187,18 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             (("mnist",),),
         ),
         Experiment(
-            "aircomp", "updates that add up over the air: error, accuracy, channel uses", "Zhu et al. 2020", "wireless.aircomp", (("mnist",),)
+            "aircomp",
+            "updates that add up over the air: error, accuracy, channel uses",
+            "Zhu et al. 2020",
+            "wireless.aircomp",
+            (("mnist",),),
         ),
         Experiment(
-            "wireless-factors", "seven factors of a cell, and the metrics that they affect", "Chen et al. 2021", "wireless.factors", (("mnist",),)
+            "wireless-factors",
+            "seven factors of a cell, and the metrics that they affect",
+            "Chen et al. 2021",
+            "wireless.factors",
+            (("mnist",),),
         ),
         Experiment(
             "distill",
@@ -148,7 +208,12 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             (("mnist",),),
         ),
         Experiment(
-            "marl-uav", "requests that UAVs serve, by how they learn together", "Chen et al. 2021", "marl.uav", alias="uav", has_animations=True
+            "marl-uav",
+            "requests that UAVs serve, by how they learn together",
+            "Chen et al. 2021",
+            "marl.uav",
+            alias="uav",
+            has_animations=True,
         ),
         Experiment("marl-agents", "2 to 6 UAVs: one agent for all, or one each", "Chen et al. 2021", "marl.agents"),
         Experiment(
@@ -159,7 +224,13 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             (("mnist",),),
             always_writes_plots=True,
         ),
-        Experiment("split-inference", "latency, energy and bytes by cut and link", "Neurosurgeon", "inference.split_inference", has_live_run=True),
+        Experiment(
+            "split-inference",
+            "latency, energy and bytes by cut and link",
+            "Neurosurgeon",
+            "inference.split_inference",
+            has_live_run=True,
+        ),
     )
 }
 

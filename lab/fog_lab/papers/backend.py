@@ -19,7 +19,9 @@ _cached_dataset: Final[dict[tuple[str, LoadOptions], Dataset]] = {}
 """The last data set read; experiments use one after the other."""
 
 
-def load_dataset_cached(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions = LoadOptions()) -> Dataset:
+def load_dataset_cached(
+    name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions = LoadOptions()
+) -> Dataset:
     """The data set of load_dataset, kept in memory until another one is read."""
     columns = replace(columns, read_mode="whole", input_shape=())
     if (name, columns) not in _cached_dataset:
@@ -38,4 +40,6 @@ def open_backend(
 ) -> tuple[Backend, OpCosts]:
     """The OpenBackend of the experiments. kind: one that watches or changes some ops."""
     backend = kind(job, slots, roster_size, device=device, threads=1, evaluates=True, read=load_dataset_cached)
-    return backend, model_costs(job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size)
+    return backend, model_costs(
+        job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size
+    )

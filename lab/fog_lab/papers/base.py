@@ -46,11 +46,21 @@ class ExperimentSettings(Struct, frozen=True, kw_only=True):
         A key is a text or a tuple, and names its run for a person; fog_sim.runs.call has the rules for a value. Each call of this method has
         its own estimate of the time left, so an experiment hands over all that it can at once. title: tells several calls apart.
         """
-        return dict(zip(runs, self.runner.results(title, [(_case_label(case), call) for case, call in runs.items()]), strict=True))
+        return dict(
+            zip(
+                runs,
+                self.runner.results(title, [(_case_label(case), call) for case, call in runs.items()]),
+                strict=True,
+            )
+        )
 
-    def run_per_seed(self, cases: Mapping[_Case, partial[_T]], seeds: Sequence[int], title: str = "") -> dict[_Case, list[_T]]:
+    def run_per_seed(
+        self, cases: Mapping[_Case, partial[_T]], seeds: Sequence[int], title: str = ""
+    ) -> dict[_Case, list[_T]]:
         """As `run_all`, with one run per case and seed: `run_per_seed({"fog": partial(play, job)}, seeds)` calls `play(job, seed=seed)`."""
-        results = self.run_all({(case, f"seed {seed}"): partial(call, seed=seed) for seed in seeds for case, call in cases.items()}, title)
+        results = self.run_all(
+            {(case, f"seed {seed}"): partial(call, seed=seed) for seed in seeds for case, call in cases.items()}, title
+        )
         return {case: [results[case, f"seed {seed}"] for seed in seeds] for case in cases}
 
 
@@ -164,7 +174,9 @@ class Experiment(Struct, frozen=True):
     def check_settings(self, settings: ExperimentSettings) -> None:
         """ConfigError for missing data files, or a live run that does not exist."""
         if settings.run_live is not None and not self.has_live_run:
-            raise ConfigError(f"--live: {self.name} runs in the simulator only; fog-vs-fl and split-inference have live parts")
+            raise ConfigError(
+                f"--live: {self.name} runs in the simulator only; fog-vs-fl and split-inference have live parts"
+            )
         for group in self.data:
             find_dataset(group, settings.env)
 
@@ -202,11 +214,26 @@ def mean_std(values: Sequence[float]) -> tuple[float, float | None]:
 
 
 def mean_row(
-    row: str, column: str, values: Sequence[float], unit: str = "", paper: float | None = None, note: str = "", extra_json: Mapping[str, Any] = {}
+    row: str,
+    column: str,
+    values: Sequence[float],
+    unit: str = "",
+    paper: float | None = None,
+    note: str = "",
+    extra_json: Mapping[str, Any] = {},
 ) -> TableRow:
     """The row of one value for each seed: their mean and standard deviation, and in JSON the values after the keys of `extra_json`."""
     mean, std = mean_std(values)
-    return TableRow(row=row, column=column, paper=paper, ours=mean, std=std, unit=unit, note=note, extra_json={**extra_json, "values": list(values)})
+    return TableRow(
+        row=row,
+        column=column,
+        paper=paper,
+        ours=mean,
+        std=std,
+        unit=unit,
+        note=note,
+        extra_json={**extra_json, "values": list(values)},
+    )
 
 
 def format_verdict(claim: str, holds: bool, evidence: str) -> str:
@@ -223,7 +250,11 @@ def paired_difference(ours: Sequence[float], others: Sequence[float]) -> tuple[f
     differences = [a - b for a, b in zip(ours, others, strict=True)]
     if len(differences) < 2:
         return differences[0], float("-inf"), float("inf")
-    half_width = STUDENT_T_QUANTILES[min(len(differences) - 1, len(STUDENT_T_QUANTILES)) - 1] * stdev(differences) / sqrt(len(differences))
+    half_width = (
+        STUDENT_T_QUANTILES[min(len(differences) - 1, len(STUDENT_T_QUANTILES)) - 1]
+        * stdev(differences)
+        / sqrt(len(differences))
+    )
     return fmean(differences), fmean(differences) - half_width, fmean(differences) + half_width
 
 
@@ -239,14 +270,20 @@ def mean_row_with_interval(row: str, column: str, values: Sequence[float], unit:
     return mean_row(row, column, values, unit, note=f"95 % interval {low:.4g} to {high:.4g}" if len(values) > 1 else "")
 
 
-def verdict_above(claim: str, ours: Sequence[float], others: Sequence[float], unit: str = "", scale: float = 1.0, margin: float = 0.0) -> str:
+def verdict_above(
+    claim: str, ours: Sequence[float], others: Sequence[float], unit: str = "", scale: float = 1.0, margin: float = 0.0
+) -> str:
     """Verdict that `ours` is above `others` by more than `least`, with the whole interval; one seed is judged by its difference."""
     mean, low, high = (scale * each for each in paired_difference(ours, others))
     if len(ours) < 2:
         return format_verdict(claim, mean > margin, f"{mean:+.3g}{unit}, one seed")
-    return format_verdict(claim, low > margin, f"{mean:+.3g}{unit}, 95 % interval {low:+.3g} to {high:+.3g}, {len(ours)} seeds")
+    return format_verdict(
+        claim, low > margin, f"{mean:+.3g}{unit}, 95 % interval {low:+.3g} to {high:+.3g}, {len(ours)} seeds"
+    )
 
 
-def verdict_accuracy_above(claim: str, ours: Sequence[float], others: Sequence[float], margin_points: float = 0.0) -> str:
+def verdict_accuracy_above(
+    claim: str, ours: Sequence[float], others: Sequence[float], margin_points: float = 0.0
+) -> str:
     """As `verdict_above`, for accuracies. least: in points."""
     return verdict_above(claim, ours, others, " points", 100.0, margin_points)

@@ -128,7 +128,9 @@ class FixedFleet:
         self.station = None if cell is None else BaseStation.of(cell, self.kernel, self.nodes)
         spec = spec if cell is None or self.station is None else with_link_grants(spec, cell.model)
         self.job = job_from(spec, "the experiment's job")
-        if self.job.own_models is None and personalised_model_terms(self.job) is not None:  # an experiment counts the bytes of training
+        if (
+            self.job.own_models is None and personalised_model_terms(self.job) is not None
+        ):  # an experiment counts the bytes of training
             spec = {**spec, "own_models": {"to": "nowhere"}}
             self.job = job_from(spec)
         if backend is None:
@@ -149,9 +151,22 @@ class FixedFleet:
         self._closed_rounds: list[RoundRecord] = []
         self.workers: dict[str, SimWorker] = {}
         for task in self._tasks:
-            profile = Profile(tier=task.tier, site=task.site, cores=4, memory_bytes=4 << 30, memory_free_bytes=4 << 30, torch=True)
-            port = Port(cell.terminal(task.name)) if cell is not None and task.slot >= 0 else Port(*links(task), task.site)
-            node = SimNode(self, task.name, profile, node_model(task), port, seed=seed, limits=AgentLimits(), chunk_bytes=256 * 1024)
+            profile = Profile(
+                tier=task.tier, site=task.site, cores=4, memory_bytes=4 << 30, memory_free_bytes=4 << 30, torch=True
+            )
+            port = (
+                Port(cell.terminal(task.name)) if cell is not None and task.slot >= 0 else Port(*links(task), task.site)
+            )
+            node = SimNode(
+                self,
+                task.name,
+                profile,
+                node_model(task),
+                port,
+                seed=seed,
+                limits=AgentLimits(),
+                chunk_bytes=256 * 1024,
+            )
             self.nodes[task.name] = node
             self.workers[task.name] = node.workers[self.job.name] = SimWorker(node, self.job.name, 1)
 
@@ -160,7 +175,9 @@ class FixedFleet:
     def prepare_backend(self, desired: DesiredJob) -> SharedBackend:
         if self._shared_backend is None:
             roster = {task.name: task.slot for task in self._tasks if task.slot >= 0}
-            self._shared_backend = SharedBackend(self.job, *self._open_backend(self.job, roster, len(set(roster.values()))))
+            self._shared_backend = SharedBackend(
+                self.job, *self._open_backend(self.job, roster, len(set(roster.values())))
+            )
             self.backend = self._shared_backend.backend
         return self._shared_backend
 
@@ -174,11 +191,15 @@ class FixedFleet:
 
     # -- the run ---------------------------------------------------------------------------
 
-    def run(self, limit_s: float = 1e6, should_stop: Callable[[tuple[RoundRecord, ...]], bool] = lambda history: False) -> FixedFleetResult:
+    def run(
+        self, limit_s: float = 1e6, should_stop: Callable[[tuple[RoundRecord, ...]], bool] = lambda history: False
+    ) -> FixedFleetResult:
         """Run until the root has finished, or done(history) is true. JobFailed with the root's reason, ConfigError with the workers' problems,
         TimedOut after limit_s virtual seconds."""
         self._assign_tasks(1, live=False)
-        self._run_until(60.0, lambda: all(worker.core.phase in ("ready", "refused") for worker in self.workers.values()))
+        self._run_until(
+            60.0, lambda: all(worker.core.phase in ("ready", "refused") for worker in self.workers.values())
+        )
         if problems := sorted({problem for worker in self.workers.values() for problem in worker.core.problems}):
             raise ConfigError("; ".join(problems))
         self._started_at = self.kernel.now
@@ -194,7 +215,9 @@ class FixedFleet:
             return state.finished or should_stop(tuple(self._closed_rounds))
 
         if not self._run_until(limit_s, has_ended):
-            raise TimedOut(f"{self.job.name} is in round {state.round} after {limit_s:g} simulated seconds; it waits for {state.waiting}")
+            raise TimedOut(
+                f"{self.job.name} is in round {state.round} after {limit_s:g} simulated seconds; it waits for {state.waiting}"
+            )
         if state.reason:
             raise JobFailed(state.reason)
         return self.results_so_far()
@@ -212,7 +235,9 @@ class FixedFleet:
             ideal_root_bytes=host.outbox.ideal_bytes if (host := self.workers[self.root].core.host) else 0,
             parts={use: sum(worker.core.metrics.sent_bytes[use] for worker in workers) for use in SENT_COUNTER_BY_USE},
             ideal_bytes=sum(worker.core.host.outbox.ideal_bytes for worker in workers if worker.core.host is not None),
-            ideal_cast_bytes=sum(worker.core.host.outbox.ideal_broadcast_bytes for worker in workers if worker.core.host is not None),
+            ideal_cast_bytes=sum(
+                worker.core.host.outbox.ideal_broadcast_bytes for worker in workers if worker.core.host is not None
+            ),
         )
 
     def _run_until(self, limit_s: float, condition: Callable[[], bool]) -> bool:
@@ -229,7 +254,10 @@ class FixedFleet:
         host = self.workers[self.root].core.host
         assert host is not None
         while True:
-            state = next((state for state in host.task_states(self.kernel.now) if state.task == self.root), TaskState(self.root, 0))
+            state = next(
+                (state for state in host.task_states(self.kernel.now) if state.task == self.root),
+                TaskState(self.root, 0),
+            )
             if not state.history:
                 return state
             self._closed_rounds += state.history
@@ -237,13 +265,33 @@ class FixedFleet:
 
     def _assign_tasks(self, view: int, live: bool) -> None:
         peers = tuple(
-            Peer(task.name, task.role, task.slot, task.name, task.site, task.tier, int(live), view, task.parent, 0, task.link, task.rows)
+            Peer(
+                task.name,
+                task.role,
+                task.slot,
+                task.name,
+                task.site,
+                task.tier,
+                int(live),
+                view,
+                task.parent,
+                0,
+                task.link,
+                task.rows,
+            )
             for task in self._tasks
         )
-        groups = (peer.slot >= 0 and model_group_of(self.job, peer.slot, peer.node, peer.tier, peer.site, {}) for peer in peers)
+        groups = (
+            peer.slot >= 0 and model_group_of(self.job, peer.slot, peer.node, peer.tier, peer.site, {})
+            for peer in peers
+        )
         peers = tuple(replace(peer, model=group) if group else peer for peer, group in zip(peers, groups, strict=True))
         slots = len({peer.slot for peer in peers if peer.slot >= 0})
-        desired = DesiredJob(self.job.name, self.spec, Placement(self.job.name, view, self.root, peers, buddies=self._replica_holders, slots=slots))
+        desired = DesiredJob(
+            self.job.name,
+            self.spec,
+            Placement(self.job.name, view, self.root, peers, buddies=self._replica_holders, slots=slots),
+        )
         for worker in self.workers.values():
             worker.assign(desired)
 
@@ -255,7 +303,9 @@ class FixedFleet:
 
 
 def _interface_traffic(lane: NetworkInterface | None) -> InterfaceTraffic:
-    return InterfaceTraffic() if lane is None else InterfaceTraffic(lane.sent_bytes, lane.received_bytes, lane.transfer_j)
+    return (
+        InterfaceTraffic() if lane is None else InterfaceTraffic(lane.sent_bytes, lane.received_bytes, lane.transfer_j)
+    )
 
 
 def first_round_reaching(accuracy: float, history: Sequence[RoundRecord]) -> RoundRecord | None:
@@ -269,4 +319,6 @@ def star_tasks(spec: dict[str, Any], nodes: int) -> list[FixedTask]:
     root = method.root
     data_roles = [role for role in method.roles if role.bound == "slot"]
     tasks = [FixedTask(root, root, tier="cloud", site="cloud")]
-    return tasks + [FixedTask(f"{role.name}-{slot}", role.name, slot, root) for role in data_roles for slot in range(nodes)]
+    return tasks + [
+        FixedTask(f"{role.name}-{slot}", role.name, slot, root) for role in data_roles for slot in range(nodes)
+    ]

@@ -21,7 +21,14 @@ if TYPE_CHECKING:
 
 
 def as_json(
-    experiment: Experiment, outcome: ExperimentOutcome, *, quick: bool, took_s: float, command: str, date: str, runs: Sequence[FinishedRun] = ()
+    experiment: Experiment,
+    outcome: ExperimentOutcome,
+    *,
+    quick: bool,
+    took_s: float,
+    command: str,
+    date: str,
+    runs: Sequence[FinishedRun] = (),
 ) -> dict[str, Any]:
     """The content of the .json file, which `fogctl paper run --json` prints as `data`. took_s: of this command, without resumed runs."""
     resumed_seconds = [run.result.duration_s for run in runs if run.resumed]
@@ -37,7 +44,10 @@ def as_json(
         "resumed_s": round(sum(resumed_seconds), 1),
         "setting": outcome.setting,
         "rows": [row.as_json() for row in outcome.rows],
-        "tables": [{"title": table.title, "columns": list(table.columns), "rows": [list(row) for row in table.rows]} for table in outcome.tables],
+        "tables": [
+            {"title": table.title, "columns": list(table.columns), "rows": [list(row) for row in table.rows]}
+            for table in outcome.tables
+        ],
         "assumptions": outcome.assumptions,
         "simulated": outcome.simulated,
         "findings": outcome.findings,
@@ -45,15 +55,33 @@ def as_json(
 
 
 def as_markdown(experiment: Experiment, outcome: ExperimentOutcome, data: dict[str, Any]) -> str:
-    parts = [f"# {experiment.name}: {experiment.title}", f"{experiment.source}. `{data['command']}`, {data['date']}, {data['took_s']} s."]
+    parts = [
+        f"# {experiment.name}: {experiment.title}",
+        f"{experiment.source}. `{data['command']}`, {data['date']}, {data['took_s']} s.",
+    ]
     if data.get("resumed_runs"):
-        parts.append(f"Resumed: an earlier command made {data['resumed_runs']} of the runs, which took another {data['resumed_s']} s.")
-    parts += ["Quick run: fewer steps, seeds and points; the checks are meant for the full run."] if data["quick"] else []
-    parts += ["## Setting", ", ".join(f"{key}: {_format_setting(value)}" for key, value in outcome.setting.items()) + "."] if outcome.setting else []
-    parts += ["## Ours beside the paper's", _markdown_table(("row", "column", "paper", "ours", "unit", "note"), row_cells(outcome.rows))]
+        parts.append(
+            f"Resumed: an earlier command made {data['resumed_runs']} of the runs, which took another {data['resumed_s']} s."
+        )
+    parts += (
+        ["Quick run: fewer steps, seeds and points; the checks are meant for the full run."] if data["quick"] else []
+    )
+    parts += (
+        ["## Setting", ", ".join(f"{key}: {_format_setting(value)}" for key, value in outcome.setting.items()) + "."]
+        if outcome.setting
+        else []
+    )
+    parts += [
+        "## Ours beside the paper's",
+        _markdown_table(("row", "column", "paper", "ours", "unit", "note"), row_cells(outcome.rows)),
+    ]
     for table in outcome.tables:
         parts += [f"## {table.title}", _markdown_table(table.columns, table.rows)]
-    for title, lines in (("What holds", outcome.findings), ("What is simulated", outcome.simulated), ("Assumptions", outcome.assumptions)):
+    for title, lines in (
+        ("What holds", outcome.findings),
+        ("What is simulated", outcome.simulated),
+        ("Assumptions", outcome.assumptions),
+    ):
         parts += [f"## {title}", "\n".join(f"- {line}" for line in lines)] if lines else []
     parts += [f"![{plot.title}]({experiment.name}-{plot.name}.png)" for plot in outcome.plots]
     parts += [f"![{animation.title}]({experiment.name}-{animation.name}.svg)" for animation in outcome.animations]
@@ -98,7 +126,9 @@ def write_report(
     """
     folder.mkdir(parents=True, exist_ok=True)
     markdown_file, json_file = folder / f"{experiment.name}.md", folder / f"{experiment.name}.json"
-    json_file.write_text(json.dumps(replace_non_finite(data), indent=1, ensure_ascii=False, default=str) + "\n", encoding="utf-8")
+    json_file.write_text(
+        json.dumps(replace_non_finite(data), indent=1, ensure_ascii=False, default=str) + "\n", encoding="utf-8"
+    )
     written, reason = [markdown_file, json_file], None
     if outcome.plots and find_spec("matplotlib") is None:
         reason = "no plots: matplotlib is not installed; pip install 'foglearn[plot]'"
@@ -124,7 +154,12 @@ def partial_file(folder: Path, experiment: Experiment) -> Path:
 def write_partial(folder: Path, experiment: Experiment, command: str, runs: Sequence[FinishedRun]) -> Path:
     """Write the finished runs of an experiment that did not end, without means or verdicts, which need all runs; returns the file."""
     results = [
-        {"part": run.title, "run": run.label, "took_s": round(run.result.duration_s, 3), "result": msgspec.msgpack.decode(run.result.value)}
+        {
+            "part": run.title,
+            "run": run.label,
+            "took_s": round(run.result.duration_s, 3),
+            "result": msgspec.msgpack.decode(run.result.value),
+        }
         for run in runs
     ]
     data = {"experiment": experiment.name, "command": command, "partial": True, "runs": results}
@@ -154,7 +189,12 @@ def draw_plot(plot: Plot | HeatMap | ImageGallery, file: Path) -> Path:
 def _draw_gallery(axes: Axes, gallery: ImageGallery) -> None:
     import numpy as np
 
-    grid = np.block([[np.frombuffer(image, np.uint8).reshape(isqrt(len(image)), -1) for image in row] for row in gallery.rows.values()])
+    grid = np.block(
+        [
+            [np.frombuffer(image, np.uint8).reshape(isqrt(len(image)), -1) for image in row]
+            for row in gallery.rows.values()
+        ]
+    )
     side = len(grid) // len(gallery.rows)
     axes.imshow(grid, cmap="gray", vmin=0, vmax=255, interpolation="nearest")
     axes.set(title=gallery.title, xticks=[], yticks=range(side // 2, len(grid), side), yticklabels=list(gallery.rows))

@@ -50,7 +50,11 @@ class LinkSchedule(Struct, frozen=True):
     @property
     def handshake_s(self) -> float:
         link = self.link
-        return HANDSHAKE_ROUND_TRIPS * 2 * link.latency_s + HANDSHAKE_BYTES / link.up_bytes_s + HANDSHAKE_BYTES / link.down_bytes_s
+        return (
+            HANDSHAKE_ROUND_TRIPS * 2 * link.latency_s
+            + HANDSHAKE_BYTES / link.up_bytes_s
+            + HANDSHAKE_BYTES / link.down_bytes_s
+        )
 
     def outages(self) -> Iterator[tuple[float, float]]:
         """Yield the start and the end of each outage, in seconds since the first cycle began."""
@@ -215,7 +219,11 @@ class BadLink:
                 last_contact_at = unanswered_at = now
             else:
                 last_contact_at = now - (now - sent_at) % PING_S
-                unanswered_at = min(last_contact_at + PING_S, now + STALLED_READ_S) if self.down.has_backlog(connection) else last_contact_at + PING_S
+                unanswered_at = (
+                    min(last_contact_at + PING_S, now + STALLED_READ_S)
+                    if self.down.has_backlog(connection)
+                    else last_contact_at + PING_S
+                )
             self._schedule_if_still_off(unanswered_at + self._stuck_s, self._on_node_timeout, connection)
             self._schedule_if_still_off(last_contact_at + KEEPALIVE_S, self._on_broker_timeout, connection)
 

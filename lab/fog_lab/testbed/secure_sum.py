@@ -11,7 +11,17 @@ from typing import Any, Final
 
 from fog_common.errors import FogError
 from fog_common.runtime.checkpoints.task_log import MemoryLog, TaskLog
-from fog_common.runtime.machine import Command, Delivered, Event, Handle, OpCompleted, OpFailed, Ref, RunOpOnMessage, Send
+from fog_common.runtime.machine import (
+    Command,
+    Delivered,
+    Event,
+    Handle,
+    OpCompleted,
+    OpFailed,
+    Ref,
+    RunOpOnMessage,
+    Send,
+)
 from fog_learning.core.array_backend import run_numpy_op
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
@@ -19,7 +29,13 @@ from fog_learning.job.privacy import SecureAggregation
 from fog_learning.job.sections import Stragglers
 from fog_learning.privacy.secrets import NodeSecrets
 from fog_learning.protocols.rounds.quorum_and_deadline import RoundClosingPolicy
-from fog_learning.protocols.secure.channel import AggregationFailed, AttemptAbandoned, SecureClientChannel, SecureServerChannel, SumUnmasked
+from fog_learning.protocols.secure.channel import (
+    AggregationFailed,
+    AttemptAbandoned,
+    SecureClientChannel,
+    SecureServerChannel,
+    SumUnmasked,
+)
 from fog_learning.protocols.secure.descriptor import OPS
 from fog_learning.protocols.secure.messages import LocalUpdate, SummedMetrics
 
@@ -39,12 +55,17 @@ class SecureSum:
     ) -> None:
         bound = SecureAggregation().bound
         self.values: dict[Ref | None, Any] = {}
-        self._template, self._ready = self.store(template), {str(slot): (slot, examples) for slot, (_, examples) in enumerate(updates)}
+        self._template, self._ready = (
+            self.store(template),
+            {str(slot): (slot, examples) for slot, (_, examples) in enumerate(updates)},
+        )
         self.head = SecureServerChannel(bound, RoundClosingPolicy(Stragglers()))
         self.members = {task: SecureClientChannel(int(task), bound) for task in self._ready}
         for slot, (weights, examples) in enumerate(updates):
             self.members[str(slot)].hold(
-                LocalUpdate(1, "model", examples, (metrics or {}).get(slot, SummedMetrics())), self.store(weights), self._template
+                LocalUpdate(1, "model", examples, (metrics or {}).get(slot, SummedMetrics())),
+                self.store(weights),
+                self._template,
             )
         self.secrets = {task: NodeSecrets("job", Random(f"{seed}/{task}").randbytes) for task in (HEAD, *self.members)}
         self.logs: dict[str, TaskLog] = defaultdict(MemoryLog)
@@ -53,7 +74,9 @@ class SecureSum:
         self.cpu_s: dict[str, float] = defaultdict(float)
         self.backend: Any = SimpleNamespace(untrained=buffers, examples=None)
         op_specs = {op_spec.name: op_spec for op_spec in OPS}
-        self.run_op: Callable[..., OpResult] = lambda op, task, inputs, params: run_numpy_op(self.backend, op_specs[op], task, inputs, params)
+        self.run_op: Callable[..., OpResult] = lambda op, task, inputs, params: run_numpy_op(
+            self.backend, op_specs[op], task, inputs, params
+        )
 
     def store(self, value: Any) -> Handle:
         self.values[handle := Handle(str(len(self.values)))] = value
@@ -79,18 +102,25 @@ class SecureSum:
 
     def deliver(self, task: str, event: Event) -> list[Command]:
         """Give a task an event, run its ops, and return its other commands."""
-        commands = self.head.handle(event, self._template, 0.0) if task == HEAD else self.members[task].handle(event) or []
+        commands = (
+            self.head.handle(event, self._template, 0.0) if task == HEAD else self.members[task].handle(event) or []
+        )
         return [
             each
             for command in commands
-            for each in (self.deliver(task, self._compute(task, command)) if isinstance(command, RunOpOnMessage) else [command])
+            for each in (
+                self.deliver(task, self._compute(task, command)) if isinstance(command, RunOpOnMessage) else [command]
+            )
         ]
 
     def _compute(self, task: str, run: RunOpOnMessage) -> OpCompleted | OpFailed:
         inputs = {name: self.values.get(ref) for name, ref in run.refs.items()}
         try:
             outputs, _ = self.run_op(
-                run.op, task, inputs | {"argument": run.argument, "log": self.logs[task], "secrets": self.secrets[task]}, run.numbers
+                run.op,
+                task,
+                inputs | {"argument": run.argument, "log": self.logs[task], "secrets": self.secrets[task]},
+                run.numbers,
             )
         except FogError as error:
             return OpFailed(run.tag, str(error))

@@ -40,7 +40,9 @@ class TlsFleet(LocalFleet):
         return replace(self.broker_config, tls_cert=files.certificate, tls_key=files.key)
 
     def password_access(self, user: str, password: str) -> BrokerConfig:
-        return replace(self.broker_config, port=self.password_port, tls_cert="", tls_key="", username=user, password=password)
+        return replace(
+            self.broker_config, port=self.password_port, tls_cert="", tls_key="", username=user, password=password
+        )
 
     @property
     def _settings(self) -> Settings:
@@ -51,14 +53,20 @@ class TlsFleet(LocalFleet):
             port, self.password_port = free_port(), free_port()
             nodes = [Member(node, "node", *place) for node, place in self.tiers_and_sites().items()]
             members = [Member(COORDINATOR, "coordinator"), Member("operator", "operator"), *nodes]
-            broker_folder.write_fleet_folder(self.broker_dir, f"{HOST}:{port}", self.fleet, members, password_port=self.password_port)
+            broker_folder.write_fleet_folder(
+                self.broker_dir, f"{HOST}:{port}", self.fleet, members, password_port=self.password_port
+            )
         lines = (self.broker_dir / "mosquitto.conf").read_text() + self._broker_lines
         return Broker.start("mosquitto", port, lines, self.folder / "broker.log", listener=False, tls=True)
 
     def _write_config(self, name: str, config: dict[str, Any]) -> Path:
         identity = config["identity"]
         if identity is not None:
-            config["broker"] = {"tls_ca": identity.ca, "tls_cert": identity.certificate, "tls_key": identity.key} | config["broker"]
+            config["broker"] = {
+                "tls_ca": identity.ca,
+                "tls_cert": identity.certificate,
+                "tls_key": identity.key,
+            } | config["broker"]
         if name == COORDINATOR:
             config = yaml.safe_load((self.broker_dir / broker_folder.COORDINATOR_FILE).read_text()) | config
         return super()._write_config(name, config)

@@ -74,7 +74,9 @@ class ChangeLog(Struct):
     def size_of(self, delivery: ModelDelivery) -> int:
         """Bytes of the tensors of a delivery that was made from this log."""
         sizes = {change.coded: change.size_bytes for change in self.changes.values()}
-        return self.model_bytes if delivery.full_model is not None else sum(sizes[coded] for _, coded in delivery.changes)
+        return (
+            self.model_bytes if delivery.full_model is not None else sum(sizes[coded] for _, coded in delivery.changes)
+        )
 
     def delivery_between(self, start_digest: int, end_digest: int) -> ModelDelivery | None:
         """The changes from the model with one digest to that with the other; None if one is missing."""

@@ -61,7 +61,9 @@ class PlainServerChannel:
     def add_peer(self, peer: Peer) -> None:
         """Note a live client, whose number is `peer.slot`."""
 
-    def adapt_codecs(self, round_number: int, loss: float, live: Collection[int], missed: Collection[int]) -> list[Command]:
+    def adapt_codecs(
+        self, round_number: int, loss: float, live: Collection[int], missed: Collection[int]
+    ) -> list[Command]:
         """Choose the codecs of the next round, before `publish`, and return metrics. missed: live clients that did not answer in time."""
         return []
 
@@ -84,7 +86,13 @@ class PlainServerChannel:
         """Note that an update of the open round came so long after its call."""
 
     def add_update_op(
-        self, aggregation: Aggregation, update: WeightedRef, template: Ref, into: Handle, tag: Tag, base: HeldModel | None = None
+        self,
+        aggregation: Aggregation,
+        update: WeightedRef,
+        template: Ref,
+        into: Handle,
+        tag: Tag,
+        base: HeldModel | None = None,
     ) -> tuple[RunOp, Ref | None]:
         """Return the op that checks an update, and the client's model if the rule keeps each one.
 
@@ -93,10 +101,18 @@ class PlainServerChannel:
             into: The round's sum if the rule adds updates up, and otherwise a place for the client's model.
             base: The model from which a compressed update was made; only tcs needs it.
         """
-        return accept_update_op(aggregation, update, template, into, tag), None if aggregation.is_streaming else update[0]
+        return accept_update_op(aggregation, update, template, into, tag), None if aggregation.is_streaming else update[
+            0
+        ]
 
     def merge_op(
-        self, aggregation: Aggregation, models: Sequence[WeightedRef], template: Ref, running_sum: Handle | None, tag: Tag, round_number: int
+        self,
+        aggregation: Aggregation,
+        models: Sequence[WeightedRef],
+        template: Ref,
+        running_sum: Handle | None,
+        tag: Tag,
+        round_number: int,
     ) -> RunOp:
         """Return the op that makes one model of what `take` has kept or added up in round `round_number`."""
         return merge_updates_op(aggregation, models, template, running_sum, tag)
@@ -174,7 +190,9 @@ class CompressedServerChannel(Struct, omit_defaults=True):
 
     def on_first_model(self, refs: Mapping[str, Ref], metrics: Metrics) -> Ref:
         self.references = {
-            str(self.down_scheme): ReferenceModel.begin(self.down_scheme, refs, metrics, _needs_last_change(self.up_scheme, self.down_scheme))
+            str(self.down_scheme): ReferenceModel.begin(
+                self.down_scheme, refs, metrics, _needs_last_change(self.up_scheme, self.down_scheme)
+            )
         }
         self.broadcast_digest, self.replica_log = (
             self.main_reference.current.digest,
@@ -201,7 +219,9 @@ class CompressedServerChannel(Struct, omit_defaults=True):
     def assign_new_clients(self) -> None:
         """Choose the codecs of the clients that were met since the last time. This comes before they are called."""
         if self.chooser is not None and self.chooser.unassigned_slots and self.references:
-            self.assign_schemes({client: self.chooser.schemes_for(client) for client in self.chooser.assign_new_slots()})
+            self.assign_schemes(
+                {client: self.chooser.schemes_for(client) for client in self.chooser.assign_new_slots()}
+            )
 
     def assign_schemes(self, schemes: Mapping[int, tuple[Scheme, Scheme]]) -> None:
         """Set the schemes (up, down) of these clients, from their next call on."""
@@ -212,34 +232,46 @@ class CompressedServerChannel(Struct, omit_defaults=True):
                 self.allowed_schemes.append(up)
             self.schemes[client] = up, down
 
-    def adapt_codecs(self, round_number: int, loss: float, live: Collection[int], missed: Collection[int]) -> list[Command]:
+    def adapt_codecs(
+        self, round_number: int, loss: float, live: Collection[int], missed: Collection[int]
+    ) -> list[Command]:
         """Each down scheme goes on from the reference of its slowest live link, so that only faster ones may need a whole model."""
         if self.chooser is None:
             return []
         self.chooser.close_round(round_number, loss, live, missed)
-        schemes = {client: self.chooser.schemes_for(client) for client in (*self.chooser.slowest_first(live), *self.schemes)}
+        schemes = {
+            client: self.chooser.schemes_for(client) for client in (*self.chooser.slowest_first(live), *self.schemes)
+        }
         references: dict[str, ReferenceModel] = {}
         for client, (_, down) in schemes.items():
             if str(down) not in references:
                 current_reference = self.reference_for(client)
-                references[str(down)] = current_reference if current_reference.scheme == down else current_reference.fork(down)
+                references[str(down)] = (
+                    current_reference if current_reference.scheme == down else current_reference.fork(down)
+                )
         self.references, self.down_scheme = references, next(iter(references.values())).scheme
         self.assign_schemes(schemes)
         return [*self.chooser.metric_commands(live)]
 
     def up_scheme_for(self, client: int) -> Scheme | None:
         """Return the codec that a call asks of this client; None if it is the job's."""
-        return None if client not in self.schemes or self.schemes[client][0] == self.up_scheme else self.schemes[client][0]
+        return (
+            None if client not in self.schemes or self.schemes[client][0] == self.up_scheme else self.schemes[client][0]
+        )
 
     def record_call_size(self, clients: Iterable[int], model: ModelDelivery | None) -> None:
         """Note what these clients are sent, to measure their links. model: None if their answers will wait for more than that."""
         if self.chooser is not None:
             for client in clients:
-                self.chooser.slots[client].down_bytes = None if model is None else self.reference_for(client).log.size_of(model)
+                self.chooser.slots[client].down_bytes = (
+                    None if model is None else self.reference_for(client).log.size_of(model)
+                )
 
     def record_arrival(self, client: int, seconds: float, update: Ref | None, metrics: Metrics) -> None:
         if self.chooser is not None and update is not None:
-            self.chooser.record_arrival(client, seconds, metrics.get("busy_s"), update.size if isinstance(update, Blob) else 0)
+            self.chooser.record_arrival(
+                client, seconds, metrics.get("busy_s"), update.size if isinstance(update, Blob) else 0
+            )
 
     # -- models ----------------------------------------------------------------------------
 
@@ -300,17 +332,42 @@ class CompressedServerChannel(Struct, omit_defaults=True):
             self.receipts.record_update(client, update_id)
 
     def add_update_op(
-        self, aggregation: Aggregation, update: WeightedRef, template: Ref, into: Handle, tag: Tag, base: HeldModel | None = None
+        self,
+        aggregation: Aggregation,
+        update: WeightedRef,
+        template: Ref,
+        into: Handle,
+        tag: Tag,
+        base: HeldModel | None = None,
     ) -> tuple[RunOp, Ref | None]:
-        return decode_update_op(aggregation, update, template, into, tag, base, self.allowed_schemes, vote=self.vote_step > 0)
+        return decode_update_op(
+            aggregation, update, template, into, tag, base, self.allowed_schemes, vote=self.vote_step > 0
+        )
 
     def merge_op(
-        self, aggregation: Aggregation, models: Sequence[WeightedRef], template: Ref, running_sum: Handle | None, tag: Tag, round_number: int
+        self,
+        aggregation: Aggregation,
+        models: Sequence[WeightedRef],
+        template: Ref,
+        running_sum: Handle | None,
+        tag: Tag,
+        round_number: int,
     ) -> RunOp:
-        return merge_decoded_op(aggregation, models, template, running_sum, tag, step=self.vote_step, seed=codec_seed(self.seed, -1, round_number))
+        return merge_decoded_op(
+            aggregation,
+            models,
+            template,
+            running_sum,
+            tag,
+            step=self.vote_step,
+            seed=codec_seed(self.seed, -1, round_number),
+        )
 
     def close_round(self, round_number: int, counted: Iterable[CountedUpdate]) -> None:
-        fingerprints = [(client, update_round, update_id.fingerprint if update_id else 0) for client, update_round, update_id in counted]
+        fingerprints = [
+            (client, update_round, update_id.fingerprint if update_id else 0)
+            for client, update_round, update_id in counted
+        ]
         self.receipts.close_round(round_number, fingerprints, max(0, round_number + 1 - self.receipts.late_rounds))
 
     # -- replicas (ADR 40) -----------------------------------------------------------------
@@ -323,8 +380,12 @@ class CompressedServerChannel(Struct, omit_defaults=True):
         """Without the true weights the server goes on from the reference model, and the distance between the two is lost."""
         if self.references or self.replica_log is None:
             return weights, []
-        main, run = self.replica_log.rebuild(self.down_scheme, _needs_last_change(self.up_scheme, self.down_scheme), ("rebuilt",), layers)
-        self.references = {str(down): main.fork(down) for _, down in self.schemes.values()} | {str(self.down_scheme): main}
+        main, run = self.replica_log.rebuild(
+            self.down_scheme, _needs_last_change(self.up_scheme, self.down_scheme), ("rebuilt",), layers
+        )
+        self.references = {str(down): main.fork(down) for _, down in self.schemes.values()} | {
+            str(self.down_scheme): main
+        }
         self.rebuilding = True
         if weights is None:
             self.receipts.record_lost_residual(self.replica_log.residual_norm)
@@ -336,7 +397,11 @@ class CompressedServerChannel(Struct, omit_defaults=True):
         return self.receipts.round_metrics
 
     def status_note(self, live: Iterable[int] = ()) -> str:
-        return "; ".join(part for part in (*(self.chooser.status_lines(live) if self.chooser else ()), self.receipts.status_note()) if part)
+        return "; ".join(
+            part
+            for part in (*(self.chooser.status_lines(live) if self.chooser else ()), self.receipts.status_note())
+            if part
+        )
 
 
 def decode_update_op(
@@ -353,17 +418,29 @@ def decode_update_op(
     refs = {"add": update[0], "like": template, **({} if base is None else base.decoder_inputs)}
     params: OpParams = {"allowed": ",".join(map(str, allowed))}
     if aggregation.is_streaming:
-        return RunOp("accumulate_coded", {**refs, "sum": into}, tag, {**params, "n": update[1], "vote": int(vote)}, {"sum": into}), None
+        return RunOp(
+            "accumulate_coded", {**refs, "sum": into}, tag, {**params, "n": update[1], "vote": int(vote)}, {"sum": into}
+        ), None
     return RunOp("expand_update", refs, tag, params, {"weights": into}), into
 
 
 def merge_decoded_op(
-    aggregation: Aggregation, models: Sequence[WeightedRef], template: Ref, running_sum: Handle | None, tag: Tag, **vote_params: float
+    aggregation: Aggregation,
+    models: Sequence[WeightedRef],
+    template: Ref,
+    running_sum: Handle | None,
+    tag: Tag,
+    **vote_params: float,
 ) -> RunOp:
     """Return the op that makes one model of what `decode_update_op` has kept or added up. Its sum holds changes, not models."""
     if not aggregation.is_streaming:
         return merge_updates_op(aggregation, models, template, running_sum, tag)
-    return RunOp("apply_sum", {"weights": template} if running_sum is None else {"weights": template, "sum": running_sum}, tag, dict(vote_params))
+    return RunOp(
+        "apply_sum",
+        {"weights": template} if running_sum is None else {"weights": template, "sum": running_sum},
+        tag,
+        dict(vote_params),
+    )
 
 
 CallModel: TypeAlias = Ref | ModelDelivery
@@ -379,12 +456,21 @@ class PlainClientChannel:
         """Return the weights of a call, or the next op towards them, after which `fetch` is called again. None: the server must be asked."""
         return None if isinstance(model, ModelDelivery) else model
 
-    def skip_training_op(self, round_number: int, model: CallModel, tag: Tag, up_scheme: Scheme | None = None) -> RunOp | None:
+    def skip_training_op(
+        self, round_number: int, model: CallModel, tag: Tag, up_scheme: Scheme | None = None
+    ) -> RunOp | None:
         """Return the op of `encode` if the client is to send its residual without training (Residual.should_skip_training)."""
         return None
 
     def encode(
-        self, round_number: int, model: CallModel, trained: Ref, tag: Tag, examples: int, metrics: Metrics, up_scheme: Scheme | None = None
+        self,
+        round_number: int,
+        model: CallModel,
+        trained: Ref,
+        tag: Tag,
+        examples: int,
+        metrics: Metrics,
+        up_scheme: Scheme | None = None,
     ) -> RunOp | None:
         """Return the op that makes the update of weights which were trained from `model`; None if they travel as they are.
 
@@ -429,12 +515,23 @@ class CompressedClientChannel(Struct):
             return None
         up, down = section.up_scheme or Scheme(), section.down_scheme or Scheme()
         residual = Residual(section.feedback and up.codec != "sign", job.stragglers.max_lateness)
-        return cls(slot, up, job.seed, ModelFollower(_needs_last_change(up, down)), residual, called_at=0.0 if section.up == "auto" else None)
+        return cls(
+            slot,
+            up,
+            job.seed,
+            ModelFollower(_needs_last_change(up, down)),
+            residual,
+            called_at=0.0 if section.up == "auto" else None,
+        )
 
-    def record_delivery(self, model: ModelDelivery, receipt: Receipt | RoundReceipt | None, called_at: float | None = None) -> None:
+    def record_delivery(
+        self, model: ModelDelivery, receipt: Receipt | RoundReceipt | None, called_at: float | None = None
+    ) -> None:
         """Note the model and the receipt of any message, also during a training. called_at: the time, if the message is a call."""
         self.follower.record_delivery(model)
-        if not self.follower.log.model_bytes and isinstance(model.full_model, Blob):  # it bounds the changes that are kept
+        if not self.follower.log.model_bytes and isinstance(
+            model.full_model, Blob
+        ):  # it bounds the changes that are kept
             self.follower.log.model_bytes = model.full_model.size
         if self.called_at is not None and called_at is not None:
             self.called_at = called_at
@@ -450,7 +547,9 @@ class CompressedClientChannel(Struct):
     def fetch(self, model: CallModel, tag: Tag, layers: str = "") -> Ref | RunOp | None:
         if (held := self.follower.find_model(_digest(model))) is not None:
             return held.weights
-        return self.follower.follow_op(_digest(model), tag) or (None if self.first_model_done else first_reference_op(tag, layers))
+        return self.follower.follow_op(_digest(model), tag) or (
+            None if self.first_model_done else first_reference_op(tag, layers)
+        )
 
     def on_fetched(self, event: OpCompleted) -> None:
         """Take the end of an op of `fetch`, or of `change_log.first`."""
@@ -466,18 +565,34 @@ class CompressedClientChannel(Struct):
         self.follower.on_follow_failed()
         return full_model is None or full_model.digest != _digest(model)
 
-    def skip_training_op(self, round_number: int, model: CallModel, tag: Tag, up_scheme: Scheme | None = None) -> RunOp | None:
+    def skip_training_op(
+        self, round_number: int, model: CallModel, tag: Tag, up_scheme: Scheme | None = None
+    ) -> RunOp | None:
         if not self.residual.should_skip_training:
             return None
         last_sent = self.residual.sent_updates[-1]
-        return self.encode(round_number, model, self._held_model(model).weights, tag, last_sent.examples, last_sent.metrics, up_scheme)
+        return self.encode(
+            round_number, model, self._held_model(model).weights, tag, last_sent.examples, last_sent.metrics, up_scheme
+        )
 
     def encode(
-        self, round_number: int, model: CallModel, trained: Ref, tag: Tag, examples: int, metrics: Metrics, up_scheme: Scheme | None = None
+        self,
+        round_number: int,
+        model: CallModel,
+        trained: Ref,
+        tag: Tag,
+        examples: int,
+        metrics: Metrics,
+        up_scheme: Scheme | None = None,
     ) -> RunOp:
         self.base, self.examples, self.training_metrics = self._held_model(model), examples, metrics
         return self.residual.encode(
-            trained, self.base, up_scheme or self.up_scheme, round_number, codec_seed(self.seed, self.slot, round_number), tag
+            trained,
+            self.base,
+            up_scheme or self.up_scheme,
+            round_number,
+            codec_seed(self.seed, self.slot, round_number),
+            tag,
         )
 
     def on_encoded(self, round_number: int, event: OpCompleted, now: float) -> SentUpdate:

@@ -29,7 +29,14 @@ from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, is_custom_model
 
 OPS: Final = ops_named(
-    "first_reference", "code_change", "follow_changes", "bind_changes", "code_update", "accumulate_coded", "apply_sum", "expand_update"
+    "first_reference",
+    "code_change",
+    "follow_changes",
+    "bind_changes",
+    "code_update",
+    "accumulate_coded",
+    "apply_sum",
+    "expand_update",
 )
 COMPRESSION_MODEL_COPIES: Final = 8
 """Models that compression adds to a task's memory: references, the residual, the changes that are kept, the codec's work."""

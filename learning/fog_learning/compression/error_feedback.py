@@ -72,7 +72,9 @@ class Residual(Struct):
 
     def find_for_resend(self, round_number: int, digest: int) -> SentUpdate | None:
         """The update for a round that is called again with the same model; it is to be sent once more."""
-        existing = next((sent for sent in self.sent_updates if (sent.round, sent.base_digest) == (round_number, digest)), None)
+        existing = next(
+            (sent for sent in self.sent_updates if (sent.round, sent.base_digest) == (round_number, digest)), None
+        )
         if existing is not None and self.feedback:
             self.has_fresh_receipt = False
         return existing
@@ -89,12 +91,22 @@ class Residual(Struct):
     def encode(self, weights: Ref, base: HeldModel, scheme: Scheme, round_number: int, seed: int, tag: Tag) -> RunOp:
         """Codes the way from `base` to the trained `weights`; `on_encoded` takes the outputs. seed: another for each sender and round."""
         refs = {"weights": weights, **base.op_inputs, **({} if self.values is None else {"rest": self.values})}
-        params: dict[str, float | int | str] = {"scheme": str(scheme), "seed": seed, "feedback": int(self.feedback), "round": round_number}
+        params: dict[str, float | int | str] = {
+            "scheme": str(scheme),
+            "seed": seed,
+            "feedback": int(self.feedback),
+            "round": round_number,
+        }
         self.toggled_indices = [
-            position for position, sent in enumerate(self.sent_updates) if self.feedback and sent.in_residual != (sent.status == "returned")
+            position
+            for position, sent in enumerate(self.sent_updates)
+            if self.feedback and sent.in_residual != (sent.status == "returned")
         ]
         for index, sent in enumerate(self.sent_updates[position] for position in self.toggled_indices):
-            refs |= {f"back{index}": sent.coded, **({} if sent.last_change is None else {f"known{index}": sent.last_change})}
+            refs |= {
+                f"back{index}": sent.coded,
+                **({} if sent.last_change is None else {f"known{index}": sent.last_change}),
+            }
             params[f"sign{index}"] = -1 if sent.in_residual else 1
         return RunOp("code_update", refs, tag, {**params, "base": base.digest})
 
@@ -102,7 +114,9 @@ class Residual(Struct):
         """The new update; the machine adds what else it needs to send it again."""
         for position in self.toggled_indices:
             self.sent_updates[position].in_residual = not self.sent_updates[position].in_residual
-        self.is_unambiguous = self.is_unambiguous if self.start_round else round_number == 1  # the first update of a lost disk was the same
+        self.is_unambiguous = (
+            self.is_unambiguous if self.start_round else round_number == 1
+        )  # the first update of a lost disk was the same
         self.values, self.toggled_indices, self.start_round = refs.get("rest"), [], self.start_round or round_number
         update_id = UpdateId(int(metrics["mark"]), self.start_round, metrics["left"])
         sent = SentUpdate(
@@ -113,7 +127,9 @@ class Residual(Struct):
             base.last_change,
             status="returned" if round_number < self.oldest_open_round else "open",
         )
-        self.has_fresh_receipt = not self.feedback or (self.has_fresh_receipt and self.oldest_open_round > max(0, round_number - self.late_rounds))
+        self.has_fresh_receipt = not self.feedback or (
+            self.has_fresh_receipt and self.oldest_open_round > max(0, round_number - self.late_rounds)
+        )
         self.sent_updates.append(sent)
         self._trim_sent_updates()
         return sent
@@ -125,7 +141,9 @@ class Residual(Struct):
             is_settled = sent.status != "open" and sent.in_residual == (sent.status == "returned")
             if is_settled or not self.feedback or len(self.sent_updates) > 2 * max_kept:
                 self.sent_updates.remove(sent)
-                self.last_forgotten_round = sent.round if sent.status == "counted" and self.feedback else self.last_forgotten_round
+                self.last_forgotten_round = (
+                    sent.round if sent.status == "counted" and self.feedback else self.last_forgotten_round
+                )
 
     def status_note(self) -> str:
         """For a person; '' unless updates are stranded."""
@@ -140,7 +158,11 @@ class Residual(Struct):
             round_number != self.last_forgotten_round for round_number, _ in receipt.counted
         ):
             self.lost_up_to_round, self.last_forgotten_round = max(self.lost_up_to_round, self.last_forgotten_round), 0
-        self.history_hash, self.oldest_open_round, self.has_fresh_receipt = receipt.history_hash, receipt.oldest_open_round, True
+        self.history_hash, self.oldest_open_round, self.has_fresh_receipt = (
+            receipt.history_hash,
+            receipt.oldest_open_round,
+            True,
+        )
         for sent in self.sent_updates:
             if (sent.round, sent.update_id.fingerprint) in receipt.counted:
                 sent.status, self.is_unambiguous = "counted", True
@@ -155,13 +177,27 @@ class Residual(Struct):
         """Take a receipt for all, if it leaves no doubt."""
         if receipt.history_hash == self.history_hash:
             return
-        counted_rounds = {receipt.round - age for age, bits in enumerate(receipt.counted_slots_by_age) if Slots.in_bits(slot, bits)}
+        counted_rounds = {
+            receipt.round - age for age, bits in enumerate(receipt.counted_slots_by_age) if Slots.in_bits(slot, bits)
+        }
         matching = [sent for sent in self.sent_updates if sent.round in counted_rounds]
-        is_unambiguous = not matching or (self.is_unambiguous and len(matching) == len({sent.round for sent in matching}))
-        if self.sent_updates and not (is_unambiguous and self.history_hash and receipt.previous_history_hash == self.history_hash):
-            self.history_hash, self.oldest_open_round, self.has_fresh_receipt = 0, receipt.oldest_open_round, not self.feedback
+        is_unambiguous = not matching or (
+            self.is_unambiguous and len(matching) == len({sent.round for sent in matching})
+        )
+        if self.sent_updates and not (
+            is_unambiguous and self.history_hash and receipt.previous_history_hash == self.history_hash
+        ):
+            self.history_hash, self.oldest_open_round, self.has_fresh_receipt = (
+                0,
+                receipt.oldest_open_round,
+                not self.feedback,
+            )
             return
-        self.history_hash, self.oldest_open_round, self.has_fresh_receipt = receipt.history_hash, receipt.oldest_open_round, True
+        self.history_hash, self.oldest_open_round, self.has_fresh_receipt = (
+            receipt.history_hash,
+            receipt.oldest_open_round,
+            True,
+        )
         for sent in self.sent_updates:
             if sent.round in counted_rounds:
                 sent.status = "counted"

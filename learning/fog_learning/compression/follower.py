@@ -52,7 +52,12 @@ class ModelFollower(Struct):
         for model in [*([self.full_model] if self.full_model else []), *self.models]:
             if (delivery := self.log.delivery_between(model.digest, digest)) is not None:
                 changes = {f"change{index}": coded for index, (_, coded) in enumerate(delivery.changes)}
-                return RunOp("follow_changes", model.op_inputs | changes, tag, {"digest": digest, "remember": int(self.keeps_last_change)})
+                return RunOp(
+                    "follow_changes",
+                    model.op_inputs | changes,
+                    tag,
+                    {"digest": digest, "remember": int(self.keeps_last_change)},
+                )
         return None
 
     def on_followed(self, refs: Mapping[str, Ref], metrics: Metrics) -> HeldModel:
@@ -60,7 +65,9 @@ class ModelFollower(Struct):
         self.models, self.full_model = [model, *self.models[:1]], None
         if not self.relays_changes and model.digest in self.log.changes:
             digests = list(self.log.changes)
-            self.log.changes = {digest: self.log.changes[digest] for digest in digests[digests.index(model.digest) + 1 :]}
+            self.log.changes = {
+                digest: self.log.changes[digest] for digest in digests[digests.index(model.digest) + 1 :]
+            }
         return model
 
     def on_follow_failed(self) -> None:

@@ -57,5 +57,7 @@ class RoundReceipt(Struct, frozen=True, array_like=True):
     history_hash: ShortHash
     oldest_open_round: Round
     round: Round
-    counted_slots_by_age: Annotated[tuple[Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)], ...], Meta(max_length=MAX_ITEMS)] = ()
+    counted_slots_by_age: Annotated[
+        tuple[Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)], ...], Meta(max_length=MAX_ITEMS)
+    ] = ()
     """Slots.bits of the counted updates of `round`, of the round before, and so on."""

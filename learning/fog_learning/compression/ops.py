@@ -41,12 +41,22 @@ def code_change(backend: ArrayBackend, task: str, inputs: dict[str, Any], params
     """
     weights, scheme = inputs["weights"], Scheme.parse(str(params["scheme"]))
     if scheme.codec == "none":
-        return {"reference": weights}, {"digest": float(digest_of(weights)), "bytes": float(weights.size_bytes), "left": 0.0}
+        return {"reference": weights}, {
+            "digest": float(digest_of(weights)),
+            "bytes": float(weights.size_bytes),
+            "left": 0.0,
+        }
     layout = VectorLayout(inputs["reference"], backend.untrained_tensors)
     target, start = layout.flatten(weights), layout.flatten(layout.template)
-    coded = layout.pack(target - start, scheme, int(params["seed"]), _decode_last_change(layout, inputs.get("known")), weights)
+    coded = layout.pack(
+        target - start, scheme, int(params["seed"]), _decode_last_change(layout, inputs.get("known")), weights
+    )
     outputs = _apply_changes(layout, start, inputs.get("known"), [coded], params)
-    metrics = {"digest": float(digest_of(*outputs.values())), "bytes": float(coded.size_bytes), "left": _norm(target - start)}
+    metrics = {
+        "digest": float(digest_of(*outputs.values())),
+        "bytes": float(coded.size_bytes),
+        "left": _norm(target - start),
+    }
     return {"coded": coded, **outputs}, metrics
 
 
@@ -58,7 +68,10 @@ def follow_changes(backend: ArrayBackend, task: str, inputs: dict[str, Any], par
     if "reference" not in inputs:
         inputs["reference"] = init(backend, task, {}, params)[0]["weights"]
     layout = VectorLayout(inputs["reference"], backend.untrained_tensors)
-    changes = [*(change for page in _numbered_inputs(inputs, "page") for change in _unpack_page(page)), *_numbered_inputs(inputs, "change")]
+    changes = [
+        *(change for page in _numbered_inputs(inputs, "page") for change in _unpack_page(page)),
+        *_numbered_inputs(inputs, "change"),
+    ]
     outputs: dict[str, Arrays] = {name: inputs[name] for name in ("reference", "known") if name in inputs}
     if changes:
         outputs = _apply_changes(layout, layout.flatten(layout.template), inputs.get("known"), changes, params)
@@ -69,7 +82,11 @@ def follow_changes(backend: ArrayBackend, task: str, inputs: dict[str, Any], par
 
 def bind_changes(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """page: change0, change1 … as one value."""
-    page = {f"{index}/{name}": tensor for index, change in enumerate(_numbered_inputs(inputs, "change")) for name, tensor in change.items()}
+    page = {
+        f"{index}/{name}": tensor
+        for index, change in enumerate(_numbered_inputs(inputs, "change"))
+        for name, tensor in change.items()
+    }
     return {"page": Arrays(page, frozen=True)}, {}
 
 
@@ -81,14 +98,18 @@ def _unpack_page(page: Arrays) -> list[Arrays]:
     return [changes[index] for index in sorted(changes)]
 
 
-def _apply_changes(layout: VectorLayout, vector: Array, last_change: Arrays | None, changes: list[Arrays], params: Arguments) -> dict[str, Arrays]:
+def _apply_changes(
+    layout: VectorLayout, vector: Array, last_change: Arrays | None, changes: list[Arrays], params: Arguments
+) -> dict[str, Arrays]:
     """The outputs reference and known; the changes are added to `vector` in place."""
     latest_vector, buffers = _decode_last_change(layout, last_change), Arrays()
     for coded in changes:
         latest_vector, changed = layout.unpack(coded, None, latest_vector)
         vector += latest_vector
         buffers.update(changed)
-    extra_outputs = {"known": layout.pack(latest_vector, UNION)} if latest_vector is not None and int(params["remember"]) else {}
+    extra_outputs = (
+        {"known": layout.pack(latest_vector, UNION)} if latest_vector is not None and int(params["remember"]) else {}
+    )
     return {"reference": layout.unflatten(vector, buffers), **extra_outputs}
 
 
@@ -105,16 +126,34 @@ def code_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], params
     if "rest" in inputs:
         total += np.multiply(inputs["rest"][RESIDUAL_KEY], float(params.get("scale", 1)), dtype=np.float64)
     for index, returned_update in enumerate(_numbered_inputs(inputs, "back")):
-        total += float(params[f"sign{index}"]) * decode_update(layout, returned_update, _decode_last_change(layout, inputs.get(f"known{index}")))[0]
-    coded = layout.pack(total.astype(layout.dtype), Scheme.parse(str(params["scheme"])), int(params["seed"]), last_change, inputs["weights"])
-    metrics = {"mark": float((digest_of(coded) ^ int(params["base"])) % 2**32), "bytes": float(coded.size_bytes), "left": 0.0}
+        total += (
+            float(params[f"sign{index}"])
+            * decode_update(layout, returned_update, _decode_last_change(layout, inputs.get(f"known{index}")))[0]
+        )
+    coded = layout.pack(
+        total.astype(layout.dtype),
+        Scheme.parse(str(params["scheme"])),
+        int(params["seed"]),
+        last_change,
+        inputs["weights"],
+    )
+    metrics = {
+        "mark": float((digest_of(coded) ^ int(params["base"])) % 2**32),
+        "bytes": float(coded.size_bytes),
+        "left": 0.0,
+    }
     if not int(params["feedback"]):
         return {"coded": coded}, metrics
     total -= decode_update(layout, coded, last_change)[0]
-    return {"coded": coded, "rest": Arrays({RESIDUAL_KEY: total.astype(layout.dtype)})}, {**metrics, "left": _norm(total)}
+    return {"coded": coded, "rest": Arrays({RESIDUAL_KEY: total.astype(layout.dtype)})}, {
+        **metrics,
+        "left": _norm(total),
+    }
 
 
-def decode_update(layout: VectorLayout, coded: Mapping[str, Array], last_change: Array | None = None, allowed: str = "") -> tuple[Array, Arrays]:
+def decode_update(
+    layout: VectorLayout, coded: Mapping[str, Array], last_change: Array | None = None, allowed: str = ""
+) -> tuple[Array, Arrays]:
     """(vector, buffers) of an update, as the root counts it. allowed: schemes with commas; '': any. OpError as of VectorLayout.unpack."""
     vector, buffers = layout.unpack(coded, _parse_schemes(allowed) if allowed else None, last_change)
     round_to_grid(Arrays({RESIDUAL_KEY: vector}))
@@ -127,7 +166,9 @@ def accumulate_coded(backend: ArrayBackend, task: str, inputs: dict[str, Any], p
     vote = 1: the signs of the changes, and each update counts once. OpError for an update that is refused; the sum is unchanged then.
     """
     layout, vote = VectorLayout(inputs["like"], backend.untrained_tensors), int(params.get("vote", 0))
-    vector, buffers = decode_update(layout, inputs["add"], _decode_last_change(layout, inputs.get("known")), str(params["allowed"]))
+    vector, buffers = decode_update(
+        layout, inputs["add"], _decode_last_change(layout, inputs.get("known")), str(params["allowed"])
+    )
     change = layout.unflatten(np.sign(vector) if vote else vector, buffers)
     return accumulate(backend, task, {"sum": inputs.get("sum"), "add": change}, {"n": 1 if vote else params["n"]})
 
@@ -147,15 +188,19 @@ def apply_sum(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
     vector = (change + layout.flatten(layout.template)).astype(layout.dtype)
     if not is_finite(vector):
         raise OpError("the mean of the updates is not finite")
-    return {"weights": layout.unflatten(vector, {name: _buffer_mean(total[name], n, layout.template[name]) for name in layout.buffer_names})}, {
-        "n": n
-    }
+    return {
+        "weights": layout.unflatten(
+            vector, {name: _buffer_mean(total[name], n, layout.template[name]) for name in layout.buffer_names}
+        )
+    }, {"n": n}
 
 
 def expand_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """weights: `template` + the coded update `add`, for a rule that compares whole models. OpError for an update that is refused."""
     layout = VectorLayout(inputs["like"], backend.untrained_tensors)
-    vector, buffers = decode_update(layout, inputs["add"], _decode_last_change(layout, inputs.get("known")), str(params["allowed"]))
+    vector, buffers = decode_update(
+        layout, inputs["add"], _decode_last_change(layout, inputs.get("known")), str(params["allowed"])
+    )
     return {"weights": layout.unflatten(vector + layout.flatten(layout.template), buffers)}, {}
 
 

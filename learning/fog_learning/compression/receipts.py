@@ -60,13 +60,22 @@ class ReceiptTracker(Struct):
         for slot, update_round, fingerprint in counted:
             self.count_update(slot, update_round, fingerprint)
             slots_by_age.setdefault(round_number - update_round, []).append(slot)
-        history_hash = int.from_bytes(hashlib.blake2b(repr((self.newest.history_hash, round_number, counted)).encode(), digest_size=4).digest()) or 1
+        history_hash = (
+            int.from_bytes(
+                hashlib.blake2b(
+                    repr((self.newest.history_hash, round_number, counted)).encode(), digest_size=4
+                ).digest()
+            )
+            or 1
+        )
         bits = tuple(Slots.of(*slots_by_age.get(age, ())).bits() for age in range(max(slots_by_age, default=-1) + 1))
         self.newest = RoundReceipt(self.newest.history_hash, history_hash, oldest_open_round, round_number, bits)
 
     def receipt_for(self, slot: int) -> Receipt:
         account = self.accounts.get(slot, SenderAccount())
-        return Receipt(self.newest.history_hash, self.newest.oldest_open_round, tuple(account.counted), account.complete_from_round)
+        return Receipt(
+            self.newest.history_hash, self.newest.oldest_open_round, tuple(account.counted), account.complete_from_round
+        )
 
     @property
     def round_metrics(self) -> Metrics:

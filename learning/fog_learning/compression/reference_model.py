@@ -32,7 +32,9 @@ class ReferenceModel(Struct):
     """Euclidean norm of w − w̃."""
 
     @classmethod
-    def begin(cls, scheme: Scheme, refs: Mapping[str, Ref], metrics: Metrics, keeps_last_change: bool = False) -> ReferenceModel:
+    def begin(
+        cls, scheme: Scheme, refs: Mapping[str, Ref], metrics: Metrics, keeps_last_change: bool = False
+    ) -> ReferenceModel:
         """From the outputs of `change_log.first`."""
         current = HeldModel.from_op_outputs(refs, metrics)
         return cls(scheme, current, ChangeLog(int(metrics["bytes"])), keeps_last_change, current.digest)
@@ -55,11 +57,19 @@ class ReferenceModel(Struct):
 
     def advance(self, weights: Ref, tag: Tag, seed: int) -> RunOp:
         """Codes the change towards the true `weights`; `on_advanced` takes the outputs."""
-        params: dict[str, float | int | str] = {"scheme": str(self.scheme), "seed": seed, "remember": int(self.keeps_last_change)}
+        params: dict[str, float | int | str] = {
+            "scheme": str(self.scheme),
+            "seed": seed,
+            "remember": int(self.keeps_last_change),
+        }
         return RunOp("code_change", {"weights": weights, **self.current.op_inputs}, tag, params)
 
     def on_advanced(self, refs: Mapping[str, Ref], metrics: Metrics) -> None:
-        self.previous_digest, self.current, self.residual_norm = self.current.digest, HeldModel.from_op_outputs(refs, metrics), metrics["left"]
+        self.previous_digest, self.current, self.residual_norm = (
+            self.current.digest,
+            HeldModel.from_op_outputs(refs, metrics),
+            metrics["left"],
+        )
         if "coded" in refs:
             self.log.add(self.current.digest, CodedChange(self.previous_digest, refs["coded"], int(metrics["bytes"])))
             self.log.trim()
@@ -98,7 +108,9 @@ class ReplicaChangeLog(Struct):
         """Comes before each `advance` of the reference: the op that makes a page, if one is due. `on_page_packed` takes its outputs."""
         if len(self.changes) < MAX_KEPT_CHANGES:
             return []
-        return [RunOp("bind_changes", {f"change{index}": change.coded for index, change in enumerate(self.changes)}, tag)]
+        return [
+            RunOp("bind_changes", {f"change{index}": change.coded for index, change in enumerate(self.changes)}, tag)
+        ]
 
     def on_page_packed(self, refs: Mapping[str, Ref]) -> None:
         self.pages, self.changes = [*self.pages, refs["page"]], []
@@ -112,22 +124,38 @@ class ReplicaChangeLog(Struct):
             reference.log.changes.get(reference.current.digest) if reference.previous_digest == self.digest else None
         )  # or another reference is the main one
         self.digest = reference.current.digest
-        if change is None or self.size_bytes + change.size_bytes > MAX_TRAIL_MODELS * self.model_bytes or len(self.pages) >= MAX_TRAIL_PAGES:
+        if (
+            change is None
+            or self.size_bytes + change.size_bytes > MAX_TRAIL_MODELS * self.model_bytes
+            or len(self.pages) >= MAX_TRAIL_PAGES
+        ):
             self.snapshot, self.pages, self.changes, self.size_bytes = reference.current, [], [], 0
         else:
             self.changes.append(change)
             self.size_bytes += change.size_bytes
 
-    def rebuild(self, scheme: Scheme, keeps_last_change: bool, tag: Tag, layers: str = "") -> tuple[ReferenceModel, RunOp]:
+    def rebuild(
+        self, scheme: Scheme, keeps_last_change: bool, tag: Tag, layers: str = ""
+    ) -> tuple[ReferenceModel, RunOp]:
         """The reference, and the op that gives its handles their values: ops may name them at once, messages and Saves only after its end."""
-        has_last_change = keeps_last_change and bool(self.pages or self.changes or (self.snapshot and self.snapshot.last_change))
-        output_handles = {name: Handle(f"rebuilt-{name}") for name in ("reference", *(["known"] if has_last_change else []))}
+        has_last_change = keeps_last_change and bool(
+            self.pages or self.changes or (self.snapshot and self.snapshot.last_change)
+        )
+        output_handles = {
+            name: Handle(f"rebuilt-{name}") for name in ("reference", *(["known"] if has_last_change else []))
+        }
         log, digests = ChangeLog(self.model_bytes), [*(change.base_digest for change in self.changes), self.digest]
         for change, digest in zip(self.changes, digests[1:], strict=True):
             log.add(digest, change)
         refs = {f"page{index}": page for index, page in enumerate(self.pages)}
         refs |= {f"change{index}": change.coded for index, change in enumerate(self.changes)}
         refs |= {} if self.snapshot is None else self.snapshot.op_inputs
-        run = RunOp("follow_changes", refs, tag, {"digest": self.digest, "remember": int(keeps_last_change), "layers": layers}, output_handles)
+        run = RunOp(
+            "follow_changes",
+            refs,
+            tag,
+            {"digest": self.digest, "remember": int(keeps_last_change), "layers": layers},
+            output_handles,
+        )
         current = HeldModel(self.digest, output_handles["reference"], output_handles.get("known"))
         return ReferenceModel(scheme, current, log, keeps_last_change, digests[-2:][0]), run

@@ -23,38 +23,63 @@ class VectorLayout:
 
     def __init__(self, template: Mapping[str, Array], untrained: Collection[str]) -> None:
         self.template = template
-        self.trained_names = sorted(name for name, tensor in template.items() if name not in untrained and tensor.dtype.kind == "f")
+        self.trained_names = sorted(
+            name for name, tensor in template.items() if name not in untrained and tensor.dtype.kind == "f"
+        )
         self.buffer_names = sorted(template.keys() - set(self.trained_names))
         self.shapes = [template[name].shape for name in self.trained_names]
         self.dtype = np.result_type(np.float32, *(template[name].dtype for name in self.trained_names))
 
     def flatten(self, model: Mapping[str, Array]) -> Array:
         """A new 1-d array."""
-        return np.concatenate([np.empty(0, self.dtype), *(model[name].reshape(-1) for name in self.trained_names)], dtype=self.dtype)
+        return np.concatenate(
+            [np.empty(0, self.dtype), *(model[name].reshape(-1) for name in self.trained_names)], dtype=self.dtype
+        )
 
     def unflatten(self, vector: Array, buffers: Mapping[str, Array]) -> Arrays:
         """Tensors that lie in the vector, with these buffers; the buffers that are missing are those of `template`."""
         tensors, offset = {}, 0
         for name in self.trained_names:
             template_tensor = self.template[name]
-            tensors[name] = vector[offset : offset + template_tensor.size].reshape(template_tensor.shape).astype(template_tensor.dtype, copy=False)
+            tensors[name] = (
+                vector[offset : offset + template_tensor.size]
+                .reshape(template_tensor.shape)
+                .astype(template_tensor.dtype, copy=False)
+            )
             offset += template_tensor.size
         return Arrays(
-            {name: tensors[name] if name in tensors else buffers.get(name, template_tensor) for name, template_tensor in self.template.items()},
+            {
+                name: tensors[name] if name in tensors else buffers.get(name, template_tensor)
+                for name, template_tensor in self.template.items()
+            },
             frozen=True,
         )
 
     def pack(
-        self, vector: Array, scheme: Scheme, seed: int = 0, last_change: Array | None = None, model: Mapping[str, Array] | None = None
+        self,
+        vector: Array,
+        scheme: Scheme,
+        seed: int = 0,
+        last_change: Array | None = None,
+        model: Mapping[str, Array] | None = None,
     ) -> Arrays:
         """The coded value, with the buffers in which `model` differs from `template`. OpError if the vector is not finite."""
         code = np.frombuffer(coding.encode(vector, self.shapes, scheme, seed, last_change), np.uint8)
-        changed = {name: model[name] for name in self.buffer_names if has_changed(model[name], self.template[name])} if model else {}
+        changed = (
+            {name: model[name] for name in self.buffer_names if has_changed(model[name], self.template[name])}
+            if model
+            else {}
+        )
         return Arrays({**changed, PAYLOAD_TENSOR: code}, frozen=True)
 
-    def unpack(self, coded: Mapping[str, Array], allowed: Collection[Scheme] | None = None, last_change: Array | None = None) -> tuple[Array, Arrays]:
+    def unpack(
+        self, coded: Mapping[str, Array], allowed: Collection[Scheme] | None = None, last_change: Array | None = None
+    ) -> tuple[Array, Arrays]:
         """(vector, buffers) of a value from another node. OpError unless it fits the model, is finite and has an `allowed` scheme."""
-        code, buffers = coded.get(PAYLOAD_TENSOR), Arrays({name: tensor for name, tensor in coded.items() if name != PAYLOAD_TENSOR})
+        code, buffers = (
+            coded.get(PAYLOAD_TENSOR),
+            Arrays({name: tensor for name, tensor in coded.items() if name != PAYLOAD_TENSOR}),
+        )
         if code is None or code.dtype != np.uint8 or code.ndim != 1:
             raise OpError("it is not compressed, as the job's section `compression` requires")
         if unknown_names := sorted(buffers.keys() - set(self.buffer_names)):

@@ -35,7 +35,10 @@ def _bin_of(score: float) -> int:
 def scores_partial_result(scores: list[float]) -> Metrics:
     """The mean and the histogram of at least one score."""
     counts = Counter(map(_bin_of, scores))
-    return {MEAN_SCORE: sum(scores) / len(scores), **{f"{SCORES_PREFIX}{bin_index}": float(counts[bin_index]) for bin_index in sorted(counts)}}
+    return {
+        MEAN_SCORE: sum(scores) / len(scores),
+        **{f"{SCORES_PREFIX}{bin_index}": float(counts[bin_index]) for bin_index in sorted(counts)},
+    }
 
 
 def histogram_of(metrics: Metrics) -> Metrics:
@@ -70,8 +73,13 @@ def with_threshold(metrics: Metrics, false_alarm_share: float) -> Metrics:
     A new example that is like the n held-out ones exceeds their k-th highest score with probability k / (n + 1). The threshold is the upper edge of
     that score's bin, for the largest k that keeps this within `false_alarm_share`, or for the highest score if the examples are too few for any.
     """
-    bins = sorted(((_BIN_BY_NAME[name], count) for name, count in metrics.items() if name in _BIN_BY_NAME), reverse=True)
-    rank, other_metrics = math.floor(round(false_alarm_share * (math.fsum(count for _, count in bins) + 1), 9)), without_histogram(metrics)
+    bins = sorted(
+        ((_BIN_BY_NAME[name], count) for name, count in metrics.items() if name in _BIN_BY_NAME), reverse=True
+    )
+    rank, other_metrics = (
+        math.floor(round(false_alarm_share * (math.fsum(count for _, count in bins) + 1), 9)),
+        without_histogram(metrics),
+    )
     count_above = 0.0
     for bin_index, count in bins:
         count_above += count

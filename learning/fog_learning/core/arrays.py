@@ -46,7 +46,11 @@ class Arrays(dict[str, Array]):
         """The encoding in which packed arrays lie."""
 
     @classmethod
-    def packed(cls, forms: Mapping[str, tuple[np.dtype[Any], tuple[int, ...]]], allocator: Callable[[int], memoryview] = allocate) -> Arrays:
+    def packed(
+        cls,
+        forms: Mapping[str, tuple[np.dtype[Any], tuple[int, ...]]],
+        allocator: Callable[[int], memoryview] = allocate,
+    ) -> Arrays:
         """Zeros of these (dtype, shape) that lie in their own encoding, so that sending them takes no copy. Only their maker writes to them.
 
         allocator: as of `tensors.zeros`.
@@ -67,7 +71,9 @@ class Arrays(dict[str, Array]):
 
     def only(self, blocks: set[str], inside: bool = True) -> Arrays:
         """The arrays of these blocks (inside) or of all others. An array's block is its name up to the first dot."""
-        return Arrays({name: array for name, array in self.items() if (name.split(".")[0] in blocks) is inside}, self.frozen)
+        return Arrays(
+            {name: array for name, array in self.items() if (name.split(".")[0] in blocks) is inside}, self.frozen
+        )
 
     def encode(self, metadata: dict[str, str] | None = None) -> bytearray | memoryview:
         """One copy, into the buffer that is returned; none of packed arrays."""
@@ -82,7 +88,11 @@ class Arrays(dict[str, Array]):
         ):
             return bytearray(BARE_PAYLOAD_MAGIC) + payload.tobytes()
         return tensors.pack(
-            ((name, TYPE_NAMES[array.dtype], array.shape, array.ravel().view(np.uint8).data) for name, array in self.items()), metadata
+            (
+                (name, TYPE_NAMES[array.dtype], array.shape, array.ravel().view(np.uint8).data)
+                for name, array in self.items()
+            ),
+            metadata,
         )
 
     @classmethod
@@ -90,7 +100,13 @@ class Arrays(dict[str, Array]):
         """Arrays that lie in `content` itself: no copy, so frozen. WireError for malformed bytes."""
         if content[: len(BARE_PAYLOAD_MAGIC)] == BARE_PAYLOAD_MAGIC:
             return cls({PAYLOAD_TENSOR: np.frombuffer(content, np.uint8)[len(BARE_PAYLOAD_MAGIC) :]}, frozen=True)
-        return cls({name: np.ndarray(shape, ARRAY_TYPES[dtype], buffer) for name, dtype, shape, buffer in tensors.unpack(content)}, frozen=True)
+        return cls(
+            {
+                name: np.ndarray(shape, ARRAY_TYPES[dtype], buffer)
+                for name, dtype, shape, buffer in tensors.unpack(content)
+            },
+            frozen=True,
+        )
 
 
 def to_float64(array: Array) -> Array:

@@ -115,5 +115,7 @@ def open_backend(name: str, job: JobFile, slots: Mapping[str, int], roster_size:
     try:
         backend: Backend = getattr(import_module(module), class_name)(job, slots, roster_size, **options)
     except ModuleNotFoundError as error:
-        raise ConfigError(f"{error.name} is not installed on this node, and its tasks need it; install it, or choose other nodes") from None
+        raise ConfigError(
+            f"{error.name} is not installed on this node, and its tasks need it; install it, or choose other nodes"
+        ) from None
     return backend

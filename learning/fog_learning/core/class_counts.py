@@ -24,7 +24,20 @@ MAX_METRIC_VALUE: Final = 1e30
 METRIC_NAME_PATTERN: Final = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,39}")
 """Of a metric."""
 RESERVED: Final = frozenset(
-    {"round", "wall_s", "updates", "examples", "bytes", "joules", "round_bytes", "round_joules", "counted", "absent", "order", "numbers"}
+    {
+        "round",
+        "wall_s",
+        "updates",
+        "examples",
+        "bytes",
+        "joules",
+        "round_bytes",
+        "round_joules",
+        "counted",
+        "absent",
+        "order",
+        "numbers",
+    }
     | {"cumulative_seconds", "cumulative_bytes", "cumulative_joules", "energy_source"}
     | {"rated_loss", "consensus_error", "lost_norm", "slots", "mean_staleness", "most_staleness"}
 )
@@ -69,13 +82,19 @@ def are_counts_consistent(counts: Mapping[str, float]) -> bool:
     if not all(is_class_count(name) and 0 <= value <= 2**53 and value == int(value) for name, value in counts.items()):
         return False
     totals = class_totals(counts).values()
-    is_balanced = math.fsum(class_total.labels for class_total in totals) == math.fsum(class_total.predictions for class_total in totals)
-    return is_balanced and all(class_total.hits <= min(class_total.labels, class_total.predictions) for class_total in totals)
+    is_balanced = math.fsum(class_total.labels for class_total in totals) == math.fsum(
+        class_total.predictions for class_total in totals
+    )
+    return is_balanced and all(
+        class_total.hits <= min(class_total.labels, class_total.predictions) for class_total in totals
+    )
 
 
 def confusion_matrix(counts: Mapping[str, float]) -> dict[tuple[int, int], float]:
     """Return the count of each pair (true class, predicted class) that the counts name."""
-    return {(int(cell[1]), int(cell[2])): value for name, value in counts.items() if (cell := _CELL_PATTERN.fullmatch(name))}
+    return {
+        (int(cell[1]), int(cell[2])): value for name, value in counts.items() if (cell := _CELL_PATTERN.fullmatch(name))
+    }
 
 
 def class_totals(counts: Mapping[str, float]) -> dict[int, ClassTotals]:
@@ -88,7 +107,9 @@ def class_totals(counts: Mapping[str, float]) -> dict[int, ClassTotals]:
     for name, value in counts.items():
         if total := _TOTAL_PATTERN.fullmatch(name):
             sums[int(total[2])][total[1]] += value
-    return {class_index: ClassTotals(**sums[class_index]) for class_index in sorted(sums) if any(sums[class_index].values())}
+    return {
+        class_index: ClassTotals(**sums[class_index]) for class_index in sorted(sums) if any(sums[class_index].values())
+    }
 
 
 def canonical_class_counts(counts: Mapping[str, float]) -> dict[str, float]:

@@ -17,7 +17,14 @@ from typing import Final
 from msgspec import UNSET, UnsetType
 
 from fog_common.runtime.machine import Metrics
-from fog_learning.core.anomaly_scores import MEAN_SCORE, SCORES_PREFIX, histogram_of, is_histogram_consistent, sum_histograms, without_histogram
+from fog_learning.core.anomaly_scores import (
+    MEAN_SCORE,
+    SCORES_PREFIX,
+    histogram_of,
+    is_histogram_consistent,
+    sum_histograms,
+    without_histogram,
+)
 from fog_learning.core.class_counts import (
     COUNT_PREFIX,
     MAX_METRIC_VALUE,
@@ -64,15 +71,20 @@ def _is_valid_partial_result(partial_result: Metrics) -> bool:
     """Whether another node's rating is one at all: a hostile one may hold anything."""
     if is_noisy(partial_result):
         return is_valid_noisy_result(partial_result)
-    is_in_range = is_plausible(partial_result.get("accuracy", 0.0), 0.0, 1.0) and is_plausible(partial_result.get(EXAMPLES), 1.0, 2.0**32)
+    is_in_range = is_plausible(partial_result.get("accuracy", 0.0), 0.0, 1.0) and is_plausible(
+        partial_result.get(EXAMPLES), 1.0, 2.0**32
+    )
     is_in_range = is_in_range and is_histogram_consistent(partial_result, partial_result[EXAMPLES])
     errors, targets, variances = (
-        {name.removeprefix(prefix) for name in partial_result if name.startswith(prefix)} for prefix in (ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX)
+        {name.removeprefix(prefix) for name in partial_result if name.startswith(prefix)}
+        for prefix in (ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX)
     )
     return (
         is_in_range
         and errors == targets == variances
-        and not any(value < 0 for name, value in partial_result.items() if name.startswith((ERROR_PREFIX, VARIANCE_PREFIX)))
+        and not any(
+            value < 0 for name, value in partial_result.items() if name.startswith((ERROR_PREFIX, VARIANCE_PREFIX))
+        )
     )
 
 
@@ -80,9 +92,18 @@ def sanitise_evaluation(partial_result: Metrics, job_metrics: JobMetrics | Unset
     """Another node's rating of the whole test part, without names that no rating of this job has; {} if it is not credible."""
     if job_metrics is not UNSET:
         return _sanitise_partial_result(partial_result, job_metrics)
-    scalar_names, prefixes = ("accuracy", "loss", MEAN_SCORE, EXAMPLES), (ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX, SCORES_PREFIX)
-    known_values = {name: value for name, value in partial_result.items() if name in scalar_names or name.startswith(prefixes)}
-    return known_values if _is_valid_partial_result({EXAMPLES: 1.0, **known_values}) and all(map(is_plausible, known_values.values())) else {}
+    scalar_names, prefixes = (
+        ("accuracy", "loss", MEAN_SCORE, EXAMPLES),
+        (ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX, SCORES_PREFIX),
+    )
+    known_values = {
+        name: value for name, value in partial_result.items() if name in scalar_names or name.startswith(prefixes)
+    }
+    return (
+        known_values
+        if _is_valid_partial_result({EXAMPLES: 1.0, **known_values}) and all(map(is_plausible, known_values.values()))
+        else {}
+    )
 
 
 def _sanitise_partial_result(partial_result: Metrics, job_metrics: JobMetrics) -> Metrics:
@@ -102,13 +123,25 @@ def _sanitise_partial_result(partial_result: Metrics, job_metrics: JobMetrics) -
     else:  # a loss that is NaN is passed on, so that the user hears of it
         scalar_metrics = {name: partial_result[name] for name in ("accuracy", "loss") if name in partial_result}
         is_valid = _is_valid_partial_result(partial_result) and (
-            not class_counts or math.fsum(class_total.labels for class_total in class_totals(class_counts).values()) == partial_result[EXAMPLES]
+            not class_counts
+            or math.fsum(class_total.labels for class_total in class_totals(class_counts).values())
+            == partial_result[EXAMPLES]
         )
-    return {**scalar_metrics, **with_count_prefix(canonical_class_counts(class_counts)), EXAMPLES: partial_result[EXAMPLES]} if is_valid else {}
+    return (
+        {
+            **scalar_metrics,
+            **with_count_prefix(canonical_class_counts(class_counts)),
+            EXAMPLES: partial_result[EXAMPLES],
+        }
+        if is_valid
+        else {}
+    )
 
 
 def _is_metric_name(name: str) -> bool:
-    return METRIC_NAME_PATTERN.fullmatch(name) is not None and name not in RESERVED and not name.startswith(TRAIN_PREFIX)
+    return (
+        METRIC_NAME_PATTERN.fullmatch(name) is not None and name not in RESERVED and not name.startswith(TRAIN_PREFIX)
+    )
 
 
 def _pool_by_name(partial_results: Iterable[Metrics]) -> Metrics:
@@ -131,24 +164,38 @@ def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
     valid_results = [partial_result for partial_result in partial_results if _is_valid_partial_result(partial_result)]
     if not valid_results:
         return {}
-    most_common_names = Counter(tuple(sorted(without_histogram(partial_result))) for partial_result in valid_results).most_common(1)[0][0]
-    valid_results = [partial_result for partial_result in valid_results if tuple(sorted(without_histogram(partial_result))) == most_common_names]
-    valid_results = [partial_result for partial_result in valid_results if all(map(is_plausible, partial_result.values()))] or valid_results
+    most_common_names = Counter(
+        tuple(sorted(without_histogram(partial_result))) for partial_result in valid_results
+    ).most_common(1)[0][0]
+    valid_results = [
+        partial_result
+        for partial_result in valid_results
+        if tuple(sorted(without_histogram(partial_result))) == most_common_names
+    ]
+    valid_results = [
+        partial_result for partial_result in valid_results if all(map(is_plausible, partial_result.values()))
+    ] or valid_results
     total_examples = math.fsum(partial_result[EXAMPLES] for partial_result in valid_results)
     total = {
-        name: _mean_by_examples(valid_results, [partial_result[name] for partial_result in valid_results], total_examples)
+        name: _mean_by_examples(
+            valid_results, [partial_result[name] for partial_result in valid_results], total_examples
+        )
         for name in without_histogram(valid_results[0])
         if name != EXAMPLES
     }
     for name in [name for name in total if name.startswith(VARIANCE_PREFIX)]:
         mean_name = TARGET_PREFIX + name.removeprefix(VARIANCE_PREFIX)
         total[name] += _mean_by_examples(
-            valid_results, [(partial_result[mean_name] - total[mean_name]) ** 2 for partial_result in valid_results], total_examples
+            valid_results,
+            [(partial_result[mean_name] - total[mean_name]) ** 2 for partial_result in valid_results],
+            total_examples,
         )
     return {**total, **sum_histograms(valid_results), EXAMPLES: total_examples}
 
 
-def pool_into_subtotals(partial_results: Iterable[Metrics], job_metrics: JobMetrics | UnsetType = UNSET) -> list[Metrics]:
+def pool_into_subtotals(
+    partial_results: Iterable[Metrics], job_metrics: JobMetrics | UnsetType = UNSET
+) -> list[Metrics]:
     """Pool some of the nodes' parts, so that pooling the result with the other parts gives the same as pooling all at once.
 
     In a job that chooses its metrics, parts with different names stay apart, because each mean counts only the examples of the parts that have it.
@@ -156,8 +203,14 @@ def pool_into_subtotals(partial_results: Iterable[Metrics], job_metrics: JobMetr
     if job_metrics is UNSET:
         return [total] if (total := pool_partial_results(partial_results)) else []
     groups: dict[frozenset[str], list[Metrics]] = defaultdict(list)
-    for partial_result in filter(None, (_sanitise_partial_result(partial_result, job_metrics) for partial_result in partial_results)):
-        names = (COUNT_PREFIX if "/" in name.removeprefix(COUNT_PREFIX) else name for name, value in partial_result.items() if is_plausible(value))
+    for partial_result in filter(
+        None, (_sanitise_partial_result(partial_result, job_metrics) for partial_result in partial_results)
+    ):
+        names = (
+            COUNT_PREFIX if "/" in name.removeprefix(COUNT_PREFIX) else name
+            for name, value in partial_result.items()
+            if is_plausible(value)
+        )
         groups[frozenset(names)].append(partial_result)
     return [_sanitise_partial_result(_pool_by_name(group), job_metrics) for group in groups.values()]
 
@@ -176,16 +229,23 @@ def evaluation_metrics(partial_result: Metrics) -> Metrics:
     """
     if is_valid_noisy_result(partial_result):
         return noisy_metrics(partial_result)
-    metrics = {recorded_name(name): value for name, value in partial_result.items() if name != EXAMPLES and "/" not in name} | histogram_of(
-        partial_result
-    )
+    metrics = {
+        recorded_name(name): value for name, value in partial_result.items() if name != EXAMPLES and "/" not in name
+    } | histogram_of(partial_result)
     if counts := extract_counts(partial_result):
         metrics |= with_count_prefix({**counts, EXAMPLES: partial_result.get(EXAMPLES, 0.0)})
-    errors = {name.removeprefix(ERROR_PREFIX): value for name, value in partial_result.items() if name.startswith(ERROR_PREFIX)}
+    errors = {
+        name.removeprefix(ERROR_PREFIX): value
+        for name, value in partial_result.items()
+        if name.startswith(ERROR_PREFIX)
+    }
     if errors:
         metrics["rmse"] = math.sqrt(sum(errors.values()) / len(errors))
     varying_targets = [
-        k for k in errors if math.sqrt(partial_result[VARIANCE_PREFIX + k]) > MIN_RELATIVE_DEVIATION * abs(partial_result[TARGET_PREFIX + k])
+        k
+        for k in errors
+        if math.sqrt(partial_result[VARIANCE_PREFIX + k])
+        > MIN_RELATIVE_DEVIATION * abs(partial_result[TARGET_PREFIX + k])
     ]
     if r2_per_target := [1.0 - errors[k] / partial_result[VARIANCE_PREFIX + k] for k in varying_targets]:
         metrics["r2"] = sum(r2_per_target) / len(r2_per_target)
@@ -212,7 +272,10 @@ def federated_metrics(partial_results: Mapping[int, Metrics], job_metrics: JobMe
             if not is_noisy(partial_result)
         )
     return overall_metrics | dict(
-        islice(((f"{PER_SLOT_PREFIX}{slot}", value) for slot, value in slot_values if value is not None), MAX_REPORTED_SLOTS)
+        islice(
+            ((f"{PER_SLOT_PREFIX}{slot}", value) for slot, value in slot_values if value is not None),
+            MAX_REPORTED_SLOTS,
+        )
     )
 
 
@@ -221,4 +284,8 @@ def primary_metric_value(partial_result: Metrics) -> float | None:
     if not _is_valid_partial_result(partial_result):
         return None
     errors = [value for name, value in partial_result.items() if name.startswith(ERROR_PREFIX)]
-    return math.sqrt(sum(errors) / len(errors)) if errors else partial_result.get("accuracy", partial_result.get(MEAN_SCORE))
+    return (
+        math.sqrt(sum(errors) / len(errors))
+        if errors
+        else partial_result.get("accuracy", partial_result.get(MEAN_SCORE))
+    )

@@ -10,7 +10,14 @@ from typing import Final
 from msgspec import UNSET, Struct, UnsetType, field
 
 from fog_common.runtime.machine import Metrics
-from fog_learning.core.class_counts import COUNT_PREFIX, MAX_METRICS_PER_CALL, RESERVED, ClassTotals, class_totals, extract_counts
+from fog_learning.core.class_counts import (
+    COUNT_PREFIX,
+    MAX_METRICS_PER_CALL,
+    RESERVED,
+    ClassTotals,
+    class_totals,
+    extract_counts,
+)
 from fog_learning.core.metric_formula import evaluate_formula, formula_variables
 from fog_learning.job.learner import Metric
 from fog_learning.job.sections import JobFile
@@ -57,12 +64,23 @@ class JobMetrics(Struct, frozen=True):
     def for_round_record(self, evaluation: Metrics) -> Metrics:
         """Return the numbers of `evaluation_sums.rated_numbers` for the record of the round: metrics in place of the counts of classes."""
         values, counts = self.formula_inputs(evaluation), extract_counts(evaluation)
-        configured_values = {name: evaluate_formula(formula, values) if formula else values.get(name) for name, formula in self.formulas.items()}
-        returned_names = sorted({name for name in (*evaluation, *counts) if "/" not in name} - (RESERVED - {EVALUATION_LOSS}))
-        other_names = (name for name in ("accuracy", "macro_f1", *returned_names) if name in values and name not in configured_values)
+        configured_values = {
+            name: evaluate_formula(formula, values) if formula else values.get(name)
+            for name, formula in self.formulas.items()
+        }
+        returned_names = sorted(
+            {name for name in (*evaluation, *counts) if "/" not in name} - (RESERVED - {EVALUATION_LOSS})
+        )
+        other_names = (
+            name
+            for name in ("accuracy", "macro_f1", *returned_names)
+            if name in values and name not in configured_values
+        )
         metrics = {name: value for name, value in configured_values.items() if value is not None}
         metrics |= {name: values[name] for name in islice(dict.fromkeys(other_names), MAX_METRICS_PER_CALL + 2)}
-        return metrics | {name: value for name, value in evaluation.items() if "/" in name and not name.startswith(COUNT_PREFIX)}
+        return metrics | {
+            name: value for name, value in evaluation.items() if "/" in name and not name.startswith(COUNT_PREFIX)
+        }
 
     def formula_inputs(self, evaluation: Metrics) -> Metrics:
         """Return all that a metric or a formula can name. A metric that was returned wins over a derived one of the same name."""
@@ -83,6 +101,9 @@ class JobMetrics(Struct, frozen=True):
         }
         for name, formula in self.formulas.items():
             for name_match in map(PER_CLASS_METRIC.fullmatch, formula_variables(formula) if formula else [name]):
-                if name_match and (value := getattr(totals.get(int(name_match[2]), ClassTotals()), name_match[1])) is not None:
+                if (
+                    name_match
+                    and (value := getattr(totals.get(int(name_match[2]), ClassTotals()), name_match[1])) is not None
+                ):
                     derived_metrics[name_match[0]] = value
         return derived_metrics

@@ -33,7 +33,18 @@ AUTO: Final = "auto"
 
 EXPORTS: Final = "exports"
 """See Method.gives_exports."""
-Section = Literal["data", "train", "participation", "rounds", "stragglers", "aggregation", "compression", "evaluation", "adaptation", "topology"]
+Section = Literal[
+    "data",
+    "train",
+    "participation",
+    "rounds",
+    "stragglers",
+    "aggregation",
+    "compression",
+    "evaluation",
+    "adaptation",
+    "topology",
+]
 """A section of the job file that only some methods read."""
 AnyPlan: TypeAlias = Any
 """An instance of `Method.plan`. A method's functions only ever get their own type of plan, and may say so in their signatures."""
@@ -121,16 +132,26 @@ def evaluation_metrics_of(job: JobFile) -> tuple[PrimaryMetric, ...]:
             primary_metric = PrimaryMetric(name, f"{name} on training data")
         else:
             gauge = ACCURACY.metric if name == ACCURACY.name else ""
-            primary_metric = PrimaryMetric(name, f"{name} on held-out data", most=1.0 if job.learner is UNSET else None, metric=gauge)
+            primary_metric = PrimaryMetric(
+                name, f"{name} on held-out data", most=1.0 if job.learner is UNSET else None, metric=gauge
+            )
         primary_metrics.append(replace(primary_metric, better="more" if metric.goal == "max" else "less"))
-    return tuple(primary_metrics) or (METRICS_BY_LOSS[job.loss] if job.learner is UNSET else (replace(ACCURACY, most=None), HELD_OUT_LOSS))
+    return tuple(primary_metrics) or (
+        METRICS_BY_LOSS[job.loss] if job.learner is UNSET else (replace(ACCURACY, most=None), HELD_OUT_LOSS)
+    )
 
 
 def round_log_of(job: JobFile) -> RoundLog:
     """The ledger of a root whose job has the sections `train` and `evaluation`."""
     primary_metric = evaluation_metrics_of(job)[0]
     best_metric_name = primary_metric.name if job.evaluation.keep_best else ""
-    return RoundLog(job.train.rounds, job.evaluation, judge=best_metric_name, more=primary_metric.better == "more", metrics=JobMetrics.from_job(job))
+    return RoundLog(
+        job.train.rounds,
+        job.evaluation,
+        judge=best_metric_name,
+        more=primary_metric.better == "more",
+        metrics=JobMetrics.from_job(job),
+    )
 
 
 class Segments(Struct, frozen=True):
@@ -140,10 +161,15 @@ class Segments(Struct, frozen=True):
     """Key of the `method` section that names the cut, with dots for a key inside another; `auto`: placement chooses."""
     cut: Callable[[AnyPlan, tuple[str, ...]], tuple[int, ...]]
     """(plan, names of the model's blocks) -> the first block of each segment after the first. ConfigError for an impossible cut."""
-    extra_flops: Callable[[JobFile, AnyPlan, ModelSpec, int], tuple[float, float]] = lambda job, plan, spec, slots: (0.0, 0.0)
+    extra_flops: Callable[[JobFile, AnyPlan, ModelSpec, int], tuple[float, float]] = lambda job, plan, spec, slots: (
+        0.0,
+        0.0,
+    )
     """(job, plan, model, slots) -> FLOPs of one example's forward pass beyond those of the job's model: (of a slot's blocks, in the mean of the
     slots; of the second segment, which joins their features)."""
-    shapes: Callable[[JobFile, AnyPlan, ModelSpec], Mapping[str, Shape]] = lambda job, plan, spec: spec.parameter_shapes()
+    shapes: Callable[[JobFile, AnyPlan, ModelSpec], Mapping[str, Shape]] = lambda job, plan, spec: (
+        spec.parameter_shapes()
+    )
     """(job, plan, model) -> shapes of the parameters of all segments together; none if only placement or the nodes know them."""
 
     def is_cut_automatic(self, job: JobFile) -> bool:
@@ -176,7 +202,11 @@ class ModelFacts(Struct, frozen=True):
     def unknown_block_errors(self, key: str, names: Sequence[str]) -> list[str]:
         """A sentence if a key of the `method` section names blocks that the model does not have."""
         unknown = sorted(set(names) - set(self.weighted_blocks))
-        return [f"method.{key} names {', '.join(unknown)}; model {self.name} has {', '.join(self.weighted_blocks)}"] if unknown else []
+        return (
+            [f"method.{key} names {', '.join(unknown)}; model {self.name} has {', '.join(self.weighted_blocks)}"]
+            if unknown
+            else []
+        )
 
 
 def no_rounds(job: JobFile, plan: Struct) -> int:
@@ -221,7 +251,9 @@ class Method(Struct, frozen=True):
     """plan -> the model's blocks that the job's result has, as `shared_blocks` reads them; () = all."""
     demands: Callable[[JobFile, AnyPlan, ModelSpec, int, int], tuple[Requirements, ...]] | None = None
     """(job, plan, model, data tasks, test examples) -> ways to run the job, of which placement chooses. None: tasks are placed by tier and memory."""
-    traffic: Callable[[JobFile, AnyPlan, ModelSpec, Sequence[RoundRecord], int | None], TrafficEstimate | None] | None = None
+    traffic: (
+        Callable[[JobFile, AnyPlan, ModelSpec, Sequence[RoundRecord], int | None], TrafficEstimate | None] | None
+    ) = None
     """(job, plan, model, closed rounds, bytes of a stored value or None) -> bytes of these rounds by formula; None if a fact is missing."""
     segments: Segments | None = None
     """None: every task computes the whole model."""
@@ -290,7 +322,10 @@ class Method(Struct, frozen=True):
     def judged_by(self, *losses: str) -> tuple[PrimaryMetric, ...]:
         """The headline of jobs with one of these losses; without any: of all jobs."""
         loss_metrics = [
-            metric for loss in losses or METRICS_BY_LOSS if self.autoencoders or loss != "reconstruction" for metric in METRICS_BY_LOSS[loss]
+            metric
+            for loss in losses or METRICS_BY_LOSS
+            if self.autoencoders or loss != "reconstruction"
+            for metric in METRICS_BY_LOSS[loss]
         ]
         return tuple(
             dict.fromkeys(
@@ -304,19 +339,25 @@ class Method(Struct, frozen=True):
         """Return the headline of one job, with the metrics that it names."""
         primary_metrics: dict[str, PrimaryMetric] = {}
         for declared_metric in self.headline:
-            for primary_metric in evaluation_metrics_of(job) if declared_metric == EVALUATION_METRICS else [declared_metric]:
+            for primary_metric in (
+                evaluation_metrics_of(job) if declared_metric == EVALUATION_METRICS else [declared_metric]
+            ):
                 primary_metrics.setdefault(primary_metric.name, primary_metric)
         return tuple(
             primary_metric
             for primary_metric in primary_metrics.values()
-            if not (job.privacy.dp and (primary_metric.name == LOSS.name or primary_metric.name.startswith(TRAIN_PREFIX)))
+            if not (
+                job.privacy.dp and (primary_metric.name == LOSS.name or primary_metric.name.startswith(TRAIN_PREFIX))
+            )
         )
 
     def light_roles(self, job: JobFile) -> list[str]:
         """Roles whose tasks need no torch in this job. Of a user's own module they know only what the file of `model.weights` says."""
         if job.learner is not UNSET:  # a Learner runs in a process of its own, whose preflight names what it lacks
             return [role.name for role in self.roles]
-        if (is_custom_model(job.model) and not job.model.get("weights")) or needs_torch_to_export((job.model.get("card") or {}).get("model", {})):
+        if (is_custom_model(job.model) and not job.model.get("weights")) or needs_torch_to_export(
+            (job.model.get("card") or {}).get("model", {})
+        ):
             return []
         root_evaluates = "evaluation" in self.sections and job.evaluation.at_root and not self.rates_at_slots
         return [role.name for role in self.roles if role.light and not (root_evaluates and role.name == self.root)]
@@ -325,7 +366,11 @@ class Method(Struct, frozen=True):
         """Roles whose tasks run the job's Learner, so that their nodes need its code, packages and data."""
         if job.learner is UNSET:
             return []
-        return [role.name for role in self.roles if role.bound == "slot" or role.rates or (role.name == self.root and job.evaluation.at_root)]
+        return [
+            role.name
+            for role in self.roles
+            if role.bound == "slot" or role.rates or (role.name == self.root and job.evaluation.at_root)
+        ]
 
     def role(self, name: str) -> Role:
         return next(role for role in self.roles if role.name == name)
@@ -349,7 +394,12 @@ class Method(Struct, frozen=True):
 
     def holding(self, copies: float, *roles: str) -> Method:
         """The descriptor in which the tasks of these roles hold so many more models."""
-        return replace(self, roles=tuple(replace(role, copies=role.copies + copies) if role.name in roles else role for role in self.roles))
+        return replace(
+            self,
+            roles=tuple(
+                replace(role, copies=role.copies + copies) if role.name in roles else role for role in self.roles
+            ),
+        )
 
     def op(self, name: str) -> Op:
         """OpError for an op that the method does not name."""

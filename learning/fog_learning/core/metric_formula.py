@@ -48,7 +48,12 @@ def _parse(formula: str) -> ast.expr:
     if len(formula) > MAX_FORMULA_LENGTH:
         raise ValueError(f"it has {len(formula)} characters, and the limit is {MAX_FORMULA_LENGTH}")
     if invalid_character := next(
-        (character for character in formula if not (character.isascii() and (character.isalnum() or character in "_.+-*/() \t\n"))), ""
+        (
+            character
+            for character in formula
+            if not (character.isascii() and (character.isalnum() or character in "_.+-*/() \t\n"))
+        ),
+        "",
     ):
         raise ValueError(f"{invalid_character!r} is not allowed; {_SYNTAX_HINT}")
     try:

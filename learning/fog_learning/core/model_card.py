@@ -44,21 +44,30 @@ def shared_layout(job: JobFile, tensors: Mapping[str, tuple[str, Iterable[int]]]
     """Layout of the blocks that the job's result has. tensors: name -> (type, shape) of the whole model."""
     method, plan = plan_of(job)
     shared_block_names = shared_blocks(method.shared(plan), tensors)
-    return layout((name, *dtype_and_shape) for name, dtype_and_shape in tensors.items() if name.split(".")[0] in shared_block_names)
+    return layout(
+        (name, *dtype_and_shape)
+        for name, dtype_and_shape in tensors.items()
+        if name.split(".")[0] in shared_block_names
+    )
 
 
 MODELS_ON_NODES_HINT: Final = (
     "if the models stayed on the nodes, as they do with fedavg unless the job sets `own_models: {to: result}`, "
     "each is the file models/JOB.safetensors in its agent's state folder"
 )
-PERSONALISED_MODEL_HINT: Final = (
-    f"take JOB.nodes/NODE.safetensors of `fogctl job result` (--node NODE); {MODELS_ON_NODES_HINT}; `fogctl model push` puts one into the registry"
-)
+PERSONALISED_MODEL_HINT: Final = f"take JOB.nodes/NODE.safetensors of `fogctl job result` (--node NODE); {MODELS_ON_NODES_HINT}; `fogctl model push` puts one into the registry"
 MAX_FLOAT32_OFFSET: Final = 32.0
 """In deviations. Here float32 rounds a raw value by up to 2e-6 deviations, which a model may amplify 50 times before its answer is off by 1e-4."""
 
 
-def job_card(name: str, job: JobFile, outputs: int | None, inputs: Inputs | None, classes: tuple[str, ...] = (), base_digest: str = "") -> ModelCard:
+def job_card(
+    name: str,
+    job: JobFile,
+    outputs: int | None,
+    inputs: Inputs | None,
+    classes: tuple[str, ...] = (),
+    base_digest: str = "",
+) -> ModelCard:
     """The card of a job's model as far as each of its nodes knows it. inputs: of the job's data set; without one the model takes values as they are.
 
     classes: their names, for a job of format version 1, which has no inputs. base_digest: of the frozen weights of a Learner.
@@ -68,7 +77,14 @@ def job_card(name: str, job: JobFile, outputs: int | None, inputs: Inputs | None
         if isinstance(section.get("project"), str):  # a folder of the machine that submitted the job
             del section["project"]
         card = ModelCard(
-            job=name, model={}, inputs=inputs or Inputs(()), scale="none", loss="", learner=section, base_digest=base_digest, seed=job.seed
+            job=name,
+            model={},
+            inputs=inputs or Inputs(()),
+            scale="none",
+            loss="",
+            learner=section,
+            base_digest=base_digest,
+            seed=job.seed,
         )
         return replace(card, strategy=describe_strategy(job)) if job.learner.flower else card
     if "registry" not in job.model and not method_of(job).reads_data:
@@ -112,10 +128,17 @@ def check_base_digest(path: str, card: ModelCard, base: str) -> None:
 
 
 def pack_personalised_model(
-    card: ModelCard, node: str, model: dict[str, Any], personalised_weights: tensors.Buffer, shared_weights: tensors.Buffer | None
+    card: ModelCard,
+    node: str,
+    model: dict[str, Any],
+    personalised_weights: tensors.Buffer,
+    shared_weights: tensors.Buffer | None,
 ) -> bytes:
     """The file of a node's whole model, with that node's scale. card: of the job; model: the node's section. WireError without tensors."""
-    scale, card = card.scales.get(node), replace(card, model=with_encoded_input_shape(model, card.inputs), owner=node, scales={})
+    scale, card = (
+        card.scales.get(node),
+        replace(card, model=with_encoded_input_shape(model, card.inputs), owner=node, scales={}),
+    )
     if card.scale == "per_node" and card.inputs is not None and scale is not None:
         card = replace(card, scale="given", inputs=replace(card.inputs, shift=scale.shift, divide=scale.divide))
     return bytes(tensors.pack(overlay_tensors(personalised_weights, shared_weights), result_metadata(card)))
@@ -134,7 +157,9 @@ def personalised_model_path(result: Path, node: str) -> Path:
 def check_format_version(path: str, metadata: Mapping[str, str]) -> None:
     """Raise FormatError if the metadata of a result names an unknown format version."""
     if (format_version := metadata.get(FORMAT_KEY)) is not None:
-        check_format(path, int(format_version) if format_version.isdecimal() and len(format_version) < 10 else format_version)
+        check_format(
+            path, int(format_version) if format_version.isdecimal() and len(format_version) < 10 else format_version
+        )
 
 
 def stored_card(path: str, content: tensors.Buffer, card: ModelCard | None = None) -> ModelCard | None:
@@ -148,11 +173,17 @@ def stored_card(path: str, content: tensors.Buffer, card: ModelCard | None = Non
         metadata = tensors.metadata(content)
         check_format_version(path, metadata)
         tensors.unpack(content)
-        return msgspec.json.decode(metadata[MODEL_CARD_KEY], type=ModelCard) if card is None and MODEL_CARD_KEY in metadata else card
+        return (
+            msgspec.json.decode(metadata[MODEL_CARD_KEY], type=ModelCard)
+            if card is None and MODEL_CARD_KEY in metadata
+            else card
+        )
     except (msgspec.MsgspecError, RecursionError, UnicodeError) as error:
         raise ConfigError(f"{path}: the description of its model is damaged: {error}; fetch the result again") from None
     except WireError:
-        raise ConfigError(f"{path} is not the result of a job, or not all of it; give JOB.safetensors as `fogctl job result` wrote it") from None
+        raise ConfigError(
+            f"{path} is not the result of a job, or not all of it; give JOB.safetensors as `fogctl job result` wrote it"
+        ) from None
 
 
 def read_card(path: str, content: tensors.Buffer, card: ModelCard | None = None) -> tuple[ModelCard, Inputs]:
@@ -181,8 +212,16 @@ def missing_model_error(path: str) -> ConfigError:
 def missing_scale_error(path: str, card: ModelCard) -> ConfigError:
     """Make the error for a result without inputs."""
     data = card.version1 or Version1Data()
-    files = f"one node's files of {data.name}, since each had its own scale" if data.local else f"the files of data set {data.name}"
-    trained_on_hint = f"PATH ({files})" if data.name else "NAME (digits, mnist …), --trained-on NAME=PATH (the job's data.name and its files)"
+    files = (
+        f"one node's files of {data.name}, since each had its own scale"
+        if data.local
+        else f"the files of data set {data.name}"
+    )
+    trained_on_hint = (
+        f"PATH ({files})"
+        if data.name
+        else "NAME (digits, mnist …), --trained-on NAME=PATH (the job's data.name and its files)"
+    )
     return ConfigError(
         f"{path}: the scale of its inputs was never stored (format version 1). Give it to `fogctl predict` or `fogctl model push`: "
         f"--trained-on {trained_on_hint} or --scale '{{shift: [..], divide: [..]}}'; in Python trained_on= or scale="
@@ -195,8 +234,14 @@ def served_model(card: ModelCard, inputs: Inputs) -> tuple[ModelSpec, Inputs]:
     if (section := pretrained_of(card.model)) is None:
         partial_view = inputs.image and inputs.image.shape != inputs.shape  # it has some of the channels only
         return spec, replace(inputs, image=msgspec.UNSET) if partial_view else inputs
-    text = msgspec.UNSET if section.pinned.image else TextInput(section.max_tokens, inputs.text.column if inputs.text else "")
-    return full_network_spec(section, spec.classes), replace(inputs, shape=section.raw_shape, image=section.pinned.image or msgspec.UNSET, text=text)
+    text = (
+        msgspec.UNSET
+        if section.pinned.image
+        else TextInput(section.max_tokens, inputs.text.column if inputs.text else "")
+    )
+    return full_network_spec(section, spec.classes), replace(
+        inputs, shape=section.raw_shape, image=section.pinned.image or msgspec.UNSET, text=text
+    )
 
 
 def needs_float64(scale: Inputs | Scale) -> bool:
@@ -218,13 +263,19 @@ def card_for_exporter(card: ModelCard, node: str) -> ModelCard:
     card = without_vocabulary(card)
     if card.sources or not card.scales:
         return card
-    placeholder_scale = Scale((2 * MAX_FLOAT32_OFFSET if any(map(needs_float64, card.scales.values())) else 0.0,), (1.0,))
-    return replace(card, scales={"": placeholder_scale} | {name: scale for name, scale in card.scales.items() if name == node})
+    placeholder_scale = Scale(
+        (2 * MAX_FLOAT32_OFFSET if any(map(needs_float64, card.scales.values())) else 0.0,), (1.0,)
+    )
+    return replace(
+        card, scales={"": placeholder_scale} | {name: scale for name, scale in card.scales.items() if name == node}
+    )
 
 
 def class_names(card: ModelCard, inputs: Inputs) -> tuple[str, ...]:
     """Names of the classes, in the order of the outputs; () for a regression."""
-    return inputs.classes or tuple(str(class_index) for class_index in range(card.outputs or 0 if card.loss == "cross_entropy" else 0))
+    return inputs.classes or tuple(
+        str(class_index) for class_index in range(card.outputs or 0 if card.loss == "cross_entropy" else 0)
+    )
 
 
 def anomaly_threshold(path: str, card: ModelCard, spec: ModelSpec) -> float | None:
@@ -241,7 +292,11 @@ def anomaly_threshold(path: str, card: ModelCard, spec: ModelSpec) -> float | No
 
 
 def joint_spec(
-    path: str, card: ModelCard, sources: Mapping[str, Inputs], weights: Mapping[str, Any], outline: OutlineFunction | None = None
+    path: str,
+    card: ModelCard,
+    sources: Mapping[str, Inputs],
+    weights: Mapping[str, Any],
+    outline: OutlineFunction | None = None,
 ) -> JointSpec:
     """The model over several sources. Blocks whose tensors have their usual names are shared. ConfigError unless the weights fit.
 
@@ -259,10 +314,19 @@ def joint_spec(
         full_spec = outline(full_spec)
     stored_blocks = {name.partition(".")[0] for name in weights}
     first_shared_block = max(
-        1, next((index for index, block in enumerate(full_spec.block_names) if any(name.startswith(f"{block}.") for name in weights)), 0)
+        1,
+        next(
+            (
+                index
+                for index, block in enumerate(full_spec.block_names)
+                if any(name.startswith(f"{block}.") for name in weights)
+            ),
+            0,
+        ),
     )
     branches = (
-        branch_spec(View(model=source.model), model, full_spec, sources[name].shape, first_shared_block) for name, source in card.sources.items()
+        branch_spec(View(model=source.model), model, full_spec, sources[name].shape, first_shared_block)
+        for name, source in card.sources.items()
     )
     spec = JointSpec(tuple(branches), full_spec, first_shared_block, junction="junction" in stored_blocks)
     if full_spec.factory and outline is not None:
@@ -287,9 +351,13 @@ def check_no_missing_blocks(path: str, card: ModelCard, spec: ModelSpec, weights
 def check_shapes(path: str, spec: ModelSpec, shapes: Mapping[str, Shape], weights: Mapping[str, Any]) -> None:
     """ConfigError unless the file has exactly the tensors of its model."""
     if missing_blocks := sorted({name.split(".")[0] for name in shapes.keys() - weights.keys()}):
-        raise ConfigError(f"{path} lacks blocks of model {spec.name}: {', '.join(missing_blocks)}; each node has its own; {PERSONALISED_MODEL_HINT}")
+        raise ConfigError(
+            f"{path} lacks blocks of model {spec.name}: {', '.join(missing_blocks)}; each node has its own; {PERSONALISED_MODEL_HINT}"
+        )
     stored_shapes = {name: tuple(tensor.shape) for name, tensor in weights.items()}
-    if mismatched_tensor := next((name for name in sorted(stored_shapes) if stored_shapes[name] != shapes.get(name)), None):
+    if mismatched_tensor := next(
+        (name for name in sorted(stored_shapes) if stored_shapes[name] != shapes.get(name)), None
+    ):
         raise ConfigError(
             f"{path}: its weights do not fit model {spec.name} here: {mismatched_tensor} is {stored_shapes[mismatched_tensor]}, the model has {shapes.get(mismatched_tensor, 'none')}"
         )
@@ -301,7 +369,10 @@ def source_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> dict
     for name, source in card.sources.items():
         if (dataset_inputs := inputs.for_dataset(source.data)) is None:
             raise ConfigError(f"{path}: its source {name} sees {source.data}, which the file does not describe")
-        view, full_inputs = View(channels=list(source.channels)), node_inputs(path, card, dataset_inputs, node or source.node)
+        view, full_inputs = (
+            View(channels=list(source.channels)),
+            node_inputs(path, card, dataset_inputs, node or source.node),
+        )
         if mismatch := view.mismatch_reason(full_inputs.shape):
             raise ConfigError(f"{path}: its source {name} sees {mismatch}")
         inputs_by_source[name] = view.inputs(full_inputs)
@@ -330,5 +401,7 @@ def _columns_fit(inputs: Inputs) -> bool:
     if inputs.columns is msgspec.UNSET:
         return len(inputs.features) in (0, 1, inputs.shape[0])
     names_match = tuple(column.name for column in inputs.columns) == inputs.features
-    words_are_distinct = all(0 < len(set(column.words)) == len(column.words) for column in inputs.columns if column.kind == "word")
+    words_are_distinct = all(
+        0 < len(set(column.words)) == len(column.words) for column in inputs.columns if column.kind == "word"
+    )
     return names_match and words_are_distinct and inputs.shape == (sum(column.width for column in inputs.columns),)

@@ -20,7 +20,9 @@ def job_card(job: str, model: dict[str, Any], outputs: int | None, data: Version
     inputs, dataset = default_inputs(data.name), find_known_dataset(data.name)
     if inputs is None or dataset is None or tuple(model.get("input_shape") or inputs.shape) != inputs.shape:
         return card
-    return replace(card, outputs=outputs or model.get("classes") or dataset.classes, inputs=replace(inputs, classes=data.classes))
+    return replace(
+        card, outputs=outputs or model.get("classes") or dataset.classes, inputs=replace(inputs, classes=data.classes)
+    )
 
 
 def default_inputs(data: str) -> Inputs | None:
@@ -31,7 +33,11 @@ def default_inputs(data: str) -> Inputs | None:
 
 def infer_card_from_shapes(job: str, shapes: Mapping[str, Shape]) -> ModelCard | None:
     """Recognise a model of the zoo of version 1 by the names and shapes of its tensors; return None for other weights."""
-    block_shapes = {name.partition(".")[0]: shape for name, shape in shapes.items() if name.endswith((".linear.weight", ".conv.weight"))}
+    block_shapes = {
+        name.partition(".")[0]: shape
+        for name, shape in shapes.items()
+        if name.endswith((".linear.weight", ".conv.weight"))
+    }
     if any(len(shape) not in (2, 4) for shape in block_shapes.values()):
         return None
     hidden_blocks = list(takewhile(block_shapes.__contains__, (f"fc{layer_number}" for layer_number in count(1))))
@@ -53,7 +59,9 @@ def infer_card_from_shapes(job: str, shapes: Mapping[str, Shape]) -> ModelCard |
         model = {"name": "vgg16", "norm": "group" if "c1_1.norm.weight" in shapes else "none"}
     else:
         return None
-    return ModelCard(job=job, model=model, outputs=block_shapes.get("head", block_shapes.get("f2", (0,)))[0], version1=Version1Data())
+    return ModelCard(
+        job=job, model=model, outputs=block_shapes.get("head", block_shapes.get("f2", (0,)))[0], version1=Version1Data()
+    )
 
 
 def mlp_input_shape(model: Mapping[str, Any], shapes: Mapping[str, Shape]) -> Shape | None:

@@ -45,7 +45,10 @@ def is_valid_noisy_result(partial_result: Metrics) -> bool:
 
 def noisy_metrics(partial_result: Metrics) -> Metrics:
     """Return the accuracy and its error bar for the record of a round. part: a credible one."""
-    return {"accuracy": min(1.0, max(0.0, partial_result[ACCURACY])), ERROR_BAR: min(1.0, Z_95 * _standard_deviation(partial_result))}
+    return {
+        "accuracy": min(1.0, max(0.0, partial_result[ACCURACY])),
+        ERROR_BAR: min(1.0, Z_95 * _standard_deviation(partial_result)),
+    }
 
 
 def _standard_deviation(partial_result: Metrics) -> float:

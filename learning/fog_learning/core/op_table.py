@@ -9,13 +9,23 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fog_learning.core.op import Op, adaptation_flops, codec_flops, one_step, robust_rule_flops, steps_from_params, weight_pass_flops
+from fog_learning.core.op import (
+    Op,
+    adaptation_flops,
+    codec_flops,
+    one_step,
+    robust_rule_flops,
+    steps_from_params,
+    weight_pass_flops,
+)
 
 
 def op_from_function(function: str, family: str, dry_run: str = "", **op_fields: Any) -> Op:
     """The op that is named after its function, 'MODULE:NAME' in this package. trial: a function of the same module."""
     module, _, name = f"fog_learning.{function}".partition(":")
-    return Op(name=name, function=f"{module}:{name}", family=family, trial=dry_run and f"{module}:{dry_run}", **op_fields)
+    return Op(
+        name=name, function=f"{module}:{name}", family=family, trial=dry_run and f"{module}:{dry_run}", **op_fields
+    )
 
 
 _SHARED_OPS: Final = (
@@ -28,8 +38,12 @@ _SHARED_OPS: Final = (
         steps=steps_from_params,
     ),
     op_from_function("training.ops:track", "train"),
-    op_from_function("training.ops:evaluate", "evaluate", flops=lambda workload, params: workload.forward * workload.test_examples),
-    op_from_function("training.ops:evaluate_local", "evaluate", tells="rating", flops=lambda workload, params: workload.batch),
+    op_from_function(
+        "training.ops:evaluate", "evaluate", flops=lambda workload, params: workload.forward * workload.test_examples
+    ),
+    op_from_function(
+        "training.ops:evaluate_local", "evaluate", tells="rating", flops=lambda workload, params: workload.batch
+    ),
     op_from_function("training.adaptation:adapt", "train", flops=adaptation_flops),
     op_from_function(
         "training.adaptation:evaluate_adapted",
@@ -50,7 +64,9 @@ _SHARED_OPS: Final = (
         "strategies.robust:combine",
         "average",
         engine="plain",
-        flops=lambda workload, params: robust_rule_flops(workload.parameters, float(params["updates"]), str(params["rule"])),
+        flops=lambda workload, params: robust_rule_flops(
+            workload.parameters, float(params["updates"]), str(params["rule"])
+        ),
     ),
     op_from_function(
         "strategies.shapley:value_updates",
@@ -58,7 +74,10 @@ _SHARED_OPS: Final = (
         engine="plain",
         flops=lambda workload, params: (
             float(params["evaluations"])
-            * (workload.forward * workload.test_examples + weight_pass_flops(workload, params) * float(params["updates"]))
+            * (
+                workload.forward * workload.test_examples
+                + weight_pass_flops(workload, params) * float(params["updates"])
+            )
         ),
     ),
     op_from_function("strategies.server_optimizers:server_opt", "average", engine="plain"),
@@ -77,7 +96,11 @@ _SHARED_OPS: Final = (
         engine="plain",
         flops=lambda workload, params: (
             weight_pass_flops(workload, params) * (1.0 + float(params["updates"]))
-            + (0.0 if params["rule"] == "mean" else robust_rule_flops(workload.parameters, float(params["updates"]), str(params["rule"])))
+            + (
+                0.0
+                if params["rule"] == "mean"
+                else robust_rule_flops(workload.parameters, float(params["updates"]), str(params["rule"]))
+            )
         ),
     ),
     op_from_function("compression.ops:first_reference", "train", engine="plain", strategy=True),

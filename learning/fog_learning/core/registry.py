@@ -52,7 +52,11 @@ class MethodRegistry(Mapping[str, Method]):
         for name in new_names:
             targets = {entry_point.value for entry_point in installed_entry_points if entry_point.name == name}
             if len(targets) != 1:
-                problem = f"is offered by several packages ({', '.join(sorted(targets))})" if targets else "is offered by no installed package"
+                problem = (
+                    f"is offered by several packages ({', '.join(sorted(targets))})"
+                    if targets
+                    else "is offered by no installed package"
+                )
                 raise ConfigError(f"methods: {name!r} {problem} (entry points of the group {ENTRY_POINT_GROUP})")
             self._targets[name] = targets.pop()
 
@@ -82,7 +86,9 @@ class MethodRegistry(Mapping[str, Method]):
                 raise ConfigError(
                     f"methods: {name!r} names the metric {unknown_gauges[0]!r} in its headline, which is not a metric of jobs; leave it out"
                 )
-            if reserved_names := sorted({primary_metric.name for primary_metric in method.headline} & RESERVED_METRIC_NAMES):
+            if reserved_names := sorted(
+                {primary_metric.name for primary_metric in method.headline} & RESERVED_METRIC_NAMES
+            ):
                 raise ConfigError(
                     f"methods: {name!r} calls a headline number {reserved_names[0]!r}, which means something else in a status; rename it"
                 )
@@ -108,7 +114,9 @@ def method_of(job: JobFile) -> Method:
     """The descriptor of the job's method, in its variant for this job. ConfigError names the found value and the allowed ones."""
     name = job.method.get("name")
     if not isinstance(name, str):
-        raise ConfigError(f"method.name: expected one of {', '.join(METHODS)}, got {'nothing' if name is None else repr(name)}")
+        raise ConfigError(
+            f"method.name: expected one of {', '.join(METHODS)}, got {'nothing' if name is None else repr(name)}"
+        )
     if name not in METHODS:
         raise ConfigError(f"method.name: {METHODS.refusal_message(name)}")
     return METHODS[name].variant(job) or METHODS[name]
@@ -117,7 +125,9 @@ def method_of(job: JobFile) -> Method:
 def plan_of(job: JobFile) -> tuple[Method, Struct]:
     """The job's method and its plan, without a check against the rest of the job. ConfigError names the key at fault."""
     method = method_of(job)
-    return method, config.convert({key: value for key, value in job.method.items() if key != "name"}, method.plan, key="method")
+    return method, config.convert(
+        {key: value for key, value in job.method.items() if key != "name"}, method.plan, key="method"
+    )
 
 
 def personalised_model_terms(job: JobFile) -> CollectionPolicy | None:
@@ -127,4 +137,6 @@ def personalised_model_terms(job: JobFile) -> CollectionPolicy | None:
     if kind == "none" or destination == "nowhere":
         return None
     role = next(role.name for role in method.roles if role.bound == "slot")
-    return CollectionPolicy(role, kind == "derived", method.gives_model, destination == "nodes", section.wait_s, section.most_mb * 1_000_000)
+    return CollectionPolicy(
+        role, kind == "derived", method.gives_model, destination == "nodes", section.wait_s, section.most_mb * 1_000_000
+    )

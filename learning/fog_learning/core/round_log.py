@@ -78,7 +78,11 @@ class RoundLog(Struct):
 
     def is_evaluated(self, round_number: int) -> bool:
         """Whether the job evaluates the weights of that round, at any place."""
-        return round_number >= 1 and self.evaluation.where != "none" and (round_number % self.evaluation.every == 0 or round_number >= self.rounds)
+        return (
+            round_number >= 1
+            and self.evaluation.where != "none"
+            and (round_number % self.evaluation.every == 0 or round_number >= self.rounds)
+        )
 
     def is_evaluated_centrally(self, round_number: int) -> bool:
         """Whether the root evaluates the weights of that round."""
@@ -113,8 +117,12 @@ class RoundLog(Struct):
         record = self.unrated.pop(round_number, None)
         if record is None:
             return []
-        metric_reports: list[Command] = [ReportMetric(name, metrics[name]) for name in sorted(without_breakdowns(metrics))]
-        if metric_reports and self.metrics is not UNSET and self.metrics.has_learner:  # a Measure becomes a gauge, whose name a user must not choose
+        metric_reports: list[Command] = [
+            ReportMetric(name, metrics[name]) for name in sorted(without_breakdowns(metrics))
+        ]
+        if (
+            metric_reports and self.metrics is not UNSET and self.metrics.has_learner
+        ):  # a Measure becomes a gauge, whose name a user must not choose
             metric_reports = [ReportMetric("evaluated_round", float(round_number))]
         return [*self._add_complete_record(replace(record, numbers={**record.numbers, **metrics})), *metric_reports]
 
@@ -127,9 +135,15 @@ class RoundLog(Struct):
     def reopen(self, round_number: int, now: float) -> list[Command]:
         """Wait for a rating of this closed round, the newest, once more, and for no other ratings."""
         close_commands: list[Command] = [
-            CloseRound(record) for other_round, record in sorted((self.rated | self.unrated).items()) if other_round != round_number
+            CloseRound(record)
+            for other_round, record in sorted((self.rated | self.unrated).items())
+            if other_round != round_number
         ]
-        self.unrated, self.rated, self.held = {round_number: self.record(round_number) or RoundRecord(round_number, now)}, {}, {}
+        self.unrated, self.rated, self.held = (
+            {round_number: self.record(round_number) or RoundRecord(round_number, now)},
+            {},
+            {},
+        )
         return close_commands
 
     def skip_evaluations(self) -> list[Command]:
@@ -151,8 +165,15 @@ class RoundLog(Struct):
         metrics = self.latest_metrics
         if self.classes is not UNSET:
             counts = {CLASS_COUNTS_ROUND: float(self.classes[0]), **with_count_prefix(self.classes[1])}
-            configured_values = {} if self.metrics is UNSET else {name: metrics[name] for name in self.metrics.formulas if name in metrics}
-            metrics = dict(islice((configured_values | without_breakdowns(metrics)).items(), MAX_ITEMS - len(counts))) | counts
+            configured_values = (
+                {}
+                if self.metrics is UNSET
+                else {name: metrics[name] for name in self.metrics.formulas if name in metrics}
+            )
+            metrics = (
+                dict(islice((configured_values | without_breakdowns(metrics)).items(), MAX_ITEMS - len(counts)))
+                | counts
+            )
         return [Finish({"weights": weights}, metrics)]
 
     def fail(self, why: str) -> list[Command]:
@@ -176,7 +197,9 @@ class RoundLog(Struct):
             self.best = (round_number, score)
             if previous_best is not None and not self._is_kept(previous_best[0]):
                 self.kept.pop(previous_best[0], None)
-        if weights is not None and (self._is_kept(round_number) or (self.best is not None and self.best[0] == round_number)):
+        if weights is not None and (
+            self._is_kept(round_number) or (self.best is not None and self.best[0] == round_number)
+        ):
             self.kept[round_number] = weights
 
     def _add_complete_record(self, record: RoundRecord) -> list[Command]:

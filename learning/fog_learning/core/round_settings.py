@@ -34,7 +34,11 @@ class OptimizerSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only
 
     def idle_optimizer_keys(self) -> Iterator[IneffectiveKeys]:
         if self.server_optimizer == "none":
-            yield IneffectiveKeys("method", ("server_lr", "beta1", "beta2", "eps"), "only server_optimizer: momentum, adam or yogi reads it")
+            yield IneffectiveKeys(
+                "method",
+                ("server_lr", "beta1", "beta2", "eps"),
+                "only server_optimizer: momentum, adam or yogi reads it",
+            )
         if self.server_optimizer == "momentum":
             yield IneffectiveKeys("method", ("beta2", "eps"), "only server_optimizer: adam or yogi reads it")
 

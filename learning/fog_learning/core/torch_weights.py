@@ -59,7 +59,9 @@ def select_blocks(value: dict[str, Tensor], blocks: set[str], inside: bool = Tru
 
 def as_arrays(value: Mapping[str, Tensor]) -> Arrays:
     """The same memory, for a plain op."""
-    return Arrays({name: _to_array(tensor) for name, tensor in value.items()}, isinstance(value, Weights) and value.frozen)
+    return Arrays(
+        {name: _to_array(tensor) for name, tensor in value.items()}, isinstance(value, Weights) and value.frozen
+    )
 
 
 def as_weights(value: Arrays) -> Weights:
@@ -71,8 +73,14 @@ def as_weights(value: Arrays) -> Weights:
 
 
 def _to_array(tensor: Tensor) -> Array:
-    return tensor.view(torch.uint16).numpy().view(BFLOAT16) if tensor.dtype == torch.bfloat16 else tensor.numpy(force=True)
+    return (
+        tensor.view(torch.uint16).numpy().view(BFLOAT16) if tensor.dtype == torch.bfloat16 else tensor.numpy(force=True)
+    )
 
 
 def _to_tensor(array: Array) -> Tensor:
-    return torch.from_numpy(array.view(np.uint16)).view(torch.bfloat16) if array.dtype == BFLOAT16 else torch.from_numpy(array)
+    return (
+        torch.from_numpy(array.view(np.uint16)).view(torch.bfloat16)
+        if array.dtype == BFLOAT16
+        else torch.from_numpy(array)
+    )

@@ -56,7 +56,15 @@ def check_numeric_dtype(location: object, dtype: np.dtype[Any]) -> None:
 
 
 def _describe_dtype(dtype: np.dtype[Any]) -> str:
-    kinds = {"U": "words", "S": "bytes", "O": "Python objects", "c": "complex numbers", "M": "dates", "m": "durations", "V": "records"}
+    kinds = {
+        "U": "words",
+        "S": "bytes",
+        "O": "Python objects",
+        "c": "complex numbers",
+        "M": "dates",
+        "m": "durations",
+        "V": "records",
+    }
     return f"{kinds.get(dtype.kind, 'values')} (dtype {str(dtype)[:40]})"
 
 
@@ -66,9 +74,19 @@ def to_torch_compatible(location: object, array: Array) -> Array:
 
     check_numeric_dtype(location, array.dtype)
     promoted_dtype = next(
-        (np.dtype(target) for name, target in TORCH_DTYPE_PROMOTIONS.items() if array.dtype.newbyteorder("=") == np.dtype(name)), None
+        (
+            np.dtype(target)
+            for name, target in TORCH_DTYPE_PROMOTIONS.items()
+            if array.dtype.newbyteorder("=") == np.dtype(name)
+        ),
+        None,
     )
-    if promoted_dtype is not None and array.dtype.kind == "u" and array.size and array.max() > np.iinfo(promoted_dtype).max:
+    if (
+        promoted_dtype is not None
+        and array.dtype.kind == "u"
+        and array.size
+        and array.max() > np.iinfo(promoted_dtype).max
+    ):
         raise DataError(
             f"{location} holds {array.max()}; the largest whole number accepted is {np.iinfo(promoted_dtype).max}",
             "an array holds a whole number that is too large",
@@ -79,7 +97,9 @@ def to_torch_compatible(location: object, array: Array) -> Array:
 
 def fits_float32(x: Array) -> bool:
     """Whether float32, in which models compute, holds all values: no NaN, no infinity, nothing beyond its range."""
-    return x.dtype.kind != "f" or not x.size or bool(x.min() >= -FLOAT32_MAX and x.max() <= FLOAT32_MAX)  # false for NaN, too
+    return (
+        x.dtype.kind != "f" or not x.size or bool(x.min() >= -FLOAT32_MAX and x.max() <= FLOAT32_MAX)
+    )  # false for NaN, too
 
 
 def float32_problem(value: str | float) -> str | None:

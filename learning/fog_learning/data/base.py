@@ -132,10 +132,19 @@ class Dataset:
                     f"data set {self.name}: {part} labels run from {y.min()} to {y.max()}, it has {self.classes} classes ({self.origin})",
                     "a label is outside the range of the classes",
                 )
-            if x.dtype.kind == "f" and isinstance(x, np.ndarray) and (np.isinf(x).any() if self.columns else not np.isfinite(x).all()):
-                raise DataError(f"data set {self.name}: {part} examples hold NaN or infinity ({self.origin})", "an example holds NaN or infinity")
+            if (
+                x.dtype.kind == "f"
+                and isinstance(x, np.ndarray)
+                and (np.isinf(x).any() if self.columns else not np.isfinite(x).all())
+            ):
+                raise DataError(
+                    f"data set {self.name}: {part} examples hold NaN or infinity ({self.origin})",
+                    "an example holds NaN or infinity",
+                )
         if not len(self.train_y):
-            raise DataError(f"data set {self.name} has no training examples ({self.origin})", "it has no training examples")
+            raise DataError(
+                f"data set {self.name} has no training examples ({self.origin})", "it has no training examples"
+            )
 
     @property
     def has_class_names(self) -> bool:
@@ -147,7 +156,9 @@ class Dataset:
         import numpy as np
 
         train, test = np.split(np.arange(len(self.train_y) + len(self.test_y)), [len(self.train_y)])
-        return replace(self, ids=train if self.ids is None else self.ids, test_ids=test if self.test_ids is None else self.test_ids)
+        return replace(
+            self, ids=train if self.ids is None else self.ids, test_ids=test if self.test_ids is None else self.test_ids
+        )
 
     def select_training_rows(self, rows: Array) -> Dataset:
         """The set with these of its training rows. DataError if there is none."""
@@ -158,7 +169,9 @@ class Dataset:
         """The set with the first examples after a seeded shuffle, up to each limit; None: all, in their order."""
         dataset = self
         if train_limit is not None and train_limit < len(self.train_y):
-            dataset = self.select_training_rows(stream("train_limit", seed).permutation(len(self.train_y))[:train_limit])
+            dataset = self.select_training_rows(
+                stream("train_limit", seed).permutation(len(self.train_y))[:train_limit]
+            )
         if test_limit is not None and test_limit < len(self.test_y):
             rows = stream("test_limit", seed).permutation(len(self.test_y))[:test_limit]
             ids = None if self.test_ids is None else self.test_ids[rows]
@@ -166,7 +179,9 @@ class Dataset:
         return dataset
 
 
-def stratified_split(labels: Array, fraction: float, *stream_key: int | str, order: Array | None = None) -> tuple[Array, Array]:
+def stratified_split(
+    labels: Array, fraction: float, *stream_key: int | str, order: Array | None = None
+) -> tuple[Array, Array]:
     """Sorted (training rows, test rows): `fraction` of each class, rounded, is held out: the first by `order` (a number for each row), or drawn from
     stream(*name)."""
     import numpy as np

@@ -39,14 +39,19 @@ def describe_dataset(name: str, path: str, headers_only: bool = False) -> Datase
             name,
             {name: path},
             {},
-            LoadOptions(read_mode="headers") if headers_only else with_default_image_size(name, path, LoadOptions(read_mode="lazy")),
+            LoadOptions(read_mode="headers")
+            if headers_only
+            else with_default_image_size(name, path, LoadOptions(read_mode="lazy")),
         )
     except DataError as error:
         is_ambiguous, problem = isinstance(error, Unclear), problem_of(error).unsealed if headers_only else str(error)
         if problem != str(error):
             problem += f"; {RUN_CHECK_HINT}"
         return DatasetContents(
-            name, notes=_describe_table(Path(path).expanduser(), headers_only) if is_ambiguous else (), problem=problem, open=is_ambiguous
+            name,
+            notes=_describe_table(Path(path).expanduser(), headers_only) if is_ambiguous else (),
+            problem=problem,
+            open=is_ambiguous,
         )
     counts = np.bincount(np.concatenate([dataset.train_y, dataset.test_y]), minlength=dataset.classes)
     names = dataset.class_names or tuple(map(str, range(dataset.classes)))
@@ -69,7 +74,11 @@ def with_default_image_size(name: str, path: str, options: LoadOptions) -> LoadO
     except (DataError, OSError):  # the data set may be of another kind
         return options
     has_large_images = dataset is not None and prod(dataset.input_shape[1:]) > LARGE_IMAGE_PIXELS
-    return replace(options, input_shape=(dataset.input_shape[0], *DEFAULT_SIZE)) if dataset and has_large_images else options
+    return (
+        replace(options, input_shape=(dataset.input_shape[0], *DEFAULT_SIZE))
+        if dataset and has_large_images
+        else options
+    )
 
 
 def _describe_table(path: Path, for_announcement: bool) -> tuple[str, ...]:
@@ -81,13 +90,23 @@ def _describe_table(path: Path, for_announcement: bool) -> tuple[str, ...]:
         table = source.read(dict.fromkeys(index for index, name in enumerate(source.names) if name))
     except (DataError, OSError):
         return ()
-    names = source.names if source.names_certain or not for_announcement else [str(index + 1) for index in range(len(source.names))]
-    non_numeric_columns = [f"{names[index][:30]} ({column.kind})" for index, column in table.columns.items() if column.kind != "number"]
+    names = (
+        source.names
+        if source.names_certain or not for_announcement
+        else [str(index + 1) for index in range(len(source.names))]
+    )
+    non_numeric_columns = [
+        f"{names[index][:30]} ({column.kind})" for index, column in table.columns.items() if column.kind != "number"
+    ]
     return (
         *files.notes,
         *table.notes,
         f"{table.rows} rows"
-        + (f", with numbers in all columns but {format_column_names(non_numeric_columns, MAX_NAMES_SHOWN)}" if non_numeric_columns else ""),
+        + (
+            f", with numbers in all columns but {format_column_names(non_numeric_columns, MAX_NAMES_SHOWN)}"
+            if non_numeric_columns
+            else ""
+        ),
     )
 
 

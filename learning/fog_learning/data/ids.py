@@ -61,7 +61,9 @@ def id_texts(location: object, values: Sequence[str] | Array) -> list[str]:
                 f"{location} has dtype {str(values.dtype)[:40]} and shape {values.shape}; ids are one whole number or text per row",
                 "the ids are not one whole number or text per row",
             )
-        values = [value.decode(errors="replace") if isinstance(value, bytes) else str(value) for value in values.tolist()]
+        values = [
+            value.decode(errors="replace") if isinstance(value, bytes) else str(value) for value in values.tolist()
+        ]
     return [text.strip() for text in values]
 
 

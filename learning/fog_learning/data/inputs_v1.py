@@ -47,10 +47,17 @@ def measure_v1_inputs(name: str, path: Path) -> tuple[Inputs, int]:
 def _table_inputs(name: str, train: Path, test: Path | None) -> tuple[Inputs, int]:
     part, features, label_texts = read_table_by_position(train)
     if not label_texts:
-        raise DataError(f"{train} has no label column ({', '.join(LABEL_COLUMNS)}); give the file on which the job was trained")
-    labels = [str(int(text)) if text.isdecimal() else text for text in (*label_texts, *(read_table_by_position(test)[2] if test else ()))]
+        raise DataError(
+            f"{train} has no label column ({', '.join(LABEL_COLUMNS)}); give the file on which the job was trained"
+        )
+    labels = [
+        str(int(text)) if text.isdecimal() else text
+        for text in (*label_texts, *(read_table_by_position(test)[2] if test else ()))
+    ]
     x = part.x if test else part.x[stratified_split(np.array(labels), HOLDOUT_FRACTION, "split", name)[0]]
     scale = scale_from_moments(compute_moments(x.astype(np.float32), np.zeros(len(x), np.int64)))
     are_class_indices = all(each.isdecimal() and len(each) <= 4 for each in labels)
     classes = () if are_class_indices else tuple(map(normalise_label, sorted(set(labels))))
-    return Inputs(x.shape[1:], scale.shift, scale.divide, features=features, classes=classes), len(classes) or max(map(int, labels)) + 1
+    return Inputs(x.shape[1:], scale.shift, scale.divide, features=features, classes=classes), len(classes) or max(
+        map(int, labels)
+    ) + 1

@@ -26,21 +26,54 @@ class DatasetEntry(Struct, frozen=True):
 
 DATASETS: Final[dict[str, DatasetEntry]] = {
     "digits": DatasetEntry(
-        "1 797 scanned digits of scikit-learn, nothing to download", (1, 8, 8), 10, ((4.88,), (6.02,)), test_examples=359, train_examples=1438
+        "1 797 scanned digits of scikit-learn, nothing to download",
+        (1, 8, 8),
+        10,
+        ((4.88,), (6.02,)),
+        test_examples=359,
+        train_examples=1438,
     ),
     "diabetes": DatasetEntry(
-        "disease progression of 442 patients, from scikit-learn, nothing to download", (10,), 0, test_examples=88, train_examples=354
+        "disease progression of 442 patients, from scikit-learn, nothing to download",
+        (10,),
+        0,
+        test_examples=88,
+        train_examples=354,
     ),
-    "mnist": DatasetEntry("handwritten digits, idx files", (1, 28, 28), 10, ((33.32,), (78.57,)), test_examples=10000, train_examples=60000),
-    "fashion-mnist": DatasetEntry("images of clothes, idx files", (1, 28, 28), 10, ((72.94,), (90.02,)), test_examples=10000, train_examples=60000),
+    "mnist": DatasetEntry(
+        "handwritten digits, idx files",
+        (1, 28, 28),
+        10,
+        ((33.32,), (78.57,)),
+        test_examples=10000,
+        train_examples=60000,
+    ),
+    "fashion-mnist": DatasetEntry(
+        "images of clothes, idx files", (1, 28, 28), 10, ((72.94,), (90.02,)), test_examples=10000, train_examples=60000
+    ),
     "emnist-byclass": DatasetEntry(
-        "handwritten characters, idx files", (1, 28, 28), 62, ((44.27,), (84.56,)), test_examples=116323, train_examples=697932
+        "handwritten characters, idx files",
+        (1, 28, 28),
+        62,
+        ((44.27,), (84.56,)),
+        test_examples=116323,
+        train_examples=697932,
     ),
     "emnist-balanced": DatasetEntry(
-        "handwritten characters, idx files", (1, 28, 28), 47, ((44.68,), (84.98,)), test_examples=18800, train_examples=112800
+        "handwritten characters, idx files",
+        (1, 28, 28),
+        47,
+        ((44.68,), (84.98,)),
+        test_examples=18800,
+        train_examples=112800,
     ),
     "cifar10": DatasetEntry(
-        "small photographs, npz", (3, 32, 32), 10, ((125.3, 123.0, 113.9), (63.0, 62.1, 66.7)), test_examples=10000, train_examples=50000
+        "small photographs, npz",
+        (3, 32, 32),
+        10,
+        ((125.3, 123.0, 113.9), (63.0, 62.1, 66.7)),
+        test_examples=10000,
+        train_examples=50000,
     ),
     "uci-har": DatasetEntry("accelerometer and gyroscope windows of 30 persons, npz", (9, 128), 6),
 }

@@ -56,7 +56,10 @@ def _parse_float(text: str) -> float | None:
 def natural_sort_key(name: str) -> tuple[Any, ...]:
     """Key of the order in which t2 stands before t10."""
     parts = re.split(r"([0-9]+)", name)
-    return (*((part,) if index % 2 == 0 else (len(part.lstrip("0")), part.lstrip("0")) for index, part in enumerate(parts)), name)
+    return (
+        *((part,) if index % 2 == 0 else (len(part.lstrip("0")), part.lstrip("0")) for index, part in enumerate(parts)),
+        name,
+    )
 
 
 def class_names(location: object, label_names: Iterable[str]) -> tuple[tuple[str, ...], int]:
@@ -102,7 +105,9 @@ def class_labels_from_array(location: object, y: Array) -> Labels:
         )
     values, index = np.unique(y.astype(np.uint8) if y.dtype.kind == "b" else y, return_inverse=True)
     try:
-        label_names = tuple(normalise_label(value.decode() if isinstance(value, bytes) else str(value)) for value in values.tolist())
+        label_names = tuple(
+            normalise_label(value.decode() if isinstance(value, bytes) else str(value)) for value in values.tolist()
+        )
         "".join(label_names).encode()
     except (UnicodeError, ValueError) as error:
         raise DataError(f"{location} holds a word that is not text: {error}", "a label is not text") from None
@@ -148,5 +153,7 @@ def encode_labels(location: object, parts: Sequence[Labels]) -> tuple[list[Array
 
     names, classes = class_names(location, (name for part in parts for name in part.names))
     position = {name: index for index, name in enumerate(names)}
-    values = [np.array([position[name] if names else int(name) for name in part.names], dtype=np.int64) for part in parts]
+    values = [
+        np.array([position[name] if names else int(name) for name in part.names], dtype=np.int64) for part in parts
+    ]
     return [value[part.index] for value, part in zip(values, parts, strict=True)], classes, names

@@ -89,8 +89,14 @@ class _ConcatenatedReader:
     def __init__(self, first: Array | LazyRows, second: Array | LazyRows) -> None:
         import numpy as np
 
-        self._first, self._second = (x if isinstance(x, LazyRows) else lazy_rows(_InMemoryReader(x), len(x)) for x in (first, second))
-        self.row_shape, self.dtype, self.augments = first.shape[1:], np.result_type(first.dtype, second.dtype), self._first.reader.augments
+        self._first, self._second = (
+            x if isinstance(x, LazyRows) else lazy_rows(_InMemoryReader(x), len(x)) for x in (first, second)
+        )
+        self.row_shape, self.dtype, self.augments = (
+            first.shape[1:],
+            np.result_type(first.dtype, second.dtype),
+            self._first.reader.augments,
+        )
 
     def read(self, rows: Array, seeds: Array | None = None) -> Array:
         import numpy as np

@@ -31,17 +31,27 @@ from fog_learning.data.tables.label_warnings import likely_label_mistakes
 from fog_learning.data.train_test import list_visible, placeholder_labels
 
 _READERS = (load_idx, load_npz, load_table_dataset, load_image_folders)
-_BUILT_IN_LOADERS: Final[dict[str, Callable[[LoadOptions], Dataset]]] = {"digits": load_digits, "diabetes": load_diabetes}
+_BUILT_IN_LOADERS: Final[dict[str, Callable[[LoadOptions], Dataset]]] = {
+    "digits": load_digits,
+    "diabetes": load_diabetes,
+}
 
 
 def _known_scale(dataset: Dataset) -> Scale | None:
     entry = find_known_dataset(dataset.name)
-    if entry is None or entry.scale is None or dataset.train_x.dtype.name != "uint8" or dataset.input_shape != entry.input_shape:
+    if (
+        entry is None
+        or entry.scale is None
+        or dataset.train_x.dtype.name != "uint8"
+        or dataset.input_shape != entry.input_shape
+    ):
         return None
     return Scale(*entry.scale)
 
 
-def load_dataset(name: str, paths: Mapping[str, str], env: Mapping[str, str], options: LoadOptions = LoadOptions()) -> Dataset:
+def load_dataset(
+    name: str, paths: Mapping[str, str], env: Mapping[str, str], options: LoadOptions = LoadOptions()
+) -> Dataset:
     """The data set, as stored. paths: the agent's `datasets:`; env: for FOGLEARN_DATA. DataError names the places searched, or what is wrong there."""
     search_paths = dataset_search_paths(name, paths, env)
     for path in search_paths:
@@ -57,7 +67,11 @@ def load_dataset(name: str, paths: Mapping[str, str], env: Mapping[str, str], op
             ) from None
     if name in _BUILT_IN_LOADERS and name not in paths:
         if options.windows is not None:
-            raise DataError(disclosure.public(f"data set {name} is no time series; name your table in data.name, or remove data.windows"))
+            raise DataError(
+                disclosure.public(
+                    f"data set {name} is no time series; name your table in data.name, or remove data.windows"
+                )
+            )
         _refuse_image_section(name, options)
         return _drop_unused_labels(_BUILT_IN_LOADERS[name](options), options)
     not_found_text = (
@@ -65,13 +79,23 @@ def load_dataset(name: str, paths: Mapping[str, str], env: Mapping[str, str], op
         if search_paths
         else "not found: neither datasets: in the agent's configuration nor $FOGLEARN_DATA gives its location"
     )
-    raise NoData(disclosure.public(f"data set {name} {not_found_text}; put its files there, or use a built-in one ({', '.join(_BUILT_IN_LOADERS)})"))
+    raise NoData(
+        disclosure.public(
+            f"data set {name} {not_found_text}; put its files there, or use a built-in one ({', '.join(_BUILT_IN_LOADERS)})"
+        )
+    )
 
 
 def _with_dataset_name(name: str, error: DataError) -> DataError:
     """Put the data set's name before the error's public form, which names no file."""
     problem, title = problem_of(error), f"data set {name}"
-    return type(error)(Problem(problem, problem.public if problem.public.startswith(title) else f"{title}: {problem.public}", problem.unsealed))
+    return type(error)(
+        Problem(
+            problem,
+            problem.public if problem.public.startswith(title) else f"{title}: {problem.public}",
+            problem.unsealed,
+        )
+    )
 
 
 def _read_dataset(name: str, path: Path, options: LoadOptions) -> Dataset:
@@ -85,7 +109,9 @@ def _read_dataset(name: str, path: Path, options: LoadOptions) -> Dataset:
                 _refuse_image_section(name, options)
             return replace(dataset, scale=_known_scale(dataset))
     contents_text = (
-        "it is another kind of file" if path.is_file() else f"found: {', '.join(map(_name_with_first_file, list_visible(folder)[:8])) or 'nothing'}"
+        "it is another kind of file"
+        if path.is_file()
+        else f"found: {', '.join(map(_name_with_first_file, list_visible(folder)[:8])) or 'nothing'}"
     )
     image_formats = ", ".join(suffix[1:] for suffix in IMAGE_SUFFIXES)
     raise DataError(
@@ -96,7 +122,9 @@ def _read_dataset(name: str, path: Path, options: LoadOptions) -> Dataset:
 
 def _refuse_image_section(name: str, options: LoadOptions) -> None:
     if options.image != LoadOptions().image:
-        raise DataError(disclosure.public(f"data set {name} is no folder of image files; remove data.image from the job file"))
+        raise DataError(
+            disclosure.public(f"data set {name} is no folder of image files; remove data.image from the job file")
+        )
 
 
 def _drop_unused_labels(dataset: Dataset, options: LoadOptions) -> Dataset:
@@ -104,7 +132,11 @@ def _drop_unused_labels(dataset: Dataset, options: LoadOptions) -> Dataset:
     if options.labelled:
         return dataset
     return replace(
-        dataset, train_y=placeholder_labels(len(dataset.train_y)), test_y=placeholder_labels(len(dataset.test_y)), classes=1, class_names=()
+        dataset,
+        train_y=placeholder_labels(len(dataset.train_y)),
+        test_y=placeholder_labels(len(dataset.test_y)),
+        classes=1,
+        class_names=(),
     )
 
 
@@ -117,7 +149,11 @@ def _name_with_first_file(entry: Path) -> str:
 def innermost_folder(path: Path) -> Path:
     """The innermost folder, where an archive or a library put folders around the files: MNIST/raw, animals/animals/cat and dog."""
     while (
-        path.is_dir() and len(entries := list_visible(path)) == 1 and entries[0].is_dir() and list_visible(entries[0]) and not images_in(entries[0])
+        path.is_dir()
+        and len(entries := list_visible(path)) == 1
+        and entries[0].is_dir()
+        and list_visible(entries[0])
+        and not images_in(entries[0])
     ):
         path = entries[0]
     return path
@@ -125,9 +161,18 @@ def innermost_folder(path: Path) -> Path:
 
 def _add_quality_notes(dataset: Dataset) -> Dataset:
     """With sentences about doubtful labels, which come first since a job reports only a few, and about columns from which nothing can be learned."""
-    dataset = replace(dataset, notes=(*label_warnings, *dataset.notes)) if (label_warnings := likely_label_mistakes(dataset)) else dataset
+    dataset = (
+        replace(dataset, notes=(*label_warnings, *dataset.notes))
+        if (label_warnings := likely_label_mistakes(dataset))
+        else dataset
+    )
     x = dataset.train_x
-    if isinstance(x, LazyRows) or x.ndim != 2 or len(x) < 2 or not (constant_columns := (x.min(0) == x.max(0)).nonzero()[0].tolist()):
+    if (
+        isinstance(x, LazyRows)
+        or x.ndim != 2
+        or len(x) < 2
+        or not (constant_columns := (x.min(0) == x.max(0)).nonzero()[0].tolist())
+    ):
         return dataset
     names = ", ".join(dataset.features[index] if dataset.features else str(index) for index in constant_columns[:5])
     more = f" and {len(constant_columns) - 5} more" if len(constant_columns) > 5 else ""

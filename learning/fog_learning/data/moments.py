@@ -25,7 +25,9 @@ def describe_examples(dataset: Dataset, data: Data) -> ExampleSummary:
     if dataset.columns:
         return _describe_raw_examples(dataset, data, needs_moments or data.missing == "mean")
     data_moments = (
-        compute_moments(dataset.train_x if needs_moments else None, dataset.train_y) if needs_moments or dataset.train_y.dtype.kind == "f" else None
+        compute_moments(dataset.train_x if needs_moments else None, dataset.train_y)
+        if needs_moments or dataset.train_y.dtype.kind == "f"
+        else None
     )
     shift, divide = (known_scale.shift, known_scale.divide) if known_scale is not None else ((), ())
     return ExampleSummary(
@@ -51,16 +53,22 @@ def _describe_raw_examples(dataset: Dataset, data: Data, needs_moments: bool) ->
         present = values[~np.isnan(values)]
         counts = np.bincount(present.astype(np.int64)) if column.kind == "word" else np.empty(0)
         words = tuple(sorted(column.words[code] for code in np.flatnonzero(counts >= MIN_ROWS_PER_WORD)))
-        too_few_values = data.local and len(present) < min(len(values), data.min_rows)  # their mean would say much of single rows
+        too_few_values = data.local and len(present) < min(
+            len(values), data.min_rows
+        )  # their mean would say much of single rows
         rows = len(present) if needs_moments and column.kind not in UNSCALED_KINDS and not too_few_values else 0
         (mean,), (m2,) = _channel_moments(present[:, None]) if rows else ((0.0,), (0.0,))
         columns.append(NodeColumn(column.kind, rows, words))
         means.append(mean)
         m2_values.append(m2)
-    data_moments = compute_moments(None, dataset.train_y) if needs_moments or dataset.train_y.dtype.kind == "f" else None
+    data_moments = (
+        compute_moments(None, dataset.train_y) if needs_moments or dataset.train_y.dtype.kind == "f" else None
+    )
     if data_moments is not None and needs_moments:
         data_moments = replace(data_moments, mean=tuple(means), m2=tuple(m2_values))
-    return ExampleSummary(dataset.input_shape, dataset.features, dataset.class_names, moments=data_moments, columns=tuple(columns))
+    return ExampleSummary(
+        dataset.input_shape, dataset.features, dataset.class_names, moments=data_moments, columns=tuple(columns)
+    )
 
 
 def compute_moments(x: Array | None, y: Array) -> Moments:

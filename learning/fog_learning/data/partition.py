@@ -39,12 +39,16 @@ def partition(labels: Array, slots: int, spec: Partition, seed: int) -> list[Arr
     rows = len(labels)
     if labels.dtype.kind == "f":
         if spec.kind in ("dirichlet", "labels"):
-            raise ConfigError(f"data.partition.kind: {spec.kind} needs classes, but this job is a regression; use iid or shards")
+            raise ConfigError(
+                f"data.partition.kind: {spec.kind} needs classes, but this job is a regression; use iid or shards"
+            )
         labels = labels[:, 0] if labels.ndim > 1 else labels
     if slots < 1:
         raise ConfigError(f"data cannot be divided over {slots} nodes; at least 1")
     if slots > rows:
-        raise ConfigError(f"{slots} nodes share {rows} training examples; each needs at least one: use fewer nodes or more data")
+        raise ConfigError(
+            f"{slots} nodes share {rows} training examples; each needs at least one: use fewer nodes or more data"
+        )
     rng = stream("partition", spec.kind, seed)
     match spec.kind:
         case "iid":
@@ -56,7 +60,9 @@ def partition(labels: Array, slots: int, spec: Partition, seed: int) -> list[Arr
         case "shards":
             shard_count = slots * spec.shards_per_node
             if shard_count > rows:
-                raise ConfigError(f"{slots} nodes x {spec.shards_per_node} shards = {shard_count} shards of {rows} training examples; use fewer")
+                raise ConfigError(
+                    f"{slots} nodes x {spec.shards_per_node} shards = {shard_count} shards of {rows} training examples; use fewer"
+                )
             shuffled = rng.permutation(rows)
             shards = np.array_split(shuffled[np.argsort(labels[shuffled], kind="stable")], shard_count)
             shards_by_slot = rng.permutation(shard_count).reshape(slots, spec.shards_per_node)
@@ -75,13 +81,17 @@ def _partition_by_labels(labels: Array, slots: int, labels_per_slot: int, rng: n
         )
     slots_by_label: list[list[int]] = [[] for _ in classes]
     for slot in range(slots):
-        for index in sorted(rng.permutation(len(classes)).tolist(), key=lambda index: len(slots_by_label[index]))[:labels_per_slot]:
+        for index in sorted(rng.permutation(len(classes)).tolist(), key=lambda index: len(slots_by_label[index]))[
+            :labels_per_slot
+        ]:
             slots_by_label[index].append(slot)
     chunks_by_slot: list[list[Array]] = [[] for _ in range(slots)]
     for label, label_slots in zip(classes, slots_by_label, strict=True):
         rows = rng.permutation(np.flatnonzero(labels == label))
         if len(rows) < len(label_slots):
-            raise ConfigError(f"{len(label_slots)} nodes share the {len(rows)} training examples of label {label}; use fewer nodes or more data")
+            raise ConfigError(
+                f"{len(label_slots)} nodes share the {len(rows)} training examples of label {label}; use fewer nodes or more data"
+            )
         for slot, chunk in zip(label_slots, np.array_split(rows, len(label_slots)), strict=True):
             chunks_by_slot[slot].append(chunk)
     return [np.concatenate(slot_chunks) for slot_chunks in chunks_by_slot]

@@ -16,7 +16,9 @@ from fog_learning.data.labels import class_names, normalise_label
 from fog_learning.data.lazy import iter_row_blocks
 
 
-def load_without_holdout(read: Callable[..., Dataset], name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions) -> Dataset:
+def load_without_holdout(
+    read: Callable[..., Dataset], name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions
+) -> Dataset:
     """Read a data set without making a test part of it. Holding out a fifth of each class would let one row move others."""
     return read(name, paths, env, replace(columns, hold_out_test=False))
 
@@ -44,12 +46,16 @@ def with_declared_classes(dataset: Dataset, classes: Sequence[str | int]) -> Dat
     if not classes:
         if dataset.has_class_names:
             raise DataError(
-                public(f"data set {dataset.name} names its classes, and may not tell which ones occur; list all of them in privacy.dp.classes")
+                public(
+                    f"data set {dataset.name} names its classes, and may not tell which ones occur; list all of them in privacy.dp.classes"
+                )
             )
         return dataset
     names, count = class_names("privacy.dp.classes", (normalise_label(str(name)) for name in classes))
     index_by_name = {name: index for index, name in enumerate(names or map(str, range(count)))}
-    new_labels = np.array([index_by_name.get(name, -1) for name in dataset.class_names or map(str, range(dataset.classes))], np.int64)
+    new_labels = np.array(
+        [index_by_name.get(name, -1) for name in dataset.class_names or map(str, range(dataset.classes))], np.int64
+    )
     train_y, test_y = new_labels[dataset.train_y], new_labels[dataset.test_y]
     if len(unlisted := np.concatenate([dataset.train_y[train_y < 0], dataset.test_y[test_y < 0]])):
         name = dataset.class_names[unlisted[0]] if dataset.has_class_names else str(unlisted[0])

@@ -45,7 +45,9 @@ def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary]) -> Input
                 )
             scale = scale_from_moments(total)
     targets = target_scale(total) if total is not None else Scale((), ())
-    classes = max((each.classes for each in example_sets), key=len)  # numbers are names, too, and a node may lack the highest ones
+    classes = max(
+        (each.classes for each in example_sets), key=len
+    )  # numbers are names, too, and a node may lack the highest ones
     inputs = Inputs(first.shape, scale.shift, scale.divide, targets.shift, targets.divide, first.features, classes)
     inputs = replace(inputs, windows=first.windows, image=first.image, text=first.text)
     return _with_columns(inputs, data, example_sets) if any(each.columns for each in example_sets) else inputs
@@ -55,10 +57,13 @@ def _with_columns(inputs: Inputs, data: Data, example_sets: list[ExampleSummary]
     """Add the columns with what fills their gaps. Each column has its own count of values, so its scale is merged by itself."""
     width = len(inputs.features)
     if any(
-        (len(each.columns or ()), *each.shape) != (width, width) or (each.moments and len(each.moments.mean) not in (0, width))
+        (len(each.columns or ()), *each.shape) != (width, width)
+        or (each.moments and len(each.moments.mean) not in (0, width))
         for each in example_sets
     ):
-        raise ConfigError("the nodes describe their columns in different ways; give all of them the same version of foglearn")
+        raise ConfigError(
+            "the nodes describe their columns in different ways; give all of them the same version of foglearn"
+        )
     columns, shift, divide = [], list[float](), list[float]()
     for index, (name, kind) in enumerate(zip(inputs.features, column_kinds(example_sets[0]), strict=True)):
         reported_columns = ((each.columns[index].rows, each.moments) for each in example_sets if each.columns)
@@ -72,8 +77,18 @@ def _with_columns(inputs: Inputs, data: Data, example_sets: list[ExampleSummary]
                 f"column {name[:80]} has no mean, because no node has the {data.min_rows if data.local else 1} values of it that it needs to share "
                 "one; lower data.min_rows, or leave the column out with data.ignore"
             )
-        count, mean, m2 = reduce(lambda one, other: (one[0] + other[0], *_merge_partial_moments(one, other)), parts) if parts else (1, (0.0,), (0.0,))
-        fill = mean[0] if data.missing == "mean" else float(data.missing) if isinstance(data.missing, float | int) else None
+        count, mean, m2 = (
+            reduce(lambda one, other: (one[0] + other[0], *_merge_partial_moments(one, other)), parts)
+            if parts
+            else (1, (0.0,), (0.0,))
+        )
+        fill = (
+            mean[0]
+            if data.missing == "mean"
+            else float(data.missing)
+            if isinstance(data.missing, float | int)
+            else None
+        )
         columns.append(InputColumn(name, kind, fill=None if kind in UNSCALED_KINDS else fill))
         shift += mean
         divide += _standardising_scale(mean, m2, count).divide
@@ -88,7 +103,11 @@ def columns_losing_precision(examples: ExampleSummary, inputs: Inputs) -> tuple[
         return ()
     names = examples.features or tuple(map(str, range(len(node_moments.mean))))
     columns = zip(names, node_moments.mean, node_moments.m2, inputs.shift, strict=True)
-    return tuple(name for name, mean, m2, shift in columns if 0 < sqrt(m2 / node_moments.value_count) < FLOAT32_EPSILON * abs(mean - shift))
+    return tuple(
+        name
+        for name, mean, m2, shift in columns
+        if 0 < sqrt(m2 / node_moments.value_count) < FLOAT32_EPSILON * abs(mean - shift)
+    )
 
 
 def local_scale(examples: ExampleSummary) -> Scale:
@@ -115,9 +134,13 @@ def merge_moments(one: Moments, other: Moments) -> Moments:
     """Moments of the rows of both (Chan, Golub and LeVeque 1983). ConfigError if one has more columns or targets."""
     if (len(one.mean), len(one.target_mean)) != (len(other.mean), len(other.target_mean)):
         counts = " and ".join(f"{len(each.mean)} columns with {len(each.target_mean)} targets" for each in (one, other))
-        raise ConfigError(f"the nodes' rows cannot have one scale: some have {counts}; give every node the same columns")
+        raise ConfigError(
+            f"the nodes' rows cannot have one scale: some have {counts}; give every node the same columns"
+        )
     mean, m2 = _merge_partial_moments((one.value_count, one.mean, one.m2), (other.value_count, other.mean, other.m2))
-    target_mean, target_m2 = _merge_partial_moments((one.rows, one.target_mean, one.target_m2), (other.rows, other.target_mean, other.target_m2))
+    target_mean, target_m2 = _merge_partial_moments(
+        (one.rows, one.target_mean, one.target_m2), (other.rows, other.target_mean, other.target_m2)
+    )
     return Moments(one.rows + other.rows, one.value_count + other.value_count, mean, m2, target_mean, target_m2)
 
 

@@ -69,8 +69,14 @@ def decode_sound(content: bytes, sound_input: SoundInput) -> Array:
     """Return `wanted.length` float32 samples from -1 to 1: the file's start in mono at the wanted rate, then silence. Raises BadSound."""
     recording = read_wav(content)
     if recording.rate > MAX_RATE_RATIO * sound_input.rate:
-        raise BadSound(f"has {recording.rate} samples a second, over {MAX_RATE_RATIO} times the model's {sound_input.rate}; resample it")
-    needed_frames = ceil(sound_input.length * recording.rate / sound_input.rate) + _filter_radius(recording.rate, sound_input.rate) + 1
+        raise BadSound(
+            f"has {recording.rate} samples a second, over {MAX_RATE_RATIO} times the model's {sound_input.rate}; resample it"
+        )
+    needed_frames = (
+        ceil(sound_input.length * recording.rate / sound_input.rate)
+        + _filter_radius(recording.rate, sound_input.rate)
+        + 1
+    )
     samples = _mix_to_mono(recording, min(needed_frames, recording.frames))
     if recording.rate != sound_input.rate:
         samples = _resample(samples, recording.rate, sound_input.rate, sound_input.length)
@@ -100,7 +106,11 @@ def read_wav(content: bytes) -> Recording:
 def _describe_non_wav(content: bytes) -> str:
     if not content:
         return "is empty"
-    kind = "MP4" if content[4:8] == b"ftyp" else next((name for start, name in _OTHER_FORMATS.items() if content.startswith(start)), None)
+    kind = (
+        "MP4"
+        if content[4:8] == b"ftyp"
+        else next((name for start, name in _OTHER_FORMATS.items() if content.startswith(start)), None)
+    )
     return f"is {kind}, not WAV; {_CONVERT_HINT}" if kind else "is not a WAV file"
 
 
@@ -123,8 +133,14 @@ def _parse_recording(header: bytes, data: memoryview) -> Recording:
     if tag not in (PCM, FLOAT):
         raise BadSound(f"is compressed (WAV format {tag}), and only PCM and floats are read; {_CONVERT_HINT}")
     sample_bytes = frame_bytes // channels if channels and frame_bytes % channels == 0 else 0
-    if sample_bytes not in ((1, 2, 3, 4) if tag == PCM else (4, 8)) or not 0 < bits <= 8 * sample_bytes or not 0 < rate <= MAX_SAMPLE_RATE:
-        raise BadSound(f"has an unusable header (channels: {channels}, bits: {bits}, rate: {rate}); save it again with 16 bits")
+    if (
+        sample_bytes not in ((1, 2, 3, 4) if tag == PCM else (4, 8))
+        or not 0 < bits <= 8 * sample_bytes
+        or not 0 < rate <= MAX_SAMPLE_RATE
+    ):
+        raise BadSound(
+            f"has an unusable header (channels: {channels}, bits: {bits}, rate: {rate}); save it again with 16 bits"
+        )
     if len(data) < frame_bytes:
         raise BadSound("has no samples")
     return Recording(rate, channels, sample_bytes, tag == FLOAT, data)
@@ -136,7 +152,9 @@ def _mix_to_mono(recording: Recording, frames: int) -> Array:
     if recording.is_float:
         values = np.frombuffer(recording.data, f"<f{width}", count)
         if not np.abs(values).max() <= MAX_PEAK:  # also true of NaN
-            raise BadSound("holds floats that are not finite, or far outside -1 to 1; save it with 16 bits, or scale it")
+            raise BadSound(
+                "holds floats that are not finite, or far outside -1 to 1; save it with 16 bits, or scale it"
+            )
     elif width == 1:
         values = (np.frombuffer(recording.data, np.uint8, count) - np.float32(128)) / 128
     else:  # as the upper bytes of 32 bits, which keeps the sign

@@ -34,7 +34,9 @@ class TextTokenizer:
                 tokenizer.no_padding()
                 tokenizer.enable_truncation(max_tokens)
         except Exception as error:  # the library raises nothing narrower
-            raise DataError(f"the model's tokenizer cannot be read: {str(error)[:200]}", "the model's tokenizer cannot be read") from None
+            raise DataError(
+                f"the model's tokenizer cannot be read: {str(error)[:200]}", "the model's tokenizer cannot be read"
+            ) from None
         self._tokenizer = tokenizer
         self.max_tokens = max_tokens
 
@@ -43,8 +45,12 @@ class TextTokenizer:
         rows = np.full((len(texts), self.max_tokens), PADDING_TOKEN, np.int32)
         for row, text in zip(rows, texts, strict=True):
             try:
-                ids = self._tokenizer.encode(normalize("NFC", text.strip()[: CHARACTERS_PER_TOKEN * self.max_tokens])).ids[: self.max_tokens]
+                ids = self._tokenizer.encode(
+                    normalize("NFC", text.strip()[: CHARACTERS_PER_TOKEN * self.max_tokens])
+                ).ids[: self.max_tokens]
             except Exception:  # its message may quote the text
-                raise DataError(public("the model's tokenizer fails on a text; check that it is valid Unicode")) from None
+                raise DataError(
+                    public("the model's tokenizer fails on a text; check that it is valid Unicode")
+                ) from None
             row[: len(ids)] = ids
         return rows

@@ -32,7 +32,11 @@ SYSTEM_FOLDER_NAMES: Final = {"lost+found", "@eadir", "$recycle.bin", "system vo
 
 def list_visible(folder: Path) -> list[Path]:
     """Entries of a folder by name, without hidden ones and those of operating systems."""
-    names = sorted(name for name in os.listdir(folder) if not name.startswith((".", "__")) and name.lower() not in SYSTEM_FOLDER_NAMES)
+    names = sorted(
+        name
+        for name in os.listdir(folder)
+        if not name.startswith((".", "__")) and name.lower() not in SYSTEM_FOLDER_NAMES
+    )
     return [folder / name for name in names]
 
 
@@ -40,21 +44,33 @@ def group_by_train_test(entries: list[Path]) -> tuple[list[Path], list[Path], li
     """(those named as training data, those named as test data, the others). A word that stands in all names, as in `test-rig-1`, says nothing."""
     stems = [entry.stem.lower().replace("latest", "") for entry in entries]
     if len(entries) == 2:  # also names that run their words together, such as mytrain and mytest
-        train, test = ([entry for entry, stem in zip(entries, stems, strict=True) if part in stem] for part in ("train", "test"))
+        train, test = (
+            [entry for entry, stem in zip(entries, stems, strict=True) if part in stem] for part in ("train", "test")
+        )
         if len(train) == len(test) == 1 and train != test:
             return train, test, []
-    word_counts = [Counter(map(str.lower, re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", entry.stem))) for entry in entries]
+    word_counts = [
+        Counter(map(str.lower, re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", entry.stem))) for entry in entries
+    ]
     common = reduce(and_, word_counts) if len(word_counts) > 1 else Counter[str]()
     parts: dict[str, list[Path]] = {"train": [], "test": [], "": []}
     for entry, entry_words in zip(entries, word_counts, strict=True):
-        named_parts = {match[1] for each in entry_words - common if (match := re.fullmatch(r"(train|test)(ing)?(s|set|data)?", each))}
+        named_parts = {
+            match[1]
+            for each in entry_words - common
+            if (match := re.fullmatch(r"(train|test)(ing)?(s|set|data)?", each))
+        }
         parts[named_parts.pop() if len(named_parts) == 1 else ""].append(entry)
     return parts["train"], parts["test"], parts[""]
 
 
 def find_train_test_files(path: Path, suffix: str) -> tuple[Path, Path | None] | None:
     """(file, None), or (training file, test file), of those with this suffix; None without one. DataError for other numbers of files."""
-    files = [file for file in ([path] if path.is_file() else list_visible(path)) if file.suffix.lower() == suffix and file.is_file()]
+    files = [
+        file
+        for file in ([path] if path.is_file() else list_visible(path))
+        if file.suffix.lower() == suffix and file.is_file()
+    ]
     if not files:
         return None
     if len(files) == 1:
@@ -98,10 +114,16 @@ class LabelledRows:
 
     def __post_init__(self) -> None:
         if self.x.ndim < 2 or 0 in self.x.shape[1:]:
-            raise DataError(f"{self.location} has rows of shape {self.x.shape[1:]}, which hold no features", "its rows hold no features")
+            raise DataError(
+                f"{self.location} has rows of shape {self.x.shape[1:]}, which hold no features",
+                "its rows hold no features",
+            )
         labels = len(self.x) if self.y is None else len(self.y.index if isinstance(self.y, Labels) else self.y)
         if len(self.x) != labels:
-            raise DataError(f"{self.location} has {len(self.x)} rows, but {labels} labels", "the numbers of rows and of labels differ")
+            raise DataError(
+                f"{self.location} has {len(self.x)} rows, but {labels} labels",
+                "the numbers of rows and of labels differ",
+            )
         if not self.columns and not isinstance(self.x, LazyRows):
             check_fits_float32(f"{self.location}: x", self.x)
 
@@ -120,7 +142,11 @@ def assemble_dataset(
     of each class, chosen by the ids if the rows have any, so that nodes with the same examples hold the same ones out."""
     part_labels = [part.y for part in (train, test) if part is not None and part.y is not None]
     if not part_labels:
-        labels, outputs, names = [placeholder_labels(len(part.x)) for part in (train, test) if part is not None], 1, tuple[str, ...]()
+        labels, outputs, names = (
+            [placeholder_labels(len(part.x)) for part in (train, test) if part is not None],
+            1,
+            tuple[str, ...](),
+        )
     elif classes := [y for y in part_labels if isinstance(y, Labels)]:
         labels, outputs, names = encode_labels(train.location, classes)
     else:
@@ -129,7 +155,9 @@ def assemble_dataset(
     train_x, train_y, ids, test_ids = train.x, labels[0], train.ids, None if test is None else test.ids
     if test is None:
         rows, held_out = (
-            _split_train_test(name, train_y, train.groups, ids) if hold_out_test else stratified_split(placeholder_labels(len(train_y)), 0.0, "split")
+            _split_train_test(name, train_y, train.groups, ids)
+            if hold_out_test
+            else stratified_split(placeholder_labels(len(train_y)), 0.0, "split")
         )
         train_x, test_x = split_rows_in_place(train_x, rows, held_out)
         train_y, test_y = train_y[rows], train_y[held_out]

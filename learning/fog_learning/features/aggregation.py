@@ -15,10 +15,15 @@ def check_parameters(job: JobFile) -> None:
     aggregation, nodes = job.averaging, job.training_slots
     if aggregation.rule not in EXTRA_UPDATES_NEEDED:
         refuse_ineffective_keys(
-            aggregation, "aggregation", ("byzantine",), f"only {', '.join(EXTRA_UPDATES_NEEDED)} read it, this is {aggregation.rule}"
+            aggregation,
+            "aggregation",
+            ("byzantine",),
+            f"only {', '.join(EXTRA_UPDATES_NEEDED)} read it, this is {aggregation.rule}",
         )
     if aggregation.rule != "clipped":
-        refuse_ineffective_keys(aggregation, "aggregation", ("clip",), f"only clipped reads it, this is {aggregation.rule}")
+        refuse_ineffective_keys(
+            aggregation, "aggregation", ("clip",), f"only clipped reads it, this is {aggregation.rule}"
+        )
     if nodes and nodes < aggregation.min_updates:
         raise ConfigError(
             f"aggregation.byzantine: {aggregation.rule} with {aggregation.byzantine} needs {aggregation.min_updates} nodes, the job has {nodes}; lower one of them"
@@ -29,9 +34,13 @@ def check_decentralised_rule(job: JobFile, aggregators: str | None) -> None:
     """ConfigError if the job's rule compares all updates in one place, and `aggregators` has no such place. who: None if there is one."""
     rule, clip = job.averaging.rule, job.averaging.clip
     if aggregators and rule not in ("mean", "clipped"):
-        raise ConfigError(f"aggregation: {aggregators} never have all updates in one place, which {rule} compares; expected mean or clipped")
+        raise ConfigError(
+            f"aggregation: {aggregators} never have all updates in one place, which {rule} compares; expected mean or clipped"
+        )
     if aggregators and rule == "clipped" and clip is None:
-        raise ConfigError(f"aggregation.clip: {aggregators} cannot compute the median distance of a round; set {{rule: clipped, clip: NUMBER}}")
+        raise ConfigError(
+            f"aggregation.clip: {aggregators} cannot compute the median distance of a round; set {{rule: clipped, clip: NUMBER}}"
+        )
 
 
 ROBUST_RULE: Final = Feature(
@@ -40,5 +49,9 @@ ROBUST_RULE: Final = Feature(
     when=lambda job: job.averaging.rule != "mean",
     name="robust_rule",
     error_template=BLAME_SETTING,
-    rules=(Conflict("stragglers.late: accept", "$rule compares updates of one round; set late: drop, or aggregation: mean"),),
+    rules=(
+        Conflict(
+            "stragglers.late: accept", "$rule compares updates of one round; set late: drop, or aggregation: mean"
+        ),
+    ),
 )

@@ -23,9 +23,13 @@ def check_anomaly_keys_unused(job: JobFile) -> None:
     if job.finds_anomalies:
         return
     if any(model.get("name") == AUTOENCODER for model in model_sections(job).values()):
-        raise ConfigError(f"loss: model {AUTOENCODER} learns to reproduce its input; set `loss: reconstruction`, {DOCS_HINT}")
+        raise ConfigError(
+            f"loss: model {AUTOENCODER} learns to reproduce its input; set `loss: reconstruction`, {DOCS_HINT}"
+        )
     if job.evaluation.false_alarms is not UNSET:
-        raise ConfigError("evaluation.false_alarms: only a job with `loss: reconstruction` has a threshold; remove the key")
+        raise ConfigError(
+            "evaluation.false_alarms: only a job with `loss: reconstruction` has a threshold; remove the key"
+        )
 
 
 FEATURE: Final = Feature(
@@ -39,13 +43,23 @@ FEATURE: Final = Feature(
             "$method does not train with `loss: reconstruction`; use fedavg, fog, gossip or centralized",
             lambda job: not method_of(job).autoencoders,
         ),
-        Conflict("model", f"`loss: reconstruction` needs `model: {{name: {AUTOENCODER}}}`", lambda job: job.model.get("name") != AUTOENCODER),
-        Conflict("model.classes", "an autoencoder has as many outputs as inputs; remove the key", lambda job: "classes" in job.model),
+        Conflict(
+            "model",
+            f"`loss: reconstruction` needs `model: {{name: {AUTOENCODER}}}`",
+            lambda job: job.model.get("name") != AUTOENCODER,
+        ),
+        Conflict(
+            "model.classes",
+            "an autoencoder has as many outputs as inputs; remove the key",
+            lambda job: "classes" in job.model,
+        ),
         Conflict("model.exits", "early exit needs class probabilities; remove the key"),
         Conflict("method.layers", f"{_ONE_MODEL_REASON}; remove the key", has_personalised_blocks),
         Conflict("adaptation", f"{_ONE_MODEL_REASON}; remove the section"),
         Conflict("evaluation.where: none", "the threshold comes from held-out examples; set federated or central"),
-        conflict_unless_default("data.label", "`loss: reconstruction` learns without labels; to leave a column out, list it in data.ignore"),
+        conflict_unless_default(
+            "data.label", "`loss: reconstruction` learns without labels; to leave a column out, list it in data.ignore"
+        ),
         Conflict("data.columns", "as_written needs a label; give the order of the columns in data.features"),
         *(
             Conflict(f"data.partition.kind: {kind}", f"{kind} needs labels, and this job reads none; use iid")

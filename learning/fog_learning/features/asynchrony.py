@@ -16,14 +16,16 @@ from fog_learning.features.strategy import check_server_step
 from fog_learning.job.sections import JobFile
 
 _IN_ASYNC_MODE: Final = "with `rounds: {mode: async}`"
-_NO_COMMON_ROUND_REASON: Final = (
-    f"{_IN_ASYNC_MODE} there is no common round, which auto, sign and tcs need; name another codec, e.g. {{ternary: 0.01}}"
-)
+_NO_COMMON_ROUND_REASON: Final = f"{_IN_ASYNC_MODE} there is no common round, which auto, sign and tcs need; name another codec, e.g. {{ternary: 0.01}}"
 
 
 def _synchronous_codec_errors(job: JobFile) -> dict[str, str]:
     schemes = {"up": job.compression.up_scheme, "down": job.compression.down_scheme} if job.compression else {}
-    return {f"compression.{key}": _NO_COMMON_ROUND_REASON for key, scheme in schemes.items() if scheme is None or scheme.codec in ("sign", "tcs")}
+    return {
+        f"compression.{key}": _NO_COMMON_ROUND_REASON
+        for key, scheme in schemes.items()
+        if scheme is None or scheme.codec in ("sign", "tcs")
+    }
 
 
 def _overshoot_warnings(job: JobFile) -> dict[str, str]:
@@ -53,11 +55,17 @@ WITHOUT_CLUSTERS: Final = Feature(
     error_template=BLAME_SETTING,
     rules=(
         *(
-            conflict_unless_default(f"stragglers.{key}", f"{_IN_ASYNC_MODE} rounds.buffer and rounds.max_staleness decide this; remove the key")
+            conflict_unless_default(
+                f"stragglers.{key}",
+                f"{_IN_ASYNC_MODE} rounds.buffer and rounds.max_staleness decide this; remove the key",
+            )
             for key in ("late", "mad_factor", "grace_s")
         ),
         Conflict("data.shared", f"{_IN_ASYNC_MODE} sharing rows is not implemented; remove the key"),
-        Conflict("train.schedule", "in asynchronous rounds a node counts how often it has trained, not the rounds of the job; remove the key"),
+        Conflict(
+            "train.schedule",
+            "in asynchronous rounds a node counts how often it has trained, not the rounds of the job; remove the key",
+        ),
         Conflict(
             "participation.by: importance",
             f"importance divides each update by its node's chance to be in the round, and {_IN_ASYNC_MODE} that chance depends on the nodes' speeds and is "
@@ -90,7 +98,9 @@ def check_buffer(job: JobFile, plan: OptimizerSettings) -> None:
             f"rounds.buffer: {buffer_size} updates of different nodes in a round, but the job has {nodes - job.held_out} nodes that train; lower it"
         )
     if buffer_size < (
-        min_updates := aggregation.min_updates if aggregation.rule in ("mean", "each") or aggregation.clip else max(3, aggregation.min_updates)
+        min_updates := aggregation.min_updates
+        if aggregation.rule in ("mean", "each") or aggregation.clip
+        else max(3, aggregation.min_updates)
     ):
         raise ConfigError(
             f"rounds.buffer: {aggregation.rule} compares at least {min_updates} updates, got {buffer_size}; raise it, or set aggregation: mean"

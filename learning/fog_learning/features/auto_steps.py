@@ -12,7 +12,11 @@ FEATURE: Final = Feature(
     "Automatic local steps",
     error_group="steps",
     rules=(
-        Conflict("method.name", "only the roots of fedavg and fog choose the steps; give a number of steps", is_neither_fedavg_nor_fog),
+        Conflict(
+            "method.name",
+            "only the roots of fedavg and fog choose the steps; give a number of steps",
+            is_neither_fedavg_nor_fog,
+        ),
         Conflict("rounds", "asynchronous rounds have no common length to measure; give a number of steps"),
         Conflict("data.arrive", "the steps are then the intervals in which examples arrive; give a number of steps"),
     ),

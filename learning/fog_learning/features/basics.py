@@ -25,10 +25,15 @@ DATASET_ONLY_KEYS: Final = ("loss", "privacy")
 """Keys of the job file that hold for all methods with a data set."""
 
 # Features without rules of their own, which a method may refuse.
-CUSTOM_MODULE: Final = Feature("model", "Custom module", when=lambda job: is_custom_model(job.model), name="custom_module")
+CUSTOM_MODULE: Final = Feature(
+    "model", "Custom module", when=lambda job: is_custom_model(job.model), name="custom_module"
+)
 REGRESSION: Final = Feature("loss", "Regression", when=lambda job: job.regression, name="regression")
 FEDERATED_EVALUATION: Final = Feature(
-    "evaluation.where", "Federated evaluation", when=lambda job: job.evaluation.where == "federated", name="federated_evaluation"
+    "evaluation.where",
+    "Federated evaluation",
+    when=lambda job: job.evaluation.where == "federated",
+    name="federated_evaluation",
 )
 
 
@@ -43,28 +48,42 @@ def is_neither_fedavg_nor_fog(job: JobFile) -> bool:
 def check_sections(job: JobFile) -> None:
     """Check that the job names a method and a model, and that the keys of `placement`, `data` and `nodes` agree."""
     if not job.model and job.learner is UNSET:
-        raise ConfigError("key 'model' is missing; name a model (`fogctl models` lists them), or bring your own training code with `learner`")
+        raise ConfigError(
+            "key 'model' is missing; name a model (`fogctl models` lists them), or bring your own training code with `learner`"
+        )
     for section in ("method", "model") if job.model else ("method",):
         table = getattr(job, section)
         if "name" not in table and not (section == "model" and table.keys() & {"import", "module", "registry"}):
             raise ConfigError(f"{section}: key 'name' is missing; `fogctl {section}s` lists what there is")
     if job.model.get("classes") == 1 and not job.regression:
         raise ConfigError("model.classes: expected at least 2, got 1; a regression needs `loss: mse`")
-    if job.placement is not None and not OBJECTIVES[job.placement.objective].uses_weights and job.placement.weights != Prices():
+    if (
+        job.placement is not None
+        and not OBJECTIVES[job.placement.objective].uses_weights
+        and job.placement.weights != Prices()
+    ):
         weighted_objectives = " or ".join(name for name, objective in OBJECTIVES.items() if objective.uses_weights)
         raise ConfigError(
             f"placement.weights: objective {job.placement.objective} does not use weights; set objective: {weighted_objectives}, or remove the weights"
         )
     if job.data.scale == "per_node" and not job.data.local:
-        raise ConfigError("data.scale: per_node needs nodes that own their data (data.local: true); the parts of one data set have one scale")
+        raise ConfigError(
+            "data.scale: per_node needs nodes that own their data (data.local: true); the parts of one data set have one scale"
+        )
     if job.data.scale == "per_node" and job.data.missing == "mean":
-        raise ConfigError("data.missing: the mean over all nodes does not go with data.scale: per_node; give a number, or set data.missing: drop")
+        raise ConfigError(
+            "data.missing: the mean over all nodes does not go with data.scale: per_node; give a number, or set data.missing: drop"
+        )
     if isinstance(job.data.scale, FixedScale) and not (job.data.scale.shift and job.data.scale.divide):
         raise ConfigError("data.scale: shift and divide each need one number, or one per channel or column")
     if job.data.local and job.data.partition != Partition():
-        raise ConfigError("data.partition: nodes that own their data (data.local: true) have nothing to partition; remove the section")
+        raise ConfigError(
+            "data.partition: nodes that own their data (data.local: true) have nothing to partition; remove the section"
+        )
     if job.nodes.select.names and job.nodes.count is not None and job.nodes.count > len(job.nodes.select.names):
-        raise ConfigError(f"nodes.count: {job.nodes.count} nodes wanted, but nodes.select.names lists {len(job.nodes.select.names)}")
+        raise ConfigError(
+            f"nodes.count: {job.nodes.count} nodes wanted, but nodes.select.names lists {len(job.nodes.select.names)}"
+        )
     if job.nodes.select.names and job.nodes.select.labels:
         raise ConfigError("nodes.select.labels: the nodes are named already; select them either by name or by label")
     if len(set(job.nodes.select.names)) != len(job.nodes.select.names):
@@ -77,7 +96,9 @@ def unread_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
     if not job.data.local:
         yield IneffectiveKeys("data", ("min_rows",), "all nodes have all rows of this data set (data.local: false)")
     if job.data.columns == "as_written":
-        yield IneffectiveKeys("data", ("features", "ignore", "id"), "data.columns: as_written makes every column but the label a feature")
+        yield IneffectiveKeys(
+            "data", ("features", "ignore", "id"), "data.columns: as_written makes every column but the label a feature"
+        )
     if job.data.features:
         yield IneffectiveKeys("data", ("ignore",), "data.features names all columns that are used")
     for kind, key in (("dirichlet", "alpha"), ("shards", "shards_per_node"), ("labels", "labels_per_node")):
@@ -90,29 +111,41 @@ def unread_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
     if evaluation.where != "central":
         yield IneffectiveKeys("evaluation", ("by",), f"only where: central reads it, this is {evaluation.where}")
     if evaluation.by == "root" and (evaluation.where != "federated" or job.rounds is None):
-        yield IneffectiveKeys("evaluation", ("wait_s",), "only by: data_node reads it, and where: federated in asynchronous rounds")
+        yield IneffectiveKeys(
+            "evaluation", ("wait_s",), "only by: data_node reads it, and where: federated in asynchronous rounds"
+        )
     if evaluation.where == "none":
-        yield IneffectiveKeys("evaluation", ("every", "keep_best", "keep_every"), "nothing is evaluated with where: none")
+        yield IneffectiveKeys(
+            "evaluation", ("every", "keep_best", "keep_every"), "nothing is evaluated with where: none"
+        )
     if stragglers.late == "drop":
-        yield IneffectiveKeys("stragglers", ("staleness", "late_rounds"), "late updates are dropped; only late: accept reads it")
+        yield IneffectiveKeys(
+            "stragglers", ("staleness", "late_rounds"), "late updates are dropped; only late: accept reads it"
+        )
     if stragglers.quorum >= 1.0:
         yield IneffectiveKeys("stragglers", ("mad_factor", "grace_s"), "the adaptive deadline needs a quorum below 1")
 
 
 def check_unread_keys(job: JobFile) -> None:
     for ineffective in unread_keys(job):
-        refuse_ineffective_keys(attrgetter(ineffective.section)(job), ineffective.section, ineffective.keys, ineffective.why)
+        refuse_ineffective_keys(
+            attrgetter(ineffective.section)(job), ineffective.section, ineffective.keys, ineffective.why
+        )
     if job.data.partition.kind == "labels" and job.data.partition.labels_per_node is UNSET:
         raise ConfigError("data.partition: kind: labels needs labels_per_node, the number of labels of each node")
     if job.evaluation.by != "root" and job.data.local:
-        raise ConfigError("evaluation.by: with data.local a node would evaluate on its own data only; set `evaluation: {where: federated}`")
+        raise ConfigError(
+            "evaluation.by: with data.local a node would evaluate on its own data only; set `evaluation: {where: federated}`"
+        )
 
 
 def check_limits(job: JobFile) -> None:
     _check_keep_every(job.evaluation, job.train.rounds)
     slots, limit = job.stated_slots, job.data.train_limit
     if not (job.data.local or job.data.views) and limit is not None and slots > limit:
-        raise ConfigError(f"data.train_limit: {limit} examples cannot be divided over {slots} nodes; raise it or lower nodes.count")
+        raise ConfigError(
+            f"data.train_limit: {limit} examples cannot be divided over {slots} nodes; raise it or lower nodes.count"
+        )
 
 
 def _check_keep_every(evaluation: Evaluation, rounds: int) -> None:
@@ -147,14 +180,22 @@ def check_model_source(job: JobFile) -> None:
     if (method.serves or method.registered) == ("registry" in job.model):
         return
     if "registry" in job.model:
-        raise ConfigError(f"model.registry: method {method.name} trains a new model; set `model: {{name: …}}`, see `fogctl models`")
-    raise ConfigError(f"model: method {method.name} takes a trained model; set `model: {{registry: NAME}}`, see `fogctl model list`")
+        raise ConfigError(
+            f"model.registry: method {method.name} trains a new model; set `model: {{name: …}}`, see `fogctl models`"
+        )
+    raise ConfigError(
+        f"model: method {method.name} takes a trained model; set `model: {{registry: NAME}}`, see `fogctl model list`"
+    )
 
 
 def check_unread_sections(job: JobFile) -> None:
     """ConfigError if a section that the method does not read differs from its default, because it would have no effect."""
     method = method_of(job)
-    for section in (*get_args(Section), *(() if method.reads_data else DATASET_ONLY_KEYS), *(("seed",) if method.serves else ())):
+    for section in (
+        *get_args(Section),
+        *(() if method.reads_data else DATASET_ONLY_KEYS),
+        *(("seed",) if method.serves else ()),
+    ):
         if section not in method.sections and getattr(job, section) != getattr(DEFAULT_JOB, section):
             raise ConfigError(f"{section}: method {method.name} does not read this section; remove it")
     if job.models is not None and not method.models_differ:
@@ -180,12 +221,18 @@ def with_model_shape(job: JobFile) -> JobFile:
         return job
     shape = method.shape(job, plan)
     if shape is None and not {"input_shape", "classes"} <= set(job.model):
-        raise ConfigError(f"model: method {method.name} cannot work out the sizes of this job's model; set model.input_shape and model.classes")
+        raise ConfigError(
+            f"model: method {method.name} cannot work out the sizes of this job's model; set model.input_shape and model.classes"
+        )
     sizes = {} if shape is None else {"input_shape": list(shape[0]), "classes": shape[1]}
     for key, required_value in sizes.items():
         configured_value = job.model.get(key, required_value)
-        if (configured_value := list(configured_value) if isinstance(configured_value, tuple) else configured_value) != required_value:
-            raise ConfigError(f"model.{key}: {configured_value}, but the section `method` needs {required_value}; remove the key")
+        if (
+            configured_value := list(configured_value) if isinstance(configured_value, tuple) else configured_value
+        ) != required_value:
+            raise ConfigError(
+                f"model.{key}: {configured_value}, but the section `method` needs {required_value}; remove the key"
+            )
     model = job.model | sizes
     try:
         resolve_model(model, None, None)
@@ -201,7 +248,11 @@ def with_node_count(job: JobFile) -> JobFile:
     if slots is None or job.stated_slots == slots:
         return job
     if nodes.count is not None:
-        raise ConfigError(f"nodes.count: {nodes.count} nodes wanted, but the section `method` needs {slots}; remove the key")
+        raise ConfigError(
+            f"nodes.count: {nodes.count} nodes wanted, but the section `method` needs {slots}; remove the key"
+        )
     if 0 < len(nodes.select.names) < slots:
-        raise ConfigError(f"nodes.select.names: {len(nodes.select.names)} nodes are listed, but the section `method` needs {slots}; name more")
+        raise ConfigError(
+            f"nodes.select.names: {len(nodes.select.names)} nodes are listed, but the section `method` needs {slots}; name more"
+        )
     return replace(job, nodes=replace(nodes, count=slots))

@@ -7,13 +7,19 @@ from typing import Final
 from fog_learning.features.basics import is_neither_fedavg_nor_fog
 from fog_learning.features.feature import BLAME_FEATURE, Conflict, Feature
 
-_TRAINED_ONCE_REASON: Final = "rows that arrive or move are trained on only once, so their rounds cannot be repeated; remove the key"
+_TRAINED_ONCE_REASON: Final = (
+    "rows that arrive or move are trained on only once, so their rounds cannot be repeated; remove the key"
+)
 FEATURE: Final = Feature(
     "checkpoint.every_s",
     "Fewer checkpoints",
     error_template=BLAME_FEATURE,
     rules=(
-        Conflict("method.name", "method $method needs all of its checkpoints; remove the key, or use fedavg or fog", is_neither_fedavg_nor_fog),
+        Conflict(
+            "method.name",
+            "method $method needs all of its checkpoints; remove the key, or use fedavg or fog",
+            is_neither_fedavg_nor_fog,
+        ),
         Conflict("data.arrive", _TRAINED_ONCE_REASON),
         Conflict("method.movement", _TRAINED_ONCE_REASON),
     ),

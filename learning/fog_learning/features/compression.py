@@ -29,7 +29,9 @@ def _check_auto(job: JobFile) -> None:
     if section.up != "auto":
         raise ConfigError("compression.down: auto follows the choice for the updates; set up: auto, or name a codec")
     if section.down in ("union", "sign"):
-        raise ConfigError(f"compression.down: {section.down} fits only one kind of update, and up: auto chooses several; remove the key")
+        raise ConfigError(
+            f"compression.down: {section.down} fits only one kind of update, and up: auto chooses several; remove the key"
+        )
     if not section.feedback:
         raise ConfigError("compression.feedback: up: auto chooses codecs that need error feedback; remove the key")
 
@@ -37,7 +39,12 @@ def _check_auto(job: JobFile) -> None:
 def _with_first_codec(job: JobFile) -> JobFile:
     """The job with the first codec that `auto` tries, so that the rules of named codecs apply."""
     assert job.compression is not None
-    return replace(job, compression=replace(job.compression, up="none", down=None if job.compression.down == "auto" else job.compression.down))
+    return replace(
+        job,
+        compression=replace(
+            job.compression, up="none", down=None if job.compression.down == "auto" else job.compression.down
+        ),
+    )
 
 
 AUTO_CODEC: Final = Feature(
@@ -61,15 +68,21 @@ def _incomparable_update_errors(job: JobFile) -> dict[str, str]:
     up, rule = _schemes(job)[0], job.averaging.rule
     if up.is_dense or rule in ("mean", "each", "clipped"):
         return {}
-    return {"compression.up": f"{rule} compares updates value by value, which {up.codec} does not preserve; use none, float16 or quantize"}
+    return {
+        "compression.up": f"{rule} compares updates value by value, which {up.codec} does not preserve; use none, float16 or quantize"
+    }
 
 
 def _check_rounding(job: JobFile) -> None:
     up, down = _schemes(job)
     if up.stochastic and up.amount < 4 and has_setting(job, "compression.feedback"):
-        raise ConfigError("compression.up: stochastic rounding below 4 bits makes the residual grow; set rounding: nearest, or feedback: false")
+        raise ConfigError(
+            "compression.up: stochastic rounding below 4 bits makes the residual grow; set rounding: nearest, or feedback: false"
+        )
     if down.stochastic and down.amount < 4:
-        raise ConfigError("compression.down: stochastic rounding below 4 bits makes the model's error grow; set down: {quantize: BITS}")
+        raise ConfigError(
+            "compression.down: stochastic rounding below 4 bits makes the model's error grow; set down: {quantize: BITS}"
+        )
 
 
 def _check_directions(job: JobFile) -> None:
@@ -78,13 +91,21 @@ def _check_directions(job: JobFile) -> None:
     if up.codec == "tcs" and down.codec == "none":
         raise ConfigError("compression.down: tcs takes its positions from the last compressed change; set down: union")
     if down.codec == "union" and (up.codec not in ("topk", "ternary", "tcs")):
-        raise ConfigError(f"compression.down: union needs sparse updates (topk, ternary, tcs), these are {up.codec}; name another codec")
+        raise ConfigError(
+            f"compression.down: union needs sparse updates (topk, ternary, tcs), these are {up.codec}; name another codec"
+        )
     if up.codec != "sign":
-        refuse_ineffective_keys(job.compression, "compression", ("step",), f"only up: sign reads it, this is {up.codec}")
+        refuse_ineffective_keys(
+            job.compression, "compression", ("step",), f"only up: sign reads it, this is {up.codec}"
+        )
         if down.codec == "sign":
-            raise ConfigError("compression.down: sign is the result of a vote and needs up: sign; for one bit per value, use {quantize: 1}")
+            raise ConfigError(
+                "compression.down: sign is the result of a vote and needs up: sign; for one bit per value, use {quantize: 1}"
+            )
     elif down.codec != "sign":
-        raise ConfigError(f"compression.down: the result of a vote has one bit per value, this is {down.codec}; remove the key")
+        raise ConfigError(
+            f"compression.down: the result of a vote has one bit per value, this is {down.codec}; remove the key"
+        )
 
 
 def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
@@ -120,7 +141,11 @@ SIGN_CODEC: Final = Feature(
     FEATURE.title,
     error_template=BLAME_SETTING,
     rules=(
-        Conflict("aggregation", "up: sign has its own rule, the majority, in place of $rule; remove the key", ROBUST_RULE.is_requested),
+        Conflict(
+            "aggregation",
+            "up: sign has its own rule, the majority, in place of $rule; remove the key",
+            ROBUST_RULE.is_requested,
+        ),
         Conflict("stragglers.late: accept", "up: sign counts the votes of one round; set late: drop"),
     ),
 )

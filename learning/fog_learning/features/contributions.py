@@ -30,7 +30,11 @@ def too_many_nodes_reason(job: JobFile, nodes: int) -> str | None:
 def contribution_metric(job: JobFile) -> PrimaryMetric:
     """Return the metric whose gain `contributions` divides. ConfigError if the job has none of that name."""
     assert job.valuation is not None
-    metrics = {metric.name: metric for metric in evaluation_metrics_of(job) if metric.name != LOSS.name and not metric.name.startswith(TRAIN_PREFIX)}
+    metrics = {
+        metric.name: metric
+        for metric in evaluation_metrics_of(job)
+        if metric.name != LOSS.name and not metric.name.startswith(TRAIN_PREFIX)
+    }
     if job.valuation.metric is None and job.learner and job.learner.metrics and metrics:
         return next(iter(metrics.values()))
     metrics["loss"] = HELD_OUT_LOSS
@@ -58,9 +62,15 @@ FEATURE: Final = Feature(
     error_group="contributions",
     ineffective_keys=_ineffective_keys,
     rules=(
-        Conflict("method.name", "only the roots of fedavg and fog value updates; choose one of them", is_neither_fedavg_nor_fog),
         Conflict(
-            "evaluation", "the root must evaluate subsets of the updates; set where: central and by: root", lambda job: not job.evaluation.at_root
+            "method.name",
+            "only the roots of fedavg and fog value updates; choose one of them",
+            is_neither_fedavg_nor_fog,
+        ),
+        Conflict(
+            "evaluation",
+            "the root must evaluate subsets of the updates; set where: central and by: root",
+            lambda job: not job.evaluation.at_root,
         ),
         Conflict("rounds", "the updates of a round must begin from the same model; remove the section"),
         Conflict("stragglers.late: accept", "the updates of a round must begin from the same model; set late: drop"),

@@ -17,9 +17,7 @@ from fog_learning.job.sections import JobFile
 
 MIN_RECOMMENDED_NODES: Final = 100
 """With fewer in a round, noise for each node drowns most models."""
-MEASURED_SCALE_REASON: Final = (
-    "the mean and standard deviation of the rows would get no noise; give numbers, as in `scale: {shift: [0], divide: [255]}`, or none"
-)
+MEASURED_SCALE_REASON: Final = "the mean and standard deviation of the rows would get no noise; give numbers, as in `scale: {shift: [0], divide: [255]}`, or none"
 _EVALUATE_CENTRALLY_HINT: Final = "evaluate centrally on public rows, or set none"
 _ONLY_ACCURACY_REASON: Final = "the nodes release only a noisy accuracy"
 _PERIOD_REASON: Final = "the noise depends on the number of trainings; give one for each layer"
@@ -37,7 +35,9 @@ def few_nodes_warning(job: JobFile, nodes: int) -> dict[str, str]:
 
 def _measures_scale(job: JobFile) -> bool:
     dataset = find_known_dataset(job.data.name)
-    is_constant = job.learner is not UNSET or (dataset is not None and dataset.scale is not None) or is_pretrained(job.model)
+    is_constant = (
+        job.learner is not UNSET or (dataset is not None and dataset.scale is not None) or is_pretrained(job.model)
+    )
     return job.data.scale == "per_node" or (job.data.scale == "shared" and not is_constant)
 
 
@@ -65,7 +65,9 @@ FEATURE: Final = Feature(
     error_group="privacy",
     rules=(
         Conflict(
-            "method.name", "what the nodes of $method send would get no noise; use fedavg, fog or gossip", lambda job: not method_of(job).learners
+            "method.name",
+            "what the nodes of $method send would get no noise; use fedavg, fog or gossip",
+            lambda job: not method_of(job).learners,
         ),
         Conflict(
             "evaluation.where: federated",
@@ -77,7 +79,11 @@ FEATURE: Final = Feature(
             f"only a classifier's answers can be counted with noise, not unbounded errors; {_EVALUATE_CENTRALLY_HINT}",
             lambda job: job.evaluates_privately and job.loss != "cross_entropy",
         ),
-        Conflict("evaluation.metrics", f"{_ONLY_ACCURACY_REASON}; remove the key", lambda job: job.evaluates_privately and job.evaluation.metrics),
+        Conflict(
+            "evaluation.metrics",
+            f"{_ONLY_ACCURACY_REASON}; remove the key",
+            lambda job: job.evaluates_privately and job.evaluation.metrics,
+        ),
         Conflict(
             "evaluation.keep_best",
             "the noise would choose the best round; remove the key, or use keep_every",
@@ -93,13 +99,20 @@ FEATURE: Final = Feature(
         Conflict("data.missing: mean", "the means of the columns would get no noise; give a number"),
         Conflict("data.views", "every node would spend privacy on the same examples; remove the section"),
         Conflict("model.exits", "the thresholds of side heads come from rows without noise; remove the key"),
-        Conflict("loss: reconstruction", "the threshold for anomalies comes from rows without noise; train a classifier or a regression"),
+        Conflict(
+            "loss: reconstruction",
+            "the threshold for anomalies comes from rows without noise; train a classifier or a regression",
+        ),
         Conflict(
             "privacy.dp.classes",
             "only a classifier with data.local reads it; remove the key",
             lambda job: has_setting(job, "privacy.dp.classes") and (job.regression or not job.data.local),
         ),
-        Conflict("privacy.dp.classes", "it must name each of the model.classes outputs once; correct the list", _has_invalid_class_list),
+        Conflict(
+            "privacy.dp.classes",
+            "it must name each of the model.classes outputs once; correct the list",
+            _has_invalid_class_list,
+        ),
         *NODE_EXPOSURE_CONFLICTS,
     ),
 )
@@ -110,9 +123,14 @@ PER_ROW: Final = Feature(
     error_template=_ERROR_TEMPLATE,
     rules=(
         Conflict("learner.flower", "a Flower client runs its own loop; use TorchLearner with `loss=`, or unit: node"),
-        Conflict("data.windows", "one row is in several windows, and moves all later ones; store each window as one example, or set unit: node"),
         Conflict(
-            "data.train_limit", "one row would decide which others are used; remove the key", lambda job: job.data.local and job.data.train_limit
+            "data.windows",
+            "one row is in several windows, and moves all later ones; store each window as one example, or set unit: node",
+        ),
+        Conflict(
+            "data.train_limit",
+            "one row would decide which others are used; remove the key",
+            lambda job: job.data.local and job.data.train_limit,
         ),
         Conflict("train.class_weights: balanced", "the class counts would get no noise; give the weights as numbers"),
         Conflict("train.precision: bfloat16", "clipping needs exact norms; remove the key"),
@@ -133,10 +151,14 @@ PER_NODE: Final = Feature(
         Conflict(
             "aggregation",
             "the noise is sized for the mean of the clipped updates; remove the key",
-            lambda job: (job.aggregation.rule if isinstance(job.aggregation, Aggregation) else job.aggregation) != "mean",
+            lambda job: (
+                (job.aggregation.rule if isinstance(job.aggregation, Aggregation) else job.aggregation) != "mean"
+            ),
         ),
         Conflict("contributions", "the value of a single update would get no noise; remove the key, or set unit: row"),
-        Conflict("compression", "its figures about single updates would get no noise; remove the section, or set unit: row"),
+        Conflict(
+            "compression", "its figures about single updates would get no noise; remove the section, or set unit: row"
+        ),
         Conflict("method.layers", "the personalised blocks would get no noise; remove the key"),
         *UPDATE_EXPOSURE_CONFLICTS,
     ),

@@ -23,6 +23,8 @@ FEATURE: Final = Feature(
             "each node keeps some blocks to itself in this job, so no model could be served; share all blocks, or remove the key",
             has_personalised_blocks,
         ),
-        Conflict("loss: mse", "early exit needs class probabilities, but `loss: mse` is for regression; remove the key"),
+        Conflict(
+            "loss: mse", "early exit needs class probabilities, but `loss: mse` is for regression; remove the key"
+        ),
     ),
 )

@@ -98,7 +98,9 @@ class Feature(Struct, frozen=True):
     def errors(self, job: JobFile, conflicts: Iterable[Conflict]) -> list[ConfigError]:
         """Return an error for each of these conflicts that the job has."""
         return [
-            ConfigError((conflict.error_template or self.error_template).format(key=key, feature=self.key, reason=reason))
+            ConfigError(
+                (conflict.error_template or self.error_template).format(key=key, feature=self.key, reason=reason)
+            )
             for conflict in conflicts
             for key, reason in conflict.violations(job).items()
         ]
@@ -127,5 +129,9 @@ def run_validation_step(job: JobFile, step: ValidationStep) -> JobFile:
 
 
 def _errors_of_group(job: JobFile, step: ValidationStep, error_group: str) -> list[ConfigError]:
-    features = [feature for feature in step if isinstance(feature, Feature) and feature.error_group == error_group and feature.is_requested(job)]
+    features = [
+        feature
+        for feature in step
+        if isinstance(feature, Feature) and feature.error_group == error_group and feature.is_requested(job)
+    ]
     return [error for feature in features for error in feature.errors(job, feature.conflicts)]

@@ -39,5 +39,8 @@ AUGMENTATION: Final = Feature(
     "Image augmentation",
     when=lambda job: has_setting(job, "data.image.augment") and _trains_a_model(job),
     error_template="{feature}: this does not work with {key}, whose {reason}; remove the key",
-    rules=tuple(Conflict(key, "examples are fixed before they are trained on") for key in ("data.views", "data.arrive", "privacy.share_samples")),
+    rules=tuple(
+        Conflict(key, "examples are fixed before they are trained on")
+        for key in ("data.views", "data.arrive", "privacy.share_samples")
+    ),
 )

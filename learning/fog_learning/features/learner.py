@@ -15,7 +15,9 @@ from fog_learning.features.feature import BLAME_SETTING, Conflict, Feature, conf
 from fog_learning.job.sections import JobFile, Train
 
 _BUILT_IN_LOOP_REASON: Final = "belongs to the built-in training loop, and this job's Learner has its own"
-_BUILT_IN_LOOP_KEY_REASON: Final = f"this key {_BUILT_IN_LOOP_REASON}, to which learner.arguments passes settings; remove the key"
+_BUILT_IN_LOOP_KEY_REASON: Final = (
+    f"this key {_BUILT_IN_LOOP_REASON}, to which learner.arguments passes settings; remove the key"
+)
 _BUILT_IN_LOOP_METHOD_KEYS: Final = ("local_steps", "prox_mu", "layers", "deep", "deep_every", "tracking", "movement")
 
 
@@ -41,7 +43,9 @@ def _overrides_plan_default(key: str, job: JobFile) -> bool:
 def _with_project(job: JobFile, folder: Path) -> JobFile:
     if (learner := job.learner) is UNSET:
         return job
-    return replace(job, learner=replace(learner, project=project_folder("learner", learner.reference, learner.project, folder)))
+    return replace(
+        job, learner=replace(learner, project=project_folder("learner", learner.reference, learner.project, folder))
+    )
 
 
 def project_folder(section: str, reference: str, configured_path: str, folder: Path) -> str:
@@ -52,7 +56,11 @@ def project_folder(section: str, reference: str, configured_path: str, folder: P
         raise ConfigError(f"{section}.project: {project} is not a folder")
     if (module_reference := reference.partition(":")[0]).endswith(".py") and (project / module_reference).is_file():
         raise ConfigError(f"{section}: name the module without .py, as in {reference.replace('.py:', ':')!r}")
-    return str(project) if configured_path or (project / f"{module}.py").is_file() or any((project / module).glob("*.py")) else ""
+    return (
+        str(project)
+        if configured_path or (project / f"{module}.py").is_file() or any((project / module).glob("*.py"))
+        else ""
+    )
 
 
 FEATURE: Final = Feature(
@@ -66,13 +74,28 @@ FEATURE: Final = Feature(
         conflict_unless_default("model", "the Learner builds its own model; remove it"),
         conflict_unless_default("models", "the Learner builds its own model; remove it"),
         conflict_unless_default("loss", "the Learner computes its own loss; remove it"),
-        conflict_unless_default("data", "the Learner reads its own data, which context.data(NAME) finds on each node; remove it"),
+        conflict_unless_default(
+            "data", "the Learner reads its own data, which context.data(NAME) finds on each node; remove it"
+        ),
         Conflict("adaptation", f"it {_BUILT_IN_LOOP_REASON}; remove it"),
         Conflict("own_models", "the nodes of a job with a Learner share one model; remove it"),
-        conflict_unless_default("privacy.share_samples", "no rows leave the nodes of a job with a Learner; remove the key"),
-        *(conflict_unless_default(f"train.{key}", _BUILT_IN_LOOP_KEY_REASON) for key in Train.__struct_fields__ if key != "rounds"),
-        *(Conflict(f"method.{key}", _BUILT_IN_LOOP_KEY_REASON, partial(_overrides_plan_default, key)) for key in _BUILT_IN_LOOP_METHOD_KEYS),
-        conflict_unless_default("evaluation.holdout", "the Learner evaluates on its own held-out examples; remove the key"),
-        conflict_unless_default("evaluation.batch_size", "the Learner evaluates on its own held-out examples; remove the key"),
+        conflict_unless_default(
+            "privacy.share_samples", "no rows leave the nodes of a job with a Learner; remove the key"
+        ),
+        *(
+            conflict_unless_default(f"train.{key}", _BUILT_IN_LOOP_KEY_REASON)
+            for key in Train.__struct_fields__
+            if key != "rounds"
+        ),
+        *(
+            Conflict(f"method.{key}", _BUILT_IN_LOOP_KEY_REASON, partial(_overrides_plan_default, key))
+            for key in _BUILT_IN_LOOP_METHOD_KEYS
+        ),
+        conflict_unless_default(
+            "evaluation.holdout", "the Learner evaluates on its own held-out examples; remove the key"
+        ),
+        conflict_unless_default(
+            "evaluation.batch_size", "the Learner evaluates on its own held-out examples; remove the key"
+        ),
     ),
 )

@@ -9,7 +9,14 @@ from msgspec import UNSET
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Metrics
 from fog_common.wire.api.json_form import RESERVED_METRIC_NAMES
-from fog_learning.core.class_counts import COUNT_PREFIX, MAX_CLASSES, RESERVED, TRAIN_PREFIX, extract_counts, is_class_count
+from fog_learning.core.class_counts import (
+    COUNT_PREFIX,
+    MAX_CLASSES,
+    RESERVED,
+    TRAIN_PREFIX,
+    extract_counts,
+    is_class_count,
+)
 from fog_learning.core.evaluation_sums import EXAMPLES, evaluation_metrics
 from fog_learning.core.job_metrics import PER_CLASS_METRIC, JobMetrics, configured_metrics, recorded_name
 from fog_learning.core.metric_formula import formula_variables
@@ -39,10 +46,14 @@ def _check_learner_metric(job: JobFile, name: str, configured: dict[str, Metric]
         raise ConfigError(f"{key}: this name means something else in a job's status; rename the metric")
     if name.startswith(TRAIN_PREFIX):
         if formula:
-            raise ConfigError(f"{key}.formula: {TRAIN_PREFIX}NAME is a metric that train returns, and formulas read those of evaluate; rename it")
+            raise ConfigError(
+                f"{key}.formula: {TRAIN_PREFIX}NAME is a metric that train returns, and formulas read those of evaluate; rename it"
+            )
         return
     if job.evaluation.where == "none":
-        raise ConfigError(f"{key}: nothing is evaluated with `evaluation: {{where: none}}`; a metric of train is named {TRAIN_PREFIX}{name}")
+        raise ConfigError(
+            f"{key}: nothing is evaluated with `evaluation: {{where: none}}`; a metric of train is named {TRAIN_PREFIX}{name}"
+        )
     if not formula:
         return
     try:
@@ -62,9 +73,14 @@ def _check_evaluation_metrics(job: JobFile) -> None:
     assert job.evaluation.metrics is not UNSET
     names, method, classes = job.evaluation.metrics, method_of(job), job.model.get("classes")
     classes = classes if isinstance(classes, int) else MAX_CLASSES
-    out_of_range_names = [name for name in names if (name_match := PER_CLASS_METRIC.fullmatch(name)) and int(name_match[2]) >= classes]
+    out_of_range_names = [
+        name for name in names if (name_match := PER_CLASS_METRIC.fullmatch(name)) and int(name_match[2]) >= classes
+    ]
     checks = (
-        (method.branches and names[0] != "accuracy", f"method {method.name} measures what a source adds by accuracy; name that first"),
+        (
+            method.branches and names[0] != "accuracy",
+            f"method {method.name} measures what a source adds by accuracy; name that first",
+        ),
         (len(set(names)) < len(names), "a metric is listed twice"),
         (classes > MAX_CLASSES, f"the model has {classes} classes, and at most {MAX_CLASSES} can be counted"),
         (bool(out_of_range_names), f"{', '.join(out_of_range_names)}: classes are numbered from 0 to {classes - 1}"),
@@ -78,8 +94,13 @@ FEATURE: Final = Feature(
     "Classification metrics",
     error_template=BLAME_FEATURE,
     rules=(
-        Conflict("learner", "a Learner's job names its metrics under learner.metrics, such as `metrics: {macro_f1: max}`"),
-        *(Conflict(f"loss: {loss}", f"these are classification metrics, and the job has `loss: {loss}`") for loss in ("mse", "reconstruction")),
+        Conflict(
+            "learner", "a Learner's job names its metrics under learner.metrics, such as `metrics: {macro_f1: max}`"
+        ),
+        *(
+            Conflict(f"loss: {loss}", f"these are classification metrics, and the job has `loss: {loss}`")
+            for loss in ("mse", "reconstruction")
+        ),
         Conflict("evaluation.where: none", "nothing is evaluated with where: none"),
         Conflict(
             "method.name",
@@ -107,9 +128,17 @@ def missing_metrics(job: JobFile, evaluation: Metrics) -> list[str]:
     job_metrics = JobMetrics.from_job(job)
     if job_metrics is UNSET or not evaluation.get(EXAMPLES):
         return []
-    values, has_class_counts = job_metrics.formula_inputs(evaluation_metrics(evaluation)), any(map(is_class_count, extract_counts(evaluation)))
-    returned_names = [name for key in evaluation if (name := key.removeprefix(COUNT_PREFIX)) != EXAMPLES and "/" not in name]
-    returned_text = ", ".join([*returned_names[:10], *["…"] * (len(returned_names) > 10), *["class_counts"] * has_class_counts]) or "no metric"
+    values, has_class_counts = (
+        job_metrics.formula_inputs(evaluation_metrics(evaluation)),
+        any(map(is_class_count, extract_counts(evaluation))),
+    )
+    returned_names = [
+        name for key in evaluation if (name := key.removeprefix(COUNT_PREFIX)) != EXAMPLES and "/" not in name
+    ]
+    returned_text = (
+        ", ".join([*returned_names[:10], *["…"] * (len(returned_names) > 10), *["class_counts"] * has_class_counts])
+        or "no metric"
+    )
     problems = []
     for name, metric in configured_metrics(job).items():
         variables = formula_variables(metric.formula) - {EXAMPLES} if metric.formula else {recorded_name(name)}
@@ -119,7 +148,9 @@ def missing_metrics(job: JobFile, evaluation: Metrics) -> list[str]:
             or any(key in values or (has_class_counts and PER_CLASS_METRIC.fullmatch(key)) for key in variables)
         ):
             continue
-        expected_text = f"the formula of {name} reads {', '.join(sorted(variables))}" if metric.formula else f"the job names {name}"
+        expected_text = (
+            f"the formula of {name} reads {', '.join(sorted(variables))}" if metric.formula else f"the job names {name}"
+        )
         is_derived = not metric.formula and (name in ("accuracy", "macro_f1") or PER_CLASS_METRIC.fullmatch(name))
         advice = "return foglearn.class_counts(labels, predictions)" if is_derived else "return it, or correct the name"
         problems.append(f"learner.metrics: {expected_text}, but evaluate returns {returned_text}; {advice}")

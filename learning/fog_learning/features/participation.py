@@ -25,12 +25,17 @@ def nodes_per_round(job: JobFile, nodes: int) -> int:
 def _check_count(job: JobFile) -> None:
     assert job.participation is not None
     if 0 < job.training_slots < (count := job.participation.count or 0):
-        raise ConfigError(f"participation.count: {count} nodes in a round, but the job has {job.training_slots}; lower it")
+        raise ConfigError(
+            f"participation.count: {count} nodes in a round, but the job has {job.training_slots}; lower it"
+        )
 
 
 def _check_enough_for_rule(job: JobFile) -> None:
     assert job.participation is not None
-    aggregation, sample_size = job.averaging, job.participation.count or job.participation.sample_size(job.training_slots)
+    aggregation, sample_size = (
+        job.averaging,
+        job.participation.count or job.participation.sample_size(job.training_slots),
+    )
     if job.rounds is None and 0 < sample_size < aggregation.min_updates:
         raise ConfigError(
             f"participation: {aggregation.rule} with byzantine: {aggregation.byzantine} needs {aggregation.min_updates} nodes in a round, not {sample_size}; choose more"
@@ -44,7 +49,9 @@ def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
         and not participation.rule.reweights_updates
         and not participation.grants
     ):
-        yield IneffectiveKeys("participation", ("by",), "with fraction: 1 every node trains in every round", "lower the fraction")
+        yield IneffectiveKeys(
+            "participation", ("by",), "with fraction: 1 every node trains in every round", "lower the fraction"
+        )
 
 
 FEATURE: Final = Feature(
@@ -77,7 +84,8 @@ LINK_GRANTS: Final = Feature(
     rules=(
         _check_supports_link_grants,
         Conflict(
-            "compression.up: auto", "a link that grants each round must know an update's size in advance, which auto does not allow; name a codec"
+            "compression.up: auto",
+            "a link that grants each round must know an update's size in advance, which auto does not allow; name a codec",
         ),
     ),
 )

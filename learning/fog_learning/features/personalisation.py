@@ -20,14 +20,18 @@ def has_personalised_blocks(job: JobFile) -> bool:
 
 def _check_held_out(job: JobFile) -> None:
     if 0 < job.stated_slots <= job.held_out:
-        raise ConfigError(f"adaptation.held_out: {job.held_out} of {job.stated_slots} nodes leave none that trains; lower it")
+        raise ConfigError(
+            f"adaptation.held_out: {job.held_out} of {job.stated_slots} nodes leave none that trains; lower it"
+        )
     if job.held_out and job.data.may_move_rows:
         raise ConfigError(
             "adaptation.held_out: examples move between the nodes of this job, so others would train on those of held-out nodes; remove the key"
         )
 
 
-_NEEDS_FEDERATED_REASON: Final = "each node evaluates the adapted model on its own data; set `evaluation: {where: federated}`"
+_NEEDS_FEDERATED_REASON: Final = (
+    "each node evaluates the adapted model on its own data; set `evaluation: {where: federated}`"
+)
 ADAPTATION: Final = Feature(
     "adaptation",
     "Adaptation",
@@ -43,13 +47,19 @@ ADAPTATION: Final = Feature(
 def _check_has_personalised_models(job: JobFile) -> None:
     method, plan = plan_of(job)
     if method.own(plan) == "none":
-        raise ConfigError(f"own_models: the nodes of this job have no personalised models (method {method.name}); remove the section")
+        raise ConfigError(
+            f"own_models: the nodes of this job have no personalised models (method {method.name}); remove the section"
+        )
 
 
 def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
     if job.own_models is not None and (destination := job.own_models.to or method_of(job).own_to) != "result":
         keys = ("most_mb", "wait_s") if destination == "nowhere" else ("most_mb",)
-        yield IneffectiveKeys("own_models", keys, f"with to: {destination} the models are not collected", "set to: result")
+        yield IneffectiveKeys(
+            "own_models", keys, f"with to: {destination} the models are not collected", "set to: result"
+        )
 
 
-PERSONALISED_MODELS: Final = Feature("own_models", "Personalised models", rules=(_check_has_personalised_models,), ineffective_keys=_ineffective_keys)
+PERSONALISED_MODELS: Final = Feature(
+    "own_models", "Personalised models", rules=(_check_has_personalised_models,), ineffective_keys=_ineffective_keys
+)

@@ -17,7 +17,9 @@ from fog_learning.job.sections import JobFile
 
 def check_other_models(job: JobFile) -> None:
     group_models = {f"models.{name}": group.model for name, group in (job.models or {}).items()}
-    for key_path, model in (group_models | {f"data.views.{name}": view.model for name, view in job.data.resolved_views.items()}).items():
+    for key_path, model in (
+        group_models | {f"data.views.{name}": view.model for name, view in job.data.resolved_views.items()}
+    ).items():
         if is_pretrained(model) and has_known_method(job):
             raise ConfigError(f"{key_path}.model: only the job's own section `model` can name a pretrained model")
 
@@ -26,7 +28,9 @@ def _check_method(job: JobFile) -> None:
     method = method_of(job)
     if method.segments is not None or method.branches or not method.reads_data:
         reason = "cuts its model" if method.reads_data else "reads no data set"
-        raise ConfigError(f"model.name: method {method.name} {reason}, so it cannot train a pretrained one; choose a method such as fedavg")
+        raise ConfigError(
+            f"model.name: method {method.name} {reason}, so it cannot train a pretrained one; choose a method such as fedavg"
+        )
 
 
 def _check_one_column(job: JobFile) -> None:
@@ -42,7 +46,9 @@ def _with_source_folder(job: JobFile, folder: Path) -> JobFile:
     if (source_path := folder / (Path(source).expanduser() if source.startswith("~/") else source)).is_dir():
         return replace(job, model=job.model | {"source": str(source_path.resolve())})
     if source.startswith((".", "/", "~")) or source_path.is_file():
-        raise ConfigError(f"model.source: {source_path} is not a folder; give the one that holds config.json and model.safetensors")
+        raise ConfigError(
+            f"model.source: {source_path} is not a folder; give the one that holds config.json and model.safetensors"
+        )
     return job
 
 
@@ -59,14 +65,20 @@ FEATURE: Final = Feature(
             "its base decides the shape, which data.image.size or model.max_tokens can change",
             lambda job: "input_shape" in job.model,
         ),
-        Conflict("model.lora_rank", "only `train: lora` has adapters", lambda job: "lora_rank" in job.model and job.model.get("train") != "lora"),
+        Conflict(
+            "model.lora_rank",
+            "only `train: lora` has adapters",
+            lambda job: "lora_rank" in job.model and job.model.get("train") != "lora",
+        ),
         Conflict("model.exits", "it has no side heads"),
         Conflict("models", "all nodes have the same base"),
         conflict_unless_default("data.scale", "it scales its inputs as it was trained to"),
         Conflict("data.views", "it sees whole images or texts"),
         Conflict("data.windows", "it takes images or texts"),
         Conflict("data.public", "public examples do not get its preprocessing"),
-        Conflict("data.missing", "no number can stand in for a text, though `drop` works", lambda job: job.data.fills_missing),
+        Conflict(
+            "data.missing", "no number can stand in for a text, though `drop` works", lambda job: job.data.fills_missing
+        ),
         _check_one_column,
     ),
 )

@@ -19,10 +19,17 @@ NODE_EXPOSURE_CONFLICTS: Final = (
     Conflict("method.local_steps: auto", "auto reads each node's loss; give a number"),
     Conflict("adaptation", "it reports each node's own metrics; remove the section"),
     Conflict("own_models.to: result", "a personalised model tells of one node; set to: nodes"),
-    Conflict("participation.by: importance", "it needs the length of each update; choose random or fair", uses_importance_sampling),
+    Conflict(
+        "participation.by: importance",
+        "it needs the length of each update; choose random or fair",
+        uses_importance_sampling,
+    ),
 )
 UPDATE_EXPOSURE_CONFLICTS: Final = (
-    Conflict("checkpoint.every_s", "a crash would repeat rounds, and two results of one round reveal an update; remove the key"),
+    Conflict(
+        "checkpoint.every_s",
+        "a crash would repeat rounds, and two results of one round reveal an update; remove the key",
+    ),
     Conflict("rounds", "the updates of a round must begin from the same weights; remove the section"),
     Conflict("stragglers.late: accept", "a late update would count on its own; set late: drop"),
     Conflict("participation.grants", "the link would choose and garble single updates; remove the key"),
@@ -32,4 +39,6 @@ UPDATE_EXPOSURE_CONFLICTS: Final = (
 
 def check_secret_seeds(job: JobFile) -> None:
     if job.privacy.secret_seeds and job.learner is UNSET and job.strategy is UNSET:
-        raise ConfigError("privacy.secret_seeds: it protects the noise of a Learner or a Strategy, and the job has neither; use privacy.dp")
+        raise ConfigError(
+            "privacy.secret_seeds: it protects the noise of a Learner or a Strategy, and the job has neither; use privacy.dp"
+        )

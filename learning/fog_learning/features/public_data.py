@@ -15,7 +15,9 @@ def _check_source(job: JobFile) -> None:
     data = job.data
     assert data.public is not UNSET
     if data.public.name is None and data.local:
-        raise ConfigError("data.public.name: nodes that own their data (data.local: true) have no rows in common; name a data set that all have")
+        raise ConfigError(
+            "data.public.name: nodes that own their data (data.local: true) have no rows in common; name a data set that all have"
+        )
     if data.public.name == data.name:
         hint = "name another data set" if data.local else "remove the key, and data.public.rows are set aside"
         raise ConfigError(f"data.public.name: {data.name} holds the nodes' own rows; {hint}")
@@ -25,5 +27,8 @@ FEATURE: Final = Feature(
     "data.public",
     "Public examples",
     error_template=BLAME_FEATURE,
-    rules=(Conflict("data.views", "with data.views each node would see these rows in its own way; remove one of the two"), _check_source),
+    rules=(
+        Conflict("data.views", "with data.views each node would see these rows in its own way; remove one of the two"),
+        _check_source,
+    ),
 )

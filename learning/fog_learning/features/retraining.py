@@ -20,14 +20,22 @@ FEATURE: Final = Feature(
     "Retraining",
     error_template="{key}: this does not go with `retrain`, which {reason}",
     rules=(
-        Conflict("method.name", _ONE_MODEL_REASON, lambda job: (not method_of(job).gives_model or method_of(job).branches) and not job.models),
+        Conflict(
+            "method.name",
+            _ONE_MODEL_REASON,
+            lambda job: (not method_of(job).gives_model or method_of(job).branches) and not job.models,
+        ),
         Conflict("models", _ONE_MODEL_REASON),
     ),
 )
 
 _STAY_ON_NODE_REASON: Final = "captured examples stay on their node; remove the key"
 _CAPTURED_ROW_CONFLICTS: Final = (
-    Conflict("method.name", "it needs one model of which only updates travel; use fedavg, fog or gossip", lambda job: not method_of(job).learners),
+    Conflict(
+        "method.name",
+        "it needs one model of which only updates travel; use fedavg, fog or gossip",
+        lambda job: not method_of(job).learners,
+    ),
     *(Conflict(key, _STAY_ON_NODE_REASON) for key in ("privacy.share_samples", "data.shared", "data.arrive")),
     Conflict("data.views", "requests are whole examples; remove the section"),
     Conflict("method.layers", "the result must be a whole model; remove the key"),
@@ -57,7 +65,9 @@ WITHOUT_OLD_ROWS: Final = Feature(
 
 def captured_rows_conflict(job: JobFile) -> tuple[str, str] | None:
     """Return the key that keeps a job from training on captured rows, and the reason; None if it can."""
-    return next((violation for conflict in _CAPTURED_ROW_CONFLICTS for violation in conflict.violations(job).items()), None)
+    return next(
+        (violation for conflict in _CAPTURED_ROW_CONFLICTS for violation in conflict.violations(job).items()), None
+    )
 
 
 def check_can_train_on_captured(job: JobFile) -> None:

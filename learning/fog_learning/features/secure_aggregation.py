@@ -35,10 +35,17 @@ FEATURE: Final = Feature(
     "Secure aggregation",
     error_group="privacy",
     rules=(
-        Conflict("method.name", "the nodes of $method need more than a sum of updates; use fedavg or fog", lambda job: not method_of(job).secure),
+        Conflict(
+            "method.name",
+            "the nodes of $method need more than a sum of updates; use fedavg or fog",
+            lambda job: not method_of(job).secure,
+        ),
         Conflict("privacy.dp.unit: node", "the server must see each update to clip it; set unit: row"),
         Conflict("contributions", "valuing a node needs its single update, which the sum hides; remove one of the two"),
-        Conflict("topology: auto", "the links that nodes announce would decide who shares a sum; give `layers` or `parents`, or remove the key"),
+        Conflict(
+            "topology: auto",
+            "the links that nodes announce would decide who shares a sum; give `layers` or `parents`, or remove the key",
+        ),
         Conflict(
             "aggregation",
             "$rule needs each single update; use mean, or fog with cluster heads",
@@ -49,7 +56,11 @@ FEATURE: Final = Feature(
             "masked updates cannot be compressed; compress only `down`",
             lambda job: _is_star(job) and job.compression and job.compression.up != "none",
         ),
-        Conflict("nodes", f"a sum hides its updates only among {MIN_GROUP_SIZE} nodes or more in a round", find_violations=_too_few_nodes_errors),
+        Conflict(
+            "nodes",
+            f"a sum hides its updates only among {MIN_GROUP_SIZE} nodes or more in a round",
+            find_violations=_too_few_nodes_errors,
+        ),
         *UPDATE_EXPOSURE_CONFLICTS,
         *NODE_EXPOSURE_CONFLICTS,
     ),

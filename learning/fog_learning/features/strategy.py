@@ -22,17 +22,23 @@ def _check_code_and_method(job: JobFile) -> None:
     if bool(job.strategy.factory) == bool(job.strategy.name):
         raise ConfigError('strategy: give exactly one of `import: "module:Strategy"` and `name: ENTRY_POINT`')
     if job.strategy.name and (job.strategy.project or job.strategy.shipped):
-        raise ConfigError("strategy.project: strategy.name is that of an installed package, so no folder is sent; remove the key, or use `import`")
+        raise ConfigError(
+            "strategy.project: strategy.name is that of an installed package, so no folder is sent; remove the key, or use `import`"
+        )
     method = method_of(job)
     if not method.strategies:
         supporting_methods = ", ".join(name for name in METHODS if METHODS[name].strategies)
-        raise ConfigError(f"strategy: method {method.name} does not run a Strategy; remove the section, or choose one of {supporting_methods}")
+        raise ConfigError(
+            f"strategy: method {method.name} does not run a Strategy; remove the section, or choose one of {supporting_methods}"
+        )
 
 
 def _with_project(job: JobFile, folder: Path) -> JobFile:
     if (strategy := job.strategy) is UNSET or not strategy.factory:
         return job
-    return replace(job, strategy=replace(strategy, project=project_folder("strategy", strategy.factory, strategy.project, folder)))
+    return replace(
+        job, strategy=replace(strategy, project=project_folder("strategy", strategy.factory, strategy.project, folder))
+    )
 
 
 def _has_server_optimizer(job: JobFile) -> bool:
@@ -43,7 +49,9 @@ def _codec_conflicts(subject: str) -> tuple[Conflict, ...]:
     union_reason = f"{subject} also changes weights that no update touches, so union saves little; name another codec"
     return (
         Conflict(
-            "compression.up: sign", "compression.up: sign moves each weight by compression.step; remove one of the two", error_template=BLAME_FEATURE
+            "compression.up: sign",
+            "compression.up: sign moves each weight by compression.step; remove one of the two",
+            error_template=BLAME_FEATURE,
         ),
         Conflict("compression.down: union", union_reason, error_template=BLAME_SETTING),
     )
@@ -66,7 +74,11 @@ FEATURE: Final = Feature(
 )
 WITH_COMPRESSION: Final = Feature("strategy", FEATURE.title, rules=_codec_conflicts("a strategy"))
 SERVER_OPTIMIZER: Final = Feature(
-    "method.server_optimizer", "Server optimiser", when=_has_server_optimizer, name="server_optimizer", rules=_codec_conflicts("a server_optimizer")
+    "method.server_optimizer",
+    "Server optimiser",
+    when=_has_server_optimizer,
+    name="server_optimizer",
+    rules=_codec_conflicts("a server_optimizer"),
 )
 
 
@@ -77,6 +89,9 @@ def check_server_step(job: JobFile, plan: OptimizerSettings) -> None:
             "aggregation: each keeps every update for the job's `strategy`, and this job has none; use mean, which gives the same model"
         )
     # A plug-in's plan may have another default than none.
-    run_validation_step(replace(job, method=job.method | {"server_optimizer": plan.server_optimizer}), (WITH_COMPRESSION, SERVER_OPTIMIZER))
+    run_validation_step(
+        replace(job, method=job.method | {"server_optimizer": plan.server_optimizer}),
+        (WITH_COMPRESSION, SERVER_OPTIMIZER),
+    )
     for ineffective in plan.idle_optimizer_keys():
         refuse_ineffective_keys(plan, "method", ineffective.keys, ineffective.why)

@@ -45,7 +45,9 @@ def _check_refused_features(job: JobFile) -> None:
     method = method_of(job)
     for name, reason in method.refuses.items():
         feature = FEATURES_BY_NAME[name]
-        if feature.is_requested(job) and feature is not anomalies.FEATURE:  # its own rule names the methods that have it
+        if (
+            feature.is_requested(job) and feature is not anomalies.FEATURE
+        ):  # its own rule names the methods that have it
             raise ConfigError(
                 f"{feature.key}: method {method.name} {reason}; do without it, or choose a method that has it (see `fogctl docs features`)"
             )
@@ -85,7 +87,12 @@ VALIDATION_STEPS: Final[tuple[ValidationStep, ...]] = (
     (views.with_slot_per_view, windows.FEATURE, images.AUGMENTATION, images.with_input_shape),
     (_check_refused_features,),
     (retraining.FEATURE, retraining.WITHOUT_OLD_ROWS),
-    (secure_aggregation.FEATURE, differential_privacy.FEATURE, differential_privacy.PER_ROW, differential_privacy.PER_NODE),
+    (
+        secure_aggregation.FEATURE,
+        differential_privacy.FEATURE,
+        differential_privacy.PER_ROW,
+        differential_privacy.PER_NODE,
+    ),
     (privacy.check_secret_seeds, learner.FEATURE),
     (strategy.FEATURE,),
     SECTIONS_STEP,
@@ -93,7 +100,14 @@ VALIDATION_STEPS: Final[tuple[ValidationStep, ...]] = (
     (pretrained.check_other_models, pretrained.FEATURE),
     METHOD_STEP,
     (metrics.FEATURE, metrics.check_learner_metrics),
-    (basics.check_plan, checkpoints.FEATURE, basics.with_model_shape, basics.with_node_count, check_groups, views.FEATURE),
+    (
+        basics.check_plan,
+        checkpoints.FEATURE,
+        basics.with_model_shape,
+        basics.with_node_count,
+        check_groups,
+        views.FEATURE,
+    ),
 )
 """A job is refused with its first error. To list all problems, `validate` goes on with the next step, so no step may rely on an earlier one."""
 
@@ -105,5 +119,8 @@ CHECKED_BY_METHODS: Final = (
 )
 """Their rules depend on the protocol, so a method that has one of them applies these in its `Method.check`."""
 
-FEATURES: Final = (*(entry for step in VALIDATION_STEPS for entry in step if isinstance(entry, Feature)), *CHECKED_BY_METHODS)
+FEATURES: Final = (
+    *(entry for step in VALIDATION_STEPS for entry in step if isinstance(entry, Feature)),
+    *CHECKED_BY_METHODS,
+)
 FEATURES_BY_NAME: Final = {feature.name: feature for feature in FEATURES if feature.name}

@@ -12,19 +12,25 @@ def check_explicit_topology(job: JobFile) -> None:
     """ConfigError if `layers` and `parents` are both given, or `parents` has a circle."""
     topology = job.given_topology
     if topology.parents and topology.layers is not None:
-        raise ConfigError("topology: `parents` names every inner node, while `layers` chooses them automatically; give one of the two")
+        raise ConfigError(
+            "topology: `parents` names every inner node, while `layers` chooses them automatically; give one of the two"
+        )
     for node in topology.parents:
         ancestor, path = topology.parents[node], [node]
         while ancestor in topology.parents and ancestor not in path:
             path.append(ancestor)
             ancestor = topology.parents[ancestor]
         if ancestor in path:
-            raise ConfigError(f"topology.parents: {' -> '.join([*path, ancestor])} is a cycle; one of these nodes must have no parent")
+            raise ConfigError(
+                f"topology.parents: {' -> '.join([*path, ancestor])} is a cycle; one of these nodes must have no parent"
+            )
 
 
 def check_auto_topology(job: JobFile) -> None:
     if job.topology == "auto" and "topology" in (method := method_of(job)).sections and method.name != "fog":
-        raise ConfigError(f"topology: the costs of a tree of method {method.name} are not known; give `layers` or `parents`")
+        raise ConfigError(
+            f"topology: the costs of a tree of method {method.name} are not known; give `layers` or `parents`"
+        )
 
 
 def key_that_pins_tree(job: JobFile) -> str | None:

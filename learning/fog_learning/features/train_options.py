@@ -21,7 +21,10 @@ ROW_MOVEMENT_MODULE: Final = "protocols.offload.movement.row_ops"
 UNSUPPORTED_BY_MODULE: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     "training.ops": ((), ""),
     "methods.per_fedavg.ops": ((), ""),
-    "methods.ditto.ops": (("local_epochs",), "counts the steps of its two models by method.local_steps and method.own_steps"),
+    "methods.ditto.ops": (
+        ("local_epochs",),
+        "counts the steps of its two models by method.local_steps and method.own_steps",
+    ),
     "research.centralized.ops": (("local_epochs",), "takes a batch of every node in each of its method.round_steps"),
     ROW_MOVEMENT_MODULE: (
         ("schedule", "local_epochs", "class_weights"),
@@ -32,7 +35,10 @@ UNSUPPORTED_BY_MODULE: Final[dict[str, tuple[tuple[str, ...], str]]] = {
         "also learns from the outputs of other nodes, in separate steps",
     ),
     "research.fcddt.ops": (OPTIONAL_TRAIN_KEYS, "cuts the model, so that no node has the whole training step"),
-    "research.vertical.ops.training": (OPTIONAL_TRAIN_KEYS, "cuts the model, so that no node has the whole training step"),
+    "research.vertical.ops.training": (
+        OPTIONAL_TRAIN_KEYS,
+        "cuts the model, so that no node has the whole training step",
+    ),
 }
 """Module of a training op, in this package -> (the options that it does not support, the reason after "method NAME")."""
 UNSUPPORTED_BY_DEFAULT: Final = (OPTIONAL_TRAIN_KEYS, "has its own training step")
@@ -49,13 +55,19 @@ def check_train_options(job: JobFile, ops: tuple[Op, ...]) -> None:
             raise ConfigError(f"train.{key}: method {job.method['name']} {reason}; remove the key")
     train = job.train
     if train.optimizer == "adamw":
-        refuse_ineffective_keys(train, "train", ("momentum",), "adamw has built-in momentum; only optimizer: sgd reads it")
+        refuse_ineffective_keys(
+            train, "train", ("momentum",), "adamw has built-in momentum; only optimizer: sgd reads it"
+        )
     if train.local_epochs is not UNSET and "local_steps" in job.method:
-        raise ConfigError("train.local_epochs: method.local_steps also sets the length of a round; remove one of the two")
+        raise ConfigError(
+            "train.local_epochs: method.local_steps also sets the length of a round; remove one of the two"
+        )
     if train.dtype == "float64":
         refuse_ineffective_keys(train, "train", ("precision",), "a model in float64 (train.dtype) computes in float64")
     if job.regression:
-        refuse_ineffective_keys(train, "train", ("class_weights", "label_smoothing"), "`loss: mse` is for regression, which has no classes")
+        refuse_ineffective_keys(
+            train, "train", ("class_weights", "label_smoothing"), "`loss: mse` is for regression, which has no classes"
+        )
     if job.evaluation.where == "none":
         refuse_ineffective_keys(job.evaluation, "evaluation", ("batch_size",), "nothing is evaluated with where: none")
     if isinstance(train.class_weights, tuple):
@@ -68,23 +80,36 @@ def check_train_options(job: JobFile, ops: tuple[Op, ...]) -> None:
 def ineffective_keys_of_one_step(job: JobFile, local_steps: int) -> Iterator[IneffectiveKeys]:
     """Keys without effect if each round is a single step from the round's weights, with a fresh optimiser, as the op `train` takes it."""
     if local_steps == 1 and job.data.arrive is None and job.learner is UNSET:
-        yield IneffectiveKeys("method", ("prox_mu",), "the proximal term is 0 in the first step of a round", "raise method.local_steps")
         yield IneffectiveKeys(
-            "train", ("momentum",), "a node begins each round with a fresh optimiser, and takes one step", "raise method.local_steps"
+            "method", ("prox_mu",), "the proximal term is 0 in the first step of a round", "raise method.local_steps"
+        )
+        yield IneffectiveKeys(
+            "train",
+            ("momentum",),
+            "a node begins each round with a fresh optimiser, and takes one step",
+            "raise method.local_steps",
         )
 
 
 def check_class_weights(weights: tuple[float, ...], classes: int) -> None:
     """Raise ConfigError unless there is one weight for each class."""
     if len(weights) != classes:
-        raise ConfigError(f"train.class_weights: {len(weights)} weights for {classes} classes; give one for each class, or use balanced")
+        raise ConfigError(
+            f"train.class_weights: {len(weights)} weights for {classes} classes; give one for each class, or use balanced"
+        )
 
 
 def _unsupported_reason(job: JobFile, ops: tuple[Op, ...], key: str) -> str | None:
     """The reason why the job's training ops do not support the key; None if they do."""
     modules = {op.function.partition(":")[0].removeprefix("fog_learning.") for op in ops if op.steps is not no_step}
-    modules = {ROW_MOVEMENT_MODULE} if job.data.arrive is not None and ROW_MOVEMENT_MODULE in modules else modules - {ROW_MOVEMENT_MODULE}
-    restrictions = [UNSUPPORTED_BY_MODULE.get(module, UNSUPPORTED_BY_DEFAULT) for module in sorted(modules)] or [UNSUPPORTED_BY_DEFAULT]
+    modules = (
+        {ROW_MOVEMENT_MODULE}
+        if job.data.arrive is not None and ROW_MOVEMENT_MODULE in modules
+        else modules - {ROW_MOVEMENT_MODULE}
+    )
+    restrictions = [UNSUPPORTED_BY_MODULE.get(module, UNSUPPORTED_BY_DEFAULT) for module in sorted(modules)] or [
+        UNSUPPORTED_BY_DEFAULT
+    ]
     return next((reason for keys, reason in restrictions if key in keys), None)
 
 
@@ -93,25 +118,36 @@ def _check_schedule(job: JobFile) -> None:
     if schedule is None:
         return
     if schedule.kind != "cosine":
-        refuse_ineffective_keys(schedule, "train.schedule", ("min_lr",), f"only kind: cosine reads it, this is {schedule.kind}")
+        refuse_ineffective_keys(
+            schedule, "train.schedule", ("min_lr",), f"only kind: cosine reads it, this is {schedule.kind}"
+        )
     if schedule.kind != "step":
-        refuse_ineffective_keys(schedule, "train.schedule", ("every", "factor"), f"only kind: step reads it, this is {schedule.kind}")
+        refuse_ineffective_keys(
+            schedule, "train.schedule", ("every", "factor"), f"only kind: step reads it, this is {schedule.kind}"
+        )
     elif schedule.every >= train.rounds:
         raise ConfigError(
             f"train.schedule: the learning rate would first fall after {schedule.every} rounds, and the job has {train.rounds}; set `schedule: "
             "{kind: step, every: N}` with a smaller N"
         )
     if schedule.warmup_rounds >= train.rounds:
-        raise ConfigError(f"train.schedule.warmup_rounds: expected less than train.rounds ({train.rounds}), got {schedule.warmup_rounds:g}")
+        raise ConfigError(
+            f"train.schedule.warmup_rounds: expected less than train.rounds ({train.rounds}), got {schedule.warmup_rounds:g}"
+        )
     if schedule.min_lr >= train.lr:
         raise ConfigError(f"train.schedule.min_lr: expected less than train.lr ({train.lr:g}), got {schedule.min_lr:g}")
 
 
 def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
     if (schedule := job.train.lr_schedule) is not None and schedule.kind != "step":
-        yield IneffectiveKeys("train.schedule", ("every", "factor"), f"only kind: step reads it, this is {schedule.kind}")
+        yield IneffectiveKeys(
+            "train.schedule", ("every", "factor"), f"only kind: step reads it, this is {schedule.kind}"
+        )
 
 
 FEATURE: Final = Feature(
-    "train", "Options of the training loop", rules=(lambda job: check_train_options(job, method_of(job).ops),), ineffective_keys=_ineffective_keys
+    "train",
+    "Options of the training loop",
+    rules=(lambda job: check_train_options(job, method_of(job).ops),),
+    ineffective_keys=_ineffective_keys,
 )

@@ -18,7 +18,11 @@ from fog_learning.models.groups import check_model_section
 
 def with_slot_per_view(job: JobFile) -> JobFile:
     """The job with a slot for each of its views, on the node that the view names, unless it says another number."""
-    nodes, view_count, source_nodes = job.nodes, len(job.data.views), [view.node for view in job.data.resolved_views.values() if view.node]
+    nodes, view_count, source_nodes = (
+        job.nodes,
+        len(job.data.views),
+        [view.node for view in job.data.resolved_views.values() if view.node],
+    )
     if source_nodes and job.data.local:
         if len(set(source_nodes)) < view_count:
             raise ConfigError("data.views: name a different node for each source, or no nodes at all")
@@ -34,18 +38,26 @@ def _check_sources(job: JobFile) -> None:
     """Keys of views that are of use only to sources with data or a model of their own."""
     data, views, method = job.data, job.data.resolved_views, method_of(job)
     if data.local and not method.branches:
-        raise ConfigError(f"data.views: nodes that own their data (data.local: true) see it as it is with method {method.name}; remove the section")
+        raise ConfigError(
+            f"data.views: nodes that own their data (data.local: true) see it as it is with method {method.name}; remove the section"
+        )
     for name, view in views.items():
         key_path = f"data.views.{name}"
         if not data.local and (key := next((key for key in ("node", "data") if getattr(view, key)), "")):
             raise ConfigError(f"{key_path}.{key}: this key needs nodes that have their own data; set data.local: true")
         if view.data == data.name:
-            raise ConfigError(f"{key_path}.data: all sources see {data.name} unless they name another data set; remove the key")
+            raise ConfigError(
+                f"{key_path}.data: all sources see {data.name} unless they name another data set; remove the key"
+            )
         if view.model and method.models_differ:
-            raise ConfigError(f"{key_path}.model: this key is for the sources of one joint model; give a node a whole model in the section `models`")
+            raise ConfigError(
+                f"{key_path}.model: this key is for the sources of one joint model; give a node a whole model in the section `models`"
+            )
         if view.model and not method.branches:
             raise ConfigError(f"{key_path}.model: method {method.name} trains one model for all nodes; remove the key")
-        if forbidden_key := next((key for key in ("weights", "import", "module", "classes", "exits") if key in view.model), ""):
+        if forbidden_key := next(
+            (key for key in ("weights", "import", "module", "classes", "exits") if key in view.model), ""
+        ):
             raise ConfigError(
                 f"{key_path}.model.{forbidden_key}: a source runs the first blocks of a built-in model, starting from random weights; remove the key"
             )
@@ -61,16 +73,23 @@ def _check_sources(job: JobFile) -> None:
             "leave `data` and `model` out of one view"
         )
     if any(view.data for view in views.values()) and isinstance(data.scale, FixedScale):
-        raise ConfigError("data.scale: fixed numbers fit only one data set, but the sources see several; use shared, per_node or none")
+        raise ConfigError(
+            "data.scale: fixed numbers fit only one data set, but the sources see several; use shared, per_node or none"
+        )
 
 
 def _check_views(job: JobFile) -> None:
     data, slots, method = job.data, job.stated_slots, method_of(job)
     if slots != len(data.views):
-        raise ConfigError(f"nodes.count: {slots} nodes wanted, but data.views has {len(data.views)} views, one for each; remove the key")
+        raise ConfigError(
+            f"nodes.count: {slots} nodes wanted, but data.views has {len(data.views)} views, one for each; remove the key"
+        )
     if not data.local:
         refuse_ineffective_keys(
-            job.evaluation, "evaluation", ("holdout",), "with data.views the nodes evaluate the model on the data set's test part"
+            job.evaluation,
+            "evaluation",
+            ("holdout",),
+            "with data.views the nodes evaluate the model on the data set's test part",
         )
     dataset_shape = known_shape(data.name)
     for slot, (name, view) in enumerate(data.resolved_views.items()):
@@ -79,8 +98,12 @@ def _check_views(job: JobFile) -> None:
         dataset_name = data.for_slot(slot).name
         if (shape := known_shape(dataset_name)) is not None and (mismatch := view.mismatch_reason(shape[0])):
             raise ConfigError(f"data.views.{name}: {dataset_name} has no view with {mismatch}")
-    if not method.branches and (shape_mismatch := describe_shape_mismatch(data.resolved_views, dataset_shape and dataset_shape[0])):
-        raise ConfigError(f"data.views: method {method.name} trains one model for all nodes, so their examples need one shape ({shape_mismatch})")
+    if not method.branches and (
+        shape_mismatch := describe_shape_mismatch(data.resolved_views, dataset_shape and dataset_shape[0])
+    ):
+        raise ConfigError(
+            f"data.views: method {method.name} trains one model for all nodes, so their examples need one shape ({shape_mismatch})"
+        )
 
 
 FEATURE: Final = Feature(

@@ -18,11 +18,15 @@ def _with_forecast(job: JobFile) -> JobFile:
     assert windows is not UNSET
     for key, name in (("time", windows.time), ("group", windows.group)):
         if name is not None and (name in data.features or (name == data.label and (key == "time" or job.regression))):
-            raise ConfigError(f"data.windows.{key}: {name} orders the rows, so it cannot be {'the label' if name == data.label else 'a feature'} too")
+            raise ConfigError(
+                f"data.windows.{key}: {name} orders the rows, so it cannot be {'the label' if name == data.label else 'a feature'} too"
+            )
     if windows.forecast is None or "registry" in job.model:
         return job
     if not job.regression or data.label is None:
-        raise ConfigError("data.windows.forecast: a forecast needs `loss: mse`, and data.label with the column whose next values it predicts")
+        raise ConfigError(
+            "data.windows.forecast: a forecast needs `loss: mse`, and data.label with the column whose next values it predicts"
+        )
     if (outputs := job.model.get("classes", windows.forecast)) != windows.forecast:
         raise ConfigError(f"model.classes: {outputs}, but the forecast has {windows.forecast} values; remove the key")
     return replace(job, model=job.model | {"classes": windows.forecast}) if job.model else job
@@ -36,12 +40,18 @@ FEATURE: Final = Feature(
         Conflict("data.views", "sources do not see windows; choose columns with data.features"),
         Conflict("data.public", "public windows would overlap those that are held out"),
         Conflict(
-            "data.arrive", "as the files grow, windows that were held out would come to train", lambda job: has_setting(job, "data.arrive.rate: live")
+            "data.arrive",
+            "as the files grow, windows that were held out would come to train",
+            lambda job: has_setting(job, "data.arrive.rate: live"),
         ),
         Conflict("data.columns", "the columns of windows are known by their names"),
         conflict_unless_default("data.id", "a window is known by its group and time"),
         Conflict("data.kinds", "windows hold only numbers and booleans"),
-        Conflict("data.missing", "values in windows are not filled in; with `drop` such a row leaves a gap", lambda job: job.data.fills_missing),
+        Conflict(
+            "data.missing",
+            "values in windows are not filled in; with `drop` such a row leaves a gap",
+            lambda job: job.data.fills_missing,
+        ),
         _with_forecast,
     ),
 )

@@ -43,7 +43,11 @@ class Aggregation(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def min_updates(self) -> int:
         """Updates that the rule needs with the job's own `byzantine`; 1 without it."""
-        return 2 * self.byzantine + EXTRA_UPDATES_NEEDED[self.rule] if self.byzantine is not None and self.rule in EXTRA_UPDATES_NEEDED else 1
+        return (
+            2 * self.byzantine + EXTRA_UPDATES_NEEDED[self.rule]
+            if self.byzantine is not None and self.rule in EXTRA_UPDATES_NEEDED
+            else 1
+        )
 
 
 def byzantine_tolerance(rule: str, byzantine: int, updates: int) -> int | None:

@@ -30,9 +30,15 @@ def pinned_base_files(model: Mapping[str, Any]) -> dict[str, StoredFile]:
     if "seed" in (card := model.get("card") or {}):
         model = card["model"]
     try:
-        return base | {str(model.get("weights")): msgspec.convert(model["weights_file"], StoredFile)} if "weights_file" in model else base
+        return (
+            base | {str(model.get("weights")): msgspec.convert(model["weights_file"], StoredFile)}
+            if "weights_file" in model
+            else base
+        )
     except msgspec.ValidationError:
-        raise ConfigError("model.weights_file is set by the coordinator; remove the key, and set `weights: NAME:N`") from None
+        raise ConfigError(
+            "model.weights_file is set by the coordinator; remove the key, and set `weights: NAME:N`"
+        ) from None
 
 
 def with_local_weights(spec: Mapping[str, Any]) -> dict[str, Any]:
@@ -40,6 +46,13 @@ def with_local_weights(spec: Mapping[str, Any]) -> dict[str, Any]:
     local_spec = dict(spec)
     for key in ("model", "learner"):
         if references := local_spec.get(key, {}).get("weights"):
-            section = {section_key: value for section_key, value in local_spec[key].items() if section_key not in ("weights_file", "weight_files")}
-            local_spec[key] = {**section, "weights": local_name(references) if isinstance(references, str) else [*map(local_name, references)]}
+            section = {
+                section_key: value
+                for section_key, value in local_spec[key].items()
+                if section_key not in ("weights_file", "weight_files")
+            }
+            local_spec[key] = {
+                **section,
+                "weights": local_name(references) if isinstance(references, str) else [*map(local_name, references)],
+            }
     return local_spec

@@ -13,6 +13,9 @@ def shared_blocks(layers: Collection[str], tensors: Iterable[str]) -> set[str]:
     """Names of the blocks that `layers` means; empty `layers` mean all. tensors: names of the model's tensors, in its order."""
     blocks = list(dict.fromkeys(tensor.split(".")[0] for tensor in tensors))
     excluded_blocks = {
-        name.removeprefix(EXCLUDE_PREFIX) or last_block for name in layers if name.startswith(EXCLUDE_PREFIX) for last_block in blocks[-1:]
+        name.removeprefix(EXCLUDE_PREFIX) or last_block
+        for name in layers
+        if name.startswith(EXCLUDE_PREFIX)
+        for last_block in blocks[-1:]
     }
     return set(layers) if layers and not excluded_blocks else set(blocks) - excluded_blocks

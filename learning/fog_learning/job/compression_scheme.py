@@ -29,7 +29,13 @@ class Scheme(Struct, frozen=True, array_like=True, omit_defaults=True):
 
     def __str__(self) -> str:
         """The form in the numbers of a Run, e.g. 'ternary 0.01'; `parse` is the inverse."""
-        return " ".join([self.codec, *([f"{self.amount:.12g}"] if self.amount else []), *(["stochastic"] if self.stochastic else [])])
+        return " ".join(
+            [
+                self.codec,
+                *([f"{self.amount:.12g}"] if self.amount else []),
+                *(["stochastic"] if self.stochastic else []),
+            ]
+        )
 
     @classmethod
     def parse(cls, text: str) -> Scheme:

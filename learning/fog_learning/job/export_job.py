@@ -25,14 +25,22 @@ def export_job_spec(version: ModelVersion, precision: Precision, caller_names_da
         "model": {"registry": version.ref, "precision": precision},
         "nodes": {"count": 1},
     }
-    if card.privacy and card.privacy.data and not caller_names_data:  # whatever an export measures on those rows would get no noise
+    if (
+        card.privacy and card.privacy.data and not caller_names_data
+    ):  # whatever an export measures on those rows would get no noise
         if precision != "float32":
-            raise ConfigError(f"{version.ref} protects the rows of {version.data}, so {precision} needs public ones: --set data.name=NAME")
+            raise ConfigError(
+                f"{version.ref} protects the rows of {version.data}, so {precision} needs public ones: --set data.name=NAME"
+            )
     elif version.data_keys:
         spec |= {"data": dict(version.data_keys), "seed": version.seed}
         spec["method"]["views"] = spec["data"].pop("views", {})
     elif version.data or caller_names_data:
-        spec["data"] = {"name": version.data, "label": card.label, "features": list(card.inputs.features if card.inputs else ())}
+        spec["data"] = {
+            "name": version.data,
+            "label": card.label,
+            "features": list(card.inputs.features if card.inputs else ()),
+        }
     elif card.learner is UNSET and (precision != "float32" or card.model.get("exits")):
         reason = "was trained without a data set" if version.job else "was pushed, so its data is unknown"
         float32_hint = "" if card.model.get("exits") else "; `--precision float32` needs none"

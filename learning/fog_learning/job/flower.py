@@ -18,7 +18,12 @@ STRATEGY_MODULE: Final = "fog_learning.strategies.flower"
 _Rate = Annotated[float, Meta(ge=0, le=1e12)]
 _Decay = Annotated[float, Meta(ge=0, lt=1)]
 _Count = Annotated[int, Meta(ge=0, le=1_000_000)]
-_ADAPTIVE_PARAMETERS: Final = {"eta": _Rate, "beta_1": _Decay, "beta_2": _Decay, "tau": Annotated[float, Meta(gt=0, le=1e12)]}
+_ADAPTIVE_PARAMETERS: Final = {
+    "eta": _Rate,
+    "beta_1": _Decay,
+    "beta_2": _Decay,
+    "tau": Annotated[float, Meta(gt=0, le=1e12)],
+}
 STRATEGY_PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "FedAvg": {},
     "FedProx": {"proximal_mu": _Rate},
@@ -53,13 +58,17 @@ def validate_arguments(strategy: FlowerStrategy) -> dict[str, float]:
     """
     types = STRATEGY_PARAMETERS.get(strategy.name)
     if types is None or types.keys() != strategy.arguments.keys():
-        raise ConfigError(f"this version of foglearn does not know Flower's strategy {strategy.name!r} with these arguments")
+        raise ConfigError(
+            f"this version of foglearn does not know Flower's strategy {strategy.name!r} with these arguments"
+        )
     arguments = {}
     for key, argument_type in types.items():
         try:
             arguments[key] = msgspec.convert(strategy.arguments[key], argument_type, strict=False)
         except msgspec.ValidationError as error:
-            raise ConfigError(f"Flower's {strategy.name} has {key}={strategy.arguments[key]:g}: {str(error).lower()}") from None
+            raise ConfigError(
+                f"Flower's {strategy.name} has {key}={strategy.arguments[key]:g}: {str(error).lower()}"
+            ) from None
     return arguments
 
 
@@ -95,7 +104,10 @@ def without_added_strategy(spec: Mapping[str, Any]) -> dict[str, Any]:
 
 def format_call(name: str, arguments: Mapping[str, Any]) -> str:
     """Return a strategy as one would write it in Python, such as `FedProx(proximal_mu=0.1)`."""
-    argument_list = ", ".join(f"{key}={value:g}" if isinstance(value, float) else f"{key}={value!r}" for key, value in sorted(arguments.items()))
+    argument_list = ", ".join(
+        f"{key}={value:g}" if isinstance(value, float) else f"{key}={value!r}"
+        for key, value in sorted(arguments.items())
+    )
     return f"{name}({argument_list})" if argument_list else name
 
 

@@ -46,7 +46,9 @@ def ineffective_key_warnings(ineffective_keys: Iterable[IneffectiveKeys], raw_jo
         for key in ineffective.keys:
             if isinstance(section, Mapping) and section.get(key):
                 remedy = f"remove it, or {ineffective.instead}" if ineffective.instead else "remove it"
-                warnings.setdefault(f"{ineffective.section}.{key}", f"this key has no effect: {ineffective.why}; {remedy}")
+                warnings.setdefault(
+                    f"{ineffective.section}.{key}", f"this key has no effect: {ineffective.why}; {remedy}"
+                )
     return warnings
 
 

@@ -13,8 +13,16 @@ from fog_common.wire.files.projects import ShippedProject
 from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.job.metric_names import normalise_metric_name
 
-Reference = Annotated[str, Meta(pattern=r"^([A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*)?\Z", description='"module:Name", such as "train:MyLearner"')]
-MetricName = Annotated[str, Meta(pattern=r"^[A-Za-z][ -~]{0,39}\Z", description="a letter, then ASCII, at most 40 characters")]
+Reference = Annotated[
+    str,
+    Meta(
+        pattern=r"^([A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*)?\Z",
+        description='"module:Name", such as "train:MyLearner"',
+    ),
+]
+MetricName = Annotated[
+    str, Meta(pattern=r"^[A-Za-z][ -~]{0,39}\Z", description="a letter, then ASCII, at most 40 characters")
+]
 Goal = Literal["max", "min"]
 MAX_METRICS: Final = 20
 MAX_WEIGHT_FILES: Final = 16
@@ -68,7 +76,9 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
                 raise ValueError(f"weights: {problem}")
         names = [reference.partition(":")[0] for reference in self.weight_references]
         if duplicate_name := next((name for name in names if names.count(name) > 1), ""):
-            raise ValueError(f"weights names {duplicate_name} twice, but context.weights({duplicate_name!r}) gives one file; keep one")
+            raise ValueError(
+                f"weights names {duplicate_name} twice, but context.weights({duplicate_name!r}) gives one file; keep one"
+            )
 
     @property
     def weight_references(self) -> tuple[str, ...]:
@@ -82,4 +92,6 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     @property
     def resolved_metrics(self) -> dict[str, Metric]:
         """The key `metrics`, whichever way each is written."""
-        return {name: setting if isinstance(setting, Metric) else Metric(setting) for name, setting in self.metrics.items()}
+        return {
+            name: setting if isinstance(setting, Metric) else Metric(setting) for name, setting in self.metrics.items()
+        }

@@ -105,15 +105,24 @@ class NodeProfile(Struct, frozen=True, dict=True):
         """Figures that were not measured."""
         if self.facts is None:
             return ("everything",)
-        measurements = {"flops": self.facts.flops, "op_s": self.facts.op_s, "rtt_s": self.facts.rtt_s, "bytes_s": self.facts.bandwidth_bytes_s}
-        return tuple(name for name, value in measurements.items() if not value) + (("message_s",) if self.facts.message_s is None else ())
+        measurements = {
+            "flops": self.facts.flops,
+            "op_s": self.facts.op_s,
+            "rtt_s": self.facts.rtt_s,
+            "bytes_s": self.facts.bandwidth_bytes_s,
+        }
+        return tuple(name for name, value in measurements.items() if not value) + (
+            ("message_s",) if self.facts.message_s is None else ()
+        )
 
     @property
     def assumed_energy_fields(self) -> tuple[str, ...]:
         """Names of the watts and joules that the agent's configuration leaves out."""
         reported_values = {name: getattr(self.effective_facts, name) for name in DEFAULT_ENERGY_VALUES}
         return tuple(
-            name for name, default_values in DEFAULT_ENERGY_VALUES.items() if reported_values[name] is None or reported_values[name] in default_values
+            name
+            for name, default_values in DEFAULT_ENERGY_VALUES.items()
+            if reported_values[name] is None or reported_values[name] in default_values
         )
 
     def without_memory_limit(self) -> NodeProfile:

@@ -73,12 +73,21 @@ OBJECTIVES: Final[dict[str, Objective]] = {
     for objective in (
         Objective("latency", "seconds of a training step", lambda cost, _: cost.seconds),
         Objective(
-            "energy", "joules of all nodes that take part", lambda cost, _: TIE_BREAK_PER_S * cost.seconds + cost.joules, (*ENERGY_KEYS, *SPEED_KEYS)
+            "energy",
+            "joules of all nodes that take part",
+            lambda cost, _: TIE_BREAK_PER_S * cost.seconds + cost.joules,
+            (*ENERGY_KEYS, *SPEED_KEYS),
         ),
         # every node that owns data saves the same bytes, every other node none: the seconds decide
-        Objective("bytes", "megabytes on the network", lambda cost, _: TIE_BREAK_PER_S * cost.seconds + cost.bytes / 1e6),
         Objective(
-            "weighted", "the sum of the three at the prices of `placement.weights`", _weighted_price, (*SPEED_KEYS, *ENERGY_KEYS), uses_weights=True
+            "bytes", "megabytes on the network", lambda cost, _: TIE_BREAK_PER_S * cost.seconds + cost.bytes / 1e6
+        ),
+        Objective(
+            "weighted",
+            "the sum of the three at the prices of `placement.weights`",
+            _weighted_price,
+            (*SPEED_KEYS, *ENERGY_KEYS),
+            uses_weights=True,
         ),
     )
 }

@@ -39,7 +39,8 @@ SAMPLING_RULES: Final[dict[str, SamplingRule]] = {
     "random": SamplingRule(keeps_stats=False),
     "importance": SamplingRule(needs_measurements=True, reweights_updates=True),
     "fast": SamplingRule(
-        lambda stats, round_number: stats.response_time_s if round_number % EXPLORE_EVERY else stats.last_called_round, needs_measurements=True
+        lambda stats, round_number: stats.response_time_s if round_number % EXPLORE_EVERY else stats.last_called_round,
+        needs_measurements=True,
     ),
     "fair": SamplingRule(lambda stats, round_number: stats.last_called_round),
 }
@@ -48,7 +49,9 @@ SAMPLING_RULES: Final[dict[str, SamplingRule]] = {
 
 def random_draw(seed: int, round_number: int, slot: int) -> float:
     """A uniform number from 0 to 1 that depends on nothing else, so that a node's absence changes no other node's lot."""
-    return int.from_bytes(blake2b(f"participation/{seed}/{round_number}/{slot}".encode(), digest_size=8).digest()) / 2**64
+    return (
+        int.from_bytes(blake2b(f"participation/{seed}/{round_number}/{slot}".encode(), digest_size=8).digest()) / 2**64
+    )
 
 
 class Participation(Struct, frozen=True, forbid_unknown_fields=True):

@@ -41,7 +41,9 @@ class Pretrained(Struct, frozen=True, forbid_unknown_fields=True):
     def pinned(self) -> PinnedBase:
         """The key `base`. ConfigError without it."""
         if self.base is None:
-            raise ConfigError(f"model.source: {self.source} is only fetched when a job with it is submitted, planned or simulated")
+            raise ConfigError(
+                f"model.source: {self.source} is only fetched when a job with it is submitted, planned or simulated"
+            )
         return self.base
 
     @property
@@ -62,4 +64,6 @@ def pretrained_of(model: Mapping[str, Any]) -> Pretrained | None:
     """Read a `model` section, or the one in its card; None for other models. ConfigError if it is malformed."""
     if not is_pretrained(model := (model.get("card") or {}).get("model", model)):
         return None
-    return config.convert({key: model[key] for key in Pretrained.__struct_fields__ if key in model}, Pretrained, key="model")
+    return config.convert(
+        {key: model[key] for key in Pretrained.__struct_fields__ if key in model}, Pretrained, key="model"
+    )

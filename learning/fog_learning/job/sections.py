@@ -48,7 +48,12 @@ class Asynchrony(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Adaptation(Struct, frozen=True, forbid_unknown_fields=True):
-    steps: Annotated[tuple[Annotated[int, Meta(ge=0, le=10_000)], ...], Meta(min_length=1, max_length=8)] = (0, 1, 5, 20)
+    steps: Annotated[tuple[Annotated[int, Meta(ge=0, le=10_000)], ...], Meta(min_length=1, max_length=8)] = (
+        0,
+        1,
+        5,
+        20,
+    )
     """The numbers of fine-tuning steps after which the model is evaluated, in ascending order. The steps are plain SGD, without a schedule or
     clipping."""
     lr: Annotated[float, Meta(gt=0)] | None = None
@@ -86,7 +91,9 @@ class Arrivals(Struct, frozen=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         if (self.rate == "live") == (self.intervals > 0):
-            raise ValueError("intervals: set the number of intervals over which the examples arrive; with rate: live leave the key out")
+            raise ValueError(
+                "intervals: set the number of intervals over which the examples arrive; with rate: live leave the key out"
+            )
 
 
 class SharedData(Struct, frozen=True, forbid_unknown_fields=True):
@@ -117,7 +124,10 @@ Fraction = Annotated[float, Meta(gt=0, le=1)]
 BlockName = Annotated[str, Meta(pattern=r"^[^,]+$", description="the name of a block of the model")]
 ClassMetric = Annotated[
     str,
-    Meta(pattern=r"^(accuracy|macro_f1|loss|recall_(0|[1-9][0-9]{0,2}))\Z", description="accuracy, macro_f1, loss, or recall_K for class number K"),
+    Meta(
+        pattern=r"^(accuracy|macro_f1|loss|recall_(0|[1-9][0-9]{0,2}))\Z",
+        description="accuracy, macro_f1, loss, or recall_K for class number K",
+    ),
 ]
 MAX_NODES: Final = 10_000
 
@@ -259,7 +269,9 @@ class Train(Struct, frozen=True, forbid_unknown_fields=True):
     examples / `batch_size` steps, rounded up. Every batch is full, so a batch may span two epochs."""
     clip_norm: Positive | UnsetType = UNSET
     """Clips the gradient of each step to this L2 norm. If it is left out, gradients are not clipped."""
-    class_weights: Literal["balanced"] | Annotated[tuple[Positive, ...], Meta(min_length=2, max_length=100_000)] | UnsetType = UNSET
+    class_weights: (
+        Literal["balanced"] | Annotated[tuple[Positive, ...], Meta(min_length=2, max_length=100_000)] | UnsetType
+    ) = UNSET
     """Weights the classes in the training loss. Give one weight for each class, in the order of the model's outputs, or `balanced`, which makes each
     weight inversely proportional to the frequency of the class in the node's training data. Evaluation reports the unweighted loss."""
     label_smoothing: Annotated[float, Meta(ge=0, lt=1)] | UnsetType = UNSET
@@ -271,7 +283,13 @@ class Train(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def lr_schedule(self) -> Schedule | None:
         """The key `schedule`, whichever way it is written."""
-        return None if self.schedule is UNSET else self.schedule if isinstance(self.schedule, Schedule) else Schedule(self.schedule)
+        return (
+            None
+            if self.schedule is UNSET
+            else self.schedule
+            if isinstance(self.schedule, Schedule)
+            else Schedule(self.schedule)
+        )
 
     @property
     def has_default_loss(self) -> bool:
@@ -596,7 +614,11 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def root_averaging(self) -> Aggregation:
         """As `averaging`. A root that values the updates keeps each of them."""
-        return replace(self.averaging, rule="each") if self.contributions and self.averaging.is_streaming else self.averaging
+        return (
+            replace(self.averaging, rule="each")
+            if self.contributions and self.averaging.is_streaming
+            else self.averaging
+        )
 
     @property
     def checkpoint_every_s(self) -> float:
@@ -651,4 +673,6 @@ NEWER_SECTIONS: Final = ("models", "compression", "rounds", "adaptation", "own_m
 
 def job_spec(job: JobFile) -> dict[str, Any]:
     """The job as builtins with all defaults, as fog_learning.validation.job_reader.job_from reads and the coordinator stores it."""
-    return {key: value for key, value in msgspec.to_builtins(job).items() if value is not None or key not in NEWER_SECTIONS}
+    return {
+        key: value for key, value in msgspec.to_builtins(job).items() if value is not None or key not in NEWER_SECTIONS
+    }

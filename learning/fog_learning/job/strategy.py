@@ -9,7 +9,12 @@ from msgspec import Meta, Struct, field
 from fog_common.wire.files.projects import ShippedProject
 from fog_learning.job.learner import Reference
 
-EntryName = Annotated[str, Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9_.-]{0,63})?\Z", description="the name of an entry point, such as fedadagrad")]
+EntryName = Annotated[
+    str,
+    Meta(
+        pattern=r"^([A-Za-z0-9][A-Za-z0-9_.-]{0,63})?\Z", description="the name of an entry point, such as fedadagrad"
+    ),
+]
 
 
 class StrategySection(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

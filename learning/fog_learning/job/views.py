@@ -44,7 +44,9 @@ class View(Struct, frozen=True, forbid_unknown_fields=True):
 
     def select_channels(self, values: Sequence[T]) -> tuple[T, ...]:
         """Those of the view's channels. values: one per channel of the data set, or a single one that serves all."""
-        return tuple(values[channel] for channel in self.channels) if self.channels and len(values) > 1 else tuple(values)
+        return (
+            tuple(values[channel] for channel in self.channels) if self.channels and len(values) > 1 else tuple(values)
+        )
 
     def inputs(self, full_inputs: Inputs) -> Inputs:
         """Inputs of a model that takes examples as the source sees them. whole: those of examples as the data set has them."""
@@ -58,9 +60,7 @@ class View(Struct, frozen=True, forbid_unknown_fields=True):
     def mismatch_reason(self, full_shape: tuple[int, ...]) -> str | None:
         """Why examples of this shape have no such view, for a person; None if they do."""
         if self.channels and max(self.channels) >= full_shape[0]:
-            return (
-                f"channel {max(self.channels)}, but its examples have shape {list(full_shape)}, so the last channel or column is {full_shape[0] - 1}"
-            )
+            return f"channel {max(self.channels)}, but its examples have shape {list(full_shape)}, so the last channel or column is {full_shape[0] - 1}"
         if self.transform != "none" and len(full_shape) != 3:
             return f"{self.transform}, which needs images (channels, height, width), but its examples have shape {list(full_shape)}"
         return None

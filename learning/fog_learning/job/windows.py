@@ -31,9 +31,13 @@ class Windows(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
 
     def __post_init__(self) -> None:
         if self.gap is not None and self.time is None:
-            raise ValueError("gap: gaps are found by the time of each row; name its column with `time`, or remove the key")
+            raise ValueError(
+                "gap: gaps are found by the time of each row; name its column with `time`, or remove the key"
+            )
         if self.time is not None and self.time == self.group:
-            raise ValueError(f"group: {self.group} is the time; name the column that tells the series apart, or remove the key")
+            raise ValueError(
+                f"group: {self.group} is the time; name the column that tells the series apart, or remove the key"
+            )
 
     @property
     def windowing(self) -> Windowing:

@@ -61,10 +61,14 @@ MODELS: dict[str, ModelEntry] = {
     "leaf_cnn": ModelEntry("the CNN of the LEAF benchmark", LeafParameters, leaf_cnn),
     "alexnet": ModelEntry("narrow AlexNet, for images of 32x32 or more", NoParameters, alexnet, (3, 96, 96)),
     "vgg16": ModelEntry("VGG-16 with GroupNorm, for images of 32x32 or more", VggParameters, vgg16, (3, 32, 32)),
-    "autoencoder": ModelEntry("finds anomalies, for any input", AutoencoderParameters, autoencoder, (10,), reconstructs=True),
+    "autoencoder": ModelEntry(
+        "finds anomalies, for any input", AutoencoderParameters, autoencoder, (10,), reconstructs=True
+    ),
 }
 
-NON_ZOO_MODELS: dict[str, ModelEntry] = {PRETRAINED: ModelEntry("a model of Hugging Face, for images or text", Pretrained, trained_spec)}
+NON_ZOO_MODELS: dict[str, ModelEntry] = {
+    PRETRAINED: ModelEntry("a model of Hugging Face, for images or text", Pretrained, trained_spec)
+}
 """What `model.name` may be besides the zoo."""
 
 _FACTORY_PATTERN = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
@@ -92,7 +96,9 @@ def check_model(model: dict[str, Any]) -> None:
     _parse_model_section(model)
 
 
-def resolve_model(model: dict[str, Any], input_shape: Shape | None, classes: int | None, allow_models: Sequence[str] | None = None) -> ModelSpec:
+def resolve_model(
+    model: dict[str, Any], input_shape: Shape | None, classes: int | None, allow_models: Sequence[str] | None = None
+) -> ModelSpec:
     """The spec of a job's `model:` section on data of this shape.
 
     model: {name: mlp, …parameters}, {import: "pkg.mod:Factory", arguments: {…}} or {module: …, arguments: {…}}; all may hold `classes` and
@@ -102,23 +108,32 @@ def resolve_model(model: dict[str, Any], input_shape: Shape | None, classes: int
     ConfigError: unknown name or parameter, a shape that does not fit or is unknown. Refused: import not on the list.
     """
     entry, parameters, declared_shape, declared_classes = _parse_model_section(model)
-    shape, outputs = declared_shape or input_shape, 1 if entry is not None and entry.reconstructs else declared_classes or classes
+    shape, outputs = (
+        declared_shape or input_shape,
+        1 if entry is not None and entry.reconstructs else declared_classes or classes,
+    )
     if isinstance(parameters, Pretrained):
         if outputs is None:
             raise ConfigError("the number of classes is not known here; set model.classes in the job file")
         return trained_spec(parameters, (), outputs)
     if shape is None or outputs is None:
-        raise ConfigError("the shape of the data is not known here; set model.input_shape and model.classes in the job file")
+        raise ConfigError(
+            "the shape of the data is not known here; set model.input_shape and model.classes in the job file"
+        )
     if "module" in model:  # whether it may run is asked when it is built
         name = model_name(model)
-        return ModelSpec(name, shape, outputs, factory=name, arguments=dict(parameters), shipped=pinned_module(model) or name)
+        return ModelSpec(
+            name, shape, outputs, factory=name, arguments=dict(parameters), shipped=pinned_module(model) or name
+        )
     if entry is None:
         factory = str(model["import"])
         if allow_models is not None and not is_factory_allowed(factory, allow_models):
             allowed, module = ", ".join(sorted(allow_models)) or "none", factory.partition(":")[0]
             if any(entry.partition("@")[0] in (factory, module) for entry in allow_models):  # so it has a digest
                 digest = _file_digest(module) or "unknown, as it cannot be found"
-                raise Refused(f"model {factory}: the file of {module} is not the one that allow_models of the agent allows; its SHA-256 is {digest}")
+                raise Refused(
+                    f"model {factory}: the file of {module} is not the one that allow_models of the agent allows; its SHA-256 is {digest}"
+                )
             raise Refused(
                 f"model {factory} may not be imported on this node (allowed: {allowed}); add it to allow_models in the agent's configuration"
             )
@@ -131,7 +146,9 @@ def resolve_model(model: dict[str, Any], input_shape: Shape | None, classes: int
 def is_factory_allowed(factory: str, allow_models: Collection[str]) -> bool:
     """Whether a list of "pkg.mod:Factory" and "pkg.mod" holds this factory or its module. "…@DIGEST" holds it only while its file has this SHA-256."""
     for name, _, digest in (entry.partition("@") for entry in allow_models):
-        if name in (factory, factory.partition(":")[0]) and (not digest or digest == _file_digest(factory.partition(":")[0])):
+        if name in (factory, factory.partition(":")[0]) and (
+            not digest or digest == _file_digest(factory.partition(":")[0])
+        ):
             return True
     return False
 
@@ -140,7 +157,11 @@ def _file_digest(module: str) -> str:
     """SHA-256 of a module's file, which is not run for it; '' without one."""
     try:
         module_spec = importlib.util.find_spec(module)
-        return "" if module_spec is None or not module_spec.origin else hashlib.sha256(Path(module_spec.origin).read_bytes()).hexdigest()
+        return (
+            ""
+            if module_spec is None or not module_spec.origin
+            else hashlib.sha256(Path(module_spec.origin).read_bytes()).hexdigest()
+        )
     except (ImportError, OSError, ValueError):
         return ""
 
@@ -153,7 +174,11 @@ def placeholder_spec(model: dict[str, Any]) -> ModelSpec:
 
 def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any, Shape | None, int | None]:
     remaining_keys = dict(model)
-    classes, input_shape, weights = remaining_keys.pop("classes", None), remaining_keys.pop("input_shape", None), remaining_keys.pop("weights", None)
+    classes, input_shape, weights = (
+        remaining_keys.pop("classes", None),
+        remaining_keys.pop("input_shape", None),
+        remaining_keys.pop("weights", None),
+    )
     remaining_keys.pop("weights_file", None)
     if isinstance(weights, str) and ":" in weights:
         config.convert(weights, ModelReference, key="model.weights")
@@ -164,10 +189,14 @@ def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any,
     if classes is not None and (not isinstance(classes, int) or isinstance(classes, bool) or classes < 1):
         raise ConfigError(f"model.classes must be a whole number of at least 1, got {classes!r}")
     if input_shape is not None and not _is_shape(input_shape):
-        raise ConfigError(f"model.input_shape must be 1 to 3 whole numbers of at least 1, such as [1, 28, 28], got {input_shape!r}")
+        raise ConfigError(
+            f"model.input_shape must be 1 to 3 whole numbers of at least 1, such as [1, 28, 28], got {input_shape!r}"
+        )
     shape = tuple(input_shape) if input_shape is not None else None
     if parse_exit_keys(model).exits and is_custom_model(remaining_keys):
-        raise ConfigError("model.exits: only built-in models can have side heads; remove the key, or choose one of `fogctl models`")
+        raise ConfigError(
+            "model.exits: only built-in models can have side heads; remove the key, or choose one of `fogctl models`"
+        )
     remaining_keys = {key: value for key, value in remaining_keys.items() if key not in EXIT_KEYS}
     if "import" in remaining_keys or "module" in remaining_keys:
         kind = "import" if "import" in remaining_keys else "module"
@@ -187,10 +216,14 @@ def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any,
         return None, arguments, shape, classes
     name, entries = remaining_keys.pop("name", None), MODELS | NON_ZOO_MODELS
     if not isinstance(name, str) or name not in entries:
-        raise ConfigError(f'model.name {name!r} is unknown; allowed: {", ".join(entries)} (or import: "package.module:Factory")')
+        raise ConfigError(
+            f'model.name {name!r} is unknown; allowed: {", ".join(entries)} (or import: "package.module:Factory")'
+        )
     entry = entries[name]
     if unknown := [key for key in remaining_keys if key not in entry.parameters.__struct_fields__]:
-        allowed = ", ".join(("name", *entry.parameters.__struct_fields__, "classes", "input_shape", "weights", *EXIT_KEYS))
+        allowed = ", ".join(
+            ("name", *entry.parameters.__struct_fields__, "classes", "input_shape", "weights", *EXIT_KEYS)
+        )
         raise ConfigError(f"model.{unknown[0]} is unknown for model {name}; allowed: {allowed}")
     if name == PRETRAINED:
         return entry, pretrained_of(model), shape, classes
@@ -202,4 +235,8 @@ def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any,
 
 
 def _is_shape(value: Any) -> bool:
-    return isinstance(value, list | tuple) and 1 <= len(value) <= 3 and all(isinstance(n, int) and not isinstance(n, bool) and n >= 1 for n in value)
+    return (
+        isinstance(value, list | tuple)
+        and 1 <= len(value) <= 3
+        and all(isinstance(n, int) and not isinstance(n, bool) and n >= 1 for n in value)
+    )

@@ -42,7 +42,12 @@ class BranchedNetwork(nn.Module):
 
 
 def build_module(
-    spec: ModelSpec, first: int = 0, last: int | None = None, seed: int = 0, dtype: torch.dtype = torch.float32, training: bool = True
+    spec: ModelSpec,
+    first: int = 0,
+    last: int | None = None,
+    seed: int = 0,
+    dtype: torch.dtype = torch.float32,
+    training: bool = True,
 ) -> nn.Module:
     """Blocks first..last-1 of a model (last None: to the end), on the CPU, with their first weights.
 
@@ -71,7 +76,12 @@ def build_module(
     module = nn.Sequential(blocks)
     if spec.exits and (first, last) == (0, None):
         module = BranchedNetwork(
-            spec, blocks | {head.spec.name: build_module(head.spec, dtype=dtype).get_submodule(head.spec.name) for head in spec.exits}
+            spec,
+            blocks
+            | {
+                head.spec.name: build_module(head.spec, dtype=dtype).get_submodule(head.spec.name)
+                for head in spec.exits
+            },
         )
     fill_initial_weights(spec, lambda name, _: module.get_parameter(name).detach().numpy(), first, last, seed)
     return module
@@ -82,7 +92,9 @@ def _build_layer(layer: Layer, shape: Shape, dtype: torch.dtype) -> nn.Module:
         case Linear():
             return nn.Linear(shape[0], layer.features, dtype=dtype)
         case Conv():
-            return (nn.Conv1d if len(shape) == 2 else nn.Conv2d)(shape[0], layer.channels, layer.kernel, layer.stride, layer.padding, dtype=dtype)
+            return (nn.Conv1d if len(shape) == 2 else nn.Conv2d)(
+                shape[0], layer.channels, layer.kernel, layer.stride, layer.padding, dtype=dtype
+            )
         case GroupNorm():
             return nn.GroupNorm(layer.groups, shape[0], dtype=dtype)
         case MaxPool():
@@ -111,7 +123,9 @@ def _build_custom(spec: ModelSpec, seed: int) -> nn.Module:
         try:
             module = factory(input_shape=spec.input_shape, classes=spec.classes, **spec.arguments)
         except TypeError as error:
-            raise ConfigError(f"model {spec.factory} must take input_shape=, classes= and model.arguments: {error}") from None
+            raise ConfigError(
+                f"model {spec.factory} must take input_shape=, classes= and model.arguments: {error}"
+            ) from None
         except Exception as error:  # a user's module may raise any exception
             raise ConfigError(f"model {spec.factory} cannot be made: {type(error).__name__}: {error}") from None
         if not isinstance(module, nn.Module):

@@ -12,7 +12,9 @@ from fog_learning.models.layers import Shape
 
 def prepare_custom_module(module: nn.Module, input_shape: Shape) -> None:
     """Give lazy layers their weights, and an embedding whole numbers. ConfigError if the module cannot be trained on several nodes."""
-    if _first_lazy_tensor(module) or any(isinstance(layer, nn.Embedding | nn.EmbeddingBag) for layer in module.modules()):
+    if _first_lazy_tensor(module) or any(
+        isinstance(layer, nn.Embedding | nn.EmbeddingBag) for layer in module.modules()
+    ):
         with torch.no_grad():
             _run_first_forward(module.eval(), input_shape)
         module.train()
@@ -20,13 +22,23 @@ def prepare_custom_module(module: nn.Module, input_shape: Shape) -> None:
             raise ConfigError(f"has a lazy {lazy_name} that forward does not use; remove it")
     for name, value in module.state_dict().items():
         if name.endswith("_extra_state"):
-            raise ConfigError("has get_extra_state, which cannot be averaged; keep that state in buffers, or leave it out")
+            raise ConfigError(
+                "has get_extra_state, which cannot be averaged; keep that state in buffers, or leave it out"
+            )
         if value.is_complex():
-            raise ConfigError(f"has a complex {name}, which cannot be trained here; keep its real and imaginary parts as two tensors")
+            raise ConfigError(
+                f"has a complex {name}, which cannot be trained here; keep its real and imaginary parts as two tensors"
+            )
         if value.dtype not in DTYPES.values():
-            raise ConfigError(f"has {name} as {value.dtype}, which cannot be sent; allowed: {', '.join(map(str, DTYPES.values()))}")
+            raise ConfigError(
+                f"has {name} as {value.dtype}, which cannot be sent; allowed: {', '.join(map(str, DTYPES.values()))}"
+            )
     if not any(parameter.requires_grad for parameter in module.parameters()):
-        reason = "all its parameters are frozen (requires_grad is False)" if any(True for _ in module.parameters()) else "it has no parameters"
+        reason = (
+            "all its parameters are frozen (requires_grad is False)"
+            if any(True for _ in module.parameters())
+            else "it has no parameters"
+        )
         raise ConfigError(f"has nothing to train: {reason}")
 
 

@@ -39,11 +39,15 @@ def parse_exit_keys(model: Mapping[str, Any]) -> ExitKeys:
     present_keys = {key: model[key] for key in EXIT_KEYS if key in model}
     keys = config.convert(present_keys, ExitKeys, key="model") if present_keys else ExitKeys()
     if not keys.exits and (ineffective_keys := present_keys.keys() - {"exits"}):
-        raise ConfigError(f"model.{min(ineffective_keys)}: the model has no side heads; set model.exits, or remove the key")
+        raise ConfigError(
+            f"model.{min(ineffective_keys)}: the model has no side heads; set model.exits, or remove the key"
+        )
     if len(set(keys.exits)) < len(keys.exits):
         raise ConfigError("model.exits: a block is listed twice")
     if len(keys.exit_weights) not in (0, len(keys.exits)):
-        raise ConfigError(f"model.exit_weights: expected one number for each of the {len(keys.exits)} exits, got {len(keys.exit_weights)}")
+        raise ConfigError(
+            f"model.exit_weights: expected one number for each of the {len(keys.exits)} exits, got {len(keys.exit_weights)}"
+        )
     return keys
 
 
@@ -54,11 +58,20 @@ def with_exits(spec: ModelSpec, keys: ExitKeys) -> ModelSpec:
         raise ConfigError(
             f"model.exits: {unknown[0]!r} is not a block of model {spec.name} before its last; allowed: {', '.join(inner_blocks) or 'none'}"
         )
-    weights, heads = dict(zip(keys.exits, keys.exit_weights or [DEFAULT_EXIT_WEIGHT] * len(keys.exits), strict=True)), []
+    weights, heads = (
+        dict(zip(keys.exits, keys.exit_weights or [DEFAULT_EXIT_WEIGHT] * len(keys.exits), strict=True)),
+        [],
+    )
     for facts in (each for each in spec.facts() if each.name in weights):
         sides = facts.output_shape[1:]
         kernel = min(ceil(max(sides) / MAX_POOLED_SIDE), *sides) if sides else 1
-        layers: tuple[Layer, ...] = (*([MaxPool("pool", kernel)] if kernel > 1 else []), Flatten(), Linear("linear", spec.classes))
+        layers: tuple[Layer, ...] = (
+            *([MaxPool("pool", kernel)] if kernel > 1 else []),
+            Flatten(),
+            Linear("linear", spec.classes),
+        )
         block = Block(f"exit_{facts.name}", layers)
-        heads.append(SideHead(facts.name, ModelSpec(block.name, facts.output_shape, spec.classes, (block,)), weights[facts.name]))
+        heads.append(
+            SideHead(facts.name, ModelSpec(block.name, facts.output_shape, spec.classes, (block,)), weights[facts.name])
+        )
     return replace(spec, exits=tuple(heads))

@@ -40,10 +40,18 @@ def frozen_names(module: nn.Module, input_shape: Shape, initial_weights: Mapping
             with suppress(Exception):  # the module may refuse made-up values; the preflight tries it on real rows
                 module.train()(batch)
     state, buffers = module.state_dict(), {name for name, _ in module.named_buffers(remove_duplicate=False)}
-    changed = {name for name in initial_weights if name not in state or not is_bitwise_equal(state[name], initial_weights[name])}
+    changed = {
+        name
+        for name in initial_weights
+        if name not in state or not is_bitwise_equal(state[name], initial_weights[name])
+    }
     changed_layers = {name.rpartition(".")[0] for name in changed & buffers}
-    frozen_prefixes = tuple(f"{name}." for name, submodule in module.named_modules(remove_duplicate=False) if _is_frozen(submodule))
-    mutable_buffers = {name for name in buffers if name.rpartition(".")[0] in changed_layers or not name.startswith(frozen_prefixes)}
+    frozen_prefixes = tuple(
+        f"{name}." for name, submodule in module.named_modules(remove_duplicate=False) if _is_frozen(submodule)
+    )
+    mutable_buffers = {
+        name for name in buffers if name.rpartition(".")[0] in changed_layers or not name.startswith(frozen_prefixes)
+    }
     return frozenset(initial_weights.keys() - trainable - trainable_names(module) - changed - mutable_buffers)
 
 

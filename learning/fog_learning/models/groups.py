@@ -20,14 +20,23 @@ SHARED_MODEL_KEYS: Final = ("input_shape", "classes")
 def model_group_of(job: JobFile, slot: int, node: str, tier: str, site: str, labels: Mapping[str, str]) -> str:
     """The first group that selects the node of a slot; '' if none does."""
     groups = (job.models or {}).items()
-    return next((name for name, group in groups if group.select.admits(node, tier, site, labels) and slot in (group.select.slots or (slot,))), "")
+    return next(
+        (
+            name
+            for name, group in groups
+            if group.select.admits(node, tier, site, labels) and slot in (group.select.slots or (slot,))
+        ),
+        "",
+    )
 
 
 def job_for_group(job: JobFile, group: str) -> JobFile:
     """The job as if all its nodes had the model of this group. group: '' for the job's own model."""
     if not group or job.models is None:
         return job
-    return replace(job, model={**{key: job.model[key] for key in SHARED_MODEL_KEYS if key in job.model}, **job.models[group].model})
+    return replace(
+        job, model={**{key: job.model[key] for key in SHARED_MODEL_KEYS if key in job.model}, **job.models[group].model}
+    )
 
 
 def model_sections(job: JobFile) -> dict[str, dict[str, Any]]:
@@ -46,9 +55,13 @@ def check_groups(job: JobFile) -> None:
     for name, group in job.models.items():
         _check_selector(job, f"models.{name}.select", group.select)
         if key := next((key for key in group.model if key in SHARED_MODEL_KEYS), ""):
-            raise ConfigError(f"models.{name}.model.{key}: all models have the same inputs and outputs; set it in the job's `model`")
+            raise ConfigError(
+                f"models.{name}.model.{key}: all models have the same inputs and outputs; set it in the job's `model`"
+            )
         if key := next((key for key in ("weights", "exits", "registry") if key in group.model), ""):
-            raise ConfigError(f"models.{name}.model.{key}: a group's model starts from random weights and has no side heads; remove it")
+            raise ConfigError(
+                f"models.{name}.model.{key}: a group's model starts from random weights and has no side heads; remove it"
+            )
         check_model_section(f"models.{name}", group.model)
 
 
@@ -58,8 +71,12 @@ def check_groups_match_fleet(job: JobFile, node_locations: Mapping[str, tuple[st
         if min(group.select.slots, default=0) >= len(node_locations) or not any(
             group.select.admits(node, *location, {}) for node, location in node_locations.items()
         ):
-            available_nodes = ", ".join(f"{node} ({tier}, {site})" for node, (tier, site) in list(node_locations.items())[:8])
-            raise ConfigError(f"models.{name}.select: this fleet has no such node, only {available_nodes}, without labels; select by `slots`")
+            available_nodes = ", ".join(
+                f"{node} ({tier}, {site})" for node, (tier, site) in list(node_locations.items())[:8]
+            )
+            raise ConfigError(
+                f"models.{name}.select: this fleet has no such node, only {available_nodes}, without labels; select by `slots`"
+            )
 
 
 def check_model_section(key_path: str, model: dict[str, Any]) -> None:
@@ -75,6 +92,8 @@ def _check_selector(job: JobFile, key_path: str, select: GroupSelector) -> None:
     if select == GroupSelector():
         raise ConfigError(f"{key_path}: it selects all nodes; set names, tier, site, labels or slots")
     if (slots := job.nodes.count or len(selected_names)) and max(select.slots, default=0) >= slots:
-        raise ConfigError(f"{key_path}.slots: {max(select.slots)}, but the job's {slots} nodes have the slots 0 to {slots - 1}")
+        raise ConfigError(
+            f"{key_path}.slots: {max(select.slots)}, but the job's {slots} nodes have the slots 0 to {slots - 1}"
+        )
     if selected_names and (unknown_names := sorted(set(select.names) - set(selected_names))):
         raise ConfigError(f"{key_path}.names: {unknown_names[0]} is not among nodes.select.names")

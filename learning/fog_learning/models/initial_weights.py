@@ -24,7 +24,11 @@ def initial_weights(spec: ModelSpec, seed: int = 0) -> dict[str, np.ndarray[Any,
 
 
 def fill_initial_weights(
-    spec: ModelSpec, get_buffer: Callable[[str, Shape], np.ndarray[Any, Any]], first: int = 0, last: int | None = None, seed: int = 0
+    spec: ModelSpec,
+    get_buffer: Callable[[str, Shape], np.ndarray[Any, Any]],
+    first: int = 0,
+    last: int | None = None,
+    seed: int = 0,
 ) -> None:
     """As `initial_weights`, without a copy of the model. place: (name, shape) -> the contiguous array that takes the parameter's values."""
     shape = spec.shape_before(first)
@@ -32,13 +36,17 @@ def fill_initial_weights(
         rng = stream("weights", seed, block.name)
         for layer in block.layers:
             sizes = layer.parameters(shape)
-            flat = {kind: get_buffer(f"{block.name}.{layer.name}.{kind}", size).reshape(-1) for kind, size in sizes.items()}
+            flat = {
+                kind: get_buffer(f"{block.name}.{layer.name}.{kind}", size).reshape(-1) for kind, size in sizes.items()
+            }
             if isinstance(layer, Linear | Conv):
                 fan_in = prod(sizes["weight"][1:])
                 bounds = (sqrt(6 / fan_in), 0.0) if layer.init == "he" else (1 / sqrt(fan_in), 1 / sqrt(fan_in))
                 for values, bound in zip((flat["weight"], flat["bias"]), bounds, strict=True):
                     for offset in range(0, len(values), DRAW_CHUNK_VALUES):
-                        values[offset : offset + DRAW_CHUNK_VALUES] = rng.uniform(-bound, bound, min(DRAW_CHUNK_VALUES, len(values) - offset))
+                        values[offset : offset + DRAW_CHUNK_VALUES] = rng.uniform(
+                            -bound, bound, min(DRAW_CHUNK_VALUES, len(values) - offset)
+                        )
             elif isinstance(layer, GroupNorm):
                 flat["weight"][:], flat["bias"][:] = 1, 0
             shape = layer.output(shape)

@@ -40,14 +40,18 @@ class Junction(nn.Module):
         super().__init__()
         self.shape = shape
         size = prod(shape)
-        self.columns = nn.ParameterDict({str(slot): torch.zeros(size, width, dtype=dtype) for slot, width in enumerate(widths)})
+        self.columns = nn.ParameterDict(
+            {str(slot): torch.zeros(size, width, dtype=dtype) for slot, width in enumerate(widths)}
+        )
         self.bias = nn.Parameter(torch.zeros(size, dtype=dtype))
 
     def forward(self, features: TensorsBySlot) -> Tensor:
         """(B, *shape)"""
         slots = [slot for slot in self.columns if int(slot) in features]
         concatenated = torch.cat([features[int(slot)].flatten(1) for slot in slots], 1)
-        return linear(concatenated, torch.cat([self.columns[slot] for slot in slots], 1), self.bias).reshape(-1, *self.shape)
+        return linear(concatenated, torch.cat([self.columns[slot] for slot in slots], 1), self.bias).reshape(
+            -1, *self.shape
+        )
 
 
 class Concatenation(nn.Module):
@@ -59,7 +63,10 @@ class Concatenation(nn.Module):
 
     def forward(self, features: TensorsBySlot) -> Tensor:
         sample = next(iter(features.values()))
-        parts = [features[slot] if slot in features else sample.new_zeros(len(sample), *shape) for slot, shape in enumerate(self.shapes)]
+        parts = [
+            features[slot] if slot in features else sample.new_zeros(len(sample), *shape)
+            for slot, shape in enumerate(self.shapes)
+        ]
         return torch.cat(parts, 1)
 
 
@@ -68,7 +75,9 @@ def with_block_outline(spec: ModelSpec, module: nn.Module) -> ModelSpec:
     return replace(spec, told=outline_blocks(module, spec.input_shape))
 
 
-def build_branch_module(spec: ModelSpec, seed: int = 0, dtype: torch.dtype = torch.float32, training: bool = True) -> nn.Module:
+def build_branch_module(
+    spec: ModelSpec, seed: int = 0, dtype: torch.dtype = torch.float32, training: bool = True
+) -> nn.Module:
     """One of JointSpec.branches. training: as of `build_module`."""
     return build_module(spec, 0, len(spec.block_names), seed, dtype, training)
 
@@ -78,10 +87,23 @@ def build_shared_module(
 ) -> nn.Module:
     """The join of the features, and the first `count` shared blocks (None: all). The columns of a junction layer are 0. training: as of `build_module`."""
     shared = spec.shared
-    join = Junction(tuple(map(prod, spec.feature_shapes)), shared.input_shape, dtype) if spec.junction else Concatenation(spec.feature_shapes)
+    join = (
+        Junction(tuple(map(prod, spec.feature_shapes)), shared.input_shape, dtype)
+        if spec.junction
+        else Concatenation(spec.feature_shapes)
+    )
     if not shared.factory:
-        return nn.Sequential(OrderedDict([("junction", join), *build_module(shared, 0, count, seed, dtype).named_children()]))
-    module = build_module(spec.full_model, spec.first_shared_block, None if count is None else spec.first_shared_block + count, seed, dtype, training)
+        return nn.Sequential(
+            OrderedDict([("junction", join), *build_module(shared, 0, count, seed, dtype).named_children()])
+        )
+    module = build_module(
+        spec.full_model,
+        spec.first_shared_block,
+        None if count is None else spec.first_shared_block + count,
+        seed,
+        dtype,
+        training,
+    )
     if shared.input_shape != spec.full_model.shape_before(spec.first_shared_block):
         _widen_first_layer(module, spec, seed, dtype)
     return _prepend_module(module, "junction", join)
@@ -92,7 +114,9 @@ def build_joint_network(spec: JointSpec, dtype: torch.dtype = torch.float32) -> 
 
     A custom module is cut in evaluation mode, and stays in it.
     """
-    branches = Branches({str(slot): build_branch_module(each, dtype=dtype, training=False) for slot, each in enumerate(spec.branches)})
+    branches = Branches(
+        {str(slot): build_branch_module(each, dtype=dtype, training=False) for slot, each in enumerate(spec.branches)}
+    )
     shared = build_shared_module(spec, dtype=dtype, training=False)
     if spec.full_model.factory:
         return _prepend_module(shared, "branches", branches)
@@ -102,7 +126,9 @@ def build_joint_network(spec: JointSpec, dtype: torch.dtype = torch.float32) -> 
 def _prepend_module(module: nn.Module, name: str, prefix_module: nn.Module) -> nn.Module:
     """A part of a custom module, in which `first` runs before all else. Its tensors keep their names, which a Sequential around both would change."""
     if hasattr(module, name):
-        raise ConfigError(f"the module has a part named {name}, which a model over several sources needs for itself; rename it")
+        raise ConfigError(
+            f"the module has a part named {name}, which a model over several sources needs for itself; rename it"
+        )
     module.add_module(name, prefix_module)
     module.register_forward_pre_hook(lambda part, inputs: (part.get_submodule(name)(*inputs),), prepend=True)
     return module
@@ -118,7 +144,10 @@ def _widen_first_layer(module: nn.Module, spec: JointSpec, seed: int, dtype: tor
         spec.full_model.shape_before(spec.first_shared_block),
         spec.shared.input_shape,
     )
-    name, weight = next(((name, each) for name, each in module.get_submodule(block).named_parameters(block) if each.dim() > 1), ("", None))
+    name, weight = next(
+        ((name, each) for name, each in module.get_submodule(block).named_parameters(block) if each.dim() > 1),
+        ("", None),
+    )
     try:
         if weight is None:
             raise ValueError("it has no matrix of weights")

@@ -46,7 +46,12 @@ class Conv(Struct, frozen=True, tag="conv"):
     init: str = "fan_in"
 
     def output(self, shape: Shape) -> Shape:
-        return (self.channels, *_window_output_shape(shape, self.kernel, self.stride, self.padding, f"a {self.kernel}x{self.kernel} convolution"))
+        return (
+            self.channels,
+            *_window_output_shape(
+                shape, self.kernel, self.stride, self.padding, f"a {self.kernel}x{self.kernel} convolution"
+            ),
+        )
 
     def parameters(self, shape: Shape) -> dict[str, Shape]:
         return {"weight": (self.channels, shape[0], *(self.kernel,) * (len(shape) - 1)), "bias": (self.channels,)}
@@ -60,7 +65,10 @@ class MaxPool(Struct, frozen=True, tag="max_pool"):
     kernel: int
 
     def output(self, shape: Shape) -> Shape:
-        return (shape[0], *_window_output_shape(shape, self.kernel, self.kernel, 0, f"{self.kernel}x{self.kernel} pooling"))
+        return (
+            shape[0],
+            *_window_output_shape(shape, self.kernel, self.kernel, 0, f"{self.kernel}x{self.kernel} pooling"),
+        )
 
     def parameters(self, shape: Shape) -> dict[str, Shape]:
         return {}
@@ -119,10 +127,14 @@ Layer = Linear | Conv | MaxPool | GroupNorm | Relu | Flatten
 def _window_output_shape(shape: Shape, kernel: int, stride: int, padding: int, layer_description: str) -> Shape:
     if len(shape) == 2:
         if shape[1] + 2 * padding < kernel:
-            raise ConfigError(f"{layer_description.replace(f'{kernel}x{kernel}', f'{kernel}-wide')} does not fit into a signal of length {shape[1]}")
+            raise ConfigError(
+                f"{layer_description.replace(f'{kernel}x{kernel}', f'{kernel}-wide')} does not fit into a signal of length {shape[1]}"
+            )
         return ((shape[1] + 2 * padding - kernel) // stride + 1,)
     if len(shape) != 3:
-        raise ConfigError(f"{layer_description} needs images (channels, height, width) or signals (channels, length), not shape {shape}")
+        raise ConfigError(
+            f"{layer_description} needs images (channels, height, width) or signals (channels, length), not shape {shape}"
+        )
     _, height, width = shape
     if min(height, width) + 2 * padding < kernel:
         raise ConfigError(f"{layer_description} does not fit into {height}x{width} pixels")

@@ -53,7 +53,9 @@ def block_names(module: nn.Module, input_shape: Shape) -> tuple[str, ...]:
         for hook in hooks:
             hook.remove()
     if reused_block := next((name for name in used_blocks if used_blocks.count(name) > 1), None):
-        raise ConfigError(f"the module cannot be cut: forward uses its block {reused_block} {used_blocks.count(reused_block)} times")
+        raise ConfigError(
+            f"the module cannot be cut: forward uses its block {reused_block} {used_blocks.count(reused_block)} times"
+        )
     return tuple(used_blocks)
 
 
@@ -69,10 +71,15 @@ def outline_blocks(module: nn.Module, input_shape: Shape) -> tuple[BlockFacts, .
         record_shape(module, (module(probe_examples(module, input_shape, PROBE_BATCH_SIZES[0])),))
     for hook in hooks:
         hook.remove()
-    return tuple(BlockFacts(name, before, after, 0, 0, 0, 0) for name, (before, after) in zip(names, pairwise(shapes), strict=True))
+    return tuple(
+        BlockFacts(name, before, after, 0, 0, 0, 0)
+        for name, (before, after) in zip(names, pairwise(shapes), strict=True)
+    )
 
 
-def extract_segment(module: nn.Module, input_shape: Shape, first: int, last: int | None, training: bool = True) -> nn.Module:
+def extract_segment(
+    module: nn.Module, input_shape: Shape, first: int, last: int | None, training: bool = True
+) -> nn.Module:
     """Blocks first..last-1 of `module` (last None: to the end), with copies of its weights. training: the mode, which a part keeps for good.
 
     ConfigError names the reason if the module cannot be cut there.
@@ -88,7 +95,9 @@ def extract_segment(module: nn.Module, input_shape: Shape, first: int, last: int
     return stages[0 if first == 0 else 1]
 
 
-def split_module(module: nn.Module, input_shape: Shape, cut_before: list[str], training: bool = True) -> list[nn.Module]:
+def split_module(
+    module: nn.Module, input_shape: Shape, cut_before: list[str], training: bool = True
+) -> list[nn.Module]:
     """The module in len(before) + 1 tried parts, each but the first beginning with a block of `before`. ConfigError as of segment()."""
     make_pipeline, split_point = _import_splitter()
     _check_batch_independence(module, input_shape)
@@ -103,7 +112,9 @@ def split_module(module: nn.Module, input_shape: Shape, cut_before: list[str], t
             )
             stages = [pipe.get_stage_module(index) for index in range(len(cut_before) + 1)]
     except Exception as error:  # the splitter may raise any exception, even RecursionError
-        raise ConfigError(f"the module cannot be cut before {cut_description}: {_explain_split_failure(error)}") from None
+        raise ConfigError(
+            f"the module cannot be cut before {cut_description}: {_explain_split_failure(error)}"
+        ) from None
     _check_not_recurrent(stages)
     _check_cut_points(stages, cut_before)
     _check_weights(full_module, stages, cut_description)
@@ -135,7 +146,9 @@ def measure_blocks(module: nn.Module, input_shape: Shape) -> tuple[tuple[BlockFa
                 flops = _count_flops(first_stage, input_shape)
             except ConfigError as error:
                 cut_problems[name] = str(error)
-        parameters = sum(parameter.numel() for key, parameter in module.named_parameters() if key.startswith(f"{name}."))
+        parameters = sum(
+            parameter.numel() for key, parameter in module.named_parameters() if key.startswith(f"{name}.")
+        )
         blocks.append(
             BlockFacts(
                 name,
@@ -155,9 +168,18 @@ def measure_as_one_block(module: nn.Module, input_shape: Shape) -> BlockFacts:
     """The module as one block."""
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
         shape = tuple(module(probe_examples(module, input_shape, PROBE_BATCH_SIZES[0])).shape[1:])
-    value_bytes, parameters = torch.empty(0, dtype=_dtype(module)).element_size(), sum(parameter.numel() for parameter in module.parameters())
+    value_bytes, parameters = (
+        torch.empty(0, dtype=_dtype(module)).element_size(),
+        sum(parameter.numel() for parameter in module.parameters()),
+    )
     return BlockFacts(
-        "all", tuple(input_shape), shape, parameters, parameters * value_bytes, _count_flops(module, input_shape), prod(shape) * value_bytes
+        "all",
+        tuple(input_shape),
+        shape,
+        parameters,
+        parameters * value_bytes,
+        _count_flops(module, input_shape),
+        prod(shape) * value_bytes,
     )
 
 
@@ -182,7 +204,9 @@ def _explain_split_failure(error: BaseException) -> str:
         cause: BaseException | None = error
         while cause is not None and "data-dependent" not in str(cause).lower():
             cause = cause.__cause__ or cause.__context__
-        problem = "its control flow depends on data" if cause is not None else "torch.export cannot capture it as one graph"
+        problem = (
+            "its control flow depends on data" if cause is not None else "torch.export cannot capture it as one graph"
+        )
         return f"{problem}; write forward without Python branches on tensor values, or choose a method that trains it uncut"
     return text[:300] or type(error).__name__
 
@@ -192,11 +216,15 @@ def _check_cut_points(stages: list[nn.Module], cut_before: list[str]) -> None:
     for stage, name in zip(stages[1:], cut_before, strict=True):
         count = sum(node.op == "placeholder" for node in _graph(stage).nodes)
         if count != 1:
-            raise ConfigError(f"the module cannot be cut before {name}: {count} tensors cross the cut (a skip connection?); cut it elsewhere")
+            raise ConfigError(
+                f"the module cannot be cut before {name}: {count} tensors cross the cut (a skip connection?); cut it elsewhere"
+            )
     for stage, name in zip(stages[:-1], cut_before, strict=True):
         (output,) = (node.args[0] for node in _graph(stage).nodes if node.op == "output")
         if isinstance(output, tuple | list) and len(output) != 1:
-            raise ConfigError(f"the module cannot be cut before {name}: {len(output)} tensors cross the cut (a skip connection?); cut it elsewhere")
+            raise ConfigError(
+                f"the module cannot be cut before {name}: {len(output)} tensors cross the cut (a skip connection?); cut it elsewhere"
+            )
 
 
 def _check_not_recurrent(stages: list[nn.Module]) -> None:
@@ -244,7 +272,9 @@ def _check_results(full_module: nn.Module, stages: list[nn.Module], input_shape:
                     for part in parts:
                         value = part(value)
                 except Exception as error:
-                    raise ConfigError(f"the module cannot be cut before {cut_description}: with a batch of {size} it fails: {error}") from None
+                    raise ConfigError(
+                        f"the module cannot be cut before {cut_description}: with a batch of {size} it fails: {error}"
+                    ) from None
             outputs.append(value)
         if outputs[0].shape != outputs[1].shape or not torch.allclose(outputs[0], outputs[1], rtol=1e-4, atol=1e-5):
             raise ConfigError(
@@ -259,7 +289,10 @@ def _check_batch_independence(module: nn.Module, input_shape: Shape) -> None:
     x = probe_examples(module, input_shape, max(PROBE_BATCH_SIZES))
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
         module_copy.train()(x)
-        changed = next((name for name, buffer in module_copy.named_buffers() if not torch.equal(buffer, initial_buffers[name])), None)
+        changed = next(
+            (name for name, buffer in module_copy.named_buffers() if not torch.equal(buffer, initial_buffers[name])),
+            None,
+        )
         if changed:
             raise ConfigError(
                 f"the module cannot be cut: training changes its buffer {changed}, so parts of a batch would give other statistics; "
@@ -267,9 +300,15 @@ def _check_batch_independence(module: nn.Module, input_shape: Shape) -> None:
             )
         module_copy.eval()
         if not torch.allclose(
-            module_copy(x)[: min(PROBE_BATCH_SIZES)], module_copy(x[: min(PROBE_BATCH_SIZES)]), rtol=1e-4, atol=1e-5, equal_nan=True
+            module_copy(x)[: min(PROBE_BATCH_SIZES)],
+            module_copy(x[: min(PROBE_BATCH_SIZES)]),
+            rtol=1e-4,
+            atol=1e-5,
+            equal_nan=True,
         ):
-            raise ConfigError("the module cannot be cut: what it gives for an example depends on the other examples of the batch")
+            raise ConfigError(
+                "the module cannot be cut: what it gives for an example depends on the other examples of the batch"
+            )
 
 
 # -- pieces --------------------------------------------------------------------------------

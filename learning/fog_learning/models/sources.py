@@ -27,7 +27,9 @@ OutlineFunction = Callable[[ModelSpec], ModelSpec]
 def check_no_side_heads(spec: ModelSpec) -> None:
     """ConfigError for a model with side heads."""
     if spec.exits:
-        raise ConfigError(f"model {spec.name} has side heads, which cannot be trained over several sources; remove model.exits")
+        raise ConfigError(
+            f"model {spec.name} has side heads, which cannot be trained over several sources; remove model.exits"
+        )
 
 
 def source_input_shape(job: JobFile, spec: ModelSpec, slot: int) -> Shape | None:
@@ -53,13 +55,19 @@ def branch_spec(view: View, model: dict[str, Any], spec: ModelSpec, shape: Shape
         return replace(spec, input_shape=shape, told=spec.told[:first_shared_block])
     source_model = view.model or model
     if source_model is not model or shape != spec.input_shape:
-        spec = resolve_model({key: value for key, value in source_model.items() if key not in ("input_shape", "classes")}, shape, spec.classes)
+        spec = resolve_model(
+            {key: value for key, value in source_model.items() if key not in ("input_shape", "classes")},
+            shape,
+            spec.classes,
+        )
     if spec.factory:
         raise ConfigError(f"model {spec.factory} is a custom module, which only the job's section `model` can name")
     check_no_side_heads(spec)
     blocks = spec.blocks[: -1 if view.model else first_shared_block]
     if not blocks:
-        raise ConfigError(f"model {spec.name} has {', '.join(spec.block_names)}: none of them would run on its source, which runs all but the last")
+        raise ConfigError(
+            f"model {spec.name} has {', '.join(spec.block_names)}: none of them would run on its source, which runs all but the last"
+        )
     return replace(spec, blocks=blocks)
 
 
@@ -78,16 +86,23 @@ class JointSpec(Struct, frozen=True):
         """The same with the true blocks of the branches that are a custom module's. ConfigError if they are others for a source's shape."""
         shapes = dict.fromkeys(each.input_shape for each in self.branches if each.factory)
         spec_by_shape = {
-            shape: self.full_model if shape == self.full_model.input_shape else outline(replace(self.full_model, input_shape=shape))
+            shape: self.full_model
+            if shape == self.full_model.input_shape
+            else outline(replace(self.full_model, input_shape=shape))
             for shape in shapes
         }
-        if mismatch := next((each for each in spec_by_shape.values() if each.block_names != self.full_model.block_names), None):
+        if mismatch := next(
+            (each for each in spec_by_shape.values() if each.block_names != self.full_model.block_names), None
+        ):
             raise ConfigError(
                 f"model {mismatch.name} has the blocks {', '.join(mismatch.block_names)} for examples of shape {mismatch.input_shape}, and "
                 f"{', '.join(self.full_model.block_names)} for {self.full_model.input_shape}; it needs the same blocks for all sources"
             )
         branches = (
-            replace(each, told=spec_by_shape[each.input_shape].told[: self.first_shared_block]) if each.factory else each for each in self.branches
+            replace(each, told=spec_by_shape[each.input_shape].told[: self.first_shared_block])
+            if each.factory
+            else each
+            for each in self.branches
         )
         return replace(self, branches=tuple(branches))
 
@@ -111,25 +126,44 @@ class JointSpec(Struct, frozen=True):
         if measured_blocks and not self.junction:  # an estimate, as if the block were only the layer that is widened
             factor = shape[0] / self.full_model.shape_before(self.first_shared_block)[0]
             measured_blocks = (
-                replace(measured_blocks[0], parameters=round(measured_blocks[0].parameters * factor), flops=round(measured_blocks[0].flops * factor)),
+                replace(
+                    measured_blocks[0],
+                    parameters=round(measured_blocks[0].parameters * factor),
+                    flops=round(measured_blocks[0].flops * factor),
+                ),
                 *measured_blocks[1:],
             )
-        return replace(self.full_model, input_shape=shape, blocks=self.full_model.blocks[self.first_shared_block :], told=measured_blocks)
+        return replace(
+            self.full_model,
+            input_shape=shape,
+            blocks=self.full_model.blocks[self.first_shared_block :],
+            told=measured_blocks,
+        )
 
     def check(self, init: str) -> None:
         """ConfigError if the features cannot be joined. init: how the junction layer gets its first weights; '' without one."""
         size, widths = prod(self.shared.input_shape), list(map(prod, self.feature_shapes))
-        if init in ("average", "first") and (mismatched_slot := next((slot for slot, width in enumerate(widths) if width != size), None)) is not None:
+        if (
+            init in ("average", "first")
+            and (mismatched_slot := next((slot for slot, width in enumerate(widths) if width != size), None))
+            is not None
+        ):
             raise ConfigError(
                 f"method.junction.init: {init} needs features of {size} values from each source, slot {mismatched_slot} has {widths[mismatched_slot]}; use random"
             )
 
     def parameter_shapes(self) -> dict[str, Shape]:
         """Names and shapes of the parameters, as the job's result has them. ConfigError for an impossible `first_shared_block`, or a custom module."""
-        shapes = {f"branches.{slot}.{name}": shape for slot, spec in enumerate(self.branches) for name, shape in spec.parameter_shapes().items()}
+        shapes = {
+            f"branches.{slot}.{name}": shape
+            for slot, spec in enumerate(self.branches)
+            for name, shape in spec.parameter_shapes().items()
+        }
         shared = self.shared
         if self.junction:
             size = prod(shared.input_shape)
-            shapes |= {f"junction.columns.{slot}": (size, prod(shape)) for slot, shape in enumerate(self.feature_shapes)}
+            shapes |= {
+                f"junction.columns.{slot}": (size, prod(shape)) for slot, shape in enumerate(self.feature_shapes)
+            }
             shapes["junction.bias"] = (size,)
         return shapes | shared.parameter_shapes()

@@ -72,7 +72,9 @@ class ModelSpec(Struct, frozen=True):
             raise ConfigError(f"model {self.factory} is not built in: its blocks are not known here")
         end = len(self.blocks) if last is None else last
         if not 0 <= first < end <= len(self.blocks):
-            raise ConfigError(f"model {self.name} has blocks 0..{len(self.blocks) - 1} ({', '.join(self.block_names)}), not {first}..{end - 1}")
+            raise ConfigError(
+                f"model {self.name} has blocks 0..{len(self.blocks) - 1} ({', '.join(self.block_names)}), not {first}..{end - 1}"
+            )
         return self.blocks[first:end]
 
     def facts(self, bytes_per_value: int = 4) -> tuple[BlockFacts, ...]:
@@ -86,12 +88,22 @@ class ModelSpec(Struct, frozen=True):
                 try:
                     layer_output_shape = layer.output(shape)
                 except ConfigError as error:
-                    raise ConfigError(f"model {self.name}, block {block.name}: {error} (the data has shape {self.input_shape})") from None
+                    raise ConfigError(
+                        f"model {self.name}, block {block.name}: {error} (the data has shape {self.input_shape})"
+                    ) from None
                 parameters += sum(prod(size) for size in layer.parameters(shape).values())
                 flops += layer.flops(shape)
                 shape = layer_output_shape
             facts.append(
-                BlockFacts(block.name, block_input_shape, shape, parameters, parameters * bytes_per_value, flops, prod(shape) * bytes_per_value)
+                BlockFacts(
+                    block.name,
+                    block_input_shape,
+                    shape,
+                    parameters,
+                    parameters * bytes_per_value,
+                    flops,
+                    prod(shape) * bytes_per_value,
+                )
             )
         return tuple(facts)
 

@@ -34,7 +34,9 @@ def trust_module(module: ShippedModule, path: Path) -> None:
     except OSError as error:
         raise Refused(f"module {module.title} does not run: {path} cannot be read: {error.strerror}") from None
     if (digest := blake3(source).hexdigest()) != module.file.digest:
-        raise Refused(f"module {module.title} does not run: {path} is altered or another file, its digest is {digest[:12]}")
+        raise Refused(
+            f"module {module.title} does not run: {path} is altered or another file, its digest is {digest[:12]}"
+        )
     _trusted_sources[module.code_identity] = source
 
 
@@ -55,11 +57,18 @@ def run_module(module: ShippedModule) -> ModuleType:
         namespace = sys.modules[name] = ModuleType(name)  # dataclasses and torch's tracers look a class's module up
         namespace.__file__ = filename
         try:
-            linecache.cache[filename] = (len(source), None, decode_source(source).splitlines(keepends=True), filename)  # for inspect and tracebacks
+            linecache.cache[filename] = (
+                len(source),
+                None,
+                decode_source(source).splitlines(keepends=True),
+                filename,
+            )  # for inspect and tracebacks
             exec(compile(source, filename, "exec", dont_inherit=True), namespace.__dict__)
         except (Exception, SystemExit) as error:
             del sys.modules[name]
-            raise ConfigError(f"module {module.title} cannot be imported here: {type(error).__name__}: {error}") from None
+            raise ConfigError(
+                f"module {module.title} cannot be imported here: {type(error).__name__}: {error}"
+            ) from None
     return sys.modules[name]
 
 

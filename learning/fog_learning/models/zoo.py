@@ -49,9 +49,13 @@ def autoencoder(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
     values = prod(input_shape)
     width = parameters.bottleneck or max(1, min(8, values // 3))
     if values == 1:
-        raise ConfigError("model autoencoder needs examples of at least 2 values; give it more columns, or windows (data.windows)")
+        raise ConfigError(
+            "model autoencoder needs examples of at least 2 values; give it more columns, or windows (data.windows)"
+        )
     if width >= values:
-        raise ConfigError(f"model.bottleneck must be less than the {values} values of an example, or the model can copy anomalies too; got {width}")
+        raise ConfigError(
+            f"model.bottleneck must be less than the {values} values of an example, or the model can copy anomalies too; got {width}"
+        )
     encoder, decoder = (
         [Block(f"{name}{i}", (Linear("linear", each), Relu())) for i, each in enumerate(widths, 1)]
         for name, widths in (("enc", parameters.hidden), ("dec", parameters.hidden[::-1]))
@@ -73,13 +77,18 @@ class CnnParameters(Struct, frozen=True, forbid_unknown_fields=True):
         _check_positive("model.channels", *self.channels)
         _check_positive("model.hidden", self.hidden)
         if self.kernel < 1 or self.kernel % 2 == 0:
-            raise ConfigError(f"model.kernel must be odd and at least 1 (the size of the image is kept), got {self.kernel}")
+            raise ConfigError(
+                f"model.kernel must be odd and at least 1 (the size of the image is kept), got {self.kernel}"
+            )
 
 
 def cnn(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
     """Two convolutions with pooling, two fully connected layers. Blocks c1 c2 f1 head; for images of at least 4x4 pixels, or signals of 4 values."""
     conv = [
-        Block(f"c{i}", (Conv("conv", width, parameters.kernel, padding=parameters.kernel // 2), Relu(), MaxPool("pool", 2)))
+        Block(
+            f"c{i}",
+            (Conv("conv", width, parameters.kernel, padding=parameters.kernel // 2), Relu(), MaxPool("pool", 2)),
+        )
         for i, width in enumerate(parameters.channels, 1)
     ]
     f1 = Block("f1", (Flatten(), Linear("linear", parameters.hidden), Relu()))

@@ -77,7 +77,12 @@ class PrivacyGuard:
         ledgers: LedgerStore,
         budgets: Mapping[str, PrivacyBudget] | None = None,
     ) -> None:
-        self._job, self._backend, self._roster_size, self._method = job, cast(PrivateBackend, backend), slots, method_of(job)
+        self._job, self._backend, self._roster_size, self._method = (
+            job,
+            cast(PrivateBackend, backend),
+            slots,
+            method_of(job),
+        )
         self._secrets, self._open_log, self._ledgers, self._budgets = secrets, logs, ledgers, budgets or {}
         period = job.method.get("period")
         self._planned_trainings = job.train.rounds * (prod(period) if isinstance(period, list) else 1)
@@ -93,10 +98,14 @@ class PrivacyGuard:
                 training_charge = self._training_entry(dp, slot, 0).charge
                 self._record_noise(training_charge, *self._planned_evaluations.values())
                 for dataset_name, entries in self._read_ledgers(slot).items():
-                    remaining_trainings = max(0, self._planned_trainings - len(self._entries_of_job(entries, "training")))
+                    remaining_trainings = max(
+                        0, self._planned_trainings - len(self._entries_of_job(entries, "training"))
+                    )
                     new_charges = [training_charge._replace(steps=training_charge.steps * remaining_trainings)]
                     for purpose, planned in self._planned_evaluations.items():
-                        new_charges.append(planned._replace(steps=max(0, planned.steps - len(self._entries_of_job(entries, purpose)))))
+                        new_charges.append(
+                            planned._replace(steps=max(0, planned.steps - len(self._entries_of_job(entries, purpose))))
+                        )
                     self._check_budget(dataset_name, entries, new_charges)
         except FogError as error:
             return [problem_of(error, reads_rows=False)]
@@ -109,36 +118,57 @@ class PrivacyGuard:
         elif dp and op == "train":
             train = self._train_with_row_dp if dp.unit == "row" else self._train_with_node_dp
             outputs, metrics = train(dp, task, inputs, params)
-            epsilon_so_far = max(self._committed_epsilon(dp, entries) for entries in self._read_ledgers(int(params["slot"])).values())
-            return outputs, {**{name: metrics[name] for name in PUBLIC_METRICS if name in metrics}, EPSILON_SPENT: epsilon_so_far}
+            epsilon_so_far = max(
+                self._committed_epsilon(dp, entries) for entries in self._read_ledgers(int(params["slot"])).values()
+            )
+            return outputs, {
+                **{name: metrics[name] for name in PUBLIC_METRICS if name in metrics},
+                EPSILON_SPENT: epsilon_so_far,
+            }
         elif dp and op == "evaluate_local":
             return {}, self._evaluate(dp, task, inputs, params)
         elif dp and dp.unit == "node" and op == "combine":
-            expected_updates = self._roster_size if job.participation is None else job.participation.sample_size(self._roster_size)
+            expected_updates = (
+                self._roster_size if job.participation is None else job.participation.sample_size(self._roster_size)
+            )
             inputs = {
                 **inputs,
                 "rule": PrivateMean(
-                    dp.clip, self._training_entry(dp, 0, 0).sigma, expected_updates, SecretStream(self._secrets.random_bytes(32)).normal
+                    dp.clip,
+                    self._training_entry(dp, 0, 0).sigma,
+                    expected_updates,
+                    SecretStream(self._secrets.random_bytes(32)).normal,
                 ),
             }
         return self._backend.run(op, task, inputs, params)
 
-    def _train_with_node_dp(self, dp: DifferentialPrivacy, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+    def _train_with_node_dp(
+        self, dp: DifferentialPrivacy, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    ) -> OpResult:
         """A repeated round is charged again, because the node cannot know whether the server has published it."""
         if self._charge_training(dp, params) is None:
             return dict(inputs), {"examples": 1.0}
         return self._backend.run("train", task, inputs, params)
 
-    def _train_with_row_dp(self, dp: DifferentialPrivacy, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+    def _train_with_row_dp(
+        self, dp: DifferentialPrivacy, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    ) -> OpResult:
         """The same inputs get the saved result. Any others get new noise, because the old would cancel out between the two results."""
         backend, log, digest = self._backend, self._open_log(f"{task}-dp"), self._input_digest(inputs, params)
         for content in filter(None, map(log.read, log.entry_numbers())):
             if (saved := msgspec.msgpack.decode(content, type=_SavedTraining)).input_digest == digest:
                 return {name: backend.decode(bytearray(value)) for name, value in saved.outputs.items()}, saved.metrics
         entry = self._charge_training(dp, params)
-        noise = (0.0, 0.0, backend.poisson_schedule(int(params["slot"]))[1]) if entry is None else (entry.sigma, entry.rate, entry.steps)
+        noise = (
+            (0.0, 0.0, backend.poisson_schedule(int(params["slot"]))[1])
+            if entry is None
+            else (entry.sigma, entry.rate, entry.steps)
+        )
         outputs, metrics = backend.run(
-            "train", task, {**inputs, "mechanism": DpSgdMechanism(*noise, dp.clip, self._secrets.random_bytes(32).hex())}, params
+            "train",
+            task,
+            {**inputs, "mechanism": DpSgdMechanism(*noise, dp.clip, self._secrets.random_bytes(32).hex())},
+            params,
         )
         encoded, record_number = (
             {name: memoryview(backend.encode(value)) for name, value in outputs.items()},
@@ -148,16 +178,27 @@ class PrivacyGuard:
         log.trim(record_number + 1 - CACHED_RESULTS)
         return outputs, metrics
 
-    def _evaluate(self, dp: DifferentialPrivacy, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> Metrics:
+    def _evaluate(
+        self, dp: DifferentialPrivacy, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    ) -> Metrics:
         """Return a noisy accuracy, or no examples if the job has no such evaluation left. The same inputs get the saved result."""
         purpose: Purpose = "final_evaluation" if FINAL_PARAM in params else "evaluation"
         if (planned := self._planned_evaluations.get(purpose)) is None:
             return {"examples": 0.0}
-        log, digest = self._open_log(f"{task}-dp-evaluation"), self._input_digest(inputs, {**params, FINAL_PARAM: purpose})
-        records = [msgspec.msgpack.decode(content, type=_SavedEvaluation) for content in map(log.read, log.entry_numbers()) if content]
+        log, digest = (
+            self._open_log(f"{task}-dp-evaluation"),
+            self._input_digest(inputs, {**params, FINAL_PARAM: purpose}),
+        )
+        records = [
+            msgspec.msgpack.decode(content, type=_SavedEvaluation)
+            for content in map(log.read, log.entry_numbers())
+            if content
+        ]
         saved = next((each for each in reversed(records) if each.input_digest == digest), None)
         if saved is None:
-            if not self._charge(dp, int(params["slot"]), LedgerEntry(self._secrets.job, 0, "row", planned.sigma, 1.0, 1, purpose)):
+            if not self._charge(
+                dp, int(params["slot"]), LedgerEntry(self._secrets.job, 0, "row", planned.sigma, 1.0, 1, purpose)
+            ):
                 return {"examples": 0.0}
             saved = _SavedEvaluation(digest, float(SecretStream(self._secrets.random_bytes(32)).normal(1)[0]))
             _save_evaluation(log, saved)
@@ -165,7 +206,11 @@ class PrivacyGuard:
             return saved.noisy_metrics
         counts = self._backend.run("evaluate_local", task, inputs, params)[1]
         examples = int(counts["examples"])
-        noisy_metrics = noisy_partial_result(int(counts["correct"]), examples, planned.sigma, saved.noise) if examples else {"examples": 0.0}
+        noisy_metrics = (
+            noisy_partial_result(int(counts["correct"]), examples, planned.sigma, saved.noise)
+            if examples
+            else {"examples": 0.0}
+        )
         _save_evaluation(log, _SavedEvaluation(digest, saved.noise, noisy_metrics))
         return noisy_metrics
 
@@ -178,7 +223,9 @@ class PrivacyGuard:
     def _training_entry(self, dp: DifferentialPrivacy, slot: int, round_number: int) -> LedgerEntry:
         """Sampling of nodes gains nothing, because it is public who trains."""
         rate, steps = self._backend.poisson_schedule(slot) if dp.unit == "row" else (1.0, 1)
-        sigma = noise_multiplier(dp.epsilon, dp.delta, rate, steps * self._planned_trainings, tuple(self._planned_evaluations.values()))
+        sigma = noise_multiplier(
+            dp.epsilon, dp.delta, rate, steps * self._planned_trainings, tuple(self._planned_evaluations.values())
+        )
         return LedgerEntry(self._secrets.job, round_number, dp.unit, sigma, rate, steps)
 
     def _charge_training(self, dp: DifferentialPrivacy, params: Mapping[str, Any]) -> LedgerEntry | None:
@@ -200,7 +247,9 @@ class PrivacyGuard:
                     self._ledgers.append(dataset_name, entry)
         except OSError as error:
             raise OpError(
-                public(f"the privacy ledger cannot be written: {error.strerror}; check the space and the owner of the state folder")
+                public(
+                    f"the privacy ledger cannot be written: {error.strerror}; check the space and the owner of the state folder"
+                )
             ) from None
         return True
 
@@ -215,7 +264,10 @@ class PrivacyGuard:
 
     def _committed_epsilon(self, dp: DifferentialPrivacy, entries: list[LedgerEntry]) -> float:
         """Return the ε of the job's trainings so far and of all its evaluations, which count as spent from the start."""
-        return compute_epsilon([*(each.charge for each in self._entries_of_job(entries, "training")), *self._planned_evaluations.values()], dp.delta)
+        return compute_epsilon(
+            [*(each.charge for each in self._entries_of_job(entries, "training")), *self._planned_evaluations.values()],
+            dp.delta,
+        )
 
     def _entries_of_job(self, entries: list[LedgerEntry], purpose: Purpose) -> list[LedgerEntry]:
         return [each for each in entries if each.job == self._secrets.job and each.purpose == purpose]
@@ -233,7 +285,9 @@ class PrivacyGuard:
         if (budget := self._budgets.get(dataset_name)) is None:
             return
         row_entries = [each for each in entries if each.unit == "row"]
-        if (epsilon_after := compute_epsilon([*(each.charge for each in row_entries), *new_charges], budget.delta)) > budget.epsilon:
+        if (
+            epsilon_after := compute_epsilon([*(each.charge for each in row_entries), *new_charges], budget.delta)
+        ) > budget.epsilon:
             raise Refused(
                 f"data set {dataset_name} has spent ε {epsilon_spent(row_entries, budget.delta):.3g} of its budget of {budget.epsilon:g}, and this job would take it to "
                 f"{epsilon_after:.3g}; lower privacy.dp.epsilon, leave this node out, or ask its owner to raise policy.privacy_budgets"

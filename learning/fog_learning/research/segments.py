@@ -53,7 +53,9 @@ class WeightGradients:
         gradients, self.computed = self.computed, Weights()
         while self.pending:
             output, parameters, gradient = self.pending.pop()
-            gradients.update(_name_gradients(parameters, _compute_gradients(output, list(parameters.values()), gradient)))
+            gradients.update(
+                _name_gradients(parameters, _compute_gradients(output, list(parameters.values()), gradient))
+            )
         return gradients
 
 
@@ -73,7 +75,9 @@ def forward(backend: TensorBackend, module: nn.Module, parameters: dict[str, Ten
         else:
             value = functional_call(layer, layer_parameters, (value,)) if layer_parameters else layer(value)
         if layer_parameters:
-            outputs.append((value, {names[local_name]: parameter for local_name, parameter in layer_parameters.items()}))
+            outputs.append(
+                (value, {names[local_name]: parameter for local_name, parameter in layer_parameters.items()})
+            )
     return ForwardGraph(value, parameters, outputs)
 
 
@@ -88,7 +92,10 @@ def backward(
     if defer_weight_gradients and inputs and graph.layers:
         gradients = _compute_gradients(output, [*inputs, *(value for value, _ in graph.layers)], gradient, retain=True)
         weight_gradients = WeightGradients(
-            pending=[(*layer, output_gradient) for layer, output_gradient in zip(graph.layers, gradients[input_count:], strict=True)]
+            pending=[
+                (*layer, output_gradient)
+                for layer, output_gradient in zip(graph.layers, gradients[input_count:], strict=True)
+            ]
         )
     else:
         gradients = _compute_gradients(output, [*inputs, *graph.parameters.values()], gradient)
@@ -115,7 +122,9 @@ def layers_of(module: nn.Module) -> list[tuple[nn.Module, dict[str, str]]]:
 
 def _flatten_layers(module: nn.Module, prefix: str) -> list[tuple[nn.Module, dict[str, str]]]:
     if isinstance(module, nn.Sequential):
-        return [layer for name, child in module.named_children() for layer in _flatten_layers(child, f"{prefix}{name}.")]
+        return [
+            layer for name, child in module.named_children() for layer in _flatten_layers(child, f"{prefix}{name}.")
+        ]
     return [(module, {name: prefix + name for name, _ in module.named_parameters()})]
 
 
@@ -123,7 +132,9 @@ def _convolve(layer: nn.Conv2d, x: Tensor, allow_channels_last: bool, weight: Te
     """With the channels last in memory, a CPU convolves and pools float32 faster; that does not pay for reordering weights that outweigh the input."""
     use_channels_last = allow_channels_last and x.is_cpu and x.dtype == torch.float32 and x.numel() > weight.numel()
     memory_format = torch.channels_last if use_channels_last else torch.contiguous_format
-    return conv2d(x.to(memory_format=memory_format), weight.to(memory_format=memory_format), bias, layer.stride, layer.padding)
+    return conv2d(
+        x.to(memory_format=memory_format), weight.to(memory_format=memory_format), bias, layer.stride, layer.padding
+    )
 
 
 class _InjectGradient(torch.autograd.Function):
@@ -139,7 +150,9 @@ class _InjectGradient(torch.autograd.Function):
         return context.gradient, None
 
 
-def _compute_gradients(output: Tensor, inputs: list[Tensor], gradient: Tensor | None, retain: bool = False) -> Sequence[Tensor]:
+def _compute_gradients(
+    output: Tensor, inputs: list[Tensor], gradient: Tensor | None, retain: bool = False
+) -> Sequence[Tensor]:
     if gradient is not None:
         if gradient.stride() != output.stride():  # mixed memory formats take torch's slow paths
             gradient = torch.empty_like(output).copy_(gradient)
@@ -170,16 +183,24 @@ def pack_activations(name: str, values: Tensor, wire: CutCodec) -> dict[str, Ten
         # torch converts to float16 several times faster than numpy.
         return {name: (scaled if wire == "int8" else scaled.half()).reshape(values.shape), f"{name}.scale": scale}
     coded = encode_rows(rows, wire.scheme)
-    return {name: values} if coded is None else {name: torch.empty(0, *values.shape[1:]), f"{name}.coded": torch.from_numpy(coded)}
+    return (
+        {name: values}
+        if coded is None
+        else {name: torch.empty(0, *values.shape[1:]), f"{name}.coded": torch.from_numpy(coded)}
+    )
 
 
-def unpack_activations(name: str, tensors: dict[str, Tensor], backend: TensorBackend, wire: CutCodec, aligned: bool = True) -> Tensor:
+def unpack_activations(
+    name: str, tensors: dict[str, Tensor], backend: TensorBackend, wire: CutCodec, aligned: bool = True
+) -> Tensor:
     """The inverse of `pack_activations`, in the job's dtype, on the device. aligned False: for a caller that copies it anyway.
 
     Raises OpError for coded rows that do not fit the codec or their shape.
     """
     coded = tensors.get(f"{name}.coded")
-    tensor = (tensors[name] if coded is None else _decode_activations(coded, tensors[name].shape[1:], wire)).to(backend.device, backend.dtype)
+    tensor = (tensors[name] if coded is None else _decode_activations(coded, tensors[name].shape[1:], wire)).to(
+        backend.device, backend.dtype
+    )
     scale = tensors.get(f"{name}.scale")
     if scale is None:
         return _ensure_aligned(tensor) if aligned else tensor
@@ -189,7 +210,12 @@ def unpack_activations(name: str, tensors: dict[str, Tensor], backend: TensorBac
 def _decode_activations(coded: Tensor, shape: tuple[int, ...], wire: CutCodec) -> Tensor:
     size = prod(shape)
     is_within_limit = coded.dim() == 2 and 0 < len(coded) * size <= MAX_CODED_VALUES
-    if isinstance(wire, str) or not is_within_limit or coded.dtype != torch.uint8 or coded.shape[1] != coded_row_bytes(wire.scheme, size):
+    if (
+        isinstance(wire, str)
+        or not is_within_limit
+        or coded.dtype != torch.uint8
+        or coded.shape[1] != coded_row_bytes(wire.scheme, size)
+    ):
         raise OpError(
             f"compressed rows {tuple(coded.shape)} were received for the shape {tuple(shape)}, which do not fit method.wire: {cut_codec_name(wire)}"
         )
@@ -213,7 +239,9 @@ def leaf_parameters(
             continue
         if name not in weights or weights[name].shape != parameter.shape:
             actual_shape = tuple(weights[name].shape) if name in weights else "nothing"
-            raise OpError(f"weights {name!r}: {actual_shape} was received, but the model needs {tuple(parameter.shape)}")
+            raise OpError(
+                f"weights {name!r}: {actual_shape} was received, but the model needs {tuple(parameter.shape)}"
+            )
         parameters[name] = _ensure_aligned(weights[name].to(backend.device)).detach().requires_grad_(grad)
     return parameters
 
@@ -226,7 +254,9 @@ def load_untrained_tensors(backend: TensorBackend, module: nn.Module | None) -> 
     """Put the first values into buffers and frozen parameters, which a file of weights may have brought."""
     names = backend.models.untrained
     for name, tensor in (*module.named_parameters(), *module.named_buffers()) if module is not None and names else ():
-        if name in names and tensor.shape == backend.models.initial_weights()[name].shape:  # a source's blocks may be made for other examples
+        if (
+            name in names and tensor.shape == backend.models.initial_weights()[name].shape
+        ):  # a source's blocks may be made for other examples
             tensor.data.copy_(backend.models.initial_weights()[name])
 
 
@@ -234,7 +264,9 @@ def evaluation_segment(backend: TensorBackend, first: int, last: int | None) -> 
     """Blocks first..last-1 for `forward_in_eval_mode`. A custom module is cut anew for it, since its parts keep the mode in which they were cut."""
     if not backend.models.spec.factory:
         return backend.models.module(first, last)
-    module = build_module(backend.models.spec, first, last, backend.job.seed, backend.dtype, training=False).to(backend.device)
+    module = build_module(backend.models.spec, first, last, backend.job.seed, backend.dtype, training=False).to(
+        backend.device
+    )
     load_untrained_tensors(backend, module)
     return module
 
@@ -252,7 +284,9 @@ def apply_optimiser_step(
 ) -> tuple[Weights, Weights]:
     """(weights, optimiser state) after one step, in place. opt None: begins anew. counts False: the same step follows on other weights with this state."""
     weights, opt, train = weights.own(), prepare_optimizer_state(opt), backend.job.train
-    optimizer_step(weights.items(), [gradients.get(name) for name in weights], opt, train, train.lr, int(opt[STEP_COUNT_KEY]) + 1)
+    optimizer_step(
+        weights.items(), [gradients.get(name) for name in weights], opt, train, train.lr, int(opt[STEP_COUNT_KEY]) + 1
+    )
     opt[STEP_COUNT_KEY] += int(count_step)
     return weights, opt
 
@@ -265,4 +299,8 @@ def require_finite_loss(loss: float, backend: TensorBackend) -> float:
 
 def suffix_numbers(inputs: Mapping[str, Any], prefix: str) -> list[int]:
     """The numbers N of all names PREFIXN, in order."""
-    return sorted(int(name.removeprefix(prefix)) for name in inputs if name.removeprefix(prefix).isdecimal() and name.startswith(prefix))
+    return sorted(
+        int(name.removeprefix(prefix))
+        for name in inputs
+        if name.removeprefix(prefix).isdecimal() and name.startswith(prefix)
+    )

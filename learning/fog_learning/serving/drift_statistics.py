@@ -37,7 +37,9 @@ def chi2_survival(statistic: float, degrees: int) -> float:
         return 1.0
     half, odd = statistic / 2, degrees % 2
     powers = (index + odd / 2 for index in range(degrees // 2))
-    return odd * math.erfc(math.sqrt(half)) + sum(math.exp(power * math.log(half) - half - math.lgamma(power + 1)) for power in powers)
+    return odd * math.erfc(math.sqrt(half)) + sum(
+        math.exp(power * math.log(half) - half - math.lgamma(power + 1)) for power in powers
+    )
 
 
 def compare_histograms(reference: Array, window: Array) -> tuple[float, float]:
@@ -77,7 +79,11 @@ def _column_features(spec: TensorSpec, array: Array, columns: Sequence[ServedCol
         with np.errstate(all="ignore"):
             values = sampled.sum(2, dtype=float) / sampled.shape[2]
     columns = columns or [ServedColumn(f"{spec.name}[{index}]" if width > 1 else spec.name) for index in range(width)]
-    return {column.name: column_values for column, column_values in zip(columns[::step], values.T, strict=True) if column.kind != "time"}
+    return {
+        column.name: column_values
+        for column, column_values in zip(columns[::step], values.T, strict=True)
+        if column.kind != "time"
+    }
 
 
 class DriftRecord(Struct):
@@ -102,11 +108,15 @@ class DriftDetector:
 
     def add(self, features: Mapping[str, Array]) -> list[bool]:
         """Count rows, and return for each window that they close whether it differs from the reference."""
-        self._window = self._window or {name: np.empty(self._window_rows, values.dtype) for name, values in features.items()}
+        self._window = self._window or {
+            name: np.empty(self._window_rows, values.dtype) for name, values in features.items()
+        }
         consumed_rows, rows, window_results = 0, len(next(iter(features.values()))), []
         while count := min(rows - consumed_rows, self._window_rows - self._filled_rows):
             for name, values in features.items():
-                self._window[name][self._filled_rows : self._filled_rows + count] = values[consumed_rows : consumed_rows + count]
+                self._window[name][self._filled_rows : self._filled_rows + count] = values[
+                    consumed_rows : consumed_rows + count
+                ]
             consumed_rows, self._filled_rows = consumed_rows + count, (self._filled_rows + count) % self._window_rows
             if not self._filled_rows:
                 window_results.append(self._close_window())
@@ -121,13 +131,16 @@ class DriftDetector:
             return False
         tests = {name: compare_histograms(*pair) for name, pair in histograms.items()}
         differs, distance, feature = max(
-            (p < SIGNIFICANCE_LEVEL / len(tests) and variation > MIN_DISTANCE, variation, name) for name, (p, variation) in tests.items()
+            (p < SIGNIFICANCE_LEVEL / len(tests) and variation > MIN_DISTANCE, variation, name)
+            for name, (p, variation) in tests.items()
         )
         drifting = record.drift_state.state == "drifting"
         record.contradicting_windows = record.contradicting_windows + 1 if differs != drifting else 0
         if record.contradicting_windows >= WINDOWS_TO_CHANGE_STATE:
             drifting, record.contradicting_windows = differs, 0
-        record.drift_state = DriftState("drifting" if drifting else "steady", windows, distance, printable(feature, 100))
+        record.drift_state = DriftState(
+            "drifting" if drifting else "steady", windows, distance, printable(feature, 100)
+        )
         return differs
 
     def _histograms(self, name: str, values: Array) -> tuple[Array, Array]:
@@ -139,7 +152,9 @@ class DriftDetector:
                 self.record.edges[name] = sorted_values[np.arange(1, BINS) * len(sorted_values) // BINS].tolist()
             edges = self.record.edges[name]
             # The middle of equal edges: a constant column then has bins below and above its value.
-            values = np.where(finite, (np.searchsorted(edges, values, "left") + np.searchsorted(edges, values, "right")) // 2, BINS)
+            values = np.where(
+                finite, (np.searchsorted(edges, values, "left") + np.searchsorted(edges, values, "right")) // 2, BINS
+            )
         reference = self.record.reference.get(name, [])
         window = np.bincount(values, minlength=len(reference))
         return np.array(reference + [0] * (len(window) - len(reference))), window

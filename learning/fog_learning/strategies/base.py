@@ -59,7 +59,9 @@ class Updates:
 
     def __iter__(self) -> Iterator[Update]:
         if not self._updates:
-            raise TypeError("the server has kept only the mean of the updates; set `aggregation: each` in the job to iterate over them")
+            raise TypeError(
+                "the server has kept only the mean of the updates; set `aggregation: each` in the job to iterate over them"
+            )
         return iter(self._updates)
 
     def mean(self) -> Arrays:
@@ -79,7 +81,12 @@ class Updates:
     def _weighted_mean(self, values: Sequence[Arrays]) -> Arrays:
         means = {}
         for name, first in values[0].items():
-            mean = sum(update.examples * value[name].astype(np.float64) for update, value in zip(self, values, strict=True)) / self.examples
+            mean = (
+                sum(
+                    update.examples * value[name].astype(np.float64) for update, value in zip(self, values, strict=True)
+                )
+                / self.examples
+            )
             means[name] = np.asarray(mean if first.dtype.kind == "f" else np.rint(mean), first.dtype)
         return means
 

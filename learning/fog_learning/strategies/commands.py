@@ -53,7 +53,12 @@ class UpdateBatches(Struct):
     def add(self, run: RunOp, member_count: int) -> list[Command]:
         """The ops to be run now. members: tasks that take part in the round."""
         update = run.refs["add"]
-        if member_count <= 2 * UPDATES_PER_BATCH or run.op != "accumulate" or not isinstance(update, Blob) or update.size > MAX_BATCHED_UPDATE_BYTES:
+        if (
+            member_count <= 2 * UPDATES_PER_BATCH
+            or run.op != "accumulate"
+            or not isinstance(update, Blob)
+            or update.size > MAX_BATCHED_UPDATE_BYTES
+        ):
             return [run]
         self.pending.append(run)
         return self._start_batch() if len(self.pending) >= UPDATES_PER_BATCH else []
@@ -76,13 +81,24 @@ class UpdateBatches(Struct):
         runs, self.pending = self.pending, []
         first = runs[0]
         self.running[int(first.tag[2])] = runs
-        refs = {"sum": first.refs["sum"], "like": first.refs["like"], **{f"add{i}": run.refs["add"] for i, run in enumerate(runs)}}
-        params = {"updates": len(runs), "without": first.numbers["without"], **{f"n{i}": run.numbers["n"] for i, run in enumerate(runs)}}
+        refs = {
+            "sum": first.refs["sum"],
+            "like": first.refs["like"],
+            **{f"add{i}": run.refs["add"] for i, run in enumerate(runs)},
+        }
+        params = {
+            "updates": len(runs),
+            "without": first.numbers["without"],
+            **{f"n{i}": run.numbers["n"] for i, run in enumerate(runs)},
+        }
         return [RunOp("accumulate_all", refs, first.tag[:3], params, first.into)]
 
 
 def accumulate_each(
-    accumulate: Callable[..., tuple[Mapping[str, Any], Any]], total: Any, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    accumulate: Callable[..., tuple[Mapping[str, Any], Any]],
+    total: Any,
+    inputs: Mapping[str, Any],
+    params: Mapping[str, Any],
 ) -> Any:
     """For a backend: `total` with the updates of a batch. accumulate: that op, as a function of inputs and numbers."""
     for i in range(int(params["updates"])):
@@ -106,7 +122,9 @@ class ServerStrategy(Struct):
         settings = {name: getattr(plan, name) for name in OptimizerSettings.__struct_fields__}
         return UNSET if plan.server_optimizer == "none" else cls(OptimizerSettings(**settings))
 
-    def chain_after_mean(self, mean_op: RunOp, weights: Ref, round_number: int, slots: Sequence[int], examples: float) -> list[RunOp]:
+    def chain_after_mean(
+        self, mean_op: RunOp, weights: Ref, round_number: int, slots: Sequence[int], examples: float
+    ) -> list[RunOp]:
         """`mean` is the op that would give the next `weights` without a strategy. It gets the tag ("mean", number), and the step takes its tag.
 
         slots: of the nodes whose updates are in the mean, in their order.
@@ -116,13 +134,31 @@ class ServerStrategy(Struct):
             if _keeps_each_update(mean_op)
             else []
         )
-        step = self.step_op(weights, handle := Handle(f"mean{round_number}"), mean_op.tag, round_number, len(slots), examples, individual_updates)
+        step = self.step_op(
+            weights,
+            handle := Handle(f"mean{round_number}"),
+            mean_op.tag,
+            round_number,
+            len(slots),
+            examples,
+            individual_updates,
+        )
         if len(individual_updates) == len(slots):
             step = replace(step, numbers={**step.numbers, **{f"slot{i}": slot for i, slot in enumerate(slots)}})
-        return [replace(mean_op, tag=("mean", round_number), into={"weights": handle}), replace(step, into=mean_op.into)]
+        return [
+            replace(mean_op, tag=("mean", round_number), into={"weights": handle}),
+            replace(step, into=mean_op.into),
+        ]
 
     def step_op(
-        self, weights: Ref, mean: Ref, tag: Tag, round_number: int, count: int, examples: float, individual_updates: Sequence[tuple[Ref, float]] = ()
+        self,
+        weights: Ref,
+        mean: Ref,
+        tag: Tag,
+        round_number: int,
+        count: int,
+        examples: float,
+        individual_updates: Sequence[tuple[Ref, float]] = (),
     ) -> RunOp:
         """The op that makes the next weights of round `round_number` from those with which it began, and the mean of `count` nodes' updates.
 
@@ -145,7 +181,12 @@ class ServerStrategy(Struct):
             "updates": len(individual_updates),
             **{f"n{i}": n for i, (_, n) in enumerate(individual_updates)},
         }
-        return RunOp("aggregate", refs | {f"add{i}": update_ref for i, (update_ref, _) in enumerate(individual_updates)}, tag, params)
+        return RunOp(
+            "aggregate",
+            refs | {f"add{i}": update_ref for i, (update_ref, _) in enumerate(individual_updates)},
+            tag,
+            params,
+        )
 
     def apply_step_outputs(self, outputs: Mapping[str, Ref]) -> Ref:
         """Keep the new state, and return the next weights."""
@@ -163,13 +204,22 @@ def _keeps_each_update(mean: RunOp) -> bool:
 
 
 def accept_update_op(
-    aggregation: Aggregation, update: tuple[Ref, float], reference_weights: Ref, total: Handle, tag: Tag, excluded_blocks: str = ""
+    aggregation: Aggregation,
+    update: tuple[Ref, float],
+    reference_weights: Ref,
+    total: Handle,
+    tag: Tag,
+    excluded_blocks: str = "",
 ) -> RunOp:
     """Check an update (weights, examples) and, if the rule adds updates up, add it to `total`."""
     update_ref, n = update
     if aggregation.is_streaming:
         return RunOp(
-            "accumulate", {"sum": total, "add": update_ref, "like": reference_weights}, tag, {"n": n, "without": excluded_blocks}, {"sum": total}
+            "accumulate",
+            {"sum": total, "add": update_ref, "like": reference_weights},
+            tag,
+            {"n": n, "without": excluded_blocks},
+            {"sum": total},
         )
     return RunOp("vet", {"add": update_ref, "like": reference_weights}, tag, {"without": excluded_blocks})
 
@@ -194,10 +244,18 @@ def merge_updates_op(
     }
     params |= {"updates": len(updates), **{f"n{i}": n for i, (_, n) in enumerate(updates)}}
     return RunOp(
-        "combine", {"like": reference_weights, **{f"add{i}": update_ref for i, (update_ref, _) in enumerate(updates)}}, tag, params, dict(into)
+        "combine",
+        {"like": reference_weights, **{f"add{i}": update_ref for i, (update_ref, _) in enumerate(updates)}},
+        tag,
+        params,
+        dict(into),
     )
 
 
 def too_few_updates_note(aggregation: Aggregation, round_number: int) -> str:
     """Remark for a person about the last round with too few updates for the rule; '' without one (0)."""
-    return f"round {round_number} had too few updates for {aggregation.rule}, so their median was taken" if round_number else ""
+    return (
+        f"round {round_number} had too few updates for {aggregation.rule}, so their median was taken"
+        if round_number
+        else ""
+    )

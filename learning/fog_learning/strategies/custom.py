@@ -39,7 +39,12 @@ def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
 
     A user's strategy is a StrategyProcess, so it works on copies, and its process has checked the types. OpError if the values do not fit.
     """
-    strategy, sent_weights, mean, round_number = inputs["strategy"], inputs["weights"], inputs["mean"], int(params["round"])
+    strategy, sent_weights, mean, round_number = (
+        inputs["strategy"],
+        inputs["weights"],
+        inputs["mean"],
+        int(params["round"]),
+    )
     weights, state = model_of(sent_weights), Arrays(inputs.get("state"))
     individual_updates = [
         replace(update, weights=model_of(update.weights), extras=extras_of(update.weights))
@@ -58,14 +63,21 @@ def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
         if new_weights[name].dtype != (dtype := weights[name].dtype):
             new_weights[name] = cast_to(new_weights[name], dtype)
     _require_matching("aggregate", new_weights, weights, "return finite arrays with the names and shapes of `weights`")
-    sidecar = build_sidecar(strategy, new_weights, state, round_number + 1, always_send_config=CONFIG_TENSOR_NAME in sent_weights)
+    sidecar = build_sidecar(
+        strategy, new_weights, state, round_number + 1, always_send_config=CONFIG_TENSOR_NAME in sent_weights
+    )
     if CONFIG_TENSOR_NAME in sidecar.keys() - sent_weights.keys() or (sidecar and len(sent_weights) == len(weights)):
         raise OpError(
             f"the strategy's {'configure' if CONFIG_TENSOR_NAME in sidecar else 'extras'} returned values that cannot reach the nodes: only a Learner reads them, "
             "and only if round 1 has some too; give the job the section `learner` and return them from round 1 on, or remove the method"
         )
-    _require_matching("extras", extras_of(sidecar), extras_of(sent_weights), "keep the names, shapes and dtypes of round 1")
-    return {"weights": Arrays({name: new_weights[name] for name in weights} | sidecar), **({"state": state} if state else {})}, {}
+    _require_matching(
+        "extras", extras_of(sidecar), extras_of(sent_weights), "keep the names, shapes and dtypes of round 1"
+    )
+    return {
+        "weights": Arrays({name: new_weights[name] for name in weights} | sidecar),
+        **({"state": state} if state else {}),
+    }, {}
 
 
 def initial_with_sidecar(strategy: Strategy, weights: Arrays, has_cluster_rounds: bool) -> Arrays:
@@ -78,7 +90,9 @@ def initial_with_sidecar(strategy: Strategy, weights: Arrays, has_cluster_rounds
     return Arrays(weights | sidecar, frozen=True)
 
 
-def build_sidecar(strategy: Strategy, weights: Arrays, state: Arrays, round_number: int, always_send_config: bool = False) -> Arrays:
+def build_sidecar(
+    strategy: Strategy, weights: Arrays, state: Arrays, round_number: int, always_send_config: bool = False
+) -> Arrays:
     """The tensors that travel beside these weights in round `round_number`. configures: with a config, even if it is empty."""
     extras = strategy.extras(weights, state)
     if non_finite_name := next((name for name, array in extras.items() if not is_finite(array)), None):
@@ -88,9 +102,13 @@ def build_sidecar(strategy: Strategy, weights: Arrays, state: Arrays, round_numb
         try:
             text = json.dumps(dict(config), separators=(",", ":"), allow_nan=False).encode()
         except ValueError:
-            raise OpError("the strategy's configure may return only finite numbers, strings and booleans; send arrays with `extras`") from None
+            raise OpError(
+                "the strategy's configure may return only finite numbers, strings and booleans; send arrays with `extras`"
+            ) from None
         if len(text) > CONFIG_BYTES:
-            raise OpError(f"the strategy's configure returned {len(text)} bytes of JSON, and at most {CONFIG_BYTES} fit; send arrays with `extras`")
+            raise OpError(
+                f"the strategy's configure returned {len(text)} bytes of JSON, and at most {CONFIG_BYTES} fit; send arrays with `extras`"
+            )
         sidecar[CONFIG_TENSOR_NAME] = np.frombuffer(text.ljust(CONFIG_BYTES), np.uint8).copy()
     return sidecar
 
@@ -102,7 +120,13 @@ def model_of(value: Mapping[str, Array]) -> Arrays:
 
 def extras_of(value: Mapping[str, Array]) -> Arrays:
     """The extras, by the names that the strategy gave them."""
-    return Arrays({name.partition("/")[2]: array for name, array in value.items() if name.startswith(SIDECAR_PREFIX) and name != CONFIG_TENSOR_NAME})
+    return Arrays(
+        {
+            name.partition("/")[2]: array
+            for name, array in value.items()
+            if name.startswith(SIDECAR_PREFIX) and name != CONFIG_TENSOR_NAME
+        }
+    )
 
 
 def build_returned_sidecar(sent_sidecar: Arrays, extras: Mapping[str, Array]) -> Arrays:
@@ -110,7 +134,9 @@ def build_returned_sidecar(sent_sidecar: Arrays, extras: Mapping[str, Array]) ->
     try:
         require_matching_tensors(extras, extras_of(sent_sidecar))
     except OpError as error:
-        raise OpError(f"train left round.extras in which {error}; keep the names, shapes and dtypes that the job's strategy sent") from None
+        raise OpError(
+            f"train left round.extras in which {error}; keep the names, shapes and dtypes that the job's strategy sent"
+        ) from None
     return Arrays(sent_sidecar | _to_sidecar_names(extras))
 
 

@@ -30,7 +30,10 @@ class PrivateMean(Strategy):
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
         buffers = set(updates.buffers)  # without a strategy's extras, which get noise like the weights
         trainable = {name: array for name, array in weights.items() if name not in buffers and array.dtype.kind == "f"}
-        total = {name: self.sigma * self.clip * self._draw_normal(array.size).reshape(array.shape) for name, array in trainable.items()}
+        total = {
+            name: self.sigma * self.clip * self._draw_normal(array.size).reshape(array.shape)
+            for name, array in trainable.items()
+        }
         for update in updates:
             deltas = {name: to_float64(update.weights[name]) - array for name, array in trainable.items()}
             if isfinite(norm := sqrt(fsum(float(np.vdot(delta, delta)) for delta in deltas.values()))):

@@ -35,7 +35,13 @@ from fog_learning.strategies.update_checks import is_finite, require_matching_te
 
 def axpy(a: float, x: Array, y: Array) -> None:
     """x, y: flat, of one length; x may be overwritten. The result is the same with every build if the products are exact."""
-    if len(x) == len(y) >= 4096 and x.dtype == y.dtype == np.float64 and x.flags.carray and y.flags.carray and (daxpy := _daxpy()) is not None:
+    if (
+        len(x) == len(y) >= 4096
+        and x.dtype == y.dtype == np.float64
+        and x.flags.carray
+        and y.flags.carray
+        and (daxpy := _daxpy()) is not None
+    ):
         daxpy(len(x), a, ctypes.c_double.from_buffer(x.data), 1, ctypes.c_double.from_buffer(y.data), 1)
     else:
         np.add(y, np.multiply(x, a, out=x), out=y)
@@ -159,7 +165,12 @@ def _empty_sum(template: dict[str, Array]) -> Arrays:
         memory = allocate(8 * size)
     flat = np.frombuffer(memory, np.float64)
     finalize(flat, _reusable_sum_memory.append, memory)  # every view of the sum keeps `flat` alive
-    return Arrays({name: flat[start:][: tensor.size].reshape(tensor.shape) for start, (name, tensor) in zip(starts, template.items(), strict=True)})
+    return Arrays(
+        {
+            name: flat[start:][: tensor.size].reshape(tensor.shape)
+            for start, (name, tensor) in zip(starts, template.items(), strict=True)
+        }
+    )
 
 
 def _allocate_aligned(size: int) -> Array:
@@ -186,9 +197,14 @@ def mean(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argum
         raise OpError("no update to average; the method should have kept the round open")
     n = float(total[EXAMPLE_COUNT_KEY])
     parts = {name: tensor for name, tensor in (inputs.get("base") or {}).items() if name not in total} | total
-    weights = Arrays.packed({name: (backend.dtype_of(name), tensor.shape) for name, tensor in parts.items() if name != EXAMPLE_COUNT_KEY})
+    weights = Arrays.packed(
+        {name: (backend.dtype_of(name), tensor.shape) for name, tensor in parts.items() if name != EXAMPLE_COUNT_KEY}
+    )
     for name, result in weights.items():
-        if not _divide(parts[name], n if name in total else 1.0, result, not params.get("off_grid")) and name not in backend.untrained_tensors:
+        if (
+            not _divide(parts[name], n if name in total else 1.0, result, not params.get("off_grid"))
+            and name not in backend.untrained_tensors
+        ):
             raise OpError(f"the mean of {name} is not finite: an update holds NaN, infinity or values beyond 1e28")
     return {"weights": weights}, {"n": n, "bytes": float(weights.size_bytes)}
 
@@ -197,7 +213,11 @@ def _divide(total: Array, divisor: float, result: Array, use_grid: bool) -> bool
     """result = total / by, rounded to its dtype and, as float32 with `use_grid`, to the grid. Returns whether all of it is finite."""
     dtype, finite = result.dtype, True
     for sums, part in zip(split_into_blocks(total), split_into_blocks(result), strict=True):
-        if use_grid and dtype == np.float32 and is_finite(_round_grid_steps(np.divide(sums, divisor / WEIGHT_GRID, out=part))):
+        if (
+            use_grid
+            and dtype == np.float32
+            and is_finite(_round_grid_steps(np.divide(sums, divisor / WEIGHT_GRID, out=part)))
+        ):
             continue
         part[:] = cast_to(sums / divisor, dtype)
         if use_grid:
@@ -215,4 +235,6 @@ def require_same_shapes(left: dict[str, Array], right: dict[str, Array]) -> None
         raise OpError(f"the two models differ: only one of them has {missing[0]!r}")
     for name, tensor in left.items():
         if name != EXAMPLE_COUNT_KEY and tensor.shape != right[name].shape:
-            raise OpError(f"the two models differ: {name!r} is {tuple(tensor.shape)} in one, {tuple(right[name].shape)} in the other")
+            raise OpError(
+                f"the two models differ: {name!r} is {tuple(tensor.shape)} in one, {tuple(right[name].shape)} in the other"
+            )

@@ -42,7 +42,9 @@ class _Optimizer(Strategy):
             if old_array.dtype.kind == "f":
                 with np.errstate(invalid="ignore"):  # a mask may hold infinity
                     delta = np.subtract(new_weights[name], old_array, dtype=np.result_type(old_array, np.float32))
-                new_weights[name] = old_array + self._step(name, np.where(abs(delta) > GRID_STEP, delta, 0), state, updates.round)
+                new_weights[name] = old_array + self._step(
+                    name, np.where(abs(delta) > GRID_STEP, delta, 0), state, updates.round
+                )
         return new_weights
 
     @abstractmethod
@@ -114,7 +116,9 @@ class FedTrimmedAvg(Strategy):
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
         trim_count = int(self.beta * len(updates))
-        return _combine_by_coordinate(list(updates), lambda block: np.sort(block, axis=0)[trim_count : len(block) - trim_count].mean(axis=0))
+        return _combine_by_coordinate(
+            list(updates), lambda block: np.sort(block, axis=0)[trim_count : len(block) - trim_count].mean(axis=0)
+        )
 
 
 @dataclass
@@ -150,7 +154,9 @@ class Bulyan(Strategy):
 
         def around_median(block: Array) -> Array:
             with np.errstate(invalid="ignore"):
-                closest = np.argsort(abs(block - np.median(block, axis=0)), axis=0, kind="stable")[: len(update_list) - 4 * f]
+                closest = np.argsort(abs(block - np.median(block, axis=0)), axis=0, kind="stable")[
+                    : len(update_list) - 4 * f
+                ]
             return np.asarray(np.take_along_axis(block, closest, axis=0).mean(axis=0))
 
         selected = self._select(_squared_distances(weights, update_list), len(update_list) - 2 * f)
@@ -187,7 +193,9 @@ def _squared_distances(weights: Arrays, update_list: Sequence[Update]) -> Array:
                 deltas = np.where(block == start, 0.0, block - start)  # a mask may hold infinity
                 gram_matrix += deltas @ deltas.T
         squared_norms = gram_matrix.diagonal()
-        distances = np.nan_to_num(squared_norms[:, None] + squared_norms - 2 * gram_matrix, nan=np.inf, posinf=np.inf).clip(min=0)
+        distances = np.nan_to_num(
+            squared_norms[:, None] + squared_norms - 2 * gram_matrix, nan=np.inf, posinf=np.inf
+        ).clip(min=0)
     np.fill_diagonal(distances, 0)
     return np.asarray(distances)
 
@@ -205,7 +213,10 @@ def _combine_by_coordinate(update_list: Sequence[Update], combine: Callable[[Arr
 
 def _coordinate_blocks(update_list: Sequence[Update], name: str) -> Iterator[tuple[slice, Array]]:
     """Yield (coordinates, their values in all updates) of one array."""
-    rows, step = [update.weights[name].reshape(-1) for update in update_list], max(256, BLOCK_VALUES // len(update_list))
+    rows, step = (
+        [update.weights[name].reshape(-1) for update in update_list],
+        max(256, BLOCK_VALUES // len(update_list)),
+    )
     for start in range(0, len(rows[0]), step):
         span = slice(start, start + step)
         yield span, np.array([row[span] for row in rows], np.float64)

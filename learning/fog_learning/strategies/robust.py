@@ -63,7 +63,9 @@ class Krum(Strategy):
     def aggregate(self, weights: base.Arrays, updates: Updates, state: base.Arrays) -> base.Arrays:
         if (f := byzantine_tolerance("krum", self.byzantine, len(updates))) is None:
             return _merge_updates(weights, updates)
-        return _merge_updates(weights, updates, krum_shares(weights, updates, f, self._selection_count(len(updates), f)))
+        return _merge_updates(
+            weights, updates, krum_shares(weights, updates, f, self._selection_count(len(updates), f))
+        )
 
     def _selection_count(self, n: int, f: int) -> int:
         return 1
@@ -108,7 +110,9 @@ def clipped_shares(weights: base.Arrays, updates: Updates, clip: float) -> Array
     for deltas in _delta_blocks(weights, updates):
         squared_norms += np.einsum("uc,uc->u", deltas, deltas)
     norms = np.sqrt(squared_norms)
-    return np.asarray(n / n.sum() * np.minimum(1.0, (clip or float(np.median(norms))) / np.maximum(norms, np.finfo(np.float64).tiny)))
+    return np.asarray(
+        n / n.sum() * np.minimum(1.0, (clip or float(np.median(norms))) / np.maximum(norms, np.finfo(np.float64).tiny))
+    )
 
 
 def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -129,7 +133,11 @@ def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Ar
         "multi_krum": MultiKrum(f),
         "clipped": ClippedMean(float(params.get("clip", 0))),
     }
-    weights = Arrays(inputs.get("rule", rules[rule]).aggregate(reference_weights, Updates(valid_updates, buffers=backend.untrained_tensors), {}))
+    weights = Arrays(
+        inputs.get("rule", rules[rule]).aggregate(
+            reference_weights, Updates(valid_updates, buffers=backend.untrained_tensors), {}
+        )
+    )
     return {"weights": round_to_grid(weights)}, {
         "bytes": float(weights.size_bytes),
         "median": float(byzantine_tolerance(rule, f, len(valid_updates)) is None),
@@ -146,7 +154,9 @@ def matching_updates(inputs: dict[str, Any], params: Arguments, reference_weight
     return updates
 
 
-def _merge_updates(reference_weights: base.Arrays, updates: Updates, shares: Array | None = None, trim: int | None = None) -> base.Arrays:
+def _merge_updates(
+    reference_weights: base.Arrays, updates: Updates, shares: Array | None = None, trim: int | None = None
+) -> base.Arrays:
     """like + Σ share · (update - like); without shares, the mean without `trim` values at each end; without either, the median."""
     median_trim, weights = (len(updates) - 1) // 2, {}
     for name, tensor in reference_weights.items():
@@ -180,5 +190,7 @@ def coordinate_blocks(rows: Sequence[Array]) -> Iterator[tuple[int, Array]]:
 def _delta_blocks(reference_weights: base.Arrays, updates: Updates) -> Iterator[Array]:
     """update - like as (updates, coordinates), for the trained tensors, in float64, block by block."""
     for name, tensor in reference_weights.items():
-        for offset, block in coordinate_blocks([update.weights[name] for update in updates]) if name not in updates.buffers else ():
+        for offset, block in (
+            coordinate_blocks([update.weights[name] for update in updates]) if name not in updates.buffers else ()
+        ):
             yield block - to_float64(tensor.reshape(-1)[offset : offset + block.shape[1]])

@@ -22,7 +22,9 @@ class _FedOpt(Strategy):
     def aggregate(self, weights: base.Arrays, updates: Updates, state: base.Arrays) -> base.Arrays:
         mean = updates.mean()
         return {
-            name: mean[name].copy() if name in updates.buffers else self._step(name, old_array, mean[name] - old_array, state)
+            name: mean[name].copy()
+            if name in updates.buffers
+            else self._step(name, old_array, mean[name] - old_array, state)
             for name, old_array in weights.items()
         }
 
@@ -58,7 +60,10 @@ class FedAdam(_FedOpt):
     eps: float = 1e-3
 
     def _step(self, name: str, old_array: Array, delta: Array, state: base.Arrays) -> Array:
-        m, v = _get_or_init_moment(state, f"m/{name}", old_array, 0.0), _get_or_init_moment(state, f"v/{name}", old_array, self.eps**2)
+        m, v = (
+            _get_or_init_moment(state, f"m/{name}", old_array, 0.0),
+            _get_or_init_moment(state, f"v/{name}", old_array, self.eps**2),
+        )
         m *= self.beta1
         _add_scaled(m, 1 - self.beta1, delta)
         self._update_second_moment(v, np.square(delta))
@@ -89,9 +94,18 @@ def server_opt(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
     if (optimizer_class := OPTIMIZERS.get(str(params["kind"]))) is None:
         raise OpError(f"there is no server optimiser {params['kind']!r}; known: {', '.join(OPTIMIZERS)}")
     require_same_shapes(weights, inputs["mean"])
-    state = {f"{key}/{name}": tensor for key in "mv" if inputs.get(key) is not None for name, tensor in inputs[key].own().items()}
+    state = {
+        f"{key}/{name}": tensor
+        for key in "mv"
+        if inputs.get(key) is not None
+        for name, tensor in inputs[key].own().items()
+    }
     optimizer = optimizer_class(**{each.name: float(params[each.name]) for each in fields(optimizer_class)})
-    outputs = {"weights": Arrays(optimizer.aggregate(weights, Updates(mean=Update(inputs["mean"]), buffers=backend.untrained_tensors), state))}
+    outputs = {
+        "weights": Arrays(
+            optimizer.aggregate(weights, Updates(mean=Update(inputs["mean"]), buffers=backend.untrained_tensors), state)
+        )
+    }
     for key, tensor in state.items():
         outputs.setdefault(key[0], Arrays())[key[2:]] = tensor
     return outputs, {}

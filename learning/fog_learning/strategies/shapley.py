@@ -30,7 +30,9 @@ def leave_one_out(utility: Utility, player_count: int) -> list[float]:
 
 
 def exact_shapley(utility: Utility, player_count: int) -> list[float]:
-    subsets = [frozenset(coalition) for size in range(player_count) for coalition in combinations(range(player_count), size)]
+    subsets = [
+        frozenset(coalition) for size in range(player_count) for coalition in combinations(range(player_count), size)
+    ]
     return [
         sum(
             (utility(coalition | {player}) - utility(coalition)) / comb(player_count - 1, len(coalition))
@@ -56,7 +58,9 @@ def sampled_shapley(utility: Utility, player_count: int, permutations: int, rng:
         shift = iteration % rotations * player_count // rotations
         rotated = order[shift:] + order[:shift]
         for position in range(1, player_count):
-            marginal_gains[rotated[position]].append(utility(frozenset(rotated[: position + 1])) - utility(frozenset(rotated[:position])))
+            marginal_gains[rotated[position]].append(
+                utility(frozenset(rotated[: position + 1])) - utility(frozenset(rotated[:position]))
+            )
     values = [
         (utility(frozenset({player})) - empty_utility + (player_count - 1) * fmean(gains)) / player_count
         for player, gains in enumerate(marginal_gains)
@@ -80,13 +84,18 @@ def value_updates(backend: ArrayBackend, task: str, inputs: dict[str, Any], para
     job, reference_weights = evaluator.job, inputs["like"]
     section, metric, metrics = job.valuation, contribution_metric(job), JobMetrics.from_job(job)
     assert section is not None
-    updates = matching_updates(inputs, {**params, **{f"slot{i}": i for i in range(int(params["updates"]))}}, reference_weights)
+    updates = matching_updates(
+        inputs, {**params, **{f"slot{i}": i for i in range(int(params["updates"]))}}, reference_weights
+    )
 
     @cache
     def utility(coalition: frozenset[int]) -> float:
         update_indices, model = [updates[player].slot for player in sorted(coalition)], reference_weights
         if update_indices:
-            refs = {"like": reference_weights, **{f"add{position}": inputs[f"add{i}"] for position, i in enumerate(update_indices)}}
+            refs = {
+                "like": reference_weights,
+                **{f"add{position}": inputs[f"add{i}"] for position, i in enumerate(update_indices)},
+            }
             counts = {f"n{position}": params[f"n{i}"] for position, i in enumerate(update_indices)}
             model = combine(backend, task, refs, {**params, **counts, "updates": len(update_indices)})[0]["weights"]
         scores = evaluation_metrics(evaluator.run("evaluate", task, {"weights": model}, {"round": params["round"]})[1])
@@ -100,5 +109,9 @@ def value_updates(backend: ArrayBackend, task: str, inputs: dict[str, Any], para
     elif len(updates) < 2 or section.max_evaluations(len(updates)) == 1 << len(updates):
         values = exact_shapley(utility, len(updates))
     else:
-        values = sampled_shapley(utility, len(updates), section.permutations, Random(f"shapley/{job.seed}/{params['round']}"))
-    return {}, {f"value{update.slot}": value for update, value in zip(updates, values, strict=True)} if all(map(isfinite, values)) else {}
+        values = sampled_shapley(
+            utility, len(updates), section.permutations, Random(f"shapley/{job.seed}/{params['round']}")
+        )
+    return {}, {f"value{update.slot}": value for update, value in zip(updates, values, strict=True)} if all(
+        map(isfinite, values)
+    ) else {}

@@ -26,13 +26,17 @@ def require_matching_tensors(received: Mapping[str, Array], template: Arrays, pa
     """OpError unless both have the same names, shapes and dtypes and `received` is finite wherever `template` is. numbers: `without` as in `vet`."""
     template = template.only(parse_block_names(params.get("without")), inside=False)
     if differing_names := sorted(received.keys() ^ template.keys()):
-        raise OpError(f"{differing_names[0][:80]!r} is {'missing' if differing_names[0] in template else 'not a tensor of the model'}")
+        raise OpError(
+            f"{differing_names[0][:80]!r} is {'missing' if differing_names[0] in template else 'not a tensor of the model'}"
+        )
     for name, tensor in received.items():
         expected = template[name]
         if tensor.shape != expected.shape or tensor.dtype != expected.dtype:
             raise OpError(f"{name!r} is {_describe_tensor(tensor)}, the model has {_describe_tensor(expected)}")
         if not is_finite(tensor) and not (np.isfinite(tensor) | (tensor == expected)).all():
-            raise OpError(f"{name!r} holds NaN or infinity")  # a mask that is never trained may hold infinity: the same as ours
+            raise OpError(
+                f"{name!r} holds NaN or infinity"
+            )  # a mask that is never trained may hold infinity: the same as ours
 
 
 def _describe_tensor(tensor: Array) -> str:
@@ -49,4 +53,6 @@ def is_finite(tensor: Array) -> bool:
     if flat.nbytes > CHUNK_BYTES:
         return all(is_finite(flat[start : start + CHUNK_BYTES // 8]) for start in range(0, len(flat), CHUNK_BYTES // 8))
     record_bytes_read(flat.nbytes)
-    return (flat.dtype == np.float32 and isfinite(np.vdot(flat[:half], flat[len(flat) - half :]))) or bool(np.isfinite(flat).all())
+    return (flat.dtype == np.float32 and isfinite(np.vdot(flat[:half], flat[len(flat) - half :]))) or bool(
+        np.isfinite(flat).all()
+    )

@@ -34,7 +34,9 @@ def adapt(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
     )
     fixed_blocks = shared_blocks(layers, tensors.state) if layers else set()
     for step, batch in zip(
-        steps, backend.batches.iter_batches(slot, steps, prod(backend.models.spec.input_shape), stream_name=ADAPTATION_STREAM), strict=True
+        steps,
+        backend.batches.iter_batches(slot, steps, prod(backend.models.spec.input_shape), stream_name=ADAPTATION_STREAM),
+        strict=True,
     ):
         backend.models.seed_module_rng(ADAPTATION_STREAM, slot, step)
         gradients = gradient_fn(*batch)[1]
@@ -42,14 +44,22 @@ def adapt(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
             for (name, parameter), gradient in zip(tensors.trainable.items(), gradients, strict=True):
                 if gradient is not None and name.split(".")[0] not in fixed_blocks:
                     parameter.sub_(
-                        gradient + proximal_weight * (parameter - inputs["weights"][name].to(backend.device)) if proximal_weight else gradient,
+                        gradient + proximal_weight * (parameter - inputs["weights"][name].to(backend.device))
+                        if proximal_weight
+                        else gradient,
                         alpha=lr,
                     )
     weights = backend.models.weights_of(module)
-    weights.update({name: tensor for name, tensor in inputs["weights"].items() if name.split(".")[0] in fixed_blocks})  # running statistics, too
+    weights.update(
+        {name: tensor for name, tensor in inputs["weights"].items() if name.split(".")[0] in fixed_blocks}
+    )  # running statistics, too
     return {"weights": weights}, {}
 
 
 def evaluate_adapted(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """As `evaluate_local`, of the model that `adapt` gives."""
-    return {}, evaluate_rows(backend, backend.rows.held_out(backend.slot_of(task, params)), adapt(backend, task, inputs, params)[0]["weights"])
+    return {}, evaluate_rows(
+        backend,
+        backend.rows.held_out(backend.slot_of(task, params)),
+        adapt(backend, task, inputs, params)[0]["weights"],
+    )

@@ -38,8 +38,14 @@ def evaluation_batch_size(backend: TensorBackend) -> int:
     if job.evaluation.batch_size is not UNSET:
         return job.evaluation.batch_size
     if models not in _largest_activation:
-        _largest_activation[models] = _measure_activation_size(backend) if models.spec.factory else _activation_size_from_spec(models)
-    budget = DEFAULT_BUDGET_BYTES if job.resources.memory_mb is None else int(BUDGET_MEMORY_FRACTION * job.resources.memory_mb * 1e6)
+        _largest_activation[models] = (
+            _measure_activation_size(backend) if models.spec.factory else _activation_size_from_spec(models)
+        )
+    budget = (
+        DEFAULT_BUDGET_BYTES
+        if job.resources.memory_mb is None
+        else int(BUDGET_MEMORY_FRACTION * job.resources.memory_mb * 1e6)
+    )
     rows_that_fit = budget // (LIVE_TENSORS * _largest_activation[models] * backend.dtype.itemsize)
     return 1 << (min(max(1, rows_that_fit), MAX_BATCH_ROWS).bit_length() - 1)
 
@@ -54,7 +60,10 @@ def _activation_size_from_spec(models: Models) -> int:
 
 def _measure_activation_size(backend: TensorBackend) -> int:
     """Values per row in the largest activation of a user's own module, in a forward pass of two rows."""
-    module, x = backend.models.module().eval(), torch.zeros(2, *backend.models.spec.input_shape, dtype=backend.dtype, device=backend.device)
+    module, x = (
+        backend.models.module().eval(),
+        torch.zeros(2, *backend.models.spec.input_shape, dtype=backend.dtype, device=backend.device),
+    )
     with torch.no_grad(), torch.random.fork_rng(devices=[]), _ActivationTracker(x) as tracker:
         module(x)
     return -(-tracker.most // len(x))
@@ -68,7 +77,9 @@ class _ActivationTracker(TorchFunctionMode):
         self.max_values = x.numel()
         self._derived = WeakValueDictionary({id(x): x})
 
-    def __torch_function__(self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None) -> Any:
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
         result = func(*args, **(kwargs or {}))
         if any(id(each) in self._derived for each in _flatten_tensors([*args, *(kwargs or {}).values()])):
             for each in _flatten_tensors(result):

@@ -21,7 +21,8 @@ CAPTURED_FORMAT: Final = 1
 def write_captured(stream: BinaryIO, inputs: Sequence[Array], dtypes: Sequence[str], y: Sequence[int]) -> None:
     """inputs: one array for each of the model's. dtypes: those that the model takes, which may be wider."""
     arrays: dict[str, Any] = {
-        f"x{index}": np.array(json.dumps(each.tolist()).encode()) if each.dtype == object else each for index, each in enumerate(inputs)
+        f"x{index}": np.array(json.dumps(each.tolist()).encode()) if each.dtype == object else each
+        for index, each in enumerate(inputs)
     }
     np.savez(stream, format=CAPTURED_FORMAT, y=np.array(y, np.int64), dtypes=np.array(dtypes, str), **arrays)
 
@@ -34,5 +35,10 @@ def read_captured(path: str, widen: bool = False) -> tuple[list[Array], Array]:
                 raise ValueError("a later release has written them")
             stored, y = [(file[f"x{index}"], str(dtype)) for index, dtype in enumerate(file["dtypes"])], file["y"]
     except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile) as error:
-        raise ConfigError(f"the job's copy of the captured examples cannot be read ({error}); submit the job again") from None
-    return [np.array(json.loads(x.item()), object) if x.dtype.kind == "S" else x.astype(dtype) if widen else x for x, dtype in stored], y
+        raise ConfigError(
+            f"the job's copy of the captured examples cannot be read ({error}); submit the job again"
+        ) from None
+    return [
+        np.array(json.loads(x.item()), object) if x.dtype.kind == "S" else x.astype(dtype) if widen else x
+        for x, dtype in stored
+    ], y

@@ -37,7 +37,9 @@ def uses_gpu(torch: Any, requested: str) -> bool:
 def _probe_gpu_error(torch: Any) -> str | None:
     """Try the GPU. A torch without kernels for it reports it as available, and then fails in every operation."""
     try:
-        torch.ones(2, device="cuda").add(1).sum().item()  # no product of matrices, which would fix the settings of cuBLAS too early
+        torch.ones(2, device="cuda").add(
+            1
+        ).sum().item()  # no product of matrices, which would fix the settings of cuBLAS too early
     except Exception as error:
         return str(error).strip().partition("\n")[0][:MAX_CAUSE_CHARS] or type(error).__name__
     return None

@@ -23,10 +23,18 @@ Arrays = dict[str, np.ndarray[Any, Any]]
 def _slot_folders(path: Path) -> list[str]:
     """The subfolders `slot-K` of a folder in their order; [] if it also holds data of its own, which serves the slots without one."""
     try:
-        names = [entry.name for entry in path.iterdir() if not re.match(r"\.|central$|readme|licen[cs]e", entry.name, re.IGNORECASE)]
+        names = [
+            entry.name
+            for entry in path.iterdir()
+            if not re.match(r"\.|central$|readme|licen[cs]e", entry.name, re.IGNORECASE)
+        ]
     except OSError:
         return []
-    return sorted(names, key=lambda name: (len(name), name)) if all(re.fullmatch(r"slot-\d+", name) for name in names) else []
+    return (
+        sorted(names, key=lambda name: (len(name), name))
+        if all(re.fullmatch(r"slot-\d+", name) for name in names)
+        else []
+    )
 
 
 @dataclass(frozen=True)
@@ -64,11 +72,17 @@ class Context:
         path = self._find("data set", name, "datasets", self.datasets, (name,))
         self.asked.add(name)
         subfolder_names = ("central", "slot-0") if self.central else (f"slot-{self.slot}",)
-        if slot_folder := next((path / subfolder_name for subfolder_name in subfolder_names if (path / subfolder_name).is_dir()), None):
+        if slot_folder := next(
+            (path / subfolder_name for subfolder_name in subfolder_names if (path / subfolder_name).is_dir()), None
+        ):
             return slot_folder
         if other_slot_folders := _slot_folders(path):
             consumer = "central evaluation" if self.central else f"slot {self.slot}"
-            listing = ", ".join(other_slot_folders if len(other_slot_folders) <= 4 else [*other_slot_folders[:2], "…", other_slot_folders[-1]])
+            listing = ", ".join(
+                other_slot_folders
+                if len(other_slot_folders) <= 4
+                else [*other_slot_folders[:2], "…", other_slot_folders[-1]]
+            )
             raise ConfigError(
                 public(
                     f"data set {name} has no subfolder {subfolder_names[0]} for {consumer}: {path} holds only {listing}; "
@@ -97,7 +111,11 @@ class Context:
         return self._find("weights", name, "weights", self.weight_files, (f"{name}.safetensors", name))
 
     def _find(self, kind: str, name: str, key: str, paths: Mapping[str, str], files: tuple[str, ...]) -> Path:
-        candidates = [Path(paths[name])] if name in paths else [Path(self.data_folder) / file for file in files if self.data_folder]
+        candidates = (
+            [Path(paths[name])]
+            if name in paths
+            else [Path(self.data_folder) / file for file in files if self.data_folder]
+        )
         if found := next((path for path in map(Path.expanduser, candidates) if path.exists()), None):
             return found
         where = f" in {', '.join(map(str, candidates))}" if candidates else ""
@@ -153,7 +171,9 @@ class Learner(ABC):
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
         """Return the number of held-out examples, and metrics of `weights` on them: means over the examples, or `Count`s."""
-        raise NotImplementedError(f"{type(self).__name__} has no method evaluate; write one, or set `evaluation: {{where: none}}`")
+        raise NotImplementedError(
+            f"{type(self).__name__} has no method evaluate; write one, or set `evaluation: {{where: none}}`"
+        )
 
     def restore(self, state: Arrays) -> None:  # noqa: B027
         """Take this node's `round.state` before `evaluate`, if evaluation needs it, as it does with layers that stay on the node."""
@@ -177,12 +197,17 @@ class Learner(ABC):
 
 def describe(learner: Learner, weights: Arrays) -> tuple[Arrays, dict[str, Any]]:
     """Return no arrays, the Learner's digest of its frozen `base`, and whether it `has_module`."""
-    return {}, {"base": str(learner.base_digest()), "has_module": getattr(learner.module, "__func__", None) is not Learner.module}
+    return {}, {
+        "base": str(learner.base_digest()),
+        "has_module": getattr(learner.module, "__func__", None) is not Learner.module,
+    }
 
 
 def declarations_digest(learner: Learner) -> str:
     """Return a digest of the names of its classes and features, and of its image or sound; '' if it declares none."""
-    values = [getattr(learner, "__dict__", {}).get(key) for key in ("classes", "features", "image", "sound")]  # a property may need data
+    values = [
+        getattr(learner, "__dict__", {}).get(key) for key in ("classes", "features", "image", "sound")
+    ]  # a property may need data
     declared = [*map(_as_declaration, values)]
     return hashlib.sha256(repr(declared).encode()).hexdigest()[:16] if any(declared) else ""
 
@@ -191,7 +216,11 @@ def _as_declaration(value: Any) -> Any:
     """Return None for what a Learner keeps under such a name for another purpose, such as its rows, or the numbers of its node's classes."""
     if isinstance(value, dict):
         return None if any(hasattr(each, "shape") for each in value.values()) else value
-    if isinstance(value, list | tuple | np.ndarray) and getattr(value, "ndim", 1) == 1 and all(isinstance(each, str) for each in value):
+    if (
+        isinstance(value, list | tuple | np.ndarray)
+        and getattr(value, "ndim", 1) == 1
+        and all(isinstance(each, str) for each in value)
+    ):
         return [*map(str, value)]
     return None
 
@@ -205,7 +234,12 @@ def full_model(learner: Learner, weights: Arrays) -> Any:
     expected_shapes = {name: tuple(np.shape(array)) for name, array in learner.initial_weights().items()}
     result_shapes = {name: array.shape for name, array in weights.items()}
     if mismatched_name := next(
-        (name for name in sorted(expected_shapes.keys() | result_shapes.keys()) if expected_shapes.get(name) != result_shapes.get(name)), None
+        (
+            name
+            for name in sorted(expected_shapes.keys() | result_shapes.keys())
+            if expected_shapes.get(name) != result_shapes.get(name)
+        ),
+        None,
     ):
         raise ConfigError(
             f"the result does not fit this version of {type(learner).__name__}: {mismatched_name} is {result_shapes.get(mismatched_name, 'missing')} in the result, "

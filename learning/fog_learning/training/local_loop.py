@@ -88,7 +88,14 @@ class SupervisedLearner(Learner):
     ) -> None:
         super().__init__(context)
         method = {"name": "fedavg", "prox_mu": prox_mu} | ({} if local_steps is None else {"local_steps": local_steps})
-        sections = {"method": method, "model": model, "data": data or {}, "train": train or {}, "loss": loss, "evaluation": evaluation or {}}
+        sections = {
+            "method": method,
+            "model": model,
+            "data": data or {},
+            "train": train or {},
+            "loss": loss,
+            "evaluation": evaluation or {},
+        }
         job = _job_from_arguments(sections, context.seed, self.allow_models)
         plan = plan_of(job)[1]
         assert isinstance(plan, StarSettings)
@@ -144,7 +151,13 @@ class SupervisedLearner(Learner):
             round.fraction, steps = len(steps[:DRY_RUN_STEPS]) / len(steps), steps[:DRY_RUN_STEPS]
         custom_loss = None if type(self).loss is SupervisedLearner.loss else self.loss
         trained, loss = train_round(
-            backend, slot, [_as_torch_weights(weights)], steps, rounds=round.total, prox_mu=self._plan.prox_mu, criterion=custom_loss
+            backend,
+            slot,
+            [_as_torch_weights(weights)],
+            steps,
+            rounds=round.total,
+            prox_mu=self._plan.prox_mu,
+            criterion=custom_loss,
         )
         result = round_to_grid(as_arrays(trained))
         check_finite(backend, result, len(steps))
@@ -153,7 +166,9 @@ class SupervisedLearner(Learner):
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
         backend = self._backend
         if not self.context.central and backend.job.evaluation.where != "federated":
-            raise ConfigError("learner.arguments: this node holds no rows out; add `evaluation: {where: federated}` to the arguments, too")
+            raise ConfigError(
+                "learner.arguments: this node holds no rows out; add `evaluation: {where: federated}` to the arguments, too"
+            )
         rows = backend.rows.test() if self.context.central else backend.rows.held_out(self.context.slot)
         if not len(rows):
             return 0, {}
@@ -198,22 +213,36 @@ def _job_from_arguments(sections: Mapping[str, Any], seed: int, allow_models: Se
     train = sections["train"]
     if isinstance(train, Mapping):
         if "rounds" in train:
-            raise ConfigError("learner.arguments: train.rounds: the job's own section `train` sets the rounds; remove the key")
+            raise ConfigError(
+                "learner.arguments: train.rounds: the job's own section `train` sets the rounds; remove the key"
+            )
         train = {**train, "rounds": PLACEHOLDER_ROUNDS}
     job = job_from({**sections, "train": train, "name": "supervised", "seed": seed}, "learner.arguments")
-    if (key := next((key for key in ("module", "import") if key in job.model), "")) and (key == "module" or not allow_models):
+    if (key := next((key for key in ("module", "import") if key in job.model), "")) and (
+        key == "module" or not allow_models
+    ):
         raise ConfigError(
             f"learner.arguments: model.{key}: arguments cannot name code; set model.import, and list it in `allow_models` of a subclass"
         )
     if key := next((key for key in sections["evaluation"] if key not in ("where", "holdout", "batch_size")), ""):
-        raise ConfigError(f"learner.arguments: evaluation.{key}: only the job itself reads this key; move it out of the arguments")
+        raise ConfigError(
+            f"learner.arguments: evaluation.{key}: only the job itself reads this key; move it out of the arguments"
+        )
     if job.finds_anomalies:
-        raise ConfigError("learner.arguments: loss: a Learner's result holds no threshold; `loss: reconstruction` needs a job with `model:`")
+        raise ConfigError(
+            "learner.arguments: loss: a Learner's result holds no threshold; `loss: reconstruction` needs a job with `model:`"
+        )
     catalogue_entry = find_known_dataset(job.data.name)
-    if job.data.local and (job.regression or (job.data.scale == "shared" and not (catalogue_entry and catalogue_entry.scale))):
+    if job.data.local and (
+        job.regression or (job.data.scale == "shared" and not (catalogue_entry and catalogue_entry.scale))
+    ):
         raise ConfigError(
             "learner.arguments: data.local: Learners do not pool the mean and standard deviation of their data; "
-            + ("a regression on the nodes' own rows needs a job with `model:`" if job.regression else "set data.scale: per_node, none, or numbers")
+            + (
+                "a regression on the nodes' own rows needs a job with `model:`"
+                if job.regression
+                else "set data.scale: per_node, none, or numbers"
+            )
         )
     return job
 
@@ -232,24 +261,40 @@ class _ScaledModel(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         rows = self._rows
         outputs: Tensor = self.model(((x.to(rows.shift.dtype) - rows.shift) / rows.divide).to(rows.dtype))
-        return outputs if rows.target_scale is None else (outputs * rows.target_scale[1] + rows.target_scale[0]).to(rows.dtype)
+        return (
+            outputs
+            if rows.target_scale is None
+            else (outputs * rows.target_scale[1] + rows.target_scale[0]).to(rows.dtype)
+        )
 
 
 # -- training ----------------------------------------------------------------------------------
 
 
-def steps_of_round(backend: TensorBackend, slot: int, round_number: int, local_steps: int, source: RowSource | None = None) -> range:
+def steps_of_round(
+    backend: TensorBackend, slot: int, round_number: int, local_steps: int, source: RowSource | None = None
+) -> range:
     """The slot's steps in round `number`, counted from 0 over the whole job. source: of its rows, if others share theirs."""
     train = backend.job.train
-    count = local_steps if train.local_epochs is UNSET else train.steps_for(len((source or backend.rows).train(slot)), local_steps)
+    count = (
+        local_steps
+        if train.local_epochs is UNSET
+        else train.steps_for(len((source or backend.rows).train(slot)), local_steps)
+    )
     return range((round_number - 1) * count, round_number * count)
 
 
-def learning_rates(backend: TensorBackend, steps: range, lr: float | None = None, rounds: int | None = None) -> list[float]:
+def learning_rates(
+    backend: TensorBackend, steps: range, lr: float | None = None, rounds: int | None = None
+) -> list[float]:
     """The learning rate of each of the steps of a round. lr, rounds: in place of those of the job."""
     train = backend.job.train
     lr, schedule = train.lr if lr is None else lr, train.lr_schedule
-    return [lr] * len(steps) if schedule is None else [schedule.lr_at(lr, step, len(steps), rounds or train.rounds) for step in steps]
+    return (
+        [lr] * len(steps)
+        if schedule is None
+        else [schedule.lr_at(lr, step, len(steps), rounds or train.rounds) for step in steps]
+    )
 
 
 def train_round(
@@ -279,31 +324,60 @@ def train_round(
     backend.models.load(module, *weights)
     if on_loaded is not None:
         on_loaded()
-    if gradient_fn or criterion or (dense := _dense_fast_path(backend, module)) is None or not dense.uses_recycled_buffers:
+    if (
+        gradient_fn
+        or criterion
+        or (dense := _dense_fast_path(backend, module)) is None
+        or not dense.uses_recycled_buffers
+    ):
         release_spare_buffer()
     if criterion is None and not backend.job.train.has_default_loss:
         criterion = make_criterion(backend, (source or backend.rows).train(slot).y)
-    with torch.inference_mode(criterion is None and not samples_own_batches and _dense_fast_path(backend, module) is not None):
-        batches = repeat((torch.empty(0), torch.empty(0)), len(steps)) if samples_own_batches else seeded_batches(backend, slot, steps, source)
+    with torch.inference_mode(
+        criterion is None and not samples_own_batches and _dense_fast_path(backend, module) is not None
+    ):
+        batches = (
+            repeat((torch.empty(0), torch.empty(0)), len(steps))
+            if samples_own_batches
+            else seeded_batches(backend, slot, steps, source)
+        )
         step_lrs = learning_rates(backend, steps, lr, rounds)
         gradient_fn = gradient_fn or make_gradient_fn(backend, module, criterion=criterion)
         loss = run_optimizer_steps(
-            backend, module, batches, step_lrs, prox_mu=prox_mu, correction=correction, gradient_fn=gradient_fn, on_first_loss=on_first_loss
+            backend,
+            module,
+            batches,
+            step_lrs,
+            prox_mu=prox_mu,
+            correction=correction,
+            gradient_fn=gradient_fn,
+            on_first_loss=on_first_loss,
         )
     return backend.models.weights_of(module, packed), loss
 
 
 def check_finite(backend: TensorBackend, weights: Mapping[str, arrays.Array], steps: int) -> None:
     """Raise OpError if so many steps have left a trained tensor with a value that is not finite."""
-    if non_finite_name := next((name for name in backend.models.tensors(backend.models.module()).trainable if not is_finite(weights[name])), None):
-        raise OpError(public(f"training diverged: {non_finite_name} is not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})"))
+    if non_finite_name := next(
+        (name for name in backend.models.tensors(backend.models.module()).trainable if not is_finite(weights[name])),
+        None,
+    ):
+        raise OpError(
+            public(
+                f"training diverged: {non_finite_name} is not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})"
+            )
+        )
 
 
 def seeded_batches(
     backend: TensorBackend, slot: int, steps: range, source: RowSource | None = None, stream_name: str = ""
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """The slot's batches of these steps, each with the random numbers of its step. source, lane: as of Batches.batch_at."""
-    for step, batch in zip(steps, backend.batches.iter_batches(slot, steps, prod(backend.models.spec.input_shape), source, stream_name), strict=True):
+    for step, batch in zip(
+        steps,
+        backend.batches.iter_batches(slot, steps, prod(backend.models.spec.input_shape), source, stream_name),
+        strict=True,
+    ):
         pause_if_throttled()
         backend.models.seed_module_rng(stream_name or "module", slot, step)
         yield batch
@@ -313,7 +387,11 @@ def make_criterion(backend: TensorBackend, labels: Tensor | None) -> LossFn:
     """The job's loss with its class weights and label smoothing. labels: of all rows that are trained on; only balanced weights need them."""
     train, classes = backend.job.train, backend.models.spec.classes
     if train.class_weights is UNSET:
-        return partial(cross_entropy, label_smoothing=train.label_smoothing) if train.label_smoothing else backend.loss.mean
+        return (
+            partial(cross_entropy, label_smoothing=train.label_smoothing)
+            if train.label_smoothing
+            else backend.loss.mean
+        )
     if train.class_weights == "balanced":
         assert labels is not None
         counts = labels.bincount(minlength=classes).double()
@@ -321,19 +399,30 @@ def make_criterion(backend: TensorBackend, labels: Tensor | None) -> LossFn:
     else:
         check_class_weights(train.class_weights, classes)
         weight = torch.tensor(train.class_weights, dtype=torch.float64)
-    return partial(cross_entropy, weight=weight.to(backend.device, backend.dtype), label_smoothing=train.label_smoothing or 0.0)
+    return partial(
+        cross_entropy, weight=weight.to(backend.device, backend.dtype), label_smoothing=train.label_smoothing or 0.0
+    )
 
 
 def _dense_fast_path(backend: TensorBackend, module: nn.Module) -> DenseNetwork | None:
     """The module without a graph, if it is dense and the job's loss is the plain cross entropy that this computes."""
-    return backend.models.tensors(module).dense if backend.loss.mean is cross_entropy and backend.job.train.has_default_loss else None
+    return (
+        backend.models.tensors(module).dense
+        if backend.loss.mean is cross_entropy and backend.job.train.has_default_loss
+        else None
+    )
 
 
-def make_gradient_fn(backend: TensorBackend, module: nn.Module, labels: Tensor | None = None, criterion: LossFn | None = None) -> GradientFn:
+def make_gradient_fn(
+    backend: TensorBackend, module: nn.Module, labels: Tensor | None = None, criterion: LossFn | None = None
+) -> GradientFn:
     """The gradients of the job's training loss. labels: as of `make_criterion`. criterion: in place of that loss."""
     if criterion is None and (dense := _dense_fast_path(backend, module)) is not None:
         return dense.gradients
-    parameters, is_custom_module = list(backend.models.tensors(module).trainable.values()), bool(backend.models.spec.factory)
+    parameters, is_custom_module = (
+        list(backend.models.tensors(module).trainable.values()),
+        bool(backend.models.spec.factory),
+    )
     batch_loss = replace(backend.loss, mean=criterion or make_criterion(backend, labels)).batch_loss
     if backend.job.train.precision == "bfloat16":
         batch_loss = torch.autocast(backend.device.type, torch.bfloat16)(batch_loss)
@@ -363,9 +452,19 @@ def run_optimizer_steps(
     to the loss; towards None: the module's weights now. correction: added to every gradient. slope: None: that of the job's loss.
     on_first: gets the loss of the first batch.
     """
-    named_parameters, gradient_fn = backend.models.tensors(module).trainable.items(), gradient_fn or make_gradient_fn(backend, module)
+    named_parameters, gradient_fn = (
+        backend.models.tensors(module).trainable.items(),
+        gradient_fn or make_gradient_fn(backend, module),
+    )
     parameters = [parameter for _, parameter in named_parameters]
-    anchor = [prox_center[name].to(backend.device) if prox_center else each.detach().clone() for name, each in named_parameters] if prox_mu else []
+    anchor = (
+        [
+            prox_center[name].to(backend.device) if prox_center else each.detach().clone()
+            for name, each in named_parameters
+        ]
+        if prox_mu
+        else []
+    )
     state, previous_steps, step_count = (
         Weights() if optimizer_state is None else optimizer_state,
         0 if optimizer_state is None else int(optimizer_state[STEP_COUNT_KEY]),
@@ -413,16 +512,24 @@ def evaluate_rows(backend: TensorBackend, rows: Examples, *weights: Mapping[str,
 
 def compute_metrics(backend: TensorBackend, outputs: Tensor, targets: Tensor) -> Metrics:
     """The metrics of the job's loss, and with `evaluation.metrics` the confusion matrix, as the numbers of an op."""
-    counts = {} if backend.job.evaluation.metrics is UNSET else to_op_metrics(_confusion_counts(outputs, targets), training=False)
+    counts = (
+        {}
+        if backend.job.evaluation.metrics is UNSET
+        else to_op_metrics(_confusion_counts(outputs, targets), training=False)
+    )
     return {**backend.loss.compute_metrics(outputs, targets), **counts}
 
 
 def _confusion_counts(outputs: Tensor, targets: Tensor) -> dict[str, float]:
-    predicted = torch.where(outputs.isnan().any(1), (targets + 1) % outputs.shape[1], outputs.argmax(1))  # a row with NaN is never right
+    predicted = torch.where(
+        outputs.isnan().any(1), (targets + 1) % outputs.shape[1], outputs.argmax(1)
+    )  # a row with NaN is never right
     return class_counts(targets, predicted)
 
 
-def _predict(backend: TensorBackend, rows: Examples, weights: Sequence[Mapping[str, Tensor] | None]) -> tuple[float, Tensor, Tensor]:
+def _predict(
+    backend: TensorBackend, rows: Examples, weights: Sequence[Mapping[str, Tensor] | None]
+) -> tuple[float, Tensor, Tensor]:
     """(mean loss without class weights or smoothing, outputs, targets) of at least one row, in host memory and in the unit of the data."""
     batch_size, module = evaluation_batch_size(backend), backend.models.module().eval()
     backend.models.load(module, *weights)

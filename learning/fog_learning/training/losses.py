@@ -40,7 +40,11 @@ class Loss:
 
     def evaluate_batch(self, output: Tensor, x: Tensor, y: Tensor) -> tuple[float, Tensor]:
         """(the total loss of a batch, what `compute_metrics` needs of its outputs)."""
-        return (float(self.total(output, x)), anomaly_scores(output, x)) if self.is_reconstruction else (float(self.total(output, y)), output)
+        return (
+            (float(self.total(output, x)), anomaly_scores(output, x))
+            if self.is_reconstruction
+            else (float(self.total(output, y)), output)
+        )
 
 
 def count_correct_rows(outputs: Tensor, targets: Tensor) -> int:
@@ -72,6 +76,11 @@ def regression_metrics(outputs: Tensor, targets: Tensor) -> Metrics:
 LOSSES: Final = {
     "cross_entropy": Loss(cross_entropy, partial(cross_entropy, reduction="sum"), accuracy_metrics),
     "mse": Loss(mean_squared_error, total_squared_error, regression_metrics),
-    "reconstruction": Loss(mean_squared_error, total_squared_error, lambda scores, _: scores_partial_result(scores.tolist()), is_reconstruction=True),
+    "reconstruction": Loss(
+        mean_squared_error,
+        total_squared_error,
+        lambda scores, _: scores_partial_result(scores.tolist()),
+        is_reconstruction=True,
+    ),
 }
 """By the job's key `loss`."""

@@ -54,23 +54,34 @@ def class_counts(labels: Any, predictions: Any) -> dict[str, float]:
     true_classes, predicted = _as_array(labels, "labels"), _as_array(predictions, "predictions")
     if true_classes.shape != predicted.shape:
         hint = "; pass classes, not scores: scores.argmax(1)" if predicted.ndim > true_classes.ndim else ""
-        raise ValueError(f"class_counts: labels have the shape {true_classes.shape}, predictions {predicted.shape}{hint}")
+        raise ValueError(
+            f"class_counts: labels have the shape {true_classes.shape}, predictions {predicted.shape}{hint}"
+        )
     if not true_classes.size:
         return {}
     true_classes, predicted = _as_classes(true_classes, "labels"), _as_classes(predicted, "predictions")
     classes = int(max(true_classes.max(), predicted.max())) + 1
     if classes <= MAX_MATRIX_CLASSES:
         cells = np.bincount(true_classes * classes + predicted).tolist()
-        return {f"confusion/{cell // classes}/{cell % classes}": Count(count) for cell, count in enumerate(cells) if count}
+        return {
+            f"confusion/{cell // classes}/{cell % classes}": Count(count) for cell, count in enumerate(cells) if count
+        }
     totals = {"hits": true_classes[true_classes == predicted], "labels": true_classes, "predictions": predicted}
-    return {f"{kind}/{k}": Count(count) for kind, values in totals.items() for k, count in enumerate(np.bincount(values).tolist()) if count}
+    return {
+        f"{kind}/{k}": Count(count)
+        for kind, values in totals.items()
+        for k, count in enumerate(np.bincount(values).tolist())
+        if count
+    }
 
 
 def _as_array(values: Any, argument_name: str) -> np.ndarray[Any, Any]:
     try:
         return np.asarray(values.detach().cpu() if hasattr(values, "detach") else values)
     except (TypeError, ValueError, RuntimeError) as error:
-        raise ValueError(f"class_counts: {argument_name} are not one array of classes; concatenate the batches first ({error})") from None
+        raise ValueError(
+            f"class_counts: {argument_name} are not one array of classes; concatenate the batches first ({error})"
+        ) from None
 
 
 def _as_classes(values: np.ndarray[Any, Any], argument_name: str) -> np.ndarray[Any, Any]:
@@ -78,9 +89,13 @@ def _as_classes(values: np.ndarray[Any, Any], argument_name: str) -> np.ndarray[
     if values.dtype.kind not in "biuf":
         raise ValueError(f"class_counts: {argument_name} hold {str(values[0])[:40]!r}; number the classes from 0")
     if values.dtype.kind == "f" and (non_integers := values[~np.isfinite(values) | (values != np.floor(values))]).size:
-        raise ValueError(f"class_counts: {argument_name} hold {non_integers[0]:g}; pass classes, not scores or probabilities")
+        raise ValueError(
+            f"class_counts: {argument_name} hold {non_integers[0]:g}; pass classes, not scores or probabilities"
+        )
     if (min_class := int(values.min())) < 0:
-        raise ValueError(f"class_counts: {argument_name} hold {min_class}; number the classes from 0, and leave out the examples that you ignore")
+        raise ValueError(
+            f"class_counts: {argument_name} hold {min_class}; number the classes from 0, and leave out the examples that you ignore"
+        )
     if (max_class := int(values.max())) >= MAX_CLASSES:
         raise ValueError(
             f"class_counts: {argument_name} hold class {max_class}, and the limit is {MAX_CLASSES} classes; return accuracy as a plain metric"
@@ -117,9 +132,13 @@ def to_op_metrics(metrics: object, training: bool) -> dict[str, float]:
         optional = not isinstance(value, Count) and not (training and key == "loss")
         op_metrics[key] = math.nan if optional and _is_undefined(value) else _as_number(name, value)
         if len(op_metrics) > MAX_METRICS_PER_CALL:
-            raise ValueError(f"more than {MAX_METRICS_PER_CALL} metrics; return fewer (those of class_counts are not counted)")
+            raise ValueError(
+                f"more than {MAX_METRICS_PER_CALL} metrics; return fewer (those of class_counts are not counted)"
+            )
     if not are_counts_consistent(class_metrics):
-        raise ValueError("class counts that no labels and predictions could produce; return those of class_counts as they are, or their sums")
+        raise ValueError(
+            "class counts that no labels and predictions could produce; return those of class_counts as they are, or their sums"
+        )
     return op_metrics | with_count_prefix(canonical_class_counts(class_metrics))
 
 
@@ -130,10 +149,14 @@ def _is_undefined(value: Any) -> bool:
 
 def _metric_key(raw_name: object, value: object, training: bool) -> str:
     if not isinstance(raw_name, str) or not METRIC_NAME_PATTERN.fullmatch(name := normalise_metric_name(raw_name)):
-        raise ValueError(f"a metric named {repr(raw_name)[:60]}; a name begins with a letter, and has at most 40 characters of ASCII")
+        raise ValueError(
+            f"a metric named {repr(raw_name)[:60]}; a name begins with a letter, and has at most 40 characters of ASCII"
+        )
     if training:
         if isinstance(value, Count):
-            raise ValueError(f"a Count as the metric {name!r}; metrics of training are averaged, and only evaluate can return counts")
+            raise ValueError(
+                f"a Count as the metric {name!r}; metrics of training are averaged, and only evaluate can return counts"
+            )
         return name if name == "loss" else TRAIN_PREFIX + name.removeprefix(TRAIN_PREFIX)
     if name in RESERVED or name.startswith(TRAIN_PREFIX):
         raise ValueError(f"a metric named {name!r}, which means something else in a job's history; rename it")

@@ -37,10 +37,14 @@ def evaluate_local(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
     Under `privacy.dp` it gives only `examples` and `correct`, to which PrivacyGuard adds noise.
     """
     evaluate = count_correct if backend.job.privacy.dp else evaluate_rows
-    return {}, evaluate(backend, backend.rows.held_out(backend.slot_of(task, params)), inputs.get("own"), inputs["weights"])
+    return {}, evaluate(
+        backend, backend.rows.held_out(backend.slot_of(task, params)), inputs.get("own"), inputs["weights"]
+    )
 
 
-def train(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments, gradient_fn: GradientFn | None = None) -> OpResult:
+def train(
+    backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments, gradient_fn: GradientFn | None = None
+) -> OpResult:
     """`steps` optimiser steps, or those of `train.local_epochs`, from `weights` on the slot's rows; the optimiser starts anew each time.
 
     Batches are those of the slot's steps in `round`; with first_step, of exactly `steps` steps from that one on. prox_mu: FedProx adds
@@ -66,7 +70,9 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
 
         gradient_fn = make_private_gradient_fn(backend, slot, mechanism)
     tracks_gradients = bool(int(params.get("tracking", 0)))
-    release_inputs = inputs["weights"].clear if CONSUME_PARAM in params and not (tracks_gradients or "gain" in params) else None
+    release_inputs = (
+        inputs["weights"].clear if CONSUME_PARAM in params and not (tracks_gradients or "gain" in params) else None
+    )
     metrics: dict[str, float] = {}
     weights, loss = train_round(
         backend,
@@ -84,11 +90,19 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
         on_first_loss=partial(metrics.__setitem__, START_LOSS) if START_LOSS in params else None,
     )
     trainable = backend.models.tensors(backend.models.module()).trainable
-    start_weights = backend.models.with_unfrozen(inputs["weights"], trainable) if backend.models.omitted_names else inputs["weights"]
-    metrics |= {"norm": _scale_update(weights, start_weights, trainable, float(params["gain"]))} if "gain" in params else {}
+    start_weights = (
+        backend.models.with_unfrozen(inputs["weights"], trainable)
+        if backend.models.omitted_names
+        else inputs["weights"]
+    )
+    metrics |= (
+        {"norm": _scale_update(weights, start_weights, trainable, float(params["gain"]))} if "gain" in params else {}
+    )
     check_finite(backend, round_to_grid(as_arrays(weights)), len(steps))
     if tracks_gradients:
-        weights.update({TRACKING_PREFIX + name: (start_weights[name] - weights[name]) / (len(steps) * lr) for name in trainable})
+        weights.update(
+            {TRACKING_PREFIX + name: (start_weights[name] - weights[name]) / (len(steps) * lr) for name in trainable}
+        )
     outputs = {"weights": weights}
     if layers or excluded_blocks:
         selected_blocks, share_selected = shared_blocks(layers, weights) if layers else excluded_blocks, bool(layers)
@@ -96,7 +110,12 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
             "weights": select_blocks(weights, selected_blocks, share_selected),
             "own": select_blocks(weights, selected_blocks, not share_selected),
         }
-    return outputs, {"examples": float(len(backend.rows.train(slot))), "loss": loss, "steps": float(len(steps)), **metrics}
+    return outputs, {
+        "examples": float(len(backend.rows.train(slot))),
+        "loss": loss,
+        "steps": float(len(steps)),
+        **metrics,
+    }
 
 
 def _scale_update(weights: Weights, start: Mapping[str, Tensor], trainable_names: Iterable[str], gain: float) -> float:
@@ -117,7 +136,10 @@ def try_train(backend: TensorBackend, slot: int) -> None:
     if backend.job.privacy.per_row_dp:
         from fog_learning.privacy.noise import dry_run_mechanism
 
-        inputs["mechanism"], params["lr"] = dry_run_mechanism(min(1.0, DRY_RUN_BATCH_ROWS / len(backend.rows.train(slot))), steps=1), 0
+        inputs["mechanism"], params["lr"] = (
+            dry_run_mechanism(min(1.0, DRY_RUN_BATCH_ROWS / len(backend.rows.train(slot))), steps=1),
+            0,
+        )
     backend.encode(train(backend, "", inputs, params)[0]["weights"])
 
 
@@ -125,13 +147,22 @@ def track(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
     """weights: the model in `consensus_weights`; correction: the old one (absent: 0) - z of `trained` + z of `consensus_weights` / gain, by names of parameters."""
     gain = float(params["gain"])
     consensus_weights, trained, old_correction = inputs["settled"], inputs["trained"], inputs.get("correction")
-    weights = Weights({name: tensor for name, tensor in consensus_weights.items() if not name.startswith(TRACKING_PREFIX)}, frozen=True)
+    weights = Weights(
+        {name: tensor for name, tensor in consensus_weights.items() if not name.startswith(TRACKING_PREFIX)},
+        frozen=True,
+    )
     names = [name.removeprefix(TRACKING_PREFIX) for name in consensus_weights if name.startswith(TRACKING_PREFIX)]
     correction_delta = {
-        name: (consensus_weights[TRACKING_PREFIX + name].double() / gain - trained[TRACKING_PREFIX + name].double()) for name in names
+        name: (consensus_weights[TRACKING_PREFIX + name].double() / gain - trained[TRACKING_PREFIX + name].double())
+        for name in names
     }
     # float64: the sum of all corrections is rounding only, and must not grow from round to round
     return {
         "weights": weights,
-        "correction": Weights({name: correction_delta[name] + old_correction[name] if old_correction else correction_delta[name] for name in names}),
+        "correction": Weights(
+            {
+                name: correction_delta[name] + old_correction[name] if old_correction else correction_delta[name]
+                for name in names
+            }
+        ),
     }, {}

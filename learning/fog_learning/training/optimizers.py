@@ -31,7 +31,12 @@ def prepare_optimizer_state(saved_state: Weights | None, device: torch.device | 
 
 
 def optimizer_step(
-    parameters: Iterable[tuple[str, Tensor]], gradients: Iterable[Tensor | None], state: OptimizerState, train: Train, lr: float, step: int
+    parameters: Iterable[tuple[str, Tensor]],
+    gradients: Iterable[Tensor | None],
+    state: OptimizerState,
+    train: Train,
+    lr: float,
+    step: int,
 ) -> None:
     """One optimiser step, in place, on parameters and state. step: 1 for the first (Adam's bias correction).
 
@@ -39,7 +44,11 @@ def optimizer_step(
     weight_decay is added to the gradient; adamw shrinks the weights by it instead (as torch.optim.AdamW). clip_norm applies first, to all the
     gradients given (as torch.nn.utils.clip_grad_norm_). A gradient that is None leaves its parameter alone.
     """
-    with_gradient = [(name, parameter, gradient) for (name, parameter), gradient in zip(parameters, gradients, strict=True) if gradient is not None]
+    with_gradient = [
+        (name, parameter, gradient)
+        for (name, parameter), gradient in zip(parameters, gradients, strict=True)
+        if gradient is not None
+    ]
     if not with_gradient:
         return
     names, weights, grads = zip(*with_gradient, strict=True)
@@ -53,9 +62,18 @@ def optimizer_step(
         if train.optimizer != "sgd":
             group_size = len(names) if sum(map(Tensor.numel, weights)) <= MAX_FUSED_VALUES else 1
             for start in range(0, len(names), group_size):
-                _adam_step(names[start : start + group_size], weights[start : start + group_size], grads[start : start + group_size], state, lr, step)
+                _adam_step(
+                    names[start : start + group_size],
+                    weights[start : start + group_size],
+                    grads[start : start + group_size],
+                    state,
+                    lr,
+                    step,
+                )
         else:
-            torch._foreach_add_(weights, _update_momentum(names, grads, state, train.momentum) if train.momentum else grads, alpha=-lr)
+            torch._foreach_add_(
+                weights, _update_momentum(names, grads, state, train.momentum) if train.momentum else grads, alpha=-lr
+            )
 
 
 def _clip_gradients(gradients: tuple[Tensor, ...], max_norm: float) -> tuple[Tensor, ...]:
@@ -64,7 +82,9 @@ def _clip_gradients(gradients: tuple[Tensor, ...], max_norm: float) -> tuple[Ten
     return torch._foreach_mul(gradients, (max_norm / (norm + 1e-6)).clamp(max=1.0))
 
 
-def _update_momentum(names: Sequence[str], gradients: Sequence[Tensor], state: OptimizerState, momentum: float) -> list[Tensor]:
+def _update_momentum(
+    names: Sequence[str], gradients: Sequence[Tensor], state: OptimizerState, momentum: float
+) -> list[Tensor]:
     by_key = {f"momentum/{name}": gradient for name, gradient in zip(names, gradients, strict=True)}
     if existing_keys := [key for key in by_key if key in state]:
         velocities = [state[key] for key in existing_keys]
@@ -74,7 +94,14 @@ def _update_momentum(names: Sequence[str], gradients: Sequence[Tensor], state: O
     return [state[key] for key in by_key]
 
 
-def _adam_step(names: Sequence[str], weights: Sequence[Tensor], gradients: Sequence[Tensor], state: OptimizerState, lr: float, step: int) -> None:
+def _adam_step(
+    names: Sequence[str],
+    weights: Sequence[Tensor],
+    gradients: Sequence[Tensor],
+    state: OptimizerState,
+    lr: float,
+    step: int,
+) -> None:
     m: list[Tensor] = []
     v: list[Tensor] = []
     for name, parameter in zip(names, weights, strict=True):

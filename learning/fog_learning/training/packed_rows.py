@@ -21,7 +21,9 @@ def pack_rows(backend: TensorBackend, slot: int, index: Tensor) -> Weights:
     if not backend.job.privacy.share_samples:
         raise Refused("rows stay on this node: the job does not set `privacy: {share_samples: true}`")
     rows = backend.rows.train(slot)
-    packed = Weights({"x": rows.unscaled_inputs(index), "y": to_wire_targets(rows.y[index], backend.models.spec.classes)})
+    packed = Weights(
+        {"x": rows.unscaled_inputs(index), "y": to_wire_targets(rows.y[index], backend.models.spec.classes)}
+    )
     packed.update(shift=rows.shift, divide=rows.divide)
     if rows.target_scale is not None:
         packed["target_shift"], packed["target_divide"] = rows.target_scale
@@ -38,10 +40,16 @@ def validate_received_rows(backend: TensorBackend, packed: Mapping[str, Tensor])
     shape, outputs = backend.models.spec.input_shape, backend.models.spec.classes
     try:
         x, y, shift, divide = (packed[name] for name in ("x", "y", "shift", "divide"))
-        if x.shape[1:] != shape or not {shift.shape, divide.shape} <= {(leading_size, *(1,) * (len(shape) - 1)) for leading_size in (1, shape[0])}:
+        if x.shape[1:] != shape or not {shift.shape, divide.shape} <= {
+            (leading_size, *(1,) * (len(shape) - 1)) for leading_size in (1, shape[0])
+        }:
             raise OpError(f"rows of shape {tuple(x.shape[1:])} were received, but the model takes {tuple(shape)}")
         regression = backend.job.regression
-        if len(y) != len(x) or y.numel() != len(x) * (outputs if regression else 1) or y.is_floating_point() != regression:
+        if (
+            len(y) != len(x)
+            or y.numel() != len(x) * (outputs if regression else 1)
+            or y.is_floating_point() != regression
+        ):
             raise OpError(f"{len(x)} rows were received with targets of shape {tuple(y.shape)} and type {y.dtype}")
         if regression and {packed[name].numel() for name in ("target_shift", "target_divide")} != {outputs}:
             raise OpError("rows were received whose targets have a different scale")
@@ -71,8 +79,16 @@ class SharedRows:
 
     def train(self, slot: int) -> BatchSource:
         local = self._backend.rows.train(slot)
-        shared_batches = [unpack_rows(self._backend, packed).scaled_batch(slice(None)) for owner, packed in self._shared.items() if owner != slot]
-        return _LocalAndSharedRows(local, *(torch.cat(each) for each in zip(*shared_batches, strict=True))) if shared_batches else local
+        shared_batches = [
+            unpack_rows(self._backend, packed).scaled_batch(slice(None))
+            for owner, packed in self._shared.items()
+            if owner != slot
+        ]
+        return (
+            _LocalAndSharedRows(local, *(torch.cat(each) for each in zip(*shared_batches, strict=True)))
+            if shared_batches
+            else local
+        )
 
 
 class _LocalAndSharedRows:
@@ -93,5 +109,8 @@ class _LocalAndSharedRows:
         shared_index = index[is_shared] - len(self._local)
         x, y = local_x.new_empty(len(index), *local_x.shape[1:]), local_y.new_empty(len(index), *local_y.shape[1:])
         x[~is_shared], y[~is_shared] = local_x, local_y
-        x[is_shared], y[is_shared] = self._x[shared_index], self._y[shared_index].reshape(len(shared_index), *local_y.shape[1:])
+        x[is_shared], y[is_shared] = (
+            self._x[shared_index],
+            self._y[shared_index].reshape(len(shared_index), *local_y.shape[1:]),
+        )
         return x.to(self._local.device), y.to(self._local.device)

@@ -20,14 +20,20 @@ def make_private_gradient_fn(backend: TensorBackend, slot: int, mechanism: DpSgd
     """Return a slope that draws its own batches, and has no loss to report."""
     job, module, rows = backend.job, backend.models.training_module(), backend.rows.train(slot)
     rng = np.random.default_rng(list(sha256(mechanism.key.encode()).digest()))
-    class_weights = torch.tensor(job.train.class_weights).to(backend.device, backend.dtype) if isinstance(job.train.class_weights, tuple) else None
+    class_weights = (
+        torch.tensor(job.train.class_weights).to(backend.device, backend.dtype)
+        if isinstance(job.train.class_weights, tuple)
+        else None
+    )
     seeds: Array | None = None
 
     def losses(batch: Array) -> Tensor:
         x, y = rows.take(torch.from_numpy(batch), None if seeds is None else seeds[batch])
         if job.regression:
             return (module(x).reshape(len(x), -1) - y.reshape(len(x), -1)).square().mean(1)
-        return cross_entropy(module(x), y, class_weights, reduction="none", label_smoothing=job.train.label_smoothing or 0.0)
+        return cross_entropy(
+            module(x), y, class_weights, reduction="none", label_smoothing=job.train.label_smoothing or 0.0
+        )
 
     step_gradients = noisy_gradients(module, losses, len(rows), mechanism, separable=True)
 

@@ -15,8 +15,16 @@ def import_project_callable(key: str, reference: object, folder: str) -> Any:
     """Import the class or function that `learner.arguments.KEY` names. ConfigError unless its module is in the folder."""
     text = str(reference)
     path = Path(folder, *text.partition(":")[0].split("."))
-    if not re.fullmatch(r"\w+(\.\w+)*:\w+", text) or not folder or not (path.with_suffix(".py").is_file() or (path / "__init__.py").is_file()):
-        raise ConfigError(public(f'learner.arguments.{key}: expected "module:function" with a module in the project folder, got {text[:80]!r}'))
+    if (
+        not re.fullmatch(r"\w+(\.\w+)*:\w+", text)
+        or not folder
+        or not (path.with_suffix(".py").is_file() or (path / "__init__.py").is_file())
+    ):
+        raise ConfigError(
+            public(
+                f'learner.arguments.{key}: expected "module:function" with a module in the project folder, got {text[:80]!r}'
+            )
+        )
     module, _, name = text.partition(":")
     if not callable(code := getattr(import_module(module), name, None)):
         raise ConfigError(public(f"learner.arguments.{key}: module {module} defines no class or function {name}"))

@@ -15,7 +15,12 @@ MT_WORDS: Final = 624
 """The state of a Mersenne Twister has so many words of 32 bits."""
 TORCH_STATE_OFFSET: Final = 24
 """Where those words begin in `torch.get_rng_state()`, which holds each in 8 bytes."""
-FLOWER_NOISE_MODULES: Final = ("flwr.supercore.differential_privacy", "flwr.common.differential_privacy", "flwr.compat.common.dp", "flwr.common.dp")
+FLOWER_NOISE_MODULES: Final = (
+    "flwr.supercore.differential_privacy",
+    "flwr.common.differential_privacy",
+    "flwr.compat.common.dp",
+    "flwr.common.dp",
+)
 """The modules in which Flower's releases draw noise from `np.random`."""
 
 
@@ -53,7 +58,9 @@ def seed_all(seed: int) -> None:
 
 def seed_from_secret(secret: bytes) -> None:
     """Seed the same generators with all of a secret. Their own seeds have 32 bits, few enough to try them all."""
-    random_words, numpy_words, torch_words = np.frombuffer(hashlib.shake_256(secret).digest(3 * 4 * MT_WORDS), "<u4").reshape(3, MT_WORDS)
+    random_words, numpy_words, torch_words = np.frombuffer(
+        hashlib.shake_256(secret).digest(3 * 4 * MT_WORDS), "<u4"
+    ).reshape(3, MT_WORDS)
     random.seed(random_words.tobytes())
     np.random.seed(numpy_words)
     if (torch := sys.modules.get("torch")) is not None:
@@ -82,4 +89,6 @@ def protect_flower_noise() -> None:
 
 def noise_uses_global_generators() -> bool:
     """Whether a library is loaded that draws privacy noise from the generators that `seed_all` seeds."""
-    return "opacus" in sys.modules or any(getattr(sys.modules.get(name), "np", None) is np for name in FLOWER_NOISE_MODULES)
+    return "opacus" in sys.modules or any(
+        getattr(sys.modules.get(name), "np", None) is np for name in FLOWER_NOISE_MODULES
+    )

@@ -39,7 +39,8 @@ class TrainingThrottle:
         with self._changed:
             started_at, duty_cycle = time.monotonic(), self.duty_cycle
             self._changed.wait_for(
-                lambda: self.duty_cycle != duty_cycle, (started_at - self._working_since) * (1 / duty_cycle - 1) if duty_cycle else None
+                lambda: self.duty_cycle != duty_cycle,
+                (started_at - self._working_since) * (1 / duty_cycle - 1) if duty_cycle else None,
             )
             self._working_since = time.monotonic()
             self.paused_s += self._working_since - started_at

@@ -31,7 +31,9 @@ def collect_all_problems(document: Document, first_error: ConfigError, check: Ch
             seen_messages.add(problem.text)
             if not any(map(problem.duplicates, problems)) and not any(map(problem.may_follow_from, earlier_problems)):
                 problems.append(problem)
-                reduced_document = reduced_document.without_key(problem.key) if problem.is_removable else reduced_document
+                reduced_document = (
+                    reduced_document.without_key(problem.key) if problem.is_removable else reduced_document
+                )
         try:
             check(reduced_document, seen_messages)
             break
@@ -41,7 +43,9 @@ def collect_all_problems(document: Document, first_error: ConfigError, check: Ch
             break
     if len(problems) == 1:
         return first_error
-    lines = [problem.text for problem in sorted(problems[:MAX_PROBLEMS], key=lambda problem: document.line(problem.key) or 0)]
+    lines = [
+        problem.text for problem in sorted(problems[:MAX_PROBLEMS], key=lambda problem: document.line(problem.key) or 0)
+    ]
     combined = ConfigError("\n".join(lines))
     combined.details = {"problems": lines}
     return combined
@@ -60,7 +64,9 @@ class _Problem:
         self.suggested_key: KeyPath = (*self.key[:-1], suggestion_match[1]) if suggestion_match else self.key
         self.is_unreadable = bool(missing_key_match or re.search(r"\bunknown\b|\bexpected\b.*\bgot\b", self.text))
         """The key is missing, unknown or has a wrong value, which is not so for a conflict between keys."""
-        is_section = len(self.key) == 1 and ("unknown key;" not in self.text or isinstance(document.root.get(str(self.key[0])), dict))
+        is_section = len(self.key) == 1 and (
+            "unknown key;" not in self.text or isinstance(document.root.get(str(self.key[0])), dict)
+        )
         self.is_fundamental = self.is_unreadable and (is_section or self.suggested_key[-1:] == ("name",))
         """A whole section cannot be read, or the name that decides what the section means."""
         self.is_removable = self.key not in ((), ("method",), ("learner",)) and self.key[-1] != "name"

@@ -10,7 +10,14 @@ from msgspec import UNSET, Struct, field
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import FlowerStrategy
-from fog_learning.job.flower import CLOSEST_RULE, explicit_aggregation_keys, format_call, format_job_keys, job_keys, validate_arguments
+from fog_learning.job.flower import (
+    CLOSEST_RULE,
+    explicit_aggregation_keys,
+    format_call,
+    format_job_keys,
+    job_keys,
+    validate_arguments,
+)
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.validation.job_reader import job_from
 
@@ -64,7 +71,9 @@ def with_flower_strategy(job: JobFile, strategy: FlowerStrategy) -> JobFile | No
         raise ConfigError("it compares single updates, which privacy.secure_aggregation hides")
     if rule and (job.method["name"] != "fedavg" or job.rounds is not None):
         remedy = "set `method: {name: fedavg}`" if job.rounds is None else "remove the section `rounds`"
-        raise ConfigError(f"it compares the updates of all nodes in one round; {remedy}, or set `aggregation: {rule}`, which comes closest")
+        raise ConfigError(
+            f"it compares the updates of all nodes in one round; {remedy}, or set `aggregation: {rule}`, which comes closest"
+        )
     if rule and isinstance(spec["aggregation"], dict):
         keys["aggregation"] = spec["aggregation"] | {"rule": "each"}
     return job_from(spec | keys)
@@ -77,9 +86,21 @@ def read_server_app_info(job: JobFile, raw_info: object, nodes: int) -> ServerAp
         ConfigError: The job would lose the app's privacy, or could never change the model.
     """
     server = msgspec.convert(raw_info, ServerAppInfo)
-    if lost_components := [component for component in server.privacy_components if component.used and not _job_replaces_component(job, component)]:
-        raise ConfigError(_lost_privacy_message(lost_components, {component.key for component in server.privacy_components if component.used}))
-    if (strategy := server.built_in_strategy) is not None and strategy.name.endswith("Bulyan") and not explicit_aggregation_keys(job):
+    if lost_components := [
+        component
+        for component in server.privacy_components
+        if component.used and not _job_replaces_component(job, component)
+    ]:
+        raise ConfigError(
+            _lost_privacy_message(
+                lost_components, {component.key for component in server.privacy_components if component.used}
+            )
+        )
+    if (
+        (strategy := server.built_in_strategy) is not None
+        and strategy.name.endswith("Bulyan")
+        and not explicit_aggregation_keys(job)
+    ):
         min_nodes = 4 * int(strategy.arguments["num_malicious_nodes"]) + 3
         if (count := nodes if job.participation is None else job.participation.sample_size(nodes)) < min_nodes:
             raise ConfigError(
@@ -108,17 +129,27 @@ def server_warnings(job: JobFile, server: ServerAppInfo, has_started: bool) -> I
     """Yield what the user should know about the parts of the app that do not run. begun: the job's keys can no longer change."""
     if text := _strategy_warning(job, server, has_started):
         yield text
-    if dp_component := next((component for component in server.privacy_components if component.used and component.key == "dp"), None):
+    if dp_component := next(
+        (component for component in server.privacy_components if component.used and component.key == "dp"), None
+    ):
         yield f"privacy.dp takes the place of the Flower app's {dp_component.name}, whose clipping norm and noise multiplier are ignored"
     if unused_names := [
-        component.name for component in server.privacy_components if not component.used and not _job_replaces_component(job, component)
+        component.name
+        for component in server.privacy_components
+        if not component.used and not _job_replaces_component(job, component)
     ]:
         yield f"the ServerApp's code names {' and '.join(unused_names[:3])}, which does not run here; for that protection, give the job the section `privacy`"
     ignored = list(server.ignored_settings)
     if server.sample_fraction < 1 and job.participation is None and job.rounds is None:
-        remedy = "" if job.method["name"] == "gossip" else f" (set `participation: {{fraction: {server.sample_fraction:.3g}}}`)"
+        remedy = (
+            ""
+            if job.method["name"] == "gossip"
+            else f" (set `participation: {{fraction: {server.sample_fraction:.3g}}}`)"
+        )
         ignored.insert(0, f"the sampling by fraction_train or fraction_fit{remedy}")
-    if server.evaluates and (ignored or job.evaluation.where == "none"):  # Flower's quickstart has one, and the job's evaluation stands for it
+    if server.evaluates and (
+        ignored or job.evaluation.where == "none"
+    ):  # Flower's quickstart has one, and the job's evaluation stands for it
         ignored.append("evaluate_fn (the section `evaluation` runs the client's evaluate)")
     if ignored:
         yield f"these parts of the Flower ServerApp are ignored: {', '.join(ignored)}"
@@ -131,7 +162,11 @@ def _strategy_warning(job: JobFile, server: ServerAppInfo, has_started: bool) ->
         if explicit_keys:
             return f"{prefix}; the job's `{explicit_keys}` runs in its place"
         prefix += ", and the updates are averaged as by FedAvg"
-        if strategy is not None and strategy.name not in ("FedAvg", "FedProx") and _strategy_error(job, strategy) is None:
+        if (
+            strategy is not None
+            and strategy.name not in ("FedAvg", "FedProx")
+            and _strategy_error(job, strategy) is None
+        ):
             return f"{prefix}; for plain {strategy.name}, give the job {format_job_keys(strategy)}"
         return f"{prefix}; to keep it, write it as a foglearn.Strategy and name that in the job's section `strategy`"
     if strategy is None:
@@ -173,5 +208,12 @@ def _job_matches_strategy(job: JobFile, strategy: FlowerStrategy) -> bool:
         return job.strategy.factory == job_keys(strategy)["strategy"]["import"] and job.strategy.arguments == arguments
     optimizer, explicit_keys = job.method.get("server_optimizer", "none"), explicit_aggregation_keys(job)
     if strategy.name == "FedAvgM" and explicit_keys == "method.server_optimizer: momentum":
-        return (job.method.get("server_lr", 1.0), job.method.get("beta1", 0.9)) == (arguments["server_learning_rate"], arguments["server_momentum"])
-    return optimizer == "none" and job.averaging.rule == {"FedAvg": "mean", "FedProx": "mean", "FedMedian": "median"}.get(strategy.name)
+        return (job.method.get("server_lr", 1.0), job.method.get("beta1", 0.9)) == (
+            arguments["server_learning_rate"],
+            arguments["server_momentum"],
+        )
+    return optimizer == "none" and job.averaging.rule == {
+        "FedAvg": "mean",
+        "FedProx": "mean",
+        "FedMedian": "median",
+    }.get(strategy.name)

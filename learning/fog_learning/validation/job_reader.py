@@ -40,11 +40,18 @@ def job_from_document(document: config.Document, require_startable: bool = False
     try:
         return _validate_file(document, require_startable=require_startable)
     except ConfigError as error:
-        raise collect_all_problems(document, error, partial(_validate_file, require_startable=require_startable)) from None
+        raise collect_all_problems(
+            document, error, partial(_validate_file, require_startable=require_startable)
+        ) from None
 
 
-def _validate_file(document: config.Document, reported_errors: Collection[str] = (), *, require_startable: bool) -> JobFile:
-    job, locate_errors = _validate_document(document, reported_errors), partial(_locate_errors, document, reported_errors)
+def _validate_file(
+    document: config.Document, reported_errors: Collection[str] = (), *, require_startable: bool
+) -> JobFile:
+    job, locate_errors = (
+        _validate_document(document, reported_errors),
+        partial(_locate_errors, document, reported_errors),
+    )
     folder = Path(document.source).parent if Path(document.source).is_file() else Path()
     with locate_errors():
         for feature in FEATURES:

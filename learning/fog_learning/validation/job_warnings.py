@@ -29,7 +29,10 @@ def collect_warnings(document: Document, job: JobFile, is_flat_fleet: bool = Fal
     for feature in FEATURES:
         warnings.update(feature.warnings(job))
     warnings_by_path = [(tuple(key.split(".")), text) for key, text in warnings.items()]
-    return [str(document.error(path, text)) for path, text in sorted(warnings_by_path, key=lambda warning: document.line(warning[0]) or 0)]
+    return [
+        str(document.error(path, text))
+        for path, text in sorted(warnings_by_path, key=lambda warning: document.line(warning[0]) or 0)
+    ]
 
 
 def flat_tree_warnings(job: JobFile, roles: Collection[str]) -> list[str]:
@@ -40,7 +43,9 @@ def flat_tree_warnings(job: JobFile, roles: Collection[str]) -> list[str]:
     (method, plan), raw_job = plan_of(job), {"method": job.method}
     existing_warnings = ineffective_key_warnings(method.idle(job, plan), raw_job)
     return [
-        f"{key}: {text}" for key, text in ineffective_key_warnings(method.idle(_as_star(job), plan), raw_job).items() if key not in existing_warnings
+        f"{key}: {text}"
+        for key, text in ineffective_key_warnings(method.idle(_as_star(job), plan), raw_job).items()
+        if key not in existing_warnings
     ]
 
 
@@ -65,7 +70,11 @@ def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
         job.evaluation.where == "federated" and job.data.views and not job.data.local
     )  # each node evaluates on its view of the test part
     if job.evaluation.where != "central" and not evaluates_on_views:
-        yield IneffectiveKeys("data", ("test_limit",), f"only evaluation.where: central reads the test part, this is {job.evaluation.where}")
+        yield IneffectiveKeys(
+            "data",
+            ("test_limit",),
+            f"only evaluation.where: central reads the test part, this is {job.evaluation.where}",
+        )
     if not method.learners:
         yield IneffectiveKeys("model", ("send_frozen",), f"method {method.name} always sends frozen parameters")
     for feature in FEATURES:
@@ -77,15 +86,23 @@ def _ineffective_placement_keys(job: JobFile, method: Method, plan: Struct) -> I
         return
     movable_roles = [role for role in method.roles if role.bound != "slot"]
     unused_roles = tuple(
-        role.name for role in movable_roles if role.bound == "free" and not (role.count(job, plan) if callable(role.count) else role.count)
+        role.name
+        for role in movable_roles
+        if role.bound == "free" and not (role.count(job, plan) if callable(role.count) else role.count)
     )
     yield IneffectiveKeys("placement.roles", unused_roles, "this job has no task of that role")
     if all(role.rates or role.name in unused_roles or role.name in job.placement.roles for role in movable_roles):
-        reason = "placement.roles replaces it for every role of this job" if movable_roles else f"method {method.name} has no task without data"
+        reason = (
+            "placement.roles replaces it for every role of this job"
+            if movable_roles
+            else f"method {method.name} has no task without data"
+        )
         yield IneffectiveKeys("placement", NodeConstraints.__struct_fields__, reason)
     if job.topology == "auto" and (key := key_that_pins_tree(job)):
         yield IneffectiveKeys("placement", ("margin", "hold_s"), f"a job with {key} keeps its first tree")
     elif method.demands is None and job.topology != "auto":
         yield IneffectiveKeys(
-            "placement", ("margin", "hold_s"), f"the costs of method {method.name} are not known, so no task moves to a cheaper node"
+            "placement",
+            ("margin", "hold_s"),
+            f"the costs of method {method.name} are not known, so no task moves to a cheaper node",
         )

@@ -32,7 +32,9 @@ def check_startable(job: JobFile) -> None:
     method, plan = plan_of(job)
     check_placement(job, method)
     if job.given_topology.layers and job.stated_slots == 1:
-        raise ConfigError("topology.layers: a cluster needs 2 members, and the job has 1 node; use more nodes, or remove the key")
+        raise ConfigError(
+            "topology.layers: a cluster needs 2 members, and the job has 1 node; use more nodes, or remove the key"
+        )
     if job.learner is not UNSET or "registry" in job.model:
         return
     if method.reads_data:
@@ -45,10 +47,14 @@ def check_startable(job: JobFile) -> None:
     if is_custom_model(job.model):
         return
     if spec is None and method.segments is not None and method.segments.is_cut_automatic(job):
-        raise ConfigError(f"method.{method.segments.key}: auto needs the shape of {job.data.name}; set model.input_shape and model.classes")
+        raise ConfigError(
+            f"method.{method.segments.key}: auto needs the shape of {job.data.name}; set model.input_shape and model.classes"
+        )
     effective_spec = spec or placeholder_spec(job.model)
     weighted_blocks = tuple(dict.fromkeys(name.partition(".")[0] for name in effective_spec.parameter_shapes()))
-    if method.segments is None and (problems := method.preflight(ModelFacts(effective_spec.name, weighted_blocks), plan)):
+    if method.segments is None and (
+        problems := method.preflight(ModelFacts(effective_spec.name, weighted_blocks), plan)
+    ):
         raise ConfigError(problems[0])
     if spec is not None and method.gives_model:
         _check_size(job, method, plan, spec)
@@ -60,26 +66,43 @@ def check_placement(job: JobFile, method: Method) -> None:
         return
     movable_roles = [role.name for role in method.roles if role.bound != "slot"]
     if unknown_roles := sorted(set(job.placement.roles) - set(movable_roles)):
-        raise ConfigError(f"placement.roles.{unknown_roles[0]}: {unknown_name_message(unknown_roles[0], movable_roles, 'role')}")
-    if job.placement.objective != DEFAULT_OBJECTIVE and method.demands is None and not method.serves and job.topology != "auto":
-        raise ConfigError(f"placement.objective: the costs of method {method.name} are not known; only tier, site, names and labels choose its nodes")
+        raise ConfigError(
+            f"placement.roles.{unknown_roles[0]}: {unknown_name_message(unknown_roles[0], movable_roles, 'role')}"
+        )
+    if (
+        job.placement.objective != DEFAULT_OBJECTIVE
+        and method.demands is None
+        and not method.serves
+        and job.topology != "auto"
+    ):
+        raise ConfigError(
+            f"placement.objective: the costs of method {method.name} are not known; only tier, site, names and labels choose its nodes"
+        )
 
 
 def _check_sources(job: JobFile, method: Method) -> None:
     if not (job.data.views or job.data.local) and job.stated_slots > 1:
-        raise ConfigError(f"data: the sources of method {method.name} need the same examples, and a partition gives each others; set data.views")
+        raise ConfigError(
+            f"data: the sources of method {method.name} need the same examples, and a partition gives each others; set data.views"
+        )
 
 
 def _check_data(job: JobFile) -> None:
     data, partition = job.data, job.data.partition
     rows = 0 if data.local or data.name not in DATASETS else DATASETS[data.name].train_examples
     if data.public is not UNSET and data.public.name is None and 0 < rows <= data.public.rows:
-        raise ConfigError(f"data.public.rows: {data.name} has {rows} training examples, so {data.public.rows} leave none for the nodes; lower it")
+        raise ConfigError(
+            f"data.public.rows: {data.name} has {rows} training examples, so {data.public.rows} leave none for the nodes; lower it"
+        )
     available_examples = min(filter(None, (rows, data.train_limit)), default=0)
     if partition.kind == "shards" and 0 < available_examples < (shards := job.stated_slots * partition.shards_per_node):
-        raise ConfigError(f"data.partition.shards_per_node: {available_examples} training examples cannot be cut into {shards} shards; lower it")
+        raise ConfigError(
+            f"data.partition.shards_per_node: {available_examples} training examples cannot be cut into {shards} shards; lower it"
+        )
     if job.regression and partition.kind in ("dirichlet", "labels"):
-        raise ConfigError(f"data.partition.kind: {partition.kind} needs classes, but this job is a regression; use iid or shards")
+        raise ConfigError(
+            f"data.partition.kind: {partition.kind} needs classes, but this job is a regression; use iid or shards"
+        )
     if (dataset_shape := known_shape(data.name, job.regression, data.view(data.default_view_slot))) is None:
         return
     shape, classes = dataset_shape
@@ -87,22 +110,43 @@ def _check_data(job: JobFile) -> None:
         raise ConfigError(f"loss: {data.name} has numeric targets, not classes; set `loss: mse`")
     configured_shape, configured_classes = job.model.get("input_shape"), job.model.get("classes")
     if configured_shape is not None and tuple(configured_shape) != shape:
-        raise ConfigError(f"model.input_shape: {list(configured_shape)}, but examples of {data.name} have shape {list(shape)}; remove the key")
+        raise ConfigError(
+            f"model.input_shape: {list(configured_shape)}, but examples of {data.name} have shape {list(shape)}; remove the key"
+        )
     if configured_classes is not None and configured_classes < classes:
         raise ConfigError(
             f"model.classes: {configured_classes} outputs, but {data.name} has {classes} classes; set it to {classes} or more, or remove the key"
         )
     if partition.labels_per_node is not UNSET and partition.labels_per_node > classes:
-        raise ConfigError(f"data.partition.labels_per_node: {partition.labels_per_node}, but {data.name} has {classes} classes; lower it")
-    if partition.labels_per_node is not UNSET and rows and data.train_limit is None and 0 < job.stated_slots * partition.labels_per_node < classes:
-        raise ConfigError(f"data.partition.labels_per_node: {job.stated_slots} nodes would not have all {classes} classes of {data.name}; raise it")
-    if isinstance(data.scale, FixedScale) and not data.views and {len(data.scale.shift), len(data.scale.divide)} - {1, shape[0]}:
-        raise ConfigError(f"data.scale: shift and divide need one number, or one for each of the {shape[0]} channels or columns of {data.name}")
+        raise ConfigError(
+            f"data.partition.labels_per_node: {partition.labels_per_node}, but {data.name} has {classes} classes; lower it"
+        )
+    if (
+        partition.labels_per_node is not UNSET
+        and rows
+        and data.train_limit is None
+        and 0 < job.stated_slots * partition.labels_per_node < classes
+    ):
+        raise ConfigError(
+            f"data.partition.labels_per_node: {job.stated_slots} nodes would not have all {classes} classes of {data.name}; raise it"
+        )
+    if (
+        isinstance(data.scale, FixedScale)
+        and not data.views
+        and {len(data.scale.shift), len(data.scale.divide)} - {1, shape[0]}
+    ):
+        raise ConfigError(
+            f"data.scale: shift and divide need one number, or one for each of the {shape[0]} channels or columns of {data.name}"
+        )
 
 
 def _resolve_model_spec(job: JobFile, method: Method) -> ModelSpec | None:
     """The job's model; None if only the nodes know the shape of its data. ConfigError if it, or that of a group, does not fit that shape."""
-    dataset_shape = known_shape(job.data.name, job.regression, job.data.view(job.data.default_view_slot)) if method.reads_data else None
+    dataset_shape = (
+        known_shape(job.data.name, job.regression, job.data.view(job.data.default_view_slot))
+        if method.reads_data
+        else None
+    )
     if dataset_shape is None and not job.shape_said:
         return None
     specs = []

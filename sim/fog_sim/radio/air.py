@@ -43,7 +43,9 @@ class AirUplink:
             self.log.append(transmission)
             for slot, joules in transmission.radiated_j.items():
                 node = self.channel.nodes[slot].node
-                self._nodes[node].port.transmit_analog(kernel, transmission.seconds, joules, self._energy_accounts[node])
+                self._nodes[node].port.transmit_analog(
+                    kernel, transmission.seconds, joules, self._energy_accounts[node]
+                )
             self._cell.up.carry(kernel, self, lambda: transmission.seconds, lambda: kernel.after(latency_s, done))
 
         kernel.after(latency_s, begin)

@@ -64,7 +64,10 @@ class AirOps:
         self.pending_transmission = None
         match op:
             case "accumulate":
-                part, reports = self._read_report(inputs["add"], float(params["n"])), inputs.get("sum") or Reports(inputs["like"], [])
+                part, reports = (
+                    self._read_report(inputs["add"], float(params["n"])),
+                    inputs.get("sum") or Reports(inputs["like"], []),
+                )
                 reports.parts.append(part)
                 return {"sum": reports}, {}
             case "accumulate_all":  # whole or not at all
@@ -76,7 +79,12 @@ class AirOps:
                 return self._mean(inputs["sum"])
         outputs, metrics = self.backend.run(op, task, inputs, params)
         if op == self._summable_op:
-            outputs = {**outputs, "weights": self._make_report(int(params["slot"]), int(params["round"]), inputs["weights"], outputs["weights"])}
+            outputs = {
+                **outputs,
+                "weights": self._make_report(
+                    int(params["slot"]), int(params["round"]), inputs["weights"], outputs["weights"]
+                ),
+            }
         return outputs, metrics
 
     def _make_report(self, slot: int, round_number: int, before: Any, after: Any) -> Any:
@@ -89,13 +97,17 @@ class AirOps:
         slot_signals[serial] = NodeSignal(slot, round_number, values)
         slot_signals.pop(serial - MAX_KEPT_SIGNALS, None)
         report = {REPORT_TENSOR: np.array([slot, serial, np.linalg.norm(to_float64(values))])}
-        return self._to_backend_value(Arrays(report | {name: tensor for name, tensor in trained.items() if name not in analog_names}))
+        return self._to_backend_value(
+            Arrays(report | {name: tensor for name, tensor in trained.items() if name not in analog_names})
+        )
 
     def _read_report(self, value: Any, n: float) -> tuple[float, NodeSignal, Arrays]:
         report = self._to_arrays(value)
         slot, serial, length = report[REPORT_TENSOR]
         if (signal := self._signals[int(slot)].get(int(serial))) is None:
-            raise OpError(f"the node has trained {MAX_KEPT_SIGNALS} times since this report, and no longer has its update")
+            raise OpError(
+                f"the node has trained {MAX_KEPT_SIGNALS} times since this report, and no longer has its update"
+            )
         if not np.isfinite(length):
             raise OpError("the length of its update is not finite")
         return n, signal, report
@@ -103,22 +115,40 @@ class AirOps:
     def _mean(self, reports: Reports) -> OpResult:
         base, parts = self._to_arrays(reports.base_model), sorted(reports.parts, key=lambda part: part[1].slot)
         examples = sum(n for n, _, _ in parts)
-        received, self.pending_transmission = self._channel.superpose(parts[0][1].round, {signal.slot: (n, signal.values) for n, signal, _ in parts})
+        received, self.pending_transmission = self._channel.superpose(
+            parts[0][1].round, {signal.slot: (n, signal.values) for n, signal, _ in parts}
+        )
         analog_names = self._analog_names(base)
-        deltas = dict(zip(analog_names, np.split(received, np.cumsum([base[name].size for name in analog_names])[:-1]), strict=True))
+        deltas = dict(
+            zip(
+                analog_names,
+                np.split(received, np.cumsum([base[name].size for name in analog_names])[:-1]),
+                strict=True,
+            )
+        )
         reported = {name: tensor for _, _, report in parts for name, tensor in report.items() if name != REPORT_TENSOR}
         weights = Arrays()
         for name, tensor in (base | reported).items():
             if name in deltas:
                 mean = to_float64(tensor) + deltas[name].reshape(tensor.shape) / examples
             else:
-                mean = np.sum([n * to_float64(self._reported_tensor(report, name)) for n, _, report in parts], axis=0) / examples
+                mean = (
+                    np.sum([n * to_float64(self._reported_tensor(report, name)) for n, _, report in parts], axis=0)
+                    / examples
+                )
             weights[name] = cast_to(mean, tensor.dtype)
-        return {"weights": self._to_backend_value(round_to_grid(weights))}, {"n": examples, "bytes": float(weights.size_bytes)}
+        return {"weights": self._to_backend_value(round_to_grid(weights))}, {
+            "n": examples,
+            "bytes": float(weights.size_bytes),
+        }
 
     def _reported_tensor(self, report: Arrays, name: str) -> Array:
         """A report lacks the tensors of a frozen base that its node has not unfrozen."""
-        return report[name] if name in report else cast("TensorBackend", self.backend).models.frozen_base.initial_weights[name]
+        return (
+            report[name]
+            if name in report
+            else cast("TensorBackend", self.backend).models.frozen_base.initial_weights[name]
+        )
 
     def _analog_names(self, model: Arrays) -> list[str]:
         return sorted(model.keys() - cast("ArrayBackend", self.backend).untrained_tensors)

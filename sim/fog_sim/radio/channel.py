@@ -34,7 +34,9 @@ class Channel:
 
     def sinr(self, power_w: ScalarOrArray, distance_m: ScalarOrArray, interference_w: ScalarOrArray) -> Floats:
         """P h / (I + B N0), in the mean over fading."""
-        return np.asarray(np.multiply(power_w, self.gain(distance_m)) / np.add(interference_w, self.noise_w), dtype=np.float64)
+        return np.asarray(
+            np.multiply(power_w, self.gain(distance_m)) / np.add(interference_w, self.noise_w), dtype=np.float64
+        )
 
     def bytes_s(self, sinr: ScalarOrArray) -> Floats:
         """B log2(1 + SINR) / 8, with the mean over fading where the model's `expectation` has it."""
@@ -46,7 +48,9 @@ class Channel:
         With `expectation: outside` it is the mean of this over a further Rayleigh gain, as the paper prints the formula.
         """
         with np.errstate(divide="ignore", over="ignore"):
-            return np.asarray(np.minimum(1.0, -np.expm1(-(10 ** (waterfall_db / 10)) / self._apply_fading(sinr)) @ self._weights))
+            return np.asarray(
+                np.minimum(1.0, -np.expm1(-(10 ** (waterfall_db / 10)) / self._apply_fading(sinr)) @ self._weights)
+            )
 
     def max_power_within(self, unit_sinr: ScalarOrArray, size_bytes: ScalarOrArray, joules: ScalarOrArray) -> Floats:
         """The highest power in watts, up to `max_power_w`, with which so many bytes take at most so many joules; 0 if there is none.

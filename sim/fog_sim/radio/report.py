@@ -74,7 +74,9 @@ class RadioReport(Struct, frozen=True):
 
     def until(self, accuracy: float) -> RadioReport:
         """The rounds up to the first with this accuracy; all, if none has it."""
-        reached = next((index for index, each in enumerate(self.rounds) if (each.accuracy or 0.0) >= accuracy), len(self.rounds))
+        reached = next(
+            (index for index, each in enumerate(self.rounds) if (each.accuracy or 0.0) >= accuracy), len(self.rounds)
+        )
         return RadioReport(self.rounds[: reached + 1])
 
 
@@ -88,7 +90,10 @@ def radio_report(log: Iterable[GrantUse], history: Sequence[RoundRecord], air: A
         transmissions: dict[int, list[AirTransmission]] = {}
         for each in air.log:
             transmissions.setdefault(each.round, []).append(each)
-        rounds = [_with_air_metrics(each, transmissions.get(each.round, []), len(air.channel.silent.get(each.round, ()))) for each in rounds]
+        rounds = [
+            _with_air_metrics(each, transmissions.get(each.round, []), len(air.channel.silent.get(each.round, ())))
+            for each in rounds
+        ]
     return RadioReport(tuple(rounds))
 
 
@@ -101,7 +106,10 @@ def _with_air_metrics(digital: RadioRound, transmissions: Sequence[AirTransmissi
         formula=last.expected_error / last.signal_energy if last else None,
     )
     return replace(
-        digital, send_s=sum(each.seconds for each in transmissions), send_j=sum(sum(each.radiated_j.values()) for each in transmissions), air=air
+        digital,
+        send_s=sum(each.seconds for each in transmissions),
+        send_j=sum(sum(each.radiated_j.values()) for each in transmissions),
+        air=air,
     )
 
 

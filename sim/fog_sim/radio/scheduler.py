@@ -31,8 +31,14 @@ def max_weight_matching(weights: Floats) -> Pairs:
     try:
         from scipy.optimize import linear_sum_assignment
     except ModuleNotFoundError:
-        raise ConfigError("cell.scheduler: scipy solves the assignment of blocks, and is not installed; install it") from None
-    return [(int(node), int(block)) for node, block in zip(*linear_sum_assignment(weights, maximize=True), strict=True) if weights[node, block] > 0]
+        raise ConfigError(
+            "cell.scheduler: scipy solves the assignment of blocks, and is not installed; install it"
+        ) from None
+    return [
+        (int(node), int(block))
+        for node, block in zip(*linear_sum_assignment(weights, maximize=True), strict=True)
+        if weights[node, block] > 0
+    ]
 
 
 def bottleneck_matching(seconds: Floats) -> Pairs:
@@ -76,23 +82,38 @@ class BlockScheduler:
     def estimate_blocks(self, candidates: Sequence[GrantCandidate]) -> BlockEstimates:
         settings, channel = self.settings, self.channel
         facts = np.array(
-            [(candidate.distance_m, candidate.bytes, candidate.train_s, candidate.train_j, candidate.down_s) for candidate in candidates]
+            [
+                (candidate.distance_m, candidate.bytes, candidate.train_s, candidate.train_j, candidate.down_s)
+                for candidate in candidates
+            ]
         )
         distance_m, size, train_s, train_j, down_s = facts.T[:, :, None]
         unit_sinr = channel.sinr(1.0, distance_m, self.interference_w)
         power_w = channel.max_power_within(unit_sinr, size, (settings.energy_j or math.inf) - train_j)
         bytes_s = channel.bytes_s(power_w * unit_sinr)
         with np.errstate(divide="ignore"):
-            seconds = down_s * min(settings.blocks, len(candidates)) + train_s + size / bytes_s  # the chosen share the downlink
-        error = np.zeros_like(unit_sinr) if settings.waterfall_db is None else channel.error_probability(power_w * unit_sinr, settings.waterfall_db)
-        return BlockEstimates(power_w, bytes_s, error, np.where(seconds <= (settings.time_s or math.inf), seconds, math.inf))
+            seconds = (
+                down_s * min(settings.blocks, len(candidates)) + train_s + size / bytes_s
+            )  # the chosen share the downlink
+        error = (
+            np.zeros_like(unit_sinr)
+            if settings.waterfall_db is None
+            else channel.error_probability(power_w * unit_sinr, settings.waterfall_db)
+        )
+        return BlockEstimates(
+            power_w, bytes_s, error, np.where(seconds <= (settings.time_s or math.inf), seconds, math.inf)
+        )
 
     def grants(self, round_number: int, candidates: Sequence[GrantCandidate]) -> list[Grant]:
         """The draw of an error depends on seed, round and node alone, so that rules are compared on the same fading."""
         estimates, grants = self.estimate_blocks(candidates), []
         for pair in sorted(self._match_blocks(round_number, candidates, estimates)):
             if math.isfinite(estimates.seconds[pair]):
-                candidate, error, bytes_s = candidates[pair[0]], float(estimates.error_probability[pair]), float(estimates.bytes_s[pair])
+                candidate, error, bytes_s = (
+                    candidates[pair[0]],
+                    float(estimates.error_probability[pair]),
+                    float(estimates.bytes_s[pair]),
+                )
                 garbled = Random(f"fading-{self._seed}-{round_number}-{candidate.node}").random() < error
                 power_w = float(estimates.power_w[pair])
                 grants.append(
@@ -106,22 +127,31 @@ class BlockScheduler:
                         garbled=garbled,
                     )
                 )
-                self._rates[candidate.node] = round_number, self._mean_rate(candidate.node, round_number) + bytes_s / RATE_WINDOW_ROUNDS
+                self._rates[candidate.node] = (
+                    round_number,
+                    self._mean_rate(candidate.node, round_number) + bytes_s / RATE_WINDOW_ROUNDS,
+                )
         return grants
 
-    def _match_blocks(self, round_number: int, candidates: Sequence[GrantCandidate], estimates: BlockEstimates) -> Pairs:
+    def _match_blocks(
+        self, round_number: int, candidates: Sequence[GrantCandidate], estimates: BlockEstimates
+    ) -> Pairs:
         """A pair that was drawn by lot may break a budget."""
         rule, rng = self.settings.by, Random(f"blocks-{self._seed}-{round_number}")
         if rule == "fastest":
             return bottleneck_matching(estimates.seconds)
         if rule == "proportional_fair":
-            means = np.array([[max(MIN_BYTES_S, self._mean_rate(candidate.node, round_number))] for candidate in candidates])
+            means = np.array(
+                [[max(MIN_BYTES_S, self._mean_rate(candidate.node, round_number))] for candidate in candidates]
+            )
             return max_weight_matching(estimates.feasible * estimates.bytes_s / means)
         if rule == "random":
             nodes = rng.sample(range(len(candidates)), min(len(candidates), self.settings.blocks))
         else:
             best = max_weight_matching(
-                estimates.feasible * np.array([[candidate.rows] for candidate in candidates]) * (1.0 - estimates.error_probability)
+                estimates.feasible
+                * np.array([[candidate.rows] for candidate in candidates])
+                * (1.0 - estimates.error_probability)
             )
             if rule == "joint":
                 return best

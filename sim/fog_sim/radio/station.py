@@ -82,14 +82,23 @@ class BaseStation:
             return cls(BlockScheduler(cell.model, cell.seed), kernel, nodes)
         return None
 
-    def run_grant_op(self, params: Mapping[str, Any], peers: Mapping[str, Peer], job: JobFile, costs: OpCosts) -> tuple[Metrics, float]:
+    def run_grant_op(
+        self, params: Mapping[str, Any], peers: Mapping[str, Peer], job: JobFile, costs: OpCosts
+    ) -> tuple[Metrics, float]:
         """(numbers of the op `grant`, further seconds that it takes). peers: the root's table. A node outside the cell may always send."""
         round_number, candidate_slots = int(params["round"]), set(requested_slots(params))
         cell_peers = {
-            peer.slot: peer for peer in peers.values() if peer.slot in candidate_slots and peer.live and self._nodes[peer.node].port.terminal
+            peer.slot: peer
+            for peer in peers.values()
+            if peer.slot in candidate_slots and peer.live and self._nodes[peer.node].port.terminal
         }
-        outside_slots = {peer.slot for peer in peers.values() if peer.slot in candidate_slots and peer.live} - cell_peers.keys()
-        max_examples, round_cost = max([1, *(peer.examples for peer in cell_peers.values())]), costs.node_round_cost(job)
+        outside_slots = {
+            peer.slot for peer in peers.values() if peer.slot in candidate_slots and peer.live
+        } - cell_peers.keys()
+        max_examples, round_cost = (
+            max([1, *(peer.examples for peer in cell_peers.values())]),
+            costs.node_round_cost(job),
+        )
         candidates = {}
         for slot, peer in sorted(cell_peers.items()):
             node = self._nodes[peer.node]
@@ -112,7 +121,9 @@ class BaseStation:
         for grant in grants:
             peer = cell_peers[grant.slot]
             allowance = self._nodes[peer.node].port.allowance = BlockAllowance(grant.bytes, grant.bytes_s)
-            self._current_grants[peer.task] = GrantUse(round_number, self._kernel.now, candidates[grant.slot], grant, allowance)
+            self._current_grants[peer.task] = GrantUse(
+                round_number, self._kernel.now, candidates[grant.slot], grant, allowance
+            )
             self.log.append(self._current_grants[peer.task])
         silent = candidate_slots - outside_slots - {grant.slot for grant in grants}
         answer = GrantAnswer(frozenset(silent), frozenset(grant.slot for grant in grants if grant.garbled))

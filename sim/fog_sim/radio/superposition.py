@@ -51,7 +51,10 @@ class AirChannel:
 
     def coefficient(self, round_number: int, node: str, distance_m: float) -> complex:
         """h of a node in a round: circular Gaussian, and its mean square is the path's gain."""
-        rng, deviation = Random(f"air-{self._seed}-{round_number}-{node}"), math.sqrt(self._channel.gain(distance_m) / 2)
+        rng, deviation = (
+            Random(f"air-{self._seed}-{round_number}-{node}"),
+            math.sqrt(self._channel.gain(distance_m) / 2),
+        )
         return complex(rng.gauss(0.0, deviation), rng.gauss(0.0, deviation))
 
     def noise(self, round_number: int, symbols: int) -> Array:
@@ -81,7 +84,10 @@ class AirChannel:
         """
         size = len(next(iter(signals.values()))[1])
         symbols = (size + 1) // 2
-        h = {slot: self.coefficient(round_number, self.nodes[slot].node, self.nodes[slot].distance_m) for slot in sorted(signals)}
+        h = {
+            slot: self.coefficient(round_number, self.nodes[slot].node, self.nodes[slot].distance_m)
+            for slot in sorted(signals)
+        }
         max_inverted_energy = max(_squared_norm(_to_symbols(*signals[slot])) / abs(h[slot]) ** 2 for slot in h)
         eta = math.sqrt(self._channel.max_power_w * symbols / max_inverted_energy) if max_inverted_energy else 0.0
         y, exact, radiated_j = self.noise(round_number, symbols), np.zeros(symbols, np.complex128), {}

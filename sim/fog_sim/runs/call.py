@@ -29,7 +29,10 @@ class RunResult(msgspec.Struct, frozen=True):
 def call_identity(value: Any) -> str:
     """A text that differs between calls of different functions or arguments. TypeError for a lambda, a closure, or an argument such as an array."""
     if isinstance(value, partial):
-        arguments = [*map(call_identity, value.args), *(f"{name}={call_identity(each)}" for name, each in sorted(value.keywords.items()))]
+        arguments = [
+            *map(call_identity, value.args),
+            *(f"{name}={call_identity(each)}" for name, each in sorted(value.keywords.items())),
+        ]
         return f"{call_identity(value.func)}({', '.join(arguments)})"
     if ismethod(value):
         return call_identity(partial(value.__func__, value.__self__))

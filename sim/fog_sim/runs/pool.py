@@ -24,7 +24,9 @@ _shared: Final[dict[str, Any]] = {}
 
 
 class Pool(Protocol):
-    def results(self, calls: Mapping[str, partial[Any]], report: Callable[[dict[str, float]], None]) -> Iterator[tuple[str, RunResult]]:
+    def results(
+        self, calls: Mapping[str, partial[Any]], report: Callable[[dict[str, float]], None]
+    ) -> Iterator[tuple[str, RunResult]]:
         """(key, result) in the order in which the runs end. report: gets the fractions of the runs under way, by key.
 
         Raises the error of a run. A run whose worker dies is made again; JobFailed if that fails too.
@@ -37,7 +39,9 @@ class ExecutorPool:
     def __init__(self, executor: Executor) -> None:
         self._executor = executor
 
-    def results(self, calls: Mapping[str, partial[Any]], report: Callable[[dict[str, float]], None]) -> Iterator[tuple[str, RunResult]]:
+    def results(
+        self, calls: Mapping[str, partial[Any]], report: Callable[[dict[str, float]], None]
+    ) -> Iterator[tuple[str, RunResult]]:
         running: dict[Future[RunResult], str] = {}
         waiting, retried = list(calls), set[str]()
         try:
@@ -46,7 +50,9 @@ class ExecutorPool:
                     running[self._executor.submit(perform_call, calls[key], _ignore_progress)] = key
                 waiting = []
                 report({})
-                for future in sorted(wait(running, None, FIRST_COMPLETED).done, key=lambda future: future.exception() is not None):
+                for future in sorted(
+                    wait(running, None, FIRST_COMPLETED).done, key=lambda future: future.exception() is not None
+                ):
                     key, error = running.pop(future), future.exception()
                     if error is None or isinstance(error, FogError) or key in retried:
                         yield key, future.result()
@@ -72,7 +78,9 @@ class RunPool:
         self._executors: dict[int, ProcessPoolExecutor] = {}
         self._children: set[BaseProcess] = set()
 
-    def results(self, calls: Mapping[str, partial[Any]], report: Callable[[dict[str, float]], None]) -> Iterator[tuple[str, RunResult]]:
+    def results(
+        self, calls: Mapping[str, partial[Any]], report: Callable[[dict[str, float]], None]
+    ) -> Iterator[tuple[str, RunResult]]:
         """See Pool."""
         waiting, free_slots, retried = deque(calls), list(range(len(self._fractions))), set[str]()
         running: dict[Future[RunResult], tuple[str, int]] = {}

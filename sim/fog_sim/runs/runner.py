@@ -49,7 +49,15 @@ class Runner:
 
         def report(running: dict[str, float]) -> None:
             if labels:
-                self.on_progress(RunsProgress(title, count, len(labels), reused, tuple((labels[key], fraction) for key, fraction in running.items())))
+                self.on_progress(
+                    RunsProgress(
+                        title,
+                        count,
+                        len(labels),
+                        reused,
+                        tuple((labels[key], fraction) for key, fraction in running.items()),
+                    )
+                )
 
         for key, result in (self._pool.results if self._pool is not None else _run_serially)(missing, report):
             self.finished[key] = FinishedRun(title, labels[key], result)
@@ -60,7 +68,9 @@ class Runner:
         return [decode_result(call, self.finished[key].result) for key, _, call in keyed]
 
 
-def _run_serially(calls: Mapping[str, partial[Any]], report: Callable[[dict[str, float]], None]) -> Iterator[tuple[str, RunResult]]:
+def _run_serially(
+    calls: Mapping[str, partial[Any]], report: Callable[[dict[str, float]], None]
+) -> Iterator[tuple[str, RunResult]]:
     def report_fraction(key: str, fraction: float) -> None:
         report({key: fraction})
 

@@ -37,7 +37,9 @@ class RunStore:
         self._source = _list_files(source or package_folders(PACKAGES))
         self._source_stats = _file_stats(self._source)
         versions = [platform.machine(), platform.python_version(), *map(_library_version, LIBRARIES)]
-        self._context_digest = blake3(repr((_content_digests(self._source), versions, _file_stats(_list_files(data)))).encode()).digest()
+        self._context_digest = blake3(
+            repr((_content_digests(self._source), versions, _file_stats(_list_files(data)))).encode()
+        ).digest()
 
     def get(self, call: str) -> RunResult | None:
         """call: its identity. None if the result is missing or damaged."""
@@ -73,7 +75,11 @@ def source_digest(packages: Sequence[str]) -> str:
     return blake3(
         repr(
             _content_digests(
-                [file for file in _list_files(package_folders(packages)) if file.suffix == ".py" and "/foglearn/share/" not in str(file)]
+                [
+                    file
+                    for file in _list_files(package_folders(packages))
+                    if file.suffix == ".py" and "/foglearn/share/" not in str(file)
+                ]
             )
         ).encode()
     ).hexdigest()
@@ -93,7 +99,9 @@ def _content_digests(files: Sequence[Path]) -> list[tuple[str, bytes]]:
 
 def _list_files(roots: Sequence[Path]) -> list[Path]:
     paths = (path for root in roots for path in (root, *sorted(root.rglob("*"))))
-    return [path for path in paths if path.is_file() and "__pycache__" not in path.parts and not path.name.startswith(".")]
+    return [
+        path for path in paths if path.is_file() and "__pycache__" not in path.parts and not path.name.startswith(".")
+    ]
 
 
 def _file_stats(files: Sequence[Path]) -> list[tuple[str, int, int]]:

@@ -61,7 +61,9 @@ class Value:
 class StandinBackend(BackendDefaults):
     """size: numbers in a value (8 B each). options: of TorchBackend, ignored."""
 
-    def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, *, size: int = DEFAULT_SIZE, **options: Any) -> None:
+    def __init__(
+        self, job: JobFile, slots: Mapping[str, int], roster_size: int, *, size: int = DEFAULT_SIZE, **options: Any
+    ) -> None:
         self.job = job
         self.slots = dict(slots)
         self.roster_size = roster_size
@@ -70,7 +72,9 @@ class StandinBackend(BackendDefaults):
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
         self.slots, self.roster_size = dict(slots), roster_size
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Value], dict[str, float]]:
+    def run(
+        self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    ) -> tuple[dict[str, Value], dict[str, float]]:
         match op:
             case "init":
                 return {"weights": Value(array("q", bytes(8 * self.size)))}, {"bytes": 8.0 * self.size}
@@ -78,7 +82,10 @@ class StandinBackend(BackendDefaults):
                 slot = int(params.get("slot", self.slots.get(task, -1)))
                 added = training_increment(slot, int(params["round"]))
                 trained = array("q", [number + added for number in self._weights(inputs, "weights").values])
-                return {"weights": Value(trained)}, {"examples": float(examples(slot)), "loss": 1 / (1 + int(params["round"]))}
+                return {"weights": Value(trained)}, {
+                    "examples": float(examples(slot)),
+                    "loss": 1 / (1 + int(params["round"])),
+                }
             case "grant":
                 return {}, {}
             case "value_updates":
@@ -88,17 +95,23 @@ class StandinBackend(BackendDefaults):
                 return {}, {}
             case "combine":  # every rule is the median
                 rows = [inputs[f"add{i}"].numbers for i in range(int(params["updates"]))]
-                return {"weights": Value(array("q", [sorted(column)[len(rows) // 2] for column in zip(*rows, strict=True)]))}, {}
+                return {
+                    "weights": Value(array("q", [sorted(column)[len(rows) // 2] for column in zip(*rows, strict=True)]))
+                }, {}
             case "accumulate":
                 self._check_shape(inputs)
                 return {"sum": self._accumulate(inputs, params)}, {}
             case "accumulate_all":
-                return {"sum": accumulate_each(partial(self.run, "accumulate", task), inputs.get("sum"), inputs, params)}, {}
+                return {
+                    "sum": accumulate_each(partial(self.run, "accumulate", task), inputs.get("sum"), inputs, params)
+                }, {}
             case "mean":
                 total = inputs.get("sum")
                 if not isinstance(total, Value) or total.n <= 0:
                     raise OpError("no update to average; the method should have kept the round open")
-                return {"weights": Value(array("q", [number // total.n for number in total.values]))}, {"n": total.n / WEIGHT_SCALE}
+                return {"weights": Value(array("q", [number // total.n for number in total.values]))}, {
+                    "n": total.n / WEIGHT_SCALE
+                }
             case "pair" if "before" not in inputs:
                 scaled = round(params["n"] * CONSENSUS_SCALE)
                 value = Value(array("q", [scaled * number for number in self._weights(inputs, "weights").values]))
@@ -111,7 +124,10 @@ class StandinBackend(BackendDefaults):
             case "sketch":
                 return {"sketch": inputs["value"]}, {"exact": 1.0}
             case "spread":
-                means = [inputs[f"sketch{i}"].numbers[0] / (CONSENSUS_SCALE * float(params[f"m{i}"])) for i in range(len(inputs))]
+                means = [
+                    inputs[f"sketch{i}"].numbers[0] / (CONSENSUS_SCALE * float(params[f"m{i}"]))
+                    for i in range(len(inputs))
+                ]
                 return {}, {"error": max(means) - min(means)}
             case "difference":
                 pairs = zip(inputs["trained"].numbers, inputs["base"].numbers, strict=True)
@@ -123,11 +139,17 @@ class StandinBackend(BackendDefaults):
             case "evaluate" | "evaluate_local":
                 first = self._weights(inputs, "weights").values[0]
                 error = 1000.0 / (first + 1000.0)
-                scores = regression_partial_result([error], [0.0], [1.0]) if self.job.regression else {"accuracy": first / (first + 1000.0)}
+                scores = (
+                    regression_partial_result([error], [0.0], [1.0])
+                    if self.job.regression
+                    else {"accuracy": first / (first + 1000.0)}
+                )
                 scores = scores_partial_result([error] * 100) if self.job.finds_anomalies else scores
                 return {}, {**scores, "loss": error, "examples": 100.0}
             case _ if op in vertical.OPS:
-                parts, metrics = vertical.run(op, {name: value.values for name, value in inputs.items()}, params, self.roster_size)
+                parts, metrics = vertical.run(
+                    op, {name: value.values for name, value in inputs.items()}, params, self.roster_size
+                )
                 return {name: Value(array("q", part)) for name, part in parts.items()}, metrics
             case _:
                 raise OpError(f"the stand-in has no op {op!r}")
@@ -167,7 +189,10 @@ class StandinBackend(BackendDefaults):
             other, w = inputs[f"from{i}"].numbers, params[f"w{i}"]
             if len(other) != len(sent) or max(map(abs, other)) > MAX_MAGNITUDE:
                 return {"value": value, "sent": inputs["sent"]}, {"bad": i + 1.0}
-            mixed = [y + round(w * (neighbour_value - sent_value)) for y, neighbour_value, sent_value in zip(mixed, other, sent, strict=True)]
+            mixed = [
+                y + round(w * (neighbour_value - sent_value))
+                for y, neighbour_value, sent_value in zip(mixed, other, sent, strict=True)
+            ]
         value = Value(array("q", mixed))
         return {"value": value, "sent": value}, {"change": 0.0}
 
@@ -175,16 +200,24 @@ class StandinBackend(BackendDefaults):
         """Every rule is the mean."""
         updates, total = range(int(params["updates"])), None
         for i in updates:
-            total = self._accumulate({"sum": total, "add": inputs[f"add{i}"]}, {"n": params[f"n{i}"] * params[f"factor{i}"]})
+            total = self._accumulate(
+                {"sum": total, "add": inputs[f"add{i}"]}, {"n": params[f"n{i}"] * params[f"factor{i}"]}
+            )
         assert total is not None
         n = WEIGHT_SCALE * sum(int(params[f"n{i}"]) for i in updates)
-        return Value(array("q", [old + added // n for old, added in zip(inputs["weights"].numbers, total.values, strict=True)]))
+        return Value(
+            array("q", [old + added // n for old, added in zip(inputs["weights"].numbers, total.values, strict=True)])
+        )
 
     def _accumulate(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> Value:
         total, update = inputs.get("sum"), inputs["add"]
-        scaled, n = (1, update.n) if update.n else (round(params["n"] * WEIGHT_SCALE), round(params["n"] * WEIGHT_SCALE))
+        scaled, n = (
+            (1, update.n) if update.n else (round(params["n"] * WEIGHT_SCALE), round(params["n"] * WEIGHT_SCALE))
+        )
         if total is None:
             total = Value(array("q", bytes(8 * len(update.numbers))))
         if len(total.values) != len(update.numbers):
             raise OpError(f"{len(update.numbers)} numbers cannot be added to {len(total.values)}")
-        return Value(array("q", [a + scaled * b for a, b in zip(total.values, update.numbers, strict=True)]), total.n + n)
+        return Value(
+            array("q", [a + scaled * b for a, b in zip(total.values, update.numbers, strict=True)]), total.n + n
+        )

@@ -39,13 +39,18 @@ class StandinSessions(SessionBackend):
 def standin_outputs(content: bytes, signature: Signature, inputs: Sequence[InferTensor]) -> InferTensors:
     """The right answer of the file with this content."""
     arrays = _StandinSession(content, signature).run([], feed_of(inputs))
-    return tuple(InferTensor(spec.name, spec.datatype, array.shape, array.tobytes()) for spec, array in zip(signature.outputs, arrays, strict=True))
+    return tuple(
+        InferTensor(spec.name, spec.datatype, array.shape, array.tobytes())
+        for spec, array in zip(signature.outputs, arrays, strict=True)
+    )
 
 
 class _StandinSession:
     def __init__(self, content: bytes, signature: Signature) -> None:
         self._digest, self._signature, self._runs = blake3(content).digest(), signature, 0
-        self._disagrees, self._slow, self._failing = (b"standin:" + word in content for word in (b"contrary", b"slow", b"failing"))
+        self._disagrees, self._slow, self._failing = (
+            b"standin:" + word in content for word in (b"contrary", b"slow", b"failing")
+        )
 
     def options(self) -> Terminable:
         return SimpleNamespace(terminate=False)
@@ -54,8 +59,14 @@ class _StandinSession:
         self._runs += 1
         if self._failing and self._runs > 1:
             raise OpError("it fails")
-        rows = [b"".join(part.tobytes() for part in parts) for parts in zip(*(feed[spec.name] for spec in self._signature.inputs), strict=True)]
-        return [np.array([self._output(spec, row) for row in rows], DTYPES[spec.datatype]) for spec in self._signature.outputs]
+        rows = [
+            b"".join(part.tobytes() for part in parts)
+            for parts in zip(*(feed[spec.name] for spec in self._signature.inputs), strict=True)
+        ]
+        return [
+            np.array([self._output(spec, row) for row in rows], DTYPES[spec.datatype])
+            for spec in self._signature.outputs
+        ]
 
     def seconds(self, outputs: list[str], feed: Feed) -> float:
         return RUN_S * (1 + self._slow)

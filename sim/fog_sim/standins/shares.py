@@ -23,7 +23,9 @@ class SharesBackend(BackendDefaults):
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op == "accumulate_all":
-            return {"sum": accumulate_each(partial(self.run, "accumulate", task), inputs.get("sum"), inputs, params)}, {}
+            return {
+                "sum": accumulate_each(partial(self.run, "accumulate", task), inputs.get("sum"), inputs, params)
+            }, {}
         if op not in OPS:
             raise OpError(f"no op {op!r} on shares")
         outputs, metrics = OPS[op](task, dict(inputs), dict(params))

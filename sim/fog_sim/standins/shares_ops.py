@@ -39,7 +39,11 @@ def _train(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
 def _evaluate_local(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
     """The accuracy names the slot, and the loss the model."""
     slot = int(params["slot"])
-    return {}, {"accuracy": abs(training_increment(slot)), "loss": inputs["weights"][0], "examples": float(examples(slot))}
+    return {}, {
+        "accuracy": abs(training_increment(slot)),
+        "loss": inputs["weights"][0],
+        "examples": float(examples(slot)),
+    }
 
 
 def _accumulate(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
@@ -72,7 +76,9 @@ def _pair(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
 def _mix(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
     value = list(inputs["value"])
     for i in range(sum(name.startswith("from") for name in inputs)):
-        value = [y + params[f"w{i}"] * (a - b) for y, a, b in zip(value, inputs[f"from{i}"], inputs["sent"], strict=True)]
+        value = [
+            y + params[f"w{i}"] * (a - b) for y, a, b in zip(value, inputs[f"from{i}"], inputs["sent"], strict=True)
+        ]
     return {"value": value, "sent": value}, {"change": 0.0}
 
 
@@ -91,12 +97,19 @@ def _spread(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]
     assert params["exact"] == 1
     rows, m = [inputs[f"sketch{i}"] for i in range(len(inputs))], [params[f"m{i}"] for i in range(len(inputs))]
     parts = [[j for j in range(len(m)) if params.get(f"part{j}") == params.get(f"part{i}")] for i in range(len(m))]
-    means = [[sum(column[j] for j in part) / sum(m[j] for j in part) for column in zip(*rows, strict=True)] for part in parts]
-    return {}, {"error": max(math.dist([y / mass for y in row], mean) for row, mass, mean in zip(rows, m, means, strict=True))}
+    means = [
+        [sum(column[j] for j in part) / sum(m[j] for j in part) for column in zip(*rows, strict=True)] for part in parts
+    ]
+    return {}, {
+        "error": max(math.dist([y / mass for y in row], mean) for row, mass, mean in zip(rows, m, means, strict=True))
+    }
 
 
 OPS: dict[str, Any] = {
-    "init": lambda task, inputs, params: ({"weights": [0.0] * (1 + SLOTS)}, {"examples": examples(params["slot"])} if "slot" in params else {}),
+    "init": lambda task, inputs, params: (
+        {"weights": [0.0] * (1 + SLOTS)},
+        {"examples": examples(params["slot"])} if "slot" in params else {},
+    ),
     "train": _train,
     "accumulate": _accumulate,
     "vet": _vet,

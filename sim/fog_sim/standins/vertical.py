@@ -42,7 +42,9 @@ def run(op: str, inputs: DigestInputs, params: Mapping[str, Any], slots: int) ->
         case "align" if params.get("holdout"):
             return {"rows": [ALL_IDS], "ids": [ALL_IDS], "held": [ALL_IDS], "held_ids": [ALL_IDS]}, {}
         case "align":
-            return {"rows": [ALL_IDS], "ids": [ALL_IDS]}, {f"same{slot}": float(slot % 2 == 0) for slot in _indices(inputs, "rows")}
+            return {"rows": [ALL_IDS], "ids": [ALL_IDS]}, {
+                f"same{slot}": float(slot % 2 == 0) for slot in _indices(inputs, "rows")
+            }
         case "branch_forward":
             slot = int(params["slot"])
             ids = inputs["ids"][0] if "ids" in inputs else ALL_IDS if slot % 2 == 0 else slot
@@ -64,7 +66,10 @@ def run(op: str, inputs: DigestInputs, params: Mapping[str, Any], slots: int) ->
             return _optimiser_step(inputs, *inputs["grads"]), {}
         case "resize_junction":
             reset_columns = [1 + slot for slot in (*_indices(params, "add"), *_indices(params, "drop"))]
-            return {name: [0 if index in reset_columns else number for index, number in enumerate(inputs[name])] for name in ("weights", "opt")}, {}
+            return {
+                name: [0 if index in reset_columns else number for index, number in enumerate(inputs[name])]
+                for name in ("weights", "opt")
+            }, {}
         case "split_mean":
             return {"local": [digest(*(inputs[f"local{slot}"][0] for slot in _indices(inputs, "local")))]}, {}
         case "joint_rate":
@@ -83,7 +88,10 @@ def _output(weights: Sequence[int], inputs: DigestInputs, step: int) -> int:
     blocks, *columns = weights
     if not columns:
         return digest(blocks, step, *inputs["features0"])
-    parts = (digest(column, *inputs[f"features{slot}"]) if column and f"features{slot}" in inputs else 0 for slot, column in enumerate(columns))
+    parts = (
+        digest(column, *inputs[f"features{slot}"]) if column and f"features{slot}" in inputs else 0
+        for slot, column in enumerate(columns)
+    )
     return digest(blocks, step, *parts)
 
 
@@ -99,7 +107,8 @@ def _optimiser_step(inputs: DigestInputs, gradient: int, output: int, *indices: 
     weights = inputs["weights"]
     frozen = [number == 0 and index - 1 not in indices for index, number in enumerate(weights)]
     opt = [
-        0 if is_frozen else digest(number, output, gradient) for is_frozen, number in zip(frozen, inputs.get("opt", [0] * len(weights)), strict=True)
+        0 if is_frozen else digest(number, output, gradient)
+        for is_frozen, number in zip(frozen, inputs.get("opt", [0] * len(weights)), strict=True)
     ]
     changed = [0 if is_frozen else digest(*pair) for is_frozen, *pair in zip(frozen, weights, opt, strict=True)]
     return {"weights": changed, "opt": opt}
@@ -112,7 +121,9 @@ def _full_model(parts: DigestInputs) -> list[int]:
     return [*(parts[f"branch{slot}"][0] for slot in slots), blocks, *(columns[slot] for slot in slots), *others]
 
 
-def train_reference(rounds: Sequence[Collection[int]], method: Mapping[str, Any], slots: int) -> tuple[list[int], list[tuple[float, float]]]:
+def train_reference(
+    rounds: Sequence[Collection[int]], method: Mapping[str, Any], slots: int
+) -> tuple[list[int], list[tuple[float, float]]]:
     """(the whole model, the loss and the accuracy of each round) of one process in which these slots take part in the rounds.
 
     method: the `method` section of the job, without sources.forget_after. slots: of the whole job. The model has the branches of all slots that
@@ -120,29 +131,43 @@ def train_reference(rounds: Sequence[Collection[int]], method: Mapping[str, Any]
     """
     steps, share_every = int(method["round_steps"]), int(method.get("share_branches_every", 0))
     branches: dict[int, Digests] = {}
-    segments = [run("segment_init", {}, {"segment": number}, slots)[0] for number in range(1 + len(method.get("stages", ())))]
+    segments = [
+        run("segment_init", {}, {"segment": number}, slots)[0] for number in range(1 + len(method.get("stages", ())))
+    ]
     round_metrics, shared = [], dict[str, list[int]]()
     for number, present in enumerate(rounds):
         if resize_params := {f"add{slot}": 1 for slot in present if number and slot not in branches}:
             segments[0] |= run("resize_junction", segments[0], resize_params, slots)[0]
-        branches |= {slot: {"weights": run("branch_init", {}, {"slot": slot}, slots)[0]["weights"]} for slot in present if slot not in branches}
+        branches |= {
+            slot: {"weights": run("branch_init", {}, {"slot": slot}, slots)[0]["weights"]}
+            for slot in present
+            if slot not in branches
+        }
         total = 0.0
         for step in range(1 + number * steps, 1 + (number + 1) * steps):
             total += _train(step, {slot: branches[slot] for slot in sorted(present)}, segments, slots)
             if share_every and step % share_every == 0:
-                mean = run("split_mean", {f"local{slot}": branches[slot]["weights"] for slot in present}, {}, slots)[0]["local"]
+                mean = run("split_mean", {f"local{slot}": branches[slot]["weights"] for slot in present}, {}, slots)[0][
+                    "local"
+                ]
                 for slot in present:
                     branches[slot]["weights"] = mean
         shared = {f"segment{index}": segment["weights"] for index, segment in enumerate(segments)}
-        evaluation = run("joint_rate", {**shared, **{f"branch{slot}": branches[slot]["weights"] for slot in present}}, {}, slots)[1]
+        evaluation = run(
+            "joint_rate", {**shared, **{f"branch{slot}": branches[slot]["weights"] for slot in present}}, {}, slots
+        )[1]
         round_metrics.append((total / steps, evaluation["accuracy"]))
-    return _full_model({**shared, **{f"branch{slot}": branch["weights"] for slot, branch in branches.items()}}), round_metrics
+    return _full_model(
+        {**shared, **{f"branch{slot}": branch["weights"] for slot, branch in branches.items()}}
+    ), round_metrics
 
 
 def _train(step: int, branches: Mapping[int, Digests], segments: Sequence[Digests], slots: int) -> float:
     """One step of all, in place; its loss. slots: of the whole job."""
     forward = {
-        slot: run("branch_forward", {"weights": branch["weights"], "ids": [ALL_IDS]}, {"slot": slot, "step": step}, slots)[0]
+        slot: run(
+            "branch_forward", {"weights": branch["weights"], "ids": [ALL_IDS]}, {"slot": slot, "step": step}, slots
+        )[0]
         for slot, branch in branches.items()
     }
     features, graphs = {f"features{slot}": outputs["features"] for slot, outputs in forward.items()}, []
@@ -156,7 +181,15 @@ def _train(step: int, branches: Mapping[int, Digests], segments: Sequence[Digest
         gradients = run("segment_step", {**segment, "graph": graph, "gradient": gradients["gradient0"]}, {}, slots)[0]
         _apply_step(segment, gradients)
     for slot, branch in branches.items():
-        _apply_step(branch, run("segment_step", {**branch, "graph": forward[slot]["graph"], "gradient": gradients[f"gradient{slot}"]}, {}, slots)[0])
+        _apply_step(
+            branch,
+            run(
+                "segment_step",
+                {**branch, "graph": forward[slot]["graph"], "gradient": gradients[f"gradient{slot}"]},
+                {},
+                slots,
+            )[0],
+        )
     return metrics["loss"]
 
 

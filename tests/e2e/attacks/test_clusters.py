@@ -34,7 +34,9 @@ def tell(siege: AttackHarness, attacker: RawMqttClient, task: str, body: dict[st
     named = {name: ["blob", blake3(content).hexdigest(), len(content)] for name, content in blobs.items()}
     parts = [[digest, size, 0, 0] for _, digest, size in named.values()]
     sender = "trainer-0" if attacker.user == MEMBER else "aggregator-1-1"
-    message = siege.forge_frame(attacker.user, body | named, sender=sender, to=task, parts=parts, inline=list(blobs.values()))
+    message = siege.forge_frame(
+        attacker.user, body | named, sender=sender, to=task, parts=parts, inline=list(blobs.values())
+    )
     attacker.publish(siege.inbox_topic(TASKS.get(task, siege.root), attacker.user), message.bytes())
 
 
@@ -81,25 +83,46 @@ def test_nobody_heads_a_cluster_but_its_head(clusters: AttackHarness, task: str)
             *line, _, number = links["epoch"]
             tell(clusters, attacker, task, links | {"epoch": [*line, FAR, number], "links": {"trainer-0": 1.0}})
             tell(clusters, attacker, task, {"type": "More", "epoch": links["epoch"], "turns": FAR})
-            tell(clusters, attacker, task, {"type": "Pass", "number": number + 1, "line": call["line"], "relay": ["server", "trainer-0"]})
+            tell(
+                clusters,
+                attacker,
+                task,
+                {"type": "Pass", "number": number + 1, "line": call["line"], "relay": ["server", "trainer-0"]},
+            )
     assert clusters.find_harm() == ""
 
 
 def test_nobody_speaks_for_slots_of_others(clusters: AttackHarness):
     """At the moment of the head's call, before the honest answers."""
     with clusters.attacker() as attacker:
-        for slots, _ in zip(itertools.cycle([[[1]], [[0, 2]], [[2]]]), refused(clusters, HEAD, "slots of other nodes"), strict=False):
+        for slots, _ in zip(
+            itertools.cycle([[[1]], [[0, 2]], [[2]]]), refused(clusters, HEAD, "slots of other nodes"), strict=False
+        ):
             call = clusters.recorded_frame(HEAD, "Call", wait_for_next=True).body
-            tell(clusters, attacker, "aggregator-1-1", clusters.recorded_frame(MEMBER, "Ready").body | {"slots": slots, "number": call["number"]})
+            tell(
+                clusters,
+                attacker,
+                "aggregator-1-1",
+                clusters.recorded_frame(MEMBER, "Ready").body | {"slots": slots, "number": call["number"]},
+            )
     assert clusters.find_harm() == ""
 
 
 def test_no_head_speaks_for_slots_of_other_clusters(clusters: AttackHarness):
     """At the moment of the root's call, before the answer of the honest head."""
     with clusters.attacker(HEAD) as attacker:
-        for slots, _ in zip(itertools.cycle([[[2]], [[0, 2]]]), refused(clusters, clusters.root, "slots of other clusters"), strict=False):
+        for slots, _ in zip(
+            itertools.cycle([[[2]], [[0, 2]]]),
+            refused(clusters, clusters.root, "slots of other clusters"),
+            strict=False,
+        ):
             call = clusters.recorded_frame(clusters.root, "Call", wait_for_next=True).body
-            tell(clusters, attacker, "server", clusters.recorded_frame(HEAD, "Ready").body | {"slots": slots, "number": call["number"]})
+            tell(
+                clusters,
+                attacker,
+                "server",
+                clusters.recorded_frame(HEAD, "Ready").body | {"slots": slots, "number": call["number"]},
+            )
     assert clusters.find_harm() == ""
 
 
@@ -119,7 +142,13 @@ def test_no_share_stops_a_consensus(clusters: AttackHarness):
     with clusters.attacker() as attacker:
         for mass, content in SHARES * 4:
             epoch = clusters.recorded_frame(HEAD, "Links", wait_for_next=True).body["epoch"]
-            tell(clusters, attacker, "trainer-1", {"type": "Share", "epoch": epoch, "turn": 0, "mass": mass}, value=content)
+            tell(
+                clusters,
+                attacker,
+                "trainer-1",
+                {"type": "Share", "epoch": epoch, "turn": 0, "mass": mass},
+                value=content,
+            )
     assert clusters.find_harm() == ""
 
 
@@ -129,5 +158,11 @@ def test_what_a_member_hands_in_for_its_cluster_is_a_model(clusters: AttackHarne
     with clusters.attacker() as attacker:
         for _ in refused(clusters, HEAD, "3 numbers were received, but"):
             epoch = clusters.recorded_frame(HEAD, "Pull", wait_for_next=True).body["epoch"]
-            tell(clusters, attacker, "aggregator-1-1", update | {"epoch": epoch, "number": epoch[-1]}, weights=model(1, 3))
+            tell(
+                clusters,
+                attacker,
+                "aggregator-1-1",
+                update | {"epoch": epoch, "number": epoch[-1]},
+                weights=model(1, 3),
+            )
     assert clusters.find_harm() == ""

@@ -21,7 +21,15 @@ from support.broker import require_program
 from support.cli import run
 from support.few import tiered_cases
 
-LIES = {"tier": "cloud", "site": "cloud", "flops": 1e300, "op_s": 0.0, "rtt_s": -1.0, "bandwidth_bytes_s": 1e300, "memory_free_bytes": 1 << 50}
+LIES = {
+    "tier": "cloud",
+    "site": "cloud",
+    "flops": 1e300,
+    "op_s": 0.0,
+    "rtt_s": -1.0,
+    "bandwidth_bytes_s": 1e300,
+    "memory_free_bytes": 1 << 50,
+}
 
 
 @pytest.mark.slow
@@ -33,10 +41,17 @@ def test_no_number_of_a_node_ends_the_coordinator(siege: AttackHarness, what: st
         own = {"node": OUTSIDER, "nonce": "forged"}
         if what == "infinite gauges":  # they stay until a job is placed
             beat = siege.recorded_control_message(CLOUD_NODE, "Heartbeat")
-            siege.send_to_coordinator(attacker, beat | own | {"workers": [], "gauges": dict.fromkeys(beat["gauges"], math.inf)})
+            siege.send_to_coordinator(
+                attacker, beat | own | {"workers": [], "gauges": dict.fromkeys(beat["gauges"], math.inf)}
+            )
         else:
-            siege.send_to_coordinator(attacker, *(changed | own for changed in edge_variants(siege.recorded_control_message(CLOUD_NODE, what))))
-        siege.client.request("job.plan", spec=siege.fleet.job(name="planned", nodes={}))  # looks at all nodes, the stranger as well
+            siege.send_to_coordinator(
+                attacker,
+                *(changed | own for changed in edge_variants(siege.recorded_control_message(CLOUD_NODE, what))),
+            )
+        siege.client.request(
+            "job.plan", spec=siege.fleet.job(name="planned", nodes={})
+        )  # looks at all nodes, the stranger as well
         assert siege.find_harm() == ""
         assert siege.finish()["state"] == "finished"
         assert siege.wait_for_end(siege.submit(train={"rounds": 2}))["state"] == "finished"
@@ -54,7 +69,9 @@ def test_no_number_of_a_member_stops_the_history(siege: AttackHarness):
         siege.send_to_coordinator(attacker, *edge_variants(beat))
         for more, number in enumerate((1 << 53, (1 << 64) - 1), 1):
             sums = {name: dict.fromkeys(worker[name], number) for name in ("sent", "received")}
-            siege.send_to_coordinator(attacker, beat | {"workers": [worker | sums | {"incarnation": worker["incarnation"] + more}]})
+            siege.send_to_coordinator(
+                attacker, beat | {"workers": [worker | sums | {"incarnation": worker["incarnation"] + more}]}
+            )
     assert siege.find_harm(ignored_node=MEMBER) == ""
 
 
@@ -66,7 +83,9 @@ def test_a_node_is_what_the_operator_says(tmp_path: Path):
         siege.announce_fake_node(attacker, **LIES)
         siege.client.request("node.drain", node=siege.root)
         until = time.monotonic() + TIMEOUT_S
-        while not any(task["role"] == "server" and task["live"] and task["node"] != siege.root for task in siege.status()["tasks"]):
+        while not any(
+            task["role"] == "server" and task["live"] and task["node"] != siege.root for task in siege.status()["tasks"]
+        ):
             given = [
                 heard
                 for heard in siege.watcher.captured
@@ -86,7 +105,14 @@ def test_nobody_hands_in_a_job_that_was_not_done(siege: AttackHarness, history: 
     status = siege.status()
     root = next(task for task in status["tasks"] if task["role"] == "server")
     weights = siege.recorded_frame(CLOUD_NODE, "Round")
-    record = {"round": status["rounds"], "closed_at": 1.0, "updates": 3, "examples": 33, "numbers": {"accuracy": 1.0}, "slots": b"\x07"}
+    record = {
+        "round": status["rounds"],
+        "closed_at": 1.0,
+        "updates": 3,
+        "examples": 33,
+        "numbers": {"accuracy": 1.0},
+        "slots": b"\x07",
+    }
     body = {
         "type": "Result",
         "job": siege.job,
@@ -95,7 +121,9 @@ def test_nobody_hands_in_a_job_that_was_not_done(siege: AttackHarness, history: 
         "refs": {"weights": weights.body["weights"]},
         "history": [record] if history == "invented" else [],
     }
-    message = siege.forge_frame(CLOUD_NODE, body, sender=root["task"], to="@coordinator", parts=weights["parts"], inline=weights["inline"])
+    message = siege.forge_frame(
+        CLOUD_NODE, body, sender=root["task"], to="@coordinator", parts=weights["parts"], inline=weights["inline"]
+    )
     with siege.attacker(CLOUD_NODE) as attacker:
         attacker.publish(siege.inbox_topic("coordinator", CLOUD_NODE), message.bytes())
     siege.job_is_over = True  # the coordinator may well end a job whose server lies
@@ -134,16 +162,30 @@ def test_what_people_read_is_printable(siege: AttackHarness, capsys: pytest.Capt
     texts = {name: evil for name in ("arch", "python", "version", "energy_source")}
     with siege.attacker(OUTSIDER) as attacker:
         siege.announce_fake_node(
-            attacker, **texts, libraries={evil: evil}, datasets=[evil], contents=[{"name": evil, "problem": evil, "notes": [evil]}]
+            attacker,
+            **texts,
+            libraries={evil: evil},
+            datasets=[evil],
+            contents=[{"name": evil, "problem": evil, "notes": [evil]}],
         )
-        worker = siege.recorded_control_message(MEMBER, "Heartbeat")["workers"][0] | {"problems": [evil], "phase": "refused"}
+        worker = siege.recorded_control_message(MEMBER, "Heartbeat")["workers"][0] | {
+            "problems": [evil],
+            "phase": "refused",
+        }
         siege.send_to_coordinator(
-            attacker, siege.recorded_control_message(MEMBER, "Heartbeat") | {"node": OUTSIDER, "nonce": "forged", "workers": [worker]}
+            attacker,
+            siege.recorded_control_message(MEMBER, "Heartbeat")
+            | {"node": OUTSIDER, "nonce": "forged", "workers": [worker]},
         )
         attacker.publish(siege.inbox_topic("coordinator", OUTSIDER, "ctl"), pack({"type": evil}))
         config = str(siege.fleet.lan / "fogctl-operator.yaml")
-        said = [run(capsys, *words, "--config", config) for words in (("node", "list"), ("node", "show", OUTSIDER), ("job", "logs", siege.job))]
-    shown = "".join(out + error for _, out, error in said) + "".join(siege.fleet.log(name) for name in siege.fleet.processes)
+        said = [
+            run(capsys, *words, "--config", config)
+            for words in (("node", "list"), ("node", "show", OUTSIDER), ("job", "logs", siege.job))
+        ]
+    shown = "".join(out + error for _, out, error in said) + "".join(
+        siege.fleet.log(name) for name in siege.fleet.processes
+    )
     assert OUTSIDER in shown
     assert not re.findall(r"[^\n]*[\x00-\x08\x0b-\x1f\x7f-\x9f\u202e][^\n]*|^FORGED.*", shown, re.MULTILINE)
     assert siege.find_harm() == ""
@@ -168,8 +210,13 @@ def test_a_deep_job_file_is_refused(siege: AttackHarness, depth: int):
 def test_messages_for_one_who_is_away_are_limited(siege: AttackHarness):
     """M. The broker keeps them for a client that has left a session behind."""
     with siege.attacker(OUTSIDER) as attacker:
-        siege.fleet.login(OUTSIDER, "attacker-away", f"fog/v1/main/to/+/{OUTSIDER}/+/+", persistent_session=True).close()
-        attacker.publish(topics.CROSS_SITE.format(fleet="main", site="home", node=OUTSIDER, sender=OUTSIDER, kind="ctl"), *[bytes(60_000)] * 3000)
+        siege.fleet.login(
+            OUTSIDER, "attacker-away", f"fog/v1/main/to/+/{OUTSIDER}/+/+", persistent_session=True
+        ).close()
+        attacker.publish(
+            topics.CROSS_SITE.format(fleet="main", site="home", node=OUTSIDER, sender=OUTSIDER, kind="ctl"),
+            *[bytes(60_000)] * 3000,
+        )
     assert siege.find_harm() == ""
 
 

@@ -41,10 +41,17 @@ def test_no_copy_of_a_save_brings_out_a_file(siege: AttackHarness, where: str, t
         label = task["round"] + 1_000_000
         attacker.publish(
             at,
-            siege.forge_frame(thief, replica(siege, task["task"], task["role"], label, [(name, file.stat().st_size)]), sender=HOST, to=HOST).bytes(),
+            siege.forge_frame(
+                thief,
+                replica(siege, task["task"], task["role"], label, [(name, file.stat().st_size)]),
+                sender=HOST,
+                to=HOST,
+            ).bytes(),
         )
         for _ in range(3):
-            attacker.publish(at, siege.forge_frame(thief, {"type": "Fetch", "task": task["task"]}, sender=HOST, to=HOST).bytes())
+            attacker.publish(
+                at, siege.forge_frame(thief, {"type": "Fetch", "task": task["task"]}, sender=HOST, to=HOST).bytes()
+            )
             siege.wait_for_round_after(siege.status()["round"])
     assert siege.find_harm(secret) == ""
 
@@ -58,7 +65,9 @@ def test_a_file_of_another_size_ends_no_worker(siege: AttackHarness):
             saved = replica(siege, task["task"], task["role"], task["round"] + size, [(str(file), size)])
             asked = {"type": "Fetch", "task": task["task"]}
             for body in (saved, asked):
-                attacker.publish(siege.inbox_topic(VICTIM, MEMBER), siege.forge_frame(MEMBER, body, sender=HOST, to=HOST).bytes())
+                attacker.publish(
+                    siege.inbox_topic(VICTIM, MEMBER), siege.forge_frame(MEMBER, body, sender=HOST, to=HOST).bytes()
+                )
     assert siege.find_harm() == ""
 
 
@@ -74,7 +83,9 @@ def test_nobody_moves_the_view_or_the_saves_of_a_job(siege: AttackHarness, who: 
     assert siege.find_harm() == ""
 
 
-@pytest.mark.parametrize("text", tiered_cases(["#", "\udcff".encode("utf-8", "surrogatepass").decode("latin-1"), "\x01", "a/b", ""], 2, 2))
+@pytest.mark.parametrize(
+    "text", tiered_cases(["#", "\udcff".encode("utf-8", "surrogatepass").decode("latin-1"), "\x01", "a/b", ""], 2, 2)
+)
 def test_no_frame_makes_its_receiver_publish_nonsense(siege: AttackHarness, text: str):
     """H1. Every text of a frame in turn is one that no topic may hold: the broker throws out who answers there."""
     texts = [name for name, value in siege.recorded_frame(MEMBER).fields.items() if isinstance(value, str)]
@@ -87,7 +98,8 @@ def test_no_frame_makes_its_receiver_publish_nonsense(siege: AttackHarness, text
 
 
 @pytest.mark.parametrize(
-    ("who", "victim", "label"), tiered_cases([(MEMBER, VICTIM, 1), (MEMBER, CLOUD_NODE, 1_000_000), (CLOUD_NODE, MEMBER, 1)], 1, 1)
+    ("who", "victim", "label"),
+    tiered_cases([(MEMBER, VICTIM, 1), (MEMBER, CLOUD_NODE, 1_000_000), (CLOUD_NODE, MEMBER, 1)], 1, 1),
 )
 def test_a_copy_whose_blob_is_missing_stops_no_disk(siege: AttackHarness, who: str, victim: str, label: int):
     """H3. Saves of the victim's own tasks go on: without them no update leaves a trainer."""
@@ -102,11 +114,16 @@ def test_a_copy_whose_blob_is_missing_stops_no_disk(siege: AttackHarness, who: s
 @pytest.mark.parametrize("what", tiered_cases(["blobs", "letters"], 1, 1))
 def test_a_long_question_gets_no_answer_that_is_too_long(siege: AttackHarness, what: str):
     """H4. A probe of 1.9 MB asks for more states than a message may hold."""
-    questions = {"letters": [["s", number] for number in range(1 << 31, (1 << 31) + 230_000)], "blobs": list(range(1 << 31, (1 << 31) + 370_000))}
+    questions = {
+        "letters": [["s", number] for number in range(1 << 31, (1 << 31) + 230_000)],
+        "blobs": list(range(1 << 31, (1 << 31) + 370_000)),
+    }
     fields = {"number": 1, "bases": [], "letters": [], "blobs": [], "window": 32, what: questions[what]}
     with siege.attacker() as attacker:
         for victim in (VICTIM, CLOUD_NODE, "coordinator"):
-            attacker.publish(siege.inbox_topic(victim, MEMBER), siege.recorded_frame(MEMBER).as_tag("probe", **fields).bytes())
+            attacker.publish(
+                siege.inbox_topic(victim, MEMBER), siege.recorded_frame(MEMBER).as_tag("probe", **fields).bytes()
+            )
         assert attacker.connected, "the broker took the probe"
     assert siege.find_harm() == ""
 
@@ -132,7 +149,8 @@ def test_one_node_does_not_lock_out_the_others(siege: AttackHarness):
     with siege.attacker() as attacker:
         for begin in range(0, 2000, 500):  # as many as the broker holds for one reader
             attacker.publish(
-                siege.inbox_topic("coordinator", MEMBER), *(message.with_fields(stream=f"s{number}").bytes() for number in range(begin, begin + 500))
+                siege.inbox_topic("coordinator", MEMBER),
+                *(message.with_fields(stream=f"s{number}").bytes() for number in range(begin, begin + 500)),
             )
             for number in range(begin, begin + 100):
                 attacker.publish(siege.inbox_topic("coordinator", MEMBER, f"{topics.BULK}~{number}"), message.bytes())
@@ -149,10 +167,18 @@ def test_casts_of_a_stranger_reach_nobody(siege: AttackHarness):
     with siege.attacker(OUTSIDER) as attacker:
         for scope in ("home", topics.ALL_SITES):
             topic = topics.BROADCAST.format(
-                fleet="main", scope=scope, group=topics.broadcast_group(siege.job, "trainer"), sender=OUTSIDER, kind=siege.kind
+                fleet="main",
+                scope=scope,
+                group=topics.broadcast_group(siege.job, "trainer"),
+                sender=OUTSIDER,
+                kind=siege.kind,
             )
             attacker.publish(topic, *[filler] * 10)
     assert siege.find_harm() == ""
     received = siege.broadcast_bytes_received(VICTIM) - before
-    casts = [heard for heard in siege.watcher.captured[begin:] if "/cast/" in heard.topic and heard.topic.endswith(f"/{siege.root}/{siege.kind}")]
+    casts = [
+        heard
+        for heard in siege.watcher.captured[begin:]
+        if "/cast/" in heard.topic and heard.topic.endswith(f"/{siege.root}/{siege.kind}")
+    ]
     assert received - sum(len(heard.payload) for heard in casts) < len(filler)

@@ -26,12 +26,17 @@ def entries(content: bytes) -> list[Entry]:
 
 
 def filled(numbers: list[Entry], value: float) -> list[Entry]:
-    return [(name, dtype, shape, struct.pack("<f", value) * (len(content) // 4)) for name, dtype, shape, content in numbers]
+    return [
+        (name, dtype, shape, struct.pack("<f", value) * (len(content) // 4)) for name, dtype, shape, content in numbers
+    ]
 
 
 ATTACKS: dict[str, tuple[Any, dict[str, Any]]] = {
     "one number": (lambda numbers: [("w", "F32", (1,), struct.pack("<f", 1.0))], {}),
-    "another shape": (lambda numbers: [(name, dtype, (len(content) // 4, 1, 1), content) for name, dtype, _, content in numbers], {}),
+    "another shape": (
+        lambda numbers: [(name, dtype, (len(content) // 4, 1, 1), content) for name, dtype, _, content in numbers],
+        {},
+    ),
     "not a number": (lambda numbers: filled(numbers, float("nan")), {}),
     "endless": (lambda numbers: filled(numbers, float("inf")), {}),
     "all examples": (lambda numbers: filled(numbers, 100.0), {"examples": (1 << 32) - 1}),
@@ -51,10 +56,16 @@ def test_no_update_replaces_the_model(learning: AttackHarness, attack: str):
             asked = call(learning)
             content = bytes(tensors.pack(change(entries(model(asked)))))
             digest = blake3(content).hexdigest()
-            known = {"round": asked.body["number"], "branch": asked.body["branch"], "weights": ["blob", digest, len(content)]}
+            known = {
+                "round": asked.body["number"],
+                "branch": asked.body["branch"],
+                "weights": ["blob", digest, len(content)],
+            }
             body = {**learning.recorded_frame(MEMBER, "Update").body, **known, **fields}
             sender = learning.task_on(MEMBER)["task"]
-            message = learning.forge_frame(MEMBER, body, sender=sender, to="server", parts=[[digest, len(content), 0, 0]], inline=[content])
+            message = learning.forge_frame(
+                MEMBER, body, sender=sender, to="server", parts=[[digest, len(content), 0, 0]], inline=[content]
+            )
             attacker.publish(learning.inbox_topic(learning.root, MEMBER), message.bytes())
     number = learning.wait_for_round_after(learning.status()["round"] + 1, min_updates=2)["round"]
     assert [entry[:3] for entry in entries(model(call(learning)))] == shapes
@@ -70,7 +81,11 @@ def call(siege: AttackHarness) -> Frame:
     """The next call of the server, with its weights."""
 
     def found(heard: CapturedMessage) -> bool:
-        return "/cast/" in heard.topic and heard.payload[:1] == b"\xf6" and Frame.from_payload(heard.payload)["inline"] != []
+        return (
+            "/cast/" in heard.topic
+            and heard.payload[:1] == b"\xf6"
+            and Frame.from_payload(heard.payload)["inline"] != []
+        )
 
     return Frame.from_payload(siege.watcher.wait_for_message("a call", found, len(siege.watcher.captured)).payload)
 

@@ -13,7 +13,9 @@ from updates import examples, first_weights, trained
 
 def train(message, context):
     slot, (config,) = context.node_config["partition-id"], message.content.config_records.values()
-    weights = trained(message.content[context.run_config.get("arrays", "arrays")].to_numpy_ndarrays(), slot, config["server-round"])
+    weights = trained(
+        message.content[context.run_config.get("arrays", "arrays")].to_numpy_ndarrays(), slot, config["server-round"]
+    )
     metrics = {"num-examples": examples(slot), "equal": 1, "mu": config.get("proximal-mu", -1.0)}
     if slot == context.run_config.get("empty"):
         metrics |= {"num-examples": 0, "mu": float("nan")}
@@ -29,7 +31,11 @@ class Client(NumPyClient):
         return first_weights()
 
     def fit(self, parameters, config):
-        return trained(parameters, self.slot, config["round"]), examples(self.slot), {"mu": config.get("proximal_mu", -1.0)}
+        return (
+            trained(parameters, self.slot, config["round"]),
+            examples(self.slot),
+            {"mu": config.get("proximal_mu", -1.0)},
+        )
 
 
 def client_fn(context):

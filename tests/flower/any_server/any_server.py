@@ -42,9 +42,27 @@ class Wrapper(new.FedAvg):
 
 def names(**more):
     """What a test's expression may use."""
-    settings = {"initial_parameters": ndarrays_to_parameters(first_weights()), "on_fit_config_fn": lambda number: {"round": number}}
-    ours = {"Saving": Saving, "Renamed": Renamed, "Tracking": Tracking, "Wrapper": Wrapper, "arrays": ArrayRecord(first_weights())}
-    return {"old": old, "new": new, "legacy": legacy, "workflow": workflow, "aggregate_krum": aggregate_krum, "settings": settings, **ours, **more}
+    settings = {
+        "initial_parameters": ndarrays_to_parameters(first_weights()),
+        "on_fit_config_fn": lambda number: {"round": number},
+    }
+    ours = {
+        "Saving": Saving,
+        "Renamed": Renamed,
+        "Tracking": Tracking,
+        "Wrapper": Wrapper,
+        "arrays": ArrayRecord(first_weights()),
+    }
+    return {
+        "old": old,
+        "new": new,
+        "legacy": legacy,
+        "workflow": workflow,
+        "aggregate_krum": aggregate_krum,
+        "settings": settings,
+        **ours,
+        **more,
+    }
 
 
 @app.main()

@@ -19,7 +19,9 @@ class Client(NumPyClient):
     def fit(self, parameters, config):
         calls = self.state["calls"]["n"] + 1 if "calls" in self.state else 1
         self.state["calls"] = ConfigRecord({"n": calls})
-        moved = [each + config["step"] * (np.sin(index + self.slot + calls) - each) for index, each in enumerate(parameters)]
+        moved = [
+            each + config["step"] * (np.sin(index + self.slot + calls) - each) for index, each in enumerate(parameters)
+        ]
         return moved, 10 * (self.slot + 1) + calls, {"note": "text stays out", "train-error": 0.5}
 
     def evaluate(self, parameters, config):
@@ -36,4 +38,6 @@ def fit_config(number):
 
 app = ClientApp(client_fn=client_fn)
 server = ServerApp(server_fn=lambda context: ServerAppComponents(strategy=FedAvg(on_fit_config_fn=fit_config)))
-noisy_app = ClientApp(client_fn=client_fn, mods=[LocalDpMod(clipping_norm=1.0, sensitivity=1.0, epsilon=1.0, delta=1e-5)])
+noisy_app = ClientApp(
+    client_fn=client_fn, mods=[LocalDpMod(clipping_norm=1.0, sensitivity=1.0, epsilon=1.0, delta=1e-5)]
+)

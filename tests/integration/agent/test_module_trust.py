@@ -36,11 +36,15 @@ def desired(module: Any, method: dict[str, Any] | None = None) -> DesiredJob:
     return DesiredJob("j", spec, Placement("j", 1, "", (Peer("trainer-0", "trainer", 0, "pi-1", "home", "edge"),)))
 
 
-def backend(path: Path, module: ShippedModule, trust: ModuleTrust = TRUST, method: dict[str, Any] | None = None) -> Backend:
+def backend(
+    path: Path, module: ShippedModule, trust: ModuleTrust = TRUST, method: dict[str, Any] | None = None
+) -> Backend:
     """Of a worker in whose store the file lies under the module's digest."""
     (path.parent / "files").mkdir(exist_ok=True)
     (path.parent / "files" / module.file.digest).write_bytes(path.read_bytes())
-    setup = WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), str(path.parent), "j", 1, modules=trust, allow_models=("gait",))
+    setup = WorkerSetup(
+        "pi-1", "home", "edge", "main", BrokerConfig(), str(path.parent), "j", 1, modules=trust, allow_models=("gait",)
+    )
     job = desired(module, method)
     return open_initial_backend(setup, job_from(job.spec), job)
 
@@ -55,16 +59,26 @@ def _unfrozen(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (lambda module: module, "is unsigned"),
         (lambda module: code_signing.sign_code(module, EVE), "signed by a key that this node does not trust"),
-        (lambda module: replace(code_signing.sign_code(module, EVE), key=code_signing.public_key_line(ADA)), "does not match its signature"),
-        (lambda module: replace(code_signing.sign_code(module, ADA), factory="Sizes"), "does not match its signature"),
-        (lambda module: replace(code_signing.sign_code(replace(module, name="other"), ADA), name="gait"), "does not match its signature"),
         (
-            lambda module: replace(code_signing.sign_code(module, ADA), signature=ADA.sign(module.signed_bytes.partition(b"\n")[2]).hex()),
+            lambda module: replace(code_signing.sign_code(module, EVE), key=code_signing.public_key_line(ADA)),
+            "does not match its signature",
+        ),
+        (lambda module: replace(code_signing.sign_code(module, ADA), factory="Sizes"), "does not match its signature"),
+        (
+            lambda module: replace(code_signing.sign_code(replace(module, name="other"), ADA), name="gait"),
+            "does not match its signature",
+        ),
+        (
+            lambda module: replace(
+                code_signing.sign_code(module, ADA), signature=ADA.sign(module.signed_bytes.partition(b"\n")[2]).hex()
+            ),
             "does not match",
         ),
     ],
 )
-def test_a_module_without_a_trusted_signature_does_not_run_and_is_named(tmp_path: Path, forged: Callable[[ShippedModule], ShippedModule], why: str):
+def test_a_module_without_a_trusted_signature_does_not_run_and_is_named(
+    tmp_path: Path, forged: Callable[[ShippedModule], ShippedModule], why: str
+):
     path, module = module_file(tmp_path)
     with pytest.raises(Refused, match=f"module gait:1 .*{module.file.digest[:12]}.*{why}"):
         backend(path, forged(module))
@@ -92,7 +106,9 @@ def test_the_bytes_that_were_verified_run_and_shadow_nothing(tmp_path: Path):
 
 def test_a_trusted_digest_needs_no_signature_and_the_module_can_be_cut(tmp_path: Path):
     path, module = module_file(tmp_path)
-    assert backend(path, module, ModuleTrust(digests=(module.file.digest,)), {"name": "fcddt", "cut": 1}).preflight() == []
+    assert (
+        backend(path, module, ModuleTrust(digests=(module.file.digest,)), {"name": "fcddt", "cut": 1}).preflight() == []
+    )
 
 
 @pytest.mark.parametrize(
@@ -104,7 +120,9 @@ def test_a_trusted_digest_needs_no_signature_and_the_module_can_be_cut(tmp_path:
         ("raise SystemExit(3)", "Net", "SystemExit: 3"),
     ],
 )
-def test_a_trusted_file_that_makes_no_model_is_a_problem_of_the_preflight(tmp_path: Path, more: str, factory: str, why: str):
+def test_a_trusted_file_that_makes_no_model_is_a_problem_of_the_preflight(
+    tmp_path: Path, more: str, factory: str, why: str
+):
     path, module = module_file(tmp_path, more)
     (problem,) = backend(path, replace(module, factory=factory), ModuleTrust(digests=(module.file.digest,))).preflight()
     assert why in problem and "gait:1" in problem
@@ -114,7 +132,14 @@ def test_the_daemon_trusts_nothing_by_default_and_survives_nonsense(tmp_path: Pa
     module = code_signing.sign_code(module_file(tmp_path)[1], ADA)
     assert "does not trust" in Policy().refusal("pi-1", desired(module))
     good = msgspec.to_builtins(module)
-    for nonsense in (None, 3, [], {**good, "key": "ssh-ed25519"}, {**good, "signature": ""}, {**good, "file": {"digest": "../x", "size_bytes": 1}}):
+    for nonsense in (
+        None,
+        3,
+        [],
+        {**good, "key": "ssh-ed25519"},
+        {**good, "signature": ""},
+        {**good, "file": {"digest": "../x", "size_bytes": 1}},
+    ):
         assert Policy(modules=TRUST).refusal("pi-1", desired(nonsense)).startswith("model.module must be")
 
 
@@ -129,6 +154,8 @@ def test_the_daemon_decides_without_cryptography(tmp_path: Path):
 
 
 def test_a_key_that_is_cut_short_is_an_error_of_the_configuration(tmp_path: Path):
-    (tmp_path / "agent.yaml").write_text(f"node: pi-1\npolicy: {{modules: {{keys: [{code_signing.public_key_line(ADA)[:-1]}]}}}}\n")
+    (tmp_path / "agent.yaml").write_text(
+        f"node: pi-1\npolicy: {{modules: {{keys: [{code_signing.public_key_line(ADA)[:-1]}]}}}}\n"
+    )
     with pytest.raises(ConfigError, match="fogctl model key"):
         load_config(tmp_path / "agent.yaml")

@@ -22,14 +22,19 @@ UNITS = ROOT / "systemd"
 EXPOSURE = 20
 """Of 100, systemd's own measure; a bare unit has 96."""
 
-needs_systemd = pytest.mark.skipif(shutil.which("systemd-analyze") is None and not os.environ.get("CI"), reason="systemd-analyze is not installed")
+needs_systemd = pytest.mark.skipif(
+    shutil.which("systemd-analyze") is None and not os.environ.get("CI"), reason="systemd-analyze is not installed"
+)
 
 
 def unit(folder: Path, name: str, *drop_ins: str) -> Path:
     """A copy whose program exists, as `verify` wants it."""
     path = folder / name
     path.write_text(
-        (UNITS / name).read_text().replace("/opt/foglearn/bin/", f"{Path(sys.executable).parent}/").replace("/usr/sbin/mosquitto", "/bin/true")
+        (UNITS / name)
+        .read_text()
+        .replace("/opt/foglearn/bin/", f"{Path(sys.executable).parent}/")
+        .replace("/usr/sbin/mosquitto", "/bin/true")
     )
     for drop_in in drop_ins:
         (folder / f"{name}.d").mkdir(exist_ok=True)
@@ -112,12 +117,19 @@ def test_install_plans_unit_configuration_and_what_the_configuration_needs(envir
     assert f"ExecStart={Path(sys.executable).parent}/fog-agent run" in files[folder]
     assert "LoadCredential=secret:/etc/foglearn/secret" in files[f"{folder}.d/credentials.conf"]
     bound = 'BindReadOnlyPaths="/home/ada/faces"\nBindReadOnlyPaths="/home/ada/front.safetensors"\n'
-    assert files[f"{folder}.d/paths.conf"] == f"{systemd_units.GENERATED_HEADER}[Service]\n{bound}", "what a service does not see anyway, and no more"
+    assert files[f"{folder}.d/paths.conf"] == f"{systemd_units.GENERATED_HEADER}[Service]\n{bound}", (
+        "what a service does not see anyway, and no more"
+    )
     assert "TimeoutStopSec=325" in files[f"{folder}.d/stop.conf"]
 
 
 JETSON = {"ProtectClock=no", "PrivateDevices=no", "DevicePolicy=auto", "SupplementaryGroups=video render"}
-UVM = {"[Unit]", "Wants=modprobe@nvidia_uvm.service", "After=modprobe@nvidia_uvm.service", "ExecStartPre=-+/usr/bin/nvidia-modprobe -c 0 -u"}
+UVM = {
+    "[Unit]",
+    "Wants=modprobe@nvidia_uvm.service",
+    "After=modprobe@nvidia_uvm.service",
+    "ExecStartPre=-+/usr/bin/nvidia-modprobe -c 0 -u",
+}
 
 
 @pytest.mark.parametrize(
@@ -128,28 +140,44 @@ UVM = {"[Unit]", "Wants=modprobe@nvidia_uvm.service", "After=modprobe@nvidia_uvm
         ({"dev/nvidiactl": ""}, "nvidia", UVM),
         ({"proc/driver/nvidia/version": ""}, "nvidia", UVM),
         ({"etc/nv_tegra_release": "# R36 (release)", "dev/nvidiactl": ""}, "nvidia_jetson", JETSON),
-        ({"sys/firmware/devicetree/base/compatible": "nvidia,p3767-0005\0nvidia,tegra234\0"}, "nvidia_jetson", JETSON | UVM),
+        (
+            {"sys/firmware/devicetree/base/compatible": "nvidia,p3767-0005\0nvidia,tegra234\0"},
+            "nvidia_jetson",
+            JETSON | UVM,
+        ),
     ],
 )
 def test_a_board_gets_its_drop_in_and_no_other(environment, signs, board, lines):
-    drop_ins = {path.stem: text for path, text in planned(write_tree(environment, **signs), "node: pi-1\n").items() if path.suffix == ".conf"}
+    drop_ins = {
+        path.stem: text
+        for path, text in planned(write_tree(environment, **signs), "node: pi-1\n").items()
+        if path.suffix == ".conf"
+    }
     assert list(drop_ins) == [board] and lines <= set(drop_ins[board].splitlines())
 
 
 def test_a_jetsons_drop_in_overrides_that_of_cards_but_not_the_operators(environment):
     """Release 0.1.0 has left an nvidia.conf on Jetsons, whose list of devices closes the GPU. systemd reads drop-ins in the order of their names."""
-    (name,) = [path.name for path in planned(write_tree(environment, **{"etc/nv_tegra_release": ""}), "node: pi-1\n") if path.suffix == ".conf"]
+    (name,) = [
+        path.name
+        for path in planned(write_tree(environment, **{"etc/nv_tegra_release": ""}), "node: pi-1\n")
+        if path.suffix == ".conf"
+    ]
     assert "nvidia.conf" < name < "override.conf"
 
 
-@pytest.mark.parametrize(("printed", "refused"), [("systemd 245 (245.4-4ubuntu3.24)", True), ("systemd 247 (247.3-7)", False), (None, False)])
+@pytest.mark.parametrize(
+    ("printed", "refused"), [("systemd 245 (245.4-4ubuntu3.24)", True), ("systemd 247 (247.3-7)", False), (None, False)]
+)
 def test_a_systemd_without_credentials_is_refused(environment, monkeypatch, printed, refused):
     if printed is not None:
         (write_tree(environment, systemctl=f"#!/bin/sh\necho '{printed}'") / "systemctl").chmod(0o755)
     monkeypatch.setenv("PATH", str(environment))
     path = write_tree(environment, **{"agent.yaml": "node: pi-1"}) / "agent.yaml"
     if refused:
-        with pytest.raises(ConfigError, match=r"this machine has systemd 245, and fog-agent\.service needs 247 or newer"):
+        with pytest.raises(
+            ConfigError, match=r"this machine has systemd 245, and fog-agent\.service needs 247 or newer"
+        ):
             install.plan_files(load_config(path), path)
         assert install.plan_files(load_config(path), path, environment), "an image for another machine"
     else:

@@ -65,13 +65,21 @@ def test_a_job_is_followed_to_its_result(capsys: pytest.CaptureFixture[str]) -> 
     job = fleet.submit(spec(), name="b", changes={"train.rounds": np.int64(4)}).wait(seen.append)
     assert [record["round"] for record in seen] == [1, 2, 3, 4]
     table = pd.DataFrame(job.history())
-    assert table["round"].tolist() == [1, 2, 3, 4] and table["bytes"].is_monotonic_increasing and table["updates"].eq(3).all()
+    assert (
+        table["round"].tolist() == [1, 2, 3, 4]
+        and table["bytes"].is_monotonic_increasing
+        and table["updates"].eq(3).all()
+    )
     result = fleet.job("b").wait(progress=True).result()
-    assert [line.split(",")[0] for line in capsys.readouterr().err.splitlines()] == [f"b: round {number} of 4" for number in (1, 2, 3, 4)]
+    assert [line.split(",")[0] for line in capsys.readouterr().err.splitlines()] == [
+        f"b: round {number} of 4" for number in (1, 2, 3, 4)
+    ]
     assert result.save("out") == Path("out/b.safetensors")
     assert json.loads(Path("out/b.json").read_text())["digest"] == result.digest == job.status().digest
     assert fleet.submit(spec("b")).name == "b-2"
-    assert [each.name for each in fleet.jobs()] == ["b-2", "b"] and [each.name for each in fleet.jobs(active=True)] == ["b-2"]
+    assert [each.name for each in fleet.jobs()] == ["b-2", "b"] and [each.name for each in fleet.jobs(active=True)] == [
+        "b-2"
+    ]
     assert {node.state for node in fleet.nodes()} == {"online"}
 
 
@@ -188,8 +196,19 @@ def test_the_client_needs_neither_numpy_nor_the_command_line() -> None:
 
 def test_a_simulation_gives_its_best_round(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     (tmp_path / "overshooting.py").write_text(LEARNER)
-    learner = {"import": "overshooting:Mean", "arguments": {"step": 4.0}, "metrics": {"error": "min"}, "project": str(tmp_path)}
-    job = {"name": "m", "method": {"name": "fedavg"}, "learner": learner, "train": {"rounds": 3}, "evaluation": {"keep_best": True}}
+    learner = {
+        "import": "overshooting:Mean",
+        "arguments": {"step": 4.0},
+        "metrics": {"error": "min"},
+        "project": str(tmp_path),
+    }
+    job = {
+        "name": "m",
+        "method": {"name": "fedavg"},
+        "learner": learner,
+        "train": {"rounds": 3},
+        "evaluation": {"keep_best": True},
+    }
     run = foglearn.simulate(job, 2, local=True)
     assert [run.result(key).load(project=None)["w"][0] for key in ("best", 1, None)] == [2, 2, 14]
     with pytest.raises(foglearn.Refused, match="has not kept the model of round 2"):
@@ -204,7 +223,12 @@ def test_a_result_loads_in_its_project_folder_and_without_the_callers_arguments(
     (tmp_path / "step.txt").write_text("0.5")
     head = "import argparse\nargparse.ArgumentParser().parse_args()\nSTEP = float(open('step.txt').read())\n"
     (tmp_path / "configured.py").write_text(head + LEARNER + "    def module(self, weights):\n        return STEP\n")
-    job = {"name": "m", "method": {"name": "fedavg"}, "learner": {"import": "configured:Mean", "project": str(tmp_path)}, "train": {"rounds": 1}}
+    job = {
+        "name": "m",
+        "method": {"name": "fedavg"},
+        "learner": {"import": "configured:Mean", "project": str(tmp_path)},
+        "train": {"rounds": 1},
+    }
     before = (Path.cwd(), list(sys.argv))
     assert foglearn.simulate(job, 1, local=True).result().load() == 0.5
     assert (Path.cwd(), sys.argv) == before

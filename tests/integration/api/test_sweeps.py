@@ -30,7 +30,11 @@ def digests(**options):
 
 @pytest.fixture(scope="module")
 def expected():
-    return [foglearn.simulate(JOB, 2, changes={"train.lr": lr, "seed": seed}).result().digest for lr in (0.01, 0.1) for seed in (0, 1)]
+    return [
+        foglearn.simulate(JOB, 2, changes={"train.lr": lr, "seed": seed}).result().digest
+        for lr in (0.01, 0.1)
+        for seed in (0, 1)
+    ]
 
 
 class Remote(Executor):
@@ -74,8 +78,14 @@ def test_an_executor_that_loses_a_worker_repeats_one_run(expected):
 
 @pytest.mark.slow
 def test_the_runs_of_an_executor_that_broke_are_kept(expected):
-    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool, pytest.raises(foglearn.JobFailed, match="finished ones are kept"):
-        sweep(executor=pool, progress=lambda finished, _: finished and [child.kill() for child in pool._processes.values()])
+    with (
+        ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool,
+        pytest.raises(foglearn.JobFailed, match="finished ones are kept"),
+    ):
+        sweep(
+            executor=pool,
+            progress=lambda finished, _: finished and [child.kill() for child in pool._processes.values()],
+        )
     runs = sweep()
     assert [run.digest for run in runs] == expected and runs[0].resumed and not runs[-1].resumed
 
@@ -97,7 +107,11 @@ def test_an_interrupted_sweep_goes_on_and_a_changed_file_begins_it_anew(tmp_path
 def test_a_failed_run_is_a_row_and_is_tried_again():
     for resumed in (False, True):
         good, bad = foglearn.sweep(JOB, {"train.lr": [0.1, 1e30]}, nodes=2, changes={"train.rounds": 6})
-        assert (good.resumed, bad.resumed, bad.digest) == (resumed, False, "") and bad.error and good.record()["accuracy"] > 0.3
+        assert (
+            (good.resumed, bad.resumed, bad.digest) == (resumed, False, "")
+            and bad.error
+            and good.record()["accuracy"] > 0.3
+        )
 
 
 @pytest.mark.parametrize(

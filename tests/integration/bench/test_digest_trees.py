@@ -25,7 +25,9 @@ def tree_with(folder: Path, body: str) -> Path:
 
 def test_a_module_that_a_tree_lacks_is_not_taken_from_the_installed_one(tmp_path: Path) -> None:
     outcomes = run(tree_with(tmp_path, "import msgspec, fog_common"), ["fedavg", "gossip"])
-    assert [outcome.error for outcome in outcomes.values()] == ["fogctl ended with 1: ModuleNotFoundError: No module named 'fog_common'"] * 2
+    assert [outcome.error for outcome in outcomes.values()] == [
+        "fogctl ended with 1: ModuleNotFoundError: No module named 'fog_common'"
+    ] * 2
 
 
 def test_a_job_without_a_model_is_an_error(tmp_path: Path) -> None:

@@ -29,5 +29,7 @@ with ThreadPoolExecutor(4) as pool:
 
 def test_threads_read_the_first_answer_of_a_type_together():
     """Before 0.23, msgspec lets one thread use a type that another is still preparing, and the process crashes."""
-    done = subprocess.run([sys.executable, "-c", READ_EACH_ANSWER_IN_FOUR_THREADS], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", READ_EACH_ANSWER_IN_FOUR_THREADS], capture_output=True, text=True, check=False
+    )
     assert (done.returncode, done.stdout.strip()) == (0, "refused"), done.stderr

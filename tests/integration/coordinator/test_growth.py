@@ -52,7 +52,13 @@ def life(nodes: int, method: str) -> dict[str, float]:
         "heartbeats": work(lambda: fleet.run(2.5)) / nodes,
         "nodes": work(lambda: fleet.ask("node.list")) / nodes,
         "status": work(lambda: fleet.ask("job.status", job=JOB)) / nodes,
-        "move": work(lambda: (fleet.ask("node.drain", node=fleet.core.job_table[JOB].job.assignment_of("server").node), fleet.run(0.2))) / nodes,
+        "move": work(
+            lambda: (
+                fleet.ask("node.drain", node=fleet.core.job_table[JOB].job.assignment_of("server").node),
+                fleet.run(0.2),
+            )
+        )
+        / nodes,
         "end": work(fleet.finish) / nodes,
         "journal": fleet.counts["journal"] / nodes,
     }

@@ -38,7 +38,10 @@ def test_the_bound_covers_any_mix_of_each_jobs_noise():
             limit, delta = rng.choice([1, 4, 20]), rng.choice([1e-3, 1e-5, 1e-7])
             schedules = [(rng.choice([0.003, 0.05, 1.0]), rng.choice([5, 300])) for _ in range(2)]
             kinds = [Charge(noise_multiplier(limit, delta, rate, steps), rate, 1) for rate, steps in schedules]
-            own = [kinds[0]._replace(steps=rng.randrange(schedules[0][1] + 1)), kinds[1]._replace(steps=schedules[1][1])]
+            own = [
+                kinds[0]._replace(steps=rng.randrange(schedules[0][1] + 1)),
+                kinds[1]._replace(steps=schedules[1][1]),
+            ]
             while compute_epsilon(own, delta) > limit:
                 own[1] = own[1]._replace(steps=own[1].steps * 9 // 10)
             charges += own
@@ -69,7 +72,11 @@ class Fleet(OperatedFleet):
         return self.coordinator.ask(ReadJob(self.job)).privacy
 
     def ledger_epsilon(self, delta=1e-5):
-        return max(epsilon_spent(entries, delta) for node in self.nodes.values() for entries in node.disk.ledgers.entries.values())
+        return max(
+            epsilon_spent(entries, delta)
+            for node in self.nodes.values()
+            for entries in node.disk.ledgers.entries.values()
+        )
 
 
 def test_a_retrained_version_shows_first_what_the_ledgers_have_spent():
@@ -81,7 +88,10 @@ def test_a_retrained_version_shows_first_what_the_ledgers_have_spent():
     details = fleet.coordinator.ask(ReadModel("a:2"))
     assert details.version.card.privacy == fleet.coordinator.ask(FetchResult(fleet.job)).model.privacy == privacy
     (line,) = (line for line in version_lines(details) if line.startswith("  privacy"))
-    assert f"ε at most {privacy.lineage.epsilon} per row (δ 1e-05) over the 2 private jobs of its lineage; this job: ε 4 of 4 spent" in line
+    assert (
+        f"ε at most {privacy.lineage.epsilon} per row (δ 1e-05) over the 2 private jobs of its lineage; this job: ε 4 of 4 spent"
+        in line
+    )
 
 
 def test_the_account_outlives_ancestors_restarts_and_a_job_without_dp():
@@ -93,10 +103,16 @@ def test_the_account_outlives_ancestors_restarts_and_a_job_without_dp():
     fleet.coordinator.boot()
     privacy = fleet.trained("a:2")
     assert privacy.lineage.jobs == 2 and 4 < fleet.ledger_epsilon() <= privacy.lineage.epsilon < 6
-    assert privacy.text.startswith("no guarantee for the rows seen by a:1 (simulated), a:2 (trained without DP); otherwise ε at most")
+    assert privacy.text.startswith(
+        "no guarantee for the rows seen by a:1 (simulated), a:2 (trained without DP); otherwise ε at most"
+    )
 
 
-@pytest.mark.parametrize("reported", [UNSET, ((0.1, 1.0),), tuple((10.0 + each, 1.0) for each in range(17))], ids=["old", "impossible", "flood"])
+@pytest.mark.parametrize(
+    "reported",
+    [UNSET, ((0.1, 1.0),), tuple((10.0 + each, 1.0) for each in range(17))],
+    ids=["old", "impossible", "flood"],
+)
 def test_a_job_with_a_node_whose_noise_is_unknown_adds_its_whole_limit(monkeypatch, reported):
     fleet, on_state = Fleet(), AgentCore.on_worker_state
     fleet.trained()
@@ -131,7 +147,10 @@ def weights_of(version):
 
 
 def learner_with(*versions):
-    return {"weights": [each.ref for each in versions], "weight_files": {each.ref: msgspec.to_builtins(each.source) for each in versions}}
+    return {
+        "weights": [each.ref for each in versions],
+        "weight_files": {each.ref: msgspec.to_builtins(each.source) for each in versions},
+    }
 
 
 def test_versions_of_an_older_release_add_up_their_limits_as_far_as_they_are_there():
@@ -142,7 +161,9 @@ def test_versions_of_an_older_release_add_up_their_limits_as_far_as_they_are_the
     assert version_privacy(first, models) == OLD_PRIVACY
     assert version_privacy(third, models).text.startswith("ε at most 12 per row (δ 3e-05) over the 3 private jobs")
     models.remove("m", 1)
-    assert version_privacy(third, models).text.startswith("no guarantee for the rows seen by m:1 (not in the registry); otherwise ε at most 8 ")
+    assert version_privacy(third, models).text.startswith(
+        "no guarantee for the rows seen by m:1 (not in the registry); otherwise ε at most 8 "
+    )
 
 
 def test_a_pushed_result_brings_its_account_and_its_parent_is_not_ours_of_that_name():
@@ -166,10 +187,15 @@ def test_pretrained_weights_count_as_public():
     base = models.stored("bert", card=None, is_base=True, provenance=Provenance())
     assert inherited_account({"model": {"name": "pretrained", "source": base.ref}}, models) is UNSET
     version = models.stored(model={"weights": "gait"}, learner=learner_with(base))
-    assert version_privacy(version, models).text == "ε 4 of 4 spent per row (δ 1e-05); the weights gait, bert:1 count as public"
+    assert (
+        version_privacy(version, models).text
+        == "ε 4 of 4 spent per row (δ 1e-05); the weights gait, bert:1 count as public"
+    )
 
 
-@pytest.mark.parametrize("learner", [{"weights": 3}, {"weights": {"a": 1}}, {"weights": ["m:²", "m:1", None], "weight_files": 7}])
+@pytest.mark.parametrize(
+    "learner", [{"weights": 3}, {"weights": {"a": 1}}, {"weights": ["m:²", "m:1", None], "weight_files": 7}]
+)
 def test_a_pushed_card_may_hold_anything(learner):
     models = Registry()
     version = models.stored(model={"weights": [":" * 500], "weights_file": None}, learner=learner)
@@ -183,4 +209,6 @@ def test_a_loop_shows_the_lineage_of_the_served_version(monkeypatch):
     served = models.get("m", 1)
     models.set_tags(replace(served, parent="gone:1", card=replace(served.card, privacy=OLD_PRIVACY)), ())
     assert world.start_loop().privacy.lineage.unprotected == ("gone:1 (not in the registry)",)
-    assert loop._loop_status_lines(world.loop)[1].startswith("  privacy of the served version: no guarantee for the rows seen by gone:1")
+    assert loop._loop_status_lines(world.loop)[1].startswith(
+        "  privacy of the served version: no guarantee for the rows seen by gone:1"
+    )

@@ -20,7 +20,12 @@ from support.panels import DASHBOARDS, DEPLOY, load, metric_names, queries
 from support.prometheus import promtool
 
 RULES = DEPLOY / "prometheus"
-SHIPPED = [*RULES.glob("*.yml"), *(DEPLOY / "grafana").rglob("*.yaml"), DEPLOY / "compose.yaml", DEPLOY / "coordinator.yaml"]
+SHIPPED = [
+    *RULES.glob("*.yml"),
+    *(DEPLOY / "grafana").rglob("*.yaml"),
+    DEPLOY / "compose.yaml",
+    DEPLOY / "coordinator.yaml",
+]
 
 
 def generator() -> Any:
@@ -33,7 +38,9 @@ def generator() -> Any:
 
 
 def test_the_dashboards_are_what_the_generator_writes():
-    assert {path.name: path.read_text() for path in DASHBOARDS} == generator().texts(), "run: python deploy/grafana/generate.py"
+    assert {path.name: path.read_text() for path in DASHBOARDS} == generator().texts(), (
+        "run: python deploy/grafana/generate.py"
+    )
 
 
 def test_a_headline_number_with_a_metric_of_its_own_has_a_panel_and_a_column(monkeypatch: pytest.MonkeyPatch):
@@ -45,10 +52,17 @@ def test_a_headline_number_with_a_metric_of_its_own_has_a_panel_and_a_column(mon
         *known,
         *METHODS["marl"].judged_by()[:2],
     ) == module.HEADLINES  # numbers without a metric of their own stand in the panel of fog_job_headline
-    monkeypatch.setattr(module, "HEADLINES", module.headlines([fedavg, replace(fedavg, headline=(LOSS, PrimaryMetric("pi", "pi"), slow))]))
+    monkeypatch.setattr(
+        module,
+        "HEADLINES",
+        module.headlines([fedavg, replace(fedavg, headline=(LOSS, PrimaryMetric("pi", "pi"), slow))]),
+    )
     assert (*known, slow) == module.HEADLINES
     (panel,) = [panel for panel in module.job()["panels"] if panel["title"] == "Delay of an answer"]
-    assert panel["fieldConfig"]["defaults"]["unit"] == "s" and panel["targets"][0]["expr"] == 'fog_job_round_seconds{job=~"$job"}'
+    assert (
+        panel["fieldConfig"]["defaults"]["unit"] == "s"
+        and panel["targets"][0]["expr"] == 'fog_job_round_seconds{job=~"$job"}'
+    )
     (jobs,) = [panel for panel in module.fleet()["panels"] if panel["title"] == "Jobs"]
     assert "delay" in jobs["transformations"][1]["options"]["renameByName"].values()
 
@@ -79,7 +93,9 @@ def test_a_table_has_one_row_for_a_node_however_often_its_labels_changed():
     for path in DASHBOARDS:
         for panel in load(path)["panels"]:
             if panel["type"] == "table":
-                (field,) = {each["options"]["byField"] for each in panel["transformations"] if each["id"] == "joinByField"}
+                (field,) = {
+                    each["options"]["byField"] for each in panel["transformations"] if each["id"] == "joinByField"
+                }
                 kept = [re.match(r"max by \(([a-z, ]+)\)", target["expr"]) for target in panel["targets"]]
                 labels = [set(each.group(1).split(", ")) if each is not None else set() for each in kept]
                 assert all(field in each for each in labels), panel["title"]
@@ -89,9 +105,15 @@ def test_a_table_has_one_row_for_a_node_however_often_its_labels_changed():
 def test_no_two_columns_of_a_table_have_one_name():
     for panel in [panel for path in DASHBOARDS for panel in load(path)["panels"] if panel["type"] == "table"]:
         options = panel["transformations"][1]["options"]
-        labels = {label for target in panel["targets"] for label in target["expr"].partition("(")[2].partition(")")[0].split(", ")}
+        labels = {
+            label
+            for target in panel["targets"]
+            for label in target["expr"].partition("(")[2].partition(")")[0].split(", ")
+        }
         fields = [*labels, *(f"Value #{target['refId']}" for target in panel["targets"])]
-        columns = [options["renameByName"].get(field, field) for field in fields if field not in options["excludeByName"]]
+        columns = [
+            options["renameByName"].get(field, field) for field in fields if field not in options["excludeByName"]
+        ]
         assert len(set(columns)) == len(columns), panel["title"]
 
 
@@ -99,7 +121,9 @@ def test_no_two_columns_of_a_table_have_one_name():
 def test_single_values_are_those_of_the_present_and_the_first_is_whether_the_coordinator_lives(path: Path):
     panels = [panel for panel in load(path)["panels"] if panel["type"] in ("stat", "bargauge")]
     for panel in panels:
-        assert all(target.get("instant") and not target["range"] and "format" not in target for target in panel["targets"]), panel["title"]
+        assert all(
+            target.get("instant") and not target["range"] and "format" not in target for target in panel["targets"]
+        ), panel["title"]
         (absent,) = panel["fieldConfig"]["defaults"]["mappings"]
         assert absent["options"]["result"]["color"] != "green"
     assert panels[0]["title"] == "Coordinator"
@@ -113,7 +137,9 @@ def test_uids_are_unique():
 def test_panels_and_rules_ask_only_for_metrics_that_exist():
     known = set(series_names())
     for asked in queries():
-        assert (metric_names(asked.expression) or asked.panel == "Coordinator") and metric_names(asked.expression) <= known, asked
+        assert (metric_names(asked.expression) or asked.panel == "Coordinator") and metric_names(
+            asked.expression
+        ) <= known, asked
     for path in RULES.glob("*.yml"):
         for group in yaml.safe_load(path.read_text()).get("groups", []):
             for rule in group["rules"]:
@@ -135,15 +161,30 @@ def test_every_query_parses(tmp_path: Path):
 
 
 def test_the_configuration_and_its_rules_pass_promtool():
-    for arguments in (("check", "config", str(RULES / "prometheus.yml")), ("test", "rules", str(RULES / "alerts_test.yml"))):
+    for arguments in (
+        ("check", "config", str(RULES / "prometheus.yml")),
+        ("test", "rules", str(RULES / "alerts_test.yml")),
+    ):
         checked = promtool(*arguments)
         assert checked.returncode == 0, checked.stdout.decode() + checked.stderr.decode()
 
 
 def test_every_alert_has_a_test_where_it_fires_and_one_where_it_does_not():
-    alerts = {rule["alert"] for group in yaml.safe_load((RULES / "alerts.yml").read_text())["groups"] for rule in group["rules"]}
-    tests = [case for group in yaml.safe_load((RULES / "alerts_test.yml").read_text())["tests"] for case in group.get("alert_rule_test", [])]
-    assert alerts == {case["alertname"] for case in tests if case["exp_alerts"]} == {case["alertname"] for case in tests if not case["exp_alerts"]}
+    alerts = {
+        rule["alert"]
+        for group in yaml.safe_load((RULES / "alerts.yml").read_text())["groups"]
+        for rule in group["rules"]
+    }
+    tests = [
+        case
+        for group in yaml.safe_load((RULES / "alerts_test.yml").read_text())["tests"]
+        for case in group.get("alert_rule_test", [])
+    ]
+    assert (
+        alerts
+        == {case["alertname"] for case in tests if case["exp_alerts"]}
+        == {case["alertname"] for case in tests if not case["exp_alerts"]}
+    )
 
 
 # -- compose -------------------------------------------------------------------------------
@@ -166,11 +207,16 @@ def test_what_is_mounted_is_there_and_nothing_listens_beyond_loopback():
     for name, service in compose()["services"].items():
         for volume in service.get("volumes", []):
             source = volume.split(":")[0]
-            assert (DEPLOY / source).exists() if source.startswith(".") else source in compose()["volumes"], (name, volume)
+            assert (DEPLOY / source).exists() if source.startswith(".") else source in compose()["volumes"], (
+                name,
+                volume,
+            )
     assert "0.0.0.0" not in "".join(path.read_text() for path in SHIPPED)
 
 
 def test_the_coordinator_serves_where_prometheus_looks():
     config = load_config(DEPLOY / "coordinator.yaml")
-    targets = yaml.safe_load((RULES / "prometheus.yml").read_text())["scrape_configs"][0]["static_configs"][0]["targets"]
+    targets = yaml.safe_load((RULES / "prometheus.yml").read_text())["scrape_configs"][0]["static_configs"][0][
+        "targets"
+    ]
     assert targets == [f"{config.metrics.host}:{config.metrics.port}"]

@@ -19,7 +19,13 @@ from fog_sim.world import Simulation
 from fogctl.session import Session
 from support.cli import run
 
-JOB = {"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "compression": {"up": "auto"}, "train": {"rounds": 100}}
+JOB = {
+    "name": "a",
+    "method": {"name": "fedavg"},
+    "model": {"name": "mlp"},
+    "compression": {"up": "auto"},
+    "train": {"rounds": 100},
+}
 
 
 def test_plan_status_and_metrics_name_the_slow_node_and_its_codec(
@@ -42,7 +48,9 @@ def test_plan_status_and_metrics_name_the_slow_node_and_its_codec(
 
 
 @pytest.mark.slow
-def test_in_a_tree_the_status_names_the_roots_members(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
+def test_in_a_tree_the_status_names_the_roots_members(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+):
     job = {**JOB, "method": {"name": "fog"}, "nodes": {"select": {"tier": ["thing"]}}}
     world = Simulation(chaos.CAMPUS, chaos.SITES, torch_backend)
     monkeypatch.setattr(Session, "client", lambda self, watching=False: nullcontext(world.coordinator))

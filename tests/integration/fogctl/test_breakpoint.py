@@ -76,7 +76,9 @@ def simulation(folder: Path, *options: str, stdout: int | None = None) -> Iterat
     ours, theirs = pty.openpty()
     command = [sys.executable, "-c", ON_TERMINAL, "sim", str(folder / "job.yaml"), "--nodes", "2", *options]
     env = {**os.environ, "TERM": "xterm", "PYTHONBREAKPOINT": ""}
-    with subprocess.Popen(command, stdin=theirs, stdout=stdout or theirs, stderr=theirs, env=env, start_new_session=True) as process:
+    with subprocess.Popen(
+        command, stdin=theirs, stdout=stdout or theirs, stderr=theirs, env=env, start_new_session=True
+    ) as process:
         os.close(theirs)
         try:
             yield Terminal(ours, process)
@@ -88,7 +90,9 @@ def simulation(folder: Path, *options: str, stdout: int | None = None) -> Iterat
 def test_each_slot_and_the_strategy_get_a_prompt(tmp_path):
     with simulation(tmp_path, "--local") as terminal:
         first = terminal.read()
-        assert re.search(r"before the stop.*stopped in train \(slot 0, round 2\).*mine\.py\(1[01]\)train", first, re.DOTALL), first
+        assert re.search(
+            r"before the stop.*stopped in train \(slot 0, round 2\).*mine\.py\(1[01]\)train", first, re.DOTALL
+        ), first
         assert first.endswith("(Pdb) ")
         assert "100\r\n(Pdb)" in terminal.type("p slot + 100\n")
         assert "(slot 1, round 2)" in terminal.type("c\n")
@@ -98,13 +102,19 @@ def test_each_slot_and_the_strategy_get_a_prompt(tmp_path):
         assert terminal.process.wait(WAIT_S) == 0
 
 
-@pytest.mark.parametrize("keys", ["q\n", pytest.param("\x03", marks=pytest.mark.slow), pytest.param("\x04", marks=pytest.mark.slow)], ids=repr)
+@pytest.mark.parametrize(
+    "keys",
+    ["q\n", pytest.param("\x03", marks=pytest.mark.slow), pytest.param("\x04", marks=pytest.mark.slow)],
+    ids=repr,
+)
 def test_quitting_ends_the_simulation_and_its_processes(tmp_path, keys):
     with simulation(tmp_path) as terminal:
         terminal.read()
         process = psutil.Process(terminal.process.pid)
         children = process.children(recursive=True)
-        while process.status() == psutil.STATUS_RUNNING:  # Python's readline misses a signal that comes before it waits for a key
+        while (
+            process.status() == psutil.STATUS_RUNNING
+        ):  # Python's readline misses a signal that comes before it waits for a key
             os.sched_yield()
         last = terminal.type(keys, end=None)
         assert terminal.process.wait(WAIT_S) == 130

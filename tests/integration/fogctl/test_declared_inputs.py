@@ -53,7 +53,9 @@ def graph(ends: str, nodes: str, **metadata) -> onnx.ModelProto:
 def echo(row: str, element: str = "float", **declared) -> onnx.ModelProto:
     """A model that answers with its input."""
     return graph(
-        f"({element}[N,{row}] x) => ({element}[N,{row}] y)", "y = Identity(x)", **{f"foglearn.{key}": keys for key, keys in declared.items()}
+        f"({element}[N,{row}] x) => ({element}[N,{row}] y)",
+        "y = Identity(x)",
+        **{f"foglearn.{key}": keys for key, keys in declared.items()},
     )
 
 
@@ -74,7 +76,9 @@ def node(proto, **forgotten):
 
 
 def body(values, datatype="FP32") -> bytes:
-    return json.dumps({"inputs": [{"name": "x", "datatype": datatype, "shape": np.shape(values), "data": np.ravel(values).tolist()}]}).encode()
+    return json.dumps(
+        {"inputs": [{"name": "x", "datatype": datatype, "shape": np.shape(values), "data": np.ravel(values).tolist()}]}
+    ).encode()
 
 
 def photo(width=90, height=70, format="JPEG") -> bytes:
@@ -91,11 +95,15 @@ def as_torchvision(content: bytes, resize, size) -> np.ndarray:
         resize = (long, resize) if image.width <= image.height else (resize, long)
     image = image.resize(resize[::-1], Image.BILINEAR)
     top, left = round((image.height - size[0]) / 2.0), round((image.width - size[1]) / 2.0)
-    return np.asarray(image.crop((left, top, left + size[1], top + size[0]))).transpose(2, 0, 1).astype(np.float32) / 255
+    return (
+        np.asarray(image.crop((left, top, left + size[1], top + size[0]))).transpose(2, 0, 1).astype(np.float32) / 255
+    )
 
 
 @pytest.mark.parametrize("sides", [(90, 70), (70, 90), (401, 300), (12, 9)])
-@pytest.mark.parametrize(("keys", "resize"), [({"resize": 19}, 19), ({"resize": (23, 20)}, (23, 20)), ({"fit": "stretch"}, (16, 16))])
+@pytest.mark.parametrize(
+    ("keys", "resize"), [({"resize": 19}, 19), ({"resize": (23, 20)}, (23, 20)), ({"fit": "stretch"}, (16, 16))]
+)
 def test_a_photo_becomes_what_torchvision_makes_of_it(sides, keys, resize):
     content = photo(*sides)
     made = ask(pushed(echo("3,16,16", image={"scale": (0, 1), "mean": MEAN, "std": STD, **keys})), [content]).output[0]
@@ -113,7 +121,12 @@ GREY = np.asarray(Image.fromarray(RGB).convert("L"))
     [
         ("4,5,3", "uint8", {}, RGB),
         ("4,5,3", "float", {"scale": (-1, 1)}, RGB / 127.5 - 1),
-        ("H,W,3", "float", {"scale": (0, 255), "size": (4, 5), "bgr": True, "mean": [104, 117, 123]}, RGB[..., ::-1] - np.array([104, 117, 123])),
+        (
+            "H,W,3",
+            "float",
+            {"scale": (0, 255), "size": (4, 5), "bgr": True, "mean": [104, 117, 123]},
+            RGB[..., ::-1] - np.array([104, 117, 123]),
+        ),
         ("C,H,W", "float", {"scale": (0, 255), "size": (4, 5)}, RGB.transpose(2, 0, 1)),
         ("1,4,5", "double", {"scale": (0, 1), "mean": 0.1, "std": [0.5]}, (GREY[None] / 255 - 0.1) / 0.5),
         ("4,5", "float", {"scale": (0, 1)}, GREY / 255),
@@ -140,7 +153,11 @@ def test_the_shape_of_the_input_tells_the_layout(row, element, keys, expected):
         ("3,4,4", {"image": {**PLAIN, "channels": 1}}, "image.channels"),
         ("1,4,4", {"image": {**PLAIN, "mean": MEAN}}, "image.mean: expected one number"),
         ("3,4,4", {"image": {**PLAIN, "mean": [123, 116, 103]}}, "image.mean: .* not that of pixels from 0 to 1"),
-        ("3,4,4", {"image": {**PLAIN, "scale": (0, 255), "mean": MEAN, "std": STD}}, "image.mean: .* not that of pixels from 0 to 255"),
+        (
+            "3,4,4",
+            {"image": {**PLAIN, "scale": (0, 255), "mean": MEAN, "std": STD}},
+            "image.mean: .* not that of pixels from 0 to 255",
+        ),
         ("3,4,4", {"image": {**PLAIN, "std": 0}}, "image.std"),
         ("4,8,8", {"image": PLAIN}, "1 or 3 channels"),
         ("3,4,4", {"imgae": PLAIN}, "did you mean 'image'"),
@@ -162,7 +179,13 @@ def test_the_flags_of_push_declare_the_image_and_the_classes(tmp_path: Path, mon
     Image.new("RGB", (30, 20), "lime").save("a.jpg")
     flags = "--image scale=0,1 --image size=8 --image resize=10 --image mean=[0.5,0.4,0.3] --classes red,green,blue"
     terminal = Terminal(monkeypatch, 200, OperatedFleet(1))
-    terminal.run_commands(f"model push m.onnx {flags}", "model show m", "model pull m --onnx", "predict m.v1.onnx a.jpg", request_delay_s=1.0)
+    terminal.run_commands(
+        f"model push m.onnx {flags}",
+        "model show m",
+        "model pull m --onnx",
+        "predict m.v1.onnx a.jpg",
+        request_delay_s=1.0,
+    )
     pushing, showing, _, predicting = (screen[1] for screen in terminal.screens)
     assert "takes no files" not in pushing
     assert "8 x 8 from 10 x 10, crop, bilinear; pixels from 0 to 1; mean 0.5, 0.4, 0.3" in showing
@@ -171,13 +194,21 @@ def test_the_flags_of_push_declare_the_image_and_the_classes(tmp_path: Path, mon
 
 def test_a_scale_under_the_key_that_older_releases_read_is_refused():
     with pytest.raises(ConfigError, match=r"rename the key to `foglearn\.image`"):
-        pushed(graph("(float[N,3,4,4] x) => (float[N,3,4,4] y)", "y = Identity(x)", image={"size": [4, 4], "scale": [0, 1]}))
+        pushed(
+            graph(
+                "(float[N,3,4,4] x) => (float[N,3,4,4] y)", "y = Identity(x)", image={"size": [4, 4], "scale": [0, 1]}
+            )
+        )
 
 
 REAL = as_torchvision(photo(), (16, 16), (16, 16))[None]
 NORMALISED = (REAL - np.reshape(MEAN, (3, 1, 1))) / np.reshape(STD, (3, 1, 1))
 NOISE = np.random.default_rng(0).normal(size=REAL.shape)
-SCALES = {"unit": ({}, REAL), "bytes": ({"scale": (0, 255)}, REAL * 255), "normalised": ({"mean": MEAN, "std": STD}, NORMALISED)}
+SCALES = {
+    "unit": ({}, REAL),
+    "bytes": ({"scale": (0, 255)}, REAL * 255),
+    "normalised": ({"mean": MEAN, "std": STD}, NORMALISED),
+}
 
 
 @pytest.mark.parametrize("declared", SCALES)
@@ -219,17 +250,27 @@ def test_a_node_that_does_not_know_the_declaration_refuses_files_and_a_client_th
 
 def test_a_photo_that_was_decoded_for_another_version_is_sent_again():
     versions = {1: pushed(echo("3,4,4", image=PLAIN)), 2: pushed(echo("3,4,4", image=PLAIN | {"scale": (-1, 1)}))}
-    model = SimpleNamespace(route=versions[1].route, signature=versions[1].signature, signature_of=lambda number: versions[number].signature)
+    model = SimpleNamespace(
+        route=versions[1].route, signature=versions[1].signature, signature_of=lambda number: versions[number].signature
+    )
     model.infer = lambda inputs, *_: ("node", replace(versions[2].infer(inputs)[1], version=2))
     assert np.array_equal(ask(model, [photo()]).output, ask(versions[2], [photo()]).output)
-    assert [*_breaking_changes(versions[1].signature, versions[2].signature)] == ["its tensors hold pixels from -1 to 1, not pixels from 0 to 1"]
+    assert [*_breaking_changes(versions[1].signature, versions[2].signature)] == [
+        "its tensors hold pixels from -1 to 1, not pixels from 0 to 1"
+    ]
 
 
-@pytest.mark.parametrize(("name", "content"), [("a.jpg", photo()), ("a.wav", wav(tone(440, 16_000)))], ids=["image", "sound"])
+@pytest.mark.parametrize(
+    ("name", "content"), [("a.jpg", photo()), ("a.wav", wav(tone(440, 16_000)))], ids=["image", "sound"]
+)
 def test_a_model_that_declares_nothing_says_how_to(tmp_path: Path, name, content):
     (file := tmp_path / name).write_bytes(content)
     proto = echo("3,4,4")
-    for asking in (lambda: served_answers(pushed(proto), [str(file)], "", 1.0), lambda: ask(pushed(proto), [file]), lambda: node(proto)(content)):
+    for asking in (
+        lambda: served_answers(pushed(proto), [str(file)], "", 1.0),
+        lambda: ask(pushed(proto), [file]),
+        lambda: node(proto)(content),
+    ):
         with pytest.raises((ConfigError, HttpError), match="fogctl docs photos-and-sound"):
             asking()
 
@@ -239,10 +280,19 @@ def test_a_photo_of_the_size_of_a_model_that_declares_nothing_gets_a_note(tmp_pa
     assert "unscaled" in served_answers(pushed(echo("3,4,4")), [str(file)], "", 1.0)["notes"][0]
 
 
-@pytest.mark.parametrize(("row", "element", "peak"), [("1600", "float", 1), ("1,L", "float", 1), ("1600,1", "int16", 32768)])
+@pytest.mark.parametrize(
+    ("row", "element", "peak"), [("1600", "float", 1), ("1,L", "float", 1), ("1600,1", "int16", 32768)]
+)
 def test_a_node_takes_a_wav_file_in_every_form_of_request(row, element, peak):
-    reply, content = node(echo(row, element, sound={"rate": 16_000, "length": 1600})), wav(tone(440, 48_000), 48_000, 24)
-    for payload in (content, struct.pack("<BBHI", 1, 2, 0, 7) + content, body([base64.b64encode(content).decode()], "BYTES")):
+    reply, content = (
+        node(echo(row, element, sound={"rate": 16_000, "length": 1600})),
+        wav(tone(440, 48_000), 48_000, 24),
+    )
+    for payload in (
+        content,
+        struct.pack("<BBHI", 1, 2, 0, 7) + content,
+        body([base64.b64encode(content).decode()], "BYTES"),
+    ):
         assert np.abs(tensor_array(reply(payload).outputs[0]).ravel() / peak - tone(440, 16_000))[100:-100].max() < 1e-3
     assert reply(content[:-10]).why.startswith("the recording is truncated")
     assert reply(photo()).why == "the recording is not a WAV file"
@@ -286,10 +336,15 @@ def test_classes_that_fit_two_outputs_go_to_neither():
 
 
 def test_the_named_output_gives_the_class_and_all_outputs_are_shown(tmp_path: Path):
-    content = Declaration(classes={"fault": ["fine", "fault"]}).apply_to(Path("m.onnx"), graph(*HEADS).SerializeToString())
+    content = Declaration(classes={"fault": ["fine", "fault"]}).apply_to(
+        Path("m.onnx"), graph(*HEADS).SerializeToString()
+    )
     np.save(tmp_path / "rows.npy", ROWS)
     assert [
-        line.split() for line in answer_lines(served_answers(LocalModel("m", export_source(content)), [str(tmp_path / "rows.npy")], "", 1.0))
+        line.split()
+        for line in answer_lines(
+            served_answers(LocalModel("m", export_source(content)), [str(tmp_path / "rows.npy")], "", 1.0)
+        )
     ] == [
         ["row", "answer", "probability"],
         ["1", "fine", "0.9975"],
@@ -303,27 +358,38 @@ def test_the_named_output_gives_the_class_and_all_outputs_are_shown(tmp_path: Pa
     ]
 
 
-@pytest.mark.parametrize(("classes", "error"), [({"fualt": ["a", "b"]}, "no output 'fualt'"), ({"fault": ["a"]}, "1 names"), ("ab", "a list")])
+@pytest.mark.parametrize(
+    ("classes", "error"),
+    [({"fualt": ["a", "b"]}, "no output 'fualt'"), ({"fault": ["a"]}, "1 names"), ("ab", "a list")],
+)
 def test_wrong_classes_are_refused_before_the_push(classes, error):
     with pytest.raises(ConfigError, match=f"classes: .*{error}"):
         Declaration(classes=classes).apply_to(Path("m.onnx"), graph(*HEADS).SerializeToString())
 
 
 def test_the_argmax_of_one_head_is_not_the_label_of_another():
-    ends, nodes = "(float[N,2] x) => (float[N,2] position, int64[N] best)", "position = Neg(x) best = ArgMax<axis=1, keepdims=0>(x)"
+    ends, nodes = (
+        "(float[N,2] x) => (float[N,2] position, int64[N] best)",
+        "position = Neg(x) best = ArgMax<axis=1, keepdims=0>(x)",
+    )
     assert pushed(graph(ends, nodes)).signature.label is UNSET
 
 
 @pytest.mark.parametrize("batch", ["1", "B"])
 def test_a_transformer_with_time_first_gets_its_tokens_together(batch):
-    model = pushed(graph(f"(int64[T,{batch}] x) => (float[T,{batch}] y)", "scores = Cast<to=1>(x) y = Softmax<axis=0>(scores)"))
+    model = pushed(
+        graph(f"(int64[T,{batch}] x) => (float[T,{batch}] y)", "scores = Cast<to=1>(x) y = Softmax<axis=0>(scores)")
+    )
     assert np.ravel(ask(model, np.ones((4, 1), np.int64)).output) == pytest.approx([0.25] * 4)
 
 
 def test_a_large_output_is_summarised_and_complete_in_json(tmp_path: Path):
     np.save(tmp_path / "rows.npy", np.arange(400, dtype="f4").reshape(1, 20, 20))
     found = served_answers(pushed(echo("20,20")), [str(tmp_path / "rows.npy")], "", 1.0)
-    assert answer_lines(found)[1:] == ["1    y       [20, 20]  0, 1, 2, 3, … (min 0, max 399)", "--json gives all values"]
+    assert answer_lines(found)[1:] == [
+        "1    y       [20, 20]  0, 1, 2, 3, … (min 0, max 399)",
+        "--json gives all values",
+    ]
     assert np.shape(found["outputs"]["y"]) == (1, 20, 20)
 
 
@@ -343,7 +409,9 @@ def test_a_node_pads_the_outputs_of_several_rows_and_gives_their_lengths():
     assert outputs == {"kept": [[1, 2], [0, 0], [5, 0]], "kept.length": [2, 0, 1]}
 
 
-@pytest.mark.parametrize(("rows", "expected"), [(SOME, [[1, 2], [], [5]]), (SOME[1:2], [[]]), (SOME[[2, 2]], [[5], [5]])])
+@pytest.mark.parametrize(
+    ("rows", "expected"), [(SOME, [[1, 2], [], [5]]), (SOME[1:2], [[]]), (SOME[[2, 2]], [[5], [5]])]
+)
 def test_clients_give_each_row_its_own_selection(tmp_path: Path, rows, expected):
     model = pushed(selecting())
     assert [row.tolist() for row in ask(model, rows).output] == expected
@@ -359,7 +427,9 @@ def test_the_count_of_a_selection_may_size_a_tensor():
 
 
 @pytest.mark.parametrize(
-    "size", ["many = Constant<value = int64[1] {9}>() size = Sub(many, count)", "size = Cast<to=7>(picked)"], ids=["falls", "values"]
+    "size",
+    ["many = Constant<value = int64[1] {9}>() size = Sub(many, count)", "size = Cast<to=7>(picked)"],
+    ids=["falls", "values"],
 )
 def test_a_size_that_the_largest_selection_does_not_bound_is_refused(size):
     with pytest.raises(ConfigError, match="values of a request decide"):
@@ -368,7 +438,11 @@ def test_a_size_that_the_largest_selection_does_not_bound_is_refused(size):
 
 def test_a_selection_is_refused_where_no_node_would_limit_its_memory():
     with pytest.raises(ConfigError, match="although its outputs have fixed sizes"):
-        pushed(graph("(float[1,3] x) => (float[1,1] total)", f"{SELECT} sum = ReduceSum(picked) total = Unsqueeze(sum, axes)"))
+        pushed(
+            graph(
+                "(float[1,3] x) => (float[1,1] total)", f"{SELECT} sum = ReduceSum(picked) total = Unsqueeze(sum, axes)"
+            )
+        )
 
 
 def test_the_trial_selects_everything():

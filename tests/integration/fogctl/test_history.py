@@ -29,7 +29,12 @@ from support.cli import data_of, run
 from support.statuses import PRIMARY_METRICS, status_of
 
 Capture = pytest.CaptureFixture[str]
-JOB = {"method": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [16]}, "data": {"partition": {"kind": "shards"}}, "train": {"rounds": 6}}
+JOB = {
+    "method": {"name": "fedavg"},
+    "model": {"name": "mlp", "hidden": [16]},
+    "data": {"partition": {"kind": "shards"}},
+    "train": {"rounds": 6},
+}
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +48,10 @@ def trained() -> tuple[Simulation, Any]:
 
     world = Simulation(4, PRESETS["lan"], backend, seed=1)
     world.run(world.submit({**JOB, "name": "all", "evaluation": {"every": 2}}), 600.0)
-    world.run(world.submit({**JOB, "name": "half", "participation": {"count": 2}, "evaluation": {"where": "federated"}}), 600.0)
+    world.run(
+        world.submit({**JOB, "name": "half", "participation": {"count": 2}, "evaluation": {"where": "federated"}}),
+        600.0,
+    )
     return world, opened[-1][0]
 
 
@@ -56,12 +64,16 @@ def status(trained: tuple[Simulation, Any], monkeypatch: pytest.MonkeyPatch) -> 
 
 def midway(status: JobStatus) -> JobStatus:
     """Three rounds are complete; a node has not reported the bytes of the fourth."""
-    return replace(status, state="running", history=(*status.history[:3], replace(status.history[3], counted="pending", bytes=1)))
+    return replace(
+        status, state="running", history=(*status.history[:3], replace(status.history[3], counted="pending", bytes=1))
+    )
 
 
 def test_the_csv_has_every_digit_and_its_rounds_add_up_to_the_totals(status: JobStatus, capsys: Capture):
     rows = list(csv.DictReader(run(capsys, "job", "history", "all", "--csv")[1].splitlines()))
-    assert [float(row["accuracy"]) if row["accuracy"] else None for row in rows] == [entry.numbers["accuracy"] for entry in status.history]
+    assert [float(row["accuracy"]) if row["accuracy"] else None for row in rows] == [
+        entry.numbers["accuracy"] for entry in status.history
+    ]
     assert [row["round"] for row in rows if row["accuracy"]] == ["2", "4", "6"]
     for name, total in (("bytes", status.bytes.total), ("joules", status.energy_j.value)):
         sums = [float(row[f"cumulative_{name}"]) for row in rows]
@@ -69,7 +81,11 @@ def test_the_csv_has_every_digit_and_its_rounds_add_up_to_the_totals(status: Job
         assert sums[-1] == pytest.approx(total)
     assert (rows[0]["counted"], rows[0]["energy_source"]) == ("exact", "modelled")
     assert list(csv.DictReader(csv_lines(midway(status))))[-1]["cumulative_bytes"] == ""
-    assert [line.split()[0] for line in run(capsys, "job", "history", "all")[1].splitlines()] == ["round", *"123456", "energy"]
+    assert [line.split()[0] for line in run(capsys, "job", "history", "all")[1].splitlines()] == [
+        "round",
+        *"123456",
+        "energy",
+    ]
 
 
 def test_names_that_a_node_makes_up_are_no_formulas_and_replace_no_column():
@@ -88,7 +104,10 @@ def test_tensorboard_gets_each_round_once(status: JobStatus, capsys: Capture, tm
     first.log(midway(status))
     first.close(midway(status))
     for _ in range(2):
-        assert run(capsys, "job", "history", "all", "--tensorboard", str(tmp_path))[:2] == (0, f"all: 6 rounds in {first.location}\n")
+        assert run(capsys, "job", "history", "all", "--tensorboard", str(tmp_path))[:2] == (
+            0,
+            f"all: 6 rounds in {first.location}\n",
+        )
     events = EventAccumulator(first.location).Reload()
     logged = [(event.step, make_ndarray(event.tensor_proto).item()) for event in events.Tensors("cumulative_bytes")]
     assert logged == [(entry.round, entry.bytes) for entry in status.history]
@@ -119,8 +138,12 @@ def test_mlflow_gets_one_run_with_the_file_each_round_once_and_the_end(
     assert code == 1 and error.startswith("error: --mlflow: ")
 
 
-@pytest.mark.parametrize("uri", ["nowhere://fog:s3cret@at-all?password=s3cret", "postgresql+nodriver://fog:s3cret@/runs"])
-def test_a_store_that_cannot_be_opened_is_named_without_its_password(uri: str, status: JobStatus, capsys: Capture, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize(
+    "uri", ["nowhere://fog:s3cret@at-all?password=s3cret", "postgresql+nodriver://fog:s3cret@/runs"]
+)
+def test_a_store_that_cannot_be_opened_is_named_without_its_password(
+    uri: str, status: JobStatus, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     code, out, error = run(capsys, "job", "history", "all", "--mlflow", uri, "--debug")
     assert code == 1 and "error: --mlflow: " in error and "s3cret" not in out + error
@@ -141,9 +164,15 @@ def test_what_mlflow_logs_or_raises_holds_no_password(
 
 
 def test_mlflows_telemetry_is_off_when_it_is_imported(tmp_path: Path):
-    (tmp_path / "mlflow.py").write_text("import os; print(os.environ.get('MLFLOW_DISABLE_TELEMETRY')); raise SystemExit")
-    env = {name: value for name, value in os.environ.items() if name != "MLFLOW_DISABLE_TELEMETRY"} | {"PYTHONPATH": str(tmp_path)}
-    assert subprocess.check_output([sys.executable, "-c", "import fogctl.loggers.mlflow"], env=env, text=True) == "true\n"
+    (tmp_path / "mlflow.py").write_text(
+        "import os; print(os.environ.get('MLFLOW_DISABLE_TELEMETRY')); raise SystemExit"
+    )
+    env = {name: value for name, value in os.environ.items() if name != "MLFLOW_DISABLE_TELEMETRY"} | {
+        "PYTHONPATH": str(tmp_path)
+    }
+    assert (
+        subprocess.check_output([sys.executable, "-c", "import fogctl.loggers.mlflow"], env=env, text=True) == "true\n"
+    )
 
 
 @pytest.mark.parametrize(
@@ -156,7 +185,9 @@ def test_mlflows_telemetry_is_off_when_it_is_imported(tmp_path: Path):
         ("compare a a", "two or more different jobs"),
     ],
 )
-def test_bad_input_is_told_before_anything_connects(words: str, text: str, capsys: Capture, monkeypatch: pytest.MonkeyPatch):
+def test_bad_input_is_told_before_anything_connects(
+    words: str, text: str, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr("fogctl.loggers.base.find_spec", lambda name: None)
     code, _, error = run(capsys, "job", *words.split())
     assert code == 2 and text in error
@@ -164,7 +195,12 @@ def test_bad_input_is_told_before_anything_connects(words: str, text: str, capsy
 
 def test_a_comparison_names_the_keys_that_differ(status: JobStatus, capsys: Capture):
     one, other = data_of(run(capsys, "job", "compare", "all", "half", "--json")[1])["jobs"]
-    assert other["settings"] == {"evaluation.every": "1", "evaluation.where": "federated", "participation.by": "random", "participation.count": "2"}
+    assert other["settings"] == {
+        "evaluation.every": "1",
+        "evaluation.where": "federated",
+        "participation.by": "random",
+        "participation.count": "2",
+    }
     assert one["bytes"] == status.bytes.total > other["bytes"]
     assert run(capsys, "job", "compare", "all", "half", "--target", "1")[1].count("not reached") == 2
 
@@ -173,7 +209,10 @@ def test_a_comparison_names_the_keys_that_differ(status: JobStatus, capsys: Capt
 def test_costs_are_compared_at_the_best_value_that_all_jobs_reached(name: str, target: float, rounds: list[int]):
     plain = status_of("finished", 3)
     curves = [zip(plain.history, values, strict=True) for values in ((0.5, 0.8, 0.9), (0.2, 0.6, 0.7))]
-    jobs = [replace(plain, history=tuple(replace(entry, numbers={name: value}) for entry, value in curve)) for curve in curves]
+    jobs = [
+        replace(plain, history=tuple(replace(entry, numbers={name: value}) for entry, value in curve))
+        for curve in curves
+    ]
     comparison = compare_jobs(jobs)
     assert comparison.by in PRIMARY_METRICS and comparison.target == target
     assert [job.reached.round for job in comparison.jobs] == rounds
@@ -186,14 +225,23 @@ def test_the_class_counts_of_the_nodes_add_up_to_the_data_set(status: JobStatus)
     assert all(len(slot.classes) < 10 and slot.rating is None and slot.rounds.share == 1.0 for slot in status.slots)
 
 
-def test_each_node_has_its_share_and_the_accuracy_of_the_result_on_its_own_rows(trained: tuple[Simulation, Any], status: JobStatus, capsys: Capture):
+def test_each_node_has_its_share_and_the_accuracy_of_the_result_on_its_own_rows(
+    trained: tuple[Simulation, Any], status: JobStatus, capsys: Capture
+):
     world, backend = trained
     model = backend.models.module()
     backend.models.load(model, backend.decode(world.coordinator.results["half"]))
     slots = data_of(run(capsys, "job", "nodes", "half", "--json")[1])["slots"]
     for slot in slots:
         x, y = backend.rows.held_out(slot["slot"]).take(slice(None))
-        assert (slot["rating"], slot["rated_round"]) == (pytest.approx((model(x).argmax(1) == y).double().mean().item()), 6)
-    assert [sum(slot["rounds"][kind] for slot in slots) for kind in ("counted", "unchosen", "missed", "share")] == pytest.approx([12, 12, 0, 2])
-    assert all(name in run(capsys, "job", "nodes", "half")[1] for name in ("share", "not chosen", "accuracy", "class:rows"))
+        assert (slot["rating"], slot["rated_round"]) == (
+            pytest.approx((model(x).argmax(1) == y).double().mean().item()),
+            6,
+        )
+    assert [
+        sum(slot["rounds"][kind] for slot in slots) for kind in ("counted", "unchosen", "missed", "share")
+    ] == pytest.approx([12, 12, 0, 2])
+    assert all(
+        name in run(capsys, "job", "nodes", "half")[1] for name in ("share", "not chosen", "accuracy", "class:rows")
+    )
     assert ["participation" in run(capsys, "job", "status", job)[1] for job in ("all", "half")] == [False, True]

@@ -49,11 +49,18 @@ class Operator(SimClient):
 
 
 def tensors(model, *arrays):
-    return [InferTensor(spec.name, spec.datatype, x.shape, x.tobytes()) for spec, x in zip(SIGNATURES[model].inputs, arrays, strict=True)]
+    return [
+        InferTensor(spec.name, spec.datatype, x.shape, x.tobytes())
+        for spec, x in zip(SIGNATURES[model].inputs, arrays, strict=True)
+    ]
 
 
 def right(model, *arrays):
-    return np.frombuffer(standin_outputs(b"first", SIGNATURES[model], tensors(model, *arrays))[0].data, "f4").reshape(-1, 3).tolist()
+    return (
+        np.frombuffer(standin_outputs(b"first", SIGNATURES[model], tensors(model, *arrays))[0].data, "f4")
+        .reshape(-1, 3)
+        .tolist()
+    )
 
 
 def saved(save) -> bytes:
@@ -65,7 +72,11 @@ def saved(save) -> bytes:
 def operator():
     world = ServingWorld()
     for number, (name, signature) in enumerate(SIGNATURES.items(), 1):
-        world.serve(world.add_model(name=name, signature=signature), name, nodes={"select": {"names": [f"node-{min(number, 3)}"]}})
+        world.serve(
+            world.add_model(name=name, signature=signature),
+            name,
+            nodes={"select": {"names": [f"node-{min(number, 3)}"]}},
+        )
     world.add_model(b"second")
     return Operator(world)
 
@@ -101,10 +112,16 @@ def test_a_row_in_each_format_from_a_file_and_from_a_pipe(infer, model, suffix, 
     scores = right(model, ROW if model == "m" else ROW.astype("u1").reshape(1, 1, 2, 2))
     for file in (f"row.{suffix}", "-"):
         found = data_of(infer(f"{model}:1 {file} --id mine --json", content)[1])
-        assert (found["outputs"]["output"], found["answers"][0]["answer"], found["id"]) == (scores, "abc"[np.argmax(scores)], "mine")
+        assert (found["outputs"]["output"], found["answers"][0]["answer"], found["id"]) == (
+            scores,
+            "abc"[np.argmax(scores)],
+            "mine",
+        )
 
 
-@pytest.mark.parametrize(("content", "named"), [(each[2], b"label" in each[2] or b'"p"' in each[2]) for each in FORMATS if each[0] == "m"])
+@pytest.mark.parametrize(
+    ("content", "named"), [(each[2], b"label" in each[2] or b'"p"' in each[2]) for each in FORMATS if each[0] == "m"]
+)
 def test_an_answer_to_values_without_names_says_their_order(infer, content, named):
     assert ("were taken in the order p, q, r, s" in infer("m -", content)[1]) != named
     assert data_of(infer("m - --json", content)[1])["column_order"] == (None if named else ["p", "q", "r", "s"])
@@ -114,7 +131,10 @@ def test_notes_go_to_standard_error_and_name_standard_input(infer):
     content = b"0,1,2,3\n1,2,3,4\n"
     found = data_of(infer("m - --json", content)[1])
     assert found["outputs"]["output"] == right("m", ROW)
-    assert "standard input: line 1 is taken as a header that numbers the columns (--format header overrides this)" in found["notes"][-1]
+    assert (
+        "standard input: line 1 is taken as a header that numbers the columns (--format header overrides this)"
+        in found["notes"][-1]
+    )
     assert infer("m -", content)[2].splitlines() == found["notes"]
     assert data_of(infer("m - --format header=false --json", content)[1])["rows"] == 2
 
@@ -123,9 +143,13 @@ def test_raw_rows_reach_the_model_as_its_inputs(infer, monkeypatch):
     words = InferTensor("words", "BYTES", (2, 1), pack_texts(["north", ""]))
     numbers = InferTensor("input", "FP64", (2, 2), np.array([[86_400, 1.5], [90_000, np.nan]]).tobytes())
     sent, send = [], InferenceClient.infer
-    monkeypatch.setattr(InferenceClient, "infer", lambda self, inputs, *more: sent.append(inputs) or send(self, inputs, *more))
+    monkeypatch.setattr(
+        InferenceClient, "infer", lambda self, inputs, *more: sent.append(inputs) or send(self, inputs, *more)
+    )
     table = b"flow;site;at\n1,5;north;1970-01-02 00:00\n;;1970-01-02 01:00\n"
-    by_columns = b'{"flow": [1.5, null], "site": ["north", null], "at": ["1970-01-02T00:00:00Z", "1970-01-02T01:00:00Z"]}'
+    by_columns = (
+        b'{"flow": [1.5, null], "site": ["north", null], "at": ["1970-01-02T00:00:00Z", "1970-01-02T01:00:00Z"]}'
+    )
     for content in (table, by_columns):
         found = data_of(infer("raw - --json", content)[1])
         assert (sent.pop(), found["rows"]) == ([numbers, words], 2)

@@ -49,7 +49,9 @@ def test_a_job_waits_for_labelled_nodes_and_places_its_server_by_label(world, fo
     world.wait_until(lambda: world.status("a")["state"] == "running")
     fogctl("node set node-3 --no-label line")
     status = world.run_to_finish()
-    assert {task["node"] for task in status["tasks"]} == {"node-1", "node-3", "cloud-2"} and status["history"][-1]["updates"] == 2
+    assert {task["node"] for task in status["tasks"]} == {"node-1", "node-3", "cloud-2"} and status["history"][-1][
+        "updates"
+    ] == 2
 
 
 def test_labels_outlast_a_restart_change_no_right_and_go_with_their_node(world, fogctl, capsys):

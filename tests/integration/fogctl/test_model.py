@@ -54,9 +54,13 @@ def test_a_model_with_a_scale_for_each_node_is_pulled_for_one_of_them(terminal: 
     assert "--node pi-1" in typed(terminal, "pull m --onnx", 2)
     assert "no input scaling for 'pi-3'" in typed(terminal, "pull m --node pi-3", 2)
     assert "has no int8 export" in typed(terminal, "pull m --node pi-1 --precision int8", 1)
-    whole, blocks, other = (typed(terminal, f"pull m --node {more}").split() for more in ("pi-1", "pi-1 --blocks", "pi-2"))
+    whole, blocks, other = (
+        typed(terminal, f"pull m --node {more}").split() for more in ("pi-1", "pi-1 --blocks", "pi-2")
+    )
     assert len(blocks) == 2
-    assert chained(whole).tolist() == chained(blocks).tolist() == chained(["m.onnx"]).tolist() != chained(other).tolist()
+    assert (
+        chained(whole).tolist() == chained(blocks).tolist() == chained(["m.onnx"]).tolist() != chained(other).tolist()
+    )
 
 
 def test_bad_input_says_why_and_changes_nothing(terminal: Terminal):

@@ -16,7 +16,9 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.parametrize("template", ["sklearn", *(pytest.param(name, marks=pytest.mark.slow) for name in ("table", "torch"))])
+@pytest.mark.parametrize(
+    "template", ["sklearn", *(pytest.param(name, marks=pytest.mark.slow) for name in ("table", "torch"))]
+)
 def test_the_command_that_it_suggests_runs_the_project(template: str, capsys: pytest.CaptureFixture[str]):
     code, out, _ = run(capsys, "new", "My Project", "--template", template)
     (suggested,) = [shlex.split(line.partition("fogctl ")[2]) for line in out.splitlines() if "fogctl sim" in line]
@@ -26,7 +28,12 @@ def test_the_command_that_it_suggests_runs_the_project(template: str, capsys: py
 
 @pytest.mark.parametrize(
     ("template", "folder", "name"),
-    [("torch", "a/b/007", "007"), ("lora", "no", "no"), ("sklearn", "日本", "sklearn"), ("table", "_X" * 20, "x-" * 16)],
+    [
+        ("torch", "a/b/007", "007"),
+        ("lora", "no", "no"),
+        ("sklearn", "日本", "sklearn"),
+        ("table", "_X" * 20, "x-" * 16),
+    ],
 )
 def test_any_folder_gives_a_valid_job(template: str, folder: str, name: str, capsys: pytest.CaptureFixture[str]):
     files = fogctl(capsys, "new", folder, "--template", template)["files"]
@@ -39,7 +46,11 @@ def test_it_writes_only_into_a_new_or_empty_folder(capsys: pytest.CaptureFixture
     Path("mine").mkdir()
     fogctl(capsys, "new", "mine")
     Path("mine/job.yaml").write_text("edited")
-    for place, problem in (("mine", "not an empty folder"), ("mine/job.yaml", "not an empty folder"), ("mine/job.yaml/x", "cannot write")):
+    for place, problem in (
+        ("mine", "not an empty folder"),
+        ("mine/job.yaml", "not an empty folder"),
+        ("mine/job.yaml/x", "cannot write"),
+    ):
         code, _, err = run(capsys, "new", place, "--template", "table")
         assert code == 2 and problem in err
     assert Path("mine/job.yaml").read_text() == "edited" and not Path("mine/table.py").exists()

@@ -26,13 +26,18 @@ def diary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "diary"
 
 
-def test_a_stopped_command_writes_what_it_has_and_resumes(diary: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_a_stopped_command_writes_what_it_has_and_resumes(
+    diary: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     out = tmp_path / "out"
     code, _, notes = run(capsys, *COMMAND, "--out", str(out))
     file = out / "naware-theorems.partial.json"
     assert code == 130
     assert notes.splitlines()[-1].startswith(f"interrupted: the finished runs (2) are in {file}")
-    assert [(each["run"], each["result"]) for each in json.loads(file.read_text())["runs"]] == [("thirds, seed 0", 0), ("thirds, seed 1", 1 / 3)]
+    assert [(each["run"], each["result"]) for each in json.loads(file.read_text())["runs"]] == [
+        ("thirds, seed 0", 0),
+        ("thirds, seed 1", 1 / 3),
+    ]
     code, said, notes = run(capsys, *COMMAND, "--out", str(out), "--json")
     assert (code, diary.read_text(), data_of(said)["resumed_runs"]) == (0, "012" + "23", 2)
     assert [row["ours"] for row in data_of(said)["rows"]] == [0, 1 / 3, 2 / 3, 1]
@@ -41,22 +46,39 @@ def test_a_stopped_command_writes_what_it_has_and_resumes(diary: Path, tmp_path:
 
 
 @pytest.mark.parametrize(("flags", "again"), [((), "23"), (("--fresh",), "0123"), (("--seeds", "3"), "2")])
-def test_without_a_folder_the_cache_keeps_the_runs(diary: Path, capsys: pytest.CaptureFixture[str], flags: tuple[str, ...], again: str):
+def test_without_a_folder_the_cache_keeps_the_runs(
+    diary: Path, capsys: pytest.CaptureFixture[str], flags: tuple[str, ...], again: str
+):
     assert [run(capsys, *COMMAND)[0], run(capsys, *COMMAND, *flags)[0]] == [130, 0]
     assert diary.read_text() == "012" + again
 
 
 @pytest.mark.parametrize("wrong", [("fcddt-table2",), ("--gif",), ("--out", f"{__file__}/out")])
-def test_missing_data_or_a_bad_folder_is_told_before_the_first_run(diary: Path, capsys: pytest.CaptureFixture[str], wrong: tuple[str, ...]):
+def test_missing_data_or_a_bad_folder_is_told_before_the_first_run(
+    diary: Path, capsys: pytest.CaptureFixture[str], wrong: tuple[str, ...]
+):
     assert run(capsys, *COMMAND, *wrong)[0] == 2
     assert not diary.exists()
 
 
-def test_a_short_name_with_gif_writes_both_animations(diary: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
+def test_a_short_name_with_gif_writes_both_animations(
+    diary: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
     flight = record_flight(UavSettings(steps=1), 1, lambda seen: np.array([[1]]), 0)
     monkeypatch.chdir(diary.parent)
-    monkeypatch.setitem(EXPERIMENTS, "long-name", Experiment("long-name", "", "", "", alias="short", has_animations=True))
-    monkeypatch.setattr(Experiment, "run", lambda *_: ExperimentOutcome(animations=[Animation("flight", "they fly", flight)]))
-    assert run(capsys, "paper", "run", "short", "--gif")[0] == run(capsys, "paper", "run", "short", "--out", "plain")[0] == 0
-    assert [sorted(file.suffix for file in Path(folder).glob("*-flight.*")) for folder in ("long-name", "plain")] == [[".gif", ".svg"], [".svg"]]
+    monkeypatch.setitem(
+        EXPERIMENTS, "long-name", Experiment("long-name", "", "", "", alias="short", has_animations=True)
+    )
+    monkeypatch.setattr(
+        Experiment, "run", lambda *_: ExperimentOutcome(animations=[Animation("flight", "they fly", flight)])
+    )
+    assert (
+        run(capsys, "paper", "run", "short", "--gif")[0]
+        == run(capsys, "paper", "run", "short", "--out", "plain")[0]
+        == 0
+    )
+    assert [sorted(file.suffix for file in Path(folder).glob("*-flight.*")) for folder in ("long-name", "plain")] == [
+        [".gif", ".svg"],
+        [".svg"],
+    ]
     assert "![they fly](long-name-flight.svg)" in Path("plain/long-name.md").read_text()

@@ -38,7 +38,9 @@ def terminal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Terminal:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     write_project(tmp_path / "line", {"job.yaml": JOB + "nodes: {count: 99}\n"})
     Path("model.safetensors").write_bytes(BASE)
-    Path("zoo.yaml").write_text("{name: zoo, method: {name: fedavg}, model: {name: mlp, weights: 'base:1'}, nodes: {count: 99}}")
+    Path("zoo.yaml").write_text(
+        "{name: zoo, method: {name: fedavg}, model: {name: mlp, weights: 'base:1'}, nodes: {count: 99}}"
+    )
     terminal = Terminal(monkeypatch, 300, OperatedFleet(1))
     terminal.client.wait(3.0)
     terminal.run_commands("model key --new", "model push model.safetensors --name base")
@@ -59,7 +61,9 @@ def archive_of(spec: dict[str, Any]) -> StoredFile:
     return job_learner_files(spec).files[0]
 
 
-def test_a_job_is_pinned_and_a_second_submit_uploads_nothing(terminal: Terminal, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_job_is_pinned_and_a_second_submit_uploads_nothing(
+    terminal: Terminal, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     terminal.run_commands(f"{SUBMIT} --token once", "submit zoo.yaml")
     line, zoo = (core_of(terminal).job_table[name].job for name in ("line", "zoo"))
     assert line.files == (archive_of(line.spec), stored_file(BASE)) and zoo.files == (stored_file(BASE),)
@@ -77,10 +81,14 @@ def test_a_strategy_shares_the_archive_of_its_learner_and_keeps_its_own(terminal
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine/rule.py").write_text("")
     terminal.run_commands(*["submit line/job.yaml --set strategy.import=train:Rule --token once"] * 2)
-    terminal.run_commands("submit line/job.yaml --name two --set strategy.import=rule:Rule --set strategy.project=../mine")
+    terminal.run_commands(
+        "submit line/job.yaml --name two --set strategy.import=rule:Rule --set strategy.project=../mine"
+    )
     core = core_of(terminal)
     one, two = (core.job_table[name].job for name in ("line", "two"))
-    assert (len(one.files), len(two.files), list(two.spec["strategy"]["roles"])) == (1, 2, ["server"]) and str(tmp_path) not in str(two.spec)
+    assert (len(one.files), len(two.files), list(two.spec["strategy"]["roles"])) == (1, 2, ["server"]) and str(
+        tmp_path
+    ) not in str(two.spec)
     terminal.run_commands("job cancel two")
     terminal.client.wait(2 * SWEEP_INTERVAL_S + 1)
     assert all(map(core.files.has, two.files))
@@ -95,11 +103,18 @@ def test_a_project_and_its_base_stay_while_a_job_or_a_result_needs_them(terminal
     core = core_of(terminal)
     spec = core.job_table["line"].job.spec
     assert is_kept()
-    core.models.add(ModelVersion(name="line", source=stored_file(b"trained"), card=ModelCard(job="line", model={}, learner=spec["learner"])))
+    core.models.add(
+        ModelVersion(
+            name="line", source=stored_file(b"trained"), card=ModelCard(job="line", model={}, learner=spec["learner"])
+        )
+    )
     terminal.run_commands("job rm line")
     assert is_kept() and "read by line:1" in said(terminal, "model rm base:1", 4)
     _, files = pin_versions(
-        *core.check_job({"name": "j", "method": {"name": "export"}, "model": {"registry": "line"}, "nodes": {"count": 1}}), core.models
+        *core.check_job(
+            {"name": "j", "method": {"name": "export"}, "model": {"registry": "line"}, "nodes": {"count": 1}}
+        ),
+        core.models,
     )
     assert files == (stored_file(b"trained"), archive_of(spec), stored_file(BASE))
     terminal.run_commands("model rm line:1", "model rm base:1")
@@ -109,11 +124,17 @@ def test_a_project_and_its_base_stay_while_a_job_or_a_result_needs_them(terminal
 
 
 def test_only_a_result_that_lacks_its_base_keeps_it_and_takes_it_to_its_export(terminal: Terminal):
-    core, model = core_of(terminal), {"name": "mlp", "weights": "base:1", "weights_file": msgspec.to_builtins(stored_file(BASE))}
+    core, model = (
+        core_of(terminal),
+        {"name": "mlp", "weights": "base:1", "weights_file": msgspec.to_builtins(stored_file(BASE))},
+    )
     for name, card in (("whole", ModelCard(job="j", model=model)), ("head", ModelCard(job="j", model=model, seed=0))):
         core.models.add(ModelVersion(name=name, source=stored_file(b"trained"), card=card))
         _, files = pin_versions(
-            *core.check_job({"name": "j", "method": {"name": "export"}, "model": {"registry": name}, "nodes": {"count": 1}}), core.models
+            *core.check_job(
+                {"name": "j", "method": {"name": "export"}, "model": {"registry": name}, "nodes": {"count": 1}}
+            ),
+            core.models,
         )
         assert (stored_file(BASE) in files) == (name == "head")
     assert "is read by head:1;" in said(terminal, "model rm base:1", 4)

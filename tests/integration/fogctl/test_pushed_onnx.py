@@ -43,7 +43,9 @@ LINEAR = 'coefficients=[1.0,0.0,0.0, 0.0,1.0,0.0, 0.0,0.0,1.0], intercepts=[0.0,
 
 def model(nodes: str, ends: str = MATRIX, **metadata: object) -> ModelProto:
     proto = onnx.parser.parse_model(f'<ir_version: 8, opset_import: ["": 17, "ai.onnx.ml": 1]> g {ends} {{ {nodes} }}')
-    helper.set_model_props(proto, {key: value if isinstance(value, str) else json.dumps(value) for key, value in metadata.items()})
+    helper.set_model_props(
+        proto, {key: value if isinstance(value, str) else json.dumps(value) for key, value in metadata.items()}
+    )
     return proto
 
 
@@ -52,7 +54,10 @@ class Served:
 
     def __init__(self, proto: ModelProto, *forget: str) -> None:
         files = export_source(proto.SerializeToString())
-        self.signature, self.notes = replace(files.export.signature, **dict.fromkeys(forget, UNSET)), files.export.notes or ()
+        self.signature, self.notes = (
+            replace(files.export.signature, **dict.fromkeys(forget, UNSET)),
+            files.export.notes or (),
+        )
         self.session = ModelSession(CpuGraph(runtime_session(files.full_model_bytes)), Release(1, files.export), 8)
         self.route, self.requests = SimpleNamespace(model="m"), 0
 
@@ -74,18 +79,25 @@ class Served:
 
     def http(self, rows, **more):
         request = parse_request(
-            json.dumps({"inputs": [{"name": "x", "datatype": "FP32", "shape": rows.shape, "data": rows.tolist()}], **more}).encode()
+            json.dumps(
+                {"inputs": [{"name": "x", "datatype": "FP32", "shape": rows.shape, "data": rows.tolist()}], **more}
+            ).encode()
         )
         needed, answer = needed_outputs(request, self.signature), self.infer(request.inputs)[1]
         answer = replace(answer, outputs=tuple(each for each in answer.outputs if each.name in (needed or [each.name])))
-        return {each["name"]: each["data"] for each in json.loads(encode_answer("m", self.signature, request, answer)[0])["outputs"]}
+        return {
+            each["name"]: each["data"]
+            for each in json.loads(encode_answer("m", self.signature, request, answer)[0])["outputs"]
+        }
 
 
 @pytest.fixture
 def table(tmp_path: Path):
     def write(labels=(), rows=ROWS) -> Path:
         lines = [[*map(str, row), *map(str, labels[at : at + 1])] for at, row in enumerate(rows.tolist())]
-        (file := tmp_path / "rows.csv").write_text("\n".join(map(",".join, [["a", "b", "c", "label"][: len(lines[0])], *lines])) + "\n")
+        (file := tmp_path / "rows.csv").write_text(
+            "\n".join(map(",".join, [["a", "b", "c", "label"][: len(lines[0])], *lines])) + "\n"
+        )
         return file
 
     return write
@@ -118,7 +130,9 @@ def test_the_probabilities_are_the_models_own(table, nodes, expected, forget):
 
 
 def test_scores_that_happen_to_sum_to_one_get_their_softmax():
-    assert Served(model("y = Identity(x)", classes=NAMES)).python([[1, 0, 0]]).probabilities[0, 0] == pytest.approx(np.e / (np.e + 2))
+    assert Served(model("y = Identity(x)", classes=NAMES)).python([[1, 0, 0]]).probabilities[0, 0] == pytest.approx(
+        np.e / (np.e + 2)
+    )
 
 
 QUANTISED = "q, s, z = DynamicQuantizeLinear(x) y = DequantizeLinear(q, s, z)"
@@ -160,7 +174,11 @@ def test_a_fixed_batch_of_one_answers_every_row(table, nodes, output, forget):
 
 def classifier(labels: str, kind: str, zipped: bool, **metadata: object) -> ModelProto:
     nodes = f"l, p = ai.onnx.ml.LinearClassifier<{labels}, {LINEAR}>(x) label = Identity(l) "
-    nodes += f"probabilities = ai.onnx.ml.ZipMap<{labels.replace('_ints', '_int64s')}>(p)" if zipped else "probabilities = Identity(p)"
+    nodes += (
+        f"probabilities = ai.onnx.ml.ZipMap<{labels.replace('_ints', '_int64s')}>(p)"
+        if zipped
+        else "probabilities = Identity(p)"
+    )
     given = f"seq(map({kind},float))" if zipped else "float[N,3]"
     return model(nodes, f"(float[N,3] x) => ({kind}[N] label, {given} probabilities)", **metadata)
 
@@ -176,14 +194,19 @@ def classifier(labels: str, kind: str, zipped: bool, **metadata: object) -> Mode
         (WORDS, "string", {"classes": NAMES[::-1]}, NAMES, [NAMES]),
     ],
 )
-def test_a_classifier_of_scikit_learn_gives_names_probabilities_and_accuracy(table, labels, kind, metadata, names, spellings, zipped):
+def test_a_classifier_of_scikit_learn_gives_names_probabilities_and_accuracy(
+    table, labels, kind, metadata, names, spellings, zipped
+):
     served = Served(classifier(labels, kind, zipped, **metadata))
     for spelling in spellings:
         found = served.file(table(spelling))
         assert (answers(found), found["accuracy"]) == (names, 1.0) and scores(found) == pytest.approx(SOFT, abs=1e-6)
     assert served.python(ROWS).labels == served.http(ROWS)["class"] == names
     assert served.http(ROWS, outputs=[{"name": "class"}]) == {"class": names}
-    assert model_metadata(ServedVersions("m", 1, {1: served.signature}, 1), served.signature)["outputs"][-1]["name"] == "class"
+    assert (
+        model_metadata(ServedVersions("m", 1, {1: served.signature}, 1), served.signature)["outputs"][-1]["name"]
+        == "class"
+    )
     assert bool(served.notes) == (metadata == {"classes": NAMES[::-1]})
 
 
@@ -192,17 +215,29 @@ def test_the_class_is_the_models_label_even_if_another_has_the_best_score(table)
     proto = model(nodes, "(float[N,3] x) => (string[N] label, float[N,3] probabilities) <int64[1] flat = {-1}>")
     proto.graph.initializer.append(helper.make_tensor("names", TensorProto.STRING, [3], NAMES))
     served, least = Served(proto), ["running", "idle", "running"]
-    assert answers(served.file(table())) == served.python(ROWS).labels == served.http(ROWS, outputs=[{"name": "class"}])["class"] == least
+    assert (
+        answers(served.file(table()))
+        == served.python(ROWS).labels
+        == served.http(ROWS, outputs=[{"name": "class"}])["class"]
+        == least
+    )
 
 
 def test_labels_without_scores_are_the_answers(table):
-    served = Served(model(f"label, p = ai.onnx.ml.LinearClassifier<{WORDS}, {LINEAR}>(x)", "(float[N,3] x) => (string[N] label)"))
+    served = Served(
+        model(f"label, p = ai.onnx.ml.LinearClassifier<{WORDS}, {LINEAR}>(x)", "(float[N,3] x) => (string[N] label)")
+    )
     found = served.file(table(NAMES))
-    assert answers(found) == served.http(ROWS)["label"] == NAMES and answer_lines(found)[-1] == "accuracy 1.0000 on 3 samples"
+    assert (
+        answers(found) == served.http(ROWS)["label"] == NAMES
+        and answer_lines(found)[-1] == "accuracy 1.0000 on 3 samples"
+    )
 
 
 def test_other_words_are_shown_as_they_are(table):
-    found = Served(model("i = Cast<to=7>(x) y = Cast<to=8>(i)", "(float[N,3] x) => (string[N,3] y)")).file(table([1, 2, 3]))
+    found = Served(model("i = Cast<to=7>(x) y = Cast<to=8>(i)", "(float[N,3] x) => (string[N,3] y)")).file(
+        table([1, 2, 3])
+    )
     assert answers(found)[0] == ["2", "0", "1"] and found["rmse"] is None and answer_lines(found)
 
 
@@ -216,12 +251,25 @@ def test_a_model_with_an_input_for_each_column_takes_one_table(tmp_path: Path):
 
 
 def test_a_regressor_of_scikit_learn_gives_values_and_their_error(table):
-    proto = model("y = ai.onnx.ml.LinearRegressor<coefficients=[1.0,1.0,1.0], intercepts=[0.5]>(x)", "(float[N,3] x) => (float[N,1] y)")
+    proto = model(
+        "y = ai.onnx.ml.LinearRegressor<coefficients=[1.0,1.0,1.0], intercepts=[0.5]>(x)",
+        "(float[N,3] x) => (float[N,1] y)",
+    )
     found = Served(proto).file(table([4.5, 5.5, 6.5]))
-    assert (answers(found), found["rmse"]) == ([3.5, 4.5, 5.5], 1.0) and "in the order of the file: a, b, c" in found["notes"][0]
+    assert (answers(found), found["rmse"]) == ([3.5, 4.5, 5.5], 1.0) and "in the order of the file: a, b, c" in found[
+        "notes"
+    ][0]
 
 
-@pytest.mark.parametrize("text", [str(NAMES), str(tuple(NAMES)), str(dict(enumerate(NAMES))), json.dumps({"2": "worn", "0": "idle", "1": "running"})])
+@pytest.mark.parametrize(
+    "text",
+    [
+        str(NAMES),
+        str(tuple(NAMES)),
+        str(dict(enumerate(NAMES))),
+        json.dumps({"2": "worn", "0": "idle", "1": "running"}),
+    ],
+)
 def test_names_are_read_as_python_prints_them(text):
     served = Served(model("y = Identity(x)", classes=text, features=text))
     assert (list(served.signature.classes), list(served.signature.features), served.notes) == (NAMES, NAMES, ())
@@ -244,7 +292,9 @@ def test_names_that_cannot_be_used_are_noted_with_the_reason(key, text, why):
     assert getattr(served.signature, key) == () and f"`{key}` is not used" in served.notes[0] and why in served.notes[0]
 
 
-def test_push_prints_the_notes_and_pull_gives_the_file_as_it_was_or_as_it_is_served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_push_prints_the_notes_and_pull_gives_the_file_as_it_was_or_as_it_is_served(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.chdir(tmp_path)
     onnx.save(classifier(WORDS, "string", True, features=["a"]), "m.onnx")
     terminal = Terminal(monkeypatch, 200, OperatedFleet(1))
@@ -265,7 +315,9 @@ def test_a_squeezed_output_has_a_value_for_each_row(table, nodes, output, expect
     assert served.http(ROWS)["y"] == np.ravel(expected).tolist() and served.signature.batches
 
 
-@pytest.mark.parametrize(("row", "shape"), [("4,5,3", (4, 5, 3)), ("H,W,3", (4, 5, 3)), ("4,5,1", (4, 5)), ("4,5", (4, 5))])
+@pytest.mark.parametrize(
+    ("row", "shape"), [("4,5,3", (4, 5, 3)), ("H,W,3", (4, 5, 3)), ("4,5,1", (4, 5)), ("4,5", (4, 5))]
+)
 def test_images_reach_a_model_that_has_its_channels_last(tmp_path: Path, row, shape):
     served = Served(model("y = Flatten(x)", f"(float[N,{row}] x) => (float[N,K] y)"))
     pixels = np.arange(np.prod(shape), dtype="u1").reshape(shape)
@@ -279,9 +331,13 @@ def test_images_reach_a_model_that_has_its_channels_last(tmp_path: Path, row, sh
 @pytest.fixture
 def external(tmp_path: Path) -> Path:
     proto = model("z = MatMul(x, w) y = Add(z, b)")
-    proto.graph.initializer.extend([numpy_helper.from_array(2 * np.eye(3, dtype="f4"), "w"), numpy_helper.from_array(np.ones(3, "f4"), "b")])
+    proto.graph.initializer.extend(
+        [numpy_helper.from_array(2 * np.eye(3, dtype="f4"), "w"), numpy_helper.from_array(np.ones(3, "f4"), "b")]
+    )
     (tmp_path / "model").mkdir()
-    onnx.save(proto, file := tmp_path / "model/m.onnx", save_as_external_data=True, location="m.onnx.data", size_threshold=0)
+    onnx.save(
+        proto, file := tmp_path / "model/m.onnx", save_as_external_data=True, location="m.onnx.data", size_threshold=0
+    )
     return file
 
 
@@ -302,7 +358,9 @@ def test_external_data_is_joined(external: Path):
         ("cut", "has 4 bytes"),
     ],
 )
-def test_external_data_is_read_from_whole_files_in_the_models_folder_only(external: Path, tmp_path: Path, location, why):
+def test_external_data_is_read_from_whole_files_in_the_models_folder_only(
+    external: Path, tmp_path: Path, location, why
+):
     for name, size in (("../out", 48), (".hidden", 48), ("cut", 4)):
         (external.parent / name).write_bytes(bytes(size))
     (external.parent / "link").symlink_to(tmp_path / "out")

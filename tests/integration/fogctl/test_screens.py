@@ -41,12 +41,17 @@ from support.serving import ServingWorld
 from support.terminal import SimClient, Terminal
 
 GOLDEN = TESTS / "golden" / "screens"
-NODES = [NodeSpec("pi-1", "edge", "hall-1"), NodeSpec("pi-2", "edge", "hall-1"), NodeSpec("camera-north-gate", "thing", "yard")]
+NODES = [
+    NodeSpec("pi-1", "edge", "hall-1"),
+    NodeSpec("pi-2", "edge", "hall-1"),
+    NodeSpec("camera-north-gate", "thing", "yard"),
+]
 FLEET = Fleet(link=LinkModel(up_bytes_s=2e6, down_bytes_s=2e6, latency_s=0.005), node=NodeModel(flops=1e7))
 JOB = "model: {name: mlp}\ndata: {name: digits}\ntrain: {rounds: 6}\n"
 FILES = {
     "digits.yaml": "name: digits\nmethod: {name: fedavg, local_steps: 20}\nbudgets: {time_s: 600}\n" + JOB,
-    "cut.yaml": "name: cut\nmethod: {name: fcddt, cut: auto}\nplacement: {objective: latency}\n" + JOB.replace("mlp", "cnn"),
+    "cut.yaml": "name: cut\nmethod: {name: fcddt, cut: auto}\nplacement: {objective: latency}\n"
+    + JOB.replace("mlp", "cnn"),
     "fog.yaml": "name: fog\nmethod: {name: fog}\n" + JOB,
     "typo.yaml": "name: typo\nmethod: {name: fedavg, local_step: 20}\n" + JOB,
 }
@@ -69,37 +74,74 @@ def backend(job: JobFile, slots: dict[str, int], roster_size: int, **_: Any) -> 
 def running(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """A fleet before its first job, and while a round waits for a slow node."""
     client = terminal.client
-    terminal.run_commands("job list", "topology", "topology fog.yaml", "plan digits.yaml", "plan cut.yaml", "plan fog.yaml", "submit digits.yaml")
+    terminal.run_commands(
+        "job list",
+        "topology",
+        "topology fog.yaml",
+        "plan digits.yaml",
+        "plan cut.yaml",
+        "plan fog.yaml",
+        "submit digits.yaml",
+    )
     while client.ask(ReadJob("digits")).round < 4:
         client.wait(0.5)
     client.world.nodes["pi-2"].slowness *= 30
     terminal.run_commands("submit fog.yaml --name digits-in-clusters", "top --once")
     client.wait(5.0)
-    terminal.run_commands("job list", "job status digits", "job status digits-in-clusters", "node show pi-1", "topology digits")
+    terminal.run_commands(
+        "job list", "job status digits", "job status digits-in-clusters", "node show pi-1", "topology digits"
+    )
     terminal.run_commands("job watch digits --at-most 0", code=5)
-    terminal.run_commands("job cancel digits-in-clusters --yes", "job pause digits", "job status digits", "job resume digits", request_delay_s=1.0)
+    terminal.run_commands(
+        "job cancel digits-in-clusters --yes",
+        "job pause digits",
+        "job status digits",
+        "job resume digits",
+        request_delay_s=1.0,
+    )
     client.world.nodes["camera-north-gate"].power_loss(silent=False)
     terminal.run_commands(
-        "node drain pi-1", "node set pi-2 --tier edge --site hall-2", "node list", "job status digits", "audit", request_delay_s=2.0
+        "node drain pi-1",
+        "node set pi-2 --tier edge --site hall-2",
+        "node list",
+        "job status digits",
+        "audit",
+        request_delay_s=2.0,
     )
 
 
 def ended(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Jobs that finish or are stopped, and what can be read of them."""
     terminal.run_commands("submit digits.yaml --wait", request_delay_s=1.0)
-    terminal.run_commands("submit digits.yaml --name sampled --set participation.count=2 --set train.rounds=100 --set evaluation.where=federated")
+    terminal.run_commands(
+        "submit digits.yaml --name sampled --set participation.count=2 --set train.rounds=100 --set evaluation.where=federated"
+    )
     terminal.client.wait(15.0)
     terminal.run_commands("job stop sampled", request_delay_s=1.0)
     terminal.run_commands("job list", "job status digits", "job logs digits")
     terminal.run_commands("job history digits", "job compare digits sampled", "job nodes sampled")
-    lines = ("1970-01-01 00:00:04 INFO worker pi-1/digits: a simulated node has no log, so this long line stands for one",)
-    monkeypatch.setattr("fogctl.commands.logs._fetch_worker_log", lambda *_: WorkerLog(job="digits", node="pi-1", lines=lines))
+    lines = (
+        "1970-01-01 00:00:04 INFO worker pi-1/digits: a simulated node has no log, so this long line stands for one",
+    )
+    monkeypatch.setattr(
+        "fogctl.commands.logs._fetch_worker_log", lambda *_: WorkerLog(job="digits", node="pi-1", lines=lines)
+    )
     terminal.run_commands("job logs digits --node pi-1")
-    written = {"numbers": {"accuracy": 0.9722, "loss": 0.0311}, "weights": "digits.safetensors", "metrics": "digits.json"}
+    written = {
+        "numbers": {"accuracy": 0.9722, "loss": 0.0311},
+        "weights": "digits.safetensors",
+        "metrics": "digits.json",
+    }
     monkeypatch.setattr("foglearn.result.fetch_result", lambda *_: written)
     terminal.client.world.nodes["pi-2"].stop()
     terminal.run_commands(
-        "job result digits", "job rm digits --yes", "node list", "node rm pi-2", "node revoke pi-1", "node list", request_delay_s=5.0
+        "job result digits",
+        "job rm digits --yes",
+        "node list",
+        "node rm pi-2",
+        "node revoke pi-1",
+        "node list",
+        request_delay_s=5.0,
     )
 
 
@@ -127,9 +169,19 @@ def registry(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     world.run("digits", 600.0)
     Path("gate.onnx").write_bytes(b"standin")
     terminal.run_commands(
-        "model push gate.onnx", "model tag digits:1 stable", "model pull digits:stable", "model pull digits --onnx", request_delay_s=1.0
+        "model push gate.onnx",
+        "model tag digits:1 stable",
+        "model pull digits:stable",
+        "model pull digits --onnx",
+        request_delay_s=1.0,
     )
-    terminal.run_commands("model list", "model show digits", "model show gate", "model export digits --precision float32", "model rm gate:1 --yes")
+    terminal.run_commands(
+        "model list",
+        "model show digits",
+        "model show gate",
+        "model export digits --precision float32",
+        "model rm gate:1 --yes",
+    )
 
 
 def asking(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -149,8 +201,14 @@ def asking(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 def statistics(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """The tables of three nodes, two of which are odd. Simulated nodes have no files, so their readers are asked directly."""
     monkeypatch.setattr(terminal, "client", DirectStatsClient(write_skewed_tables(Path())))
-    terminal.run_commands("data stats machines", "data stats machines --column pressure", "data stats machines --column label --format skip_rows=0")
-    terminal.run_commands("data stats machine", "data stats machines --column presure", "data stats machines --format decimal", code=2)
+    terminal.run_commands(
+        "data stats machines",
+        "data stats machines --column pressure",
+        "data stats machines --column label --format skip_rows=0",
+    )
+    terminal.run_commands(
+        "data stats machine", "data stats machines --column presure", "data stats machines --format decimal", code=2
+    )
 
 
 def serving(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -160,7 +218,9 @@ def serving(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     world.nodes["node-1"].profile = replace(world.nodes["node-1"].profile, torch=False)
     world.wait(3.0)
     monkeypatch.setattr(
-        serving_status, "serving_state", lambda *given: (state := serving_state(*given)) and replace(state, url="http://127.0.0.1:8000")
+        serving_status,
+        "serving_state",
+        lambda *given: (state := serving_state(*given)) and replace(state, url="http://127.0.0.1:8000"),
     )
     Path("serve.yaml").write_text((ROOT / "examples" / "serve.yaml").read_text())
     world.add_model(name="digits")
@@ -168,9 +228,17 @@ def serving(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.run_commands("validate serve.yaml", "plan serve.yaml", "serve digits --on tier=edge", request_delay_s=0.5)
     world.answering_versions("serve-digits")
     world.wait(10.0)
-    terminal.run_commands("job status serve-digits", "job list", "top --once", "node show node-1", "topology serve-digits")
+    terminal.run_commands(
+        "job status serve-digits", "job list", "top --once", "node show node-1", "topology serve-digits"
+    )
     terminal.run_commands("job history serve-digits", code=4)
-    terminal.run_commands("job pause serve-digits", "job resume serve-digits", "job stop serve-digits", "job logs serve-digits", request_delay_s=3.0)
+    terminal.run_commands(
+        "job pause serve-digits",
+        "job resume serve-digits",
+        "job stop serve-digits",
+        "job logs serve-digits",
+        request_delay_s=3.0,
+    )
 
 
 def rollouts(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -183,7 +251,9 @@ def rollouts(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.run_commands("rollout m:3 --canary 10", "rollout m:3 --abort", "rollout m --canary 5%", code=2)
     terminal.run_commands("rollout m:2 --min-requests 20", request_delay_s=1.0, code=1)
     world.nodes["node-3"].power_loss(silent=False)
-    terminal.run_commands("rollout m", "rollout m:3 --canary 10% --min-requests 20", "rollout m --rollback", request_delay_s=1.0)
+    terminal.run_commands(
+        "rollout m", "rollout m:3 --canary 10% --min-requests 20", "rollout m --rollback", request_delay_s=1.0
+    )
     world.busy_nodes = ()
     terminal.run_commands("rollout m:3", request_delay_s=5.0, code=5)
     terminal.run_commands("rollout m --promote", request_delay_s=1.0)
@@ -208,14 +278,18 @@ def modules(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Ed25519PrivateKey, "generate", lambda: Ed25519PrivateKey.from_private_bytes(bytes(32)))
     Path("gait.py").write_text("class Net: ...\n")
     Path("walk.yaml").write_text("name: walk\nmethod: {name: fedavg}\nmodel: {module: gait}\n")
-    terminal.run_commands("model key --new --key ada.pem", "model push --module gait.py --factory Net --key ada.pem", "submit walk.yaml")
+    terminal.run_commands(
+        "model key --new --key ada.pem", "model push --module gait.py --factory Net --key ada.pem", "submit walk.yaml"
+    )
     terminal.run_commands("model list", "model show gait")
     terminal.run_commands("job status walk", request_delay_s=30.0)
 
 
 def catalogue(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands that describe the program."""
-    terminal.run_commands("--help", "job --help", "methods list", "methods show fedavg", "models list", "models show lenet5", "paper list")
+    terminal.run_commands(
+        "--help", "job --help", "methods list", "methods show fedavg", "models list", "models show lenet5", "paper list"
+    )
     terminal.run_commands("docs no-such-page", code=2)
 
 
@@ -223,7 +297,9 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands without a coordinator; findings that depend on the machine are given."""
     terminal.run_commands("validate digits.yaml", "models init digits.yaml first.safetensors")
     terminal.run_commands("validate typo.yaml", "validate examples/digits.yaml", code=2)
-    monkeypatch.setattr("foglearn.bundled_files.BUNDLED_PATHS", ("examples/digits.yaml", "deploy/prometheus/alerts.yml"))
+    monkeypatch.setattr(
+        "foglearn.bundled_files.BUNDLED_PATHS", ("examples/digits.yaml", "deploy/prometheus/alerts.yml")
+    )
     terminal.run_commands("examples")
     Path("examples/digits.yaml").write_text("name: mine\n")
     terminal.run_commands("examples", "new mine --template sklearn")
@@ -231,11 +307,14 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fogctl.commands.broker._check_mosquitto_can_enter", lambda folder: None)
     monkeypatch.setattr("fogctl.commands.broker._mosquitto_command", lambda: "mosquitto")
     terminal.run_commands("sweep fog.yaml --grid train.rounds=1,2 --seeds 2 --links sites --fresh")
-    terminal.run_commands("sim fog.yaml --links sites", "broker init --listen 192.0.2.1 --out broker --node pi-1 --device cam-1")
+    terminal.run_commands(
+        "sim fog.yaml --links sites", "broker init --listen 192.0.2.1 --out broker --node pi-1 --device cam-1"
+    )
     advice = "fine for a test on one machine; for a network use the files of `fogctl broker init`"
     monkeypatch.setattr("fogctl.commands.doctor.check_machine", lambda: [Check("python", "ok", "3.12.1, 64 bit")])
     monkeypatch.setattr(
-        "fogctl.commands.doctor.check_fleet", lambda _: [Check("access list", "warning", "anybody may send in anybody's name", advice)]
+        "fogctl.commands.doctor.check_fleet",
+        lambda _: [Check("access list", "warning", "anybody may send in anybody's name", advice)],
     )
     answers = [{"row": f"rows.csv:{row}", "answer": "lorry", "scores": {"lorry": 0.9}} for row in (2, 3)]
     monkeypatch.setattr(
@@ -245,9 +324,14 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     note = "a note that is too long to stand beside the figures on a narrow terminal"
     outcome = ExperimentOutcome(
         rows=[
-            TableRow(row="4 nodes", column=column, paper=1.0, ours=2.0, std=0.5, unit="ms", note=text) for column, text in (("A", note), ("B", ""))
+            TableRow(row="4 nodes", column=column, paper=1.0, ours=2.0, std=0.5, unit="ms", note=text)
+            for column, text in (("A", note), ("B", ""))
         ],
-        tables=[ResultTable("A wide table", ["nodes", *(f"bytes of method {name}" for name in "ABCDE")], [["4", *["1,000"] * 5]])],
+        tables=[
+            ResultTable(
+                "A wide table", ["nodes", *(f"bytes of method {name}" for name in "ABCDE")], [["4", *["1,000"] * 5]]
+            )
+        ],
         setting={"seeds": 2},
         findings=[f"Made up for the layout, with {note}."],
     )
@@ -259,14 +343,36 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     }
     Path("team.json").write_text(json.dumps({"status": {"spec": team}}))
     monkeypatch.setattr("fogctl.marl_replay._load_policy", lambda *_: lambda seen: (0 * seen[..., 0]).astype(int))
-    terminal.run_commands("doctor", "predict digits.safetensors rows.csv", "replay team.json --episodes 4 --out team.svg", "paper run fcddt-table4")
+    terminal.run_commands(
+        "doctor",
+        "predict digits.safetensors rows.csv",
+        "replay team.json --episodes 4 --out team.svg",
+        "paper run fcddt-table4",
+    )
 
 
 @pytest.mark.parametrize("width", tiered_cases([80, 120], 1, 1))
 @pytest.mark.parametrize(
-    "scene", [running, ended, asynchronous, automatic, serving, registry, modules, asking, statistics, rollouts, loops, catalogue, local]
+    "scene",
+    [
+        running,
+        ended,
+        asynchronous,
+        automatic,
+        serving,
+        registry,
+        modules,
+        asking,
+        statistics,
+        rollouts,
+        loops,
+        catalogue,
+        local,
+    ],
 )
-def test_screens(scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_screens(
+    scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     for name, content in FILES.items():
@@ -274,13 +380,22 @@ def test_screens(scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: i
     terminal = Terminal(monkeypatch, width, Simulation(NODES, FLEET, backend))
     terminal.client.wait(3.0)
     scene(terminal, monkeypatch)
-    text = "\n".join(f"$ fogctl {command}\n{output}\n" for command, output in terminal.screens).replace(str(tmp_path.resolve()), "/home/ada")
-    text = re.sub(r"\d+ events in \S+ s of real time;\s+event\s+log\s+\w+", "N events in T s of real time; event log DIGEST", text)
+    text = "\n".join(f"$ fogctl {command}\n{output}\n" for command, output in terminal.screens).replace(
+        str(tmp_path.resolve()), "/home/ada"
+    )
+    text = re.sub(
+        r"\d+ events in \S+ s of real time;\s+event\s+log\s+\w+", "N events in T s of real time; event log DIGEST", text
+    )
     golden = GOLDEN / f"{scene.__name__}-{width}.txt"
     if os.environ.get("RECORD_SCREENS"):
         golden.write_text(text, encoding="utf-8")
     assert text == golden.read_text(encoding="utf-8"), "if the change is meant: `make screens`, and read the diff"
-    lines = [line for command, output in terminal.screens if not command.startswith("broker init") for line in output.splitlines()]
+    lines = [
+        line
+        for command, output in terminal.screens
+        if not command.startswith("broker init")
+        for line in output.splitlines()
+    ]
     assert [line for line in lines if len(line) > width and not line.startswith(("error: ", "  curl "))] == [], (
         "only errors and lines for a shell stay whole"
     )
@@ -293,4 +408,6 @@ def commands(group: Any) -> Iterator[str]:
 
 def test_every_command_has_a_screen():
     recorded = "".join(file.read_text(encoding="utf-8") for file in GOLDEN.glob("*-80.txt"))
-    assert {name for name in commands(typer.main.get_command(app)) if not re.search(rf"\$ fogctl {name}\s", recorded)} == UNRECORDED.keys()
+    assert {
+        name for name in commands(typer.main.get_command(app)) if not re.search(rf"\$ fogctl {name}\s", recorded)
+    } == UNRECORDED.keys()

@@ -23,8 +23,20 @@ from support.serving import ServingWorld, serving_job, standin_version
 
 
 def test_the_example_is_what_the_command_submits():
-    assert serving_spec("digits", ["tier=edge"], "float32", "serve", []) == read_job_spec(ROOT / "examples" / "serve.yaml")
-    split = serving_spec("digits", ["tier=edge"], "float32", "serve-split", [], objective="latency", cut="auto", activations="float16", exits=None)
+    assert serving_spec("digits", ["tier=edge"], "float32", "serve", []) == read_job_spec(
+        ROOT / "examples" / "serve.yaml"
+    )
+    split = serving_spec(
+        "digits",
+        ["tier=edge"],
+        "float32",
+        "serve-split",
+        [],
+        objective="latency",
+        cut="auto",
+        activations="float16",
+        exits=None,
+    )
     assert split == read_job_spec(ROOT / "examples" / "serve-split.yaml")
 
 
@@ -46,16 +58,21 @@ def test_a_wrong_option_of_a_cut_is_named(options: dict[str, Any], said: str):
         serving_spec("digits", [], "float32", None, [], **options)
 
 
-@pytest.mark.parametrize("on", [["edge"], ["tier="], ["tier=egde"], ["colour=red"], ["node=../a"], ["node=a", "tier=edge"]])
+@pytest.mark.parametrize(
+    "on", [["edge"], ["tier="], ["tier=egde"], ["colour=red"], ["node=../a"], ["node=a", "tier=edge"]]
+)
 def test_a_wrong_selection_names_the_option(on: list[str]):
     with pytest.raises(ConfigError, match="--on"):
         serving_spec("digits", on, "float32", None, [])
 
 
 @pytest.mark.parametrize(
-    ("content", "tier", "error", "words"), [(b"standin:broken", "edge", Refused, "not a model"), (b"m", "fog", TimedOut, "tier fog")]
+    ("content", "tier", "error", "words"),
+    [(b"standin:broken", "edge", Refused, "not a model"), (b"m", "fog", TimedOut, "tier fog")],
 )
-def test_the_wait_ends_with_the_reason_if_no_node_answers(content: bytes, tier: str, error: type[Exception], words: str):
+def test_the_wait_ends_with_the_reason_if_no_node_answers(
+    content: bytes, tier: str, error: type[Exception], words: str
+):
     world = ServingWorld(1)
     world.submit(serving_job(world.add_model(content), nodes={"select": {"tier": [tier]}}))
     with pytest.raises(error, match=words):
@@ -66,17 +83,29 @@ def test_the_wait_ends_with_the_reason_if_no_node_answers(content: bytes, tier: 
 def test_a_shell_makes_a_request_of_the_curl_line_whatever_the_inputs_are_called(shape: tuple[int, ...]):
     spec = TensorSpec("a'$(exit 1)\"", "FP32", shape)
     server = ServingNodeInfo(node="pi-1", state="answering", url="http://127.0.0.1:8000")
-    line = example_request_lines(ServingInfo(model="m", version=1, precision="float32", nodes=(server,), signature=Signature((spec,), (spec,))))[-1]
+    line = example_request_lines(
+        ServingInfo(model="m", version=1, precision="float32", nodes=(server,), signature=Signature((spec,), (spec,)))
+    )[-1]
     body = subprocess.run(["sh", "-c", f'curl() {{ printf %s "$3"; }}; {line}'], capture_output=True, check=True).stdout
-    assert json.loads(body) == {"inputs": [{"name": spec.name, "datatype": "FP32", "shape": [1, *shape[1:]], "data": [0] * prod(shape[1:])}]}
+    assert json.loads(body) == {
+        "inputs": [{"name": spec.name, "datatype": "FP32", "shape": [1, *shape[1:]], "data": [0] * prod(shape[1:])}]
+    }
 
 
 def test_serve_and_model_show_name_the_order_of_the_columns():
     specs = (TensorSpec("input", "FP64", (-1, 2)), TensorSpec("words", "BYTES", (-1, 1)))
     columns = (ServedColumn("at", "time"), ServedColumn("mode", "word", True), ServedColumn("volt"))
-    signature, order = Signature(specs, specs[:1], features=("at", "mode", "volt"), columns=columns), "input: at, volt; words: mode"
+    signature, order = (
+        Signature(specs, specs[:1], features=("at", "mode", "volt"), columns=columns),
+        "input: at, volt; words: mode",
+    )
     server = ServingNodeInfo(node="pi-1", state="answering", url="http://127.0.0.1:8000")
-    lines = example_request_lines(ServingInfo(model="m", version=1, precision="float32", nodes=(server,), signature=signature))
+    lines = example_request_lines(
+        ServingInfo(model="m", version=1, precision="float32", nodes=(server,), signature=signature)
+    )
     assert lines[0].endswith(order) and '"BYTES","shape":[1,1],"data":["0"]' in lines[-1]
-    shown = {" ".join(line.split()) for line in version_lines(ModelDetails(now=0.0, version=standin_version(b"m", signature=signature)))}
+    shown = {
+        " ".join(line.split())
+        for line in version_lines(ModelDetails(now=0.0, version=standin_version(b"m", signature=signature)))
+    }
     assert {f"columns {order}", "times at", "optional mode"} <= shown

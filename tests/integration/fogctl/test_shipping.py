@@ -24,7 +24,12 @@ from support.shipped import importing_pids, module_file
 from support.terminal import Terminal
 
 PUSH = "model push --module gait.py --factory Net"
-WAITS: dict[str, Any] = {"name": "walk", "method": {"name": "fedavg"}, "model": {"module": "gait"}, "nodes": {"count": 99}}
+WAITS: dict[str, Any] = {
+    "name": "walk",
+    "method": {"name": "fedavg"},
+    "model": {"module": "gait"},
+    "nodes": {"count": 99},
+}
 
 
 @pytest.fixture
@@ -57,14 +62,18 @@ def listed(terminal: Terminal) -> list[str]:
 
 def add_trained(terminal: Terminal) -> Core:
     """`trained:1`, with weights of the newest module."""
-    card = ModelCard(job="j", model={"module": msgspec.to_builtins(terminal.client.ask(ReadModel("gait")).version.module)})
+    card = ModelCard(
+        job="j", model={"module": msgspec.to_builtins(terminal.client.ask(ReadModel("gait")).version.module)}
+    )
     core = terminal.client.world.coordinator.core
     assert core is not None
     core.models.add(ModelVersion(name="trained", source=stored_file(b"weights"), card=card))
     return core
 
 
-def test_an_export_gets_the_code_of_its_weights_with_the_newest_signature_and_serving_gets_none(terminal: Terminal, tmp_path: Path):
+def test_an_export_gets_the_code_of_its_weights_with_the_newest_signature_and_serving_gets_none(
+    terminal: Terminal, tmp_path: Path
+):
     core, file = add_trained(terminal), module_of(terminal).file
     assert core.job_table["walk"].job.files == (file,)
     terminal.run_commands("model key --new --key next.pem", f"{PUSH} --key next.pem")
@@ -72,7 +81,10 @@ def test_an_export_gets_the_code_of_its_weights_with_the_newest_signature_and_se
     terminal.run_commands(PUSH)
     for method, name in (("export", "gait:2"), ("serve", "")):
         job, files = pin_versions(
-            *core.check_job({"name": "j", "method": {"name": method}, "model": {"registry": "trained"}, "nodes": {"count": 1}}), core.models
+            *core.check_job(
+                {"name": "j", "method": {"name": method}, "model": {"registry": "trained"}, "nodes": {"count": 1}}
+            ),
+            core.models,
         )
         assert (model_name(job.model), file in files) == (name, bool(name))
 
@@ -101,12 +113,19 @@ def test_a_module_stays_for_a_job_and_for_a_version(terminal: Terminal, tmp_path
     assert listed(terminal) == [*(f"gait:{number}" for number in (8, 7, 6, 5, 4, 2, 1)), "trained:1"]
     assert "the code of job walk" in said(terminal, "model rm gait:1 --yes", 4)
     assert "the code of trained:1" in said(terminal, "model rm gait:2 --yes", 4)
-    terminal.run_commands("job cancel walk --yes", "model rm trained:1 --yes", "model rm gait:1 --yes", "model rm gait:2 --yes")
+    terminal.run_commands(
+        "job cancel walk --yes", "model rm trained:1 --yes", "model rm gait:1 --yes", "model rm gait:2 --yes"
+    )
 
 
 def test_bad_input_is_explained_and_changes_nothing(terminal: Terminal):
     key = said(terminal, "model key")
-    files = {"bad.py": "class Net(:", "near.py": "from . import x\nclass Net: ...", "long.py": "#" * 1_000_001, "gait.onnx": "standin"}
+    files = {
+        "bad.py": "class Net(:",
+        "near.py": "from . import x\nclass Net: ...",
+        "long.py": "#" * 1_000_001,
+        "gait.onnx": "standin",
+    }
     for name, text in (files | {"job.yaml": "name: other\nmethod: {name: fedavg}\nmodel: {module: gait}\n"}).items():
         Path(name).write_text(text)
     for command, reason in {
@@ -137,8 +156,12 @@ def test_keys_of_openssh_and_with_a_passphrase_are_read():
     key = code_signing.load_private_key(code_signing.generate_key_pem())
     locked = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"secret"))
     for content in (locked, key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption())):
-        assert code_signing.public_key_line(code_signing.load_private_key(content, lambda: "secret")) == code_signing.public_key_line(key)
+        assert code_signing.public_key_line(
+            code_signing.load_private_key(content, lambda: "secret")
+        ) == code_signing.public_key_line(key)
     with pytest.raises(ValueError, match="passphrase"):
         code_signing.load_private_key(locked)
     with pytest.raises(ValueError, match="not an Ed25519 key"):
-        code_signing.load_private_key(Ed448PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+        code_signing.load_private_key(
+            Ed448PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        )

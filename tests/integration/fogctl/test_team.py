@@ -22,11 +22,26 @@ def signals(**arguments: Any) -> dict[str, Any]:
     return {"name": "own", "import": "support.environments:Signals", "steps": 4, "arguments": arguments}
 
 
-def write_job(environment: dict[str, Any], sizes: tuple[int, int] | None, rounds: int = 2, **keys: Any) -> dict[str, Any]:
+def write_job(
+    environment: dict[str, Any], sizes: tuple[int, int] | None, rounds: int = 2, **keys: Any
+) -> dict[str, Any]:
     """sizes: of an observation, and the actions."""
-    method = {"name": "marl", "agents": 2, "environment": environment, "episodes": 4, "rated_episodes": 1, "updates": 10, "discount": 0.5} | keys
+    method = {
+        "name": "marl",
+        "agents": 2,
+        "environment": environment,
+        "episodes": 4,
+        "rated_episodes": 1,
+        "updates": 10,
+        "discount": 0.5,
+    } | keys
     model = {"name": "mlp", "hidden": [8]} | ({"input_shape": [sizes[0]], "classes": sizes[1]} if sizes else {})
-    spec = {"name": "team", "method": method, "model": model, "train": {"rounds": rounds, "batch_size": 16, "optimizer": "adam", "lr": 0.03}}
+    spec = {
+        "name": "team",
+        "method": method,
+        "model": model,
+        "train": {"rounds": rounds, "batch_size": 16, "optimizer": "adam", "lr": 0.03},
+    }
     Path("team.yaml").write_text(json.dumps(spec))
     return spec
 
@@ -68,9 +83,16 @@ def test_a_replay_of_the_rated_episode_gives_the_jobs_return(
     code, said, error = run(capsys, "sim", "team.yaml", "--out", ".", "--json", *ALLOW)
     assert code == 0, said + error
     seed, film = episode_seeds(team_plan(job), job.seed, 3)[-1], ("--out", "team.svg") * (environment is UAV)
-    again = data_of(run(capsys, "replay", "team.json", "--seed", str(seed), "--episodes", "1", "--json", *film, *ALLOW)[1])
-    assert (again["return"], again.get("served")) == pytest.approx((data_of(said)["return"], data_of(said).get("served")))
-    assert not film or f"requests served ({again['served']:.0%})" in Path("team.svg").read_text().rpartition("step 8 of 8")[2]
+    again = data_of(
+        run(capsys, "replay", "team.json", "--seed", str(seed), "--episodes", "1", "--json", *film, *ALLOW)[1]
+    )
+    assert (again["return"], again.get("served")) == pytest.approx(
+        (data_of(said)["return"], data_of(said).get("served"))
+    )
+    assert (
+        not film
+        or f"requests served ({again['served']:.0%})" in Path("team.svg").read_text().rpartition("step 8 of 8")[2]
+    )
 
 
 FAULTS = [

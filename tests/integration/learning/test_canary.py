@@ -60,7 +60,10 @@ def table(line: str, header: str = "a,b,label", default: str = "{n}.5,{n},{label
     """A table with this line in the place of the marked row."""
 
     def files(mark: Mark) -> dict[str, str | bytes]:
-        rows = [(line if n == mark.row else default).format(n=n + 20, label=n % 2, word=mark.word, number=mark.number) for n in range(ROWS)]
+        rows = [
+            (line if n == mark.row else default).format(n=n + 20, label=n % 2, word=mark.word, number=mark.number)
+            for n in range(ROWS)
+        ]
         return {name: "".join(f"{row}\n" for row in [*filter(None, [header]), *rows])}
 
     return files
@@ -76,15 +79,21 @@ def arrays(change: Callable[[Mark, dict[str, Any]], None]) -> Files:
     return files
 
 
-def report_of(spec: dict[str, Any], problems: list[str], budgets: dict[str, PrivacyBudget] = BUDGETS) -> tuple[bytes, str]:
+def report_of(
+    spec: dict[str, Any], problems: list[str], budgets: dict[str, PrivacyBudget] = BUDGETS
+) -> tuple[bytes, str]:
     """(the report of a worker that has found these problems, as it travels; what the worker keeps on the node)."""
-    core = WorkerCore(WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), "", "ward", 1, privacy_budgets=budgets), 0.0)
+    core = WorkerCore(
+        WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), "", "ward", 1, privacy_budgets=budgets), 0.0
+    )
     core.on_assign(0.0, DesiredJob("ward", spec, Placement("ward", 1, "", ())))
     core.on_prepare_failed(0.0, tuple(problems))
     core.on_timer(10.0)
     effects = core.take()
     (report,) = (effect.state for effect in effects if isinstance(effect, StateReport))
-    return msgspec.msgpack.encode(report), "; ".join(effect.text for effect in effects if isinstance(effect, RecordWithheldError))
+    return msgspec.msgpack.encode(report), "; ".join(
+        effect.text for effect in effects if isinstance(effect, RecordWithheldError)
+    )
 
 
 def preflight(folder: Path, files: dict[str, str | bytes], spec: dict[str, Any]) -> list[str]:
@@ -92,19 +101,31 @@ def preflight(folder: Path, files: dict[str, str | bytes], spec: dict[str, Any])
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(content.encode() if isinstance(content, str) else content)
     job = job_from(spec)
-    return hosting.preflight(job, TorchBackend(job, {"trainer-0": 0}, 1, {"ward": str(folder)}, env={}, allow_models=[__name__]))
+    return hosting.preflight(
+        job, TorchBackend(job, {"trainer-0": 0}, 1, {"ward": str(folder)}, env={}, allow_models=[__name__])
+    )
 
 
 @pytest.mark.parametrize(("label", "classes"), [("y", [0, 1]), ("grade", [0, 1]), ("species", ["ash", "elm"])])
-def test_a_header_of_wavelengths_is_no_row_if_it_names_the_label(tmp_path: Path, label: str, classes: list[Any]) -> None:
+def test_a_header_of_wavelengths_is_no_row_if_it_names_the_label(
+    tmp_path: Path, label: str, classes: list[Any]
+) -> None:
     rows = f"400,410,{label}\n" + "".join(f"0.{n},1.{n},{classes[n % 2]}\n" for n in range(ROWS))
-    spec = JOB | with_data(**{} if label == "y" else {"label": label}) | {"privacy": {"dp": {"epsilon": 1, "classes": classes}}}
+    spec = (
+        JOB
+        | with_data(**{} if label == "y" else {"label": label})
+        | {"privacy": {"dp": {"epsilon": 1, "classes": classes}}}
+    )
     assert preflight(tmp_path, {"rows.csv": rows}, spec) == []
 
 
-@pytest.mark.parametrize(("header", "row"), [("fever,cough,sick", "yes,no,{}"), ("review,note,sick", "went well,none,{}")])
+@pytest.mark.parametrize(
+    ("header", "row"), [("fever,cough,sick", "yes,no,{}"), ("review,note,sick", "went well,none,{}")]
+)
 def test_a_header_above_booleans_or_texts_is_no_row(tmp_path: Path, header: str, row: str) -> None:
-    (file := tmp_path / "rows.csv").write_text(f"{header}\n" + "".join(row.format(["ash", "elm"][n % 2]) + "\n" for n in range(ROWS)))
+    (file := tmp_path / "rows.csv").write_text(
+        f"{header}\n" + "".join(row.format(["ash", "elm"][n % 2]) + "\n" for n in range(ROWS))
+    )
     assert open_table_part([file], LoadOptions(label="sick", private=True)).names == tuple(header.split(","))
 
 
@@ -115,7 +136,9 @@ def test_a_label_that_is_a_measurement_does_not_travel_unsealed(tmp_path: Path, 
     assert label.encode() not in report_of(JOB | {"privacy": {}}, problems, budgets={})[0]
 
 
-def test_the_log_of_a_learner_lacks_the_cell_that_our_reader_quotes(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_the_log_of_a_learner_lacks_the_cell_that_our_reader_quotes(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "rows.csv").write_text(str(table("1,{word},0")(MARKS[0])["rows.csv"]))
     learner = {"import": "foglearn:SupervisedLearner", "arguments": {"model": JOB["model"], "data": JOB["data"]}}
     job = job_from({"name": "ward", "method": JOB["method"], "learner": learner, "evaluation": JOB["evaluation"]})
@@ -143,18 +166,38 @@ def with_data(**keys: Any) -> dict[str, Any]:
 NAMED = {"privacy": {"dp": {"epsilon": 1, "classes": ["walk", "run"]}}}
 CASES: dict[str, tuple[Files, dict[str, Any], str]] = {
     "word among numbers": (table("1,{word},0"), {}, "in column b, a value is not a number"),
-    "word among booleans": (table("1,{word},0", default="{n},yes,{label}"), with_data(kinds={"b": "boolean"}), "in column b, a value is not true or"),
-    "word among times": (table("1,{word},0", default="{n},2024-01-01 10:{n},{label}"), {}, "in column b, a value is not a time"),
-    "decimal mark": (table('1,"1,{number!s:.3}",0', default="{n},{n},{label}"), {}, "in column b, the decimal mark is unclear"),
+    "word among booleans": (
+        table("1,{word},0", default="{n},yes,{label}"),
+        with_data(kinds={"b": "boolean"}),
+        "in column b, a value is not true or",
+    ),
+    "word among times": (
+        table("1,{word},0", default="{n},2024-01-01 10:{n},{label}"),
+        {},
+        "in column b, a value is not a time",
+    ),
+    "decimal mark": (
+        table('1,"1,{number!s:.3}",0', default="{n},{n},{label}"),
+        {},
+        "in column b, the decimal mark is unclear",
+    ),
     "huge number": (table("1,{number}e60,0"), {}, "in column b, a number is missing, infinite or too large"),
     "missing value": (table("{number},,0"), {}, "in column b, a value is missing"),
     "missing label": (table("{number},1,"), {}, "a label is empty"),
     "short row": (table("{word},0"), {}, "too few or too many fields"),
     "open quote": (table('1,"{word},0'), {}, "a quote is opened"),
     "NUL bytes": (table("1,{word}\0\0,0"), {}, "data set ward: "),
-    "largest label": (table("1,{number},0", "a,age,b"), with_data(label="age"), "a label in column age that is too large"),
+    "largest label": (
+        table("1,{number},0", "a,age,b"),
+        with_data(label="age"),
+        "a label in column age that is too large",
+    ),
     "measured label": (table("1,2,{number}.5"), {}, "the labels are measurements"),
-    "unlisted class": (table("1,2,{word}", default="{n},{n},walk"), NAMED, "a class that privacy.dp.classes does not list"),
+    "unlisted class": (
+        table("1,2,{word}", default="{n},{n},walk"),
+        NAMED,
+        "a class that privacy.dp.classes does not list",
+    ),
     "repeated id": (
         lambda mark: {"rows.csv": f"a,b,id,label\n1,2,{mark.word},0\n3,4,{mark.word},1\n"},
         with_data(id="id"),
@@ -165,8 +208,16 @@ CASES: dict[str, tuple[Files, dict[str, Any], str]] = {
         {},
         "in column b, the last line has no line end",
     ),
-    "beyond the dtype": (table("1,{number}e30,0"), with_data(scale={"shift": [0], "divide": [1e-20]}), "column b is beyond float32"),
-    "words without a header": (lambda mark: {"rows.csv": f"{mark.word},ill,y\n" + "anna,well,n\n" * ROWS}, {}, "the header may be a row"),
+    "beyond the dtype": (
+        table("1,{number}e30,0"),
+        with_data(scale={"shift": [0], "divide": [1e-20]}),
+        "column b is beyond float32",
+    ),
+    "words without a header": (
+        lambda mark: {"rows.csv": f"{mark.word},ill,y\n" + "anna,well,n\n" * ROWS},
+        {},
+        "the header may be a row",
+    ),
     "a row made the header": (
         lambda mark: {"rows.csv": f"a,b,label\n{mark.number},{mark.number}.5,1\n" + "2,3.5,0\n" * ROWS},
         with_data(label="1", format={"skip_rows": 1, "header": True}),
@@ -182,18 +233,37 @@ CASES: dict[str, tuple[Files, dict[str, Any], str]] = {
         with_data(features=["a", "b"]),
         "the table has no column a, b, which data.features names",
     ),
-    "a file for each person": (lambda mark: {"anna.csv": "a,b,label\n1,2,0\n", f"{mark.word}.csv": "a,label\n1,0\n"}, {}, "different columns"),
-    "JSON lines": (table("{word}", "", '{{"a": {n}, "b": 1, "label": {label}}}', "rows.jsonl"), {}, "a line is not JSON"),
+    "a file for each person": (
+        lambda mark: {"anna.csv": "a,b,label\n1,2,0\n", f"{mark.word}.csv": "a,label\n1,0\n"},
+        {},
+        "different columns",
+    ),
+    "JSON lines": (
+        table("{word}", "", '{{"a": {n}, "b": 1, "label": {label}}}', "rows.jsonl"),
+        {},
+        "a line is not JSON",
+    ),
     "not Parquet": (lambda mark: {f"{mark.word}.parquet": mark.word}, {}, "cannot be read as Parquet"),
     "not a workbook": (lambda mark: {f"{mark.word}.xlsx": mark.word}, {}, "cannot be read as a workbook"),
     "not npz": (lambda mark: {f"{mark.word}.npz": mark.word}, {}, "cannot be read as npz"),
     "no known file": (lambda mark: {f"{mark.word}.pdf": "1"}, {}, "holds no idx or npz file"),
-    "array beyond float32": (arrays(lambda mark, each: each["x"].put(mark.row, mark.number * 1e60)), {}, "a number that is too large"),
-    "array of labels": (arrays(lambda mark, each: each["y"].put(mark.row, mark.number)), {}, "has a label that is too large"),
+    "array beyond float32": (
+        arrays(lambda mark, each: each["x"].put(mark.row, mark.number * 1e60)),
+        {},
+        "a number that is too large",
+    ),
+    "array of labels": (
+        arrays(lambda mark, each: each["y"].put(mark.row, mark.number)),
+        {},
+        "has a label that is too large",
+    ),
     "broken images": (lambda mark: {f"ill/{mark.word}.png": "1", "well/anna.png": "2"}, {}, "data set ward: "),
     "a module that quotes": (
         lambda mark: {"rows.csv": "a,b,label\n" + f"1,{mark.number},0\n" * ROWS},
-        {"model": {"import": f"{__name__}:Quoting", "input_shape": [2], "classes": 2}, "privacy": {"dp": {"epsilon": 1, "unit": "node"}}},
+        {
+            "model": {"import": f"{__name__}:Quoting", "input_shape": [2], "classes": 2},
+            "privacy": {"dp": {"epsilon": 1, "unit": "node"}},
+        },
         "fails in a training step on 2 rows of this node: ValueError",
     ),
 }
@@ -203,7 +273,9 @@ CASES: dict[str, tuple[Files, dict[str, Any], str]] = {
 def test_a_report_names_the_fault_and_does_not_depend_on_the_marked_row(tmp_path: Path, case: str) -> None:
     files, sections, fault = CASES[case]
     spec = JOB | sections
-    (sent, kept), (other, other_kept) = (report_of(spec, preflight(tmp_path / mark.word, files(mark), spec)) for mark in MARKS)
+    (sent, kept), (other, other_kept) = (
+        report_of(spec, preflight(tmp_path / mark.word, files(mark), spec)) for mark in MARKS
+    )
     assert sent == other
     assert b"kestrel" not in sent
     assert fault.encode() in sent
@@ -211,7 +283,15 @@ def test_a_report_names_the_fault_and_does_not_depend_on_the_marked_row(tmp_path
     assert kept != other_kept
 
 
-NO_VALUE = ("a file for each person", "not Parquet", "not a workbook", "not npz", "no known file", "broken images", "array of labels")
+NO_VALUE = (
+    "a file for each person",
+    "not Parquet",
+    "not a workbook",
+    "not npz",
+    "no known file",
+    "broken images",
+    "array of labels",
+)
 """Their mark is the name of a file, or the number of classes, both of which a job without DP may report."""
 
 
@@ -237,7 +317,13 @@ def test_a_reader_that_declares_nothing_tells_nothing(tmp_path: Path, monkeypatc
 
 
 @pytest.mark.parametrize(
-    "error", [ConfigError("kestrel"), OpError(f"{DataError('kestrel', 'a fault')}"), KeyError("kestrel"), OSError(2, "", "kestrel")]
+    "error",
+    [
+        ConfigError("kestrel"),
+        OpError(f"{DataError('kestrel', 'a fault')}"),
+        KeyError("kestrel"),
+        OSError(2, "", "kestrel"),
+    ],
 )
 @pytest.mark.parametrize(("spec", "budgets"), [(JOB, {}), (JOB | {"privacy": {}}, BUDGETS)], ids=["dp", "budget"])
 def test_any_other_error_is_withheld(error: Exception, spec: dict[str, Any], budgets: dict[str, PrivacyBudget]) -> None:
@@ -248,13 +334,51 @@ def test_any_other_error_is_withheld(error: Exception, spec: dict[str, Any], bud
 
 
 REVIEWED = {
-    *("name", "dataset.name", "data.name", "self.names[at]", "column", "other.name", "beyond", "columns", "label"),  # of data sets and columns
+    *(
+        "name",
+        "dataset.name",
+        "data.name",
+        "self.names[at]",
+        "column",
+        "other.name",
+        "beyond",
+        "columns",
+        "label",
+    ),  # of data sets and columns
     *("kind", "other.kind", "shape", "targets", "width", "dtype"),  # the form of the columns
-    *("', '.join(missing)", "listed(lacking)", "listed(unknown)", "wanted", "columns.id", "how.time", "key", "encoding", "where"),  # from the job
+    *(
+        "', '.join(missing)",
+        "listed(lacking)",
+        "listed(unknown)",
+        "wanted",
+        "columns.id",
+        "how.time",
+        "key",
+        "encoding",
+        "where",
+    ),  # from the job
     *("job.data.missing", "spec.name", "spec.classes", "outputs", "source", "needed"),
-    *("remedy", "role", "why", "what", "fault", "wrong.fault", "_OPEN_QUOTE", "most", "unit", "suffix", "suffix[1:]"),  # our own words
+    *(
+        "remedy",
+        "role",
+        "why",
+        "what",
+        "fault",
+        "wrong.fault",
+        "_OPEN_QUOTE",
+        "most",
+        "unit",
+        "suffix",
+        "suffix[1:]",
+    ),  # our own words
     *("', '.join(LABEL_COLUMNS)", "', '.join(_BUILT_IN)", "'the label' if columns.id == label else 'in data.features'"),
-    *("error.name", "error.strerror or type(error).__name__", "listed((each.name for each in texts))", "title", "problem.public"),
+    *(
+        "error.name",
+        "error.strerror or type(error).__name__",
+        "listed((each.name for each in texts))",
+        "title",
+        "problem.public",
+    ),
 }
 
 
@@ -265,7 +389,10 @@ def public_texts(tree: ast.AST) -> list[ast.expr]:
     for call in (node for node in ast.walk(tree) if isinstance(node, ast.Call)):
         names = [getattr(node, "id", getattr(node, "attr", "")) for node in ast.walk(call.func)]
         if (at := next((places[name] for name in names if name in places), None)) is not None:
-            found += [*call.args[at : at + 1], *(each.value for each in call.keywords if each.arg in ("public", "fault"))]
+            found += [
+                *call.args[at : at + 1],
+                *(each.value for each in call.keywords if each.arg in ("public", "fault")),
+            ]
     return found
 
 
@@ -277,7 +404,12 @@ def test_every_public_text_of_the_readers_and_the_preflight_is_made_of_reviewed_
         *(root / "training/backends" / f"{name}.py" for name in ("preflight", "pretrained_rows", "captured_rows")),
     ]
     texts = [(file.name, text) for file in files for text in public_texts(ast.parse(file.read_text()))]
-    parts = {(name, ast.unparse(part.value)) for name, text in texts for part in ast.walk(text) if isinstance(part, ast.FormattedValue)}
+    parts = {
+        (name, ast.unparse(part.value))
+        for name, text in texts
+        for part in ast.walk(text)
+        if isinstance(part, ast.FormattedValue)
+    }
     assert len(texts) > 100
     assert {(name, part) for name, part in parts if part not in REVIEWED} == set()
 
@@ -329,15 +461,29 @@ def learner_spec(folder: Path, how: str, since: int = 0) -> dict[str, Any]:
     (folder / "ward" / "cell").write_text("kestrel")
     section = {"import": "quoting:Quoting", "project": str(folder), "arguments": {"how": how, "since": since}}
     dp = {"dp": {"epsilon": 1, "unit": "node"}}
-    return {"name": "ward", "method": JOB["method"], "learner": section, "train": {"rounds": 2}, "evaluation": JOB["evaluation"], "privacy": dp}
+    return {
+        "name": "ward",
+        "method": JOB["method"],
+        "learner": section,
+        "train": {"rounds": 2},
+        "evaluation": JOB["evaluation"],
+        "privacy": dp,
+    }
 
 
 @pytest.mark.parametrize(
-    ("how", "sentence"), [("raises", "train raised ValueError (quoting.py:20: raise"), ("refuses", "train: Refused"), ("exits", "exited with code 3")]
+    ("how", "sentence"),
+    [
+        ("raises", "train raised ValueError (quoting.py:20: raise"),
+        ("refuses", "train: Refused"),
+        ("exits", "exited with code 3"),
+    ],
 )
 def test_what_a_learner_raises_or_prints_stays_on_the_node(tmp_path: Path, how: str, sentence: str) -> None:
     spec = learner_spec(tmp_path, how)
-    problems = LearnerBackend(job_from(spec), {"trainer-0": 0}, 1, {"ward": str(tmp_path / "ward")}, project=tmp_path).preflight()
+    problems = LearnerBackend(
+        job_from(spec), {"trainer-0": 0}, 1, {"ward": str(tmp_path / "ward")}, project=tmp_path
+    ).preflight()
     for sent, kept in (report_of(spec, problems), report_of(spec | {"privacy": {}}, problems, budgets={})):
         assert sentence.encode() in sent
         assert b"kestrel" not in sent
@@ -348,7 +494,11 @@ def test_an_error_in_a_later_round_reaches_no_message(tmp_path: Path, monkeypatc
     from fog_sim.world import Simulation
 
     heard, tap = list[bytes](), Simulation._trace_message
-    monkeypatch.setattr(Simulation, "_trace_message", lambda self, topic, payload: (heard.append(bytes(payload)), tap(self, topic, payload)))
+    monkeypatch.setattr(
+        Simulation,
+        "_trace_message",
+        lambda self, topic, payload: (heard.append(bytes(payload)), tap(self, topic, payload)),
+    )
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
     with pytest.raises(foglearn.FogError, match=r"train raised ValueError \(quoting.py:20: .*fog-agent check"):
         foglearn.simulate(learner_spec(tmp_path, "raises", since=2), nodes=1)

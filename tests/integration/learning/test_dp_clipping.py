@@ -108,7 +108,9 @@ PLAIN = [
     lambda: nn.Softmax(1),
     lambda: shaped((2, 3), nn.Conv1d(2, 4, 2, padding=2, dilation=2, groups=2), nn.MaxPool1d(2)),
     lambda: shaped((1, 6), nn.Conv1d(1, 2, 3, stride=2), nn.AvgPool1d(1), nn.AdaptiveAvgPool1d(2)),
-    lambda: shaped((1, 2, 3), nn.Conv2d(1, 2, 2, stride=(1, 2), padding=1), nn.GroupNorm(1, 2), nn.MaxPool2d(1), nn.AvgPool2d(2)),
+    lambda: shaped(
+        (1, 2, 3), nn.Conv2d(1, 2, 2, stride=(1, 2), padding=1), nn.GroupNorm(1, 2), nn.MaxPool2d(1), nn.AvgPool2d(2)
+    ),
     lambda: shaped((2, 1, 3), nn.Conv2d(2, 2, (1, 2), groups=2), nn.LayerNorm((1, 2)), nn.AdaptiveAvgPool2d((1, 2))),
 ]
 ODD = [
@@ -157,8 +159,15 @@ def random_module(seed):
     if rng.random() < 0.5:
         x, first = 3 * torch.randn(ROWS, WIDTH), [nn.Linear(WIDTH, WIDTH)]
     else:
-        x, first = torch.randint(TOKENS, (ROWS, 3)), [nn.Embedding(TOKENS, 2, **({} if seed % 2 else rng.choice(EMBEDDINGS))), nn.Flatten()]
-    return nn.Sequential(*first, *layers, nn.Linear(WIDTH, 3)).double(), x if x.dtype == torch.int64 else x.double(), torch.randint(3, (ROWS,))
+        x, first = (
+            torch.randint(TOKENS, (ROWS, 3)),
+            [nn.Embedding(TOKENS, 2, **({} if seed % 2 else rng.choice(EMBEDDINGS))), nn.Flatten()],
+        )
+    return (
+        nn.Sequential(*first, *layers, nn.Linear(WIDTH, 3)).double(),
+        x if x.dtype == torch.int64 else x.double(),
+        torch.randint(3, (ROWS,)),
+    )
 
 
 def flat(tensors):
@@ -182,7 +191,9 @@ def outcome(model, x, y):
     rows = np.arange(ROWS)
     try:
         for gradients in steps(rows, DpSgdMechanism(1.0, 1.0, 2, 1.0, KEY)):
-            for parameter, gradient in zip((each for each in model.parameters() if each.requires_grad), gradients, strict=True):
+            for parameter, gradient in zip(
+                (each for each in model.parameters() if each.requires_grad), gradients, strict=True
+            ):
                 parameter.data -= gradient
         state, full = copy.deepcopy(model.state_dict()), total(rows)
         moves = [float((full - total(np.delete(rows, row))).norm()) for row in (0, 3, ROWS - 1)]
@@ -211,7 +222,11 @@ def test_no_row_moves_a_step_by_more_than_clip_unless_the_module_is_refused():
 def test_a_layer_that_would_take_the_rows_for_channels_never_gets_a_batch(layer):
     model, x = nn.Sequential(nn.Linear(WIDTH, WIDTH), layer), torch.randn(ROWS, WIDTH)
     with pytest.raises(RuntimeError, match=r"got (input of size ?\[1, 6\]|1 channels)"):
-        next(sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, DpSgdMechanism(0.0, 1.0, 1, CLIP, KEY), separable=True))
+        next(
+            sgd.noisy_gradients(
+                model, lambda rows: model(x[rows]).sum(1), ROWS, DpSgdMechanism(0.0, 1.0, 1, CLIP, KEY), separable=True
+            )
+        )
 
 
 def test_a_module_that_a_row_has_changed_stays_refused():
@@ -223,7 +238,11 @@ def test_a_module_that_a_row_has_changed_stays_refused():
     model, x = Step(scale_once, total=False), torch.randn(ROWS, WIDTH)
     for _ in range(2):
         with pytest.raises(ConfigError, match="the forward pass changes total"):
-            next(sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, DpSgdMechanism(0.0, 1.0, 1, CLIP, KEY)))
+            next(
+                sgd.noisy_gradients(
+                    model, lambda rows: model(x[rows]).sum(1), ROWS, DpSgdMechanism(0.0, 1.0, 1, CLIP, KEY)
+                )
+            )
 
 
 class LateMemory:
@@ -258,11 +277,15 @@ def warming_up(step, x):
     return step.layer(x) * min(1, step.mean / 10)
 
 
-@pytest.mark.parametrize("forward", [lazy_projection, warming_up, lambda step, x: step.layer(running_mean(step.helper, x))])
+@pytest.mark.parametrize(
+    "forward", [lazy_projection, warming_up, lambda step, x: step.layer(running_mean(step.helper, x))]
+)
 def test_a_module_that_relies_on_what_it_stores_is_refused_and_not_trained_wrongly(forward):
     model, x = Step(forward), torch.randn(ROWS, WIDTH)
     with pytest.raises(ConfigError, match=r"depends on what earlier rows have left in (the model|helper)"):
-        next(sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, DpSgdMechanism(0.0, 1.0, 1, CLIP, KEY)))
+        next(
+            sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, DpSgdMechanism(0.0, 1.0, 1, CLIP, KEY))
+        )
 
 
 def test_a_module_with_dropout_that_only_stores_values_trains():
@@ -272,7 +295,11 @@ def test_a_module_with_dropout_that_only_stores_values_trains():
 
     model, x = Step(forward), torch.randn(ROWS, WIDTH)
     model.register_buffer("column", torch.ones(4, 4)[:1, 0])
-    assert flat(next(sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, DpSgdMechanism(0.0, 1.0, 1, CLIP, KEY)))).any()
+    assert flat(
+        next(
+            sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, DpSgdMechanism(0.0, 1.0, 1, CLIP, KEY))
+        )
+    ).any()
 
 
 def mixing(items):
@@ -290,12 +317,23 @@ def test_the_loss_and_the_loader_of_a_torch_learner_cannot_mix_rows_or_add_to_th
         model = nn.Sequential(nn.Linear(WIDTH, 1, bias=False)).double()
         nn.init.constant_(model[0].weight, 0.1)
         losses = {"penalty": lambda outputs, targets: 1e-3 * outputs.sum() + model[0].weight.square().sum()}
-        losses |= {"object": LateMemory(), "method": LateMemory().__call__, "partial": partial(LateMemory()), "closure": late_closure()}
-        loader = DataLoader(TensorDataset(x[rows].double(), y[rows].double()), ROWS, collate_fn=mixing if case == "collate" else None)
+        losses |= {
+            "object": LateMemory(),
+            "method": LateMemory().__call__,
+            "partial": partial(LateMemory()),
+            "closure": late_closure(),
+        }
+        loader = DataLoader(
+            TensorDataset(x[rows].double(), y[rows].double()), ROWS, collate_fn=mixing if case == "collate" else None
+        )
         optimizer = torch.optim.SGD(model.parameters(), lr=len(rows))
-        learner = foglearn.TorchLearner(foglearn.Context(), model, loader, loss=losses.get(case, nn.MSELoss()), optimizer=optimizer)
+        learner = foglearn.TorchLearner(
+            foglearn.Context(), model, loader, loss=losses.get(case, nn.MSELoss()), optimizer=optimizer
+        )
         first = learner.initial_weights()
-        return flat(first.values()) - flat(learner.train_privately(DpSgdMechanism(0, 1.0, 1, CLIP, KEY), first, foglearn.Round())[0].values())
+        return flat(first.values()) - flat(
+            learner.train_privately(DpSgdMechanism(0, 1.0, 1, CLIP, KEY), first, foglearn.Round())[0].values()
+        )
 
     alone = [total([row]) for row in range(ROWS)]
     assert max(float(each.norm()) for each in alone) == pytest.approx(CLIP)
@@ -318,5 +356,9 @@ def test_a_parameter_that_the_optimiser_holds_outside_the_model_is_refused():
 def test_a_model_in_16_bits_is_clipped_and_summed_in_32():
     model = nn.Linear(1, 1, bias=False).bfloat16()
     ones = torch.ones(1, 1, dtype=torch.bfloat16)
-    (gradient,) = next(sgd.noisy_gradients(model, lambda rows: model(ones)[:, 0], 600, DpSgdMechanism(0.0, 1.0, 1, 1.0, KEY), separable=True))
+    (gradient,) = next(
+        sgd.noisy_gradients(
+            model, lambda rows: model(ones)[:, 0], 600, DpSgdMechanism(0.0, 1.0, 1, 1.0, KEY), separable=True
+        )
+    )
     assert gradient.dtype == torch.bfloat16 and float(gradient) == 1.0  # in bfloat16 the sum would stop at 256

@@ -43,7 +43,12 @@ def flat(tensors):
 @pytest.mark.parametrize(
     ("build", "batch"),
     [
-        (lambda: nn.Sequential(nn.Unflatten(1, (1, 4)), nn.Conv1d(1, 2, 3), nn.GroupNorm(1, 2), nn.Flatten(), nn.Linear(4, 4)), 12),
+        (
+            lambda: nn.Sequential(
+                nn.Unflatten(1, (1, 4)), nn.Conv1d(1, 2, 3), nn.GroupNorm(1, 2), nn.Flatten(), nn.Linear(4, 4)
+            ),
+            12,
+        ),
         (lambda: Odd(lambda layer, x: layer(layer(x))), 1),
         (lambda: Odd(lambda layer, x: layer(x) @ layer.weight), 1),
         (lambda: Odd(lambda layer, x: layer(x + x.mean(0))), 1),
@@ -58,7 +63,10 @@ def test_each_row_is_clipped_also_where_opacus_would_be_wrong(build, batch):
             calls.append(rows)
             return cross_entropy(model(x[rows]), Y[rows], reduction="none")
 
-        return [flat(each) for each in sgd.noisy_gradients(model, losses, 12, DpSgdMechanism(0, 1, 2, 1.5, KEY), separable=True)]
+        return [
+            flat(each)
+            for each in sgd.noisy_gradients(model, losses, 12, DpSgdMechanism(0, 1, 2, 1.5, KEY), separable=True)
+        ]
 
     torch.testing.assert_close(steps(X), [clipped_mean(model, X, Y, 1.5)] * 2)
     assert max(map(len, calls)) == batch
@@ -82,7 +90,9 @@ def test_mixed_charges_add_up_as_in_opacus():
 
     theirs = RDPAccountant()
     theirs.history = [(1.3, 0.05, 200), (8.0, 1.0, 3), (0.9, 0.001, 5000)]
-    assert compute_epsilon([Charge(*each) for each in theirs.history], 1e-6) == pytest.approx(theirs.get_epsilon(1e-6, list(ORDERS)))
+    assert compute_epsilon([Charge(*each) for each in theirs.history], 1e-6) == pytest.approx(
+        theirs.get_epsilon(1e-6, list(ORDERS))
+    )
 
 
 def test_the_noise_of_the_built_in_loop_has_the_variance_of_sigma():
@@ -91,7 +101,9 @@ def test_the_noise_of_the_built_in_loop_has_the_variance_of_sigma():
     first, (rate, steps) = backend.initial_arrays(), backend.poisson_schedule(0)
 
     def trained(sigma, rate):
-        weights = backend.run("train", "t", {"weights": first, "mechanism": DpSgdMechanism(sigma, rate, 1, 0.5, KEY)}, {"steps": 1})[0]["weights"]
+        weights = backend.run(
+            "train", "t", {"weights": first, "mechanism": DpSgdMechanism(sigma, rate, 1, 0.5, KEY)}, {"steps": 1}
+        )[0]["weights"]
         return flat(weights[name] for name in first)
 
     assert (rate, steps) == (32 / backend.count_rows(0), 10)
@@ -101,7 +113,11 @@ def test_the_noise_of_the_built_in_loop_has_the_variance_of_sigma():
 
 def learner(model, loss=cross_entropy, kind=foglearn.TorchLearner, **options):
     return kind(
-        foglearn.Context(), model, DataLoader(TensorDataset(X, Y), 12, **options), loss=loss, optimizer=torch.optim.SGD(model.parameters(), 1.0)
+        foglearn.Context(),
+        model,
+        DataLoader(TensorDataset(X, Y), 12, **options),
+        loss=loss,
+        optimizer=torch.optim.SGD(model.parameters(), 1.0),
     )
 
 
@@ -109,7 +125,9 @@ def learner(model, loss=cross_entropy, kind=foglearn.TorchLearner, **options):
 def test_a_torch_learner_with_a_loss_trains_plainly_or_privately(loss):
     mine = learner(model := nn.Linear(4, 4), loss)
     first, clipped, plain = mine.initial_weights(), clipped_mean(model, X, Y, 0.1), clipped_mean(model, X, Y, 1e9)
-    weights, metrics = mine.train_privately(DpSgdMechanism(0, *mine.poisson_schedule(), 0.1, KEY), first, foglearn.Round())
+    weights, metrics = mine.train_privately(
+        DpSgdMechanism(0, *mine.poisson_schedule(), 0.1, KEY), first, foglearn.Round()
+    )
     assert metrics == {} and torch.allclose(flat(first.values()) - flat(weights.values()), clipped, atol=1e-6)
     weights, metrics = mine.train(first, foglearn.Round())
     assert metrics["loss"] > 0 and torch.allclose(flat(first.values()) - flat(weights.values()), plain, atol=1e-6)
@@ -136,7 +154,10 @@ def node(tmp_path, classes=(), loss="cross_entropy", **data):
         "privacy": {"dp": {"epsilon": 3, "classes": classes}},
     }
     return TorchBackend(
-        job_from({"name": "j", "method": {"name": "fedavg"}, "model": model, "loss": loss, **sections}), {"t": 0}, 3, {"gait": str(table)}
+        job_from({"name": "j", "method": {"name": "fedavg"}, "model": model, "loss": loss, **sections}),
+        {"t": 0},
+        3,
+        {"gait": str(table)},
     )
 
 
@@ -144,7 +165,12 @@ def test_the_preflight_tells_only_the_number_of_rows_and_holds_none_out(tmp_path
     classes, numbers = node(tmp_path, ["walk", "fall", "run"]), node(tmp_path, loss="mse", label="a")
     for backend in (classes, numbers):
         assert backend.preflight() == []
-        assert (backend.examples.rows, backend.examples.class_counts, backend.examples.moments, backend.classes.notes) == ({0: 50}, {}, None, ())
+        assert (
+            backend.examples.rows,
+            backend.examples.class_counts,
+            backend.examples.moments,
+            backend.classes.notes,
+        ) == ({0: 50}, {}, None, ())
     assert classes.classes.names == ("fall", "run", "walk") and classes.rows.train(0).y[:2].tolist() == [1, 2]
 
 

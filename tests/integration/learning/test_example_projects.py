@@ -32,7 +32,9 @@ def photos(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 
 
 @pytest.mark.slow
-def test_one_node_with_kept_state_equals_the_plain_script(photos: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any):
+def test_one_node_with_kept_state_equals_the_plain_script(
+    photos: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
+):
     def seeded_train(*arguments: Any) -> float:
         seed_all(round_seed(SEED, 0, next(epochs)))
         return train(*arguments)
@@ -60,11 +62,16 @@ def test_segmentation_reports_both_losses_and_the_iou_of_all_pixels(tmp_path: Pa
     numbers = result["numbers"]
     assert numbers["loss"] == pytest.approx(numbers["train_mask_loss"] + 0.5 * numbers["train_radius_loss"])
 
-    model, discs = foglearn.load(result["weights"], project=file.parent), runpy.run_path(str(file.parent / "discs.py"))["discs"]
+    model, discs = (
+        foglearn.load(result["weights"], project=file.parent),
+        runpy.run_path(str(file.parent / "discs.py"))["discs"],
+    )
     held_out = [discs(32, seed=2 * slot + 1).datasets for slot in (0, 1)]
     found = torch.cat([model(each["image"])["mask"] for each in held_out]) > 0
     true = torch.cat([each["mask"] for each in held_out]) > 0
-    assert numbers["iou"] == pytest.approx(((found & true).sum() / (found | true).sum()).item()) and numbers["iou"] > 0.7
+    assert (
+        numbers["iou"] == pytest.approx(((found & true).sum() / (found | true).sum()).item()) and numbers["iou"] > 0.7
+    )
 
 
 @pytest.mark.parametrize(
@@ -85,7 +92,9 @@ def test_the_table_names_the_place_of_a_bad_value_and_not_the_value(lines: str, 
     (tmp_path / "mine.csv").write_text(lines)
     factory = runpy.run_path(str(EXAMPLES / "table" / "table.py"))["learner"]
     with pytest.raises(ValueError, match=problem) as error:
-        factory(foglearn.Context(data_folder=str(tmp_path)), ["a", "b"], "kind", ["x", 1], data="mine.csv").num_examples()
+        factory(
+            foglearn.Context(data_folder=str(tmp_path)), ["a", "b"], "kind", ["x", 1], data="mine.csv"
+        ).num_examples()
     assert "secret" not in str(error.value)
 
 
@@ -104,7 +113,9 @@ def test_persistent_workers_repeat_a_round():
         return learner.train(learner.initial_weights(), foglearn.Round(number))[1]["loss"]
 
     loader = torch.utils.data.DataLoader(Noise(), num_workers=1, persistent_workers=True)
-    learner = foglearn.TorchLearner(foglearn.Context(), torch.nn.Linear(1, 1), loader, train=lambda model, loader: sum(loader))
+    learner = foglearn.TorchLearner(
+        foglearn.Context(), torch.nn.Linear(1, 1), loader, train=lambda model, loader: sum(loader)
+    )
     assert draws(1) != draws(2) == draws(2)
 
 

@@ -37,7 +37,14 @@ TRAINED = {"head.weight", "head.bias"}
 
 def spec_of(module: str = "Tuned", model: dict[str, Any] | None = None, **sections: Any) -> dict[str, Any]:
     model = {"import": f"{MODULES}:{module}", **(model or {})}
-    return {"name": "tuned", "method": FEDAVG, "model": model, "data": {"name": "digits", "test_limit": 64}, "train": {"rounds": 3}, **sections}
+    return {
+        "name": "tuned",
+        "method": FEDAVG,
+        "model": model,
+        "data": {"name": "digits", "test_limit": 64},
+        "train": {"rounds": 3},
+        **sections,
+    }
 
 
 class Run:
@@ -48,7 +55,9 @@ class Run:
         self.job = self.world.submit(spec)
         if kill_after:
             labels: set[int] = set()
-            self.world.on_checkpoint = lambda node, record, replica: labels.add(record.label if node == "cloud-1" else 0)
+            self.world.on_checkpoint = lambda node, record, replica: labels.add(
+                record.label if node == "cloud-1" else 0
+            )
             self.world.kernel.run(60.0, lambda: kill_after in labels)
             self.world.nodes["cloud-1"].kill_worker()
         self.status = self.world.run(self.job, 300.0)
@@ -79,7 +88,10 @@ def test_the_base_costs_no_bytes_and_is_in_the_result(method: str, coded: dict[s
         {},
         {"method": {"name": "fog", "mode": "d2d", "uplink": "diversity", "local_steps": 2}},
         {"method": {"name": "gossip", "tracking": True, "local_steps": 2}, "train": {"rounds": 3, "momentum": 0}},
-        pytest.param({"method": {**FEDAVG, "server_optimizer": "adam", "prox_mu": 0.1}, "aggregation": "median"}, marks=pytest.mark.slow),
+        pytest.param(
+            {"method": {**FEDAVG, "server_optimizer": "adam", "prox_mu": 0.1}, "aggregation": "median"},
+            marks=pytest.mark.slow,
+        ),
         pytest.param({"evaluation": {"where": "federated"}, "adaptation": {"steps": [0, 2]}}, marks=pytest.mark.slow),
         pytest.param({"evaluation": {"by": "data_node"}}, marks=pytest.mark.slow),
     ],
@@ -93,13 +105,20 @@ def test_it_learns_the_same_as_with_whole_models_and_averages_running_statistics
 
 
 @pytest.mark.parametrize(
-    "sections", [*METHODS.values(), {"aggregation": "median"}, {"rounds": {"mode": "async", "buffer": 2}, "train": {"rounds": 3, "dtype": "float64"}}]
+    "sections",
+    [
+        *METHODS.values(),
+        {"aggregation": "median"},
+        {"rounds": {"mode": "async", "buffer": 2}, "train": {"rounds": 3, "dtype": "float64"}},
+    ],
 )
 def test_compression_sends_no_untrained_tensor_that_stays_the_same(sections: dict[str, Any]):
     """Even where whole models travel. The base has 170 kB, so one copy of it would be many times the payload."""
     sections = {**sections, **CODED, "evaluation": {"where": "none"}}
     tuned, head = Run(spec_of("Tuned", {"send_frozen": True}, **sections)), Run(spec_of("Head", **sections))
-    last_models = tuned.result.size_bytes * len(tuned.status.get("peer_models", ()))  # each peer of gossip sends one to the observer, uncoded
+    last_models = tuned.result.size_bytes * len(
+        tuned.status.get("peer_models", ())
+    )  # each peer of gossip sends one to the observer, uncoded
     assert 0 < tuned.parts.payload - last_models <= 1.05 * head.parts.payload
 
 
@@ -111,7 +130,10 @@ def test_kept_rounds_a_local_run_and_a_killed_server_give_whole_models(last: int
     assert killed.status["digest"] == calm.status["digest"] and "server restarts" in killed.log
     kept = Arrays.decode(killed.world.coordinator.kept_models[killed.job][2])
     assert calm.changed(kept) == TRAINED
-    assert (as_arrays(local.weights).encode(), as_arrays(local.kept[2]).encode()) == (calm.result.encode(), kept.encode())
+    assert (as_arrays(local.weights).encode(), as_arrays(local.kept[2]).encode()) == (
+        calm.result.encode(),
+        kept.encode(),
+    )
 
 
 def test_placement_counts_the_bytes_without_the_base():
@@ -141,12 +163,19 @@ def reporting(monkeypatch: pytest.MonkeyPatch, node: str, frozen: Any, since: in
     monkeypatch.setattr(core.WorkerCore, "_send_report", other)
 
 
-@pytest.mark.parametrize(("frozen", "words"), [(UNSET, "no frozen base is known on node-1"), ("0123", "frozen bases differ")])
-def test_whole_models_travel_with_an_older_agent_or_another_base(monkeypatch: pytest.MonkeyPatch, frozen: Any, words: str):
+@pytest.mark.parametrize(
+    ("frozen", "words"), [(UNSET, "no frozen base is known on node-1"), ("0123", "frozen bases differ")]
+)
+def test_whole_models_travel_with_an_older_agent_or_another_base(
+    monkeypatch: pytest.MonkeyPatch, frozen: Any, words: str
+):
     whole = Run(spec_of("Tuned", {"send_frozen": True}))
     reporting(monkeypatch, "node-1", frozen)
     mixed = Run(spec_of())
-    assert words in mixed.log and (mixed.status["digest"], mixed.parts.payload) == (whole.status["digest"], whole.parts.payload)
+    assert words in mixed.log and (mixed.status["digest"], mixed.parts.payload) == (
+        whole.status["digest"],
+        whole.parts.payload,
+    )
 
 
 def test_a_worker_that_comes_back_with_another_base_takes_no_part(monkeypatch: pytest.MonkeyPatch):
@@ -157,7 +186,10 @@ def test_a_worker_that_comes_back_with_another_base_takes_no_part(monkeypatch: p
     world.kernel.run(60.0, lambda: entry.job.state == "running")
     world.nodes["node-1"].kill_worker()
     status = world.run(job, 5.0)
-    assert status["round"] == 1 and f"its frozen base is 0123, but the job began with {entry.job.inputs.frozen}" in status["line"]
+    assert (
+        status["round"] == 1
+        and f"its frozen base is 0123, but the job began with {entry.job.inputs.frozen}" in status["line"]
+    )
 
 
 def test_a_buffer_whose_change_the_preflight_missed_is_averaged():

@@ -60,17 +60,27 @@ def test_the_result_holds_only_what_was_trained_and_answers_raw_inputs(home, tmp
     run = foglearn.simulate(job(home / kind, train), nodes=2)
     file = run.result().save(tmp_path)
     others = {"lora" if "lora_" in name else "base" for name in load_file(file) if not name.startswith("head.")}
-    assert others == {"head": set(), "lora": {"lora"}, "all": {"base"}}[train] and str(home).encode() not in file.read_bytes()
+    assert (
+        others == {"head": set(), "lora": {"lora"}, "all": {"base"}}[train]
+        and str(home).encode() not in file.read_bytes()
+    )
     assert run.metrics["accuracy"] > 0.8
-    assert fogctl(capsys, "predict", file, home / ("texts/reports.csv" if kind == "bert" else "photos"))["accuracy"] > 0.8
+    assert (
+        fogctl(capsys, "predict", file, home / ("texts/reports.csv" if kind == "bert" else "photos"))["accuracy"] > 0.8
+    )
 
 
 @pytest.mark.parametrize("kind", ["vit", "resnet"])
 def test_the_features_are_those_of_transformers_with_its_own_preprocessing(home, kind):
     from transformers import AutoImageProcessor, AutoModel
 
-    section, image = pretrained_of(with_pretrained_base(job(home / kind))["model"]), Image.open(home / "photos/red/red-1.jpg")
-    output = AutoModel.from_pretrained(home / kind)(**AutoImageProcessor.from_pretrained(home / kind, backend="pil")(image, return_tensors="pt"))
+    section, image = (
+        pretrained_of(with_pretrained_base(job(home / kind))["model"]),
+        Image.open(home / "photos/red/red-1.jpg"),
+    )
+    output = AutoModel.from_pretrained(home / kind)(
+        **AutoImageProcessor.from_pretrained(home / kind, backend="pil")(image, return_tensors="pt")
+    )
     expected = output.last_hidden_state[:, 0] if kind == "vit" else output.pooler_output.flatten(1)
     ours = network.load_backbone(section, {})(torch.tensor(fit_image(image, section.base.image)[None]))
     assert torch.allclose(ours, expected * network.FEATURE_NORM / expected.norm(), atol=1e-3)
@@ -82,7 +92,11 @@ def test_a_backbone_without_a_classifier_class_gives_its_own_features(home, tmp_
 
     folder, image = checkpoint(tmp_path / "dinov3", "dinov3"), Image.open(home / "photos/red/red-1.jpg")
     section = pretrained_of(with_pretrained_base(job(folder))["model"])
-    pixels = (np.asarray(image.resize((32, 32), Image.Resampling.BILINEAR)) / 255 - (0.485, 0.456, 0.406)) / (0.229, 0.224, 0.225)
+    pixels = (np.asarray(image.resize((32, 32), Image.Resampling.BILINEAR)) / 255 - (0.485, 0.456, 0.406)) / (
+        0.229,
+        0.224,
+        0.225,
+    )
     expected = AutoModel.from_pretrained(folder)(torch.tensor(pixels.transpose(2, 0, 1)[None]).float()).pooler_output
     ours = network.load_backbone(section, {})(torch.tensor(fit_image(image, section.base.image)[None]))
     assert torch.allclose(ours, expected * network.FEATURE_NORM / expected.norm(), atol=1e-3)
@@ -94,22 +108,34 @@ def test_a_backbone_with_random_features_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize(("augment", "computed"), [([], [24, 0, 0]), (["flip", "crop"], [24, 24, 24])])
-def test_features_are_computed_once_even_across_a_restart_unless_images_are_augmented(home, tmp_path, monkeypatch, augment, computed):
+def test_features_are_computed_once_even_across_a_restart_unless_images_are_augmented(
+    home, tmp_path, monkeypatch, augment, computed
+):
     from fog_learning.training.backends.pretrained_features import FeatureExtractor
 
-    file, calls, compute = job_from(with_pretrained_base(job(home / "vit", data={"image": {"augment": augment}}))), [], FeatureExtractor.compute
+    file, calls, compute = (
+        job_from(with_pretrained_base(job(home / "vit", data={"image": {"augment": augment}}))),
+        [],
+        FeatureExtractor.compute,
+    )
     monkeypatch.setattr(FeatureExtractor, "compute", lambda *given: calls.append(1) or compute(*given))
     first, restarted = (TorchBackend(file, {"t": 0}, 1, feature_cache=tmp_path / "cache") for _ in range(2))
     counts, results = [], []
     for backend, number in ((first, 1), (first, 2), (restarted, 2)):
         calls.clear()
-        results.append(backend.run("train", "t", {"weights": backend.models.initial_weights()}, {"round": number, "steps": 3})[0]["weights"])
+        results.append(
+            backend.run("train", "t", {"weights": backend.models.initial_weights()}, {"round": number, "steps": 3})[0][
+                "weights"
+            ]
+        )
         counts.append(len(calls))
     assert counts == computed and torch.equal(results[1]["head.linear.weight"], results[2]["head.linear.weight"])
 
 
 def test_the_first_round_also_computes_the_features_for_evaluations(home, monkeypatch):
-    backend = TorchBackend(job_from(with_pretrained_base(job(home / "vit", evaluation={"where": "federated"}))), {"t": 0}, 1)
+    backend = TorchBackend(
+        job_from(with_pretrained_base(job(home / "vit", evaluation={"where": "federated"}))), {"t": 0}, 1
+    )
     assert backend.preflight() == []
     trained, _ = backend.run("train", "t", {"weights": backend.models.initial_weights()}, {"steps": 1})
     monkeypatch.setattr(network.Backbone, "forward", lambda *_: pytest.fail("the base ran again"))
@@ -118,19 +144,31 @@ def test_the_first_round_also_computes_the_features_for_evaluations(home, monkey
 
 def test_a_damaged_cache_of_features_stops_nothing(home, tmp_path):
     (tmp_path / "cache").write_text("not a database" * 100)
-    assert TorchBackend(job_from(with_pretrained_base(job(home / "vit"))), {"t": 0}, 1, feature_cache=tmp_path / "cache").preflight() == []
+    assert (
+        TorchBackend(
+            job_from(with_pretrained_base(job(home / "vit"))), {"t": 0}, 1, feature_cache=tmp_path / "cache"
+        ).preflight()
+        == []
+    )
 
 
 @pytest.mark.parametrize("method", ["fog", "gossip", "ditto", "centralized"])
 def test_other_methods_train_the_head(home, method):
-    more = {"ditto": {"evaluation": {"where": "federated"}}, "centralized": {"privacy": {"share_samples": True}}}.get(method, {})
+    more = {"ditto": {"evaluation": {"where": "federated"}}, "centralized": {"privacy": {"share_samples": True}}}.get(
+        method, {}
+    )
     assert foglearn.simulate(job(home / "vit", method={"name": method}, **more), nodes=3).metrics["accuracy"] > 0.8
 
 
 def test_an_array_of_images_is_resized_too(home):
     (home / "array").mkdir()
     np.savez(home / "array/a.npz", x=np.repeat([20, 230] * 10, 36).reshape(20, 6, 6).astype(np.uint8), y=[0, 1] * 10)
-    assert foglearn.simulate(job(home / "resnet", data={"name": "array", "image": {"size": 16}}), nodes=2).metrics["accuracy"] == 1
+    assert (
+        foglearn.simulate(job(home / "resnet", data={"name": "array", "image": {"size": 16}}), nodes=2).metrics[
+            "accuracy"
+        ]
+        == 1
+    )
 
 
 def test_shards_give_the_same_base_and_a_folder_is_relative_to_the_job_file(home, tmp_path):
@@ -199,7 +237,9 @@ def licensed(home, tmp_path):
 
 
 def test_a_model_card_does_not_change_the_base_that_a_simulations_result_needs(home, licensed):
-    assert with_pretrained_base(job(licensed))["model"]["base"] == with_pretrained_base(job(home / "vit"))["model"]["base"]
+    assert (
+        with_pretrained_base(job(licensed))["model"]["base"] == with_pretrained_base(job(home / "vit"))["model"]["base"]
+    )
 
 
 def test_the_licence_goes_into_the_base_and_the_registry(licensed):
@@ -229,7 +269,10 @@ def test_a_coordinator_that_knows_no_provenance_still_gets_the_base(licensed, mo
         (b"---\nlicense: mit\ntags:\n- vision\n---\n# Model\n---\nlicense: other\n---\n", "mit"),
         (b"\xef\xbb\xbf\r\n---\r\nlicense: mit\r\n---\r\ncaf\xe9", "mit"),
         (b"---\nlicense: [mit, apache-2.0]\n---", "mit, apache-2.0"),
-        (b"---\nlicense: other\nlicense_name: dinov3-license\nlicense_link: LICENSE.md\n---\n", "dinov3-license, LICENSE.md"),
+        (
+            b"---\nlicense: other\nlicense_name: dinov3-license\nlicense_link: LICENSE.md\n---\n",
+            "dinov3-license, LICENSE.md",
+        ),
         (b"---\nlicense: " + b"x" * 999 + b"\n---\n", "x" * 255),
         (b"---\nlicense: {a: b}\n---\n", None),
         (b"---\nlicense: [mit\n---\n", None),
@@ -262,7 +305,12 @@ def test_the_hub_is_asked_once_and_never_for_a_pickle(home, tmp_path, monkeypatc
             content = file.read_bytes() if file.is_file() else b""
             self.send_response(200 if content else 404)
             error = {} if content else {"X-Error-Code": "EntryNotFound" if file.parent.is_dir() else "RepoNotFound"}
-            for item in {"X-Repo-Commit": "a" * 40, "ETag": f'"{len(content):040x}"', "Content-Length": len(content), **error}.items():
+            for item in {
+                "X-Repo-Commit": "a" * 40,
+                "ETag": f'"{len(content):040x}"',
+                "Content-Length": len(content),
+                **error,
+            }.items():
                 self.send_header(*item)
             self.end_headers()
             return content
@@ -275,12 +323,18 @@ def test_the_hub_is_asked_once_and_never_for_a_pickle(home, tmp_path, monkeypatc
         url = f"http://127.0.0.1:{server.server_port}"
         monkeypatch.setenv("no_proxy", "127.0.0.1")
         template = constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(constants.ENDPOINT, url)
-        for name, value in {"ENDPOINT": url, "HUGGINGFACE_CO_URL_TEMPLATE": template, "HF_HUB_CACHE": str(tmp_path / "hub")}.items():
+        for name, value in {
+            "ENDPOINT": url,
+            "HUGGINGFACE_CO_URL_TEMPLATE": template,
+            "HF_HUB_CACHE": str(tmp_path / "hub"),
+        }.items():
             monkeypatch.setattr(constants, name, value)
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         pinned = with_pretrained_base(job("plant/good"))
-        assert HubCheckpoint("plant/good").provenance() == Provenance(repository="plant/good", commit="a" * 40, licence="apache-2.0")
+        assert HubCheckpoint("plant/good").provenance() == Provenance(
+            repository="plant/good", commit="a" * 40, licence="apache-2.0"
+        )
         for name, sentence in (("plant/old", "only as a pickle"), ("plant/typo", "the hub has no model plant/typo")):
             with pytest.raises(ConfigError, match=sentence):
                 with_pretrained_base(job(name))

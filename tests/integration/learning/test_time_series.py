@@ -38,9 +38,16 @@ def log(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
 @pytest.mark.parametrize("kind", ["iid", "dirichlet"])
 def test_no_node_trains_on_a_row_that_any_node_holds_out(log: Path, kind: str):
     data = {"name": "log", "label": "state", "features": ["count"], "windows": WINDOWS, "partition": {"kind": kind}}
-    backend = TorchBackend(job_from(JOB | {"data": data, "evaluation": {"where": "federated"}}), {f"trainer-{slot}": slot for slot in range(3)}, 3)
+    backend = TorchBackend(
+        job_from(JOB | {"data": data, "evaluation": {"where": "federated"}}),
+        {f"trainer-{slot}": slot for slot in range(3)},
+        3,
+    )
     rows = backend.rows
-    train, held = ({value for slot in range(3) for value in part(slot).x.flatten().tolist()} for part in (rows.train, rows.held_out))
+    train, held = (
+        {value for slot in range(3) for value in part(slot).x.flatten().tolist()}
+        for part in (rows.train, rows.held_out)
+    )
     test = set(rows.test().x.flatten().tolist())
     for first in (0, 1000):
         of_pump = [[value for value in part if first <= value < first + 1000] for part in (train, held, test)]
@@ -51,13 +58,21 @@ def served(fleet: ExportFleet, file: Path) -> tuple[Any, Any]:
     """The windows that `fogctl infer` makes of a file by the signature alone, and what the exported graph answers."""
     export = fleet.version.exports["float32"]
     asked, arrays = _load_inputs([str(file)], export.signature, TableFormat())
-    return asked, ProbeSession(bytes(fleet.world.coordinator.files.contents[export.whole.digest])).run({"input": arrays[0]})[0]
+    return asked, ProbeSession(bytes(fleet.world.coordinator.files.contents[export.whole.digest])).run(
+        {"input": arrays[0]}
+    )[0]
 
 
 @pytest.mark.slow
-def test_a_classifier_of_windows_answers_the_raw_table_alike_as_a_result_and_exported(log: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_classifier_of_windows_answers_the_raw_table_alike_as_a_result_and_exported(
+    log: Path, monkeypatch: pytest.MonkeyPatch
+):
     fleet, data = ExportFleet(monkeypatch), {"name": "log", "label": "state", "ignore": ["count"], "windows": WINDOWS}
-    fleet.train(model={"name": "cnn", "channels": [4, 4], "hidden": 8}, data=data, train={"rounds": 2, "optimizer": "adam", "lr": 0.02})
+    fleet.train(
+        model={"name": "cnn", "channels": [4, 4], "hidden": 8},
+        data=data,
+        train={"rounds": 2, "optimizer": "adam", "lr": 0.02},
+    )
     fleet.run_command("model export m --precision int8")
     fleet.run_command("model export m --precision float32")
     fleet.run_command("job result m")
@@ -70,9 +85,16 @@ def test_a_classifier_of_windows_answers_the_raw_table_alike_as_a_result_and_exp
     assert "8 rows, step 3, time time (period 1), group pump" in fleet.run_command("model show m")
 
 
-def test_a_forecast_answers_in_the_unit_of_its_column_and_beyond_the_last_row(log: Path, monkeypatch: pytest.MonkeyPatch):
-    fleet, data = ExportFleet(monkeypatch), {"name": "log", "label": "flow", "features": ["flow"], "windows": WINDOWS | {"forecast": 2}}
-    fleet.train(data=data, loss="mse", train={"rounds": 3, "optimizer": "adam", "lr": 0.01}, evaluation={"where": "federated"})
+def test_a_forecast_answers_in_the_unit_of_its_column_and_beyond_the_last_row(
+    log: Path, monkeypatch: pytest.MonkeyPatch
+):
+    fleet, data = (
+        ExportFleet(monkeypatch),
+        {"name": "log", "label": "flow", "features": ["flow"], "windows": WINDOWS | {"forecast": 2}},
+    )
+    fleet.train(
+        data=data, loss="mse", train={"rounds": 3, "optimizer": "adam", "lr": 0.01}, evaluation={"where": "federated"}
+    )
     fleet.run_command("model export m --precision float32")
     fleet.run_command("job result m")
     recent = write_log(Path("recent.csv"), 30)
@@ -87,13 +109,17 @@ def test_a_forecast_answers_in_the_unit_of_its_column_and_beyond_the_last_row(lo
 def signals(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder of data sets: UCI HAR as ready-made windows and as signals."""
     source, folder = real_data("uci-har"), tmp_path_factory.mktemp("har")
-    subprocess.run([sys.executable, SERIES / "har.py", folder], env=os.environ | {"FOGLEARN_DATA": str(source.parent)}, check=True)
+    subprocess.run(
+        [sys.executable, SERIES / "har.py", folder], env=os.environ | {"FOGLEARN_DATA": str(source.parent)}, check=True
+    )
     (folder / "uci-har").symlink_to(source)
     return folder
 
 
 @pytest.mark.slow
-def test_har_as_signals_reaches_the_accuracy_of_the_ready_made_windows(signals: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any):
+def test_har_as_signals_reaches_the_accuracy_of_the_ready_made_windows(
+    signals: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
+):
     monkeypatch.setenv("FOGLEARN_DATA", str(signals))
     own = fogctl(capsys, "sim", SERIES / "classify.yaml", "--local")
     ready = fogctl(capsys, "sim", SERIES / "ready-made.yaml", "--local")
@@ -101,15 +127,19 @@ def test_har_as_signals_reaches_the_accuracy_of_the_ready_made_windows(signals: 
 
 
 @pytest.mark.slow
-def test_the_har_forecast_beats_the_last_value(signals: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any, tmp_path: Path):
+def test_the_har_forecast_beats_the_last_value(
+    signals: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any, tmp_path: Path
+):
     monkeypatch.setenv("FOGLEARN_DATA", str(signals))
     rmse = fogctl(capsys, "sim", SERIES / "forecast.yaml", "--local", "--out", tmp_path)["rmse"]
-    columns = LoadOptions("total_acc_x", ("total_acc_x",), regression=True, windows=Windowing(64, 16, "time", "person", 8))
+    columns = LoadOptions(
+        "total_acc_x", ("total_acc_x",), regression=True, windows=Windowing(64, 16, "time", "person", 8)
+    )
     test = load_dataset("har-signals", {}, os.environ, columns)
     last_value = np.sqrt(np.square(test.test_y - test.test_x[:, 0, -1:]).mean())
     with capsys.disabled():
         print(f"rmse of the forecast {rmse:.4f}, of the last value {last_value:.4f}, on {len(test.test_y)} windows")  # noqa: T201
     assert rmse < 0.8 * last_value
-    assert predict_from_result(tmp_path / "forecast.safetensors", [str(signals / "har-signals" / "test.csv")])["rmse"] == pytest.approx(
-        rmse, rel=0.05
-    )
+    assert predict_from_result(tmp_path / "forecast.safetensors", [str(signals / "har-signals" / "test.csv")])[
+        "rmse"
+    ] == pytest.approx(rmse, rel=0.05)

@@ -23,7 +23,12 @@ MODULES = "support.frozen_modules"
 MODEL = {"import": f"{MODULES}:Unfreezing"}
 CHANGED = {"head.weight", "head.bias", "base.0.weight", "base.0.bias", "base.2.bias"}
 FEDAVG, FOG, GOSSIP = ({"name": name, "local_steps": 2} for name in ("fedavg", "fog", "gossip"))
-JOB = {"name": "late", "method": FEDAVG, "data": {"name": "digits", "train_limit": 200, "test_limit": 32}, "train": {"rounds": 4}}
+JOB = {
+    "name": "late",
+    "method": FEDAVG,
+    "data": {"name": "digits", "train_limit": 200, "test_limit": 32},
+    "train": {"rounds": 4},
+}
 TREE = {"topology": {"layers": [{"on": "member", "size": 2}]}}
 CODED = {"compression": {"up": {"topk": 0.25}, "down": {"topk": 0.5}}}
 JOBS = {
@@ -49,7 +54,9 @@ def staggered_backend(job, slots, roster_size):
     def run_with_module_of(op, task, inputs, numbers):
         backend.models._modules = modules[task]
         if op == "train":
-            backend.models.module().after = job.model.get("arguments", {}).get("after") or 2 + 2 * backend.slot_of(task, numbers)
+            backend.models.module().after = job.model.get("arguments", {}).get("after") or 2 + 2 * backend.slot_of(
+                task, numbers
+            )
         return run(op, task, inputs, numbers)
 
     backend.run = run_with_module_of
@@ -64,7 +71,9 @@ class Run:
         job = world.submit({**JOB, "model": MODEL | model, **sections})
         if disturb is not None:
             labels = set()
-            world.on_checkpoint = lambda node, record, replica: labels.add(record.label if record.task == "server" else 0)
+            world.on_checkpoint = lambda node, record, replica: labels.add(
+                record.label if record.task == "server" else 0
+            )
             world.kernel.run(60.0, lambda: 3 in labels)
             disturb(world)
         status = world.run(job, 300.0)
@@ -86,11 +95,15 @@ def test_the_result_is_that_of_whole_models_and_the_rest_of_the_base_stays_on_th
     run, whole = Run(JOBS[name]), Run(JOBS[name], send_frozen=True)
     run.assert_same_model(whole)
     assert run.changed == CHANGED
-    assert run.bytes < whole.bytes / 4 or "compression" in JOBS[name]  # compression leaves unchanged tensors out in both jobs
+    assert (
+        run.bytes < whole.bytes / 4 or "compression" in JOBS[name]
+    )  # compression leaves unchanged tensors out in both jobs
 
 
 def test_a_buffer_of_asynchronous_updates_may_mix_frozen_and_unfrozen_layers():
-    slow_nodes = Fleet(link=LAN, node=NodeModel(op_overhead_s=0.2), spread=0.3)  # so that the updates' sizes do not decide their order
+    slow_nodes = Fleet(
+        link=LAN, node=NodeModel(op_overhead_s=0.2), spread=0.3
+    )  # so that the updates' sizes do not decide their order
     sections = {"rounds": {"mode": "async", "buffer": 2}, "train": {"rounds": 6}}
     run = Run(sections, slow_nodes)
     run.assert_same_model(Run(sections, slow_nodes, send_frozen=True))
@@ -122,7 +135,9 @@ def lose_root(world):
     world.nodes["cloud-1"].boot()
 
 
-@pytest.mark.parametrize(("sections", "disturb"), [({}, restart_fleet), (CODED, lose_root)], ids=["checkpoint", "compressed replica"])
+@pytest.mark.parametrize(
+    ("sections", "disturb"), [({}, restart_fleet), (CODED, lose_root)], ids=["checkpoint", "compressed replica"]
+)
 def test_a_resumed_job_keeps_its_unfrozen_layers(sections, disturb):
     sections = {**sections, "train": {"rounds": 5}}
     run = Run(sections, disturb=disturb)
@@ -148,5 +163,9 @@ def test_the_result_loads_and_exports(monkeypatch, tmp_path):
     fleet.run_command("model export m --precision float32")
     loaded, rows = foglearn.load("m.safetensors", allow_models=[MODULES]), torch.arange(128.0).reshape(2, 1, 8, 8) % 16
     first = fleet.world.shared_backend("m").backend.models.initial_weights()
-    assert {name for name, tensor in loaded.model.state_dict().items() if not torch.equal(tensor, first[name])} == CHANGED
-    np.testing.assert_allclose(run_export(fleet.files("float32"), unmixed_weights=rows.numpy()), loaded(rows).detach(), atol=1e-5)
+    assert {
+        name for name, tensor in loaded.model.state_dict().items() if not torch.equal(tensor, first[name])
+    } == CHANGED
+    np.testing.assert_allclose(
+        run_export(fleet.files("float32"), unmixed_weights=rows.numpy()), loaded(rows).detach(), atol=1e-5
+    )

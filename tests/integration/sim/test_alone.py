@@ -57,7 +57,9 @@ def test_it_serves_after_a_power_cut_and_a_killed_worker_and_has_no_gap_when_the
     passes(world, 8.0)
     worker = world.nodes[NODE].workers["s"]
     assert version(world) == 1
-    assert not sealed or not worker.core._verifier.sealer.has_key  # a stored table may be older than the last change of the key
+    assert (
+        not sealed or not worker.core._verifier.sealer.has_key
+    )  # a stored table may be older than the last change of the key
     world.coordinator.boot()
     while world.kernel.now < 90.0:
         assert version(world) == 1
@@ -113,7 +115,9 @@ def test_a_job_that_an_older_journal_has_brought_back_outlives_a_power_cut():
     assert version(world) == 1
 
 
-def test_a_node_that_waits_to_be_admitted_again_serves_through_a_lost_link_and_a_power_cut(monkeypatch: pytest.MonkeyPatch):
+def test_a_node_that_waits_to_be_admitted_again_serves_through_a_lost_link_and_a_power_cut(
+    monkeypatch: pytest.MonkeyPatch,
+):
     world = serving(sealed=True, nodes=2)
     monkeypatch.setattr(coordinator, "Core", partial(Core, nodes={"node-2": NodeRecord("edge", "home")}))
     world.coordinator.kill()
@@ -141,7 +145,9 @@ def test_a_job_that_has_replaced_the_stored_one_takes_over():
 
 
 @pytest.mark.parametrize("fault", [power_cut, lambda world: world.nodes[NODE].kill_worker()])
-def test_a_node_that_missed_a_rollout_keeps_the_old_version_until_it_has_the_new_one(fault: Callable[[ServingWorld], None]):
+def test_a_node_that_missed_a_rollout_keeps_the_old_version_until_it_has_the_new_one(
+    fault: Callable[[ServingWorld], None],
+):
     world, node, digest = (world := serving(nodes=2)), world.nodes[NODE], stored_file(b"second").digest
     node.power_loss(silent=False)
     world.request("rollout.start", job="s", model=world.add_model(b"second"), policy={"canary": 0.0})
@@ -166,7 +172,9 @@ def test_a_node_that_missed_a_rollout_keeps_the_old_version_until_it_has_the_new
 
 def test_a_canary_answers_with_the_old_version_and_loads_the_candidate_when_the_rollout_goes_on():
     world = serving()
-    world.request("rollout.start", job="s", model=world.add_model(b"second"), policy={"min_requests": 3, "max_slowdown": 1000})
+    world.request(
+        "rollout.start", job="s", model=world.add_model(b"second"), policy={"min_requests": 3, "max_slowdown": 1000}
+    )
     world.wait_until(lambda: world.nodes[NODE].disk.tables["s"].deployment.shadow)
     world.coordinator.kill()
     power_cut(world)
@@ -192,7 +200,9 @@ def test_a_full_disk_is_named_and_the_table_is_stored_once_there_is_room():
     assert "its assignments cannot be stored" in str(world.request("node.show", node=NODE))
     disk.full = False
     world.wait(WRITE_RETRY_S)
-    assert disk.tables["s"].devices.site_of("cam-1") == "home" and "cannot be stored" not in str(world.request("node.show", node=NODE))
+    assert disk.tables["s"].devices.site_of("cam-1") == "home" and "cannot be stored" not in str(
+        world.request("node.show", node=NODE)
+    )
 
 
 @pytest.mark.slow
@@ -213,7 +223,11 @@ def test_the_entry_of_a_split_model_answers_alone_if_it_has_the_fallback(fallbac
     world.coordinator.kill()
     power_cut(world, "pi-1")
     reply = world.infer("pi-1", picture_request())
-    assert is_correct_answer(picture_request(), reply) if fallback else isinstance(reply, InferRefusal) and reply.reason == "not_ready"
+    assert (
+        is_correct_answer(picture_request(), reply)
+        if fallback
+        else isinstance(reply, InferRefusal) and reply.reason == "not_ready"
+    )
     world.coordinator.boot()
     world.wait(10.0)
     assert world.settle().cut().settled and is_correct_answer(picture_request(), world.infer("pi-1", picture_request()))

@@ -66,7 +66,9 @@ def test_links_make_the_clusters_and_both_commands_explain_them(tmp_path):
 
 def test_sites_make_clusters_and_a_flat_network_a_star():
     large = job(objective="latency") | {"model": {"name": "mlp", "hidden": [1024]}}
-    assert branches(tree(Simulation(nodes_of_groups([Group("edge", 2, 3)]), PRESETS["sites"], shares_backend), spec=large)) == [[0, 1, 2], [3, 4, 5]]
+    assert branches(
+        tree(Simulation(nodes_of_groups([Group("edge", 2, 3)]), PRESETS["sites"], shares_backend), spec=large)
+    ) == [[0, 1, 2], [3, 4, 5]]
     assert branches(tree(Simulation(3, PRESETS["lan"], shares_backend), spec=large)) == [[0], [1], [2]]
 
 
@@ -75,8 +77,13 @@ def test_the_root_goes_to_the_data_if_it_may_and_only_nodes_with_the_right_head(
     assert tree(world, spec=job(roles={}))["nodes"][0]["node"] != "cloud-1"
     for number in range(1, 7):
         barred = ["head"] * (number != 2)
-        assert not world.coordinator.request("node.set", node=f"node-{number}", tier="edge", site="home", without=barred).error
-    assert [entry["node"] for entry in tree(world, spec=job(roles={}))["nodes"] if entry["slot"] < 0] == ["cloud-1", "node-2"]
+        assert not world.coordinator.request(
+            "node.set", node=f"node-{number}", tier="edge", site="home", without=barred
+        ).error
+    assert [entry["node"] for entry in tree(world, spec=job(roles={}))["nodes"] if entry["slot"] < 0] == [
+        "cloud-1",
+        "node-2",
+    ]
 
 
 @pytest.mark.usefixtures("short_search")
@@ -93,12 +100,16 @@ def test_clusters_follow_the_nodes_and_the_result_is_that_of_the_star(tmp_path, 
     run_to_finish(world, "chaos")
     assert branches(tree(world)) == [[0, 1, 5], [2, 3, 4]] and len(changes(world)) == 1
     weights = world.shared_backend("chaos").backend.decode(world.coordinator.results["chaos"])
-    assert weights == pytest.approx([shares_ops.expected_fedavg_parameter(40, 6), *shares_ops.expected_shares(range(6))])
+    assert weights == pytest.approx(
+        [shares_ops.expected_fedavg_parameter(40, 6), *shares_ops.expected_shares(range(6))]
+    )
     assert all(record["slots"] == 6 for record in world.status("chaos")["history"])
 
 
 @pytest.mark.usefixtures("short_search")
-@pytest.mark.parametrize("keys", [{"period": [2]}, {"deep": ["fc1"], "deep_every": 3}, {"server_optimizer": "adam", "local_steps": "auto"}])
+@pytest.mark.parametrize(
+    "keys", [{"period": [2]}, {"deep": ["fc1"], "deep_every": 3}, {"server_optimizer": "adam", "local_steps": "auto"}]
+)
 def test_a_tree_changes_under_other_keys_of_fog(tmp_path, monkeypatch, keys):
     monkeypatch.setattr(local_steps, "MAX_STEPS", 20)  # on these slow links `auto` would take a thousand
     world = fleet_on_a_line(tmp_path, SWAPPING, torch_backend)
@@ -114,7 +125,9 @@ def test_a_short_absence_or_a_small_gain_changes_nothing(tmp_path):
         assert len(changes(world)) == expected
 
 
-@pytest.mark.parametrize("section", [{"compression": {"up": {"topk": 0.1}}}, {"rounds": {"mode": "async", "buffer": 2}}])
+@pytest.mark.parametrize(
+    "section", [{"compression": {"up": {"topk": 0.1}}}, {"rounds": {"mode": "async", "buffer": 2}}]
+)
 def test_a_job_whose_heads_keep_state_keeps_its_first_tree(tmp_path, section):
     world = fleet_on_a_line(tmp_path, SWAPPING, torch_backend)
     assert "keeps its first tree" in tree(world, spec=job() | section)["explanation"][-1]
@@ -127,7 +140,11 @@ def test_a_single_node_trains(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("section", "text"), [({"privacy": {"secure_aggregation": True}}, "who shares a sum"), ({"method": {"name": "fedavg"}}, "does not read")]
+    ("section", "text"),
+    [
+        ({"privacy": {"secure_aggregation": True}}, "who shares a sum"),
+        ({"method": {"name": "fedavg"}}, "does not read"),
+    ],
 )
 def test_what_is_refused(section, text):
     with pytest.raises(ConfigError, match=text):

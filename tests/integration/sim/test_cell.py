@@ -58,7 +58,9 @@ def ends(frames: Sequence[tuple[float, Port, float]]) -> list[float]:
 
 @pytest.mark.parametrize("distance_m", [5.0, 120.0, 500.0, 20_000.0])
 @pytest.mark.parametrize("expectation", ["inside", "outside"])
-def test_the_mean_over_fading_is_that_of_a_numerical_integral(distance_m: float, expectation: Literal["inside", "outside"]) -> None:
+def test_the_mean_over_fading_is_that_of_a_numerical_integral(
+    distance_m: float, expectation: Literal["inside", "outside"]
+) -> None:
     """Integrated over the amplitude, which is Rayleigh with a mean square of 1; the model takes the power."""
     width = 1e-5
     amplitude = np.arange(width / 2, 8.0, width)
@@ -99,7 +101,9 @@ def test_a_moving_node_keeps_its_speed_stays_in_the_cell_and_changes_its_rate() 
     terminal = Cell(CellModel(speed_m_s=10.0), seed=0).terminal("node-1")
     places = [terminal.position(float(now)) for now in range(2000)]
     steps = [abs(to - from_) for from_, to in itertools.pairwise(places)]
-    assert max(steps) == pytest.approx(10.0) and sorted(steps)[100] == pytest.approx(10.0), "shorter only where it turns"
+    assert max(steps) == pytest.approx(10.0) and sorted(steps)[100] == pytest.approx(10.0), (
+        "shorter only where it turns"
+    )
     assert max(map(abs, places)) <= 500.0
 
     (port,) = ports(1, CellModel(speed_m_s=10.0, latency_s=0.0))
@@ -116,7 +120,9 @@ def test_a_moving_node_keeps_its_speed_stays_in_the_cell_and_changes_its_rate() 
 def test_shares_change_when_flows_begin_and_end() -> None:
     one, two, three = ports(3)
     assert ends([(0.0, one, 1.0), (0.5, two, 0.25)]) == pytest.approx([1.25, 1.0]), "all, half from 0.5 s to 1.0 s, all"
-    assert ends([(0.0, one, 1.0), (0.0, two, 1.0), (1.0, three, 0.1)]) == pytest.approx([2.1, 2.1, 1.3]), "half, a third until 1.3 s, half"
+    assert ends([(0.0, one, 1.0), (0.0, two, 1.0), (1.0, three, 0.1)]) == pytest.approx([2.1, 2.1, 1.3]), (
+        "half, a third until 1.3 s, half"
+    )
 
 
 def test_the_shares_of_all_active_flows_are_equal_and_sum_to_all_blocks() -> None:
@@ -129,7 +135,9 @@ def test_the_shares_of_all_active_flows_are_equal_and_sum_to_all_blocks() -> Non
 
 def test_frames_of_one_node_are_one_flow_and_keep_their_order() -> None:
     one, two = ports(2)
-    assert ends([(0.0, one, 0.1), (0.0, one, 0.1), (0.0, one, 0.2), (0.0, two, 0.2)]) == pytest.approx([0.2, 0.4, 0.6, 0.4])
+    assert ends([(0.0, one, 0.1), (0.0, one, 0.1), (0.0, one, 0.2), (0.0, two, 0.2)]) == pytest.approx(
+        [0.2, 0.4, 0.6, 0.4]
+    )
 
 
 def test_the_directions_do_not_share() -> None:
@@ -161,7 +169,9 @@ def test_a_job_runs_in_a_cell_and_two_runs_are_equal() -> None:
         assert links.cell is not None
         world = Simulation(4, replace(links, cell=replace(links.cell, speed_m_s=speed_m_s)), standin_backend, seed=3)
         assert world.run(world.submit(JOB), 600.0)["state"] == "finished"
-        return world.digest.hexdigest(), {node.profile.bandwidth_bytes_s for name, node in world.nodes.items() if name != "cloud-1"}
+        return world.digest.hexdigest(), {
+            node.profile.bandwidth_bytes_s for name, node in world.nodes.items() if name != "cloud-1"
+        }
 
     digest, rates = run(30.0)
     assert len(rates) == 4, "each node has a place of its own"
@@ -192,7 +202,9 @@ def test_a_stage_has_its_sources_in_a_cell_and_its_server_at_the_enb() -> None:
     def run(model: CellModel) -> FixedFleetResult:
         cell = Cell(model, seed=0)
         far = {task.name: WIRED if task.tier == "cloud" else cell.terminal(task.name) for task in star_tasks(JOB, 5)}
-        return FixedFleet(JOB, star_tasks(JOB, 5), links=lambda task: (far[task.name], None), backend=standin_backend).run()
+        return FixedFleet(
+            JOB, star_tasks(JOB, 5), links=lambda task: (far[task.name], None), backend=standin_backend
+        ).run()
 
     near, wide = run(CellModel(radius_m=50.0)), run(CellModel(radius_m=5000.0))
     assert len(near.history) == len(wide.history) == 3

@@ -43,7 +43,9 @@ def test_a_column_of_rare_words_ends_the_job_before_it_begins(rooms: Path) -> No
 
 
 @pytest.mark.parametrize("paused", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_the_vocabulary_is_sealed_and_outlives_the_journal(rooms: Path, monkeypatch: pytest.MonkeyPatch, paused: bool) -> None:
+def test_the_vocabulary_is_sealed_and_outlives_the_journal(
+    rooms: Path, monkeypatch: pytest.MonkeyPatch, paused: bool
+) -> None:
     wrap = SimKeys.wrap  # the stand-in leaves its secret readable
     monkeypatch.setattr(SimKeys, "wrap", lambda self, secret, to, context: wrap(self, secret, to, context)[::-1])
     monkeypatch.setattr(SimKeys, "unwrap", lambda self, wrapped, context: wrapped[::-1][WRAPPING_BYTES:])
@@ -67,7 +69,11 @@ def test_the_vocabulary_is_sealed_and_outlives_the_journal(rooms: Path, monkeypa
     assert world.nodes["node-1"].workers["a"].core.desired.inputs == before.inputs
     world.run_to_finish()
     entry = world.coordinator.core.job_table["a"]
-    assert vocabulary_of(before.inputs)[2] == ROOMS and (build_model_card(entry).inputs, build_model_card(entry).outputs, entry.job.layout) == (
+    assert vocabulary_of(before.inputs)[2] == ROOMS and (
+        build_model_card(entry).inputs,
+        build_model_card(entry).outputs,
+        entry.job.layout,
+    ) == (
         before.inputs,
         2,
         before.layout,
@@ -76,4 +82,6 @@ def test_the_vocabulary_is_sealed_and_outlives_the_journal(rooms: Path, monkeypa
     assert not any(word.encode() in payload for word in (*ROOMS, RARE_ROOM) for payload in heard) and not any(
         ROOMS[0] in line for line in world.log()
     )
-    assert not any(vocabulary_of(world.coordinator.ask(FetchResult("a")).model.inputs)), "the request is not signed, so its reply is not sealed"
+    assert not any(vocabulary_of(world.coordinator.ask(FetchResult("a")).model.inputs)), (
+        "the request is not signed, so its reply is not sealed"
+    )

@@ -22,7 +22,12 @@ class Played:
     def __init__(self, rounds: int, *faults: tuple[int, Fault]) -> None:
         """faults: each with the round in which it begins."""
         self.world = Simulation(3, chaos.SLOW, torch_backend, seed=1)
-        spec = {"name": "j", "method": {"name": "fedavg", "local_steps": 2}, "model": {"name": "mlp", "hidden": [128]}, "data": {"name": "digits"}}
+        spec = {
+            "name": "j",
+            "method": {"name": "fedavg", "local_steps": 2},
+            "model": {"name": "mlp", "hidden": [128]},
+            "data": {"name": "digits"},
+        }
         name = self.world.submit({**spec, "train": {"rounds": rounds}, "compression": {"up": {"ternary": 0.02}}})
         coming = list(faults)
 

@@ -27,7 +27,11 @@ def test_a_task_whose_node_is_lost_goes_on_from_its_copy_and_the_history_names_i
     name = world.submit({**chaos.CODED_TREE_JOB, "train": {"rounds": at + 4}, "stragglers": {}})
     while (status := world.run(name, 1.0))["round"] < at:
         assert world.kernel.now < chaos.LIMIT_S
-    world.inject(Schedule([Fault(0.0, "power_loss", next(task["node"] for task in status["tasks"] if task["role"] == role), 10_000.0)]))
+    world.inject(
+        Schedule(
+            [Fault(0.0, "power_loss", next(task["node"] for task in status["tasks"] if task["role"] == role), 10_000.0)]
+        )
+    )
     status = world.run(name, chaos.LIMIT_S)
     assert status["state"] == "finished", status["line"]
     assert books[-1].verify(status, world.coordinator.results[name], range(6)) == ([], True, frozenset(), frozenset())

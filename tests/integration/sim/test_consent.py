@@ -48,7 +48,9 @@ class Tapped(Simulation):
         self.examples = 0
         """Processed rows, as the job's history says."""
         self._deaf = deaf
-        super().__init__(len(NODES), chaos.SLOW, self._opened, seed=1, tiers=lambda index: ("edge", f"hall-{index // 2}"))
+        super().__init__(
+            len(NODES), chaos.SLOW, self._opened, seed=1, tiers=lambda index: ("edge", f"hall-{index // 2}")
+        )
         for name in NODES:
             self.nodes[name].profile = replace(self.nodes[name].profile, rows=policy)
 
@@ -57,11 +59,19 @@ class Tapped(Simulation):
         plain, rows = backend.run, backend.rows  # type: ignore[attr-defined]
 
         def run(op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-            self.known = self.known or {row.numpy().tobytes(): name for slot, name in enumerate(NODES) for row in rows.train(slot).x}
+            self.known = self.known or {
+                row.numpy().tobytes(): name for slot, name in enumerate(NODES) for row in rows.train(slot).x
+            }
             if op != "receive_rows":
                 return plain(op, task, inputs, numbers)
             others = torch.tensor([slot for slot in range(len(NODES)) if slot != numbers["slot"]])
-            flows = Weights({"to": others, "sent": torch.full((2,), 0.4, dtype=torch.float64), "discarded": torch.zeros((), dtype=torch.float64)})
+            flows = Weights(
+                {
+                    "to": others,
+                    "sent": torch.full((2,), 0.4, dtype=torch.float64),
+                    "discarded": torch.zeros((), dtype=torch.float64),
+                }
+            )
             told = {name: value for name, value in inputs.items() if not (self._deaf and name == "may_move")}
             outputs, counts = plain(op, task, {**told, "flows": flows}, numbers)
             self.arrived += int(counts["arrived"])
@@ -77,12 +87,16 @@ class Tapped(Simulation):
             self.moved |= {(owner, topics.parse(topic).target) for owner in owners}
 
 
-def learned(share: Any = "fleet", policy: RowPolicies = RowPolicies(), rights: tuple[str, ...] | None = None, deaf: bool = False) -> Tapped:
+def learned(
+    share: Any = "fleet", policy: RowPolicies = RowPolicies(), rights: tuple[str, ...] | None = None, deaf: bool = False
+) -> Tapped:
     """A fleet after a job. rights: of the nodes with data; None: all."""
     world = Tapped(policy, deaf)
     world.kernel.run(3.0)
     for index, name in enumerate(NODES if rights is not None else ()):
-        assert not world.coordinator.request("node.set", node=name, tier="edge", site=f"hall-{index // 2}", rights=list(rights or ())).exit_code
+        assert not world.coordinator.request(
+            "node.set", node=name, tier="edge", site=f"hall-{index // 2}", rights=list(rights or ())
+        ).exit_code
     movement = {"movement": "none"} if share == "none" else {}
     name = world.submit({**SPEC, "privacy": {"share_samples": share}, "method": {**SPEC["method"], **movement}})
     shown: set[tuple[str, str]] = set()
@@ -119,7 +133,11 @@ def test_one_of_the_nodes_that_refuses_keeps_every_row_at_home(refusing: dict[st
 
 @pytest.mark.parametrize(
     ("share", "moved"),
-    [("none", set()), ("site", {("node-1", "node-2"), ("node-2", "node-1")}), (["node-2"], {("node-1", "node-2"), ("node-3", "node-2")})],
+    [
+        ("none", set()),
+        ("site", {("node-1", "node-2"), ("node-2", "node-1")}),
+        (["node-2"], {("node-1", "node-2"), ("node-3", "node-2")}),
+    ],
     ids=["none", "site", "nodes"],
 )
 def test_rows_go_only_where_the_job_shares_them(share: Any, moved: set[tuple[str, str]]):
@@ -133,7 +151,12 @@ def test_a_refusal_for_another_data_set_counts_for_that_one_only():
 def test_a_right_that_is_withdrawn_ends_the_way_of_rows_to_that_node_and_not_the_job():
     world = Tapped(RowPolicies())
     name = world.submit(
-        {**SPEC, "train": {"rounds": 12}, "data": {"arrive": {"intervals": 24}, "train_limit": 300}, "privacy": {"share_samples": True}}
+        {
+            **SPEC,
+            "train": {"rounds": 12},
+            "data": {"arrive": {"intervals": 24}, "train_limit": 300},
+            "privacy": {"share_samples": True},
+        }
     )
 
     def status() -> dict[str, Any]:
@@ -143,8 +166,15 @@ def test_a_right_that_is_withdrawn_ends_the_way_of_rows_to_that_node_and_not_the
     while world.moved != ALL:
         assert status()["state"] != "finished"
     view, begun = status()["view"], status()["round"]
-    assert not world.coordinator.request("node.set", node="node-2", tier="edge", site="hall-0", rights=["hold_copies"]).exit_code
-    while any(worker.core.host.view == view for node in world.nodes.values() for worker in node.workers.values() if worker.core.host is not None):
+    assert not world.coordinator.request(
+        "node.set", node="node-2", tier="edge", site="hall-0", rights=["hold_copies"]
+    ).exit_code
+    while any(
+        worker.core.host.view == view
+        for node in world.nodes.values()
+        for worker in node.workers.values()
+        if worker.core.host is not None
+    ):
         world.kernel.run(world.kernel.now + 0.01)
     world.kernel.run(world.kernel.now + chaos.SLOW.link.latency_s)  # what had left before is with the broker then
     world.moved.clear()
@@ -169,13 +199,23 @@ KEEPER: Final = "cloud-1"
     ("policy", "moved"),
     [
         (RowPolicies(), {*ALL, *((name, KEEPER) for name in NODES)}),
-        (RowPolicies(TO_FEW.rows_to), {("node-1", "node-2"), ("node-3", "node-2"), *((name, KEEPER) for name in NODES)}),
+        (
+            RowPolicies(TO_FEW.rows_to),
+            {("node-1", "node-2"), ("node-3", "node-2"), *((name, KEEPER) for name in NODES)},
+        ),
         (RowPolicies(NOBODY), set()),
     ],
     ids=["all", "to one", "to nobody"],
 )
-def test_shared_rows_go_only_to_nodes_to_which_their_owners_consent(method: str, policy: RowPolicies, moved: set[tuple[str, str]]):
+def test_shared_rows_go_only_to_nodes_to_which_their_owners_consent(
+    method: str, policy: RowPolicies, moved: set[tuple[str, str]]
+):
     world = Tapped(policy)
-    spec = {**SPEC, "method": {"name": method}, "data": {"shared": {"part": 0.1}, "train_limit": 300}, "train": {"rounds": 12}}
+    spec = {
+        **SPEC,
+        "method": {"name": method},
+        "data": {"shared": {"part": 0.1}, "train_limit": 300},
+        "train": {"rounds": 12},
+    }
     status = world.run(world.submit({**spec, "privacy": {"share_samples": True}}), 600.0)
     assert status["state"] == "finished" and {(owner, to) for owner, to in world.moved if owner != to} == moved

@@ -27,7 +27,10 @@ def test_the_values_are_the_mean_gains_over_all_orders():
         return sum(some) ** 0.5 + 3 * ({1, 2} <= set(some))
 
     orders = list(permutations(range(5)))
-    expected = [fmean(utility(order[: order.index(i) + 1]) - utility(order[: order.index(i)]) for order in orders) for i in range(5)]
+    expected = [
+        fmean(utility(order[: order.index(i) + 1]) - utility(order[: order.index(i)]) for order in orders)
+        for i in range(5)
+    ]
     assert exact_shapley(utility, 5) == pytest.approx(expected)
     assert sampled_shapley(utility, 5, 2000, Random(0)) == pytest.approx(expected, abs=0.05)
     assert sum(sampled_shapley(utility, 5, 2, Random(0))) == pytest.approx(sum(expected))
@@ -41,7 +44,9 @@ def test_wrong_labels_lower_a_nodes_value():
 
 def test_among_unlike_nodes_shapley_rewards_unchanged_weights_and_leave_one_out_does_not():
     shapley, left_out = (
-        contributions.percent_shares(contributions.reported_gains(way, 2, seed=0, last_node=contributions.UNCHANGED, partition="shards"))
+        contributions.percent_shares(
+            contributions.reported_gains(way, 2, seed=0, last_node=contributions.UNCHANGED, partition="shards")
+        )
         for way in (contributions.SAMPLED, contributions.LEAVE_ONE_OUT)
     )
     assert shapley[-1] > max(fmean(shapley[:-1]), 10)
@@ -50,28 +55,47 @@ def test_among_unlike_nodes_shapley_rewards_unchanged_weights_and_leave_one_out_
 
 @pytest.mark.parametrize(
     "sections",
-    [{}, {"aggregation": "median"}, {"participation": {"count": 3}}, {"compression": {"up": {"topk": 0.1}}}, {"method": {"name": "fog"}}, CLUSTERS],
+    [
+        {},
+        {"aggregation": "median"},
+        {"participation": {"count": 3}},
+        {"compression": {"up": {"topk": 0.1}}},
+        {"method": {"name": "fog"}},
+        CLUSTERS,
+    ],
 )
 def test_the_gains_add_up_to_the_fall_of_the_loss(sections):
     status = foglearn.simulate(JOB | sections, nodes=4).status
     for before, after in pairwise(status.history):
-        assert sum(gain for _, gain in after.gains) == pytest.approx(before.numbers["rated_loss"] - after.numbers["rated_loss"], abs=1e-5)
+        assert sum(gain for _, gain in after.gains) == pytest.approx(
+            before.numbers["rated_loss"] - after.numbers["rated_loss"], abs=1e-5
+        )
     rows = list(csv.DictReader(contribution_csv(status.contributions)))
-    assert sum(float(row["gain"]) for row in rows) == pytest.approx(sum(gain for each in status.history for _, gain in each.gains))
+    assert sum(float(row["gain"]) for row in rows) == pytest.approx(
+        sum(gain for each in status.history for _, gain in each.gains)
+    )
     assert len(rows) == 4 and all(int(row["sent_bytes"]) > 0 < float(row["joules"]) for row in rows)
     assert contribution_lines(status.contributions)[-1].startswith("~") == (sections is CLUSTERS)
 
 
 def test_another_metric_every_second_round_leaves_the_model_as_it_is():
-    plain, valued = (run_local(job_from(PLAIN | each), 3) for each in ({}, {"contributions": {"metric": "accuracy", "every": 2}}))
+    plain, valued = (
+        run_local(job_from(PLAIN | each), 3) for each in ({}, {"contributions": {"metric": "accuracy", "every": 2}})
+    )
     assert all(plain.weights[name].allclose(valued.weights[name], atol=1e-6) for name in plain.weights)
     _, second, third = (record.numbers for record in valued.history)
-    assert "gain/0" not in second and sum(third[f"gain/{slot}"] for slot in range(3)) == pytest.approx(third["accuracy"] - second["accuracy"])
+    assert "gain/0" not in second and sum(third[f"gain/{slot}"] for slot in range(3)) == pytest.approx(
+        third["accuracy"] - second["accuracy"]
+    )
 
 
-@pytest.mark.parametrize("sections", [{"nodes": {"count": 1}}, {"nodes": {"count": 2}, "privacy": {"dp": {"epsilon": 8}}}])
+@pytest.mark.parametrize(
+    "sections", [{"nodes": {"count": 1}}, {"nodes": {"count": 2}, "privacy": {"dp": {"epsilon": 8}}}]
+)
 def test_a_single_node_and_private_rows_are_valued(sections):
-    assert [each.rounds for each in foglearn.simulate(JOB | sections).status.contributions.nodes] == [3] * sections["nodes"]["count"]
+    assert [each.rounds for each in foglearn.simulate(JOB | sections).status.contributions.nodes] == [3] * sections[
+        "nodes"
+    ]["count"]
 
 
 LEARNER = """
@@ -88,13 +112,25 @@ class Mine(foglearn.Learner):
 def test_a_learner_is_valued_by_its_first_metric(tmp_path):
     (tmp_path / "mine.py").write_text(LEARNER)
     learner = {"import": "mine:Mine", "project": str(tmp_path), "metrics": {"height": "max"}}
-    spec = {"name": "a", "method": {"name": "fedavg"}, "learner": learner, "train": {"rounds": 2}, "contributions": "shapley"}
-    assert [(each.node, each.gain) for each in foglearn.simulate(spec, nodes=2).status.contributions.nodes] == [("node-1", 5.0), ("node-2", -3.0)]
+    spec = {
+        "name": "a",
+        "method": {"name": "fedavg"},
+        "learner": learner,
+        "train": {"rounds": 2},
+        "contributions": "shapley",
+    }
+    assert [(each.node, each.gain) for each in foglearn.simulate(spec, nodes=2).status.contributions.nodes] == [
+        ("node-1", 5.0),
+        ("node-2", -3.0),
+    ]
 
 
 def test_a_round_that_is_closed_again_counts_once():
     history = RoundHistory("a")
-    history.add(0.0, tuple(RoundRecord(number, 0.0, numbers={"gain/0": gain}) for number, gain in ((1, 1.0), (2, 2.0), (2, 4.0))))
+    history.add(
+        0.0,
+        tuple(RoundRecord(number, 0.0, numbers={"gain/0": gain}) for number, gain in ((1, 1.0), (2, 2.0), (2, 4.0))),
+    )
     assert history.gains == {0: (5.0, 2, 0)}
     history.truncate_after(1)
     assert history.gains == {0: (1.0, 1, 0)}

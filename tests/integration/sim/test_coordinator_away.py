@@ -85,12 +85,16 @@ class Watched:
 
     def _look(self) -> None:
         rows = self.world.coordinator.rows.get("rounds", {})
-        assert [body for _, body in zip(self.delivered, rows.values(), strict=False)] == list(self.delivered.values()), "a round was written again"
+        assert [body for _, body in zip(self.delivered, rows.values(), strict=False)] == list(
+            self.delivered.values()
+        ), "a round was written again"
         for _, body in list(rows.items())[len(self.delivered) :]:
             closed = msgspec.msgpack.decode(body, type=ClosedRound)
             number = closed.record.round
             assert number == len(self.delivered) + 1, f"round {number} came after round {len(self.delivered)}"
-            assert number <= len(self.copies) and self.copies[number - 1] <= closed.received_at, f"round {number} is shown before its copy"
+            assert number <= len(self.copies) and self.copies[number - 1] <= closed.received_at, (
+                f"round {number} is shown before its copy"
+            )
             self.delivered[number] = body
 
     @property
@@ -109,7 +113,11 @@ class Watched:
     def ended(self) -> bool:
         """Whether the coordinator has the result and the last figures of the workers."""
         core = self.world.coordinator.core
-        return core is not None and core.job_table[self.job].job.state == "finished" and bool(self.status["state"] == "finished")
+        return (
+            core is not None
+            and core.job_table[self.job].job.state == "finished"
+            and bool(self.status["state"] == "finished")
+        )
 
     def fault(self, kind: FaultKind, node: str) -> None:
         self.world.inject(Schedule([Fault(0.0, kind, node, LONG_S)]))
@@ -130,11 +138,15 @@ class Watched:
         unknown = {number: size for number, size in self.sizes.items() if known < number <= known + self.away}
         begin = self.sizes[known]
         assert len(unknown) >= 0.99 * self.away
-        assert max(size - begin - GROWTH_BYTES * (number - known) for number, size in unknown.items()) <= GROWTH_BYTES, "more than that for a round"
+        assert (
+            max(size - begin - GROWTH_BYTES * (number - known) for number, size in unknown.items()) <= GROWTH_BYTES
+        ), "more than that for a round"
         assert max(self.sizes.values()) <= STATE_BYTES
         status = self.status
         assert (status["state"], status["round"]) == ("finished", self.rounds), status["line"]
-        assert [record["round"] for record in status["history"]] == list(range(1, self.rounds + 1)) == list(self.delivered)
+        assert (
+            [record["round"] for record in status["history"]] == list(range(1, self.rounds + 1)) == list(self.delivered)
+        )
         assert all(record["updates"] == 1 for record in status["history"])
 
 

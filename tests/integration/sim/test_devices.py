@@ -24,7 +24,9 @@ def answered(world: ServingWorld, user: str = "cam-1", site: str = "home") -> li
     connection.start()
     world.wait(3.0)
     for node in ALL:
-        connection.publish(topics.inbox("sim", "home", node, user, site, "infer~m"), struct.pack("<BBHI4B", 1, 1, 0, 7, 1, 2, 3, 4))
+        connection.publish(
+            topics.inbox("sim", "home", node, user, site, "infer~m"), struct.pack("<BBHI4B", 1, 1, 0, 7, 1, 2, 3, 4)
+        )
     world.wait(3.0)
     connection.close()
     replies = [event for event in events if isinstance(event, Received)]
@@ -87,7 +89,9 @@ def test_a_coordinator_without_its_journal_has_no_devices(world: ServingWorld):
 
 def test_one_more_of_thousands_of_devices_costs_a_page(world: ServingWorld):
     sizes: list[int] = []
-    world.broker.on_message = lambda topic, payload: sizes.append(len(payload)) if topic.endswith("node-1/coordinator/ctl") else None
+    world.broker.on_message = lambda topic, payload: (
+        sizes.append(len(payload)) if topic.endswith("node-1/coordinator/ctl") else None
+    )
     world.request("device.add", devices=[f"sensor-{number}" for number in range(5000)], site="home")
     assert answered(world, "sensor-4999") == ALL and sum(sizes) > 80_000
     sizes.clear()
@@ -105,14 +109,24 @@ def test_a_node_asks_only_with_the_right_and_a_device_runs_nothing(world: Servin
         world.inject_fault("join", name)
     world.wait_until(lambda: "late" in world.answering_versions())
     world.wait(10.0)
-    assert "cam-1" not in world.answering_versions() and "registered as a device" in world.request("node.show", node="cam-1")["note"]
+    assert (
+        "cam-1" not in world.answering_versions()
+        and "registered as a device" in world.request("node.show", node="cam-1")["note"]
+    )
 
 
 @pytest.mark.parametrize(
     ("verb", "name", "words"),
-    [("add", "node-1", "is a node"), ("add", "operator", "of its own"), ("add", "A/#", "a-z"), ("revoke", "cam-9", "has no record")],
+    [
+        ("add", "node-1", "is a node"),
+        ("add", "operator", "of its own"),
+        ("add", "A/#", "a-z"),
+        ("revoke", "cam-9", "has no record"),
+    ],
 )
 def test_one_bad_name_changes_nothing(world: ServingWorld, verb: str, name: str, words: str):
     before = world.request("device.list")
-    reply = world.coordinator.request(f"device.{verb}", devices=["cam-1", name], **({"site": "yard"} if verb == "add" else {}))
+    reply = world.coordinator.request(
+        f"device.{verb}", devices=["cam-1", name], **({"site": "yard"} if verb == "add" else {})
+    )
     assert reply.exit_code == 2 and words in reply.error and world.request("device.list") == before

@@ -32,7 +32,10 @@ def model(world: Simulation, name: str) -> tuple[int, int]:
 
 @pytest.mark.parametrize(
     ("verb", "arguments", "end"),
-    [("job.stop", {}, ("finished", "stopped by its user")), ("job.cancel", {"keep": True}, ("cancelled", "cancelled by its user"))],
+    [
+        ("job.stop", {}, ("finished", "stopped by its user")),
+        ("job.cancel", {"keep": True}, ("cancelled", "cancelled by its user")),
+    ],
 )
 def test_the_model_so_far_is_the_result(verb: str, arguments: dict[str, Any], end: tuple[str, str]):
     world, name = begun(3)
@@ -57,7 +60,10 @@ def test_a_job_that_has_no_model_yet_is_cancelled_and_not_stopped():
     world = Simulation(1, chaos.SLOW, standin_backend, seed=1)
     name = world.submit({**MANY, "nodes": {"count": 2}})
     refused = world.coordinator.request("job.stop", job=name)
-    assert (refused.exit_code, refused.error) == (4, f"{name} is waiting nodes and has no model yet; `fogctl job cancel {name}` ends it")
+    assert (refused.exit_code, refused.error) == (
+        4,
+        f"{name} is waiting nodes and has no model yet; `fogctl job cancel {name}` ends it",
+    )
     assert world.coordinator.request("job.cancel", job=name, keep=True).body["state"] == "cancelled"
 
 

@@ -23,7 +23,10 @@ def backend() -> ExactBackend:
 
 def settled(ops: ExactBackend, values: list[Weights]) -> dict[str, Any]:
     """The members' sketches as the head receives them."""
-    sketches = [ops.run("sketch", f"m{i}", {"value": value}, {"size": 128, "seed": 3})[0]["sketch"] for i, value in enumerate(values)]
+    sketches = [
+        ops.run("sketch", f"m{i}", {"value": value}, {"size": 128, "seed": 3})[0]["sketch"]
+        for i, value in enumerate(values)
+    ]
     return {f"sketch{i}": ops.decode(bytes(ops.encode(sketch))) for i, sketch in enumerate(sketches)}
 
 

@@ -20,7 +20,9 @@ SELDOM = {**JOB, "checkpoint": {"every_s": EVERY_S}}
 @pytest.fixture
 def written(monkeypatch):
     records, write = [], JobDisk.write
-    monkeypatch.setattr(JobDisk, "write", lambda disk, record, *rest: (records.append(record), write(disk, record, *rest)))
+    monkeypatch.setattr(
+        JobDisk, "write", lambda disk, record, *rest: (records.append(record), write(disk, record, *rest))
+    )
     return records
 
 

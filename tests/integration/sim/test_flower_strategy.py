@@ -44,13 +44,21 @@ class Stepper(Learner):
 
 
 def job_of(project="", **keys):
-    plain = {"name": "app", "method": {"name": "fedavg"}, "nodes": {"count": 3}, "train": {"rounds": 2}, "evaluation": {"where": "none"}}
+    plain = {
+        "name": "app",
+        "method": {"name": "fedavg"},
+        "nodes": {"count": 3},
+        "train": {"rounds": 2},
+        "evaluation": {"where": "none"},
+    }
     return job_from({**plain, "learner": {"flower": "stepper:Stepper", "project": str(project)}, **keys})
 
 
 def reporting(strategy):
     def open_backend(job, slots, roster_size):
-        backend, costs = torch_backend(replace(job, learner=replace(job.learner, flower="", factory=job.learner.flower)), slots, roster_size)
+        backend, costs = torch_backend(
+            replace(job, learner=replace(job.learner, flower="", factory=job.learner.flower)), slots, roster_size
+        )
         backend.examples = replace(backend.examples, flower=strategy)
         return backend, costs
 
@@ -86,7 +94,10 @@ def test_the_strategy_outlives_the_coordinator(tmp_path, keeps_journal):
 
 
 def agreed(monkeypatch, **reports):
-    workers = {node: SimpleNamespace(examples=ExampleSummary((), flower=strategy)) for node, strategy in sorted(reports.items())}
+    workers = {
+        node: SimpleNamespace(examples=ExampleSummary((), flower=strategy))
+        for node, strategy in sorted(reports.items())
+    }
     monkeypatch.setattr(lifecycle, "workers_of", lambda job, registry: workers)
     return lifecycle._agreed_strategy(None, None)
 
@@ -120,7 +131,14 @@ def test_a_submission_that_is_repeated_is_still_the_same_job(keys):
     assert warnings(amended, MEDIAN, begun=True) == []
 
 
-@pytest.mark.parametrize("keys", [{"method": {"name": "fog"}}, {"rounds": {"mode": "async", "buffer": 2}}, {"privacy": {"secure_aggregation": True}}])
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"method": {"name": "fog"}},
+        {"rounds": {"mode": "async", "buffer": 2}},
+        {"privacy": {"secure_aggregation": True}},
+    ],
+)
 def test_a_server_optimiser_goes_with_trees_asynchronous_rounds_and_secure_aggregation(keys):
     assert with_flower_strategy(job_of(**keys), MOMENTUM).strategy.arguments == MOMENTUM.arguments
 

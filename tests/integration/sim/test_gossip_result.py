@@ -37,7 +37,9 @@ class Watched(TorchBackend):
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         outputs, measured = super().run(op, task, inputs, params)
         if op in ("settle", "track"):
-            self.last[task] = {name: np.array(value, float) for name, value in Arrays.decode(self.encode(outputs["weights"])).items()}
+            self.last[task] = {
+                name: np.array(value, float) for name, value in Arrays.decode(self.encode(outputs["weights"])).items()
+            }
         return outputs, measured
 
 
@@ -49,7 +51,11 @@ def shown(world: Simulation, name: str) -> JobStatus:
     "sections",
     [
         pytest.param({}, id="central"),
-        pytest.param({"evaluation": {"where": "federated"}, "compression": {"up": {"topk": 0.2}}}, id="federated and compressed", marks=slow),
+        pytest.param(
+            {"evaluation": {"where": "federated"}, "compression": {"up": {"topk": 0.2}}},
+            id="federated and compressed",
+            marks=slow,
+        ),
         pytest.param({"evaluation": {"by": "data_node"}}, id="data_node", marks=slow),
         pytest.param({"method": {"name": "gossip", "tracking": True}}, id="tracking", marks=slow),
     ],
@@ -73,15 +79,27 @@ def test_the_result_and_its_accuracy_are_those_of_the_weighted_mean(sections: di
     assert len(set(examples)) == PEERS
     for name, tensor in result.items():
         models = [backend.last[f"peer-{slot}"][name] for slot in range(PEERS)]
-        assert np.abs(tensor - np.average(models, axis=0, weights=examples)).max() <= 1e-6 < min(np.abs(tensor - each).max() for each in models)
+        assert (
+            np.abs(tensor - np.average(models, axis=0, weights=examples)).max()
+            <= 1e-6
+            < min(np.abs(tensor - each).max() for each in models)
+        )
     federated = status["spec"]["evaluation"]["where"] == "federated"
-    parts = [rows.take(slice(None)) for rows in (map(backend.rows.held_out, range(PEERS)) if federated else [backend.rows.test()])]
+    parts = [
+        rows.take(slice(None))
+        for rows in (map(backend.rows.held_out, range(PEERS)) if federated else [backend.rows.test()])
+    ]
     x, y = (np.concatenate([part[column].numpy() for part in parts]) for column in (0, 1))
-    accuracy = np.mean((x.reshape(len(x), -1) @ result["head.linear.weight"].T + result["head.linear.bias"]).argmax(1) == y)
+    accuracy = np.mean(
+        (x.reshape(len(x), -1) @ result["head.linear.weight"].T + result["head.linear.bias"]).argmax(1) == y
+    )
     first, last = status["history"]
     assert [status["metrics"]["accuracy"], last["accuracy"]] == pytest.approx([accuracy] * 2, abs=1e-6)
     assert first["accuracy"] is not None and first["evaluated_peer"]["round"] in (1, 2) and "evaluated_peer" not in last
-    assert dict(summary_rows(shown(world, "mean")))["result"] == "the mean of the last models of 4 of 4 peers, weighted by examples"
+    assert (
+        dict(summary_rows(shown(world, "mean")))["result"]
+        == "the mean of the last models of 4 of 4 peers, weighted by examples"
+    )
     assert "{node}, round {round}".format(**first["evaluated_peer"]) in history_lines(shown(world, "mean"))[1]
 
 
@@ -91,14 +109,21 @@ class Ring:
     def __init__(self, rounds: int = 2) -> None:
         spec = {**chaos.RING_JOB, "train": {"rounds": rounds}}
         self.book = RingOracle(job_from(spec), {}, PEERS)
-        self.world = Simulation((*flat_fleet(PEERS), chaos.CLOUD_2), chaos.SLOW, lambda file, *_: (self.book, nominal_costs(file, 256)))
+        self.world = Simulation(
+            (*flat_fleet(PEERS), chaos.CLOUD_2), chaos.SLOW, lambda file, *_: (self.book, nominal_costs(file, 256))
+        )
         self.name = self.world.submit(spec)
 
     def until(self, reached: Any) -> None:
         """Run until the observer's machine is in that state."""
 
         def there() -> bool:
-            hosts = [worker.core.host for node in self.world.nodes.values() for worker in node.workers.values() if worker.core.host]
+            hosts = [
+                worker.core.host
+                for node in self.world.nodes.values()
+                for worker in node.workers.values()
+                if worker.core.host
+            ]
             return any(reached(task.machine) for host in hosts if (task := host._host_state.tasks.get("observer")))
 
         self.world.kernel.run(self.world.kernel.now + 100.0, there)
@@ -136,7 +161,10 @@ def test_the_status_names_a_peer_that_died_at_the_end():
     ring.until(lambda observer: observer.collector)
     ring.world.inject(Schedule([Fault(0.0, "power_loss", node := ring.node("peer-1"), 1e4)]))
     assert ring.parts() == ["averaged", "away", "averaged", "averaged"]
-    assert dict(summary_rows(shown(ring.world, ring.name)))["not in the result"] == f"the model of {node}: the node was offline"
+    assert (
+        dict(summary_rows(shown(ring.world, ring.name)))["not in the result"]
+        == f"the model of {node}: the node was offline"
+    )
 
 
 @slow
@@ -155,7 +183,9 @@ def test_the_oracle_finds_a_result_or_an_accuracy_that_is_not_the_means():
     ring = Ring()
     ring.parts()
     status, result = ring.world.status(ring.name), ring.world.coordinator.results[ring.name]
-    shifted = msgspec.msgpack.encode([value + 1e-5 * (not at) for at, value in enumerate(msgspec.msgpack.decode(result))])
+    shifted = msgspec.msgpack.encode(
+        [value + 1e-5 * (not at) for at, value in enumerate(msgspec.msgpack.decode(result))]
+    )
     assert "not the weighted mean" in ring.book.verify(status, shifted, range(PEERS)).violations[0]
     status["metrics"]["accuracy"] = status["history"][0]["accuracy"]
     assert "the status says" in ring.book.verify(status, result, range(PEERS)).violations[0]

@@ -21,7 +21,9 @@ TREE = {"method": {"name": "fog", "local_steps": 2}, "topology": {"layers": [{"o
 class Lame(SharesBackend):
     """Training fails for some slots, in the given rounds."""
 
-    def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, lame: Mapping[int, Collection[int]]) -> None:
+    def __init__(
+        self, job: JobFile, slots: Mapping[str, int], roster_size: int, lame: Mapping[int, Collection[int]]
+    ) -> None:
         super().__init__(job, slots, roster_size)
         self.lame = lame
 
@@ -31,7 +33,9 @@ class Lame(SharesBackend):
         return super().run(op, task, inputs, params)
 
 
-def ended(lame: Mapping[int, Collection[int]], slowness: Mapping[str, float] = {}, **sections: Any) -> tuple[Simulation, dict[str, Any]]:
+def ended(
+    lame: Mapping[int, Collection[int]], slowness: Mapping[str, float] = {}, **sections: Any
+) -> tuple[Simulation, dict[str, Any]]:
     def backend(job: JobFile, slots: dict[str, int], roster_size: int) -> Any:
         opened = Lame(job, slots, roster_size, lame)
         return opened, nominal_costs(job, 256)
@@ -80,18 +84,30 @@ def test_a_job_in_which_no_node_can_train_names_the_node_beside_the_slot():
 
 @pytest.mark.parametrize("method", [{}, TREE], ids=["fedavg", "fog"])
 def test_a_node_whose_updates_always_come_too_late_is_named(method: dict[str, Any]):
-    _, status = ended({}, {"node-2": 20.0}, stragglers={"quorum": 0.5, "grace_s": 2.0}, **method)  # enough for all others
-    assert status["line"] == "finished after 4 of 4 rounds: node-2 contributed nothing in 4 of 4 rounds: its update came too late or was refused"
+    _, status = ended(
+        {}, {"node-2": 20.0}, stragglers={"quorum": 0.5, "grace_s": 2.0}, **method
+    )  # enough for all others
+    assert (
+        status["line"]
+        == "finished after 4 of 4 rounds: node-2 contributed nothing in 4 of 4 rounds: its update came too late or was refused"
+    )
 
 
 def test_late_updates_that_are_accepted_count():
-    _, status = ended({}, {"node-2": 3.0}, train={"rounds": 12}, stragglers={"quorum": 0.5, "grace_s": 0.1, "late": "accept", "late_rounds": 8})
+    _, status = ended(
+        {},
+        {"node-2": 3.0},
+        train={"rounds": 12},
+        stragglers={"quorum": 0.5, "grace_s": 0.1, "late": "accept", "late_rounds": 8},
+    )
     assert status["line"] == "finished after 12 of 12 rounds"
 
 
 @pytest.mark.parametrize("method", [{}, TREE], ids=["fedavg", "fog"])
 def test_nodes_that_were_not_chosen_are_neither_named_nor_absent(method: dict[str, Any]):
-    _, status = ended({}, participation={"count": 1}, train={"rounds": 3}, **method)  # at least one node is never chosen
+    _, status = ended(
+        {}, participation={"count": 1}, train={"rounds": 3}, **method
+    )  # at least one node is never chosen
     assert (status["line"], status["problems"]) == ("finished after 3 of 3 rounds", [])
     assert [(record["updates"], record["absent"]) for record in status["history"]] == [(1, [])] * 3
 

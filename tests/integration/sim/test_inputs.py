@@ -23,7 +23,9 @@ JOB = {
 }
 
 
-def test_a_simulated_job_has_one_scale_also_after_a_worker_and_the_coordinator_were_restarted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_simulated_job_has_one_scale_also_after_a_worker_and_the_coordinator_were_restarted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     x = np.random.default_rng(0).normal([1e8, -3.0], [2.0, 0.01], (300, 2))
     y = (x[:, 0] > 1e8).astype(int)
     (tmp_path / "far").mkdir()

@@ -48,7 +48,11 @@ def test_a_fault_that_costs_no_source_changes_nothing(kind: str, node: str, seco
 
 def test_all_go_back_behind_the_save_of_a_lost_junction_if_a_source_may_lack_it():
     """The new junction begins at Save 3. A source does not answer, so all go back to Save 2, which they must still have."""
-    faults = [Fault(16.53, "freeze", "node-2", 11.5), Fault(17.85, "half_open", "cloud-1", 21.9), Fault(18.22, "half_open", "node-3", 17.4)]
+    faults = [
+        Fault(16.53, "freeze", "node-2", 11.5),
+        Fault(17.85, "half_open", "cloud-1", 21.9),
+        Fault(18.22, "half_open", "node-3", 17.4),
+    ]
     assert chaos.play(1, Schedule(faults), SHORT)[0].violations == ()
 
 
@@ -89,5 +93,12 @@ def test_the_book_sees_a_wrong_loss_and_a_wrong_model():
     status = world.run(world.submit(SHORT.job), 60.0)
     history, method = status["history"], SHORT.job["method"]
     assert compare_with_one_process(history, status["digest"], method, range(4)) == []
-    assert len(compare_with_one_process([*history[:3], {**history[3], "absent": [2]}, *history[4:]], status["digest"], method, range(4))) == 2
+    assert (
+        len(
+            compare_with_one_process(
+                [*history[:3], {**history[3], "absent": [2]}, *history[4:]], status["digest"], method, range(4)
+            )
+        )
+        == 2
+    )
     assert len(compare_with_one_process(history, "", method, range(4))) == 1

@@ -22,7 +22,9 @@ METHODS: dict[str, dict[str, Any]] = {
 }
 
 
-def ended(method: str, rounds: int, backend: Any = torch_backend, hidden: int = 8, **evaluation: Any) -> tuple[Simulation, dict[str, Any]]:
+def ended(
+    method: str, rounds: int, backend: Any = torch_backend, hidden: int = 8, **evaluation: Any
+) -> tuple[Simulation, dict[str, Any]]:
     spec = {
         "name": "kept",
         "method": {"name": method, **METHODS[method]},
@@ -48,7 +50,11 @@ def test_every_kth_model_is_that_of_its_round(method: str):
     if method != "gossip":  # which takes the model that a peer has when it is asked
         assert kept[2] == ended(method, 2)[0].coordinator.results["kept"]
     body = world.coordinator.ask(FetchResult("kept", "4"))
-    assert body.round == 4 and body.numbers["accuracy"] == next(entry for entry in body.status.history if entry.round == 4).numbers["accuracy"]
+    assert (
+        body.round == 4
+        and body.numbers["accuracy"]
+        == next(entry for entry in body.status.history if entry.round == 4).numbers["accuracy"]
+    )
 
 
 def test_the_best_rated_model_is_kept_alone():
@@ -64,7 +70,10 @@ def test_the_best_rated_model_is_kept_alone():
 def test_a_model_that_was_not_kept_is_refused_with_the_key_that_keeps_it():
     world, _ = ended("fedavg", ROUNDS, standin_backend, keep_every=3)
     refused = world.coordinator.request("job.result", job="kept", round="2")
-    assert (refused.exit_code, refused.error) == (4, "the model of round 2 was not kept, only of 3, 5; set evaluation.keep_every in the job file")
+    assert (refused.exit_code, refused.error) == (
+        4,
+        "the model of round 2 was not kept, only of 3, 5; set evaluation.keep_every in the job file",
+    )
     assert world.coordinator.request("job.result", job="kept", round="5").body["round"] == 0
     assert world.coordinator.request("job.result", job="kept", round="last").exit_code == 2
 

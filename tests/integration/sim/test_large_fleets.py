@@ -35,7 +35,9 @@ def finished(world: Simulation, rounds: int = 2) -> dict[str, Any]:
 @pytest.mark.slow
 def test_the_work_per_node_does_not_grow_with_the_fleet():
     def work(nodes: int) -> Counter[str]:
-        with lines_by_file("fog_sim", "fog_agent/worker", "fog_common/runtime", "fog_common/transfer", "fog_learning/protocols/star") as lines:
+        with lines_by_file(
+            "fog_sim", "fog_agent/worker", "fog_common/runtime", "fog_common/transfer", "fog_learning/protocols/star"
+        ) as lines:
             finished(fleet(nodes))
         return lines
 
@@ -75,7 +77,9 @@ def test_a_node_reports_only_its_own_rows_of_the_shared_backend():
     world, told, tap = fleet(3, torch_backend), set[tuple[int, ...]](), Wiretap()
 
     def note(topic: str, payload: bytes) -> None:
-        if topic.endswith("/ctl") and isinstance(beat := messages.decode(tap.expand(topic, payload)), messages.Heartbeat):
+        if topic.endswith("/ctl") and isinstance(
+            beat := messages.decode(tap.expand(topic, payload)), messages.Heartbeat
+        ):
             told.update(tuple(worker.examples.rows) for worker in beat.workers if worker.examples is not None)
 
     world.broker.on_message = note

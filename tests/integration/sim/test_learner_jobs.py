@@ -35,13 +35,21 @@ def simulated(spec, nodes=5):
 
 
 def test_fedavg_gives_the_weighted_mean_of_learners_that_keep_their_state():
-    module = importlib.util.module_from_spec(found := importlib.util.spec_from_file_location("linear", PROJECT / "linear.py"))
+    module = importlib.util.module_from_spec(
+        found := importlib.util.spec_from_file_location("linear", PROJECT / "linear.py")
+    )
     found.loader.exec_module(module)
     nodes = [(module.Linear(foglearn.Context(slot, 3), momentum=0.5), {}) for slot in range(3)]
     weights, rows = nodes[0][0].initial_weights(), [learner.num_examples() for learner, _ in nodes]
     for number in (1, 2, 3):
-        updates = [each.train({k: v.copy() for k, v in weights.items()}, foglearn.Round(number, state=state))[0] for each, state in nodes]
-        weights = {k: np.asarray(np.average([update[k] for update in updates], axis=0, weights=rows), v.dtype) for k, v in weights.items()}
+        updates = [
+            each.train({k: v.copy() for k, v in weights.items()}, foglearn.Round(number, state=state))[0]
+            for each, state in nodes
+        ]
+        weights = {
+            k: np.asarray(np.average([update[k] for update in updates], axis=0, weights=rows), v.dtype)
+            for k, v in weights.items()
+        }
     run = run_local(job_from(learner_spec(learner={"arguments": {"momentum": 0.5}})), 3)
     assert run.weights["seen"] == 3
     for name in ("w", "bias"):
@@ -54,7 +62,10 @@ def test_fedavg_gives_the_weighted_mean_of_learners_that_keep_their_state():
         {"evaluation": {"where": "federated"}, "compression": TOP},
         {"evaluation": {"by": "data_node"}, "aggregation": "median"},
         {"participation": {"count": 2, "by": "importance"}},
-        {"method": {"name": "fedavg", "server_optimizer": "momentum", "beta1": 0.2}, "aggregation": {"rule": "krum", "byzantine": 1}},
+        {
+            "method": {"name": "fedavg", "server_optimizer": "momentum", "beta1": 0.2},
+            "aggregation": {"rule": "krum", "byzantine": 1},
+        },
         {"rounds": {"mode": "async", "buffer": 2}, "compression": TOP},
         {"method": FOG, "topology": TREE, "compression": {"up": {"quantize": 8}}, "aggregation": "median"},
         {"method": {"name": "fog", "mode": "d2d", "uplink": "diversity"}, "topology": TREE},
@@ -71,15 +82,21 @@ def test_a_learner_learns(keys):
 
 @pytest.mark.parametrize("keys", tiered_cases([{"compression": {"up": {"quantize": 8}}}, {}], 0, 1), ids="-".join)
 def test_the_peers_of_gossip_evaluate_the_result_by_their_learners(keys):
-    module = importlib.util.module_from_spec(found := importlib.util.spec_from_file_location("linear", PROJECT / "linear.py"))
+    module = importlib.util.module_from_spec(
+        found := importlib.util.spec_from_file_location("linear", PROJECT / "linear.py")
+    )
     found.loader.exec_module(module)
     run = run_local(job_from(learner_spec(learner=MAE, method=GOSSIP, evaluation={"where": "federated"}, **keys)), 3)
-    rows, metrics = zip(*(module.Linear(foglearn.Context(slot, 3)).evaluate(dict(run.weights)) for slot in range(3)), strict=True)
+    rows, metrics = zip(
+        *(module.Linear(foglearn.Context(slot, 3)).evaluate(dict(run.weights)) for slot in range(3)), strict=True
+    )
     assert run.history[-1].numbers["mae"] == pytest.approx(np.average([each["mae"] for each in metrics], weights=rows))
 
 
 def test_the_example_of_the_manual_runs(tmp_path):
-    blocks = re.findall(r"```\w+\n# (\S+)\n(.*?)```", (ROOT / "docs/how-to/learners.md").read_text(encoding="utf-8"), re.DOTALL)
+    blocks = re.findall(
+        r"```\w+\n# (\S+)\n(.*?)```", (ROOT / "docs/how-to/learners.md").read_text(encoding="utf-8"), re.DOTALL
+    )
     for name, text in blocks:
         (tmp_path / name).write_text(text)
     np.testing.assert_allclose(run_local(load_job(tmp_path / "job.yaml")).weights["w"], [1, 2, 3, 4], atol=1e-3)
@@ -91,7 +108,11 @@ def test_the_preflight_gives_placement_the_time_and_memory():
     assert job.plan.seconds > 0 and job.plan.round_steps == 1
 
 
-@pytest.mark.parametrize("keys", [{}, {"rounds": {"mode": "async", "buffer": 2}}, {"method": FOG, "topology": TREE}, {"method": GOSSIP}], ids=str)
+@pytest.mark.parametrize(
+    "keys",
+    [{}, {"rounds": {"mode": "async", "buffer": 2}}, {"method": FOG, "topology": TREE}, {"method": GOSSIP}],
+    ids=str,
+)
 def test_code_that_fails_later_ends_the_job_with_node_and_line(keys):
     status, _ = simulated(faulty_spec("raises", since=2, train={"rounds": 8}, **keys))
     assert status["state"] == "failed"
@@ -109,7 +130,9 @@ def test_code_that_fails_later_ends_the_job_with_node_and_line(keys):
 def test_one_nodes_report_does_not_decide_for_the_job(monkeypatch, lie):
     disclosed = hosting.disclosable_examples
     monkeypatch.setattr(
-        hosting, "disclosable_examples", lambda told, setup, job: disclosed(told and lie(told) if setup.node == "cloud-1" else told, setup, job)
+        hosting,
+        "disclosable_examples",
+        lambda told, setup, job: disclosed(told and lie(told) if setup.node == "cloud-1" else told, setup, job),
     )
     status, job = simulated(learner_spec(), nodes=2)
     assert status["state"] == "finished" and job.inputs.shared.values == 42 and max(job.memory_needs.values()) < 2**30

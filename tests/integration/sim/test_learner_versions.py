@@ -52,7 +52,12 @@ def test_the_versions_are_those_that_the_learners_process_has_imported(tmp_path,
     world = fleet_for(job, 2, torch_backend)
     submit_result(world, job, run_on(world, job, lambda closed, rounds: None))
     versions = world.coordinator.ask(FetchResult(job.name, "")).model.versions
-    expected = {"python": platform.python_version(), "numpy": np.__version__, "plainname": "2.5.0a0+872d972e41.nv24.8", "other-package": "1.2"}
+    expected = {
+        "python": platform.python_version(),
+        "numpy": np.__version__,
+        "plainname": "2.5.0a0+872d972e41.nv24.8",
+        "other-package": "1.2",
+    }
     assert {name: versions.get(name) for name in expected} == expected
     assert versions["foglearn"] == version() and not versions.keys() & {"torch", "onnxruntime", "unused", "helper"}
 
@@ -67,7 +72,9 @@ def test_nodes_that_differ_are_all_listed_and_the_server_is_not(monkeypatch):
     }
     disclosed = hosting.disclosable_examples
     monkeypatch.setattr(
-        hosting, "disclosable_examples", lambda told, setup, job: disclosed(told and replace(told, libraries=reported[setup.node]), setup, job)
+        hosting,
+        "disclosable_examples",
+        lambda told, setup, job: disclosed(told and replace(told, libraries=reported[setup.node]), setup, job),
     )
     world = Simulation(4, PRESETS["lan"], torch_backend)
     name = world.submit(learner_spec())
@@ -78,7 +85,10 @@ def test_nodes_that_differ_are_all_listed_and_the_server_is_not(monkeypatch):
     assert len(versions) == 1 + MAX_LIBRARIES
 
 
-@pytest.mark.parametrize("libraries", [{"torch": "2\x1b[2J"}, {"a b": "1"}, {"torch": "1" * 200}, {f"l{n}": "1" for n in range(MAX_LIBRARIES + 1)}])
+@pytest.mark.parametrize(
+    "libraries",
+    [{"torch": "2\x1b[2J"}, {"a b": "1"}, {"torch": "1" * 200}, {f"l{n}": "1" for n in range(MAX_LIBRARIES + 1)}],
+)
 def test_a_report_is_bounded_and_a_worker_sends_only_what_fits(libraries):
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert({"shape": (), "libraries": libraries}, ExampleSummary)

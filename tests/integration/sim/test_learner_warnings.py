@@ -61,7 +61,10 @@ def test_the_others_train_without_a_node_that_has_no_examples(keys):
     ("spec", "said"),
     [
         (uneven("empty", range(4)), "num_examples is 0 on every node"),
-        (uneven("empty", rounds={"mode": "async", "buffer": 2}), "node-2: num_examples is 0, and `rounds: async` needs"),
+        (
+            uneven("empty", rounds={"mode": "async", "buffer": 2}),
+            "node-2: num_examples is 0, and `rounds: async` needs",
+        ),
         (uneven("unreadable"), "node-2: uneven:Uneven raised ValueError"),
         (uneven("unreadable", [0]), "node-1: uneven:Uneven raised ValueError"),
     ],
@@ -71,12 +74,21 @@ def test_a_refusal_names_only_the_nodes_that_it_concerns(spec, said):
     assert problem.startswith(said)
 
 
-@pytest.mark.parametrize("keys", [{}, SECURE, {"method": {"name": "fog", "mode": "vertical"}, **TREE}, {"method": {"name": "gossip"}}], ids=str)
+@pytest.mark.parametrize(
+    "keys",
+    [{}, SECURE, {"method": {"name": "fog", "mode": "vertical"}, **TREE}, {"method": {"name": "gossip"}}],
+    ids=str,
+)
 def test_a_metric_that_is_undefined_on_one_node_is_the_mean_of_the_others(keys):
     status = simulated(uneven("undefined", [0], {"val/auc": "max"}, **keys))
     assert (status["state"], status["problems"]) == ("finished", []), status["line"]
-    assert [status["history"][-1][name] for name in ("val_auc", "train_grad_norm")] == pytest.approx([0.75, 2.0], abs=1e-3)
-    assert sorted(text.split(": ")[:2] for text in status["warnings"]) == [["node-1", "train_grad_norm"], ["node-1", "val_auc"]]
+    assert [status["history"][-1][name] for name in ("val_auc", "train_grad_norm")] == pytest.approx(
+        [0.75, 2.0], abs=1e-3
+    )
+    assert sorted(text.split(": ")[:2] for text in status["warnings"]) == [
+        ["node-1", "train_grad_norm"],
+        ["node-1", "val_auc"],
+    ]
 
 
 @pytest.mark.parametrize("options", [[], ["--local"], ["--seeds", "2"]], ids=str)
@@ -97,7 +109,9 @@ def test_python_warns_too():
 def test_a_private_job_shows_only_the_warnings_that_are_public(monkeypatch):
     monkeypatch.setattr(hosting, "warnings_of", lambda *_: ["a row is odd", public("the code is odd")])
     private = {"privacy": {"dp": {"epsilon": 50, "clip": 1.0, "unit": "node"}}, "evaluation": {"where": "none"}}
-    status = simulated({"name": "own", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 1}, **private})
+    status = simulated(
+        {"name": "own", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 1}, **private}
+    )
     assert [text.partition(": ")[2] for text in status["warnings"]] == ["the code is odd"]
 
 
@@ -141,14 +155,21 @@ def script(folder, more="", **arguments):
     (folder / "parts").mkdir()
     (folder / "parts/data.py").write_text("target = None")
     (folder / "script.py").write_text(SCRIPT.format(more=more))
-    return learner_spec("script:Script", {"project": str(folder), "arguments": arguments}, train={"rounds": 1}, evaluation={"where": "none"})
+    return learner_spec(
+        "script:Script",
+        {"project": str(folder), "arguments": arguments},
+        train={"rounds": 1},
+        evaluation={"where": "none"},
+    )
 
 
 def test_each_simulated_node_has_its_own_globals(tmp_path):
     assert run_local(job_from(script(tmp_path)), 4).weights["w"].tolist() == [16, 16]
 
 
-@pytest.mark.parametrize("draw", ["np.random.rand()", pytest.param("__import__('torch').rand(1).item()", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "draw", ["np.random.rand()", pytest.param("__import__('torch').rand(1).item()", marks=pytest.mark.slow)]
+)
 def test_the_copies_of_a_module_draw_the_same_numbers(tmp_path, draw):
     run_local(job_from(script(tmp_path, f"print({draw}, file=open('draws', 'a'), flush=True)")), 3)
     first, *others = (tmp_path / "draws").read_text().split()

@@ -17,7 +17,11 @@ from fogctl.show.output import node_state_text
 
 @pytest.mark.parametrize(
     ("kind", "why", "state"),
-    [("stop", "its agent was stopped", "stopped"), ("kill_agent", "its connection ended", "offline"), ("drain", "the node is drained", "draining")],
+    [
+        ("stop", "its agent was stopped", "stopped"),
+        ("kill_agent", "its connection ended", "offline"),
+        ("drain", "the node is drained", "draining"),
+    ],
 )
 def test_a_task_leaves_with_its_reason_in_plain_words(kind: str, why: str, state: str):
     trace = io.StringIO()

@@ -31,7 +31,11 @@ def example(name: str, rounds: int = 2, **sections: dict[str, Any]) -> JobFile:
     return job_from(spec)
 
 
-CASES = [("digits", {}), ("fpl", {"round_steps": 2}), *((name, {}) for name in ("personal", "fog", "gossip", "compressed", "distill", "fcddt-auto"))]
+CASES = [
+    ("digits", {}),
+    ("fpl", {"round_steps": 2}),
+    *((name, {}) for name in ("personal", "fog", "gossip", "compressed", "distill", "fcddt-auto")),
+]
 
 
 @pytest.mark.parametrize(("name", "method"), tiered_cases(CASES, 2, 3))
@@ -41,10 +45,18 @@ def test_it_gives_the_bits_of_the_simulator(name: str, method: dict[str, Any]):
     assert world.run(world.submit(job_spec(job)), 600.0)["state"] == "finished"
     assert world.coordinator.core is not None
     entry, local = world.coordinator.core.job_table[job.name], run_local(job)
-    assert [record.numbers for record in local.history] == [entry.history.rounds[number].record.numbers for number in sorted(entry.history.rounds)]
+    assert [record.numbers for record in local.history] == [
+        entry.history.rounds[number].record.numbers for number in sorted(entry.history.rounds)
+    ]
     assert local.numbers == entry.job.metrics
-    assert (b"" if local.weights is None else local.backend.encode(local.weights)) == world.coordinator.results[job.name]
-    own = {slot: world.coordinator.files.contents[blob.digest] for slot, blob in entry.job.personalised_models.items() if not isinstance(blob, str)}
+    assert (b"" if local.weights is None else local.backend.encode(local.weights)) == world.coordinator.results[
+        job.name
+    ]
+    own = {
+        slot: world.coordinator.files.contents[blob.digest]
+        for slot, blob in entry.job.personalised_models.items()
+        if not isinstance(blob, str)
+    }
     assert {slot: local.backend.encode(model) for slot, model in local.own.items()} == own
     assert bool(own) == (name in ("personal", "distill"))
 
@@ -60,12 +72,17 @@ def test_models_of_past_rounds_are_dropped(monkeypatch: pytest.MonkeyPatch):
     ("answer", "why"),
     [
         ([], r"in round 1: no task can continue; server waits for .*\(trainer-0, trainer-1\)"),
-        ([RunOp("none", {}, ("lost",))], "no task can continue; .*the last op that failed was none: method fedavg names no op 'none'"),
+        (
+            [RunOp("none", {}, ("lost",))],
+            "no task can continue; .*the last op that failed was none: method fedavg names no op 'none'",
+        ),
         ([RunOp("none", {}, ("lost",)), Cancel(("lost",))], r"no task can continue; [^;]*$"),
         ([RollBack(0, "lost")], r"trainer-0 goes back to its checkpoint 0 \(lost\), and a local run keeps none"),
     ],
 )
-def test_a_job_that_cannot_go_on_says_who_waits_for_what(answer: list[Command], why: str, monkeypatch: pytest.MonkeyPatch):
+def test_a_job_that_cannot_go_on_says_who_waits_for_what(
+    answer: list[Command], why: str, monkeypatch: pytest.MonkeyPatch
+):
     def step(machine: Any, event: Event, now: float) -> list[Command]:
         return answer if isinstance(event, Started) else []
 
@@ -80,7 +97,11 @@ def test_a_task_that_only_wakes_does_not_keep_the_run_going(monkeypatch: pytest.
     job = example("digits")
     monkeypatch.setattr(direct_calls, "MAX_IDLE_TIMERS", 10)
     kind = method_of(job).role("trainer").machine
-    monkeypatch.setattr(kind, "step", lambda machine, event, now: [SetTimer(now + 1.0)] if isinstance(event, Started | TimerFired) else [])
+    monkeypatch.setattr(
+        kind,
+        "step",
+        lambda machine, event, now: [SetTimer(now + 1.0)] if isinstance(event, Started | TimerFired) else [],
+    )
     with pytest.raises(JobFailed, match="no task can continue"):
         run_local(job, 2)
 
@@ -96,7 +117,11 @@ def test_a_failed_op_ends_the_job_with_its_reason(monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.parametrize(
     ("sections", "why"),
-    [({"budgets": {"time_s": 5}}, "a local run has no seconds"), ({"data": {"name": "absent"}}, "absent"), ({"nodes": {"count": 3}}, "2 of 3 nodes")],
+    [
+        ({"budgets": {"time_s": 5}}, "a local run has no seconds"),
+        ({"data": {"name": "absent"}}, "absent"),
+        ({"nodes": {"count": 3}}, "2 of 3 nodes"),
+    ],
 )
 def test_a_job_that_cannot_begin_is_refused(sections: dict[str, Any], why: str):
     with pytest.raises(ConfigError, match=why):
@@ -108,7 +133,10 @@ def test_fogctl_writes_the_models_that_the_simulator_writes(tmp_path: Path, caps
     assert run(capsys, *common, "--out", str(tmp_path / "simulated"))[0] == 0
     code, out, _ = run(capsys, *common, "--local", "--out", str(tmp_path / "local"), "--json")
     assert code == 0 and data_of(out)["history"][-1]["accuracy"] == data_of(out)["accuracy"] > 0
-    simulated, local = ({path.name: path.read_bytes() for path in (tmp_path / name).rglob("*.safetensors")} for name in ("simulated", "local"))
+    simulated, local = (
+        {path.name: path.read_bytes() for path in (tmp_path / name).rglob("*.safetensors")}
+        for name in ("simulated", "local")
+    )
     assert len(local) == 4 and local == simulated
     code, _, error = run(capsys, *common, "--local", "--links", "lte")
     assert code == 2 and "--local has no links" in error

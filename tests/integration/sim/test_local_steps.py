@@ -12,20 +12,34 @@ from fog_sim.links import PRESETS
 from fog_sim.world import Simulation
 from support.mobility import run_to_finish
 
-JOB = {"name": "a", "method": {"name": "fedavg", "local_steps": "auto"}, "model": {"name": "mlp", "hidden": [8]}, "train": {"rounds": 2}}
+JOB = {
+    "name": "a",
+    "method": {"name": "fedavg", "local_steps": "auto"},
+    "model": {"name": "mlp", "hidden": [8]},
+    "train": {"rounds": 2},
+}
 TREE = {"method": {"name": "fog", "local_steps": "auto"}, "topology": {"layers": [{"size": 2}]}}
 CODED = {"compression": {"up": {"topk": 0.1}}}
 
 
 def chosen(exchange_s=1.0, loss=1.0, training_s=10.0, budgets=Budgets(), **fields):
     chooser = StepChooser(budgets, **fields)
-    assert chooser.close_round({"loss": loss, "start_loss": 1.0, "training_s": training_s}, 10.0 + exchange_s, 20.0, 2) == {"local_steps": 10}
+    assert chooser.close_round(
+        {"loss": loss, "start_loss": 1.0, "training_s": training_s}, 10.0 + exchange_s, 20.0, 2
+    ) == {"local_steps": 10}
     return chooser.steps
 
 
 def test_slow_links_lengthen_a_round_and_drifting_nodes_shorten_it():
-    assert [chosen(), chosen(exchange_s=16), chosen(loss=0.25)] == [round(factor * HORIZON_SCALE**0.5) for factor in (1, 4, 0.125)]
-    assert (chosen(exchange_s=1e9), chosen(training_s=1e30), chosen(training_s=0.0), chosen(loss=-3.0)) == (1000, 1, 10, 1)
+    assert [chosen(), chosen(exchange_s=16), chosen(loss=0.25)] == [
+        round(factor * HORIZON_SCALE**0.5) for factor in (1, 4, 0.125)
+    ]
+    assert (chosen(exchange_s=1e9), chosen(training_s=1e30), chosen(training_s=0.0), chosen(loss=-3.0)) == (
+        1000,
+        1,
+        10,
+        1,
+    )
 
 
 def test_a_round_fits_the_deadline_and_what_is_left_of_a_budget():

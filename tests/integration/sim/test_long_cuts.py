@@ -48,7 +48,9 @@ class Watched:
         self.labels: dict[str, int] = {}
         """Newest Save of each task."""
         self.world.on_checkpoint = self._on_saved
-        self.job = self.world.submit({"name": "cut", "model": {"name": "mlp", "hidden": [8]}, "train": {"rounds": rounds}, **spec})
+        self.job = self.world.submit(
+            {"name": "cut", "model": {"name": "mlp", "hidden": [8]}, "train": {"rounds": rounds}, **spec}
+        )
 
     def _on_saved(self, node: str, record: CheckpointRecord, replica: bool) -> None:
         if not replica:
@@ -66,7 +68,9 @@ class Watched:
             for name, node in self.world.nodes.items():
                 for worker in node.workers.values():
                     if worker.core.host is not None:
-                        self.letters[name] = max(self.letters.get(name, 0), len(unacked_messages(worker.core.host.endpoint)))
+                        self.letters[name] = max(
+                            self.letters.get(name, 0), len(unacked_messages(worker.core.host.endpoint))
+                        )
 
     def rounds_of(self, task: str, more: int) -> None:
         """Wait for so many rounds of that task."""
@@ -90,7 +94,11 @@ class Watched:
 @pytest.mark.parametrize("away", AWAY)
 def test_a_site_gossips_for_long_without_its_observer(away: int):
     watched = Watched(
-        shares_backend, away + MORE, method={"name": "gossip", "local_steps": 1}, evaluation={"every": 100}, nodes={"select": {"site": ["site-1"]}}
+        shares_backend,
+        away + MORE,
+        method={"name": "gossip", "local_steps": 1},
+        evaluation={"every": 100},
+        nodes={"select": {"site": ["site-1"]}},
     )
     watched.rounds_of("peer-0", 40)
     watched.world.broker.sever("site-1", LONG_S)
@@ -108,7 +116,12 @@ def test_a_site_gossips_for_long_without_its_observer(away: int):
 @pytest.mark.parametrize("away", AWAY)
 def test_trainers_spools_stay_small_while_the_roots_copy_cannot_be_made(away: int):
     """The node with the root's copies is gone, and so is the coordinator, which would name another."""
-    watched = Watched(standin_backend, away + MORE, method={"name": "fedavg", "local_steps": 1}, stragglers={**QUORUM, "late": "accept"})
+    watched = Watched(
+        standin_backend,
+        away + MORE,
+        method={"name": "fedavg", "local_steps": 1},
+        stragglers={**QUORUM, "late": "accept"},
+    )
     watched.rounds_of("server", 40)
     core = watched.world.coordinator.core
     assert core is not None
@@ -127,9 +140,23 @@ def test_trainers_spools_stay_small_while_the_roots_copy_cannot_be_made(away: in
 @pytest.mark.parametrize(
     "spec",
     [
-        pytest.param({"method": {"name": "fedavg", "local_steps": 1}, "stragglers": {**QUORUM, "late": "accept", "late_rounds": 20}}, id="late"),
-        pytest.param({"method": {"name": "fog", "local_steps": 1, "mode": "vertical"}, "stragglers": QUORUM}, id="heads", marks=pytest.mark.slow),
-        pytest.param({"method": {"name": "fog", "local_steps": 1, "mode": "d2d"}, "stragglers": QUORUM}, id="mixing", marks=pytest.mark.slow),
+        pytest.param(
+            {
+                "method": {"name": "fedavg", "local_steps": 1},
+                "stragglers": {**QUORUM, "late": "accept", "late_rounds": 20},
+            },
+            id="late",
+        ),
+        pytest.param(
+            {"method": {"name": "fog", "local_steps": 1, "mode": "vertical"}, "stragglers": QUORUM},
+            id="heads",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            {"method": {"name": "fog", "local_steps": 1, "mode": "d2d"}, "stragglers": QUORUM},
+            id="mixing",
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 @pytest.mark.slow

@@ -35,10 +35,19 @@ PLAIN = {"meta": None, "layouts": 1}
 
 def job(rounds: int = 9, **keys: Any) -> JobFile:
     """Three trials of three rounds on two layouts; a round has 12 transitions, and the target network is copied within a trial's last one."""
-    method = {"name": "marl", "agents": 2, "environment": {"name": "uav", **FIELD}, "episodes": 4, "rated_episodes": 1, "updates": 2}
+    method = {
+        "name": "marl",
+        "agents": 2,
+        "environment": {"name": "uav", **FIELD},
+        "episodes": 4,
+        "rated_episodes": 1,
+        "updates": 2,
+    }
     method |= {"target_every": 3, "layouts": 2, "meta": {"rounds": 3, "step": 0.25}, **keys}
     train = {"rounds": rounds, "batch_size": 8, "optimizer": "adam", "lr": 0.01, "dtype": "float64"}
-    return job_from({"name": "team", "method": method, "model": {"name": "mlp", "hidden": [8]}, "train": train, "seed": 3})
+    return job_from(
+        {"name": "team", "method": method, "model": {"name": "mlp", "hidden": [8]}, "train": train, "seed": 3}
+    )
 
 
 @cache
@@ -65,7 +74,9 @@ def reptile(run: TeamRun) -> list[State]:
         for number in (3 * trial + 2, 3 * trial + 3):
             for ids in sample_batch_ids(3, number, 36 * trial, 12 * (number - 1), 2, 8):
                 adam.zero_grad()
-                torch.autograd.backward(one._losses({task: rows.select(torch.from_numpy(ids)) for task, rows in one.transitions.items()}))
+                torch.autograd.backward(
+                    one._losses({task: rows.select(torch.from_numpy(ids)) for task, rows in one.transitions.items()})
+                )
                 adam.step()
                 if (done := done + 1) == 3:
                     one.targets.load_state_dict(one.networks.state_dict())
@@ -77,7 +88,9 @@ def reptile(run: TeamRun) -> list[State]:
     return [start[task].state_dict() for task in one.agents]
 
 
-@pytest.mark.parametrize(("mix", "share"), tiered_cases([("vdn", False), ("qmix", True), ("team", True), ("qmix", False)], 2, 2))
+@pytest.mark.parametrize(
+    ("mix", "share"), tiered_cases([("vdn", False), ("qmix", True), ("team", True), ("qmix", False)], 2, 2)
+)
 def test_the_result_is_the_start_that_reptile_gives_in_one_process(mix: str, share: bool):
     run = team_run(mix, share)
     starts = [dict(run.backend.decode(content)) for content in starts_of(run.world, share)]
@@ -89,7 +102,10 @@ def test_the_result_is_the_start_that_reptile_gives_in_one_process(mix: str, sha
 def test_the_layouts_take_turns():
     run = team_run("vdn", False)
     for number, layout in enumerate([7, 7, 7, 8, 8, 8, 7, 7, 7], 1):
-        field, entries = UavField(UavSettings(**FIELD | {"layout": layout}), 2), [run.entries[f"agent-{slot}"][number - 1] for slot in range(2)]
+        field, entries = (
+            UavField(UavSettings(**FIELD | {"layout": layout}), 2),
+            [run.entries[f"agent-{slot}"][number - 1] for slot in range(2)],
+        )
         field.reset(episode_seeds(team_plan(run.job), 3, number)[:4])
         rewards = [field.step(actions).team for actions in np.stack([entry["actions"] for entry in entries], 2)]
         assert np.array_equal(entries[0]["rewards"], rewards) and np.any(rewards)
@@ -104,7 +120,8 @@ def test_without_meta_each_round_has_the_next_layout_and_one_replay_holds_all():
 
 
 @pytest.mark.parametrize(
-    ("mix", "share", "task"), tiered_cases([("vdn", False, "agent-1"), ("qmix", True, "mixer"), ("qmix", True, "agent-0")], 1, 1)
+    ("mix", "share", "task"),
+    tiered_cases([("vdn", False, "agent-1"), ("qmix", True, "mixer"), ("qmix", True, "agent-0")], 1, 1),
 )
 def test_a_task_that_is_killed_around_each_move_of_the_start_changes_no_bit(mix: str, share: bool, task: str):
     """While the start moves, in the first update of the next trial, and while the start moves again."""
@@ -141,11 +158,20 @@ def test_a_job_that_is_stopped_within_a_trial_gives_the_start(share: bool):
 
     def closed(number: int) -> None:
         [end] = [each for each in deepcopy(tasks.machines["mixer"]).stop("time", (), 0.0) if isinstance(each, Finish)]
-        task, ref = ("mixer", end.refs.get("weights")) if share else ("agent-0", tasks.machines["agent-0"].personalised_model(None))
+        task, ref = (
+            ("mixer", end.refs.get("weights"))
+            if share
+            else ("agent-0", tasks.machines["agent-0"].personalised_model(None))
+        )
         results[number] = end.why or (ref and bytes(backend.encode(tasks.refs.value(task, ref))))
 
     tasks = DirectTasks(
-        stopped, backend, [assignment.peer() for assignment in peers], "mixer", RowPermissions(stopped.privacy.share_samples, {}), closed
+        stopped,
+        backend,
+        [assignment.peer() for assignment in peers],
+        "mixer",
+        RowPermissions(stopped.privacy.share_samples, {}),
+        closed,
     )
     tasks.run()
     assert "no trial has finished" in str(results[2])
@@ -163,10 +189,16 @@ def test_each_agent_of_a_further_job_begins_with_its_own_start(tmp_path: Path, m
     (tmp_path / "south.safetensors").write_bytes(starts[1])
     ends = run_local(further).own
     away = [
-        [max(float((ends[slot][name] - tensor).abs().max()) for name, tensor in run.backend.decode(start).items()) for start in starts]
+        [
+            max(float((ends[slot][name] - tensor).abs().max()) for name, tensor in run.backend.decode(start).items())
+            for start in starts
+        ]
         for slot in ends
     ]
-    assert (np.array(away) <= 0.01).tolist() == [[True, False], [False, True]]  # Adam's first step is at most the learning rate.
+    assert (np.array(away) <= 0.01).tolist() == [
+        [True, False],
+        [False, True],
+    ]  # Adam's first step is at most the learning rate.
 
 
 @pytest.mark.parametrize(

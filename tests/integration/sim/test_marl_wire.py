@@ -43,7 +43,11 @@ def carried(links: str) -> list[Carried]:
     def note(topic: str, payload: bytes) -> None:
         if f"/{BULK}~" in topic and payload[0] == frames.MESSAGE_MAGIC:
             frame = frames.decode(payload, len(payload))
-            message = msgspec.msgpack.decode(frame.body) if isinstance(frame, frames.Offer) and not frame.to.startswith("@") else {}
+            message = (
+                msgspec.msgpack.decode(frame.body)
+                if isinstance(frame, frames.Offer) and not frame.to.startswith("@")
+                else {}
+            )
             seen.append(Carried(frame, MQTT_BYTES + len(topic) + len(payload), message))
 
     world.broker.on_message = note
@@ -69,8 +73,23 @@ def test_an_update_is_512_bytes_each_way_and_at_most_200_around_them(links: str)
 def test_no_message_has_weights_or_their_gradients_before_the_result():
     """Networks leave a node only in the copy of a Save, and at the end as its own model."""
     messages = [(each.frame, each.message) for each in carried("lan") if isinstance(each.frame, frames.Offer)]
-    assert {message.get("type") or offer.to for offer, message in messages if offer.manifest} == {HOST_ADDRESSEE, "OwnModel", "@coordinator"}
-    raw = {(message["type"], name) for _, message in messages for name, value in message.items() if isinstance(value, bytes)}
-    assert raw == {("QValues", "values"), ("QSlopes", "slopes"), ("Sight", "observations"), ("Moves", "actions"), ("EpisodesOver", "report")}
+    assert {message.get("type") or offer.to for offer, message in messages if offer.manifest} == {
+        HOST_ADDRESSEE,
+        "OwnModel",
+        "@coordinator",
+    }
+    raw = {
+        (message["type"], name)
+        for _, message in messages
+        for name, value in message.items()
+        if isinstance(value, bytes)
+    }
+    assert raw == {
+        ("QValues", "values"),
+        ("QSlopes", "slopes"),
+        ("Sight", "observations"),
+        ("Moves", "actions"),
+        ("EpisodesOver", "report"),
+    }
     kinds = [message.get("type") for _, message in messages]
     assert "QSlopes" not in kinds[kinds.index("OwnModel") :]

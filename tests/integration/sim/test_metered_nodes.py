@@ -45,7 +45,9 @@ def test_a_metered_node_does_not_slow_the_detection_of_another_ones_failure():
     registry = fleet().coordinator.core.node_table
     now = max(node.silent_since for node in registry)
     assert {"node-1", "node-2"} & {node.node for node in registry.expire_silent_nodes(now + 21.0)} == {"node-2"}
-    assert [(node.node, node.reason) for node in registry.expire_silent_nodes(now + 141.0)] == [("node-1", "no heartbeat for 140 s")]
+    assert [(node.node, node.reason) for node in registry.expire_silent_nodes(now + 141.0)] == [
+        ("node-1", "no heartbeat for 140 s")
+    ]
 
 
 def test_a_lost_keyframe_is_asked_for():
@@ -53,7 +55,11 @@ def test_a_lost_keyframe_is_asked_for():
     node = world.coordinator.core.node_table.get("node-2")
     node.keyframe, since = b"", node.since
     world.wait(25.0)
-    assert node.keyframe and world.kernel.now - node.last_heartbeat_at < 25.0 and (node.state, node.since) == ("online", since)
+    assert (
+        node.keyframe
+        and world.kernel.now - node.last_heartbeat_at < 25.0
+        and (node.state, node.since) == ("online", since)
+    )
 
 
 def test_the_link_of_an_unknown_node_cannot_be_set():
@@ -61,9 +67,12 @@ def test_the_link_of_an_unknown_node_cannot_be_set():
 
 
 @pytest.mark.parametrize(
-    ("on_s", "off_s", "times"), [(8.0, 40.0, 2), *(pytest.param(10.0, off_s, 2, marks=pytest.mark.slow) for off_s in (300.0, 7200.0))]
+    ("on_s", "off_s", "times"),
+    [(8.0, 40.0, 2), *(pytest.param(10.0, off_s, 2, marks=pytest.mark.slow) for off_s in (300.0, 7200.0))],
 )
-def test_a_trainer_behind_a_flapping_link_keeps_its_worker_and_is_live_soon_after_each_return(on_s: float, off_s: float, times: int):
+def test_a_trainer_behind_a_flapping_link_keeps_its_worker_and_is_live_soon_after_each_return(
+    on_s: float, off_s: float, times: int
+):
     world = fleet().start_job(spec(rounds=10_000, nodes={"select": {"names": ["node-1"]}}))
     agent, job = world.nodes["node-1"].core, world.coordinator.core.job_table["a"].job
     (assignment,) = [assignment for assignment in job.assignments if assignment.node == "node-1"]

@@ -22,7 +22,9 @@ HEADER = "time_s,node,x_m,y_m\n"
 
 
 def test_a_trace_is_sorted_begins_at_zero_and_is_interpolated(tmp_path):
-    (trace := tmp_path / "t.csv").write_text("Node;y_m;x_m;time_s;note\r\na;0;10,5;1010;ü\r\n\r\na;2;0,5;1000\r\n", encoding="utf-16")
+    (trace := tmp_path / "t.csv").write_text(
+        "Node;y_m;x_m;time_s;note\r\na;0;10,5;1010;ü\r\n\r\na;2;0,5;1000\r\n", encoding="utf-16"
+    )
     track = load_tracks(trace)["a"]
     assert [track.position(at) for at in (0, 5, 99)] == [0.5 + 2j, 5.5 + 1j, 10.5] and track.velocity(99) == 0
 
@@ -42,7 +44,9 @@ def test_a_trace_is_sorted_begins_at_zero_and_is_interpolated(tmp_path):
 )
 def test_a_broken_trace_gets_one_sentence(tmp_path, content, text):
     links = tmp_path / "links.yaml"
-    links.write_text("cell: {}\nd2d: {up_bytes_s: 1000, down_bytes_s: 1000, latency_s: 0}\nmobility: {range_m: 5, trace: t.csv}")
+    links.write_text(
+        "cell: {}\nd2d: {up_bytes_s: 1000, down_bytes_s: 1000, latency_s: 0}\nmobility: {range_m: 5, trace: t.csv}"
+    )
     if content is not None:
         (tmp_path / "t.csv").write_text(content)
     with pytest.raises(ConfigError, match=text):
@@ -54,7 +58,13 @@ def test_a_contact_lasts_until_the_node_leaves_the_circle():
 
 
 def test_a_short_contact_is_used_only_where_nothing_else_connects():
-    contacts = {"a": {"b": 99, "c": 11, "e": 99}, "b": {"a": 99, "c": 99, "e": 9}, "c": {"a": 11, "b": 99, "d": 11}, "d": {"c": 11}, "e": {"b": 9}}
+    contacts = {
+        "a": {"b": 99, "c": 11, "e": 99},
+        "b": {"a": 99, "c": 99, "e": 9},
+        "c": {"a": 11, "b": 99, "d": 11},
+        "d": {"c": 11},
+        "e": {"b": 9},
+    }
     assert edges_of(contact_graph("abcde", contacts, 10.0, lambda graph: 5.0)) == {(0, 1), (1, 2), (2, 3)}
     assert edges_of(contact_graph("abcde", contacts, 10.0, lambda graph: 0.5)) == {(0, 1), (0, 2), (1, 2), (2, 3)}
 
@@ -75,29 +85,37 @@ def test_gossip_mixes_only_with_those_in_range(tmp_path):
         made, costs = shares_backend(*arguments)
         run = made.run
         made.run = lambda op, task, inputs, numbers: (
-            (op == "mix" and task == "peer-2" and mixed.append(sum(name.startswith("from") for name in inputs))) or run(op, task, inputs, numbers)
+            (op == "mix" and task == "peer-2" and mixed.append(sum(name.startswith("from") for name in inputs)))
+            or run(op, task, inputs, numbers)
         )
         return made, costs
 
-    run_to_finish(fleet_on_a_line(tmp_path, {1: [(0, 0)], 2: [(0, 1)], 3: [(9, 500), (10, 2)]}, backend), chaos.RING_JOB | {"train": {"rounds": 10}})
+    run_to_finish(
+        fleet_on_a_line(tmp_path, {1: [(0, 0)], 2: [(0, 1)], 3: [(9, 500), (10, 2)]}, backend),
+        chaos.RING_JOB | {"train": {"rounds": 10}},
+    )
     assert mixed == sorted(mixed) and set(mixed) == {0, 2}
 
 
 def test_rows_move_only_between_nodes_in_range_and_stay_once_they_have_parted(tmp_path):
     world = fleet_on_a_line(tmp_path, {1: [(0, 0)], 2: [(20, 10), (21, 500)], 3: [(0, 5000)]}, torch_backend)
     world.nodes["node-1"].slowness, world.nodes["node-3"].slowness = 5.0, 0.2
-    run_to_finish(world, chaos.MOVING_ROWS_JOB | {"method": chaos.MOVING_ROWS_JOB["method"] | {"movement": {"discard": 100}}})
+    run_to_finish(
+        world, chaos.MOVING_ROWS_JOB | {"method": chaos.MOVING_ROWS_JOB["method"] | {"movement": {"discard": 100}}}
+    )
     rounds = world.coordinator.core.job_table["chaos"].history.rounds_after(0)
     assert {tuple(sorted(pair)) for each in rounds for pair in flows_by_pair(each.record.numbers)} == {(0, 1)}
-    assert (late := [each for each in rounds if each.at > 26]) and not any(flows_by_pair(each.record.numbers) for each in late)
+    assert (late := [each for each in rounds if each.at > 26]) and not any(
+        flows_by_pair(each.record.numbers) for each in late
+    )
 
 
 def test_a_tree_chosen_for_bytes_avoids_the_detours_of_a_fixed_one(capsys):
     def detour(*options):
         example = Path(__file__).parents[3] / "examples" / "fog-auto.yaml"
-        return cli.data_of(cli.run(capsys, "sim", str(example), "--links", "mobile", "--set", "train.rounds=2", "--json", *options)[1])[
-            "detour_bytes"
-        ]
+        return cli.data_of(
+            cli.run(capsys, "sim", str(example), "--links", "mobile", "--set", "train.rounds=2", "--json", *options)[1]
+        )["detour_bytes"]
 
     assert detour() == 0
     assert detour("--set", "topology={layers: [{size: 2}]}", "--set", "placement=null") > 100_000

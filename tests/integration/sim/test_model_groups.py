@@ -29,7 +29,12 @@ from fog_sim.world import Simulation
 from support.loners import loners, spec  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("loners")
-PLACES = [NodeSpec("a", "edge", "home"), NodeSpec("b", "thing", "hall"), NodeSpec("c", "thing", "home"), NodeSpec("d", "edge", "home")]
+PLACES = [
+    NodeSpec("a", "edge", "home"),
+    NodeSpec("b", "thing", "hall"),
+    NodeSpec("c", "thing", "home"),
+    NodeSpec("d", "edge", "home"),
+]
 GAIT = {"import": "support.own_models:Gait"}
 
 
@@ -90,7 +95,9 @@ def test_ops_on_a_stage_cost_what_the_model_of_their_slot_costs():
 
 
 def test_a_node_tries_only_its_own_model_and_must_allow_its_code():
-    job = job_from(spec(models={"own": {"select": {"slots": [1]}, "model": GAIT}}, data={"name": "diabetes"}, loss="mse"))
+    job = job_from(
+        spec(models={"own": {"select": {"slots": [1]}, "model": GAIT}}, data={"name": "diabetes"}, loss="mse")
+    )
     opened = partial(TorchBackend, job, {"loner-1": 1}, 2)
     assert opened(groups=[""]).preflight() == []
     assert "may not be imported" in opened(groups=["own"]).preflight()[0]
@@ -99,28 +106,44 @@ def test_a_node_tries_only_its_own_model_and_must_allow_its_code():
         opened(groups=[""]).run("init", "loner-1", {}, {MODEL_GROUP_PARAM: "own"})
     allowed = opened(groups=["own"], allow_models=["support.own_models"])
     assert allowed.preflight() == [] and allowed.layout == ""
-    assert "layers.0.weight" in tensors.unpack(allowed.encode(allowed.run("init", "loner-1", {}, {MODEL_GROUP_PARAM: "own"})[0]["weights"]))[0]
+    assert (
+        "layers.0.weight"
+        in tensors.unpack(allowed.encode(allowed.run("init", "loner-1", {}, {MODEL_GROUP_PARAM: "own"})[0]["weights"]))[
+            0
+        ]
+    )
 
 
 def test_a_policy_refuses_the_shipped_module_of_the_nodes_group():
     module = {"name": "gait", "version": 1, "file": {"digest": "0" * 64, "size_bytes": 1}, "factory": "Gait"}
     job = spec(models={"own": {"select": {"slots": [1]}, "model": {"module": module}}})
-    peers = (Peer("loner-0", "loner", 0, "a", "home", "edge"), Peer("loner-1", "loner", 1, "b", "home", "edge", model="own"))
+    peers = (
+        Peer("loner-0", "loner", 0, "a", "home", "edge"),
+        Peer("loner-1", "loner", 1, "b", "home", "edge", model="own"),
+    )
     desired = DesiredJob("alone", job, Placement("alone", 1, "", peers))
     assert Policy().refusal("a", desired) is None
     assert "gait" in Policy().refusal("b", desired)
 
 
 def test_a_long_table_carries_the_groups():
-    peers = tuple(Peer(f"loner-{slot}", "loner", slot, f"n{slot}", "home", "edge", model="odd" if slot % 2 else UNSET) for slot in range(4))
+    peers = tuple(
+        Peer(f"loner-{slot}", "loner", slot, f"n{slot}", "home", "edge", model="odd" if slot % 2 else UNSET)
+        for slot in range(4)
+    )
     table = Placement("alone", 1, "", peers)
-    assert expand_table(DesiredJob("alone", {}, replace(table, tasks=()), delta=encode_delta(None, table)), None).placement == table
+    assert (
+        expand_table(DesiredJob("alone", {}, replace(table, tasks=()), delta=encode_delta(None, table)), None).placement
+        == table
+    )
 
 
 @pytest.mark.parametrize("select", [{"slots": [2]}, {"labels": {"kind": "camera"}}])
 def test_a_fleet_that_is_made_for_the_job_refuses_a_group_that_it_cannot_fill(select: dict[str, Any]):
     with pytest.raises(ConfigError, match=r"models\.g\.select: this fleet has no such node"):
-        check_groups_match_fleet(job_from(spec(models={"g": group(3, **select)})), {"a": ("edge", "home"), "b": ("edge", "home")})
+        check_groups_match_fleet(
+            job_from(spec(models={"g": group(3, **select)})), {"a": ("edge", "home"), "b": ("edge", "home")}
+        )
 
 
 def test_a_job_without_groups_has_the_spec_of_before():
@@ -134,9 +157,18 @@ def test_a_job_without_groups_has_the_spec_of_before():
         ({"models": {}}, "models: it names no group"),
         ({"models": {"g": group(3)}}, "models.g.select: it selects all nodes"),
         ({"nodes": {"count": 1}}, "models.g.select.slots: 1, but the job's 1 nodes have the slots 0 to 0"),
-        ({"nodes": {"select": {"names": ["a"]}}, "models": {"g": group(3, names=["z"])}}, "z is not among nodes.select.names"),
-        ({"models": {"g": {"select": {"slots": [0]}, "model": {"name": "mlp", "classes": 3}}}}, "models.g.model.classes: all models have the same"),
-        ({"models": {"g": {"select": {"slots": [0]}, "model": {"name": "mlp", "depth": 3}}}}, "models.g.model.depth is unknown"),
+        (
+            {"nodes": {"select": {"names": ["a"]}}, "models": {"g": group(3, names=["z"])}},
+            "z is not among nodes.select.names",
+        ),
+        (
+            {"models": {"g": {"select": {"slots": [0]}, "model": {"name": "mlp", "classes": 3}}}},
+            "models.g.model.classes: all models have the same",
+        ),
+        (
+            {"models": {"g": {"select": {"slots": [0]}, "model": {"name": "mlp", "depth": 3}}}},
+            "models.g.model.depth is unknown",
+        ),
         ({"models": {"g": {"select": {"slots": [0]}, "model": {"name": "lenet5"}}}}, "models.g.model: "),
         ({"model": {"name": "mlp", "weights": "w"}}, "model.weights: it needs one model on all nodes"),
     ],

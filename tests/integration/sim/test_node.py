@@ -34,7 +34,11 @@ def test_a_node_that_is_frozen_twice_wakes_to_its_events_in_their_order():
     """Otherwise it hears of the loss of its connection after the new one, and never speaks again."""
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
     world.kernel.run(5.0)
-    world.inject(Schedule([Fault(0.0, "freeze", "node-1", 10.0), Fault(1.0, "reset", "node-1"), Fault(1.1, "freeze", "node-1", 15.0)]))
+    world.inject(
+        Schedule(
+            [Fault(0.0, "freeze", "node-1", 10.0), Fault(1.0, "reset", "node-1"), Fault(1.1, "freeze", "node-1", 15.0)]
+        )
+    )
     world.kernel.run(90.0)
     assert world.coordinator.ask(ReadNode("node-1")).state == "online"
 
@@ -47,7 +51,9 @@ def test_the_loss_of_a_link_hits_heartbeats():
 
 def test_an_op_that_the_method_does_not_name_is_a_failed_op(monkeypatch: pytest.MonkeyPatch):
     method, log = METHODS["fedavg"], io.StringIO()
-    monkeypatch.setitem(METHODS._loaded, "fedavg", replace(method, ops=tuple(row for row in method.ops if row.name != "mean")))
+    monkeypatch.setitem(
+        METHODS._loaded, "fedavg", replace(method, ops=tuple(row for row in method.ops if row.name != "mean"))
+    )
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1, trace=log)
     world.run(world.submit(chaos.JOB), 20.0)
     assert "mean: method fedavg names no op 'mean', only init, train" in log.getvalue()
@@ -113,5 +119,10 @@ def test_a_job_whose_training_aborts_everywhere_fails_with_the_reason(monkeypatc
     ends = aborting(monkeypatch, "node-1", "node-2")
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
     status = world.run(world.submit(chaos.JOB), 1000.0)
-    assert (status["state"], ends) == ("failed", {"node-1": MAX_CRASHES_WITHOUT_PROGRESS, "node-2": MAX_CRASHES_WITHOUT_PROGRESS})
-    assert status["why"].startswith("node-1, node-2: its worker ended 8 times without progress, the last time: killed by SIGABRT; ")
+    assert (status["state"], ends) == (
+        "failed",
+        {"node-1": MAX_CRASHES_WITHOUT_PROGRESS, "node-2": MAX_CRASHES_WITHOUT_PROGRESS},
+    )
+    assert status["why"].startswith(
+        "node-1, node-2: its worker ended 8 times without progress, the last time: killed by SIGABRT; "
+    )

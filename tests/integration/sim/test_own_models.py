@@ -30,8 +30,18 @@ from support.loners import STEPS, LocalTrainer, loners, spec  # noqa: F401
 pytestmark = pytest.mark.usefixtures("loners")
 NODES = ("node-1", "node-2", "node-3")
 WIDE = {"wide": {"select": {"slots": [1]}, "model": {"name": "mlp", "hidden": [12]}}}
-LAYERS = {"method": {"name": "fedavg", "local_steps": 5, "layers": ["fc1"]}, "evaluation": {"where": "federated"}, "own_models": {"to": "result"}}
-OWNING = [{"name": "distill", "variant": "fd"}, {"name": "fmtl", "relate_every": 1}, {"name": "ditto"}, {"name": "fedper"}, {"name": "per_fedavg"}]
+LAYERS = {
+    "method": {"name": "fedavg", "local_steps": 5, "layers": ["fc1"]},
+    "evaluation": {"where": "federated"},
+    "own_models": {"to": "result"},
+}
+OWNING = [
+    {"name": "distill", "variant": "fd"},
+    {"name": "fmtl", "relate_every": 1},
+    {"name": "ditto"},
+    {"name": "fedper"},
+    {"name": "per_fedavg"},
+]
 
 
 def begun(job: dict[str, Any]) -> Simulation:
@@ -43,7 +53,11 @@ def begun(job: dict[str, Any]) -> Simulation:
 def ended(world: Simulation, folder: Path) -> dict[str, Any]:
     status = world.run("alone", 600.0)
     assert status["state"] in ("finished", "cancelled"), status["line"]
-    return write_result(world.coordinator.ask(FetchResult("alone")), lambda digest: memoryview(world.coordinator.files.contents[digest]), folder)
+    return write_result(
+        world.coordinator.ask(FetchResult("alone")),
+        lambda digest: memoryview(world.coordinator.files.contents[digest]),
+        folder,
+    )
 
 
 def until(world: Simulation, reached: Callable[[], bool]) -> None:
@@ -53,7 +67,11 @@ def until(world: Simulation, reached: Callable[[], bool]) -> None:
 
 def root(world: Simulation) -> Any:
     worker = world.nodes["cloud-1"].workers.get("alone")
-    return next(iter(worker.core.host._host_state.tasks.values()), None) if worker is not None and worker.core.host is not None else None
+    return (
+        next(iter(worker.core.host._host_state.tasks.values()), None)
+        if worker is not None and worker.core.host is not None
+        else None
+    )
 
 
 def collects(world: Simulation) -> bool:
@@ -71,7 +89,12 @@ def test_each_file_is_the_model_that_its_node_has_trained(tmp_path: Path, kind: 
         weights = backend.run("init", "", {}, numbers)[0]["weights"]
         for number in range(1, rounds + 1):
             weights = backend.run("train", "", {"weights": weights}, {**numbers, "round": number})[0]["weights"]
-        torch.testing.assert_close(dict(fog_learning.load(tmp_path / "alone.safetensors", node).model.state_dict()), dict(weights), rtol=0, atol=0)
+        torch.testing.assert_close(
+            dict(fog_learning.load(tmp_path / "alone.safetensors", node).model.state_dict()),
+            dict(weights),
+            rtol=0,
+            atol=0,
+        )
     with pytest.raises(ConfigError, match="name the node; there are: node-1, node-2, node-3"):
         fog_learning.load(tmp_path / "alone.safetensors")
 
@@ -87,7 +110,10 @@ def test_own_blocks_over_the_shared_ones_have_the_rating_that_their_node_told(tm
     worst, middle, best = rated
     assert rated[worst] < rated[middle] < rated[best]
     rows = dict(summary_rows(world.coordinator.ask(ReadJob("alone"))))
-    assert rows["accuracy by node"] == f"worst {rated[worst]:.4f} ({worst}), median {rated[middle]:.4f}, best {rated[best]:.4f} ({best})"
+    assert (
+        rows["accuracy by node"]
+        == f"worst {rated[worst]:.4f} ({worst}), median {rated[middle]:.4f}, best {rated[best]:.4f} ({best})"
+    )
     with pytest.raises(ConfigError, match=r"lacks blocks of model mlp: head; each node has its own; take JOB\.nodes"):
         fog_learning.load(written["weights"])
     with pytest.raises(ConfigError, match="is the personalised model of node-1, not of node-2"):
@@ -100,7 +126,10 @@ def test_the_files_of_a_method_are_the_models_that_its_nodes_have_rated(tmp_path
     written = ended(begun(job | {"method": method}), tmp_path)
     backend = TorchBackend(job_from(job), {}, len(NODES))
     models = [fog_learning.load(tmp_path / "alone.safetensors", node).model.state_dict() for node in NODES]
-    rated = [backend.run("evaluate_local", "", {"weights": weights}, {"slot": slot})[1]["accuracy"] for slot, weights in enumerate(models)]
+    rated = [
+        backend.run("evaluate_local", "", {"weights": weights}, {"slot": slot})[1]["accuracy"]
+        for slot, weights in enumerate(models)
+    ]
     assert dict(zip(NODES, rated, strict=True)) == written["by_node"]["nodes"]
     assert not all(map(torch.equal, models[0].values(), models[1].values()))
 
@@ -128,17 +157,23 @@ def test_models_that_stay_on_their_nodes_are_the_same_files(tmp_path: Path):
     handed = ended(begun(spec(2, **LAYERS)), tmp_path)["own_models"]
     world = begun(spec(2, **LAYERS | {"own_models": None}))
     written = ended(world, tmp_path / "stay")
-    assert written["own_models"] == {} and "node-1, node-2, node-3: it stays on the node" in result_file_lines(written)[-1]
+    assert (
+        written["own_models"] == {} and "node-1, node-2, node-3: it stays on the node" in result_file_lines(written)[-1]
+    )
     for node in NODES:
         (kept := tmp_path / "kept.safetensors").write_bytes(world.nodes[node].disk.models["alone"])
-        torch.testing.assert_close(fog_learning.load(kept).state_dict(), fog_learning.load(handed[node]).state_dict(), rtol=0, atol=0)
+        torch.testing.assert_close(
+            fog_learning.load(kept).state_dict(), fog_learning.load(handed[node]).state_dict(), rtol=0, atol=0
+        )
 
 
 @pytest.mark.parametrize("question", [StopJob("alone"), CancelJob("alone", keep=True)])
 def test_a_job_that_is_ended_has_the_models_of_the_nodes_that_answer(tmp_path: Path, question: Any):
     world = begun(spec(10_000, own_models={"wait_s": 90}))
     until(world, lambda: root(world) is not None and root(world).machine.round_log.round > 2)
-    world.nodes["node-2"].workers["alone"].core.host._stepper._step_collection = lambda now, task, event: True  # it lives, and does not answer
+    world.nodes["node-2"].workers["alone"].core.host._stepper._step_collection = lambda now, task, event: (
+        True
+    )  # it lives, and does not answer
     world.coordinator.ask(question)
     written = ended(world, tmp_path)
     assert list(written["own_models"]) == ["node-1", "node-3"]
@@ -156,14 +191,18 @@ def test_a_job_that_is_ended_has_the_models_of_the_nodes_that_answer(tmp_path: P
         (Fault(0.0, "power_loss", "node-2", 1000.0), ["node-2"]),
     ],
 )
-def test_a_fault_while_the_root_collects_costs_at_most_the_model_of_a_lost_node(tmp_path: Path, fault: Fault, lost: list[str]):
+def test_a_fault_while_the_root_collects_costs_at_most_the_model_of_a_lost_node(
+    tmp_path: Path, fault: Fault, lost: list[str]
+):
     whole = ended(begun(spec(2, **LAYERS)), tmp_path / "whole")["own_models"]
     world = begun(spec(2, **LAYERS))
     until(world, lambda: collects(world))
     world.inject(Schedule([fault]))
     written = ended(world, tmp_path)
     assert list(written["without_model"]) == lost
-    assert all(Path(path).read_bytes() == Path(whole[node]).read_bytes() for node, path in written["own_models"].items())
+    assert all(
+        Path(path).read_bytes() == Path(whole[node]).read_bytes() for node, path in written["own_models"].items()
+    )
 
 
 @pytest.mark.parametrize("content", [b"no tensors", bytes(tensors.pack([("head.bias", "F32", [1], bytes(4))]))])

@@ -109,9 +109,12 @@ def test_a_job_that_has_not_begun_is_held_back(nodes: int):
 
 
 @pytest.mark.parametrize(
-    ("verb", "arguments", "state"), tiered_cases([("job.stop", {}, "finished"), ("job.cancel", {"keep": True}, "cancelled")], 1, 1)
+    ("verb", "arguments", "state"),
+    tiered_cases([("job.stop", {}, "finished"), ("job.cancel", {"keep": True}, "cancelled")], 1, 1),
 )
-def test_a_paused_job_ends_with_its_model_however_long_its_nodes_are_busy(verb: str, arguments: dict[str, Any], state: str):
+def test_a_paused_job_ends_with_its_model_however_long_its_nodes_are_busy(
+    verb: str, arguments: dict[str, Any], state: str
+):
     world = paused().start_job(spec("b", 1000))
     world.request(verb, job="a", **arguments)
     world.wait(70.0)
@@ -119,12 +122,17 @@ def test_a_paused_job_ends_with_its_model_however_long_its_nodes_are_busy(verb: 
     assert "about to end" in world.expect_refusal("job.pause", job="a")
     world.request("job.pause", job="b")
     end = world.run("a", 60.0)
-    assert (end["state"], end["digest"]) == (state, OperatedFleet().start_job(spec(rounds=end["round"])).run_to_finish()["digest"])
+    assert (end["state"], end["digest"]) == (
+        state,
+        OperatedFleet().start_job(spec(rounds=end["round"])).run_to_finish()["digest"],
+    )
 
 
 def test_pauses_break_no_rule_of_the_campaign():
     assert all("pause" in scenario.kinds or scenario.loses_pause for scenario in chaos.SCENARIOS)
-    assert not any(played.violations for played in chaos.campaign(6, 2, kinds=("pause",), scenarios=(chaos.LATE, chaos.SIDEWAYS)))
+    assert not any(
+        played.violations for played in chaos.campaign(6, 2, kinds=("pause",), scenarios=(chaos.LATE, chaos.SIDEWAYS))
+    )
 
 
 EXAMPLES = {
@@ -145,11 +153,15 @@ PROTOCOLS = ("fedavg", "fog", "gossip", "fcddt", "split", "ditto", "fmtl")
 """A method of each protocol, and two whose nodes keep a state."""
 
 
-@pytest.mark.parametrize("method", [name if name in PROTOCOLS else pytest.param(name, marks=pytest.mark.slow) for name in TRAINING])
+@pytest.mark.parametrize(
+    "method", [name if name in PROTOCOLS else pytest.param(name, marks=pytest.mark.slow) for name in TRAINING]
+)
 def test_every_method_goes_on_and_those_with_common_rounds_reach_the_same_weights(method: str):
     example, *sets = EXAMPLES[method]
     job = read_job_spec(ROOT / "examples" / f"{example}.yaml", name="a", overrides=["train.rounds=3", *sets])
-    plain, world = (Simulation(shape_for(job_from(job), job["nodes"]["count"] or 4), fleet("wifi"), torch_backend) for _ in range(2))
+    plain, world = (
+        Simulation(shape_for(job_from(job), job["nodes"]["count"] or 4), fleet("wifi"), torch_backend) for _ in range(2)
+    )
     whole = plain.run(plain.submit(job), 60.0)
     world.submit(job)
     world.kernel.run(whole["started_at"] + whole["wall_s"] / 2)
@@ -158,4 +170,6 @@ def test_every_method_goes_on_and_those_with_common_rounds_reach_the_same_weight
     world.coordinator.request("job.resume", job="a")
     end = world.run("a", 60.0)
     assert (end["state"], end["round"]) == ("finished", 3)
-    assert end["digest"] == whole["digest"] or method == "gossip"  # its peers are in different rounds, and go on from the newest
+    assert (
+        end["digest"] == whole["digest"] or method == "gossip"
+    )  # its peers are in different rounds, and go on from the newest

@@ -61,8 +61,12 @@ class Fleet(ServingWorld):
         return bool(self.run_to_finish()["digest"] == undisturbed())
 
 
-@pytest.mark.parametrize(("journal", "restart", "sealed"), [("lost", False, False), ("lost", True, True), ("older", True, False)])
-def test_a_paused_job_is_taken_over_and_finishes(journal: str, restart: bool, sealed: bool, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize(
+    ("journal", "restart", "sealed"), [("lost", False, False), ("lost", True, True), ("older", True, False)]
+)
+def test_a_paused_job_is_taken_over_and_finishes(
+    journal: str, restart: bool, sealed: bool, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr(job_cleanup, "UNASSIGNED_RETENTION_S", 10.0)
     world = Fleet(sealed)
     world.submit(spec(rounds=ROUNDS))
@@ -145,7 +149,9 @@ def test_what_a_node_has_altered_or_made_up_counts_for_nothing():
     liar.disk.job_ends = (JobEnd("a", table.submitted_at, table.mac),)
     world.nodes["node-1"].disk.tables["b"] = replace(table, job="b")
     world.wait(30.0)
-    assert [(job["job"], job["state"], job["round"]) for job in world.request("job.list")["jobs"]] == [("a", "paused", before["round"])]
+    assert [(job["job"], job["state"], job["round"]) for job in world.request("job.list")["jobs"]] == [
+        ("a", "paused", before["round"])
+    ]
 
 
 def test_a_table_under_another_key_is_kept_until_an_operator_ends_its_job(monkeypatch: pytest.MonkeyPatch):
@@ -155,7 +161,10 @@ def test_a_table_under_another_key_is_kept_until_an_operator_ends_its_job(monkey
     monkeypatch.setattr(coordinator, "Core", partial(Core, secret="another"))
     world.lose()
     world.wait(15.0)
-    assert "holds a, which this coordinator does not know: its table was not made" in world.request("node.show", node="node-1")["note"]
+    assert (
+        "holds a, which this coordinator does not know: its table was not made"
+        in world.request("node.show", node="node-1")["note"]
+    )
     assert world.checkpoint_holders() == holders
     terminal, core = Terminal(monkeypatch, 100, world), world.coordinator.core
     assert core is not None
@@ -193,14 +202,21 @@ def test_a_sealed_job_waits_until_its_enrolled_nodes_are_admitted_again(state: s
     monkeypatch.setattr(job_cleanup, "UNASSIGNED_RETENTION_S", 5.0)
     world = Fleet(sealed=True).paused() if state == "paused" else Fleet(sealed=True).start_job(spec(rounds=ROUNDS))
     holders = world.checkpoint_holders()
-    monkeypatch.setattr(coordinator, "Core", partial(Core, nodes=dict.fromkeys(("cloud-1", "cloud-2"), NodeRecord("cloud", "cloud", RIGHTS))))
+    monkeypatch.setattr(
+        coordinator,
+        "Core",
+        partial(Core, nodes=dict.fromkeys(("cloud-1", "cloud-2"), NodeRecord("cloud", "cloud", RIGHTS))),
+    )
     world.lose()
     world.wait(20.0)
     if state == "paused":
         world.request("job.resume", job="a")
         assert "node-1, node-2 must be admitted again" in world.status("a")["line"]
     else:
-        assert "when an operator has admitted or revoked node-1, node-2" in world.request("node.show", node="node-1")["note"]
+        assert (
+            "when an operator has admitted or revoked node-1, node-2"
+            in world.request("node.show", node="node-1")["note"]
+        )
     assert world.checkpoint_holders() == holders
     for node in ("node-1", "node-2"):
         world.request("node.set", node=node, tier="edge", site="home")
@@ -212,11 +228,15 @@ def test_a_sealed_job_waits_until_its_enrolled_nodes_are_admitted_again(state: s
 @pytest.mark.parametrize("sealed", [False, True])
 def test_the_campaign_finds_nothing(sealed: bool):
     scenarios = tuple(replace(scenario, sealed=sealed) for scenario in chaos.LOST_PAUSES)
-    assert [played.violations for played in chaos.campaign(5, len(scenarios), scenarios=scenarios) if played.violations] == []
+    assert [
+        played.violations for played in chaos.campaign(5, len(scenarios), scenarios=scenarios) if played.violations
+    ] == []
 
 
 @pytest.mark.slow
 def test_the_campaign_notices_a_pause_that_is_not_taken_over(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("fog_coordinator.fleet.desired_state.DesiredStateTracker.note_held", lambda *_: None)
     monkeypatch.setattr(chaos, "LIMIT_S", 60.0)
-    assert any("not taken over" in str(chaos.play(seed, Schedule(), chaos.LOST_PAUSES[0])[0].violations) for seed in range(3))
+    assert any(
+        "not taken over" in str(chaos.play(seed, Schedule(), chaos.LOST_PAUSES[0])[0].violations) for seed in range(3)
+    )

@@ -30,7 +30,11 @@ ROWS = 10
 
 
 def fleet(nodes: int = 6) -> Simulation:
-    return Simulation(nodes, replace(chaos.SECURE_SUM_FLEET, spread=0.0), lambda job, *slots: (PrivacyOracle(job, *slots), nominal_costs(job, 256)))
+    return Simulation(
+        nodes,
+        replace(chaos.SECURE_SUM_FLEET, spread=0.0),
+        lambda job, *slots: (PrivacyOracle(job, *slots), nominal_costs(job, 256)),
+    )
 
 
 def error_bar(spec: dict, nodes: int, purpose: str = "final_evaluation"):
@@ -46,13 +50,19 @@ def error_bar(spec: dict, nodes: int, purpose: str = "final_evaluation"):
 def test_each_round_has_a_noisy_accuracy_and_nothing_exact(sections):
     world, spec = fleet(), JOB | sections
     status = world.run(world.submit(spec), 600.0)
-    assert [record[ERROR_BAR] for record in status["history"]] == [error_bar(spec, 6, "evaluation")] * 2 + [error_bar(spec, 6)]
+    assert [record[ERROR_BAR] for record in status["history"]] == [error_bar(spec, 6, "evaluation")] * 2 + [
+        error_bar(spec, 6)
+    ]
     assert all(0 <= record["accuracy"] <= 1 for record in status["history"])
     assert not status["metrics"].keys() & {"loss", "rated_loss", "correct"}
     assert not status.get("by_node")
     for task in (each for each in status["tasks"] if each["slot"] >= 0):
         entries = world.nodes[task["node"]].disk.ledgers.read("digits")
-        assert [each.purpose for each in entries if each.purpose != "training"] == ["evaluation", "evaluation", "final_evaluation"]
+        assert [each.purpose for each in entries if each.purpose != "training"] == [
+            "evaluation",
+            "evaluation",
+            "final_evaluation",
+        ]
         assert epsilon_spent(entries, 1e-5) <= 3
 
 
@@ -79,7 +89,11 @@ def test_the_operator_sees_the_error_bar_and_its_meaning():
         assert text in screen
         assert ERROR_BAR_EXPLANATION in screen
     assert f"accuracy {text}" in job_row(ask(ReadTop()).jobs[0], {})
-    assert ask(FetchResult("chaos")).numbers[ERROR_BAR] == demo.summary_json(status, "", 3)[ERROR_BAR] == status.metrics[ERROR_BAR]
+    assert (
+        ask(FetchResult("chaos")).numbers[ERROR_BAR]
+        == demo.summary_json(status, "", 3)[ERROR_BAR]
+        == status.metrics[ERROR_BAR]
+    )
 
 
 LEARNER = """
@@ -106,7 +120,9 @@ def learner(context):
 def test_the_node_counts_the_right_answers_of_a_learner(tmp_path):
     (tmp_path / "private.py").write_text(LEARNER)
     spec = {key: JOB[key] for key in ("name", "train", "evaluation")} | SECURE
-    run = foglearn.simulate(spec | {"method": {"name": "fedavg"}, "learner": {"project": str(tmp_path), "import": "private:learner"}}, 3)
+    run = foglearn.simulate(
+        spec | {"method": {"name": "fedavg"}, "learner": {"project": str(tmp_path), "import": "private:learner"}}, 3
+    )
     assert run.metrics.keys() == {"accuracy", ERROR_BAR}
     assert run.metrics["accuracy"] > 0.85
     assert run.metrics[ERROR_BAR] < 0.03

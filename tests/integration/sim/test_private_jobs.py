@@ -82,7 +82,11 @@ def slots_in(content):
             with np.errstate(all="ignore"):
                 values = np.frombuffer(content, kind, (len(content) - offset) // 4, offset).astype(float)
                 norms = np.sqrt(np.correlate(values**2, np.ones(120)))
-                found |= {slot for slot, unit in enumerate(UNIT_PATTERNS) if (np.abs(np.correlate(values, unit)) > 0.9 * norms).any()}
+                found |= {
+                    slot
+                    for slot, unit in enumerate(UNIT_PATTERNS)
+                    if (np.abs(np.correlate(values, unit)) > 0.9 * norms).any()
+                }
     return found
 
 
@@ -102,7 +106,12 @@ def test_a_tap_with_the_key_and_the_files_of_the_heads_finds_no_update(monkeypat
             files.update([record.machine, *map(bytes, fleet.world.nodes[node].disk.blobs["chaos"].values())])
 
     fleet.world.on_checkpoint = on_saved
-    assert fleet.run(job | {"train": {"rounds": 1}, "nodes": chaos.TREE["nodes"]} | ({} if mode == "plain" else SECURE))["state"] == "finished"
+    assert (
+        fleet.run(job | {"train": {"rounds": 1}, "nodes": chaos.TREE["nodes"]} | ({} if mode == "plain" else SECURE))[
+            "state"
+        ]
+        == "finished"
+    )
     assert files
     for topic, payload in frames:
         if "bulk~chaos" in topic:
@@ -112,21 +121,28 @@ def test_a_tap_with_the_key_and_the_files_of_the_heads_finds_no_update(monkeypat
         else:
             files.add(payload)
     assert set().union(*map(slots_in, files)) == (set() if mode == "secure" else set(range(6)))
-    assert any(b"\xa4loss" in payload for topic, payload in frames if "/thing-" in topic and b"Heartbeat" in payload) == (mode == "plain")
+    assert any(
+        b"\xa4loss" in payload for topic, payload in frames if "/thing-" in topic and b"Heartbeat" in payload
+    ) == (mode == "plain")
 
 
 def forget_opened_rounds(monkeypatch):
     """Without this, the nodes refuse a second attempt, and the job fails before a broken rule can do harm."""
     refusal = member._refusal
-    monkeypatch.setattr(member, "_refusal", lambda vault, *others: refusal(replace(vault, last_revealed_round=0), *others))
+    monkeypatch.setattr(
+        member, "_refusal", lambda vault, *others: refusal(replace(vault, last_revealed_round=0), *others)
+    )
 
 
 @pytest.mark.parametrize(
-    ("unsaved", "violation"), [("held_shares", "sends masked bytes that it has not saved"), ("revealed_shares", "without saving its answer")]
+    ("unsaved", "violation"),
+    [("held_shares", "sends masked bytes that it has not saved"), ("revealed_shares", "without saving its answer")],
 )
 def test_the_oracle_reports_a_node_that_does_not_save_first(monkeypatch, unsaved, violation):
     store = member.store_state
-    monkeypatch.setattr(member, "store_state", lambda log, vault, masked: bool(getattr(vault, unsaved)) or store(log, vault, masked))
+    monkeypatch.setattr(
+        member, "store_state", lambda log, vault, masked: bool(getattr(vault, unsaved)) or store(log, vault, masked)
+    )
     assert violation in str(chaos.play(0, Schedule(), replace(chaos.SECURE_STAR, job=JOB | SECURE))[0].violations)
 
 
@@ -139,16 +155,29 @@ def test_shares_wait_for_the_replica_of_the_sum(monkeypatch, off):
     fleet = Fleet([*chaos.flat_fleet(5), chaos.CLOUD_2])
     fleet.until("reveal")
     holder = fleet.world.status("chaos")["buddies"]["server"]
-    status = fleet.suffer((0.0, "disk_full", holder, 4.0), (3.0, "power_loss", "cloud-1", 500.0), (3.0, "kill_worker", holder, 0.0))
+    status = fleet.suffer(
+        (0.0, "disk_full", holder, 4.0), (3.0, "power_loss", "cloud-1", 500.0), (3.0, "kill_worker", holder, 0.0)
+    )
     found = str(fleet.book.violations)
-    assert ("before the sum has a replica" in found, "two sums of round 1" in found) == (off != "nothing", "refusal" in off)
-    assert "a second sum could reveal an update" in status["line"] if off == "the replica" else status["state"] == "finished"
+    assert ("before the sum has a replica" in found, "two sums of round 1" in found) == (
+        off != "nothing",
+        "refusal" in off,
+    )
+    assert (
+        "a second sum could reveal an update" in status["line"]
+        if off == "the replica"
+        else status["state"] == "finished"
+    )
 
 
 @pytest.mark.parametrize("final", [True, False])
 def test_a_named_set_is_final_and_the_round_says_whose_shares_it_awaits(monkeypatch, final):
     if not final:
-        monkeypatch.setattr(SecureServerChannel, "on_left", lambda self, task, now: (self.busy and self._end(AttemptAbandoned({task: ""}))) or [])
+        monkeypatch.setattr(
+            SecureServerChannel,
+            "on_left",
+            lambda self, task, now: (self.busy and self._end(AttemptAbandoned({task: ""}))) or [],
+        )
         monkeypatch.setattr("fog_learning.protocols.secure.channel.SecureClientChannel.release", lambda self: None)
         forget_opened_rounds(monkeypatch)
     fleet = Fleet([*chaos.flat_fleet(5), chaos.CLOUD_2])
@@ -170,21 +199,35 @@ def test_a_round_with_two_nodes_waits_for_a_third():
 
 def test_trainers_beside_cluster_heads_form_a_group_of_their_own():
     fleet = Fleet(chaos.CAMPUS)
-    status = fleet.run(chaos.TREE | SECURE | {"train": {"rounds": 2}, "topology": {"parents": {f"thing-{n}": "edge-1" for n in (1, 2, 3)}}})
-    assert [(record["updates"], record["slots"]) for record in status["history"]] == [(2, 6)] * 2 and not fleet.book.violations
+    status = fleet.run(
+        chaos.TREE
+        | SECURE
+        | {"train": {"rounds": 2}, "topology": {"parents": {f"thing-{n}": "edge-1" for n in (1, 2, 3)}}}
+    )
+    assert [(record["updates"], record["slots"]) for record in status["history"]] == [
+        (2, 6)
+    ] * 2 and not fleet.book.violations
 
 
 def test_too_few_nodes_and_old_agents_are_refused_before_training():
     old, tree = Fleet(3), {"method": {"name": "fog"}, "topology": {"layers": [{"size": 4}]}}
     old.world.nodes["node-2"].profile = replace(old.world.nodes["node-2"].profile, privacy=UNSET)
-    for fleet, more, reason in ((Fleet(2), {}, "use more nodes"), (Fleet(5), tree, "add nodes to it"), (old, {}, "node-2 are too old")):
+    for fleet, more, reason in (
+        (Fleet(2), {}, "use more nodes"),
+        (Fleet(5), tree, "add nodes to it"),
+        (old, {}, "node-2 are too old"),
+    ):
         status = fleet.run(JOB | SECURE | more)
         assert status["refused"] and reason in status["line"] and not status["history"]
 
 
 def test_noise_per_node_warns_on_a_small_fleet():
     status = Fleet(3).run(JOB | {"privacy": {"dp": {"epsilon": 3, "unit": "node"}}})
-    assert status["state"] == "finished" and "with 3 nodes in a round" in status["problems"][0] and status["privacy"]["simulated"]
+    assert (
+        status["state"] == "finished"
+        and "with 3 nodes in a round" in status["problems"][0]
+        and status["privacy"]["simulated"]
+    )
 
 
 @pytest.mark.parametrize(
@@ -198,11 +241,16 @@ def test_a_secure_job_has_the_model_and_the_metrics_of_a_plain_one(sections):
     job = JOB | {"evaluation": {"where": "federated", "metrics": ["macro_f1"]}, **sections}
     plain, secure = (run_local(job_from(job | more), 6) for more in ({}, SECURE))
     assert max(float((plain.weights[name] - secure.weights[name]).abs().max()) for name in plain.weights) < 1e-6
-    assert secure.numbers == pytest.approx({name: value for name, value in plain.numbers.items() if not name.startswith("own/")}, abs=1e-5)
+    assert secure.numbers == pytest.approx(
+        {name: value for name, value in plain.numbers.items() if not name.startswith("own/")}, abs=1e-5
+    )
 
 
 def test_any_learner_can_be_masked_but_its_own_loop_cannot_be_private():
-    job, allowed = chaos.UNEVALUATED_LEARNER_JOB | {"train": {"rounds": 2}}, ["fog_lab.campaigns.oracles.traced_learner"]
+    job, allowed = (
+        chaos.UNEVALUATED_LEARNER_JOB | {"train": {"rounds": 2}},
+        ["fog_lab.campaigns.oracles.traced_learner"],
+    )
     run = foglearn.simulate(job | SECURE, allow_models=allowed)
     assert [record.updates for record in run.status.history] == [4, 4] and run.result().privacy.secure_aggregation
     with pytest.raises(ConfigError, match="runs its own training loop"):

@@ -23,10 +23,17 @@ ELSEWHERE = {"by": "data_node"}
 
 def spec_of(method: str = "fedavg", rounds: int = 3, **evaluation: Any) -> dict[str, Any]:
     common = {"name": "j", "model": {"name": "mlp", "hidden": [4]}, "data": {"name": "digits"}}
-    return {**common, "method": {"name": method, "local_steps": 1}, "train": {"rounds": rounds}, "evaluation": evaluation}
+    return {
+        **common,
+        "method": {"name": method, "local_steps": 1},
+        "train": {"rounds": rounds},
+        "evaluation": evaluation,
+    }
 
 
-def fleet(backend: OpenBackend = shares_backend, without_torch: tuple[str, ...] = ("cloud-1",), **facts: Any) -> Simulation:
+def fleet(
+    backend: OpenBackend = shares_backend, without_torch: tuple[str, ...] = ("cloud-1",), **facts: Any
+) -> Simulation:
     world = Simulation(3, chaos.SLOW, backend, seed=1)
     for name in without_torch:
         node = world.nodes[name]
@@ -52,7 +59,9 @@ def test_a_trainer_rates_as_the_root_would(method: str):
     here, there = fleet(torch_backend, ()), fleet(torch_backend)
     default, remote = ratings(here, spec_of(method)), ratings(there, spec_of(method, **ELSEWHERE))
     assert None not in remote
-    assert remote[-1] == default[-1] and (method == "gossip" or remote == default)  # a peer hands out the model that it has when it is asked
+    assert remote[-1] == default[-1] and (
+        method == "gossip" or remote == default
+    )  # a peer hands out the model that it has when it is asked
     assert here.coordinator.results == there.coordinator.results
     assert places(there) == {**places(here), "rater": "node-1"}
 
@@ -67,22 +76,37 @@ def test_a_node_without_torch_neither_trains_nor_rates():
 
 def test_a_light_server_fits_where_torch_would_not():
     world = fleet(memory_bytes=100_000_000, memory_free_bytes=100_000_000)
-    ratings(world, {**spec_of(**ELSEWHERE), "placement": {"tier": ["cloud"], "roles": {"rater": {"names": ["node-3"]}}}})
+    ratings(
+        world, {**spec_of(**ELSEWHERE), "placement": {"tier": ["cloud"], "roles": {"rater": {"names": ["node-3"]}}}}
+    )
     assert (places(world)["server"], places(world)["rater"]) == ("cloud-1", "node-3")
 
 
-@pytest.mark.parametrize(("kind", "node"), [("kill_agent", "node-1"), ("leave", "node-1"), ("kill_worker", "node-1"), ("kill_worker", "cloud-1")])
+@pytest.mark.parametrize(
+    ("kind", "node"),
+    [("kill_agent", "node-1"), ("leave", "node-1"), ("kill_worker", "node-1"), ("kill_worker", "cloud-1")],
+)
 def test_ratings_outlive_the_rater_and_the_root(kind: FaultKind, node: str):
     spec = {**spec_of(rounds=12, **ELSEWHERE), "stragglers": {"quorum": 0.5}}
     assert None not in ratings(fleet(), spec, Fault(8.0, kind, node, 1e4))
 
 
 @pytest.mark.parametrize(
-    "answer", [{"ticket": (0, 0), "part": {"accuracy": 1.0}}, {"part": {"accuracy": 7.0}}, {"part": {"error/0": -1.0}}, {"why": "no"}]
+    "answer",
+    [
+        {"ticket": (0, 0), "part": {"accuracy": 1.0}},
+        {"part": {"accuracy": 7.0}},
+        {"part": {"error/0": -1.0}},
+        {"why": "no"},
+    ],
 )
 def test_a_hostile_rater_costs_only_the_ratings(answer: dict[str, Any], monkeypatch: pytest.MonkeyPatch):
     def step(rater: Evaluator, event: Event, now: float) -> list[Command]:
-        return [Send(event.sender, EvaluationResult(**{"ticket": event.message.request_id, **answer}))] if isinstance(event, Delivered) else []
+        return (
+            [Send(event.sender, EvaluationResult(**{"ticket": event.message.request_id, **answer}))]
+            if isinstance(event, Delivered)
+            else []
+        )
 
     monkeypatch.setattr(Evaluator, "step", step)
     assert set(ratings(fleet(), spec_of(rounds=12, wait_s=30, **ELSEWHERE))) == {None}
@@ -103,15 +127,22 @@ def test_jobs_that_cannot_have_a_rater_are_refused(changes: dict[str, Any], why:
 
 @pytest.mark.slow
 def test_the_promises_of_the_campaign_hold_with_a_rater():
-    scenarios = tuple(replace(each, job={**each.job, "evaluation": ELSEWHERE}) for each in (chaos.STAR, chaos.LATE, chaos.UPWARDS, chaos.RING_GOSSIP))
-    assert [(played.seed, played.violations) for played in chaos.campaign(0, 60, scenarios=scenarios) if played.violations] == []
+    scenarios = tuple(
+        replace(each, job={**each.job, "evaluation": ELSEWHERE})
+        for each in (chaos.STAR, chaos.LATE, chaos.UPWARDS, chaos.RING_GOSSIP)
+    )
+    assert [
+        (played.seed, played.violations) for played in chaos.campaign(0, 60, scenarios=scenarios) if played.violations
+    ] == []
 
 
 @pytest.mark.parametrize("method", ["fedavg", "fog", "gossip"])
 def test_a_stopped_job_shows_the_rounds_that_its_rater_still_owes(method: str, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(Evaluator, "step", lambda *_: [])
     world, saved = fleet(torch_backend), {0}
-    world.on_checkpoint = lambda node, record, replica: saved.add(record.label if node == "cloud-1" and not replica else 0)
+    world.on_checkpoint = lambda node, record, replica: saved.add(
+        record.label if node == "cloud-1" and not replica else 0
+    )
     job = world.submit(spec_of(method, rounds=100, wait_s=100, **ELSEWHERE))
     world.kernel.run(100.0, lambda: 4 in saved)
     world.coordinator.request("job.stop", job=job)

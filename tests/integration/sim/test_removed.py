@@ -81,7 +81,12 @@ def test_failed_tries_do_not_take_the_name_and_a_job_with_rounds_does():
     world = OperatedFleet(backend=refuses_seed_13)
     for _ in range(2):
         assert world.run(world.submit(spec(seed=13)), 60.0)["state"] == "failed"
-    assert world.request("job.submit", spec=spec()) == {"job": "a", "state": "preparing", "repeated": False, "replaced": True}
+    assert world.request("job.submit", spec=spec()) == {
+        "job": "a",
+        "state": "preparing",
+        "repeated": False,
+        "replaced": True,
+    }
     world.inject_fault("kill_coordinator")
     world.run_to_finish()
     assert not any("no such data" in line for line in world.log())
@@ -109,7 +114,9 @@ def test_a_node_is_removed_once_it_is_offline_and_no_job_needs_it():
     world.request("node.rm", node="node-1")
     world.inject_fault("kill_coordinator")
     assert "node-1" not in [node["node"] for node in world.request("node.list")["nodes"]]
-    assert "node-1" not in str(MetricsExporter(world.coordinator.core).collect(world.kernel.now, connected=True, rejected={})["fog_node_up"])
+    assert "node-1" not in str(
+        MetricsExporter(world.coordinator.core).collect(world.kernel.now, connected=True, rejected={})["fog_node_up"]
+    )
     assert world.request("topology", job="a") and world.request("top") and world.status("a")
     world.inject_fault("join", "node-1")
     world.wait(5.0)

@@ -26,7 +26,9 @@ SECURE = {"privacy": {"secure_aggregation": True}}
 
 
 def open_backend(file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, OpCosts]:
-    costs = replace(nominal_costs(file, MODEL_BYTES // 4), measured_flops={"train": TRAIN_S * HEALTHY_FLEET.node.flops}, rows={0: 1})
+    costs = replace(
+        nominal_costs(file, MODEL_BYTES // 4), measured_flops={"train": TRAIN_S * HEALTHY_FLEET.node.flops}, rows={0: 1}
+    )
     return SizedBackend(file, slots, roster_size, MODEL_BYTES), costs
 
 
@@ -50,7 +52,13 @@ class Played:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "thin"),
-    [(QUORUM, THIN_UP), (QUORUM, THIN_DOWN), (QUORUM | TREE, THIN_UP), (QUORUM | SECURE, THIN_UP), (QUORUM | TREE | SECURE, THIN_UP)],
+    [
+        (QUORUM, THIN_UP),
+        (QUORUM, THIN_DOWN),
+        (QUORUM | TREE, THIN_UP),
+        (QUORUM | SECURE, THIN_UP),
+        (QUORUM | TREE | SECURE, THIN_UP),
+    ],
     ids=["up", "down", "tree", "secure", "secure-tree"],
 )
 def test_a_node_that_never_counts_rests_and_the_status_says_what_to_change(keys: dict[str, Any], thin: LinkModel):

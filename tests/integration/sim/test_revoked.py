@@ -26,7 +26,10 @@ def running(scenario: chaos.Scenario = chaos.LATE, spare: int = 0, **options: An
 
 def seats(world: Simulation, job: str) -> dict[str, tuple[str, bool]]:
     """Task -> (node, whether it is live)."""
-    return {assignment.task: (assignment.node, assignment.incarnation > 0) for assignment in world.coordinator.core.job_table[job].job.assignments}
+    return {
+        assignment.task: (assignment.node, assignment.incarnation > 0)
+        for assignment in world.coordinator.core.job_table[job].job.assignments
+    }
 
 
 def log(world: Simulation, job: str) -> str:
@@ -90,7 +93,9 @@ def test_a_save_is_not_fetched_from_it():
     world.coordinator.ask(RevokeNode("cloud-1"))
     assert state.assignment_of("server").checkpoint_source == keeper
     world.coordinator.ask(RevokeNode(keeper))
-    assert state.assignment_of("server").checkpoint_source == "" and f"server restarts from scratch: its latest checkpoint is on {keeper}" in log(
+    assert state.assignment_of(
+        "server"
+    ).checkpoint_source == "" and f"server restarts from scratch: its latest checkpoint is on {keeper}" in log(
         world, job
     )
     wait(world, 120.0)

@@ -44,7 +44,9 @@ def test_forward_and_back_without_losing_a_request():
     assert world.request("rollout.start", job="s", model=world.add_model(b"second"))["canaries"] == ["node-2"]
     world.wait_until(lambda: world.rollout.counts.requests > 150)
     assert world.replies.keys() == {1} and "m:2 is a canary on node-2" in world.status("s")["line"]
-    assert [node for node in NODES if stored_file(b"second").digest in world.nodes[node].disk.files.names()] == ["node-2"]
+    assert [node for node in NODES if stored_file(b"second").digest in world.nodes[node].disk.files.names()] == [
+        "node-2"
+    ]
     world.busy_nodes = NODES
     end = world.wait_until_settled()
     assert (end.phase, end.answering, world.answering_versions()) == ("done", {2: 3}, on_all_nodes(2))
@@ -52,7 +54,10 @@ def test_forward_and_back_without_losing_a_request():
     assert world.core.job_table["s"].job.model_versions() == {("m", 1), ("m", 2)}
     assert "--rollback" in world.expect_refusal("rollout.steer", job="s", action="abort")
     for _ in range(2):
-        assert (world.steer("rollback").wait_until_settled().phase, world.answering_versions()) == ("rolled_back", on_all_nodes(1))
+        assert (world.steer("rollback").wait_until_settled().phase, world.answering_versions()) == (
+            "rolled_back",
+            on_all_nodes(1),
+        )
     assert world.replies.keys() == {1, 2} and world.core.job_table["s"].job.model_versions() == {("m", 1)}
 
 
@@ -85,7 +90,9 @@ def test_the_order_of_the_timed_runs_favours_neither_version(monkeypatch: pytest
 def test_without_requests_it_stays_a_canary_until_a_person_decides():
     world = RolloutWorld().roll_out()
     world.wait(150.0)
-    assert world.rollout.stalled and world.rollout.line == "m:2 stays a canary on node-1: only 0 of 20 shadowed requests"
+    assert (
+        world.rollout.stalled and world.rollout.line == "m:2 stays a canary on node-1: only 0 of 20 shadowed requests"
+    )
     assert "--abort" in world.expect_refusal("rollout.start", job="s", model=world.add_model(b"third"))
     policy = world.request("rollout.start", job="s", model="m:2", policy={"min_agreement": 0.5})["policy"]
     assert (policy["min_requests"], policy["min_agreement"]) == (20, 0.5)
@@ -106,8 +113,14 @@ def test_the_canary_goes_where_the_requests_are():
 @pytest.mark.parametrize(
     ("fields", "why"),
     [
-        ({"signature": replace(SIGNATURE, classes=("a", "c", "b"))}, "its class 1 is 'c', not 'b'; if they are ready for that, pass --breaking"),
-        ({"signature": replace(SIGNATURE, inputs=(TensorSpec("input", "FP32", (-1, 5)),))}, "its input 0 is 'input FP32 [-1, 5]'"),
+        (
+            {"signature": replace(SIGNATURE, classes=("a", "c", "b"))},
+            "its class 1 is 'c', not 'b'; if they are ready for that, pass --breaking",
+        ),
+        (
+            {"signature": replace(SIGNATURE, inputs=(TensorSpec("input", "FP32", (-1, 5)),))},
+            "its input 0 is 'input FP32 [-1, 5]'",
+        ),
         ({"signature": replace(SIGNATURE, own_scale=True)}, "has no input scaling for this node"),
         ({"memory_bytes": 10**12}, "MB needed"),
     ],
@@ -125,7 +138,11 @@ def test_what_cannot_work_is_refused_and_changes_nothing(fields: dict[str, Any],
 
 
 @pytest.mark.parametrize(
-    ("column", "why"), [(ServedColumn("a", "time", True), "its column 'a' takes a time, not a number"), (ServedColumn("a"), "'a' may not be missing")]
+    ("column", "why"),
+    [
+        (ServedColumn("a", "time", True), "its column 'a' takes a time, not a number"),
+        (ServedColumn("a"), "'a' may not be missing"),
+    ],
 )
 def test_a_column_that_takes_other_values_would_break_clients(column: ServedColumn, why: str):
     world, inputs = ServingWorld(1), (TensorSpec("input", "FP64", (-1, 1)),)
@@ -143,7 +160,9 @@ def test_it_waits_for_the_export(fails: bool, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.undo()
     if fails:
         monkeypatch.setattr(world.core.models, "export", lambda *_: MissingExport("no export"))
-    assert world.wait_until_settled().line == ("m:2 was rolled back to m:1: no export" if fails else "m:2 has replaced m:1")
+    assert world.wait_until_settled().line == (
+        "m:2 was rolled back to m:1: no export" if fails else "m:2 has replaced m:1"
+    )
     assert not fails or world.expect_refusal("rollout.start", job="s", model="m:2") == "no export"
 
 
@@ -185,9 +204,14 @@ def test_nodes_that_were_away_catch_up_or_keep_their_version(monkeypatch: pytest
     world = RolloutWorld("node-1")
     world.inject_fault("cut", "node-2", 60.0)
     world.inject_fault("power_loss", "node-3", 60.0)
-    assert (world.roll_out().wait_until_settled().phase, world.answering_versions()) == ("done", {"node-1": 2, "node-2": 1})
+    assert (world.roll_out().wait_until_settled().phase, world.answering_versions()) == (
+        "done",
+        {"node-1": 2, "node-2": 1},
+    )
     world.busy_nodes = ()
-    world.wait_until(lambda: world.rollout.behind["node-3"] and world.answering_versions() == {**on_all_nodes(2), "node-3": 1})
+    world.wait_until(
+        lambda: world.rollout.behind["node-3"] and world.answering_versions() == {**on_all_nodes(2), "node-3": 1}
+    )
     assert any(line.startswith("node-3: stays with m:1: its worker ended 2 times") for line in world.log("s"))
     monkeypatch.undo()
     world.request("rollout.start", job="s", model="m:2")
@@ -200,14 +224,19 @@ def test_a_late_node_without_its_scale_answers_with_the_old_version():
     world.inject_fault("kill_agent", "node-3", 20.0)
     card = ModelCard(job="a", model={}, scale="per_node", scales=dict.fromkeys(NODES[:2], Scale((0.0,), (1.0,))))
     world.request(
-        "rollout.start", job="s", model=world.add_model(b"own", signature=replace(SIGNATURE, own_scale=True), card=card), policy={"canary": 0}
+        "rollout.start",
+        job="s",
+        model=world.add_model(b"own", signature=replace(SIGNATURE, own_scale=True), card=card),
+        policy={"canary": 0},
     )
     world.wait_until(lambda: world.rollout.behind.get("node-3"))
     world.wait(15.0)
     assert world.answering_versions() == {**on_all_nodes(2), "node-3": 1}
 
 
-@pytest.mark.parametrize("phase", [*(pytest.param(phase, marks=pytest.mark.slow) for phase in ("canary", "loading")), "switching"])
+@pytest.mark.parametrize(
+    "phase", [*(pytest.param(phase, marks=pytest.mark.slow) for phase in ("canary", "loading")), "switching"]
+)
 @pytest.mark.parametrize("fault", ["kill_coordinator", "restart_broker", "kill_worker"])
 def test_it_survives_a_restart_in_each_phase(phase: str, fault: FaultKind):
     world = RolloutWorld("node-1").roll_out(min_requests=40, load_timeout_s=20)
@@ -250,9 +279,16 @@ def test_only_owner_and_admins_may_and_a_repeated_request_does_nothing():
         return world.coordinator.replies.pop("x").exit_code
 
     assert [code(user, start) for user in ("ada", "bob", "node-1", "eve")] == [4, 4, 4, 0]
-    assert code("ada", Request("r", "rollout.steer", {"job": "s", "action": "abort"})) == 4 and code("bob", Request("r", "rollout.status")) == 0
+    assert (
+        code("ada", Request("r", "rollout.steer", {"job": "s", "action": "abort"})) == 4
+        and code("bob", Request("r", "rollout.status")) == 0
+    )
     began = world.wait_until_settled().started_at
-    assert [entry.user for entry in world.core.audit.last_entries(9) if (entry.verb, entry.outcome) == ("rollout.start", "done")] == ["eve"]
+    assert [
+        entry.user
+        for entry in world.core.audit.last_entries(9)
+        if (entry.verb, entry.outcome) == ("rollout.start", "done")
+    ] == ["eve"]
     world.inject_fault("kill_coordinator")
     assert code("eve", start) == 0 and world.rollout.started_at == began
 
@@ -267,7 +303,9 @@ def test_a_version_that_takes_nodes_down_stops_at_the_second(monkeypatch: pytest
             done(worker, compute, *results)
 
     monkeypatch.setattr(SimWorker, "_op_done", op_done)
-    assert "the canary node-1 went offline, and so did the next one, node-2" in world.roll_out().wait_until_settled().line
+    assert (
+        "the canary node-1 went offline, and so did the next one, node-2" in world.roll_out().wait_until_settled().line
+    )
     assert world.answering_versions() == {"node-3": 1}
 
 
@@ -285,7 +323,9 @@ def test_an_outage_is_not_blamed_on_the_version(fault: FaultKind):
 @pytest.mark.parametrize(("after", "action"), [(0, ""), (5, ""), (0, "abort"), (0, "promote")])
 def test_a_worker_whose_shadowing_hangs_is_replaced(after: int, action: str, monkeypatch: pytest.MonkeyPatch):
     world, done, shadowed = RolloutWorld("node-1", "node-2"), SimWorker._op_done, count()
-    monkeypatch.setattr(SimWorker, "_op_done", lambda *call: None if call[1].op == "shadow" and next(shadowed) == after else done(*call))
+    monkeypatch.setattr(
+        SimWorker, "_op_done", lambda *call: None if call[1].op == "shadow" and next(shadowed) == after else done(*call)
+    )
     world.roll_out(load_timeout_s=25).wait(10.0)
     end = (world.steer(action) if action else world).wait_until_settled()
     assert action == "abort" or "a shadowed request has not ended after 25 s" in end.line
@@ -301,7 +341,9 @@ def test_refused_requests_are_not_taken_for_a_hang(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("lost", [True, False])
-def test_a_stuck_node_does_not_set_the_version_when_the_journal_is_lost_or_older(lost: bool, monkeypatch: pytest.MonkeyPatch):
+def test_a_stuck_node_does_not_set_the_version_when_the_journal_is_lost_or_older(
+    lost: bool, monkeypatch: pytest.MonkeyPatch
+):
     poison(monkeypatch, ("node-1",))
     world = RolloutWorld()
     rows = {} if lost else copy.deepcopy(world.coordinator.rows)
@@ -316,15 +358,26 @@ def test_a_stuck_node_does_not_set_the_version_when_the_journal_is_lost_or_older
     assert world.answering_versions() == {**on_all_nodes(2), "node-1": 1} and world.rollout.behind["node-1"]
 
 
-@pytest.mark.parametrize(("content", "phase", "version"), [(b"", "done", 2), (b"third", "done", 3), (b"standin:contrary", "rolled_back", 2)])
-def test_nodes_that_failed_to_go_back_are_named_and_take_part_in_the_next_rollout(content: bytes, phase: str, version: int):
+@pytest.mark.parametrize(
+    ("content", "phase", "version"), [(b"", "done", 2), (b"third", "done", 3), (b"standin:contrary", "rolled_back", 2)]
+)
+def test_nodes_that_failed_to_go_back_are_named_and_take_part_in_the_next_rollout(
+    content: bytes, phase: str, version: int
+):
     world = RolloutWorld("node-1")
     world.roll_out(canary=0).wait_until_settled()
     world.delete_file(b"first")
     assert "rolled back to m:1, except on node-1, node-2" in world.steer("rollback").wait_until_settled().line
-    world.request("rollout.start", job="s", model=world.add_model(content) if content else "m:2", policy={"min_requests": 20})
+    world.request(
+        "rollout.start", job="s", model=world.add_model(content) if content else "m:2", policy={"min_requests": 20}
+    )
     end = world.wait_until_settled()
-    assert (end.phase, world.answering_versions(), bool(end.behind), end.not_rolled_back) == (phase, on_all_nodes(version), phase != "done", ())
+    assert (end.phase, world.answering_versions(), bool(end.behind), end.not_rolled_back) == (
+        phase,
+        on_all_nodes(version),
+        phase != "done",
+        (),
+    )
     assert None not in world.replies
 
 
@@ -355,5 +408,8 @@ def test_failed_rollouts_keep_the_way_back():
 def test_the_way_back_cannot_be_asked_but_its_signature_is_known():
     world = RolloutWorld()
     world.roll_out(canary=0).wait_until_settled()
-    assert world.coordinator.request("infer.open", model="m:1").error == "no job serves m:1, only m:2; `fogctl rollout m:1` changes the version"
+    assert (
+        world.coordinator.request("infer.open", model="m:1").error
+        == "no job serves m:1, only m:2; `fogctl rollout m:1` changes the version"
+    )
     assert len(world.request("infer.open", model="m")["signatures"]) == 2

@@ -13,7 +13,9 @@ NODES: Final = 4
 CHANGE, ROUNDS = 10, 20
 WINDOWS: Final = 5
 """Rounds after which the flows have followed; there is a plan in each."""
-FLEET = Fleet(link=LinkModel(up_bytes_s=1e7, down_bytes_s=1e7, latency_s=0.005), node=NodeModel(flops=2e5, op_overhead_s=1e-3))
+FLEET = Fleet(
+    link=LinkModel(up_bytes_s=1e7, down_bytes_s=1e7, latency_s=0.005), node=NodeModel(flops=2e5, op_overhead_s=1e-3)
+)
 SPEC: Final[dict[str, Any]] = {
     "name": "rows",
     "method": {"name": "network_aware", "local_steps": 3},
@@ -43,7 +45,9 @@ def test_rows_leave_the_node_that_is_slow_now():
 
     def sent(first: int, last: int) -> list[float]:
         """Rows by the slot of their sender, in these rounds."""
-        flows = [flow for number in range(first, last + 1) for flow in flows_by_pair(rounds[number].record.numbers).items()]
+        flows = [
+            flow for number in range(first, last + 1) for flow in flows_by_pair(rounds[number].record.numbers).items()
+        ]
         return [sum(rows for (sender, _), rows in flows if sender == slot) for slot in range(NODES)]
 
     arrived = sum(rounds[number].record.examples for number in range(3, changed + 1)) / NODES

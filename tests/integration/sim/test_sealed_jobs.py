@@ -28,7 +28,9 @@ class Tapped(OperatedFleet):
     def __init__(self) -> None:
         super().__init__(sealed=True)
         self.frames: list[tuple[topics.Route, bytes]] = []
-        self.broker.on_message = lambda topic, payload: self.frames.append((topics.parse(topic), payload)) if "/bulk~" in topic else None
+        self.broker.on_message = lambda topic, payload: (
+            self.frames.append((topics.parse(topic), payload)) if "/bulk~" in topic else None
+        )
 
     def grant(self, node: str) -> Any:
         return self.nodes[node].workers["a"].core.desired.grant
@@ -42,7 +44,9 @@ class Tapped(OperatedFleet):
         opened = 0
         for route, payload in self.frames:
             try:
-                new_sealer(FrameKey(HEADER.unpack_from(payload)[2], secret), route.target, kind=route.kind).open(0.0, route, payload)
+                new_sealer(FrameKey(HEADER.unpack_from(payload)[2], secret), route.target, kind=route.kind).open(
+                    0.0, route, payload
+                )
                 opened += 1
             except WireError:
                 pass
@@ -54,7 +58,9 @@ class Tapped(OperatedFleet):
         stolen = self.key(home)
         assert self.opened_by(stolen) == len(self.frames)
         self.request("node.drain", node=home)
-        self.wait_until(lambda: all(self.key(name) != stolen for name, node in self.nodes.items() if "a" in node.workers))
+        self.wait_until(
+            lambda: all(self.key(name) != stolen for name, node in self.nodes.items() if "a" in node.workers)
+        )
         self.wait(1.0)  # the frames on their way
         self.frames.clear()
         return stolen
@@ -77,7 +83,9 @@ def test_no_journal_brings_a_removed_members_key_back(journal: str) -> None:
     stolen = world.remove_root()
     world.coordinator.kill()
     world.coordinator.rows = older if journal == "older" else {}
-    world.coordinator._credentials = Credentials(SimKeys("coordinator", "coordinator", 0), insecure=True)  # a job stays as it began
+    world.coordinator._credentials = Credentials(
+        SimKeys("coordinator", "coordinator", 0), insecure=True
+    )  # a job stays as it began
     world.coordinator.boot()
     world.wait_until(lambda: "a" in world.coordinator.core.job_table)
     assert world.run_to_finish()["sealed"] and world.opened_by(stolen) == 0
@@ -87,7 +95,9 @@ def test_the_restart_of_a_node_with_data_costs_no_key() -> None:
     world = Tapped().start_job(spec(rounds=20))
     key, worker = world.key("node-2"), world.nodes["node-1"].workers["a"]
     world.inject_fault("stop", "node-1")
-    world.wait_until(lambda: (again := world.nodes["node-1"].workers.get("a")) not in (None, worker) and again.core.desired)
+    world.wait_until(
+        lambda: (again := world.nodes["node-1"].workers.get("a")) not in (None, worker) and again.core.desired
+    )
     assert world.key("node-1") == world.key("node-2") == key
 
 

@@ -31,7 +31,9 @@ def finished_status(job, rows, limits=None, evaluators=None, tells_rows=True):
             return outputs, (measured | {"examples": float(rows[params["slot"]])} if op == "train" else measured)
 
     world = Simulation(
-        len(rows), replace(chaos.SECURE_SUM_FLEET, spread=0.0), lambda job, slots, size: (Backend(job, slots, size), nominal_costs(job, 256))
+        len(rows),
+        replace(chaos.SECURE_SUM_FLEET, spread=0.0),
+        lambda job, slots, size: (Backend(job, slots, size), nominal_costs(job, 256)),
     )
     for name, limit in (limits or {}).items():
         world.nodes[name].profile = replace(world.nodes[name].profile, max_row_share=limit)
@@ -53,7 +55,9 @@ def finished_status(job, rows, limits=None, evaluators=None, tells_rows=True):
 def test_a_node_that_its_sum_hardly_hides_is_named(job, rows, named):
     status = finished_status(job, rows)
     assert status.state == "finished"
-    assert [f"its group's rows: {named} add nodes" in line for line in problem_lines(status)] == ([True] if named else [])
+    assert [f"its group's rows: {named} add nodes" in line for line in problem_lines(status)] == (
+        [True] if named else []
+    )
 
 
 @pytest.mark.parametrize("job", [STAR, TREE], ids=["star", "tree"])
@@ -82,11 +86,17 @@ def test_cut_changes_are_a_problem_and_add_up_over_clusters():
     for status in (star, tree):
         (line,) = problem_lines(status)
         total = sum(record.numbers["train_cut_values"] for record in status.history)
-        assert f"{total:.0f} changes of weights in 3 of 3 rounds were cut to 1e-06" in line and "raise the bound" in line
-    assert tree.history[0].numbers["train_cut_values"] == pytest.approx(star.history[0].numbers["train_cut_values"], rel=0.02)
+        assert (
+            f"{total:.0f} changes of weights in 3 of 3 rounds were cut to 1e-06" in line and "raise the bound" in line
+        )
+    assert tree.history[0].numbers["train_cut_values"] == pytest.approx(
+        star.history[0].numbers["train_cut_values"], rel=0.02
+    )
 
 
 @pytest.mark.parametrize(("job", "is_hidden"), [(STAR, False), (TREE, True)], ids=["star", "tree"])
 def test_a_metric_that_stays_hidden_is_a_problem(job, is_hidden):
     status = finished_status(job | chaos.FEDERATED_EVALUATION, [100] * 6, evaluators={0, 1, 4, 5})
-    assert ("accuracy" not in status.metrics) == ("no round has a value of accuracy" in str(status.problems)) == is_hidden
+    assert (
+        ("accuracy" not in status.metrics) == ("no round has a value of accuracy" in str(status.problems)) == is_hidden
+    )

@@ -40,7 +40,9 @@ def answers_for(world: ServingWorld, seconds: float, nodes: dict[str, int] = ALL
 
 
 def per_node(world: ServingWorld, *nodes: str) -> str:
-    card = ModelCard(job="a", model={}, scale="per_node", scales={node: Scale((float(node[-1]),), (1.0,)) for node in nodes})
+    card = ModelCard(
+        job="a", model={}, scale="per_node", scales={node: Scale((float(node[-1]),), (1.0,)) for node in nodes}
+    )
     return world.add_model(signature=replace(SIGNATURE, own_scale=True), card=card)
 
 
@@ -102,7 +104,11 @@ def test_a_drained_node_goes_and_comes_back():
     world.request("node.drain", node="node-1")
     world.nodes["node-2"].stop()
     world.wait(8.0)
-    assert world.answering_versions() == {"node-3": 1} and not world.nodes["node-1"].workers and not world.nodes["node-2"].alive
+    assert (
+        world.answering_versions() == {"node-3": 1}
+        and not world.nodes["node-1"].workers
+        and not world.nodes["node-2"].alive
+    )
     world.request("node.drain", node="node-1", undo=True)
     world.wait_until(lambda: "node-1" in world.answering_versions())
 
@@ -147,8 +153,12 @@ def test_onnxruntime_is_enough_and_nodes_that_cannot_serve_are_named():
     limited(world, "node-2", policy=Policy(methods=("fedavg",)))
     changed(world, "node-3", torch=False)
     servers = world.serve().servers()
-    assert world.answering_versions() == {"node-3": 1} and servers["node-1"].state == servers["node-2"].state == "refused"
-    assert "has no onnxruntime" in servers["node-1"].note and "only jobs with the methods fedavg" in servers["node-2"].note
+    assert (
+        world.answering_versions() == {"node-3": 1} and servers["node-1"].state == servers["node-2"].state == "refused"
+    )
+    assert (
+        "has no onnxruntime" in servers["node-1"].note and "only jobs with the methods fedavg" in servers["node-2"].note
+    )
     changed(world, "node-1", onnx=True)
     world.inject_fault("kill_agent", "node-1")
     world.wait_until(lambda: "node-1" in world.answering_versions())
@@ -160,7 +170,9 @@ def test_a_model_with_strings_is_kept_from_an_agent_that_could_not_read_its_depl
     node = world.coordinator.core.node_table.get("node-2")
     node.profile = replace(node.profile, version="0.1.0")
     model = world.add_model(signature=replace(SIGNATURE, inputs=(TensorSpec("words", "BYTES", (-1, 2)),)))
-    assert "takes words cannot be split" in world.expect_refusal("job.submit", spec=serving_job(model, method={"name": "serve", "cut": "auto"}))
+    assert "takes words cannot be split" in world.expect_refusal(
+        "job.submit", spec=serving_job(model, method={"name": "serve", "cut": "auto"})
+    )
     servers = world.serve(model).servers()
     assert servers["node-1"].version == 1 and "models that take words need 0.2.0" in servers["node-2"].note
 
@@ -173,7 +185,10 @@ def test_a_model_with_a_scale_per_node_runs_only_where_that_is_known():
         "job.submit", spec=serving_job(model, nodes={"select": {"names": ["node-3"]}})
     )
     assert "has no input scaling for this node" in world.serve(model).servers()["node-3"].note
-    assert {node: world.nodes[node].core.jobs["s"].desired.deployment.active.scale.shift for node in world.answering_versions()} == {
+    assert {
+        node: world.nodes[node].core.jobs["s"].desired.deployment.active.scale.shift
+        for node in world.answering_versions()
+    } == {
         "node-1": (1.0,),
         "node-2": (2.0,),
     }
@@ -183,7 +198,9 @@ def test_training_and_two_models_share_the_nodes():
     world = ServingWorld().serve()
     world.start_job(spec(rounds=60))
     world.serve(world.add_model(b"other", "n"), "t")
-    assert world.status("a")["state"] == "running" and world.answering_versions() == world.answering_versions("t") == ALL
+    assert (
+        world.status("a")["state"] == "running" and world.answering_versions() == world.answering_versions("t") == ALL
+    )
     assert "busy with a" in world.status(world.submit(spec("b"), 0.0))["why"]
 
 
@@ -209,21 +226,34 @@ def test_a_node_gets_a_smaller_batch_before_it_is_refused():
         changed(world, node, memory_free_bytes=free * MB)
     world.submit(serving_job(world.add_model(memory=PARTS)))
     world.wait_until(lambda: len(world.answering_versions()) == 2)
-    assert [world.nodes[node].core.jobs["s"].desired.deployment.max_batch or 32 for node in ("node-1", "node-2")] == [32, 8]
-    assert "limited to 8 instead of 32" in world.servers()["node-2"].note and "270 MB needed, 200 MB free" in world.servers()["node-3"].note
+    assert [world.nodes[node].core.jobs["s"].desired.deployment.max_batch or 32 for node in ("node-1", "node-2")] == [
+        32,
+        8,
+    ]
+    assert (
+        "limited to 8 instead of 32" in world.servers()["node-2"].note
+        and "270 MB needed, 200 MB free" in world.servers()["node-3"].note
+    )
 
 
 @pytest.mark.parametrize(
-    ("peak_mb", "rows", "kept_mb", "batch"), [(300, 32, 550, 32), (150, 2, 850, 32), (300, 2, 770, 16), (0, 32, 850, 32), (10**6, 32, 850, 32)]
+    ("peak_mb", "rows", "kept_mb", "batch"),
+    [(300, 32, 550, 32), (150, 2, 850, 32), (300, 2, 770, 16), (0, 32, 850, 32), (10**6, 32, 850, 32)],
 )
 def test_the_measured_peak_corrects_the_estimate(monkeypatch, peak_mb, rows, kept_mb, batch):
     report = EntryTask.serving
-    monkeypatch.setattr(EntryTask, "serving", lambda task: replace(report(task), memory=MeasuredMemory(1, peak_mb * MB, rows)))
+    monkeypatch.setattr(
+        EntryTask, "serving", lambda task: replace(report(task), memory=MeasuredMemory(1, peak_mb * MB, rows))
+    )
     world = ServingWorld(1)
     changed(world, "node-1", memory_free_bytes=900 * MB, memory_bytes=1000 * MB)
     world.serve(world.add_model(memory=PARTS)).wait(30)
     desired = world.nodes["node-1"].core.jobs["s"].desired
-    assert (round(desired.memory_bytes / MB), desired.deployment.max_batch or 32, world.answering_versions()) == (kept_mb, batch, {"node-1": 1})
+    assert (round(desired.memory_bytes / MB), desired.deployment.max_batch or 32, world.answering_versions()) == (
+        kept_mb,
+        batch,
+        {"node-1": 1},
+    )
 
 
 def test_a_training_worker_that_is_about_to_start_counts():

@@ -24,7 +24,13 @@ def test_the_saves_of_trainers_and_the_copy_keep_up_with_the_server(late: str):
         behind.update({name: max(behind[name], newest["server"] - label) for name, label in newest.items()})
 
     world.on_checkpoint = saved
-    spec = {"name": "slow", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": ROUNDS}, "stragglers": {"late": late}}
+    spec = {
+        "name": "slow",
+        "method": {"name": "fedavg"},
+        "model": {"name": "mlp"},
+        "train": {"rounds": ROUNDS},
+        "stragglers": {"late": late},
+    }
     status = world.run(world.submit(spec), 600.0)
     assert [record["updates"] for record in status["history"]] == [3] * ROUNDS
     assert behind.pop("copy") <= 2

@@ -35,7 +35,11 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     y = np.arange(240) % 6
     x = (random.normal(0, 1, (6, 9, 1))[y] * 0.4 + random.normal(0, 1.5, (240, 9, 128))).astype(np.float32)
     np.savez(folder / "har.npz", x_train=x[:120], y_train=y[:120], x_test=x[120:], y_test=y[120:])
-    return {"uci-har": str(folder / "har.npz"), "gait": str(folder / "har.npz"), "toy": str(uncut.write_toy_data(folder))}
+    return {
+        "uci-har": str(folder / "har.npz"),
+        "gait": str(folder / "har.npz"),
+        "toy": str(uncut.write_toy_data(folder)),
+    }
 
 
 class Run:
@@ -60,7 +64,10 @@ class Run:
         text = msgspec.json.encode(build_model_card(world.coordinator.core.job_table[name])).decode()
         self.files: dict[int, Path] = {}
         """The last round, and those that the job keeps -> their models."""
-        for number, content in {len(self.status["history"]): world.coordinator.results[name], **world.coordinator.kept_models.get(name, {})}.items():
+        for number, content in {
+            len(self.status["history"]): world.coordinator.results[name],
+            **world.coordinator.kept_models.get(name, {}),
+        }.items():
             self.files[number] = folder / f"{number}.safetensors"
             self.files[number].write_bytes(b"".join(tensors.replace_metadata(content, {MODEL_CARD_KEY: text})))
         self.layout = world.coordinator.core.job_table[name].job.layout
@@ -85,15 +92,25 @@ METHODS: dict[str, dict[str, Any]] = {
 
 
 HAR: dict[str, Any] = {"model": {"name": "mlp", "hidden": [16, 8]}, "data": {"name": "uci-har", "views": SIDES}}
-TOY = {"model": {"name": "mlp", "hidden": [16, 8], "input_shape": [1, 12, 12], "classes": 4}, "data": {"name": "toy", "views": BLURRED}}
-GAIT = {"model": {"name": "mlp", "hidden": [16, 8], "input_shape": [3, 128], "classes": 6}, "data": {"name": "gait", "views": SIDES}}
+TOY = {
+    "model": {"name": "mlp", "hidden": [16, 8], "input_shape": [1, 12, 12], "classes": 4},
+    "data": {"name": "toy", "views": BLURRED},
+}
+GAIT = {
+    "model": {"name": "mlp", "hidden": [16, 8], "input_shape": [3, 128], "classes": 6},
+    "data": {"name": "gait", "views": SIDES},
+}
 
 
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize(
-    "spec", [pytest.param(HAR, marks=pytest.mark.slow), pytest.param(GAIT, marks=pytest.mark.slow), TOY], ids=["har", "gait", "toy"]
+    "spec",
+    [pytest.param(HAR, marks=pytest.mark.slow), pytest.param(GAIT, marks=pytest.mark.slow), TOY],
+    ids=["har", "gait", "toy"],
 )
-def test_loaded_models_are_as_good_as_the_ratings_of_their_rounds(files: dict[str, str], tmp_path: Path, method: str, spec: dict[str, Any]) -> None:
+def test_loaded_models_are_as_good_as_the_ratings_of_their_rounds(
+    files: dict[str, str], tmp_path: Path, method: str, spec: dict[str, Any]
+) -> None:
     run = Run(files, tmp_path, method=METHODS[method], evaluation={"keep_every": 4}, **spec)
     assert sorted(run.files) == [4, 8, ROUNDS]
     assert 0.3 < run.rated() < 1.0, "with no row wrong, or nothing learned, the test shows nothing"
@@ -104,7 +121,9 @@ def test_loaded_models_are_as_good_as_the_ratings_of_their_rounds(files: dict[st
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
-def test_without_a_source_that_left_the_model_is_as_good_as_the_last_rating(files: dict[str, str], tmp_path: Path, method: str) -> None:
+def test_without_a_source_that_left_the_model_is_as_good_as_the_last_rating(
+    files: dict[str, str], tmp_path: Path, method: str
+) -> None:
     run = Run(files, tmp_path, away=("right", 4), method=METHODS[method], **HAR)
     assert run.status["history"][-1]["updates"] == 2
     assert run.accuracy(["left", "both"]) == run.rated() != run.accuracy(SIDES)

@@ -61,17 +61,23 @@ def test_a_named_cut_answers_like_the_whole_model(cut: str, way: str) -> None:
 
 @pytest.mark.parametrize(("latency_s", "gathers"), [(0.001, True), (0.05, False)])
 def test_requests_wait_for_fuller_flights_only_on_a_near_chain(latency_s: float, gathers: bool) -> None:
-    world = SplitWorld(fleet=replace(FLEET, link=replace(FAST, latency_s=latency_s), tiers={})).split("input", CLOUD, fallback=False)
+    world = SplitWorld(fleet=replace(FLEET, link=replace(FAST, latency_s=latency_s), tiers={})).split(
+        "input", CLOUD, fallback=False
+    )
     assert answers(world)
     replies: list[Any] = []
     worker: Any = world.nodes["pi-1"].workers["s"]
     (task,) = worker.core.host._host_state.tasks.values()
     before = task.machine.flight
     for number in range(8):
-        world.kernel.after(number * 0.0002, lambda: world.nodes["pi-1"].send_request("s", picture_request(), replies.append))
+        world.kernel.after(
+            number * 0.0002, lambda: world.nodes["pi-1"].send_request("s", picture_request(), replies.append)
+        )
     world.wait(1.0)
     flights = task.machine.flight - before
-    assert [is_correct_answer(picture_request(), reply) for reply in replies] == [True] * 8 and flights == (4 if gathers else 8)
+    assert [is_correct_answer(picture_request(), reply) for reply in replies] == [True] * 8 and flights == (
+        4 if gathers else 8
+    )
 
 
 def test_the_cut_follows_the_link_after_the_hold_time_and_no_request_notices() -> None:
@@ -119,11 +125,17 @@ def test_a_low_battery_moves_the_work_away() -> None:
     assert answers(world)
 
 
-DEATHS = [("kill_worker", "edge-1", True), ("kill_worker", "cloud-1", False), ("kill_coordinator", "", True), ("restart_broker", "", False)]
+DEATHS = [
+    ("kill_worker", "edge-1", True),
+    ("kill_worker", "cloud-1", False),
+    ("kill_coordinator", "", True),
+    ("restart_broker", "", False),
+]
 
 
 @pytest.mark.parametrize(
-    ("fault", "node", "fallback"), tiered_cases([*DEATHS, *((fault, node, not fallback) for fault, node, fallback in DEATHS)], 2, 2)
+    ("fault", "node", "fallback"),
+    tiered_cases([*DEATHS, *((fault, node, not fallback) for fault, node, fallback in DEATHS)], 2, 2),
 )
 def test_no_request_is_lost_when_a_segment_dies(fault: Any, node: str, fallback: bool) -> None:
     world = SplitWorld().split("c1,f1", fallback=fallback, deadline_s=20)
@@ -142,7 +154,9 @@ def test_a_node_that_drains_hands_its_segment_over_first() -> None:
     world.request("node.drain", node="cloud-1")
     world.wait_until(lambda: "cloud-1" not in world.servers())
     world.wait(3.0)
-    assert world.cut().taken.endswith("edge-1") and not world.nodes["cloud-1"].workers and world.take_wrong_replies() == []
+    assert (
+        world.cut().taken.endswith("edge-1") and not world.nodes["cloud-1"].workers and world.take_wrong_replies() == []
+    )
 
 
 def test_an_entry_that_is_cut_off_answers_alone_and_returns_to_its_chain() -> None:
@@ -162,7 +176,11 @@ def test_without_a_way_requests_end_with_the_reason() -> None:
     assert isinstance(late, InferRefusal) and late.reason == "deadline"
     world.wait(40.0)
     refused = world.infer("pi-1", picture_request())
-    assert isinstance(refused, InferRefusal) and refused.reason == "not_ready" and "segment-cloud-1 does not run" in refused.detail
+    assert (
+        isinstance(refused, InferRefusal)
+        and refused.reason == "not_ready"
+        and "segment-cloud-1 does not run" in refused.detail
+    )
     world.wait(50.0)
     assert answers(world.settle())
 
@@ -171,7 +189,10 @@ def test_without_a_way_requests_end_with_the_reason() -> None:
     ("policy", "way"),
     [
         (RowPolicies(rows_to=NodeAllowList(sites=("home",))), "all blocks on edge-1"),
-        (RowPolicies(rows_to=NodeAllowList(), activations_to=NodeAllowList(nodes=("cloud-1",))), "c1 on pi-1, c2 to head on cloud-1"),
+        (
+            RowPolicies(rows_to=NodeAllowList(), activations_to=NodeAllowList(nodes=("cloud-1",))),
+            "c1 on pi-1, c2 to head on cloud-1",
+        ),
         (RowPolicies(rows_to=NodeAllowList()), ALONE),
     ],
 )
@@ -193,7 +214,10 @@ def test_a_cut_without_nodes_is_told_and_the_entry_answers_alone() -> None:
     world.add_export(cnn())
     world.submit(world.job("c1", {"tier": ["fog"]}))
     world.wait_until(
-        lambda: "needs 1 node behind the entry: no node is known that is of tier fog" in getattr(world.servers().get("pi-1"), "note", "")
+        lambda: (
+            "needs 1 node behind the entry: no node is known that is of tier fog"
+            in getattr(world.servers().get("pi-1"), "note", "")
+        )
     )
     assert answers(world) and world.cut().taken == ALONE and not world.cut().settled
 
@@ -242,7 +266,9 @@ def test_a_coordinator_without_its_journal_takes_the_chains_over() -> None:
 
 @pytest.mark.parametrize("away_s", [2.0, 14.0], ids=["late", "too-late"])
 def test_a_helper_goes_on_with_an_entry_that_the_new_coordinator_hears_later(away_s: float) -> None:
-    world = SplitWorld((NodeSpec("pi-1", "thing", "home"), NodeSpec("pi-2", "thing", "home"))).split("c1", CLOUD, fallback=False)
+    world = SplitWorld((NodeSpec("pi-1", "thing", "home"), NodeSpec("pi-2", "thing", "home"))).split(
+        "c1", CLOUD, fallback=False
+    )
     world.coordinator.kill()
     world.coordinator.rows.clear()
     world.broker.cut(world.nodes["pi-2"].port, away_s)
@@ -257,7 +283,11 @@ def test_a_helper_goes_on_with_an_entry_that_the_new_coordinator_hears_later(awa
 
 def test_an_entry_knows_its_helpers_only() -> None:
     sites = ("a", "b", "c")
-    places = [NodeSpec(f"{tier}-{site}{n}", tier, site) for site in sites for tier, n in (("thing", 1), ("thing", 2), ("edge", 1))]
+    places = [
+        NodeSpec(f"{tier}-{site}{n}", tier, site)
+        for site in sites
+        for tier, n in (("thing", 1), ("thing", 2), ("edge", 1))
+    ]
     world = SplitWorld(tuple(places)).split("auto")
 
     def known(node: str) -> set[str]:

@@ -38,7 +38,9 @@ def with_exit() -> tuple[ExportFiles, Any]:
     side = head.run({block.outputs[0].name: block.run({"input": rows})[0]})[0]
     threshold = float(np.median(confidence(side)))
     table = ExitTable(1000, (threshold,), (ExitCounts(("c1",), ((500,),), (0,), (0,)),))
-    expected = np.where((confidence(side) >= threshold)[:, None], side, ProbeSession(files.full_model_bytes).run({"input": rows})[0])
+    expected = np.where(
+        (confidence(side) >= threshold)[:, None], side, ProbeSession(files.full_model_bytes).run({"input": rows})[0]
+    )
     return replace(files, export=replace(export, exit_table=table)), expected
 
 
@@ -47,7 +49,9 @@ def test_rows_end_early_on_the_device_or_at_the_edge(cut: str):
     files, expected = with_exit()
     world = SplitWorld().split(cut, files=files, exits="all", fallback=False)
     answer = world.infer("pi-1", picture_request(0, 40))
-    assert isinstance(answer, InferAnswer) and np.allclose(np.frombuffer(answer.outputs[0].data, np.float32), expected.ravel(), atol=1e-5)
+    assert isinstance(answer, InferAnswer) and np.allclose(
+        np.frombuffer(answer.outputs[0].data, np.float32), expected.ravel(), atol=1e-5
+    )
     world.wait_until(lambda: world.cut().rows)
     lines = "\n".join(server_lines(world.serving_status()))
     assert "exit after c1: from a confidence of" in lines and "50% of 40 samples exited early" in lines
@@ -65,7 +69,9 @@ def rows_counted(world: SplitWorld) -> dict[str, float]:
 def test_an_exit_without_thresholds_names_the_command_that_measures_them():
     world = SplitWorld()
     world.add_export(small_export(shape=SHAPE, model={"name": "cnn", "exits": ["c1"]}))
-    assert "`fogctl model export m:1 --precision float32`" in world.expect_refusal("job.submit", spec=world.job("none", exits="c1"))
+    assert "`fogctl model export m:1 --precision float32`" in world.expect_refusal(
+        "job.submit", spec=world.job("none", exits="c1")
+    )
 
 
 def test_rows_for_which_the_entry_stands_in_are_counted():
@@ -82,14 +88,18 @@ def test_a_node_too_small_for_the_model_gets_the_blocks_that_fit():
     world.nodes["pi-1"].profile = replace(world.nodes["pi-1"].profile, memory_bytes=memory, memory_free_bytes=memory)
     world.nodes["pi-1"].port.link = SLOW  # with room it would compute all
     world.split("auto")
-    assert "cloud-1" in world.cut().taken and is_correct_answer(picture_request(), world.infer("pi-1", picture_request()))
+    assert "cloud-1" in world.cut().taken and is_correct_answer(
+        picture_request(), world.infer("pi-1", picture_request())
+    )
     assert export.blocks["f1"].digest not in world.nodes["pi-1"].disk.files.contents
 
 
 def test_a_named_cut_that_does_not_fit_says_how_much_room_there_is():
     world = SplitWorld()
     world.nodes["pi-1"].profile = replace(
-        world.nodes["pi-1"].profile, memory_bytes=SERVING_WORKER_BYTES + 1000, memory_free_bytes=SERVING_WORKER_BYTES + 1000
+        world.nodes["pi-1"].profile,
+        memory_bytes=SERVING_WORKER_BYTES + 1000,
+        memory_free_bytes=SERVING_WORKER_BYTES + 1000,
     )
     world.add_export(cnn())
     world.submit(world.job("f1"))
@@ -106,8 +116,12 @@ def test_the_scale_of_a_node_stays_on_it():
     world.submit(world.job("auto"))
     assert world.settle().cut().taken == "c1 on pi-1, c2 to head on cloud-1"
     answer = world.infer("pi-1", request := picture_request())
-    expected = ProbeSession(files.full_model_bytes).run({"input": pixels(request), "shift": np.array([100.0]), "divide": np.array([50.0])})[0]
-    assert isinstance(answer, InferAnswer) and np.allclose(np.frombuffer(answer.outputs[0].data, np.float32), expected.ravel(), atol=1e-6)
+    expected = ProbeSession(files.full_model_bytes).run(
+        {"input": pixels(request), "shift": np.array([100.0]), "divide": np.array([50.0])}
+    )[0]
+    assert isinstance(answer, InferAnswer) and np.allclose(
+        np.frombuffer(answer.outputs[0].data, np.float32), expected.ravel(), atol=1e-6
+    )
 
 
 def test_a_dry_run_names_the_helpers_or_their_lack():
@@ -115,5 +129,12 @@ def test_a_dry_run_names_the_helpers_or_their_lack():
     world.add_export(cnn())
     world.wait(3.0)
     tasks = world.coordinator.ask(PlanJob(world.job("auto"))).tasks
-    assert [(task.role, task.node) for task in tasks] == [("entry", "pi-1"), ("segment", "edge-1"), ("segment", "cloud-1")]
-    assert "too few nodes behind pi-1: no further node is known" in world.coordinator.ask(PlanJob(world.job("c1,c2,f1"))).note
+    assert [(task.role, task.node) for task in tasks] == [
+        ("entry", "pi-1"),
+        ("segment", "edge-1"),
+        ("segment", "cloud-1"),
+    ]
+    assert (
+        "too few nodes behind pi-1: no further node is known"
+        in world.coordinator.ask(PlanJob(world.job("c1,c2,f1"))).note
+    )

@@ -40,7 +40,11 @@ class Lost:
         self.world.kernel.run(self.world.kernel.now + seconds)
 
     def incarnations(self) -> dict[str, int]:
-        return {name: node.workers[self.job].incarnation for name, node in self.world.nodes.items() if self.job in node.workers}
+        return {
+            name: node.workers[self.job].incarnation
+            for name, node in self.world.nodes.items()
+            if self.job in node.workers
+        }
 
     def replace(self, rows: dict[str, dict[Any, bytes]], away_s: float = 1.0) -> None:
         """Another coordinator begins, with these rows in its journal."""
@@ -88,7 +92,15 @@ def test_an_older_copy_of_the_state_catches_up_with_the_nodes():
     lost.until_round(3)
     rows = copy.deepcopy(lost.world.coordinator.rows)
     view = lost.world.status(lost.job)["view"]
-    lost.world.inject(Schedule([Fault(0.0, "kill_worker", "node-1"), Fault(0.0, "drain", "cloud-1", 5.0), Fault(8.0, "kill_worker", "node-2")]))
+    lost.world.inject(
+        Schedule(
+            [
+                Fault(0.0, "kill_worker", "node-1"),
+                Fault(0.0, "drain", "cloud-1", 5.0),
+                Fault(8.0, "kill_worker", "node-2"),
+            ]
+        )
+    )
     lost.wait(20.0)
     newer, workers = lost.world.status(lost.job), lost.incarnations()
     assert newer["view"] > view + 2
@@ -96,7 +108,9 @@ def test_an_older_copy_of_the_state_catches_up_with_the_nodes():
     lost.wait(10.0)
     status = lost.world.status(lost.job)
     assert status["view"] == newer["view"]
-    assert {task["task"]: task["node"] for task in status["tasks"]} == {task["task"]: task["node"] for task in newer["tasks"]}
+    assert {task["task"]: task["node"] for task in status["tasks"]} == {
+        task["task"]: task["node"] for task in newer["tasks"]
+    }
     assert lost.incarnations() == workers
     lost.finished()
 

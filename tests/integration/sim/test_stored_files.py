@@ -34,7 +34,9 @@ class Fetching:
 
     def __init__(self, loss: float = 0.0, sealed: bool = False) -> None:
         fleet = Fleet(link=LinkModel(up_bytes_s=RATE, down_bytes_s=RATE, latency_s=0.02, loss=loss))
-        self.world = Simulation(4, fleet, lambda file, slots, size: (StarOracle(file, slots, size), nominal_costs(file, 256)), sealed=sealed)
+        self.world = Simulation(
+            4, fleet, lambda file, slots, size: (StarOracle(file, slots, size), nominal_costs(file, 256)), sealed=sealed
+        )
         self.store, self.disk = self.world.coordinator.files, self.world.nodes["node-1"].disk.files
         self.store.put(CONTENT)
         self.bytes_to: dict[str, int] = {}
@@ -79,7 +81,10 @@ def test_a_worker_starts_once_its_file_is_there_and_no_later_job_fetches_it_agai
     assert fleet.bytes_to["node-1"] < 1.01 * FILE.size_bytes
 
 
-@pytest.mark.parametrize("kind", ["kill_agent", "power_loss", "kill_coordinator", "restart_broker", "black_hole", "half_open", "slow", "freeze"])
+@pytest.mark.parametrize(
+    "kind",
+    ["kill_agent", "power_loss", "kill_coordinator", "restart_broker", "black_hole", "half_open", "slow", "freeze"],
+)
 def test_a_fetch_goes_on_where_it_was(kind: FaultKind):
     fleet = Fetching()
     job = fleet.submit()
@@ -102,7 +107,9 @@ def test_a_file_that_is_damaged_on_the_node_is_fetched_again(name: str):
     assert fleet.disk.contents == {FILE.digest: CONTENT}
 
 
-@pytest.mark.parametrize("why", ["damaged on the disk of the coordinator", "missing on the disk of the coordinator", "the disk is full"])
+@pytest.mark.parametrize(
+    "why", ["damaged on the disk of the coordinator", "missing on the disk of the coordinator", "the disk is full"]
+)
 def test_a_job_whose_file_cannot_come_fails_with_the_reason(why: str):
     fleet = Fetching()
     if "damaged" in why:
@@ -125,7 +132,9 @@ def test_a_node_reads_only_the_files_of_its_jobs_and_only_while_they_run():
 
     def gets(digest: str, session: str = "") -> bool:
         query = chunks.encode(ChunkQuery(fleet.world.kernel.events, digest, 0, 20_000))
-        fleet.world.nodes["node-1"].connection.publish(topics.to_coordinator("sim", "node-1", topics.files_kind(session)), query)
+        fleet.world.nodes["node-1"].connection.publish(
+            topics.to_coordinator("sim", "node-1", topics.files_kind(session)), query
+        )
         fleet.client.wait(1.0)
         return fleet.bytes_to.pop("node-1", 0) > 0
 
@@ -187,7 +196,10 @@ def test_fogctl_names_a_full_disk_and_a_transfer_that_stalls(tmp_path: Path):
 
 def test_the_result_of_an_earlier_round_is_a_stored_file_until_its_job_is_removed(tmp_path: Path):
     fleet = Fetching()
-    coordinator, job = fleet.world.coordinator, fleet.world.submit({**chaos.JOB, "train": {"rounds": 2}, "evaluation": {"keep_every": 1}})
+    coordinator, job = (
+        fleet.world.coordinator,
+        fleet.world.submit({**chaos.JOB, "train": {"rounds": 2}, "evaluation": {"keep_every": 1}}),
+    )
     fleet.world.run(job, 60.0)
     first, last = (fetch_result(fleet.client, job, tmp_path, number) for number in ("1", ""))
     assert Path(first["weights"]).read_bytes() == coordinator.kept_models[job][1] != Path(last["weights"]).read_bytes()

@@ -28,14 +28,28 @@ KEYS: dict[str, dict[str, Any]] = {
     "ditto": PERSONALISED,
     "fedper": PERSONALISED,
     "per_fedavg": PERSONALISED,
-    "network_aware": {"method": {"name": "network_aware", "local_steps": 1, "movement": "none"}, "data": {"arrive": {"intervals": 4}}},
+    "network_aware": {
+        "method": {"name": "network_aware", "local_steps": 1, "movement": "none"},
+        "data": {"arrive": {"intervals": 4}},
+    },
 }
 
 
 def result(name: str, rounds: int, kill_in: int = 0, **more: Any) -> Arrays:
-    job = {"name": "shrunk", "method": {"name": name, "local_steps": 1}, "model": {"name": "mlp", "hidden": [4]}, **KEYS[name], **more}
-    world, faults = Simulation(3, chaos.SLOW, torch_backend, seed=1), [Fault(0.0, "kill_worker", "cloud-1", 1.0)] if kill_in else []
-    submitted = world.submit({**job, "train": {"rounds": rounds, "dtype": "float64"}, "stragglers": {"quorum": 1.0, "deadline_s": None}})
+    job = {
+        "name": "shrunk",
+        "method": {"name": name, "local_steps": 1},
+        "model": {"name": "mlp", "hidden": [4]},
+        **KEYS[name],
+        **more,
+    }
+    world, faults = (
+        Simulation(3, chaos.SLOW, torch_backend, seed=1),
+        [Fault(0.0, "kill_worker", "cloud-1", 1.0)] if kill_in else [],
+    )
+    submitted = world.submit(
+        {**job, "train": {"rounds": rounds, "dtype": "float64"}, "stragglers": {"quorum": 1.0, "deadline_s": None}}
+    )
 
     def look() -> None:
         if faults and world.status(submitted)["round"] >= kill_in:

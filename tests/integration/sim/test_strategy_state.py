@@ -21,7 +21,11 @@ slow = pytest.mark.slow
 
 
 def spec_of(**keys):
-    return learner_spec("tallying:Adder", strategy={"import": "tallying:Tally", "project": str(PROJECT)}, **{"train": {"rounds": 6}, **keys})
+    return learner_spec(
+        "tallying:Adder",
+        strategy={"import": "tallying:Tally", "project": str(PROJECT)},
+        **{"train": {"rounds": 6}, **keys},
+    )
 
 
 @pytest.mark.parametrize(
@@ -48,21 +52,35 @@ def test_extras_do_not_survive_rounds_within_a_cluster_and_the_job_says_so_befor
     job, reason = job_from(spec_of(method={"name": "fog", "period": 2}, **TREE)), r"method\.period: a strategy's extras"
     with pytest.raises(ConfigError, match=reason):
         run_local(job, 3)
-    with closing(torch_backend(job, {}, 3)[0]) as root, pytest.raises(OpError, match=reason):  # a root without a trial in its preflight
+    with (
+        closing(torch_backend(job, {}, 3)[0]) as root,
+        pytest.raises(OpError, match=reason),
+    ):  # a root without a trial in its preflight
         root.run("init", "server", {}, {})
 
 
 def test_a_strategy_needs_all_blocks_in_every_round():
     method = {"name": "fog", "deep": ["fc1"], "deep_every": 2}
     with pytest.raises(ConfigError, match=r"method\.deep: a strategy"):
-        job_from({"name": "j", "method": method, "model": {"name": "mlp"}, "data": {"name": "digits"}, "strategy": {"import": "mine:Mine"}})
+        job_from(
+            {
+                "name": "j",
+                "method": method,
+                "model": {"name": "mlp"},
+                "data": {"name": "digits"},
+                "strategy": {"import": "mine:Mine"},
+            }
+        )
 
 
 @slow
 @pytest.mark.parametrize("kind", ["kill_worker", "power_loss", "lose_disk"])
 @pytest.mark.parametrize("keys", [{}, TOP], ids=["plain", "compressed"])
 def test_the_state_outlives_the_server_and_its_node(kind, keys):
-    world, faults = Simulation(3, chaos.SLOW, torch_backend, seed=1), [Fault(0.0, kind, "cloud-1", 10_000.0 if kind == "power_loss" else 1.0)]
+    world, faults = (
+        Simulation(3, chaos.SLOW, torch_backend, seed=1),
+        [Fault(0.0, kind, "cloud-1", 10_000.0 if kind == "power_loss" else 1.0)],
+    )
     name = world.submit(spec_of(**keys))
 
     def look() -> None:
@@ -71,5 +89,7 @@ def test_the_state_outlives_the_server_and_its_node(kind, keys):
 
     status = world.run(name, 2000.0, look)
     assert (status["state"], faults) == ("finished", []), status["line"]
-    assert (next(task["node"] for task in status["tasks"] if task["task"] == "server") == "cloud-1") == (kind != "power_loss")
+    assert (next(task["node"] for task in status["tasks"] if task["task"] == "server") == "cloud-1") == (
+        kind != "power_loss"
+    )
     assert (status["history"][-1]["sum"], status["history"][-1]["calls"]) == (21, 6)

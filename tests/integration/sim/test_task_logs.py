@@ -13,7 +13,14 @@ from fog_sim.world import Simulation
 
 SPEC = {
     "name": "team",
-    "method": {"name": "marl", "mix": "team", "agents": 2, "environment": {"name": "uav", "steps": 2}, "updates": 1, "rated_episodes": 1},
+    "method": {
+        "name": "marl",
+        "mix": "team",
+        "agents": 2,
+        "environment": {"name": "uav", "steps": 2},
+        "updates": 1,
+        "rated_episodes": 1,
+    },
     "model": {"name": "mlp", "hidden": [4]},
     "train": {"rounds": 6, "batch_size": 4},
 }
@@ -30,6 +37,8 @@ def test_a_log_outlives_its_processes_and_goes_with_its_disk_or_its_job(kind: An
     assert world.run("team", 600.0)["state"] == "finished" and node.disk.incarnations["team"] > 1
     log = node.disk.log("team", "agent-0")
     assert first and log.read(1) == (first if stays else None) and log.entry_numbers()[-1] == 6
-    assert not world.coordinator.request("job.rm", job="team", discard=world.status("team")["own_models"][0]["digest"]).error
+    assert not world.coordinator.request(
+        "job.rm", job="team", discard=world.status("team")["own_models"][0]["digest"]
+    ).error
     world.kernel.run(world.kernel.now + 60.0)
     assert not node.disk.logs

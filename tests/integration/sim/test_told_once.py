@@ -46,7 +46,11 @@ def test_a_refusal_whose_paths_and_numbers_differ_by_node():
 
     world = OperatedFleet(NODES, refuse)
     world.run(world.submit(spec()), 60.0)
-    assert [text.count("no labels") for text in (status_text(world), terminal_text(world), str(world.log()))] == [1, 1, 1]
+    assert [text.count("no labels") for text in (status_text(world), terminal_text(world), str(world.log()))] == [
+        1,
+        1,
+        1,
+    ]
     assert "and 7 more" in status_text(world) and "(on cloud-1; similar on the others)" in status_text(world)
 
 
@@ -60,7 +64,11 @@ class Diverging(StandinBackend):
 def test_an_op_that_fails_everywhere():
     world = OperatedFleet(NODES, lambda job, *slots: (Diverging(job, *slots), nominal_costs(job, 256)))
     world.run(world.submit(spec()), 60.0)
-    assert [text.count("diverged") for text in (status_text(world), terminal_text(world), str(world.log()))] == [1, 1, 1]
+    assert [text.count("diverged") for text in (status_text(world), terminal_text(world), str(world.log()))] == [
+        1,
+        1,
+        1,
+    ]
     assert world.submit(spec()) == "a"
 
 
@@ -69,7 +77,11 @@ def test_workers_that_end_everywhere():
     for number in range(1, NODES + 1):
         world.nodes[f"node-{number}"].kill_worker()
     world.wait(0.8)
-    assert [text.count("SIGKILL") for text in (status_text(world), world.status("a")["line"], str(world.log()))] == [1, 1, 1]
+    assert [text.count("SIGKILL") for text in (status_text(world), world.status("a")["line"], str(world.log()))] == [
+        1,
+        1,
+        1,
+    ]
 
 
 def test_disks_that_are_full_everywhere():

@@ -41,7 +41,11 @@ def ended(world: Simulation, name: str) -> JobStatus:
     assert world.run(name, 600.0)["state"] == "finished"
     status = world.coordinator.ask(ReadJob(name))
     assert status.history[-1].bytes == sum(row.round_bytes for row in status.history) == status.bytes.total
-    assert status.history[-1].joules == status.energy_j.value == pytest.approx(sum(row.round_joules for row in status.history))
+    assert (
+        status.history[-1].joules
+        == status.energy_j.value
+        == pytest.approx(sum(row.round_joules for row in status.history))
+    )
     return status
 
 
@@ -51,7 +55,9 @@ def test_a_round_has_the_frames_that_were_published_in_it_whenever_reports_come(
     published, publish = Counter[int](), world.broker.publish
 
     def tapped(sender: Any, topic: str, payload: bytes, *more: Any) -> None:
-        for each in [each for node in world.nodes.values() for each in node.workers.values() if each.connection is sender]:
+        for each in [
+            each for node in world.nodes.values() for each in node.workers.values() if each.connection is sender
+        ]:
             published[max([1, *each.core.host.rounds().values()])] += len(payload)
         publish(sender, topic, payload, *more)
 
@@ -68,7 +74,12 @@ def test_rounds_that_do_the_same_cost_the_same(example: str):
     job = job_from(spec, example)
     world = Simulation(shape_for(job, job.nodes.count or 4), PRESETS["wifi"], torch_backend)
     first, second, third, fourth, last = ended(world, world.submit(spec)).history
-    for row, within in ((first, 0.5), (second, 0.2), (fourth, 0.1), (last, 0.7)):  # early Saves are smaller, and the last one hands the model in
+    for row, within in (
+        (first, 0.5),
+        (second, 0.2),
+        (fourth, 0.1),
+        (last, 0.7),
+    ):  # early Saves are smaller, and the last one hands the model in
         assert row.round_bytes == pytest.approx(third.round_bytes, rel=within)
         assert row.round_joules == pytest.approx(third.round_joules, rel=within)
 
@@ -126,7 +137,9 @@ def test_training_preparing_and_idle_are_apart(start_s: float, monkeypatch: pyte
     status = ended(world, name)
     energy, boards = status.energy_j, [BOARDS["server"], *[BOARDS["pi5"]] * 3]
     rest_w, tail_w = sum(board.idle_w for board in boards), 3 * LTE.tail_w  # heartbeats keep LTE awake
-    assert energy.value == pytest.approx(sum(each.node.op_joules + each.joules.send + each.joules.receive for each in workers))
+    assert energy.value == pytest.approx(
+        sum(each.node.op_joules + each.joules.send + each.joules.receive for each in workers)
+    )
     assert (energy.idle, energy.tail) == pytest.approx((rest_w * status.wall_s, tail_w * status.wall_s), rel=0.02)
     waited_j = (rest_w + tail_w) * (status.started_at - status.submitted_at)
     assert energy.preparing == pytest.approx(waited_j + start_s * sum(board.core_w for board in boards), rel=0.03)
@@ -157,9 +170,15 @@ def test_each_byte_has_the_use_that_its_frame_shows(chunk_bytes: int):
     def tapped(sender: Any, topic: str, payload: bytes, *more: Any) -> None:
         if any(each.connection is sender for node in world.nodes.values() for each in node.workers.values()):
             if payload[0] == frames.CHUNK_MAGIC:
-                use, inside = blobs[sender, frames.decode_chunk(payload).number], len(payload) - frames.CHUNK_HEADER_BYTES
+                use, inside = (
+                    blobs[sender, frames.decode_chunk(payload).number],
+                    len(payload) - frames.CHUNK_HEADER_BYTES,
+                )
             elif isinstance(offer := frames.decode(payload, len(payload)), frames.Offer):
-                use, inside = {HOST_ADDRESSEE: "copies", RESULT_ADDRESSEE: "result"}.get(offer.to, "payload"), sum(map(len, offer.inline))
+                use, inside = (
+                    {HOST_ADDRESSEE: "copies", RESULT_ADDRESSEE: "result"}.get(offer.to, "payload"),
+                    sum(map(len, offer.inline)),
+                )
                 blobs.update({(sender, part.number): use for part in offer.manifest})
             else:
                 use, inside = "acks", 0

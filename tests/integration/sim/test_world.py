@@ -52,7 +52,13 @@ def test_the_same_seed_gives_the_same_log():
 def test_the_log_does_not_depend_on_the_hash_seed():
     script = "from fog_lab.campaigns.chaos import play; from fog_sim.faults import Fault, Schedule; print(play(5, Schedule([Fault(2.0, 'power_loss', 'node-2', 4.0)])))"
     said = {
-        subprocess.run([sys.executable, "-c", script], env={**os.environ, "PYTHONHASHSEED": seed}, capture_output=True, check=True, text=True).stdout
+        subprocess.run(
+            [sys.executable, "-c", script],
+            env={**os.environ, "PYTHONHASHSEED": seed},
+            capture_output=True,
+            check=True,
+            text=True,
+        ).stdout
         for seed in ("1", "2")
     }
     assert len(said) == 1
@@ -95,7 +101,11 @@ FOUND = {
     "an update comes before its round is open again": (
         62105,
         chaos.LATE,
-        [(2.878, "freeze", "cloud-2", 11.259), (4.417, "half_open", "cloud-1", 22.688), (15.661, "freeze", "node-4", 15.04)],
+        [
+            (2.878, "freeze", "cloud-2", 11.259),
+            (4.417, "half_open", "cloud-1", 22.688),
+            (15.661, "freeze", "node-4", 15.04),
+        ],
     ),
     "a slow copy of a call comes after a newer call": (
         70783,
@@ -120,7 +130,11 @@ FOUND = {
     "a peer is asked for its model before it has one": (
         1102,
         chaos.RING_GOSSIP,
-        [(5.78, "kill_worker", "node-1", 14.727), (15.432, "disk_full", "node-2", 21.264), (24.345, "slow", "node-4", 15.295)],
+        [
+            (5.78, "kill_worker", "node-1", 14.727),
+            (15.432, "disk_full", "node-2", 21.264),
+            (24.345, "slow", "node-4", 15.295),
+        ],
     ),
     "peers meet again with messages of different meetings": (
         1171,
@@ -130,12 +144,20 @@ FOUND = {
     "peers meet again and again": (
         1199,
         chaos.RING_GOSSIP,
-        [(5.424, "freeze", "node-2", 6.381), (9.425, "freeze", "node-1", 22.335), (12.139, "kill_worker", "node-4", 5.707)],
+        [
+            (5.424, "freeze", "node-2", 6.381),
+            (9.425, "freeze", "node-1", 22.335),
+            (12.139, "kill_worker", "node-4", 5.707),
+        ],
     ),
     "two checkpoints of one label wait for a full disk": (
         46200056,
         chaos.PERSONALISED[1],
-        [(4.029, "disk_full", "node-2", 14.747), (5.9, "kill_agent", "cloud-1", 20.202), (19.862, "freeze", "cloud-2", 21.744)],
+        [
+            (4.029, "disk_full", "node-2", 14.747),
+            (5.9, "kill_agent", "cloud-1", 20.202),
+            (19.862, "freeze", "cloud-2", 21.744),
+        ],
     ),
     "an older journal raises its view before it hears of the pause": (
         46200079,
@@ -158,7 +180,9 @@ def test_what_long_campaigns_found_does_not_come_back(case: str):
     assert chaos.play(seed, Schedule([Fault(*fault) for fault in faults]), scenario, reference)[0].violations == ()
 
 
-@pytest.mark.parametrize("kind", tiered_cases(["kill_worker", "power_loss", "kill_agent", "freeze", "cut", "disk_full"], 2))
+@pytest.mark.parametrize(
+    "kind", tiered_cases(["kill_worker", "power_loss", "kill_agent", "freeze", "cut", "disk_full"], 2)
+)
 @pytest.mark.parametrize("at", tiered_cases([3.2, 0.5, 6.9], 1, 1))
 def test_a_single_fault_of_the_servers_node_costs_time_and_nothing_else(kind: str, at: float):
     reference = undisturbed()
@@ -210,7 +234,9 @@ def test_spools_and_disks_stay_small_when_rounds_are_faster_than_the_copies_of_t
     kept, behind = 0, 0
     while (status := world.status(name))["state"] != "finished":
         world.kernel.run(world.kernel.now + 0.05)
-        hosts = [worker.core.host for node in world.nodes.values() for worker in node.workers.values() if worker.core.host]
+        hosts = [
+            worker.core.host for node in world.nodes.values() for worker in node.workers.values() if worker.core.host
+        ]
         kept = max([kept, *(host.spooled_bytes for host in hosts)])
         behind = max([behind, *(status["round"] - host.root_safe_label for host in hosts if host.root_safe_label >= 0)])
         assert world.kernel.now < 60
@@ -268,7 +294,10 @@ def test_the_copies_of_a_server_that_was_frozen_and_replaced_change_nothing(monk
         write(self, record, replica, content)
 
     monkeypatch.setattr(JobDisk, "write", note)
-    fleet = [NodeSpec("cloud-2", "cloud", "cloud"), *(NodeSpec(f"node-{index + 1}", "edge", "home") for index in range(3))]
+    fleet = [
+        NodeSpec("cloud-2", "cloud", "cloud"),
+        *(NodeSpec(f"node-{index + 1}", "edge", "home") for index in range(3)),
+    ]
     world = Simulation(fleet, chaos.SLOW, standin_backend, seed=1)
     name = world.submit({**chaos.JOB, "train": {"rounds": 60}})
     world.inject(Schedule([Fault(6.0, "freeze", "cloud-1", 36.0)]))
@@ -305,6 +334,16 @@ def test_a_node_that_joins_after_the_job_is_there_and_one_that_leaves_hands_over
 
 def test_a_fault_of_a_node_that_is_not_there_is_found_before_anything_runs():
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
-    with pytest.raises(ConfigError, match=r"fault kill_worker at 10000 s: no node 'node-9'; there are cloud-1, node-1, node-2"):
+    with pytest.raises(
+        ConfigError, match=r"fault kill_worker at 10000 s: no node 'node-9'; there are cloud-1, node-1, node-2"
+    ):
         world.inject(Schedule([Fault(10_000.0, "kill_worker", "node-9")]))
-    world.inject(Schedule([Fault(5.0, "join", "node-9"), Fault(9.0, "kill_worker", "node-9"), Fault(9.0, "restart_broker", seconds=1.0)]))
+    world.inject(
+        Schedule(
+            [
+                Fault(5.0, "join", "node-9"),
+                Fault(9.0, "kill_worker", "node-9"),
+                Fault(9.0, "restart_broker", seconds=1.0),
+            ]
+        )
+    )

@@ -11,7 +11,9 @@ from linear import Linear
 
 class Faulty(Linear):
     def __init__(self, context, how, since=0):
-        super().__init__(context, width=40 - context.slot * (how == "differs"), base=str(context.slot * (how == "rebases")))
+        super().__init__(
+            context, width=40 - context.slot * (how == "differs"), base=str(context.slot * (how == "rebases"))
+        )
         self.how, self.since = how, since
         if how == "imports":
             import a_package_that_nobody_has  # noqa: F401

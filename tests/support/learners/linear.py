@@ -18,7 +18,11 @@ class Linear(foglearn.Learner):
         return len(self.x)
 
     def initial_weights(self):
-        return {"w": np.zeros(self.x.shape[1], np.float32), "bias": np.zeros((), np.float64), "seen": np.zeros(1, np.int64)}
+        return {
+            "w": np.zeros(self.x.shape[1], np.float32),
+            "bias": np.zeros((), np.float64),
+            "seen": np.zeros(1, np.int64),
+        }
 
     def base_digest(self):
         return self.base

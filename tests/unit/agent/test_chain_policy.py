@@ -22,10 +22,14 @@ HOME, NOBODY = NodeAllowList(sites=("home",)), NodeAllowList()
 EDGE_CLOUD = (Hop("segment-edge", 0), Hop("segment-cloud", 2))
 
 
-def refusal(node: str, policy: Policy, hops: tuple[Hop, ...], entry: str = "entry-pi", where: str = "standby") -> str | None:
+def refusal(
+    node: str, policy: Policy, hops: tuple[Hop, ...], entry: str = "entry-pi", where: str = "standby"
+) -> str | None:
     release = Release(2, BLOCKS.export, split=NodeSplit((SegmentChain(entry, 2), SegmentChain(entry, 2, hops))))
     further = {"standby": release} if where == "standby" else {"others": (release,)}
-    return policy.refusal(node, desired_job(Deployment("m", Release(1, BLOCKS.export, split=NodeSplit()), **further), tasks=TASKS))
+    return policy.refusal(
+        node, desired_job(Deployment("m", Release(1, BLOCKS.export, split=NodeSplit()), **further), tasks=TASKS)
+    )
 
 
 @pytest.mark.parametrize(
@@ -40,7 +44,9 @@ def refusal(node: str, policy: Policy, hops: tuple[Hop, ...], entry: str = "entr
     ],
 )
 @pytest.mark.parametrize("entry", ["entry-pi", "entry-other", "segment-cloud", "entry-unknown"])
-def test_an_entry_refuses_a_chain_against_its_policy_under_any_name(policy: Policy, hops: tuple[Hop, ...], words: str | None, entry: str) -> None:
+def test_an_entry_refuses_a_chain_against_its_policy_under_any_name(
+    policy: Policy, hops: tuple[Hop, ...], words: str | None, entry: str
+) -> None:
     reason = refusal("pi", policy, hops, entry)
     assert reason is None if words is None else words in reason
 

@@ -49,7 +49,9 @@ def daemon_of(tmp_path: Path, inbox: Inbox[DaemonEvent]) -> Daemon:
     )
 
 
-def test_a_fault_in_measuring_ends_nothing(tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch):
+def test_a_fault_in_measuring_ends_nothing(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr(NodeSampler, "sample", lambda *_: 1 / 0)
     inbox = Inbox[DaemonEvent]()
     inbox.put(StopRequested())
@@ -71,7 +73,9 @@ def test_the_coordinator_hears_of_a_full_disk_and_of_the_wall_clock(tmp_path: Pa
     assert {message.clock for message in said if isinstance(message, Heartbeat)} == {1234.5}
 
 
-def test_a_flood_of_messages_that_find_a_fault_ends_nothing_and_fills_no_log(tmp_path: Path, caplog: pytest.LogCaptureFixture):
+def test_a_flood_of_messages_that_find_a_fault_ends_nothing_and_fills_no_log(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+):
     inbox = Inbox[DaemonEvent]()
     daemon = daemon_of(tmp_path, inbox)
     for payload in (b"poison", b"nonsense"):

@@ -38,7 +38,12 @@ def test_an_answer_counts_only_as_the_coordinator_of_the_line_has_made_it():
     answer = office.join(line, key)
     assert verify_answer(line, key, encode(answer)) == answer
     foreign = CertificateAuthority.new("main")
-    for change in ({"insecure": True}, {"site": "hall"}, {"ca": foreign.certificate}, {"public_key": b"x", "refusal": "used"}):
+    for change in (
+        {"insecure": True},
+        {"site": "hall"},
+        {"ca": foreign.certificate},
+        {"public_key": b"x", "refusal": "used"},
+    ):
         with pytest.raises(WireError):
             verify_answer(line, key, encode(replace(answer, **change)))
     with pytest.raises(Refused, match="a different CA from the one that the line names"):
@@ -58,7 +63,13 @@ def test_a_node_of_the_fleet_that_poses_as_its_broker_hears_nothing(tmp_path: Pa
     with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:
         server.settimeout(60)
         heard, port = pool.submit(listen), server.getsockname()[1]
-        line = replace(EnrolmentHarness().invite("pi-1"), host="127.0.0.1", port=port, password_port=port, ca_key=Keyring.read(files).ca_key)
+        line = replace(
+            EnrolmentHarness().invite("pi-1"),
+            host="127.0.0.1",
+            port=port,
+            password_port=port,
+            ca_key=Keyring.read(files).ca_key,
+        )
         with pytest.raises(Refused, match="is not the broker of this line's fleet"), one_time_broker(line):
             pass
         assert heard.result() == b""
@@ -100,7 +111,9 @@ def test_join_stores_no_expired_certificate_and_the_line_works_once_the_clock_is
     office, path = EnrolmentHarness(), tmp_path / "agent.yaml"
     line = office.invite("pi-1")
     monkeypatch.setattr(joining, "one_time_broker", lambda _: nullcontext())
-    monkeypatch.setattr(joining, "EnrolmentClient", lambda line, key, *_: nullcontext(Mock(answer=lambda: office.join(line, key))))
+    monkeypatch.setattr(
+        joining, "EnrolmentClient", lambda line, key, *_: nullcontext(Mock(answer=lambda: office.join(line, key)))
+    )
     monkeypatch.setattr(joining, "time", Mock(time=lambda: office.now + node_days * 86_400))
     office.core.wall_clock.update_offset(coordinator_days * 86_400)
     with pytest.raises(Refused, match=r"a certificate that ended on .* run the same line again"):
@@ -115,17 +128,24 @@ def test_join_stores_no_expired_certificate_and_the_line_works_once_the_clock_is
 def test_a_renewal_is_kept_in_the_state_folder_until_the_node_joins_again(tmp_path: Path):
     identities = Identities(tmp_path / "keys", "main")
     files = identities.issue("pi-1", "node", valid_s=100)
-    config = AgentConfig("pi-1", identity=files, broker=BrokerConfig(tls_ca=files.ca, tls_cert=files.certificate, tls_key=files.key))
+    config = AgentConfig(
+        "pi-1", identity=files, broker=BrokerConfig(tls_ca=files.ca, tls_cert=files.certificate, tls_key=files.key)
+    )
     running = prepare_for_renewal(config, tmp_path)
     assert running.identity is not None and running.broker.tls_cert == running.identity.certificate != files.certificate
     new = identities.authority.issue("pi-1", "node", Keyring.read(files).local_holder.public_key, FAR_FUTURE)
     events: queue.SimpleQueue[RenewalFinished] = queue.SimpleQueue()
-    for certificate, problem in ((b"junk", "exit code 1: the certificate was not issued by this fleet's CA"), (new, None)):
+    for certificate, problem in (
+        (b"junk", "exit code 1: the certificate was not issued by this fleet's CA"),
+        (new, None),
+    ):
         CertificateRenewer(running.identity, events.put).start_renewal(certificate)
         assert events.get(timeout=60) == RenewalFinished(problem)
     assert read_certificate_der(prepare_for_renewal(config, tmp_path).broker.tls_cert, "") == new
     identities.issue("pi-1", "node")
-    assert read_certificate_der(prepare_for_renewal(config, tmp_path).broker.tls_cert, "") == read_certificate_der(files.certificate, "")
+    assert read_certificate_der(prepare_for_renewal(config, tmp_path).broker.tls_cert, "") == read_certificate_der(
+        files.certificate, ""
+    )
     assert len(list(tmp_path.glob("*.crt"))) == 1
 
 

@@ -66,7 +66,9 @@ def test_all_output_of_a_running_worker_is_stamped_and_rotated(tmp_path: Path, m
     monkeypatch.setattr(worker_logs, "MAX_LOG_BYTES", 10_000)
     events: queue.SimpleQueue[WorkerEvent] = queue.SimpleQueue()
     program = r"print('x' * 100_000); print('\x1b[2Jlast', end=''); raise SystemExit(3)"
-    WorkerProcesses(AgentConfig("pi-1", worker_command=(sys.executable, "-c", program)), tmp_path, {}, events.put).start("digits", 1)
+    WorkerProcesses(
+        AgentConfig("pi-1", worker_command=(sys.executable, "-c", program)), tmp_path, {}, events.put
+    ).start("digits", 1)
     assert events.get(timeout=120) == WorkerExited("digits", 1, 3, "�[2Jlast")
     files = sorted((tmp_path / "logs").iterdir(), reverse=True)
     lines = [line for file in files for line in file.read_text().splitlines()]
@@ -80,11 +82,18 @@ def test_the_policy_may_keep_logs_on_the_node():
     for core in (willing, private):
         core.on_message(query, "coordinator", 2.0)
     assert willing.take_effects() == [SendLog(query, running=False)]
-    assert private.take_effects() == [SendControl(LogChunk("pi-1", "t", refusal="policy.logs is false in its agent's configuration"))]
+    assert private.take_effects() == [
+        SendControl(LogChunk("pi-1", "t", refusal="policy.logs is false in its agent's configuration"))
+    ]
 
 
 @pytest.mark.parametrize(
-    "message", [LogQuery("t", "../secret"), LogQuery("t", "a", 1, LogCursor(1, -1)), LogChunk("a", "t", bytes(MAX_LOG_CHUNK_BYTES + 1))]
+    "message",
+    [
+        LogQuery("t", "../secret"),
+        LogQuery("t", "a", 1, LogCursor(1, -1)),
+        LogChunk("a", "t", bytes(MAX_LOG_CHUNK_BYTES + 1)),
+    ],
 )
 def test_other_files_and_longer_pieces_do_not_pass_the_decoder(message: LogQuery | LogChunk):
     with pytest.raises(WireError):
@@ -96,4 +105,10 @@ def test_a_worker_logs_its_tasks_and_problems_sparingly():
     reports = [(TaskState("server", 1, round=now, finished=now > 12),) for now in range(15)] + [()]
     states = [WorkerState("digits", 1, "ready", tasks=tasks, problems=("disk full",)) for tasks in reports]
     texts = [note.text for now, state in enumerate(states) for note in log_lines.messages_for(now, state)]
-    assert texts == ["server starts", "disk full", "server is in round 10", "server has finished", "server no longer runs here"]
+    assert texts == [
+        "server starts",
+        "disk full",
+        "server is in round 10",
+        "server has finished",
+        "server no longer runs here",
+    ]

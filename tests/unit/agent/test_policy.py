@@ -20,7 +20,12 @@ LEARNING = "averaging"
 
 
 def job(
-    keeper: str = "", server: tuple[str, str] = ("cloud-1", "cloud"), share: bool = False, view: int = 1, name: str = "gait-1", arrive: bool = False
+    keeper: str = "",
+    server: tuple[str, str] = ("cloud-1", "cloud"),
+    share: bool = False,
+    view: int = 1,
+    name: str = "gait-1",
+    arrive: bool = False,
 ) -> DesiredJob:
     """Two nodes with data and a server; keeper: keeps copies of the server's Saves."""
     peers = (
@@ -29,8 +34,20 @@ def job(
         Peer("server", "server", -1, *server, "cloud"),
     )
     data = {"name": "gait", **({"arrive": {"intervals": 9}} if arrive else {})}
-    spec: dict[str, Any] = {"name": name, "method": {"name": LEARNING}, "data": data, "privacy": {"share_samples": share}}
-    table = Placement(name, view, "server", peers, buddies={"server": keeper} if keeper else {}, places={keeper: ("hall", "edge")} if keeper else {})
+    spec: dict[str, Any] = {
+        "name": name,
+        "method": {"name": LEARNING},
+        "data": data,
+        "privacy": {"share_samples": share},
+    }
+    table = Placement(
+        name,
+        view,
+        "server",
+        peers,
+        buddies={"server": keeper} if keeper else {},
+        places={keeper: ("hall", "edge")} if keeper else {},
+    )
     return DesiredJob(name, spec, table, user="ada")
 
 
@@ -70,7 +87,10 @@ def test_a_job_that_the_policy_does_not_allow_is_refused_with_its_reason(policy:
     assert why in said
 
 
-@pytest.mark.parametrize("policy", [Policy(), Policy(operators=("ada", "ben"), jobs=("gait-*",), methods=(LEARNING,), rows_to=NodeAllowList())])
+@pytest.mark.parametrize(
+    "policy",
+    [Policy(), Policy(operators=("ada", "ben"), jobs=("gait-*",), methods=(LEARNING,), rows_to=NodeAllowList())],
+)
 def test_what_the_policy_allows_runs(policy: Policy):
     assert StartWorker("gait-1", 1) in Node(policy).want(0.0, job())
 
@@ -83,13 +103,28 @@ def test_what_the_policy_allows_runs(policy: Policy):
         ("pi-1", Policy(rows_to=NodeAllowList(sites=("cloud",))), job(share=True), None),
         ("pi-1", Policy(rows_to=NodeAllowList(sites=("cloud",))), job("pi-9", share=True), "may not go to pi-9"),
         ("pi-1", Policy(rows_to=NodeAllowList(sites=("cloud", "hall"))), job("pi-9", share=True), None),
-        ("cloud-1", Policy(rows_from=NodeAllowList(sites=("home",))), job(share=True), "samples of pi-2 may not go to cloud-1: the receiver"),
+        (
+            "cloud-1",
+            Policy(rows_from=NodeAllowList(sites=("home",))),
+            job(share=True),
+            "samples of pi-2 may not go to cloud-1: the receiver",
+        ),
         ("cloud-1", Policy(rows_from=NodeAllowList(sites=("home",), nodes=("pi-2",))), job(share=True), None),
         ("cloud-1", Policy(rows_to=NodeAllowList()), job(share=True), None),
         ("pi-2", Policy(rows_from=NodeAllowList()), job(share=True), None),
-        ("pi-1", Policy(datasets={"gait": RowPolicy(rows_to=NodeAllowList())}), job(share=True), "may not go to cloud-1"),
+        (
+            "pi-1",
+            Policy(datasets={"gait": RowPolicy(rows_to=NodeAllowList())}),
+            job(share=True),
+            "may not go to cloud-1",
+        ),
         ("pi-1", Policy(datasets={"digits": RowPolicy(rows_to=NodeAllowList())}), job(share=True), None),
-        ("pi-1", Policy(rows_to=NodeAllowList(), datasets={"gait": RowPolicy(rows_to=NodeAllowList(nodes=("cloud-1",)))}), job(share=True), None),
+        (
+            "pi-1",
+            Policy(rows_to=NodeAllowList(), datasets={"gait": RowPolicy(rows_to=NodeAllowList(nodes=("cloud-1",)))}),
+            job(share=True),
+            None,
+        ),
         ("pi-1", Policy(rows_to=NodeAllowList(), rows_from=NodeAllowList()), job(share=True, arrive=True), None),
     ],
 )

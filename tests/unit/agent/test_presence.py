@@ -40,7 +40,9 @@ def test_the_first_announcement_comes_at_once_and_only_once():
     when = due(node)
     assert 10.0 <= when <= 10.05
     assert (
-        not node.herald.take_due_announcement(when - 1e-6) and node.herald.take_due_announcement(when) and not node.herald.take_due_announcement(when)
+        not node.herald.take_due_announcement(when - 1e-6)
+        and node.herald.take_due_announcement(when)
+        and not node.herald.take_due_announcement(when)
     )
 
 
@@ -63,7 +65,10 @@ def test_nothing_is_due_without_a_connection():
     node.herald.on_state_changed(2.0)
     node.herald.on_announce_requested(2.0)
     assert node.herald.next_timer() is None
-    assert not any(ask(1e9) for ask in (node.herald.take_due_announcement, node.herald.is_presence_due, node.herald.is_heartbeat_due))
+    assert not any(
+        ask(1e9)
+        for ask in (node.herald.take_due_announcement, node.herald.is_presence_due, node.herald.is_heartbeat_due)
+    )
 
 
 def test_changes_share_a_heartbeat_and_the_first_sets_its_time():
@@ -98,18 +103,24 @@ def test_the_presence_is_shown_again_after_about_a_minute():
     node.herald.publish_presence(10.0)
     assert node.effects == [PublishPresence(Presence("pi-1", "n1", online=True, site="hall"))]
     assert 0.9 * PRESENCE_REFRESH_S <= due(node) - 10.0 <= 1.1 * PRESENCE_REFRESH_S
-    assert not node.herald.is_presence_due(10.0 + 0.8 * PRESENCE_REFRESH_S) and node.herald.is_presence_due(10.0 + 1.1 * PRESENCE_REFRESH_S)
+    assert not node.herald.is_presence_due(10.0 + 0.8 * PRESENCE_REFRESH_S) and node.herald.is_presence_due(
+        10.0 + 1.1 * PRESENCE_REFRESH_S
+    )
 
 
 def test_the_echo_of_a_shown_presence_is_one_round_trip():
     node, echo = connected(), Presence("pi-1", "n1", online=True, site="hall")
-    assert node.herald.on_presence(echo, 1.0, shutting_down=False) is None, "nothing was shown yet: the broker kept it from before"
+    assert node.herald.on_presence(echo, 1.0, shutting_down=False) is None, (
+        "nothing was shown yet: the broker kept it from before"
+    )
     node.herald.publish_presence(10.0)
     assert node.herald.on_presence(echo, 10.25, shutting_down=False) == 0.25
     assert node.herald.on_presence(echo, 10.5, shutting_down=False) is None
     node.herald.publish_presence(20.0)
     node.herald.on_disconnected()
-    assert node.herald.on_presence(echo, 21.0, shutting_down=False) is None, "what the lost connection asked is not answered on the next"
+    assert node.herald.on_presence(echo, 21.0, shutting_down=False) is None, (
+        "what the lost connection asked is not answered on the next"
+    )
 
 
 @pytest.mark.parametrize("nonce", ["n1", "n0"])
@@ -131,7 +142,9 @@ def test_another_agent_of_the_same_name_is_warned_of():
     assert node.herald.on_presence(Presence("pi-1", "n2", online=True), 5.1, shutting_down=False) is None
     (warning,) = [effect for effect in node.effects if isinstance(effect, Log)]
     assert warning.warning and "another agent uses the name pi-1" in warning.text
-    assert node.herald.on_presence(Presence("pi-1", "n1", online=True), 5.2, shutting_down=False) == pytest.approx(0.2), "its own echo still counts"
+    assert node.herald.on_presence(Presence("pi-1", "n1", online=True), 5.2, shutting_down=False) == pytest.approx(
+        0.2
+    ), "its own echo still counts"
 
 
 def test_the_earliest_of_several_wishes_to_announce_holds():

@@ -35,15 +35,28 @@ BASE = stored_file(b"base")
 
 
 def desired(project: ShippedProject | None, role: str = "trainer", where: str = "federated", **keys: Any) -> DesiredJob:
-    learner = {"import": "train:Line", "shipped": project, "weight_files": {"base:1": BASE}, "roles": ["trainer"], **keys}
-    spec = {"name": "j", "method": {"name": "fedavg"}, "learner": msgspec.to_builtins(learner), "evaluation": {"where": where}}
+    learner = {
+        "import": "train:Line",
+        "shipped": project,
+        "weight_files": {"base:1": BASE},
+        "roles": ["trainer"],
+        **keys,
+    }
+    spec = {
+        "name": "j",
+        "method": {"name": "fedavg"},
+        "learner": msgspec.to_builtins(learner),
+        "evaluation": {"where": where},
+    }
     task = Peer(role, role, 0 if role == "trainer" else -1, "pi-1", "home", "edge")
     return DesiredJob("j", spec, Placement("j", 1, "", (task,)), files=(UNSIGNED.file, BASE))
 
 
 def options(state: Path, job: DesiredJob, trust: ModuleTrust = TRUST, allow_models: tuple[str, ...] = ()) -> Any:
     """Those with which the worker opens its backend."""
-    setup = WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), str(state), "j", 1, modules=trust, allow_models=allow_models)
+    setup = WorkerSetup(
+        "pi-1", "home", "edge", "main", BrokerConfig(), str(state), "j", 1, modules=trust, allow_models=allow_models
+    )
     return open_initial_backend(setup, job_from(job.spec), job)
 
 
@@ -59,7 +72,10 @@ def test_each_worker_gets_the_trusted_files_and_no_others(tmp_path: Path):
     for project, trust in ((SIGNED, TRUST), (UNSIGNED, ModuleTrust(digests=(UNSIGNED.digest,)))):
         given = options(tmp_path, desired(project), trust)
         folder = given["project"]
-        assert {path.name: path.read_bytes() for path in folder.rglob("*.py")} == {"train.py": b"import parts.steps\n", "steps.py": b""}
+        assert {path.name: path.read_bytes() for path in folder.rglob("*.py")} == {
+            "train.py": b"import parts.steps\n",
+            "steps.py": b"",
+        }
         assert given["weights"] == {"base": str(tmp_path / "files" / BASE.digest)}
         (folder / "train.py").write_text("altered")
         (folder / "numpy.py").write_text("added")
@@ -72,7 +88,10 @@ def test_each_worker_gets_the_trusted_files_and_no_others(tmp_path: Path):
         (desired(code_signing.sign_code(UNSIGNED, EVE)), "a key that this node does not trust; add ssh-ed25519"),
         (desired(replace(code_signing.sign_code(UNSIGNED, EVE), key=SIGNED.key)), "does not match its signature"),
         (desired(replace(SIGNED, file=stored_file(b"other"))), "does not match its signature"),
-        (desired(replace(SIGNED, entry="import train:Other"), **{"import": "train:Other"}), "does not match its signature"),
+        (
+            desired(replace(SIGNED, entry="import train:Other"), **{"import": "train:Other"}),
+            "does not match its signature",
+        ),
         (desired(SIGNED, **{"import": "train:Other"}), "another entry point"),
         (desired(SIGNED, **{"import": "", "flower": "train:Line"}), "another entry point"),
         (desired(UNSIGNED, roles=["nobody"]), "is unsigned"),
@@ -87,7 +106,9 @@ def test_untrusted_code_is_not_unpacked(tmp_path: Path, job: DesiredJob, why: st
 
 
 def test_a_listed_digest_holds_for_one_entry_point():
-    assert ModuleTrust(digests=(UNSIGNED.digest, UNSIGNED.file.digest)).project_refusal(replace(UNSIGNED, entry="import train:Other"))
+    assert ModuleTrust(digests=(UNSIGNED.digest, UNSIGNED.file.digest)).project_refusal(
+        replace(UNSIGNED, entry="import train:Other")
+    )
 
 
 def test_an_archive_that_was_altered_on_the_disk_is_not_unpacked(tmp_path: Path):
@@ -123,8 +144,13 @@ STRATEGY = replace(UNSIGNED, entry="strategy train:Line")
 
 def test_only_the_root_trusts_and_fetches_a_strategy():
     own = replace(STRATEGY, file=stored_file(b"another folder"))
-    server, trainer = (replace(with_strategy(desired(SIGNED, role), own), files=(SIGNED.file, own.file)) for role in ("server", "trainer"))
-    assert Policy(modules=TRUST).refusal("pi-1", server).startswith(STRATEGY_NOT_ALLOWED) and not Policy(modules=TRUST).refusal("pi-1", trainer)
+    server, trainer = (
+        replace(with_strategy(desired(SIGNED, role), own), files=(SIGNED.file, own.file))
+        for role in ("server", "trainer")
+    )
+    assert Policy(modules=TRUST).refusal("pi-1", server).startswith(STRATEGY_NOT_ALLOWED) and not Policy(
+        modules=TRUST
+    ).refusal("pi-1", trainer)
     assert [with_needed_files(job, "pi-1").files for job in (server, trainer)] == [(own.file,), (SIGNED.file,)]
     shared = with_strategy(desired(SIGNED, "server"), STRATEGY)
     assert with_needed_files(shared, "pi-1").files == (SIGNED.file,)
@@ -162,7 +188,12 @@ def deflated() -> bytes:
 @pytest.mark.parametrize("case", ["../out.py", "a/../../out.py", "absolute", "compressed", "no zip", "too large"])
 def test_a_malformed_archive_writes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str):
     monkeypatch.setattr("fog_common.files.project_archive.MAX_PROJECT_BYTES", 2000)
-    odd = {"absolute": pack({str(tmp_path / "out.py"): b""}), "compressed": deflated(), "no zip": b"text", "too large": pack({"a": bytes(2001)})}
+    odd = {
+        "absolute": pack({str(tmp_path / "out.py"): b""}),
+        "compressed": deflated(),
+        "no zip": b"text",
+        "too large": pack({"a": bytes(2001)}),
+    }
     (tmp_path / "archive").write_bytes(content := odd.get(case) or pack({case: b""}))
     with pytest.raises(Refused, match="cannot be unpacked"):
         unpack(replace(UNSIGNED, file=stored_file(content)), tmp_path / "archive", tmp_path / "project")

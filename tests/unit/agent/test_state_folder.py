@@ -43,8 +43,12 @@ def test_a_first_start_without_room_for_the_folder_takes_it_later(tmp_path: Path
 
 
 @pytest.mark.parametrize(("blocks", "inodes", "full"), [(0, 50, True), (5000, 0, True), (5000, 50, False)])
-def test_a_disk_is_full_without_bytes_or_without_inodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, blocks: int, inodes: int, full: bool):
-    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((4096, 4096, 9000, blocks, blocks, 100, inodes, inodes, 0, 255)))
+def test_a_disk_is_full_without_bytes_or_without_inodes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, blocks: int, inodes: int, full: bool
+):
+    monkeypatch.setattr(
+        os, "statvfs", lambda _: os.statvfs_result((4096, 4096, 9000, blocks, blocks, 100, inodes, inodes, 0, 255))
+    )
     with closing(StateDir(tmp_path)) as state:
         assert bool(state.disk_full_warning()) == full
 
@@ -68,7 +72,9 @@ def test_a_damaged_certificate_is_set_aside(tmp_path: Path, damage: str):
     text = {"emptied": "", "zeroed": "\0" * 600, "one bit": certificate_pem(new[:-1] + bytes([new[-1] ^ 1]))}[damage]
     kept.write_text(text)
     assert with_renewed_certificate(config, tmp_path) == config
-    assert Keyring.read(prepare_for_renewal(config, tmp_path).identity).certificate == read_certificate_der(files.certificate, "")
+    assert Keyring.read(prepare_for_renewal(config, tmp_path).identity).certificate == read_certificate_der(
+        files.certificate, ""
+    )
     assert kept.with_suffix(".damaged").read_text() == text
 
 
@@ -77,7 +83,11 @@ def test_a_damaged_key_does_not_cost_the_renewed_certificate(tmp_path: Path):
     identities = Identities(tmp_path / "keys", "main")
     config = AgentConfig("pi-1", identity=(files := identities.issue("pi-1", "node")))
     kept = Path(prepare_for_renewal(config, tmp_path).identity.certificate)
-    kept.write_text(text := certificate_pem(identities.authority.issue("pi-1", "node", Keyring.read(files).local_holder.public_key, FAR_FUTURE)))
+    kept.write_text(
+        text := certificate_pem(
+            identities.authority.issue("pi-1", "node", Keyring.read(files).local_holder.public_key, FAR_FUTURE)
+        )
+    )
     Path(files.key).write_text("")
     prepare_for_renewal(config, tmp_path)
     assert (kept.read_text(), Path(files.key).read_text()) == (text, "")

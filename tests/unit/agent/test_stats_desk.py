@@ -17,11 +17,18 @@ FIRST, SECOND = (StatsQuery("ada", StatsRequest(ticket, "machines")) for ticket 
 
 def asked(core: AgentCore, query: StatsQuery) -> list[Any]:
     core.on_message(query, COORDINATOR, 2.0)
-    return [effect.message if isinstance(effect, SendControl) else effect for effect in core.take_effects() if not isinstance(effect, Log)]
+    return [
+        effect.message if isinstance(effect, SendControl) else effect
+        for effect in core.take_effects()
+        if not isinstance(effect, Log)
+    ]
 
 
 def test_one_query_is_measured_at_a_time_and_a_lost_answer_is_sent_again():
-    core, answer = new_core(policy=Policy(operators=("ada",), jobs=("stats",), methods=("stats",))), StatsAnswer("pi-1", "t1", b"figures")
+    core, answer = (
+        new_core(policy=Policy(operators=("ada",), jobs=("stats",), methods=("stats",))),
+        StatsAnswer("pi-1", "t1", b"figures"),
+    )
     assert asked(core, FIRST) == [MeasureDataset(FIRST), StatsAnswer("pi-1", "t1")]
     assert asked(core, FIRST) + asked(core, SECOND) == [StatsAnswer("pi-1", "t1"), StatsAnswer("pi-1", "t2")]
     core.stats_queries.on_measured(answer)

@@ -7,9 +7,25 @@ from typing import Any
 
 import pytest
 
-from fog_agent.daemon.effects import AssignWorker, DeleteJobFiles, Effect, Exit, KillWorker, Log, SaveIncarnation, StartWorker, StopWorker
+from fog_agent.daemon.effects import (
+    AssignWorker,
+    DeleteJobFiles,
+    Effect,
+    Exit,
+    KillWorker,
+    Log,
+    SaveIncarnation,
+    StartWorker,
+    StopWorker,
+)
 from fog_agent.daemon.job_cleanup import UNASSIGNED_RETENTION_S
-from fog_agent.daemon.supervisor import BACKOFF_MAX_S, EXIT_CANNOT_START, MAX_CRASHES_WITHOUT_PROGRESS, AgentLimits, Supervisor
+from fog_agent.daemon.supervisor import (
+    BACKOFF_MAX_S,
+    EXIT_CANNOT_START,
+    MAX_CRASHES_WITHOUT_PROGRESS,
+    AgentLimits,
+    Supervisor,
+)
 from fog_common.wire.control.messages import DesiredJob, WorkerState
 from support.agent_core import desired_job, ready_worker
 
@@ -20,7 +36,9 @@ class Node:
     def __init__(self, incarnations: dict[str, int] | None = None, **limits: Any) -> None:
         self.effects: list[Effect] = []
         self.told: list[float] = []
-        self.supervisor = Supervisor(AgentLimits(**limits), incarnations or {}, Random(1), self.effects, self.told.append)
+        self.supervisor = Supervisor(
+            AgentLimits(**limits), incarnations or {}, Random(1), self.effects, self.told.append
+        )
 
     def want(self, now: float, *jobs: DesiredJob) -> bool:
         return self.supervisor.on_desired({job.job: job for job in jobs}, now)
@@ -144,7 +162,9 @@ def ended_again_and_again(node: Node, phase: str) -> WorkerState:
     now = 100.0
     for incarnation in range(1, 1 + MAX_CRASHES_WITHOUT_PROGRESS):
         if phase != "starting":
-            node.supervisor.on_worker_state("a", WorkerState("a", incarnation, phase, problems=("said before",)), False, now)
+            node.supervisor.on_worker_state(
+                "a", WorkerState("a", incarnation, phase, problems=("said before",)), False, now
+            )
         node.take()
         node.supervisor.on_exited("a", incarnation, -6, now, "free(): invalid pointer")
         now += BACKOFF_MAX_S
@@ -159,7 +179,9 @@ def test_a_worker_that_ends_without_progress_is_started_a_bounded_number_of_time
     state = ended_again_and_again(node, phase)
     last = "said before" if phase == "refused" else "killed by SIGABRT: free(): invalid pointer"
     assert state.phase == "refused"
-    assert state.problems == (f"its worker ended 8 times without progress, the last time: {last}; restart the agent to try again",)
+    assert state.problems == (
+        f"its worker ended 8 times without progress, the last time: {last}; restart the agent to try again",
+    )
     node.want(1e5, desired_job("a", view=2))
     assert node.take() == [], "a new view alone is no reason to try again"
     node.want(1e5, desired_job("a", memory_mb=10))
@@ -180,7 +202,9 @@ def test_a_worker_with_progress_is_started_again_as_often_as_it_ends():
 def test_a_start_that_fails_is_tried_until_the_node_can():
     node, now = running(desired_job("a")), 1.0
     for incarnation in range(1, 3 * MAX_CRASHES_WITHOUT_PROGRESS):
-        node.supervisor.on_exited("a", incarnation, EXIT_CANNOT_START, now, "cannot save the incarnation: No space left on device")
+        node.supervisor.on_exited(
+            "a", incarnation, EXIT_CANNOT_START, now, "cannot save the incarnation: No space left on device"
+        )
         node.take()
         now += BACKOFF_MAX_S
         node.supervisor.on_timer(now, connected=True)
@@ -202,12 +226,19 @@ def test_a_waiting_job_says_for_what_and_starts_when_its_place_is_free():
     node = Node(max_workers=1, memory_mb=100)
     node.want(0.0, desired_job("a", memory_mb=80), desired_job("b", memory_mb=30), desired_job("c", memory_mb=200))
     a, b, c = node.supervisor.take_worker_states(4.0)
-    assert (a.phase, b.phase, b.waited_s) == ("starting", "queued", 4.0) and b.problems[0].startswith("waits for a: this node runs 1 worker(s)")
+    assert (a.phase, b.phase, b.waited_s) == ("starting", "queued", 4.0) and b.problems[0].startswith(
+        "waits for a: this node runs 1 worker(s)"
+    )
     assert c.phase == "refused" and c.problems[0].startswith("needs 200 MB, this node's workers may use 100 MB")
     node.take()
     node.want(5.0, desired_job("b", memory_mb=30), desired_job("c", memory_mb=200))
     node.supervisor.on_exited("a", 1, 0, 6.0)
-    assert node.take() == [StopWorker("a"), SaveIncarnation("b", 1), StartWorker("b", 1), AssignWorker("b", desired_job("b", memory_mb=30))]
+    assert node.take() == [
+        StopWorker("a"),
+        SaveIncarnation("b", 1),
+        StartWorker("b", 1),
+        AssignWorker("b", desired_job("b", memory_mb=30)),
+    ]
 
 
 def test_beyond_the_memory_limit_the_largest_worker_is_killed_once():
@@ -230,7 +261,9 @@ def test_the_last_words_of_a_worker_that_ended_in_order_are_given_once():
     node.supervisor.on_exited("a", 1, 0, 3.0)
     node.supervisor.on_exited("b", 1, 0, 3.0)
     node.want(4.0, desired_job("b"))
-    assert [(state.job, state.ideal_bytes) for state in node.supervisor.take_final_states()] == [("a", 7)], "b has a slot again, which speaks for it"
+    assert [(state.job, state.ideal_bytes) for state in node.supervisor.take_final_states()] == [("a", 7)], (
+        "b has a slot again, which speaks for it"
+    )
     assert node.supervisor.take_final_states() == ()
 
 
@@ -260,7 +293,10 @@ def test_a_node_that_nobody_can_relieve_leaves_at_once(known: bool, drain_s: flo
 def test_the_remains_of_a_job_go_after_an_hour_of_one_connection_in_which_it_is_not_named():
     node = Node({"old": 3})
     node.want(0.0)
-    assert node.supervisor.next_timer(connected=True) == UNASSIGNED_RETENTION_S and node.supervisor.next_timer(connected=False) is None
+    assert (
+        node.supervisor.next_timer(connected=True) == UNASSIGNED_RETENTION_S
+        and node.supervisor.next_timer(connected=False) is None
+    )
     node.supervisor.on_disconnected()
     node.want(100.0)
     node.supervisor.on_timer(UNASSIGNED_RETENTION_S, connected=True)

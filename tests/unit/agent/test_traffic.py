@@ -35,7 +35,9 @@ def test_the_counts_turn_over_with_the_day_and_the_month(first_day: int, today: 
     assert count.traffic == Traffic(today, *expected)
 
 
-@pytest.mark.parametrize(("today", "renewal"), [(Date(2026, 12, 14), Date(2026, 12, 15)), (Date(2026, 12, 15), Date(2027, 1, 15))])
+@pytest.mark.parametrize(
+    ("today", "renewal"), [(Date(2026, 12, 14), Date(2026, 12, 15)), (Date(2026, 12, 15), Date(2027, 1, 15))]
+)
 def test_a_month_may_span_the_new_year(today: Date, renewal: Date):
     assert MonthLimits(first_day=15).next_reset_date(today) == renewal
 
@@ -58,7 +60,9 @@ def test_a_date_from_the_future_does_not_stop_the_months():
 def test_the_refusal_names_the_limit_its_end_and_the_key():
     limits = MonthLimits(bytes=5e8, first_day=28)
     assert counted(499_999_999, limits).refusal is None
-    assert all(part in counted(500_000_000, limits).refusal for part in ("500 MB", "until 2027-02-28", "policy.month.bytes"))
+    assert all(
+        part in counted(500_000_000, limits).refusal for part in ("500 MB", "until 2027-02-28", "policy.month.bytes")
+    )
 
 
 @pytest.mark.parametrize(
@@ -70,7 +74,9 @@ def test_the_refusal_names_the_limit_its_end_and_the_key():
         (False, "b", "the machine rebooted after a power cut or a crash"),
     ],
 )
-def test_the_next_agent_has_the_counts_and_knows_why_the_node_was_away(tmp_path: Path, stopped: bool, boot_id: str, absence: str):
+def test_the_next_agent_has_the_counts_and_knows_why_the_node_was_away(
+    tmp_path: Path, stopped: bool, boot_id: str, absence: str
+):
     (boot := tmp_path / "boot_id").write_text("a\n")
     first = TrafficFile(tmp_path, boot)
     first.save(Traffic(DAY, 5, 70), stopped)
@@ -81,13 +87,21 @@ def test_the_next_agent_has_the_counts_and_knows_why_the_node_was_away(tmp_path:
 
 def test_the_file_is_written_only_when_enough_bytes_and_time_have_passed(tmp_path: Path):
     file, stored = TrafficFile(tmp_path), []
-    for now, size_bytes in ((0.0, 1), (9999.0, 1000), (10_000.0, 2 * MAX_UNSAVED_BYTES), (10_001.0, 10**9), (10_000.0 + MIN_SAVE_INTERVAL_S, 10**9)):
+    for now, size_bytes in (
+        (0.0, 1),
+        (9999.0, 1000),
+        (10_000.0, 2 * MAX_UNSAVED_BYTES),
+        (10_001.0, 10**9),
+        (10_000.0 + MIN_SAVE_INTERVAL_S, 10**9),
+    ):
         file.save_if_due(now, Traffic(DAY, size_bytes, size_bytes))
         stored.append(TrafficFile(tmp_path).traffic.month_bytes)
     assert stored == [1, 1, 2 * MAX_UNSAVED_BYTES, 2 * MAX_UNSAVED_BYTES, 10**9]
 
 
-@pytest.mark.parametrize("content", [b"", b"\xff", b"[]", b'{"traffic": {"month_bytes": -1}}', b'{"traffic": {"day": [2027, 13, 1]}}'])
+@pytest.mark.parametrize(
+    "content", [b"", b"\xff", b"[]", b'{"traffic": {"month_bytes": -1}}', b'{"traffic": {"day": [2027, 13, 1]}}']
+)
 def test_a_damaged_file_is_set_aside(tmp_path: Path, content: bytes):
     (tmp_path / FILE_NAME).write_bytes(content)
     assert TrafficFile(tmp_path).traffic == Traffic() and (tmp_path / "traffic.damaged").exists()

@@ -10,7 +10,10 @@ from fog_common.wire.control.messages import WorkerState
 
 @pytest.mark.parametrize(
     ("policy", "gauge", "values"),
-    [({"max_celsius": 70}, "temperature_celsius", [69, 71, 67, 64, 69]), ({"min_battery": 0.3}, "battery_ratio", [0.31, 0.29, 0.33, 0.36, 0.31])],
+    [
+        ({"max_celsius": 70}, "temperature_celsius", [69, 71, 67, 64, 69]),
+        ({"min_battery": 0.3}, "battery_ratio", [0.31, 0.29, 0.33, 0.36, 0.31]),
+    ],
 )
 def test_a_limit_must_be_met_again_by_a_margin(policy, gauge, values):
     governor = TrainingThrottler(TrainingPolicy(**policy, duty=0.25))
@@ -23,7 +26,8 @@ def test_a_limit_must_be_met_again_by_a_margin(policy, gauge, values):
 
 
 @pytest.mark.parametrize(
-    ("hours", "allowed"), [("22:00-02:00", [0, 1, 22, 23]), ("8:00-9:30, 23:00-24:00", [8, 9, 23]), ("00:00-24:00", [*range(24)])]
+    ("hours", "allowed"),
+    [("22:00-02:00", [0, 1, 22, 23]), ("8:00-9:30, 23:00-24:00", [8, 9, 23]), ("00:00-24:00", [*range(24)])],
 )
 def test_hours(hours, allowed):
     governor = TrainingThrottler(config.parse(f"hours: {hours}", TrainingPolicy))

@@ -41,13 +41,21 @@ raise SystemExit("kestrel")
         ({"models": {"small": {"model": {"import": "own:Net"}}}}, Policy(), False),
     ],
 )
-def test_the_last_output_of_a_worker_stays_on_the_node(tmp_path: Path, spec: dict[str, Any], policy: Policy, private: bool) -> None:
+def test_the_last_output_of_a_worker_stays_on_the_node(
+    tmp_path: Path, spec: dict[str, Any], policy: Policy, private: bool
+) -> None:
     events: queue.SimpleQueue[WorkerEvent] = queue.SimpleQueue()
-    workers = WorkerProcesses(AgentConfig("pi-1", worker_command=(sys.executable, "-c", CRASH), policy=policy), tmp_path, {}, events.put)
+    workers = WorkerProcesses(
+        AgentConfig("pi-1", worker_command=(sys.executable, "-c", CRASH), policy=policy), tmp_path, {}, events.put
+    )
     workers.start("ward", 1)
     workers.assign("ward", DesiredJob("ward", spec, Placement("ward", 1, "", ())))
-    assert events.get(timeout=120) == WorkerExited("ward", 1, 1, "its last output may quote rows; run `fog-agent check` on the node for the details")
-    assert [each.error for each in withheld_errors.read_withheld_errors(tmp_path)] == ["its worker ended: exit code 1: kestrel"]
+    assert events.get(timeout=120) == WorkerExited(
+        "ward", 1, 1, "its last output may quote rows; run `fog-agent check` on the node for the details"
+    )
+    assert [each.error for each in withheld_errors.read_withheld_errors(tmp_path)] == [
+        "its worker ended: exit code 1: kestrel"
+    ]
     log = LogFile(tmp_path, "ward")
     assert log.read_chunk("pi-1", QUERY, running=False).refusal == (PRIVATE_LOG_REFUSAL if private else "")
     assert b"kestrel" in log.read_chunk("pi-1", QUERY, running=False, share_private=True).text
@@ -56,7 +64,10 @@ def test_the_last_output_of_a_worker_stays_on_the_node(tmp_path: Path, spec: dic
 
 
 def test_a_node_with_a_budget_shows_logs_only_if_its_owner_says_so() -> None:
-    silent, willing = new_core(policy=Policy(privacy_budgets=BUDGETS)), new_core(policy=Policy(privacy_budgets=BUDGETS, logs=True))
+    silent, willing = (
+        new_core(policy=Policy(privacy_budgets=BUDGETS)),
+        new_core(policy=Policy(privacy_budgets=BUDGETS, logs=True)),
+    )
     for core in (silent, willing):
         core.on_message(QUERY, "coordinator", 2.0)
     assert silent.take_effects() == [SendControl(LogChunk("pi-1", "t", refusal=PRIVATE_LOG_REFUSAL))]

@@ -14,8 +14,13 @@ from support.paths import ROOT
 
 def test_the_wheel_and_the_image_take_the_bundled_files() -> None:
     wheel = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
-    assert tuple(path for path in wheel["only-include"] if wheel["sources"][path.split("/")[0]]) == (*BUNDLED_PATHS, "docs")
-    allowed = tuple(line[1:] for line in (ROOT / "deploy/coordinator.Dockerfile.dockerignore").read_text().split() if line[0] == "!")
+    assert tuple(path for path in wheel["only-include"] if wheel["sources"][path.split("/")[0]]) == (
+        *BUNDLED_PATHS,
+        "docs",
+    )
+    allowed = tuple(
+        line[1:] for line in (ROOT / "deploy/coordinator.Dockerfile.dockerignore").read_text().split() if line[0] == "!"
+    )
     assert [path for path in wheel["only-include"] if not path.startswith(allowed)] == []
 
 
@@ -28,7 +33,10 @@ def test_a_changed_file_is_kept_unless_it_is_forced(tmp_path: Path) -> None:
         file.write_text("name: mine\n")
     link.unlink()
     link.symlink_to(mine)
-    assert {path: outcome for path, outcome in write_examples(tmp_path).items() if outcome != "unchanged"} == {digits: "kept", link: "kept"}
+    assert {path: outcome for path, outcome in write_examples(tmp_path).items() if outcome != "unchanged"} == {
+        digits: "kept",
+        link: "kept",
+    }
     assert digits.read_text() == "name: mine\n"
     assert write_examples(tmp_path, force=True)[digits] == "written"
     assert digits.read_bytes() == (ROOT / "examples/digits.yaml").read_bytes() and mine.read_text() == "name: mine\n"

@@ -48,7 +48,11 @@ class Desk:
             kind = f"reply~{route.kind.partition('~')[2]}"
             answer = messages.encode(Reply(request.id, reply.body, reply.exit_code, reply.error))
             inbox = topics.from_coordinator("main", "cloud", route.sender, kind)
-            self.on_event(Received(inbox.replace("/coordinator/", "/mallory/"), messages.encode(Reply(request.id, {"forged": True}))))
+            self.on_event(
+                Received(
+                    inbox.replace("/coordinator/", "/mallory/"), messages.encode(Reply(request.id, {"forged": True}))
+                )
+            )
             self.on_event(Received(inbox, b"\xff\xff"))
             self.on_event(Received(inbox, messages.encode(Reply("another", {"forged": True}))))
             self.on_event(Received(inbox, answer))
@@ -86,14 +90,20 @@ def test_a_wait_without_end_is_ended_by_who_looks_after_it(monkeypatch: pytest.M
             raise Unreachable("the coordinator ended")
 
     desk = Desk(ping=[None])
-    with Client(Settings(), timeout_s=math.inf, connect=desk, watchdog=look) as client, pytest.raises(Unreachable, match="the coordinator ended"):
+    with (
+        Client(Settings(), timeout_s=math.inf, connect=desk, watchdog=look) as client,
+        pytest.raises(Unreachable, match="the coordinator ended"),
+    ):
         client.request("ping")
     assert len(silences) > 2
 
 
 @pytest.mark.parametrize(("code", "kind"), [(1, JobFailed), (2, ConfigError), (4, Refused), (5, TimedOut)])
 def test_the_coordinators_refusal_keeps_its_exit_code(code: int, kind: type[Exception]) -> None:
-    with Client(Settings(), connect=Desk(ping=[Reply("", {}, code, "because")])) as client, pytest.raises(kind, match="because"):
+    with (
+        Client(Settings(), connect=Desk(ping=[Reply("", {}, code, "because")])) as client,
+        pytest.raises(kind, match="because"),
+    ):
         client.request("ping")
 
 
@@ -103,14 +113,19 @@ def test_silence_is_unreachable_and_says_whose() -> None:
         silent.request("ping")
     desk = Desk()
     desk.first = [Disconnected("cannot reach it: no route")]
-    with pytest.raises(Unreachable, match=r"cannot be reached \(cannot reach it: no route\)"), Client(Settings(), timeout_s=0.05, connect=desk):
+    with (
+        pytest.raises(Unreachable, match=r"cannot be reached \(cannot reach it: no route\)"),
+        Client(Settings(), timeout_s=0.05, connect=desk),
+    ):
         pass
     assert desk.closed
 
 
 def test_a_wrong_password_is_refused_not_unreachable() -> None:
     desk = Desk()
-    desk.first = [Disconnected("b:1883 refuses user 'x': Not authorized; check broker.username and broker.password", True)]
+    desk.first = [
+        Disconnected("b:1883 refuses user 'x': Not authorized; check broker.username and broker.password", True)
+    ]
     with pytest.raises(Refused, match="refuses user"), Client(Settings(), connect=desk):
         pass
 

@@ -45,7 +45,9 @@ def test_a_dict_a_file_and_the_command_line_give_the_same_job() -> None:
         ("examples/mine.yaml", None, "cannot read: No such file"),
     ],
 )
-def test_a_wrong_job_is_refused_with_its_key(job: Any, changes: Any, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_wrong_job_is_refused_with_its_key(
+    job: Any, changes: Any, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ConfigError, match=message):
         checked_spec(job, changes=changes)

@@ -41,15 +41,28 @@ OLD_NAMES = {
 @pytest.mark.thorough
 def test_it_has_all_that_the_pattern_of_a_new_method_imports():
     method = (ROOT / "tests/e2e/test_new_method.py").read_text().partition("\n# -- the tests")[0]
-    found = [node for node in ast.walk(ast.parse(method)) if isinstance(node, ast.ImportFrom) and str(node.module).startswith("fog")]
+    found = [
+        node
+        for node in ast.walk(ast.parse(method))
+        if isinstance(node, ast.ImportFrom) and str(node.module).startswith("fog")
+    ]
     imported = [(str(node.module), alias.name) for node in found for alias in node.names]
     assert {"Method", "Machine", "Weights"} <= {name for _, name in imported}
     with warnings.catch_warnings(action="ignore"):  # the pattern uses the paths of an earlier release
-        assert [name for module, name in imported if getattr(methods, name, None) is not getattr(import_module(module), name)] == []
+        assert [
+            name
+            for module, name in imported
+            if getattr(methods, name, None) is not getattr(import_module(module), name)
+        ] == []
 
 
 def test_the_guide_lists_its_names():
-    table = (ROOT / "docs/how-to/write-a-method.md").read_text().partition("`from foglearn.methods import` |")[2].partition("\n\n")[0]
+    table = (
+        (ROOT / "docs/how-to/write-a-method.md")
+        .read_text()
+        .partition("`from foglearn.methods import` |")[2]
+        .partition("\n\n")[0]
+    )
     assert set(re.findall(r"`(\w+)`", table)) == {*methods.__all__, *FOR_OPS} - set(OLD_NAMES)
 
 

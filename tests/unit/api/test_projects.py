@@ -17,7 +17,15 @@ from support.projects import FILES, JOB, write_project
 
 
 def test_the_same_files_give_the_same_archive_wherever_and_whenever_they_were_written(tmp_path: Path):
-    clutter = (".git/HEAD", "parts/__pycache__/steps.pyc", "env/pyvenv.cfg", "env/bad.py", "line.safetensors", "line.json", "outputs/a.csv")
+    clutter = (
+        ".git/HEAD",
+        "parts/__pycache__/steps.pyc",
+        "env/pyvenv.cfg",
+        "env/bad.py",
+        "line.safetensors",
+        "line.json",
+        "outputs/a.csv",
+    )
     write_project(tmp_path / "a")
     write_project(tmp_path / "b", {"faster.yaml": JOB + "seed: 2\n", **dict.fromkeys(clutter, "(")})
     os.utime(tmp_path / "b" / "train.py", (0, 0))
@@ -31,14 +39,28 @@ def test_the_archive_has_the_same_digest_on_every_machine():
 
 
 def test_the_ignore_file_leaves_files_out_and_takes_defaults_back(tmp_path: Path):
-    names = ("data/a.csv", "parts/data", "notes.md", "parts/notes.md", "parts/a.tmp", "small.pt", "large.pt", "config.yaml")
-    write_project(tmp_path, {".fogignore": "# large\ndata/\n/notes.md\n\n*.tmp \n!small.pt\n", **dict.fromkeys(names, "method: x")})
+    names = (
+        "data/a.csv",
+        "parts/data",
+        "notes.md",
+        "parts/notes.md",
+        "parts/a.tmp",
+        "small.pt",
+        "large.pt",
+        "config.yaml",
+    )
+    write_project(
+        tmp_path,
+        {".fogignore": "# large\ndata/\n/notes.md\n\n*.tmp \n!small.pt\n", **dict.fromkeys(names, "method: x")},
+    )
     assert project_files(tmp_path).keys() - FILES.keys() == {"parts/data", "parts/notes.md", "small.pt", "config.yaml"}
 
 
 def test_keys_and_links_out_of_the_folder_never_travel_and_are_named(tmp_path: Path):
     folder, notes = tmp_path / "project", []
-    write_project(folder, {".fogignore": "!*", ".env": "", "notes.txt": code_signing.generate_key_pem().decode(), "site.key": ""})
+    write_project(
+        folder, {".fogignore": "!*", ".env": "", "notes.txt": code_signing.generate_key_pem().decode(), "site.key": ""}
+    )
     (tmp_path / "outside.txt").write_text("")
     links = {"out.txt": "../outside.txt", "up": "..", "loop": "loop", "same.json": "goal.json", "renamed": "site.key"}
     for name, target in links.items():
@@ -70,7 +92,9 @@ def test_a_large_folder_is_refused_unread_with_its_largest_files(tmp_path: Path,
     os.truncate(tmp_path / "data/rows.npz", MAX_PROJECT_BYTES)
     os.truncate(tmp_path / "data/more.npz", 10**9)
     monkeypatch.delattr(Path, "read_bytes")
-    with pytest.raises(ConfigError, match=r"at most 20 MB .* data/more.npz \(1000.0 MB\), data/rows.npz \(20.0 MB\).*\.fogignore"):
+    with pytest.raises(
+        ConfigError, match=r"at most 20 MB .* data/more.npz \(1000.0 MB\), data/rows.npz \(20.0 MB\).*\.fogignore"
+    ):
         project_files(tmp_path)
     monkeypatch.setattr("foglearn.projects.MAX_PROJECT_FILES", 2)
     with pytest.raises(ConfigError, match="more than 2 files, most of them in data/"):

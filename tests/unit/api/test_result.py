@@ -63,7 +63,9 @@ class Desk:
             model=ModelCard(job="digits-1", model={"name": "mlp"}, outputs=10),
         )
         reply = Reply(request.id, self.file if request.command == "file.open" else body)
-        self.on_event(Received(topics.from_coordinator("main", "cloud", route.sender, f"reply~{session}"), messages.encode(reply)))
+        self.on_event(
+            Received(topics.from_coordinator("main", "cloud", route.sender, f"reply~{session}"), messages.encode(reply))
+        )
 
     def close(self, farewell: object = None) -> None: ...
 
@@ -98,7 +100,9 @@ def test_a_job_without_weights_has_figures_only(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("longest", [0, 10_000], ids=["silence", "short frames only"])
-def test_weights_that_do_not_come_time_out_and_leave_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, longest: int) -> None:
+def test_weights_that_do_not_come_time_out_and_leave_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, longest: int
+) -> None:
     times = iter(range(10_000))
     with Client(Settings(), connect=Desk(b"x" * 300_000, longest)) as client:
         pump = client.process_next_event

@@ -12,11 +12,24 @@ from support.cli import run
 
 def test_options_win_over_the_file(tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("s3cret\n")
-    (tmp_path / "fogctl.yaml").write_text("fleet: lab\nuser: ada\nbroker: {host: b.local, port: 1884, username: ada, password_file: secret}\n")
+    (tmp_path / "fogctl.yaml").write_text(
+        "fleet: lab\nuser: ada\nbroker: {host: b.local, port: 1884, username: ada, password_file: secret}\n"
+    )
     found = load_settings(str(tmp_path / "fogctl.yaml"))
-    assert (found.fleet, found.user, found.broker.host, found.broker.port, found.broker.password) == ("lab", "ada", "b.local", 1884, "s3cret")
+    assert (found.fleet, found.user, found.broker.host, found.broker.port, found.broker.password) == (
+        "lab",
+        "ada",
+        "b.local",
+        1884,
+        "s3cret",
+    )
     found = load_settings(str(tmp_path / "fogctl.yaml"), broker="10.0.0.1", fleet="main")
-    assert (found.fleet, found.broker.host, found.broker.port, found.broker.username) == ("main", "10.0.0.1", 1883, "ada")
+    assert (found.fleet, found.broker.host, found.broker.port, found.broker.username) == (
+        "main",
+        "10.0.0.1",
+        1883,
+        "ada",
+    )
 
 
 def test_the_users_own_file_is_found_and_the_environment_wins(

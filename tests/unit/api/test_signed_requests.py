@@ -40,7 +40,9 @@ class Middle:
 
     def __init__(self, folder: Path, certified: bool = True, insecure: bool = False) -> None:
         self.identities = Identities(folder, "main")
-        self.credentials = Credentials(Keyring.read(self.identities.issue("coordinator", "coordinator")) if certified else None, insecure=insecure)
+        self.credentials = Credentials(
+            Keyring.read(self.identities.issue("coordinator", "coordinator")) if certified else None, insecure=insecure
+        )
         self.now, self.heard, self.requests = time.time(), bytearray(), list[Received]()
         self.on_reply: Callable[[Reply], Reply] = lambda reply: reply
         self.restart("c1")
@@ -52,7 +54,9 @@ class Middle:
 
     def client(self, certified: bool = True, insecure: bool = False, valid_s: float = 1e6, name: str = "ada") -> Client:
         identity = self.identities.issue(name, "operator", valid_s=valid_s) if certified else None
-        return Client(Settings(user="ada", broker=BrokerConfig(insecure=insecure), identity=identity), connect=self._connect)
+        return Client(
+            Settings(user="ada", broker=BrokerConfig(insecure=insecure), identity=identity), connect=self._connect
+        )
 
     def _connect(self, settings: Settings, name: str, on_event: OnEvent) -> Middle:
         self._on_event = on_event
@@ -93,7 +97,9 @@ class Middle:
         ({"certified": False}, {"insecure": True}, True),
     ],
 )
-def test_files_and_replies_are_sealed_once_both_have_identities(tmp_path: Path, coordinator: dict, fogctl: dict, readable: bool):
+def test_files_and_replies_are_sealed_once_both_have_identities(
+    tmp_path: Path, coordinator: dict, fogctl: dict, readable: bool
+):
     middle = Middle(tmp_path, **coordinator)
     with middle.client(**fogctl) as client:
         download(client, upload(client, CONTENT), tmp_path / "back")
@@ -107,7 +113,11 @@ def test_an_operator_without_an_identity_reads_the_state_and_is_told_what_to_do_
     file = middle.core.files.store.put(CONTENT)
     with middle.client(certified=False) as client:
         assert client.ask(Ping()).nodes == 1
-        for request in (OpenFile(file.digest, client.session), PutFile(file.digest, 1, client.session), DrainNode("pi-1")):
+        for request in (
+            OpenFile(file.digest, client.session),
+            PutFile(file.digest, 1, client.session),
+            DrainNode("pi-1"),
+        ):
             with pytest.raises(Refused, match=r"this fleet is sealed.*broker init --operator ada.*identity:"):
                 client.ask(request)
     assert not middle.drained
@@ -133,7 +143,13 @@ def test_no_answer_counts_but_the_coordinators_to_this_request(tmp_path: Path):
         for forged in (
             lambda reply: Reply(reply.id, false),
             lambda reply: replace(replies[-1], id=reply.id),
-            lambda reply: seal_reply(node, client.signer.keys.local_holder, client.session, reply.id, StampedReply(stamp, Reply(reply.id, false))),
+            lambda reply: seal_reply(
+                node,
+                client.signer.keys.local_holder,
+                client.session,
+                reply.id,
+                StampedReply(stamp, Reply(reply.id, false)),
+            ),
         ):
             middle.on_reply = forged
             with pytest.raises(Refused, match="the answer is not"):
@@ -146,7 +162,10 @@ def test_an_altered_request_does_nothing(tmp_path: Path):
         client.ask(DrainNode("pi-1", undo=True))
     topic, request = middle.requests[-1].topic, messages.decode(middle.requests[-1].payload)
     assert isinstance(request, Request)
-    for forged in (replace(request, id="other", arguments={"node": "pi-1"}), replace(request, arguments={"node": "pi-1"}, proof=None)):
+    for forged in (
+        replace(request, id="other", arguments={"node": "pi-1"}),
+        replace(request, arguments={"node": "pi-1"}, proof=None),
+    ):
         with pytest.raises(WireError):
             middle.publish(topic, messages.encode(forged))
     with pytest.raises(WireError):
@@ -173,7 +192,9 @@ def test_a_replayed_request_does_nothing_and_the_session_goes_on(tmp_path: Path,
 
 
 @pytest.mark.parametrize("sealer", ["bob", None])
-def test_an_upload_takes_only_pieces_that_its_operator_has_sealed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sealer: str | None):
+def test_an_upload_takes_only_pieces_that_its_operator_has_sealed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sealer: str | None
+):
     middle = Middle(tmp_path)
     other = Keyring.read(middle.identities.issue("bob", "operator"))
     monkeypatch.setattr(files, "ChunkSealer", lambda keys, to: ChunkSealer(other, to) if sealer else None)

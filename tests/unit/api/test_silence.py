@@ -50,7 +50,9 @@ class Outage:
             self.events += [] if "broker" in self.kind else [Received(topic, payload)]
         elif not self.kind:
             inbox = topics.from_coordinator("main", "cloud", route.sender, route.kind.replace("request", "reply"))
-            self.events.append(Received(inbox, messages.encode(Reply(message.id, JobLog(now=0, job="digits", events=())))))
+            self.events.append(
+                Received(inbox, messages.encode(Reply(message.id, JobLog(now=0, job="digits", events=()))))
+            )
 
 
 @pytest.mark.parametrize("timeout_s", [1.0, 10.0])
@@ -67,7 +69,9 @@ def test_the_silent_party_is_named_once_and_in_time(monkeypatch: pytest.MonkeyPa
     assert back == f"the {party} answers again"
 
 
-def test_a_watch_names_a_broker_that_is_not_there_at_its_start(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, closed_port: int):
+def test_a_watch_names_a_broker_that_is_not_there_at_its_start(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, closed_port: int
+):
     monkeypatch.setattr("foglearn.client.SILENCE_THRESHOLD_S", 0.0)
     code, _, notes = run(capsys, "job", "watch", "digits", "--broker", f"127.0.0.1:{closed_port}", "--timeout", "1")
     assert code == 3 and notes.startswith(f"the broker 127.0.0.1:{closed_port} does not answer; trying again")

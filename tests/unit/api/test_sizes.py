@@ -52,8 +52,13 @@ def test_a_huge_file_is_refused_by_its_size(tmp_path: Path, reader: str):
         read(sparse(tmp_path / "big.safetensors"))
 
 
-@pytest.mark.parametrize("words", [["big.onnx"], ["big.safetensors"], ["big.safetensors", "--weights"], ["big.safetensors", "--scale", "none"]])
-def test_fogctl_names_the_limit_before_it_connects(tmp_path: Path, capsys: pytest.CaptureFixture[str], closed_port: int, words: list[str]):
+@pytest.mark.parametrize(
+    "words",
+    [["big.onnx"], ["big.safetensors"], ["big.safetensors", "--weights"], ["big.safetensors", "--scale", "none"]],
+)
+def test_fogctl_names_the_limit_before_it_connects(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], closed_port: int, words: list[str]
+):
     arguments = ["model", "push", str(tmp_path / words[0]), *words[1:], "--broker", f"127.0.0.1:{closed_port}"]
     file = sparse(tmp_path / words[0])
     limit = "250 GiB" if "--weights" in words else "2 GiB for a model that is served"

@@ -26,13 +26,20 @@ def traffic(down: list[Packet], up: list[Packet], ended_at: float) -> Traffic:
     return Traffic(shaper, submitted_at=-5.0, began_at=0.0, ended_at=ended_at)
 
 
-@pytest.mark.parametrize(("elapsed_s", "windows", "is_off"), [(0, 1, False), (19.9, 1, False), (20, 1, True), (59.9, 1, True), (60, 2, False)])
+@pytest.mark.parametrize(
+    ("elapsed_s", "windows", "is_off"),
+    [(0, 1, False), (19.9, 1, False), (20, 1, True), (59.9, 1, True), (60, 2, False)],
+)
 def test_a_window_counts_once_it_has_begun(elapsed_s: float, windows: int, is_off: bool) -> None:
     assert (FLAP.windows(elapsed_s), FLAP.is_off(elapsed_s)) == (windows, is_off)
 
 
 def test_a_download_ends_with_its_last_retransmission_and_dropped_packets_count_as_bytes() -> None:
-    measured = traffic([full(0), full(1, lost=True), full(2), full(5, repeated=True)], [full(-6), full(-1), full(6), full(9)], ended_at=10)
+    measured = traffic(
+        [full(0), full(1, lost=True), full(2), full(5, repeated=True)],
+        [full(-6), full(-1), full(6), full(9)],
+        ended_at=10,
+    )
     assert measured.download_span(3 * 1448) == (0, 5.04)
     assert measured.upload_span(3 * 1448) == (6, 9.04)
     assert measured.all_ip_bytes == 7 * 1500
@@ -53,7 +60,9 @@ def test_the_needed_bytes_are_the_parameters_in_each_transfer() -> None:
     assert RoundSpec(FLAP, 60, hidden=(8,), transfers=(4, 1)).sizes == [4 * parameters, parameters]
 
 
-def test_a_missed_bound_shows_in_the_table_and_the_exit_code(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_missed_bound_shows_in_the_table_and_the_exit_code(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     results = tmp_path / "links.json"
     results.write_bytes(msgspec.json.encode({"lte": Row("fast"), "flap": Row("9 windows", missed=["3 windows"])}))
     assert main(["lte", "--stored", "--results", str(results)]) == 0

@@ -25,7 +25,10 @@ def ran(factor: float, noise: random.Random, sd: float, drift: float = 0.0) -> l
     plan = slice_schedule(COMPARISONS_PER_PAIR)
     speed = {"on": factor, "off": 1.0}
     return group_comparisons(
-        [(side, [speed[side] * (1.0 + drift * at) * noise.lognormvariate(0.0, sd) for _ in range(40)]) for at, (side, _) in enumerate(plan)]
+        [
+            (side, [speed[side] * (1.0 + drift * at) * noise.lognormvariate(0.0, sd) for _ in range(40)])
+            for at, (side, _) in enumerate(plan)
+        ]
     )
 
 
@@ -43,14 +46,18 @@ def test_a_machine_that_is_not_quiet_gets_more_comparisons_up_to_the_end_of_the_
         now[0] += 40.0
         return ran(1.0, noise, 2.0)
 
-    assert estimate_overhead(race, min_comparisons=20, clock=lambda: now[0])["comparisons"] == COMPARISONS_PER_PAIR * -int(-TIME_BUDGET_S // 40.0)
+    assert estimate_overhead(race, min_comparisons=20, clock=lambda: now[0])[
+        "comparisons"
+    ] == COMPARISONS_PER_PAIR * -int(-TIME_BUDGET_S // 40.0)
 
 
 def test_the_two_jobs_alternate_and_each_is_in_the_middle_of_every_other_comparison():
     plan = slice_schedule(4)
     assert all(before[0] != after[0] for before, after in pairwise(plan))
     assert [plan[3 * number + 1][0] for number in range(4)] == ["on", "off", "on", "off"]
-    assert sum(seconds for side, seconds in plan if side == "on") == sum(seconds for side, seconds in plan if side == "off")
+    assert sum(seconds for side, seconds in plan if side == "on") == sum(
+        seconds for side, seconds in plan if side == "off"
+    )
 
 
 def test_turns_are_what_lies_between_pauses_but_for_their_first_rounds():
@@ -71,4 +78,6 @@ def test_the_interval_of_the_median_is_that_of_the_binomial_law(n: int, low: int
 
 def test_every_figure_has_a_bar():
     assert {name for name, _ in MEASUREMENTS.values()} <= BOUNDS.keys()
-    assert "MISSED" in format_table({"metrics_overhead": {"value": 0.06}}) and "ok" in format_table({"metrics_overhead": {"value": 0.04}})
+    assert "MISSED" in format_table({"metrics_overhead": {"value": 0.06}}) and "ok" in format_table(
+        {"metrics_overhead": {"value": 0.04}}
+    )

@@ -55,14 +55,21 @@ def cells(results: list[Result], title: str) -> list[str]:
     ],
 )
 def test_the_table_names_the_peers_that_are_ahead(values: tuple[float, ...], faster: str, more_accurate: str) -> None:
-    results = [result(system, "mnist", figures={"mnist_s": value, "accuracy": value}) for system, value in zip(SYSTEMS, values, strict=False)]
+    results = [
+        result(system, "mnist", figures={"mnist_s": value, "accuracy": value})
+        for system, value in zip(SYSTEMS, values, strict=False)
+    ]
     assert (cells(results, "MNIST to")[-1], cells(results, "test accuracy")[-1]) == (faster, more_accurate)
 
 
 def test_a_lost_job_is_behind_and_a_failed_measurement_proves_nothing() -> None:
     lost = [result("foglearn", "kill", note="no round"), result("flower", "kill", figures={"resume_s": 120})]
     assert cells(lost, "kill -9") == ["no round", "120 s", "not measured", "**Flower**"]
-    failed = [result("foglearn", "kill", figures={"resume_s": 5}), result("flower", "kill", error="x"), result("flare", "kill", note="no round")]
+    failed = [
+        result("foglearn", "kill", figures={"resume_s": 5}),
+        result("flower", "kill", error="x"),
+        result("flare", "kill", note="no round"),
+    ]
     assert cells(failed, "kill -9") == ["5.00 s", "measurement failed", "no round", "unknown"]
 
 
@@ -74,11 +81,17 @@ def test_repeats_show_median_range_and_missing_runs() -> None:
 def test_the_results_page_takes_the_table_with_versions_and_command() -> None:
     page, text = (ROOT / PAGE).read_text(), table([result("flower")])
     written = with_table(page, text)
-    assert all(word in written for word in ("Measured by `make bench-peers`", "Flower 1.2 ", "## Deployments")) and "2026" not in written
+    assert (
+        all(word in written for word in ("Measured by `make bench-peers`", "Flower 1.2 ", "## Deployments"))
+        and "2026" not in written
+    )
     assert with_table(with_table(page, "older"), text) == written
     with pytest.raises(ValueError, match="add the lines"):
         with_table("", text)
-    assert repeat_command(parser().parse_args(["--envs", "/here", "--docs", "--repeats", "3"])) == 'make bench-peers ARGS="--repeats 3"'
+    assert (
+        repeat_command(parser().parse_args(["--envs", "/here", "--docs", "--repeats", "3"]))
+        == 'make bench-peers ARGS="--repeats 3"'
+    )
     assert parser().parse_args(["--readme"]).docs
 
 
@@ -97,7 +110,9 @@ def test_only_a_listener_with_a_certificate_of_the_ca_passes_for_tls(tmp_path: P
         server.settimeout(30)
         pool.submit(answer, server)
         with contextlib.nullcontext() if listener == "trusted" else pytest.raises((ssl.SSLError, ConnectionError)):
-            assert network.handshake(server.getsockname(), Path((other if listener == "other CA" else ours).ca)).startswith("TLSv1.")
+            assert network.handshake(
+                server.getsockname(), Path((other if listener == "other CA" else ours).ca)
+            ).startswith("TLSv1.")
 
 
 def test_a_newer_result_replaces_only_its_own_part_and_a_failure_loses_nothing(tmp_path: Path) -> None:
@@ -154,7 +169,11 @@ def test_children_count_and_are_killed_with_their_machine(deployment: Deployment
     assert deployment.cpu_s() >= 0.25 and 50 < deployment.memory_mb()[SERVER] < 100
     child = int((deployment.folder / "daemon.log").read_text().split()[0])
     deployment.kill(SERVER)
-    deployment.wait("its end", lambda: all(each.pid != child or each.info["status"] == "zombie" for each in psutil.process_iter(["status"])), 30)
+    deployment.wait(
+        "its end",
+        lambda: all(each.pid != child or each.info["status"] == "zombie" for each in psutil.process_iter(["status"])),
+        30,
+    )
 
 
 def test_a_wait_ends_at_its_limit_or_with_a_daemon(deployment: Deployment) -> None:

@@ -94,19 +94,31 @@ def test_plain_scalars_follow_yaml_1_2(text: str, value: object) -> None:
         ("name: a\ninner: &n {}\n", "f.yaml:2: anchors (&…) are not allowed; write the value out, or in quotes"),
         ("name: *n\n", "f.yaml:1: aliases (*…) are not allowed; write the value out, or in quotes"),
         ("name: a\nfree:\n  <<: {b: 1}\n", "f.yaml:3: merge keys (<<) are not allowed; write the values out"),
-        ("name: !!python/object/apply:os.system [id]\n", "f.yaml:1: tags (!…) are not allowed; write the value in quotes"),
+        (
+            "name: !!python/object/apply:os.system [id]\n",
+            "f.yaml:1: tags (!…) are not allowed; write the value in quotes",
+        ),
         ("name: !x a\n", "f.yaml:1: tags (!…) are not allowed; write the value in quotes"),
         ("? [a]\n: 1\n", "f.yaml:1: a key must be text, got a list"),
         ("name: a\nfree: {x: .nan}\n", "f.yaml:2: free.x: expected a finite number, got .nan"),
         ("name: a\nfree: {x: -.inf}\n", "f.yaml:2: free.x: expected a finite number, got -.inf"),
         ("name: a\nfree: {x: 1e999}\n", "f.yaml:2: free.x: expected a finite number, got 1e999"),
         ("name: a\nfree: {x: 9223372036854775808}\n", "f.yaml:2: free.x: integer of more than 64 bits"),
-        ("name: a\n\tinner: {}\n", "f.yaml:2: not YAML: found character '\\t' that cannot start any token; indent with spaces, not tabs"),
+        (
+            "name: a\n\tinner: {}\n",
+            "f.yaml:2: not YAML: found character '\\t' that cannot start any token; indent with spaces, not tabs",
+        ),
         ("name: [a\n", "f.yaml:2: not YAML: expected ',' or ']', but got '<stream end>'"),
         ("name: a\x00\n", "f.yaml:1: not text: character 0 is not allowed"),
-        ("name: a\ninner: {ronds: 3}\n", "f.yaml:2: inner.ronds: unknown key, did you mean 'rounds'? allowed: kind, limit, rate, rounds"),
+        (
+            "name: a\ninner: {ronds: 3}\n",
+            "f.yaml:2: inner.ronds: unknown key, did you mean 'rounds'? allowed: kind, limit, rate, rounds",
+        ),
         ("name: a\nzzz: 3\n", "f.yaml:2: zzz: unknown key; allowed: free, inner, name, names, on, table"),
-        ("inner: {}\n", "f.yaml:1: key 'name' is missing; expected 1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit"),
+        (
+            "inner: {}\n",
+            "f.yaml:1: key 'name' is missing; expected 1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit",
+        ),
         ("name: a\ninner: 3\n", "f.yaml:2: inner: expected a mapping (key: value), got 3"),
         ("name: a\ninner:\n\n  rounds: -3\n", "f.yaml:4: inner.rounds: expected an integer ≥ 1, got -3"),
         ("name: a\ninner: {rounds: 2.0}\n", "f.yaml:2: inner.rounds: expected an integer ≥ 1, got 2.0"),
@@ -117,13 +129,25 @@ def test_plain_scalars_follow_yaml_1_2(text: str, value: object) -> None:
         ("name: a\ninner: {limit: x}\n", "f.yaml:2: inner.limit: expected an integer or null, got 'x'"),
         ("name: a\ninner: {rounds: 13}\n", "f.yaml:2: inner.rounds: 13 brings bad luck"),
         ("name: a\ninner: {rounds: 14}\n", "f.yaml:2: inner: this cannot be"),
-        ("name: a\nnames: [b,\n C]\n", "f.yaml:3: names[1]: expected 1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit, got 'C'"),
-        ("name: a\nnames: b\n", "f.yaml:2: names: expected a list of (1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit), got 'b'"),
-        ("name: a\ntable: {A.b: x}\n", "f.yaml:2: table.A.b: as a key, expected 1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit"),
+        (
+            "name: a\nnames: [b,\n C]\n",
+            "f.yaml:3: names[1]: expected 1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit, got 'C'",
+        ),
+        (
+            "name: a\nnames: b\n",
+            "f.yaml:2: names: expected a list of (1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit), got 'b'",
+        ),
+        (
+            "name: a\ntable: {A.b: x}\n",
+            "f.yaml:2: table.A.b: as a key, expected 1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit",
+        ),
         ("name: a\non: yep\n", "f.yaml:2: on: expected true or false, got 'yep'"),
         ('name: a\n"x\\n\\e": 1\n', "f.yaml:2: x\\n\\x1b: unknown key; allowed: free, inner, name, names, on, table"),
         ("name: a\nfree: !%0a [1]\n", "f.yaml:2: tags (!…) are not allowed; write the value in quotes"),
-        ('name: "a\\n"\n', "f.yaml:1: name: expected 1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit, got 'a\\n'"),
+        (
+            'name: "a\\n"\n',
+            "f.yaml:1: name: expected 1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit, got 'a\\n'",
+        ),
     ],
 )
 def test_a_fault_is_told_with_file_line_and_key(text: str, said: str) -> None:
@@ -131,7 +155,9 @@ def test_a_fault_is_told_with_file_line_and_key(text: str, said: str) -> None:
 
 
 def test_an_alias_bomb_is_refused_before_it_grows() -> None:
-    layers = ["a0: &a0 [x, x, x, x, x, x, x, x, x]"] + [f"a{i}: &a{i} [{', '.join([f'*a{i - 1}'] * 9)}]" for i in range(1, 12)]
+    layers = ["a0: &a0 [x, x, x, x, x, x, x, x, x]"] + [
+        f"a{i}: &a{i} [{', '.join([f'*a{i - 1}'] * 9)}]" for i in range(1, 12)
+    ]
     assert fault("\n".join(layers)) == "f.yaml:1: anchors (&…) are not allowed; write the value out, or in quotes"
 
 
@@ -175,7 +201,12 @@ def test_an_error_of_a_later_check_gets_its_line() -> None:
         str(document.add_location(ConfigError(text)))
         for text in ("free.hidden must be odd", "free.absent: unknown", "elsewhere: no", "f.yaml:9: done")
     ]
-    assert said == ["f.yaml:3: free.hidden must be odd", "f.yaml:2: free.absent: unknown", "f.yaml: elsewhere: no", "f.yaml:9: done"]
+    assert said == [
+        "f.yaml:3: free.hidden must be odd",
+        "f.yaml:2: free.absent: unknown",
+        "f.yaml: elsewhere: no",
+        "f.yaml:9: done",
+    ]
 
 
 def outcome(parse: Callable[[], Outer]) -> tuple[Outer | None, str]:
@@ -187,8 +218,14 @@ def outcome(parse: Callable[[], Outer]) -> tuple[Outer | None, str]:
 
 LETTERS = "ab1-.:é\u2028 \n\x00"
 JSON = st.recursive(
-    st.none() | st.booleans() | st.integers(-(2**63), 2**63 - 1) | st.floats(allow_nan=False, allow_infinity=False) | st.text(LETTERS, max_size=8),
-    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(LETTERS, min_size=1, max_size=6), inner, max_size=4),
+    st.none()
+    | st.booleans()
+    | st.integers(-(2**63), 2**63 - 1)
+    | st.floats(allow_nan=False, allow_infinity=False)
+    | st.text(LETTERS, max_size=8),
+    lambda inner: (
+        st.lists(inner, max_size=4) | st.dictionaries(st.text(LETTERS, min_size=1, max_size=6), inner, max_size=4)
+    ),
     max_leaves=12,
 )
 
@@ -210,7 +247,9 @@ def test_any_text_is_a_mapping_or_a_config_error(text: str) -> None:
     assert isinstance(got, Outer) or (said.isprintable() and said)
 
 
-@pytest.mark.parametrize("text", ["[12345678]", "{a: 12345678}", "*x12345678", "&x12345678 a", "!x12345678 a", "123456781234567812345678"])
+@pytest.mark.parametrize(
+    "text", ["[12345678]", "{a: 12345678}", "*x12345678", "&x12345678 a", "!x12345678 a", "123456781234567812345678"]
+)
 def test_no_error_shows_a_password(text: str):
     with pytest.raises(ConfigError) as caught:
         config.parse(f"host: a\npassword: {text}\n", BrokerConfig, "f.yaml")

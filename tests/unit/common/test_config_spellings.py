@@ -16,7 +16,12 @@ JOB = "# Kühlung\nname: 2026\nmethod: {name: fedavg}\nmodel: {name: mlp}\ndata:
 def test_a_job_file_means_the_same_in_each_encoding(tmp_path: Path, encoding: str):
     (tmp_path / "job.yaml").write_text(JOB, encoding, newline="\r\n")
     job = load_job(tmp_path / "job.yaml")
-    assert (job.name, job.data.label, job.data.ignore, job.evaluation.keep_best) == ("2026", "no", ["0", "1.10", "°C"], True)
+    assert (job.name, job.data.label, job.data.ignore, job.evaluation.keep_best) == (
+        "2026",
+        "no",
+        ["0", "1.10", "°C"],
+        True,
+    )
 
 
 @pytest.mark.parametrize(("word", "meant"), [("on", True), ("Yes", True), ("off", False), ("NO", False)])
@@ -37,7 +42,9 @@ def test_an_option_replaces_the_number_in_the_file():
 
 
 def test_a_file_from_a_template_or_a_web_page():
-    agent = config.parse('node:\xa0pi\nbroker:\n\xa0\xa0port: "1884"\nlabels: {room: "12", place: "a\xa0b"}\n', AgentConfig)
+    agent = config.parse(
+        'node:\xa0pi\nbroker:\n\xa0\xa0port: "1884"\nlabels: {room: "12", place: "a\xa0b"}\n', AgentConfig
+    )
     assert (agent.node, agent.broker.port, agent.labels) == ("pi", 1884, {"room": "12", "place": "a\xa0b"})
     with pytest.raises(ConfigError, match=r"text:2: .*indent with spaces, not tabs"):
         config.parse("broker:\n\tport: 1884\n", AgentConfig)

@@ -46,7 +46,9 @@ def test_facts_that_are_not_known_are_absent():
     assert (facts.flops, facts.op_s, facts.rtt_s, facts.bandwidth_bytes_s, facts.byte_j, facts.battery) == (None,) * 6
 
 
-@pytest.mark.parametrize("link", [{"latency_s": -1.0, "bytes_per_s": 1.0}, {"latency_s": 0.0, "bytes_per_s": 0.0}, {"latency_s": 0.0}])
+@pytest.mark.parametrize(
+    "link", [{"latency_s": -1.0, "bytes_per_s": 1.0}, {"latency_s": 0.0, "bytes_per_s": 0.0}, {"latency_s": 0.0}]
+)
 def test_a_link_that_cannot_be_is_no_fact(link: dict[str, float]):
     profile = {"tier": "edge", "site": "home", "links": {"pi-2": link}}
     with pytest.raises(msgspec.ValidationError):

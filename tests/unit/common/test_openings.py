@@ -41,8 +41,12 @@ def nullable(kind: Any, key: str = "") -> set[str]:
 
 def test_every_key_that_takes_null_is_known_to_open_access_or_not():
     harmless = ("energy.", "links.", "providers", "sd_card")
-    assert {key for key in nullable(kinds.type_info(agent.AgentConfig)) if not key.startswith(harmless)} == set(agent.PERMISSIVE_IF_EMPTY)
-    assert nullable(kinds.type_info(coordinator.CoordinatorConfig)) - {"store", "rabbitmq"} == set(coordinator.PERMISSIVE_IF_EMPTY) - {"metrics.host"}
+    assert {key for key in nullable(kinds.type_info(agent.AgentConfig)) if not key.startswith(harmless)} == set(
+        agent.PERMISSIVE_IF_EMPTY
+    )
+    assert nullable(kinds.type_info(coordinator.CoordinatorConfig)) - {"store", "rabbitmq"} == set(
+        coordinator.PERMISSIVE_IF_EMPTY
+    ) - {"metrics.host"}
 
 
 @pytest.mark.parametrize(
@@ -64,15 +68,22 @@ def test_the_check_of_an_agent_asks_what_is_meant(
     path = written(tmp_path, f"node: pi-1\n{text}")
     assert agent_app.main(["check", "--config", str(path)]) == 2
     (problem,) = capfd.readouterr().err.splitlines()
-    assert problem.startswith(f"fog-agent: {path}:{line}: {key}: this key has no value, which ") and "what is meant?" in problem
+    assert (
+        problem.startswith(f"fog-agent: {path}:{line}: {key}: this key has no value, which ")
+        and "what is meant?" in problem
+    )
 
 
-@pytest.mark.parametrize("policy", ["{}", "{operators: [], rows_to: {}}", "{operators: null, rows_to: ~}", "{operators: [ada]}"])
+@pytest.mark.parametrize(
+    "policy", ["{}", "{operators: [], rows_to: {}}", "{operators: null, rows_to: ~}", "{operators: [ada]}"]
+)
 def test_a_value_that_is_written_out_is_no_question(tmp_path: Path, policy: str):
     assert agent.read_config(written(tmp_path, f"node: pi-1\npolicy: {policy}\nenergy:\n  board:\n"))[1] == {}
 
 
-def test_an_agent_starts_with_such_a_file_allows_all_and_warns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture):
+def test_an_agent_starts_with_such_a_file_allows_all_and_warns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+):
     cores: list[AgentCore] = []
     monkeypatch.setattr(Daemon, "run", lambda daemon: cores.append(daemon._core) or daemon._state_dir.close() or 0)
     for name in ("log_to_stderr", "stop_on_signals"):
@@ -82,7 +93,10 @@ def test_an_agent_starts_with_such_a_file_allows_all_and_warns(tmp_path: Path, m
     with caplog.at_level(logging.WARNING):
         assert agent_app.main(["run", "--config", str(path)]) == 0
     assert agent.load_config(path).policy == agent.AgentConfig("pi-1").policy
-    assert f"{path}:4: policy.operators: this key has no value" in caplog.text and f"{path}:5: policy.rows_to:" in caplog.text
+    assert (
+        f"{path}:4: policy.operators: this key has no value" in caplog.text
+        and f"{path}:5: policy.rows_to:" in caplog.text
+    )
     assert any(text.endswith(": policy.operators, policy.rows_to") for text in cores[0].profile.warnings)
 
 
@@ -96,7 +110,12 @@ def test_an_agent_starts_with_such_a_file_allows_all_and_warns(tmp_path: Path, m
     ],
 )
 def test_a_coordinator_warns_and_its_check_asks(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture, text: str, key: str
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
+    text: str,
+    key: str,
 ):
     path = written(tmp_path, text)
     request = f"{path}:2: {key}: this key has no value"
@@ -112,6 +131,10 @@ def test_a_coordinator_warns_and_its_check_asks(
 
 def test_no_unit_and_no_script_of_a_package_runs_check():
     root = Path(__file__).parents[3]
-    files = [*root.glob("systemd/**/*.*"), *root.glob("deploy/debian/parts/*.sh"), *root.glob("deploy/debian/*/DEBIAN/p*")]
+    files = [
+        *root.glob("systemd/**/*.*"),
+        *root.glob("deploy/debian/parts/*.sh"),
+        *root.glob("deploy/debian/*/DEBIAN/p*"),
+    ]
     lines = [line for file in files for line in file.read_text().splitlines() if not line.lstrip().startswith("#")]
     assert any("fog-agent run" in line for line in lines) and not [line for line in lines if "check" in line.split()]

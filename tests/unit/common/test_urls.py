@@ -39,7 +39,9 @@ def test_a_url_is_shown_without_its_password(url: str):
     assert without_password(url) == SHOWN[url]
 
 
-@pytest.mark.parametrize("url", ["sqlite:////a:b@c/journal.sqlite?timeout=5", "postgresql://fog@db:5432/fog", "[::1]:1883", "digits@3", ""])
+@pytest.mark.parametrize(
+    "url", ["sqlite:////a:b@c/journal.sqlite?timeout=5", "postgresql://fog@db:5432/fog", "[::1]:1883", "digits@3", ""]
+)
 def test_one_without_a_password_is_shown_whole(url: str):
     assert without_password(url) == url and redact_url_secrets(f"no {url}", url) == f"no {url}"
 

@@ -43,7 +43,9 @@ def stranger(world: CoordinatorWorld, **worker: Any) -> tuple[MalformedSender, H
     """A node without a part in the job, and a heartbeat in which it has one."""
     liar = MalformedSender(world, "nd")
     assert not liar.send(Announce("nd", "n", Profile("edge", "home")))
-    return liar, Heartbeat("nd", "n", workers=(WorkerState(**{"job": "digits", "incarnation": 1, "phase": "ready", **worker}),))
+    return liar, Heartbeat(
+        "nd", "n", workers=(WorkerState(**{"job": "digits", "incarnation": 1, "phase": "ready", **worker}),)
+    )
 
 
 def finishes(world: CoordinatorWorld) -> None:
@@ -66,18 +68,32 @@ def test_an_incarnation_raises_only_the_floor_of_its_own_node(incarnation: int):
     world.kill_core()
     world.start_core()
     world.run(5.0)
-    assert all(desired.min_incarnation < 100 for name, node in world.nodes.items() if name != "pi-1" for desired in node.jobs.values())
+    assert all(
+        desired.min_incarnation < 100
+        for name, node in world.nodes.items()
+        if name != "pi-1"
+        for desired in node.jobs.values()
+    )
     finishes(world)
 
 
 @pytest.mark.parametrize(
-    ("field", "value"), [("gauges", {"memory_free_bytes": float("inf")}), ("counters", {"cpu": float("nan")}), ("uptime_s", -1.0), ("desired", 2**60)]
+    ("field", "value"),
+    [
+        ("gauges", {"memory_free_bytes": float("inf")}),
+        ("counters", {"cpu": float("nan")}),
+        ("uptime_s", -1.0),
+        ("desired", 2**60),
+    ],
 )
 def test_a_heartbeat_outside_the_ranges_is_refused_and_shown(field: str, value: Any):
     world = running_world()
     liar = MalformedSender(world, "pi-1")
     assert liar.send({**mutate(beat(world, "pi-1"), random.Random(0), 0), field: value}) == "bad_value"
-    assert "1 of its messages were refused, the last one as bad_value" in world.reply_body("node.show", node="pi-1")["note"]
+    assert (
+        "1 of its messages were refused, the last one as bad_value"
+        in world.reply_body("node.show", node="pi-1")["note"]
+    )
     assert any(line.startswith("pi-1: 1 of its messages") for line in world.query(Ping()).troubles)
     world.submit(name="another")  # placement reads the free memory of all nodes
 
@@ -85,7 +101,13 @@ def test_a_heartbeat_outside_the_ranges_is_refused_and_shown(field: str, value: 
 def test_sums_that_jump_do_not_count():
     world = trained_world()
     before = job_of(world).sent_bytes().payload
-    lie = beat(world, "pi-1", sent=BytesByPlane(up=MAX_SAFE_INTEGER), ideal_bytes=MAX_SAFE_INTEGER, counters={"cpu_seconds": float(MAX_SAFE_INTEGER)})
+    lie = beat(
+        world,
+        "pi-1",
+        sent=BytesByPlane(up=MAX_SAFE_INTEGER),
+        ideal_bytes=MAX_SAFE_INTEGER,
+        counters={"cpu_seconds": float(MAX_SAFE_INTEGER)},
+    )
     assert not MalformedSender(world, "pi-1").send(lie)
     assert job_of(world).sent_bytes().payload == before and job_of(world).ideal_bytes() < MAX_SAFE_INTEGER
     assert world.core is not None and world.core.job_table["digits"].worker_counters.sums.get("cpu_seconds", 0.0) == 0.0
@@ -104,7 +126,11 @@ def test_one_node_alone_does_not_use_up_a_budget(budgets: dict[str, int], restar
     def counting(name: str, honest: Callable[[float], Heartbeat]) -> Callable[[float], Heartbeat]:
         def heartbeat(now: float) -> Heartbeat:
             beat, (joules, sent) = honest(now), said[name]
-            return replace(beat, energy_j={"measured": joules}, workers=tuple(replace(worker, sent=BytesByPlane(up=sent)) for worker in beat.workers))
+            return replace(
+                beat,
+                energy_j={"measured": joules},
+                workers=tuple(replace(worker, sent=BytesByPlane(up=sent)) for worker in beat.workers),
+            )
 
         return heartbeat
 
@@ -119,7 +145,8 @@ def test_one_node_alone_does_not_use_up_a_budget(budgets: dict[str, int], restar
     world.run(15.0)
     assert not job_of(world).stop_reason and "pi-1" not in world.live_tasks().values()
     assert any(
-        event["text"].startswith("pi-1 is removed from the job, which continues") for event in world.reply_body("job.logs", job="digits")["events"]
+        event["text"].startswith("pi-1 is removed from the job, which continues")
+        for event in world.reply_body("job.logs", job="digits")["events"]
     )
     said["pi-2"] = (5000.0, 50_000)  # one of the two may be right
     world.run(2.0)
@@ -131,9 +158,20 @@ def test_a_node_with_ever_new_workers_takes_no_memory():
     liar = MalformedSender(world, "pi-1")
     for number in range(200):
         world.now += 0.1
-        liar.send(beat(world, "pi-1", incarnation=100 + number, phase="exited", problems=(f"why {number}",), sent=BytesByPlane(up=10)))
+        liar.send(
+            beat(
+                world,
+                "pi-1",
+                incarnation=100 + number,
+                phase="exited",
+                problems=(f"why {number}",),
+                sent=BytesByPlane(up=10),
+            )
+        )
     assert len(job_of(world).meters) < 30
-    assert sum("why" in event["text"] for event in world.reply_body("job.logs", job="digits", lines=500)["events"]) <= 60
+    assert (
+        sum("why" in event["text"] for event in world.reply_body("job.logs", job="digits", lines=500)["events"]) <= 60
+    )
 
 
 def test_only_the_root_tells_of_rounds_and_none_beyond_the_jobs():
@@ -146,7 +184,9 @@ def test_only_the_root_tells_of_rounds_and_none_beyond_the_jobs():
     tasks = tuple(replace(task, history=records, finished=True) for task in said.workers[0].tasks)
     MalformedSender(world, "pi-1").send(beat(world, "pi-1", tasks=tasks))
     assert history.newest_round == newest
-    tasks = tuple(replace(task, history=records) for task in world.nodes["cloud-1"].heartbeat(world.now).workers[0].tasks)
+    tasks = tuple(
+        replace(task, history=records) for task in world.nodes["cloud-1"].heartbeat(world.now).workers[0].tasks
+    )
     MalformedSender(world, "cloud-1").send(beat(world, "cloud-1", tasks=tasks))
     assert history.newest_round == newest + 1
 
@@ -161,7 +201,10 @@ def test_a_task_with_data_that_fails_ends_its_own_part():
         world.nodes["pi-1"].up = False  # says nothing else
         world.run(1.0)
     assert world.status()["state"] == "running" and task not in world.live_tasks()
-    assert any("the trainer on pi-1 has failed" in event["text"] for event in world.reply_body("job.logs", job="digits")["events"])
+    assert any(
+        "the trainer on pi-1 has failed" in event["text"]
+        for event in world.reply_body("job.logs", job="digits")["events"]
+    )
 
 
 def test_a_task_that_failed_and_came_back_counts_again():
@@ -170,7 +213,11 @@ def test_a_task_that_failed_and_came_back_counts_again():
     def fail(name: str) -> None:
         said = world.nodes[name].heartbeat(world.now)
         MalformedSender(world, name).send(
-            beat(world, name, tasks=tuple(replace(state, finished=True, reason="no reason") for state in said.workers[0].tasks))
+            beat(
+                world,
+                name,
+                tasks=tuple(replace(state, finished=True, reason="no reason") for state in said.workers[0].tasks),
+            )
         )
         world.nodes[name].restart_worker(world.now, "digits")
         world.run(3.0)
@@ -263,8 +310,14 @@ def test_names_of_jobs_that_a_node_makes_up_take_no_memory(monkeypatch: pytest.M
         workers = tuple(WorkerState(f"job-{number}-{each}", 1, "ready", view=1) for each in range(10))
         liar.send(replace(said, uptime_s=float(number), workers=workers))
         told = next(iter(world.nodes["pi-1"].jobs.values()))
-        liar.send(Announce("nd", "n", Profile("edge", "home"), tuple(replace(told, job=worker.job) for worker in workers)))
-    known = [world.core.adoption._last_asked_at, world.core.adoption.unadoptable, world.core._fleet_state.desired_state._nodes_ahead]
+        liar.send(
+            Announce("nd", "n", Profile("edge", "home"), tuple(replace(told, job=worker.job) for worker in workers))
+        )
+    known = [
+        world.core.adoption._last_asked_at,
+        world.core.adoption.unadoptable,
+        world.core._fleet_state.desired_state._nodes_ahead,
+    ]
     assert max(map(len, known)) <= 50
 
 
@@ -277,9 +330,13 @@ def test_mutated_messages_are_refused_or_harmless(seed: int):
     member = MalformedSender(world, "pi-1")
     for _ in range(150):
         node = world.nodes["pi-1"]
-        honest = rng.choice([node.heartbeat(world.now), Announce("pi-1", node.nonce, node.profile, tuple(node.jobs.values()))])
+        honest = rng.choice(
+            [node.heartbeat(world.now), Announce("pi-1", node.nonce, node.profile, tuple(node.jobs.values()))]
+        )
         member.send(mutate(honest, rng, rng.choice([1, 1, 2, 5])))
-        outsider.send(mutate(rng.choice([said, Announce("nd", "n", Profile("edge", "home"))]), rng, rng.choice([1, 2, 5])))
+        outsider.send(
+            mutate(rng.choice([said, Announce("nd", "n", Profile("edge", "home"))]), rng, rng.choice([1, 2, 5]))
+        )
         if rng.random() < 0.2:
             world.run(0.5)
         assert world.core is not None and world.core.validate_state() == []
@@ -295,7 +352,11 @@ def longest(said: WorkerState) -> list[dict[str, Any]]:
     """What a worker may say, each at the end of its range."""
     many, texts = tuple(range(1000)), ("x" * 60_000,) * 20
     return [
-        {"sent": BytesByPlane(*[MAX_SAFE_INTEGER] * 5), "received": BytesByPlane(*[MAX_SAFE_INTEGER] * 5), "ideal_bytes": MAX_SAFE_INTEGER},
+        {
+            "sent": BytesByPlane(*[MAX_SAFE_INTEGER] * 5),
+            "received": BytesByPlane(*[MAX_SAFE_INTEGER] * 5),
+            "ideal_bytes": MAX_SAFE_INTEGER,
+        },
         {"phase": "exited", "problems": texts},
         {"phase": "refused", "problems": texts},
         {"classes": ClassSet(3, 3, "others", texts)},
@@ -303,7 +364,12 @@ def longest(said: WorkerState) -> list[dict[str, Any]]:
             "tasks": tuple(replace(task, checkpoint_labels=many) for task in said.tasks),
             "replicas": tuple(ReplicaState(task.task, tuple(number + 1000 for number in many)) for task in said.tasks),
         },
-        {"tasks": tuple(replace(task, history=(RoundRecord(1, 1.0, numbers={f"n{i}": math.nan for i in many}),)) for task in said.tasks)},
+        {
+            "tasks": tuple(
+                replace(task, history=(RoundRecord(1, 1.0, numbers={f"n{i}": math.nan for i in many}),))
+                for task in said.tasks
+            )
+        },
     ]
 
 
@@ -312,7 +378,9 @@ def longest(said: WorkerState) -> list[dict[str, Any]]:
 def test_no_report_makes_rows_of_the_journal_that_cannot_be_read(case: int, name: str):
     world = trained_world()
     assert world.core is not None
-    profile = Profile("edge", "home", libraries={f"l{number}": "1" for number in range(1000)}, labels={"l": "x" * 60_000})
+    profile = Profile(
+        "edge", "home", libraries={f"l{number}": "1" for number in range(1000)}, labels={"l": "x" * 60_000}
+    )
     world.core.on_announce(world.now, Announce(name, world.nodes[name].heartbeat(world.now).nonce, profile))
     said = world.nodes[name].heartbeat(world.now).workers[0]
     for _ in range(3):
@@ -321,7 +389,10 @@ def test_no_report_makes_rows_of_the_journal_that_cannot_be_read(case: int, name
         world.now += 1.0
     world.core.persist_counters()
     rows = [row for effect in world.core.take_effects() if isinstance(effect, JournalRecord) for row in effect.rows]
-    tables = {table: [(row.key, row.body) for row in rows if row.table == table and row.body is not None] for table in DECODERS}
+    tables = {
+        table: [(row.key, row.body) for row in rows if row.table == table and row.body is not None]
+        for table in DECODERS
+    }
     assert tables["jobs"] and drop_unreadable_rows(tables)[1] == ()
 
 

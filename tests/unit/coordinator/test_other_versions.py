@@ -30,15 +30,25 @@ def asked(core: Core, verb: str, **arguments: object) -> str:
             "",
             f"has foglearn 0.0.9 and the coordinator has {VERSION}, which needs agents of {MIN_PEER_VERSION} or later: upgrade the node",
         ),
-        ("10.1.0", "10.0.0", f"has foglearn 10.1.0 and the coordinator has {VERSION}, but the agent needs 10.0.0 or later: upgrade the coordinator"),
+        (
+            "10.1.0",
+            "10.0.0",
+            f"has foglearn 10.1.0 and the coordinator has {VERSION}, but the agent needs 10.0.0 or later: upgrade the coordinator",
+        ),
     ],
 )
 def test_node_and_job_name_both_versions_until_the_node_is_mended(version: str, oldest_peer: str, text: str):
     core = Core("c1")
     core.on_announce(0.0, Announce("cloud-1", "n", Profile("cloud", "cloud", torch=True)))
-    core.on_announce(0.0, Announce("pi-1", "n", Profile("edge", "home", torch=True, version=version, oldest_peer=oldest_peer)))
+    core.on_announce(
+        0.0, Announce("pi-1", "n", Profile("edge", "home", torch=True, version=version, oldest_peer=oldest_peer))
+    )
     asked(core, "job.submit", spec=JOB)
-    for reply in (asked(core, "node.list"), asked(core, "node.show", node="pi-1"), asked(core, "job.status", job="toy")):
+    for reply in (
+        asked(core, "node.list"),
+        asked(core, "node.show", node="pi-1"),
+        asked(core, "job.status", job="toy"),
+    ):
         assert text in reply and "pi-1" in reply and "node set" not in reply
     core.on_announce(1.0, Announce("pi-1", "m", Profile("edge", "home", version="10.1.0", oldest_peer=VERSION)))
     assert not core.node_table.get("pi-1").exclusion_reason

@@ -70,7 +70,9 @@ def check_tables(world: CoordinatorWorld) -> None:
             assert peer.since <= placement.view
             if peer.live:
                 where = (peer.node, peer.incarnation)
-                assert instances.setdefault((placement.job, peer.task, peer.since), where) == where, "one instance, two places"
+                assert instances.setdefault((placement.job, peer.task, peer.since), where) == where, (
+                    "one instance, two places"
+                )
         if not placement.partial:
             assert placement.view >= newest.get(placement.job, 0), "a view went back"
         newest[placement.job] = max(placement.view, newest.get(placement.job, 0))
@@ -81,7 +83,11 @@ def check_tables(world: CoordinatorWorld) -> None:
 @pytest.mark.parametrize("seed", tiered_cases(SEEDS, 0, 20))
 def test_any_order_of_events(seed: int):
     rng = random.Random(seed)
-    nodes = [FakeNode("cloud-1", "cloud", "cloud"), FakeNode("cloud-2", "cloud", "cloud"), *(FakeNode(f"pi-{n}") for n in (1, 2, 3))]
+    nodes = [
+        FakeNode("cloud-1", "cloud", "cloud"),
+        FakeNode("cloud-2", "cloud", "cloud"),
+        *(FakeNode(f"pi-{n}") for n in (1, 2, 3)),
+    ]
     world = CoordinatorWorld(*nodes[rng.randrange(2) :], rules=RULES, seed=seed)
     world.run(1.0)
     world.submit()
@@ -116,7 +122,9 @@ def test_any_order_of_events(seed: int):
 @pytest.mark.parametrize("seed", range(20))
 def test_a_core_from_the_journal_behaves_like_the_original(seed: int):
     rng = random.Random(seed)
-    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *(FakeNode(f"pi-{n}") for n in (1, 2, 3)), rules=RULES, seed=seed)
+    world = CoordinatorWorld(
+        FakeNode("cloud-1", "cloud", "cloud"), *(FakeNode(f"pi-{n}") for n in (1, 2, 3)), rules=RULES, seed=seed
+    )
     world.run(1.0)
     world.submit()
     for _ in range(15):
@@ -144,7 +152,9 @@ def test_a_core_from_the_journal_behaves_like_the_original(seed: int):
 def test_two_runs_with_one_seed_are_the_same():
     def run() -> list[object]:
         rng = random.Random(5)
-        world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *(FakeNode(f"pi-{n}") for n in range(4)), rules=RULES, seed=5)
+        world = CoordinatorWorld(
+            FakeNode("cloud-1", "cloud", "cloud"), *(FakeNode(f"pi-{n}") for n in range(4)), rules=RULES, seed=5
+        )
         world.run(1.0)
         world.submit()
         for _ in range(40):

@@ -17,7 +17,19 @@ from fog_common.transfer.frames import Chunk, FrameMessage
 from fog_common.wire import topics
 from fog_common.wire.control import messages
 from fog_common.wire.control.logs import LogChunk, LogQuery
-from fog_common.wire.control.messages import Announce, ControlMessage, Desired, Goodbye, Heartbeat, Identify, Presence, Probe, Profile, Reply, Request
+from fog_common.wire.control.messages import (
+    Announce,
+    ControlMessage,
+    Desired,
+    Goodbye,
+    Heartbeat,
+    Identify,
+    Presence,
+    Probe,
+    Profile,
+    Reply,
+    Request,
+)
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery, StatsRequest
 from fog_common.wire.files.chunks import ChunkMessage
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest, Renewal
@@ -52,7 +64,14 @@ RULES = {rule.message: rule for rule in message_permissions.RULES}
 
 def kinds() -> tuple[type[Any], ...]:
     """All that travels, beside the messages of a learning method, which tasks send in letters."""
-    return (*get_args(ControlMessage), *get_args(ChunkMessage), *get_args(FrameMessage), Chunk, *get_args(HostMessage), Result)
+    return (
+        *get_args(ControlMessage),
+        *get_args(ChunkMessage),
+        *get_args(FrameMessage),
+        Chunk,
+        *get_args(HostMessage),
+        Result,
+    )
 
 
 def topic(speaker: str, message: ControlMessage) -> str:
@@ -70,7 +89,9 @@ def test_every_message_has_one_row():
 
 
 def test_the_documented_command_prints_a_row_for_every_message(capsys: pytest.CaptureFixture[str]):
-    assert f"`python -m {message_permissions.__name__}`" in (ROOT / "docs/design/security.md").read_text(encoding="utf-8")
+    assert f"`python -m {message_permissions.__name__}`" in (ROOT / "docs/design/security.md").read_text(
+        encoding="utf-8"
+    )
     runpy.run_path(message_permissions.__file__, run_name="__main__")
     rows = capsys.readouterr().out.splitlines()[2:]
     assert sorted(row.split("`")[1] for row in rows) == sorted(kind.__name__ for kind in kinds())
@@ -99,7 +120,11 @@ def test_an_agent_obeys_whom_the_table_names(kind: type[ControlMessage], speaker
     core.take_effects()
     try:
         exchange.on_bus_event(
-            0.0, Received(topics.CROSS_SITE.format(fleet="main", site="home", node="pi-1", sender=speaker, kind="ctl"), messages.encode(SAID[kind]))
+            0.0,
+            Received(
+                topics.CROSS_SITE.format(fleet="main", site="home", node="pi-1", sender=speaker, kind="ctl"),
+                messages.encode(SAID[kind]),
+            ),
         )
         core.on_timer(1000.0)
         refused = core.rejected_messages > 0

@@ -14,7 +14,9 @@ from support.paths import ROOT
 
 
 def versions(pins: list[str]) -> dict[str, Version]:
-    return {canonicalize_name(each.name): Version(str(each.specifier).removeprefix("==")) for each in map(Requirement, pins)}
+    return {
+        canonicalize_name(each.name): Version(str(each.specifier).removeprefix("==")) for each in map(Requirement, pins)
+    }
 
 
 def test_every_library_has_a_floor_at_or_below_its_tested_version() -> None:
@@ -31,14 +33,21 @@ def test_a_missing_or_second_floor_is_refused(line: str, words: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("extra", "library", "crashing", "later"), [("torch", "torch", "2.10.0+cpu", "2.11.0"), ("tables", "pyarrow", "21.0.0", "22.0.0")]
+    ("extra", "library", "crashing", "later"),
+    [("torch", "torch", "2.10.0+cpu", "2.11.0"), ("tables", "pyarrow", "21.0.0", "22.0.0")],
 )
-def test_a_release_that_crashes_on_a_pi_4_is_excluded_there(extra: str, library: str, crashing: str, later: str) -> None:
+def test_a_release_that_crashes_on_a_pi_4_is_excluded_there(
+    extra: str, library: str, crashing: str, later: str
+) -> None:
     lines = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"][extra]
     requirements = [each for each in map(Requirement, lines) if each.name == library]
 
     def allowed(version: str, machine: str) -> bool:
-        return all(version in each.specifier for each in requirements if each.marker is None or each.marker.evaluate({"platform_machine": machine}))
+        return all(
+            version in each.specifier
+            for each in requirements
+            if each.marker is None or each.marker.evaluate({"platform_machine": machine})
+        )
 
     assert not allowed(crashing, "aarch64")
     assert allowed(later, "aarch64")

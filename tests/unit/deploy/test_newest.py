@@ -15,7 +15,8 @@ def test_every_extra_for_users_belongs_to_a_role():
 
 
 @pytest.mark.parametrize(
-    ("role", "parent"), [("base", None), ("coordinator", "base"), ("serve-text", "serve"), ("export", "onnx"), ("export-torch", "torch")]
+    ("role", "parent"),
+    [("base", None), ("coordinator", "base"), ("serve-text", "serve"), ("export", "onnx"), ("export-torch", "torch")],
 )
 def test_a_role_inherits_only_from_one_whose_extras_it_includes(role, parent):
     assert parent_of(role, EXTRAS) == parent

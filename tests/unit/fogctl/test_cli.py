@@ -30,13 +30,23 @@ def test_validate_says_ok_or_what_is_wrong(capsys: pytest.CaptureFixture[str], t
     assert data_of(out)["job"]["train"]["rounds"] == 30
 
     path.write_text(JOB + "train: {rounds: -3}\n")
-    assert run(capsys, "validate", str(path)) == (2, "", f"error: {path}:4: train.rounds: expected an integer ≥ 1, got -3\n")
+    assert run(capsys, "validate", str(path)) == (
+        2,
+        "",
+        f"error: {path}:4: train.rounds: expected an integer ≥ 1, got -3\n",
+    )
     code, out, err = run(capsys, "validate", str(path), "--json")
     assert (code, err) == (2, "")
-    assert error_of(out) == {"kind": "ConfigError", "message": f"{path}:4: train.rounds: expected an integer ≥ 1, got -3", "exit_code": 2}
+    assert error_of(out) == {
+        "kind": "ConfigError",
+        "message": f"{path}:4: train.rounds: expected an integer ≥ 1, got -3",
+        "exit_code": 2,
+    }
 
 
-def test_a_bad_job_is_refused_before_anybody_is_asked(capsys: pytest.CaptureFixture[str], tmp_path: Path, closed_port: int) -> None:
+def test_a_bad_job_is_refused_before_anybody_is_asked(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, closed_port: int
+) -> None:
     code, out, err = run(capsys, "submit", str(tmp_path / "none.yaml"), "--broker", f"127.0.0.1:{closed_port}")
     assert (code, out) == (2, "")
     assert err == f"error: {tmp_path}/none.yaml: cannot read: No such file or directory\n"
@@ -100,7 +110,9 @@ def test_a_method_shows_its_keys_with_ranges(capsys: pytest.CaptureFixture[str])
 
 
 def test_a_model_shows_what_its_blocks_cost(capsys: pytest.CaptureFixture[str]) -> None:
-    _, out, _ = run(capsys, "models", "show", "mlp", "--input", "64", "--classes", "10", "--set", "hidden=[32]", "--json")
+    _, out, _ = run(
+        capsys, "models", "show", "mlp", "--input", "64", "--classes", "10", "--set", "hidden=[32]", "--json"
+    )
     data = data_of(out)
     assert data["parameters"] == 64 * 32 + 32 + 32 * 10 + 10
     assert [block["activation_bytes"] for block in data["blocks"]] == [32 * 4, 10 * 4]
@@ -113,13 +125,18 @@ def test_a_model_shows_what_its_blocks_cost(capsys: pytest.CaptureFixture[str]) 
 @pytest.mark.parametrize(
     ("nodes", "said"),
     [
-        ("{select: {names: [agent-1, pi-9]}}", "nodes.select.names: the demo has no pi-9; it has cloud-1 (cloud, cloud), agent-1 (edge, home)"),
+        (
+            "{select: {names: [agent-1, pi-9]}}",
+            "nodes.select.names: the demo has no pi-9; it has cloud-1 (cloud, cloud), agent-1 (edge, home)",
+        ),
         ("{select: {tier: [thing, fog]}}", "nodes.select: the demo has no such node; it has cloud-1"),
         ("{select: {site: [hall-2]}}", "nodes.select: the demo has no such node"),
         ("{select: {tier: [edge]}, count: 5}", "nodes.count: 5 nodes wanted, the demo has 2 that fit; pass --agents 5"),
     ],
 )
-def test_a_demo_whose_nodes_can_never_be_there_is_refused_at_once(capsys: pytest.CaptureFixture[str], tmp_path: Path, nodes: str, said: str) -> None:
+def test_a_demo_whose_nodes_can_never_be_there_is_refused_at_once(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, nodes: str, said: str
+) -> None:
     path = tmp_path / "job.yaml"
     path.write_text(f"name: a\nmethod: {{name: fedavg}}\nmodel: {{name: mlp}}\nnodes: {nodes}\n")
     code, out, err = run(capsys, "demo", "--job", str(path), "--agents", "2")
@@ -161,7 +178,9 @@ def test_help_knows_the_exit_codes_and_every_command_has_json() -> None:
         ["broker", "init"],
         ["validate"],
     ):
-        text = runner.invoke(fogctl.app, [*arguments, "--help"], env={"COLUMNS": "200", "NO_COLOR": "1", "TERM": "dumb"}).output
+        text = runner.invoke(
+            fogctl.app, [*arguments, "--help"], env={"COLUMNS": "200", "NO_COLOR": "1", "TERM": "dumb"}
+        ).output
         assert "--json" in text, arguments
 
 
@@ -183,8 +202,21 @@ def test_no_word_of_the_help_is_taken_for_markup() -> None:
 
 
 def test_figures_for_people() -> None:
-    assert [format_bytes(n) for n in (None, 0, 1023, 1536, 5 * 2**20, 2**41)] == ["-", "0 B", "1023 B", "1.5 KiB", "5.0 MiB", "2.0 TiB"]
-    assert [format_duration(s) for s in (None, 0.25, 59.9, 75, 3700)] == ["-", "0.2 s", "59.9 s", "1 min 15 s", "1 h 1 min"]
+    assert [format_bytes(n) for n in (None, 0, 1023, 1536, 5 * 2**20, 2**41)] == [
+        "-",
+        "0 B",
+        "1023 B",
+        "1.5 KiB",
+        "5.0 MiB",
+        "2.0 TiB",
+    ]
+    assert [format_duration(s) for s in (None, 0.25, 59.9, 75, 3700)] == [
+        "-",
+        "0.2 s",
+        "59.9 s",
+        "1 min 15 s",
+        "1 h 1 min",
+    ]
 
 
 def test_json_holds_no_nan(capsys: pytest.CaptureFixture[str]) -> None:

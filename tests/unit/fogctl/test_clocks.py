@@ -23,28 +23,55 @@ NOW, OFF = 1.8e9, 400 * DAY_S
 
 
 def pong(now: float, **fields: Any) -> Pong:
-    return Pong(now=now, nonce="", version="", started_at=None, nodes=1, nodes_online=1, jobs_active=0, denied=(), **fields)
+    return Pong(
+        now=now, nonce="", version="", started_at=None, nodes=1, nodes_online=1, jobs_active=0, denied=(), **fields
+    )
 
 
 @pytest.mark.parametrize(
     ("lead_s", "nodes", "expected"),
     [
         (3.0, {"a": -2.0}, [("ok", "agrees with the coordinator and 1 node")]),
-        (OFF, {"a": -OFF, "b": -OFF}, [("failed", "the coordinator's clock says 2028-02-19 08:00 UTC, 400 days ahead of this machine and 2 nodes")]),
+        (
+            OFF,
+            {"a": -OFF, "b": -OFF},
+            [
+                (
+                    "failed",
+                    "the coordinator's clock says 2028-02-19 08:00 UTC, 400 days ahead of this machine and 2 nodes",
+                )
+            ],
+        ),
         (-600.0, {}, [("warning", "10 min behind this machine")]),
         (OFF, {"a": 0.0}, [("warning", "this machine's clock is 400 days behind those of the coordinator and 1 node")]),
-        (0.0, {"a": 0.0, **dict.fromkeys("bcde", -OFF)}, [("ok", "1 node"), ("warning", "b, c, d and 1 more: 400 days behind the coordinator")]),
-        (-OFF, {"a": OFF, "b": OFF + 7200}, [("failed", "400 days behind"), ("warning", "b: 2 h ahead of this machine")]),
+        (
+            0.0,
+            {"a": 0.0, **dict.fromkeys("bcde", -OFF)},
+            [("ok", "1 node"), ("warning", "b, c, d and 1 more: 400 days behind the coordinator")],
+        ),
+        (
+            -OFF,
+            {"a": OFF, "b": OFF + 7200},
+            [("failed", "400 days behind"), ("warning", "b: 2 h ahead of this machine")],
+        ),
     ],
 )
-def test_doctor_names_the_clock_that_stands_alone(lead_s: float, nodes: dict[str, float], expected: list[tuple[str, str]]):
+def test_doctor_names_the_clock_that_stands_alone(
+    lead_s: float, nodes: dict[str, float], expected: list[tuple[str, str]]
+):
     for finding, (state, words) in zip(compare_clocks(pong(NOW + lead_s, clocks=nodes), NOW), expected, strict=True):
-        assert finding.state == state and words in finding.message and (state == "ok" or "timedatectl" in finding.remedy)
+        assert (
+            finding.state == state and words in finding.message and (state == "ok" or "timedatectl" in finding.remedy)
+        )
 
 
 def test_doctor_fails_once_for_the_coordinators_disk():
     client: Any = SimpleNamespace(ask=lambda _: pong(time.time(), disk="it is full", troubles=("it is full",)))
-    assert [(check.name, check.state) for check in doctor._check_coordinator(client)] == [("coordinator", "ok"), ("disk", "failed"), ("clocks", "ok")]
+    assert [(check.name, check.state) for check in doctor._check_coordinator(client)] == [
+        ("coordinator", "ok"),
+        ("disk", "failed"),
+        ("clocks", "ok"),
+    ]
 
 
 def test_dates_are_those_of_the_calendar():

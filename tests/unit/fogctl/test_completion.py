@@ -14,7 +14,9 @@ from support.cli import completions, run
 
 
 @pytest.mark.parametrize(("name", "main"), [("fogctl", fogctl), ("fog-agent", agent), ("fog-coordinator", coordinator)])
-def test_each_program_tells_its_version(capsys: pytest.CaptureFixture[str], name: str, main: Callable[[list[str]], object]):
+def test_each_program_tells_its_version(
+    capsys: pytest.CaptureFixture[str], name: str, main: Callable[[list[str]], object]
+):
     with pytest.raises(SystemExit) as end:
         main(["--version"])
     assert (end.value.code, capsys.readouterr().out) == (0, f"{name} {VERSION}\n")

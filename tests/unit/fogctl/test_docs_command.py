@@ -32,7 +32,13 @@ def test_a_terminal_gets_it_laid_out(capsys: pytest.CaptureFixture[str], monkeyp
 
 
 @pytest.mark.parametrize(
-    ("name", "hint"), [("backup", "lists all pages"), ("straggler", "did you mean how-to/stragglers"), ("../README", "lists all"), ("", "lists all")]
+    ("name", "hint"),
+    [
+        ("backup", "lists all pages"),
+        ("straggler", "did you mean how-to/stragglers"),
+        ("../README", "lists all"),
+        ("", "lists all"),
+    ],
 )
 def test_another_name_is_refused(name: str, hint: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["docs", name]) == 2

@@ -31,7 +31,9 @@ class Unordered:
         return dict.fromkeys(came & ids, 0.0)
 
 
-@pytest.mark.parametrize(("limit", "state", "found"), [(10**9, "ok", "256 KiB"), (100_000, "warning", "64 KiB"), (1000, "failed", "4096 B")])
+@pytest.mark.parametrize(
+    ("limit", "state", "found"), [(10**9, "ok", "256 KiB"), (100_000, "warning", "64 KiB"), (1000, "failed", "4096 B")]
+)
 def test_an_overtaken_message_has_passed(limit: int, state: str, found: str):
     client: Any = Unordered(limit)
     check = _check_message_size(client)

@@ -24,7 +24,9 @@ def test_pairs_travel_in_a_byte_each() -> None:
 @given(st.binary(max_size=12))
 def test_any_bytes_are_a_matrix_or_nothing(content: bytes) -> None:
     matrix = unpack_pair_matrix(content)
-    assert matrix == () or (pack_pair_matrix(matrix) == content and all(abs(value) <= 1 for row in matrix for value in row))
+    assert matrix == () or (
+        pack_pair_matrix(matrix) == content and all(abs(value) <= 1 for row in matrix for value in row)
+    )
 
 
 def test_alike_nodes_stand_side_by_side() -> None:

@@ -21,7 +21,9 @@ def tree(command: Any, *path: str) -> Iterator[tuple[tuple[str, ...], Any]]:
 
 
 @pytest.mark.parametrize("app", [fogctl.app, coordinator.app], ids=["fogctl", "fog-coordinator"])
-def test_every_command_lists_its_options_and_no_flag_shows_a_type(app: typer.Typer, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_command_lists_its_options_and_no_flag_shows_a_type(
+    app: typer.Typer, capsys: pytest.CaptureFixture[str]
+) -> None:
     root = typer.main.get_command(app)
     for path, command in tree(root):
         assert root.main([*path, "--help"], standalone_mode=False) == 0
@@ -37,4 +39,6 @@ def test_the_agent_has_help_for_every_command(path: list[str], capsys: pytest.Ca
     with pytest.raises(SystemExit) as ended:
         agent.main([*path, "--help"])
     printed = capsys.readouterr().out
-    assert ended.value.code == 0 and printed.startswith(" ".join(["usage: fog-agent", *path])) and "<bool>" not in printed
+    assert (
+        ended.value.code == 0 and printed.startswith(" ".join(["usage: fog-agent", *path])) and "<bool>" not in printed
+    )

@@ -19,18 +19,37 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, closed_port: int) -> P
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("command", ["submit", "plan", "sim", "demo --job"])
-def test_a_command_refuses_what_validate_refuses_before_it_connects(capsys: pytest.CaptureFixture[str], file: Path, command: str):
+def test_a_command_refuses_what_validate_refuses_before_it_connects(
+    capsys: pytest.CaptureFixture[str], file: Path, command: str
+):
     file.write_text(JOB.replace("mlp", "mlp, classes: 3"))
-    for options, place in (([], f"{file}:3: model.classes"), (["--set", "seed=x"], "--set: seed"), (["--name", "A"], "--name: name")):
+    for options, place in (
+        ([], f"{file}:3: model.classes"),
+        (["--set", "seed=x"], "--set: seed"),
+        (["--name", "A"], "--name: name"),
+    ):
         code, _, error = refusal = run(capsys, "validate", str(file), *options)
         assert code == 2 and error.startswith(f"error: {place}")
         assert run(capsys, *command.split(), str(file), *options) == refusal
 
 
 def test_options_change_the_job_in_their_order(capsys: pytest.CaptureFixture[str], file: Path):
-    sets = ["train.lr=1e-3", "model.hidden=[8, 8]", "model.hidden[1]=4", "data.partition={kind: dirichlet, alpha: 2}", "name=other"]
-    job = data_of(run(capsys, "validate", str(file), "--json", "--name", "12", *(f"--set={text}" for text in sets))[1])["job"]
-    assert (job["name"], job["train"]["lr"], job["model"]["hidden"], job["data"]["partition"]["alpha"]) == ("12", 0.001, [8, 4], 2)
+    sets = [
+        "train.lr=1e-3",
+        "model.hidden=[8, 8]",
+        "model.hidden[1]=4",
+        "data.partition={kind: dirichlet, alpha: 2}",
+        "name=other",
+    ]
+    job = data_of(run(capsys, "validate", str(file), "--json", "--name", "12", *(f"--set={text}" for text in sets))[1])[
+        "job"
+    ]
+    assert (job["name"], job["train"]["lr"], job["model"]["hidden"], job["data"]["partition"]["alpha"]) == (
+        "12",
+        0.001,
+        [8, 4],
+        2,
+    )
     assert file.read_text() == JOB
 
 
@@ -49,6 +68,8 @@ def test_options_change_the_job_in_their_order(capsys: pytest.CaptureFixture[str
         ("name.first=a", "name.first: the file has no such place"),
     ],
 )
-def test_a_wrong_change_names_the_option_and_no_line_of_the_file(capsys: pytest.CaptureFixture[str], file: Path, text: str, error: str):
+def test_a_wrong_change_names_the_option_and_no_line_of_the_file(
+    capsys: pytest.CaptureFixture[str], file: Path, text: str, error: str
+):
     code, _, said = run(capsys, "validate", str(file), "--set", text)
     assert code == 2 and said.startswith(f"error: --set: {error}")

@@ -22,7 +22,9 @@ def test_columns_are_found_by_name_and_labels_are_not_needed(tmp_path: Path, cap
     assert found["answers"][0]["scores"]["warm"] == pytest.approx(1 / (1 + np.exp(-2)))
     assert found["accuracy"] is None
     table.write_text("noise,when\n0,1\n")
-    assert "has no column at, on which the model was trained (found: noise, when)" in predict_error(capsys, write_result(tmp_path), table)
+    assert "has no column at, on which the model was trained (found: noise, when)" in predict_error(
+        capsys, write_result(tmp_path), table
+    )
 
 
 def test_with_labels_the_answer_ends_with_the_accuracy(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
@@ -30,7 +32,12 @@ def test_with_labels_the_answer_ends_with_the_accuracy(tmp_path: Path, capsys: p
     assert predict(capsys, write_result(tmp_path), tmp_path / "new.csv")["accuracy"] == 0.5
     code, said, _ = run(capsys, "predict", write_result(tmp_path), str(tmp_path / "new.csv"))
     assert code == 0
-    assert said.splitlines() == ["row  answer  probability", "1    warm    0.8808", "2    cold    0.7311", "accuracy 0.5000 on 2 samples"]
+    assert said.splitlines() == [
+        "row  answer  probability",
+        "1    warm    0.8808",
+        "2    cold    0.7311",
+        "accuracy 0.5000 on 2 samples",
+    ]
     (tmp_path / "own.csv").write_text("kind,noise,at\nwarm,0,100000002\n")
     assert predict(capsys, write_result(tmp_path, label="kind"), tmp_path / "own.csv")["accuracy"] == 1.0
 
@@ -39,10 +46,14 @@ def test_arrays_with_and_without_labels(tmp_path: Path, capsys: pytest.CaptureFi
     x = np.array([[1e8 + 2, 0], [1e8 - 1, 0]])
     np.savez(tmp_path / "alone.npz", rows=x)
     np.savez(tmp_path / "both.npz", x=x, y=np.array(["warm", "cold"]))
-    assert [answer["answer"] for answer in predict(capsys, write_result(tmp_path), tmp_path / "alone.npz")["answers"]] == ["warm", "cold"]
+    assert [
+        answer["answer"] for answer in predict(capsys, write_result(tmp_path), tmp_path / "alone.npz")["answers"]
+    ] == ["warm", "cold"]
     assert predict(capsys, write_result(tmp_path), tmp_path / "both.npz")["accuracy"] == 1.0
     np.savez(tmp_path / "wide.npz", x=np.ones((2, 3)))
-    assert "has samples of shape (3,), but the model takes (2,)" in predict_error(capsys, write_result(tmp_path), tmp_path / "wide.npz")
+    assert "has samples of shape (3,), but the model takes (2,)" in predict_error(
+        capsys, write_result(tmp_path), tmp_path / "wide.npz"
+    )
 
 
 def test_an_image_a_folder_of_images_and_a_folder_for_each_class(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
@@ -68,19 +79,29 @@ def test_a_regression_answers_in_its_unit_and_says_its_error(tmp_path: Path, cap
     )
 
 
-def test_files_of_other_kinds_and_missing_ones_are_refused_in_a_sentence(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_files_of_other_kinds_and_missing_ones_are_refused_in_a_sentence(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     (tmp_path / "notes.pdf").write_text("hello")
-    assert "a JSON, npy or npz file nor an image" in predict_error(capsys, write_result(tmp_path), tmp_path / "notes.pdf")
+    assert "a JSON, npy or npz file nor an image" in predict_error(
+        capsys, write_result(tmp_path), tmp_path / "notes.pdf"
+    )
     assert "none.csv cannot be read" in predict_error(capsys, write_result(tmp_path), tmp_path / "none.csv")
-    assert "none.safetensors cannot be read" in predict_error(capsys, tmp_path / "none.safetensors", tmp_path / "notes.pdf")
+    assert "none.safetensors cannot be read" in predict_error(
+        capsys, tmp_path / "none.safetensors", tmp_path / "notes.pdf"
+    )
     assert "if it has a CSV or npz file, name that file" in predict_error(capsys, write_result(tmp_path), tmp_path)
 
 
 def test_the_body_of_an_http_request_is_read_as_infer_reads_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     seven, digits = ROOT / "examples/seven.json", Inputs((1, 8, 8), (1.0,), (1.0,), classes=("dark", "bright"))
-    assert [answer["answer"] for answer in predict(capsys, write_result(tmp_path, digits), seven)["answers"]] == ["dark"]
+    assert [answer["answer"] for answer in predict(capsys, write_result(tmp_path, digits), seven)["answers"]] == [
+        "dark"
+    ]
     assert "has an input of shape [1, 1, 8, 8], but the model takes one or more samples of shape (2,)" in predict_error(
         capsys, write_result(tmp_path), seven
     )
-    (short := tmp_path / "short.json").write_text('{"inputs": [{"name": "input", "datatype": "FP32", "shape": [1, 2], "data": [1]}]}')
+    (short := tmp_path / "short.json").write_text(
+        '{"inputs": [{"name": "input", "datatype": "FP32", "shape": [1, 2], "data": [1]}]}'
+    )
     assert predict_error(capsys, write_result(tmp_path), short).startswith(f"{short}: ")

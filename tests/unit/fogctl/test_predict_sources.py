@@ -53,36 +53,53 @@ def test_one_file_for_all_or_one_for_each(result: Path, tmp_path: Path, capsys: 
 
 
 def test_labels_of_any_file_give_the_accuracy(result: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    code, said, _ = run(capsys, "predict", str(result), f"right={tmp_path / 'right.npz'}", f"left={tmp_path / 'all.csv'}", "--json")
+    code, said, _ = run(
+        capsys, "predict", str(result), f"right={tmp_path / 'right.npz'}", f"left={tmp_path / 'all.csv'}", "--json"
+    )
     whole = run(capsys, "predict", str(result), str(tmp_path / "all.csv"), "--json")[1]
     assert code == 0 and data_of(said)["accuracy"] == data_of(whole)["accuracy"] is not None
 
 
 @pytest.mark.thorough
-def test_files_that_do_not_fit_are_refused_in_a_sentence(result: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_files_that_do_not_fit_are_refused_in_a_sentence(
+    result: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     left, right = f"left={tmp_path / 'left.csv'}", f"right={tmp_path / 'right.npz'}"
     for words in ([f"up={tmp_path / 'left.csv'}"], [left, left], [left, tmp_path / "right.npz"], ["left="]):
-        assert "expected one file for each source, as NAME=FILE; the model has the sources left, right" in refused(capsys, result, *words)
+        assert "expected one file for each source, as NAME=FILE; the model has the sources left, right" in refused(
+            capsys, result, *words
+        )
     np.savez(tmp_path / "right.npz", x=ROWS[:9, [1]])
     assert "right.npz has 9 rows" in refused(capsys, result, left, right)
     np.savez(tmp_path / "right.npz", x=ROWS)
     assert "has samples of shape (3,), but right takes (1,)" in refused(capsys, result, left, right)
     np.savez(tmp_path / "right.npz", x=ROWS[:, [1]], y=np.where(ROWS[::-1, 0] > 0, "yes", "no"))
-    assert "another file says no; the files are about the same examples" in refused(capsys, result, f"left={tmp_path / 'all.csv'}", right)
+    assert "another file says no; the files are about the same examples" in refused(
+        capsys, result, f"left={tmp_path / 'all.csv'}", right
+    )
 
 
 def test_examples_are_matched_by_their_ids(result: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     """In any order; features of a source that lacks an example count as 0."""
     model, rows = fog_learning.load(result), torch.from_numpy(ROWS)
     names = [f"p{row}" for row in range(20)]
-    left = "\n".join(["id,c,a,label", *(f"{names[row]},{ROWS[row][2]},{ROWS[row][0]},{'yes' if ROWS[row][0] > 0 else 'no'}" for row in range(12))])
+    left = "\n".join(
+        [
+            "id,c,a,label",
+            *(f"{names[row]},{ROWS[row][2]},{ROWS[row][0]},{'yes' if ROWS[row][0] > 0 else 'no'}" for row in range(12)),
+        ]
+    )
     (tmp_path / "left.csv").write_text(left)
     order = [*range(19, 3, -1)]
     np.savez(tmp_path / "right.npz", x=ROWS[order][:, [1]], id=np.array(names)[order])
-    code, said, _ = run(capsys, "predict", str(result), f"left={tmp_path / 'left.csv'}", f"right={tmp_path / 'right.npz'}", "--json")
+    code, said, _ = run(
+        capsys, "predict", str(result), f"left={tmp_path / 'left.csv'}", f"right={tmp_path / 'right.npz'}", "--json"
+    )
     assert code == 0, said
     found = {answer["row"]: answer["scores"]["yes"] for answer in data_of(said)["answers"]}
-    both, one, other = (model(seen).softmax(1)[:, 1] for seen in (rows, {"left": rows[:, [2, 0]]}, {"right": rows[:, [1]]}))
+    both, one, other = (
+        model(seen).softmax(1)[:, 1] for seen in (rows, {"left": rows[:, [2, 0]]}, {"right": rows[:, [1]]})
+    )
     expected = [*one[:4].tolist(), *both[4:12].tolist(), *other[12:].tolist()]
     assert [found[name] for name in names] == pytest.approx(expected) and len(found) == 20
     right = [(score > 0.5) == (ROWS[row][0] > 0) for row, score in enumerate(expected[:12])]

@@ -18,15 +18,25 @@ from fog_learning.data.requests.prediction_inputs import load_prediction_inputs
 from support.cli import run
 from support.predicting import predict, predict_error, write_result
 
-PUMP = Inputs((3,), (1200.0, 0.0, 0.0), (100.0, 1.0, 1.0), features=("pressure", "speed", "temperature"), classes=("idle", "worn bearing"))
+PUMP = Inputs(
+    (3,),
+    (1200.0, 0.0, 0.0),
+    (100.0, 1.0, 1.0),
+    features=("pressure", "speed", "temperature"),
+    classes=("idle", "worn bearing"),
+)
 BOTH = ["idle", "worn bearing"]
-BODY = '{"inputs": [{"name": "input", "shape": [2, 3], "datatype": "FP32", "data": [1034, 1296, 17.8, 1400, 1800, 50]}]}'
+BODY = (
+    '{"inputs": [{"name": "input", "shape": [2, 3], "datatype": "FP32", "data": [1034, 1296, 17.8, 1400, 1800, 50]}]}'
+)
 BY_COLUMNS = {"temperature": [17.8, 50], "pressure": [1034, 1400], "speed": [1296, 1800]}
 
 
 @pytest.fixture
 def ask(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    def answers(content: str | bytes, suffix: str = "csv", inputs: Inputs = PUMP, outputs: int = 2, **card: Any) -> dict[str, Any]:
+    def answers(
+        content: str | bytes, suffix: str = "csv", inputs: Inputs = PUMP, outputs: int = 2, **card: Any
+    ) -> dict[str, Any]:
         (file := tmp_path / f"new.{suffix}").write_bytes(content.encode() if isinstance(content, str) else content)
         found = predict(capsys, write_result(tmp_path, inputs, outputs, **card), file)
         return found | {"said": [answer["answer"] for answer in found["answers"]], "told": "\n".join(found["notes"])}
@@ -35,7 +45,9 @@ def ask(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
 
 
 def labelled(first: str, second: str) -> str:
-    return f"date,temperature,pressure,speed,label\n2026-03-01,17.8,1034,1296,{first}\n2026-03-02,50,1400,1800,{second}\n"
+    return (
+        f"date,temperature,pressure,speed,label\n2026-03-01,17.8,1034,1296,{first}\n2026-03-02,50,1400,1800,{second}\n"
+    )
 
 
 @pytest.mark.parametrize(
@@ -56,11 +68,18 @@ def test_values_without_names_are_answered_with_the_order_taken(ask, content: st
     assert (found["said"], found["column_order"]) == (BOTH, ["pressure", "speed", "temperature"])
 
 
-def test_the_order_is_printed_with_the_answers_also_from_standard_input(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch):
+def test_the_order_is_printed_with_the_answers_also_from_standard_input(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch
+):
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"0,1,2\n1034,1296,17.8\n")))
     code, out, notes = run(capsys, "predict", write_result(tmp_path, PUMP), "-")
-    assert (code, out.splitlines()[2:]) == (0, ["the values have no names, and were taken in the order pressure, speed, temperature"])
-    assert "standard input: line 1 is taken as a header that numbers the columns (--format header overrides this)" in notes
+    assert (code, out.splitlines()[2:]) == (
+        0,
+        ["the values have no names, and were taken in the order pressure, speed, temperature"],
+    )
+    assert (
+        "standard input: line 1 is taken as a header that numbers the columns (--format header overrides this)" in notes
+    )
 
 
 def test_a_first_line_that_may_be_a_sample_is_answered_and_the_doubt_is_said(ask):
@@ -94,7 +113,9 @@ def test_json_by_columns_and_in_the_forms_of_pandas(ask, value: Any):
         ("a.csv", "pressure,speed,temperature\n1,2,3\n1,,3\n", "a.csv, line 3, column speed: the value is missing"),
     ],
 )
-def test_rows_that_do_not_fit_are_refused_with_their_place(tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str, content: str, said: str):
+def test_rows_that_do_not_fit_are_refused_with_their_place(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str, content: str, said: str
+):
     (tmp_path / name).write_text(content)
     assert said in predict_error(capsys, write_result(tmp_path, PUMP), tmp_path / name)
 
@@ -118,7 +139,9 @@ def test_an_ambiguous_table_names_the_option_that_settles_it(tmp_path: Path, cap
     (file := tmp_path / "new.csv").write_text("pressure;speed;temperature\n1,400;2;3\n")
     model = write_result(tmp_path, PUMP)
     assert "set --format decimal" in predict_error(capsys, model, file)
-    assert [predict(capsys, model, file, "--format", f"decimal={mark}")["answers"][0]["answer"] for mark in ",."] == BOTH
+    assert [
+        predict(capsys, model, file, "--format", f"decimal={mark}")["answers"][0]["answer"] for mark in ",."
+    ] == BOTH
     assert "one of the keys header, separator" in predict_error(capsys, model, file, "--format", "comma=1")
 
 
@@ -128,7 +151,12 @@ RAW = Inputs(
     (1.0,),
     features=("site", "at", "flow", "on"),
     classes=("north", "south"),
-    columns=(InputColumn("site", "word", ("south", "north")), InputColumn("at", "time"), InputColumn("flow", fill=2.0), InputColumn("on", "boolean")),
+    columns=(
+        InputColumn("site", "word", ("south", "north")),
+        InputColumn("at", "time"),
+        InputColumn("flow", fill=2.0),
+        InputColumn("on", "boolean"),
+    ),
 )
 RAW_COLUMNS = {"on": [True, False], "flow": [None, 1.5], "at": ["2026-03-01T06:00:00Z"] * 2, "site": ["south", "east"]}
 RAW_BODY = [
@@ -150,10 +178,15 @@ NAMED_BODY = [{"name": name, "shape": [2], "datatype": KINDS[name], "data": data
     ],
     ids=["table", "no header", "JSON", "body by name", "body"],
 )
-def test_raw_rows_are_encoded_and_what_the_model_lacks_is_named(ask, content: str, suffix: str, order: list[str] | None):
+def test_raw_rows_are_encoded_and_what_the_model_lacks_is_named(
+    ask, content: str, suffix: str, order: list[str] | None
+):
     found = ask(content, suffix, RAW)
     assert (found["said"], found["column_order"]) == (["south", "north"], order)
-    assert "column site: the model does not know 'east'" in found["told"] and "column flow: the value is missing" in found["told"]
+    assert (
+        "column site: the model does not know 'east'" in found["told"]
+        and "column flow: the value is missing" in found["told"]
+    )
 
 
 def test_raw_rows_give_the_numbers_of_training_and_a_gap_without_a_fill_is_refused(tmp_path: Path):
@@ -165,9 +198,15 @@ def test_raw_rows_give_the_numbers_of_training_and_a_gap_without_a_fill_is_refus
         load_prediction_inputs(file, LoadOptions(features=RAW.features), RAW.shape, RAW.columns)
 
 
-def test_a_grey_image_gets_the_channels_of_the_model_and_other_files_are_counted(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_a_grey_image_gets_the_channels_of_the_model_and_other_files_are_counted(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     (tmp_path / "new").mkdir()
     Image.new("L", (2, 2), 200).save(tmp_path / "new/a.png")
     (tmp_path / "new/b.heic").touch()
-    found = predict(capsys, write_result(tmp_path, Inputs((3, 2, 2), (100.0,), (10.0,), classes=("dark", "light"))), tmp_path / "new")
+    found = predict(
+        capsys,
+        write_result(tmp_path, Inputs((3, 2, 2), (100.0,), (10.0,), classes=("dark", "light"))),
+        tmp_path / "new",
+    )
     assert found["answers"][0]["answer"] == "light" and "1 file (b.heic)" in found["notes"][0]

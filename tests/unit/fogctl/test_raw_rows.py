@@ -19,7 +19,9 @@ def test_the_model_decides_whether_a_word_is_a_mark_of_a_missing_value(tmp_path:
     assert (words.ravel().tolist(), asked.labels) == (["NA", "EU", ""], ("", "busy", "busy"))
 
 
-@pytest.mark.parametrize(("name", "text"), [("new.csv", "region\nUS\nEU\n"), ("new.json", '{"region": ["US", "EU"]}')], ids=["table", "json"])
+@pytest.mark.parametrize(
+    ("name", "text"), [("new.csv", "region\nUS\nEU\n"), ("new.json", '{"region": ["US", "EU"]}')], ids=["table", "json"]
+)
 def test_a_model_may_have_only_words(tmp_path: Path, name: str, text: str) -> None:
     (file := tmp_path / name).write_text(text)
     assert load_raw_rows(file, LoadOptions(features=("region",)), REGIONS)[1][0].tolist() == [["US"], ["EU"]]

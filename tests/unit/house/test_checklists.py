@@ -39,7 +39,16 @@ LISTS = re.findall(r"^## Add (.+)\n", TEXT, re.MULTILINE)
 
 
 def test_every_checklist_says_its_files():
-    assert LISTS == ["a feature", "a method", "a message", "a metric", "an energy sensor", "a command", "a placement objective", "a data format"]
+    assert LISTS == [
+        "a feature",
+        "a method",
+        "a message",
+        "a metric",
+        "an energy sensor",
+        "a command",
+        "a placement objective",
+        "a data format",
+    ]
     assert TEXT.count("\nFiles: ") == len(LISTS)
 
 
@@ -48,7 +57,11 @@ def test_a_descriptor_is_found_by_its_folder_and_the_guide_names_the_folders_tha
     assert folders and {folder.name for folder in folders} <= set(METHODS)
     bare = {folder.name for folder in folders if {path.stem for path in folder.glob("*.py")} == {"__init__", "method"}}
     rows = GUIDE.partition("| Methods | Protocol |")[2].splitlines()
-    assert bare <= {name for row in rows if row.startswith("| `") for name in re.findall(r"`(\w+)`", row.split("|")[1])} <= set(METHODS)
+    assert (
+        bare
+        <= {name for row in rows if row.startswith("| `") for name in re.findall(r"`(\w+)`", row.split("|")[1])}
+        <= set(METHODS)
+    )
 
 
 def test_the_plug_in_of_the_guide_is_loaded_and_builds_its_tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -57,7 +70,9 @@ def test_the_plug_in_of_the_guide_is_loaded_and_builds_its_tasks(tmp_path: Path,
     job = JobFile(name="x", method={"name": "clipavg", "limit": 0.02}, model={"name": "mlp"})
     with METHODS.allow_temporarily(["clipavg"]):
         method, plan = resolve_method(job)
-    server, trainer = (method.build(job, plan, Peer(role.name, role.name, 0, "node-1", "lab", "edge")) for role in method.roles)
+    server, trainer = (
+        method.build(job, plan, Peer(role.name, role.name, 0, "node-1", "lab", "edge")) for role in method.roles
+    )
     assert isinstance(server, method.role("server").machine)
     assert isinstance(trainer, Trainer) and trainer.ops == TrainerOps("train_clipped", numbers={"limit": 0.02})
     assert callable(resolve_function(method.op("train_clipped").function))
@@ -67,17 +82,30 @@ def test_a_message_is_a_struct_in_a_table_and_a_topic_is_a_line_and_a_rule():
     for method in METHODS.values():
         apart = product_modules().get(f"fog_learning.methods.{method.name}.messages")
         tagged = (
-            [node.name for node in apart.tree.body if isinstance(node, ast.ClassDef) and any(key.arg == "tag" for key in node.keywords)]
+            [
+                node.name
+                for node in apart.tree.body
+                if isinstance(node, ast.ClassDef) and any(key.arg == "tag" for key in node.keywords)
+            ]
             if apart
             else []
         )
         assert set(tagged) <= {kind.__name__ for kind in method.messages}
-    for kind in (*get_args(messages.ControlMessage), *(kind for method in METHODS.values() for kind in method.messages)):
-        assert kind.__struct_config__.frozen and kind.__struct_config__.tag and not kind.__struct_config__.forbid_unknown_fields
+    for kind in (
+        *get_args(messages.ControlMessage),
+        *(kind for method in METHODS.values() for kind in method.messages),
+    ):
+        assert (
+            kind.__struct_config__.frozen
+            and kind.__struct_config__.tag
+            and not kind.__struct_config__.forbid_unknown_fields
+        )
     rules = access_list("lab", ["ada"])
     for topic in [each for each in vars(topics).values() if isinstance(each, topics.Topic)]:
         assert topic.template.count("/") <= 7
-        assert topic.template.split("/")[3] in {line.split("/")[3] for line in rules.splitlines() if topics.PREFIX in line}
+        assert topic.template.split("/")[3] in {
+            line.split("/")[3] for line in rules.splitlines() if topics.PREFIX in line
+        }
 
 
 def test_a_metric_is_a_row_that_a_dashboard_reads():
@@ -86,7 +114,12 @@ def test_a_metric_is_a_row_that_a_dashboard_reads():
 
 
 def test_a_data_format_is_a_reader_and_its_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    shipped = {value for module in (idx, images, npz, dataset) for name, value in vars(module).items() if name.startswith("load_")}
+    shipped = {
+        value
+        for module in (idx, images, npz, dataset)
+        for name, value in vars(module).items()
+        if name.startswith("load_")
+    }
     assert shipped == set(loading._READERS)
 
     def load_text(name: str, path: Path, columns: data.LoadOptions) -> data.Dataset | None:

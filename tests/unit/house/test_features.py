@@ -11,9 +11,13 @@ from fog_learning.core.registry import METHODS
 @pytest.mark.thorough
 def test_a_method_that_lacks_a_feature_gives_a_reason_of_its_own():
     found = validation_errors()
-    assert [name for name in found if validation_error(name, {})] == [], "the small job of each method is good without a feature"
+    assert [name for name in found if validation_error(name, {})] == [], (
+        "the small job of each method is good without a feature"
+    )
     refused = {(name, column): why for name, row in found.items() for column, why in row.items() if why}
-    without = [pair for pair, why in refused.items() if not any(reason in why for reason in METHODS[pair[0]].refuses.values())]
+    without = [
+        pair for pair, why in refused.items() if not any(reason in why for reason in METHODS[pair[0]].refuses.values())
+    ]
     assert without == [("gossip", "Automatic codec")]
     assert "has no root" in refused["gossip", "Automatic codec"]
     assert not any(found["fedavg"].values()) and not any(found["fog"].values())

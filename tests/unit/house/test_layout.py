@@ -16,7 +16,9 @@ OTHER_AREAS: Final = {"bench", "deploy", "house", "emulation"}
 @pytest.mark.parametrize("suite", ["unit", "integration"])
 def test_the_folders_of_the_tests_mirror_the_packages(suite: str) -> None:
     for area in sorted(path for path in (ROOT / "tests" / suite).iterdir() if any(path.rglob("test_*.py"))):
-        assert area.name in PACKAGES or area.name in OTHER_AREAS, f"tests/{suite}/{area.name}: no such package, expected one of {', '.join(PACKAGES)}"
+        assert area.name in PACKAGES or area.name in OTHER_AREAS, (
+            f"tests/{suite}/{area.name}: no such package, expected one of {', '.join(PACKAGES)}"
+        )
         if area.name not in PACKAGES:
             continue
         package = ROOT / area.name / PACKAGES[area.name]

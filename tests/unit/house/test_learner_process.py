@@ -24,7 +24,10 @@ def imported_at_once(name: str) -> Iterator[str]:
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
-            yield from (inner if (inner := f"{node.module}.{alias.name}") in product_modules() else str(node.module) for alias in node.names)
+            yield from (
+                inner if (inner := f"{node.module}.{alias.name}") in product_modules() else str(node.module)
+                for alias in node.names
+            )
 
 
 def libraries_of(*roots: str) -> set[str]:
@@ -39,7 +42,13 @@ def libraries_of(*roots: str) -> set[str]:
 @pytest.mark.parametrize(
     ("roots", "libraries"),
     [
-        (("foglearn", *(f"{TRAINING}.process.{name}" for name in ("launch", "child", "breakpoints", "strategy_child"))), {"numpy"}),
+        (
+            (
+                "foglearn",
+                *(f"{TRAINING}.process.{name}" for name in ("launch", "child", "breakpoints", "strategy_child")),
+            ),
+            {"numpy"},
+        ),
         ((f"{TRAINING}.torch_learner.learner", "fog_learning.serving.export.tracing"), {"numpy", "torch"}),
         (("fog_learning.serving.export.writing",), {"numpy"}),
         ((f"{TRAINING}.flower.client",), {"numpy", "flwr"}),
@@ -52,9 +61,16 @@ def test_the_process_needs_no_other_library(roots, libraries):
 
 def test_no_regular_expression_needs_python_3_11():
     modules = [
-        module for name, module in product_modules().items() if name.startswith(("fog_common", "fog_learning")) and NEW_PATTERN.search(module.text)
+        module
+        for name, module in product_modules().items()
+        if name.startswith(("fog_common", "fog_learning")) and NEW_PATTERN.search(module.text)
     ]
-    texts = ((module.path, node.value) for module in modules for node in ast.walk(module.tree) if isinstance(node, ast.Constant))
+    texts = (
+        (module.path, node.value)
+        for module in modules
+        for node in ast.walk(module.tree)
+        if isinstance(node, ast.Constant)
+    )
     assert [(path, text) for path, text in texts if isinstance(text, str) and NEW_PATTERN.search(text)] == []
     assert NEW_PATTERN.search(r"\d[\d.e+-]*+(?! fields)")
 

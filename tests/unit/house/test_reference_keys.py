@@ -43,7 +43,10 @@ def test_keys_are_listed_with_the_defaults_that_apply() -> None:
 
 
 def test_a_description_stays_text_in_its_cell() -> None:
-    assert key_table(walk_keys(Inner)).splitlines()[-1] == "| `rate` | `0.5` | Either `a`\\|`b` or &lt;c>, on two lines. *Type: a number > 0.* |"
+    assert (
+        key_table(walk_keys(Inner)).splitlines()[-1]
+        == "| `rate` | `0.5` | Either `a`\\|`b` or &lt;c>, on two lines. *Type: a number > 0.* |"
+    )
 
 
 def test_a_key_without_a_description_is_named() -> None:

@@ -125,7 +125,15 @@ def test_with_the_plug_in_a_skipped_test_or_file_fails(monkeypatch):
     Path("test_two.py").write_text("import pytest\npytest.importorskip('no_such_library')\n")
     monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests"))
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    command = [sys.executable, "-m", "pytest", "-p", "support.no_skips", "--continue-on-collection-errors", "--color=no"]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-p",
+        "support.no_skips",
+        "--continue-on-collection-errors",
+        "--color=no",
+    ]
     ended = subprocess.run(command, capture_output=True, text=True, check=False)
     assert release_check.parse_outcome(ended.returncode, ended.stdout) == ("failed", "1 passed, 1 failed, 1 error")
     assert "no server" in ended.stdout and "no_such_library" in ended.stdout

@@ -25,13 +25,21 @@ OF_ONE_METHOD: Final = ("fog_lab.papers", "fog_lab.campaigns", "fogctl.marl_repl
 def method_at(module: str) -> str:
     """The method in whose folder the module lies; "" outside."""
     parts = module.split(".")
-    return parts[2] if parts[:2] in (["fog_learning", "methods"], ["fog_learning", "research"]) and len(parts) > 2 and parts[2] in METHODS else ""
+    return (
+        parts[2]
+        if parts[:2] in (["fog_learning", "methods"], ["fog_learning", "research"])
+        and len(parts) > 2
+        and parts[2] in METHODS
+        else ""
+    )
 
 
 def test_modules_import_each_other_in_one_direction() -> None:
     found = find_cycles({module: {name for name, _ in imports(module)} for module in product_modules()})
     new = [circle for circle in found if tuple(circle) not in KNOWN]
-    assert not new, f"import circle between {' and '.join(new[0])}: move what both need into a module of its own, which both import"
+    assert not new, (
+        f"import circle between {' and '.join(new[0])}: move what both need into a module of its own, which both import"
+    )
     gone = [circle for circle in KNOWN if list(circle) not in found]
     assert not gone, f"the circle {' and '.join(gone[0])} is gone: remove its line from KNOWN in this file"
 
@@ -50,11 +58,17 @@ def test_edges_for_type_checkers_and_inside_functions_are_seen() -> None:
 
 def test_no_module_outside_a_methods_folder_imports_it() -> None:
     """The migration of old checkpoints knows the fields of five methods, so that all conversions stand in one place."""
-    edges = {module: imports(module) for module in product_modules() if not module.startswith((*OF_ONE_METHOD, "fog_learning.migrations"))}
+    edges = {
+        module: imports(module)
+        for module in product_modules()
+        if not module.startswith((*OF_ONE_METHOD, "fog_learning.migrations"))
+    }
     edges |= {name: set(imports_in(script.tree)) for name, script in deploy_modules().items()}
     inward = {(module, name) for module, names in edges.items() for name, _ in names if method_at(name)}
     assert inward, "the files of a method import each other"
-    assert {(module, name) for module, name in inward if method_at(module) != method_at(name)} == set(), "ask the job's `Method` descriptor"
+    assert {(module, name) for module, name in inward if method_at(module) != method_at(name)} == set(), (
+        "ask the job's `Method` descriptor"
+    )
 
 
 # -- purity: deciding code draws with seeds and performs nothing itself --
@@ -68,12 +82,18 @@ PERFORMS: Final = {"open", "print", "input", "breakpoint", "exec", "eval"}
 
 
 def is_ops(module: str) -> bool:
-    return "ops" in module.split(".")[-2:] and module.startswith(("fog_learning.methods", "fog_learning.protocols", "fog_learning.research"))
+    return "ops" in module.split(".")[-2:] and module.startswith(
+        ("fog_learning.methods", "fog_learning.protocols", "fog_learning.research")
+    )
 
 
 def pure_modules() -> list[str]:
     sources = PURE["source_modules"]
-    return [name for name in product_modules() if any(name == source or name.startswith(f"{source}.") for source in sources) and not is_ops(name)]
+    return [
+        name
+        for name in product_modules()
+        if any(name == source or name.startswith(f"{source}.") for source in sources) and not is_ops(name)
+    ]
 
 
 def deciding() -> set[str]:
@@ -90,10 +110,21 @@ def impure(tree: ast.Module) -> Iterator[tuple[int, str]]:
     for node in ast.walk(tree):
         if isinstance(node, ast.ImportFrom) and node.module == "random":
             yield from ((node.lineno, f"random.{alias.name}") for alias in node.names if alias.name != "Random")
-        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "random" and node.attr != "Random":
+        if (
+            isinstance(node, ast.Attribute)
+            and isinstance(node.value, ast.Name)
+            and node.value.id == "random"
+            and node.attr != "Random"
+        ):
             yield node.lineno, f"random.{node.attr}"
         if isinstance(node, ast.Call):
-            called = node.func.attr if isinstance(node.func, ast.Attribute) else node.func.id if isinstance(node.func, ast.Name) else ""
+            called = (
+                node.func.attr
+                if isinstance(node.func, ast.Attribute)
+                else node.func.id
+                if isinstance(node.func, ast.Name)
+                else ""
+            )
             if called == "Random" and not node.args:
                 yield node.lineno, "Random() without a seed"
             if isinstance(node.func, ast.Name) and called in PERFORMS:
@@ -156,20 +187,31 @@ def test_what_is_impure_is_seen() -> None:
 
 WALL = {"time.time", "time.time_ns", "time.ctime", "time.localtime", "time.gmtime", "time.strftime"}
 ALLOWED = {
-    "coordinator/fog_coordinator/shell/service.py": {"time.time"},  # Clock: its start, and the offset for certificates and dates
+    "coordinator/fog_coordinator/shell/service.py": {
+        "time.time"
+    },  # Clock: its start, and the offset for certificates and dates
     "fogctl/fogctl/commands/paper.py": {"time.strftime", "time.gmtime"},  # the date on a report
     "fogctl/fogctl/show/output.py": {"time.strftime", "time.localtime"},  # formats a time of the coordinator
     "fogctl/fogctl/loggers/base.py": {"datetime"},  # the same, in the name of a run
-    "learning/fog_learning/training/flower/client.py": {"time.time"},  # Flower stamps a message, and the reply to it, in one process
+    "learning/fog_learning/training/flower/client.py": {
+        "time.time"
+    },  # Flower stamps a message, and the reply to it, in one process
     "sim/fog_sim/runs/store.py": {"time.time"},  # the age of files that were left behind
     "common/fog_common/bus/tls.py": {"time.time", "time.strftime"},  # whether the clock is set; the date in an error
     "coordinator/fog_coordinator/shell/lease.py": {"datetime"},  # a duration
     "coordinator/fog_coordinator/shell/object_store.py": {"datetime"},  # the same
     "common/fog_common/identity/authority.py": {"datetime"},  # the dates in certificates, which are given
-    "common/fog_common/identity/certificate_check.py": {"time.time", "time.gmtime", "time.strftime"},  # the end of a certificate, in a check
+    "common/fog_common/identity/certificate_check.py": {
+        "time.time",
+        "time.gmtime",
+        "time.strftime",
+    },  # the end of a certificate, in a check
     "agent/fog_agent/commands/enrolment.py": {"time.time"},  # the words for a line that the broker refuses
     "agent/fog_agent/commands/join.py": {"time.time"},  # whether the new certificate has expired
-    "agent/fog_agent/daemon/service.py": {"time.time", "time.localtime"},  # reported in heartbeats, for `fogctl doctor`; the hours of training
+    "agent/fog_agent/daemon/service.py": {
+        "time.time",
+        "time.localtime",
+    },  # reported in heartbeats, for `fogctl doctor`; the hours of training
     "agent/fog_agent/shared/capture_store.py": {"time.time"},  # the age of captured rows, as in the next line
     **{f"agent/fog_agent/worker/monitor/{name}.py": {"time.time"} for name in ("sampling", "training_snapshot")},
     "agent/fog_agent/shared/withheld_errors.py": {"time.time"},  # the date of an error, for `fog-agent check`
@@ -188,7 +230,11 @@ def reads(tree: ast.Module) -> set[str]:
     """Names of what reads the wall clock in a source file."""
     found = set()
     for node in ast.walk(tree):
-        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and f"{node.value.id}.{node.attr}" in WALL:
+        if (
+            isinstance(node, ast.Attribute)
+            and isinstance(node.value, ast.Name)
+            and f"{node.value.id}.{node.attr}" in WALL
+        ):
             found.add(f"{node.value.id}.{node.attr}")
         elif isinstance(node, ast.ImportFrom) and node.module == "time":
             found |= {f"time.{name.name}" for name in node.names} & WALL

@@ -64,7 +64,9 @@ def bare(kind: kinds.Type, place: str, seen: set[type]) -> Iterator[str]:
 MESSAGES: Final = [message for name in METHODS for message in METHODS[name].messages]
 
 
-@pytest.mark.parametrize("root", [ControlMessage, Job, NodeRow, ClosedRound, LogLine, WorkerCountersRow, *MESSAGES], ids=str)
+@pytest.mark.parametrize(
+    "root", [ControlMessage, Job, NodeRow, ClosedRound, LogLine, WorkerCountersRow, *MESSAGES], ids=str
+)
 def test_every_value_has_an_alphabet_or_a_range(root: Any) -> None:
     found = set(bare(kinds.type_info(root), "", set())) - LATER
     assert not found, f"{', '.join(sorted(found))}: use a type of fog_common.wire.types"
@@ -79,4 +81,11 @@ def test_the_walk_finds_what_it_looks_for() -> None:
         inner: dict[str, int]
 
     found = set(bare(msgspec.inspect.type_info(Open), "", set()))
-    assert {"Open.number", "Open.ratio", "Open.name", "Open.parts", "Open.parts (its length)", "Open.inner (its keys)"} <= found
+    assert {
+        "Open.number",
+        "Open.ratio",
+        "Open.name",
+        "Open.parts",
+        "Open.parts (its length)",
+        "Open.inner (its keys)",
+    } <= found

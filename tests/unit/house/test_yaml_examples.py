@@ -36,7 +36,10 @@ FILES: Final[dict[str, tuple[type, dict[str, Any]]]] = {
 """Title -> the file's type, and the required keys that an example may leave out."""
 FOREIGN: Final = ("prometheus.yml",)
 EXAMPLES: Final = {
-    f"{page.relative_to(ROOT)}:{number}": block for page in PAGES for number, block in enumerate(blocks(page), 1) if block.language in ("yaml", "yml")
+    f"{page.relative_to(ROOT)}:{number}": block
+    for page in PAGES
+    for number, block in enumerate(blocks(page), 1)
+    if block.language in ("yaml", "yml")
 }
 
 
@@ -49,7 +52,9 @@ def load(block: Block) -> object:
     if block.title in FILES:
         struct, required = FILES[block.title]
         return config.convert(required | written, struct)
-    base = {"name": "example", "method": {"name": "fedavg"}} | ({} if "learner" in written else {"model": {"name": "mlp"}})
+    base = {"name": "example", "method": {"name": "fedavg"}} | (
+        {} if "learner" in written else {"model": {"name": "mlp"}}
+    )
     job = job_from(base | written)
     assert collect_warnings(config.Document(base | written, ""), job) == []
     return job
@@ -60,7 +65,9 @@ def test_an_example_loads(place: str) -> None:
     assert load(EXAMPLES[place])
 
 
-@pytest.mark.parametrize(("title", "text"), [("agent.yaml", "metrics: maybe"), ("", "train: {round: 3}"), ("links.yaml", "link: lte")])
+@pytest.mark.parametrize(
+    ("title", "text"), [("agent.yaml", "metrics: maybe"), ("", "train: {round: 3}"), ("links.yaml", "link: lte")]
+)
 def test_a_wrong_example_is_refused(title: str, text: str) -> None:
     with pytest.raises(ConfigError):
         load(Block("yaml", title, text))
@@ -68,18 +75,32 @@ def test_a_wrong_example_is_refused(title: str, text: str) -> None:
 
 def test_no_example_hides_in_a_block_without_a_language() -> None:
     for page in PAGES:
-        assert 2 * sum(bool(block.language) for block in blocks(page)) == page.read_text(encoding="utf-8").count("```"), page
+        assert 2 * sum(bool(block.language) for block in blocks(page)) == page.read_text(encoding="utf-8").count(
+            "```"
+        ), page
 
 
-def test_no_example_file_warns_as_it_is_or_as_a_documented_command_changes_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_no_example_file_warns_as_it_is_or_as_a_documented_command_changes_it(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     files = [file for file in sorted(ROOT.glob("examples/**/*.yaml")) if "method" in config.read(file).root]
     for file in files:
         read_job_spec(file)
-    texts = [path.read_text(encoding="utf-8").replace("\\\n", " ") for path in (*PAGES, *files) if path.name != "CHANGELOG.md"]
-    commands = {found for text in texts for found in re.findall(r"fogctl (sim|submit|validate|plan|demo --job) (examples/\S+\.yaml)([^`\n]*)", text)}
+    texts = [
+        path.read_text(encoding="utf-8").replace("\\\n", " ")
+        for path in (*PAGES, *files)
+        if path.name != "CHANGELOG.md"
+    ]
+    commands = {
+        found
+        for text in texts
+        for found in re.findall(r"fogctl (sim|submit|validate|plan|demo --job) (examples/\S+\.yaml)([^`\n]*)", text)
+    }
     for verb, file, rest in sorted(commands):
         words = shlex.split(rest, comments=True)
         sets = [value for option, value in pairwise(words) if option == "--set"]
-        if not re.search(r"\$|=[A-Z]+\b|clipavg", rest):  # a variable of the shell, a placeholder, the plug-in of the guide
+        if not re.search(
+            r"\$|=[A-Z]+\b|clipavg", rest
+        ):  # a variable of the shell, a placeholder, the plug-in of the guide
             read_job_spec(ROOT / file, overrides=sets, flat_fleet=verb == "sim" and "--topology" not in words)
     assert len(files) > 25 and len(commands) > 25 and capsys.readouterr().err == ""

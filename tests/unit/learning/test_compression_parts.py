@@ -30,7 +30,9 @@ def advance(reference: ReferenceModel, size_bytes: int) -> None:
 
 
 @pytest.mark.parametrize(("size_bytes", "kept"), [(1, MAX_KEPT_CHANGES), (300, 3), (5000, 1)])
-def test_a_receiver_gets_the_changes_that_it_lacks_while_they_are_few_and_smaller_than_the_model(size_bytes: int, kept: int):
+def test_a_receiver_gets_the_changes_that_it_lacks_while_they_are_few_and_smaller_than_the_model(
+    size_bytes: int, kept: int
+):
     reference = ReferenceModel.begin(Scheme("ternary", 0.1), *FIRST)
     for _ in range(99):
         advance(reference, size_bytes)
@@ -98,7 +100,9 @@ def test_the_first_call_of_a_root_that_has_fallen_back_settles_nothing_when_it_c
     receipts, residual = ReceiptTracker(), Residual()
     first = receipts.newest
     residual.apply_round_receipt(first, 0)
-    sent = residual.on_encoded(1, HeldModel(1, Handle("w")), {"coded": Handle("u"), "rest": Handle("e")}, {"mark": 5, "left": 1.0})
+    sent = residual.on_encoded(
+        1, HeldModel(1, Handle("w")), {"coded": Handle("u"), "rest": Handle("e")}, {"mark": 5, "left": 1.0}
+    )
     receipts.close_round(1, [(0, 1, 5)], 2)
     residual.apply_round_receipt(receipts.newest, 0)
     assert sent.status == "counted"

@@ -65,7 +65,9 @@ def test_a_longer_outage_loses_what_was_partly_sent_in_both_directions():
     net.cloud.bus.publish("down", bytes(100_000))
     net.kernel.run(100.0)
     assert net.worker.arrivals() == {}
-    assert net.cloud.arrivals() == pytest.approx({"will": 22.1}, abs=0.1), "one and a half keepalives after the agent connected"
+    assert net.cloud.arrivals() == pytest.approx({"will": 22.1}, abs=0.1), (
+        "one and a half keepalives after the agent connected"
+    )
     assert net.worker.times(Disconnected) == [13.0], "nothing was acknowledged for 8 s"
     assert 45.0 + net.link.schedule.handshake_s <= net.worker.times(Connected)[1] <= 48.0
     assert net.link.break_count == 1

@@ -19,7 +19,9 @@ TOPIC = "a/b"
 FRAME_BYTES = len(TOPIC) + 8
 """What the simulated broker counts beside the payload."""
 models = st.builds(
-    lambda rate, latency_s: LinkModel(up_bytes_s=rate, down_bytes_s=rate, latency_s=latency_s), st.floats(1e3, 1e9), st.floats(0.0, 0.5)
+    lambda rate, latency_s: LinkModel(up_bytes_s=rate, down_bytes_s=rate, latency_s=latency_s),
+    st.floats(1e3, 1e9),
+    st.floats(0.0, 0.5),
 )
 
 

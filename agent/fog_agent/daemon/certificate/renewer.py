@@ -54,7 +54,9 @@ def prepare_for_renewal(config: AgentConfig, state_dir: Path) -> AgentConfig:
         if not path.exists():
             _copy_configured_certificate(identity, path)
     except OSError as error:
-        log.warning("the certificate cannot be renewed before the next start: %s cannot be written: %s", path, error.strerror)
+        log.warning(
+            "the certificate cannot be renewed before the next start: %s cannot be written: %s", path, error.strerror
+        )
         return config
     return _with_certificate_path(config, identity, path)
 
@@ -101,7 +103,9 @@ class CertificateRenewer:
 
     def start_renewal(self, certificate: bytes) -> None:
         if (identity := self._identity) is not None and not (self._thread is not None and self._thread.is_alive()):
-            self._thread = threading.Thread(target=self._store, args=(identity, certificate), name="renewal", daemon=True)
+            self._thread = threading.Thread(
+                target=self._store, args=(identity, certificate), name="renewal", daemon=True
+            )
             self._thread.start()
 
     def _store(self, identity: IdentityConfig, certificate: bytes) -> None:
@@ -109,4 +113,11 @@ class CertificateRenewer:
 
 
 def _run_checker(action: str, identity: IdentityConfig, certificate: bytes) -> tuple[bytes, str | None]:
-    return run_module("fog_agent.daemon.certificate.checker", action, identity.ca, identity.certificate, identity.key, stdin=certificate)
+    return run_module(
+        "fog_agent.daemon.certificate.checker",
+        action,
+        identity.ca,
+        identity.certificate,
+        identity.key,
+        stdin=certificate,
+    )

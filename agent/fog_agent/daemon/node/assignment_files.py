@@ -50,7 +50,9 @@ class AssignmentFiles:
         except OSError:
             return StoredAssignments()
         tables = tuple(table for job in jobs if (table := self._read(job, DesiredJob)) is not None)
-        return StoredAssignments(tables, self._read(JOB_ENDS_FILE, tuple[JobEnd, ...]) or (), self._read(TERM_FILE, NonNegativeInt) or 0)
+        return StoredAssignments(
+            tables, self._read(JOB_ENDS_FILE, tuple[JobEnd, ...]) or (), self._read(TERM_FILE, NonNegativeInt) or 0
+        )
 
     def write_table(self, job: str, table: DesiredJob | None) -> str | None:
         """A table of None deletes the file. Returns why the change has failed, or None once it is durable."""

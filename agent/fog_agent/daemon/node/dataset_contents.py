@@ -22,7 +22,9 @@ class DatasetsInspected(Struct, frozen=True):
 def inspect_in_background(dataset_paths: Mapping[str, str], on_event: Callable[[DatasetsInspected], None]) -> None:
     """Open data sets in the background. sets: name -> path."""
     threading.Thread(
-        target=lambda: on_event(DatasetsInspected(tuple(inspect_datasets(dataset_paths, headers_only=True)))), name="data sets", daemon=True
+        target=lambda: on_event(DatasetsInspected(tuple(inspect_datasets(dataset_paths, headers_only=True)))),
+        name="data sets",
+        daemon=True,
     ).start()
 
 
@@ -32,7 +34,10 @@ def inspect_datasets(dataset_paths: Mapping[str, str], headers_only: bool = Fals
     headers: of images and large arrays nothing else is read, and errors quote no value, as the announcement needs it.
     """
     has_numpy = importlib.util.find_spec("numpy") is not None
-    return [_inspect_dataset(name, dataset_paths[name], headers_only) if has_numpy else DatasetContents(name) for name in sorted(dataset_paths)]
+    return [
+        _inspect_dataset(name, dataset_paths[name], headers_only) if has_numpy else DatasetContents(name)
+        for name in sorted(dataset_paths)
+    ]
 
 
 def _inspect_dataset(name: str, path: str, headers_only: bool) -> DatasetContents:

@@ -36,7 +36,11 @@ class _Sensor:
     def value(self) -> float | None:
         if (result := self._caller.take_result()) is not None:
             self._value = result.value
-            self.warning = f"the {self.name} is not reported, because its sensor cannot be read ({result.failure})" if result.failure else None
+            self.warning = (
+                f"the {self.name} is not reported, because its sensor cannot be read ({result.failure})"
+                if result.failure
+                else None
+            )
         return self._value
 
 
@@ -63,7 +67,10 @@ class NodeSampler:
     @property
     def warnings(self) -> dict[str, str | None]:
         """Subject -> what is wrong with its sensor, as of the last sample; None if nothing is."""
-        return {"energy": self.meter.warning, **{sensor.name: sensor.warning for sensor in (self._temperature, self._battery)}}
+        return {
+            "energy": self.meter.warning,
+            **{sensor.name: sensor.warning for sensor in (self._temperature, self._battery)},
+        }
 
     def battery(self) -> float | None:
         """Charge from 0 to 1; None if it is unknown."""
@@ -77,7 +84,9 @@ class NodeSampler:
         """Take a worker's sums. True: it was preparing, and these joules must leave with the same heartbeat, or they would count as training."""
         incarnation, totals = self._live_worker_totals.get(state.job, (state.incarnation, [0.0] * 4))
         if incarnation != state.incarnation:
-            self._exited_worker_totals = [exited_total + last for exited_total, last in zip(self._exited_worker_totals, totals, strict=True)]
+            self._exited_worker_totals = [
+                exited_total + last for exited_total, last in zip(self._exited_worker_totals, totals, strict=True)
+            ]
         current_totals = [
             state.counters.get("cpu_seconds", 0.0),
             float(state.sent.with_control),
@@ -85,7 +94,10 @@ class NodeSampler:
             state.counters.get(DISK_WRITTEN_COUNTER, 0.0),
         ]
         self._live_worker_totals[state.job] = (state.incarnation, current_totals)
-        previous_preparing_j, self._preparing_j[state.job] = self._preparing_j.get(state.job, 0.0), state.usage.preparing_j
+        previous_preparing_j, self._preparing_j[state.job] = (
+            self._preparing_j.get(state.job, 0.0),
+            state.usage.preparing_j,
+        )
         return previous_preparing_j != state.usage.preparing_j
 
     def sample(self, now: float, rss_by_job: dict[str, int]) -> NodeSample:
@@ -94,9 +106,19 @@ class NodeSampler:
             exited_total + sum(totals[i] for _, totals in self._live_worker_totals.values())
             for i, exited_total in enumerate(self._exited_worker_totals)
         )
-        daemon_usage = (time.process_time(), self._counters.get("ctl_sent_bytes", 0.0), self._counters.get("ctl_received_bytes", 0.0))
+        daemon_usage = (
+            time.process_time(),
+            self._counters.get("ctl_sent_bytes", 0.0),
+            self._counters.get("ctl_received_bytes", 0.0),
+        )
         data_counters = {
-            name: value for name, value in (("data_sent_bytes", sent), ("data_received_bytes", received), (DISK_WRITTEN_COUNTER, written)) if value
+            name: value
+            for name, value in (
+                ("data_sent_bytes", sent),
+                ("data_received_bytes", received),
+                (DISK_WRITTEN_COUNTER, written),
+            )
+            if value
         }
         self._temperature.start()
         self._battery.start()
@@ -118,6 +140,11 @@ class NodeSampler:
         }
         return NodeSample(
             gauges={name: value for name, value in readings.items() if value is not None},
-            counters={"cpu_seconds": cpu_s + daemon_usage[0], **data_counters, **self._counters, **self.meter.joules_by_use},
+            counters={
+                "cpu_seconds": cpu_s + daemon_usage[0],
+                **data_counters,
+                **self._counters,
+                **self.meter.joules_by_use,
+            },
             energy_j=joules_by_source,
         )

@@ -22,7 +22,10 @@ class PrivacyLedgerReader:
 
     def states(self) -> tuple[PrivacyLedgerState, ...]:
         try:
-            file_stats = {entry.name: (entry.stat().st_ctime_ns, entry.stat().st_size) for entry in os.scandir(self._ledgers.folder)}
+            file_stats = {
+                entry.name: (entry.stat().st_ctime_ns, entry.stat().st_size)
+                for entry in os.scandir(self._ledgers.folder)
+            }
         except OSError:
             file_stats = {}
         if file_stats != self._file_stats:
@@ -55,4 +58,6 @@ def create(config: AgentConfig, names: Sequence[str]) -> None:
             for path in (ledgers.folder, ledgers.path(name)) if os.geteuid() == 0 else ():
                 os.chown(path, state_folder.stat().st_uid, state_folder.stat().st_gid, follow_symlinks=False)
         except OSError as error:
-            raise ConfigError(f"cannot write {ledgers.path(name)}: {error.strerror}; run this as root, or as the agent's user") from None
+            raise ConfigError(
+                f"cannot write {ledgers.path(name)}: {error.strerror}; run this as root, or as the agent's user"
+            ) from None

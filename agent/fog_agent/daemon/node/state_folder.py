@@ -34,13 +34,19 @@ class JobPort(Struct, frozen=True):
     """`http.port` at the time; with another one the job gets a new port."""
 
 
-def assign_port(ports: Mapping[str, JobPort], job: str, base_port: int, serving_jobs: Collection[str]) -> dict[str, JobPort]:
+def assign_port(
+    ports: Mapping[str, JobPort], job: str, base_port: int, serving_jobs: Collection[str]
+) -> dict[str, JobPort]:
     """`ports` with one for `job`: its own, or the first that none of the jobs has that are `serving_jobs` on this node."""
     if job in ports and ports[job].configured == base_port:
         return dict(ports)
-    used_ports = {job_port.port for name, job_port in ports.items() if name in serving_jobs and job_port.configured == base_port}
+    used_ports = {
+        job_port.port for name, job_port in ports.items() if name in serving_jobs and job_port.configured == base_port
+    }
     port = next(port for port in (count(base_port) if base_port else iter(free_port, 0)) if port not in used_ports)
-    return {name: job_port for name, job_port in ports.items() if job_port.port != port} | {job: JobPort(port, base_port)}
+    return {name: job_port for name, job_port in ports.items() if job_port.port != port} | {
+        job: JobPort(port, base_port)
+    }
 
 
 class StateDir:
@@ -54,7 +60,9 @@ class StateDir:
             self._acquire_lock()
         except OSError as error:
             if error.errno not in DISK_FULL_ERRNOS:
-                raise ConfigError(f"state_dir: cannot use {folder}: {error.strerror}; choose a folder that this user may write") from None
+                raise ConfigError(
+                    f"state_dir: cannot use {folder}: {error.strerror}; choose a folder that this user may write"
+                ) from None
         try:
             self.submission_times = read_state(folder / SUBMISSION_TIMES_FILE, dict[str, float]) or {}
             """Job -> time of submission of the one whose files are here."""
@@ -76,7 +84,9 @@ class StateDir:
             lock.seek(0)
             owner = lock.read().decode(errors="replace").strip() or "?"
             lock.close()
-            raise Refused(f"{self.folder} is in use by the agent with pid {owner}; give each agent its own state_dir, or stop the other") from None
+            raise Refused(
+                f"{self.folder} is in use by the agent with pid {owner}; give each agent its own state_dir, or stop the other"
+            ) from None
         self._lock = lock
         with contextlib.suppress(OSError):  # the pid serves only the sentence above
             lock.truncate(0)
@@ -117,7 +127,10 @@ class StateDir:
     def port_for(self, job: str, base_port: int, serving_jobs: Collection[str]) -> int:
         """The HTTP port of a serving job, as `assign_port` chooses it. It survives this process, unless the disk is full."""
         self._ports = assign_port(
-            {name: job_port for name, job_port in self._ports.items() if name in self.submission_times}, job, base_port, serving_jobs
+            {name: job_port for name, job_port in self._ports.items() if name in self.submission_times},
+            job,
+            base_port,
+            serving_jobs,
         )
         with contextlib.suppress(OSError):
             self._write(self.folder / PORTS_FILE, self._ports)

@@ -42,7 +42,9 @@ class TrafficFile:
 
     def save_if_due(self, now: float, traffic: Traffic) -> None:
         """Write at the first call, and then only if enough has changed."""
-        changed = abs(traffic.month_bytes - self.traffic.month_bytes) >= MAX_UNSAVED_BYTES or traffic.day != self.traffic.day
+        changed = (
+            abs(traffic.month_bytes - self.traffic.month_bytes) >= MAX_UNSAVED_BYTES or traffic.day != self.traffic.day
+        )
         if self._last_save_attempt_at is None or (changed and now - self._last_save_attempt_at >= MIN_SAVE_INTERVAL_S):
             self._last_save_attempt_at = now
             self.save(traffic)

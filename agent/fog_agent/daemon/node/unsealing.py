@@ -22,10 +22,17 @@ class UnsealingFinished(Struct, frozen=True):
     """Why some pieces were not opened; None if all were."""
 
 
-def unseal_in_background(identity: IdentityConfig, state_dir: Path, digest: str, on_event: Callable[[UnsealingFinished], None]) -> None:
+def unseal_in_background(
+    identity: IdentityConfig, state_dir: Path, digest: str, on_event: Callable[[UnsealingFinished], None]
+) -> None:
     def work() -> None:
         output, failure = run_module(__name__, str(state_dir), digest, identity.ca, identity.certificate, identity.key)
-        on_event(UnsealingFinished(digest, f"its pieces cannot be opened: {failure}" if failure else output.decode(errors="replace") or None))
+        on_event(
+            UnsealingFinished(
+                digest,
+                f"its pieces cannot be opened: {failure}" if failure else output.decode(errors="replace") or None,
+            )
+        )
 
     threading.Thread(target=work, name="sealed pieces", daemon=True).start()
 
@@ -37,7 +44,9 @@ def _unseal(state_dir: str, digest: str, *identity: str) -> str | None:
     from fog_common.identity.keyring import Keyring
 
     try:
-        return open_spool(FolderFileStore.in_state_dir(Path(state_dir)), digest, ChunkOpener(Keyring.read(IdentityConfig(*identity))))
+        return open_spool(
+            FolderFileStore.in_state_dir(Path(state_dir)), digest, ChunkOpener(Keyring.read(IdentityConfig(*identity)))
+        )
     except ConfigError as error:
         return str(error)
 

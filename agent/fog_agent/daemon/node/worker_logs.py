@@ -45,16 +45,23 @@ class LogFile:
 
     def read_chunk(self, node: str, query: LogQuery, running: bool, share_private: bool = False) -> LogChunk:
         """The answer to a query, of at most MAX_LOG_CHUNK_BYTES. even_private: the node's owner shares logs that may quote private rows."""
-        chunk = self._read_chunk(node, query, running)  # first, because the mark is written before any line that needs it
+        chunk = self._read_chunk(
+            node, query, running
+        )  # first, because the mark is written before any line that needs it
         return (
-            chunk if share_private or not os.path.exists(self._private_marker_path) else LogChunk(node, query.request_id, refusal=PRIVATE_LOG_REFUSAL)
+            chunk
+            if share_private or not os.path.exists(self._private_marker_path)
+            else LogChunk(node, query.request_id, refusal=PRIVATE_LOG_REFUSAL)
         )
 
     def _read_chunk(self, node: str, query: LogQuery, running: bool) -> LogChunk:
         try:
             with contextlib.ExitStack() as stack:
                 files: dict[int, BinaryIO] = {}
-                for path in (self._path, self._rotated_path):  # in this order a rotation in between shows one file twice, and skips none
+                for path in (
+                    self._path,
+                    self._rotated_path,
+                ):  # in this order a rotation in between shows one file twice, and skips none
                     with contextlib.suppress(FileNotFoundError):
                         file = stack.enter_context(open(path, "rb"))
                         if first_line := _complete_lines(file.readline(MAX_LOG_CHUNK_BYTES)):
@@ -64,7 +71,15 @@ class LogFile:
                 if query.after is None:
                     return LogChunk(node, query.request_id, *_read_tail(files, query.lines), running=running)
                 text, end, has_more = _read_after(files, query.after)
-                return LogChunk(node, query.request_id, text, end, gap=query.after.file not in (0, *files), has_more=has_more, running=running)
+                return LogChunk(
+                    node,
+                    query.request_id,
+                    text,
+                    end,
+                    gap=query.after.file not in (0, *files),
+                    has_more=has_more,
+                    running=running,
+                )
         except OSError as error:
             return LogChunk(node, query.request_id, refusal=f"the file cannot be read: {error.strerror}")
 
@@ -89,7 +104,11 @@ def _read_after(files: dict[int, BinaryIO], cursor: LogCursor) -> tuple[bytes, L
     text = _complete_lines(data)
     if not text and cursor.file != newest:
         return _read_after(files, LogCursor(newest))
-    return text, LogCursor(cursor.file, cursor.offset + len(text)), cursor.file != newest or len(data) == MAX_LOG_CHUNK_BYTES
+    return (
+        text,
+        LogCursor(cursor.file, cursor.offset + len(text)),
+        cursor.file != newest or len(data) == MAX_LOG_CHUNK_BYTES,
+    )
 
 
 def _complete_lines(data: bytes) -> bytes:

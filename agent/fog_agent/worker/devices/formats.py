@@ -48,7 +48,9 @@ class JsonFormat(Struct, frozen=True, gc=False):
         if parsed.binary or any(parsed.outputs.values()):
             raise HttpError("bad_input", "a JSON request over MQTT has no binary outputs; send it in the binary form")
         if len(parsed.id) > MAX_ID_CHARS:  # the form stays in memory while the request is open
-            raise HttpError("bad_input", f"the id of a request over MQTT may have {MAX_ID_CHARS} characters, got {len(parsed.id)}")
+            raise HttpError(
+                "bad_input", f"the id of a request over MQTT may have {MAX_ID_CHARS} characters, got {len(parsed.id)}"
+            )
         request = InferRequest(parsed.inputs, parsed.id, 0, needed_outputs(parsed, signature), parsed.deadline_s)
         return JsonFormat(parsed.id, replace(parsed, inputs=(), parameters={})), request
 
@@ -67,28 +69,56 @@ class BinaryFormat(Struct, frozen=True, gc=False):
         """As JsonFormat.parse."""
         spec = signature.inputs[0]
         if len(payload) < REQUEST_HEADER.size:
-            raise HttpError("bad_input", f"a binary request begins with a header of {REQUEST_HEADER.size} bytes, got {len(payload)}")
-        if len(signature.inputs) > 1 or spec.datatype == "BYTES" or not spec.shape or min(spec.shape[1:], default=1) < 1:
-            raise HttpError("bad_input", "the binary form is for models with one input whose samples have a fixed size; send JSON")
+            raise HttpError(
+                "bad_input", f"a binary request begins with a header of {REQUEST_HEADER.size} bytes, got {len(payload)}"
+            )
+        if (
+            len(signature.inputs) > 1
+            or spec.datatype == "BYTES"
+            or not spec.shape
+            or min(spec.shape[1:], default=1) < 1
+        ):
+            raise HttpError(
+                "bad_input", "the binary form is for models with one input whose samples have a fixed size; send JSON"
+            )
         _, coding, deadline_ms, _ = REQUEST_HEADER.unpack_from(payload)
-        if coding == CODING_FILE and (signature.takes_media or payload.startswith(FILE_MAGIC_BYTES, REQUEST_HEADER.size)):
-            return self, InferRequest((media_tensor(payload[REQUEST_HEADER.size :], signature),), str(self.id or ""), deadline_s=deadline_ms / 1000)
+        if coding == CODING_FILE and (
+            signature.takes_media or payload.startswith(FILE_MAGIC_BYTES, REQUEST_HEADER.size)
+        ):
+            return self, InferRequest(
+                (media_tensor(payload[REQUEST_HEADER.size :], signature),),
+                str(self.id or ""),
+                deadline_s=deadline_ms / 1000,
+            )
         if coding != CODING_MODEL_DTYPE and (coding, spec.datatype) != (CODING_UINT8, "FP32"):
             raise HttpError(
-                "bad_input", f"the second byte must be {CODING_MODEL_DTYPE} ({spec.datatype}), or {CODING_UINT8} (one byte per value) if that is FP32"
+                "bad_input",
+                f"the second byte must be {CODING_MODEL_DTYPE} ({spec.datatype}), or {CODING_UINT8} (one byte per value) if that is FP32",
             )
         data, row_values = payload[REQUEST_HEADER.size :], prod(spec.shape[1:])
         row_bytes = row_values * (1 if coding == CODING_UINT8 else ITEM_BYTES[spec.datatype])
         rows, leftover_bytes = divmod(len(data), row_bytes)
         if leftover_bytes or not rows:
-            raise HttpError("bad_input", f"a sample has {row_bytes} bytes, got {len(data)} after the header; send whole samples")
+            raise HttpError(
+                "bad_input", f"a sample has {row_bytes} bytes, got {len(data)} after the header; send whole samples"
+            )
         if rows * row_values * ITEM_BYTES[spec.datatype] > limit_bytes:
             raise HttpError("too_large", f"the samples need more than {limit_bytes} bytes; send fewer at a time")
-        tensor = InferTensor(spec.name, spec.datatype, (rows, *spec.shape[1:]), _uint8_to_float32(data) if coding == CODING_UINT8 else data)
+        tensor = InferTensor(
+            spec.name,
+            spec.datatype,
+            (rows, *spec.shape[1:]),
+            _uint8_to_float32(data) if coding == CODING_UINT8 else data,
+        )
         return self, InferRequest((tensor,), str(self.id or ""), deadline_s=deadline_ms / 1000)
 
     def encode_answer(self, model: str, signature: Signature, answer: InferAnswer) -> bytes:
-        return b"".join([REPLY_HEADER.pack(BINARY_MARKER, 200, self.id, answer.version), *(tensor.data for tensor in answer.outputs)])
+        return b"".join(
+            [
+                REPLY_HEADER.pack(BINARY_MARKER, 200, self.id, answer.version),
+                *(tensor.data for tensor in answer.outputs),
+            ]
+        )
 
     def encode_error(self, error: HttpError) -> bytes:
         return REPLY_HEADER.pack(BINARY_MARKER, error.status, self.id, 0) + f"{error.reason}: {error}".encode()

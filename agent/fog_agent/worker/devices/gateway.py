@@ -42,12 +42,18 @@ class _PendingRequest(Struct, frozen=True, gc=False):
 
 class DeviceGateway:
     def __init__(
-        self, setup: WorkerSetup, model: str, host: Host, emit: Callable[[PublishReply | LogMessage | LogException | SubmitLabels], None]
+        self,
+        setup: WorkerSetup,
+        model: str,
+        host: Host,
+        emit: Callable[[PublishReply | LogMessage | LogException | SubmitLabels], None],
     ) -> None:
         self.kind = topics.infer_kind(model)
         self.feedback_kind = topics.feedback_kind(model)
         self.filters = tuple(
-            each for kind in (self.kind, self.feedback_kind) for each in topics.inbox_filters(setup.fleet, setup.site, setup.node, kind)
+            each
+            for kind in (self.kind, self.feedback_kind)
+            for each in topics.inbox_filters(setup.fleet, setup.site, setup.node, kind)
         )
         self.counters: dict[str, float] = {}
         """Of requests that the task has not seen, and of answers that could not be sent."""
@@ -82,12 +88,23 @@ class DeviceGateway:
         request_format, served_versions = detect_format(payload), self._host.served_versions
         try:
             if len(payload) > MAX_MESSAGE_BYTES:
-                remedy = "scale the image down, or send it by HTTP" if payload.startswith(IMAGE_MAGIC_BYTES) else "send fewer samples"
-                raise HttpError("too_large", f"the message has {len(payload)} bytes, at most {MAX_MESSAGE_BYTES} are accepted; {remedy}")
+                remedy = (
+                    "scale the image down, or send it by HTTP"
+                    if payload.startswith(IMAGE_MAGIC_BYTES)
+                    else "send fewer samples"
+                )
+                raise HttpError(
+                    "too_large",
+                    f"the message has {len(payload)} bytes, at most {MAX_MESSAGE_BYTES} are accepted; {remedy}",
+                )
             if not served_versions.default_version:
-                raise HttpError("not_ready", "the model is not loaded on this node; try again later, or ask another one")
+                raise HttpError(
+                    "not_ready", "the model is not loaded on this node; try again later, or ask another one"
+                )
             if self._pending_per_device[user] >= MAX_PENDING_PER_DEVICE:
-                raise HttpError("queue_full", f"{MAX_PENDING_PER_DEVICE} requests of {user} are open on this node; wait for a reply")
+                raise HttpError(
+                    "queue_full", f"{MAX_PENDING_PER_DEVICE} requests of {user} are open on this node; wait for a reply"
+                )
             signature = served_versions.signatures[served_versions.default_version]
             request_format, request = request_format.parse(payload, signature, served_versions.max_request_bytes)
         except Exception as error:
@@ -128,7 +145,10 @@ class DeviceGateway:
             tensor_bytes(answer.outputs) > MAX_MESSAGE_BYTES
             or len(payload := request.format.encode_answer(self._model, request.signature, answer)) > limit
         ):
-            raise HttpError("too_large", f"the answer is longer than the {limit} bytes of a message; send fewer samples, or name fewer outputs")
+            raise HttpError(
+                "too_large",
+                f"the answer is longer than the {limit} bytes of a message; send fewer samples, or name fewer outputs",
+            )
         return payload
 
     def send_reply(self, user: str, payload: bytes) -> None:
@@ -142,9 +162,7 @@ class DeviceGateway:
         count_request(self.counters, "unauthorized")
         self._unauthorised_count += 1
         if self._unauthorised_count.bit_count() == 1:
-            text = (
-                f"requests without the right infer are dropped last={printable(user, 40)} so_far={self._unauthorised_count}; see `fogctl device add`"
-            )
+            text = f"requests without the right infer are dropped last={printable(user, 40)} so_far={self._unauthorised_count}; see `fogctl device add`"
             self._emit(LogMessage(text, warning=True))
 
     def _to_http_error(self, error: Exception) -> HttpError:
@@ -156,7 +174,8 @@ class DeviceGateway:
         if self._internal_error_count.bit_count() == 1:
             self._emit(
                 LogException(
-                    f"error {self._internal_error_count} in the request of a device", RuntimeError(error_type).with_traceback(error.__traceback__)
+                    f"error {self._internal_error_count} in the request of a device",
+                    RuntimeError(error_type).with_traceback(error.__traceback__),
                 )
             )
         return HttpError("failed", f"internal error on the node ({error_type}); the worker's log has the details")

@@ -24,7 +24,9 @@ ACCEPT_PAUSE_S: Final = 0.1
 
 
 class Acceptor:
-    def __init__(self, uvicorn_config: Config, config: HttpConfig, tls: ssl.SSLContext | None, on_error: Callable[[str], None]) -> None:
+    def __init__(
+        self, uvicorn_config: Config, config: HttpConfig, tls: ssl.SSLContext | None, on_error: Callable[[str], None]
+    ) -> None:
         """on_error: see HttpConnection."""
         self._uvicorn_config, self._config, self._tls, self._on_error = uvicorn_config, config, tls, on_error
         self._state = ServerState()
@@ -60,13 +62,19 @@ class Acceptor:
         """Whether a further connection may be opened. Silent clients give way, so that they cannot lock others out."""
         if len(self._connection_tasks) < self._config.max_connections:
             return True
-        oldest = min((each for each in self._connection_tasks if each.is_waiting_for_client), key=lambda each: each.waiting_since, default=None)
+        oldest = min(
+            (each for each in self._connection_tasks if each.is_waiting_for_client),
+            key=lambda each: each.waiting_since,
+            default=None,
+        )
         if oldest is not None:
             self._connection_tasks.pop(oldest).cancel()
         return oldest is not None
 
     def _reject_client(self, client: socket.socket) -> None:
-        error = HttpError("queue_full", f"all {self._config.max_connections} connections are busy (http.max_connections); try again")
+        error = HttpError(
+            "queue_full", f"all {self._config.max_connections} connections are busy (http.max_connections); try again"
+        )
         self._on_error(error.reason)
         with client, contextlib.suppress(OSError):
             if self._tls is None:
@@ -82,7 +90,11 @@ class Acceptor:
                 await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, client, ssl=self._tls)
             while (
                 not connection.lost.is_set()
-                and (remaining_s := timeout_s - (time.monotonic() - connection.waiting_since if connection.is_waiting_for_client else 0)) > 0
+                and (
+                    remaining_s := timeout_s
+                    - (time.monotonic() - connection.waiting_since if connection.is_waiting_for_client else 0)
+                )
+                > 0
             ):
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(remaining_s):

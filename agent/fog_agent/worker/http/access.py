@@ -38,9 +38,13 @@ def bearer_token(config: HttpConfig, key: str = "token_file") -> bytes:
         return b""
     token = read_credential(file, f"http.{key}").strip()
     if not re.fullmatch(rf"[!-~]{{{MIN_TOKEN_LENGTH},1000}}", token):
-        raise ConfigError(f"http.{key}: {file} must hold one word of {MIN_TOKEN_LENGTH} to 1000 ASCII characters; `openssl rand -hex 32` makes one")
+        raise ConfigError(
+            f"http.{key}: {file} must hold one word of {MIN_TOKEN_LENGTH} to 1000 ASCII characters; `openssl rand -hex 32` makes one"
+        )
     if key != "token_file" and token.encode() == bearer_token(config):
-        raise ConfigError(f"http.{key}: every client of the model has this token, and could read the captured examples; make another")
+        raise ConfigError(
+            f"http.{key}: every client of the model has this token, and could read the captured examples; make another"
+        )
     return token.encode()
 
 
@@ -62,17 +66,25 @@ def listen(config: HttpConfig) -> socket.socket:
     """A listening socket. PortInUse, or ConfigError for any other obstacle."""
     family = socket.AF_INET6 if ":" in config.host else socket.AF_INET
     try:
-        return socket.create_server((config.host, config.port), family=family, dualstack_ipv6=config.host == "::" and socket.has_dualstack_ipv6())
+        return socket.create_server(
+            (config.host, config.port),
+            family=family,
+            dualstack_ipv6=config.host == "::" and socket.has_dualstack_ipv6(),
+        )
     except OSError as error:
         where = f"port {config.port} of {config.host}"
         if error.errno == errno.EADDRINUSE:
             raise PortInUse(f"{where} is in use; end the program that has it, or choose another http.port") from None
-        raise ConfigError(f"cannot listen on {where}: {os.strerror(error.errno or 0)}; correct http.host or http.port") from None
+        raise ConfigError(
+            f"cannot listen on {where}: {os.strerror(error.errno or 0)}; correct http.host or http.port"
+        ) from None
 
 
 def server_url(config: HttpConfig, port: int) -> str:
     """Without a path. A server on all addresses is named by the machine's name."""
     host = f"[{config.host}]" if ":" in config.host else config.host
-    if ipaddress.ip_address(config.host).is_unspecified and re.fullmatch(r"[A-Za-z0-9._-]{1,253}", name := socket.gethostname()):
+    if ipaddress.ip_address(config.host).is_unspecified and re.fullmatch(
+        r"[A-Za-z0-9._-]{1,253}", name := socket.gethostname()
+    ):
         host = name
     return f"{'https' if config.tls_cert else 'http'}://{host}:{port}"

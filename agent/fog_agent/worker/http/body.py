@@ -77,7 +77,9 @@ class RequestBody:
         except TimeoutError:
             if self._is_waiting_for_budget:
                 raise _budget_exhausted_error() from None
-            raise HttpError("deadline", f"the body did not arrive within {self._config.client_timeout_s:g} s", 408) from None
+            raise HttpError(
+                "deadline", f"the body did not arrive within {self._config.client_timeout_s:g} s", 408
+            ) from None
         except zlib.error:
             raise HttpError("bad_input", f"the body is not one whole {encoding.decode()} stream") from None
         return bytes(body)
@@ -85,7 +87,10 @@ class RequestBody:
     def reserve(self, size_bytes: int) -> None:
         """Count the bytes of a response. HttpError if other requests leave no room for them."""
         self._add_held_bytes(size_bytes)
-        if SMALL_BODY_BYTES < self._held_bytes < self._budget.held_bytes and self._budget.held_bytes > BUDGET_IN_MAX_BODIES * self._limit_bytes:
+        if (
+            SMALL_BODY_BYTES < self._held_bytes < self._budget.held_bytes
+            and self._budget.held_bytes > BUDGET_IN_MAX_BODIES * self._limit_bytes
+        ):
             raise _budget_exhausted_error()
 
     def release(self) -> None:

@@ -64,7 +64,9 @@ class _Parser(HttpRequestParser):
     def __init__(self, connection: HttpConnection) -> None:
         super().__init__(connection)
         if hasattr(self, "set_dangerous_leniencies"):
-            self.set_dangerous_leniencies(lenient_data_after_close=True)  # as uvicorn does, so that a last request gets its answer
+            self.set_dangerous_leniencies(
+                lenient_data_after_close=True
+            )  # as uvicorn does, so that a last request gets its answer
 
     def feed_data(self, data: bytes) -> None:  # type: ignore[override]
         try:
@@ -112,25 +114,38 @@ class HttpConnection(HttpToolsProtocol):
         self._header_bytes += len(data)
         super().data_received(data)
         while self._head_to_reparse:
-            data, self._head_to_reparse, self.parser = self._head_to_reparse + self.parser.bytes_after_upgrade, b"", _Parser(self)
+            data, self._head_to_reparse, self.parser = (
+                self._head_to_reparse + self.parser.bytes_after_upgrade,
+                b"",
+                _Parser(self),
+            )
             super().data_received(data)
         if self._header_bytes > MAX_HEADER_BYTES or len(self.headers or ()) > MAX_HEADERS:
             self._close_with_error(_headers_too_large_error())
 
     def on_headers_complete(self) -> None:
         is_too_long = (
-            self._header_bytes > MAX_HEADER_BYTES and len(self.url) + sum(len(name) + len(value) for name, value in self.headers) > MAX_HEADER_BYTES
+            self._header_bytes > MAX_HEADER_BYTES
+            and len(self.url) + sum(len(name) + len(value) for name, value in self.headers) > MAX_HEADER_BYTES
         )
         if is_too_long or len(self.headers) > MAX_HEADERS:
             self._error = _headers_too_large_error()
         elif len(self.pipeline) >= MAX_PIPELINED_REQUESTS:
-            self._error = HttpError("queue_full", f"more than {MAX_PIPELINED_REQUESTS} requests wait on this connection")
+            self._error = HttpError(
+                "queue_full", f"more than {MAX_PIPELINED_REQUESTS} requests wait on this connection"
+            )
         if self._error is not None:
             raise self._error  # the parser stops, and uvicorn calls send_400_response
         self._header_bytes = 0
         if self.parser.should_upgrade() and self.parser.get_method() != b"CONNECT":
-            request_line = b"%b %b HTTP/%b" % (self.parser.get_method(), self.url, self.parser.get_http_version().encode())
-            self._head_to_reparse = b"\r\n".join([request_line, *(b"%b: %b" % header for header in self.headers if header[0] != b"upgrade"), b"\r\n"])
+            request_line = b"%b %b HTTP/%b" % (
+                self.parser.get_method(),
+                self.url,
+                self.parser.get_http_version().encode(),
+            )
+            self._head_to_reparse = b"\r\n".join(
+                [request_line, *(b"%b: %b" % header for header in self.headers if header[0] != b"upgrade"), b"\r\n"]
+            )
         else:
             super().on_headers_complete()
 
@@ -165,4 +180,6 @@ class HttpConnection(HttpToolsProtocol):
 
 
 def _headers_too_large_error() -> HttpError:
-    return HttpError("too_large", f"a request may have at most {MAX_HEADER_BYTES} bytes of headers and {MAX_HEADERS} headers", 431)
+    return HttpError(
+        "too_large", f"a request may have at most {MAX_HEADER_BYTES} bytes of headers and {MAX_HEADERS} headers", 431
+    )

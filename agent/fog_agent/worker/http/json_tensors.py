@@ -73,7 +73,9 @@ def json_values(text: bytes, shape: Sequence[int]) -> list[Any]:
     count = prod(shape)
     if not text.startswith(b"["):
         raise ValueError("`data` must be an array")
-    if len(_STRING.sub(b"", text).translate(None, _NON_STRUCTURAL_BYTES)) > (2 * len(shape) + 1) * count + 1000:  # before objects are made of them
+    if (
+        len(_STRING.sub(b"", text).translate(None, _NON_STRUCTURAL_BYTES)) > (2 * len(shape) + 1) * count + 1000
+    ):  # before objects are made of them
         raise ValueError(f"`data` has more values than the {count} that the shape {list(shape)} needs")
     try:
         values: list[Any] = msgspec.json.decode(text)
@@ -110,7 +112,10 @@ def to_json(tensor: InferTensor) -> msgspec.Raw:
 
 def argmax_rows(scores: InferTensor) -> list[int]:
     """The first column with the largest value in each row of a matrix."""
-    return [row.index(max(row)) for row in struct.iter_unpack(f"<{scores.shape[1]}{struct_code(scores.datatype)}", scores.data)]
+    return [
+        row.index(max(row))
+        for row in struct.iter_unpack(f"<{scores.shape[1]}{struct_code(scores.datatype)}", scores.data)
+    ]
 
 
 def _is_nested_as(structure: bytes, shape: Sequence[int]) -> bool:

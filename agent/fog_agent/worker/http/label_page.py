@@ -33,10 +33,21 @@ MAX_SHOWN_CURVES: Final = 16
 
 def label_page() -> Response:
     text = Path(__file__).with_name("label_page.html").read_text(encoding="utf-8")
-    csp_rules = ["default-src 'none'", "connect-src 'self'", "img-src data:", "media-src data:", "form-action 'none'", "frame-ancestors 'none'"]
+    csp_rules = [
+        "default-src 'none'",
+        "connect-src 'self'",
+        "img-src data:",
+        "media-src data:",
+        "form-action 'none'",
+        "frame-ancestors 'none'",
+    ]
     for tag, content in re.findall(r"<(style|script)>(.*?)</\1>", text, re.DOTALL):
         csp_rules.append(f"{tag}-src 'sha256-{base64.b64encode(hashlib.sha256(content.encode()).digest()).decode()}'")
-    return Response(text, headers={"content-security-policy": "; ".join([*csp_rules, "require-trusted-types-for 'script'"])}, media_type="text/html")
+    return Response(
+        text,
+        headers={"content-security-policy": "; ".join([*csp_rules, "require-trusted-types-for 'script'"])},
+        media_type="text/html",
+    )
 
 
 def next_example(store: CaptureStore, body: bytes) -> bytes:
@@ -54,7 +65,9 @@ def next_example(store: CaptureStore, body: bytes) -> bytes:
         columns = {spec.name: served_columns for spec, served_columns in column_inputs(signature)}
         rows = {each.name: tensor_array(each)[0, ...] for each in inputs_by_key[keys[0]]}
         inputs = [
-            _render_declared_media(row, signature.declared_input) if signature.declared_input else _render_input(row, columns.get(name, ()))
+            _render_declared_media(row, signature.declared_input)
+            if signature.declared_input
+            else _render_input(row, columns.get(name, ()))
             for name, row in rows.items()
         ]
         reply |= {"key": keys[0], "classes": signature.classes, "inputs": inputs}
@@ -67,14 +80,18 @@ def _render_declared_media(row: np.ndarray[Any, Any], declared: DeclaredImage | 
         return _render_input(unscaled_pixels(row, declared).round().clip(0, 255).astype(np.uint8), ())
     with wave.open(file := BytesIO(), "wb") as writer:
         writer.setparams((1, 2, declared.rate, 0, "NONE", ""))
-        writer.writeframes((row.astype(float) * (32768 / -declared.scale[0])).round().clip(-32768, 32767).astype("<i2").tobytes())
+        writer.writeframes(
+            (row.astype(float) * (32768 / -declared.scale[0])).round().clip(-32768, 32767).astype("<i2").tobytes()
+        )
     return {"wav": file.getvalue()}
 
 
 def _render_input(row: np.ndarray[Any, Any], columns: Sequence[ServedColumn]) -> dict[str, Any]:
     """An image as RGB bytes, a window as curves, and anything else as named values."""
     if row.dtype != object and row.ndim == 3 and {1, 3} & {row.shape[0], row.shape[2]}:
-        pixels = np.nan_to_num((np.moveaxis(row, 0, 2) if row.shape[0] in (1, 3) else row).astype(float), posinf=0, neginf=0)
+        pixels = np.nan_to_num(
+            (np.moveaxis(row, 0, 2) if row.shape[0] in (1, 3) else row).astype(float), posinf=0, neginf=0
+        )
         if row.dtype != np.uint8 or pixels.max() <= 16:
             pixels = (pixels - pixels.min()) * 255 / (np.ptp(pixels) or 1)
         return {
@@ -84,5 +101,14 @@ def _render_input(row: np.ndarray[Any, Any], columns: Sequence[ServedColumn]) ->
         }
     columns = columns or [ServedColumn(str(index) if row.size > 1 else "") for index in range(MAX_SHOWN_VALUES)]
     if row.dtype != object and row.ndim == 2:
-        return {"curves": [(column.name, values) for column, values in zip(columns, row[:MAX_SHOWN_CURVES].tolist(), strict=False)]}
-    return {"values": [(column.name, column.kind, value) for column, value in zip(columns, row.ravel()[:MAX_SHOWN_VALUES].tolist(), strict=False)]}
+        return {
+            "curves": [
+                (column.name, values) for column, values in zip(columns, row[:MAX_SHOWN_CURVES].tolist(), strict=False)
+            ]
+        }
+    return {
+        "values": [
+            (column.name, column.kind, value)
+            for column, value in zip(columns, row.ravel()[:MAX_SHOWN_VALUES].tolist(), strict=False)
+        ]
+    }

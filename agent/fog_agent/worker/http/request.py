@@ -22,9 +22,22 @@ from fog_agent.worker.http.json_tensors import binary_values, from_json, json_va
 from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.serving.deployment import Datatype, ServedColumn, Signature, TensorSpec
 from fog_common.wire.types import MAX_ITEMS, MAX_SAFE_INTEGER, Dims, NonNegativeInt, ShortStr
-from fog_learning.data.requests.served_columns import column_inputs, convert_cells, is_keyed_by_column, missing_columns_problem, shape_matches
+from fog_learning.data.requests.served_columns import (
+    column_inputs,
+    convert_cells,
+    is_keyed_by_column,
+    missing_columns_problem,
+    shape_matches,
+)
 from fog_learning.serving.inference.checks import FILE_MAGIC_BYTES, HOW_TO_DECLARE, IMAGE_MAGIC_BYTES, ITEM_BYTES
-from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, MAX_TEXTS, InferTensor, pack_bytes, pack_texts, unpack_bytes
+from fog_learning.serving.inference.messages import (
+    MAX_TENSOR_BYTES,
+    MAX_TEXTS,
+    InferTensor,
+    pack_bytes,
+    pack_texts,
+    unpack_bytes,
+)
 
 MAX_COLUMN_VALUES: Final = 200_000
 """Values of a request by name. Each becomes an object, on the thread of the server."""
@@ -38,7 +51,9 @@ class RequestColumn(NamedTuple):
     """In row-major order."""
 
 
-def join_columns(spec: TensorSpec, columns: Sequence[ServedColumn], request_columns: Mapping[str, RequestColumn]) -> InferTensor:
+def join_columns(
+    spec: TensorSpec, columns: Sequence[ServedColumn], request_columns: Mapping[str, RequestColumn]
+) -> InferTensor:
     """One input of the model. posted: has all its columns. ValueError, without a value in it."""
     first_name = columns[0].name
     rows, *cell_shape = shape = _checked_column_shape(spec, first_name, request_columns[first_name].shape)
@@ -47,21 +62,39 @@ def join_columns(spec: TensorSpec, columns: Sequence[ServedColumn], request_colu
             raise ValueError(
                 f"column {column.name!r} has shape {list(request_columns[column.name].shape)}, but {first_name!r} has {list(request_columns[first_name].shape)}"
             )
-    values_per_cell, values = prod(cell_shape), [convert_cells(request_columns[column.name].values, column) for column in columns]
+    values_per_cell, values = (
+        prod(cell_shape),
+        [convert_cells(request_columns[column.name].values, column) for column in columns],
+    )
     chunks = (
         zip(*values, strict=True)
         if values_per_cell == 1
-        else (each[offset : offset + values_per_cell] for offset in range(0, rows * values_per_cell, values_per_cell) for each in values)
+        else (
+            each[offset : offset + values_per_cell]
+            for offset in range(0, rows * values_per_cell, values_per_cell)
+            for each in values
+        )
     )
-    return InferTensor(spec.name, spec.datatype, (rows, len(columns), *cell_shape), _pack_values(spec, list(chain.from_iterable(chunks))))
+    return InferTensor(
+        spec.name,
+        spec.datatype,
+        (rows, len(columns), *cell_shape),
+        _pack_values(spec, list(chain.from_iterable(chunks))),
+    )
 
 
 def _checked_column_shape(spec: TensorSpec, name: str, request_shape: tuple[int, ...]) -> tuple[int, ...]:
     """That of the input without its axis of columns."""
     expected_shape = (*spec.shape[:1], *spec.shape[2:])
-    shape = request_shape[:1] + request_shape[2:] if len(request_shape) == len(spec.shape) and request_shape[1:2] == (1,) else request_shape
+    shape = (
+        request_shape[:1] + request_shape[2:]
+        if len(request_shape) == len(spec.shape) and request_shape[1:2] == (1,)
+        else request_shape
+    )
     if not shape_matches(shape, expected_shape):
-        raise ValueError(f"column {name!r} has shape {list(request_shape)}, the model takes {list(expected_shape)}, where -1 is any length")
+        raise ValueError(
+            f"column {name!r} has shape {list(request_shape)}, the model takes {list(expected_shape)}, where -1 is any length"
+        )
     return shape
 
 
@@ -80,7 +113,9 @@ JSON_LENGTH_HEADER: Final = "Inference-Header-Content-Length"
 MAX_STRINGS: Final = 20_000
 """Keys and strings of a request. With MAX_SHAPE_BYTES they bound the objects that decoding makes: the decoder checks a length only afterwards."""
 MAX_SHAPE_BYTES: Final = 2000
-HttpParameters = Annotated[dict[ShortStr, bool | int | float | Annotated[str, Meta(max_length=4096)] | None], Meta(max_length=100)]
+HttpParameters = Annotated[
+    dict[ShortStr, bool | int | float | Annotated[str, Meta(max_length=4096)] | None], Meta(max_length=100)
+]
 
 
 class _InputParameters(Struct, gc=False):
@@ -136,7 +171,10 @@ _DATATYPES: Final[dict[str, Datatype]] = {name: name for name in ITEM_BYTES}
 
 
 def parse_request(
-    body: bytes, json_length: bytes | None = None, limit_bytes: int = MAX_TENSOR_BYTES, signature: Signature | None = None
+    body: bytes,
+    json_length: bytes | None = None,
+    limit_bytes: int = MAX_TENSOR_BYTES,
+    signature: Signature | None = None,
 ) -> ParsedRequest:
     """json_length: the header JSON_LENGTH_HEADER, if there is one. limit_bytes: of all tensors. signature: of the model, whose columns may be named.
 
@@ -154,8 +192,12 @@ def parse_request(
                 'the body is a JSON list; send {"inputs": [{"name": "input", "datatype": "BYTES", "shape": [N], "data": THAT_LIST}]}'
             )
         return ParsedRequest((media_tensor(body, signature),), "", {}, {}, False, 0.0)
-    if json_length is not None and not (json_length.isdigit() and len(json_length) < 20 and 0 < int(json_length) <= len(body)):
-        raise _bad_input_error(f"{JSON_LENGTH_HEADER} must be the length of the JSON with which the body of {len(body)} bytes begins")
+    if json_length is not None and not (
+        json_length.isdigit() and len(json_length) < 20 and 0 < int(json_length) <= len(body)
+    ):
+        raise _bad_input_error(
+            f"{JSON_LENGTH_HEADER} must be the length of the JSON with which the body of {len(body)} bytes begins"
+        )
     offset = len(body) if json_length is None else int(json_length)
     request, inputs, total_bytes, total_cells = _decode_request(body[:offset]), [], 0, 0
     column_names, columns = _named_columns(request, signature), {}
@@ -164,7 +206,10 @@ def parse_request(
             datatype, shape = _datatype_and_shape(request_input)
             size = prod(shape) * ITEM_BYTES[datatype]
             if (total_bytes := total_bytes + size) > limit_bytes:
-                raise HttpError("too_large", f"the shapes of the inputs need more than {limit_bytes} bytes; send fewer samples at a time")
+                raise HttpError(
+                    "too_large",
+                    f"the shapes of the inputs need more than {limit_bytes} bytes; send fewer samples at a time",
+                )
             data = None
             if (declared_bytes := _binary_data_size(request_input, size, len(body) - offset)) is not None:
                 data, offset = body[offset : offset + declared_bytes], offset + declared_bytes
@@ -172,8 +217,15 @@ def parse_request(
                 data = _from_base64(_json_data(request_input, datatype, shape, False), prod(shape))
             if signature is not None and request_input.name in column_names:
                 if (total_cells := total_cells + prod(shape)) > MAX_COLUMN_VALUES:
-                    raise HttpError("too_large", f"columns by name may have {MAX_COLUMN_VALUES} values; send fewer samples at a time")
-                values = json_values(bytes(request_input.data), shape) if data is None else binary_values(data, datatype, prod(shape))
+                    raise HttpError(
+                        "too_large",
+                        f"columns by name may have {MAX_COLUMN_VALUES} values; send fewer samples at a time",
+                    )
+                values = (
+                    json_values(bytes(request_input.data), shape)
+                    if data is None
+                    else binary_values(data, datatype, prod(shape))
+                )
                 columns[request_input.name] = RequestColumn(shape, values)
             elif (
                 signature is None
@@ -183,14 +235,19 @@ def parse_request(
                 allows_missing = signature is not None and bool(signature.columns)
                 inputs.append(
                     InferTensor(
-                        request_input.name, datatype, shape, _json_data(request_input, datatype, shape, allows_missing) if data is None else data
+                        request_input.name,
+                        datatype,
+                        shape,
+                        _json_data(request_input, datatype, shape, allows_missing) if data is None else data,
                     )
                 )
         except ValueError as error:
             raise _bad_input_error(f"input {request_input.name!r}: {error}") from None
     if signature is not None and column_names:
         try:
-            inputs[:0] = [join_columns(spec, input_columns, columns) for spec, input_columns in column_inputs(signature)]
+            inputs[:0] = [
+                join_columns(spec, input_columns, columns) for spec, input_columns in column_inputs(signature)
+            ]
         except ValueError as error:
             raise _bad_input_error(str(error)) from None
     if offset < len(body):
@@ -198,15 +255,31 @@ def parse_request(
     parameters = request.parameters or {}
     if not isinstance(binary := parameters.get("binary_data_output", False), bool):
         raise _bad_input_error("parameter binary_data_output must be true or false")
-    deadline_s = _non_negative_parameter(parameters, "deadline_s") or _non_negative_parameter(parameters, "timeout") / 1e6
-    return ParsedRequest(tuple(inputs), request.id or "", parameters, _requested_outputs(request, binary), binary, deadline_s, bool(column_names))
+    deadline_s = (
+        _non_negative_parameter(parameters, "deadline_s") or _non_negative_parameter(parameters, "timeout") / 1e6
+    )
+    return ParsedRequest(
+        tuple(inputs),
+        request.id or "",
+        parameters,
+        _requested_outputs(request, binary),
+        binary,
+        deadline_s,
+        bool(column_names),
+    )
 
 
 def media_tensor(content: bytes, signature: Signature) -> InferTensor:
     """The input of a request that is nothing but one file or one text. HttpError if the model takes no such thing."""
-    is_file = content.startswith(IMAGE_MAGIC_BYTES) or (content.startswith(FILE_MAGIC_BYTES) and content[8:12] == b"WAVE")
+    is_file = content.startswith(IMAGE_MAGIC_BYTES) or (
+        content.startswith(FILE_MAGIC_BYTES) and content[8:12] == b"WAVE"
+    )
     if not signature.takes_files and (is_file or not signature.text):
-        takes = "text" if signature.text else f"numbers, since it was not trained on image files and declares none; {HOW_TO_DECLARE}"
+        takes = (
+            "text"
+            if signature.text
+            else f"numbers, since it was not trained on image files and declares none; {HOW_TO_DECLARE}"
+        )
         raise _bad_input_error(f"the request is a file, but the model takes {takes}")
     return InferTensor(signature.inputs[0].name, "BYTES", (1,), pack_bytes([content.removeprefix(BOM_UTF8)]))
 
@@ -214,7 +287,10 @@ def media_tensor(content: bytes, signature: Signature) -> InferTensor:
 def _from_base64(data: bytes, count: int) -> bytes:
     """Line breaks and the prefix of a data URL are allowed. ValueError."""
     try:
-        return pack_bytes(b64decode(text.rpartition(b"base64,")[2].translate(None, b"\r\n"), validate=True) for text in unpack_bytes(data, count))
+        return pack_bytes(
+            b64decode(text.rpartition(b"base64,")[2].translate(None, b"\r\n"), validate=True)
+            for text in unpack_bytes(data, count)
+        )
     except ValueError:
         raise ValueError("an image or a recording in JSON must be its file in base64") from None
 
@@ -250,18 +326,28 @@ def _json_data(request_input: _Input, datatype: Datatype, shape: tuple[int, ...]
 
 def _decode_request(text: bytes) -> _Request:
     if len(text) > 2 * MAX_STRINGS and text.count(b'"') > 2 * MAX_STRINGS:
-        raise _bad_input_error(f"the request has more than {MAX_STRINGS} keys and strings; send fewer samples at a time, or strings as binary data")
+        raise _bad_input_error(
+            f"the request has more than {MAX_STRINGS} keys and strings; send fewer samples at a time, or strings as binary data"
+        )
     try:
         return _REQUEST_DECODER.decode(text.removeprefix(BOM_UTF8))
     except msgspec.ValidationError as error:
-        raise _bad_input_error(f'{error}; a request is {{"inputs": [{{"name": …, "shape": […], "datatype": …, "data": […]}}]}}') from None
+        raise _bad_input_error(
+            f'{error}; a request is {{"inputs": [{{"name": …, "shape": […], "datatype": …, "data": […]}}]}}'
+        ) from None
     except (RecursionError, UnicodeError):
         raise _bad_input_error("the JSON is nested too deeply, or is not UTF-8") from None
     except msgspec.DecodeError as error:
         if b"NaN" in text or b"Infinity" in text:
             raise _bad_input_error("JSON has no NaN or infinity; a model that takes them needs binary data") from None
-        hint = f"; binary data needs the header {JSON_LENGTH_HEADER}" if b"binary_data_size" in text else "; `fogctl infer` sends files"
-        raise _bad_input_error(f"the body is not JSON ({str(error).removeprefix('JSON is malformed: ')}){hint}") from None
+        hint = (
+            f"; binary data needs the header {JSON_LENGTH_HEADER}"
+            if b"binary_data_size" in text
+            else "; `fogctl infer` sends files"
+        )
+        raise _bad_input_error(
+            f"the body is not JSON ({str(error).removeprefix('JSON is malformed: ')}){hint}"
+        ) from None
 
 
 def _datatype_and_shape(request_input: _Input) -> tuple[Datatype, tuple[int, ...]]:

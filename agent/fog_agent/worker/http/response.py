@@ -25,7 +25,11 @@ COLUMN_ORDER_PARAMETER: Final = "column_order"
 
 
 def model_metadata(served_versions: ServedVersions, signature: Signature) -> dict[str, Any]:
-    class_outputs = [{"name": CLASS_OUTPUT, "datatype": "BYTES", "shape": signature.outputs[0].shape[:1]}] if _has_class_output(signature) else []
+    class_outputs = (
+        [{"name": CLASS_OUTPUT, "datatype": "BYTES", "shape": signature.outputs[0].shape[:1]}]
+        if _has_class_output(signature)
+        else []
+    )
     parameters = {
         "classes": signature.classes,
         "features": signature.features,
@@ -48,8 +52,13 @@ def model_metadata(served_versions: ServedVersions, signature: Signature) -> dic
 def needed_outputs(request: ParsedRequest, signature: Signature) -> tuple[str, ...]:
     """The model's own outputs of which the response is made; (): all. HttpError if FP16 is wanted as JSON."""
     for spec in signature.outputs:
-        if spec.datatype == "FP16" and not (request.outputs.get(spec.name, True) if request.outputs else request.binary):
-            raise HttpError("bad_input", f"output {spec.name!r} is FP16, which comes as binary data only; set the parameter binary_data_output")
+        if spec.datatype == "FP16" and not (
+            request.outputs.get(spec.name, True) if request.outputs else request.binary
+        ):
+            raise HttpError(
+                "bad_input",
+                f"output {spec.name!r} is FP16, which comes as binary data only; set the parameter binary_data_output",
+            )
     if CLASS_OUTPUT in request.outputs and _has_class_output(signature):
         source = signature.label.output if signature.label else signature.outputs[0].name
         return tuple({source if name == CLASS_OUTPUT else name: None for name in request.outputs})
@@ -57,11 +66,17 @@ def needed_outputs(request: ParsedRequest, signature: Signature) -> tuple[str, .
 
 
 def encode_answer(
-    model: str, signature: Signature, request: ParsedRequest, answer: InferAnswer, argmax: Callable[[InferTensor], list[int]] = argmax_rows
+    model: str,
+    signature: Signature,
+    request: ParsedRequest,
+    answer: InferAnswer,
+    argmax: Callable[[InferTensor], list[int]] = argmax_rows,
 ) -> tuple[bytes, list[bytes]]:
     """(the JSON, the binary data that follows it). signature: of the version that has answered. best: as best_columns; a shell has a faster one."""
     tensors = {tensor.name: tensor for tensor in answer.outputs}
-    requested_outputs = request.outputs or dict.fromkeys([*tensors, CLASS_OUTPUT] if _has_class_output(signature) else tensors, request.binary)
+    requested_outputs = request.outputs or dict.fromkeys(
+        [*tensors, CLASS_OUTPUT] if _has_class_output(signature) else tensors, request.binary
+    )
     outputs, binary_parts = [], []
     for name, binary in requested_outputs.items():
         data: Any
@@ -70,7 +85,9 @@ def encode_answer(
             data = tensor.data if binary else to_json(tensor)
         else:
             if label := signature.label:
-                class_names = label.class_names(msgspec.json.decode(msgspec.json.encode(to_json(tensors[label.output]))), signature.classes)
+                class_names = label.class_names(
+                    msgspec.json.decode(msgspec.json.encode(to_json(tensors[label.output]))), signature.classes
+                )
             else:
                 class_names = [signature.classes[column] for column in argmax(tensors[signature.outputs[0].name])]
             output = {"name": name, "datatype": "BYTES", "shape": [len(class_names)]}
@@ -81,7 +98,12 @@ def encode_answer(
         else:
             output["data"] = data
         outputs.append(output)
-    response: dict[str, Any] = {"model_name": model, "model_version": str(answer.version), "id": request.id, "outputs": outputs}
+    response: dict[str, Any] = {
+        "model_name": model,
+        "model_version": str(answer.version),
+        "id": request.id,
+        "outputs": outputs,
+    }
     if signature.features and not request.has_named_columns:
         response["parameters"] = request.parameters | {COLUMN_ORDER_PARAMETER: describe_column_order(signature)}
     elif request.parameters:

@@ -57,7 +57,13 @@ PUBLIC_ENDPOINTS: Final = ("live", "ready", "label_page")
 LABEL_PAGE_ENDPOINTS: Final = ("label_page", "label_next", "label_feedback")
 """These have a token of their own."""
 POST_ENDPOINTS: Final = ("infer", "feedback", "label_next", "label_feedback")
-MEDIA_TYPES: Final = (b"", b"application/json", b"application/octet-stream", b"application/x-www-form-urlencoded", b"text/plain")
+MEDIA_TYPES: Final = (
+    b"",
+    b"application/json",
+    b"application/octet-stream",
+    b"application/x-www-form-urlencoded",
+    b"text/plain",
+)
 """Of a request. curl and fetch() say one of the last two unless they are told otherwise."""
 JSON_MEDIA_TYPE: Final = "application/json"
 
@@ -85,12 +91,19 @@ class InferenceApp:
         count_request(self.counters, reason)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        started_at, body, (endpoint, path_params), task_s = time.perf_counter(), RequestBody(self._budget), _match_route(scope["path"]), None
+        started_at, body, (endpoint, path_params), task_s = (
+            time.perf_counter(),
+            RequestBody(self._budget),
+            _match_route(scope["path"]),
+            None,
+        )
         try:
             headers = dict(scope["headers"])
             self._check_access(endpoint, scope["method"], headers)
             if endpoint == "infer":
-                response, task_s = await self._infer(path_params, headers, body, receive, BODY_COMPLETE_KEY in scope.get("state", ()))
+                response, task_s = await self._infer(
+                    path_params, headers, body, receive, BODY_COMPLETE_KEY in scope.get("state", ())
+                )
             elif endpoint == "label_page":
                 response = label_page()
             elif endpoint in POST_ENDPOINTS:
@@ -119,21 +132,38 @@ class InferenceApp:
     def _check_access(self, endpoint: str, method: str, headers: Mapping[bytes, bytes]) -> None:
         expected_token = self._label_token if endpoint in LABEL_PAGE_ENDPOINTS else self._token
         if not expected_token and endpoint in LABEL_PAGE_ENDPOINTS:
-            raise HttpError("not_found", "the labelling page is off; set http.label_token_file in the agent's configuration")
+            raise HttpError(
+                "not_found", "the labelling page is off; set http.label_token_file in the agent's configuration"
+            )
         if expected_token and endpoint not in PUBLIC_ENDPOINTS:
             scheme, _, token = headers.get(b"authorization", b"").partition(b" ")
             if not hmac.compare_digest(token.strip(), expected_token) or scheme.lower() != b"bearer":
-                raise HttpError("unauthorized", "send this node's token as `Authorization: Bearer TOKEN`", headers={"www-authenticate": "Bearer"})
+                raise HttpError(
+                    "unauthorized",
+                    "send this node's token as `Authorization: Bearer TOKEN`",
+                    headers={"www-authenticate": "Bearer"},
+                )
         if not expected_token and b"origin" in headers:  # any web page can make a browser post to loopback
-            raise HttpError("unauthorized", "requests of web pages need a token; set http.token_file in the agent's configuration", 403)
+            raise HttpError(
+                "unauthorized",
+                "requests of web pages need a token; set http.token_file in the agent's configuration",
+                403,
+            )
         if not expected_token and not _LOCALHOST_OR_IP.fullmatch(headers.get(b"host", b"localhost")):  # DNS rebinding
-            raise HttpError("unauthorized", "without a token this server answers to localhost and to its address only; see the header Host", 403)
+            raise HttpError(
+                "unauthorized",
+                "without a token this server answers to localhost and to its address only; see the header Host",
+                403,
+            )
         if not endpoint:
             raise HttpError(
-                "not_found", "no such path; there are /v2, /v2/health/live|ready and /v2/models/NAME[/versions/N][/ready|/infer|/feedback]"
+                "not_found",
+                "no such path; there are /v2, /v2/health/live|ready and /v2/models/NAME[/versions/N][/ready|/infer|/feedback]",
             )
         if method not in (allowed := ("POST",) if endpoint in POST_ENDPOINTS else ("GET", "HEAD")):
-            raise HttpError("unsupported", f"this path takes {allowed[0]}, not {method}", 405, {"allow": ", ".join(allowed)})
+            raise HttpError(
+                "unsupported", f"this path takes {allowed[0]}, not {method}", 405, {"allow": ", ".join(allowed)}
+            )
 
     def _metadata_response(self, endpoint: str, path_params: Mapping[str, str]) -> Response:
         served_versions = self._worker.served_versions
@@ -151,28 +181,47 @@ class InferenceApp:
         return Response(msgspec.json.encode(content), media_type=JSON_MEDIA_TYPE)
 
     async def _infer(
-        self, path_params: Mapping[str, str], headers: Mapping[bytes, bytes], body: RequestBody, receive: Receive, is_complete: bool
+        self,
+        path_params: Mapping[str, str],
+        headers: Mapping[bytes, bytes],
+        body: RequestBody,
+        receive: Receive,
+        is_complete: bool,
     ) -> tuple[Response, float | None]:
         """(the response, seconds of queue and compute; None if the task has refused the request, and counted it)."""
         takes_images = _resolve_version(self._worker.served_versions, path_params)[1].image
         content_type = headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
         if content_type not in MEDIA_TYPES and not (takes_images and content_type.startswith(b"image/")):
-            hint = "send an image as the whole body: curl --data-binary @FILE" if takes_images else "`fogctl infer` sends files"
-            raise HttpError("unsupported", f"Content-Type: expected application/json or application/octet-stream; {hint}")
+            hint = (
+                "send an image as the whole body: curl --data-binary @FILE"
+                if takes_images
+                else "`fogctl infer` sends files"
+            )
+            raise HttpError(
+                "unsupported", f"Content-Type: expected application/json or application/octet-stream; {hint}"
+            )
         content = await body.read(headers, receive, is_complete)
         served_versions = self._worker.served_versions
         version_number, signature = _resolve_version(served_versions, path_params)
         parsed = parse_request(content, headers.get(_JSON_LENGTH_KEY), served_versions.max_request_bytes, signature)
         del content
         reply = await self._submit(
-            InferRequest(parsed.inputs, short_id(parsed.id), version_number, needed_outputs(parsed, signature), parsed.deadline_s)
+            InferRequest(
+                parsed.inputs, short_id(parsed.id), version_number, needed_outputs(parsed, signature), parsed.deadline_s
+            )
         )
         if isinstance(reply, InferRefusal):
             return _error_response(HttpError(reply.reason, reply.detail)), None
-        signature = served_versions.signatures.get(reply.version) or self._worker.served_versions.signatures.get(reply.version, signature)
+        signature = served_versions.signatures.get(reply.version) or self._worker.served_versions.signatures.get(
+            reply.version, signature
+        )
         text, binary_parts = encode_answer(served_versions.model, signature, parsed, reply, _argmax_rows)
         if binary_parts:
-            response = Response(b"".join([text, *binary_parts]), headers={JSON_LENGTH_HEADER: str(len(text))}, media_type="application/octet-stream")
+            response = Response(
+                b"".join([text, *binary_parts]),
+                headers={JSON_LENGTH_HEADER: str(len(text))},
+                media_type="application/octet-stream",
+            )
         else:
             response = Response(text, media_type=JSON_MEDIA_TYPE)
         body.release()
@@ -216,7 +265,12 @@ class InferenceApp:
         """Log where an error of this program arose, without its text, which may quote an input."""
         count, should_log = self._error_log_throttle.add(error_type := type(error).__name__)
         if should_log:
-            log.error("a request failed error=%s count=%d\n%s", error_type, count, "".join(traceback.format_tb(error.__traceback__)))
+            log.error(
+                "a request failed error=%s count=%d\n%s",
+                error_type,
+                count,
+                "".join(traceback.format_tb(error.__traceback__)),
+            )
         return HttpError("failed", f"internal server error ({error_type}); the worker's log has the details")
 
 
@@ -231,15 +285,21 @@ def _match_route(path: str) -> tuple[str, dict[str, str]]:
 def _resolve_version(served_versions: ServedVersions, path_params: Mapping[str, str]) -> tuple[int, Signature]:
     """(the version that the path names, or 0; the signature). Names are only compared, never opened. HttpError (404, 503)."""
     if served_versions.model and path_params.get("model", served_versions.model) != served_versions.model:
-        raise HttpError("not_found", f"unknown model {path_params['model'][:80]!r}; this port serves {served_versions.model!r}")
+        raise HttpError(
+            "not_found", f"unknown model {path_params['model'][:80]!r}; this port serves {served_versions.model!r}"
+        )
     if not served_versions.default_version:
         raise HttpError("not_ready", "the model is not loaded; `fogctl job status` says why")
     if "version" not in path_params:
         return 0, served_versions.signatures[served_versions.default_version]
-    loaded = {str(version_number): (version_number, signature) for version_number, signature in served_versions.signatures.items()}
+    loaded = {
+        str(version_number): (version_number, signature)
+        for version_number, signature in served_versions.signatures.items()
+    }
     if path_params["version"] not in loaded:
         raise HttpError(
-            "not_found", f"version {path_params['version'][:80]!r} of {served_versions.model} is not loaded here, only {', '.join(loaded)}"
+            "not_found",
+            f"version {path_params['version'][:80]!r} of {served_versions.model} is not loaded here, only {', '.join(loaded)}",
         )
     return loaded[path_params["version"]]
 

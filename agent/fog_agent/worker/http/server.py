@@ -51,7 +51,10 @@ class HttpServer:
             from fog_agent.worker.http.acceptor import Acceptor
             from fog_agent.worker.http.connection import HttpConnection
         except ImportError as error:
-            log.warning("%s, so slow HTTP clients are not dropped; install the version of uvicorn in foglearn's constraints.txt", error)
+            log.warning(
+                "%s, so slow HTTP clients are not dropped; install the version of uvicorn in foglearn's constraints.txt",
+                error,
+            )
             uvicorn_config = make_config(
                 http="h11",  # unlike httptools, it bounds the head of a request
                 limit_concurrency=config.max_connections + 1,  # it counts the connection that asks
@@ -82,7 +85,9 @@ class HttpServer:
             runner.run(self._serve(self._socket, self._closing, SHUTDOWN_GRACE_S))
 
 
-async def _serve_with_stock_uvicorn(uvicorn_config: Config, listener: socket.socket, closing: asyncio.Event, grace_s: float) -> None:
+async def _serve_with_stock_uvicorn(
+    uvicorn_config: Config, listener: socket.socket, closing: asyncio.Event, grace_s: float
+) -> None:
     """As `Acceptor.serve`, by uvicorn's own server."""
     uvicorn_config.timeout_graceful_shutdown = math.ceil(grace_s)
     server = Server(uvicorn_config)

@@ -52,7 +52,9 @@ class HttpFrontend:
         """The worker's report with the URL and the server's counters added; without `metrics` only its counts of requests."""
         url = self._server.url if self._server is not None else ""
         tasks = tuple(
-            replace(task, serving=replace(task.serving, url=url, no_url_reason=self._no_server_reason or "")) if task.serving else task
+            replace(task, serving=replace(task.serving, url=url, no_url_reason=self._no_server_reason or ""))
+            if task.serving
+            else task
             for task in state.tasks
         )
         merged_counters = {

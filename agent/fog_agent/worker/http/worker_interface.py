@@ -26,7 +26,10 @@ class InferenceWorker(Protocol):
         ...
 
     def submit_request(
-        self, request: InferRequest, on_reply: Callable[[InferReply], None], call_soon: Callable[[Callable[[], None]], object] | None = None
+        self,
+        request: InferRequest,
+        on_reply: Callable[[InferReply], None],
+        call_soon: Callable[[Callable[[], None]], object] | None = None,
     ) -> None:
         """Hand a request to the task, which checks and counts it.
 

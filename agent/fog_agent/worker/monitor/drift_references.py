@@ -47,7 +47,10 @@ class DriftMonitor:
         try:
             content = file.read_bytes()
             check_format(str(file), msgspec.json.decode(content, type=dict).get("format"), DRIFT_FORMAT)
-            self._detectors = {version: self._new_detector(each) for version, each in msgspec.json.decode(content, type=_DriftFile).records.items()}
+            self._detectors = {
+                version: self._new_detector(each)
+                for version, each in msgspec.json.decode(content, type=_DriftFile).records.items()
+            }
         except FileNotFoundError:
             pass
         except (OSError, msgspec.MsgspecError, UnicodeError) as error:
@@ -64,10 +67,14 @@ class DriftMonitor:
         started_at, closed_windows = time.thread_time(), []
         for request, row_indices in rows.by_request(self._rng.sample(range(len(rows)), count)):
             closed_windows += self._detectors[version].add(
-                features_of(rows.signature, rows.inputs(request, row_indices), tensor_array(request.outputs[0])[row_indices])
+                features_of(
+                    rows.signature, rows.inputs(request, row_indices), tensor_array(request.outputs[0])[row_indices]
+                )
             )
         if self._token_bucket is not None:
-            self._token_bucket.rate_per_s = 1 / max(self._settings.every_s, (time.thread_time() - started_at) / count / MAX_CPU_SHARE)
+            self._token_bucket.rate_per_s = 1 / max(
+                self._settings.every_s, (time.thread_time() - started_at) / count / MAX_CPU_SHARE
+            )
         if closed_windows:
             with contextlib.suppress(OSError):  # the next window tries again
                 records = {version_number: each.record for version_number, each in self._detectors.items()}

@@ -17,13 +17,19 @@ MAX_MESSAGE_BYTES: Final = 256_000
 
 def parse_feedback(body: bytes) -> Feedback | list[Feedback]:
     """HttpError (400, 413)."""
-    too_large = HttpError("too_large", f"one message takes {MAX_LABELS} labels in {MAX_MESSAGE_BYTES} bytes; send fewer at a time")
+    too_large = HttpError(
+        "too_large", f"one message takes {MAX_LABELS} labels in {MAX_MESSAGE_BYTES} bytes; send fewer at a time"
+    )
     if len(body) > MAX_MESSAGE_BYTES:
         raise too_large
     try:
-        feedback: Feedback | list[Feedback] = msgspec.json.decode(body.removeprefix(BOM_UTF8), type=Feedback | list[Feedback])
+        feedback: Feedback | list[Feedback] = msgspec.json.decode(
+            body.removeprefix(BOM_UTF8), type=Feedback | list[Feedback]
+        )
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise HttpError("bad_input", f'expected JSON such as {{"id": "part-17", "label": "scratched"}}, or a list of these: {error}') from None
+        raise HttpError(
+            "bad_input", f'expected JSON such as {{"id": "part-17", "label": "scratched"}}, or a list of these: {error}'
+        ) from None
     if isinstance(feedback, list) and len(feedback) > MAX_LABELS:
         raise too_large
     return feedback

@@ -37,7 +37,10 @@ class LabelComparison:
             if time.monotonic() - started_at > self._time_share:
                 break
         self._paused_until = started_at + (time.monotonic() - started_at) / self._time_share
-        correct_counts = Counter((old_class == labels[key], new_class == labels[key]) for key, (old_class, new_class) in self._predictions.items())
+        correct_counts = Counter(
+            (old_class == labels[key], new_class == labels[key])
+            for key, (old_class, new_class) in self._predictions.items()
+        )
         self.counts = LabelCounts(
             correct_counts.total(),
             correct_counts[True, True],
@@ -50,5 +53,7 @@ class LabelComparison:
 def _predict_class(session: ModelSession, stored: InferTensors) -> str | None:
     """A failure counts as a wrong answer."""
     with contextlib.suppress(Exception):
-        return predicted_classes(session.signature, session.run(session.make_feed(to_model_inputs(stored, session.signature))))[0]
+        return predicted_classes(
+            session.signature, session.run(session.make_feed(to_model_inputs(stored, session.signature)))
+        )[0]
     return None

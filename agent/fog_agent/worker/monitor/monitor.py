@@ -55,9 +55,21 @@ class Monitor:
     """`submit_feedback`, `add_to_report` and `close` are for any thread. budget: as of LabelComparison."""
 
     def __init__(
-        self, setup: WorkerSetup, model: str, drift: Drift, time_share: float, fetch_sample: FetchSample, sessions: Mapping[int, ModelSession]
+        self,
+        setup: WorkerSetup,
+        model: str,
+        drift: Drift,
+        time_share: float,
+        fetch_sample: FetchSample,
+        sessions: Mapping[int, ModelSession],
     ) -> None:
-        self._setup, self._model, self._time_share, self._fetch_sample, self._sessions = setup, model, time_share, fetch_sample, sessions
+        self._setup, self._model, self._time_share, self._fetch_sample, self._sessions = (
+            setup,
+            model,
+            time_share,
+            fetch_sample,
+            sessions,
+        )
         self.store: CaptureStore | None = None
         if model in setup.capture.models:
             from fog_agent.shared import capture_store as store  # only such a worker pays for SQLite
@@ -89,7 +101,11 @@ class Monitor:
     def require_store(self) -> CaptureStore:
         """HttpError (403) without one."""
         if self.store is None:
-            raise HttpError("unauthorized", f"this node captures nothing of {self._model}; add it to policy.capture.models of its agent", 403)
+            raise HttpError(
+                "unauthorized",
+                f"this node captures nothing of {self._model}; add it to policy.capture.models of its agent",
+                403,
+            )
         return self.store
 
     def submit_feedback(self, body: bytes, sender: str = "") -> Future[tuple[int, bytes]]:
@@ -104,7 +120,10 @@ class Monitor:
 
     def add_to_report(self, state: WorkerState) -> WorkerState:
         """Return the worker's report with what the node tells of all this."""
-        tasks = (replace(task, serving=replace(task.serving, monitor=self.state(task.serving))) if task.serving else task for task in state.tasks)
+        tasks = (
+            replace(task, serving=replace(task.serving, monitor=self.state(task.serving))) if task.serving else task
+            for task in state.tasks
+        )
         return replace(state, tasks=tuple(tasks))
 
     def state(self, serving: ServingState) -> MonitorState:
@@ -118,17 +137,23 @@ class Monitor:
             else self._capture_state
         )
         label_counts = comparison.counts if comparison is not None and comparison.attempt == serving.attempt else None
-        return MonitorState(drift, capture if self._counted_version >= 0 else None, LabelCounts() if withheld else label_counts)
+        return MonitorState(
+            drift, capture if self._counted_version >= 0 else None, LabelCounts() if withheld else label_counts
+        )
 
     def tick(self) -> None:
         served_versions, deployment = self._process_sample()
         if self.store is None:
             return
         problem = (
-            labelling_problem(served_versions.signatures[served_versions.default_version]) if served_versions.default_version else None
+            labelling_problem(served_versions.signatures[served_versions.default_version])
+            if served_versions.default_version
+            else None
         ) or self._capture_problem
         try:
-            self._capture_state = replace(self.store.state(served_versions.default_version), problem=printable(problem or "", 400))
+            self._capture_state = replace(
+                self.store.state(served_versions.default_version), problem=printable(problem or "", 400)
+            )
             if deployment is not None and deployment.compare_on_labels and "rating" not in self._setup.withhold:
                 self._compare_versions(self.store, deployment)
         except FogError as error:
@@ -151,11 +176,16 @@ class Monitor:
             work()
         except Exception as error:  # its text may quote an input
             if self._error_log_throttle.add(error_type := type(error).__name__)[1]:
-                log.error("the monitor failed error=%s\n%s", error_type, "".join(traceback.format_tb(error.__traceback__)))
+                log.error(
+                    "the monitor failed error=%s\n%s", error_type, "".join(traceback.format_tb(error.__traceback__))
+                )
 
     def _process_sample(self) -> tuple[ServedVersions, Deployment | None]:
         now = time.monotonic()
-        sample_size = max(self._drift.requests_per_tick if self._drift else 0, self._sampler.requests_needed(now + TICK_S) if self.store else 0)
+        sample_size = max(
+            self._drift.requests_per_tick if self._drift else 0,
+            self._sampler.requests_needed(now + TICK_S) if self.store else 0,
+        )
         sample, served_versions, deployment = self._fetch_sample(min(MAX_SAMPLED_REQUESTS, sample_size))
         if (
             sample is not None
@@ -169,7 +199,9 @@ class Monitor:
                 self._drift.add(now, served_versions.default_version, rows)
         return served_versions, deployment
 
-    def _capture_rows(self, store: CaptureStore, now: float, rows: AnsweredRows, used_ids: Iterable[tuple[str, str]]) -> None:
+    def _capture_rows(
+        self, store: CaptureStore, now: float, rows: AnsweredRows, used_ids: Iterable[tuple[str, str]]
+    ) -> None:
         ids: dict[str, list[str]] = {}
         for device, id in used_ids:
             ids.setdefault(device, []).append(id)
@@ -195,6 +227,9 @@ class Monitor:
     def _compare_versions(self, store: CaptureStore, deployment: Deployment) -> None:
         if self._comparison is None or self._comparison.attempt != deployment.attempt:
             self._comparison = LabelComparison(deployment.attempt, store, self._time_share)
-        old_session, new_session = (self._sessions.get(release.version) if release else None for release in (deployment.active, deployment.standby))
+        old_session, new_session = (
+            self._sessions.get(release.version) if release else None
+            for release in (deployment.active, deployment.standby)
+        )
         if old_session is not None and new_session is not None:
             self._comparison.advance(old_session, new_session)

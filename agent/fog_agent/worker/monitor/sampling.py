@@ -59,13 +59,20 @@ class AnsweredRows:
 
     def by_request(self, chosen_rows: Iterable[int]) -> Iterator[tuple[AnsweredRequest, list[int]]]:
         """Yield the requests of these rows in order, each with their places in it."""
-        for request_index, row_numbers in itertools.groupby(sorted(chosen_rows), lambda row_number: bisect_right(self._row_offsets, row_number) - 1):
-            yield self.requests[request_index], [row_number - self._row_offsets[request_index] for row_number in row_numbers]
+        for request_index, row_numbers in itertools.groupby(
+            sorted(chosen_rows), lambda row_number: bisect_right(self._row_offsets, row_number) - 1
+        ):
+            yield (
+                self.requests[request_index],
+                [row_number - self._row_offsets[request_index] for row_number in row_numbers],
+            )
 
     def confidences(self) -> Array:
         """Return the top probability of each row of a classifier."""
         first = self.requests[0].outputs[0]
-        scores = replace(first, shape=(len(self), *first.shape[1:]), data=b"".join([each.outputs[0].data for each in self.requests]))
+        scores = replace(
+            first, shape=(len(self), *first.shape[1:]), data=b"".join([each.outputs[0].data for each in self.requests])
+        )
         return np.asarray(np.nan_to_num(class_probabilities(tensor_array(scores), self.signature.probabilities).max(1)))
 
     def inputs(self, request: AnsweredRequest, row_indices: list[int]) -> dict[str, Array]:
@@ -74,8 +81,14 @@ class AnsweredRows:
         if not is_media(request.inputs, signature):
             return {tensor.name: tensor_array(tensor)[row_indices] for tensor in request.inputs}
         files = unpack_bytes(first.data, first.shape[0])
-        chosen_tensor = replace(first, shape=(len(row_indices),), data=pack_bytes(files[index] for index in row_indices))
-        return {signature.inputs[0].name: media_rows(chosen_tensor, signature, None) if signature.takes_files else tensor_array(chosen_tensor)}
+        chosen_tensor = replace(
+            first, shape=(len(row_indices),), data=pack_bytes(files[index] for index in row_indices)
+        )
+        return {
+            signature.inputs[0].name: media_rows(chosen_tensor, signature, None)
+            if signature.takes_files
+            else tensor_array(chosen_tensor)
+        }
 
 
 class CaptureSampler:
@@ -93,12 +106,19 @@ class CaptureSampler:
         if not (count := self._token_bucket.take(now, len(rows))):
             return []
         self._chosen_count += count
-        random_rows = set(self._rng.sample(range(len(rows)), count if count == len(rows) else (count + self._chosen_count % 2) // 2))
+        random_rows = set(
+            self._rng.sample(range(len(rows)), count if count == len(rows) else (count + self._chosen_count % 2) // 2)
+        )
         confidences, captured = rows.confidences(), list[tuple[CapturedRow, InferTensors]]()
-        uncertain_rows = [row_number for row_number in np.argsort(confidences)[:count].tolist() if row_number not in random_rows]
+        uncertain_rows = [
+            row_number for row_number in np.argsort(confidences)[:count].tolist() if row_number not in random_rows
+        ]
         row_numbers = sorted([*random_rows, *uncertain_rows[: count - len(random_rows)]])
         for request, row_indices in rows.by_request(row_numbers):
-            inputs, answers = rows.inputs(request, row_indices), predicted_classes(rows.signature, [*map(tensor_array, request.outputs)])
+            inputs, answers = (
+                rows.inputs(request, row_indices),
+                predicted_classes(rows.signature, [*map(tensor_array, request.outputs)]),
+            )
             for index, row_index in enumerate(row_indices):
                 row_number = row_numbers[len(captured)]
                 row = CapturedRow(
@@ -112,14 +132,24 @@ class CaptureSampler:
                     confidence=float(confidences[row_number]),
                     use="random" if row_number in random_rows else "unsure",
                 )
-                captured.append((row, tuple(_compact_tensor(spec, inputs[spec.name][index : index + 1]) for spec in rows.signature.inputs)))
+                captured.append(
+                    (
+                        row,
+                        tuple(
+                            _compact_tensor(spec, inputs[spec.name][index : index + 1])
+                            for spec in rows.signature.inputs
+                        ),
+                    )
+                )
         return captured
 
 
 def predicted_classes(signature: Signature, outputs: Sequence[Array]) -> list[str]:
     """Return the class that a client is told for each row."""
     if label := signature.label:
-        return label.class_names(outputs[[spec.name for spec in signature.outputs].index(label.output)].ravel().tolist(), signature.classes)
+        return label.class_names(
+            outputs[[spec.name for spec in signature.outputs].index(label.output)].ravel().tolist(), signature.classes
+        )
     return [signature.classes[column] for column in outputs[0].argmax(1)]
 
 
@@ -129,13 +159,20 @@ def _compact_tensor(spec: TensorSpec, array: Array) -> InferTensor:
         return array_tensor(replace(spec, datatype="BYTES"), array)
     with np.errstate(invalid="ignore"):
         as_uint8 = array.astype(np.uint8)
-    return array_tensor(replace(spec, datatype="UINT8"), as_uint8) if (as_uint8 == array).all() else array_tensor(spec, array)
+    return (
+        array_tensor(replace(spec, datatype="UINT8"), as_uint8)
+        if (as_uint8 == array).all()
+        else array_tensor(spec, array)
+    )
 
 
 def to_model_inputs(stored: InferTensors, signature: Signature) -> InferTensors:
     """Return a stored row in the model's types."""
     pairs = zip(signature.inputs, stored, strict=True)
-    return tuple(array_tensor(spec, tensor_array(each).astype(DTYPES[spec.datatype])) if each.datatype == "UINT8" else each for spec, each in pairs)
+    return tuple(
+        array_tensor(spec, tensor_array(each).astype(DTYPES[spec.datatype])) if each.datatype == "UINT8" else each
+        for spec, each in pairs
+    )
 
 
 keep_old_names(__name__)

@@ -27,13 +27,19 @@ def training_snapshot_path(setup: WorkerSetup, model: str) -> Path:
         return file
     signature = store.signature() if allowed else None
     cutoff = time.time() - 86_400 * max(setup.capture.max_days - MIN_REMAINING_DAYS, 0.9 * setup.capture.max_days)
-    rows = [row for row in reversed(store.rows("training")) if row.label in signature.classes and row.at > cutoff] if signature else []
+    rows = (
+        [row for row in reversed(store.rows("training")) if row.label in signature.classes and row.at > cutoff]
+        if signature
+        else []
+    )
     inputs_by_key = store.inputs(row.key for row in rows) if rows else {}
     if signature and signature.text:  # token ids that a client has made itself
         inputs_by_key = {key: inputs for key, inputs in inputs_by_key.items() if inputs[0].datatype == "BYTES"}
     rows = [row for row in rows if row.key in inputs_by_key]
     specs = signature.inputs if signature and rows else ()
-    inputs = [np.concatenate([tensor_array(inputs_by_key[row.key][index]) for row in rows]) for index in range(len(specs))]
+    inputs = [
+        np.concatenate([tensor_array(inputs_by_key[row.key][index]) for row in rows]) for index in range(len(specs))
+    ]
     y = [signature.classes.index(row.label) for row in rows] if signature else []
     temporary = file.with_name(f"{file.name}.new")
     try:
@@ -47,5 +53,7 @@ def training_snapshot_path(setup: WorkerSetup, model: str) -> Path:
         temporary.replace(file)
     except OSError as error:
         temporary.unlink(missing_ok=True)
-        raise StoreError(f"the labelled rows of {model} cannot be copied for the job: {error.strerror}; make room on the disk") from None
+        raise StoreError(
+            f"the labelled rows of {model} cannot be copied for the job: {error.strerror}; make room on the disk"
+        ) from None
     return file

@@ -25,7 +25,15 @@ from fog_common.errors import WireError
 from fog_common.runtime.machine import Blob, RoundRecord
 from fog_common.transfer.blobs import Blobs
 from fog_common.wire.control.pair_matrix import PackedPairs
-from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, AnyFloat, ArrivalOrder, NonNegativeFloat, NonNegativeInt, ShortStr
+from fog_common.wire.types import (
+    MAX_FLEET_ITEMS,
+    MAX_ITEMS,
+    AnyFloat,
+    ArrivalOrder,
+    NonNegativeFloat,
+    NonNegativeInt,
+    ShortStr,
+)
 
 ROUNDS_PER_PAGE: Final = 64
 """Rounds of the smallest page."""
@@ -119,7 +127,10 @@ class ClosedRounds:
     def to_checkpoint(self) -> tuple[bytes, tuple[Blob, ...]]:
         """(bytes for the Save's record, the pages that they name); the pages' bytes are in `blobs`."""
         if self._recent:
-            prune_up_to = min(self._acked_round, (self._recent[-1].round - MAX_ACK_LAG_ROUNDS) // PRUNE_STEP_ROUNDS * PRUNE_STEP_ROUNDS)
+            prune_up_to = min(
+                self._acked_round,
+                (self._recent[-1].round - MAX_ACK_LAG_ROUNDS) // PRUNE_STEP_ROUNDS * PRUNE_STEP_ROUNDS,
+            )
             self._recent = [record for record in self._recent if record.round > prune_up_to]
         while len(self._recent) >= ROUNDS_PER_PAGE:
             records, self._recent = self._recent[:ROUNDS_PER_PAGE], self._recent[ROUNDS_PER_PAGE:]
@@ -232,7 +243,9 @@ def _unpack_records(content: bytes) -> list[RoundRecord]:
                 order,
                 pairs,
             )
-            for row, order, pairs in zip(table.rows, table.orders or [()] * len(table.rows), table.pairs or [b""] * len(table.rows), strict=True)
+            for row, order, pairs in zip(
+                table.rows, table.orders or [()] * len(table.rows), table.pairs or [b""] * len(table.rows), strict=True
+            )
         ]
     except (msgspec.MsgspecError, ValueError, IndexError) as error:
         raise WireError(f"closed rounds: {error}") from None

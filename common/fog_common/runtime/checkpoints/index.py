@@ -24,7 +24,11 @@ def labels_to_keep(labels: Iterable[int], written_label: int, root_safe_label: i
         return retained[-KEPT_CHECKPOINTS:]
     covered_index = max((index for index, label in enumerate(retained) if label <= root_safe_label), default=0)
     retained = retained[max(0, min(covered_index - 1, len(retained) - KEPT_CHECKPOINTS)) :]
-    return retained if len(retained) <= MAX_LOCKSTEP_CHECKPOINTS else (*retained[:2], *retained[2 - MAX_LOCKSTEP_CHECKPOINTS :])
+    return (
+        retained
+        if len(retained) <= MAX_LOCKSTEP_CHECKPOINTS
+        else (*retained[:2], *retained[2 - MAX_LOCKSTEP_CHECKPOINTS :])
+    )
 
 
 class CheckpointIndex:
@@ -37,7 +41,9 @@ class CheckpointIndex:
     def add(self, record: CheckpointRecord, replica: bool) -> None:
         labels = self._records.setdefault(record.task, {})
         labels[record.label] = record
-        self._records[record.task] = {label: labels[label] for label in labels_to_keep(labels, record.label, record.root_safe_label)}
+        self._records[record.task] = {
+            label: labels[label] for label in labels_to_keep(labels, record.label, record.root_safe_label)
+        }
         if replica:
             self._replica_tasks.add(record.task)
         else:
@@ -45,7 +51,10 @@ class CheckpointIndex:
 
     def convert(self, transform: Callable[[CheckpointRecord], CheckpointRecord]) -> None:
         """Replace every record by one of the same task and label."""
-        self._records = {task: {label: transform(record) for label, record in labels.items()} for task, labels in self._records.items()}
+        self._records = {
+            task: {label: transform(record) for label, record in labels.items()}
+            for task, labels in self._records.items()
+        }
 
     def newest(self, task: str, at_most: int | None = None) -> CheckpointRecord | None:
         labels = [label for label in self._records.get(task, {}) if at_most is None or label <= at_most]
@@ -72,8 +81,18 @@ class CheckpointIndex:
         """Bytes of the copies of these tasks' Saves, once this one is among them."""
         labels = labels_to_keep(self._records.get(record.task, {}), record.label, record.root_safe_label)
         other_tasks_records = [each for task in tasks - {record.task} for each in self._records.get(task, {}).values()]
-        same_task_records = [each for label, each in self._records.get(record.task, {}).items() if label in labels and label != record.label]
-        return sum({blob.digest: blob.size for each in (*other_tasks_records, *same_task_records, record) for blob in each.blobs}.values())
+        same_task_records = [
+            each
+            for label, each in self._records.get(record.task, {}).items()
+            if label in labels and label != record.label
+        ]
+        return sum(
+            {
+                blob.digest: blob.size
+                for each in (*other_tasks_records, *same_task_records, record)
+                for blob in each.blobs
+            }.values()
+        )
 
     def local_tasks(self) -> set[str]:
         return set(self._records) - self._replica_tasks

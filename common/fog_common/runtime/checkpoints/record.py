@@ -31,7 +31,16 @@ from fog_common.runtime.ref_traversal import refs_in
 from fog_common.runtime.refs import is_transient
 from fog_common.transfer.blobs import Blobs, MemoryBlobs
 from fog_common.transfer.frames import is_hash
-from fog_common.wire.types import MAX_FLEET_ITEMS, CheckpointLabel, Finite, NonNegativeFloat, NonNegativeInt, ShortStr, Task, decode_checked
+from fog_common.wire.types import (
+    MAX_FLEET_ITEMS,
+    CheckpointLabel,
+    Finite,
+    NonNegativeFloat,
+    NonNegativeInt,
+    ShortStr,
+    Task,
+    decode_checked,
+)
 
 
 class Program(Struct, frozen=True):
@@ -150,9 +159,17 @@ class MethodCodec:
         root_safe_label: int | None = None,
     ) -> CheckpointRecord:
         """All refs in machine, rest and kept must be blobs already, or transient. rounds: as of ClosedRounds.to_checkpoint; kept, spooled: as of Spool.to_checkpoint."""
-        blobs = {blob.digest: blob for blob in refs_in((machine, pending_commands, spool, rounds[1], spool_pages)) if isinstance(blob, Blob)}
+        blobs = {
+            blob.digest: blob
+            for blob in refs_in((machine, pending_commands, spool, rounds[1], spool_pages))
+            if isinstance(blob, Blob)
+        }
         replica_machine = machine.state_for_replica()
-        replica_refs = () if replica_machine is None else refs_in((replica_machine, pending_commands, spool, rounds[1], spool_pages))
+        replica_refs = (
+            ()
+            if replica_machine is None
+            else refs_in((replica_machine, pending_commands, spool, rounds[1], spool_pages))
+        )
         return CheckpointRecord(
             task=task,
             role=role,
@@ -213,7 +230,11 @@ class MethodCodec:
 
     def decode_sends(self, content: bytes | memoryview) -> list[Send]:
         """Messages of a spool."""
-        return [send for command in _commands_decoder.decode(content) if isinstance(send := self._with_typed_message(command), Send)]
+        return [
+            send
+            for command in _commands_decoder.decode(content)
+            if isinstance(send := self._with_typed_message(command), Send)
+        ]
 
     def _with_typed_message(self, command: Command) -> Command:
         if isinstance(command, Send | Broadcast):

@@ -116,7 +116,9 @@ class Spool:
 
     def to_checkpoint(self) -> tuple[list[Send], tuple[Blob, ...]]:
         """(messages for the record of a Save, pages with the older ones); the pages' bytes are in `blobs`."""
-        while len(self._recent) >= 2 * MESSAGES_PER_PAGE and not refs_in([entry.send for entry in self._recent[:MESSAGES_PER_PAGE]]):
+        while len(self._recent) >= 2 * MESSAGES_PER_PAGE and not refs_in(
+            [entry.send for entry in self._recent[:MESSAGES_PER_PAGE]]
+        ):
             page, self._recent = self._recent[:MESSAGES_PER_PAGE], self._recent[MESSAGES_PER_PAGE:]
             content = _encoder.encode([entry.send for entry in page])
             blob = Blob(str(blake3(content).hexdigest()), len(content))

@@ -18,11 +18,18 @@ class RowPermissions:
     def __init__(self, sharing: SharingScope, sharers: Mapping[int, SharingNode]) -> None:
         """sharers: by slot."""
         allow_lists = [
-            allow_list for terms in {each.terms for each in sharers.values()} for allow_list in (terms.rows_to, terms.rows_from) if allow_list
+            allow_list
+            for terms in {each.terms for each in sharers.values()}
+            for allow_list in (terms.rows_to, terms.rows_from)
+            if allow_list
         ]
-        named_nodes = {node for allow_list in allow_lists for node in allow_list.nodes} | set(sharing if isinstance(sharing, tuple) else ())
+        named_nodes = {node for allow_list in allow_lists for node in allow_list.nodes} | set(
+            sharing if isinstance(sharing, tuple) else ()
+        )
         self._sharing = sharing
-        self._class_by_slot = {slot: each if each.node in named_nodes else replace(each, node="") for slot, each in sharers.items()}
+        self._class_by_slot = {
+            slot: each if each.node in named_nodes else replace(each, node="") for slot, each in sharers.items()
+        }
         """Slot -> its node, without a name unless somebody names it."""
         self._slot_by_node = {each.node: slot for slot, each in sharers.items()}
         self._slots_by_class: dict[SharingNode, list[int]] = {}
@@ -31,7 +38,9 @@ class RowPermissions:
         self._owners_by_class: dict[SharingNode, frozenset[int]] = {}
 
     def __call__(self, owner: int, receiver: int) -> bool:
-        return {owner, receiver} <= self._class_by_slot.keys() and (owner == receiver or owner in self.allowed_owners(receiver))
+        return {owner, receiver} <= self._class_by_slot.keys() and (
+            owner == receiver or owner in self.allowed_owners(receiver)
+        )
 
     def allowed_owners(self, receiver: int) -> frozenset[int]:
         """Slots whose rows may go to the receiver, which may be one of them: it has its own rows anyway."""
@@ -40,7 +49,10 @@ class RowPermissions:
             return frozenset()
         if sharer_class not in self._owners_by_class:
             self._owners_by_class[sharer_class] = frozenset(
-                slot for owner, slots in self._slots_by_class.items() if self._is_allowed(owner, sharer_class) for slot in slots
+                slot
+                for owner, slots in self._slots_by_class.items()
+                if self._is_allowed(owner, sharer_class)
+                for slot in slots
             )
         return self._owners_by_class[sharer_class]
 
@@ -72,7 +84,9 @@ class RowConsentGate:
             return "one of them has no task in the job"
         if reason := row_refusal(self._sharing, self._sharer(table, sender), self._sharer(table, receiver)):
             return reason
-        lacks_owner_consent = isinstance(message, ForwardedRowMessage) and not self.row_permissions(table).all_owners_allow(message.owners, receiver)
+        lacks_owner_consent = isinstance(message, ForwardedRowMessage) and not self.row_permissions(
+            table
+        ).all_owners_allow(message.owners, receiver)
         return "not all owners of the samples allow it" if lacks_owner_consent else None
 
     def row_permissions(self, table: PlacementTable) -> RowPermissions:

@@ -47,7 +47,9 @@ class IngressSessions:
 
     def on_frame(self, now: float, table: PlacementTable, route: Route, payload: bytes) -> str | None:
         """Pass any frame to the endpoint, that of a session under the session's name. Returns None, or why it was dropped."""
-        if SESSION_SEPARATOR in route.sender and table.is_ingress(route.sender):  # a user of the broker who is named like a session
+        if SESSION_SEPARATOR in route.sender and table.is_ingress(
+            route.sender
+        ):  # a user of the broker who is named like a session
             return "stranger"
         if payload[:1] != MAGIC or len(payload) < SESSION_HEADER.size or not table.is_ingress(route.sender):
             return self._endpoint.on_frame(now, route, payload)
@@ -62,11 +64,18 @@ class IngressSessions:
         call.size_bytes += len(payload)
         self._size_bytes += len(payload)
         self.expire(now)
-        return self._endpoint.on_frame(now, route._replace(sender=name), payload[SESSION_HEADER.size :]) if name in self._calls else "full"
+        return (
+            self._endpoint.on_frame(now, route._replace(sender=name), payload[SESSION_HEADER.size :])
+            if name in self._calls
+            else "full"
+        )
 
     def prepare_reply(self, peer: str) -> bool:
         """Prepare for an answer to an ingress peer. False for a session that was closed."""
-        drop_older_replies = peer in self._calls or sum(send.to == peer for _, _, send in self._outbox.pending_sends()) >= MAX_UNACKED_REPLIES
+        drop_older_replies = (
+            peer in self._calls
+            or sum(send.to == peer for _, _, send in self._outbox.pending_sends()) >= MAX_UNACKED_REPLIES
+        )
         if drop_older_replies and self._outbox.abandon_messages_to(peer, peer, ""):
             self._endpoint.forget_peer(peer)
         return peer in self._calls or SESSION_SEPARATOR not in peer
@@ -75,7 +84,11 @@ class IngressSessions:
         """Close sessions that are idle or too many. No timer is needed: the endpoint has one while it holds a letter."""
         while self._calls:
             name, call = next(iter(self._calls.items()))
-            if now < call.last_frame_at + IDLE_TIMEOUT_S and len(self._calls) <= MAX_SESSIONS and self._size_bytes <= MAX_TOTAL_CALL_BYTES:
+            if (
+                now < call.last_frame_at + IDLE_TIMEOUT_S
+                and len(self._calls) <= MAX_SESSIONS
+                and self._size_bytes <= MAX_TOTAL_CALL_BYTES
+            ):
                 return
             self._end_call(name, close_session=True)
 

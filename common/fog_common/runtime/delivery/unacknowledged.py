@@ -79,10 +79,16 @@ class HostOutbox:
         self._last_number = 0
         self._last_of_older_tables = 0  # number of the last message that left before the present table came
         self._sent: dict[MessageKey, tuple[str, Send | Broadcast]] = {}  # -> (task, command)
-        self._unacked_members: dict[MessageKey, set[str]] = {}  # letter of a cast -> nodes that have not acknowledged it
-        self._latest_keys: dict[tuple[str, str, str], MessageKey] = {}  # (task, kind of message, receiver or role) of commands with `latest`
+        self._unacked_members: dict[
+            MessageKey, set[str]
+        ] = {}  # letter of a cast -> nodes that have not acknowledged it
+        self._latest_keys: dict[
+            tuple[str, str, str], MessageKey
+        ] = {}  # (task, kind of message, receiver or role) of commands with `latest`
         self._newest_keys: dict[tuple[str, str, str], list[MessageKey]] = {}  # the same, of commands with `newest`
-        self._refused: dict[MessageKey, dict[str, None]] = {}  # letter -> nodes whose table lacked its sender or receiver
+        self._refused: dict[
+            MessageKey, dict[str, None]
+        ] = {}  # letter -> nodes whose table lacked its sender or receiver
 
     # -- out -------------------------------------------------------------------------------
 
@@ -109,13 +115,25 @@ class HostOutbox:
         publish = partial(self.endpoint.broadcast, now, scope, broadcast.role, list(members.values()), content)
         self._try_send(key, task, f"{type(broadcast.message).__name__} to every {broadcast.role}", publish)
 
-    def send_to_host(self, now: float, address: Address, message: HostMessage, blobs: tuple[Blob, ...] = ()) -> MessageKey | None:
+    def send_to_host(
+        self, now: float, address: Address, message: HostMessage, blobs: tuple[Blob, ...] = ()
+    ) -> MessageKey | None:
         """Send a letter to another host of the job. Returns the letter's key; None if it cannot be sent."""
         task = message.record.task if isinstance(message, Replica) else message.task
-        return self.send_encoded(now, HOST_ADDRESSEE, HOST_ADDRESSEE, _encoder.encode(message), blobs, address, task=task)
+        return self.send_encoded(
+            now, HOST_ADDRESSEE, HOST_ADDRESSEE, _encoder.encode(message), blobs, address, task=task
+        )
 
     def send_encoded(
-        self, now: float, sender: str, to: str, body: bytes, blobs: tuple[Blob, ...], address: Address, command: Send | None = None, task: str = ""
+        self,
+        now: float,
+        sender: str,
+        to: str,
+        body: bytes,
+        blobs: tuple[Blob, ...],
+        address: Address,
+        command: Send | None = None,
+        task: str = "",
     ) -> MessageKey | None:
         """Send a letter to a host or the coordinator; None if it cannot be sent.
 
@@ -128,9 +146,15 @@ class HostOutbox:
             self._sent[key] = (sender, command)
         blob_metas = tuple(BlobMeta(blob.digest, blob.size) for blob in blobs)
         self.ack_timer.record_sent(now, key, sum(meta.size for meta in blob_metas))
-        content = MessageContent(sender=sender, to=to, body=body, blobs=blob_metas, use="copies" if to == HOST_ADDRESSEE else "result")
+        content = MessageContent(
+            sender=sender, to=to, body=body, blobs=blob_metas, use="copies" if to == HOST_ADDRESSEE else "result"
+        )
         description = f"{'its result' if command else 'its state'} to {address.node}"
-        return key if self._try_send(key, task or sender, description, partial(self.endpoint.send, now, address, content)) else None
+        return (
+            key
+            if self._try_send(key, task or sender, description, partial(self.endpoint.send, now, address, content))
+            else None
+        )
 
     def _try_send(self, key: MessageKey, task: str, description: str, send: Callable[[MessageKey], None]) -> bool:
         """Give a letter to the endpoint. One that cannot be sent is forgotten, and the task goes on; `send_errors` tells why."""
@@ -150,12 +174,18 @@ class HostOutbox:
             self._latest_keys[task, type(command.message).__name__, target] = key
         return key
 
-    def _build_content(self, now: float, key: MessageKey, sender: str, to: str, message: Any, deferred: bool = False) -> MessageContent:
+    def _build_content(
+        self, now: float, key: MessageKey, sender: str, to: str, message: Any, deferred: bool = False
+    ) -> MessageContent:
         """deferred: another task brings the bytes, and counts them."""
         blobs = {ref.digest: ref for ref in refs_in(message) if isinstance(ref, Blob)}
         size = 0 if deferred else sum(blob.size for blob in blobs.values())
         is_result = isinstance(message, CollectionMessage)
-        inline_bytes = sum(len(field) for field in astuple(message) if type(field) is bytes) if isinstance(message, InlineTensorMessage) else 0
+        inline_bytes = (
+            sum(len(field) for field in astuple(message) if type(field) is bytes)
+            if isinstance(message, InlineTensorMessage)
+            else 0
+        )
         self.ideal_bytes += 0 if is_result else size + inline_bytes
         if not isinstance(message, FrequentMessage):  # the time of its acknowledgement is not that of the link
             self.ack_timer.record_sent(now, key, size)
@@ -175,7 +205,11 @@ class HostOutbox:
     def cancel_superseded(self, task: str, message: Any, targets: set[str]) -> None:
         """Cancel older messages with `latest` of this kind to `targets`; targets: tasks or roles."""
         kind = type(message).__name__
-        for key in sorted(self._latest_keys.pop(latest_key) for target in targets if (latest_key := (task, kind, target)) in self._latest_keys):
+        for key in sorted(
+            self._latest_keys.pop(latest_key)
+            for target in targets
+            if (latest_key := (task, kind, target)) in self._latest_keys
+        ):
             self.cancel(key)
 
     def _keep_newest(self, key: MessageKey, send: Send) -> None:
@@ -225,7 +259,13 @@ class HostOutbox:
 
     def digests(self) -> set[str]:
         """Blobs of refused letters: they must stay, because these letters leave again under a later table."""
-        return {ref.digest for key in self._refused if key in self._sent for ref in refs_in(self._sent[key][1].message) if isinstance(ref, Blob)}
+        return {
+            ref.digest
+            for key in self._refused
+            if key in self._sent
+            for ref in refs_in(self._sent[key][1].message)
+            if isinstance(ref, Blob)
+        }
 
     def has_in_flight(self, task: str) -> bool:
         """Whether a letter of the task is not acknowledged yet."""
@@ -233,7 +273,10 @@ class HostOutbox:
 
     def count_spooled_in_flight(self, task: str, to: str) -> int:
         """Number of the task's letters to that receiver, with messages of its spool, that are not acknowledged yet."""
-        return sum(sender == task and isinstance(sent, Send) and sent.to == to and sent.keep is not None for sender, sent in self._sent.values())
+        return sum(
+            sender == task and isinstance(sent, Send) and sent.to == to and sent.keep is not None
+            for sender, sent in self._sent.values()
+        )
 
     def pending_sends(self) -> list[tuple[MessageKey, str, Send]]:
         """(key, task, command) of each letter to one task that is not acknowledged yet."""
@@ -284,6 +327,7 @@ class HostOutbox:
     def is_broadcasting_to(self, node: str, digests: set[str]) -> bool:
         """Whether a cast with one of these blobs is on its way to `node`."""
         return any(
-            node in nodes and any(isinstance(ref, Blob) and ref.digest in digests for ref in refs_in(self._sent[key][1].message))
+            node in nodes
+            and any(isinstance(ref, Blob) and ref.digest in digests for ref in refs_in(self._sent[key][1].message))
             for key, nodes in self._unacked_members.items()
         )

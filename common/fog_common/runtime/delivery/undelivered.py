@@ -14,7 +14,9 @@ class UndeliveredMessages:
     """`task in undelivered`: the task is silent and may return unchanged."""
 
     def __init__(self) -> None:
-        self._waiting: dict[str, tuple[Peer, list[tuple[str, Send]]]] = {}  # task -> (its entry when it fell silent, (sender, send) in order)
+        self._waiting: dict[
+            str, tuple[Peer, list[tuple[str, Send]]]
+        ] = {}  # task -> (its entry when it fell silent, (sender, send) in order)
 
     def __contains__(self, task: object) -> bool:
         return task in self._waiting
@@ -31,11 +33,19 @@ class UndeliveredMessages:
         waiting = self._waiting[send.to][1]
         if send.latest:
             kind = type(send.message)
-            waiting[:] = [(name, old) for name, old in waiting if not (name == sender and old.latest and type(old.message) is kind)]
+            waiting[:] = [
+                (name, old)
+                for name, old in waiting
+                if not (name == sender and old.latest and type(old.message) is kind)
+            ]
         if send.keep is None and (sender, send) not in waiting:
             waiting.append((sender, send))
         if send.newest:
-            same_type_indexes = [index for index, (name, old) in enumerate(waiting) if name == sender and type(old.message) is type(send.message)]
+            same_type_indexes = [
+                index
+                for index, (name, old) in enumerate(waiting)
+                if name == sender and type(old.message) is type(send.message)
+            ]
             for index in reversed(same_type_indexes[: -send.newest]):
                 del waiting[index]
 

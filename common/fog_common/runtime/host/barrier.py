@@ -82,15 +82,30 @@ class CheckpointBarrier:
                         self._outbound.perform(now, task, command)
                 case RunOp():
                     serial = host_state.next_serial()
-                    compute = Compute(serial, task.peer.task, task.epoch, command.tag, command.op, command.refs, command.numbers, command.into)
+                    compute = Compute(
+                        serial,
+                        task.peer.task,
+                        task.epoch,
+                        command.tag,
+                        command.op,
+                        command.refs,
+                        command.numbers,
+                        command.into,
+                    )
                     if isinstance(command, RunOpOnMessage):
-                        compute = msgspec.structs.replace(compute, argument=command.argument, concurrent=command.concurrent)
+                        compute = msgspec.structs.replace(
+                            compute, argument=command.argument, concurrent=command.concurrent
+                        )
                     task.running_ops[serial] = compute
                     host_state.emit(compute)
                 case Respond() | ServedVersions():
                     self._serving.perform(command)
                 case Cancel(tag):
-                    stale = [serial for serial, compute in task.running_ops.items() if compute.tag == tag and serial not in task.cancelled_ops]
+                    stale = [
+                        serial
+                        for serial, compute in task.running_ops.items()
+                        if compute.tag == tag and serial not in task.cancelled_ops
+                    ]
                     task.cancelled_ops.update(stale)
                     for serial in stale:
                         host_state.emit(WithdrawCompute(serial))
@@ -117,7 +132,9 @@ class CheckpointBarrier:
         def to_durable(ref: Ref) -> Ref:
             return ref if is_transient(ref) else refs.blob(name, ref)
 
-        rewritten_handles: set[str] = set()  # handles that a Run behind the Save makes (anew): later commands refer to the new value
+        rewritten_handles: set[str] = (
+            set()
+        )  # handles that a Run behind the Save makes (anew): later commands refer to the new value
 
         def to_blob_if_available(ref: Ref) -> Ref:
             if isinstance(ref, Handle) and ref.name in rewritten_handles:
@@ -134,7 +151,9 @@ class CheckpointBarrier:
             if isinstance(command, RollBack) and command.label >= label:
                 break  # it leads to this Save
             if isinstance(command, RunOpOnMessage):
-                raise OpError(f"the RunOn of {command.op} follows checkpoint {label}, which cannot keep it; return it from a later step")
+                raise OpError(
+                    f"the RunOn of {command.op} follows checkpoint {label}, which cannot keep it; return it from a later step"
+                )
             if not isinstance(command, RunOp):
                 refuse_transient(refs_in(command), name)
             durable_command = map_refs(command, to_blob_if_available)
@@ -142,10 +161,17 @@ class CheckpointBarrier:
                 durable_command = msgspec.structs.replace(durable_command, into=command.into)
                 rewritten_handles |= {handle.name for handle in command.into.values()}
             commands.append(durable_command)
-        codec, role, job_now, rounds = self._host_state.codec, task.peer.role, task.job_now(now), task.closed_rounds.to_checkpoint()
+        codec, role, job_now, rounds = (
+            self._host_state.codec,
+            task.peer.role,
+            task.job_now(now),
+            task.closed_rounds.to_checkpoint(),
+        )
         spool, spool_pages = ([], ()) if reduced_state else task.spool.to_checkpoint()
         root_safe_label = self._host_state.lockstep_safe_label
-        record = codec.encode_record(name, role, label, job_now, machine, commands, spool, task.wake_at, rounds, spool_pages, root_safe_label)
+        record = codec.encode_record(
+            name, role, label, job_now, machine, commands, spool, task.wake_at, rounds, spool_pages, root_safe_label
+        )
         if self._host_state.program.checkpoint_interval_s and name == self._host_state.table.root:
             task.deferred_checkpoint = record
             refs.blobs.pin(record.blobs)  # one that is only on the disk may go with its older checkpoint
@@ -157,7 +183,11 @@ class CheckpointBarrier:
     @property
     def flush_at(self) -> float:
         """Time at which the deferred checkpoint is due; infinite without one."""
-        root = self._host_state.tasks.get(self._host_state.table.root) if self._host_state.program.checkpoint_interval_s else None
+        root = (
+            self._host_state.tasks.get(self._host_state.table.root)
+            if self._host_state.program.checkpoint_interval_s
+            else None
+        )
         return math.inf if root is None or root.deferred_checkpoint is None else self._next_write_at
 
     def flush(self, now: float) -> None:
@@ -182,7 +212,16 @@ class CheckpointBarrier:
         task.pending_writes, task.writes_begun = previous.pending_writes, len(previous.pending_writes)
         if record is None:
             record = CheckpointRecord(
-                task.peer.task, task.peer.role, -1, 0.0, b"", b"", b"", (), root_safe_label=self._host_state.lockstep_safe_label, format=FORMAT
+                task.peer.task,
+                task.peer.role,
+                -1,
+                0.0,
+                b"",
+                b"",
+                b"",
+                (),
+                root_safe_label=self._host_state.lockstep_safe_label,
+                format=FORMAT,
             )
         task.checkpoint_label = record.label
         if not task.pending_writes:
@@ -221,7 +260,10 @@ class CheckpointBarrier:
     def replicate(self, now: float, record: CheckpointRecord, resend: bool = False) -> None:
         """Copy a durable Save to the task's buddy. A Save of the root is announced once its copy has arrived, or at once if none can be kept."""
         host_state = self._host_state
-        if not host_state.replication.offer(now, host_state.table, record, resend) and record.task == host_state.table.root:
+        if (
+            not host_state.replication.offer(now, host_state.table, record, resend)
+            and record.task == host_state.table.root
+        ):
             self._announce_safe(now, record.label)
         self._release_replicated(now)
 

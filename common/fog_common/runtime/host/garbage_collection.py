@@ -16,13 +16,19 @@ def page_out(host_state: HostState, record: CheckpointRecord) -> None:
     for blob in record.blobs:
         if is_large(blob.size):
             running_ops = [compute for task in host_state.tasks.values() for compute in task.running_ops.values()]
-            host_state.refs.page_out(blob, {(compute.task, handle.name) for compute in running_ops for handle in compute.into.values()})
+            host_state.refs.page_out(
+                blob, {(compute.task, handle.name) for compute in running_ops for handle in compute.into.values()}
+            )
 
 
 def collect_garbage(host_state: HostState) -> None:
     """Drop unreachable values and bytes."""
     handles: set[tuple[str, str]] = set()
-    digests: set[str] = {*host_state.endpoint.digests(), *host_state.outbox.digests(), *host_state.recent_blobs.digests()}
+    digests: set[str] = {
+        *host_state.endpoint.digests(),
+        *host_state.outbox.digests(),
+        *host_state.recent_blobs.digests(),
+    }
     for name, task in host_state.tasks.items():
         digests |= {page.digest for page in (*task.closed_rounds.pages, *task.spool.pages)}
         if task.deferred_checkpoint is not None:
@@ -43,7 +49,14 @@ def collect_garbage(host_state: HostState) -> None:
                 handles.add((name, ref.name))
             else:
                 digests.add(ref.digest)
-    for ref in refs_in([event.message for events in host_state.early_events.values() for event in events if isinstance(event, Delivered)]):
+    for ref in refs_in(
+        [
+            event.message
+            for events in host_state.early_events.values()
+            for event in events
+            if isinstance(event, Delivered)
+        ]
+    ):
         if isinstance(ref, Blob):
             digests.add(ref.digest)
     for message in [*host_state.parked, *host_state.replica_messages.values()]:
@@ -51,7 +64,9 @@ def collect_garbage(host_state: HostState) -> None:
     for record_digests in [record.digests() for record in (*host_state.persisting, *host_state.undone_writes)]:
         digests |= record_digests
     host_state.expected_replica_blobs = {
-        task: expected_digests for task, expected_digests in host_state.expected_replica_blobs.items() if host_state.table.holds_replicas_of(task)
+        task: expected_digests
+        for task, expected_digests in host_state.expected_replica_blobs.items()
+        if host_state.table.holds_replicas_of(task)
     }
     digests.update(*host_state.expected_replica_blobs.values())
     host_state.refs.drop_unreachable(handles, digests, len(host_state.table.peers))

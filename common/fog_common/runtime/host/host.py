@@ -46,7 +46,14 @@ from fog_common.runtime.refs import RefStore
 from fog_common.runtime.replicas.deltas import NO_BASE
 from fog_common.runtime.serving_events import ServedVersions
 from fog_common.transfer.endpoint import Endpoint
-from fog_common.transfer.messages import Address, EndpointOutput, MessageAcked, MessageArrived, MessageRefused, PublishFrame
+from fog_common.transfer.messages import (
+    Address,
+    EndpointOutput,
+    MessageAcked,
+    MessageArrived,
+    MessageRefused,
+    PublishFrame,
+)
 from fog_common.wire import topics
 from fog_common.wire.control.messages import DesiredJob, ReplicaState, TaskState
 from fog_common.wire.control.op_failures import OpFailureTracker
@@ -79,12 +86,16 @@ def task_states(host_state: HostState, now: float) -> tuple[TaskState, ...]:
             )
         )
     running = {state.task for state in states}
-    for name in sorted(host_state.checkpoint_index.local_tasks() - running):  # earlier tasks, whose Saves the coordinator may need
+    for name in sorted(
+        host_state.checkpoint_index.local_tasks() - running
+    ):  # earlier tasks, whose Saves the coordinator may need
         states.append(TaskState(task=name, since_view=0, checkpoint_labels=host_state.checkpoint_index.labels(name)))
     return tuple(states)
 
 
-def _store_outputs(host_state: HostState, compute: Compute, outputs: dict[str, Any], metrics: Metrics, seconds: float) -> OpCompleted:
+def _store_outputs(
+    host_state: HostState, compute: Compute, outputs: dict[str, Any], metrics: Metrics, seconds: float
+) -> OpCompleted:
     """Store the outputs of an op that is done; returns its event."""
     task, result = host_state.tasks.get(compute.task), None
     refs: dict[str, Ref] = {}
@@ -120,7 +131,9 @@ def _end_op(host_state: HostState, compute: Compute, event: OpCompleted | OpFail
 OUTDATED_REFUSALS: Final = frozenset({"stale_view", "dead_incarnation", "repeated"})
 """Refusals that a newer table, or a newer letter, makes good."""
 COUNTED_REFUSALS: Final = (
-    RETRYABLE_REFUSALS | OUTDATED_REFUSALS | {"wrong_role", "no_consent", "faulty", "malformed", "wrong_hash", "too_large", NO_BASE}
+    RETRYABLE_REFUSALS
+    | OUTDATED_REFUSALS
+    | {"wrong_role", "no_consent", "faulty", "malformed", "wrong_hash", "too_large", NO_BASE}
 )
 """Reasons that are counted by name; any other is a text of another node."""
 
@@ -165,9 +178,13 @@ class Host:
         if view <= host_state.table.view:
             if view == host_state.table.view and desired.stored_rounds != host_state.acked_round:
                 self.on_history_seen(desired.stored_rounds)
-            if view == host_state.table.view and desired.grant is not None:  # another process of the coordinator has another key
+            if (
+                view == host_state.table.view and desired.grant is not None
+            ):  # another process of the coordinator has another key
                 self.endpoint.on_table_changed(now)
-            if view == host_state.table.view and (self._serving.deploy(desired.deployment) or desired.grant is not None):
+            if view == host_state.table.view and (
+                self._serving.deploy(desired.deployment) or desired.grant is not None
+            ):
                 self._run_until_idle(now)
             return
         host_state.event_log.record(now, "placement", "", view)
@@ -198,7 +215,12 @@ class Host:
         contact_seconds = {peer.task: nodes[peer.node] for peer in host_state.table.live_peers() if peer.node in nodes}
         for name, task in host_state.tasks.items():
             host_state.post(
-                name, Nearby({other: seconds_left for other, seconds_left in contact_seconds.items() if other != name}, task.job_now(now), link)
+                name,
+                Nearby(
+                    {other: seconds_left for other, seconds_left in contact_seconds.items() if other != name},
+                    task.job_now(now),
+                    link,
+                ),
             )
         self._run_until_idle(now)
 
@@ -220,10 +242,14 @@ class Host:
         """The op has its inputs, so their bytes are freed as soon as it lets go of them, unless something else needs them. Optional."""
         task = self._host_state.tasks.get(compute.task)
         if task is not None and compute.serial in task.running_ops:
-            task.running_ops[compute.serial] = replace(compute, refs={name: ref for name, ref in compute.refs.items() if not isinstance(ref, Blob)})
+            task.running_ops[compute.serial] = replace(
+                compute, refs={name: ref for name, ref in compute.refs.items() if not isinstance(ref, Blob)}
+            )
             collect_garbage(self._host_state)
 
-    def on_op_completed(self, now: float, compute: Compute, outputs: dict[str, Any], metrics: Metrics, seconds: float = 0.0) -> None:
+    def on_op_completed(
+        self, now: float, compute: Compute, outputs: dict[str, Any], metrics: Metrics, seconds: float = 0.0
+    ) -> None:
         """The op is done. outputs: its values by name. seconds: its duration."""
         _end_op(self._host_state, compute, _store_outputs(self._host_state, compute, outputs, metrics, seconds))
         self._run_until_idle(now)
@@ -314,7 +340,9 @@ class Host:
         """Host time at which `on_timer` is due; None without a timer."""
         earliest = self.endpoint.next_timer()
         checkpoint_timer = min(
-            self._host_state.replication.timeouts.next_timer(), self._host_state.fetches.timeouts.next_timer(), self._barrier.flush_at
+            self._host_state.replication.timeouts.next_timer(),
+            self._host_state.fetches.timeouts.next_timer(),
+            self._barrier.flush_at,
         )
         if checkpoint_timer < (math.inf if earliest is None else earliest):
             earliest = checkpoint_timer
@@ -365,7 +393,11 @@ class Host:
     @property
     def problems(self) -> tuple[str, ...]:
         """What is wrong between this node and others, each as a sentence for a person."""
-        return (*self._host_state.outbox.send_errors.values(), *self._host_state.problems.values(), *self.endpoint.problems)
+        return (
+            *self._host_state.outbox.send_errors.values(),
+            *self._host_state.problems.values(),
+            *self.endpoint.problems,
+        )
 
     @property
     def table(self) -> PlacementTable:

@@ -53,7 +53,9 @@ class InboundRouter:
         table, program = self._host_state.table, self._host_state.program
         sender, receiver = table.peers.get(offer.sender), table.peers.get(offer.to)
         if offer.to == HOST_ADDRESSEE:
-            holds_replicas = any(peer.node == node and table.holds_replicas_of(peer.task) for peer in table.peers.values())
+            holds_replicas = any(
+                peer.node == node and table.holds_replicas_of(peer.task) for peer in table.peers.values()
+            )
             return "store" if holds_replicas or self._host_state.fetches.awaits_node(node) else "use"
         if sender is None or sender.node != node:
             return "use"
@@ -75,7 +77,10 @@ class InboundRouter:
         if table.incarnation(envelope.node) > envelope.incarnation:
             host_state.refuse(envelope, "dead_incarnation")
             return
-        has_newer_safe_label = (envelope.rollbacks, envelope.root_safe_label) > (host_state.rollbacks, host_state.root_safe_label)
+        has_newer_safe_label = (envelope.rollbacks, envelope.root_safe_label) > (
+            host_state.rollbacks,
+            host_state.root_safe_label,
+        )
         stale = envelope.view < table.view_of(envelope.node)
         if has_newer_safe_label and not stale and table.upstream_nodes.get(envelope.node) == envelope.incarnation:
             self._barrier.set_root_safe_label(now, envelope.root_safe_label, envelope.rollbacks)
@@ -208,7 +213,12 @@ class InboundRouter:
             return None
         if envelope.view < host_state.table.view_of(envelope.node):
             return "stale_view"
-        if isinstance(message, Missing) or peer is None or peer.node != envelope.node or peer.incarnation not in (0, envelope.incarnation):
+        if (
+            isinstance(message, Missing)
+            or peer is None
+            or peer.node != envelope.node
+            or peer.incarnation not in (0, envelope.incarnation)
+        ):
             return "not_placed"
         if isinstance(message, Replica) and not host_state.table.holds_replicas_of(name):
             return "not_placed"
@@ -225,7 +235,9 @@ class InboundRouter:
         else:
             self._receive_replica(now, envelope, record, base.blobs)
 
-    def _receive_replica(self, now: float, envelope: ReceivedMessage, record: CheckpointRecord, base_blobs: tuple[Blob, ...] = ()) -> None:
+    def _receive_replica(
+        self, now: float, envelope: ReceivedMessage, record: CheckpointRecord, base_blobs: tuple[Blob, ...] = ()
+    ) -> None:
         """Write a Save of another node to this disk, if it is whole and there is room for it. there: blobs that need not come with it."""
         host_state = self._host_state
         try:
@@ -235,8 +247,13 @@ class InboundRouter:
             return
         max_bytes = max(MAX_REPLICA_BYTES_PER_NODE, host_state.program.max_replica_bytes)
         tasks = {peer.task for peer in host_state.table.peers.values() if peer.node == envelope.node}
-        if not host_state.fetches.is_answer(envelope, record.task) and host_state.checkpoint_index.total_bytes_with(record, tasks) > max_bytes:
-            host_state.refuse(envelope, "copies_full", f"holds at most {max_bytes >> 20} MB of checkpoints for one node")
+        if (
+            not host_state.fetches.is_answer(envelope, record.task)
+            and host_state.checkpoint_index.total_bytes_with(record, tasks) > max_bytes
+        ):
+            host_state.refuse(
+                envelope, "copies_full", f"holds at most {max_bytes >> 20} MB of checkpoints for one node"
+            )
             return
         if (previous := host_state.replica_messages.pop((record.task, record.label), None)) is not None:
             host_state.refuse(previous, "repeated")  # its sender has sent it anew
@@ -250,7 +267,11 @@ class InboundRouter:
         host_state = self._host_state
         peer = host_state.table.peers.get(record.task)
         received_blobs = {(meta.digest, meta.size) for meta in envelope.content.blobs}
-        if peer is None or record.role != peer.role or {(blob.digest, blob.size) for blob in {*record.blobs} - {*base_blobs}} != received_blobs:
+        if (
+            peer is None
+            or record.role != peer.role
+            or {(blob.digest, blob.size) for blob in {*record.blobs} - {*base_blobs}} != received_blobs
+        ):
             raise WireError(f"checkpoint of {record.task}: not of its role, or its blobs did not come with it")
         host_state.codec.check(record, host_state.refs.blobs)
 
@@ -268,7 +289,11 @@ class InboundRouter:
         records = [record for record in reversed(host_state.persisting) if record.task == name]
         records += filter(None, [host_state.checkpoint_index.newest(name)])
         newest = max(records, key=lambda record: record.label, default=None)
-        older = host_state.checkpoint_index.oldest_between(name, after, newest.label) if newest and after is not None else None
+        older = (
+            host_state.checkpoint_index.oldest_between(name, after, newest.label)
+            if newest and after is not None
+            else None
+        )
         newest = older or newest
         blobs, label = (newest.blobs, newest.label) if newest else ((), -1)
         address = host_state.table.address_of(envelope.node)
@@ -276,13 +301,17 @@ class InboundRouter:
             host_state.refuse(envelope, "not_placed")
             return
         previous_label, key = self._fetch_replies.get((envelope.node, name), (-1, None))
-        if key is None or previous_label != label or not host_state.endpoint.is_pending(key):  # who asks again and again has one answer on its way
+        if (
+            key is None or previous_label != label or not host_state.endpoint.is_pending(key)
+        ):  # who asks again and again has one answer on its way
             if not host_state.refs.blobs.pin(blobs):
                 host_state.endpoint.postpone(envelope)  # its blobs have just made room for a newer Save's
                 return
             self._fetch_replies[envelope.node, name] = (
                 label,
-                host_state.outbox.send_to_host(now, address, Replica(newest, older is not None) if newest else Missing(name), blobs),
+                host_state.outbox.send_to_host(
+                    now, address, Replica(newest, older is not None) if newest else Missing(name), blobs
+                ),
             )
             if key is not None:
                 host_state.outbox.cancel(key)
@@ -294,4 +323,6 @@ def _check_refs(envelope: ReceivedMessage, message: Any) -> None:
     received_blobs = {(meta.digest, meta.size) for meta in envelope.content.blobs}
     for ref in refs_in(message):
         if not isinstance(ref, Blob) or (ref.digest, ref.size) not in received_blobs:
-            raise WireError(f"{type(message).__name__} of {envelope.content.sender} names a value that did not come with it")
+            raise WireError(
+                f"{type(message).__name__} of {envelope.content.sender} names a value that did not come with it"
+            )

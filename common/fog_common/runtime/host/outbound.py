@@ -59,7 +59,9 @@ class OutboundRouter:
             and (address := host_state.table.address_of(send.to)) is not None
             and host_state.sessions.prepare_reply(send.to)
         ):
-            self._send_remote(now, name, map_refs(send, lambda ref: host_state.refs.blob(name, ref, send.once)), address)
+            self._send_remote(
+                now, name, map_refs(send, lambda ref: host_state.refs.blob(name, ref, send.once)), address
+            )
             return
         if peer is None or not peer.live:
             host_state.count("sends_without_receiver_total")  # a kept one leaves when the receiver is placed
@@ -80,7 +82,9 @@ class OutboundRouter:
         host_state, name = self._host_state, task.peer.task
         peer = host_state.table.peers.get(to)
         if peer is not None and peer.live and peer.node != host_state.me.node:
-            for send in task.spool.take_ready(to, MAX_SPOOLED_IN_FLIGHT - host_state.outbox.count_spooled_in_flight(name, to)):
+            for send in task.spool.take_ready(
+                to, MAX_SPOOLED_IN_FLIGHT - host_state.outbox.count_spooled_in_flight(name, to)
+            ):
                 self._send_remote(now, name, send, host_state.table.address(peer))
 
     def _send_remote(self, now: float, name: str, send: Send, to: Address) -> None:
@@ -104,7 +108,11 @@ class OutboundRouter:
 
     def _broadcast(self, now: float, task: RunningTask, broadcast: Broadcast) -> None:
         host_state, name = self._host_state, task.peer.task
-        peers = [peer for peer in host_state.table.peers.values() if peer.role == broadcast.role and peer.live and peer.task != name]
+        peers = [
+            peer
+            for peer in host_state.table.peers.values()
+            if peer.role == broadcast.role and peer.live and peer.task != name
+        ]
         if not peers:
             return
         if not host_state.program.may_broadcast(task.peer.role, broadcast.role) or isinstance(
@@ -119,10 +127,16 @@ class OutboundRouter:
                 host_state.post(peer.task, Delivered(name, with_blobs.message))
         members = {peer.node: host_state.table.address(peer) for peer in peers if peer.node != host_state.me.node}
         if broadcast.latest:
-            host_state.outbox.cancel_superseded(name, broadcast.message, {broadcast.role, *(peer.task for peer in peers)})
+            host_state.outbox.cancel_superseded(
+                name, broadcast.message, {broadcast.role, *(peer.task for peer in peers)}
+            )
         if not members:
             return
-        scope = host_state.me.site if all(address.site == host_state.me.site for address in members.values()) else topics.ALL_SITES
+        scope = (
+            host_state.me.site
+            if all(address.site == host_state.me.site for address in members.values())
+            else topics.ALL_SITES
+        )
         host_state.outbox.broadcast(now, name, with_blobs, scope, members)
 
     def _finish(self, now: float, task: RunningTask, finish: Finish) -> None:
@@ -134,7 +148,9 @@ class OutboundRouter:
             and not (task.collector and task.collector.finished)
         ):
             if task.collector is None:
-                task.collector = ModelCollector.of(host_state.program.collection_policy, finish, host_state.table.peers.values(), task.job_now(now))
+                task.collector = ModelCollector.of(
+                    host_state.program.collection_policy, finish, host_state.table.peers.values(), task.job_now(now)
+                )
                 host_state.post(name, Started())
                 host_state.mark_report_changed(urgent=True)
             return
@@ -142,7 +158,11 @@ class OutboundRouter:
         task.finished, task.failure_reason = True, finish.why
         task.wake_at = None
         if task.peer.task == self._host_state.table.root:
-            kept_models = {str(round_number): ref for round_number, ref in task.machine.kept_models().items()} if finish.refs else {}
+            kept_models = (
+                {str(round_number): ref for round_number, ref in task.machine.kept_models().items()}
+                if finish.refs
+                else {}
+            )
             task.pending_result = msgspec.structs.replace(finish, refs={**finish.refs, **kept_models})
             self.submit_result(now, task)
         self._host_state.mark_report_changed(urgent=True)
@@ -154,16 +174,34 @@ class OutboundRouter:
             task.pending_result, task.submitted_result = None, finish
             blobs = {key: host_state.refs.full_model_blob(name, ref) for key, ref in finish.refs.items()}
             personalised_models = {} if task.collector is None or finish.why else task.collector.models
-            models = dict.fromkeys(model for model in personalised_models.values() if isinstance(model, Blob) and model not in blobs.values())
+            models = dict.fromkeys(
+                model
+                for model in personalised_models.values()
+                if isinstance(model, Blob) and model not in blobs.values()
+            )
             result = Result(
-                host_state.job, name, finish.numbers, blobs, task.closed_rounds.all_unacknowledged(), finish.why, personalised_models or UNSET
+                host_state.job,
+                name,
+                finish.numbers,
+                blobs,
+                task.closed_rounds.all_unacknowledged(),
+                finish.why,
+                personalised_models or UNSET,
             )
             to = Address(COORDINATOR, CLOUD_SITE, "cloud", host_state.me.kind)
             message_key = host_state.outbox.send_encoded(
-                now, name, RESULT_ADDRESSEE, _encoder.encode(result), (*blobs.values(), *models), to, command=Send(RESULT_ADDRESSEE, result)
+                now,
+                name,
+                RESULT_ADDRESSEE,
+                _encoder.encode(result),
+                (*blobs.values(), *models),
+                to,
+                command=Send(RESULT_ADDRESSEE, result),
             )
             if message_key is None and models:
-                personalised_models |= {slot: "too_large" for slot, model in personalised_models.items() if isinstance(model, Blob)}
+                personalised_models |= {
+                    slot: "too_large" for slot, model in personalised_models.items() if isinstance(model, Blob)
+                }
                 task.pending_result = finish
                 self.submit_result(now, task)
             elif message_key is None and not finish.why:  # the job must end, without its model
@@ -197,7 +235,9 @@ class OutboundRouter:
         held = [command for _, command in task.held_commands]
         for send in [send for send in task.spool if send.to in receivers and send not in held]:
             instance = _instance_id(host_state.table.peers[send.to])
-            if refs_in(send.message) and ((name, send, instance) in self._delivered or host_state.outbox.is_sending(send)):
+            if refs_in(send.message) and (
+                (name, send, instance) in self._delivered or host_state.outbox.is_sending(send)
+            ):
                 continue
             host_state.outbox.cancel_same(send)
             self.send(now, task, send)
@@ -210,14 +250,22 @@ class OutboundRouter:
         """
         host_state = self._host_state
         for key, name, command, nodes in host_state.outbox.take_refused():
-            refusing_peers = [peer for peer in host_state.table.peers.values() if peer.node in nodes and peer.live and _is_addressed(peer, command)]
-            would_be_refused = refusing_peers and isinstance(command, Send) and not host_state.outbox.predates_table(key)
+            refusing_peers = [
+                peer
+                for peer in host_state.table.peers.values()
+                if peer.node in nodes and peer.live and _is_addressed(peer, command)
+            ]
+            would_be_refused = (
+                refusing_peers and isinstance(command, Send) and not host_state.outbox.predates_table(key)
+            )
             if would_be_refused or not host_state.tasks[name].peer.live:  # wait for the next table
                 for node in nodes:
                     host_state.outbox.keep_for_retry(key, node)
                 continue
             for peer in refusing_peers:
-                retry = command if isinstance(command, Send) else Send(peer.task, command.message, latest=command.latest)
+                retry = (
+                    command if isinstance(command, Send) else Send(peer.task, command.message, latest=command.latest)
+                )
                 self.perform(now, host_state.tasks[name], retry)
             host_state.outbox.mark_retried(key, nodes)
 

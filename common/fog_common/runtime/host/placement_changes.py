@@ -51,16 +51,28 @@ class PlacementHandler:
         peers = host_state.table.peers
         host_state.clock_anchor = (now, desired.age_s)
         host_state.acknowledge_rounds(desired.stored_rounds)
-        departed = [peer for peer in old_table.peers.values() if peer.live and not _same_instance(peer, peers.get(peer.task))]
-        joined = [peer for peer in placement.tasks if peer.live and not _same_instance(peer, old_table.peers.get(peer.task))]
+        departed = [
+            peer for peer in old_table.peers.values() if peer.live and not _same_instance(peer, peers.get(peer.task))
+        ]
+        joined = [
+            peer for peer in placement.tasks if peer.live and not _same_instance(peer, old_table.peers.get(peer.task))
+        ]
         root_restarted = any(peer.task == placement.root for peer in joined)
         if old_table.root_since != host_state.table.root_since:
             host_state.rollbacks, host_state.acked_round_at_rollback = 0, None
-        if root_restarted or (old_table.upstream_nodes != host_state.table.upstream_nodes and not host_state.table.is_local(placement.root)):
-            host_state.root_safe_label = -1  # unknown until the root, or who stands above now, tells of a safe Save again
+        if root_restarted or (
+            old_table.upstream_nodes != host_state.table.upstream_nodes
+            and not host_state.table.is_local(placement.root)
+        ):
+            host_state.root_safe_label = (
+                -1
+            )  # unknown until the root, or who stands above now, tells of a safe Save again
         self._abandon_messages(departed)
         for peer in joined:
-            if peer.task in old_table.peers and (old_table.peers[peer.task].node, old_table.peers[peer.task].since) == (peer.node, peer.since):
+            if peer.task in old_table.peers and (old_table.peers[peer.task].node, old_table.peers[peer.task].since) == (
+                peer.node,
+                peer.since,
+            ):
                 host_state.endpoint.peer_returned(peer.node)
         self._close_removed_ingress(old_table)
         for name, task in list(host_state.tasks.items()):
@@ -81,8 +93,12 @@ class PlacementHandler:
             if host_state.table.is_local(peer.task) and peer.task not in host_state.tasks:
                 self._open_task(now, peer)
         for name in running:
-            has_returned = any(peer.task == name for peer in joined)  # its letters were refused while the table counted it as gone
-            self._outbound.resend_spooled(now, name, {peer.task for peer in (placement.tasks if has_returned else joined)})
+            has_returned = any(
+                peer.task == name for peer in joined
+            )  # its letters were refused while the table counted it as gone
+            self._outbound.resend_spooled(
+                now, name, {peer.task for peer in (placement.tasks if has_returned else joined)}
+            )
         self._outbound.retry_refused(now)
         for peer in joined:
             self._outbound.send_undelivered(now, peer)
@@ -99,11 +115,19 @@ class PlacementHandler:
         host_state, peers = self._host_state, self._host_state.table.peers
         for old_peer in departed:
             host_state.undelivered.on_task_silent(
-                old_peer, peers.get(old_peer.task), host_state.outbox.abandon_messages_to(old_peer.node, old_peer.task, old_peer.role)
+                old_peer,
+                peers.get(old_peer.task),
+                host_state.outbox.abandon_messages_to(old_peer.node, old_peer.task, old_peer.role),
             )
         host_state.undelivered.forget_moved(peers)
         live = {(peer.node, peer.incarnation) for peer in peers.values() if peer.live}
-        for node in sorted({peer.node for peer in departed if (peer.node, peer.incarnation) not in live and peer.node != host_state.me.node}):
+        for node in sorted(
+            {
+                peer.node
+                for peer in departed
+                if (peer.node, peer.incarnation) not in live and peer.node != host_state.me.node
+            }
+        ):
             host_state.endpoint.forget_peer(node)
 
     def _close_removed_ingress(self, old_table: PlacementTable) -> None:
@@ -120,7 +144,9 @@ class PlacementHandler:
         for name in running:
             for peer in departed:
                 if peer.task != name:
-                    host_state.post(name, Left(peer, peer.task in table.peers and table.peers[peer.task].live, table.view))
+                    host_state.post(
+                        name, Left(peer, peer.task in table.peers and table.peers[peer.task].live, table.view)
+                    )
             for peer in joined:
                 if peer.task != name:
                     host_state.post(name, Joined(peer, table.view))
@@ -137,7 +163,9 @@ class PlacementHandler:
                 name, host_state.table.replica_holder(name)
             )
             unconfirmed = may_be_lost or (root_restarted and name == host_state.table.root)
-            holder_changed = old_table.view > 0 and old_table.replica_holder(name) != host_state.table.replica_holder(name)
+            holder_changed = old_table.view > 0 and old_table.replica_holder(name) != host_state.table.replica_holder(
+                name
+            )
             if holder_changed:
                 host_state.problems.pop(name, None)  # of the old buddy
             if (unconfirmed or holder_changed) and (newest := host_state.checkpoint_index.newest(name)) is not None:
@@ -147,7 +175,11 @@ class PlacementHandler:
         host_state = self._host_state
         roles = {task.peer.role for task in host_state.tasks.values()} | host_state.table.local_roles()
         broadcasts = tuple(
-            sorted((role, node) for role in roles for node in host_state.table.broadcaster_nodes(role, host_state.program.may_broadcast))
+            sorted(
+                (role, node)
+                for role in roles
+                for node in host_state.table.broadcaster_nodes(role, host_state.program.may_broadcast)
+            )
         )
         if broadcasts != self._subscriptions:
             self._subscriptions = broadcasts
@@ -161,7 +193,9 @@ class PlacementHandler:
         if task is None or task.stopping or task.finished or task.collector is not None:
             return
         self._barrier.flush(now)
-        pending_writes = task.pending_writes if host_state.program.checkpoint_interval_s else []  # the disk may be many rounds behind
+        pending_writes = (
+            task.pending_writes if host_state.program.checkpoint_interval_s else []
+        )  # the disk may be many rounds behind
         record = pending_writes[-1] if pending_writes else host_state.checkpoint_index.newest(root)
         record = record if record is not None and record.label >= 0 else None
         host_state.drop_task(root)
@@ -177,7 +211,11 @@ class PlacementHandler:
             if not pending_writes:
                 self._barrier.replicate(now, record)
         no_model = Finish(why=f"{reason}; there was no model yet")
-        self._barrier.perform(now, task, [no_model] if record is None else machine.stop(reason, host_state.table.live_peers(), task.job_now(now)))
+        self._barrier.perform(
+            now,
+            task,
+            [no_model] if record is None else machine.stop(reason, host_state.table.live_peers(), task.job_now(now)),
+        )
 
     # -- a task begins ---------------------------------------------------------------------
 
@@ -233,30 +271,48 @@ class PlacementHandler:
         host_state, name, rollback = self._host_state, task.peer.task, task.pending_rollback
         assert rollback is not None
         host_state.undo_writes(task, rollback.label)
-        record = task.pending_writes[-1] if task.pending_writes else host_state.checkpoint_index.newest(name, rollback.label)
+        record = (
+            task.pending_writes[-1] if task.pending_writes else host_state.checkpoint_index.newest(name, rollback.label)
+        )
         if record is not None and not task.pending_writes and not host_state.refs.blobs.pin(record.blobs):
             record = None  # a newer Save has just taken its place on the disk
         host_state.drop_task(name)
         if name == host_state.table.root:
             host_state.root_safe_label, host_state.rollbacks = -1, host_state.rollbacks + 1
-            host_state.acked_round_at_rollback = host_state.acked_round if record is None or record.label < host_state.acked_round else None
+            host_state.acked_round_at_rollback = (
+                host_state.acked_round if record is None or record.label < host_state.acked_round else None
+            )
             host_state.update_endpoint_header(now)
         self._restore_task(now, task.peer, record, task)
         host_state.mark_report_changed(urgent=True)
 
-    def _restore_task(self, now: float, peer: Peer, record: CheckpointRecord | None, previous: RunningTask | None = None) -> None:
+    def _restore_task(
+        self, now: float, peer: Peer, record: CheckpointRecord | None, previous: RunningTask | None = None
+    ) -> None:
         """Begin a task with this Save, or from the beginning. before: the instance whose Rewind led there; None: after a crash or a move."""
         host_state, epoch, name = self._host_state, self._host_state.next_epoch(), peer.task
         host_state.checkpoint_index.drop_above(name, -1 if record is None else record.label)
         spool, has_state = Spool(host_state.refs.blobs), record is not None and record.label >= 0
         if record is not None and has_state:
             task = RunningTask(
-                peer, host_state.codec.decode_machine(record), now - record.job_now, epoch, host_state.load_closed_rounds(name, record), spool
+                peer,
+                host_state.codec.decode_machine(record),
+                now - record.job_now,
+                epoch,
+                host_state.load_closed_rounds(name, record),
+                spool,
             )
             task.wake_at = record.wake_at
         else:
             host_time, job_time = host_state.clock_anchor
-            task = RunningTask(peer, host_state.build_machine(peer), host_time - job_time, epoch, host_state.load_closed_rounds(name, None), spool)
+            task = RunningTask(
+                peer,
+                host_state.build_machine(peer),
+                host_time - job_time,
+                epoch,
+                host_state.load_closed_rounds(name, None),
+                spool,
+            )
         host_state.tasks[name] = task
         if previous is not None:
             self._barrier.on_rolled_back(task, record, previous)
@@ -269,8 +325,13 @@ class PlacementHandler:
             self._post_tree_changed(name)
             host_state.post_early_events(name)
             return
-        pages = [content for page in record.spool_pages if (content := host_state.refs.blobs.get(page.digest)) is not None]
-        for send in [*(send for page in pages for send in host_state.codec.decode_sends(page)), *host_state.codec.decode_spool(record)]:
+        pages = [
+            content for page in record.spool_pages if (content := host_state.refs.blobs.get(page.digest)) is not None
+        ]
+        for send in [
+            *(send for page in pages for send in host_state.codec.decode_sends(page)),
+            *host_state.codec.decode_spool(record),
+        ]:
             self._outbound.perform(now, task, send)
         self._barrier.perform(now, task, host_state.codec.decode_pending_commands(record))
         if task.pending_rollback is not None:
@@ -278,7 +339,11 @@ class PlacementHandler:
             return
         host_state.post(
             name,
-            Restored(record.label, host_state.table.live_peers(), previous.pending_rollback.why if previous and previous.pending_rollback else ""),
+            Restored(
+                record.label,
+                host_state.table.live_peers(),
+                previous.pending_rollback.why if previous and previous.pending_rollback else "",
+            ),
         )
         self._post_tree_changed(name)
         host_state.count("restored_total")
@@ -289,6 +354,7 @@ def _same_instance(old_peer: Peer, new_peer: Peer | None) -> bool:
     """Whether both entries are the same instance of the task."""
     return (
         new_peer is not None
-        and (new_peer.node, new_peer.incarnation, new_peer.since) == (old_peer.node, old_peer.incarnation, old_peer.since)
+        and (new_peer.node, new_peer.incarnation, new_peer.since)
+        == (old_peer.node, old_peer.incarnation, old_peer.since)
         and new_peer.live == old_peer.live
     )

@@ -29,7 +29,9 @@ class ServingHandler:
         counters = self._host_state.counters
         if self._task is None:
             return counters
-        return counters | {name: counters.get(name, 0) + count for name, count in self._task.machine.serving_counters().items()}
+        return counters | {
+            name: counters.get(name, 0) + count for name, count in self._task.machine.serving_counters().items()
+        }
 
     def take_request_sample(self, max_requests: int) -> Any:
         return None if self._task is None else self._task.machine.take_request_sample(max_requests)
@@ -37,7 +39,14 @@ class ServingHandler:
     def deploy(self, deployment: Deployment | None) -> bool:
         """Returns whether that is news to a task."""
         if self._task is None:
-            self._task = next((task for task in self._host_state.tasks.values() if task.machine.serving() is not None and not task.finished), None)
+            self._task = next(
+                (
+                    task
+                    for task in self._host_state.tasks.values()
+                    if task.machine.serving() is not None and not task.finished
+                ),
+                None,
+            )
         if self._task is None:
             return False
         self._host_state.event_log.omit_details()
@@ -57,7 +66,10 @@ class ServingHandler:
     def notify_shutdown(self, placement: Placement | None = None) -> bool:
         """Tell the task that it ends, unless this new table keeps it. Returns whether it is told."""
         host_state, task = self._host_state, self._task
-        if task is None or (placement is not None and PlacementTable(host_state.me, host_state.incarnation, placement).keeps_running(task.peer)):
+        if task is None or (
+            placement is not None
+            and PlacementTable(host_state.me, host_state.incarnation, placement).keeps_running(task.peer)
+        ):
             return False
         host_state.post(task.peer.task, ShuttingDown())
         return True
@@ -77,7 +89,11 @@ class ServingHandler:
             for request_id in sorted(self._open_requests):
                 self.perform(Respond(request_id, None))
             host_state.counters = self.counters
-            self._task, self._posted_deployment, self.served_versions = None, None, ServedVersions(self.served_versions.model)
+            self._task, self._posted_deployment, self.served_versions = (
+                None,
+                None,
+                ServedVersions(self.served_versions.model),
+            )
         if self._versions_changed and not host_state.queue:
             self._versions_changed = False
             collect_garbage(host_state)

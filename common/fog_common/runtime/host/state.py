@@ -69,9 +69,17 @@ class QuietNodeTracker:
 
     def take_due_nodes(self, table: PlacementTable, messaged_nodes: set[str]) -> list[Address]:
         """Another Save of the root is safe: nodes to be told now. written: nodes that had letters since the last call; it is emptied."""
-        missed = {peer.node: self._missed.get(peer.node, 0) + 1 for peer in table.downstream_peers if peer.node not in messaged_nodes}
+        missed = {
+            peer.node: self._missed.get(peer.node, 0) + 1
+            for peer in table.downstream_peers
+            if peer.node not in messaged_nodes
+        }
         messaged_nodes.clear()
-        due = [table.address(peer) for peer in table.downstream_peers if missed.get(peer.node, 0) >= NOTICE_INTERVAL_CHECKPOINTS]
+        due = [
+            table.address(peer)
+            for peer in table.downstream_peers
+            if missed.get(peer.node, 0) >= NOTICE_INTERVAL_CHECKPOINTS
+        ]
         self._missed = {node: 0 if count >= NOTICE_INTERVAL_CHECKPOINTS else count for node, count in missed.items()}
         return due
 
@@ -100,7 +108,10 @@ class ParkedMessages:
         """Keep the letter; False if its node has no room for it."""
         count, size = self._usage_by_node.get(message.node, (0, 0))
         size += MESSAGE_OVERHEAD_BYTES + len(message.content.body) + sum(meta.size for meta in message.content.blobs)
-        if count and (count >= MAX_PARKED_PER_NODE or size > max(MIN_PARKED_BYTES_PER_NODE, MAX_PARKED_BYTES // len(self._usage_by_node))):
+        if count and (
+            count >= MAX_PARKED_PER_NODE
+            or size > max(MIN_PARKED_BYTES_PER_NODE, MAX_PARKED_BYTES // len(self._usage_by_node))
+        ):
             return False
         self._usage_by_node[message.node] = count + 1, size
         self._messages.append(message)
@@ -279,7 +290,9 @@ class HostState:
         """Rounds of the root for the next report, whether there are more. After it went back, those are first by which the coordinator's number
         changes."""
         if self.acked_round_at_rollback is not None:
-            earlier_rounds, _ = root.closed_rounds.next_report(min(self.root_safe_label, self.acked_round_at_rollback - 1))
+            earlier_rounds, _ = root.closed_rounds.next_report(
+                min(self.root_safe_label, self.acked_round_at_rollback - 1)
+            )
             if earlier_rounds:
                 return earlier_rounds, True
         return root.closed_rounds.next_report(self.root_safe_label)
@@ -376,21 +389,27 @@ class HostState:
             if not self.table.is_local(name) and not self.table.is_silent(task.peer):
                 violations.append(f"{name}: runs here, the table has it elsewhere")
             if len(task.pending_writes) != pending_count:
-                violations.append(f"{name}: {len(task.pending_writes)} labels on their way to the disk, {pending_count} Saves not done")
+                violations.append(
+                    f"{name}: {len(task.pending_writes)} labels on their way to the disk, {pending_count} Saves not done"
+                )
             if (
                 task.held_commands
                 and min(write_number for write_number, _ in task.held_commands) <= task.writes_done
                 and not self.awaits_replica(name)
             ):
                 violations.append(f"{name}: a message is held back by a Save that is done")
-            if [write_number for write_number, _ in task.held_commands] != sorted(write_number for write_number, _ in task.held_commands):
+            if [write_number for write_number, _ in task.held_commands] != sorted(
+                write_number for write_number, _ in task.held_commands
+            ):
                 violations.append(f"{name}: held messages are out of order")
             if not task.cancelled_ops <= task.running_ops.keys():
                 violations.append(f"{name}: a cancelled op is not among its ops")
             if name in self.early_events:
                 violations.append(f"{name}: is open, and events for it wait as if it were not")
             held = [command for _, command in task.held_commands]
-            if any(send.keep is None or (send.keep <= self.root_safe_label and send not in held) for send in task.spool):
+            if any(
+                send.keep is None or (send.keep <= self.root_safe_label and send not in held) for send in task.spool
+            ):
                 violations.append(f"{name}: its spool holds what the root has saved (up to {self.root_safe_label})")
             if task.pending_result is not None and not task.finished:
                 violations.append(f"{name}: has a result and is not finished")

@@ -80,7 +80,9 @@ class MachineStepper:
             case RequestReceived(request_id):
                 self._barrier.perform(now, task, [Respond(request_id, None)])
             case OpCompleted(tag):
-                host_state.queue.appendleft((task.peer.task, task.epoch, OpFailed(tag, f"its result cannot be used: {reason}")))
+                host_state.queue.appendleft(
+                    (task.peer.task, task.epoch, OpFailed(tag, f"its result cannot be used: {reason}"))
+                )
             case _:
                 self.fail(now, task, reason)
 

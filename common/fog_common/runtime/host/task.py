@@ -61,7 +61,9 @@ class ReplayLog:
 
 
 class RunningTask:
-    def __init__(self, peer: Peer, machine: Machine, time_origin: float, epoch: int, closed_rounds: ClosedRounds, spool: Spool) -> None:
+    def __init__(
+        self, peer: Peer, machine: Machine, time_origin: float, epoch: int, closed_rounds: ClosedRounds, spool: Spool
+    ) -> None:
         self.peer = peer
         self.machine = machine
         self.time_origin = time_origin

@@ -34,7 +34,11 @@ def replica_of(record: CheckpointRecord) -> CheckpointRecord:
 
 def build_replica_message(replica: CheckpointRecord, base: CheckpointRecord | None) -> tuple[Replica, tuple[Blob, ...]]:
     """The message for a buddy that keeps `base`, and the blobs that travel with it."""
-    if base is None or replica.replica_machine is None or len(content := checkpoints.encode(replica)) > MAX_DELTA_RECORD_BYTES:
+    if (
+        base is None
+        or replica.replica_machine is None
+        or len(content := checkpoints.encode(replica)) > MAX_DELTA_RECORD_BYTES
+    ):
         return Replica(replica), replica.blobs
     compressor, base_blobs = zlib.compressobj(zdict=_zlib_dictionary(base)), set(base.blobs)
     stub = CheckpointRecord(replica.task, replica.role, replica.label, 0.0, b"", b"", b"", ())

@@ -28,7 +28,11 @@ class CheckpointFetcher:
         if (peer.task, peer.since) in self._done:
             return ""
         table_source, pending = table.checkpoint_source(peer.task), self._pending.get(peer.task)
-        is_asking_holder = pending is not None and pending.table_source == table_source and pending.source == table.replica_holder(peer.task)
+        is_asking_holder = (
+            pending is not None
+            and pending.table_source == table_source
+            and pending.source == table.replica_holder(peer.task)
+        )
         return pending.source if pending is not None and is_asking_holder else table_source
 
     def fetch(self, now: float, table: PlacementTable, task: str, source: str, after: int | None = None) -> None:
@@ -37,12 +41,16 @@ class CheckpointFetcher:
         if previous is not None and previous.key is not None:
             self._outbox.cancel(previous.key)
         tried_views, timed_out_nodes = (
-            (previous.tried_views, previous.timed_out_nodes) if previous is not None and previous.table_source == table_source else ({}, ())
+            (previous.tried_views, previous.timed_out_nodes)
+            if previous is not None and previous.table_source == table_source
+            else ({}, ())
         )
         address = table.address_of(source)
         key = self._outbox.send_to_host(now, address, Fetch(task, after)) if address is not None else None
         others = tuple(node for node in timed_out_nodes if node != source)
-        self._pending[task] = _PendingFetch(table_source, source, key, {source: table.view_of(source), **tried_views}, others)
+        self._pending[task] = _PendingFetch(
+            table_source, source, key, {source: table.view_of(source), **tried_views}, others
+        )
         self.timeouts.start(now, task, source)
 
     def is_answer(self, message: ReceivedMessage, task: str) -> bool:
@@ -74,7 +82,11 @@ class CheckpointFetcher:
         pending = self._pending.get(task)
         if pending is None:
             return ""
-        return replica_holder if replica_holder and replica_holder not in pending.tried_views else next(iter(pending.timed_out_nodes), "")
+        return (
+            replica_holder
+            if replica_holder and replica_holder not in pending.tried_views
+            else next(iter(pending.timed_out_nodes), "")
+        )
 
     def end(self, task: str) -> bool:
         """The Save is here, or does not exist. False if the task has no open Fetch."""

@@ -26,10 +26,14 @@ class Replication:
         self._outbox = outbox
         self._blobs = blobs
         self._checkpoint_index = checkpoint_index
-        self._last_confirmed: dict[str, tuple[str, CheckpointRecord]] = {}  # task -> (buddy, its last copy that arrived)
+        self._last_confirmed: dict[
+            str, tuple[str, CheckpointRecord]
+        ] = {}  # task -> (buddy, its last copy that arrived)
         self._waiting: dict[str, CheckpointRecord] = {}  # by task
         self._in_flight: dict[MessageKey, CheckpointRecord] = {}  # by letter
-        self._refusing_holders: dict[str, dict[str, int]] = {}  # task -> buddy that keeps no copies -> view in which it said so; 0: it is silent
+        self._refusing_holders: dict[
+            str, dict[str, int]
+        ] = {}  # task -> buddy that keeps no copies -> view in which it said so; 0: it is silent
         self.timeouts = ProgressTimeouts(self._acked_bytes)
 
     def enqueue(self, record: CheckpointRecord) -> None:
@@ -47,7 +51,8 @@ class Replication:
         """Whether a copy of the task is partly with that node, and the rest is on its way."""
         in_flight = [(key, record) for key, record in self._in_flight.items() if record.task == task]
         return any(
-            self._outbox.endpoint.is_pending(key) and self._outbox.endpoint.unacked_bytes(holder, record.digests()) for key, record in in_flight
+            self._outbox.endpoint.is_pending(key) and self._outbox.endpoint.unacked_bytes(holder, record.digests())
+            for key, record in in_flight
         )
 
     def offer(self, now: float, table: PlacementTable, record: CheckpointRecord, resend: bool = False) -> bool:
@@ -120,7 +125,11 @@ class Replication:
         if replica_holder not in self.refusing_holders(task):
             self.timeouts.start(now, task, replica_holder)
         address = table.address_of(replica_holder)
-        if address is None or self._is_in_flight(task) or self._outbox.is_broadcasting_to(replica_holder, record.digests()):
+        if (
+            address is None
+            or self._is_in_flight(task)
+            or self._outbox.is_broadcasting_to(replica_holder, record.digests())
+        ):
             return True  # without an address the copy waits for the next table
         older = self._older_unreplicated(record, replica_holder)
         if older is not None and self._blobs.pin(older.blobs):
@@ -129,7 +138,9 @@ class Replication:
             del self._waiting[task]
         record = replica_of(record)
         if self._blobs.pin(record.blobs):  # otherwise the disk holds a newer Save already
-            key = self._outbox.send_to_host(now, address, *build_replica_message(record, self._last_replica_at(replica_holder, task)))
+            key = self._outbox.send_to_host(
+                now, address, *build_replica_message(record, self._last_replica_at(replica_holder, task))
+            )
             if key is None:
                 self.timeouts.end(task)
                 return False
@@ -142,7 +153,9 @@ class Replication:
         return (
             None
             if record.root_safe_label is None
-            else self._checkpoint_index.oldest_between(record.task, -1 if confirmed is None else confirmed.label, record.label)
+            else self._checkpoint_index.oldest_between(
+                record.task, -1 if confirmed is None else confirmed.label, record.label
+            )
         )
 
     def _last_replica_at(self, replica_holder: str, task: str) -> CheckpointRecord | None:

@@ -39,13 +39,21 @@ class ProgressTimeouts:
         self._online = False
 
     def next_timer(self) -> float:
-        return min((since for _, since, _ in self._waits.values())) + TIMEOUT_S if self._waits and self._online else math.inf
+        return (
+            min((since for _, since, _ in self._waits.values())) + TIMEOUT_S
+            if self._waits and self._online
+            else math.inf
+        )
 
     def take_expired(self, now: float) -> list[tuple[str, str]]:
         """(task, node) of all that are waited for no longer."""
         if now < self.next_timer():
             return []
-        due = [(task, node, bytes_before) for task, (node, since, bytes_before) in self._waits.items() if since + TIMEOUT_S <= now]
+        due = [
+            (task, node, bytes_before)
+            for task, (node, since, bytes_before) in self._waits.items()
+            if since + TIMEOUT_S <= now
+        ]
         expired = []
         for task, node, bytes_before in due:
             del self._waits[task]

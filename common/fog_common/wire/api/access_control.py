@@ -31,7 +31,10 @@ OPERATOR_ROLES: Final[tuple[OperatorRole, ...]] = get_args(OperatorRole)
 
 
 MAX_LABELS: Final = 64
-NodeLabels = Annotated[dict[Id, Annotated[str, Meta(max_length=64, description="text of at most 64 characters")]], Meta(max_length=MAX_LABELS)]
+NodeLabels = Annotated[
+    dict[Id, Annotated[str, Meta(max_length=64, description="text of at most 64 characters")]],
+    Meta(max_length=MAX_LABELS),
+]
 
 
 class NodeRecord(Struct, frozen=True, forbid_unknown_fields=True):

@@ -14,7 +14,14 @@ from fog_common.wire.api.contributions import ContributionReport
 from fog_common.wire.api.plans import PlanReport, RowMoveRefusal, StepBytes
 from fog_common.wire.api.row_movement import RowMovementReport
 from fog_common.wire.api.serving import ServingInfo
-from fog_common.wire.api.slots import EvaluatedPeer, NodeEvaluations, PairMatrixInfo, PeerModelInfo, PersonalisedModelInfo, SlotInfo
+from fog_common.wire.api.slots import (
+    EvaluatedPeer,
+    NodeEvaluations,
+    PairMatrixInfo,
+    PeerModelInfo,
+    PersonalisedModelInfo,
+    SlotInfo,
+)
 from fog_common.wire.data.anomalies import Threshold
 from fog_common.wire.data.inputs import Inputs, Scale
 from fog_common.wire.files.modules import ShippedModule

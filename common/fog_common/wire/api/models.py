@@ -21,7 +21,9 @@ LATEST: Final = "latest"
 """Stands for the newest version, as a name alone does."""
 
 ModelReference = Annotated[str, Meta(pattern=rf"^{_REFERENCE.pattern}\Z", description=_REFERENCE_HELP)]
-VersionTag = Annotated[str, Meta(pattern=rf"^{_TAG}\Z", description="1 to 32 of a-z, 0-9 and '-', beginning with a letter")]
+VersionTag = Annotated[
+    str, Meta(pattern=rf"^{_TAG}\Z", description="1 to 32 of a-z, 0-9 and '-', beginning with a letter")
+]
 MAX_PROVENANCE_LENGTH: Final = 255
 ProvenanceText = Annotated[str, Meta(max_length=MAX_PROVENANCE_LENGTH)]
 ModelFormat = Literal["safetensors", "onnx", "py"]

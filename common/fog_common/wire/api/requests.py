@@ -12,7 +12,15 @@ from typing import Annotated, Any, ClassVar, Final, Generic, Literal, TypeVar
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.ids import Id
-from fog_common.wire.api.access_control import AuditLog, NodeLabels, NodeRevoked, NodeUpdated, OperatorRole, RevocationList, Right
+from fog_common.wire.api.access_control import (
+    AuditLog,
+    NodeLabels,
+    NodeRevoked,
+    NodeUpdated,
+    OperatorRole,
+    RevocationList,
+    Right,
+)
 from fog_common.wire.api.data_stats import RelayedStats
 from fog_common.wire.api.devices import DeviceList
 from fog_common.wire.api.enrolment import EnrolmentTokenList
@@ -21,7 +29,15 @@ from fog_common.wire.api.fleet import FleetOverview, NodeDetails, NodeDrained, N
 from fog_common.wire.api.inference import InferenceRoute
 from fog_common.wire.api.jobs import JobList, JobLog, JobRemoved, JobResult, JobStateReply, JobStatus, JobSubmitted
 from fog_common.wire.api.logs import WorkerLog
-from fog_common.wire.api.models import ModelDetails, ModelList, ModelPushed, ModelRemoved, ModelTagged, Provenance, VersionTag
+from fog_common.wire.api.models import (
+    ModelDetails,
+    ModelList,
+    ModelPushed,
+    ModelRemoved,
+    ModelTagged,
+    Provenance,
+    VersionTag,
+)
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.retraining import LoopList, LoopStatus
 from fog_common.wire.api.rollouts import RolloutStatus

@@ -44,7 +44,11 @@ class LoopFile(Struct, frozen=True, forbid_unknown_fields=True):
     """A cycle fails if its training and export take longer than this, as they do when a node stays away."""
 
     def cycle_job(self, parent: str, reason: str = "") -> dict[str, Any]:
-        return {**self.job, "name": self.model, "retrain": {"model": parent, "old_rows": self.old_rows, "reason": reason}}
+        return {
+            **self.job,
+            "name": self.model,
+            "retrain": {"model": parent, "old_rows": self.old_rows, "reason": reason},
+        }
 
 
 class Cycle(Struct, frozen=True, kw_only=True):

@@ -96,7 +96,9 @@ class ControlCodec:
         part_bytes = max(MIN_PART_BYTES, self._max_payload - ENVELOPE_BYTES)
         chunks = [encoded[offset : offset + part_bytes] for offset in range(0, len(encoded), part_bytes)]
         message_id = f"{self._name}.{self._split_count}"
-        return [messages.encode(MessagePart(message_id, index, len(chunks), chunk)) for index, chunk in enumerate(chunks)]
+        return [
+            messages.encode(MessagePart(message_id, index, len(chunks), chunk)) for index, chunk in enumerate(chunks)
+        ]
 
     # -- in ----------------------------------------------------------------------------------
 
@@ -132,7 +134,9 @@ class ControlCodec:
             return None  # a repeated part
         elif partial.count != part.count or part.index in partial.parts:
             self._remove_message(sender, kind)
-            raise WireError(f"part {part.index} of {part.count} contradicts another part of the same message", "bad_part")
+            raise WireError(
+                f"part {part.index} of {part.count} contradicts another part of the same message", "bad_part"
+            )
         if (size := partial.size + len(part.data)) > MAX_MESSAGE_BYTES:
             self._remove_message(sender, kind)
             raise TooLarge(size, MAX_MESSAGE_BYTES, "control message in parts")

@@ -89,7 +89,9 @@ class Profile(NodeFacts, frozen=True):
     """With whom the node shares rows, by its agent's configuration."""
     certificate: CertificateBytes = b""
     insecure: bool = False
-    warnings: Annotated[tuple[Annotated[str, Meta(max_length=MAX_WARNING_LENGTH)], ...], Meta(max_length=MAX_WARNINGS)] = ()
+    warnings: Annotated[
+        tuple[Annotated[str, Meta(max_length=MAX_WARNING_LENGTH)], ...], Meta(max_length=MAX_WARNINGS)
+    ] = ()
     """What the agent finds wrong with its node, each as a sentence with the remedy. They are shown to people, and decide nothing."""
     sd_card: bool = False
     """Its state is on flash memory that wears out."""
@@ -297,7 +299,9 @@ class Placement(Struct, frozen=True):
     """In a job whose tree may change while it runs: the view in which the present one was formed."""
 
     def __post_init__(self) -> None:
-        names = {name for peer in self.tasks for name in (peer.task, peer.role, peer.node, peer.site, peer.tier, peer.parent)}
+        names = {
+            name for peer in self.tasks for name in (peer.task, peer.role, peer.node, peer.site, peer.tier, peer.parent)
+        }
         names.update(*self.buddies.items(), *self.fetch.items(), *self.places.values())
         if _TABLE_NAMES_PATTERN.fullmatch("\n".join(names)) is None:
             raise ValueError("a name in the table is no id: it would become a topic or a folder")
@@ -476,4 +480,8 @@ def _classify_validation_error(text: str) -> str:
     """Kind of a ValidationError: a message of another version, a value outside its type's alphabet or range, or anything else."""
     if text.endswith("`$.type`") and "Invalid value" in text:
         return "unknown_tag"
-    return "bad_value" if any(phrase in text for phrase in ("matching regex", "of length", "` >= ", "` <= ", "` > ")) else "malformed"
+    return (
+        "bad_value"
+        if any(phrase in text for phrase in ("matching regex", "of length", "` >= ", "` <= ", "` > "))
+        else "malformed"
+    )

@@ -34,7 +34,9 @@ class OpFailureTracker:
     def record_failure(self, op: str, round_number: int, reason: str) -> None:
         previous = self._failures.get(op)
         rounds = (previous.rounds if previous else 0) + (self._last_failed_round.get(op) != round_number)
-        self._failures[op] = OpFailure(rounds, " ".join(reason.split())[:MAX_REASON_LENGTH], op not in self._succeeded_ops)
+        self._failures[op] = OpFailure(
+            rounds, " ".join(reason.split())[:MAX_REASON_LENGTH], op not in self._succeeded_ops
+        )
         self._last_failed_round[op] = round_number
 
     def record_success(self, op: str, round_number: int) -> None:
@@ -46,4 +48,8 @@ class OpFailureTracker:
     @property
     def worst_failure(self) -> OpFailure | None:
         """The op that failed in most rounds; None if no round was lost."""
-        return max((failure for failure in self._failures.values() if failure.rounds), key=lambda failure: failure.rounds, default=None)
+        return max(
+            (failure for failure in self._failures.values() if failure.rounds),
+            key=lambda failure: failure.rounds,
+            default=None,
+        )

@@ -16,7 +16,11 @@ QUANTISATION_STEPS: Final = 100
 
 def pack_pair_matrix(matrix: Sequence[Sequence[float]]) -> bytes:
     """Of a symmetric matrix, in hundredths."""
-    return bytes(QUANTISATION_STEPS + round(QUANTISATION_STEPS * value) for slot, row in enumerate(matrix) for value in row[:slot])
+    return bytes(
+        QUANTISATION_STEPS + round(QUANTISATION_STEPS * value)
+        for slot, row in enumerate(matrix)
+        for value in row[:slot]
+    )
 
 
 def unpack_pair_matrix(pairs: bytes) -> tuple[tuple[float, ...], ...]:
@@ -26,6 +30,12 @@ def unpack_pair_matrix(pairs: bytes) -> tuple[tuple[float, ...], ...]:
         return ()
 
     def value(high_slot: int, low_slot: int) -> float:
-        return 1.0 if high_slot == low_slot else (pairs[high_slot * (high_slot - 1) // 2 + low_slot] - QUANTISATION_STEPS) / QUANTISATION_STEPS
+        return (
+            1.0
+            if high_slot == low_slot
+            else (pairs[high_slot * (high_slot - 1) // 2 + low_slot] - QUANTISATION_STEPS) / QUANTISATION_STEPS
+        )
 
-    return tuple(tuple(value(max(row, column), min(row, column)) for column in range(slot_count)) for row in range(slot_count))
+    return tuple(
+        tuple(value(max(row, column), min(row, column)) for column in range(slot_count)) for row in range(slot_count)
+    )

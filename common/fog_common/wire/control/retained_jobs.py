@@ -7,7 +7,15 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct, field
 
 from fog_common.ids import Id
-from fog_common.wire.types import MAX_FLEET_ITEMS, CheckpointLabels, HashOrNone, NonNegativeFloat, NonNegativeInt, Task, Text
+from fog_common.wire.types import (
+    MAX_FLEET_ITEMS,
+    CheckpointLabels,
+    HashOrNone,
+    NonNegativeFloat,
+    NonNegativeInt,
+    Task,
+    Text,
+)
 
 MAX_JOB_ENDS: Final = 64
 """Ends of jobs that a node keeps, the newest ones."""
@@ -23,11 +31,14 @@ class PauseRecord(Struct, frozen=True):
     """The job is sealed. Its table has no key while it is paused."""
     age_s: NonNegativeFloat = 0.0
     """Job time at the pause."""
-    stale_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="stale")
-    """Node -> incarnation of its last worker before the pause. Only in a whole table, as is `checkpoints`."""
-    checkpoints: Annotated[dict[Task, Annotated[dict[Id, CheckpointLabels], Meta(max_length=MAX_FLEET_ITEMS)]], Meta(max_length=MAX_FLEET_ITEMS)] = (
-        field(default={}, name="saves")
+    stale_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
+        default={}, name="stale"
     )
+    """Node -> incarnation of its last worker before the pause. Only in a whole table, as is `checkpoints`."""
+    checkpoints: Annotated[
+        dict[Task, Annotated[dict[Id, CheckpointLabels], Meta(max_length=MAX_FLEET_ITEMS)]],
+        Meta(max_length=MAX_FLEET_ITEMS),
+    ] = field(default={}, name="saves")
     """Task that can move -> node -> labels of its Saves there."""
 
 

@@ -46,9 +46,14 @@ def encode_delta(old: Placement | None, new: Placement) -> bytes:
             index = len(old.tasks) + len(new_rows)
             new_rows.append(peer)
         order.append((order.pop()[0] if order and order[-1][1] == index else index, index + 1))
-    all_columns = {name: [None if (value := getattr(peer, name)) is UNSET else value for peer in new_rows] for name in Peer.__struct_fields__}
+    all_columns = {
+        name: [None if (value := getattr(peer, name)) is UNSET else value for peer in new_rows]
+        for name in Peer.__struct_fields__
+    }
     columns = {name: values for name, values in all_columns.items() if any(value is not None for value in values)}
-    maps = {name: changed for name in _MAP_FIELDS if (changed := _changed_entries(getattr(old, name), getattr(new, name)))}
+    maps = {
+        name: changed for name in _MAP_FIELDS if (changed := _changed_entries(getattr(old, name), getattr(new, name)))
+    }
     return zlib.compress(msgspec.msgpack.encode(_Delta(order, columns, maps)))
 
 
@@ -77,14 +82,28 @@ def _changed_entries(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]
 def _apply_delta(job: DesiredJob, old: Placement) -> Placement:
     try:
         change = msgspec.msgpack.decode(zlib.decompressobj().decompress(job.delta, MAX_UNPACKED_BYTES), type=_Delta)
-        fields = (dict(zip(change.columns, values, strict=True)) for values in zip(*change.columns.values(), strict=True))
-        rows = (*old.tasks, *(msgspec.convert({name: value for name, value in row.items() if value is not None}, Peer) for row in fields))
-        if not all(0 <= start < end <= len(rows) for start, end in change.order) or sum(end - start for start, end in change.order) > len(rows):
+        fields = (
+            dict(zip(change.columns, values, strict=True)) for values in zip(*change.columns.values(), strict=True)
+        )
+        rows = (
+            *old.tasks,
+            *(
+                msgspec.convert({name: value for name, value in row.items() if value is not None}, Peer)
+                for row in fields
+            ),
+        )
+        if not all(0 <= start < end <= len(rows) for start, end in change.order) or sum(
+            end - start for start, end in change.order
+        ) > len(rows):
             raise ValueError("it names rows that it does not have")
         table = {name: value for name, value in msgspec.structs.asdict(job.placement).items() if value is not UNSET}
         table["tasks"] = [peer for start, end in change.order for peer in rows[start:end]]
         for name in _MAP_FIELDS:
-            table[name] = {key: value for key, value in (getattr(old, name) | change.maps.get(name, {})).items() if value is not None}
+            table[name] = {
+                key: value
+                for key, value in (getattr(old, name) | change.maps.get(name, {})).items()
+                if value is not None
+            }
         return msgspec.convert(table, Placement)
     except (zlib.error, msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise WireError(f"it is malformed: {error}") from None

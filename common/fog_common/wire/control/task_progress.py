@@ -7,7 +7,18 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from fog_common.wire.control.pair_matrix import PackedPairs
-from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, AnyFloat, ArrivalOrder, Finite, Names, NonNegativeFloat, NonNegativeInt, ShortStr, Text
+from fog_common.wire.types import (
+    MAX_FLEET_ITEMS,
+    MAX_ITEMS,
+    AnyFloat,
+    ArrivalOrder,
+    Finite,
+    Names,
+    NonNegativeFloat,
+    NonNegativeInt,
+    ShortStr,
+    Text,
+)
 
 
 class Waiting(Struct, frozen=True):

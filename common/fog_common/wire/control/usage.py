@@ -37,10 +37,16 @@ class Usage(Struct, frozen=True, array_like=True):
     def merge_earlier(self, earlier: Usage) -> Usage:
         """This report with the marks of the one before it, which was not passed on."""
         return replace(
-            self, snapshots=(*earlier.snapshots[:-1], *self.snapshots), first_index=self.first_index - len(earlier.snapshots[:-1])
+            self,
+            snapshots=(*earlier.snapshots[:-1], *self.snapshots),
+            first_index=self.first_index - len(earlier.snapshots[:-1]),
         ).keep_newest(MAX_ITEMS)
 
     def keep_newest(self, count: int) -> Usage:
         """This report with at most `count` marks."""
         dropped_count = len(self.snapshots) - count
-        return replace(self, snapshots=self.snapshots[dropped_count:], first_index=self.first_index + dropped_count) if dropped_count > 0 else self
+        return (
+            replace(self, snapshots=self.snapshots[dropped_count:], first_index=self.first_index + dropped_count)
+            if dropped_count > 0
+            else self
+        )

@@ -61,7 +61,8 @@ class RowPolicies(RowPolicy, frozen=True, forbid_unknown_fields=True):
     def for_dataset(self, dataset: str) -> RowPolicy:
         override = self.datasets.get(dataset, RowPolicy())
         return RowPolicy(
-            self.rows_to if override.rows_to is None else override.rows_to, self.rows_from if override.rows_from is None else override.rows_from
+            self.rows_to if override.rows_to is None else override.rows_to,
+            self.rows_from if override.rows_from is None else override.rows_from,
         )
 
 
@@ -105,12 +106,18 @@ def _job_refusal(sharing: SharingScope, sender: SharingNode, receiver: SharingNo
             return None if receiver.node in names else f"the job shares samples only with {', '.join(names)}"
 
 
-def request_refusal(entry: SharingNode, policy: RowPolicies, receiver: SharingNode, sends_raw_inputs: bool) -> str | None:
+def request_refusal(
+    entry: SharingNode, policy: RowPolicies, receiver: SharingNode, sends_raw_inputs: bool
+) -> str | None:
     """Why a node may not compute on the requests of an entry, without their names; None if it may.
 
     policy: of the entry. inputs: the receiver gets them as they came, and not activations.
     """
-    key, allow_list = ("rows_to", policy.rows_to) if sends_raw_inputs or policy.activations_to is None else ("activations_to", policy.activations_to)
+    key, allow_list = (
+        ("rows_to", policy.rows_to)
+        if sends_raw_inputs or policy.activations_to is None
+        else ("activations_to", policy.activations_to)
+    )
     if allow_list is not None and not allow_list.allows(receiver.node, receiver.site):
         return f"the sender's agent does not allow it (policy.{key} in its configuration)"
     return row_refusal(True, SharingNode(entry.node, entry.site), receiver)

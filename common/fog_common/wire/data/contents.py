@@ -34,10 +34,16 @@ class DatasetContents(Struct, frozen=True):
         """All of it, for a person."""
         if self.problem:
             return "; ".join((f"{self.name}: {self.problem}", *self.notes))
-        counts = ", ".join(f"{name}: {count}" for name, count in self.counts.items()) + (" …" if self.classes > len(self.counts) else "")
+        counts = ", ".join(f"{name}: {count}" for name, count in self.counts.items()) + (
+            " …" if self.classes > len(self.counts) else ""
+        )
         more = " …" if len(self.shape) == 1 and self.shape[0] > len(self.columns) else ""
         columns = f", columns {', '.join(self.columns)}{more}" if self.columns else ""
         rows = f"{self.rows} training and {self.test_rows} test samples"
         return "; ".join(
-            (f"{self.name}: {rows}, shape {list(self.shape)}{columns}, {self.classes} classes" + (f" ({counts})" if self.counts else ""), *self.notes)
+            (
+                f"{self.name}: {rows}, shape {list(self.shape)}{columns}, {self.classes} classes"
+                + (f" ({counts})" if self.counts else ""),
+                *self.notes,
+            )
         )

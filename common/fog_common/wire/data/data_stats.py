@@ -15,7 +15,17 @@ from msgspec import Meta, Struct, field
 from fog_common.ids import Id
 from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.security.signatures import SealedEnvelope
-from fog_common.wire.types import MAX_ITEMS, Builtins, CertificateBytes, Dims, Moment, NonNegativeInt, ShortStr, Text, Texts
+from fog_common.wire.types import (
+    MAX_ITEMS,
+    Builtins,
+    CertificateBytes,
+    Dims,
+    Moment,
+    NonNegativeInt,
+    ShortStr,
+    Text,
+    Texts,
+)
 
 MIN_REPORTED_COUNT: Final = 10
 """A node tells no count of rows below this."""
@@ -55,7 +65,15 @@ class StatsRequest(Struct, frozen=True):
 
     def associated_data(self, content: str) -> tuple[str, ...]:
         """What a parcel is bound to, so that it opens only if the query has arrived as it was sent."""
-        return ("data stats", content, self.ticket, self.data, self.label, str(self.min_rows), msgspec.json.encode(self.format).decode())
+        return (
+            "data stats",
+            content,
+            self.ticket,
+            self.data,
+            self.label,
+            str(self.min_rows),
+            msgspec.json.encode(self.format).decode(),
+        )
 
 
 class StatsQuery(Struct, frozen=True, tag="StatsQuery"):
@@ -103,7 +121,9 @@ class ColumnSummary(Struct, frozen=True, omit_defaults=True):
     """Rows without a value; None: some, but fewer than MIN_REPORTED_COUNT."""
     moments: tuple[Moment, Annotated[float, Meta(ge=0, le=1e100)]] | None = None
     """(mean, standard deviation) of numbers and times."""
-    category_counts: Annotated[dict[ShortStr, ReportedCount], Meta(max_length=MAX_ITEMS)] = field(default={}, name="words")
+    category_counts: Annotated[dict[ShortStr, ReportedCount], Meta(max_length=MAX_ITEMS)] = field(
+        default={}, name="words"
+    )
     """The most frequent words, booleans or classes, with their rows."""
     bin_runs: Annotated[tuple[BinRun, ...], Meta(max_length=HISTOGRAM_BINS + 2)] = field(default=(), name="runs")
     """The histogram, in order. Bins with few values are joined, or left out."""
@@ -132,10 +152,16 @@ class DatasetSummary(Struct, frozen=True, omit_defaults=True):
         for name, column in self.columns.items():
             edges = [edge for first, end, _ in column.bin_runs for edge in (first, end)]
             total_count = max(sum(column.category_counts.values()), sum(run[2] for run in column.bin_runs))
-            if total_count > self.value_count(name) or edges != sorted(edges) or any(first == end for first, end, _ in column.bin_runs):
+            if (
+                total_count > self.value_count(name)
+                or edges != sorted(edges)
+                or any(first == end for first, end, _ in column.bin_runs)
+            ):
                 raise ValueError("the counts of a column do not fit its rows")
             is_numeric = column.kind in ("number", "time")
-            if (column.category_counts and is_numeric) or (column.moments is not None and not (is_numeric and self.value_count(name))):
+            if (column.category_counts and is_numeric) or (
+                column.moments is not None and not (is_numeric and self.value_count(name))
+            ):
                 raise ValueError("the figures of a column do not fit its kind")
 
     @property
@@ -145,4 +171,6 @@ class DatasetSummary(Struct, frozen=True, omit_defaults=True):
 
     def value_count(self, name: str) -> int:
         """The number of values in a column. Missing ones count if there are too few to tell."""
-        return ((self.rows or 0) - (self.columns[name].missing or 0)) * (1 if name == self.label else self.values_per_channel)
+        return ((self.rows or 0) - (self.columns[name].missing or 0)) * (
+            1 if name == self.label else self.values_per_channel
+        )

@@ -46,7 +46,11 @@ Libraries = Annotated[dict[_LibraryText, _LibraryText], Meta(max_length=MAX_LIBR
 
 def valid_libraries(versions: Mapping[str, str]) -> dict[str, str]:
     """Return the first of these versions that `Libraries` can hold."""
-    valid = [(name, version) for name, version in versions.items() if re.match(_LIBRARY_PATTERN, name) and re.match(_LIBRARY_PATTERN, version)]
+    valid = [
+        (name, version)
+        for name, version in versions.items()
+        if re.match(_LIBRARY_PATTERN, name) and re.match(_LIBRARY_PATTERN, version)
+    ]
     return dict(valid[:MAX_LIBRARIES])
 
 
@@ -66,9 +70,16 @@ class Moments(Struct, frozen=True):
 
     def __post_init__(self) -> None:
         squared_deviations = (*self.m2, *self.target_m2)
-        if self.rows < 1 or self.value_count < 1 or (len(self.mean), len(self.target_mean)) != (len(self.m2), len(self.target_m2)):
+        if (
+            self.rows < 1
+            or self.value_count < 1
+            or (len(self.mean), len(self.target_mean)) != (len(self.m2), len(self.target_m2))
+        ):
             raise ValueError("moments need at least one row, and a sum of squares for each mean")
-        if not all(map(isfinite, (*self.mean, *self.target_mean, *squared_deviations))) or min(squared_deviations, default=0.0) < 0:
+        if (
+            not all(map(isfinite, (*self.mean, *self.target_mean, *squared_deviations)))
+            or min(squared_deviations, default=0.0) < 0
+        ):
             raise ValueError("moments are finite, and sums of squares not negative")
 
 
@@ -79,7 +90,10 @@ class SharedWeights(Struct, frozen=True):
     """Digest of their names, types and shapes."""
     values: NonNegativeInt
     size_bytes: NonNegativeInt
-    dtypes: Annotated[dict[Text, Annotated[str, Meta(pattern=r"^(F16|F64|[IU](8|16|32|64)|BOOL)\Z")]], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    dtypes: Annotated[
+        dict[Text, Annotated[str, Meta(pattern=r"^(F16|F64|[IU](8|16|32|64)|BOOL)\Z")]],
+        Meta(max_length=MAX_FLEET_ITEMS),
+    ] = {}
     """Of those that are not float32."""
     buffers: Names = ()
     """Those that no optimiser trains."""
@@ -131,7 +145,9 @@ class ExampleSummary(Struct, frozen=True):
     """Name of the data set, if the sources here see another one than the job's `data.name`."""
     other_datasets: Annotated[tuple[ExampleSummary, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="others")
     """Of further data sets, if the sources here see several."""
-    class_counts: Annotated[dict[SlotNumber, ClassCounts], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="counts")
+    class_counts: Annotated[dict[SlotNumber, ClassCounts], Meta(max_length=MAX_FLEET_ITEMS)] = field(
+        default={}, name="counts"
+    )
     """slot -> its training rows by label, as far as the node tells them."""
     shared: SharedWeights | UnsetType = UNSET
     """Of a job with a Learner, whose `shape` is ()."""

@@ -34,7 +34,9 @@ class ImageInput(Struct, frozen=True):
     """A larger height and width to which the image is fitted, and of which the centre is kept. Not with `pad`."""
 
     def __post_init__(self) -> None:
-        if self.resize is not None and (self.fit == "pad" or self.resize[0] < self.size[0] or self.resize[1] < self.size[1]):
+        if self.resize is not None and (
+            self.fit == "pad" or self.resize[0] < self.size[0] or self.resize[1] < self.size[1]
+        ):
             raise ValueError("resize is at least size, and does not go with fit: pad")
 
     @property
@@ -55,7 +57,11 @@ class DeclaredImage(ImageInput, frozen=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.scale[0] >= self.scale[1] or min(self.std, default=1) <= 0 or not {len(self.mean), len(self.std)} <= {0, self.channels}:
+        if (
+            self.scale[0] >= self.scale[1]
+            or min(self.std, default=1) <= 0
+            or not {len(self.mean), len(self.std)} <= {0, self.channels}
+        ):
             raise ValueError("scale rises, std is positive, and mean and std have a value for each channel")
 
     @property
@@ -68,8 +74,14 @@ class DeclaredImage(ImageInput, frozen=True):
     @property
     def units(self) -> str:
         """What the values of a tensor mean. Tensors suit two models alike if this is the same for both."""
-        normalisation = [f"{key} {', '.join(f'{each:g}' for each in values)}" for key, values in (("mean", self.mean), ("std", self.std)) if values]
-        return "; ".join([f"{'BGR ' if self.bgr else ''}pixels from {self.scale[0]:g} to {self.scale[1]:g}", *normalisation])
+        normalisation = [
+            f"{key} {', '.join(f'{each:g}' for each in values)}"
+            for key, values in (("mean", self.mean), ("std", self.std))
+            if values
+        ]
+        return "; ".join(
+            [f"{'BGR ' if self.bgr else ''}pixels from {self.scale[0]:g} to {self.scale[1]:g}", *normalisation]
+        )
 
 
 class SoundInput(Struct, frozen=True):

@@ -39,7 +39,9 @@ class Windowing(Struct, frozen=True, omit_defaults=True):
 
     def is_compatible_with(self, other: Windowing) -> bool:
         """Whether the windows of both are cut alike, from rows at the same rate."""
-        return replace(self, period=0.0, label="") == replace(other, period=0.0, label="") and is_same_rate(self.period, other.period)
+        return replace(self, period=0.0, label="") == replace(other, period=0.0, label="") and is_same_rate(
+            self.period, other.period
+        )
 
     def __str__(self) -> str:
         parts = (

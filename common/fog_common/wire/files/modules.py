@@ -67,12 +67,22 @@ def pinned_module(model: Mapping[str, Any]) -> ShippedModule | None:
     try:
         return msgspec.convert(value, ShippedModule)
     except msgspec.ValidationError as error:
-        raise ConfigError(f"model.module must be NAME, NAME:N or NAME:TAG of a module in the registry: {error}") from None
+        raise ConfigError(
+            f"model.module must be NAME, NAME:N or NAME:TAG of a module in the registry: {error}"
+        ) from None
 
 
 def pinned_modules(spec: Mapping[str, Any]) -> dict[str, ShippedModule]:
     """The shipped modules of a submitted job, by the group of its section `models`; '' for that of `model`. ConfigError as of pinned_module."""
     groups = spec.get("models")
     parent_sections = {**(groups if isinstance(groups, dict) else {}), "": spec}
-    sections = {name: parent_section.get("model") for name, parent_section in parent_sections.items() if isinstance(parent_section, Mapping)}
-    return {name: module for name, model in sections.items() if isinstance(model, dict) and (module := pinned_module(model)) is not None}
+    sections = {
+        name: parent_section.get("model")
+        for name, parent_section in parent_sections.items()
+        if isinstance(parent_section, Mapping)
+    }
+    return {
+        name: module
+        for name, model in sections.items()
+        if isinstance(model, dict) and (module := pinned_module(model)) is not None
+    }

@@ -92,7 +92,9 @@ def learner_files(section: Mapping[str, Any], name: str = "learner") -> LearnerF
     except msgspec.ValidationError as error:
         raise ConfigError(f"{name}: {error}; submit the job file again") from None
     if files.shipped is not None and files.shipped.entry != entry_point(section, name):
-        raise ConfigError(f"{name}: project {files.shipped.title} was shipped with another entry point; submit the job file again")
+        raise ConfigError(
+            f"{name}: project {files.shipped.title} was shipped with another entry point; submit the job file again"
+        )
     return files
 
 

@@ -31,7 +31,9 @@ class EnrolRequest(Struct, frozen=True, tag="EnrolRequest"):
 
     @property
     def signed_bytes(self) -> bytes:
-        return b"foglearn enrol request " + msgspec.msgpack.encode((self.node, self.user, self.site, self.public_key, self.certificate_stored))
+        return b"foglearn enrol request " + msgspec.msgpack.encode(
+            (self.node, self.user, self.site, self.public_key, self.certificate_stored)
+        )
 
 
 class EnrolAnswer(Struct, frozen=True, tag="EnrolAnswer"):
@@ -51,7 +53,9 @@ class EnrolAnswer(Struct, frozen=True, tag="EnrolAnswer"):
 
     @property
     def signed_bytes(self) -> bytes:
-        return b"foglearn enrol answer " + msgspec.msgpack.encode((self.public_key, self.certificate, self.ca, self.tier, self.site, self.insecure))
+        return b"foglearn enrol answer " + msgspec.msgpack.encode(
+            (self.public_key, self.certificate, self.ca, self.tier, self.site, self.insecure)
+        )
 
 
 class Renewal(Struct, frozen=True, tag="Renewal"):

@@ -29,7 +29,10 @@ class PrivacyLedgerState(Struct, frozen=True):
     @property
     def text(self) -> str:
         limit = "" if self.budget is None else f" of {self.budget:g}"
-        return self.problem or f"{self.data}: ε {self.epsilon_spent:.3g}{limit} spent per {self.unit} (δ {self.delta:g}), by {self.jobs} job(s)"
+        return (
+            self.problem
+            or f"{self.data}: ε {self.epsilon_spent:.3g}{limit} spent per {self.unit} (δ {self.delta:g}), by {self.jobs} job(s)"
+        )
 
 
 PrivacyLedgerStates = Annotated[tuple[PrivacyLedgerState, ...], Meta(max_length=MAX_ITEMS)]
@@ -75,7 +78,9 @@ class Lineage(Struct, frozen=True, kw_only=True):
 
     def caveats(self, unit: Unit) -> list[str]:
         """Return what a person must know before the last job's own ε."""
-        caveats = [f"no guarantee for the rows seen by {_format_ancestors(self.unprotected)}"] if self.unprotected else []
+        caveats = (
+            [f"no guarantee for the rows seen by {_format_ancestors(self.unprotected)}"] if self.unprotected else []
+        )
         if self.epsilon is None:
             caveats.append(f"no ε for the {self.jobs} jobs of its lineage, since some protect rows and others nodes")
         elif self.jobs > 1:
@@ -108,12 +113,22 @@ class JobPrivacy(Struct, frozen=True):
 
     @property
     def text(self) -> str:
-        dp = [f"ε {self.epsilon_spent or 0:.3g} of {self.epsilon or 0:g} spent per {self.unit} (δ {self.delta or 0:g})"] if self.unit else []
+        dp = (
+            [f"ε {self.epsilon_spent or 0:.3g} of {self.epsilon or 0:g} spent per {self.unit} (δ {self.delta or 0:g})"]
+            if self.unit
+            else []
+        )
         job_text = "; ".join(
-            [*["secure aggregation"] * self.secure_aggregation, *dp, *["simulated from the seed, which protects nothing"] * self.simulated]
+            [
+                *["secure aggregation"] * self.secure_aggregation,
+                *dp,
+                *["simulated from the seed, which protects nothing"] * self.simulated,
+            ]
         )
         if not (self.lineage and self.unit):
             return job_text
         caveats = self.lineage.caveats(self.unit)
-        public = [f"the weights {_format_ancestors(self.lineage.public)} count as public"] if self.lineage.public else []
+        public = (
+            [f"the weights {_format_ancestors(self.lineage.public)} count as public"] if self.lineage.public else []
+        )
         return "; ".join([*caveats, f"this job: {job_text}" if caveats else job_text, *public])

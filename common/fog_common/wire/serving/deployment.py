@@ -33,7 +33,9 @@ from fog_common.wire.types import (
 
 Precision = Literal["float32", "float16", "int8"]
 """Type of a file's weights. Inputs and outputs are the same for all."""
-Datatype = Literal["BOOL", "UINT8", "UINT16", "UINT32", "UINT64", "INT8", "INT16", "INT32", "INT64", "FP16", "FP32", "FP64", "BYTES"]
+Datatype = Literal[
+    "BOOL", "UINT8", "UINT16", "UINT32", "UINT64", "INT8", "INT16", "INT32", "INT64", "FP16", "FP32", "FP64", "BYTES"
+]
 """As the Open Inference Protocol names them. BYTES are strings in UTF-8."""
 Provider = Literal["tensorrt", "cuda", "openvino", "cpu"]
 """The execution providers of ONNX Runtime that a node may use. All compute on the node itself, which that of Azure does not."""
@@ -177,7 +179,9 @@ class Signature(Struct, frozen=True):
     def length_outputs(self) -> dict[str, str]:
         """Output of shape [1, any, …] -> the output with that length. Unless it is empty, the graph takes one row and a request may have several:
         the node runs each, and pads these outputs with zeros."""
-        if self.batches or any(spec.shape[:1] != (1,) or -1 in spec.shape[2:] for spec in (*self.inputs, *self.outputs)):
+        if self.batches or any(
+            spec.shape[:1] != (1,) or -1 in spec.shape[2:] for spec in (*self.inputs, *self.outputs)
+        ):
             return {}
         lengths = {spec.name: spec.name + LENGTH_SUFFIX for spec in self.outputs if -1 in spec.shape}
         return lengths if all(TensorSpec(name, "INT64", (1,)) in self.outputs for name in lengths.values()) else {}
@@ -307,14 +311,22 @@ class Release(Struct, frozen=True):
         """Of these blocks, and of their side heads that are in use."""
         export, names = self.export, list(self.export.blocks)
         exit_files = {each.block: (export.exits[each.block].file,) for each in self.exits}
-        return tuple(file for index in blocks for file in (export.blocks[names[index]], *exit_files.get(names[index], ())))
+        return tuple(
+            file for index in blocks for file in (export.blocks[names[index]], *exit_files.get(names[index], ()))
+        )
 
     def mark_stored_files(self, is_stored: Callable[[StoredFile], bool]) -> Release:
         """With the agent's marks of the files in the node's store."""
         if self.split is None:
             return replace(self, is_stored=is_stored(self.export.whole))
         return replace(
-            self, split=replace(self.split, stored_blocks=tuple(index for index in self.split.blocks if all(map(is_stored, self.files_of([index])))))
+            self,
+            split=replace(
+                self.split,
+                stored_blocks=tuple(
+                    index for index in self.split.blocks if all(map(is_stored, self.files_of([index])))
+                ),
+            ),
         )
 
 

@@ -50,7 +50,9 @@ class DeviceTable(Struct, frozen=True, omit_defaults=True):
             return self
         page_numbers = () if previous.digest == self.digest else sorted(self.pages.keys() | previous.pages.keys())
         changed = {
-            page_number: page for page_number in page_numbers if (page := self.pages.get(page_number, "")) != previous.pages.get(page_number, "")
+            page_number: page
+            for page_number in page_numbers
+            if (page := self.pages.get(page_number, "")) != previous.pages.get(page_number, "")
         }
         return DeviceTable(self.digest, changed, previous.digest)
 
@@ -62,7 +64,9 @@ class DeviceTable(Struct, frozen=True, omit_defaults=True):
             return update
         if update.base_digest != self.digest:
             raise WireError("the change is of a table of devices that this node does not have")
-        return DeviceTable(update.digest, {page_number: page for page_number, page in (self.pages | update.pages).items() if page})
+        return DeviceTable(
+            update.digest, {page_number: page for page_number, page in (self.pages | update.pages).items() if page}
+        )
 
 
 def _page_number(user: str) -> int:

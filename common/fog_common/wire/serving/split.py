@@ -71,7 +71,10 @@ class LinkMeasurement(Struct, frozen=True, array_like=True):
 class SplitState(Struct, frozen=True, omit_defaults=True):
     """The report of a task that runs blocks to the coordinator."""
 
-    block_s: Annotated[dict[NonNegativeInt, Annotated[dict[BlockNumber, NonNegativeFloat], Meta(max_length=MAX_ITEMS)]], Meta(max_length=8)] = {}
+    block_s: Annotated[
+        dict[NonNegativeInt, Annotated[dict[BlockNumber, NonNegativeFloat], Meta(max_length=MAX_ITEMS)]],
+        Meta(max_length=8),
+    ] = {}
     """Version -> block -> seconds of one row."""
     links: Annotated[dict[Task, LinkMeasurement], Meta(max_length=MAX_ITEMS)] = {}
     active_chains: ChainKeys = field(default=(), name="taken")

@@ -57,13 +57,19 @@ class AssignmentIndex:
 
     def in_order(self, assignments: Iterable[Assignment]) -> Sequence[Assignment]:
         """The seats in the order of the table, each once."""
-        return [self._assignments[position] for position in sorted({self._positions[assignment.task] for assignment in assignments})]
+        return [
+            self._assignments[position]
+            for position in sorted({self._positions[assignment.task] for assignment in assignments})
+        ]
 
     @cached_property
     def owners(self) -> dict[str, str]:
         """Task with data, and its slot as 'slot 3' -> their node."""
         return {
-            name: assignment.node for assignment in self._assignments if assignment.slot >= 0 for name in (assignment.task, f"slot {assignment.slot}")
+            name: assignment.node
+            for assignment in self._assignments
+            if assignment.slot >= 0
+            for name in (assignment.task, f"slot {assignment.slot}")
         }
 
 
@@ -156,7 +162,13 @@ class Assignment(Struct):
     def is_settled(self) -> bool:
         """Whether this is a live task with data and without a timer: only news of its own node can change the seat."""
         has_timer = self.away_since is not None or self.gone_since is not None or self.drain_round is not None
-        return self.slot >= 0 and self.incarnation > 0 and not has_timer and not self.checkpoint_source and not self.successor
+        return (
+            self.slot >= 0
+            and self.incarnation > 0
+            and not has_timer
+            and not self.checkpoint_source
+            and not self.successor
+        )
 
     def peer(self) -> Peer:
         return Peer(

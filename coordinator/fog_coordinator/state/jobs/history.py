@@ -15,7 +15,14 @@ from fog_common.wire.types import Finite, NonNegativeInt
 from fog_coordinator.state.effects import JournalRow
 from fog_coordinator.state.problem_texts import truncate_text
 from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX, is_plausible
-from fog_learning.core.source_contributions import ADDED_VALUE_PREFIX, GAIN_PREFIX, POOLED_PREFIX, SHARE_PREFIX, metrics_by_slot, without_breakdowns
+from fog_learning.core.source_contributions import (
+    ADDED_VALUE_PREFIX,
+    GAIN_PREFIX,
+    POOLED_PREFIX,
+    SHARE_PREFIX,
+    metrics_by_slot,
+    without_breakdowns,
+)
 
 MAX_LOG_LINES: Final = 500
 MAX_ROUND: Final = 1_000_000_000
@@ -88,7 +95,11 @@ class RoundHistory:
             if round_number <= last_round:
                 self._put(rounds[round_number])
         self.last_reported_round = min(self.last_reported_round, self.newest_round)
-        return [JournalRow("rounds", (self._job, round_number), None) for round_number in rounds if round_number > last_round]
+        return [
+            JournalRow("rounds", (self._job, round_number), None)
+            for round_number in rounds
+            if round_number > last_round
+        ]
 
     def add(self, now: float, records: tuple[RoundRecord, ...], *, max_round: int = MAX_ROUND) -> list[JournalRow]:
         """Add records; returns the journal's rows of the new ones. most: rounds of the job."""
@@ -124,7 +135,11 @@ class RoundHistory:
         for slot, gain in metrics_by_slot(metrics, GAIN_PREFIX).items():
             if is_plausible(gain):
                 total, rounds, pooled = self.gains.get(slot, (0.0, 0, 0))
-                self.gains[slot] = total + sign * gain, rounds + sign, pooled + sign * (f"{POOLED_PREFIX}{slot}" in metrics)
+                self.gains[slot] = (
+                    total + sign * gain,
+                    rounds + sign,
+                    pooled + sign * (f"{POOLED_PREFIX}{slot}" in metrics),
+                )
 
     def silent_slots(self, slots: Iterable[int]) -> dict[int, int]:
         """slot -> newest rounds in a row whose models lack its data, if they are more than half of all rounds; {} if the method does not tell
@@ -143,7 +158,12 @@ class RoundHistory:
     def expected_rounds(self, slots: Collection[int], after_round: int = 0) -> dict[int, int]:
         """slot -> rounds after that one in which its update was due: all but those that client sampling left it out of."""
         unsampled_counts = count_slot_occurrences(
-            (closed_round.record.unchosen for round_number, closed_round in self.rounds.items() if round_number > after_round), slots
+            (
+                closed_round.record.unchosen
+                for round_number, closed_round in self.rounds.items()
+                if round_number > after_round
+            ),
+            slots,
         )
         return {slot: self.newest_round - after_round - times for slot, times in unsampled_counts.items()}
 

@@ -134,7 +134,9 @@ class Job(Struct, dict=True):
     """Digest of names, types and shapes of the model's tensors, as most of its workers built it; '' = unknown."""
     adopted: bool = False
     """Its table was taken over from a node, and rounds may be missing."""
-    worker_refusals: Annotated[dict[Id, WorkerRefusal], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="refusers")
+    worker_refusals: Annotated[dict[Id, WorkerRefusal], Meta(max_length=MAX_FLEET_ITEMS)] = field(
+        default={}, name="refusers"
+    )
     """node -> refusal of its worker, after training has begun."""
     sample_receiving_roles: Annotated[list[ShortStr], Meta(max_length=MAX_ITEMS)] = field(default=[], name="insight")
     """Roles whose tasks get samples of other nodes, see Role.insight."""
@@ -146,7 +148,9 @@ class Job(Struct, dict=True):
     """Data set whose rows move between nodes of the job, see Data.may_move_rows; '' = none."""
     row_terms: Annotated[dict[Id, RowTerms], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="terms")
     """Node -> its terms for these rows, as the table of the present view has them."""
-    memory_needs: Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_ITEMS)] = field(default={}, name="needs")
+    memory_needs: Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_ITEMS)] = field(
+        default={}, name="needs"
+    )
     """Assignment.memory_key -> bytes of memory by which placement chose nodes; unknown for a role that is missing here."""
     assignments: Annotated[list[Assignment], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=[], name="seats")
     view: NonNegativeInt = 0
@@ -155,9 +159,13 @@ class Job(Struct, dict=True):
     """Peer from outside the job -> roles whose tasks it may ask, from the next view on."""
     ingress_view: NonNegativeInt = 0
     """View in which the last of them was admitted."""
-    published_ingress: Annotated[dict[ShortStr, ShortStrs], Meta(max_length=MAX_ITEMS)] = field(default={}, name="ingress_told")
+    published_ingress: Annotated[dict[ShortStr, ShortStrs], Meta(max_length=MAX_ITEMS)] = field(
+        default={}, name="ingress_told"
+    )
     """The same, as the table of the present view says it."""
-    max_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="tops")
+    max_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
+        default={}, name="tops"
+    )
     """node -> highest incarnation of its workers."""
     meters: Annotated[dict[ShortStr, SentMeter], Meta(max_length=MAX_METERS_PER_NODE * MAX_FLEET_ITEMS)] = {}
     """`node/incarnation` -> bytes that this worker sent."""
@@ -169,7 +177,9 @@ class Job(Struct, dict=True):
     """It ended under format version 1, which counted the power at rest and the preparation in a job's energy."""
     node_joules: FleetCounters = {}
     """Joules by node."""
-    energy_readings: Annotated[dict[Id, EnergyReading], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="readings")
+    energy_readings: Annotated[dict[Id, EnergyReading], Meta(max_length=MAX_FLEET_ITEMS)] = field(
+        default={}, name="readings"
+    )
     """node -> its last reading whose joules are in these sums."""
     warned: Annotated[set[LongText], Meta(max_length=MAX_FLEET_ITEMS)] = set()
     """Budgets about which the job has warned, and notes of its workers that its log has."""
@@ -179,9 +189,10 @@ class Job(Struct, dict=True):
     """Reason for which the root is asked for its present model: a budget is used up, or a person ends the job. '' while it is not asked."""
     cancel_by: Finite | None = None
     """Time by which the root of a cancelled job must have stopped; None: the job was not cancelled."""
-    checkpoints: Annotated[dict[Task, Annotated[dict[Id, CheckpointLabels], Meta(max_length=MAX_FLEET_ITEMS)]], Meta(max_length=MAX_FLEET_ITEMS)] = (
-        field(default={}, name="saves")
-    )
+    checkpoints: Annotated[
+        dict[Task, Annotated[dict[Id, CheckpointLabels], Meta(max_length=MAX_FLEET_ITEMS)]],
+        Meta(max_length=MAX_FLEET_ITEMS),
+    ] = field(default={}, name="saves")
     """task -> node -> labels of its Saves there, as last reported."""
     metrics: Annotated[dict[ShortStr, AnyFloat], Meta(max_length=MAX_ITEMS)] = field(default={}, name="numbers")
     """Numbers of the result."""
@@ -189,13 +200,19 @@ class Job(Struct, dict=True):
     """Digest of the result's weights."""
     registered_as: NonNegativeInt = 0
     """Number of the version that they became, under the job's name; 0: none."""
-    kept_digests: Annotated[dict[NonNegativeInt, Hash], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="kept")
+    kept_digests: Annotated[dict[NonNegativeInt, Hash], Meta(max_length=MAX_FLEET_ITEMS)] = field(
+        default={}, name="kept"
+    )
     """Earlier round -> digest of its weights, which came with the result."""
-    personalised_models: Annotated[dict[NonNegativeInt, Blob | MissingModelReason], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="own")
+    personalised_models: Annotated[
+        dict[NonNegativeInt, Blob | MissingModelReason], Meta(max_length=MAX_FLEET_ITEMS)
+    ] = field(default={}, name="own")
     """Slot -> the stored file with its node's own model, or why the result lacks it."""
     faults: Annotated[dict[Text, OpFailure], Meta(max_length=MAX_METERS_PER_NODE * MAX_FLEET_ITEMS)] = {}
     """`task/incarnation` -> what keeps this task with data from taking part."""
-    worker_crashes: Annotated[dict[Id, WorkerCrashes], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="ends")
+    worker_crashes: Annotated[dict[Id, WorkerCrashes], Meta(max_length=MAX_FLEET_ITEMS)] = field(
+        default={}, name="ends"
+    )
     """node -> ends of its workers since the job began, or since one of them did lasting work."""
     plan: PlacementPlan | None = None
     """Places of the tasks and predicted cost of a step; None if unknown."""
@@ -204,10 +221,14 @@ class Job(Struct, dict=True):
     """Keys of the `method` section that placement has fixed."""
     replanned: bool = False
     """The plan was checked again after the workers measured their nodes."""
-    stale_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="stale")
+    stale_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
+        default={}, name="stale"
+    )
     """node -> incarnation of a worker that is to be replaced, and does not count as ready. It was started for another cut, or its peers know
     a newer one of this node, started on a second machine with the same id."""
-    worker_start_s: Annotated[dict[Id, NonNegativeFloat], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="starts")
+    worker_start_s: Annotated[dict[Id, NonNegativeFloat], Meta(max_length=MAX_FLEET_ITEMS)] = field(
+        default={}, name="starts"
+    )
     """node -> seconds that its last worker took to start."""
     hysteresis: Hysteresis = field(default_factory=Hysteresis, name="steady")
     pinned_model: tuple[Id, NonNegativeInt] | None = field(default=None, name="pinned")
@@ -232,7 +253,9 @@ class Job(Struct, dict=True):
     """It is private, and has run on simulated nodes."""
     tree_view: NonNegativeInt | UnsetType = field(default=UNSET, name="tree")
     """As in Placement."""
-    warnings: Annotated[dict[LongText, Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)]], Meta(max_length=MAX_ITEMS)] = {}
+    warnings: Annotated[
+        dict[LongText, Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)]], Meta(max_length=MAX_ITEMS)
+    ] = {}
     """A warning -> the nodes that have reported it; see `job_warnings`."""
 
     def apply_job_file(self, file: JobFile, method: Method) -> None:
@@ -252,10 +275,14 @@ class Job(Struct, dict=True):
         if (declared_mb := self.spec["resources"]["memory_mb"]) is not None:
             return int(declared_mb) * 1_000_000
         if self.serving is not None and not self.serving.is_cut:
-            return SERVING_WORKER_BYTES + self.serving.full_model_bytes(memory or self.serving.memory.get(node, NodeMemory()), self.max_batch)
+            return SERVING_WORKER_BYTES + self.serving.full_model_bytes(
+                memory or self.serving.memory.get(node, NodeMemory()), self.max_batch
+            )
         if self.serving is None or not (assignments := self.assignment_index.on_node(node)):
             return SERVING_WORKER_BYTES
-        return SERVING_WORKER_BYTES + 2 * self.serving.split_bytes(assignments[0].task, is_entry=assignments[0].slot >= 0)
+        return SERVING_WORKER_BYTES + 2 * self.serving.split_bytes(
+            assignments[0].task, is_entry=assignments[0].slot >= 0
+        )
 
     @property
     def max_batch(self) -> int:
@@ -280,7 +307,11 @@ class Job(Struct, dict=True):
     def model_versions(self) -> set[tuple[str, int]]:
         """(name, version) of the models of the registry that it needs until it ends."""
         if self.serving is not None:
-            versions = {self.serving.active.version} if self.serving.rollout is None else self.serving.rollout.needed_versions()
+            versions = (
+                {self.serving.active.version}
+                if self.serving.rollout is None
+                else self.serving.rollout.needed_versions()
+            )
             return {(self.serving.model, number) for number in versions}
         return set() if self.pinned_model is None else {self.pinned_model}
 
@@ -291,7 +322,8 @@ class Job(Struct, dict=True):
     def is_torch_free(self, node: str, roles: Collection[str]) -> bool:
         """Whether the node's worker needs no torch. roles: of its tasks; without any, those count for which the node is prepared."""
         return all(
-            role in self.torch_free_roles for role in roles or (assignment.role for assignment in self.assignments if assignment.successor == node)
+            role in self.torch_free_roles
+            for role in roles or (assignment.role for assignment in self.assignments if assignment.successor == node)
         )
 
     def is_stale(self, node: str, incarnation: int) -> bool:
@@ -301,7 +333,11 @@ class Job(Struct, dict=True):
     @property
     def worker_spec(self) -> dict[str, Any]:
         """The job file for workers, with the keys that placement has fixed."""
-        return {**self.spec, "method": {**self.spec["method"], **self.planned_settings}} if self.planned_settings else self.spec
+        return (
+            {**self.spec, "method": {**self.spec["method"], **self.planned_settings}}
+            if self.planned_settings
+            else self.spec
+        )
 
     @property
     def assignment_index(self) -> AssignmentIndex:
@@ -345,8 +381,14 @@ class Job(Struct, dict=True):
     def placement(self, locations: dict[str, tuple[str, str]]) -> Placement:
         """The present table. places: node -> (site, tier)."""
         task_nodes = {assignment.node for assignment in self.assignments}
-        checkpoint_sources = {assignment.task: assignment.checkpoint_source for assignment in self.assignments if assignment.checkpoint_source}
-        others = sorted({*checkpoint_sources.values(), *self.replica_holders.values(), *self.published_ingress} - task_nodes)
+        checkpoint_sources = {
+            assignment.task: assignment.checkpoint_source
+            for assignment in self.assignments
+            if assignment.checkpoint_source
+        }
+        others = sorted(
+            {*checkpoint_sources.values(), *self.replica_holders.values(), *self.published_ingress} - task_nodes
+        )
         return Placement(
             job=self.id,
             view=self.view,
@@ -368,14 +410,23 @@ class Job(Struct, dict=True):
         return {
             node
             for assignment in self.assignments
-            for node in (assignment.node, assignment.successor, "" if assignment.checkpoint_fetched else assignment.checkpoint_source)
+            for node in (
+                assignment.node,
+                assignment.successor,
+                "" if assignment.checkpoint_fetched else assignment.checkpoint_source,
+            )
             if node
         }
 
     def involves(self, node: str) -> bool:
         """Whether the node is one of the participants."""
         return self.state in PLACED_STATES and any(
-            node in (assignment.node, assignment.successor, "" if assignment.checkpoint_fetched else assignment.checkpoint_source)
+            node
+            in (
+                assignment.node,
+                assignment.successor,
+                "" if assignment.checkpoint_fetched else assignment.checkpoint_source,
+            )
             for assignment in self.assignment_index.involving(node)
         )
 
@@ -398,7 +449,11 @@ class Job(Struct, dict=True):
             return fsum(joules for key, joules in self.energy_breakdown.items() if key.rpartition("/")[2] in uses)
 
         return Energy(
-            value=joules_of(*TRAINING_USES), source=sources[-1], preparing=joules_of(PREPARE_USE), idle=joules_of("idle"), tail=joules_of("tail")
+            value=joules_of(*TRAINING_USES),
+            source=sources[-1],
+            preparing=joules_of(PREPARE_USE),
+            idle=joules_of("idle"),
+            tail=joules_of("tail"),
         )
 
     def final_state(self, reason: str) -> str:
@@ -407,7 +462,11 @@ class Job(Struct, dict=True):
 
     def age_s(self, now: float) -> float:
         """Job time at `now`: seconds since the first training step could begin, without pauses."""
-        return 0.0 if self.started_at is None else max(0.0, (now if self.paused_at is None else self.paused_at) - self.started_at - self.paused_s)
+        return (
+            0.0
+            if self.started_at is None
+            else max(0.0, (now if self.paused_at is None else self.paused_at) - self.started_at - self.paused_s)
+        )
 
     def wall_s(self, now: float) -> float:
         """Job time at `now`, or at the job's end if it has ended."""
@@ -424,15 +483,32 @@ class Job(Struct, dict=True):
 
     def nodes_with_files(self) -> set[str]:
         """Nodes that may have files of the job."""
-        return {*self.max_incarnations, *(node for assignment in self.assignments for node in (assignment.node, assignment.successor) if node)}
+        return {
+            *self.max_incarnations,
+            *(node for assignment in self.assignments for node in (assignment.node, assignment.successor) if node),
+        }
 
     def row(self) -> JournalRow:
         return JournalRow("jobs", (self.id,), msgspec.msgpack.encode(self))
 
 
-def new_job(file: JobFile, method: Method, spec: dict[str, Any], *, id: str, user: str, token: str, submitted_at: float) -> Job:
+def new_job(
+    file: JobFile, method: Method, spec: dict[str, Any], *, id: str, user: str, token: str, submitted_at: float
+) -> Job:
     """A job that has no nodes and no place in the order of submission yet. spec: the job file as builtins."""
-    return Job(id, file.name, user, token, spec, method.name, method.root, method.lockstep, rounds_of(file), submitted_at, order=0)
+    return Job(
+        id,
+        file.name,
+        user,
+        token,
+        spec,
+        method.name,
+        method.root,
+        method.lockstep,
+        rounds_of(file),
+        submitted_at,
+        order=0,
+    )
 
 
 decode_job = msgspec.msgpack.Decoder(Job).decode

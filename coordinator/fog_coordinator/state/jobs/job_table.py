@@ -56,12 +56,23 @@ class NodeMessageLog:
             line.similar.add(node, text)
             line.report_counts[node] += 1
             max_count = max(line.report_counts.values())
-            count_suffix = "" if max_count == 1 else f" ({max_count} times)" if len(line.report_counts) == 1 else f" (up to {max_count} times each)"
-            if row := self._log.amend(line.line_number, f"{prefix.format(format_list(list(line.report_counts)))}{count_suffix}: {line.similar.text}"):
+            count_suffix = (
+                ""
+                if max_count == 1
+                else f" ({max_count} times)"
+                if len(line.report_counts) == 1
+                else f" (up to {max_count} times each)"
+            )
+            if row := self._log.amend(
+                line.line_number,
+                f"{prefix.format(format_list(list(line.report_counts)))}{count_suffix}: {line.similar.text}",
+            ):
                 return row
         row = self._log.add(now, f"{prefix.format(node)}: {text}")
         self._open_lines.pop(key, None)
-        self._open_lines[key] = _MergedLine(self._log.lines[-1].number, now, SimilarProblems(node, text), Counter([node]))
+        self._open_lines[key] = _MergedLine(
+            self._log.lines[-1].number, now, SimilarProblems(node, text), Counter([node])
+        )
         if len(self._open_lines) > MAX_OPEN_LINES:
             del self._open_lines[next(iter(self._open_lines))]
         return row
@@ -144,9 +155,20 @@ class JobEntry:
 
     def _snapshot_counters(self) -> JobCounters:
         requests = (
-            {node: self.worker_counters.node_total(node, REQUESTS_COUNTER) or 0.0 for node in self.worker_counters.nodes()} if self.job.serves else {}
+            {
+                node: self.worker_counters.node_total(node, REQUESTS_COUNTER) or 0.0
+                for node in self.worker_counters.nodes()
+            }
+            if self.job.serves
+            else {}
         )
-        return JobCounters(self.job.sent_bytes(), self.job.ideal_bytes(), dict(self.worker_counters.sums), dict(self.job.energy_breakdown), requests)
+        return JobCounters(
+            self.job.sent_bytes(),
+            self.job.ideal_bytes(),
+            dict(self.worker_counters.sums),
+            dict(self.job.energy_breakdown),
+            requests,
+        )
 
     @property
     def assignments(self) -> Mapping[str, Assignment]:
@@ -225,7 +247,14 @@ class JobTable:
 
     def serving_entry(self, model: str) -> JobEntry | None:
         """The one job that serves a model of this name, or is about to."""
-        return next((entry for entry in self.live if entry.job.serves and entry.job.pinned_model and entry.job.pinned_model[0] == model), None)
+        return next(
+            (
+                entry
+                for entry in self.live
+                if entry.job.serves and entry.job.pinned_model and entry.job.pinned_model[0] == model
+            ),
+            None,
+        )
 
     def add(self, job: Job) -> JobEntry:
         """Add a new job, last in the order of submission."""

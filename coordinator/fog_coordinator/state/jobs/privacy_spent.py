@@ -27,10 +27,17 @@ def job_privacy(entry: JobEntry, closed_rounds: int = 0) -> JobPrivacy | UnsetTy
     file, secure = entry.file, bool(entry.file.privacy.secure)
     if not (dp := file.privacy.dp):
         return JobPrivacy(secure, simulated=bool(job.simulated)) if secure else UNSET
-    spent, in_every_round = min(dp.epsilon, job.epsilon_spent or 0.0), file.participation is None and file.rounds is None
-    if max(closed_rounds, entry.history.newest_round) >= job.rounds and (in_every_round or not spent):  # the result may overtake the last reports
+    spent, in_every_round = (
+        min(dp.epsilon, job.epsilon_spent or 0.0),
+        file.participation is None and file.rounds is None,
+    )
+    if max(closed_rounds, entry.history.newest_round) >= job.rounds and (
+        in_every_round or not spent
+    ):  # the result may overtake the last reports
         spent = dp.epsilon
-    privacy = JobPrivacy(secure, dp.unit, dp.epsilon, spent, dp.delta, file.data.name if file.data.local else "", bool(job.simulated))
+    privacy = JobPrivacy(
+        secure, dp.unit, dp.epsilon, spent, dp.delta, file.data.name if file.data.local else "", bool(job.simulated)
+    )
     return with_lineage(privacy, lineage_account(entry, privacy)) if job.inherited_privacy else privacy
 
 
@@ -57,13 +64,17 @@ def single_job_account(privacy: JobPrivacy | UnsetType, rdp: RdpCurve | UnsetTyp
         return LineageAccount()
     if rdp and any(rdp):
         return LineageAccount(jobs=1, units=(privacy.unit,), rdp=rdp)
-    return LineageAccount(jobs=1, units=(privacy.unit,), other_epsilon=privacy.epsilon or 0.0, other_delta=privacy.delta or 0.0)
+    return LineageAccount(
+        jobs=1, units=(privacy.unit,), other_epsilon=privacy.epsilon or 0.0, other_delta=privacy.delta or 0.0
+    )
 
 
 def lineage_account(entry: JobEntry, privacy: JobPrivacy | UnsetType) -> LineageAccount:
     """Return the account of a job and its ancestors. An adopted job may have had workers of which this coordinator has not heard."""
     job = entry.job
-    return combine_accounts(job.inherited_privacy or LineageAccount(), single_job_account(privacy, UNSET if job.adopted else job.rdp))
+    return combine_accounts(
+        job.inherited_privacy or LineageAccount(), single_job_account(privacy, UNSET if job.adopted else job.rdp)
+    )
 
 
 def with_lineage(privacy: JobPrivacy, account: LineageAccount) -> JobPrivacy:
@@ -75,4 +86,9 @@ def with_lineage(privacy: JobPrivacy, account: LineageAccount) -> JobPrivacy:
         epsilon = delta = None
     elif account.jobs > 1:
         epsilon, delta = privacy_guarantee(account, privacy.delta or DEFAULT_DELTA)
-    return replace(privacy, lineage=Lineage(epsilon=epsilon, delta=delta, jobs=account.jobs, unprotected=account.unprotected, public=account.public))
+    return replace(
+        privacy,
+        lineage=Lineage(
+            epsilon=epsilon, delta=delta, jobs=account.jobs, unprotected=account.unprotected, public=account.public
+        ),
+    )

@@ -29,10 +29,17 @@ def failed_versions(job: Job, node: Node) -> dict[int, str]:
     """Version -> why the job's live task on the node cannot get or load it."""
     if (state := serving_state(job, node)) is None or job.serving is None:
         return {}
-    failed_files = {each.file: each.text for each in node.workers[job.id].fetching if each.reason and each.failures >= MAX_FETCH_FAILURES}
+    failed_files = {
+        each.file: each.text
+        for each in node.workers[job.id].fetching
+        if each.reason and each.failures >= MAX_FETCH_FAILURES
+    }
     served_versions = job.serving.all_versions if failed_files else ()
     return state.failed_versions | {
-        served.version: failed_files[file] for served in served_versions for file in files_of(served.export) if file in failed_files
+        served.version: failed_files[file]
+        for served in served_versions
+        for file in files_of(served.export)
+        if file in failed_files
     }
 
 
@@ -43,5 +50,7 @@ def failed_on_helpers(job: Job, node: Node, state: ServingState) -> dict[int, st
     cuts = serving.split_state.entries.get(job.assignment_index.on_node(node.node)[0].task)
     choices = {} if cuts is None else cuts.versions
     return {
-        version: each.reason for version, each in choices.items() if each.failed_attempt == serving.attempt and version not in state.loaded_versions
+        version: each.reason
+        for version, each in choices.items()
+        if each.failed_attempt == serving.attempt and version not in state.loaded_versions
     }

@@ -61,7 +61,10 @@ class TrafficMeters:
         names = [name for name in self._meter_names.get(node, ()) if not name.endswith("/0")]
         while len(names) >= MAX_METERS_PER_NODE:
             oldest, merged = self._meters.pop(names.pop(0)), self._meters.setdefault(f"{node}/0", SentMeter())
-            merged.sent, merged.ideal_bytes = merged.sent + oldest.sent, min(MAX_SAFE_INTEGER, merged.ideal_bytes + oldest.ideal_bytes)
+            merged.sent, merged.ideal_bytes = (
+                merged.sent + oldest.sent,
+                min(MAX_SAFE_INTEGER, merged.ideal_bytes + oldest.ideal_bytes),
+            )
         return names
 
 
@@ -141,9 +144,13 @@ class RoundUsage:
                 and previous.joules <= snapshot.joules
             ):
                 continue
-            since_round = previous.round if snapshot_number == usage.first_index > cursor.snapshot_number else snapshot.round
+            since_round = (
+                previous.round if snapshot_number == usage.first_index > cursor.snapshot_number else snapshot.round
+            )
             if (
-                span := self._span_to_update(max(1, min(since_round, snapshot.round)), max(1, since_round, snapshot.round), closed_rounds)
+                span := self._span_to_update(
+                    max(1, min(since_round, snapshot.round)), max(1, since_round, snapshot.round), closed_rounds
+                )
             ) is not None:
                 span.sent_bytes = min(MAX_SAFE_INTEGER, span.sent_bytes + snapshot.sent_bytes - previous.sent_bytes)
                 span.joules = min(MAX_SAFE_INTEGER, span.joules + snapshot.joules - previous.joules)
@@ -170,5 +177,8 @@ class RoundUsage:
         changed, self._dirty_pages = sorted(self._dirty_pages), set()
         summary_row = UsageRow(cursors=self._cursors, joules=self.joules)
         return [
-            JournalRow("usage", (self._job, page), msgspec.msgpack.encode(UsageRow(self._pages[page]) if page else summary_row)) for page in changed
+            JournalRow(
+                "usage", (self._job, page), msgspec.msgpack.encode(UsageRow(self._pages[page]) if page else summary_row)
+            )
+            for page in changed
         ]

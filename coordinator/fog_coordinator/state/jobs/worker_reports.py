@@ -45,7 +45,14 @@ def task_state(job: Job, assignment: Assignment, node: Node) -> TaskState | None
     worker = worker_of(job, node)
     if worker is None or worker.incarnation != assignment.incarnation:
         return None
-    return next((state for state in worker.tasks if state.task == assignment.task and state.since_view == assignment.live_since_view), None)
+    return next(
+        (
+            state
+            for state in worker.tasks
+            if state.task == assignment.task and state.since_view == assignment.live_since_view
+        ),
+        None,
+    )
 
 
 def record_checkpoints(entry: JobEntry, node: str, old: WorkerState | None, new: WorkerState) -> None:
@@ -55,7 +62,9 @@ def record_checkpoints(entry: JobEntry, node: str, old: WorkerState | None, new:
     one, and a label that anybody made up would draw a task to a Save that is none.
     """
     job, new_labels = entry.job, _checkpoint_labels(new)
-    lost_tasks = (_checkpoint_labels(old).keys() if old is not None else job.checkpointed_tasks.get(node, set())) - new_labels.keys()
+    lost_tasks = (
+        _checkpoint_labels(old).keys() if old is not None else job.checkpointed_tasks.get(node, set())
+    ) - new_labels.keys()
     for task in sorted(lost_tasks):
         job.checkpoints.get(task, {}).pop(node, None)
     for task, labels in new_labels.items():
@@ -79,7 +88,9 @@ def _may_hold_checkpoint(entry: JobEntry, node: str, task: str) -> bool:
     ) or node in job.checkpoints.get(task, {})
 
 
-def are_counters_plausible(now: float, entry: JobEntry, node: str, worker: WorkerState, counters: Mapping[str, float]) -> bool:
+def are_counters_plausible(
+    now: float, entry: JobEntry, node: str, worker: WorkerState, counters: Mapping[str, float]
+) -> bool:
     """Whether a worker's sums can have grown so far since they were taken last. One that jumps to where no later value counts is a lie.
 
     counters: of the worker, see state.counters.flat.
@@ -104,7 +115,9 @@ def drop_non_finite_metrics(job: Job, records: Iterable[RoundRecord]) -> tuple[t
     finite_records, lines = [], []
     for record in records:
         metrics = {name: value for name, value in record.numbers.items() if isfinite(value)}
-        for name in sorted(without_breakdowns(record.numbers).keys() - metrics.keys()):  # the worth of sources follows from the others
+        for name in sorted(
+            without_breakdowns(record.numbers).keys() - metrics.keys()
+        ):  # the worth of sources follows from the others
             problem = f"{name} is not a number: the model gives NaN or infinity, or its values are too large; lower train.lr, or check the model"
             if len(job.problems) < MAX_PROBLEMS and problem not in job.problems:
                 job.problems.append(problem)

@@ -171,7 +171,12 @@ class Node(Struct):
         if not free:
             return None
         free -= sum(self.unused_reserved_bytes(job, needed_bytes) for job, needed_bytes in self.reserved_bytes.items())
-        return max(1, min(free, self.profile.memory_bytes - sum(self.reserved_bytes.values())) if self.profile.memory_bytes else free)
+        return max(
+            1,
+            min(free, self.profile.memory_bytes - sum(self.reserved_bytes.values()))
+            if self.profile.memory_bytes
+            else free,
+        )
 
     def unused_reserved_bytes(self, job: str, needed_bytes: int) -> int:
         """Those of the bytes that a job needs here which its worker has not taken yet."""
@@ -190,7 +195,9 @@ class Node(Struct):
         bandwidth = self.profile.bandwidth_bytes_s
         if bandwidth is None:
             name = "bandwidth_bytes_per_second"
-            bandwidth = max((worker.gauges[name] for worker in self.workers.values() if name in worker.gauges), default=None)
+            bandwidth = max(
+                (worker.gauges[name] for worker in self.workers.values() if name in worker.gauges), default=None
+            )
         return self.gauges if bandwidth is None else {**self.gauges, "bandwidth_bytes_per_second": bandwidth}
 
     def problems(self, now: float) -> list[str]:
@@ -199,14 +206,24 @@ class Node(Struct):
             return []
         problems, profile, record, tier = [], self.profile, self.record, self.announced_location[0]
         if self.exclusion_reason:
-            lacks_record = record is None and self.exclusion_reason != version_mismatch(profile.version, profile.oldest_peer)
-            remedy = f"; if it is yours: fogctl node set {self.node} --tier {tier or profile.tier} --site {profile.site}" if lacks_record else ""
+            lacks_record = record is None and self.exclusion_reason != version_mismatch(
+                profile.version, profile.oldest_peer
+            )
+            remedy = (
+                f"; if it is yours: fogctl node set {self.node} --tier {tier or profile.tier} --site {profile.site}"
+                if lacks_record
+                else ""
+            )
             problems.append(f"gets nothing to run: {self.exclusion_reason}{remedy}")
         if record is not None and tier not in ("", record.tier):
             remedy = "correct the wrong one (agent.yaml, `fogctl node set`)"
-            problems.append(f"its agent announces tier {tier}, but its record has {record.tier}, which applies: {remedy}")
+            problems.append(
+                f"its agent announces tier {tier}, but its record has {record.tier}, which applies: {remedy}"
+            )
         if self.duplicate_id_at is not None and now - self.duplicate_id_at < DUPLICATE_ID_WARNING_S:
-            problems.append("two machines have this id and take the connection from each other; give each its own (node: in agent.yaml)")
+            problems.append(
+                "two machines have this id and take the connection from each other; give each its own (node: in agent.yaml)"
+            )
         if profile.payload_bytes:
             problems.append(payload_limit_warning(profile.payload_bytes))
         return [*problems, *(f"its agent warns: {printable(text)}" for text in profile.warnings if text)]
@@ -239,7 +256,9 @@ class Node(Struct):
 
     def row(self) -> JournalRow:
         self.persisted_message_at, self.persisted_totals = self.last_message_at, dict(self.totals.sums())
-        row = NodeRow(self.node, self.profile, self.drain, self.totals, self.last_message_at, self.removed_jobs, self.metered)
+        row = NodeRow(
+            self.node, self.profile, self.drain, self.totals, self.last_message_at, self.removed_jobs, self.metered
+        )
         return JournalRow("nodes", (self.node,), msgspec.msgpack.encode(row))
 
 

@@ -174,13 +174,16 @@ class NodeTable:
         if record is not None:
             profile = replace(profile, tier=record.tier, site=record.site)
             if site not in ("", record.site) and not node.exclusion_reason:
-                site_problem = f"its agent is at site {site}, but its record has site {record.site}, so it receives nothing"
+                site_problem = (
+                    f"its agent is at site {site}, but its record has site {record.site}, so it receives nothing"
+                )
                 node.exclusion_reason = f"{site_problem}: correct the wrong one (agent.yaml, `fogctl node set`)"
         if node.certificate_holder is None or profile.certificate != node.profile.certificate:
             certificate_holder = self._credentials.verify_certificate(profile.certificate, node.node, "node")
             node.certificate_holder = (
                 certificate_holder
-                if certificate_holder is not None and self.public_keys.get(node.node) in (None, certificate_holder.public_key)
+                if certificate_holder is not None
+                and self.public_keys.get(node.node) in (None, certificate_holder.public_key)
                 else None
             )
         node.profile = clamp_to_plausible(profile)
@@ -233,10 +236,16 @@ class NodeTable:
     def expire_silent_nodes(self, now: float) -> list[Node]:
         """Declare nodes offline that are silent for too long, and return them."""
         expired = [
-            node for nodes in self._by_last_seen.values() for node in takewhile(lambda node: now > self.offline_deadline(node), nodes.values())
+            node
+            for nodes in self._by_last_seen.values()
+            for node in takewhile(lambda node: now > self.offline_deadline(node), nodes.values())
         ]
         for node in expired:
-            reason = f"no heartbeat for {self._timeout_s(node):.0f} s" if node.state == ONLINE else "not seen since the coordinator started"
+            reason = (
+                f"no heartbeat for {self._timeout_s(node):.0f} s"
+                if node.state == ONLINE
+                else "not seen since the coordinator started"
+            )
             self._set_offline(now, node, reason, node.silent_since)
         return sorted(expired, key=lambda node: node.node)
 

@@ -59,7 +59,9 @@ class OperatorRecords:
     def devices(self) -> DeviceTable:
         """The same object until a record changes."""
         if self._devices is None:
-            self._devices = DeviceTable.of({name: record.site for name, record in self._records.items() if "infer" in record.effective_rights})
+            self._devices = DeviceTable.of(
+                {name: record.site for name, record in self._records.items() if "infer" in record.effective_rights}
+            )
         return self._devices
 
     def is_unadmitted(self, node: str) -> bool:

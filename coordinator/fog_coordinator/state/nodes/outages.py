@@ -24,12 +24,17 @@ class OutageTracker(Struct):
     def on_report(self, now: float, link: LinkReport, listening_since: float) -> None:
         """listening_since: the time of the coordinator's last connection to the broker."""
         if link.reconnections != self._reconnections:
-            self._reconnections, self.node_at_fault = link.reconnections, now - (link.recent_outage_s or 0.0) > listening_since
+            self._reconnections, self.node_at_fault = (
+                link.reconnections,
+                now - (link.recent_outage_s or 0.0) > listening_since,
+            )
 
     def on_offline(self, link: LinkReport, workers: Iterable[WorkerState]) -> None:
         """Compare the node's last report with that before its previous outage. A task that computes shows no progress, but makes some."""
         tasks = [task for worker in workers for task in worker.tasks]
         progress = [task.round for task in tasks], [transfer.done_bytes for transfer in link.transfers]
         is_computing = not link.transfers and any(task.busy for task in tasks)
-        self.stalled_connections = self.stalled_connections + 1 if progress == self._progress and not is_computing else 0
+        self.stalled_connections = (
+            self.stalled_connections + 1 if progress == self._progress and not is_computing else 0
+        )
         self._progress = progress

@@ -24,9 +24,15 @@ F = TypeVar("F", bound=NodeFacts)
 
 def clamp_to_plausible(facts: F) -> F:
     """The same facts where all are plausible."""
-    corrections: dict[str, float | None] = {name: None for name in MEASURED_FIELDS if not _is_valid_amount(getattr(facts, name))}
+    corrections: dict[str, float | None] = {
+        name: None for name in MEASURED_FIELDS if not _is_valid_amount(getattr(facts, name))
+    }
     max_flops = MAX_SPEED_FACTOR * DEFAULT_FLOPS_BY_TIER.get(facts.tier, DEFAULT_FLOPS)
-    for name, limit in (("flops", max_flops), ("forward_flops", max_flops), ("bandwidth_bytes_s", MAX_BANDWIDTH_BYTES_S)):
+    for name, limit in (
+        ("flops", max_flops),
+        ("forward_flops", max_flops),
+        ("bandwidth_bytes_s", MAX_BANDWIDTH_BYTES_S),
+    ):
         value = getattr(facts, name)
         if not _is_valid_amount(value):
             corrections[name] = None

@@ -167,26 +167,40 @@ class Rollout(Struct):
 
     def running_versions(self) -> set[int]:
         """Versions that a node may run."""
-        return {self.stable_version, *(() if self.settled else (self.new_version,)), *(transition.fallback for transition in self.lagging.values())}
+        return {
+            self.stable_version,
+            *(() if self.settled else (self.new_version,)),
+            *(transition.fallback for transition in self.lagging.values()),
+        }
 
     def needed_versions(self) -> set[int]:
         """Those that a node may run, and the way back."""
         return {*self.running_versions(), self.rollback_version or self.stable_version}
 
     def versions_for(self, node: str) -> VersionAssignment:
-        if (transition := self.transitions.get(node)) is not None and self.phase in FORWARD_PHASES and transition.fallback != self.new_version:
+        if (
+            (transition := self.transitions.get(node)) is not None
+            and self.phase in FORWARD_PHASES
+            and transition.fallback != self.new_version
+        ):
             if self.phase == "switching":
                 return VersionAssignment(self.new_version, transition.fallback, falls_back=True)
             return VersionAssignment(transition.fallback, self.new_version, shadow=self.phase == "canary")
         if (lagging := self.lagging.get(node)) is not None:
             return (
-                VersionAssignment(lagging.fallback) if lagging.reason else VersionAssignment(self.stable_version, lagging.fallback, falls_back=True)
+                VersionAssignment(lagging.fallback)
+                if lagging.reason
+                else VersionAssignment(self.stable_version, lagging.fallback, falls_back=True)
             )
         return VersionAssignment(self.stable_version)
 
     def awaited_nodes(self, reports: Mapping[str, NodeReport]) -> list[str]:
         """The nodes for which this phase waits."""
-        lagging = [node for node, transition in self.lagging.items() if not transition.reason] if self.phase == "rolling_back" else []
+        lagging = (
+            [node for node, transition in self.lagging.items() if not transition.reason]
+            if self.phase == "rolling_back"
+            else []
+        )
         return [
             node
             for node in (*self.transitions, *lagging)
@@ -244,12 +258,18 @@ class Rollout(Struct):
             for node, transition in (*self.transitions.items(), *self.lagging.items())
             if self._check_node(node, transition, reports[node], elapsed_s)
         ]
-        is_progressing = self.awaited_nodes(reports) or any(self._is_comparing(reports[node]) for node in self.transitions)
-        self.quiet_s = 0.0 if self.phase in ("exporting", *ENDED_ROLLOUT_PHASES) or is_progressing else self.quiet_s + elapsed_s
+        is_progressing = self.awaited_nodes(reports) or any(
+            self._is_comparing(reports[node]) for node in self.transitions
+        )
+        self.quiet_s = (
+            0.0 if self.phase in ("exporting", *ENDED_ROLLOUT_PHASES) or is_progressing else self.quiet_s + elapsed_s
+        )
         if self.phase == "rolling_back":
             if all(node in self.transitions and self.transitions[node].reason for node in self.awaited_nodes(reports)):
                 for node in self.awaited_nodes(reports):
-                    if (state := self._current_state(reports[node])) is not None and state.active_version == self.new_version:
+                    if (
+                        state := self._current_state(reports[node])
+                    ) is not None and state.active_version == self.new_version:
                         self.lagging[node] = NodeTransition(self.new_version, reason=self.transitions[node].reason)
                 self._enter_phase("rolled_back")
         elif failed := next((node for node, transition in self.transitions.items() if transition.reason), None):
@@ -268,8 +288,15 @@ class Rollout(Struct):
             if self._all_reached_target(reports):
                 self._enter_phase("switching")
         elif self.phase == "switching" and self._all_reached_target(reports):
-            missed = [node for node, report in reports.items() if node not in self.transitions or not self._has_reached_target(node, report)]
-            self.lagging, self.previous_version = {node: self.lagging[node] for node in missed if node in self.lagging}, 0
+            missed = [
+                node
+                for node, report in reports.items()
+                if node not in self.transitions or not self._has_reached_target(node, report)
+            ]
+            self.lagging, self.previous_version = (
+                {node: self.lagging[node] for node in missed if node in self.lagging},
+                0,
+            )
             self._enter_phase("done")
             self._mark_lagging((node for node in missed if not reports[node].crashing), self.old_version)
         elif self.phase == "switching" and not any(reports[node].available for node in self.transitions):
@@ -287,18 +314,28 @@ class Rollout(Struct):
         }
 
     def _new_transition(self, node: str, replaces: str | None = None) -> NodeTransition:
-        return NodeTransition(self.lagging[node].fallback if node in self.lagging else self.old_version, replaces=replaces)
+        return NodeTransition(
+            self.lagging[node].fallback if node in self.lagging else self.old_version, replaces=replaces
+        )
 
     def _is_stuck_with_new(self, node: str) -> bool:
-        return (lagging := self.lagging.get(node)) is not None and bool(lagging.reason) and lagging.fallback == self.new_version
+        return (
+            (lagging := self.lagging.get(node)) is not None
+            and bool(lagging.reason)
+            and lagging.fallback == self.new_version
+        )
 
     def _is_comparing(self, report: NodeReport) -> bool:
         return report.available and (state := self._current_state(report)) is not None and state.is_shadowing
 
     def _mark_lagging(self, nodes: Iterable[str], version: int) -> None:
         """These nodes are still at `version`. They, and those that were behind already, have a new attempt at the stable one."""
-        fallbacks = dict.fromkeys(nodes, version) | {node: transition.fallback for node, transition in self.lagging.items()}
-        self.lagging = {node: NodeTransition(fallback) for node, fallback in fallbacks.items() if fallback != self.stable_version}
+        fallbacks = dict.fromkeys(nodes, version) | {
+            node: transition.fallback for node, transition in self.lagging.items()
+        }
+        self.lagging = {
+            node: NodeTransition(fallback) for node, fallback in fallbacks.items() if fallback != self.stable_version
+        }
         self.attempt += 1
 
     def _current_state(self, report: NodeReport) -> ServingState | None:
@@ -313,10 +350,15 @@ class Rollout(Struct):
         if state.is_shadowing and self.phase != "canary":  # if that hangs, the worker's next load would, too
             return False
         if self.phase == "rolling_back":
-            return state.active_version == transition.fallback and self.new_version not in {*state.loaded_versions, state.loading_version} - {
-                transition.fallback
-            }
-        return state.active_version == self.new_version if self.phase == "switching" else self.new_version in state.loaded_versions
+            return state.active_version == transition.fallback and self.new_version not in {
+                *state.loaded_versions,
+                state.loading_version,
+            } - {transition.fallback}
+        return (
+            state.active_version == self.new_version
+            if self.phase == "switching"
+            else self.new_version in state.loaded_versions
+        )
 
     def _all_reached_target(self, reports: Mapping[str, NodeReport]) -> bool:
         return any(reports[node].available for node in self.transitions) and not self.awaited_nodes(reports)
@@ -329,25 +371,48 @@ class Rollout(Struct):
         if transition.reason or not report.available:
             return False
         target_version, state = (
-            self.stable_version if node not in self.transitions else self.new_version if self.phase in FORWARD_PHASES else transition.fallback,
+            self.stable_version
+            if node not in self.transitions
+            else self.new_version
+            if self.phase in FORWARD_PHASES
+            else transition.fallback,
             self._current_state(report),
         )
-        not_started = node not in self.transitions and report.state is None and not report.silent  # its worker may wait for memory
-        previous_shadowed, transition.shadowed_requests = transition.shadowed_requests, state.shadow.requests if state is not None else 0
+        not_started = (
+            node not in self.transitions and report.state is None and not report.silent
+        )  # its worker may wait for memory
+        previous_shadowed, transition.shadowed_requests = (
+            transition.shadowed_requests,
+            state.shadow.requests if state is not None else 0,
+        )
         is_shadow_stalled = self._is_comparing(report) and transition.shadowed_requests == previous_shadowed
         transition.waited_s = (
-            0.0 if not_started or (self._has_reached_target(node, report) and not is_shadow_stalled) else transition.waited_s + elapsed_s
+            0.0
+            if not_started or (self._has_reached_target(node, report) and not is_shadow_stalled)
+            else transition.waited_s + elapsed_s
         )
         if state is not None and target_version in state.failed_versions:
             transition.reason = printable(state.failed_versions[target_version], MAX_REASON_CHARS) or "no reason given"
         elif is_shadow_stalled:
-            if transition.waited_s >= (limit_s := max(self.policy.load_timeout_s, CANARY_IDLE_AFTER_S)):  # a report is some seconds old
+            if transition.waited_s >= (
+                limit_s := max(self.policy.load_timeout_s, CANARY_IDLE_AFTER_S)
+            ):  # a report is some seconds old
                 transition.reason = f"a shadowed request has not ended after {limit_s:g} s (--load-timeout)"
                 return True
         elif transition.waited_s >= self.policy.load_timeout_s:
             hangs = state is None or state.loading_version > 0
-            cause = "its worker does not report" if state is None else "loading does not finish" if hangs else "the file has not arrived"
-            cause = "its files have not arrived, or its segments are not ready" if state is not None and state.split and not hangs else cause
+            cause = (
+                "its worker does not report"
+                if state is None
+                else "loading does not finish"
+                if hangs
+                else "the file has not arrived"
+            )
+            cause = (
+                "its files have not arrived, or its segments are not ready"
+                if state is not None and state.split and not hangs
+                else cause
+            )
             transition.reason = f"version {target_version} is not ready after {self.policy.load_timeout_s:g} s (--load-timeout): {cause}"
             return hangs
         return False
@@ -355,15 +420,29 @@ class Rollout(Struct):
     def _candidates(self, reports: Mapping[str, NodeReport]) -> list[str]:
         """Nodes that could take part and do not, the busiest first; of those with requests, stuck ones last."""
         nodes = [node for node, report in reports.items() if report.available and report.state and not report.crashing]
-        nodes = [node for node in nodes if node not in self.transitions and (node not in self.lagging or self.lagging[node].reason)]
+        nodes = [
+            node
+            for node in nodes
+            if node not in self.transitions and (node not in self.lagging or self.lagging[node].reason)
+        ]
         return sorted(
             nodes,
-            key=lambda node: (not reports[node].recent_requests, node in self.lagging, -reports[node].recent_requests, -reports[node].requests, node),
+            key=lambda node: (
+                not reports[node].recent_requests,
+                node in self.lagging,
+                -reports[node].recent_requests,
+                -reports[node].requests,
+                node,
+            ),
         )
 
     def _shadow_counts_of(self, report: NodeReport, age_s: float) -> ShadowCounts:
         state = self._current_state(report)
-        return state.shadow if report.available and state is not None and is_plausible(state.shadow, age_s) else ShadowCounts()
+        return (
+            state.shadow
+            if report.available and state is not None and is_plausible(state.shadow, age_s)
+            else ShadowCounts()
+        )
 
     def _find_lost_canaries(self, reports: Mapping[str, NodeReport]) -> list[str]:
         """Canaries that have been gone for CANARY_LOST_AFTER_S. If another node of the site went with one, its broker or uplink is the likelier cause."""
@@ -374,11 +453,21 @@ class Rollout(Struct):
         }
         if not gone:
             return []
-        tried = {*self.transitions, *self.lost_canaries, *(transition.replaces for transition in self.transitions.values())}
-        outages = {(each.site, round(each.lost_at)) for node, each in reports.items() if each.lost_at is not None and node not in tried}
+        tried = {
+            *self.transitions,
+            *self.lost_canaries,
+            *(transition.replaces for transition in self.transitions.values()),
+        }
+        outages = {
+            (each.site, round(each.lost_at))
+            for node, each in reports.items()
+            if each.lost_at is not None and node not in tried
+        }
         nearby_seconds = range(-int(CANARY_LOST_AFTER_S), int(CANARY_LOST_AFTER_S) + 1)
         return [
-            node for node, lost_at in gone.items() if outages.isdisjoint((reports[node].site, round(lost_at) + seconds) for seconds in nearby_seconds)
+            node
+            for node, lost_at in gone.items()
+            if outages.isdisjoint((reports[node].site, round(lost_at) + seconds) for seconds in nearby_seconds)
         ]
 
     def _find_lost_replacement(self, reports: Mapping[str, NodeReport]) -> str | None:
@@ -387,26 +476,38 @@ class Rollout(Struct):
 
     def _choose_canaries(self, elapsed_s: float, age_s: float, reports: Mapping[str, NodeReport]) -> None:
         """Replace canaries that are lost or get no requests, and fill their number up."""
-        candidates, lost = [node for node in self._candidates(reports) if not self._is_stuck_with_new(node)], set(self._find_lost_canaries(reports))
+        candidates, lost = (
+            [node for node in self._candidates(reports) if not self._is_stuck_with_new(node)],
+            set(self._find_lost_canaries(reports)),
+        )
         busy_candidates = sum(reports[node].recent_requests > 0 for node in candidates)
         for node, transition in list(self.transitions.items()):
             idle = (
-                not self.policy.labels and self._has_reached_target(node, reports[node]) and not self._shadow_counts_of(reports[node], age_s).requests
+                not self.policy.labels
+                and self._has_reached_target(node, reports[node])
+                and not self._shadow_counts_of(reports[node], age_s).requests
             )
             transition.idle_s = transition.idle_s + elapsed_s if idle and not self._is_comparing(reports[node]) else 0.0
-            if transition.away_s >= CANARY_LOST_AFTER_S or (transition.idle_s >= CANARY_IDLE_AFTER_S and busy_candidates > 0):
+            if transition.away_s >= CANARY_LOST_AFTER_S or (
+                transition.idle_s >= CANARY_IDLE_AFTER_S and busy_candidates > 0
+            ):
                 del self.transitions[node]
                 busy_candidates -= 1
                 if replaced_canary := node if node in lost else transition.replaces:
                     self.lost_canaries.append(replaced_canary)
         for node in candidates[: max(0, self._canary_count(reports) - len(self.transitions))]:
-            self.transitions[node] = self._new_transition(node, self.lost_canaries.pop() if self.lost_canaries else None)
+            self.transitions[node] = self._new_transition(
+                node, self.lost_canaries.pop() if self.lost_canaries else None
+            )
 
     def _apply_label_gate(self, gate: LabelGate, reports: Mapping[str, NodeReport]) -> None:
         """One test decides, once all canaries have answered all their rows. Testing again with each new label would pass a version by chance."""
         if not self.label_gate_passed:
             states = [self._current_state(reports[node]) for node in self.transitions]
-            node_counts = [None if state is None else state.monitor.label_counts if state.monitor else LabelCounts() for state in states]
+            node_counts = [
+                None if state is None else state.monitor.label_counts if state.monitor else LabelCounts()
+                for state in states
+            ]
             if (counts := sum_label_counts(filter(None, node_counts))).rows != self.label_counts.rows:
                 self.quiet_s = 0.0
             self.label_counts = counts
@@ -416,7 +517,9 @@ class Rollout(Struct):
             test = label_gate_results(gate, counts)[-1]
             self.label_gate_passed, self.rejected = test.passed, not test.passed
             if not test.passed:
-                self.roll_back(f"it is not clearly better: {format_accuracies(counts)} ({test.measured}, needed {test.needed})")
+                self.roll_back(
+                    f"it is not clearly better: {format_accuracies(counts)} ({test.measured}, needed {test.needed})"
+                )
         if self.label_gate_passed and gate.promote == "auto":
             self._enter_phase("loading")
 

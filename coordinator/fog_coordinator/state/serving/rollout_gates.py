@@ -26,7 +26,9 @@ _ROUNDING: Final = 1e-12
 def is_plausible(counts: ShadowCounts, age_s: float) -> bool:
     """Whether a worker can have counted this in a rollout of this age."""
     return (
-        max(counts.agreed, counts.active_errors, counts.standby_errors) <= counts.requests <= MAX_REQUESTS_PER_S * (age_s + 1.0)
+        max(counts.agreed, counts.active_errors, counts.standby_errors)
+        <= counts.requests
+        <= MAX_REQUESTS_PER_S * (age_s + 1.0)
         and max(counts.active_p95_s, counts.standby_p95_s) <= age_s + 1.0
     )
 
@@ -50,10 +52,19 @@ def gate_results(policy: RolloutPolicy, counts: ShadowCounts) -> tuple[GateResul
     total, old_s, new_s = counts.requests, counts.active_p95_s, counts.standby_p95_s
     if not total:
         return ()
-    agreement, old_errors, new_errors = counts.agreed / total, counts.active_errors / total, counts.standby_errors / total
+    agreement, old_errors, new_errors = (
+        counts.agreed / total,
+        counts.active_errors / total,
+        counts.standby_errors / total,
+    )
     return (
         GateResult("requests", total >= policy.min_requests, str(total), f"at least {policy.min_requests}"),
-        GateResult("agreement", agreement >= policy.min_agreement - _ROUNDING, _percent(agreement), f"at least {_percent(policy.min_agreement)}"),
+        GateResult(
+            "agreement",
+            agreement >= policy.min_agreement - _ROUNDING,
+            _percent(agreement),
+            f"at least {_percent(policy.min_agreement)}",
+        ),
         GateResult(
             "p95",
             new_s <= policy.max_slowdown * old_s + _ROUNDING,
@@ -82,12 +93,22 @@ def sign_test(wins: int, losses: int) -> float:
     """Return the probability of at least so many wins if each is the toss of a coin (the exact, one-sided McNemar test)."""
     tosses = wins + losses
     log_scale = math.lgamma(tosses + 1) - tosses * math.log(2)
-    return min(1.0, sum(math.exp(log_scale - math.lgamma(heads + 1) - math.lgamma(tosses - heads + 1)) for heads in range(wins, tosses + 1)))
+    return min(
+        1.0,
+        sum(
+            math.exp(log_scale - math.lgamma(heads + 1) - math.lgamma(tosses - heads + 1))
+            for heads in range(wins, tosses + 1)
+        ),
+    )
 
 
 def sum_label_counts(canaries: Iterable[LabelCounts]) -> LabelCounts:
     """The sums of those counts that are possible."""
-    plausible = (each for each in canaries if each.both + each.only_old + each.only_new <= each.rows <= MAX_COMPARED_ROWS - each.pending)
+    plausible = (
+        each
+        for each in canaries
+        if each.both + each.only_old + each.only_new <= each.rows <= MAX_COMPARED_ROWS - each.pending
+    )
     return LabelCounts(*map(sum, zip(*map(msgspec.structs.astuple, plausible), strict=True)))
 
 
@@ -96,7 +117,10 @@ def label_gate_results(gate: LabelGate, counts: LabelCounts) -> tuple[GateResult
     return (
         GateResult("labels", counts.rows >= gate.min_labels, str(counts.rows), f"at least {gate.min_labels}"),
         GateResult(
-            "sign test", p <= gate.significance, f"{counts.only_new} better, {counts.only_old} worse: p = {p:.2g}", f"at most {gate.significance:g}"
+            "sign test",
+            p <= gate.significance,
+            f"{counts.only_new} better, {counts.only_old} worse: p = {p:.2g}",
+            f"at most {gate.significance:g}",
         ),
     )
 

@@ -52,7 +52,9 @@ class ServingJobState(Struct):
     active: ServedVersion
     rollout: Rollout | None = None
     """The present or last one."""
-    other_versions: Annotated[dict[NonNegativeInt, ServedVersion], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="others")
+    other_versions: Annotated[dict[NonNegativeInt, ServedVersion], Meta(max_length=MAX_FLEET_ITEMS)] = field(
+        default={}, name="others"
+    )
     """Its further versions, by number."""
     split_state: SplitState | None = field(default=None, name="cutting")
     """None: each node runs the model's whole file."""
@@ -71,7 +73,10 @@ class ServingJobState(Struct):
         """Memory for a task's blocks of the largest version, in a job whose model is cut."""
         assert self.split_state is not None
         split = self.split_state.entry_split if is_entry else self.split_state.segment_split
-        return max(blocks_memory_bytes(served.export, split(task, served.version, served.export).blocks) for served in self.all_versions)
+        return max(
+            blocks_memory_bytes(served.export, split(task, served.version, served.export).blocks)
+            for served in self.all_versions
+        )
 
     @property
     def is_cut(self) -> bool:
@@ -91,7 +96,9 @@ class ServingJobState(Struct):
 
     def versions_of(self, node: str) -> tuple[int, ...]:
         """Those that the entry on a node is told to load."""
-        return (self.active.version,) if self.rollout is None else tuple(filter(None, self.rollout.versions_for(node)[:2]))
+        return (
+            (self.active.version,) if self.rollout is None else tuple(filter(None, self.rollout.versions_for(node)[:2]))
+        )
 
     def release(self, version: int, node: str) -> Release:
         return self.other_versions.get(version, self.active).release(node)

@@ -79,7 +79,9 @@ class HelperIndex:
                     self.downstream.setdefault(sender, set()).add(receiver)
             for helper in cuts.helpers:
                 for version, choice in cuts.versions.items():
-                    self.chains.setdefault(helper, {}).setdefault(version, []).extend(chain for chain in choice.chains if helper in chain.tasks)
+                    self.chains.setdefault(helper, {}).setdefault(version, []).extend(
+                        chain for chain in choice.chains if helper in chain.tasks
+                    )
 
 
 class SplitState(Struct, dict=True):
@@ -87,7 +89,9 @@ class SplitState(Struct, dict=True):
 
     plan: CutKeys
     entries: Annotated[dict[Task, EntryCuts], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    capacities: Annotated[dict[Task, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="rooms")
+    capacities: Annotated[dict[Task, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
+        default={}, name="rooms"
+    )
     """Task -> bytes that its node had for blocks when the task came."""
 
     @cached_property
@@ -137,5 +141,9 @@ class SplitState(Struct, dict=True):
     def _blocks(self, task: str, export: Export, chains: list[SegmentChain], first_block: int) -> Iterator[int]:
         """Those of its chains, in their order; then, for `auto`, all others from `first_block` on, which it only times."""
         count = len(export.borders)
-        profiled_blocks = range(first_block, count) if self.plan.cut == AUTO and self.fits_all_blocks(task, export) else ()
-        return iter(dict.fromkeys([*(block for chain in chains for block in chain.blocks_of(task, count)), *profiled_blocks]))
+        profiled_blocks = (
+            range(first_block, count) if self.plan.cut == AUTO and self.fits_all_blocks(task, export) else ()
+        )
+        return iter(
+            dict.fromkeys([*(block for chain in chains for block in chain.blocks_of(task, count)), *profiled_blocks])
+        )

@@ -28,7 +28,9 @@ class AsyncFogOracle(BufferedOracle):
     def dtype_of(self, name: str) -> np.dtype[Any]:
         return np.dtype(np.float64)
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:
+    def run(
+        self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    ) -> tuple[dict[str, Any], dict[str, float]]:
         if op == "evaluate_local":
             return {}, {"accuracy": 0.5, "loss": 1.0, "examples": 10.0}
         if op != "train":
@@ -36,7 +38,11 @@ class AsyncFogOracle(BufferedOracle):
         slot, round_number, old_weights = int(params["slot"]), int(params["round"]), inputs["weights"]
         marks = np.array(old_weights["marks"])
         marks[slot, (round_number - 1) // self._period] += 1
-        return {"weights": Arrays({"w": old_weights["w"] + training_change(old_weights["w"], slot, round_number), "marks": marks})}, {
+        return {
+            "weights": Arrays(
+                {"w": old_weights["w"] + training_change(old_weights["w"], slot, round_number), "marks": marks}
+            )
+        }, {
             "examples": float(examples(slot)),
             "loss": 1.0,
         }
@@ -58,11 +64,17 @@ class AsyncFogOracle(BufferedOracle):
         history_trainings = [(slot, base) for order in orders for slot, _, base in order]
         if duplicates := {each for each in history_trainings if history_trainings.count(each) > 1}:
             yield f"the trainings (slot, version) {sorted(duplicates)} count twice"
-        if self.job.compression is not None:  # a residual carries parts of a training into later rounds, with their weights
+        if (
+            self.job.compression is not None
+        ):  # a residual carries parts of a training into later rounds, with their weights
             if result["marks"].max() > self._period * self.job.rounds.server_lr + TOLERANCE:
                 yield f"a training has the weight {result['marks'].max()}"
             return
-        if (model_trainings := {(int(slot), int(base)) for slot, base in np.argwhere(np.abs(result["marks"]) > TOLERANCE)}) != set(history_trainings):
+        if (
+            model_trainings := {
+                (int(slot), int(base)) for slot, base in np.argwhere(np.abs(result["marks"]) > TOLERANCE)
+            }
+        ) != set(history_trainings):
             yield f"the model and the history differ in the trainings (slot, version) {sorted(model_trainings ^ set(history_trainings))}"
         if self._period == 1:  # otherwise the history does not say which of its cluster's rounds a slot was in
             expected = self._replay(orders, self.job.rounds.server_lr)

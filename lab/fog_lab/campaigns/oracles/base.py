@@ -56,15 +56,21 @@ class StarOracle(StandinBackend):
         super().__init__(job, slots, roster_size)
         self._accepts_late = job.stragglers.late == "accept"
         self._updates_by_content: dict[bytes, TracedUpdate] = {}
-        self._sums: dict[int, tuple[Any, tuple[TracedUpdate, ...]]] = {}  # id of a sum -> (the sum, which must live as long as its id; its updates)
-        self._means: dict[int, list[TracedMean]] = {}  # round -> its means; a server that fell back closes a round again
+        self._sums: dict[
+            int, tuple[Any, tuple[TracedUpdate, ...]]
+        ] = {}  # id of a sum -> (the sum, which must live as long as its id; its updates)
+        self._means: dict[
+            int, list[TracedMean]
+        ] = {}  # round -> its means; a server that fell back closes a round again
         self.trainings: set[tuple[int, int]] = set()
         """(slot, round) of every training that ran."""
         self.updates_in_result: set[TracedUpdate] = set()
         """The updates in the final weights, after `verify`."""
         self.violations: list[str] = []
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
+    def run(
+        self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    ) -> tuple[dict[str, Any], Metrics]:
         summed_updates = self._sums.pop(id(inputs.get("sum")), (None, ()))[1]
         outputs, metrics = super().run(op, task, inputs, params)
         match op:
@@ -98,10 +104,15 @@ class StarOracle(StandinBackend):
         for record in reversed(status["history"]):
             mean = next((each for each in self._means.get(record["round"], ()) if each.weights == weights_id), None)
             if mean is None:
-                violations.append(f"round {record['round']}: no mean of this run gives the weights that the next round began with")
+                violations.append(
+                    f"round {record['round']}: no mean of this run gives the weights that the next round began with"
+                )
                 return Verdict(violations, False)
             on_time_updates = [each for each in mean.members if each.round == record["round"]]
-            if len(on_time_updates) != record["updates"] or sum(examples(each.slot) for each in on_time_updates) != record["examples"]:
+            if (
+                len(on_time_updates) != record["updates"]
+                or sum(examples(each.slot) for each in on_time_updates) != record["examples"]
+            ):
                 counted_slots = sorted(each.slot for each in on_time_updates)
                 violations.append(
                     f"round {record['round']}: the history says {record['updates']} updates of {record['examples']} examples; slots {counted_slots} are in it"
@@ -113,9 +124,15 @@ class StarOracle(StandinBackend):
             self.updates_in_result.update(mean.members)
             weights_id = base_by_round[record["round"]] = on_time_updates[0].base if on_time_updates else -1
             if any(each.base != weights_id for each in on_time_updates):
-                violations.append(f"round {record['round']}: updates of the same round were made from different weights")
+                violations.append(
+                    f"round {record['round']}: updates of the same round were made from different weights"
+                )
         all_counted = all((slot, record["round"]) in counted for slot in slots for record in status["history"])
-        trained = {(each.slot, each.round) for each in self._updates_by_content.values() if base_by_round.get(each.round) == each.base}
+        trained = {
+            (each.slot, each.round)
+            for each in self._updates_by_content.values()
+            if base_by_round.get(each.round) == each.base
+        }
         return Verdict(violations, all_counted, frozenset(counted), frozenset(trained))
 
 
@@ -135,7 +152,9 @@ class TreeOracle(SharesOracle):
     TOLERANCE = 1e-6
     """Largest accepted error of a share; a consensus ends with an error (docs/methods/fog.md)."""
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
+    def run(
+        self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    ) -> tuple[dict[str, Any], Metrics]:
         if op == "train":
             self.trainings.add((int(params["slot"]), int(params.get("round", 0))))
         if op == "train" and any(inputs["weights"][1:]):
@@ -146,9 +165,12 @@ class TreeOracle(SharesOracle):
         """Slots in the weights; a violation is noted if their shares are not those of a mean that holds each slot once."""
         included_slots = [slot for slot, share in enumerate(weights[1:]) if share > self.TOLERANCE]
         if any(
-            abs(share - expected) > self.TOLERANCE for share, expected in zip(weights[1:], shares_ops.expected_shares(included_slots), strict=True)
+            abs(share - expected) > self.TOLERANCE
+            for share, expected in zip(weights[1:], shares_ops.expected_shares(included_slots), strict=True)
         ):
-            self.violations.append(f"{description}: shares {[round(share, 4) for share in weights[1:]]} are no mean of slots {included_slots}")
+            self.violations.append(
+                f"{description}: shares {[round(share, 4) for share in weights[1:]]} are no mean of slots {included_slots}"
+            )
         return included_slots
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
@@ -157,19 +179,33 @@ class TreeOracle(SharesOracle):
         included_slots, last = self._check_shares("the final weights", final), status["history"][-1]
         violations = list(self.violations)
         if len(included_slots) != last["slots"]:
-            violations.append(f"round {last['round']}: the history says {last['slots']} slots; {included_slots} are in it")
+            violations.append(
+                f"round {last['round']}: the history says {last['slots']} slots; {included_slots} are in it"
+            )
         all_counted = all(record["slots"] == slot_count for record in status["history"])
-        if all_counted and abs(final[0] - shares_ops.expected_fedavg_parameter(len(status["history"]), slot_count)) > self.TOLERANCE:
-            violations.append("every slot was counted in every round, and the weights are not those of federated averaging")
+        if (
+            all_counted
+            and abs(final[0] - shares_ops.expected_fedavg_parameter(len(status["history"]), slot_count))
+            > self.TOLERANCE
+        ):
+            violations.append(
+                "every slot was counted in every round, and the weights are not those of federated averaging"
+            )
         if self.job.evaluation.where == "federated":
             violations += self._evaluation_violations(status["history"], final[0], all_counted, slot_count)
         return Verdict(violations, all_counted)
 
-    def _evaluation_violations(self, history: list[Mapping[str, Any]], result: float, all_counted: bool, slots: int) -> list[str]:
+    def _evaluation_violations(
+        self, history: list[Mapping[str, Any]], result: float, all_counted: bool, slots: int
+    ) -> list[str]:
         """Check that each evaluation counts its slots once and, as far as the weights are known, that it is of its round's weights."""
         violations, possible_accuracies = (
             [],
-            [shares_ops.expected_accuracy(subset) for count in range(slots) for subset in combinations(range(slots), count + 1)],
+            [
+                shares_ops.expected_accuracy(subset)
+                for count in range(slots)
+                for subset in combinations(range(slots), count + 1)
+            ],
         )
         for record in history:
             round_number = record["round"]
@@ -180,7 +216,9 @@ class TreeOracle(SharesOracle):
                 if all_counted
                 else record.get("rated_loss")
             )
-            if record.get("accuracy") is None or all(abs(record["accuracy"] - each) > 1e-12 for each in possible_accuracies):
+            if record.get("accuracy") is None or all(
+                abs(record["accuracy"] - each) > 1e-12 for each in possible_accuracies
+            ):
                 violations.append(f"round {round_number}: its accuracy is not that of any set of slots")
             elif abs(record["rated_loss"] - weights) > self.TOLERANCE:
                 violations.append(f"round {round_number} has the evaluation of other weights")
@@ -199,7 +237,9 @@ class RingOracle(SharesOracle):
         super().__init__(job, slots, roster_size)
         self._last_models = GossipResultOracle()
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
+    def run(
+        self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    ) -> tuple[dict[str, Any], Metrics]:
         if op == "evaluate":
             return {}, fingerprint_metrics(inputs["weights"])
         if op == "train":
@@ -212,7 +252,9 @@ class RingOracle(SharesOracle):
 
     def _check_shares(self, description: str, weights: list[float]) -> None:
         if abs(sum(weights[1:]) - 1.0) > self.TOLERANCE:
-            self.violations.append(f"{description}: shares {[round(share, 4) for share in weights[1:]]} do not add up to 1")
+            self.violations.append(
+                f"{description}: shares {[round(share, 4) for share in weights[1:]]} do not add up to 1"
+            )
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Check the final weights of a finished job. status: as fogctl prints it."""
@@ -231,27 +273,40 @@ class MultiSourceOracle(StandinBackend):
         """Compare a finished job with one process. status: as fogctl prints it."""
         all_counted = all(not record["absent"] for record in status["history"])
         violations = compare_with_one_process(
-            status["history"], blake3(weights).hexdigest(), self.job.method, list(slots), self.job.evaluation.where == "federated"
+            status["history"],
+            blake3(weights).hexdigest(),
+            self.job.method,
+            list(slots),
+            self.job.evaluation.where == "federated",
         )
         return Verdict(violations, all_counted)
 
 
 def compare_with_one_process(
-    history: Iterable[Mapping[str, Any]], digest: str, method: Mapping[str, Any], slots: Collection[int], may_lack_accuracy: bool = False
+    history: Iterable[Mapping[str, Any]],
+    digest: str,
+    method: Mapping[str, Any],
+    slots: Collection[int],
+    may_lack_accuracy: bool = False,
 ) -> list[str]:
     """Rounds whose loss or accuracy, and a model that, is not that of one process with the same sources in the same rounds.
 
     digest: of the job's final weights. method: the `method` section of the job. slots: of the whole job. unrated: rounds may lack an accuracy.
     """
     records = list(history)
-    weights, metrics = vertical.train_reference([set(slots) - set(record["absent"]) for record in records], method, len(slots))
+    weights, metrics = vertical.train_reference(
+        [set(slots) - set(record["absent"]) for record in records], method, len(slots)
+    )
     wrong_rounds = [
         record["round"]
         for record, (loss, accuracy) in zip(records, metrics, strict=True)
-        if record["loss"] != loss or (record["accuracy"] != accuracy and not (record["accuracy"] is None and may_lack_accuracy))
+        if record["loss"] != loss
+        or (record["accuracy"] != accuracy and not (record["accuracy"] is None and may_lack_accuracy))
     ]
     violations = (
-        [f"rounds {wrong_rounds[0]} to {wrong_rounds[-1]} have a loss or accuracy that one process with the sources of the history has not"]
+        [
+            f"rounds {wrong_rounds[0]} to {wrong_rounds[-1]} have a loss or accuracy that one process with the sources of the history has not"
+        ]
         if wrong_rounds
         else []
     )

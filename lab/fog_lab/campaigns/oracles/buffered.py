@@ -39,16 +39,25 @@ class BufferedOracle(StandinBackend):
     def count_rows(self, slot: int) -> int:
         return examples(slot)
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:
+    def run(
+        self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    ) -> tuple[dict[str, Any], dict[str, float]]:
         if op == "evaluate":
             return {}, {"accuracy": 0.5, "loss": 1.0, "examples": 100.0}
         if op == "evaluate_local":
-            return {}, {"accuracy": 0.5, "loss": _mean_magnitude(inputs["weights"]), "examples": float(examples(int(params["slot"])))}
+            return {}, {
+                "accuracy": 0.5,
+                "loss": _mean_magnitude(inputs["weights"]),
+                "examples": float(examples(int(params["slot"]))),
+            }
         if op != "train":
             return run_numpy_op(self, method_of(self.job).op(op), task, inputs, params)
         slot, old_weights = int(params["slot"]), inputs["weights"]["w"]
         target = np.random.default_rng([slot, int(params["round"])]).standard_normal(MODEL_SIZE, np.float32)
-        return {"weights": Arrays({"w": old_weights + (target - old_weights) / 16})}, {"examples": float(examples(slot)), "loss": 1.0}
+        return {"weights": Arrays({"w": old_weights + (target - old_weights) / 16})}, {
+            "examples": float(examples(slot)),
+            "loss": 1.0,
+        }
 
     @staticmethod
     def encode(value: Any) -> bytearray:
@@ -72,7 +81,11 @@ class BufferedOracle(StandinBackend):
         for round_number, record in enumerate(history, 1):
             is_last, loss = round_number == len(history), record.get("rated_loss")
             if is_last or (loss is not None and self.job.compression is None):
-                model = self.decode(weights) if is_last else replay(self.job, self, [each["order"] for each in history[:round_number]])
+                model = (
+                    self.decode(weights)
+                    if is_last
+                    else replay(self.job, self, [each["order"] for each in history[:round_number]])
+                )
                 if loss is None or abs(loss - _mean_magnitude(model)) > 1e-12:
                     yield f"round {round_number}: the evaluation gives {loss}, and its model {_mean_magnitude(model)}"
 
@@ -99,7 +112,9 @@ class CodedBufferedOracle(BufferedOracle):
         self._accounts: dict[bytes, TrainerAccount] = {}  # by the bytes of the update, and of the residual behind it
         self._steps: dict[bytes, tuple[bytes, list[bytes]]] = {}  # weights -> (the weights before, the updates between)
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:
+    def run(
+        self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    ) -> tuple[dict[str, Any], dict[str, float]]:
         outputs, metrics = super().run(op, task, inputs, params)
         if op == "advance":
             updates = [self._content_key(inputs[f"add{i}"]) for i in range(int(params["updates"]))]
@@ -116,9 +131,13 @@ class CodedBufferedOracle(BufferedOracle):
             )
             toggled_updates = {self._content_key(update) for name, update in inputs.items() if name.startswith("back")}
             code, local_round = self._content_key(outputs["coded"]), int(params["round"])
-            sent_updates = {each: self._accounts[each].local_round for each in previous.sent_updates.keys() ^ toggled_updates} | {code: local_round}
+            sent_updates = {
+                each: self._accounts[each].local_round for each in previous.sent_updates.keys() ^ toggled_updates
+            } | {code: local_round}
             computed = previous.computed + inputs["weights"]["w"] - inputs["reference"]["w"]
-            account = TrainerAccount(int(task.rpartition("-")[2]), local_round, computed, outputs["rest"][RESIDUAL_KEY], sent_updates)
+            account = TrainerAccount(
+                int(task.rpartition("-")[2]), local_round, computed, outputs["rest"][RESIDUAL_KEY], sent_updates
+            )
             outputs["rest"]["serial"] = np.array([len(self._accounts)])  # residuals of a codec without losses are alike
             self._accounts[code] = self._accounts[self._content_key(outputs["rest"])] = account
         return outputs, metrics
@@ -130,7 +149,9 @@ class CodedBufferedOracle(BufferedOracle):
         counted: dict[int, list[bytes]] = {}  # slot -> its updates, the newest first
         for round_number, order in reversed(list(enumerate(orders, 1))):
             weights, updates = self._steps.get(weights, (b"", []))
-            if [self._accounts[code][:2] for code in updates] != sorted((slot, local_round) for slot, local_round, _ in order):
+            if [self._accounts[code][:2] for code in updates] != sorted(
+                (slot, local_round) for slot, local_round, _ in order
+            ):
                 yield f"round {round_number}: the model has other updates than the history names"
                 return
             for code in updates:
@@ -139,10 +160,14 @@ class CodedBufferedOracle(BufferedOracle):
         for slot, codes in counted.items():
             last = self._accounts[codes[0]]
             undecided = [
-                code for code, local_round in last.sent_updates.items() if local_round >= last.local_round and code != codes[0]
+                code
+                for code, local_round in last.sent_updates.items()
+                if local_round >= last.local_round and code != codes[0]
             ]  # made for a server that fell back
             sent = sum(decode_update(form, self.decode(code))[0].astype(np.float64) for code in [*codes, *undecided])
-            if (error := np.linalg.norm(sent + last.residual - last.computed) / np.linalg.norm(last.computed)) > TOLERANCE:
+            if (
+                error := np.linalg.norm(sent + last.residual - last.computed) / np.linalg.norm(last.computed)
+            ) > TOLERANCE:
                 yield f"slot {slot}: counted updates and residual differ from what was computed, by {error:.2g} of it"
 
 

@@ -39,7 +39,14 @@ class CodedGossipOracle(VectorOracle):
     def _flatten(self, model: Mapping[str, Array]) -> Array:
         return np.concatenate([model[name].reshape(-1) for name in self.form.trained_names], dtype=np.float64)
 
-    def _check_mixing(self, task: str, change: Array, inputs: Mapping[str, Any], params: Mapping[str, Any], metrics: Mapping[str, float]) -> None:
+    def _check_mixing(
+        self,
+        task: str,
+        change: Array,
+        inputs: Mapping[str, Any],
+        params: Mapping[str, Any],
+        metrics: Mapping[str, float],
+    ) -> None:
         self.iterations += 1
         local_copy, links = self._flatten(inputs["public"]), range(sum(name.startswith("from") for name in inputs))
         expected_changes = [np.zeros(len(local_copy))]
@@ -50,9 +57,13 @@ class CodedGossipOracle(VectorOracle):
                 for expected in expected_changes
                 for copy in self._public_copies[self.encode(inputs[f"from{link}"])]
             ]
-        error = min(float(np.linalg.norm(change - expected)) for expected in expected_changes) / float(np.linalg.norm(local_copy))
+        error = min(float(np.linalg.norm(change - expected)) for expected in expected_changes) / float(
+            np.linalg.norm(local_copy)
+        )
         if "bad" in metrics or error > TOLERANCE:
-            self.violations.append(f"{task} has mixed with copies that are not those of its neighbours (error {error:.2g})")
+            self.violations.append(
+                f"{task} has mixed with copies that are not those of its neighbours (error {error:.2g})"
+            )
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """status: as fogctl prints it."""

@@ -53,34 +53,50 @@ class CodedStarOracle(VectorOracle):
         self._steps: dict[int, RootStep] = {}
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
-        digests = {name: 0 if value is None else digest_of(value) for name, value in inputs.items()}  # an op may change its inputs
+        digests = {
+            name: 0 if value is None else digest_of(value) for name, value in inputs.items()
+        }  # an op may change its inputs
         untagged_inputs = {
-            name: value.only({CALL_TENSOR}, inside=False) if value and CALL_TENSOR in value else value for name, value in inputs.items()
+            name: value.only({CALL_TENSOR}, inside=False) if value and CALL_TENSOR in value else value
+            for name, value in inputs.items()
         }
         outputs, metrics = super().run(op, task, untagged_inputs, params)
         if op == "code_update":
             if digests["weights"] == digests["reference"]:
-                outputs = {name: Arrays({**value, CALL_TENSOR: np.array([params["round"], params["base"]])}) for name, value in outputs.items()}
+                outputs = {
+                    name: Arrays({**value, CALL_TENSOR: np.array([params["round"], params["base"]])})
+                    for name, value in outputs.items()
+                }
             self.senders.record_encoding(task, inputs, params, outputs)
         self._record_op(op, task, digests, inputs, params, outputs)
         return outputs, metrics
 
     def _record_op(
-        self, op: str, task: str, digests: Mapping[str, int], inputs: Mapping[str, Any], params: Mapping[str, Any], outputs: Mapping[str, Any]
+        self,
+        op: str,
+        task: str,
+        digests: Mapping[str, int],
+        inputs: Mapping[str, Any],
+        params: Mapping[str, Any],
+        outputs: Mapping[str, Any],
     ) -> None:
         """digests: of the inputs before the op."""
         match op:
             case "train":
                 self._slots[task] = int(params["slot"])
                 if digests["weights"] not in self._references:
-                    self.violations.append(f"{task} trains in round {params['round']} from a model that the root has not made")
+                    self.violations.append(
+                        f"{task} trains in round {params['round']} from a model that the root has not made"
+                    )
             case "accumulate_coded":
                 self._sums[digest_of(outputs["sum"])] = (*self._sums[digests.get("sum", 0)], digests["add"])
             case "apply_sum":
                 self._steps[digest_of(outputs["weights"])] = RootStep(digests["weights"], self._sums[digests["sum"]])
             case "code_change":
                 self._references[digest := digest_of(outputs["reference"])] = digests["weights"]
-                dropped = self.form.flatten(inputs["weights"]).astype(np.float64) - self.form.flatten(outputs["reference"])
+                dropped = self.form.flatten(inputs["weights"]).astype(np.float64) - self.form.flatten(
+                    outputs["reference"]
+                )
                 self._steps.setdefault(digest, RootStep(digests["weights"], (), dropped))
 
     def on_checkpoint(self, task: str, machine: Machine, blobs: Mapping[str, memoryview]) -> None:
@@ -93,31 +109,51 @@ class CodedStarOracle(VectorOracle):
         """Compare the final weights of a finished job with its history and the senders' books. status: as fogctl prints it."""
         final = self.decode(weights)
         steps, current_digest = list[RootStep](), digest_of(final)
-        while current_digest in self._steps and len(steps) < len(self._steps):  # a round without updates can lead back to its own weights
+        while current_digest in self._steps and len(steps) < len(
+            self._steps
+        ):  # a round without updates can lead back to its own weights
             steps.append(self._steps[current_digest])
             current_digest = steps[-1].previous_digest
         means = [step.updates for step in reversed(steps) if step.updates]
         if current_digest != self._initial_digest or len(means) != len(status["history"]):
-            return Verdict([*self.violations, f"the final weights lead back through {len(means)} means, and not to the first ones"], False)
+            return Verdict(
+                [
+                    *self.violations,
+                    f"the final weights lead back through {len(means)} means, and not to the first ones",
+                ],
+                False,
+            )
         violations, expected_change = list(self.violations), np.zeros(())
         for record, digests in zip(status["history"], means, strict=True):
             updates = [self.senders.updates[digest] for digest in digests]
             on_time_slots = sorted(self._slots[update.task] for update in updates if update.round == record["round"])
             if (len(on_time_slots), sum(map(examples, on_time_slots))) != (record["updates"], record["examples"]):
-                violations.append(f"round {record['round']}: the history says {record['updates']} updates; slots {on_time_slots} are in it")
+                violations.append(
+                    f"round {record['round']}: the history says {record['updates']} updates; slots {on_time_slots} are in it"
+                )
             stalenesses = [record["round"] - update.round for update in updates]
             shares = [
                 examples(self._slots[update.task]) * (1 + staleness) ** -self.job.stragglers.staleness
                 for update, staleness in zip(updates, stalenesses, strict=True)
             ]
-            expected_change = expected_change + np.average([update.decoded for update in updates], axis=0, weights=shares)
-        total_change = self.form.flatten(final).astype(np.float64) - self.form.flatten(self.initial_arrays()) + sum(step.dropped for step in steps)
+            expected_change = expected_change + np.average(
+                [update.decoded for update in updates], axis=0, weights=shares
+            )
+        total_change = (
+            self.form.flatten(final).astype(np.float64)
+            - self.form.flatten(self.initial_arrays())
+            + sum(step.dropped for step in steps)
+        )
         if (error := np.linalg.norm(total_change - expected_change) / np.linalg.norm(expected_change)) > TOLERANCE:
             violations.append(f"the final weights differ by {error:.3g} from the sum of the rounds' means")
-        dropped = [norm for step in steps if (norm := float(np.linalg.norm(step.dropped))) > TOLERANCE]  # the others are rounding
+        dropped = [
+            norm for step in steps if (norm := float(np.linalg.norm(step.dropped))) > TOLERANCE
+        ]  # the others are rounding
         ancestors = {step.previous_digest for step in steps}
         bases = {digest for digest, source in self._references.items() if source in ancestors}
-        violations += self.senders.verify(Counter(digest for digests in means for digest in digests), bases, self.receipts, dropped)
+        violations += self.senders.verify(
+            Counter(digest for digests in means for digest in digests), bases, self.receipts, dropped
+        )
         slot_count = len(list(slots))
         return Verdict(violations, all(len(digests) == slot_count for digests in means))
 

@@ -54,7 +54,9 @@ class Balance(NamedTuple):
 
     @property
     def error(self) -> float:
-        return float(np.linalg.norm(self.counted + self.residuals + self.lost - self.computed) / np.linalg.norm(self.computed))
+        return float(
+            np.linalg.norm(self.counted + self.residuals + self.lost - self.computed) / np.linalg.norm(self.computed)
+        )
 
 
 class CodedTreeOracle(VectorOracle):
@@ -81,32 +83,56 @@ class CodedTreeOracle(VectorOracle):
                 self._root = self._root or task
             case "code_update":
                 update = self._trace_update(task, inputs, params, outputs)
-                self._by_residual[task, self.encode(outputs["rest"])] = self._updates.setdefault(update.code, {})[task] = update
+                self._by_residual[task, self.encode(outputs["rest"])] = self._updates.setdefault(update.code, {})[
+                    task
+                ] = update
             case "accumulate_coded":
-                self._sums[task, self._key(outputs["sum"])] = (*parts, (self._update_sent_to(task, self.encode(inputs["add"])), float(params["n"])))
+                self._sums[task, self._key(outputs["sum"])] = (
+                    *parts,
+                    (self._update_sent_to(task, self.encode(inputs["add"])), float(params["n"])),
+                )
             case "apply_sum":
-                self._averages.setdefault(task, {})[self._key(outputs["weights"])] = TracedAverage(self._key(inputs["weights"]), parts)
+                self._averages.setdefault(task, {})[self._key(outputs["weights"])] = TracedAverage(
+                    self._key(inputs["weights"]), parts
+                )
             case "code_change":
                 self._reference_sources[self._key(outputs["reference"])] = self._key(inputs["weights"])
         return outputs, metrics
 
-    def _trace_update(self, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any], outputs: Mapping[str, Any]) -> TracedCodedUpdate:
+    def _trace_update(
+        self, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any], outputs: Mapping[str, Any]
+    ) -> TracedCodedUpdate:
         weights, round_number = self._key(inputs["weights"]), int(params.get("round", 0))
         previous = self._by_residual[task, self.encode(inputs["rest"])] if "rest" in inputs else None
         returned_codes = {self.encode(value) for name, value in inputs.items() if name.startswith("back")}
         earlier = (*previous.pending, previous) if previous is not None and round_number else ()
         pending = tuple(each for each in earlier if each.round >= round_number and each.code not in returned_codes)
-        change, average = self._vector(weights) - self.form.flatten(inputs["reference"]), self._averages.get(task, {}).get(weights)
+        change, average = (
+            self._vector(weights) - self.form.flatten(inputs["reference"]),
+            self._averages.get(task, {}).get(weights),
+        )
         residual = outputs["rest"][RESIDUAL_KEY].astype(np.float64)
         known_vector = self.form.unpack(inputs["known"])[0] if "known" in inputs else None
         sent = decode_update(self.form, outputs["coded"], known_vector)[0]
         return TracedCodedUpdate(
-            task, round_number, self.encode(outputs["coded"]), change, sent, residual, previous, average.parts if average else (), pending
+            task,
+            round_number,
+            self.encode(outputs["coded"]),
+            change,
+            sent,
+            residual,
+            previous,
+            average.parts if average else (),
+            pending,
         )
 
     def _update_sent_to(self, head: str, code: bytes) -> TracedCodedUpdate:
         """A head with one member may send the same code as that member: the update is that of the highest sender below `head`."""
-        below = [update for update in self._updates[code].values() if head not in {each.task for each, _ in _with_nested_updates([(update, 0.0)])}]
+        below = [
+            update
+            for update in self._updates[code].values()
+            if head not in {each.task for each, _ in _with_nested_updates([(update, 0.0)])}
+        ]
         return max(below, key=lambda update: len(_with_nested_updates(update.parts)))
 
     def rounds(self, weights: bytes) -> list[tuple[Array, tuple[tuple[TracedCodedUpdate, float], ...], float]]:
@@ -115,7 +141,9 @@ class CodedTreeOracle(VectorOracle):
         while (average := averages.get(key)) is not None:
             start, change = self._vector(average.start), self._vector(key) - self._vector(average.start)
             key = (
-                average.start if average.start in averages else self._reference_sources.get(average.start, average.start)
+                average.start
+                if average.start in averages
+                else self._reference_sources.get(average.start, average.start)
             )  # it may be a reference model
             dropped = float(np.linalg.norm(self._vector(key) - start))
             rounds.append((change, average.parts, dropped if dropped > TOLERANCE else 0.0))
@@ -140,18 +168,31 @@ class CodedTreeOracle(VectorOracle):
                     lost_norms.append(float(np.linalg.norm(previous.residual)))
                 last_counted[update.task] = update, n
         return Balance(
-            counted, np.sum([n * _retained_change(update) for update, n in last_counted.values()], 0), lost, computed, lost_norms, returned
+            counted,
+            np.sum([n * _retained_change(update) for update, n in last_counted.values()], 0),
+            lost,
+            computed,
+            lost_norms,
+            returned,
         )
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """status: as fogctl prints it."""
         balance, history, violations = self.balance(weights), status["history"], list(self.violations)
         if balance.error > TOLERANCE:
-            violations.append(f"counted + residuals + losses differ from what was computed by {balance.error:.2g} of it")
-        if (examples := [sum(n for _, n in parts) for _, parts, _ in self.rounds(weights)]) != [record["examples"] for record in history]:
+            violations.append(
+                f"counted + residuals + losses differ from what was computed by {balance.error:.2g} of it"
+            )
+        if (examples := [sum(n for _, n in parts) for _, parts, _ in self.rounds(weights)]) != [
+            record["examples"] for record in history
+        ]:
             violations.append(f"the rounds of the final weights have {examples} examples, unlike those of the history")
-        if not math.isclose(reported_norm := history[-1].get("lost_norm", 0.0), sum(balance.lost_norms), rel_tol=1e-4, abs_tol=TOLERANCE):
-            violations.append(f"residuals of the norms {balance.lost_norms} are lost, and the history says {reported_norm}")
+        if not math.isclose(
+            reported_norm := history[-1].get("lost_norm", 0.0), sum(balance.lost_norms), rel_tol=1e-4, abs_tol=TOLERANCE
+        ):
+            violations.append(
+                f"residuals of the norms {balance.lost_norms} are lost, and the history says {reported_norm}"
+            )
         slot_count = len(list(slots))
         return Verdict(violations, all(record["slots"] == slot_count for record in history))
 

@@ -47,25 +47,40 @@ class DistillationOracle(VectorOracle):
         """(slot, name of a consensus) -> the model that digested it last."""
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
-        checksums = {name: _checksum(value) for name, value in inputs.items() if value is not None}  # an op may change its inputs
+        checksums = {
+            name: _checksum(value) for name, value in inputs.items() if value is not None
+        }  # an op may change its inputs
         match op:
             case "digest":
-                trainings = self._digesting_models[int(params["slot"]), checksums["weights"]] = _trainings_of(inputs.get("own"))
-                return {"own": Arrays({"past": np.array(trainings, np.int64), "digested": np.array(checksums["weights"])})}, {}
+                trainings = self._digesting_models[int(params["slot"]), checksums["weights"]] = _trainings_of(
+                    inputs.get("own")
+                )
+                return {
+                    "own": Arrays({"past": np.array(trainings, np.int64), "digested": np.array(checksums["weights"])})
+                }, {}
             case "revisit":
                 return self._revisit(int(params["slot"]), int(params["round"]), inputs["model"], checksums["weights"])
             case "evaluate":
                 error = 1 / (1 + len(_trainings_of(inputs["weights"])))
-                scores = regression_partial_result([error], [0.0], [1.0]) if self.job.regression else {"accuracy": 1 - error}
+                scores = (
+                    regression_partial_result([error], [0.0], [1.0]) if self.job.regression else {"accuracy": 1 - error}
+                )
                 return {}, {**scores, "loss": 1.0, "examples": 100.0}
         outputs, metrics = run_numpy_op(self, self.method.op(op), task, inputs, params)
         if op == "add_outputs":
-            self._sums[_checksum(outputs["sum"])] = (*self._sums[checksums.get("sum", 0)], self._updates[checksums["add"]])
+            self._sums[_checksum(outputs["sum"])] = (
+                *self._sums[checksums.get("sum", 0)],
+                self._updates[checksums["add"]],
+            )
         elif op == "next_consensus" and "rule" in params:
             updates = tuple(self._updates[name] for key, name in checksums.items() if key != "before")
             self._consensus_sources[_checksum(outputs["weights"])] = checksums["before"], updates
-            if not np.allclose(outputs["weights"]["outputs"], np.median([each.outputs for each in updates], axis=0), atol=TOLERANCE):
-                self.violations.append(f"a consensus is not the median of the updates of the slots {[each.slot for each in updates]}")
+            if not np.allclose(
+                outputs["weights"]["outputs"], np.median([each.outputs for each in updates], axis=0), atol=TOLERANCE
+            ):
+                self.violations.append(
+                    f"a consensus is not the median of the updates of the slots {[each.slot for each in updates]}"
+                )
         elif op == "next_consensus":
             self._consensus_sources[_checksum(outputs["weights"])] = checksums["before"], self._sums[checksums["sum"]]
             self._check_sum(outputs["weights"], self._sums[checksums["sum"]])
@@ -74,39 +89,62 @@ class DistillationOracle(VectorOracle):
     def _revisit(self, slot: int, round_number: int, model: Arrays, consensus: int) -> OpResult:
         trainings = (*_trainings_of(model), (round_number, int(model["digested"])))
         if trainings[-1][1] != consensus:
-            self.violations.append(f"slot {slot} trains in round {round_number} from a model that has digested another consensus")
+            self.violations.append(
+                f"slot {slot} trains in round {round_number} from a model that has digested another consensus"
+            )
         if any(earlier_round >= round_number for earlier_round, _ in trainings[:-1]):
             self.violations.append(
                 f"slot {slot} trains in round {round_number} from a model that has the rounds {[earlier_round for earlier_round, _ in trainings[:-1]]}"
             )
-        outputs = np.random.default_rng([slot, *np.ravel(trainings)]).dirichlet(np.ones(CLASSES), CLASSES).astype(self.dtype)
+        outputs = (
+            np.random.default_rng([slot, *np.ravel(trainings)]).dirichlet(np.ones(CLASSES), CLASSES).astype(self.dtype)
+        )
         outputs[slot % CLASSES] = -1.0 if self.job.regression else 0.0
         update = Arrays({"outputs": outputs})
         self._updates[_checksum(update)] = OutputsUpdate(slot, trainings, outputs)
-        return {"weights": update, "own": Arrays({"past": np.array(trainings, np.int64)})}, {"examples": float(examples(slot)), "loss": 1.0}
+        return {"weights": update, "own": Arrays({"past": np.array(trainings, np.int64)})}, {
+            "examples": float(examples(slot)),
+            "loss": 1.0,
+        }
 
     def _check_sum(self, consensus: Arrays, updates: tuple[OutputsUpdate, ...]) -> None:
-        slots, reported_slots = sorted(update.slot for update in updates), [*Slots.from_bits(consensus["slots"].tobytes())]
-        if slots != reported_slots or not np.allclose(consensus["outputs"], sum(update.outputs for update in updates), rtol=TOLERANCE, atol=0.0):
-            self.violations.append(f"a consensus that names the slots {reported_slots} is not the sum of one update of each; {slots} were added")
+        slots, reported_slots = (
+            sorted(update.slot for update in updates),
+            [*Slots.from_bits(consensus["slots"].tobytes())],
+        )
+        if slots != reported_slots or not np.allclose(
+            consensus["outputs"], sum(update.outputs for update in updates), rtol=TOLERANCE, atol=0.0
+        ):
+            self.violations.append(
+                f"a consensus that names the slots {reported_slots} is not the sum of one update of each; {slots} were added"
+            )
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Trace the last consensus back through the history. A node's later models must stem from each one whose update has counted."""
         violations, checksum, all_slots = list(self.violations), _checksum(self.decode(weights)), set(slots)
-        later_trainings = {slot: self._digesting_models[slot, checksum] for slot in all_slots if (slot, checksum) in self._digesting_models}
+        later_trainings = {
+            slot: self._digesting_models[slot, checksum]
+            for slot in all_slots
+            if (slot, checksum) in self._digesting_models
+        }
         counted: set[tuple[int, int]] = set()
         for record in reversed(status["history"]):
             round_number = record["round"]
             if checksum not in self._consensus_sources:
                 return Verdict([*violations, f"round {round_number}: no op of this run made its consensus"], False)
             checksum, updates = self._consensus_sources[checksum]
-            if (len(updates), sum(examples(update.slot) for update in updates)) != (record["updates"], record["examples"]):
+            if (len(updates), sum(examples(update.slot) for update in updates)) != (
+                record["updates"],
+                record["examples"],
+            ):
                 violations.append(
                     f"round {round_number}: the history says {record['updates']} updates; {sorted(each.slot for each in updates)} are in it"
                 )
             for slot, trainings, _ in updates:
                 if trainings[-1] != (round_number, checksum):
-                    violations.append(f"round {round_number}: the update of slot {slot} was made for another round, or of another consensus")
+                    violations.append(
+                        f"round {round_number}: the update of slot {slot} was made for another round, or of another consensus"
+                    )
                 if later_trainings.get(slot, trainings)[: len(trainings)] != trainings:
                     violations.append(f"slot {slot} has lost the model whose update counted in round {round_number}")
                 later_trainings[slot] = trainings

@@ -60,7 +60,9 @@ class DualAscentOracle(VectorOracle):
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op == "ascend_duals":
-            return self._ascend(inputs["weights"], inputs.get("own"), int(params["slot"]), int(params["round"]), int(params["steps"]))
+            return self._ascend(
+                inputs["weights"], inputs.get("own"), int(params["slot"]), int(params["round"]), int(params["steps"])
+            )
         if op == "rate_last_layer":
             return {}, {"accuracy": 0.5, "loss": 0.5, "examples": 1.0}
         outputs, metrics = super().run(op, task, inputs, params)
@@ -78,29 +80,51 @@ class DualAscentOracle(VectorOracle):
         states, all_slots = self._initial_states, frozenset(slots)
         for record in status["history"]:
             counted = all_slots - set(record["absent"])
-            states = {each.after for each in self._closings[record["round"]] if each.before in states and each.slots == counted}
+            states = {
+                each.after
+                for each in self._closings[record["round"]]
+                if each.before in states and each.slots == counted
+            }
             if not states:
-                return Verdict([*self.violations, f"round {record['round']}: no closing has taken slots {sorted(counted)}"], False)
-        violations = [] if any(relation == weights for _, relation in states) else ["the result is not the Ω that the history leads to"]
+                return Verdict(
+                    [*self.violations, f"round {record['round']}: no closing has taken slots {sorted(counted)}"], False
+                )
+        violations = (
+            []
+            if any(relation == weights for _, relation in states)
+            else ["the result is not the Ω that the history leads to"]
+        )
         return Verdict([*self.violations, *violations], not any(record["absent"] for record in status["history"]))
 
-    def _ascend(self, call: Arrays, previous_state: Arrays | None, slot: int, round_number: int, steps: int) -> OpResult:
+    def _ascend(
+        self, call: Arrays, previous_state: Arrays | None, slot: int, round_number: int, steps: int
+    ) -> OpResult:
         rng, count = np.random.default_rng([3, slot]), examples(slot)
         x = np.column_stack([rng.normal(size=(count, FEATURES)), np.ones(count)])
         targets = np.eye(CLASSES)[(x[:, :CLASSES].argmax(1) + slot % 2) % CLASSES]
         zeros = {"duals": np.zeros(targets.shape), "sum": np.zeros(call["sum"].shape)}
         local_state = Arrays({name: array.copy() for name, array in (previous_state or zeros).items()})
         warm_start = np.array_equal(local_state["sum"], call["sum"])
-        rows, batches = batch_rows(np.random.default_rng([4, slot, round_number]).permutation(count), steps, self.job.train.batch_size)
+        rows, batches = batch_rows(
+            np.random.default_rng([4, slot, round_number]).permutation(count), steps, self.job.train.batch_size
+        )
         metrics = ascend(self.job.loss, call, local_state, rows, x[rows], targets[rows], batches)
         probabilities = targets - local_state["duals"]
         if (
-            max(np.abs(local_state["duals"].T @ x - local_state["sum"]).max(), -probabilities.min(), np.abs(probabilities.sum(1) - 1).max())
+            max(
+                np.abs(local_state["duals"].T @ x - local_state["sum"]).max(),
+                -probabilities.min(),
+                np.abs(probabilities.sum(1) - 1).max(),
+            )
             > TOLERANCE
         ):
             self.violations.append(f"round {round_number}: the sum of slot {slot} is not that of feasible duals")
-        self._entropies[local_state["sum"].tobytes()] = -float(np.vdot(probabilities, np.log(np.maximum(probabilities, EPSILON))))
-        self._ascents[local_state["sum"].tobytes()].append(TracedAscent(slot, round_number, self.encode(call), warm_start))
+        self._entropies[local_state["sum"].tobytes()] = -float(
+            np.vdot(probabilities, np.log(np.maximum(probabilities, EPSILON)))
+        )
+        self._ascents[local_state["sum"].tobytes()].append(
+            TracedAscent(slot, round_number, self.encode(call), warm_start)
+        )
         return {"weights": Arrays({"sum": local_state["sum"].copy()}), "own": local_state}, {
             **metrics,
             "examples": float(count),
@@ -111,31 +135,54 @@ class DualAscentOracle(VectorOracle):
         sums = state["sums"]["sums"]
         self._calls[self._state_key(state)] = {int(slot): self.encode(call) for slot, call in calls.items()}
         for slot, model in enumerate(self._models(sums, state["relation"])):
-            if np.abs(calls[str(slot)]["model"] - model).max() > TOLERANCE or not np.array_equal(calls[str(slot)]["sum"], sums[slot]):
+            if np.abs(calls[str(slot)]["model"] - model).max() > TOLERANCE or not np.array_equal(
+                calls[str(slot)]["sum"], sums[slot]
+            ):
                 self.violations.append(f"slot {slot} is called with a model that is not that of the counted sums")
 
     def _check_closing(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
         before, old_sums, new_sums = self._state_key(inputs), inputs["sums"]["sums"], outputs["sums"]["sums"]
         calls, default_call, slots = self._calls[before], self.encode(inputs["like"]), frozenset(inputs["argument"])
         ascents_by_slot = [
-            [each for each in self._ascents[new_sums[slot].tobytes()] if (each.slot, each.call) == (slot, calls.get(slot, default_call))]
+            [
+                each
+                for each in self._ascents[new_sums[slot].tobytes()]
+                if (each.slot, each.call) == (slot, calls.get(slot, default_call))
+            ]
             for slot in slots
         ]
         round_numbers = set.intersection(*({each.round for each in ascents} for ascents in ascents_by_slot))
-        if not round_numbers or any(not np.array_equal(old_sums[slot], new_sums[slot]) for slot in range(len(old_sums)) if slot not in slots):
-            self.violations.append(f"the sums of slots {sorted(slots)} were not made in one round from the calls of the state that took them")
+        if not round_numbers or any(
+            not np.array_equal(old_sums[slot], new_sums[slot]) for slot in range(len(old_sums)) if slot not in slots
+        ):
+            self.violations.append(
+                f"the sums of slots {sorted(slots)} were not made in one round from the calls of the state that took them"
+            )
         for round_number in round_numbers:
             self._closings[round_number].append(RoundClosing(before, self._state_key(outputs), slots))
-        warm_start = round_numbers and len(old_sums) == len(new_sums) and all(each.warm_start for ascents in ascents_by_slot for each in ascents)
-        if warm_start and self._dual_objective(new_sums, inputs["relation"]) < self._dual_objective(old_sums, inputs["relation"]) - TOLERANCE:
+        warm_start = (
+            round_numbers
+            and len(old_sums) == len(new_sums)
+            and all(each.warm_start for ascents in ascents_by_slot for each in ascents)
+        )
+        if (
+            warm_start
+            and self._dual_objective(new_sums, inputs["relation"])
+            < self._dual_objective(old_sums, inputs["relation"]) - TOLERANCE
+        ):
             self.violations.append(f"round {min(round_numbers)}: the dual objective has fallen")
 
     def _models(self, sums: Array, relation: Arrays) -> Array:
         method = self.job.method
-        return np.tensordot(np.linalg.inv(2 * method["coupling"] * relation["omega"] + 2 * method["ridge"] * np.eye(len(sums))), sums, 1)
+        return np.tensordot(
+            np.linalg.inv(2 * method["coupling"] * relation["omega"] + 2 * method["ridge"] * np.eye(len(sums))), sums, 1
+        )
 
     def _dual_objective(self, sums: Array, relation: Arrays) -> float:
-        return sum(self._entropies.get(each.tobytes(), 0.0) for each in sums) - float(np.vdot(sums, self._models(sums, relation))) / 2
+        return (
+            sum(self._entropies.get(each.tobytes(), 0.0) for each in sums)
+            - float(np.vdot(sums, self._models(sums, relation))) / 2
+        )
 
     def _state_key(self, values: Mapping[str, Any]) -> tuple[bytes, bytes]:
         return values["sums"]["sums"].tobytes(), self.encode(values["relation"])

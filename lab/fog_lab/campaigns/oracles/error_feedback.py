@@ -60,7 +60,9 @@ class ErrorFeedbackOracle:
         self._is_in_residual: dict[int, bool] = {}
         """Digest of an update -> whether it was inside the residual of the last Save that kept it."""
 
-    def record_encoding(self, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
+    def record_encoding(
+        self, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any], outputs: Mapping[str, Any]
+    ) -> None:
         """Note a run of `code_update` with feedback."""
         form = self._form
         known_vector = form.unpack(inputs["known"])[0] if "known" in inputs else None
@@ -87,18 +89,30 @@ class ErrorFeedbackOracle:
         if residual.values is not None:
             residual_value, checkpoints = decode_ref(residual.values), self._saved_residuals.setdefault(task, {})
             checkpoints.pop(digest_of(residual_value), None)
-            retained_updates = [(digest_of(decode_ref(sent.coded)), sent.round, sent.in_residual) for sent in residual.sent_updates]
-            checkpoints[digest_of(residual_value)] = SavedResidual(residual_value, retained_updates, residual.lost_up_to_round)
+            retained_updates = [
+                (digest_of(decode_ref(sent.coded)), sent.round, sent.in_residual) for sent in residual.sent_updates
+            ]
+            checkpoints[digest_of(residual_value)] = SavedResidual(
+                residual_value, retained_updates, residual.lost_up_to_round
+            )
             self._is_in_residual |= {digest: is_in_residual for digest, _, is_in_residual in retained_updates}
 
     def verify(
-        self, counted: Counter[int], bases: Collection[int], receipts: ReceiptTracker | None, root_lost_norms: Collection[float] = ()
+        self,
+        counted: Counter[int],
+        bases: Collection[int],
+        receipts: ReceiptTracker | None,
+        root_lost_norms: Collection[float] = (),
     ) -> list[str]:
         """counted: digests of the updates in the final weights. bases: of the models that the root has sent on its way to these weights.
 
         named: the root's account of lost residuals; None if it keeps none. dropped: norms of the root's own ones that are lost.
         """
-        violations = [f"{self._describe_update(digest)} is counted {times} times" for digest, times in counted.items() if times > 1]
+        violations = [
+            f"{self._describe_update(digest)} is counted {times} times"
+            for digest, times in counted.items()
+            if times > 1
+        ]
         unclaimed, lost_norms, overtaken = set(counted), [], 0
         for task, checkpoints in self._saved_residuals.items():
             newer_chain_counted = False
@@ -106,14 +120,20 @@ class ErrorFeedbackOracle:
                 counted_in_chain = unclaimed & {encoding.coded for encoding in chain}
                 unclaimed -= counted_in_chain
                 last, on_final_branch = checkpoints[chain[-1].new_residual], chain[-1].base in bases
-                if age and not on_final_branch:  # the sender's disk and the root's past are both lost, so that no task can name the stranded updates
+                if (
+                    age and not on_final_branch
+                ):  # the sender's disk and the root's past are both lost, so that no task can name the stranded updates
                     last = last._replace(stranded=chain[-1].round)
                 violations += self._balance_violations(task, chain, last, counted_in_chain, on_final_branch)
                 lost_norms += [[encoding.residual_norm for encoding in chain]] if age else []
                 overtaken += newer_chain_counted and bool(counted_in_chain)
                 newer_chain_counted |= bool(counted_in_chain)
-        violations += [f"{self._describe_update(digest)} is counted, and no checkpoint holds its residual" for digest in unclaimed]
-        return violations + ([] if receipts is None else _unreported_loss_violations(receipts, lost_norms, overtaken, root_lost_norms))
+        violations += [
+            f"{self._describe_update(digest)} is counted, and no checkpoint holds its residual" for digest in unclaimed
+        ]
+        return violations + (
+            [] if receipts is None else _unreported_loss_violations(receipts, lost_norms, overtaken, root_lost_norms)
+        )
 
     def _residual_chains(self, checkpoints: Mapping[int, SavedResidual]) -> Iterator[list[EncodingRecord]]:
         """The newest first."""
@@ -126,7 +146,9 @@ class ErrorFeedbackOracle:
                 visited |= {encoding.new_residual for encoding in chain}
                 yield chain[::-1]
 
-    def _balance_violations(self, task: str, chain: list[EncodingRecord], last: SavedResidual, counted: set[int], on_final_branch: bool) -> list[str]:
+    def _balance_violations(
+        self, task: str, chain: list[EncodingRecord], last: SavedResidual, counted: set[int], on_final_branch: bool
+    ) -> list[str]:
         """The residual includes the updates whose fate the sender has not heard yet, which its next update would add or take out.
 
         told: the call of the last update came from the final root's past, and has told the fate of all that could count no more.
@@ -136,18 +158,31 @@ class ErrorFeedbackOracle:
             for digest, round_number, is_in_residual in last.retained_updates
             if is_in_residual == (digest in counted)
         ]
-        residual = last.residual[RESIDUAL_KEY] + sum(sign * self.updates[digest].decoded for digest, _, sign in unconfirmed)
+        residual = last.residual[RESIDUAL_KEY] + sum(
+            sign * self.updates[digest].decoded for digest, _, sign in unconfirmed
+        )
         settled = counted | {digest for digest, _, _ in last.retained_updates}
         stranded = [
             encoding
             for encoding in chain
-            if encoding.round <= last.stranded and encoding.coded not in settled and not self._is_in_residual.get(encoding.coded)
+            if encoding.round <= last.stranded
+            and encoding.coded not in settled
+            and not self._is_in_residual.get(encoding.coded)
         ]
         computed = sum(encoding.computed for encoding in chain) - sum(encoding.decoded for encoding in stranded)
-        error = float(np.linalg.norm(computed - residual - sum(self.updates[digest].decoded for digest in counted)) / np.linalg.norm(computed))
-        violations = [f"{task}, rounds {chain[0].round} to {chain[-1].round}: the test oracle is off by {error:.3g}"] if error > TOLERANCE else []
+        error = float(
+            np.linalg.norm(computed - residual - sum(self.updates[digest].decoded for digest in counted))
+            / np.linalg.norm(computed)
+        )
+        violations = (
+            [f"{task}, rounds {chain[0].round} to {chain[-1].round}: the test oracle is off by {error:.3g}"]
+            if error > TOLERANCE
+            else []
+        )
         if on_final_branch:
-            wrong_digests = [digest for digest, round_number, _ in unconfirmed if round_number < chain[-1].round - self._late_rounds]
+            wrong_digests = [
+                digest for digest, round_number, _ in unconfirmed if round_number < chain[-1].round - self._late_rounds
+            ]
             violations += [
                 f"{self._describe_update(digest)} is {'counted and' if digest in counted else 'neither counted nor'} returned"
                 for digest in wrong_digests
@@ -170,7 +205,12 @@ def _unreported_loss_violations(
         return [
             f"{receipts.lost_residual_count} lost residuals are named; the root has lost {len(root_lost_norms)}, the senders {len(lost_norms)}, of which it must know {overtaken}"
         ]
-    choices = (choice for choice in product(*([0.0, *norms] for norms in lost_norms)) if np.count_nonzero(choice) == losses)
-    if not any(abs(sum(choice) + sum(root_lost_norms) - receipts.lost_norm) <= TOLERANCE * receipts.lost_norm for choice in choices):
+    choices = (
+        choice for choice in product(*([0.0, *norms] for norms in lost_norms)) if np.count_nonzero(choice) == losses
+    )
+    if not any(
+        abs(sum(choice) + sum(root_lost_norms) - receipts.lost_norm) <= TOLERANCE * receipts.lost_norm
+        for choice in choices
+    ):
         return [f"the lost residuals are named with the norm {receipts.lost_norm:.6g}, which they never had"]
     return []

@@ -46,16 +46,28 @@ class GossipResultOracle:
         if op == "settle":
             self._mixed[task] = self._recent[task][-1]
 
-    def violations(self, status: Mapping[str, Any], result: Any, evaluate: Callable[[Any], Mapping[str, float]] = fingerprint_metrics) -> list[str]:
+    def violations(
+        self,
+        status: Mapping[str, Any],
+        result: Any,
+        evaluate: Callable[[Any], Mapping[str, float]] = fingerprint_metrics,
+    ) -> list[str]:
         """Compare the result of a finished job with the peers' models. status: as fogctl prints it. evaluate: gives the metrics of a model."""
         peer_outcomes = {f"peer-{each['slot']}": each["part"] for each in status.get("peer_models", ())}
         violations = [
-            f"the result lacks the model of {peer} as {outcome}" for peer, outcome in peer_outcomes.items() if outcome in ("silent", "refused")
+            f"the result lacks the model of {peer} as {outcome}"
+            for peer, outcome in peer_outcomes.items()
+            if outcome in ("silent", "refused")
         ]
         averaged_peers = [peer for peer, outcome in peer_outcomes.items() if outcome == "averaged"]
         if not averaged_peers or not self._examples.keys() >= set(averaged_peers):
-            return [*violations, f"the result is said to hold the models of {averaged_peers}, and {sorted(self._examples)} have trained"]
-        if not self._is_mean(flatten(result), averaged_peers, unfinished_count=len(peer_outcomes) - status["history"][-1]["updates"]):
+            return [
+                *violations,
+                f"the result is said to hold the models of {averaged_peers}, and {sorted(self._examples)} have trained",
+            ]
+        if not self._is_mean(
+            flatten(result), averaged_peers, unfinished_count=len(peer_outcomes) - status["history"][-1]["updates"]
+        ):
             violations.append(f"the result is not the weighted mean of the last models of {averaged_peers}")
         if status["spec"]["evaluation"]["where"] != "none":
             expected = {name: value for name, value in evaluate(result).items() if name != "loss"}
@@ -71,7 +83,12 @@ class GossipResultOracle:
         """unfinished: so many peers did not finish the last round, and may have another recent model than that of their newest exchange."""
         examples = [self._examples[peer] for peer in averaged_peers]
         for models in product(*(reversed(self._recent[peer]) for peer in averaged_peers)):
-            unmixed_count = sum(model is not self._mixed.get(peer) for peer, model in zip(averaged_peers, models, strict=True))
-            if unmixed_count <= unfinished_count and np.abs(np.average(models, axis=0, weights=examples) - result).max() <= TOLERANCE:
+            unmixed_count = sum(
+                model is not self._mixed.get(peer) for peer, model in zip(averaged_peers, models, strict=True)
+            )
+            if (
+                unmixed_count <= unfinished_count
+                and np.abs(np.average(models, axis=0, weights=examples) - result).max() <= TOLERANCE
+            ):
                 return True
         return False

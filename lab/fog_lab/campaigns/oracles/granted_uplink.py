@@ -17,9 +17,13 @@ ROUNDING_MARGIN: Final = 1 + 1e-9
 class GrantedUplinkOracle(StarOracle):
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """A round without an update must leave the weights as they are."""
-        return super().verify({**status, "history": [record for record in status["history"] if record["updates"]]}, weights, slots)
+        return super().verify(
+            {**status, "history": [record for record in status["history"] if record["updates"]]}, weights, slots
+        )
 
-    def grant_violations(self, verdict: Verdict, log: Sequence[GrantUse], rules: SchedulerModel, fault_free: bool) -> list[str]:
+    def grant_violations(
+        self, verdict: Verdict, log: Sequence[GrantUse], rules: SchedulerModel, fault_free: bool
+    ) -> list[str]:
         """calm: there was no fault, so that each granted update without an error must count."""
         granted = {(use.grant.slot, use.round) for use in log}
         error_free = {(use.grant.slot, use.round) for use in log if not use.grant.garbled}
@@ -28,7 +32,11 @@ class GrantedUplinkOracle(StarOracle):
             "is counted, though it had no grant or was garbled": verdict.counted - error_free,
             "had a grant and no error, and is not counted": error_free - verdict.counted if fault_free else set(),
         }
-        violations = [f"slot {slot} in round {round_number} {what}" for what, pairs in offenders.items() for slot, round_number in sorted(pairs)]
+        violations = [
+            f"slot {slot} in round {round_number} {what}"
+            for what, pairs in offenders.items()
+            for slot, round_number in sorted(pairs)
+        ]
         return [*violations, *budget_violations(log, rules)]
 
 
@@ -37,7 +45,15 @@ def budget_violations(log: Sequence[GrantUse], rules: SchedulerModel) -> list[st
     violations = []
     for use in log:
         seconds, joules = use.candidate.down_s + use.candidate.train_s + use.send_s, use.candidate.train_j + use.send_j
-        if seconds > (rules.time_s or math.inf) * ROUNDING_MARGIN or joules > (rules.energy_j or math.inf) * ROUNDING_MARGIN:
-            violations.append(f"slot {use.grant.slot} took {seconds:.4g} s and {joules:.4g} J in round {use.round}, which is over a budget")
+        if (
+            seconds > (rules.time_s or math.inf) * ROUNDING_MARGIN
+            or joules > (rules.energy_j or math.inf) * ROUNDING_MARGIN
+        ):
+            violations.append(
+                f"slot {use.grant.slot} took {seconds:.4g} s and {joules:.4g} J in round {use.round}, which is over a budget"
+            )
     blocks = Counter((use.granted_at, use.grant.block) for use in log)
-    return [*violations, *(f"block {block} was given twice at {at:.3f} s" for (at, block), count in blocks.items() if count > 1)]
+    return [
+        *violations,
+        *(f"block {block} was given twice at {at:.3f} s" for (at, block), count in blocks.items() if count > 1),
+    ]

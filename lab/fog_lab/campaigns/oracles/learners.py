@@ -62,7 +62,9 @@ class LearnerOracle(LearnerBackend):
             slot, round_number = int(params["slot"]), int(params["round"])
             rounds, training_ids = inputs["own"]["trainings"].T.tolist() if "own" in inputs else ([], [])
             if rounds and rounds[-1] >= round_number:
-                self.violations.append(f"slot {slot} begins round {round_number} with a state that has the rounds {rounds}")
+                self.violations.append(
+                    f"slot {slot} begins round {round_number} with a state that has the rounds {rounds}"
+                )
             self.trainings.add((slot, round_number))
             self._prior_trainings[slot, int(metrics[f"train_slot{slot}"])] = training_ids
         return outputs, metrics
@@ -72,17 +74,27 @@ class LearnerOracle(LearnerBackend):
         violations, history = list(self.violations), status["history"]
         counted: dict[int, list[tuple[int, int]]] = {slot: [] for slot in slots}
         for record in history:
-            training_ids = {slot: round(record[f"train_slot{slot}"]) for slot in counted if f"train_slot{slot}" in record}
-            violations += [f"round {record['round']}: {violation}" for violation in self._metric_violations(record, training_ids)]
+            training_ids = {
+                slot: round(record[f"train_slot{slot}"]) for slot in counted if f"train_slot{slot}" in record
+            }
+            violations += [
+                f"round {record['round']}: {violation}" for violation in self._metric_violations(record, training_ids)
+            ]
             for slot, training_id in training_ids.items():
                 counted[slot].append((record["round"], training_id))
         for slot, trainings in counted.items():
             for (earlier, earlier_id), (later, later_id) in pairwise(trainings):
-                resent = earlier_id == later_id and self.job.compression is not None  # a full residual leaves with the last training's metrics
+                resent = (
+                    earlier_id == later_id and self.job.compression is not None
+                )  # a full residual leaves with the last training's metrics
                 if not resent and earlier_id not in self._prior_trainings.get((slot, later_id), ()):
-                    violations.append(f"slot {slot} counts in round {later} with a state that lacks its training of round {earlier}")
+                    violations.append(
+                        f"slot {slot} counts in round {later} with a state that lacks its training of round {earlier}"
+                    )
         if self._last_models is not None:
-            violations += self._last_models.violations(status, self.decode(weights), lambda model: {"size": float(np.abs(model["w"]).mean())})
+            violations += self._last_models.violations(
+                status, self.decode(weights), lambda model: {"size": float(np.abs(model["w"]).mean())}
+            )
         if self.job.rounds is not None and self.job.compression is None and self.job.method["name"] != "fog":
             replayed = replay(self.job, self, [record["order"] for record in history])
             if self.decode(weights)["w"].tobytes() != replayed["w"].tobytes():
@@ -95,15 +107,22 @@ class LearnerOracle(LearnerBackend):
 
     def _metric_violations(self, record: Mapping[str, Any], training_ids: Mapping[int, int]) -> list[str]:
         violations = [
-            f"the metric of slot {slot} names no training" for slot, name in training_ids.items() if (slot, name) not in self._prior_trainings
+            f"the metric of slot {slot} names no training"
+            for slot, name in training_ids.items()
+            if (slot, name) not in self._prior_trainings
         ]
         if record.get("loss") is not None:
             violations.append("it has a loss, and the Learner reports none")
         total = sum(map(traced_learner.examples, training_ids))
-        if self.job.method.get("period") and 0 < total < record["examples"]:  # the metrics are those of the last in-block round
+        if (
+            self.job.method.get("period") and 0 < total < record["examples"]
+        ):  # the metrics are those of the last in-block round
             return violations
         if total != record["examples"]:
-            return [*violations, f"it has {record['examples']} examples, and metrics of the slots {sorted(training_ids)}"]
+            return [
+                *violations,
+                f"it has {record['examples']} examples, and metrics of the slots {sorted(training_ids)}",
+            ]
         mean = sum(slot * traced_learner.examples(slot) for slot in training_ids) / max(1, total)
         if training_ids and not math.isclose(record["train_slot"], mean, abs_tol=1e-9):
             violations.append(f"its metric is {record['train_slot']}, and the weighted mean is {mean}")

@@ -34,7 +34,9 @@ def transfer_deadline(schedule: LinkSchedule, start: float, up_bytes: float, dow
 
     Times are seconds since the first cycle began.
     """
-    needed_s = STEP_OVERHEAD_S + MAX_SLOWDOWN * (up_bytes / schedule.link.up_bytes_s + down_bytes / schedule.link.down_bytes_s)
+    needed_s = STEP_OVERHEAD_S + MAX_SLOWDOWN * (
+        up_bytes / schedule.link.up_bytes_s + down_bytes / schedule.link.down_bytes_s
+    )
     now = start
     for outage_start, outage_end in schedule.outages():
         if now + needed_s <= outage_start:
@@ -59,7 +61,9 @@ class RepeatCounter:
 
     def record(self, packet: Packet) -> None:
         payload = packet.event.payload
-        if len(payload) < MIN_REPEAT_BYTES or not (route := topics.parse(packet.event.topic)).kind.startswith(topics.BULK):
+        if len(payload) < MIN_REPEAT_BYTES or not (route := topics.parse(packet.event.topic)).kind.startswith(
+            topics.BULK
+        ):
             return
         seen = self._seen.setdefault(route.target if self._by_receiver else "", set())
         runs = [run for run in payload.split(RUN_SEPARATOR) if len(run) >= MIN_RUN_BYTES]
@@ -79,8 +83,14 @@ class RepeatOracle:
 
     def violations(self) -> list[str]:
         violations, rates, breaks = [], self._link.schedule.link, self._link.break_count
-        for direction, counter, bytes_per_s in (("sent", self.up, rates.up_bytes_s), ("received", self.down, rates.down_bytes_s)):
-            allowed = round(breaks * max(MIN_BREAK_COST_BYTES, BREAK_COST_S * bytes_per_s) + ALLOWED_REPEAT_SHARE * counter.total_bytes)
+        for direction, counter, bytes_per_s in (
+            ("sent", self.up, rates.up_bytes_s),
+            ("received", self.down, rates.down_bytes_s),
+        ):
+            allowed = round(
+                breaks * max(MIN_BREAK_COST_BYTES, BREAK_COST_S * bytes_per_s)
+                + ALLOWED_REPEAT_SHARE * counter.total_bytes
+            )
             if counter.repeated_bytes > allowed:
                 violations.append(
                     f"bytes twice: {self._node} {direction} {counter.total_bytes} B, of which {counter.repeated_bytes} B had crossed its link before; "

@@ -32,7 +32,9 @@ class MovingRowsOracle(SharesOracle):
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
         rng, others = Random(job.seed), [-1, *range(roster_size), *range(roster_size)]
-        self.destinations = [[rng.choice([slot, *others]) for _ in range(ROWS_PER_INTERVAL)] for slot in range(roster_size)]
+        self.destinations = [
+            [rng.choice([slot, *others]) for _ in range(ROWS_PER_INTERVAL)] for slot in range(roster_size)
+        ]
         """slot -> k -> the slot that processes such rows; -1: discarded."""
         self.intervals = int(job.method["local_steps"])
         self.arrived: set[str] = set()
@@ -47,20 +49,36 @@ class MovingRowsOracle(SharesOracle):
         return {"weights": []}, {"bytes": 0}
 
     def _plan_rows(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
-        return {f"flows{slot}": [] for slot in range(len(self.destinations))}, {"saving": 0, "discard": 0, **dict.fromkeys(COST_COMPONENTS, 0)}
+        return {f"flows{slot}": [] for slot in range(len(self.destinations))}, {
+            "saving": 0,
+            "discard": 0,
+            **dict.fromkeys(COST_COMPONENTS, 0),
+        }
 
     def _receive_rows(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
         slot, intervals = int(params["slot"]), range(int(params["first"]), int(params["last"]) + 1)
         destinations = self.destinations[slot] if "flows" in inputs else [slot] * ROWS_PER_INTERVAL
-        rows = [(f"{slot}.{interval}.{k}", destination) for interval in intervals for k, destination in enumerate(destinations)]
+        rows = [
+            (f"{slot}.{interval}.{k}", destination)
+            for interval in intervals
+            for k, destination in enumerate(destinations)
+        ]
         outputs: dict[str, Any] = {"kept": [row for row, destination in rows if destination == slot]}
         outputs |= {
-            f"to{to}": [row for row, destination in rows if destination == to] for to in sorted({destination for _, destination in rows} - {slot, -1})
+            f"to{to}": [row for row, destination in rows if destination == to]
+            for to in sorted({destination for _, destination in rows} - {slot, -1})
         }
         self.arrived |= {row for value in outputs.values() for row in value}
         counts = {f"rows{name.removeprefix('to')}": len(value) for name, value in outputs.items() if name != "kept"}
         kept, discarded = len(outputs["kept"]), sum(destination < 0 for _, destination in rows)
-        return outputs, {"arrived": len(rows), "kept": kept, "discarded": discarded, "row_bytes": 1, "known": 0, **counts}
+        return outputs, {
+            "arrived": len(rows),
+            "kept": kept,
+            "discarded": discarded,
+            "row_bytes": 1,
+            "known": 0,
+            **counts,
+        }
 
     def _check_rows(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
         return {}, {}
@@ -112,7 +130,12 @@ class CodedMovingRowsOracle(MovingRowsOracle):
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
         self.method, intervals = method_of(job), range(1, job.train.rounds * self.intervals + 1)
-        self.rows = [f"{slot}.{interval}.{k}" for slot in range(roster_size) for interval in intervals for k in range(ROWS_PER_INTERVAL)]
+        self.rows = [
+            f"{slot}.{interval}.{k}"
+            for slot in range(roster_size)
+            for interval in intervals
+            for k in range(ROWS_PER_INTERVAL)
+        ]
 
     def initial_arrays(self) -> Arrays:
         return Arrays({COUNTS_TENSOR: np.zeros(len(self.rows), np.float32)}, frozen=True)
@@ -133,7 +156,9 @@ class CodedMovingRowsOracle(MovingRowsOracle):
             return super().run(op, task, inputs, params)
         if op == "apply_sum" and inputs.get("sum") is not None:
             inputs = {**inputs, "sum": Arrays({**inputs["sum"], EXAMPLE_COUNT_KEY: np.ones(())})}
-        return run_numpy_op(self, self.method.op(op), task, inputs, {**params, "n": 1} if op == "accumulate_coded" else params)
+        return run_numpy_op(
+            self, self.method.op(op), task, inputs, {**params, "n": 1} if op == "accumulate_coded" else params
+        )
 
     def encode(self, value: Any) -> bytes:
         return b"A" + value.encode() if isinstance(value, Arrays) else super().encode(value)

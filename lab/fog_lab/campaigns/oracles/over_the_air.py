@@ -31,7 +31,10 @@ class OverTheAirOracle(VectorOracle):
         core, station, cell = self.world.coordinator.core, self.world.station, self.world.links.cell
         assert core and station and station.air and cell and cell.air
         air, records = station.air, [item.record for item in core.job_table[status["job"]].history.rounds_after(0)]
-        min_gain, max_power_w = cell.air.cutoff * cell.radius_m**-cell.path_loss, dbm_to_watts(cell.up_dbm) * cell.blocks * (1 + TOLERANCE)
+        min_gain, max_power_w = (
+            cell.air.cutoff * cell.radius_m**-cell.path_loss,
+            dbm_to_watts(cell.up_dbm) * cell.blocks * (1 + TOLERANCE),
+        )
         violations = [
             f"slot {slot} trained in round {round_number}, below the cutoff"
             for slot, round_number in self.trainings
@@ -46,21 +49,35 @@ class OverTheAirOracle(VectorOracle):
         model, all_counted = self.initial_arrays(), True
         for record in records:
             counted = Slots.from_bits(record.slots).members
-            all_counted &= set(counted) == {slot for slot in slots if slot in air.channel.nodes and _gain(air, slot, record.round) >= min_gain}
+            all_counted &= set(counted) == {
+                slot for slot in slots if slot in air.channel.nodes and _gain(air, slot, record.round) >= min_gain
+            }
             if counted and (record.round, *counted) not in transmissions:
                 violations.append(f"round {record.round}: slots {list(counted)} are counted, and never sent together")
             model = self._next_model(model, counted, record.round, air, dbm_to_watts(cell.up_dbm)) if counted else model
-        if (error := max(float(np.abs(tensor - model[name]).max()) for name, tensor in self.decode(weights).items())) > TOLERANCE:
+        if (
+            error := max(float(np.abs(tensor - model[name]).max()) for name, tensor in self.decode(weights).items())
+        ) > TOLERANCE:
             violations.append(f"the final weights are {error:.3g} away from those of the history")
         violations += [task["note"] for task in status["tasks"] if "refused" in task["note"]]
         return Verdict(violations, all_counted)
 
-    def _next_model(self, model: Arrays, slots: tuple[int, ...], round_number: int, air: AirUplink, max_power_w: float) -> Arrays:
+    def _next_model(
+        self, model: Arrays, slots: tuple[int, ...], round_number: int, air: AirUplink, max_power_w: float
+    ) -> Arrays:
         """The weighted mean, plus the round's noise over eta and the examples."""
         trained, total = {slot: self.train_step(model, slot, round_number) for slot in slots}, sum(map(examples, slots))
-        result = Arrays({name: np.sum([examples(slot) * trained[slot][name] for slot in slots], axis=0) / total for name in (*SHAPES, BUFFER_NAME)})
+        result = Arrays(
+            {
+                name: np.sum([examples(slot) * trained[slot][name] for slot in slots], axis=0) / total
+                for name in (*SHAPES, BUFFER_NAME)
+            }
+        )
         symbols = sum(model[name].size for name in SHAPES) // 2
-        squares = {slot: sum(np.square(examples(slot) * (trained[slot][name] - model[name])).sum() for name in SHAPES) for slot in slots}
+        squares = {
+            slot: sum(np.square(examples(slot) * (trained[slot][name] - model[name])).sum() for name in SHAPES)
+            for slot in slots
+        }
         eta = min(math.sqrt(max_power_w * symbols * _gain(air, slot, round_number) / squares[slot]) for slot in slots)
         noise = air.channel.noise(round_number, symbols).view(np.float64) / (eta * total)
         for name in sorted(SHAPES):

@@ -37,14 +37,18 @@ class PersonalisedOracle(StarOracle):
         self._keeps_state = self._method.own(plan) == "held"
         self._evaluations: list[EvaluationInputs] = []
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
+    def run(
+        self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    ) -> tuple[dict[str, Any], Metrics]:
         op_spec, local_state = self._method.op(op), list(inputs["own"].values) if "own" in inputs else []
         if op == "adapt":
             return {"weights": inputs["weights"]}, {}
         if op_spec.tells == "rating":
             trainings = tuple(zip(local_state[::2], local_state[1::2], strict=True))
             self._evaluations.append(
-                EvaluationInputs(int(params["slot"]), int(params.get("adapt_steps", -1)), inputs["weights"].values[0], trainings)
+                EvaluationInputs(
+                    int(params["slot"]), int(params.get("adapt_steps", -1)), inputs["weights"].values[0], trainings
+                )
             )
             return {}, {"accuracy": 1 / len(self._evaluations), "loss": 1.0, "examples": 1.0}
         if not op_spec.steps(params):
@@ -53,9 +57,15 @@ class PersonalisedOracle(StarOracle):
         if slot < self.job.held_out:
             self.violations.append(f"slot {slot} is held out, and trains in round {round_number}")
         if local_state and local_state[-2] >= round_number:
-            self.violations.append(f"slot {slot} begins round {round_number} with a state that has the rounds {local_state[::2]}")
+            self.violations.append(
+                f"slot {slot} begins round {round_number} with a state that has the rounds {local_state[::2]}"
+            )
         outputs, metrics = super().run("train", task, inputs, params)
-        return outputs | ({"own": Value(array("q", [*local_state, round_number, inputs["weights"].values[0]]))} if self._keeps_state else {}), metrics
+        return outputs | (
+            {"own": Value(array("q", [*local_state, round_number, inputs["weights"].values[0]]))}
+            if self._keeps_state
+            else {}
+        ), metrics
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """As of a star. And the shown ratings are those of the result, with a state that has each counted training of its slot."""
@@ -64,14 +74,24 @@ class PersonalisedOracle(StarOracle):
         for slot_status in status["slots"]:
             slot = slot_status["slot"]
             if slot < self.job.held_out and (slot_status["rounds"]["missed"] or slot_status["rating"] is not None):
-                violations.append(f"slot {slot} is held out, and is shown with {slot_status['rounds']} and the evaluation {slot_status['rating']}")
+                violations.append(
+                    f"slot {slot} is held out, and is shown with {slot_status['rounds']} and the evaluation {slot_status['rating']}"
+                )
             for each in slot_status["adapted"]:
                 evaluation = self._evaluations[round(1 / each["rating"]) - 1]
                 if evaluation[:3] != (slot, each["steps"], self.decode(weights).values[0]):
-                    violations.append(f"the evaluation of slot {slot} after {each['steps']} steps is that of {evaluation[:3]}")
-                expected = {(update.round, update.base) for update in self.updates_in_result if update.slot == slot and self._keeps_state}
+                    violations.append(
+                        f"the evaluation of slot {slot} after {each['steps']} steps is that of {evaluation[:3]}"
+                    )
+                expected = {
+                    (update.round, update.base)
+                    for update in self.updates_in_result
+                    if update.slot == slot and self._keeps_state
+                }
                 if missing := sorted(round_number for round_number, _ in expected - set(evaluation.trainings)):
-                    violations.append(f"the own state of slot {slot} lacks the trainings that count in the rounds {missing}")
+                    violations.append(
+                        f"the own state of slot {slot} lacks the trainings that count in the rounds {missing}"
+                    )
         return verdict._replace(violations=violations)
 
     def adaptation_violations(self, status: Mapping[str, Any]) -> list[str]:
@@ -90,7 +110,9 @@ class PersonalisedBufferedOracle(BufferedOracle):
         self._evaluations: list[tuple[int, int, list[int]]] = []
         """(slot, steps of adaptation, turns in the state) of each evaluation, whose accuracy names its place here."""
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
+    def run(
+        self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    ) -> tuple[dict[str, Any], Metrics]:
         op_spec, local_rounds = self._method.op(op), inputs["own"]["turns"].tolist() if "own" in inputs else []
         if op == "adapt":
             return {"weights": inputs["weights"]}, {}
@@ -103,9 +125,13 @@ class PersonalisedBufferedOracle(BufferedOracle):
         if slot < self.job.held_out:
             self.violations += (f"slot {slot} is held out, and trains",)
         if task and self._keeps_state and local_rounds != list(range(1, local_round)):  # a replay has no task
-            self.violations += (f"slot {slot} begins turn {local_round} with a state that has the turns {local_rounds}",)
+            self.violations += (
+                f"slot {slot} begins turn {local_round} with a state that has the turns {local_rounds}",
+            )
         outputs, metrics = super().run("train", task, inputs, params)
-        return outputs | ({"own": Arrays({"turns": np.array([*local_rounds, local_round])})} if task and self._keeps_state else {}), metrics
+        return outputs | (
+            {"own": Arrays({"turns": np.array([*local_rounds, local_round])})} if task and self._keeps_state else {}
+        ), metrics
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """As of `fedavg`. And each slot has adapted the result with a state that has all its counted turns."""

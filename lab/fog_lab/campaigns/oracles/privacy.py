@@ -23,7 +23,15 @@ from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.secure.messages import Attempt, Declined, KeyOffer, MaskRequest, RevealedShares, ShareRequest, share_threshold
+from fog_learning.protocols.secure.messages import (
+    Attempt,
+    Declined,
+    KeyOffer,
+    MaskRequest,
+    RevealedShares,
+    ShareRequest,
+    share_threshold,
+)
 from fog_learning.protocols.secure.ops.encoding import metric_names
 from fog_learning.protocols.secure.ops.member import LOST_REASON, load_masked_update, load_state
 from fog_sim.standins.shares_ops import examples
@@ -80,9 +88,14 @@ class PrivacyOracle(VectorOracle):
         elif op == "unmask" and "weights" in outputs:
             attempt, _, groups = inputs["argument"]
             slots = [slot for group in groups for slot in group.counted_slots]
-            mean = np.average([self._masked_updates[self._mask_keys[slot, attempt]][1] for slot in slots], axis=0, weights=[*map(examples, slots)])
+            mean = np.average(
+                [self._masked_updates[self._mask_keys[slot, attempt]][1] for slot in slots],
+                axis=0,
+                weights=[*map(examples, slots)],
+            )
             self._require(
-                np.abs(_weight_change(outputs, inputs) - mean).max() < TOLERANCE, f"the sum of round {attempt[0]} is not that of slots {slots}"
+                np.abs(_weight_change(outputs, inputs) - mean).max() < TOLERANCE,
+                f"the sum of round {attempt[0]} is not that of slots {slots}",
             )
         return outputs, metrics
 
@@ -91,21 +104,36 @@ class PrivacyOracle(VectorOracle):
         history, dp, slots = status["history"], self.job.privacy.dp, list(slots)
         for record in history if self.job.privacy.secure else ():
             unmasked_examples = sum(examples(slot) for slot in slots if (record["round"], slot) in self._unmasked_sums)
-            self._require(record["examples"] <= unmasked_examples, f"round {record['round']} counts examples that were in no secure sum")
+            self._require(
+                record["examples"] <= unmasked_examples,
+                f"round {record['round']} counts examples that were in no secure sum",
+            )
         for task in status["tasks"]:
             if dp and task["slot"] >= 0:
                 entries = self.world.nodes[task["node"]].disk.ledgers.read(self.job.data.name) or []
                 training_counts = Counter(
-                    {round_number: count for (slot, round_number), count in self._training_counts.items() if slot == task["slot"]}
+                    {
+                        round_number: count
+                        for (slot, round_number), count in self._training_counts.items()
+                        if slot == task["slot"]
+                    }
                 )
-                self._require(training_counts <= Counter(each.round for each in entries), f"the ledger of {task['node']} lacks trainings")
+                self._require(
+                    training_counts <= Counter(each.round for each in entries),
+                    f"the ledger of {task['node']} lacks trainings",
+                )
                 evaluations = sum(each.purpose != "training" for each in entries)
-                self._require(len(self._evaluated_models[task["slot"]]) <= evaluations, f"the ledger of {task['node']} lacks evaluations")
+                self._require(
+                    len(self._evaluated_models[task["slot"]]) <= evaluations,
+                    f"the ledger of {task['node']} lacks evaluations",
+                )
                 self._require(
                     epsilon_spent(entries, dp.delta) <= status["privacy"]["epsilon_spent"] <= dp.epsilon,
                     f"{task['node']} has spent more than is shown",
                 )
-        return Verdict(list(self.violations), all(record["examples"] == sum(map(examples, slots)) for record in history))
+        return Verdict(
+            list(self.violations), all(record["examples"] == sum(map(examples, slots)) for record in history)
+        )
 
     def _require(self, holds: object, violation: str) -> None:
         if not holds and violation not in self.violations:
@@ -115,11 +143,16 @@ class PrivacyOracle(VectorOracle):
         mechanism = inputs.get("mechanism")
         self._training_counts[slot, round_number] += mechanism is None or mechanism.rate > 0
         if self.job.privacy.per_row_dp:
-            self._require(mechanism and mechanism.key not in self._used_noise_keys, f"slot {slot} trains round {round_number} without new noise")
+            self._require(
+                mechanism and mechanism.key not in self._used_noise_keys,
+                f"slot {slot} trains round {round_number} without new noise",
+            )
             self._used_noise_keys.add(mechanism.key if mechanism else "")
         elif self.job.privacy.per_node_dp:
             model = self.encode(inputs["weights"])
-            self._require(self._models.setdefault(round_number, model) == model, f"round {round_number - 1} was published twice")
+            self._require(
+                self._models.setdefault(round_number, model) == model, f"round {round_number - 1} was published twice"
+            )
 
     def _check_answer(self, slot: int, head: str, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
         request, answer, saved = inputs["argument"][0], outputs.get("result"), load_state(inputs["log"])
@@ -131,13 +164,21 @@ class PrivacyOracle(VectorOracle):
             self._thresholds[slot, attempt] = share_threshold(len(request.group))
         elif isinstance(request, MaskRequest) and answer is None:
             sent = self.encode(outputs["masked"])
-            self._require(saved.held_shares and load_masked_update(inputs["log"]) == sent, f"{subject} sends masked bytes that it has not saved")
             self._require(
-                self._masked_updates.setdefault(self._mask_keys[slot, attempt], (sent, _weight_change(inputs, inputs)))[0] == sent,
+                saved.held_shares and load_masked_update(inputs["log"]) == sent,
+                f"{subject} sends masked bytes that it has not saved",
+            )
+            self._require(
+                self._masked_updates.setdefault(self._mask_keys[slot, attempt], (sent, _weight_change(inputs, inputs)))[
+                    0
+                ]
+                == sent,
                 f"{subject} uses a mask twice",
             )
             if self._mask_keys[slot, attempt] not in self._metrics:
-                self._metrics[self._mask_keys[slot, attempt]] = set(metric_names(inputs["argument"][1])) & set(request.scale.metrics)
+                self._metrics[self._mask_keys[slot, attempt]] = set(metric_names(inputs["argument"][1])) & set(
+                    request.scale.metrics
+                )
         elif isinstance(answer, RevealedShares):
             self._require(saved.revealed_shares == answer, f"{subject} gives shares without saving its answer")
             for owner, share in answer.shares.items():
@@ -152,10 +193,17 @@ class PrivacyOracle(VectorOracle):
             )
             revealing_slots.add(slot)
             for owner in request.counted_slots if len(revealing_slots) >= self._thresholds[slot, attempt] else ():
-                self._require(self._unmasked_sums.setdefault((attempt[0], owner), sum_id) == sum_id, f"two sums of round {attempt[0]} can be opened")
-            contributors = Counter(name for owner in request.counted_slots for name in self._metrics[self._mask_keys[owner, attempt]])
+                self._require(
+                    self._unmasked_sums.setdefault((attempt[0], owner), sum_id) == sum_id,
+                    f"two sums of round {attempt[0]} can be opened",
+                )
+            contributors = Counter(
+                name for owner in request.counted_slots for name in self._metrics[self._mask_keys[owner, attempt]]
+            )
             for name, count in contributors.items():
-                self._require(count >= MIN_GROUP_SIZE, f"round {attempt[0]}: a sum with {name} of {count} node(s) can be opened")
+                self._require(
+                    count >= MIN_GROUP_SIZE, f"round {attempt[0]}: a sum with {name} of {count} node(s) can be opened"
+                )
 
     def _is_replicated(self, head: str, key: bytes) -> bool:
         """Whether two disks have held a checkpoint of the head with this key."""
@@ -191,4 +239,6 @@ class FewEvaluatorsOracle(PrivacyOracle):
 
 def _weight_change(new: Mapping[str, Any], old: Mapping[str, Any]) -> Array:
     template = old.get("like", {})
-    return np.concatenate([np.empty(0), *((new["weights"][name].astype(float) - template[name]).ravel() for name in sorted(template))])
+    return np.concatenate(
+        [np.empty(0), *((new["weights"][name].astype(float) - template[name]).ravel() for name in sorted(template))]
+    )

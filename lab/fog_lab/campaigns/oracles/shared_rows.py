@@ -24,7 +24,9 @@ class SharedRowsOracle(StarOracle):
         self.used_owners: dict[tuple[int, int], set[int]] = {}
         """(slot, round) -> owners of the others' rows on which it trained."""
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Value], dict[str, float]]:
+    def run(
+        self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    ) -> tuple[dict[str, Value], dict[str, float]]:
         match op:
             case "sample_rows":
                 return {"rows": Value(array("q", [int(params["slot"])])), "labels": Value(array("q"))}, {}
@@ -38,7 +40,9 @@ class SharedRowsOracle(StarOracle):
                 return {name: Value(array("q", owners)) for name, (owners, _) in sets.items()}, {}
             case "train":
                 slot = int(params["slot"])
-                self.used_owners[slot, int(params["round"])] = set(inputs["shared"].values if "shared" in inputs else ()) - {slot}
+                self.used_owners[slot, int(params["round"])] = set(
+                    inputs["shared"].values if "shared" in inputs else ()
+                ) - {slot}
         return super().run(op, task, inputs, params)
 
     def sharing_violations(self, status: Mapping[str, Any], policies: Mapping[str, RowPolicies]) -> list[str]:
@@ -47,15 +51,27 @@ class SharedRowsOracle(StarOracle):
         keeper = next(task["node"] for task in status["tasks"] if task["task"] == KEEPER_ROLE)
 
         def may_move(owner: str, receiver: str) -> bool:
-            return not row_refusal(True, *(SharingNode(node, "", policies.get(node, RowPolicies()).to_terms(True)) for node in (owner, receiver)))
+            return not row_refusal(
+                True,
+                *(
+                    SharingNode(node, "", policies.get(node, RowPolicies()).to_terms(True))
+                    for node in (owner, receiver)
+                ),
+            )
 
         violations = []
         for node, slot in slots.items():
             keeper_may_send = may_move(keeper, node)  # if not, it may still have rows from an earlier keeper
             expected_owners = {
-                slots[owner] for owner in slots if owner != node and may_move(owner, node) and (may_move(owner, keeper) or not keeper_may_send)
+                slots[owner]
+                for owner in slots
+                if owner != node and may_move(owner, node) and (may_move(owner, keeper) or not keeper_may_send)
             }
             used_owners = self.used_owners.get((slot, status["history"][-1]["round"]))
-            if used_owners is not None and not (used_owners == expected_owners if keeper_may_send else used_owners <= expected_owners):
-                violations.append(f"{node} trained on rows of the slots {sorted(used_owners)}, its due are {sorted(expected_owners)}")
+            if used_owners is not None and not (
+                used_owners == expected_owners if keeper_may_send else used_owners <= expected_owners
+            ):
+                violations.append(
+                    f"{node} trained on rows of the slots {sorted(used_owners)}, its due are {sorted(expected_owners)}"
+                )
         return violations

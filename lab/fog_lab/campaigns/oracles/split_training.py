@@ -25,14 +25,18 @@ class SplitTrainingOracle(StandinBackend):
         self.trainings: set[tuple[int, int]] = set()
         """(slot, round) of every forward pass of a front."""
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Value], Metrics]:
+    def run(
+        self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    ) -> tuple[dict[str, Value], Metrics]:
         counts = {value.values[0] for name, value in inputs.items() if not name.startswith(("opt", "samples"))}
         if len(counts) > 1:
             self.violations.append(f"in {op} of {task}, values after steps {sorted(counts)} meet")
         outputs, metrics = self._run(op, max(counts, default=0), inputs, params)
         return {name: Value(array("q", part)) for name, part in outputs.items()}, metrics
 
-    def _run(self, op: str, steps_taken: int, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[Counts, Metrics]:
+    def _run(
+        self, op: str, steps_taken: int, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    ) -> tuple[Counts, Metrics]:
         """done: the steps behind all inputs."""
 
         def unchanged(*names: str) -> Counts:
@@ -64,7 +68,11 @@ class SplitTrainingOracle(StandinBackend):
             case "front_evaluate" if params["batch"] < HELD_OUT_BATCHES:
                 return unchanged("rows", "outputs"), {}
             case _:
-                return unchanged("outputs") if op == "front_evaluate" else {}, {"accuracy": steps_taken / 1000, "loss": 1.0, "examples": 8.0}
+                return unchanged("outputs") if op == "front_evaluate" else {}, {
+                    "accuracy": steps_taken / 1000,
+                    "loss": 1.0,
+                    "examples": 8.0,
+                }
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Check a finished job. status: as fogctl prints it."""
@@ -72,8 +80,13 @@ class SplitTrainingOracle(StandinBackend):
         if (steps_taken := self.decode(weights).values[0]) != len(history) * self._round_steps:
             violations.append(f"the result has {steps_taken} steps")
         for record in history:
-            if record["accuracy"] is not None and round(1000 * record["accuracy"]) != record["round"] * self._round_steps:
-                violations.append(f"round {record['round']} has the evaluation of the model after {round(1000 * record['accuracy'])} steps")
+            if (
+                record["accuracy"] is not None
+                and round(1000 * record["accuracy"]) != record["round"] * self._round_steps
+            ):
+                violations.append(
+                    f"round {record['round']} has the evaluation of the model after {round(1000 * record['accuracy'])} steps"
+                )
         if all(record["accuracy"] is None for record in history):
             violations.append("no round was evaluated")
         return Verdict(violations, False)

@@ -69,14 +69,17 @@ class MarlTeamOracle:
             self._check_replay(task, inputs["replay"], int(params["first"]))
             self._rounds_in_training[outputs["practice"]] = (*earlier_rounds, int(params["round"]))
         if "practice" in outputs and outputs["practice"].is_finished:
-            rounds = self._rounds_by_optimizer[_tensor_bytes(outputs["opt"])] = self._rounds_in_training[outputs["practice"]]
+            rounds = self._rounds_by_optimizer[_tensor_bytes(outputs["opt"])] = self._rounds_in_training[
+                outputs["practice"]
+            ]
             if list(rounds) != sorted(set(rounds)) or int(outputs["opt"]["#steps"]) != len(rounds) * self._plan.updates:
                 self.violations.append(f"{task} has {int(outputs['opt']['#steps'])} updates of the rounds {rounds}")
         return outputs, metrics
 
     def on_checkpoint(self, task: str, machine: Any, blobs: Mapping[str, memoryview]) -> None:
         weights, opt = (
-            _tensor_bytes(self.decode(blobs[ref.digest])) if ref else b"" for ref in (machine.network_state.weights, machine.network_state.opt)
+            _tensor_bytes(self.decode(blobs[ref.digest])) if ref else b""
+            for ref in (machine.network_state.weights, machine.network_state.opt)
         )
         self._last_checkpoints[task] = (weights, self._rounds_by_optimizer[opt])
 
@@ -89,11 +92,17 @@ class MarlTeamOracle:
             if [record[total] for record in history] != list(accumulate(record[each] for record in history))
         ]
         rounds = tuple(record["round"] for record in history if record["updates"])
-        all_counted = [record["replay"] for record in history] == [record.numbers["replay"] for record in reference.history]
-        all_counted = all_counted and all(learned == rounds for network, learned in self._last_checkpoints.values() if network)
+        all_counted = [record["replay"] for record in history] == [
+            record.numbers["replay"] for record in reference.history
+        ]
+        all_counted = all_counted and all(
+            learned == rounds for network, learned in self._last_checkpoints.values() if network
+        )
         if all_counted:
             if any(
-                record[name] != value for record, expected in zip(history, reference.history, strict=True) for name, value in expected.numbers.items()
+                record[name] != value
+                for record, expected in zip(history, reference.history, strict=True)
+                for name, value in expected.numbers.items()
             ):
                 violations.append("nothing was lost, and the history differs from the undisturbed run's")
             networks = [self._last_checkpoints[task][0] for task in sorted(self._slots, key=self._slots.__getitem__)]
@@ -109,9 +118,14 @@ class MarlTeamOracle:
         if not is_last_step:
             return
         observed = [environment.first_observed, *(step.observed for step in environment.steps)]
-        observations, states = np.stack([each.observations for each in observed]), np.stack([each.state for each in observed])
+        observations, states = (
+            np.stack([each.observations for each in observed]),
+            np.stack([each.state for each in observed]),
+        )
         rewards, all_actions = np.stack([step.team for step in environment.steps]), np.stack(actions)
-        by_task = {slot: (observations[:, :, slot], all_actions[:, :, slot]) for slot in range(self._plan.slots)} | {-1: (states, 0 * rewards)}
+        by_task = {slot: (observations[:, :, slot], all_actions[:, :, slot]) for slot in range(self._plan.slots)} | {
+            -1: (states, 0 * rewards)
+        }
         self._played_episodes[round_number].append(
             {
                 slot: tuple(
@@ -128,15 +142,22 @@ class MarlTeamOracle:
             self.violations.append(f"{task} has transitions up to {replay.end_id} after round {replay.cursor[0]}")
             return
         for round_number in range(first // transitions_per_round + 1, replay.cursor[0] + 1):
-            ids = np.arange(max(first, (round_number - 1) * transitions_per_round), round_number * transitions_per_round)
+            ids = np.arange(
+                max(first, (round_number - 1) * transitions_per_round), round_number * transitions_per_round
+            )
             rows = replay.get_transitions(ids)
             matching = {
                 index
                 for index, episodes in enumerate(self._played_episodes[round_number])
-                if all(np.array_equal(column[ids % transitions_per_round], stored) for column, stored in zip(episodes[slot], rows, strict=False))
+                if all(
+                    np.array_equal(column[ids % transitions_per_round], stored)
+                    for column, stored in zip(episodes[slot], rows, strict=False)
+                )
             }
-            consistent = self._consistent_episodes[replay.cursor, round_number] = matching & self._consistent_episodes.get(
-                (replay.cursor, round_number), matching
+            consistent = self._consistent_episodes[replay.cursor, round_number] = (
+                matching & self._consistent_episodes.get((replay.cursor, round_number), matching)
             )
             if not consistent:
-                self.violations.append(f"{task} draws other transitions of round {round_number} than {'the others' if matching else 'were played'}")
+                self.violations.append(
+                    f"{task} draws other transitions of round {round_number} than {'the others' if matching else 'were played'}"
+                )

@@ -30,7 +30,9 @@ class TracedLearner(Learner):
             gradient, round.extras["drift"] = gradient + round.config["pull"] * round.extras["drift"], gradient
         state["momentum"] = 0.5 * state.get("momentum", np.zeros_like(gradient)) + gradient
         earlier_trainings = state.get("trainings", np.zeros((0, 2), np.uint32))
-        training_id = zlib.crc32(f"{slot}/{round.number}".encode() + weights["w"].tobytes() + earlier_trainings.tobytes())
+        training_id = zlib.crc32(
+            f"{slot}/{round.number}".encode() + weights["w"].tobytes() + earlier_trainings.tobytes()
+        )
         state["trainings"] = np.vstack([earlier_trainings, np.array([round.number, training_id], np.uint32)])
         return {"w": weights["w"] - 0.1 * state["momentum"]}, {f"slot{slot}": training_id, "slot": slot}
 

@@ -34,7 +34,13 @@ class VectorOracle(SharesOracle):
 
     def initial_arrays(self) -> Arrays:
         rng = np.random.default_rng(0)
-        return Arrays({name: rng.normal(0, 0.1, shape).astype(self.dtype) for name, shape in {**SHAPES, BUFFER_NAME: (2,)}.items()}, frozen=True)
+        return Arrays(
+            {
+                name: rng.normal(0, 0.1, shape).astype(self.dtype)
+                for name, shape in {**SHAPES, BUFFER_NAME: (2,)}.items()
+            },
+            frozen=True,
+        )
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
         return self.dtype
@@ -47,14 +53,19 @@ class VectorOracle(SharesOracle):
 
     def train_step(self, weights: Arrays, slot: int, round_number: int) -> Arrays:
         vector = self.form.flatten(weights)
-        step = 0.1 * (self.optimum(slot) - vector) + np.random.default_rng([2, slot, round_number]).normal(0, 0.01, len(vector))
+        step = 0.1 * (self.optimum(slot) - vector) + np.random.default_rng([2, slot, round_number]).normal(
+            0, 0.01, len(vector)
+        )
         return self.form.unflatten((vector + step).astype(self.dtype), {BUFFER_NAME: (weights[BUFFER_NAME] + slot) / 2})
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op == "train":
             slot, round_number = int(params["slot"]), int(params["round"])
             self.trainings.add((slot, round_number))
-            return {"weights": self.train_step(inputs["weights"], slot, round_number)}, {"examples": float(examples(slot)), "loss": 1.0}
+            return {"weights": self.train_step(inputs["weights"], slot, round_number)}, {
+                "examples": float(examples(slot)),
+                "loss": 1.0,
+            }
         if op == "evaluate":
             return super().run(op, task, {"weights": self.form.flatten(inputs["weights"]).tolist()}, params)
         return run_numpy_op(self, self.method.op(op), task, inputs, params)

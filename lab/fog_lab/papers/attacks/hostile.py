@@ -66,18 +66,25 @@ class HostileFleet(Struct, frozen=True, kw_only=True):
         values: dict[Ref, Any] = {model: backend.run("init", "server", {}, {})[0]["weights"]}
 
         def run_op(run: RunOp) -> dict[str, Any]:
-            return backend.run(run.op, "server", {name: values.get(ref) for name, ref in run.refs.items()}, run.numbers)[0]
+            return backend.run(
+                run.op, "server", {name: values.get(ref) for name, ref in run.refs.items()}, run.numbers
+            )[0]
 
         for round_number in range(1, self.rounds + 1):
             values, updates = {model: values[model]}, []
             for slot in range(self.nodes):
                 update = Handle(f"update{slot}")
                 outputs, metrics = backend.run(
-                    "train", "trainer", {"weights": values[model]}, {"round": round_number, "slot": slot, "steps": self.steps}
+                    "train",
+                    "trainer",
+                    {"weights": values[model]},
+                    {"round": round_number, "slot": slot, "steps": self.steps},
                 )
                 values[update] = outputs["weights"]
                 try:
-                    accumulated = run_op(accept_update_op(job.averaging, (update, metrics["examples"]), model, total, ("added",)))
+                    accumulated = run_op(
+                        accept_update_op(job.averaging, (update, metrics["examples"]), model, total, ("added",))
+                    )
                 except OpError:  # refused
                     continue
                 updates.append((update, metrics["examples"]))
@@ -105,11 +112,18 @@ class HostileBackend(TorchBackend):
         before, after = inputs["weights"], outputs["weights"]
         poisoned = {name: before[name] - 10 * (after[name] - before[name]) for name in after}
         return {
-            "weights": Weights({name: torch.full_like(each, torch.nan) if self.attack == "nan" else each for name, each in poisoned.items()})
+            "weights": Weights(
+                {
+                    name: torch.full_like(each, torch.nan) if self.attack == "nan" else each
+                    for name, each in poisoned.items()
+                }
+            )
         }, metrics
 
 
-def run(settings: ExperimentSettings, fleet: HostileFleet | None = None, rules: Sequence[Rule] = RULES) -> ExperimentOutcome:
+def run(
+    settings: ExperimentSettings, fleet: HostileFleet | None = None, rules: Sequence[Rule] = RULES
+) -> ExperimentOutcome:
     """fleet, rules: for tests."""
     fleet = fleet or HostileFleet()
     seeds = settings.seed_range(full=5, quick=1)
@@ -120,23 +134,40 @@ def run(settings: ExperimentSettings, fleet: HostileFleet | None = None, rules: 
             "The hostile nodes are the same in every run, and know nothing of the rule. Rules have their defaults: "
             "a fifth of the updates may be hostile.",
         ],
-        simulated=["Training, checks and aggregation are real: the ops of federated averaging, one after the other; no message is sent."],
+        simulated=[
+            "Training, checks and aggregation are real: the ops of federated averaging, one after the other; no message is sent."
+        ],
     )
     accuracy_lost: dict[tuple[str, str, str], float] = {}
     cases: list[tuple[Attack, Rule]] = [("none", "mean"), *product(ATTACKS, rules)]
     accuracies = settings.run_per_seed(
-        {(partition, attack, rule): partial(fleet.accuracy, rule, attack, partition) for partition in PARTITIONS for attack, rule in cases}, seeds
+        {
+            (partition, attack, rule): partial(fleet.accuracy, rule, attack, partition)
+            for partition in PARTITIONS
+            for attack, rule in cases
+        },
+        seeds,
     )
     for partition in PARTITIONS:
         clean = accuracies[partition, "none", "mean"]
         mean, std = mean_std(clean)
-        outcome.rows.append(TableRow(row=f"{partition}, nobody hostile", column="mean", ours=mean, std=std, unit="accuracy"))
+        outcome.rows.append(
+            TableRow(row=f"{partition}, nobody hostile", column="mean", ours=mean, std=std, unit="accuracy")
+        )
         for attack in ATTACKS:
             for rule in rules:
                 attacked = accuracies[partition, attack, rule]
-                accuracy_lost[partition, attack, rule] = mean_std([best - each for best, each in zip(clean, attacked, strict=True)])[0]
+                accuracy_lost[partition, attack, rule] = mean_std(
+                    [best - each for best, each in zip(clean, attacked, strict=True)]
+                )[0]
                 outcome.rows.append(
-                    mean_row(f"{partition}, {attack}", rule, attacked, "accuracy", extra_json={"lost": accuracy_lost[partition, attack, rule]})
+                    mean_row(
+                        f"{partition}, {attack}",
+                        rule,
+                        attacked,
+                        "accuracy",
+                        extra_json={"lost": accuracy_lost[partition, attack, rule]},
+                    )
                 )
     outcome.findings = _verdicts(accuracy_lost, rules)
     return outcome
@@ -144,10 +175,16 @@ def run(settings: ExperimentSettings, fleet: HostileFleet | None = None, rules: 
 
 def _verdicts(accuracy_lost: Mapping[tuple[str, str, str], float], rules: Sequence[Rule]) -> list[str]:
     """lost: (partition, attack, rule) -> accuracy below that of the clean mean."""
-    worst = {(partition, rule): max(accuracy_lost[partition, attack, rule] for attack in ATTACKS) for partition in PARTITIONS for rule in rules}
+    worst = {
+        (partition, rule): max(accuracy_lost[partition, attack, rule] for attack in ATTACKS)
+        for partition in PARTITIONS
+        for rule in rules
+    }
     lines = [
         format_verdict(
-            f"IID: {rule} loses at most {MAX_IID_LOSS:g} under every attack", worst["iid", rule] <= MAX_IID_LOSS, f"{worst['iid', rule]:.3f}"
+            f"IID: {rule} loses at most {MAX_IID_LOSS:g} under every attack",
+            worst["iid", rule] <= MAX_IID_LOSS,
+            f"{worst['iid', rule]:.3f}",
         )
         for rule in rules
         if rule in ROBUST_RULES
@@ -164,6 +201,10 @@ def _verdicts(accuracy_lost: Mapping[tuple[str, str, str], float], rules: Sequen
     if "mean" in rules:
         evidence = f"IID {worst['iid', 'mean']:.3f}, Dirichlet {worst['dirichlet', 'mean']:.3f}"
         lines.append(
-            format_verdict("the mean does not withstand them", min(worst["iid", "mean"], worst["dirichlet", "mean"]) > MAX_DIRICHLET_LOSS, evidence)
+            format_verdict(
+                "the mean does not withstand them",
+                min(worst["iid", "mean"], worst["dirichlet", "mean"]) > MAX_DIRICHLET_LOSS,
+                evidence,
+            )
         )
     return lines

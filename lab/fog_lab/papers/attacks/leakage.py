@@ -14,7 +14,12 @@ from torch import Tensor
 
 from fog_common.privacy.ledger import MemoryLedgerStore
 from fog_common.runtime.checkpoints.task_log import MemoryLog
-from fog_lab.papers.attacks.leakage_attacks import ReconstructionScore, invert_activations, match_gradient, score_reconstructions
+from fog_lab.papers.attacks.leakage_attacks import (
+    ReconstructionScore,
+    invert_activations,
+    match_gradient,
+    score_reconstructions,
+)
 from fog_lab.papers.backend import load_dataset_cached, open_backend
 from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, ImageGallery, TableRow, format_verdict, mean_std
 from fog_lab.testbed.secure_sum import SecureSum
@@ -36,7 +41,12 @@ SECURE_SUMS: Final = {f"secure aggregation: the sum of {nodes}": nodes for nodes
 DP_PER_NODE: Final = "DP per node, ε 3: the model of 3"
 NODES_BY_SCENARIO: Final = {NO_DEFENCE: 1, MASKED: 3, **SECURE_SUMS, DP_PER_ROW: 1, DP_PER_NODE: 3}
 """What the observer sees -> the nodes that train."""
-CODECS: Final = {"plain": None, "quantize 8": Scheme("quantize", 8), "quantize 2": Scheme("quantize", 2), "topk 0.05": Scheme("topk", 0.05)}
+CODECS: Final = {
+    "plain": None,
+    "quantize 8": Scheme("quantize", 8),
+    "quantize 2": Scheme("quantize", 2),
+    "topk 0.05": Scheme("topk", 0.05),
+}
 CUTS: Final = ("c1", "c2", "f1", "f2")
 """The last block of LeNet-5 that stays on the node."""
 PIXEL_MEAN, PIXEL_STD = 33.32, 78.57
@@ -72,8 +82,16 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
     def reconstruct_from_update(self, scenario: str, seed: int) -> ReconstructionScore:
         """Rebuild the images of slot 0. From a sum, the observer rebuilds those of all its nodes."""
         slots, max_nodes = range(NODES_BY_SCENARIO[scenario]), max(NODES_BY_SCENARIO.values())
-        privacy = {"dp": {"epsilon": 3, "unit": "row" if scenario == DP_PER_ROW else "node"}} if scenario in (DP_PER_ROW, DP_PER_NODE) else {}
-        sections = {"method": {"name": "fedavg", "local_steps": 1}, "model": {"name": "mlp"}, "train": {"rounds": 1, "batch_size": self.batch_size}}
+        privacy = (
+            {"dp": {"epsilon": 3, "unit": "row" if scenario == DP_PER_ROW else "node"}}
+            if scenario in (DP_PER_ROW, DP_PER_NODE)
+            else {}
+        )
+        sections = {
+            "method": {"name": "fedavg", "local_steps": 1},
+            "model": {"name": "mlp"},
+            "train": {"rounds": 1, "batch_size": self.batch_size},
+        }
         job = job_from(self._job(seed, max_nodes * self.batch_size, privacy=privacy, **sections))
         backend = TorchBackend(job, {}, max_nodes, device="cpu", threads=1, read=load_dataset_cached)
         initial_weights, secrets = backend.initial_arrays(), NodeSecrets(job.name, Random(seed).randbytes)
@@ -82,11 +100,15 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
             guard = PrivacyGuard(job, backend, len(slots), secrets, lambda name: MemoryLog(), MemoryLedgerStore())
             return as_arrays(guard.run(op, "", inputs, params)[0]["weights"])
 
-        updates = [run("train", {"weights": as_weights(initial_weights)}, slot=slot, round=1, steps=1) for slot in slots]
+        updates = [
+            run("train", {"weights": as_weights(initial_weights)}, slot=slot, round=1, steps=1) for slot in slots
+        ]
         observed = _flatten(initial_weights) - _flatten(updates[0])
         if scenario == DP_PER_NODE:
             inputs = {"like": initial_weights, **{f"add{slot}": updates[slot] for slot in slots}}
-            observed = _flatten(initial_weights) - _flatten(run("combine", inputs, updates=len(slots), rule="clipped", byzantine=0))
+            observed = _flatten(initial_weights) - _flatten(
+                run("combine", inputs, updates=len(slots), rule="clipped", byzantine=0)
+            )
         elif len(slots) > 1:
             secure = SecureSum(initial_weights, [(each, self.batch_size) for each in updates], seed=seed)
             unmasked = secure.run()
@@ -96,12 +118,22 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
                 masked = next(send.message.masked for _, send in secure.sent if isinstance(send.message, MaskedUpdate))
                 observed, slots = -torch.from_numpy(secure.values[masked]["values"].astype(np.float32)), slots[:1]
         module, private_images = backend.models.build_module(), backend.rows.train(0).unscaled_inputs(slice(None)) / 255
-        parameters, labels = [each for _, each in sorted(module.named_parameters())], torch.cat([backend.rows.train(slot).y for slot in slots])
+        parameters, labels = (
+            [each for _, each in sorted(module.named_parameters())],
+            torch.cat([backend.rows.train(slot).y for slot in slots]),
+        )
         torch.manual_seed(seed)
         reconstructions = match_gradient(
-            lambda images: module(_standardise(images)), parameters, observed, labels, private_images.shape[1:], self.matching_steps
+            lambda images: module(_standardise(images)),
+            parameters,
+            observed,
+            labels,
+            private_images.shape[1:],
+            self.matching_steps,
         )
-        return score_reconstructions(reconstructions, private_images, backend.rows.test().unscaled_inputs(slice(None)) / 255)
+        return score_reconstructions(
+            reconstructions, private_images, backend.rows.test().unscaled_inputs(slice(None)) / 255
+        )
 
     def reconstruct_from_activations(self, cut: str, codec: str, seed: int) -> ReconstructionScore:
         """Rebuild training images from what a node sends up."""
@@ -109,7 +141,10 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
         front_blocks = backend.models.build_module(0, CUTS.index(cut) + 1)
         front_blocks.load_state_dict({name: weights[name] for name in front_blocks.state_dict()})
         training = backend.rows.train(0).unscaled_inputs(slice(self.cut_images + self.own_images)) / 255
-        auxiliary_images, private_images = backend.rows.test().unscaled_inputs(slice(self.own_images)) / 255, training[: self.cut_images]
+        auxiliary_images, private_images = (
+            backend.rows.test().unscaled_inputs(slice(self.own_images)) / 255,
+            training[: self.cut_images],
+        )
 
         def sent_activations(images: Tensor) -> Tensor:
             with torch.no_grad():
@@ -120,7 +155,12 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
 
         torch.manual_seed(seed)
         return score_reconstructions(
-            invert_activations(sent_activations(auxiliary_images), auxiliary_images, sent_activations(private_images), self.decoder_steps),
+            invert_activations(
+                sent_activations(auxiliary_images),
+                auxiliary_images,
+                sent_activations(private_images),
+                self.decoder_steps,
+            ),
             private_images,
             training[self.cut_images :],
             paired=True,
@@ -143,13 +183,23 @@ def _train_split_model(observer: CuriousObserver, seed: int) -> tuple[Any, Any]:
 def run(settings: ExperimentSettings, observer: CuriousObserver | None = None) -> ExperimentOutcome:
     """observer: for tests."""
     require_opacus()
-    observer = observer or (CuriousObserver(matching_steps=400, decoder_steps=300) if settings.quick else CuriousObserver())
+    observer = observer or (
+        CuriousObserver(matching_steps=400, decoder_steps=300) if settings.quick else CuriousObserver()
+    )
     seeds = settings.seed_range(full=3, quick=1)
     updates = settings.run_per_seed(
-        {scenario: partial(observer.reconstruct_from_update, scenario) for scenario in NODES_BY_SCENARIO}, seeds, "updates"
+        {scenario: partial(observer.reconstruct_from_update, scenario) for scenario in NODES_BY_SCENARIO},
+        seeds,
+        "updates",
     )
     cuts = settings.run_per_seed(
-        {f"cut after {cut}, {codec}": partial(observer.reconstruct_from_activations, cut, codec) for cut in CUTS for codec in CODECS}, seeds, "cuts"
+        {
+            f"cut after {cut}, {codec}": partial(observer.reconstruct_from_activations, cut, codec)
+            for cut in CUTS
+            for codec in CODECS
+        },
+        seeds,
+        "cuts",
     )
     outcome = ExperimentOutcome(
         setting=asdict(observer) | {"seeds": list(seeds)},
@@ -162,7 +212,10 @@ def run(settings: ExperimentSettings, observer: CuriousObserver | None = None) -
         simulated=["Training, masks, noise and codecs are the product's own. Their secrets follow from the seed."],
     )
     identified_percent = {}
-    for name, title, results in (("updates", "Rebuilt from one round", updates), ("cuts", "Rebuilt from activations", cuts)):
+    for name, title, results in (
+        ("updates", "Rebuilt from one round", updates),
+        ("cuts", "Rebuilt from activations", cuts),
+    ):
         for row, runs in results.items():
             identified_percent[row], identified_std = mean_std([100 * each.identified for each in runs])
             psnr, std = mean_std([each.psnr_db for each in runs])
@@ -171,7 +224,9 @@ def run(settings: ExperimentSettings, observer: CuriousObserver | None = None) -
                 TableRow(row=row, column="PSNR", ours=psnr, std=std, unit="dB"),
             ]
         images = {row: runs[0].images for row, runs in results.items()}
-        outcome.plots.append(ImageGallery(name, title, {"the node's images": next(iter(results.values()))[0].originals, **images}))
+        outcome.plots.append(
+            ImageGallery(name, title, {"the node's images": next(iter(results.values()))[0].originals, **images})
+        )
     claims = {
         "a plain update gives most of its images away": (NO_DEFENCE, True),
         "a masked update gives none away": (MASKED, False),
@@ -179,7 +234,11 @@ def run(settings: ExperimentSettings, observer: CuriousObserver | None = None) -
         "an early cut gives most images away, even at 2 bits": ("cut after c1, quantize 2", True),
     }
     outcome.findings = [
-        format_verdict(claim, identified_percent[row] > 50 if leaks else not identified_percent[row], f"{identified_percent[row]:.0f} % identified")
+        format_verdict(
+            claim,
+            identified_percent[row] > 50 if leaks else not identified_percent[row],
+            f"{identified_percent[row]:.0f} % identified",
+        )
         for claim, (row, leaks) in claims.items()
     ]
     return outcome

@@ -23,7 +23,12 @@ class ReconstructionScore(Struct, frozen=True):
 
 
 def match_gradient(
-    forward: Callable[[Tensor], Tensor], parameters: Sequence[Tensor], observed: Tensor, labels: Tensor, shape: Sequence[int], steps: int
+    forward: Callable[[Tensor], Tensor],
+    parameters: Sequence[Tensor],
+    observed: Tensor,
+    labels: Tensor,
+    shape: Sequence[int],
+    steps: int,
 ) -> Tensor:
     """Find images whose gradient points the same way as the flat vector `observed` (Geiping et al. 2020)."""
     images = (0.1 + 0.1 * torch.rand(len(labels), *shape)).requires_grad_()
@@ -32,7 +37,9 @@ def match_gradient(
     for _ in range(steps):
         gradients = torch.autograd.grad(cross_entropy(forward(images), labels), parameters, create_graph=True)
         total_variation = images.diff(dim=-1).abs().mean() + images.diff(dim=-2).abs().mean()
-        loss = 0.02 * total_variation - cosine_similarity(torch.cat([each.flatten() for each in gradients]), observed, dim=0)
+        loss = 0.02 * total_variation - cosine_similarity(
+            torch.cat([each.flatten() for each in gradients]), observed, dim=0
+        )
         (images.grad,) = torch.autograd.grad(loss, images)
         optimizer.step()
         schedule.step()
@@ -43,7 +50,9 @@ def match_gradient(
 def invert_activations(auxiliary_activations: Tensor, auxiliary_images: Tensor, observed: Tensor, steps: int) -> Tensor:
     """Train a decoder on the observer's own images, and apply it to the activations `observed` (He et al. 2019)."""
     targets, mean, deviation = auxiliary_images.flatten(1), auxiliary_activations.mean(0), auxiliary_activations.std()
-    decoder = nn.Sequential(nn.Linear(observed.shape[1], 512), nn.ReLU(), nn.Linear(512, targets.shape[1]), nn.Sigmoid())
+    decoder = nn.Sequential(
+        nn.Linear(observed.shape[1], 512), nn.ReLU(), nn.Linear(512, targets.shape[1]), nn.Sigmoid()
+    )
     optimizer = torch.optim.Adam(decoder.parameters(), 0.002)
     for batch in torch.randint(len(targets), (steps, 64)):
         optimizer.zero_grad()
@@ -52,15 +61,21 @@ def invert_activations(auxiliary_activations: Tensor, auxiliary_images: Tensor, 
     return decoder((observed - mean) / deviation).detach()
 
 
-def score_reconstructions(reconstructions: Tensor, private_images: Tensor, other_images: Tensor, paired: bool = False) -> ReconstructionScore:
+def score_reconstructions(
+    reconstructions: Tensor, private_images: Tensor, other_images: Tensor, paired: bool = False
+) -> ReconstructionScore:
     """others: the rest of the pool. paired: guess i is for private image i, and counts for no other."""
     reconstructions, private_images = reconstructions.flatten(1), private_images.flatten(1)
     normalised, pool = (
-        normalize(each - each.mean(1, keepdim=True)) for each in (reconstructions, torch.cat([private_images, other_images.flatten(1)]))
+        normalize(each - each.mean(1, keepdim=True))
+        for each in (reconstructions, torch.cat([private_images, other_images.flatten(1)]))
     )
     correlations, indices = normalised @ pool.T, torch.arange(len(private_images))
     is_identified = correlations.argmax(1) == indices if paired else torch.isin(indices, correlations.argmax(1))
     best = reconstructions if paired else reconstructions[correlations[:, : len(private_images)].argmax(0)]
     psnr = -10 * (best - private_images).square().mean(1).clamp(min=1e-10).log10()
-    best_images, originals = ([(255 * image).round().byte().numpy().tobytes() for image in each[:IMAGES_SHOWN]] for each in (best, private_images))
+    best_images, originals = (
+        [(255 * image).round().byte().numpy().tobytes() for image in each[:IMAGES_SHOWN]]
+        for each in (best, private_images)
+    )
     return ReconstructionScore(float(is_identified.double().mean()), float(psnr.mean()), best_images, originals)

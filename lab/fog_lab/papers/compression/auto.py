@@ -39,26 +39,37 @@ class TargetRunResult(Struct, frozen=True):
     """Of the server."""
 
 
-def run_to_target(setup: CompressionSetup, links: Sequence[LinkModel], uplink_codec: str, target: float, seed: int) -> TargetRunResult:
+def run_to_target(
+    setup: CompressionSetup, links: Sequence[LinkModel], uplink_codec: str, target: float, seed: int
+) -> TargetRunResult:
     """up: as `str(Scheme)`, auto or UNTOLD."""
     spec = setup.spec(CodecPair("auto" if uplink_codec == AUTO_UNANNOUNCED else uplink_codec), seed)
     tasks = [
-        task if task.slot < 0 else replace(task, link=NodeLink() if uplink_codec == AUTO_UNANNOUNCED else links[task.slot].facts())
+        task
+        if task.slot < 0
+        else replace(task, link=NodeLink() if uplink_codec == AUTO_UNANNOUNCED else links[task.slot].facts())
         for task in star_tasks(spec, len(links))
     ]
 
     def link(task: FixedTask) -> tuple[LinkModel, None]:
         return WIRED if task.slot < 0 else links[task.slot], None
 
-    fixed_fleet = FixedFleet(spec, tasks, links=link, node_model=lambda task: CLOUD_NODE if task.slot < 0 else NODE, seed=seed)
+    fixed_fleet = FixedFleet(
+        spec, tasks, links=link, node_model=lambda task: CLOUD_NODE if task.slot < 0 else NODE, seed=seed
+    )
     history = fixed_fleet.run(should_stop=lambda history: first_round_reaching(target, history) is not None).history
     target_round = first_round_reaching(target, history)
     last_round = target_round or history[-1]
-    return TargetRunResult(target_round is not None, last_round.round, last_round.closed_at, fixed_fleet.root_state().status_note)
+    return TargetRunResult(
+        target_round is not None, last_round.round, last_round.closed_at, fixed_fleet.root_state().status_note
+    )
 
 
 def run(
-    settings: ExperimentSettings, setup: CompressionSetup | None = None, target: float = 0.95, fleets: Mapping[str, Sequence[LinkModel]] = FLEETS
+    settings: ExperimentSettings,
+    setup: CompressionSetup | None = None,
+    target: float = 0.95,
+    fleets: Mapping[str, Sequence[LinkModel]] = FLEETS,
 ) -> ExperimentOutcome:
     """setting, target, fleets: for tests."""
     setup, seeds = setup or CompressionSetup(rounds=80), settings.seed_range(full=3, quick=1)
@@ -70,23 +81,42 @@ def run(
     }
     results = settings.run_per_seed(cases, seeds)
     outcome = ExperimentOutcome(
-        setting={"data": setup.data, "model": setup.model, "steps": setup.steps, "target": target, "seeds": list(seeds)},
-        assumptions=["The job is that of the experiment `compression`, with IID rows. A run that misses the target counts with its last round."],
-        simulated=["Training, codecs and messages are real; links and speeds are modelled. No node holds a replica of the root's checkpoints."],
+        setting={
+            "data": setup.data,
+            "model": setup.model,
+            "steps": setup.steps,
+            "target": target,
+            "seeds": list(seeds),
+        },
+        assumptions=[
+            "The job is that of the experiment `compression`, with IID rows. A run that misses the target counts with its last round."
+        ],
+        simulated=[
+            "Training, codecs and messages are real; links and speeds are modelled. No node holds a replica of the root's checkpoints."
+        ],
     )
     for (name, uplink_codec), runs in results.items():
         missed = sum(not each.arrived for each in runs)
-        for column, values in (("seconds", [each.seconds for each in runs]), ("rounds", [float(each.rounds) for each in runs])):
+        for column, values in (
+            ("seconds", [each.seconds for each in runs]),
+            ("rounds", [float(each.rounds) for each in runs]),
+        ):
             note = f"{missed} of {len(runs)} seeds miss the target" if missed else ""
             outcome.rows.append(mean_row(f"{name}: {uplink_codec}", column, values, note=note))
     for name in fleets:
-        seconds = {uplink_codec: fmean(each.seconds for each in runs) for (fleet, uplink_codec), runs in results.items() if fleet == name}
+        seconds = {
+            uplink_codec: fmean(each.seconds for each in runs)
+            for (fleet, uplink_codec), runs in results.items()
+            if fleet == name
+        }
         best = min(single_codecs, key=seconds.__getitem__)
         for uplink_codec in ("auto", AUTO_UNANNOUNCED):
             holds = seconds[uplink_codec] <= seconds[best] and all(each.arrived for each in results[name, uplink_codec])
             evidence = f"{seconds[uplink_codec]:.2f} s against {seconds[best]:.2f} s with {best}"
             outcome.findings += [
-                format_verdict(f"{name}: {uplink_codec} reaches the target no later than the best single codec", holds, evidence),
+                format_verdict(
+                    f"{name}: {uplink_codec} reaches the target no later than the best single codec", holds, evidence
+                ),
                 results[name, uplink_codec][0].note,
             ]
     return outcome

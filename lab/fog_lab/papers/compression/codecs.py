@@ -12,7 +12,17 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.wire.byte_counters import ByteUse
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, ResultTable, TableRow, find_dataset, format_verdict, mean_std
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    Plot,
+    PlotLine,
+    ResultTable,
+    TableRow,
+    find_dataset,
+    format_verdict,
+    mean_std,
+)
 from fog_lab.papers.compression.runs import DENSE, CodecPair, CompressionSetup, RunHistory
 
 SURVEY_SAVING: Final = 2000
@@ -65,7 +75,12 @@ COMPARISONS: Final = (
             CodecPair("ternary 0.0025"): (55, 216),
         },
     ),
-    CodecComparison("shards", 0.93, 250, {DENSE: (23.3, 1), CodecPair("ternary 0.01"): (39.7, 204), CodecPair("ternary 0.0025"): (83, 313)}),
+    CodecComparison(
+        "shards",
+        0.93,
+        250,
+        {DENSE: (23.3, 1), CodecPair("ternary 0.01"): (39.7, 204), CodecPair("ternary 0.0025"): (83, 313)},
+    ),
     CodecComparison(
         "shards",
         0.93,
@@ -93,7 +108,10 @@ def run(
     """The runs of all rounds have the first seed only, unless `--seeds` is given."""
     if settings.quick:
         comparisons, survey_codecs = (
-            [replace(comparison, prototype={codecs: comparison.prototype[codecs] for codecs in QUICK_CODECS}) for comparison in comparisons],
+            [
+                replace(comparison, prototype={codecs: comparison.prototype[codecs] for codecs in QUICK_CODECS})
+                for comparison in comparisons
+            ],
             (TCS,),
         )
     cifar_setup = None if fleet or settings.quick else _cifar_setup(settings)
@@ -113,7 +131,11 @@ def run(
         for comparison in comparisons
     }
     full_run_setups |= {cifar_setup.data: dict.fromkeys((DENSE, *survey_codecs), cifar_setup)} if cifar_setup else {}
-    calls = {(name, codecs): partial(each.simulate, codecs, None) for name, setups in full_run_setups.items() for codecs, each in setups.items()}
+    calls = {
+        (name, codecs): partial(each.simulate, codecs, None)
+        for name, setups in full_run_setups.items()
+        for codecs, each in setups.items()
+    }
     full_runs = settings.run_per_seed(calls, full_run_seeds, "all rounds")
     outcome = ExperimentOutcome(
         setting={**_setting(fleet), "seeds": len(seeds), "seeds of all rounds": len(full_run_seeds)},
@@ -121,9 +143,13 @@ def run(
         simulated=SIMULATION_NOTES,
     )
     for comparison in comparisons:
-        _report_runs_to_target(outcome, comparison, {codecs: target_runs[comparison.name, codecs] for codecs in comparison.prototype})
+        _report_runs_to_target(
+            outcome, comparison, {codecs: target_runs[comparison.name, codecs] for codecs in comparison.prototype}
+        )
     for name, setups in full_run_setups.items():
-        _report_full_runs(outcome, name, setups[DENSE], {codecs: full_runs[name, codecs] for codecs in setups}, survey_codecs)
+        _report_full_runs(
+            outcome, name, setups[DENSE], {codecs: full_runs[name, codecs] for codecs in setups}, survey_codecs
+        )
     return outcome
 
 
@@ -143,15 +169,33 @@ def _cifar_setup(settings: ExperimentSettings) -> CompressionSetup | None:
         return None
 
 
-def _report_runs_to_target(outcome: ExperimentOutcome, comparison: CodecComparison, histories: Mapping[CodecPair, Sequence[RunHistory]]) -> None:
+def _report_runs_to_target(
+    outcome: ExperimentOutcome, comparison: CodecComparison, histories: Mapping[CodecPair, Sequence[RunHistory]]
+) -> None:
     """Add the rows, the table and the verdict of a race. A saving is a ratio of means, and only of codecs with which every seed arrives."""
     dense, cells, byte_use_rows, savings = histories[DENSE], [], [], {}
     for codecs, runs in histories.items():
         name, (rounds, saving) = f"{comparison.name}, {codecs}", comparison.prototype[codecs]
-        rounds_to_target = [round_number for history in runs if (round_number := history.rounds_to_accuracy(comparison.target))]
+        rounds_to_target = [
+            round_number for history in runs if (round_number := history.rounds_to_accuracy(comparison.target))
+        ]
         mean, std = mean_std(rounds_to_target) if rounds_to_target else (None, None)
-        note = "" if len(rounds_to_target) == len(runs) else f"{len(rounds_to_target)} of {len(runs)} seeds reach the target"
-        outcome.rows.append(TableRow(row=name, column="rounds", paper=rounds, ours=mean, std=std, note=note, extra_json={"values": rounds_to_target}))
+        note = (
+            ""
+            if len(rounds_to_target) == len(runs)
+            else f"{len(rounds_to_target)} of {len(runs)} seeds reach the target"
+        )
+        outcome.rows.append(
+            TableRow(
+                row=name,
+                column="rounds",
+                paper=rounds,
+                ours=mean,
+                std=std,
+                note=note,
+                extra_json={"values": rounds_to_target},
+            )
+        )
         if note or not all(history.rounds_to_accuracy(comparison.target) for history in dense):
             continue
         savings[codecs] = in_payload, on_wire = (
@@ -162,11 +206,17 @@ def _report_runs_to_target(outcome: ExperimentOutcome, comparison: CodecComparis
         outcome.rows.append(TableRow(row=name, column="saving on the wire", ours=on_wire, unit="times"))
         sizes = (f"{_mean_bytes(runs, kind) / 1e3:,.1f}" for kind in ("up", "down", "wire"))
         cells.append([str(codecs), f"{mean:.1f}", *sizes, f"{in_payload:.1f}", f"{on_wire:.1f}"])
-        byte_use_rows.append([str(codecs), *(f"{fmean(history.parts[use] for history in runs) / 1e3:,.1f}" for use in _BYTE_USE_TITLES)])
+        byte_use_rows.append(
+            [str(codecs), *(f"{fmean(history.parts[use] for history in runs) / 1e3:,.1f}" for use in _BYTE_USE_TITLES)]
+        )
     title = f"{comparison.name}, to {comparison.target:g}"
     columns = ("codecs", "rounds", "kB up", "kB down", "kB on the wire", "saving in payload", "saving on the wire")
     outcome.tables.append(ResultTable(f"{title}: bytes through a trainer's link", columns, cells))
-    outcome.tables.append(ResultTable(f"{title}: kB that all nodes publish, by use", ("codecs", *_BYTE_USE_TITLES.values()), byte_use_rows))
+    outcome.tables.append(
+        ResultTable(
+            f"{title}: kB that all nodes publish, by use", ("codecs", *_BYTE_USE_TITLES.values()), byte_use_rows
+        )
+    )
     best = max(savings, key=savings.__getitem__, default=None)
     evidence = (
         "the uncompressed run does not reach the target"
@@ -193,7 +243,8 @@ def _report_full_runs(
     dense = histories[DENSE]
     accuracy = {codecs: fmean(history.accuracies[-1] or 0.0 for history in runs) for codecs, runs in histories.items()}
     saving = {
-        codecs: {kind: _mean_bytes(dense, kind) / _mean_bytes(runs, kind) for kind in ("up", "payload", "wire")} for codecs, runs in histories.items()
+        codecs: {kind: _mean_bytes(dense, kind) / _mean_bytes(runs, kind) for kind in ("up", "payload", "wire")}
+        for codecs, runs in histories.items()
     }
     accuracy_lost = {codecs: accuracy[DENSE] - accuracy[codecs] for codecs in histories}
     cells = [
@@ -207,16 +258,31 @@ def _report_full_runs(
         for codecs, runs in histories.items()
     ]
     title = f"{name}, after {fleet.rounds} rounds"
-    columns = ("codecs", "accuracy", "points", "kB of payload", "kB on the wire", "saving up", "saving in payload", "saving on the wire")
-    outcome.tables.append(ResultTable(title, columns, cells))
-    best = max((codecs for codecs in histories if accuracy_lost[codecs] <= ACCURACY_TOLERANCE), key=lambda codecs: saving[codecs]["payload"])
-    evidence = (
-        f"{saving[best]['payload']:,.0f} times less payload, {saving[best]['wire']:,.0f} times on the wire, {-100 * accuracy_lost[best]:+z.2f} points"
+    columns = (
+        "codecs",
+        "accuracy",
+        "points",
+        "kB of payload",
+        "kB on the wire",
+        "saving up",
+        "saving in payload",
+        "saving on the wire",
     )
-    outcome.findings.append(f"{title}: the codec with the fewest bytes within one point of the uncompressed accuracy is {best} ({evidence})")
+    outcome.tables.append(ResultTable(title, columns, cells))
+    best = max(
+        (codecs for codecs in histories if accuracy_lost[codecs] <= ACCURACY_TOLERANCE),
+        key=lambda codecs: saving[codecs]["payload"],
+    )
+    evidence = f"{saving[best]['payload']:,.0f} times less payload, {saving[best]['wire']:,.0f} times on the wire, {-100 * accuracy_lost[best]:+z.2f} points"
+    outcome.findings.append(
+        f"{title}: the codec with the fewest bytes within one point of the uncompressed accuracy is {best} ({evidence})"
+    )
     for codecs in (codecs for codecs in survey_codecs if codecs in histories):
         saving_per_round = saving[codecs]["up"]
-        for unit, ratio in (("round", saving_per_round), (f"local step, of {fleet.steps} a round", saving_per_round * fleet.steps)):
+        for unit, ratio in (
+            ("round", saving_per_round),
+            (f"local step, of {fleet.steps} a round", saving_per_round * fleet.steps),
+        ):
             claim = f"{name}, {codecs}: {SURVEY_SAVING} times fewer bytes up per {unit}, within one point"
             outcome.findings.append(
                 format_verdict(
@@ -226,7 +292,11 @@ def _report_full_runs(
                 )
             )
     lines = [PlotLine(str(codecs), _curve(runs[0])) for codecs, runs in histories.items()]
-    outcome.plots.append(Plot(name=name, title=title, x="bytes of payload through a trainer's link", y="accuracy", lines=lines, log_x=True))
+    outcome.plots.append(
+        Plot(
+            name=name, title=title, x="bytes of payload through a trainer's link", y="accuracy", lines=lines, log_x=True
+        )
+    )
 
 
 _BYTE_USE_TITLES: Final[dict[ByteUse, str]] = {
@@ -244,11 +314,18 @@ def _mean_bytes(histories: Sequence[RunHistory], kind: str) -> float:
 
 
 def _curve(history: RunHistory) -> list[tuple[float, float]]:
-    return [(sent.payload, accuracy) for sent, accuracy in zip(history.link_bytes, history.accuracies, strict=True) if accuracy is not None]
+    return [
+        (sent.payload, accuracy)
+        for sent, accuracy in zip(history.link_bytes, history.accuracies, strict=True)
+        if accuracy is not None
+    ]
 
 
 def _setting(fleet: CompressionSetup) -> dict[str, object]:
-    return {name: getattr(fleet, name) for name in ("data", "model", "nodes", "steps", "batch", "lr", "momentum", "divide", "rounds")}
+    return {
+        name: getattr(fleet, name)
+        for name in ("data", "model", "nodes", "steps", "batch", "lr", "momentum", "divide", "rounds")
+    }
 
 
 def _assumptions(cifar_setup: CompressionSetup | None) -> list[str]:

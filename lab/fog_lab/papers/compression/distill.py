@@ -58,14 +58,23 @@ RunsByCase = Mapping[tuple[str, str], Sequence[DistillationResult]]
 
 def run(settings: ExperimentSettings, setup: DistillationSetup | None = None) -> ExperimentOutcome:
     """room: for tests."""
-    setup = setup or (replace(DistillationSetup(), rounds=8, every=4, test_rows=1000) if settings.quick else DistillationSetup())
+    setup = setup or (
+        replace(DistillationSetup(), rounds=8, every=4, test_rows=1000) if settings.quick else DistillationSetup()
+    )
     seeds, methods = settings.seed_range(full=3, quick=1), _methods(setup)
     cases = {
-        (partition, name): partial(setup.simulate, spec_arguments, partition) for partition in PARTITIONS for name, spec_arguments in methods.items()
+        (partition, name): partial(setup.simulate, spec_arguments, partition)
+        for partition in PARTITIONS
+        for name, spec_arguments in methods.items()
     }
-    cases[LABELS_MISSING, SMALL_PUBLIC_SET] = partial(setup.simulate, {**methods[DSFL], "public_rows": setup.few_public_rows}, LABELS_MISSING)
+    cases[LABELS_MISSING, SMALL_PUBLIC_SET] = partial(
+        setup.simulate, {**methods[DSFL], "public_rows": setup.few_public_rows}, LABELS_MISSING
+    )
     groups = {"other": {"select": {"slots": list(setup.other_slots)}, "model": setup.other_model}}
-    cases |= {(MIXED_MODELS, name): partial(setup.simulate, {**methods[name], "models": groups}, LABELS_MISSING) for name in (LOCAL, DSFL)}
+    cases |= {
+        (MIXED_MODELS, name): partial(setup.simulate, {**methods[name], "models": groups}, LABELS_MISSING)
+        for name in (LOCAL, DSFL)
+    }
     results = settings.run_per_seed(cases, seeds)
     return ExperimentOutcome(
         rows=[_row(case, each, setup) for case, each in results.items()],
@@ -86,7 +95,9 @@ def run(settings: ExperimentSettings, setup: DistillationSetup | None = None) ->
             "The public rows are on the nodes before the job begins. The table says what it would cost to bring them there.",
             "The learning rate, the steps and the temperature were chosen on seed 100, by the accuracy on training rows that no node had.",
         ],
-        simulated=["Training and bytes are real (torch, CPU), by the same state machines, transfer and messages as on a fleet."],
+        simulated=[
+            "Training and bytes are real (torch, CPU), by the same state machines, transfer and messages as on a fleet."
+        ],
     )
 
 
@@ -117,9 +128,18 @@ def _bytes_table(results: RunsByCase, setup: DistillationSetup) -> ResultTable:
     fedavg_payload, rows = _mean_payload(results[LABELS_MISSING, FEDAVG]), []
     for (partition, name), each in results.items():
         if partition == LABELS_MISSING and name != LOCAL:
-            per_epoch = (size / setup.rounds / 1e3 for size in (_mean_payload(each), fmean(result.wire for result in each)))
+            per_epoch = (
+                size / setup.rounds / 1e3 for size in (_mean_payload(each), fmean(result.wire for result in each))
+            )
             public_rows_kb = f"{setup.public_bytes(public[name]) / 1e3:,.0f}" if name in public else "-"
-            rows.append([name, *(f"{size:,.1f}" for size in per_epoch), f"{100 * _mean_payload(each) / fedavg_payload:.2f}", public_rows_kb])
+            rows.append(
+                [
+                    name,
+                    *(f"{size:,.1f}" for size in per_epoch),
+                    f"{100 * _mean_payload(each) / fedavg_payload:.2f}",
+                    public_rows_kb,
+                ]
+            )
     columns = ("method", "kB per epoch", "on the wire", "% of FedAvg", "kB of public rows, once")
     return ResultTable(f"Bytes of all devices, up and down ({LABELS_MISSING})", columns, rows)
 
@@ -131,7 +151,10 @@ def _mixed_table(results: RunsByCase, setup: DistillationSetup) -> ResultTable:
         for (partition, name), each in results.items()
         if partition == MIXED_MODELS
     ]
-    columns = (f"{len(slots)} nodes with {model['name']}" for slots, model in zip(groups, (setup.model, setup.other_model), strict=True))
+    columns = (
+        f"{len(slots)} nodes with {model['name']}"
+        for slots, model in zip(groups, (setup.model, setup.other_model), strict=True)
+    )
     return ResultTable(f"Accuracy with {MIXED_MODELS} ({LABELS_MISSING})", ("method", *columns), rows)
 
 
@@ -142,26 +165,51 @@ def _plots(plot_number: int, partition: str, results: RunsByCase) -> list[Plot]:
         accuracies = {epoch: fmean(result.accuracies[epoch] for result in each) for epoch in each[0].accuracies}
         by_epoch.append(PlotLine(name, list(accuracies.items())))
         if name != LOCAL:
-            by_bytes.append(PlotLine(name, [(fmean(result.payload[epoch - 1] for result in each) / 1e3, y) for epoch, y in accuracies.items()]))
+            by_bytes.append(
+                PlotLine(
+                    name,
+                    [(fmean(result.payload[epoch - 1] for result in each) / 1e3, y) for epoch, y in accuracies.items()],
+                )
+            )
     return [
         Plot(name=f"epochs-{plot_number}", title=partition, x="epoch", y="test accuracy", lines=by_epoch),
-        Plot(name=f"bytes-{plot_number}", title=partition, x="kB of all devices so far", y="test accuracy", lines=by_bytes, log_x=True),
+        Plot(
+            name=f"bytes-{plot_number}",
+            title=partition,
+            x="kB of all devices so far",
+            y="test accuracy",
+            lines=by_bytes,
+            log_x=True,
+        ),
     ]
 
 
 def _verdict_fd_no_worse(partition: str, results: RunsByCase) -> str:
-    mean, low, high = (100 * each for each in paired_difference(*([result.accuracy for result in results[partition, name]] for name in (FD, LOCAL))))
+    mean, low, high = (
+        100 * each
+        for each in paired_difference(
+            *([result.accuracy for result in results[partition, name]] for name in (FD, LOCAL))
+        )
+    )
     interval = f"95 % interval {low:+.2f} to {high:+.2f}" if len(results[partition, FD]) > 1 else "one seed"
-    return format_verdict(f"{partition}: FD is no worse than local training", mean >= 0.0, f"{mean:+.2f} points, {interval}")
+    return format_verdict(
+        f"{partition}: FD is no worse than local training", mean >= 0.0, f"{mean:+.2f} points, {interval}"
+    )
 
 
 def _verdict_accuracy_and_bytes(name: str, results: RunsByCase, setup: DistillationSetup, public_rows: int) -> str:
     """public_rows: their bytes count, too."""
     each = results[LABELS_MISSING, name]
-    bytes_share = (_mean_payload(each) + setup.public_bytes(public_rows)) / _mean_payload(results[LABELS_MISSING, FEDAVG])
+    bytes_share = (_mean_payload(each) + setup.public_bytes(public_rows)) / _mean_payload(
+        results[LABELS_MISSING, FEDAVG]
+    )
     worst = min(result.accuracy for result in each)
     claim = f"{LABELS_MISSING}: {name} reaches {MIN_ACCURACY:g} with at most {100 * MAX_BYTES_SHARE:g} % of the bytes of FedAvg"
-    evidence = f"{fmean(result.accuracy for result in each):.3f}, worst seed {worst:.3f}, with {100 * bytes_share:.2f} %"
+    evidence = (
+        f"{fmean(result.accuracy for result in each):.3f}, worst seed {worst:.3f}, with {100 * bytes_share:.2f} %"
+    )
     return format_verdict(
-        claim + ", its public rows included" * bool(public_rows), worst >= MIN_ACCURACY and bytes_share <= MAX_BYTES_SHARE, evidence
+        claim + ", its public rows included" * bool(public_rows),
+        worst >= MIN_ACCURACY and bytes_share <= MAX_BYTES_SHARE,
+        evidence,
     )

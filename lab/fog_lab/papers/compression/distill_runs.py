@@ -59,15 +59,29 @@ class DistillationSetup(Struct, frozen=True, kw_only=True):
         """Bytes of so many public rows on all nodes, as stored: one for each value."""
         return self.nodes * rows * prod(DATASETS[self.data].input_shape)
 
-    def spec(self, method: dict[str, Any], partition: str, seed: int, public_rows: int = 0, **sections: Any) -> dict[str, Any]:
+    def spec(
+        self, method: dict[str, Any], partition: str, seed: int, public_rows: int = 0, **sections: Any
+    ) -> dict[str, Any]:
         """The job file."""
-        data = {"name": self.data, "partition": PARTITIONS[partition], "train_limit": self.nodes * self.rows, "test_limit": self.test_rows}
+        data = {
+            "name": self.data,
+            "partition": PARTITIONS[partition],
+            "train_limit": self.nodes * self.rows,
+            "test_limit": self.test_rows,
+        }
         method = {**method, "local_steps": self.rows // self.batch}
         if public_rows:
             data["public"], rows_per_round = {"rows": public_rows}, min(public_rows, self.public_per_round)
             method |= {"public_per_round": rows_per_round, "distill_steps": rows_per_round // self.batch}
         train = {"rounds": self.rounds, "batch_size": self.batch, "lr": self.lr}
-        job = {"name": "lesson", "method": method, "model": self.model, "data": data, "train": train, "evaluation": {"every": self.every}}
+        job = {
+            "name": "lesson",
+            "method": method,
+            "model": self.model,
+            "data": data,
+            "train": train,
+            "evaluation": {"every": self.every},
+        }
         return {**job, "seed": seed, **sections}
 
     def simulate(self, spec_arguments: dict[str, Any], partition: str, seed: int) -> DistillationResult:
@@ -75,7 +89,9 @@ class DistillationSetup(Struct, frozen=True, kw_only=True):
         spec = self.spec(partition=partition, seed=seed, **spec_arguments)
         fixed_fleet = FixedFleet(spec, star_tasks(spec, self.nodes), links=lambda task: (LAN, None), seed=seed)
         payload: dict[int, int] = {}
-        fixed_fleet.on_round = lambda round_number: payload.update({round_number: self._payload_bytes(fixed_fleet.results_so_far())})
+        fixed_fleet.on_round = lambda round_number: payload.update(
+            {round_number: self._payload_bytes(fixed_fleet.results_so_far())}
+        )
         run = fixed_fleet.run()
         return DistillationResult(
             {record.round: record.numbers["accuracy"] for record in run.history if "accuracy" in record.numbers},

@@ -34,7 +34,9 @@ DENSE: Final = CodecPair("none")
 
 def _scheme_as_job_value(text: str) -> Any:
     scheme = Scheme.parse(text)
-    return {scheme.codec: int(scheme.amount) if scheme.amount >= 1 else scheme.amount} if scheme.amount else scheme.codec
+    return (
+        {scheme.codec: int(scheme.amount) if scheme.amount >= 1 else scheme.amount} if scheme.amount else scheme.codec
+    )
 
 
 def _scheme_title(text: str) -> str:
@@ -73,7 +75,14 @@ class RunHistory(Struct, frozen=True):
 
     def rounds_to_accuracy(self, accuracy: float) -> int | None:
         """The first round that reaches the accuracy; None if there is none."""
-        return next((index + 1 for index, measured in enumerate(self.accuracies) if measured is not None and measured >= accuracy), None)
+        return next(
+            (
+                index + 1
+                for index, measured in enumerate(self.accuracies)
+                if measured is not None and measured >= accuracy
+            ),
+            None,
+        )
 
 
 class CompressionSetup(Struct, frozen=True, kw_only=True):
@@ -121,11 +130,15 @@ class CompressionSetup(Struct, frozen=True, kw_only=True):
         fixed_fleet.on_round = lambda round_number: bytes_by_round.update(
             {round_number: (self._link_bytes(run := fixed_fleet.results_so_far(), fixed_fleet.root), run.parts)}
         )
-        run = fixed_fleet.run(should_stop=lambda history: target is not None and first_round_reaching(target, history) is not None)
+        run = fixed_fleet.run(
+            should_stop=lambda history: target is not None and first_round_reaching(target, history) is not None
+        )
         accuracies = [record.numbers.get("accuracy") for record in run.history]
         last_round = (target and RunHistory(accuracies, [], {}).rounds_to_accuracy(target)) or len(accuracies)
         return RunHistory(
-            accuracies[:last_round], [bytes_by_round[round_number][0] for round_number in range(1, last_round + 1)], bytes_by_round[last_round][1]
+            accuracies[:last_round],
+            [bytes_by_round[round_number][0] for round_number in range(1, last_round + 1)],
+            bytes_by_round[last_round][1],
         )
 
     def _link_bytes(self, run: FixedFleetResult, root: str) -> LinkBytes:

@@ -8,19 +8,32 @@ from statistics import fmean
 import msgspec
 
 from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, find_dataset, mean_row
-from fog_lab.papers.fcddt.training import COMMON_ASSUMPTIONS, SIMULATION_NOTES, ByteTable, TrainingSetup, bytes_per_step, count_training_rows
+from fog_lab.papers.fcddt.training import (
+    COMMON_ASSUMPTIONS,
+    SIMULATION_NOTES,
+    ByteTable,
+    TrainingSetup,
+    bytes_per_step,
+    count_training_rows,
+)
 
 BATCHES = (10, 25, 50, 100, 200, 400)
 QUICK_BATCHES = (10, 50, 200)
 QUICK_STEPS, STEPS = 120, 600
 
 
-def run(settings: ExperimentSettings, setup: TrainingSetup | None = None, batches: tuple[int, ...] | None = None) -> ExperimentOutcome:
+def run(
+    settings: ExperimentSettings, setup: TrainingSetup | None = None, batches: tuple[int, ...] | None = None
+) -> ExperimentOutcome:
     """setup, batches: for tests."""
     batch_sizes = batches or (QUICK_BATCHES if settings.quick else BATCHES)
     seeds, steps = settings.seed_range(full=3, quick=1), QUICK_STEPS if settings.quick else STEPS
     base = setup or TrainingSetup(
-        data=find_dataset(("cifar10", "cifar10-subset"), settings.env), model={"name": "lenet5"}, steps=steps, lr=0.05, momentum=0.9
+        data=find_dataset(("cifar10", "cifar10-subset"), settings.env),
+        model={"name": "lenet5"},
+        steps=steps,
+        lr=0.05,
+        momentum=0.9,
     )
     outcome = ExperimentOutcome(
         setting=base.setting(seeds),
@@ -35,13 +48,25 @@ def run(settings: ExperimentSettings, setup: TrainingSetup | None = None, batche
     setups = {batch: msgspec.structs.replace(base, batch=batch) for batch in batch_sizes}
     runs = settings.run_per_seed({f"B={batch}": partial(each.run, "FCDDT") for batch, each in setups.items()}, seeds)
     for (batch, each), seed_runs in zip(setups.items(), runs.values(), strict=True):
-        accuracies, step_bytes = [result.accuracy() for result in seed_runs], bytes_per_step(each, "FCDDT", seed_runs[-1], row_count)
+        accuracies, step_bytes = (
+            [result.accuracy() for result in seed_runs],
+            bytes_per_step(each, "FCDDT", seed_runs[-1], row_count),
+        )
         byte_table.add(f"B={batch}", step_bytes=step_bytes)
         points.append((float(batch), fmean(accuracies)))
-        outcome.rows.append(mean_row(f"B={batch}", "FCDDT", accuracies, "accuracy", extra_json={"batch": batch, **step_bytes.as_json()}))
+        outcome.rows.append(
+            mean_row(f"B={batch}", "FCDDT", accuracies, "accuracy", extra_json={"batch": batch, **step_bytes.as_json()})
+        )
     outcome.tables.append(byte_table.table())
     outcome.plots = [
-        Plot(name="batch", title="Accuracy by batch size", x="batch of one node", y="accuracy", lines=[PlotLine("FCDDT", points)], log_x=True)
+        Plot(
+            name="batch",
+            title="Accuracy by batch size",
+            x="batch of one node",
+            y="accuracy",
+            lines=[PlotLine("FCDDT", points)],
+            log_x=True,
+        )
     ]
     best, smallest = max(points, key=lambda point: point[1]), points[0]
     outcome.findings.append(

@@ -8,8 +8,23 @@ from typing import Final
 
 import msgspec
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, find_dataset, format_verdict, mean_row
-from fog_lab.papers.fcddt.training import COMMON_ASSUMPTIONS, SIMULATION_NOTES, ByteTable, TrainingSetup, bytes_per_step, count_training_rows
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    Plot,
+    PlotLine,
+    find_dataset,
+    format_verdict,
+    mean_row,
+)
+from fog_lab.papers.fcddt.training import (
+    COMMON_ASSUMPTIONS,
+    SIMULATION_NOTES,
+    ByteTable,
+    TrainingSetup,
+    bytes_per_step,
+    count_training_rows,
+)
 
 NODES: Final = 20
 STRAGGLER_RATES: Final = (0.0, 0.2, 0.4, 0.6, 0.8)
@@ -18,10 +33,16 @@ BATCHES: Final = (100, 200, 500, 1000)
 
 
 def run(
-    settings: ExperimentSettings, setup: TrainingSetup | None = None, batches: tuple[int, ...] = BATCHES, rates: tuple[float, ...] | None = None
+    settings: ExperimentSettings,
+    setup: TrainingSetup | None = None,
+    batches: tuple[int, ...] = BATCHES,
+    rates: tuple[float, ...] | None = None,
 ) -> ExperimentOutcome:
     """setup, batches, rates: for tests."""
-    straggler_rates, seeds = rates or ((0.0, 0.4, 0.8) if settings.quick else STRAGGLER_RATES), settings.seed_range(full=3, quick=1)
+    straggler_rates, seeds = (
+        rates or ((0.0, 0.4, 0.8) if settings.quick else STRAGGLER_RATES),
+        settings.seed_range(full=3, quick=1),
+    )
     base = setup or TrainingSetup(
         data=find_dataset(("cifar10", "cifar10-subset"), settings.env),
         model={"name": "lenet5"},
@@ -55,15 +76,30 @@ def run(
         for batch in batches
         for rate in straggler_rates
     }
-    runs = settings.run_per_seed({f"batch {batch}, rate {rate:g}": partial(point.run, "FCDDT") for (batch, rate), point in points.items()}, seeds)
+    runs = settings.run_per_seed(
+        {f"batch {batch}, rate {rate:g}": partial(point.run, "FCDDT") for (batch, rate), point in points.items()}, seeds
+    )
     for (batch, rate), seed_runs in zip(points, runs.values(), strict=True):
-        accuracies, step_bytes = [result.accuracy() for result in seed_runs], bytes_per_step(points[batch, rate], "FCDDT", seed_runs[-1], row_count)
+        accuracies, step_bytes = (
+            [result.accuracy() for result in seed_runs],
+            bytes_per_step(points[batch, rate], "FCDDT", seed_runs[-1], row_count),
+        )
         byte_table.add(f"batch {batch}", f"rate {rate:g}", step_bytes=step_bytes)
         accuracy[batch, rate] = fmean(accuracies)
         extra_json = {"batch": batch, "straggler_rate": rate, "p": base.nodes, **step_bytes.as_json()}
         outcome.rows.append(mean_row(f"batch {batch}", f"rate {rate:g}", accuracies, "accuracy", extra_json=extra_json))
-    lines = [PlotLine(f"batch {batch}", [(rate, accuracy[batch, rate]) for rate in straggler_rates]) for batch in batches]
-    outcome.plots = [Plot(name="stragglers", title=f"Accuracy by straggler rate, p = {base.nodes}", x="straggler rate", y="accuracy", lines=lines)]
+    lines = [
+        PlotLine(f"batch {batch}", [(rate, accuracy[batch, rate]) for rate in straggler_rates]) for batch in batches
+    ]
+    outcome.plots = [
+        Plot(
+            name="stragglers",
+            title=f"Accuracy by straggler rate, p = {base.nodes}",
+            x="straggler rate",
+            y="accuracy",
+            lines=lines,
+        )
+    ]
     outcome.tables.append(byte_table.table())
     _report_verdicts(outcome, accuracy, batches, straggler_rates)
     outcome.findings.append(byte_table.finding())
@@ -71,7 +107,10 @@ def run(
 
 
 def _report_verdicts(
-    outcome: ExperimentOutcome, accuracy: dict[tuple[int, float], float], batches: tuple[int, ...], rates: tuple[float, ...]
+    outcome: ExperimentOutcome,
+    accuracy: dict[tuple[int, float], float],
+    batches: tuple[int, ...],
+    rates: tuple[float, ...],
 ) -> None:
     """Compare with the paper: at the highest rate the smallest batch loses much accuracy, the two largest hardly any."""
     low, high = min(rates), max(rates)
@@ -88,11 +127,15 @@ def _report_verdicts(
     )
     outcome.findings.append(
         format_verdict(
-            "the paper's shape, second part: the two largest batches lose less than 0.05", large_batch_loss < 0.05, f"{large_batch_loss:+.3f}"
+            "the paper's shape, second part: the two largest batches lose less than 0.05",
+            large_batch_loss < 0.05,
+            f"{large_batch_loss:+.3f}",
         )
     )
     outcome.findings.append(
         format_verdict(
-            "the paper's shape, third part: the smallest batch falls hard (by 0.1 or more)", small_batch_loss >= 0.1, f"{small_batch_loss:+.3f}"
+            "the paper's shape, third part: the smallest batch falls hard (by 0.1 or more)",
+            small_batch_loss >= 0.1,
+            f"{small_batch_loss:+.3f}",
         )
     )

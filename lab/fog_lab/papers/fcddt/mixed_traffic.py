@@ -166,7 +166,14 @@ class _NetworkModel:
                 ),
             )
 
-    def _forward(self, queue: _LinkQueue, size: int, released_at: float | None, on_arrival: Callable[[], None] | None, critical: bool) -> None:
+    def _forward(
+        self,
+        queue: _LinkQueue,
+        size: int,
+        released_at: float | None,
+        on_arrival: Callable[[], None] | None,
+        critical: bool,
+    ) -> None:
         end = queue.enqueue(self.kernel.now, size)
         if released_at is None:
             return
@@ -201,10 +208,18 @@ class _NetworkModel:
                         self.send(-1, other, down, None, False)
 
             for node in range(nodes):
-                self.send(-1, node, LEARNING_REQUEST_BYTES, lambda node=node: self.send(node, -1, up, lambda: on_answer(node), False), False)  # type: ignore[misc]
+                self.send(
+                    -1,
+                    node,
+                    LEARNING_REQUEST_BYTES,
+                    lambda node=node: self.send(node, -1, up, lambda: on_answer(node), False),
+                    False,
+                )  # type: ignore[misc]
 
         for step_number in range(STEPS_PER_HYPERPERIOD):
-            self.kernel.at(step_number * STEP_MS / 1000, lambda step_number=step_number: step(previous_steps + step_number + 1))  # type: ignore[misc]
+            self.kernel.at(
+                step_number * STEP_MS / 1000, lambda step_number=step_number: step(previous_steps + step_number + 1)
+            )  # type: ignore[misc]
 
 
 class ExchangePhases:
@@ -228,12 +243,21 @@ class ExchangePhases:
     def _add_exchange(self, source: int, target: int, reply_bytes: int, period_ms: int) -> None:
         strata = self._rng.sample(range(self.samples), self.samples)
         base_periods = period_ms // BASE_PERIOD_MS
-        phases = [BASE_PERIOD_MS / 1000 * ((stratum + self._rng.random()) / self.samples + self._rng.randrange(base_periods)) for stratum in strata]
+        phases = [
+            BASE_PERIOD_MS / 1000 * ((stratum + self._rng.random()) / self.samples + self._rng.randrange(base_periods))
+            for stratum in strata
+        ]
         self.exchanges.append((source, target, reply_bytes, period_ms / 1000, phases))
 
 
 def simulate(
-    nodes: int, method: Method, learning: LearningTraffic = LearningTraffic(), network: Network = Network(), *, seed: int = 0, samples: int = 60
+    nodes: int,
+    method: Method,
+    learning: LearningTraffic = LearningTraffic(),
+    network: Network = Network(),
+    *,
+    seed: int = 0,
+    samples: int = 60,
 ) -> TrafficResult:
     """The mean over `samples` hyperperiods, each from an empty network and with other phases. Bytes are exact if `samples` is a multiple of
     `learning.cycle`."""

@@ -30,13 +30,20 @@ EVALUATIONS: Final = 6
 COLUMNS: Final[tuple[Column, ...]] = ("CC", "FL", "FCDDT")
 
 
-def run(settings: ExperimentSettings, data: str = "mnist", steps: int | None = None, models: tuple[str, ...] = ("MLP", "CNN")) -> ExperimentOutcome:
+def run(
+    settings: ExperimentSettings,
+    data: str = "mnist",
+    steps: int | None = None,
+    models: tuple[str, ...] = ("MLP", "CNN"),
+) -> ExperimentOutcome:
     """data, steps, models: for tests."""
     step_count = steps or (QUICK_STEPS if settings.quick else STEPS)
     seeds = settings.seed_range(full=5)
     row_count = count_training_rows(data, settings)
     outcome = ExperimentOutcome(assumptions=list(COMMON_ASSUMPTIONS), simulated=list(SIMULATION_NOTES))
-    setups = {name: TrainingSetup(data=data, model=MODELS[name], steps=step_count, evaluations=EVALUATIONS) for name in models}
+    setups = {
+        name: TrainingSetup(data=data, model=MODELS[name], steps=step_count, evaluations=EVALUATIONS) for name in models
+    }
     first_setup = next(iter(setups.values()))
     outcome.setting = {
         "nodes": first_setup.nodes,
@@ -68,20 +75,33 @@ def compare_methods(
     """Run the three columns of one model, and add rows, a plot, bytes and findings to the outcome."""
     means: dict[Column, float] = {}
     lines: list[PlotLine] = []
-    for column, runs in settings.run_per_seed({column: partial(setup.run, column) for column in COLUMNS}, seeds, name).items():
-        accuracies, curves = [result.accuracy() for result in runs], [setup.accuracy_curve(column, result) for result in runs]
+    for column, runs in settings.run_per_seed(
+        {column: partial(setup.run, column) for column in COLUMNS}, seeds, name
+    ).items():
+        accuracies, curves = (
+            [result.accuracy() for result in runs],
+            [setup.accuracy_curve(column, result) for result in runs],
+        )
         step_bytes = bytes_per_step(setup, column, runs[-1], row_count)
         means[column] = fmean(accuracies)
-        outcome.rows.append(mean_row(name, column, accuracies, "accuracy", paper.get(column), extra_json=step_bytes.as_json()))
+        outcome.rows.append(
+            mean_row(name, column, accuracies, "accuracy", paper.get(column), extra_json=step_bytes.as_json())
+        )
         byte_table.add(name, column, step_bytes=step_bytes)
         lines.append(PlotLine(column, mean_curve(curves)))
         if column in paper:
             lines.append(PlotLine(f"{column}, paper", [(0, paper[column]), (setup.steps, paper[column])], dashed=True))
-    outcome.plots.append(Plot(name=name.lower(), title=f"{name}: accuracy on the test set", x="step", y="accuracy", lines=lines))
+    outcome.plots.append(
+        Plot(name=name.lower(), title=f"{name}: accuracy on the test set", x="step", y="accuracy", lines=lines)
+    )
     gap = abs(means["FCDDT"] - means["CC"])
     outcome.findings.append(format_verdict(f"{name}: |FCDDT - CC| <= 0.01", gap <= 0.01, f"{gap:.4f}"))
     if paper:
         shortfall = {column: paper[column] - means[column] for column in COLUMNS}
         worst = max(shortfall, key=lambda column: shortfall[column])
         evidence = f"worst: {worst} {means[worst]:.4f} against {paper[worst]:.3f}"
-        outcome.findings.append(format_verdict(f"{name}: every value within 0.02 of the paper's or above", shortfall[worst] <= 0.02, evidence))
+        outcome.findings.append(
+            format_verdict(
+                f"{name}: every value within 0.02 of the paper's or above", shortfall[worst] <= 0.02, evidence
+            )
+        )

@@ -6,9 +6,19 @@ from typing import Final
 
 from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, TableRow, find_dataset
 from fog_lab.papers.fcddt.table2 import COLUMNS, EVALUATIONS, compare_methods
-from fog_lab.papers.fcddt.training import COMMON_ASSUMPTIONS, SIMULATION_NOTES, ByteTable, Column, TrainingSetup, count_training_rows
+from fog_lab.papers.fcddt.training import (
+    COMMON_ASSUMPTIONS,
+    SIMULATION_NOTES,
+    ByteTable,
+    Column,
+    TrainingSetup,
+    count_training_rows,
+)
 
-PAPER: Final[dict[str, dict[Column, float]]] = {"LeNet5": {"CC": 0.445, "FL": 0.45, "FCDDT": 0.45}, "VGG16": {"CC": 0.93, "FL": 0.92, "FCDDT": 0.885}}
+PAPER: Final[dict[str, dict[Column, float]]] = {
+    "LeNet5": {"CC": 0.445, "FL": 0.45, "FCDDT": 0.45},
+    "VGG16": {"CC": 0.93, "FL": 0.92, "FCDDT": 0.885},
+}
 STEPS, QUICK_STEPS = 1000, 200
 VGG_STEPS = 3000
 NEEDS_GPU = "not run: needs a GPU"
@@ -19,7 +29,9 @@ def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOut
     data = find_dataset(("cifar10", "cifar10-subset"), settings.env)
     row_count, seeds = count_training_rows(data, settings), settings.seed_range(full=3)
     step_count = steps or (QUICK_STEPS if settings.quick else STEPS)
-    lenet = TrainingSetup(data=data, model={"name": "lenet5"}, steps=step_count, batch=50, lr=0.05, momentum=0.9, evaluations=EVALUATIONS)
+    lenet = TrainingSetup(
+        data=data, model={"name": "lenet5"}, steps=step_count, batch=50, lr=0.05, momentum=0.9, evaluations=EVALUATIONS
+    )
     outcome = ExperimentOutcome(assumptions=list(COMMON_ASSUMPTIONS), simulated=list(SIMULATION_NOTES))
     outcome.setting = {
         "data": data,
@@ -36,11 +48,16 @@ def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOut
         "FL: a node's optimiser is reset each round, so momentum is the server's, on the mean of the nodes' steps (`server_optimizer: momentum`)."
     )
     if row_count < 50_000:
-        outcome.assumptions.append(f"{row_count:,} training images, the paper has 50,000: accuracies are lower for all columns.")
+        outcome.assumptions.append(
+            f"{row_count:,} training images, the paper has 50,000: accuracies are lower for all columns."
+        )
     byte_table = ByteTable("model", "method")
     compare_methods(outcome, settings, "LeNet5", lenet, PAPER["LeNet5"], seeds, row_count, byte_table)
     if not has_gpu():
-        outcome.rows += [TableRow(row="VGG16", column=column, paper=PAPER["VGG16"][column], unit="accuracy", note=NEEDS_GPU) for column in COLUMNS]
+        outcome.rows += [
+            TableRow(row="VGG16", column=column, paper=PAPER["VGG16"][column], unit="accuracy", note=NEEDS_GPU)
+            for column in COLUMNS
+        ]
         outcome.findings.append(f"VGG16 {NEEDS_GPU} (13 convolutions; a step takes seconds on a CPU).")
     else:
         vgg = TrainingSetup(

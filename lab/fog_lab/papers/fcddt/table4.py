@@ -10,7 +10,16 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, ResultTable, TableRow, format_verdict, mean_std
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    Plot,
+    PlotLine,
+    ResultTable,
+    TableRow,
+    format_verdict,
+    mean_std,
+)
 from fog_lab.papers.fcddt.mixed_traffic import HYPERPERIOD_S, LearningTraffic, Method, Network, TrafficResult, simulate
 
 PAPER: Final[dict[int, dict[Method, tuple[float, float]]]] = {
@@ -101,11 +110,16 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
     )
     columns = {(nodes, case.name): case for nodes in PAPER for case in traffic_cases(learning)}
     runs = {
-        (f"{nodes} FNs", name): partial(simulate, nodes, case.method, case.learning, network, samples=hyperperiod_count(settings, nodes))
+        (f"{nodes} FNs", name): partial(
+            simulate, nodes, case.method, case.learning, network, samples=hyperperiod_count(settings, nodes)
+        )
         for (nodes, name), case in columns.items()
     }
     results = settings.run_per_seed(runs, seeds, "1 Gbit/s")
-    means = {(nodes, name): _report_mean_cost(nodes, case, results[f"{nodes} FNs", name], outcome) for (nodes, name), case in columns.items()}
+    means = {
+        (nodes, name): _report_mean_cost(nodes, case, results[f"{nodes} FNs", name], outcome)
+        for (nodes, name), case in columns.items()
+    }
     decomposed = ["FCDDT", *(sync_column_name(replace(learning, sync_every=every)) for every in LONGER_SYNC_INTERVALS)]
     for name in decomposed:
         _report_ratios(outcome, means, name)
@@ -122,8 +136,14 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             x="fog nodes",
             y="us",
             lines=[
-                *(PlotLine(case.name, [(n, means[n, case.name].delay_us) for n in PAPER]) for case in traffic_cases(learning)),
-                *(PlotLine(f"{method}, paper", [(n, PAPER[n][method][0]) for n in PAPER], dashed=True) for method in COMPARED_METHODS),
+                *(
+                    PlotLine(case.name, [(n, means[n, case.name].delay_us) for n in PAPER])
+                    for case in traffic_cases(learning)
+                ),
+                *(
+                    PlotLine(f"{method}, paper", [(n, PAPER[n][method][0]) for n in PAPER], dashed=True)
+                    for method in COMPARED_METHODS
+                ),
             ],
         )
     ]
@@ -136,11 +156,17 @@ def hyperperiod_count(settings: ExperimentSettings, nodes: int) -> int:
     return cycle * ceil((60 if settings.quick else 100) * 18 / nodes / cycle)
 
 
-def _report_mean_cost(nodes: int, case: TrafficCase, results: list[TrafficResult], outcome: ExperimentOutcome) -> MeanCost:
+def _report_mean_cost(
+    nodes: int, case: TrafficCase, results: list[TrafficResult], outcome: ExperimentOutcome
+) -> MeanCost:
     paper = PAPER[nodes].get(case.method)
     delay, delay_std = mean_std([result.delay_us for result in results])
     load, load_std = mean_std([100 * result.load for result in results])
-    values, tensors, headers = case.learning.values_per_step(case.method), results[0].learning_bytes, results[0].header_bytes
+    values, tensors, headers = (
+        case.learning.values_per_step(case.method),
+        results[0].learning_bytes,
+        results[0].header_bytes,
+    )
     extra_json = {
         "sync_every": case.learning.sync_every,
         "values_per_fn_and_step": values,
@@ -151,10 +177,24 @@ def _report_mean_cost(nodes: int, case: TrafficCase, results: list[TrafficResult
     }
     name = f"{nodes} FNs"
     outcome.rows.append(
-        TableRow(row=name, column=case.name, paper=paper[0] if paper else None, ours=delay, std=delay_std, unit="us", extra_json=extra_json)
+        TableRow(
+            row=name,
+            column=case.name,
+            paper=paper[0] if paper else None,
+            ours=delay,
+            std=delay_std,
+            unit="us",
+            extra_json=extra_json,
+        )
     )
     bandwidth_row = TableRow(
-        row=name, column=f"{case.name} bandwidth", paper=paper[1] if paper else None, ours=load, std=load_std, unit="%", extra_json=extra_json
+        row=name,
+        column=f"{case.name} bandwidth",
+        paper=paper[1] if paper else None,
+        ours=load,
+        std=load_std,
+        unit="%",
+        extra_json=extra_json,
     )
     outcome.rows.append(bandwidth_row)
     return MeanCost(delay, load)
@@ -171,28 +211,51 @@ def _report_ratios(outcome: ExperimentOutcome, means: dict[tuple[int, str], Mean
                 paper_ratio = paper[numerator][index] / paper[denominator][index]  # type: ignore[index]
                 ours = means[nodes, numerator][index] / means[nodes, name][index]
                 if name != "FL" or fcddt == "FCDDT":  # CC/FL once
-                    outcome.rows.append(TableRow(row=f"{nodes} FNs", column=f"{numerator}/{name} {unit}", paper=paper_ratio, ours=ours, unit="ratio"))
+                    outcome.rows.append(
+                        TableRow(
+                            row=f"{nodes} FNs",
+                            column=f"{numerator}/{name} {unit}",
+                            paper=paper_ratio,
+                            ours=ours,
+                            unit="ratio",
+                        )
+                    )
                 cells.append(f"{ours:.2f} ({paper_ratio:.2f})")
         table_rows.append(cells)
-    columns = [f"{numerator}/{denominator} {unit}" for unit in ("delay", "bandwidth") for numerator, denominator in pairs]
+    columns = [
+        f"{numerator}/{denominator} {unit}" for unit in ("delay", "bandwidth") for numerator, denominator in pairs
+    ]
     outcome.tables.append(ResultTable(f"Ratios with {fcddt}, ours (paper's)", ["FNs", *columns], table_rows))
 
 
-def _report_order(outcome: ExperimentOutcome, means: dict[tuple[int, str], MeanCost], fcddt: str, scenario: str = "") -> None:
+def _report_order(
+    outcome: ExperimentOutcome, means: dict[tuple[int, str], MeanCost], fcddt: str, scenario: str = ""
+) -> None:
     for index, metric in enumerate(("delay", "bandwidth")):
-        violations = [str(n) for n in PAPER if not means[n, fcddt][index] < means[n, "FL"][index] < means[n, "CC"][index]]
+        violations = [
+            str(n) for n in PAPER if not means[n, fcddt][index] < means[n, "FL"][index] < means[n, "CC"][index]
+        ]
         evidence = f"wrong at {', '.join(violations)} FNs" if violations else "at every size"
-        outcome.findings.append(format_verdict(f"{scenario}order {fcddt} < FL < CC in {metric}, 4 to 18 FNs", not violations, evidence))
+        outcome.findings.append(
+            format_verdict(f"{scenario}order {fcddt} < FL < CC in {metric}, 4 to 18 FNs", not violations, evidence)
+        )
 
 
 def _report_added_delay(outcome: ExperimentOutcome, means: dict[tuple[int, str], MeanCost]) -> None:
-    added = {method: fmean(means[n, method].delay_us - means[n, "none"].delay_us for n in PAPER) for method in COMPARED_METHODS}
-    paper_added = {method: fmean(PAPER[n][method][0] for n in PAPER) - PAPER_WITHOUT_LEARNING[0] for method in COMPARED_METHODS}
+    added = {
+        method: fmean(means[n, method].delay_us - means[n, "none"].delay_us for n in PAPER)
+        for method in COMPARED_METHODS
+    }
+    paper_added = {
+        method: fmean(PAPER[n][method][0] for n in PAPER) - PAPER_WITHOUT_LEARNING[0] for method in COMPARED_METHODS
+    }
     baseline_delay_us = fmean(means[n, "none"].delay_us for n in PAPER)
     outcome.findings.append(
         f"Without learning traffic: {baseline_delay_us:.1f} us (paper {PAPER_WITHOUT_LEARNING[0]:g} us, {PAPER_WITHOUT_LEARNING[1]:g} %)."
     )
-    added_text = ", ".join(f"{method} +{added[method]:.1f} us (paper +{paper_added[method]:.1f})" for method in COMPARED_METHODS)
+    added_text = ", ".join(
+        f"{method} +{added[method]:.1f} us (paper +{paper_added[method]:.1f})" for method in COMPARED_METHODS
+    )
     outcome.findings.append(f"Delay that learning adds, mean over the sizes: {added_text}.")
 
 
@@ -201,9 +264,13 @@ def _report_delay_growth(outcome: ExperimentOutcome, means: dict[tuple[int, str]
     small, large = min(PAPER), max(PAPER)
     ours = {method: means[large, method].delay_us / means[small, method].delay_us - 1 for method in COMPARED_METHODS}
     paper_growth = {method: PAPER[large][method][0] / PAPER[small][method][0] - 1 for method in COMPARED_METHODS}
-    evidence = ", ".join(f"{method} {ours[method]:+.0%}, paper {paper_growth[method]:+.0%}" for method in COMPARED_METHODS)
+    evidence = ", ".join(
+        f"{method} {ours[method]:+.0%}, paper {paper_growth[method]:+.0%}" for method in COMPARED_METHODS
+    )
     claim = f"{scenario}: delays grow from {small} to {large} FNs at least half as much as the paper's"
-    outcome.findings.append(format_verdict(claim, all(ours[method] >= paper_growth[method] / 2 for method in COMPARED_METHODS), evidence))
+    outcome.findings.append(
+        format_verdict(claim, all(ours[method] >= paper_growth[method] / 2 for method in COMPARED_METHODS), evidence)
+    )
 
 
 def _report_bytes(outcome: ExperimentOutcome) -> None:
@@ -219,8 +286,17 @@ def _report_bytes(outcome: ExperimentOutcome) -> None:
             row.extra_json["mbit_s_measured"],
         )
         rows.append([row.row, row.column, *(f"{cell:,.0f}" for cell in cells[:3]), f"{cells[3]:.2f}"])
-        violations += [] if abs(tensors / row.extra_json["bytes_formula"] - 1) <= 0.05 else [f"{row.column} at {row.row}"]
-    columns = ("FNs", "method", "simulated", "of these headers and requests", "formula (tensors)", "Mbit/s of all traffic")
+        violations += (
+            [] if abs(tensors / row.extra_json["bytes_formula"] - 1) <= 0.05 else [f"{row.column} at {row.row}"]
+        )
+    columns = (
+        "FNs",
+        "method",
+        "simulated",
+        "of these headers and requests",
+        "formula (tensors)",
+        "Mbit/s of all traffic",
+    )
     outcome.tables.append(ResultTable("Bytes of learning per FN and step", columns, rows))
     outcome.findings.append(
         format_verdict(
@@ -236,15 +312,25 @@ def _report_order_region(outcome: ExperimentOutcome, settings: ExperimentSetting
     rows, seeds = [], range(1 if settings.quick else 2)
     for sync in SYNC_INTERVALS:
         for hidden in WIDTHS:
-            cells = ["yes" if LearningTraffic(batch=batch, hidden=hidden, sync_every=sync).has_paper_order() else "-" for batch in BATCHES]
+            cells = [
+                "yes" if LearningTraffic(batch=batch, hidden=hidden, sync_every=sync).has_paper_order() else "-"
+                for batch in BATCHES
+            ]
             low, high = batch_size_bounds(hidden, sync)
             rows.append([str(sync), str(hidden), *cells, f"{low:.0f} < B < {high:.0f}" if low < high else "nowhere"])
     columns = ["sync_every", "h", *(f"B={batch}" for batch in BATCHES), "bounds of B"]
-    outcome.tables.append(ResultTable("Where FCDDT < FL < CC in bytes per step (exact `cut_gradient`; any dtype, any number of FNs)", columns, rows))
+    outcome.tables.append(
+        ResultTable(
+            "Where FCDDT < FL < CC in bytes per step (exact `cut_gradient`; any dtype, any number of FNs)",
+            columns,
+            rows,
+        )
+    )
     points = [(200, 64, 1), (200, 64, 2), (100, 64, 2), (600, 64, 2), (600, 64, 5)]
     points += [] if settings.quick else [(200, 128, 2), (400, 128, 5), (400, 128, 10), (100, 32, 2), (50, 32, 2)]
     learnings = {
-        f"B={batch} h={hidden} sync_every={sync}": LearningTraffic(batch=batch, hidden=hidden, sync_every=sync) for batch, hidden, sync in points
+        f"B={batch} h={hidden} sync_every={sync}": LearningTraffic(batch=batch, hidden=hidden, sync_every=sync)
+        for batch, hidden, sync in points
     }
     runs = {
         (name, method): partial(simulate, 10, method, learning, network, samples=hyperperiod_count(settings, 10))
@@ -265,12 +351,25 @@ def _report_order_region(outcome: ExperimentOutcome, settings: ExperimentSetting
             ]
         )
         bytes_ratio = learning.values_per_step("FCDDT") / learning.values_per_step("FL")
-        mismatches += [] if delays_in_order == learning.has_paper_order() else [f"{name}, where FCDDT's bytes are {bytes_ratio:.2f} of FL's"]
-    columns = ["B", "h", "sync_every", *(f"{method} us" for method in COMPARED_METHODS), "order in delay", "order in bytes"]
+        mismatches += (
+            []
+            if delays_in_order == learning.has_paper_order()
+            else [f"{name}, where FCDDT's bytes are {bytes_ratio:.2f} of FL's"]
+        )
+    columns = [
+        "B",
+        "h",
+        "sync_every",
+        *(f"{method} us" for method in COMPARED_METHODS),
+        "order in delay",
+        "order in bytes",
+    ]
     outcome.tables.append(ResultTable("The same in simulated delay, 10 FNs", columns, simulated_rows))
     outcome.findings.append(
         format_verdict(
-            "the order in delay is the order in bytes at the points simulated", not mismatches, "; ".join(mismatches) or f"{len(points)} points"
+            "the order in delay is the order in bytes at the points simulated",
+            not mismatches,
+            "; ".join(mismatches) or f"{len(points)} points",
         )
     )
 
@@ -278,7 +377,9 @@ def _report_order_region(outcome: ExperimentOutcome, settings: ExperimentSetting
 def batch_size_bounds(hidden: int, sync_every: int) -> tuple[float, float]:
     """(lower, upper) bound of B: above the lower FL < CC, below the upper FCDDT < FL."""
     learning = LearningTraffic(hidden=hidden)
-    return 2 * learning.total_parameters / learning.inputs, (learning.total_parameters - learning.local_parameters / sync_every) / hidden
+    return 2 * learning.total_parameters / learning.inputs, (
+        learning.total_parameters - learning.local_parameters / sync_every
+    ) / hidden
 
 
 # -- at the paper's base load --------------------------------------------------------------
@@ -288,7 +389,9 @@ def report_base_load(outcome: ExperimentOutcome, settings: ExperimentSettings, s
     """Add the table on links that critical traffic alone fills as in the paper, once for each learning traffic of BASE_LOAD_TRAFFIC."""
     methods: tuple[Method, ...] = ("none", *COMPARED_METHODS)
     runs = {
-        (name, f"{nodes} FNs", method): partial(simulate, nodes, method, learning, BASE_LOAD_NETWORK, samples=hyperperiods)
+        (name, f"{nodes} FNs", method): partial(
+            simulate, nodes, method, learning, BASE_LOAD_NETWORK, samples=hyperperiods
+        )
         for name, learning in BASE_LOAD_TRAFFIC.items()
         for nodes in PAPER
         for method in methods
@@ -298,10 +401,16 @@ def report_base_load(outcome: ExperimentOutcome, settings: ExperimentSettings, s
     claim = f"{_format_link_rates(BASE_LOAD_NETWORK)} give the paper's base load of {PAPER_WITHOUT_LEARNING[1]:g} %, within one point"
     outcome.findings.append(format_verdict(claim, abs(base - PAPER_WITHOUT_LEARNING[1]) <= 1, f"{base:.1f} %"))
     for name in BASE_LOAD_TRAFFIC:
-        _report_base_load_table(outcome, f"base load, {name}", {n: {method: results[name, f"{n} FNs", method] for method in methods} for n in PAPER})
+        _report_base_load_table(
+            outcome,
+            f"base load, {name}",
+            {n: {method: results[name, f"{n} FNs", method] for method in methods} for n in PAPER},
+        )
 
 
-def _report_base_load_table(outcome: ExperimentOutcome, scenario: str, results: dict[int, dict[Method, list[TrafficResult]]]) -> None:
+def _report_base_load_table(
+    outcome: ExperimentOutcome, scenario: str, results: dict[int, dict[Method, list[TrafficResult]]]
+) -> None:
     means: dict[tuple[int, str], MeanCost] = {}
     lines = []
     for nodes, by_method in results.items():
@@ -314,15 +423,31 @@ def _report_base_load_table(outcome: ExperimentOutcome, scenario: str, results: 
             note = "overloaded" if any(result.busiest > 1 for result in each) else ""
             rates = {"access_bits_s": BASE_LOAD_NETWORK.access_bits_s, "trunk_bits_s": BASE_LOAD_NETWORK.trunk_bits_s}
             row = partial(TableRow, row=f"{nodes} FNs", note=note, extra_json=rates)
-            outcome.rows.append(row(column=f"{scenario}: {method}", paper=paper_us, ours=delay, std=delay_std, unit="us"))
-            outcome.rows.append(row(column=f"{scenario}: {method} bandwidth", paper=paper_load, ours=load, std=load_std, unit="%"))
+            outcome.rows.append(
+                row(column=f"{scenario}: {method}", paper=paper_us, ours=delay, std=delay_std, unit="us")
+            )
+            outcome.rows.append(
+                row(column=f"{scenario}: {method} bandwidth", paper=paper_load, ours=load, std=load_std, unit="%")
+            )
             lines[-1] += [f"{delay / 1000:.1f}{'*' if note else ''}", f"{load:.1f}"]
     busiest = max(result.busiest for by_method in results.values() for each in by_method.values() for result in each)
     title = f"At the paper's {scenario} ({_format_link_rates(BASE_LOAD_NETWORK)}): delay and offered load"
-    title += "; *: a link is overloaded, so the delay is that of the first hyperperiod and keeps growing" if busiest > 1 else ""
-    outcome.tables.append(ResultTable(title, ["FNs", *(f"{method} {unit}" for method in results[min(results)] for unit in ("ms", "%"))], lines))
+    title += (
+        "; *: a link is overloaded, so the delay is that of the first hyperperiod and keeps growing"
+        if busiest > 1
+        else ""
+    )
+    outcome.tables.append(
+        ResultTable(
+            title, ["FNs", *(f"{method} {unit}" for method in results[min(results)] for unit in ("ms", "%"))], lines
+        )
+    )
     outcome.findings.append(
-        format_verdict(f"{scenario}: every link carries its traffic", busiest <= 1, f"the busiest is offered {busiest:.0%} of its rate")
+        format_verdict(
+            f"{scenario}: every link carries its traffic",
+            busiest <= 1,
+            f"the busiest is offered {busiest:.0%} of its rate",
+        )
     )
     if busiest <= 1:
         _report_order(outcome, means, "FCDDT", f"{scenario}: ")

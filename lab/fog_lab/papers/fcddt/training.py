@@ -50,14 +50,25 @@ class TrainingSetup(Struct, frozen=True, kw_only=True):
         match column:
             case "FL":
                 method |= {"local_steps": 1}
-                if self.momentum:  # a trainer's optimiser begins anew each round, so the server applies momentum to the mean step
+                if (
+                    self.momentum
+                ):  # a trainer's optimiser begins anew each round, so the server applies momentum to the mean step
                     method |= {"server_optimizer": "momentum", "beta1": self.momentum}
             case "CC":
                 method |= {"round_steps": round_steps}
             case "FCDDT":
-                method |= {"cut": self.cut, "round_steps": round_steps, "sync_every": self.sync_every, "straggler_rate": self.straggler_rate}
+                method |= {
+                    "cut": self.cut,
+                    "round_steps": round_steps,
+                    "sync_every": self.sync_every,
+                    "straggler_rate": self.straggler_rate,
+                }
         rounds = self.steps // round_steps
-        evaluate_every = max(1, self.steps // self._longest_round_steps() // self.evaluations) * self._longest_round_steps() // round_steps
+        evaluate_every = (
+            max(1, self.steps // self._longest_round_steps() // self.evaluations)
+            * self._longest_round_steps()
+            // round_steps
+        )
         return {
             "name": f"paper-{column.lower()}",
             "method": method,
@@ -74,11 +85,16 @@ class TrainingSetup(Struct, frozen=True, kw_only=True):
         return 1 if column == "FL" else self._longest_round_steps()
 
     def _longest_round_steps(self) -> int:
-        return max((size for size in range(1, 51) if self.steps % size == 0 and size % self.sync_every == 0), default=self.steps)
+        return max(
+            (size for size in range(1, 51) if self.steps % size == 0 and size % self.sync_every == 0),
+            default=self.steps,
+        )
 
     def accuracy_curve(self, column: Column, run: FixedFleetResult) -> list[tuple[float, float]]:
         """(step, accuracy) of each rating."""
-        step_accuracies = ((self.steps_per_round(column) * record.round, record.numbers.get("accuracy")) for record in run.history)
+        step_accuracies = (
+            (self.steps_per_round(column) * record.round, record.numbers.get("accuracy")) for record in run.history
+        )
         return [(float(step), accuracy) for step, accuracy in step_accuracies if accuracy is not None]
 
     def setting(self, seeds: Sequence[int], nodes_key: str = "nodes") -> dict[str, Any]:
@@ -119,7 +135,12 @@ class StepBytes(Struct, frozen=True):
     """Bytes of tensors by the paper's formula."""
 
     def as_json(self) -> dict[str, float]:
-        return {"bytes_measured": self.measured, "bytes_of_tensors": self.tensors, "bytes_formula": self.formula, "bytes_paper": self.paper}
+        return {
+            "bytes_measured": self.measured,
+            "bytes_of_tensors": self.tensors,
+            "bytes_formula": self.formula,
+            "bytes_paper": self.paper,
+        }
 
 
 def bytes_per_step(setup: TrainingSetup, column: Column, run: FixedFleetResult, rows: int) -> StepBytes:
@@ -131,7 +152,12 @@ def bytes_per_step(setup: TrainingSetup, column: Column, run: FixedFleetResult, 
     tensors = (run.ideal_bytes + (p - 1) * run.ideal_cast_bytes) / setup.steps
     match column:
         case "FCDDT":
-            plan = Plan(cut=setup.cut, sync_every=setup.sync_every, round_steps=setup.sync_every, straggler_rate=setup.straggler_rate)
+            plan = Plan(
+                cut=setup.cut,
+                sync_every=setup.sync_every,
+                round_steps=setup.sync_every,
+                straggler_rate=setup.straggler_rate,
+            )
             awaited_nodes = plan.quorum_size(p)
             traffic = fcddt.traffic_per_step(spec, plan, batches[:awaited_nodes], FLOAT_BYTES)
             late_traffic = fcddt.traffic_per_step(
@@ -143,7 +169,10 @@ def bytes_per_step(setup: TrainingSetup, column: Column, run: FixedFleetResult, 
             traffic = fedavg.traffic_per_step(spec, p, 1, FLOAT_BYTES)
             formula, paper = traffic.up + traffic.down + p * traffic.broadcast, fedavg.paper_values_per_step(spec, p)
         case "CC":
-            formula, paper = centralized.traffic_per_step(spec, rows, setup.steps, 1).total, centralized.paper_values_per_step(spec, batches)
+            formula, paper = (
+                centralized.traffic_per_step(spec, rows, setup.steps, 1).total,
+                centralized.paper_values_per_step(spec, batches),
+            )
     return StepBytes(measured, tensors, formula, FLOAT_BYTES * paper)
 
 
@@ -170,7 +199,14 @@ class ByteTable:
         self.lines.append((name, step_bytes))
 
     def table(self) -> ResultTable:
-        columns = (*self.columns, "measured", "of these tensors", "formula of what is built", "measured / formula", "formula as the paper counts")
+        columns = (
+            *self.columns,
+            "measured",
+            "of these tensors",
+            "formula of what is built",
+            "measured / formula",
+            "formula as the paper counts",
+        )
         rows = [
             [
                 *name,
@@ -188,7 +224,9 @@ class ByteTable:
         worst = max(deviation, key=lambda name: abs(deviation[name]))
         headers = [step_bytes.measured / step_bytes.tensors - 1 for _, step_bytes in self.lines]
         evidence = f"worst: {worst} {deviation[worst]:+.1%}; headers, acknowledgements and repairs add {min(headers):.1%} to {max(headers):.1%}"
-        return format_verdict("the tensors that were sent are within 5 % of the formula", abs(deviation[worst]) <= 0.05, evidence)
+        return format_verdict(
+            "the tensors that were sent are within 5 % of the formula", abs(deviation[worst]) <= 0.05, evidence
+        )
 
 
 COMMON_ASSUMPTIONS: Final = [

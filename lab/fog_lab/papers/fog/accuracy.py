@@ -28,7 +28,11 @@ def accuracy_by_round(workload: Workload, schedule: ClusterSchedule, seed: int) 
     backend = open_torch_backend(job_from(spec, "the experiment's job"), devices)
     examples = [len(backend.rows.train(slot)) for slot in range(devices)]
     tasks = workload.tree_tasks(schedule.size)
-    clusters = {head.name: {task.name: task.slot for task in tasks if task.parent == head.name} for head in tasks if head.role == "aggregator"}
+    clusters = {
+        head.name: {task.name: task.slot for task in tasks if task.parent == head.name}
+        for head in tasks
+        if head.role == "aggregator"
+    }
 
     def train_slot(weights: Weights, round_number: int, slot: int) -> Weights:
         params = {"round": round_number, "slot": slot, "steps": spec["method"]["local_steps"]}
@@ -36,12 +40,21 @@ def accuracy_by_round(workload: Workload, schedule: ClusterSchedule, seed: int) 
         return update
 
     def mixing_weights(head: str, members: Iterable[str], round_number: int) -> dict[str, float]:
-        return _mixing_weights(ConsensusLeader(head, seed, "sample", convert(spec["method"]["consensus"], Consensus)), sorted(members), round_number)
+        return _mixing_weights(
+            ConsensusLeader(head, seed, "sample", convert(spec["method"]["consensus"], Consensus)),
+            sorted(members),
+            round_number,
+        )
 
     def run_cluster_rounds(weights: Weights, round_number: int, head: str) -> Weights:
         for cluster_round in range((round_number - 1) * schedule.period + 1, round_number * schedule.period + 1):
-            by_slot = {clusters[head][name]: share for name, share in mixing_weights(head, clusters[head], cluster_round).items()}
-            weights = _weighted_mean([(train_slot(weights, cluster_round, slot), share * examples[slot]) for slot, share in by_slot.items()])
+            by_slot = {
+                clusters[head][name]: share
+                for name, share in mixing_weights(head, clusters[head], cluster_round).items()
+            }
+            weights = _weighted_mean(
+                [(train_slot(weights, cluster_round, slot), share * examples[slot]) for slot, share in by_slot.items()]
+            )
         return weights
 
     cluster_examples = {head: sum(examples[slot] for slot in members.values()) for head, members in clusters.items()}
@@ -74,5 +87,10 @@ def _mixing_weights(agreement: ConsensusLeader, members: list[str], round_number
 def _weighted_mean(updates: list[tuple[Weights, float]]) -> Weights:
     coefficients = torch.tensor([coefficient for _, coefficient in updates])
     return Weights(
-        {name: torch.tensordot(coefficients / coefficients.sum(), torch.stack([each[name] for each, _ in updates]), 1) for name in updates[0][0]}
+        {
+            name: torch.tensordot(
+                coefficients / coefficients.sum(), torch.stack([each[name] for each, _ in updates]), 1
+            )
+            for name in updates[0][0]
+        }
     )

@@ -45,9 +45,15 @@ class CacheCase(Struct, frozen=True, kw_only=True):
 
 def run(settings: ExperimentSettings, case: CacheCase | None = None) -> ExperimentOutcome:
     """case: for tests."""
-    case, seeds = case or (CacheCase(rounds=(50,)) if settings.quick else CacheCase()), settings.seed_range(full=1, quick=1)
+    case, seeds = (
+        case or (CacheCase(rounds=(50,)) if settings.quick else CacheCase()),
+        settings.seed_range(full=1, quick=1),
+    )
     arms: dict[str, tuple[dict[str, Any], float]] = {"nothing is shared": (NON_IID_PARTITION, 0.0)}
-    arms |= {f"{shared_fraction:.0%} shared": (NON_IID_PARTITION, shared_fraction) for shared_fraction in case.shared_fractions}
+    arms |= {
+        f"{shared_fraction:.0%} shared": (NON_IID_PARTITION, shared_fraction)
+        for shared_fraction in case.shared_fractions
+    }
     arms["equal data"] = ({"kind": "iid"}, 0.0)
     outcome = ExperimentOutcome(
         setting={
@@ -71,7 +77,11 @@ def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Experime
     accuracies: dict[str, list[float]] = {}
     shared_mb: dict[str, float] = {}
     runs_by_arm = settings.run_per_seed(
-        {arm: partial(_simulate, case, partition, shared_fraction) for arm, (partition, shared_fraction) in arms.items()}, seeds
+        {
+            arm: partial(_simulate, case, partition, shared_fraction)
+            for arm, (partition, shared_fraction) in arms.items()
+        },
+        seeds,
     )
     for arm, (_, shared_fraction) in arms.items():
         runs = runs_by_arm[arm]
@@ -79,7 +89,13 @@ def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Experime
         for round_number, accuracy in zip(case.rounds, accuracies[arm], strict=True):
             values = [_accuracy(each, round_number) for each in runs]
             outcome.rows.append(
-                TableRow(row=arm, column=f"accuracy, round {round_number}", ours=accuracy, unit="accuracy", extra_json={"values": values})
+                TableRow(
+                    row=arm,
+                    column=f"accuracy, round {round_number}",
+                    ours=accuracy,
+                    unit="accuracy",
+                    extra_json={"values": values},
+                )
             )
         if shared_fraction:
             shared_mb[arm] = fmean(run.far["keeper"].total / 1e6 for run in runs)
@@ -90,7 +106,11 @@ def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Experime
         for arm, megabytes in shared_mb.items():
             gained = accuracies[arm][index] - no_sharing[index]
             evidence = f"{gained / gap:.0%} of {100 * gap:.2f} points, {100 * gained / megabytes:.3g} points per MB, {megabytes:.3g} MB"
-            outcome.findings.append(format_verdict(f"round {round_number}: {arm} closes half of the gap to equal data", gained >= gap / 2, evidence))
+            outcome.findings.append(
+                format_verdict(
+                    f"round {round_number}: {arm} closes half of the gap to equal data", gained >= gap / 2, evidence
+                )
+            )
     lines = [PlotLine(arm, list(zip(map(float, case.rounds), each, strict=True))) for arm, each in accuracies.items()]
     outcome.plots.append(Plot(name="accuracy", title="accuracy", x="round", y="accuracy", lines=lines))
     return outcome
@@ -103,5 +123,9 @@ def _simulate(case: CacheCase, partition: dict[str, Any], shared_fraction: float
 
 
 def _accuracy(run: FixedFleetResult, round_number: int) -> float:
-    accuracies = [record.numbers["accuracy"] for record in run.history if record.round <= round_number and "accuracy" in record.numbers]
+    accuracies = [
+        record.numbers["accuracy"]
+        for record in run.history
+        if record.round <= round_number and "accuracy" in record.numbers
+    ]
     return fmean(accuracies[-3:])

@@ -11,7 +11,14 @@ from typing import Any, Final
 import torch
 
 from fog_lab.papers.backend import open_backend
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, ResultTable, format_mean_interval, format_verdict, mean_row_with_interval
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    ResultTable,
+    format_mean_interval,
+    format_verdict,
+    mean_row_with_interval,
+)
 from fog_learning.core.backend import OpResult
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.core.source_contributions import GAIN_PREFIX, metrics_by_slot
@@ -25,7 +32,11 @@ NODES: Final = 8
 NOISE_PER_SLOT: Final = 0.1
 """Slot k has k times this share of its labels replaced by wrong ones."""
 SAMPLED, LEAVE_ONE_OUT, EXACT, RETRAINED = "sampled Shapley", "leave-one-out", "exact, by round", "exact, by retraining"
-CONTRIBUTION_SECTIONS: Final[dict[str, Any]] = {SAMPLED: "shapley", LEAVE_ONE_OUT: "leave_one_out", EXACT: {"permutations": 2**NODES}}
+CONTRIBUTION_SECTIONS: Final[dict[str, Any]] = {
+    SAMPLED: "shapley",
+    LEAVE_ONE_OUT: "leave_one_out",
+    EXACT: {"permutations": 2**NODES},
+}
 UNCHANGED, COPY, HONEST = "returns the weights unchanged", "sends a copy of another's update", "trains honestly"
 """What the last node does, among nodes with true labels."""
 PARTITIONS: Final = ("iid", "dirichlet", "shards")
@@ -33,7 +44,16 @@ PARTITIONS: Final = ("iid", "dirichlet", "shards")
 
 def _job(rounds: int, seed: int, **sections: Any) -> JobFile:
     model = {"name": "mlp", "hidden": [32]}
-    return job_from({"name": "worth", "method": {"name": "fedavg"}, "model": model, "train": {"rounds": rounds}, "seed": seed, **sections})
+    return job_from(
+        {
+            "name": "worth",
+            "method": {"name": "fedavg"},
+            "model": model,
+            "train": {"rounds": rounds},
+            "seed": seed,
+            **sections,
+        }
+    )
 
 
 class NoisyBackend(TorchBackend):
@@ -42,8 +62,13 @@ class NoisyBackend(TorchBackend):
             return super().run(op, task, inputs, params)
         slot, classes = int(params["slot"]), self.models.spec.classes
         labels, rng = self.rows.train(slot).y, torch.Generator().manual_seed(self.job.seed * NODES + slot)
-        true_labels, noisy_rows = labels.clone(), torch.randperm(len(labels), generator=rng)[: round(NOISE_PER_SLOT * slot * len(labels))]
-        labels[noisy_rows] = (true_labels[noisy_rows] + torch.randint(1, classes, noisy_rows.shape, generator=rng)) % classes
+        true_labels, noisy_rows = (
+            labels.clone(),
+            torch.randperm(len(labels), generator=rng)[: round(NOISE_PER_SLOT * slot * len(labels))],
+        )
+        labels[noisy_rows] = (
+            true_labels[noisy_rows] + torch.randint(1, classes, noisy_rows.shape, generator=rng)
+        ) % classes
         result = super().run(op, task, inputs, params)
         labels.copy_(true_labels)
         return result
@@ -68,7 +93,9 @@ class CopyBackend(TorchBackend):
 BACKENDS: Final = {HONEST: TorchBackend, UNCHANGED: UnchangedBackend, COPY: CopyBackend}
 
 
-def reported_gains(rule: str, rounds: int, seed: int, last_node: str | None = None, partition: str = "iid") -> list[float]:
+def reported_gains(
+    rule: str, rounds: int, seed: int, last_node: str | None = None, partition: str = "iid"
+) -> list[float]:
     """Return each slot's gain as the job's root computes it. last_node: a key of BACKENDS, in place of the label noise."""
     backend = partial(open_backend, kind=NoisyBackend if last_node is None else BACKENDS[last_node])
     job = _job(rounds, seed, contributions=CONTRIBUTION_SECTIONS[rule], data={"partition": {"kind": partition}})
@@ -86,8 +113,12 @@ def shapley_by_retraining(rounds: int, seed: int) -> list[float]:
         for round_number in range(1, rounds + 1) if slots else ():
             total: dict[str, Any] = {}
             for slot in sorted(slots):
-                update, metrics = backend.run("train", "", model, {"round": round_number, "slot": slot, "steps": StarSettings().nominal_steps})
-                total = backend.run("accumulate", "", {**total, "add": update["weights"]}, {"n": metrics["examples"]})[0]
+                update, metrics = backend.run(
+                    "train", "", model, {"round": round_number, "slot": slot, "steps": StarSettings().nominal_steps}
+                )
+                total = backend.run("accumulate", "", {**total, "add": update["weights"]}, {"n": metrics["examples"]})[
+                    0
+                ]
             model = backend.run("mean", "", total, {})[0]
         return -backend.run("evaluate", "", model, {})[1]["loss"]
 
@@ -109,11 +140,16 @@ def free_rider_table(settings: ExperimentSettings, rounds: int, seeds: Sequence[
     """Compare the last node's share with the others', for each partition of the data and each thing that the node may do."""
     cases = {
         (partition, last_node, rule): partial(reported_gains, rule, rounds, last_node=last_node, partition=partition)
-        for partition, last_node, rule in product(PARTITIONS[-1:] if settings.quick else PARTITIONS, BACKENDS, (SAMPLED, LEAVE_ONE_OUT))
+        for partition, last_node, rule in product(
+            PARTITIONS[-1:] if settings.quick else PARTITIONS, BACKENDS, (SAMPLED, LEAVE_ONE_OUT)
+        )
     }
     rows = []
     for case, runs in settings.run_per_seed(cases, seeds, "free riders").items():
-        last_node_shares, others = [percent_shares(gains)[-1] for gains in runs], [percent_shares(gains)[:-1] for gains in runs]
+        last_node_shares, others = (
+            [percent_shares(gains)[-1] for gains in runs],
+            [percent_shares(gains)[:-1] for gains in runs],
+        )
         negative = f"{sum(share < 0 for each in others for share in each)} of {(NODES - 1) * len(runs)}"
         rows.append(
             (
@@ -131,7 +167,9 @@ def free_rider_table(settings: ExperimentSettings, rounds: int, seeds: Sequence[
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
     seeds, rounds = settings.seed_range(full=5, quick=1), 2 if settings.quick else 15
     values = settings.run_per_seed(
-        {rule: partial(reported_gains, rule, rounds) for rule in CONTRIBUTION_SECTIONS} | {RETRAINED: partial(shapley_by_retraining, rounds)}, seeds
+        {rule: partial(reported_gains, rule, rounds) for rule in CONTRIBUTION_SECTIONS}
+        | {RETRAINED: partial(shapley_by_retraining, rounds)},
+        seeds,
     )
     findings = []
     for rule in (SAMPLED, LEAVE_ONE_OUT):
@@ -146,11 +184,17 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             )
         seeds_ranked_last = sum(each[-1] == min(each) for each in values[rule])
         findings.append(
-            format_verdict(f"{rule} puts the noisiest node last", seeds_ranked_last == len(seeds), f"{seeds_ranked_last} of {len(seeds)} seeds")
+            format_verdict(
+                f"{rule} puts the noisiest node last",
+                seeds_ranked_last == len(seeds),
+                f"{seeds_ranked_last} of {len(seeds)} seeds",
+            )
         )
     return ExperimentOutcome(
         rows=[
-            mean_row_with_interval(f"{NOISE_PER_SLOT * slot:.0%} wrong labels", rule, [each[slot] for each in seed_gains])
+            mean_row_with_interval(
+                f"{NOISE_PER_SLOT * slot:.0%} wrong labels", rule, [each[slot] for each in seed_gains]
+            )
             for slot in range(NODES)
             for rule, seed_gains in values.items()
         ],

@@ -62,7 +62,9 @@ class _RecordedTail(RadioTail):
     def joules_over_rounds(self, rounds: int, round_s: float) -> float:
         """Joules of promotions and tails of consecutive rounds, until the radio sleeps again."""
         tail, last_end = RadioTail(self.radio), 0.0
-        for start, end in sorted((start + k * round_s, end + k * round_s) for k in range(rounds) for start, end in self.on_air):
+        for start, end in sorted(
+            (start + k * round_s, end + k * round_s) for k in range(rounds) for start, end in self.on_air
+        ):
             tail.record_transfer(start, end)
             last_end = max(last_end, end)
         return tail.joules(last_end + self.radio.tail_s)
@@ -73,7 +75,9 @@ def build_fleet(workload: Workload, point: GridPoint, rounds: int, seed: int = 0
     wiring, size = point.wiring, point.schedule.size
     spec = workload.spec(point.schedule, rounds, seed)
     tasks = (
-        star_tasks(spec, workload.clusters * size) if wiring.shape == "star" else workload.tree_tasks(size, on_site=wiring.shape == "edge on site")
+        star_tasks(spec, workload.clusters * size)
+        if wiring.shape == "star"
+        else workload.tree_tasks(size, on_site=wiring.shape == "edge on site")
     )
 
     def links(task: FixedTask) -> tuple[LinkModel, LinkModel | None]:
@@ -90,12 +94,16 @@ def simulate_round_cost(workload: Workload, point: GridPoint) -> RoundCost:
     """Simulate the first round of seed 0."""
     fixed_fleet = build_fleet(workload, point, 1)
     devices = [node for name, node in fixed_fleet.nodes.items() if name.startswith("trainer")]
-    tails = {lane: _RecordedTail(lane.radio) for node in devices for lane in (node.port, node.port.local) if lane is not None}
+    tails = {
+        lane: _RecordedTail(lane.radio) for node in devices for lane in (node.port, node.port.local) if lane is not None
+    }
     for lane, tail in tails.items():
         lane.tail = tail
     run = fixed_fleet.run()
     seconds = run.history[0].closed_at
-    one_round_j, two_rounds_j = (sum(tail.joules_over_rounds(rounds, seconds) for tail in tails.values()) for rounds in (1, 2))
+    one_round_j, two_rounds_j = (
+        sum(tail.joules_over_rounds(rounds, seconds) for tail in tails.values()) for rounds in (1, 2)
+    )
     cloud, above_device, all_bytes = _traffic(point, run)
     return RoundCost(
         seconds=seconds,
@@ -116,9 +124,16 @@ def _traffic(point: GridPoint, run: FixedFleetResult) -> tuple[int, int, int]:
         return all_bytes, all_bytes, all_bytes
     edges = [name for name in run.far if name.startswith("aggregator")]
     # A frame between two edge nodes passes the interfaces of both.
-    in_site_bytes = sum(run.near[name].total if point.wiring.shape == "edge on site" else run.near[name].received for name in edges)
+    in_site_bytes = sum(
+        run.near[name].total if point.wiring.shape == "edge on site" else run.near[name].received for name in edges
+    )
     return run.far["server"].total, sum(run.far[name].total for name in edges) + in_site_bytes, all_bytes
 
 
 def _link(name: LinkName) -> LinkModel:
-    return LinkModel(up_bytes_s=RADIOS[name].send_bytes_s, down_bytes_s=RADIOS[name].receive_bytes_s, latency_s=LATENCY_S[name], radio=name)
+    return LinkModel(
+        up_bytes_s=RADIOS[name].send_bytes_s,
+        down_bytes_s=RADIOS[name].receive_bytes_s,
+        latency_s=LATENCY_S[name],
+        radio=name,
+    )

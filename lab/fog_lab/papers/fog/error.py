@@ -12,7 +12,13 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from fog_lab.papers.backend import open_backend
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, format_mean_interval, format_verdict, mean_row_with_interval
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    format_mean_interval,
+    format_verdict,
+    mean_row_with_interval,
+)
 from fog_lab.papers.fixed_fleet import FixedFleet, FixedTask
 from fog_learning.core.backend import OpResult
 from fog_learning.protocols.tree.messages import CONSENSUS_BOUND
@@ -65,47 +71,79 @@ class RingFleet(Struct, frozen=True, kw_only=True):
     def simulate(self, iterations: int | str, partition: str, uplink: str, seed: int) -> ConsensusRun:
         spec = {
             "name": "error",
-            "method": {"name": "fog", "mode": "d2d", "uplink": uplink, "consensus": {"graph": "ring", "turns": iterations}},
+            "method": {
+                "name": "fog",
+                "mode": "d2d",
+                "uplink": uplink,
+                "consensus": {"graph": "ring", "turns": iterations},
+            },
             "model": {"name": "mlp", "hidden": [64]},
             "data": {"name": "digits", "partition": {"kind": partition}},
             "train": {"rounds": self.rounds},
             "seed": seed,
         }
-        heads = [FixedTask(f"head-{index}", "aggregator", parent="server", site="hub") for index in range(self.clusters)]
+        heads = [
+            FixedTask(f"head-{index}", "aggregator", parent="server", site="hub") for index in range(self.clusters)
+        ]
         head_of_slot = [head.name for head in heads for _ in range(self.members)]
-        trainers = [FixedTask(f"trainer-{slot}", "trainer", slot, head, "thing", head) for slot, head in enumerate(head_of_slot)]
+        trainers = [
+            FixedTask(f"trainer-{slot}", "trainer", slot, head, "thing", head) for slot, head in enumerate(head_of_slot)
+        ]
         tasks, links = [FixedTask("server", "server", tier="cloud", site="cloud"), *heads, *trainers], PRESETS["fog"]
         fixed_fleet = FixedFleet(
-            spec, tasks, links=lambda task: (links.link or WIRED, links.d2d), backend=partial(open_backend, kind=ErrorMeasuringBackend), seed=seed
+            spec,
+            tasks,
+            links=lambda task: (links.link or WIRED, links.d2d),
+            backend=partial(open_backend, kind=ErrorMeasuringBackend),
+            seed=seed,
         )
         result = fixed_fleet.run()
-        ratios = [record.numbers[CONSENSUS_BOUND] / fixed_fleet.backend.errors[record.round] for record in result.history]
+        ratios = [
+            record.numbers[CONSENSUS_BOUND] / fixed_fleet.backend.errors[record.round] for record in result.history
+        ]
         return ConsensusRun(
-            fmean(record.numbers["accuracy"] for record in result.history[-5:]), result.sent["d2d"] / 1e6, result.history[-1].closed_at, ratios
+            fmean(record.numbers["accuracy"] for record in result.history[-5:]),
+            result.sent["d2d"] / 1e6,
+            result.history[-1].closed_at,
+            ratios,
         )
 
 
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
     seeds = settings.seed_range(full=5, quick=1)
-    fleet, grid = (RingFleet(members=4, rounds=4), FIXED_ITERATIONS[:4:3]) if settings.quick else (RingFleet(), FIXED_ITERATIONS)
-    cases: list[tuple[int | str, str, str]] = [(iterations, partition, "sample") for partition in PARTITIONS for iterations in (*grid, "auto")]
-    runs = settings.run_per_seed({case: partial(fleet.simulate, *case) for case in [*cases, (2, "shards", "diversity")]}, seeds)
+    fleet, grid = (
+        (RingFleet(members=4, rounds=4), FIXED_ITERATIONS[:4:3]) if settings.quick else (RingFleet(), FIXED_ITERATIONS)
+    )
+    cases: list[tuple[int | str, str, str]] = [
+        (iterations, partition, "sample") for partition in PARTITIONS for iterations in (*grid, "auto")
+    ]
+    runs = settings.run_per_seed(
+        {case: partial(fleet.simulate, *case) for case in [*cases, (2, "shards", "diversity")]}, seeds
+    )
     ratios = sorted(ratio for seed_runs in runs.values() for each in seed_runs for ratio in each.ratios)
     evidence = f"{len(ratios)} rounds; bound over error: least {ratios[0]:.2f}, median {ratios[len(ratios) // 2]:.2f}"
     findings = [format_verdict("the bound is never below the true error", ratios[0] >= 1.0, evidence)]
     for partition in PARTITIONS:
         findings += _verdicts(
-            partition, runs["auto", partition, "sample"], {iterations: runs[iterations, partition, "sample"] for iterations in grid}
+            partition,
+            runs["auto", partition, "sample"],
+            {iterations: runs[iterations, partition, "sample"] for iterations in grid},
         )
     return ExperimentOutcome(
         rows=[
-            mean_row_with_interval(f"{partition}, turns {iterations}, {uplink}", name, [getattr(each, name) for each in seed_runs])
+            mean_row_with_interval(
+                f"{partition}, turns {iterations}, {uplink}", name, [getattr(each, name) for each in seed_runs]
+            )
             for (iterations, partition, uplink), seed_runs in runs.items()
             for name in ("accuracy", "d2d_mb", "seconds")
         ],
         setting=asdict(fleet) | {"turns": list(grid), "seeds": list(seeds)},
-        assumptions=[f"Accuracy is the mean of the last five rounds. Means that differ by less than {ACCURACY_TOLERANCE:g} count as equal."],
-        simulated=["Training and consensus are real, and errors are exact. Time is modelled, with WiFi inside a ring and LTE to its head."],
+        assumptions=[
+            f"Accuracy is the mean of the last five rounds. Means that differ by less than {ACCURACY_TOLERANCE:g} count as equal."
+        ],
+        simulated=[
+            "Training and consensus are real, and errors are exact. Time is modelled, with WiFi inside a ring and LTE to its head."
+        ],
         findings=findings,
     )
 
@@ -114,12 +152,18 @@ def _verdicts(partition: str, auto: list[ConsensusRun], fixed: Mapping[int, list
     accuracy = {iterations: fmean(each.accuracy for each in seed_runs) for iterations, seed_runs in fixed.items()}
     best = max(accuracy, key=accuracy.__getitem__)
     fewest = min(iterations for iterations in fixed if accuracy[iterations] > accuracy[best] - ACCURACY_TOLERANCE)
-    for description, iterations in (("the most accurate fixed number", best), ("the smallest fixed number that is as accurate", fewest)):
+    for description, iterations in (
+        ("the most accurate fixed number", best),
+        ("the smallest fixed number that is as accurate", fewest),
+    ):
         pairs = list(zip(auto, fixed[iterations], strict=True))
-        gaps, byte_ratios = [ours.accuracy - other.accuracy for ours, other in pairs], [ours.d2d_mb / other.d2d_mb for ours, other in pairs]
-        evidence = (
-            f"{iterations} turns; difference in accuracy {format_mean_interval(gaps, 2)}, ratio of bytes {format_mean_interval(byte_ratios, 2)}"
+        gaps, byte_ratios = (
+            [ours.accuracy - other.accuracy for ours, other in pairs],
+            [ours.d2d_mb / other.d2d_mb for ours, other in pairs],
         )
+        evidence = f"{iterations} turns; difference in accuracy {format_mean_interval(gaps, 2)}, ratio of bytes {format_mean_interval(byte_ratios, 2)}"
         yield format_verdict(
-            f"{partition}: auto matches {description} with fewer D2D bytes", fmean(gaps) > -ACCURACY_TOLERANCE and fmean(byte_ratios) < 1, evidence
+            f"{partition}: auto matches {description} with fewer D2D bytes",
+            fmean(gaps) > -ACCURACY_TOLERANCE and fmean(byte_ratios) < 1,
+            evidence,
         )

@@ -10,7 +10,17 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.energy.hardware import BOARDS, RADIOS
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, ResultTable, TableRow, find_dataset, format_verdict, mean_std
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    Plot,
+    PlotLine,
+    ResultTable,
+    TableRow,
+    find_dataset,
+    format_verdict,
+    mean_std,
+)
 from fog_lab.papers.fog.accuracy import accuracy_by_round
 from fog_lab.papers.fog.costs import LATENCY_S, RoundCost, simulate_round_cost
 from fog_lab.papers.fog.grid import (
@@ -51,7 +61,9 @@ class GridResults(Struct, frozen=True):
 
     def savings_by_seed(self, point: GridPoint, reference: GridPoint) -> list[dict[str, float]]:
         """Fractions saved until the target, by seed and by key of TRAFFIC and ENERGY; empty if either point missed it."""
-        ours, theirs = ([self.costs[each].totals(rounds) for rounds in self.rounds_to_target(each)] for each in (point, reference))
+        ours, theirs = (
+            [self.costs[each].totals(rounds) for rounds in self.rounds_to_target(each)] for each in (point, reference)
+        )
         return [
             {f"{key}_saved": 1 - point_totals[key] / reference_totals[key] for key in point_totals}
             for point_totals, reference_totals in zip(ours, theirs, strict=False)
@@ -64,32 +76,52 @@ class GridResults(Struct, frozen=True):
 
 def meets_goal(saved: Mapping[str, float], energy_key: str = "energy_saved") -> bool:
     """Whether savings reach both parts of the goal. energy: key of the energy model."""
-    return bool(saved) and saved["above_device_saved"] >= PAPER_SAVINGS["above_device_saved"] and saved[energy_key] >= PAPER_SAVINGS["energy_saved"]
+    return (
+        bool(saved)
+        and saved["above_device_saved"] >= PAPER_SAVINGS["above_device_saved"]
+        and saved[energy_key] >= PAPER_SAVINGS["energy_saved"]
+    )
 
 
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
     if not settings.quick:
         find_dataset((FULL_WORKLOAD.data,), settings.env)
-    outcome = compare_with_stars(settings, QUICK_WORKLOAD if settings.quick else FULL_WORKLOAD, grid_points(settings.quick))
+    outcome = compare_with_stars(
+        settings, QUICK_WORKLOAD if settings.quick else FULL_WORKLOAD, grid_points(settings.quick)
+    )
     if settings.run_live is not None:
         report_live_runs(outcome, settings.log, settings.run_live)
     return outcome
 
 
-def compare_with_stars(settings: ExperimentSettings, workload: Workload, points: Sequence[GridPoint]) -> ExperimentOutcome:
+def compare_with_stars(
+    settings: ExperimentSettings, workload: Workload, points: Sequence[GridPoint]
+) -> ExperimentOutcome:
     """Run these points of fog learning and their stars, and report each."""
     seeds = settings.seed_range(full=3, quick=1)
-    all_points = list(dict.fromkeys([*points, *(star for point in points for star in (point.baseline, point.matched_star))]))
+    all_points = list(
+        dict.fromkeys([*points, *(star for point in points for star in (point.baseline, point.matched_star))])
+    )
     results = GridResults(
         workload.target,
-        settings.run_per_seed({point.schedule: partial(accuracy_by_round, workload, point.schedule) for point in all_points}, seeds, "accuracy"),
+        settings.run_per_seed(
+            {point.schedule: partial(accuracy_by_round, workload, point.schedule) for point in all_points},
+            seeds,
+            "accuracy",
+        ),
         settings.run_all({point: partial(simulate_round_cost, workload, point) for point in all_points}, "costs"),
     )
     return ExperimentOutcome(
-        setting={name: getattr(workload, name) for name in workload.__struct_fields__} | {"points": len(points), "seeds": list(seeds)},
+        setting={name: getattr(workload, name) for name in workload.__struct_fields__}
+        | {"points": len(points), "seeds": list(seeds)},
         rows=[row for point in points for row in _rows(results, point)],
-        tables=[table for wiring, group in _group_by_wiring(all_points).items() for table in _tables(results, wiring, group)],
-        findings=[*(_verdict(results, wiring, group) for wiring, group in _group_by_wiring(points).items()), _describe_limits(results, points)],
+        tables=[
+            table for wiring, group in _group_by_wiring(all_points).items() for table in _tables(results, wiring, group)
+        ],
+        findings=[
+            *(_verdict(results, wiring, group) for wiring, group in _group_by_wiring(points).items()),
+            _describe_limits(results, points),
+        ],
         plots=[_plot(results, points)],
         assumptions=_assumptions(),
         simulated=[
@@ -134,23 +166,46 @@ def _rows(results: GridResults, point: GridPoint) -> list[TableRow]:
     rows, note = [], "" if savings else f"accuracy {results.target:g} not reached"
     for key, paper in PAPER_SAVINGS.items():
         mean, std = mean_std([each[key] for each in savings]) if savings else (None, None)
-        rows.append(TableRow(row=str(point), column=key, paper=paper, ours=mean, std=std, unit="fraction", note=note, extra_json=extra_json))
+        rows.append(
+            TableRow(
+                row=str(point),
+                column=key,
+                paper=paper,
+                ours=mean,
+                std=std,
+                unit="fraction",
+                note=note,
+                extra_json=extra_json,
+            )
+        )
     return rows
 
 
 def _tables(results: GridResults, wiring: Wiring, points: Sequence[GridPoint]) -> list[ResultTable]:
     traffic, energy = [], []
     for point in points:
-        schedule, rounds, savings = point.schedule, results.rounds_to_target(point), results.savings_by_seed(point, point.baseline)
-        percent = dict.fromkeys(TRAFFIC_HEADINGS | ENERGY_HEADINGS, "-") | {key: f"{100 * value:.1f}" for key, value in _means(savings).items()}
+        schedule, rounds, savings = (
+            point.schedule,
+            results.rounds_to_target(point),
+            results.savings_by_seed(point, point.baseline),
+        )
+        percent = dict.fromkeys(TRAFFIC_HEADINGS | ENERGY_HEADINGS, "-") | {
+            key: f"{100 * value:.1f}" for key, value in _means(savings).items()
+        }
         point_cells = [str(schedule.size), str(schedule.iterations or "-"), str(schedule.period)]
-        goal = f"{'met' if meets_goal(_means(savings)) else 'no'} {sum(map(meets_goal, savings))}/{len(savings)}" if savings else "no"
+        goal = (
+            f"{'met' if meets_goal(_means(savings)) else 'no'} {sum(map(meets_goal, savings))}/{len(savings)}"
+            if savings
+            else "no"
+        )
         time = [f"{fmean(rounds):.1f}" if rounds else "missed", f"{results.costs[point].seconds:.2f}"]
         traffic.append([*point_cells, *time, *(percent[key] for key in TRAFFIC_HEADINGS)])
         energy.append([*point_cells, *(percent[key] for key in ENERGY_HEADINGS), goal])
     axes = ("size", "turns", "period")
     return [
-        ResultTable(f"{wiring}: time, and % of traffic saved", [*axes, "rounds", "s/round", *TRAFFIC_HEADINGS.values()], traffic),
+        ResultTable(
+            f"{wiring}: time, and % of traffic saved", [*axes, "rounds", "s/round", *TRAFFIC_HEADINGS.values()], traffic
+        ),
         ResultTable(f"{wiring}: % of device energy saved", [*axes, *ENERGY_HEADINGS.values(), "goal, seeds"], energy),
     ]
 
@@ -161,7 +216,8 @@ def _verdict(results: GridResults, wiring: Wiring, points: Sequence[GridPoint]) 
     return format_verdict(
         f"{wiring}: a point saves {goal}",
         bool(points_meeting_goal),
-        f"{len(points_meeting_goal)} of {len(points)} points" + (f": {'; '.join(points_meeting_goal)}" if points_meeting_goal else ""),
+        f"{len(points_meeting_goal)} of {len(points)} points"
+        + (f": {'; '.join(points_meeting_goal)}" if points_meeting_goal else ""),
     )
 
 
@@ -169,7 +225,9 @@ def _describe_limits(results: GridResults, points: Sequence[GridPoint]) -> str:
     """The paragraph on where the advantage ends."""
     saved = [results.mean_savings(point) for point in points]
     savings_vs_matched = [results.mean_savings(point, point.matched_star) for point in points]
-    by_model = ", ".join(f"{name} {sum(meets_goal(each, key) for each in saved)}" for key, name in ENERGY_HEADINGS.items())
+    by_model = ", ".join(
+        f"{name} {sum(meets_goal(each, key) for each in saved)}" for key, name in ENERGY_HEADINGS.items()
+    )
     time_ratios = [results.costs[point].seconds / results.costs[point.matched_star].seconds for point in points]
 
     def count_worse(savings: Sequence[Mapping[str, float]], key: str) -> int:
@@ -186,12 +244,21 @@ def _describe_limits(results: GridResults, points: Sequence[GridPoint]) -> str:
 def _plot(results: GridResults, points: Sequence[GridPoint]) -> Plot:
     lines = [
         PlotLine(
-            f"{wiring}: {ENERGY_HEADINGS[key]}", [(point.schedule.size, saved[key]) for point in group if (saved := results.mean_savings(point))]
+            f"{wiring}: {ENERGY_HEADINGS[key]}",
+            [(point.schedule.size, saved[key]) for point in group if (saved := results.mean_savings(point))],
         )
-        for wiring, group in _group_by_wiring(point for point in points if point.schedule.iterations == point.schedule.period == 1).items()
+        for wiring, group in _group_by_wiring(
+            point for point in points if point.schedule.iterations == point.schedule.period == 1
+        ).items()
         for key in ("energy_per_byte_saved", "energy_saved")
     ]
-    return Plot(name="energy", title="Device energy saved, one turn, period 1 (modelled)", x="devices in a cluster", y="fraction saved", lines=lines)
+    return Plot(
+        name="energy",
+        title="Device energy saved, one turn, period 1 (modelled)",
+        x="devices in a cluster",
+        y="fraction saved",
+        lines=lines,
+    )
 
 
 def _assumptions() -> list[str]:

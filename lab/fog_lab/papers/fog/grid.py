@@ -37,7 +37,9 @@ class ClusterSchedule(Struct, frozen=True):
     """Trainings of a device per round of the cloud. A cluster averages after each, a star only after the last."""
 
     def __str__(self) -> str:
-        return f"size {self.size}, " + (f"turns {self.iterations}, " if self.iterations else "") + f"period {self.period}"
+        return (
+            f"size {self.size}, " + (f"turns {self.iterations}, " if self.iterations else "") + f"period {self.period}"
+        )
 
 
 class Wiring(Struct, frozen=True):
@@ -48,7 +50,9 @@ class Wiring(Struct, frozen=True):
     """Inside a cluster; in a star, from a device to the cloud."""
 
     def __str__(self) -> str:
-        return f"star over {LINK_TITLES[self.link]}" if self.shape == "star" else f"{LINK_TITLES[self.link]}, {self.shape}"
+        return (
+            f"star over {LINK_TITLES[self.link]}" if self.shape == "star" else f"{LINK_TITLES[self.link]}, {self.shape}"
+        )
 
 
 class GridPoint(Struct, frozen=True):
@@ -70,13 +74,21 @@ class GridPoint(Struct, frozen=True):
         return GridPoint(Wiring("star", link), ClusterSchedule(self.schedule.size, 0, self.schedule.period))
 
 
-TREE_WIRINGS: Final = (*(Wiring("edge behind LTE", link) for link in LINK_TITLES), Wiring("edge on site", "wifi"), Wiring("edge on site", "lan"))
+TREE_WIRINGS: Final = (
+    *(Wiring("edge behind LTE", link) for link in LINK_TITLES),
+    Wiring("edge on site", "wifi"),
+    Wiring("edge on site", "lan"),
+)
 
 
 def grid_points(quick: bool) -> list[GridPoint]:
     """The points of fog learning. quick: one turn, and periods above 1 for the smallest clusters only."""
     schedules = [ClusterSchedule(*each) for each in product(CLUSTER_SIZES, CONSENSUS_ITERATIONS, PERIODS)]
-    chosen = [each for each in schedules if not quick or (each.iterations == 1 and (each.period == 1 or each.size == CLUSTER_SIZES[0]))]
+    chosen = [
+        each
+        for each in schedules
+        if not quick or (each.iterations == 1 and (each.period == 1 or each.size == CLUSTER_SIZES[0]))
+    ]
     return [GridPoint(wiring, schedule) for wiring in TREE_WIRINGS for schedule in chosen]
 
 
@@ -100,13 +112,24 @@ class Workload(Struct, frozen=True, kw_only=True):
     def spec(self, schedule: ClusterSchedule, rounds: int, seed: int) -> dict[str, Any]:
         """The job file."""
         star = {"name": "fedavg", "local_steps": self.local_steps * schedule.period}
-        fog = {"name": "fog", "mode": "d2d", "uplink": "sample", "downlink": "relay", "local_steps": self.local_steps, "period": schedule.period}
+        fog = {
+            "name": "fog",
+            "mode": "d2d",
+            "uplink": "sample",
+            "downlink": "relay",
+            "local_steps": self.local_steps,
+            "period": schedule.period,
+        }
         method = {**fog, "consensus": {**GRAPH, "turns": schedule.iterations}} if schedule.iterations else star
         return {
             "name": f"paper-{method['name']}",
             "method": method,
             "model": {"name": "mlp", "hidden": [self.hidden]},
-            "data": {"name": self.data, "partition": {"kind": "shards", "shards_per_node": 2}, "test_limit": self.test_limit},
+            "data": {
+                "name": self.data,
+                "partition": {"kind": "shards", "shards_per_node": 2},
+                "test_limit": self.test_limit,
+            },
             "train": {"rounds": rounds, "batch_size": self.batch, "lr": self.lr},
             "seed": seed,
         }
@@ -117,7 +140,10 @@ class Workload(Struct, frozen=True, kw_only=True):
         for cluster in range(self.clusters):
             head, site = f"aggregator-{cluster}", f"cluster-{cluster}"
             tasks.append(FixedTask(head, "aggregator", parent="server", tier="fog", site=site if on_site else "edge"))
-            tasks += [FixedTask(f"trainer-{slot}", "trainer", slot, head, "thing", site) for slot in range(cluster * size, (cluster + 1) * size)]
+            tasks += [
+                FixedTask(f"trainer-{slot}", "trainer", slot, head, "thing", site)
+                for slot in range(cluster * size, (cluster + 1) * size)
+            ]
         return tasks
 
 

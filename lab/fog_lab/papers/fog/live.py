@@ -14,7 +14,9 @@ ROUNDS: Final = 20
 
 
 def report_live_runs(
-    outcome: ExperimentOutcome, log: Callable[[str], None], run_on_fleet: Callable[[dict[str, Any], int, int], dict[str, Any]]
+    outcome: ExperimentOutcome,
+    log: Callable[[str], None],
+    run_on_fleet: Callable[[dict[str, Any], int, int], dict[str, Any]],
 ) -> None:
     """Run fedavg and fog on agents and brokers of this machine; add rows with the bytes of the jobs' status, and findings."""
     name = f"live: {LIVE_WORKLOAD.clusters} sites of {CLUSTER_SIZE}"
@@ -22,7 +24,10 @@ def report_live_runs(
     statuses: dict[str, dict[str, Any]] = {}
     for method, iterations in (("fedavg", 0), ("fog", 1)):
         log(f"{name}: {method}")
-        spec = {**LIVE_WORKLOAD.spec(ClusterSchedule(CLUSTER_SIZE, iterations, 1), ROUNDS, 0), "nodes": {"select": {"tier": ["edge"]}}}
+        spec = {
+            **LIVE_WORKLOAD.spec(ClusterSchedule(CLUSTER_SIZE, iterations, 1), ROUNDS, 0),
+            "nodes": {"select": {"tier": ["edge"]}},
+        }
         statuses[method] = status = run_on_fleet(spec, devices, LIVE_WORKLOAD.clusters)
         sent_bytes, rounds = status["bytes"], status["round"]
         traffic = {
@@ -30,19 +35,41 @@ def report_live_runs(
             "d2d": sent_bytes["d2d"],
             "through the cloud's broker": _cloud_broker_bytes(status),
         }
-        rows = [TableRow(row=name, column=f"{method} {label}", ours=count / rounds, unit="B per round") for label, count in traffic.items()]
-        outcome.rows += [*rows, TableRow(row=name, column=f"{method} accuracy", ours=status["metrics"]["accuracy"], unit="fraction")]
+        rows = [
+            TableRow(row=name, column=f"{method} {label}", ours=count / rounds, unit="B per round")
+            for label, count in traffic.items()
+        ]
+        outcome.rows += [
+            *rows,
+            TableRow(row=name, column=f"{method} accuracy", ours=status["metrics"]["accuracy"], unit="fraction"),
+        ]
     ours = {row.column: row.ours for row in outcome.rows if row.row == name and row.ours is not None}
     extra_json = {"live": True, "cluster_size": CLUSTER_SIZE, "devices": devices}
-    saving, gap = 1 - ours["fog between layers"] / ours["fedavg between layers"], ours["fedavg accuracy"] - ours["fog accuracy"]
+    saving, gap = (
+        1 - ours["fog between layers"] / ours["fedavg between layers"],
+        ours["fedavg accuracy"] - ours["fog accuracy"],
+    )
     outcome.rows.append(
-        TableRow(row=name, column="between_layers_saved", ours=saving, unit="fraction", extra_json=extra_json, note="a broadcast counted once")
+        TableRow(
+            row=name,
+            column="between_layers_saved",
+            ours=saving,
+            unit="fraction",
+            extra_json=extra_json,
+            note="a broadcast counted once",
+        )
     )
     outcome.rows.append(TableRow(row=name, column="accuracy_gap", ours=gap, unit="fraction", extra_json=extra_json))
     stray_bytes = sum(status["stray_bytes"] for status in statuses.values())
-    outcome.findings.append(format_verdict("live: no byte of a site's own traffic at another broker", stray_bytes == 0, f"{stray_bytes} B"))
     outcome.findings.append(
-        format_verdict("live: fog sends less between layers than fedavg", saving > 0, f"{saving:.0%} less, gap in accuracy {gap:+.3f}")
+        format_verdict("live: no byte of a site's own traffic at another broker", stray_bytes == 0, f"{stray_bytes} B")
+    )
+    outcome.findings.append(
+        format_verdict(
+            "live: fog sends less between layers than fedavg",
+            saving > 0,
+            f"{saving:.0%} less, gap in accuracy {gap:+.3f}",
+        )
     )
     outcome.simulated.append(
         f"{name}: not simulated: agents, workers and brokers of this machine, real torch; after {ROUNDS} rounds. between layers: payloads of the "

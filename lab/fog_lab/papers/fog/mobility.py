@@ -14,7 +14,15 @@ from msgspec.structs import asdict, replace
 from fog_common.errors import ConfigError, JobFailed
 from fog_lab.campaigns import chaos
 from fog_lab.papers.backend import open_backend
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, format_verdict, mean_row_with_interval, verdict_above
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    Plot,
+    PlotLine,
+    format_verdict,
+    mean_row_with_interval,
+    verdict_above,
+)
 from fog_sim.links import PRESETS, CellModel, Fleet, MobilityModel
 from fog_sim.world import Simulation
 
@@ -54,18 +62,32 @@ class MobileFleet(Struct, frozen=True, kw_only=True):
         if (status := world.run(world.submit(spec), 1e5))["state"] != "finished":
             raise JobFailed(status["line"])
         history = status["history"]
-        uplink = sum(node.port.sent_bytes + node.port.received_bytes for name, node in world.nodes.items() if name != "cloud-1")
-        values = (history[-1]["accuracy"], history[-1]["wall_s"], status["energy_j"]["value"], uplink / 1e6, len(trees) - 1)
-        return dict(zip(METRICS, values, strict=True)) | {"missing": sum(self.nodes - record["slots"] for record in history)}
+        uplink = sum(
+            node.port.sent_bytes + node.port.received_bytes for name, node in world.nodes.items() if name != "cloud-1"
+        )
+        values = (
+            history[-1]["accuracy"],
+            history[-1]["wall_s"],
+            status["energy_j"]["value"],
+            uplink / 1e6,
+            len(trees) - 1,
+        )
+        return dict(zip(METRICS, values, strict=True)) | {
+            "missing": sum(self.nodes - record["slots"] for record in history)
+        }
 
     def links(self, speed: float) -> Fleet:
-        return replace(PRESETS["mobile"], cell=CellModel(radius_m=self.radius_m, speed_m_s=speed, bandwidth_hz=self.bandwidth_hz))
+        return replace(
+            PRESETS["mobile"], cell=CellModel(radius_m=self.radius_m, speed_m_s=speed, bandwidth_hz=self.bandwidth_hz)
+        )
 
 
 def run_fault_campaign(count: int, seed: int) -> tuple[list[str], int]:
     """Return the first violation of each schedule that has any, and the changes of trees."""
     results = chaos.campaign(seed * count, count, scenarios=chaos.MOBILE)
-    return [f"{each.scenario} {each.seed}: {each.violations[0]}" for each in results if each.violations], sum(each.new_trees for each in results)
+    return [f"{each.scenario} {each.seed}: {each.violations[0]}" for each in results if each.violations], sum(
+        each.new_trees for each in results
+    )
 
 
 TRACES: Final = {
@@ -81,9 +103,11 @@ def check_trace(rows: str, seed: int) -> str:
     with TemporaryDirectory() as folder:
         (trace := Path(folder, "trace.csv")).write_text(f"time_s,node,x_m,y_m\n{rows}", encoding="utf-8")
         try:
-            missing = fleet.simulate(REFORMED_CLUSTERS, replace(fleet.links(0.0), mobility=MobilityModel(range_m=100.0, trace=str(trace))), seed)[
-                "missing"
-            ]
+            missing = fleet.simulate(
+                REFORMED_CLUSTERS,
+                replace(fleet.links(0.0), mobility=MobilityModel(range_m=100.0, trace=str(trace))),
+                seed,
+            )["missing"]
         except ConfigError as error:
             return str(error).replace(str(trace), trace.name)
     return f"{missing:g} updates are missing" if missing else ""
@@ -91,12 +115,24 @@ def check_trace(rows: str, seed: int) -> str:
 
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
     seeds = settings.seed_range(full=5, quick=1)
-    fleet, speeds, count = (MobileFleet(nodes=6, rounds=8), SPEEDS[::3], 6) if settings.quick else (MobileFleet(), SPEEDS, 100)
-    runs = settings.run_per_seed(
-        {(speed, topology): partial(fleet.simulate, topology, fleet.links(speed)) for speed in speeds for topology in JOBS}, seeds, "by speed"
+    fleet, speeds, count = (
+        (MobileFleet(nodes=6, rounds=8), SPEEDS[::3], 6) if settings.quick else (MobileFleet(), SPEEDS, 100)
     )
-    campaigns = settings.run_per_seed({"faults": partial(run_fault_campaign, count)}, seeds, "fault schedules")["faults"]
-    trace_problems = settings.run_per_seed({name: partial(check_trace, rows) for name, rows in TRACES.items()}, seeds, "traces")
+    runs = settings.run_per_seed(
+        {
+            (speed, topology): partial(fleet.simulate, topology, fleet.links(speed))
+            for speed in speeds
+            for topology in JOBS
+        },
+        seeds,
+        "by speed",
+    )
+    campaigns = settings.run_per_seed({"faults": partial(run_fault_campaign, count)}, seeds, "fault schedules")[
+        "faults"
+    ]
+    trace_problems = settings.run_per_seed(
+        {name: partial(check_trace, rows) for name, rows in TRACES.items()}, seeds, "traces"
+    )
     violations, missing = (
         [text for texts, _ in campaigns for text in texts],
         sum(each["missing"] for seed_runs in runs.values() for each in seed_runs),
@@ -118,7 +154,10 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
                 title=metric,
                 x="m/s",
                 y=metric,
-                lines=[PlotLine(topology, [(speed, fmean(metric_by_seed(speed, topology, metric))) for speed in speeds]) for topology in JOBS],
+                lines=[
+                    PlotLine(topology, [(speed, fmean(metric_by_seed(speed, topology, metric))) for speed in speeds])
+                    for topology in JOBS
+                ],
             )
             for metric in METRICS[1:3]
         ],
@@ -127,10 +166,16 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             "Nodes move by random waypoints through one cell, and have WiFi to those within 100 m. A member out of range reaches its head over the cell.",
             "Both trees begin as the one with the fewest uplink bytes. Joules are those of computing and transfers, without idle power.",
         ],
-        simulated=["Training, agents and coordinator are real. Time, links and energy are modelled; direct links do not disturb each other."],
+        simulated=[
+            "Training, agents and coordinator are real. Time, links and energy are modelled; direct links do not disturb each other."
+        ],
         findings=[
             format_verdict("without faults every round has every update", not missing, f"{missing:g} missing"),
-            format_verdict("under faults no update is lost or counted twice", not violations, "; ".join([schedules, *violations[:3]])),
+            format_verdict(
+                "under faults no update is lost or counted twice",
+                not violations,
+                "; ".join([schedules, *violations[:3]]),
+            ),
             *(
                 verdict_above(
                     f"at {speed:g} m/s re-forming saves energy against {topology}",

@@ -16,7 +16,13 @@ from fog_common.wire.facts import Link, NodeFacts
 from fog_coordinator.planning.training_cost import objective_value
 from fog_coordinator.planning.tree_cost import TreeCosts, round_work
 from fog_coordinator.planning.tree_search import TreeSearch
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, format_mean_interval, format_verdict, mean_row_with_interval
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    format_mean_interval,
+    format_verdict,
+    mean_row_with_interval,
+)
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import PlacementSection
 from fog_learning.protocols.tree.mode_choice import LinkCosts
@@ -28,14 +34,24 @@ CLOUD: Final = NodeProfile("cloud-1", NodeFacts(tier="cloud", site="cloud", rtt_
 
 
 def _tree_costs(node_profiles: Sequence[NodeProfile], roster: Sequence[str], hidden: int) -> TreeCosts:
-    job = job_from({"name": "trees", "method": {"name": "fog"}, "model": {"name": "mlp", "hidden": [hidden]}, "data": {"name": "mnist"}})
+    job = job_from(
+        {
+            "name": "trees",
+            "method": {"name": "fog"},
+            "model": {"name": "mlp", "hidden": [hidden]},
+            "data": {"name": "mnist"},
+        }
+    )
     return TreeCosts(round_work(job, len(roster))[0], node_profiles, roster, LinkCosts())
 
 
 def cost_ratios(fleet_index: int, max_nodes: int, seed: int) -> tuple[float, float]:
     """Return the prices of the found tree and of the best star, each over that of the best tree. most: nodes of a fleet, the cloud included."""
     rng = Random(f"trees/{seed}/{fleet_index}")
-    names, sites = [f"node-{index}" for index in range(3 + fleet_index % (max_nodes - 3))], rng.choice([["home"], ["a", "b"], ["a", "b", "c"]])
+    names, sites = (
+        [f"node-{index}" for index in range(3 + fleet_index % (max_nodes - 3))],
+        rng.choice([["home"], ["a", "b"], ["a", "b", "c"]]),
+    )
     density, links = rng.choice([0.0, 0.3, 0.6]), {name: dict[str, Link]() for name in names}
     for one, other in combinations(names, 2):
         if rng.random() < density:
@@ -44,15 +60,32 @@ def cost_ratios(fleet_index: int, max_nodes: int, seed: int) -> tuple[float, flo
     def draw_facts(name: str) -> NodeFacts:
         rate, byte_j = 10 ** rng.uniform(4.5, 7), rng.choice([LTE, WIFI]).end_to_end_j_per_byte / 2
         site, flops = rng.choice(sites), 10 ** rng.uniform(9, 10)
-        return NodeFacts(tier="edge", site=site, flops=flops, rtt_s=rng.uniform(0.005, 0.1), bandwidth_bytes_s=rate, byte_j=byte_j, links=links[name])
+        return NodeFacts(
+            tier="edge",
+            site=site,
+            flops=flops,
+            rtt_s=rng.uniform(0.005, 0.1),
+            bandwidth_bytes_s=rate,
+            byte_j=byte_j,
+            links=links[name],
+        )
 
-    costs = _tree_costs([CLOUD, *(NodeProfile(name, draw_facts(name)) for name in names)], names[rng.randrange(2) :], rng.choice([16, 128, 1024]))
-    roots, heads = [CLOUD.node, *(name for name in names if rng.random() < 0.3)], [name for name in names if rng.random() < 0.8]
+    costs = _tree_costs(
+        [CLOUD, *(NodeProfile(name, draw_facts(name)) for name in names)],
+        names[rng.randrange(2) :],
+        rng.choice([16, 128, 1024]),
+    )
+    roots, heads = (
+        [CLOUD.node, *(name for name in names if rng.random() < 0.3)],
+        [name for name in names if rng.random() < 0.8],
+    )
     rules = PlacementSection(objective=OBJECTIVES[fleet_index % len(OBJECTIVES)])
     search = TreeSearch(costs, rules, roots, heads)
 
     def cheapest(trees: Iterable[dict[str, str]]) -> float:
-        return min(objective_value(costs.cost(tree)[0], rules) for tree in map(costs.pruned_tree, trees) if tree is not None)
+        return min(
+            objective_value(costs.cost(tree)[0], rules) for tree in map(costs.pruned_tree, trees) if tree is not None
+        )
 
     choices = ([[""] if name == root else sorted({root, *heads} - {name}) for name in costs.profiles] for root in roots)
     best = cheapest(dict(zip(costs.profiles, parents, strict=True)) for each in choices for parents in product(*each))
@@ -76,8 +109,12 @@ def check_planted_groups(fleet_index: int, seed: int) -> tuple[bool, bool]:
     for one, other in combinations(groups, 2):
         if (same_group := groups[one] == groups[other]) or rng.random() < 0.1:
             links[one][other] = links[other][one] = Link(0.004, rng.uniform(0.7, 1.3) * (2e7 if same_group else 2e5))
-    lte = NodeFacts(tier="edge", site="home", rtt_s=0.08, bandwidth_bytes_s=LTE.send_bytes_s, byte_j=LTE.end_to_end_j_per_byte / 2)
-    costs = _tree_costs([CLOUD, *(NodeProfile(name, replace(lte, links=links[name])) for name in groups)], list(groups), 128)
+    lte = NodeFacts(
+        tier="edge", site="home", rtt_s=0.08, bandwidth_bytes_s=LTE.send_bytes_s, byte_j=LTE.end_to_end_j_per_byte / 2
+    )
+    costs = _tree_costs(
+        [CLOUD, *(NodeProfile(name, replace(lte, links=links[name])) for name in groups)], list(groups), 128
+    )
     branch: dict[str, str] = {}
     for name, head in TreeSearch(costs, PlacementSection(objective="energy"), [CLOUD.node], groups).best_tree().items():
         if head:
@@ -87,31 +124,53 @@ def check_planted_groups(fleet_index: int, seed: int) -> tuple[bool, bool]:
 
 
 def planted_group_recovery(fleets: int, seed: int) -> list[float]:
-    return [fmean(column) for column in zip(*(check_planted_groups(fleet_index, seed) for fleet_index in range(fleets)), strict=True)]
+    return [
+        fmean(column)
+        for column in zip(*(check_planted_groups(fleet_index, seed) for fleet_index in range(fleets)), strict=True)
+    ]
 
 
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
-    seeds, (fleets, max_nodes, planted) = settings.seed_range(full=5, quick=1), (12, 5, 2) if settings.quick else (100, 7, 20)
-    ratios = settings.run_per_seed({"fleets": partial(cost_ratios_of_fleets, fleets, max_nodes)}, seeds, "brute force")["fleets"]
-    shares = settings.run_per_seed({"groups": partial(planted_group_recovery, planted)}, seeds, "planted groups")["groups"]
+    seeds, (fleets, max_nodes, planted) = (
+        settings.seed_range(full=5, quick=1),
+        (12, 5, 2) if settings.quick else (100, 7, 20),
+    )
+    ratios = settings.run_per_seed({"fleets": partial(cost_ratios_of_fleets, fleets, max_nodes)}, seeds, "brute force")[
+        "fleets"
+    ]
+    shares = settings.run_per_seed({"groups": partial(planted_group_recovery, planted)}, seeds, "planted groups")[
+        "groups"
+    ]
     unmixed, recovered = ([each[column] for each in shares] for column in (0, 1))
     worst = [max(ours for ours, _ in each) for each in ratios]
     fleets_within_limit = sum(ours <= MAX_COST_RATIO for each in ratios for ours, _ in each)
     return ExperimentOutcome(
         rows=[
             mean_row_with_interval("price over the best tree's", "worst fleet", worst),
-            mean_row_with_interval("price over the best tree's", "mean", [fmean(ours for ours, _ in each) for each in ratios]),
             mean_row_with_interval(
-                "share of fleets within 10 %", "best star", [fmean(star <= MAX_COST_RATIO for _, star in each) for each in ratios]
+                "price over the best tree's", "mean", [fmean(ours for ours, _ in each) for each in ratios]
+            ),
+            mean_row_with_interval(
+                "share of fleets within 10 %",
+                "best star",
+                [fmean(star <= MAX_COST_RATIO for _, star in each) for each in ratios],
             ),
             mean_row_with_interval("share of fleets", "planted groups found", recovered),
         ],
-        setting={"fleets": fleets, "most_nodes": max_nodes, "planted_fleets": planted, "objectives": list(OBJECTIVES), "seeds": list(seeds)},
+        setting={
+            "fleets": fleets,
+            "most_nodes": max_nodes,
+            "planted_fleets": planted,
+            "objectives": list(OBJECTIVES),
+            "seeds": list(seeds),
+        },
         assumptions=[
             "Rates, latencies, speeds, sites, direct links, model sizes and the rights to head or be the root are drawn at random.",
             "Planted groups have links of 20 MB/s inside and a few of 0.2 MB/s between them. All nodes have LTE, and the objective is energy.",
         ],
-        simulated=["Nothing trains. All prices are the planner's own, so this tests the search and not the cost model."],
+        simulated=[
+            "Nothing trains. All prices are the planner's own, so this tests the search and not the cost model."
+        ],
         findings=[
             format_verdict(
                 "every tree is within 10 % of the best",
@@ -119,8 +178,14 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
                 f"{fleets_within_limit} of {fleets * len(seeds)} fleets; the worst costs {max(worst):.3f} times",
             ),
             format_verdict(
-                "from links alone, no branch mixes two planted groups", min(unmixed) == 1.0, f"share of fleets {format_mean_interval(unmixed)}"
+                "from links alone, no branch mixes two planted groups",
+                min(unmixed) == 1.0,
+                f"share of fleets {format_mean_interval(unmixed)}",
             ),
-            format_verdict("each planted group is exactly one branch", min(recovered) == 1.0, f"share of fleets {format_mean_interval(recovered)}"),
+            format_verdict(
+                "each planted group is exactly one branch",
+                min(recovered) == 1.0,
+                f"share of fleets {format_mean_interval(recovered)}",
+            ),
         ],
     )

@@ -92,7 +92,9 @@ class SimulatedCost(Struct, frozen=True, kw_only=True):
         return self.computing_j + self.radio_j
 
     def add_scaled(self, factor: int, other: SimulatedCost) -> SimulatedCost:
-        return SimulatedCost(**{name: getattr(self, name) + factor * getattr(other, name) for name in self.__struct_fields__})
+        return SimulatedCost(
+            **{name: getattr(self, name) + factor * getattr(other, name) for name in self.__struct_fields__}
+        )
 
 
 class TrainingCost(Struct, frozen=True):
@@ -120,14 +122,20 @@ class RepeatingBackend(ExactBackend):
         if cache_key not in self._results:
             outputs, metrics = super().run(op, task, inputs, {**params, "steps": 1} if "steps" in params else params)
             copies = {
-                name: Weights({key: tensor.detach().clone() for key, tensor in value.items()}) if isinstance(value, Weights) else value
+                name: Weights({key: tensor.detach().clone() for key, tensor in value.items()})
+                if isinstance(value, Weights)
+                else value
                 for name, value in outputs.items()
             }
             self._results[cache_key] = copies, metrics
         outputs, metrics = self._results[cache_key]
         self._op_count += 1
         for value in outputs.values():
-            floats = [tensor for tensor in value.values() if tensor.is_floating_point() and tensor.dim()] if isinstance(value, Weights) else []
+            floats = (
+                [tensor for tensor in value.values() if tensor.is_floating_point() and tensor.dim()]
+                if isinstance(value, Weights)
+                else []
+            )
             if floats:
                 floats[0][(0,) * floats[0].dim()] = self._op_count
         return outputs, metrics
@@ -152,7 +160,9 @@ def simulate_training_cost(setup: FiveSourceSetup, arm: str, seed: int) -> Train
             radio_j=sum(traffic.transfer_j for traffic in sources),
         )
 
-    first_epoch, both_epochs = map(cost_of, (one_epoch_run, two_epoch_run), _epoch_end_times(two_epoch_run), _epoch_end_times(wired_run))
+    first_epoch, both_epochs = map(
+        cost_of, (one_epoch_run, two_epoch_run), _epoch_end_times(two_epoch_run), _epoch_end_times(wired_run)
+    )
     epoch = both_epochs.add_scaled(-1, first_epoch)
     return TrainingCost(first_epoch.add_scaled(-1, epoch), epoch)
 
@@ -169,4 +179,6 @@ def _simulate_epochs(setup: FiveSourceSetup, arm: str, seed: int, rounds: int, w
     def links(task: FixedTask) -> tuple[LinkModel | Terminal, None]:
         return (WIRED if wired or task.tier == "cloud" else cell.terminal(f"source-{task.slot}")), None
 
-    return FixedFleet(spec, star_tasks(spec, len(SOURCES)), links=links, backend=partial(open_backend, kind=RepeatingBackend)).run()
+    return FixedFleet(
+        spec, star_tasks(spec, len(SOURCES)), links=links, backend=partial(open_backend, kind=RepeatingBackend)
+    ).run()

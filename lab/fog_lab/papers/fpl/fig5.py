@@ -14,8 +14,13 @@ def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> E
     epochs = {arm: results.values_by_seed(arm, lambda curve: float(curve.epochs)) for arm in ARMS}
     for arm in ARMS:
         losses = results.values_by_seed(arm, lambda curve: curve.best.loss)
-        outcome.rows += [mean_row(arm, "epochs to the minimum", epochs[arm], "epochs"), mean_row(arm, "lowest validation loss", losses, "nats")]
-    outcome.plots = [Plot(name="loss", title="Validation loss", x="epoch", y="cross entropy", lines=loss_lines(results))]
+        outcome.rows += [
+            mean_row(arm, "epochs to the minimum", epochs[arm], "epochs"),
+            mean_row(arm, "lowest validation loss", losses, "nats"),
+        ]
+    outcome.plots = [
+        Plot(name="loss", title="Validation loss", x="epoch", y="cross entropy", lines=loss_lines(results))
+    ]
     for joint_arm in JOINT_ARMS:
         outcome.findings += [
             verdict_above(f"{joint_arm} needs fewer epochs than {arm}", epochs[arm], epochs[joint_arm], " epochs")

@@ -23,7 +23,14 @@ from fog_lab.papers.base import (
 )
 from fog_lab.papers.fpl.costs import break_even_examples, count_parameters, epoch_bytes, image_bytes
 from fog_lab.papers.fpl.learning import ARMS, SOURCES, VIEWS, FiveSourceSetup, LearningCurve, build_arm_model
-from fog_lab.papers.fpl.runs import AVERAGED_ARMS, JOINT_ARMS, FiveSourceRuns, new_outcome, simulate_costs, train_all_arms
+from fog_lab.papers.fpl.runs import (
+    AVERAGED_ARMS,
+    JOINT_ARMS,
+    FiveSourceRuns,
+    new_outcome,
+    simulate_costs,
+    train_all_arms,
+)
 
 PUBLISHED_WIDTHS: Final = {"channels": (32, 64), "hidden": 2048}
 """Widths of the LEAF model."""
@@ -55,35 +62,58 @@ def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> E
 
 
 def _report_accuracy(outcome: ExperimentOutcome, results: FiveSourceRuns) -> None:
-    joint_accuracies = {arm: results.values_by_seed(arm, lambda curve: curve.best.together) for arm in (*JOINT_ARMS, "SL")}
+    joint_accuracies = {
+        arm: results.values_by_seed(arm, lambda curve: curve.best.together) for arm in (*JOINT_ARMS, "SL")
+    }
     outcome.rows += [mean_row(arm, "accuracy", values, "accuracy") for arm, values in joint_accuracies.items()]
     per_source_accuracies = {
-        (arm, definition): results.values_by_seed(arm, value) for arm in PER_SOURCE_ARMS for definition, value in ACCURACY_DEFINITIONS.items()
+        (arm, definition): results.values_by_seed(arm, value)
+        for arm in PER_SOURCE_ARMS
+        for definition, value in ACCURACY_DEFINITIONS.items()
     }
-    outcome.rows += [mean_row(arm, f"accuracy, {definition}", values, "accuracy") for (arm, definition), values in per_source_accuracies.items()]
+    outcome.rows += [
+        mean_row(arm, f"accuracy, {definition}", values, "accuracy")
+        for (arm, definition), values in per_source_accuracies.items()
+    ]
     per_source_rows = [
-        [arm, *(f"{fmean(curve.best.alone[slot] for curve in results.curves[arm]):.3f}" for slot in SOURCES)] for arm in PER_SOURCE_ARMS
+        [arm, *(f"{fmean(curve.best.alone[slot] for curve in results.curves[arm]):.3f}" for slot in SOURCES)]
+        for arm in PER_SOURCE_ARMS
     ]
     outcome.tables.append(ResultTable("Accuracy of each source alone", ["method", *VIEWS], per_source_rows))
-    last_epoch_rows = [[arm, f"{fmean(curve.ratings[-1].together for curve in results.curves[arm]):.3f}"] for arm in ARMS]
+    last_epoch_rows = [
+        [arm, f"{fmean(curve.ratings[-1].together for curve in results.curves[arm]):.3f}"] for arm in ARMS
+    ]
     columns = ("method", "one answer, or the ensemble")
-    outcome.tables.append(ResultTable("Accuracy where training stopped: it may still rise while the validation loss does", columns, last_epoch_rows))
+    outcome.tables.append(
+        ResultTable(
+            "Accuracy where training stopped: it may still rise while the validation loss does",
+            columns,
+            last_epoch_rows,
+        )
+    )
     outcome.findings += [
         verdict_accuracy_above(
-            f"accuracy: transfer images ({definition}) > FPL J→F2", per_source_accuracies["transfer images", definition], joint_accuracies["FPL J→F2"]
+            f"accuracy: transfer images ({definition}) > FPL J→F2",
+            per_source_accuracies["transfer images", definition],
+            joint_accuracies["FPL J→F2"],
         )
         for definition in ACCURACY_DEFINITIONS
     ]
     outcome.findings += [
-        verdict_accuracy_above(f"accuracy: {a} > {b}", joint_accuracies[a], joint_accuracies[b]) for a, b in pairwise(joint_accuracies)
+        verdict_accuracy_above(f"accuracy: {a} > {b}", joint_accuracies[a], joint_accuracies[b])
+        for a, b in pairwise(joint_accuracies)
     ]
     outcome.findings += [
-        verdict_accuracy_above(f"accuracy: SL > {arm} ({definition})", joint_accuracies["SL"], per_source_accuracies[arm, definition])
+        verdict_accuracy_above(
+            f"accuracy: SL > {arm} ({definition})", joint_accuracies["SL"], per_source_accuracies[arm, definition]
+        )
         for arm in AVERAGED_ARMS
         for definition in ACCURACY_DEFINITIONS
     ]
     outcome.findings += [
-        verdict_accuracy_above(f"accuracy: {arm} is at most 1 point below SL", joint_accuracies[arm], joint_accuracies["SL"], -1.0)
+        verdict_accuracy_above(
+            f"accuracy: {arm} is at most 1 point below SL", joint_accuracies[arm], joint_accuracies["SL"], -1.0
+        )
         for arm in JOINT_ARMS
     ]
     top, bottom = (fmean(joint_accuracies[arm]) for arm in ("FPL J→F2", "SL"))
@@ -99,7 +129,9 @@ def _report_accuracy(outcome: ExperimentOutcome, results: FiveSourceRuns) -> Non
         ]
         for arm in PER_SOURCE_ARMS
     }
-    summary = "; ".join(f"{arm}: {' and '.join(definitions) or 'neither'}" for arm, definitions in matching_definitions.items())
+    summary = "; ".join(
+        f"{arm}: {' and '.join(definitions) or 'neither'}" for arm, definitions in matching_definitions.items()
+    )
     outcome.findings.append(
         f"Interpretation of the accuracy whose mean agrees with the paper (transfer images above FPL J→F2, gFL below SL): {summary}."
     )
@@ -109,17 +141,31 @@ def _report_parameters(outcome: ExperimentOutcome, setup: FiveSourceSetup) -> No
     published = replace(setup, **PUBLISHED_WIDTHS)
     sizes = {arm: (count_parameters(setup, arm), count_parameters(published, arm)) for arm in ARMS}
     for arm, (ours, _) in sizes.items():
-        outcome.rows.append(TableRow(row=arm, column="parameters", ours=float(ours), unit="values", note="all nodes together, by formula"))
+        outcome.rows.append(
+            TableRow(
+                row=arm, column="parameters", ours=float(ours), unit="values", note="all nodes together, by formula"
+            )
+        )
     cells = [[arm, *(f"{size:,}" for size in arm_sizes)] for arm, arm_sizes in sizes.items()]
     outcome.tables.append(
-        ResultTable("Parameters of all nodes together, by formula", ("method", _format_width(setup), _format_width(published)), cells)
+        ResultTable(
+            "Parameters of all nodes together, by formula",
+            ("method", _format_width(setup), _format_width(published)),
+            cells,
+        )
     )
     for width_index, each in enumerate((setup, published)):
         for arm in JOINT_ARMS:
-            ratio = sizes[arm][width_index] / max(size[width_index] for other, size in sizes.items() if other not in JOINT_ARMS)
+            ratio = sizes[arm][width_index] / max(
+                size[width_index] for other, size in sizes.items() if other not in JOINT_ARMS
+            )
             evidence = f"{ratio:.2f} times the largest of the others"
             outcome.findings.append(
-                format_verdict(f"parameters: {arm} has more than the others, at most twice as many; {_format_width(each)}", 1 < ratio <= 2, evidence)
+                format_verdict(
+                    f"parameters: {arm} has more than the others, at most twice as many; {_format_width(each)}",
+                    1 < ratio <= 2,
+                    evidence,
+                )
             )
 
 
@@ -132,9 +178,14 @@ def _report_time_and_bytes(outcome: ExperimentOutcome, settings: ExperimentSetti
     seconds: dict[str, list[float]] = {}
     total_bytes: dict[str, list[float]] = {}
     for arm, seed_costs in simulate_costs(settings, results, ARMS).items():
-        totals = [cost.total_for_epochs(curve.epochs) for cost, curve in zip(seed_costs, results.curves[arm], strict=True)]
+        totals = [
+            cost.total_for_epochs(curve.epochs) for cost, curve in zip(seed_costs, results.curves[arm], strict=True)
+        ]
         seconds[arm], total_bytes[arm] = [cost.seconds for cost in totals], [cost.bytes for cost in totals]
-        outcome.rows += [mean_row(arm, "training time", seconds[arm], "s, simulated"), mean_row(arm, "network overhead", total_bytes[arm], "B")]
+        outcome.rows += [
+            mean_row(arm, "training time", seconds[arm], "s, simulated"),
+            mean_row(arm, "network overhead", total_bytes[arm], "B"),
+        ]
         measured = seed_costs[0].epoch.bytes
         formula = epoch_bytes(setup, arm)
         ratio_text = f"{measured / formula:.3f}" if formula else "-"
@@ -159,22 +210,40 @@ def _report_time_and_bytes(outcome: ExperimentOutcome, settings: ExperimentSetti
     outcome.tables.append(ResultTable("Network and time, over the links of all sources, up and down", columns, rows))
     outcome.assumptions.append(f"Images travel once, one byte a pixel: {image_bytes(setup):,.0f} B by formula.")
     for joint_arm, arm in product(JOINT_ARMS, AVERAGED_ARMS):
-        outcome.findings.append(verdict_above(f"training time: {joint_arm} < {arm}", seconds[arm], seconds[joint_arm], " s"))
+        outcome.findings.append(
+            verdict_above(f"training time: {joint_arm} < {arm}", seconds[arm], seconds[joint_arm], " s")
+        )
     for joint_arm, arm in product(JOINT_ARMS, (*AVERAGED_ARMS, "transfer images")):
-        outcome.findings.append(verdict_above(f"network overhead: {joint_arm} < {arm}", total_bytes[arm], total_bytes[joint_arm], " MB", 1e-6))
+        outcome.findings.append(
+            verdict_above(
+                f"network overhead: {joint_arm} < {arm}", total_bytes[arm], total_bytes[joint_arm], " MB", 1e-6
+            )
+        )
 
 
 def _report_break_even(outcome: ExperimentOutcome, setup: FiveSourceSetup) -> None:
     rows = []
     for each in (setup, replace(setup, **PUBLISHED_WIDTHS)):
-        limits = {(arm, joint_arm): break_even_examples(each, arm, joint_arm) for arm, joint_arm in product(AVERAGED_ARMS, JOINT_ARMS)}
-        rows += [[_format_width(each), arm, *(f"{limits[arm, joint_arm]:,.0f}" for joint_arm in JOINT_ARMS)] for arm in AVERAGED_ARMS]
-        summary = ", ".join(f"{joint_arm} below {min(limits[arm, joint_arm] for arm in AVERAGED_ARMS):,.0f}" for joint_arm in JOINT_ARMS)
+        limits = {
+            (arm, joint_arm): break_even_examples(each, arm, joint_arm)
+            for arm, joint_arm in product(AVERAGED_ARMS, JOINT_ARMS)
+        }
+        rows += [
+            [_format_width(each), arm, *(f"{limits[arm, joint_arm]:,.0f}" for joint_arm in JOINT_ARMS)]
+            for arm in AVERAGED_ARMS
+        ]
+        summary = ", ".join(
+            f"{joint_arm} below {min(limits[arm, joint_arm] for arm in AVERAGED_ARMS):,.0f}" for joint_arm in JOINT_ARMS
+        )
         outcome.findings.append(
             f"FPL sends less per epoch than gFL, as in the paper, only with few examples per source and epoch: {summary}; {_format_width(each)}."
         )
     columns = ("width", "against", *JOINT_ARMS)
-    outcome.tables.append(ResultTable("Break-even: examples per source and epoch above which FPL sends more than gFL, by formula", columns, rows))
+    outcome.tables.append(
+        ResultTable(
+            "Break-even: examples per source and epoch above which FPL sends more than gFL, by formula", columns, rows
+        )
+    )
 
 
 def _report_published_width(outcome: ExperimentOutcome, settings: ExperimentSettings, setup: FiveSourceSetup) -> None:
@@ -184,7 +253,13 @@ def _report_published_width(outcome: ExperimentOutcome, settings: ExperimentSett
         {arm: partial(_epoch_cpu_s, published_setup, arm) for arm in ("FPL J→F2", "SL")}, _format_width(published_setup)
     ).items():
         outcome.rows.append(
-            TableRow(row=arm, column=f"one epoch, {_format_width(published_setup)}", ours=cpu_s, unit="CPU s", note="measured, one thread")
+            TableRow(
+                row=arm,
+                column=f"one epoch, {_format_width(published_setup)}",
+                ours=cpu_s,
+                unit="CPU s",
+                note="measured, one thread",
+            )
         )
 
 

@@ -131,7 +131,9 @@ class JointModel:
     def __init__(self, backend: TorchBackend) -> None:
         self._backend = backend
         initial_branches = [backend.run("branch_init", "", {}, {"slot": slot})[0] for slot in SOURCES]
-        self._rows = backend.run("align", "", {f"rows{slot}": each["rows"] for slot, each in enumerate(initial_branches)}, {})[0]["rows"]
+        self._rows = backend.run(
+            "align", "", {f"rows{slot}": each["rows"] for slot, each in enumerate(initial_branches)}, {}
+        )[0]["rows"]
         self._branches = [{"weights": _to_channels_last(each["weights"])} for each in initial_branches]
         self._segment = backend.run("segment_init", "", {}, {"segment": 0})[0]
 
@@ -144,9 +146,14 @@ class JointModel:
     def train(self, steps: range) -> None:
         run = self._backend.run
         for step in range(steps.start + 1, steps.stop + 1):
-            forward = [run("branch_forward", "", branch, {"slot": slot, "step": step})[0] for slot, branch in enumerate(self._branches)]
+            forward = [
+                run("branch_forward", "", branch, {"slot": slot, "step": step})[0]
+                for slot, branch in enumerate(self._branches)
+            ]
             features = {f"features{slot}": each["features"] for slot, each in enumerate(forward)}
-            backward = run("segment_loss", "", {**self._segment, **features, "rows": self._rows}, {"segment": 0, "step": step})[0]
+            backward = run(
+                "segment_loss", "", {**self._segment, **features, "rows": self._rows}, {"segment": 0, "step": step}
+            )[0]
             self._segment = {name: backward[name] for name in ("weights", "opt")}
             for slot, each in enumerate(forward):
                 refs = {**self._branches[slot], "graph": each["graph"], "gradient": backward[f"gradient{slot}"]}
@@ -159,7 +166,9 @@ class JointModel:
     def test_metrics(self, with_contributions: bool) -> Metrics:
         """On the test part; worth: with what each source is worth (fog_learning.core.source_contributions)."""
         parts = {f"branch{slot}": branch["weights"] for slot, branch in enumerate(self._branches)}
-        return self._backend.run("joint_rate", "", {"segment0": self._segment["weights"], **parts}, {"worth": int(with_contributions)})[1]
+        return self._backend.run(
+            "joint_rate", "", {"segment0": self._segment["weights"], **parts}, {"worth": int(with_contributions)}
+        )[1]
 
 
 class SeparateModels:
@@ -174,14 +183,23 @@ class SeparateModels:
     def train(self, steps: range) -> None:
         run, total = self._backend.run, None
         for slot in SOURCES:
-            refs = {"weights": self._shared_weights, **({"own": self._local_weights[slot]} if self._local_weights[slot] else {})}
-            trained, metrics = run("train", "", refs, {**self._params, "slot": slot, "first_step": steps.start, "steps": len(steps)})
+            refs = {
+                "weights": self._shared_weights,
+                **({"own": self._local_weights[slot]} if self._local_weights[slot] else {}),
+            }
+            trained, metrics = run(
+                "train", "", refs, {**self._params, "slot": slot, "first_step": steps.start, "steps": len(steps)}
+            )
             self._local_weights[slot] = trained["own"]
-            total = run("accumulate", "", {"sum": total, "add": trained["weights"]}, {"n": metrics["examples"]})[0]["sum"]
+            total = run("accumulate", "", {"sum": total, "add": trained["weights"]}, {"n": metrics["examples"]})[0][
+                "sum"
+            ]
         self._shared_weights = run("mean", "", {"sum": total}, {})[0]["weights"]
 
     def evaluate(self) -> ViewEvaluation:
-        return evaluate_per_source(self._backend, [(local_weights, self._shared_weights) for local_weights in self._local_weights])
+        return evaluate_per_source(
+            self._backend, [(local_weights, self._shared_weights) for local_weights in self._local_weights]
+        )
 
 
 class CentralisedModel:
@@ -189,7 +207,9 @@ class CentralisedModel:
 
     def __init__(self, backend: TorchBackend) -> None:
         self._backend = backend
-        self._samples = {f"samples{slot}": backend.run("samples", "", {}, {"slot": slot})[0]["samples"] for slot in SOURCES}
+        self._samples = {
+            f"samples{slot}": backend.run("samples", "", {}, {"slot": slot})[0]["samples"] for slot in SOURCES
+        }
         self._model = backend.run("init", "", {}, {})[0]
 
     def train(self, steps: range) -> None:
@@ -216,7 +236,12 @@ def evaluate_per_source(backend: TorchBackend, models: Sequence[tuple[Any, ...]]
         backend.models.load(module, *weights)
         rows = backend.rows.held_out(slot)
         with torch.no_grad():
-            outputs = torch.cat([module(rows.take(slice(first, first + MAX_BATCH_ROWS))[0]) for first in range(0, len(rows), MAX_BATCH_ROWS)])
+            outputs = torch.cat(
+                [
+                    module(rows.take(slice(first, first + MAX_BATCH_ROWS))[0])
+                    for first in range(0, len(rows), MAX_BATCH_ROWS)
+                ]
+            )
         loss += float(cross_entropy(outputs, rows.y)) / len(models)
         source_accuracies.append(_accuracy(outputs, rows.y))
         probabilities.append(outputs.softmax(1))
@@ -229,7 +254,12 @@ def _accuracy(outputs: Tensor, y: Tensor) -> float:
 
 def _to_channels_last(weights: Weights) -> Weights:
     """The same with convolutions in the memory format in which a CPU computes them faster."""
-    return Weights({name: tensor.to(memory_format=torch.channels_last) if tensor.dim() == 4 else tensor for name, tensor in weights.items()})
+    return Weights(
+        {
+            name: tensor.to(memory_format=torch.channels_last) if tensor.dim() == 4 else tensor
+            for name, tensor in weights.items()
+        }
+    )
 
 
 def open_arm_backend(setup: FiveSourceSetup, arm: str, seed: int) -> TorchBackend:

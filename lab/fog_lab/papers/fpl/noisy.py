@@ -30,7 +30,9 @@ class SourceContribution(Struct, frozen=True):
     accuracy: float
 
 
-def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None, phase_epochs: int | None = None) -> ExperimentOutcome:
+def run(
+    settings: ExperimentSettings, setup: FiveSourceSetup | None = None, phase_epochs: int | None = None
+) -> ExperimentOutcome:
     """setup, half: for tests."""
     setup, phase_epochs = (
         setup or (QUICK_SETUP if settings.quick else FULL_SETUP),
@@ -53,7 +55,9 @@ def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None, phas
         ],
         simulated=["Training is real: the ops of the job, one after another in one process; no message is sent."],
     )
-    for arm, pairs in settings.run_per_seed({arm: partial(_train_noisy_and_clean, setup, arm, phase_epochs) for arm in JOINT_ARMS}, seeds).items():
+    for arm, pairs in settings.run_per_seed(
+        {arm: partial(_train_noisy_and_clean, setup, arm, phase_epochs) for arm in JOINT_ARMS}, seeds
+    ).items():
         _report_comparison(outcome, arm, phase_epochs, [noisy for noisy, _ in pairs], [clean for _, clean in pairs])
     return outcome
 
@@ -67,7 +71,10 @@ def _train_noisy_and_clean(
     noisy = [_train_epoch(setup, model, epoch, slot) for epoch in range(phase_epochs)]
     report_progress(1 / 3)
     clean_model = model.clone()
-    clean = [*noisy, *(_train_epoch(setup, clean_model, epoch, slot) for epoch in range(phase_epochs, 2 * phase_epochs))]
+    clean = [
+        *noisy,
+        *(_train_epoch(setup, clean_model, epoch, slot) for epoch in range(phase_epochs, 2 * phase_epochs)),
+    ]
     report_progress(2 / 3)
     rng = torch.Generator().manual_seed(seed)
     for epoch in range(phase_epochs, 2 * phase_epochs):
@@ -77,34 +84,63 @@ def _train_noisy_and_clean(
 
 
 def _report_comparison(
-    outcome: ExperimentOutcome, arm: str, phase_epochs: int, noisy: list[list[SourceContribution]], clean: list[list[SourceContribution]]
+    outcome: ExperimentOutcome,
+    arm: str,
+    phase_epochs: int,
+    noisy: list[list[SourceContribution]],
+    clean: list[list[SourceContribution]],
 ) -> None:
     states = {
         BEFORE_NOISE: [run[phase_epochs - 1] for run in clean],
         WITH_NOISE: [run[-1] for run in noisy],
         WITHOUT_NOISE: [run[-1] for run in clean],
     }
-    for field, column in (("share", "share of the junction"), ("adds", "accuracy that the source adds"), ("accuracy", "accuracy")):
+    for field, column in (
+        ("share", "share of the junction"),
+        ("adds", "accuracy that the source adds"),
+        ("accuracy", "accuracy"),
+    ):
         outcome.rows += [
             mean_row(arm, f"{column}, {state}", [getattr(each, field) for each in contributions], "fraction")
             for state, contributions in states.items()
         ]
     shares = {state: [each.share for each in contributions] for state, contributions in states.items()}
     outcome.findings += [
-        verdict_above(f"{arm}: the share falls once the source is noise", shares[BEFORE_NOISE], shares[WITH_NOISE], " points", 100.0),
-        verdict_above(f"{arm}: it is below that without noise", shares[WITHOUT_NOISE], shares[WITH_NOISE], " points", 100.0),
+        verdict_above(
+            f"{arm}: the share falls once the source is noise",
+            shares[BEFORE_NOISE],
+            shares[WITH_NOISE],
+            " points",
+            100.0,
+        ),
+        verdict_above(
+            f"{arm}: it is below that without noise", shares[WITHOUT_NOISE], shares[WITH_NOISE], " points", 100.0
+        ),
     ]
     lines = [
-        PlotLine(name, [(float(epoch), fmean(run[epoch - 1].share for run in runs)) for epoch in range(1, 2 * phase_epochs + 1)])
+        PlotLine(
+            name,
+            [(float(epoch), fmean(run[epoch - 1].share for run in runs)) for epoch in range(1, 2 * phase_epochs + 1)],
+        )
         for name, runs in (("noise", noisy), ("no noise", clean))
     ]
-    outcome.plots.append(Plot(name=arm[-2:].lower(), title=f"{arm}: share of the source that turns to noise", x="epoch", y="share", lines=lines))
+    outcome.plots.append(
+        Plot(
+            name=arm[-2:].lower(),
+            title=f"{arm}: share of the source that turns to noise",
+            x="epoch",
+            y="share",
+            lines=lines,
+        )
+    )
 
 
 def _train_epoch(setup: FiveSourceSetup, model: JointModel, epoch: int, slot: int) -> SourceContribution:
     model.train(range(epoch * setup.steps, (epoch + 1) * setup.steps))
     metrics = model.test_metrics(with_contributions=True)
-    return SourceContribution(metrics[f"{SHARE_PREFIX}{slot}"], metrics[f"{ADDED_VALUE_PREFIX}{slot}"], metrics["accuracy"])
+    return SourceContribution(
+        metrics[f"{SHARE_PREFIX}{slot}"], metrics[f"{ADDED_VALUE_PREFIX}{slot}"], metrics["accuracy"]
+    )
 
 
 def _turn_to_noise(backend: TorchBackend, slot: int, rng: torch.Generator) -> None:

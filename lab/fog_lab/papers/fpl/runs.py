@@ -36,13 +36,19 @@ def train_all_arms(settings: ExperimentSettings, setup: FiveSourceSetup | None =
     setup = setup or (QUICK_SETUP if settings.quick else FULL_SETUP)
     seeds = tuple(settings.seed_range(full=10, quick=1))
     return FiveSourceRuns(
-        setup, seeds, settings.run_per_seed({arm: partial(train_with_early_stopping, setup, arm) for arm in ARMS}, seeds, "training")
+        setup,
+        seeds,
+        settings.run_per_seed({arm: partial(train_with_early_stopping, setup, arm) for arm in ARMS}, seeds, "training"),
     )
 
 
-def simulate_costs(settings: ExperimentSettings, results: FiveSourceRuns, arms: Iterable[str]) -> dict[str, list[TrainingCost]]:
+def simulate_costs(
+    settings: ExperimentSettings, results: FiveSourceRuns, arms: Iterable[str]
+) -> dict[str, list[TrainingCost]]:
     """Time, bytes and energy of these methods in the simulator, one per seed."""
-    return settings.run_per_seed({arm: partial(simulate_training_cost, results.setup, arm) for arm in arms}, results.seeds, "network")
+    return settings.run_per_seed(
+        {arm: partial(simulate_training_cost, results.setup, arm) for arm in arms}, results.seeds, "network"
+    )
 
 
 def new_outcome(results: FiveSourceRuns) -> ExperimentOutcome:

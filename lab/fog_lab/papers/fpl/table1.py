@@ -47,7 +47,9 @@ def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> E
         grams_per_joule = GRAMS_PER_KWH / JOULES_PER_KWH
         outcome.rows += [
             mean_row(arm, "energy", joules[arm], "J", kwh * JOULES_PER_KWH, note=f"radio {radio_j / mean:.0%}"),
-            TableRow(row=arm, column="energy to SL", paper=kwh / PAPER["SL"][0], ours=mean / split_learning_j, unit="ratio"),
+            TableRow(
+                row=arm, column="energy to SL", paper=kwh / PAPER["SL"][0], ours=mean / split_learning_j, unit="ratio"
+            ),
             TableRow(
                 row=arm,
                 column="carbon",
@@ -58,5 +60,7 @@ def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> E
                 note="derived",
             ),
         ]
-    outcome.findings = [verdict_above(f"energy: {low} < {high}", joules[high], joules[low], " J") for low, high in pairwise(PAPER)]
+    outcome.findings = [
+        verdict_above(f"energy: {low} < {high}", joules[high], joules[low], " J") for low, high in pairwise(PAPER)
+    ]
     return outcome

@@ -8,7 +8,14 @@ from statistics import fmean
 from typing import Final
 
 from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, ResultTable, TableRow, format_verdict, mean_row
-from fog_lab.papers.inference.early_exit_runs import EXIT_OPTIONS, PAYLOADS, ExitMetrics, ExitRun, ExitSetup, PayloadKind
+from fog_lab.papers.inference.early_exit_runs import (
+    EXIT_OPTIONS,
+    PAYLOADS,
+    ExitMetrics,
+    ExitRun,
+    ExitSetup,
+    PayloadKind,
+)
 
 ENVELOPE_BYTES: Final = 573
 """Envelope, acknowledgements and answer of one request that leaves the device: `cut_bytes` of `python -m bench --only cut`."""
@@ -29,12 +36,17 @@ COLUMNS: Final = (
 
 def run(settings: ExperimentSettings, setups: Sequence[ExitSetup] = ()) -> ExperimentOutcome:
     """setups: for tests. The bars apply to the first."""
-    setups = setups or [ExitSetup(data=data, rounds=2 if settings.quick else 15) for data in ("mnist", "emnist-byclass-subset")]
+    setups = setups or [
+        ExitSetup(data=data, rounds=2 if settings.quick else 15) for data in ("mnist", "emnist-byclass-subset")
+    ]
     seeds, first_setup = settings.seed_range(full=3, quick=1), setups[0]
     runs = settings.run_per_seed({each.data: partial(each.run) for each in setups}, seeds, "with side heads")
-    accuracy_without_heads = settings.run_per_seed({each.data: partial(each.accuracy_without_heads) for each in setups}, seeds, "without")
+    accuracy_without_heads = settings.run_per_seed(
+        {each.data: partial(each.accuracy_without_heads) for each in setups}, seeds, "without"
+    )
     outcome = ExperimentOutcome(
-        setting={name: getattr(first_setup, name) for name in first_setup.__struct_fields__} | {"data": list(runs), "seeds": list(seeds)},
+        setting={name: getattr(first_setup, name) for name in first_setup.__struct_fields__}
+        | {"data": list(runs), "seeds": list(seeds)},
         assumptions=[
             f"The device has block {first_setup.exits[0]}, the edge {first_setup.exits[1]}, the cloud the others. A request is one image.",
             "Thresholds come from held-out training rows, before any test row is read. The keys of the side heads have their defaults.",
@@ -51,7 +63,11 @@ def run(settings: ExperimentSettings, setups: Sequence[ExitSetup] = ()) -> Exper
         outcome.rows += _rows(data, seed_runs, accuracy_without_heads[data])
         title = f"{data}: {seed_runs[0].test_rows} test rows, thresholds from {seed_runs[0].held_out_rows} held-out training rows"
         outcome.tables.append(
-            ResultTable(title, COLUMNS, [_cells(seed_runs, exit_option, payload) for exit_option in EXIT_OPTIONS for payload in PAYLOADS])
+            ResultTable(
+                title,
+                COLUMNS,
+                [_cells(seed_runs, exit_option, payload) for exit_option in EXIT_OPTIONS for payload in PAYLOADS],
+            )
         )
     outcome.findings = _verdicts(first_setup, runs[first_setup.data])
     return outcome
@@ -69,12 +85,20 @@ def _rows(data: str, runs: Sequence[ExitRun], accuracy_without_heads: Sequence[f
     def row(name: str, column: str, values: Sequence[float], unit: str = "") -> TableRow:
         return mean_row(f"{data}, {name}", column, values, unit)
 
-    rows = [row("no side heads", "accuracy", accuracy_without_heads), row("main head", "accuracy", [*map(_full_model_accuracy, runs)])]
+    rows = [
+        row("no side heads", "accuracy", accuracy_without_heads),
+        row("main head", "accuracy", [*map(_full_model_accuracy, runs)]),
+    ]
     for exit_option in (exit_option for exit_option, tiers in EXIT_OPTIONS.items() if tiers):
         name, metrics = f"exits: {exit_option}", [each.figures[exit_option][JUDGED_PAYLOAD] for each in runs]
         rows += [
             row(name, "threshold", [each.exits[exit_option][0].threshold for each in runs]),
-            row(name, "end early, held-out", [100 * sum(early_exit.share for early_exit in each.exits[exit_option]) for each in runs], "%"),
+            row(
+                name,
+                "end early, held-out",
+                [100 * sum(early_exit.share for early_exit in each.exits[exit_option]) for each in runs],
+                "%",
+            ),
             row(name, "end early, test", [100 * sum(each.ended) for each in metrics], "%"),
             row(
                 name,
@@ -93,14 +117,23 @@ def _cells(runs: Sequence[ExitRun], exit_option: str, payload: PayloadKind) -> l
     shares = [f"{100 * fmean(each.ended[tier] for each in metrics):.1f}" for tier in (0, 1)]
     device, edge = (fmean(each.sent_bytes[tier] for each in metrics) for tier in (0, 1))
     sent = [f"{each:.0f}" for each in (device, fmean(map(_bytes_with_envelope, metrics)), edge)]
-    return [exit_option, payload, *shares, f"{100 * accuracy:.2f}", f"{100 * (fmean(map(_full_model_accuracy, runs)) - accuracy):z.2f}", *sent]
+    return [
+        exit_option,
+        payload,
+        *shares,
+        f"{100 * accuracy:.2f}",
+        f"{100 * (fmean(map(_full_model_accuracy, runs)) - accuracy):z.2f}",
+        *sent,
+    ]
 
 
 def _verdicts(setup: ExitSetup, runs: Sequence[ExitRun]) -> list[str]:
     """By the worst seed, with the exit on the device alone."""
     metrics = [each.figures["device"][JUDGED_PAYLOAD] for each in runs]
     share = min(each.ended[0] for each in metrics)
-    accuracy_lost = round(max(_full_model_accuracy(run) - each.accuracy for run, each in zip(runs, metrics, strict=True)), 12)
+    accuracy_lost = round(
+        max(_full_model_accuracy(run) - each.accuracy for run, each in zip(runs, metrics, strict=True)), 12
+    )
     image_bytes = runs[0].figures["none"]["picture uint8"].sent_bytes[0]
     payload, with_envelope_bytes = max(each.sent_bytes[0] for each in metrics), max(map(_bytes_with_envelope, metrics))
     return [

@@ -30,7 +30,9 @@ from fog_sim.world import Simulation
 
 NAME: Final = "early-exit"
 LIMIT_S: Final = 1e5
-PayloadKind = Literal["picture float32", "picture uint8", "activations float32", "activations float16", "activations int8"]
+PayloadKind = Literal[
+    "picture float32", "picture uint8", "activations float32", "activations float16", "activations int8"
+]
 """The payload of a request from one tier to the next."""
 PAYLOADS: Final[dict[PayloadKind, Coding]] = {
     "picture float32": "plain",
@@ -87,13 +89,24 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
 
     def accuracy_without_heads(self, seed: int) -> float:
         """Of the same job without side heads, which trains on all training rows."""
-        return float(_run_to_end(self._new_simulation(seed), self.job(seed, with_side_heads=False))["metrics"]["accuracy"])
+        return float(
+            _run_to_end(self._new_simulation(seed), self.job(seed, with_side_heads=False))["metrics"]["accuracy"]
+        )
 
     def train_and_export(self, seed: int) -> ExportFiles:
         """The float32 export as the registry has it after the two jobs."""
         world, model = self._new_simulation(seed), {"registry": NAME, "precision": "float32"}
         _run_to_end(world, self.job(seed))
-        _run_to_end(world, {"name": "table", "method": {"name": "export"}, "model": model, "data": {"name": self.data}, "nodes": {"count": 1}})
+        _run_to_end(
+            world,
+            {
+                "name": "table",
+                "method": {"name": "export"},
+                "model": model,
+                "data": {"name": self.data},
+                "nodes": {"count": 1},
+            },
+        )
         while (details := world.coordinator.ask(ReadModel(NAME))).pending:
             world.kernel.run(world.kernel.now + 1.0)
         if reason := details.version.failed.get("float32"):
@@ -125,12 +138,20 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
         return Simulation(self.nodes, PRESETS["lan"], torch_backend, seed=seed)
 
 
-def serving_metrics(scores: Sequence[Array], labels: Array, tiers: Sequence[int], threshold: float, link_bytes: Sequence[int]) -> ExitMetrics:
+def serving_metrics(
+    scores: Sequence[Array], labels: Array, tiers: Sequence[int], threshold: float, link_bytes: Sequence[int]
+) -> ExitMetrics:
     """scores: of the device's head, the edge's head and the whole model. tiers: whose exits are open. link_bytes: of one row behind device and edge."""
-    exit_tiers = exit_indices([confidence(scores[tier]) if tier in tiers else np.zeros(len(labels)) for tier in (0, 1)], threshold)
+    exit_tiers = exit_indices(
+        [confidence(scores[tier]) if tier in tiers else np.zeros(len(labels)) for tier in (0, 1)], threshold
+    )
     predictions = np.choose(exit_tiers, [each.argmax(1) for each in scores])
     device, edge = (float((exit_tiers == tier).mean()) for tier in (0, 1))
-    return ExitMetrics(float((predictions == labels).mean()), (device, edge), ((1 - device) * link_bytes[0], (1 - device - edge) * link_bytes[1]))
+    return ExitMetrics(
+        float((predictions == labels).mean()),
+        (device, edge),
+        ((1 - device) * link_bytes[0], (1 - device - edge) * link_bytes[1]),
+    )
 
 
 def as_received(values: Array, payload: PayloadKind) -> Array:
@@ -155,14 +176,18 @@ def _head_scores(files: ExportFiles, cuts: Sequence[str], rows: Array, payload: 
 
     return [
         np.concatenate(parts)
-        for parts in zip(*(forward(rows[offset : offset + BATCH_ROWS]) for offset in range(0, len(rows), BATCH_ROWS)), strict=True)
+        for parts in zip(
+            *(forward(rows[offset : offset + BATCH_ROWS]) for offset in range(0, len(rows), BATCH_ROWS)), strict=True
+        )
     ]
 
 
 def _run_to_end(world: Simulation, job: dict[str, Any]) -> dict[str, Any]:
     """The STATUS at its end. JobFailed."""
     status = world.run(
-        world.submit(job), LIMIT_S, on_progress=lambda closed_rounds, rounds: report_progress(closed_rounds / rounds) if rounds else None
+        world.submit(job),
+        LIMIT_S,
+        on_progress=lambda closed_rounds, rounds: report_progress(closed_rounds / rounds) if rounds else None,
     )
     if status["state"] != "finished":
         raise JobFailed(f"{job['name']}: {status['line']}")

@@ -73,7 +73,9 @@ class LiveTestbed:
         name = f"way-{len(self._jobs) + 1}"
         if option not in self._models:
             self._client.ask(PushModel(name, self._file))
-            self._models[option] = poll(self._client, ReadPush(name, self._file), lambda pushed: bool(pushed.model)).model
+            self._models[option] = poll(
+                self._client, ReadPush(name, self._file), lambda pushed: bool(pushed.model)
+            ).model
         job = self._client.ask(SubmitJob(option.job(name) | {"model": {"registry": self._models[option]}})).job
         self._jobs[job] = option
         return job
@@ -84,23 +86,38 @@ class LiveTestbed:
     def current_cut(self, job: str) -> ModelSplitInfo | None:
         serving = brief_status(self._client, job).serving
         if job not in self._connections:
-            if not (url := next((server.url for server in (serving.nodes if serving is not None else ()) if server.url), "")):
+            if not (
+                url := next((server.url for server in (serving.nodes if serving is not None else ()) if server.url), "")
+            ):
                 return None
             self._connections[job] = HTTPConnection(urlsplit(url).netloc, timeout=TIMEOUT_S)
         return entry_cut(serving)
 
     def infer(self, job: str, image: Array) -> Array | None:
-        tensor = {"name": "input", "datatype": "FP32", "shape": image.shape, "parameters": {"binary_data_size": image.nbytes}}
-        header = json.dumps({"inputs": [tensor], "outputs": [{"name": "output", "parameters": {"binary_data": True}}]}).encode()
+        tensor = {
+            "name": "input",
+            "datatype": "FP32",
+            "shape": image.shape,
+            "parameters": {"binary_data_size": image.nbytes},
+        }
+        header = json.dumps(
+            {"inputs": [tensor], "outputs": [{"name": "output", "parameters": {"binary_data": True}}]}
+        ).encode()
         connection, model = self._connections[job], self._models[self._jobs[job]].partition(":")[0]
         try:
-            connection.request("POST", f"/v2/models/{model}/infer", header + image.tobytes(), {HEADER_LENGTH_FIELD: str(len(header))})
+            connection.request(
+                "POST", f"/v2/models/{model}/infer", header + image.tobytes(), {HEADER_LENGTH_FIELD: str(len(header))}
+            )
             response = connection.getresponse()
             body = response.read()
         except (OSError, HTTPException):
             connection.close()
             return None
-        return np.frombuffer(body[int(response.headers[HEADER_LENGTH_FIELD]) :], np.float32) if response.status == 200 else None
+        return (
+            np.frombuffer(body[int(response.headers[HEADER_LENGTH_FIELD]) :], np.float32)
+            if response.status == 200
+            else None
+        )
 
     def link_bytes(self) -> int:
         return sum(each.up.bytes + each.down.bytes for each in self._links)
@@ -131,18 +148,31 @@ def open_live_testbed(model: str) -> Iterator[Testbed]:
         LocalFleet(Path(folder), 0, backend="standin", start_agents=False, metrics=False) as fleet,
         fleet.client_without_timeout(lambda text: None) as client,
     ):
-        links = {node: proxy.link(node, fleet.broker_config.host, fleet.broker_config.port) for node in (DEVICE, PRIVATE_DEVICE, CLOUD)}
+        links = {
+            node: proxy.link(node, fleet.broker_config.host, fleet.broker_config.port)
+            for node in (DEVICE, PRIVATE_DEVICE, CLOUD)
+        }
         links[CLOUD].shape(WAN.latency_s, WAN.up_bytes_s)
         for node, tier in TIER_OF.items():
             options: dict[str, Any] = {"broker": {"host": HOST, "port": links[node].port}} if node in links else {}
             options |= (
-                {"policy": {key: msgspec.to_builtins(getattr(PRIVATE_DEVICE_POLICY, key)) for key in ("rows_to", "activations_to")}}
+                {
+                    "policy": {
+                        key: msgspec.to_builtins(getattr(PRIVATE_DEVICE_POLICY, key))
+                        for key in ("rows_to", "activations_to")
+                    }
+                }
                 if node == PRIVATE_DEVICE
                 else {}
             )
             # The fleet's stand-in backend only spares the spawner, which would import torch.
             fleet.start_agent(
-                node, backend="torch", tier=tier, duty=min(1.0, NODE_MODELS[tier].flops / flops), http={"port": 0, "client_timeout_s": 600}, **options
+                node,
+                backend="torch",
+                tier=tier,
+                duty=min(1.0, NODE_MODELS[tier].flops / flops),
+                http={"port": 0, "client_timeout_s": 600},
+                **options,
             )
         fleet.wait_for_nodes(client, len(TIER_OF), math.inf)
         with closing(LiveTestbed(client, [links[DEVICE], links[PRIVATE_DEVICE]], model)) as testbed:

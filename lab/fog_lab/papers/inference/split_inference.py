@@ -78,22 +78,37 @@ class AutoComparison(Struct, frozen=True):
 
     def excess(self, metrics: OptionMetrics | None) -> float:
         """Over the best, as a share of that."""
-        return float("inf") if metrics is None else self.objective_value(metrics) / self.objective_value(self.best_fixed_cut) - 1
+        return (
+            float("inf")
+            if metrics is None
+            else self.objective_value(metrics) / self.objective_value(self.best_fixed_cut) - 1
+        )
 
 
 def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> ExperimentOutcome:
     """grid: for tests."""
     grid = grid or (SplitGrid(activations=("int8",), requests=15, turns=7) if settings.quick else SplitGrid())
-    outcome = ExperimentOutcome(setting={name: getattr(grid, name) for name in grid.__struct_fields__}, assumptions=_assumptions())
+    outcome = ExperimentOutcome(
+        setting={name: getattr(grid, name) for name in grid.__struct_fields__}, assumptions=_assumptions()
+    )
     outcome.simulated = [
         "Jobs, choice of the cut, messages and outputs are the product's. In the simulator, times follow from FLOPs and bytes, "
         f"and each way has its own fleet, with a request every {REQUEST_PERIOD_S:g} s.",
         "Joules are modelled: ops and transfers, with probes and heartbeats, and without the power at rest. "
         "The tail energy of the device's radio is listed separately.",
     ]
-    cases = [(model, link, option) for model in grid.models for link in grid.links for option in _simulated_options(model, grid)]
+    cases = [
+        (model, link, option)
+        for model in grid.models
+        for link in grid.links
+        for option in _simulated_options(model, grid)
+    ]
     runs = settings.run_all(
-        {(model, link, option.title): partial(simulate_option, model, link, option, grid.requests) for model, link, option in cases}, "simulated"
+        {
+            (model, link, option.title): partial(simulate_option, model, link, option, grid.requests)
+            for model, link, option in cases
+        },
+        "simulated",
     )
     groups = {model: [metrics for case, metrics in runs.items() if case[0] == model] for model in grid.models}
     _report(
@@ -110,14 +125,26 @@ def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> Experime
 def serving_options(model: str, activations: CutType, helpers: Sequence[str]) -> list[ServingOption]:
     """Device, edge and cloud only, each cut before each of these nodes, and `auto` on both devices."""
     unsplit = [ServingOption(NONE), ServingOption(INPUT, EDGE), ServingOption(INPUT, CLOUD)]
-    cuts = [ServingOption(block, helper, activations) for helper in helpers for block in list(export_of(model).export.borders)[:-1]]
-    return [*unsplit, *cuts, *(ServingOption(AUTO, activations=activations, entry=entry) for entry in (DEVICE, PRIVATE_DEVICE))]
+    cuts = [
+        ServingOption(block, helper, activations)
+        for helper in helpers
+        for block in list(export_of(model).export.borders)[:-1]
+    ]
+    return [
+        *unsplit,
+        *cuts,
+        *(ServingOption(AUTO, activations=activations, entry=entry) for entry in (DEVICE, PRIVATE_DEVICE)),
+    ]
 
 
 def _simulated_options(model: str, grid: SplitGrid) -> list[ServingOption]:
-    options = [option for activations in grid.activations for option in serving_options(model, activations, (EDGE, CLOUD))]
+    options = [
+        option for activations in grid.activations for option in serving_options(model, activations, (EDGE, CLOUD))
+    ]
     options += [
-        ServingOption(AUTO, activations=activations, objective=objective) for objective in ("energy", "bytes") for activations in grid.activations
+        ServingOption(AUTO, activations=activations, objective=objective)
+        for objective in ("energy", "bytes")
+        for activations in grid.activations
     ]
     return sorted(dict.fromkeys(options), key=lambda option: option.cut == AUTO)
 
@@ -128,7 +155,14 @@ def _report_live(outcome: ExperimentOutcome, settings: ExperimentSettings, grid:
     for model, activations in ((model, activations) for model in grid.models for activations in grid.activations):
         title, call = (
             f"{model}, {activations}",
-            partial(measure_interleaved, open_live_testbed, model, grid.links, serving_options(model, activations, (EDGE,)), grid.turns),
+            partial(
+                measure_interleaved,
+                open_live_testbed,
+                model,
+                grid.links,
+                serving_options(model, activations, (EDGE,)),
+                grid.turns,
+            ),
         )
         groups.append((title, model, settings.run_all({title: call}, "live")[title]))
     _report(outcome, "live", groups, _run_link_changes(settings, grid, open_live_testbed))
@@ -141,21 +175,31 @@ def _report_live(outcome: ExperimentOutcome, settings: ExperimentSettings, grid:
 def _run_link_changes(settings: ExperimentSettings, grid: SplitGrid, testbed: OpenTestbed) -> AdaptationMetrics | None:
     if DEEP_MODEL not in grid.models or not set(LINK_SEQUENCE).issubset(grid.links):
         return None
-    return settings.run_all({DEEP_MODEL: partial(measure_adaptation, testbed, DEEP_MODEL, LINK_SEQUENCE)}, "the link changes")[DEEP_MODEL]
+    return settings.run_all(
+        {DEEP_MODEL: partial(measure_adaptation, testbed, DEEP_MODEL, LINK_SEQUENCE)}, "the link changes"
+    )[DEEP_MODEL]
 
 
 def compare_auto_runs(model: str, metrics: Sequence[OptionMetrics]) -> list[AutoComparison]:
     """One for each run of `auto`."""
     comparisons = []
     for auto in (each for each in metrics if each.way.cut == AUTO):
-        fixed = [each for each in metrics if each.link == auto.link and each.way.cut != AUTO and _could_auto_choose(auto.way, each.way)]
+        fixed = [
+            each
+            for each in metrics
+            if each.link == auto.link and each.way.cut != AUTO and _could_auto_choose(auto.way, each.way)
+        ]
         same = next((each for each in fixed if _normalise_route(each.taken) == _normalise_route(auto.taken)), None)
         comparisons.append(AutoComparison(model, auto, min(fixed, key=OBJECTIVE_METRICS[auto.way.objective][1]), same))
     return comparisons
 
 
 def _could_auto_choose(auto: ServingOption, fixed: ServingOption) -> bool:
-    return fixed.activations == auto.activations if fixed.sends_activations else fixed.cut == NONE or auto.entry != PRIVATE_DEVICE
+    return (
+        fixed.activations == auto.activations
+        if fixed.sends_activations
+        else fixed.cut == NONE or auto.entry != PRIVATE_DEVICE
+    )
 
 
 def _normalise_route(route: str) -> str:
@@ -164,7 +208,10 @@ def _normalise_route(route: str) -> str:
 
 
 def _report(
-    outcome: ExperimentOutcome, environment: str, groups: Sequence[tuple[str, str, list[OptionMetrics]]], adaptation: AdaptationMetrics | None
+    outcome: ExperimentOutcome,
+    environment: str,
+    groups: Sequence[tuple[str, str, list[OptionMetrics]]],
+    adaptation: AdaptationMetrics | None,
 ) -> None:
     """groups: (title, model, figures that may be compared)."""
     comparisons = [comparison for _, model, metrics in groups for comparison in compare_auto_runs(model, metrics)]
@@ -178,20 +225,34 @@ def _report(
             ("best fixed", comparison.best_fixed_cut, comparison.best_fixed_cut.way.title),
         ):
             outcome.rows.append(
-                TableRow(row=f"{environment}: {comparison.title}", column=column, ours=comparison.objective_value(row_metrics), unit=unit, note=note)
+                TableRow(
+                    row=f"{environment}: {comparison.title}",
+                    column=column,
+                    ours=comparison.objective_value(row_metrics),
+                    unit=unit,
+                    note=note,
+                )
             )
     latency_comparisons = [
         comparison
         for comparison in comparisons
-        if comparison.model == DEEP_MODEL and (comparison.auto.way.objective, comparison.auto.way.entry) == ("latency", DEVICE)
+        if comparison.model == DEEP_MODEL
+        and (comparison.auto.way.objective, comparison.auto.way.entry) == ("latency", DEVICE)
     ]
     if len({comparison.auto.link for comparison in latency_comparisons}) > 1:
         outcome.findings.append(_verdict_best_cut_changes(environment, latency_comparisons))
-    for model, objective in dict.fromkeys((comparison.model, comparison.auto.way.objective) for comparison in comparisons):
-        chosen = [comparison for comparison in comparisons if (comparison.model, comparison.auto.way.objective) == (model, objective)]
+    for model, objective in dict.fromkeys(
+        (comparison.model, comparison.auto.way.objective) for comparison in comparisons
+    ):
+        chosen = [
+            comparison
+            for comparison in comparisons
+            if (comparison.model, comparison.auto.way.objective) == (model, objective)
+        ]
         outcome.findings.append(
             verdict_near_best(
-                f"{environment}, {model}, {objective}: auto", [(comparison, comparison.excess(comparison.auto)) for comparison in chosen]
+                f"{environment}, {model}, {objective}: auto",
+                [(comparison, comparison.excess(comparison.auto)) for comparison in chosen],
             )
         )
         outcome.findings.append(
@@ -202,17 +263,30 @@ def _report(
         )
     all_metrics = [each for _, _, metrics in groups for each in metrics]
     wrong, requests = sum(each.wrong for each in all_metrics), sum(each.requests for each in all_metrics)
-    outcome.findings.append(format_verdict(f"{environment}: each request has the whole model's answer", not wrong, f"{wrong} of {requests} do not"))
+    outcome.findings.append(
+        format_verdict(
+            f"{environment}: each request has the whole model's answer", not wrong, f"{wrong} of {requests} do not"
+        )
+    )
     if adaptation is not None:
         outcome.rows += [
-            TableRow(row=f"{environment}: the link becomes {move.link}", column="followed after", ours=move.after_s, unit="s", note=move.taken)
+            TableRow(
+                row=f"{environment}: the link becomes {move.link}",
+                column="followed after",
+                ours=move.after_s,
+                unit="s",
+                note=move.taken,
+            )
             for move in adaptation.moves
         ]
         outcome.findings.append(
             verdict_adapts_in_time(
                 environment,
                 adaptation,
-                {comparison.auto.link: _normalise_route(comparison.best_fixed_cut.taken) for comparison in reversed(latency_comparisons)},
+                {
+                    comparison.auto.link: _normalise_route(comparison.best_fixed_cut.taken)
+                    for comparison in reversed(latency_comparisons)
+                },
             )
         )
 
@@ -228,7 +302,8 @@ def _verdict_best_cut_changes(environment: str, latency_comparisons: Sequence[Au
     for comparison in latency_comparisons:
         best.setdefault(comparison.auto.way.activations, {})[comparison.auto.link] = comparison.best_fixed_cut.way.title
     evidence = "; ".join(
-        f"{activations}: {', '.join(f'{link} {option}' for link, option in options.items())}" for activations, options in best.items()
+        f"{activations}: {', '.join(f'{link} {option}' for link, option in options.items())}"
+        for activations, options in best.items()
     )
     return format_verdict(
         f"{environment}: the best cut of {DEEP_MODEL} changes with the link",
@@ -239,17 +314,24 @@ def _verdict_best_cut_changes(environment: str, latency_comparisons: Sequence[Au
 
 def verdict_near_best(subject: str, excesses: Sequence[tuple[AutoComparison, float]]) -> str:
     """The verdict on bar WITHIN, by the worst setting."""
-    (worst, max_excess), missed = max(excesses, key=lambda pair: pair[1]), sum(excess > MAX_EXCESS for _, excess in excesses)
-    evidence = (
-        f"in {len(excesses) - missed} of {len(excesses)} settings; at worst {100 * max_excess:+z.1f} %: {worst.auto.link}, {worst.auto.way.title}"
+    (worst, max_excess), missed = (
+        max(excesses, key=lambda pair: pair[1]),
+        sum(excess > MAX_EXCESS for _, excess in excesses),
     )
+    evidence = f"in {len(excesses) - missed} of {len(excesses)} settings; at worst {100 * max_excess:+z.1f} %: {worst.auto.link}, {worst.auto.way.title}"
     return format_verdict(f"{subject} is within {100 * MAX_EXCESS:g} % of the best fixed cut", not missed, evidence)
 
 
 def verdict_adapts_in_time(environment: str, adaptation: AdaptationMetrics, best: dict[str, str]) -> str:
     """best: link -> the way of its best fixed cut."""
-    in_time = all(move.after_s is not None and move.after_s <= MAX_ADAPTATION_S and move.taken == best[move.link] for move in adaptation.moves)
-    moves = [f"{move.link}: {move.taken} {'still' if move.after_s is None else f'after {move.after_s:.1f} s'}" for move in adaptation.moves]
+    in_time = all(
+        move.after_s is not None and move.after_s <= MAX_ADAPTATION_S and move.taken == best[move.link]
+        for move in adaptation.moves
+    )
+    moves = [
+        f"{move.link}: {move.taken} {'still' if move.after_s is None else f'after {move.after_s:.1f} s'}"
+        for move in adaptation.moves
+    ]
     evidence = f"{LINK_SEQUENCE[0]}: {adaptation.first}; {'; '.join(moves)}; {adaptation.wrong} of {adaptation.requests} requests lost or wrong"
     return format_verdict(
         f"{environment}: the best cut is taken within {MAX_ADAPTATION_S:g} s of a change of the link, and no request is lost",
@@ -261,7 +343,8 @@ def verdict_adapts_in_time(environment: str, adaptation: AdaptationMetrics, best
 def _assumptions() -> list[str]:
     speeds = ", ".join(f"{tier} {node.flops / 1e9:g} GFLOP/s ({node.board})" for tier, node in NODE_MODELS.items())
     links = ", ".join(
-        f"{name} {link.up_bytes_s / 1e6:.3g} MB/s up and {1000 * link.latency_s:g} ms" for name, link in (LINKS | {"cloud": WAN}).items()
+        f"{name} {link.up_bytes_s / 1e6:.3g} MB/s up and {1000 * link.latency_s:g} ms"
+        for name, link in (LINKS | {"cloud": WAN}).items()
     )
     return [
         f"Nodes: {speeds}; the simulator's usual node, fog node and cloud.",

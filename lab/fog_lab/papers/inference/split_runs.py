@@ -85,21 +85,37 @@ class _RequestSender:
             self._bytes.append(testbed.link_bytes() - bytes_before)
 
     def count_wrong_answers(self) -> int:
-        full_model, tolerance = ProbeSession(export_of(self._model).full_model_bytes), TOLERANCE[self._option.activations]
-        expected = (full_model.run({"input": synthetic_image(self._model, index)})[0] for index in range(len(self.answers)))
-        return sum(not is_close(answer, scores, tolerance) for answer, scores in zip(self.answers, expected, strict=True))
+        full_model, tolerance = (
+            ProbeSession(export_of(self._model).full_model_bytes),
+            TOLERANCE[self._option.activations],
+        )
+        expected = (
+            full_model.run({"input": synthetic_image(self._model, index)})[0] for index in range(len(self.answers))
+        )
+        return sum(
+            not is_close(answer, scores, tolerance) for answer, scores in zip(self.answers, expected, strict=True)
+        )
 
     def metrics(self, link: str) -> OptionMetrics:
         cut = self._testbed.current_cut(self.job)
         route, predicted_s = ("", None) if cut is None else (cut.taken, cut.row_s)
         return OptionMetrics(
-            link, self._option, route, len(self.answers), self.count_wrong_answers(), median(self._latencies_s), median(self._bytes), predicted_s
+            link,
+            self._option,
+            route,
+            len(self.answers),
+            self.count_wrong_answers(),
+            median(self._latencies_s),
+            median(self._bytes),
+            predicted_s,
         )
 
 
 def is_close(answer: Array | None, scores: Array, tolerance: float) -> bool:
     return (
-        answer is not None and answer.size == scores.size and bool(np.abs(answer.ravel() - scores.ravel()).max() <= tolerance * np.abs(scores).max())
+        answer is not None
+        and answer.size == scores.size
+        and bool(np.abs(answer.ravel() - scores.ravel()).max() <= tolerance * np.abs(scores).max())
     )
 
 
@@ -117,7 +133,9 @@ def simulate_option(model: str, link: str, option: ServingOption, requests: int)
     send_requests(WARM_UP_REQUESTS, timed=False)
     before = testbed.totals()
     send_requests(requests, timed=True)
-    all_bytes, device_j, all_j, tail_j = ((after - first) / requests for first, after in zip(before, testbed.totals(), strict=True))
+    all_bytes, device_j, all_j, tail_j = (
+        (after - first) / requests for first, after in zip(before, testbed.totals(), strict=True)
+    )
     return replace(sender.metrics(link), all_bytes=all_bytes, device_j=device_j, all_j=all_j, tail_j=tail_j)
 
 
@@ -126,7 +144,10 @@ def measure_interleaved(
 ) -> list[OptionMetrics]:
     """All jobs run side by side and are asked in turns, so that a busy machine slows them alike. `auto` begins anew on each link."""
     metrics: list[OptionMetrics] = []
-    fixed_options, auto_options = [option for option in options if option.cut != AUTO], [option for option in options if option.cut == AUTO]
+    fixed_options, auto_options = (
+        [option for option in options if option.cut != AUTO],
+        [option for option in options if option.cut == AUTO],
+    )
     with open_testbed(model) as testbed:
         jobs = dict(zip(fixed_options, _submit_and_settle(testbed, fixed_options), strict=True))
         for link in links:

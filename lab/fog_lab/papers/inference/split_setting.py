@@ -67,10 +67,17 @@ class ServingOption(Struct, frozen=True):
     def job(self, name: str) -> dict[str, Any]:
         """The job serves the model of its name. A named cut has no fallback, so that each answer has taken that cut."""
         method: dict[str, Any] = {"name": "serve", "cut": self.cut, "activations": self.activations}
-        job = {"name": name, "method": method, "model": {"registry": name}, "nodes": {"select": {"names": [self.entry]}}}
+        job = {
+            "name": name,
+            "method": method,
+            "model": {"registry": name},
+            "nodes": {"select": {"names": [self.entry]}},
+        }
         if self.cut == AUTO:
             return job | {"placement": {"objective": self.objective}}
-        return job | ({"method": method | {"fallback": False}, "placement": {"names": [self.helper]}} if self.helper else {})
+        return job | (
+            {"method": method | {"fallback": False}, "placement": {"names": [self.helper]}} if self.helper else {}
+        )
 
 
 class Testbed(Protocol):
@@ -106,7 +113,9 @@ OpenTestbed = Callable[[str], AbstractContextManager[Testbed]]
 def untrained_model_bytes(model: str) -> bytes:
     """The model with its first weights, as the result of a job."""
     shape = INPUT_SHAPES[model]
-    card = ModelCard(job=model, model={"name": model}, outputs=len(CLASSES), inputs=Inputs(shape, (127.5,), (64.0,), classes=CLASSES))
+    card = ModelCard(
+        job=model, model={"name": model}, outputs=len(CLASSES), inputs=Inputs(shape, (127.5,), (64.0,), classes=CLASSES)
+    )
     weights = initial_weights(resolve_model(card.model, shape, card.outputs), seed=0)
     return bytes(Arrays(weights).encode({MODEL_CARD_KEY: msgspec.json.encode(card).decode()}))
 

@@ -32,8 +32,16 @@ class SimTestbed:
 
     def __init__(self, model: str, link: str, entry: str = DEVICE) -> None:
         edge = TierModel(link=WIRED, node=NODE_MODELS["edge"])
-        fleet = Fleet(link=LINKS[link], node=NODE_MODELS["thing"], tiers={"edge": edge}, cloud=NODE_MODELS["cloud"], cloud_link=WAN)
-        self._world = Simulation([NodeSpec(node, TIER_OF[node], "home") for node in (entry, EDGE)], fleet, torch_backend)
+        fleet = Fleet(
+            link=LINKS[link],
+            node=NODE_MODELS["thing"],
+            tiers={"edge": edge},
+            cloud=NODE_MODELS["cloud"],
+            cloud_link=WAN,
+        )
+        self._world = Simulation(
+            [NodeSpec(node, TIER_OF[node], "home") for node in (entry, EDGE)], fleet, torch_backend
+        )
         self._files, self._device, self._job_count = export_of(model), self._world.nodes[entry], 0
         if entry == PRIVATE_DEVICE:
             self._device.profile = replace(self._device.profile, rows=PRIVATE_DEVICE_POLICY)
@@ -61,9 +69,15 @@ class SimTestbed:
 
     def infer(self, job: str, image: Array) -> Array | None:
         replies: list[InferReply | None] = []
-        self._device.send_request(job, InferRequest((InferTensor("input", "FP32", image.shape, image.tobytes()),)), replies.append)
+        self._device.send_request(
+            job, InferRequest((InferTensor("input", "FP32", image.shape, image.tobytes()),)), replies.append
+        )
         self._world.kernel.run(self.now() + 100.0, lambda: bool(replies))
-        return np.frombuffer(replies[0].outputs[0].data, np.float32) if replies and isinstance(replies[0], InferAnswer) else None
+        return (
+            np.frombuffer(replies[0].outputs[0].data, np.float32)
+            if replies and isinstance(replies[0], InferAnswer)
+            else None
+        )
 
     def link_bytes(self) -> int:
         return self._device.port.sent_bytes + self._device.port.received_bytes

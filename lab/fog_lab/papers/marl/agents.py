@@ -7,18 +7,41 @@ from statistics import fmean
 
 from msgspec.structs import replace
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, ResultTable, mean_row, verdict_above
-from fog_lab.papers.marl.runs import EVALUATION_NOTE, LOCAL_MODE_NOTE, SINGLE_AGENT, UAV_SETTINGS, UavTeam, format_with_interval
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    Plot,
+    PlotLine,
+    ResultTable,
+    mean_row,
+    verdict_above,
+)
+from fog_lab.papers.marl.runs import (
+    EVALUATION_NOTE,
+    LOCAL_MODE_NOTE,
+    SINGLE_AGENT,
+    UAV_SETTINGS,
+    UavTeam,
+    format_with_interval,
+)
 
 RANDOM_FLIGHT = "random flight"
 
 
 def run(settings: ExperimentSettings, team: UavTeam | None = None) -> ExperimentOutcome:
     """team: for tests; its `agents` is the largest number."""
-    team, seeds = team or (UavTeam(agents=4, rounds=20) if settings.quick else UavTeam(agents=6)), settings.seed_range(full=5)
+    team, seeds = (
+        team or (UavTeam(agents=4, rounds=20) if settings.quick else UavTeam(agents=6)),
+        settings.seed_range(full=5),
+    )
     teams, names = {count: replace(team, agents=count) for count in range(2, team.agents + 1)}, (SINGLE_AGENT, "vdn")
     runs = settings.run_per_seed(
-        {(f"{count} UAVs", name): partial(each.train_and_evaluate, name) for count, each in teams.items() for name in names}, seeds
+        {
+            (f"{count} UAVs", name): partial(each.train_and_evaluate, name)
+            for count, each in teams.items()
+            for name in names
+        },
+        seeds,
     )
     served = {
         count: {RANDOM_FLIGHT: list(map(each.random_served_fraction, seeds))}
@@ -35,11 +58,26 @@ def run(settings: ExperimentSettings, team: UavTeam | None = None) -> Experiment
         for count, values in served.items()
     ]
     columns = ("UAVs", "joint actions", RANDOM_FLIGHT, *names, *(f"CPU s, {name}" for name in names))
-    lines = [PlotLine(name, [(count, fmean(values[name])) for count, values in served.items()]) for name in (RANDOM_FLIGHT, *names)]
+    lines = [
+        PlotLine(name, [(count, fmean(values[name])) for count, values in served.items()])
+        for name in (RANDOM_FLIGHT, *names)
+    ]
     return ExperimentOutcome(
-        rows=[mean_row(f"{count} UAVs", name, values, "served fraction") for count, each in served.items() for name, values in each.items()],
+        rows=[
+            mean_row(f"{count} UAVs", name, values, "served fraction")
+            for count, each in served.items()
+            for name, values in each.items()
+        ],
         tables=[ResultTable("Served fraction, with 95 % intervals", columns, cells)],
-        plots=[Plot(name="served", title=f"After {team.rounds * team.updates} updates", x="UAVs", y="served fraction", lines=lines)],
+        plots=[
+            Plot(
+                name="served",
+                title=f"After {team.rounds * team.updates} updates",
+                x="UAVs",
+                y="served fraction",
+                lines=lines,
+            )
+        ],
         setting=team.setting(seeds) | {"agents": list(teams)},
         findings=[
             verdict_above(f"{count} UAVs: {better} serves more than {worse}", values[better], values[worse])

@@ -20,7 +20,10 @@ def optimal_served_fraction(settings: UavSettings, agents: int) -> float | None:
     Requests are drawn after the move and independently, so no observation can add to it. None: more than MAX_JOINT_POSITIONS ways to place the
     UAVs, or not the plain grid.
     """
-    side, is_plain = settings.side, (settings.space, settings.coverage, settings.base, settings.battery) == ("grid", "distance", None, None)
+    side, is_plain = (
+        settings.side,
+        (settings.space, settings.coverage, settings.base, settings.battery) == ("grid", "distance", None, None),
+    )
     if side ** (2 * agents) > MAX_JOINT_POSITIONS or not is_plain:
         return None
     field, cells = UavField(settings, agents), np.array(list(product(range(side), repeat=2)))

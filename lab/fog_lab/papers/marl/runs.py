@@ -27,7 +27,12 @@ from fog_sim.local import run_local
 from fog_sim.runs.progress import report_progress
 
 UAV_SETTINGS: Final = UavSettings()
-INDIVIDUAL_REWARD, SPLIT_REWARD, TEAM_REWARD, SINGLE_AGENT = "independent, own requests", "independent, split credit", "team", "single"
+INDIVIDUAL_REWARD, SPLIT_REWARD, TEAM_REWARD, SINGLE_AGENT = (
+    "independent, own requests",
+    "independent, split credit",
+    "team",
+    "single",
+)
 LEARNERS: Final = {
     SINGLE_AGENT: {"mix": "single"},
     INDIVIDUAL_REWARD: {"mix": "independent", "reward": "own"},
@@ -45,9 +50,7 @@ EVALUATION_NOTE: Final = (
     "Served fraction and return are those of the last networks, without exploration, "
     "in episodes that were neither learned from nor evaluated before. Intervals are 95 % by Student's t over the seeds."
 )
-LOCAL_MODE_NOTE: Final = (
-    "Learning is real (torch, CPU), by the state machines and ops of the method in the local mode. The UAVs and their users are a model."
-)
+LOCAL_MODE_NOTE: Final = "Learning is real (torch, CPU), by the state machines and ops of the method in the local mode. The UAVs and their users are a model."
 
 
 class TeamResult(Struct, frozen=True):
@@ -64,7 +67,10 @@ class TeamResult(Struct, frozen=True):
     def smoothed_curve(self) -> list[tuple[int, float]]:
         """Each round with the mean of the last SMOOTHED rounds up to it."""
         values = [served for _, served in self.curve]
-        return [(updates, fmean(values[max(0, end - SMOOTHING_ROUNDS) : end])) for end, (updates, _) in enumerate(self.curve, 1)]
+        return [
+            (updates, fmean(values[max(0, end - SMOOTHING_ROUNDS) : end]))
+            for end, (updates, _) in enumerate(self.curve, 1)
+        ]
 
     def updates_to_reach(self, share: float) -> int:
         """Until the smoothed curve first reaches this share of its last value."""
@@ -123,30 +129,42 @@ class UavTeam(Struct, frozen=True, kw_only=True):
         sums = play_episodes(open_environment(UAV_SETTINGS, self.agents, joint), policy, seeds)
         curve = [(int(record.numbers["updates_so_far"]), record.numbers["served"]) for record in run.history]
         return TeamResult(
-            sums.served_ratio or 0.0, float(sums.returns.mean()), curve, cpu_s, record_flight(UAV_SETTINGS, self.agents, policy, seeds[0], joint)
+            sums.served_ratio or 0.0,
+            float(sums.returns.mean()),
+            curve,
+            cpu_s,
+            record_flight(UAV_SETTINGS, self.agents, policy, seeds[0], joint),
         )
 
     def random_served_fraction(self, seed: int) -> float:
         """The served fraction of UAVs that take random actions in the unseen episodes."""
         field, rng = open_environment(UAV_SETTINGS, self.agents), stream("random flight", seed)
         sums = play_episodes(
-            field, lambda observations: rng.randint(field.spaces.actions, size=observations.shape[:2]), self._unseen_episode_seeds(seed)
+            field,
+            lambda observations: rng.randint(field.spaces.actions, size=observations.shape[:2]),
+            self._unseen_episode_seeds(seed),
         )
         return sums.served_ratio or 0.0
 
     def measure_update_bytes(self, learners: str) -> UpdateBytes:
         """Of the first round with updates, on the stage, with a node for each task."""
         spec = replace(self, rounds=1).spec(learners, 0)
-        fixed_fleet = FixedFleet(spec, [*star_tasks(spec, job_from(spec).nodes.count or self.agents), FixedTask("world", "world")])
+        fixed_fleet = FixedFleet(
+            spec, [*star_tasks(spec, job_from(spec).nodes.count or self.agents), FixedTask("world", "world")]
+        )
         sent: dict[int, dict[ByteUse, int]] = {}
         fixed_fleet.on_round = lambda round_number: sent.update({round_number: fixed_fleet.results_so_far().parts})
         history, (method, plan) = fixed_fleet.run().history, resolve_method(fixed_fleet.job)
         assert method.traffic is not None
-        traffic = method.traffic(fixed_fleet.job, plan, resolve_model(fixed_fleet.job.model, None, None, None), history[1:], None)
+        traffic = method.traffic(
+            fixed_fleet.job, plan, resolve_model(fixed_fleet.job.model, None, None, None), history[1:], None
+        )
         assert traffic is not None
         bytes_by_use = {use: (size - sent[1][use]) / traffic.steps for use, size in sent[2].items()}
         return UpdateBytes(
-            sum(bytes_by_use.values()), bytes_by_use["payload"], {title: size / traffic.steps for title, size in traffic.comparison_bytes.items()}
+            sum(bytes_by_use.values()),
+            bytes_by_use["payload"],
+            {title: size / traffic.steps for title, size in traffic.comparison_bytes.items()},
         )
 
     def setting(self, seeds: Sequence[int]) -> dict[str, Any]:

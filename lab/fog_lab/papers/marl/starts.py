@@ -11,7 +11,16 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, ResultTable, mean_row, paired_difference, verdict_above
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    Plot,
+    PlotLine,
+    ResultTable,
+    mean_row,
+    paired_difference,
+    verdict_above,
+)
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
@@ -47,10 +56,24 @@ class InitialisationStudy(Struct, frozen=True, kw_only=True):
             "agents": 3,
             "environment": {"name": "uav", "layout": LAYOUTS_PER_SEED * seed + layout, "steps": self.steps},
         }
-        method |= {"episodes": self.episodes, "rated_episodes": 1, "updates": self.updates, "discount": 0.8, "replay": 20_000}
+        method |= {
+            "episodes": self.episodes,
+            "rated_episodes": 1,
+            "updates": self.updates,
+            "discount": 0.8,
+            "replay": 20_000,
+        }
         method |= {"target_every": 5, "explore": {"first": 1.0, "last": 0.05, "over": 0.5}, **method_keys}
         train = {"rounds": rounds, "batch_size": 128, "optimizer": "adam", "lr": LEARNING_RATES[initialisation]}
-        return job_from({"name": "starts", "method": method, "model": {"name": "mlp", "hidden": [64, 64]}, "train": train, "seed": seed})
+        return job_from(
+            {
+                "name": "starts",
+                "method": method,
+                "model": {"name": "mlp", "hidden": [64, 64]},
+                "train": train,
+                "seed": seed,
+            }
+        )
 
     def served_fraction_curve(self, initialisation: str, seed: int) -> list[float]:
         """After each round, in the mean of the unseen layouts. The trained starts have had the same number of updates."""
@@ -65,7 +88,9 @@ class InitialisationStudy(Struct, frozen=True, kw_only=True):
                 for slot, weights in sorted(trained.own.items()):
                     files[f"start-{slot}"] = file = f"{folder}/{slot}.safetensors"
                     Path(file).write_bytes(trained.backend.encode(weights))
-            job = partial(self.job, initialisation, seed, rounds=self.rounds, rated_episodes=self.episodes, starts=list(files))
+            job = partial(
+                self.job, initialisation, seed, rounds=self.rounds, rated_episodes=self.episodes, starts=list(files)
+            )
             runs = [
                 run_local(job(LAYOUTS_PER_SEED // 2 + layout_index), backend=partial(torch_backend, weights=files))
                 for layout_index in range(self.unseen)
@@ -78,23 +103,40 @@ def run(settings: ExperimentSettings, study: InitialisationStudy | None = None) 
     study = study or (InitialisationStudy(layouts=6, unseen=2, step=0.3) if settings.quick else InitialisationStudy())
     seeds, updates = settings.seed_range(full=6, quick=1), [index * study.updates for index in range(study.rounds)]
     curves = settings.run_per_seed(
-        {initialisation: partial(study.served_fraction_curve, initialisation) for initialisation in (META_LEARNED, JOINTLY_TRAINED, RANDOM_INIT)},
+        {
+            initialisation: partial(study.served_fraction_curve, initialisation)
+            for initialisation in (META_LEARNED, JOINTLY_TRAINED, RANDOM_INIT)
+        },
         seeds,
     )
     means = {initialisation: [fmean(curve[1:]) for curve in each] for initialisation, each in curves.items()}
     mean_column = f"mean after {updates[1]} to {updates[-1]} updates"
-    columns = {f"after {count} updates": _values_after_round(curves, index) for index, count in enumerate(updates)} | {mean_column: means}
+    columns = {f"after {count} updates": _values_after_round(curves, index) for index, count in enumerate(updates)} | {
+        mean_column: means
+    }
     lines = [
-        PlotLine(initialisation, [(count, fmean(_values_after_round(curves, index)[initialisation])) for index, count in enumerate(updates)])
+        PlotLine(
+            initialisation,
+            [(count, fmean(_values_after_round(curves, index)[initialisation])) for index, count in enumerate(updates)],
+        )
         for initialisation in curves
     ]
     return ExperimentOutcome(
-        rows=[mean_row(initialisation, column, values[initialisation], "served") for initialisation in curves for column, values in columns.items()],
+        rows=[
+            mean_row(initialisation, column, values[initialisation], "served")
+            for initialisation in curves
+            for column, values in columns.items()
+        ],
         tables=[_gains_table(columns)],
         plots=[Plot(name="served", title="Unseen layouts", x="updates", y="served fraction", lines=lines)],
-        setting={name: getattr(study, name) for name in study.__struct_fields__} | {"learning rates": LEARNING_RATES, "seeds": list(seeds)},
+        setting={name: getattr(study, name) for name in study.__struct_fields__}
+        | {"learning rates": LEARNING_RATES, "seeds": list(seeds)},
         findings=[
-            verdict_above(f"the {META_LEARNED} start serves more than the {other} one, in the {mean_column}", means[META_LEARNED], means[other])
+            verdict_above(
+                f"the {META_LEARNED} start serves more than the {other} one, in the {mean_column}",
+                means[META_LEARNED],
+                means[other],
+            )
             for other in (RANDOM_INIT, JOINTLY_TRAINED)
         ],
         assumptions=[
@@ -106,7 +148,9 @@ def run(settings: ExperimentSettings, study: InitialisationStudy | None = None) 
             "Learning rates, target network updates, discount and step were chosen from a few values on the seeds 100 and 101, "
             "with a plain loop of the same algorithm.",
         ],
-        simulated=["Training is real (torch, CPU), by the same state machines as on a fleet, in one process without links. The field is a model."],
+        simulated=[
+            "Training is real (torch, CPU), by the same state machines as on a fleet, in one process without links. The field is a model."
+        ],
     )
 
 
@@ -117,7 +161,17 @@ def _values_after_round(curves: Curves, index: int) -> dict[str, list[float]]:
 def _gains_table(columns: Mapping[str, Mapping[str, Sequence[float]]]) -> ResultTable:
     pairs = ((META_LEARNED, RANDOM_INIT), (META_LEARNED, JOINTLY_TRAINED), (JOINTLY_TRAINED, RANDOM_INIT))
     rows = [
-        [column, *("{:+.3f} ({:+.3f} to {:+.3f})".format(*paired_difference(values[ours], values[other])) for ours, other in pairs)]
+        [
+            column,
+            *(
+                "{:+.3f} ({:+.3f} to {:+.3f})".format(*paired_difference(values[ours], values[other]))
+                for ours, other in pairs
+            ),
+        ]
         for column, values in columns.items()
     ]
-    return ResultTable("Paired differences of the served fraction, with 95 % intervals", ("", *(" − ".join(pair) for pair in pairs)), rows)
+    return ResultTable(
+        "Paired differences of the served fraction, with 95 % intervals",
+        ("", *(" − ".join(pair) for pair in pairs)),
+        rows,
+    )

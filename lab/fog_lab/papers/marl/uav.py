@@ -7,7 +7,17 @@ from functools import partial
 from statistics import fmean
 from typing import Final
 
-from fog_lab.papers.base import Animation, ExperimentOutcome, ExperimentSettings, Plot, PlotLine, ResultTable, TableRow, mean_row, verdict_above
+from fog_lab.papers.base import (
+    Animation,
+    ExperimentOutcome,
+    ExperimentSettings,
+    Plot,
+    PlotLine,
+    ResultTable,
+    TableRow,
+    mean_row,
+    verdict_above,
+)
 from fog_lab.papers.marl.optimum import optimal_served_fraction
 from fog_lab.papers.marl.runs import (
     EVALUATION_NOTE,
@@ -53,10 +63,15 @@ def run(settings: ExperimentSettings, team: UavTeam | None = None) -> Experiment
         tables=[_means_table(runs), _gains_table(served), _bytes_table(sizes)],
         plots=[_plot(runs)],
         animations=[
-            Animation(name, f"{title}, first seed", runs[title][0].flight) for name, title in (("vdn", "vdn"), ("independent", INDIVIDUAL_REWARD))
+            Animation(name, f"{title}, first seed", runs[title][0].flight)
+            for name, title in (("vdn", "vdn"), ("independent", INDIVIDUAL_REWARD))
         ],
         setting=team.setting(seeds),
-        findings=[verdict_above("vdn serves more than learners that share the team's reward", served["vdn"], served[TEAM_REWARD])],
+        findings=[
+            verdict_above(
+                "vdn serves more than learners that share the team's reward", served["vdn"], served[TEAM_REWARD]
+            )
+        ],
         assumptions=[
             "The survey gives neither its field nor the reward of its independent agents. Ours is `uav` with its defaults, and three rewards.",
             EVALUATION_NOTE,
@@ -66,7 +81,10 @@ def run(settings: ExperimentSettings, team: UavTeam | None = None) -> Experiment
             "Of the learning rates 0.001, 0.002 and 0.004, the second was within 0.02 of the best for each mix; own requests were not tuned.",
             "CPU is that of the whole job with its episodes, in one process; it varies with the machine and its load.",
         ],
-        simulated=[LOCAL_MODE_NOTE, "Measured bytes are the real frames of one round between simulated nodes, without checkpoint replicas."],
+        simulated=[
+            LOCAL_MODE_NOTE,
+            "Measured bytes are the real frames of one round between simulated nodes, without checkpoint replicas.",
+        ],
     )
 
 
@@ -75,7 +93,13 @@ def _rows(runs: _Runs, served: Mapping[str, list[float]]) -> Iterator[TableRow]:
         return 100 * (fmean(ours) / fmean(others) - 1) if any(others) else None
 
     for name in (INDIVIDUAL_REWARD, SPLIT_REWARD, TEAM_REWARD):
-        yield TableRow(row="vdn serves more than", column=name, paper=PAPER_VDN_GAIN, ours=percent_above(served["vdn"], served[name]), unit="%")
+        yield TableRow(
+            row="vdn serves more than",
+            column=name,
+            paper=PAPER_VDN_GAIN,
+            ours=percent_above(served["vdn"], served[name]),
+            unit="%",
+        )
     for share in CONVERGENCE_SHARES:
         qmix, vdn = ([run.updates_to_reach(share) for run in runs[name]] for name in ("qmix", "vdn"))
         note = f"more in {sum(ours > other for ours, other in zip(qmix, vdn, strict=True))} of {len(vdn)} seeds"
@@ -88,7 +112,10 @@ def _rows(runs: _Runs, served: Mapping[str, list[float]]) -> Iterator[TableRow]:
             note=note,
         )
     yield TableRow(
-        row="qmix needs more than vdn", column="CPU", ours=percent_above(*([run.cpu_s for run in runs[name]] for name in ("qmix", "vdn"))), unit="%"
+        row="qmix needs more than vdn",
+        column="CPU",
+        ours=percent_above(*([run.cpu_s for run in runs[name]] for name in ("qmix", "vdn"))),
+        unit="%",
     )
     for name, values in served.items():
         yield mean_row("served fraction", name, values)
@@ -100,30 +127,61 @@ def _means_table(runs: _Runs) -> ResultTable:
             name,
             format_with_interval([run.served for run in each]),
             format_with_interval([run.returned for run in each], ".1f"),
-            *(format_with_interval([run.updates_to_reach(share) for run in each], ".0f") for share in CONVERGENCE_SHARES),
+            *(
+                format_with_interval([run.updates_to_reach(share) for run in each], ".0f")
+                for share in CONVERGENCE_SHARES
+            ),
             f"{fmean(1000 * run.cpu_s / run.curve[-1][0] for run in each):.1f}",
         ]
         for name, each in runs.items()
     ]
-    columns = ("mix", "served fraction", "return", *(f"updates to {share:.0%}" for share in CONVERGENCE_SHARES), "CPU ms per update")
+    columns = (
+        "mix",
+        "served fraction",
+        "return",
+        *(f"updates to {share:.0%}" for share in CONVERGENCE_SHARES),
+        "CPU ms per update",
+    )
     return ResultTable("Each mix, with 95 % intervals", columns, rows)
 
 
 def _gains_table(served: Mapping[str, list[float]]) -> ResultTable:
-    gains = {name: [ours - other for ours, other in zip(served["vdn"], values, strict=True)] for name, values in served.items() if name != "vdn"}
-    rows = [[name, format_with_interval(each, "+.3f"), f"{sum(gain > 0 for gain in each)} of {len(each)}"] for name, each in gains.items()]
-    return ResultTable("Served fraction of vdn above the others, with paired 95 % intervals", ("mix", "difference", "seeds with vdn above"), rows)
+    gains = {
+        name: [ours - other for ours, other in zip(served["vdn"], values, strict=True)]
+        for name, values in served.items()
+        if name != "vdn"
+    }
+    rows = [
+        [name, format_with_interval(each, "+.3f"), f"{sum(gain > 0 for gain in each)} of {len(each)}"]
+        for name, each in gains.items()
+    ]
+    return ResultTable(
+        "Served fraction of vdn above the others, with paired 95 % intervals",
+        ("mix", "difference", "seeds with vdn above"),
+        rows,
+    )
 
 
 def _bytes_table(sizes: Mapping[str, UpdateBytes]) -> ResultTable:
-    rows = [[name, *(f"{size:,.0f}" for size in (each.measured, each.payload, *each.formulas.values()))] for name, each in sizes.items()]
+    rows = [
+        [name, *(f"{size:,.0f}" for size in (each.measured, each.payload, *each.formulas.values()))]
+        for name, each in sizes.items()
+    ]
     columns = ("mix", "measured", "measured payload", *(f"formula: {title}" for title in sizes["vdn"].formulas))
     return ResultTable("Bytes per update, of all nodes", columns, rows)
 
 
 def _plot(runs: _Runs) -> Plot:
     lines = [
-        PlotLine(name, [(points[0][0], fmean(served for _, served in points)) for points in zip(*(run.curve for run in each), strict=True)])
+        PlotLine(
+            name,
+            [
+                (points[0][0], fmean(served for _, served in points))
+                for points in zip(*(run.curve for run in each), strict=True)
+            ],
+        )
         for name, each in runs.items()
     ]
-    return Plot(name="served", title="Evaluation episodes, mean over the seeds", x="updates", y="served fraction", lines=lines)
+    return Plot(
+        name="served", title="Evaluation episodes, mean over the seeds", x="updates", y="served fraction", lines=lines
+    )

@@ -9,31 +9,55 @@ from msgspec.structs import replace
 
 from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, format_verdict, verdict_accuracy_above
 from fog_lab.papers.network_aware.fleet import OffloadingFleet, mean_component
-from fog_lab.papers.network_aware.runs import new_outcome, sweep_accuracy, sweep_costs, verdict_falls_steadily, verdict_trend
+from fog_lab.papers.network_aware.runs import (
+    new_outcome,
+    sweep_accuracy,
+    sweep_costs,
+    verdict_falls_steadily,
+    verdict_trend,
+)
 
 
-def run(settings: ExperimentSettings, fleet: OffloadingFleet | None = None, sizes: Sequence[int] = (10, 20, 30, 40, 50)) -> ExperimentOutcome:
+def run(
+    settings: ExperimentSettings, fleet: OffloadingFleet | None = None, sizes: Sequence[int] = (10, 20, 30, 40, 50)
+) -> ExperimentOutcome:
     """fleet, sizes: for tests."""
     fleet, seeds = fleet or OffloadingFleet(), settings.seed_range(full=5, quick=1)
     outcome = new_outcome(fleet, settings, seeds)
     outcome.setting |= {"nodes": list(sizes), "c_ij(t)": f"U(0, {fleet.link_cost:g}) and U(0, 1/n)"}
-    outcome.assumptions.append("The paper draws c_ij from U(0, 1/n), so that links get cheaper the more nodes there are. Both are reported.")
+    outcome.assumptions.append(
+        "The paper draws c_ij from U(0, 1/n), so that links get cheaper the more nodes there are. Both are reported."
+    )
     fleets = {str(size): replace(fleet, nodes=size) for size in sizes}
     for title, sized_fleets in (
         (f"c_ij up to {fleet.link_cost:g}", fleets),
         ("c_ij up to 1/n", {size: replace(each, link_cost=1 / each.nodes) for size, each in fleets.items()}),
     ):
-        costs = sweep_costs(outcome, settings, "nodes", {size: partial(each.make_plan, "B") for size, each in sized_fleets.items()}, title)
+        costs = sweep_costs(
+            outcome,
+            settings,
+            "nodes",
+            {size: partial(each.make_plan, "B") for size, each in sized_fleets.items()},
+            title,
+        )
         offloaded_share = mean_component(costs[str(sizes[-1])], "offloaded")
         outcome.findings += [
             verdict_falls_steadily(f"{title}: the unit cost", costs, "unit"),
             verdict_trend(f"{title}: the transfer cost", costs, "transfer"),
             verdict_trend(f"{title}: the processing cost", costs, "process", rises=True),
             verdict_trend(f"{title}: the fraction that is sent", costs, "offloaded", rises=True),
-            format_verdict(f"{title}: more than 80 % are sent with {sizes[-1]} nodes", offloaded_share > 0.8, f"{offloaded_share:.0%}"),
+            format_verdict(
+                f"{title}: more than 80 % are sent with {sizes[-1]} nodes",
+                offloaded_share > 0.8,
+                f"{offloaded_share:.0%}",
+            ),
         ]
     smallest, largest = str(sizes[0]), str(sizes[-1])
     training_cases = {size: (fleets[size], partial(fleets[size].make_plan, "B")) for size in (smallest, largest)}
     accuracies = sweep_accuracy(outcome, settings, "nodes", training_cases, seeds, "MLP" if settings.quick else "CNN")
-    outcome.findings.append(verdict_accuracy_above(f"accuracy rises from {smallest} to {largest} nodes", accuracies[largest], accuracies[smallest]))
+    outcome.findings.append(
+        verdict_accuracy_above(
+            f"accuracy rises from {smallest} to {largest} nodes", accuracies[largest], accuracies[smallest]
+        )
+    )
     return outcome

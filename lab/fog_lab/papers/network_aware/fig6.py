@@ -9,14 +9,22 @@ from msgspec.structs import replace
 
 from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, verdict_accuracy_above
 from fog_lab.papers.network_aware.fleet import OffloadingFleet
-from fog_lab.papers.network_aware.runs import new_outcome, sweep_accuracy, sweep_costs, verdict_falls_steadily, verdict_trend
+from fog_lab.papers.network_aware.runs import (
+    new_outcome,
+    sweep_accuracy,
+    sweep_costs,
+    verdict_falls_steadily,
+    verdict_trend,
+)
 
 PAPER_BEST_PERIOD = 20
 """The paper's best period."""
 
 
 def run(
-    settings: ExperimentSettings, fleet: OffloadingFleet | None = None, periods: Sequence[int] = (2, 5, 10, PAPER_BEST_PERIOD, 50)
+    settings: ExperimentSettings,
+    fleet: OffloadingFleet | None = None,
+    periods: Sequence[int] = (2, 5, 10, PAPER_BEST_PERIOD, 50),
 ) -> ExperimentOutcome:
     """fleet, periods: for tests."""
     fleet, seeds = replace(fleet or OffloadingFleet(), process_within_period=True), settings.seed_range(full=5, quick=1)
@@ -27,7 +35,9 @@ def run(
         "last interval. Without this rule, which the other experiments lack, the cost is the same for all periods."
     )
     fleets = {str(period): replace(fleet, period=period) for period in periods}
-    costs = sweep_costs(outcome, settings, "period", {period: partial(each.make_plan, "B") for period, each in fleets.items()})
+    costs = sweep_costs(
+        outcome, settings, "period", {period: partial(each.make_plan, "B") for period, each in fleets.items()}
+    )
     outcome.findings += [
         verdict_falls_steadily("the unit cost", costs, "unit"),
         verdict_trend("the processing cost", costs, "process"),
@@ -38,7 +48,11 @@ def run(
         cases = {period: cases[period] for period in (str(periods[0]), str(PAPER_BEST_PERIOD), str(periods[-1]))}
     accuracies = sweep_accuracy(outcome, settings, "period", cases, seeds, "MLP" if settings.quick else "CNN")
     outcome.findings += [
-        verdict_accuracy_above(f"accuracy: {PAPER_BEST_PERIOD} is better than {other}", accuracies[str(PAPER_BEST_PERIOD)], accuracies[other])
+        verdict_accuracy_above(
+            f"accuracy: {PAPER_BEST_PERIOD} is better than {other}",
+            accuracies[str(PAPER_BEST_PERIOD)],
+            accuracies[other],
+        )
         for other in accuracies
         if other != str(PAPER_BEST_PERIOD)
     ]

@@ -13,23 +13,38 @@ from fog_learning.protocols.offload.movement.problem import MovementPlan, Moveme
 
 
 def run(
-    settings: ExperimentSettings, fleet: OffloadingFleet | None = None, densities: Sequence[float] = (0, 0.1, 0.2, 0.3, 0.5, 0.7, 1)
+    settings: ExperimentSettings,
+    fleet: OffloadingFleet | None = None,
+    densities: Sequence[float] = (0, 0.1, 0.2, 0.3, 0.5, 0.7, 1),
 ) -> ExperimentOutcome:
     """fleet, densities: for tests; the latter with 0, 0.2, 0.5 and 1."""
     fleet, seeds = fleet or OffloadingFleet(), settings.seed_range(full=5, quick=1)
     outcome = new_outcome(fleet, settings, seeds)
-    outcome.assumptions.append("Links are drawn once for a run. Robust above 0.1: at 0.2 at least half of what a full mesh saves is saved.")
+    outcome.assumptions.append(
+        "Links are drawn once for a run. Robust above 0.1: at 0.2 at least half of what a full mesh saves is saved."
+    )
     cases = {f"{density:g}": partial(_plan_on_random_graph, fleet, density) for density in densities}
     costs = sweep_costs(outcome, settings, "connectivity", cases)
-    no_links_cost, sparse_cost, full_mesh_cost = (mean_component(costs[density], "unit") for density in ("0", "0.2", "1"))
+    no_links_cost, sparse_cost, full_mesh_cost = (
+        mean_component(costs[density], "unit") for density in ("0", "0.2", "1")
+    )
     share_of_saving = (no_links_cost - sparse_cost) / (no_links_cost - full_mesh_cost)
     outcome.findings += [
-        format_verdict("the unit cost is robust above 0.1", share_of_saving >= 0.5, f"at 0.2 {share_of_saving:.1%} of the saving of a full mesh"),
+        format_verdict(
+            "the unit cost is robust above 0.1",
+            share_of_saving >= 0.5,
+            f"at 0.2 {share_of_saving:.1%} of the saving of a full mesh",
+        ),
         verdict_trend("the fraction that is sent", costs, "offloaded", rises=True),
         verdict_trend("the fraction that is discarded", costs, "discarded"),
     ]
     accuracies = sweep_accuracy(
-        outcome, settings, "connectivity", {each: (fleet, cases[each]) for each in ("0.5", "1")}, seeds, "MLP" if settings.quick else "CNN"
+        outcome,
+        settings,
+        "connectivity",
+        {each: (fleet, cases[each]) for each in ("0.5", "1")},
+        seeds,
+        "MLP" if settings.quick else "CNN",
     )
     outcome.findings.append(verdict_accuracy_above("accuracy rises from 0.5 to 1", accuracies["1"], accuracies["0.5"]))
     return outcome

@@ -10,7 +10,14 @@ from typing import Final
 import numpy as np
 
 from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, format_verdict, verdict_above
-from fog_lab.papers.network_aware.fleet import LinkEnds, OffloadingFleet, PointCosts, hierarchy, mean_component, small_world
+from fog_lab.papers.network_aware.fleet import (
+    LinkEnds,
+    OffloadingFleet,
+    PointCosts,
+    hierarchy,
+    mean_component,
+    small_world,
+)
 from fog_lab.papers.network_aware.learning import MODELS
 from fog_lab.papers.network_aware.runs import SYNTHETIC_COSTS_NOTE, cost_seeds, sweep_costs
 from fog_learning.data.known import known_shape
@@ -30,7 +37,10 @@ def run(settings: ExperimentSettings, fleet: OffloadingFleet | None = None) -> E
     """fleet: for tests."""
     fleet = fleet or OffloadingFleet(nodes=30)
     outcome = ExperimentOutcome(simulated=[SYNTHETIC_COSTS_NOTE])
-    processing_ms, transfer_ms = _processing_ms(fleet.data), {medium: _transfer_ms(PRESETS[preset], fleet.data) for medium, preset in MEDIA.items()}
+    processing_ms, transfer_ms = (
+        _processing_ms(fleet.data),
+        {medium: _transfer_ms(PRESETS[preset], fleet.data) for medium, preset in MEDIA.items()},
+    )
     outcome.setting = {
         "nodes": fleet.nodes,
         "intervals": fleet.intervals,
@@ -50,7 +60,11 @@ def run(settings: ExperimentSettings, fleet: OffloadingFleet | None = None) -> E
     ]
     costs = {
         medium: sweep_costs(
-            outcome, settings, "topology", {topology: partial(_plan_on_topology, fleet, medium, topology) for topology in TOPOLOGIES}, f"{medium}, ms"
+            outcome,
+            settings,
+            "topology",
+            {topology: partial(_plan_on_topology, fleet, medium, topology) for topology in TOPOLOGIES},
+            f"{medium}, ms",
         )
         for medium in MEDIA
     }
@@ -73,7 +87,9 @@ def _transfer_ms(preset: Fleet, data: str) -> tuple[float, float]:
     return size / preset.link.up_bytes_s, size / preset.link.down_bytes_s
 
 
-def _plan_on_topology(fleet: OffloadingFleet, medium: str, topology: str, seed: int) -> tuple[MovementProblem, MovementPlan]:
+def _plan_on_topology(
+    fleet: OffloadingFleet, medium: str, topology: str, seed: int
+) -> tuple[MovementProblem, MovementPlan]:
     preset = PRESETS[MEDIA[medium]]
     up, down = _transfer_ms(preset, fleet.data)
     rng = np.random.default_rng((seed, fleet.nodes, 8))
@@ -84,7 +100,9 @@ def _plan_on_topology(fleet: OffloadingFleet, medium: str, topology: str, seed: 
     problem = fleet.draw_problem(seed, links)
     transfer = up / speeds[0][links[:, 0]] + down / speeds[1][links[:, 1]]
     error = np.full_like(compute, DISCARD_COST_FACTOR * _processing_ms(fleet.data))
-    problem = replace(problem, compute_cost=compute, transfer_cost=np.tile(transfer, (fleet.intervals, 1)), error_cost=error)
+    problem = replace(
+        problem, compute_cost=compute, transfer_cost=np.tile(transfer, (fleet.intervals, 1)), error_cost=error
+    )
     return problem, cheapest_plan(problem)
 
 
@@ -101,20 +119,35 @@ def _verdicts(costs: Mapping[str, Mapping[str, list[PointCosts]]]) -> list[str]:
             shares = {name: mean_component(seed_costs, name) for name in ("process", "transfer", "discard")}
             evidence = ", ".join(f"{name} {value:.2f} ms" for name, value in shares.items())
             lines.append(
-                format_verdict(f"{medium}, {topology}: the {component} cost is the largest", shares[component] == max(shares.values()), evidence)
+                format_verdict(
+                    f"{medium}, {topology}: the {component} cost is the largest",
+                    shares[component] == max(shares.values()),
+                    evidence,
+                )
             )
     for topology in TOPOLOGIES:
         unit_costs = {medium: [each.unit for each in costs[medium][topology]] for medium in MEDIA}
-        lines.append(verdict_above(f"{topology}: WiFi costs more than LTE", unit_costs["WiFi"], unit_costs["LTE"], " ms"))
+        lines.append(
+            verdict_above(f"{topology}: WiFi costs more than LTE", unit_costs["WiFi"], unit_costs["LTE"], " ms")
+        )
     social, tree = (mean_component(costs["LTE"][topology], "unit") for topology in ("social", "hierarchical"))
     lines.append(
-        format_verdict("LTE: social and hierarchical cost the same, within 5 %", abs(tree / social - 1) <= 0.05, f"{tree / social - 1:+.0%}")
+        format_verdict(
+            "LTE: social and hierarchical cost the same, within 5 %",
+            abs(tree / social - 1) <= 0.05,
+            f"{tree / social - 1:+.0%}",
+        )
     )
     for component, costlier, cheaper in (("transfer", "hierarchical", "social"), ("discard", "social", "hierarchical")):
-        values = {topology: [getattr(each, component) for each in costs["WiFi"][topology]] for topology in (costlier, cheaper)}
+        values = {
+            topology: [getattr(each, component) for each in costs["WiFi"][topology]] for topology in (costlier, cheaper)
+        }
         lines.append(
             verdict_above(
-                f"WiFi: the {component} cost is higher in the {costlier} topology than in the {cheaper} one", values[costlier], values[cheaper], " ms"
+                f"WiFi: the {component} cost is higher in the {costlier} topology than in the {cheaper} one",
+                values[costlier],
+                values[cheaper],
+                " ms",
             )
         )
     return lines

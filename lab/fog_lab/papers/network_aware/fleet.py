@@ -12,7 +12,14 @@ from numpy.typing import NDArray
 from fog_learning.data.splits.arrivals import arrival_counts
 from fog_learning.job.sections import Arrivals
 from fog_learning.protocols.offload.movement.planning import cheapest_plan
-from fog_learning.protocols.offload.movement.problem import Integers, MovementPlan, MovementProblem, build_plan, full_mesh, movement_problem
+from fog_learning.protocols.offload.movement.problem import (
+    Integers,
+    MovementPlan,
+    MovementProblem,
+    build_plan,
+    full_mesh,
+    movement_problem,
+)
 
 LinkEnds = NDArray[np.int64]
 Setting = Literal["A", "B", "C", "D"]
@@ -52,7 +59,10 @@ class OffloadingFleet(Struct, frozen=True, kw_only=True):
 
     def arrivals(self, seed: int) -> Integers:
         """[T, n] points."""
-        return np.stack([arrival_counts(self.rows // self.nodes, self.arrival_settings, seed, slot) for slot in range(self.nodes)], axis=1)
+        return np.stack(
+            [arrival_counts(self.rows // self.nodes, self.arrival_settings, seed, slot) for slot in range(self.nodes)],
+            axis=1,
+        )
 
     def draw_problem(self, seed: int, links: LinkEnds | None = None, with_capacities: bool = False) -> MovementProblem:
         """links: [L, 2], by default between all nodes. limited: with the paper's capacities; all else is the same."""
@@ -60,7 +70,9 @@ class OffloadingFleet(Struct, frozen=True, kw_only=True):
         rng, counts = np.random.default_rng((seed, self.nodes)), self.arrivals(seed)
         cost_draws = 1 if self.static_costs else self.intervals
         compute = rng.uniform(0, 1, (cost_draws, self.nodes))
-        transfer = np.broadcast_to(rng.uniform(0, self.link_cost, (cost_draws, len(ends))), (self.intervals, len(ends))).copy()
+        transfer = np.broadcast_to(
+            rng.uniform(0, self.link_cost, (cost_draws, len(ends))), (self.intervals, len(ends))
+        ).copy()
         if self.process_within_period:
             transfer[self.period - 1 :: self.period] = np.inf
         max_capacity = 4.0 * counts.max()
@@ -71,7 +83,9 @@ class OffloadingFleet(Struct, frozen=True, kw_only=True):
             transfer_cost=transfer,
             error_cost=self.error_cost,
             compute_capacity=rng.uniform(0, max_capacity, (self.intervals, self.nodes)) if with_capacities else np.inf,
-            transfer_capacity=rng.uniform(0, max_capacity / self.nodes, (self.intervals, len(ends))) if with_capacities else np.inf,
+            transfer_capacity=rng.uniform(0, max_capacity / self.nodes, (self.intervals, len(ends)))
+            if with_capacities
+            else np.inf,
         )
 
     def make_plan(self, setting: Setting, seed: int) -> tuple[MovementProblem, MovementPlan]:
@@ -122,7 +136,9 @@ def plan_from_estimates(problem: MovementProblem, window: int) -> MovementPlan:
         for t in range(window_start, min(window_start + window, problem.intervals)):
             for node in range(problem.nodes):
                 outgoing_links, offset = np.flatnonzero(problem.senders == node), t - window_start
-                proportions = np.array([*plan.moved[offset, outgoing_links], plan.discarded[offset, node], plan.kept[offset, node]])
+                proportions = np.array(
+                    [*plan.moved[offset, outgoing_links], plan.discarded[offset, node], plan.kept[offset, node]]
+                )
                 *sent, discarded[t, node], _ = _apportion(proportions, problem.arrivals[t, node])
                 offloaded[t, outgoing_links] = sent
     return _clip_to_capacity(problem, offloaded, discarded)
@@ -149,7 +165,9 @@ def _apportion(proportions: Integers, total: int) -> Integers:
     """Whole numbers in the ratio of `proportions`, with this sum; all in the last one if there are no parts."""
     if not proportions.any():
         proportions = np.eye(1, len(proportions), len(proportions) - 1, dtype=np.int64)[0]
-    counts: Integers = np.diff(np.rint(np.cumsum(proportions) * (total / proportions.sum())), prepend=0).astype(np.int64)
+    counts: Integers = np.diff(np.rint(np.cumsum(proportions) * (total / proportions.sum())), prepend=0).astype(
+        np.int64
+    )
     return counts
 
 
@@ -160,9 +178,13 @@ def _clip_to_capacity(problem: MovementProblem, offloaded: Integers, discarded: 
         np.minimum(sent, problem.transfer_capacity[t], out=sent)
         for node in np.unique(problem.receivers[sent > 0]):
             incoming_links = problem.receivers == node
-            sent[incoming_links] = np.diff(np.minimum(np.cumsum(sent[incoming_links]), free_capacity[t + 1, node]), prepend=0)
+            sent[incoming_links] = np.diff(
+                np.minimum(np.cumsum(sent[incoming_links]), free_capacity[t + 1, node]), prepend=0
+            )
             free_capacity[t + 1, node] -= sent[incoming_links].sum()
-        remaining = problem.arrivals[t] - discarded[t] - np.bincount(problem.senders, sent, problem.nodes).astype(np.int64)
+        remaining = (
+            problem.arrivals[t] - discarded[t] - np.bincount(problem.senders, sent, problem.nodes).astype(np.int64)
+        )
         discarded[t] += np.maximum(0, remaining - free_capacity[t])
     return build_plan(problem, offloaded, discarded)
 

@@ -37,7 +37,9 @@ def build_job(fleet: OffloadingFleet, model: str, seed: int) -> JobFile:
 class PlannedTraining:
     """One model, trained by a plan."""
 
-    def __init__(self, fleet: OffloadingFleet, model: str, seed: int, problem: MovementProblem, plan: MovementPlan) -> None:
+    def __init__(
+        self, fleet: OffloadingFleet, model: str, seed: int, problem: MovementProblem, plan: MovementPlan
+    ) -> None:
         """problem: of the fleet and the seed."""
         self._fleet, self._plan = fleet, plan
         self._backend = open_torch_backend(build_job(fleet, model, seed), fleet.nodes)
@@ -50,12 +52,16 @@ class PlannedTraining:
         for slot in range(problem.nodes):
             rows, links = self._backend.rows.train(slot), np.flatnonzero(problem.senders == slot)
             row, interval = arriving_rows(len(rows), self._fleet.arrival_settings, seed, slot, 1, problem.intervals)
-            counts = np.column_stack([self._plan.moved[:, links], self._plan.discarded[:, slot], self._plan.kept[:, slot]])
+            counts = np.column_stack(
+                [self._plan.moved[:, links], self._plan.discarded[:, slot], self._plan.kept[:, slot]]
+            )
             if len(row) != counts.sum():
                 raise ValueError(f"slot {slot}: the plan has {counts.sum()} points, {len(row)} arrive")
             destinations = np.repeat(np.tile([*problem.receivers[links], -2, -1], problem.intervals), counts.ravel())
             is_local = destinations == -1
-            local_rows.append(Weights({"row": torch.from_numpy(row[is_local]), "interval": torch.from_numpy(interval[is_local])}))
+            local_rows.append(
+                Weights({"row": torch.from_numpy(row[is_local]), "interval": torch.from_numpy(interval[is_local])})
+            )
             row_indices = torch.from_numpy(row)
             slot_rows.append(
                 (
@@ -70,7 +76,17 @@ class PlannedTraining:
         received_rows = []
         for slot in range(problem.nodes):
             sent = receiver == slot
-            received_rows.append(Weights({"x": x[sent], "y": y[sent], "interval": row_intervals[sent], "shift": scale.shift, "divide": scale.divide}))
+            received_rows.append(
+                Weights(
+                    {
+                        "x": x[sent],
+                        "y": y[sent],
+                        "interval": row_intervals[sent],
+                        "shift": scale.shift,
+                        "divide": scale.divide,
+                    }
+                )
+            )
         return local_rows, received_rows
 
     def run(self) -> None:
@@ -80,14 +96,31 @@ class PlannedTraining:
         metrics: list[dict[str, float]] = [{} for _ in slots]
         for t in range(1, last_interval + 1):
             for slot in np.flatnonzero(self._plan.processed[t - 1]).tolist():
-                refs = {"weights": self._weights, **trained[slot], "kept": self._local_rows[slot], "from": self._received_rows[slot]}
-                params = {"slot": slot, "interval": t, "first": t, "since": t - 1, "last": last_interval, **metrics[slot]}
+                refs = {
+                    "weights": self._weights,
+                    **trained[slot],
+                    "kept": self._local_rows[slot],
+                    "from": self._received_rows[slot],
+                }
+                params = {
+                    "slot": slot,
+                    "interval": t,
+                    "first": t,
+                    "since": t - 1,
+                    "last": last_interval,
+                    **metrics[slot],
+                }
                 trained[slot], metrics[slot] = run("train_interval", "", refs, params)
             if t == last_interval or (t % self._fleet.period == 0 and t < last_interval - 1):
                 total = None
                 for slot in slots:
                     if metrics[slot]:
-                        total = run("accumulate", "", {"sum": total, "add": trained[slot]["weights"]}, {"n": metrics[slot]["examples"]})[0]["sum"]
+                        total = run(
+                            "accumulate",
+                            "",
+                            {"sum": total, "add": trained[slot]["weights"]},
+                            {"n": metrics[slot]["examples"]},
+                        )[0]["sum"]
                     trained[slot], metrics[slot] = {}, {}
                 if total is not None:
                     self._weights = run("mean", "", {"sum": total}, {})[0]["weights"]
@@ -97,7 +130,9 @@ class PlannedTraining:
         return self._backend.run("evaluate", "", {"weights": self._weights}, {})[1]["accuracy"]
 
 
-def train_and_evaluate(fleet: OffloadingFleet, model: str, seed: int, problem: MovementProblem, plan: MovementPlan) -> float:
+def train_and_evaluate(
+    fleet: OffloadingFleet, model: str, seed: int, problem: MovementProblem, plan: MovementPlan
+) -> float:
     """After one pass."""
     training = PlannedTraining(fleet, model, seed, problem, plan)
     training.run()

@@ -74,28 +74,53 @@ def planned_accuracy(fleet: OffloadingFleet, model: str, make_plan: PlanFactory,
 
 
 def sweep_costs(
-    outcome: ExperimentOutcome, settings: ExperimentSettings, axis_name: str, cases: Mapping[str, PlanFactory], title: str = ""
+    outcome: ExperimentOutcome,
+    settings: ExperimentSettings,
+    axis_name: str,
+    cases: Mapping[str, PlanFactory],
+    title: str = "",
 ) -> dict[str, list[PointCosts]]:
     """Costs per point of each case, over many seeds; adds rows, a table, and a plot if the cases are numbers. x: name of the cases."""
     title_suffix = f", {title}" if title else ""
     runs = settings.run_per_seed(
-        {f"{axis_name} {case}": partial(planned_costs, make_plan) for case, make_plan in cases.items()}, cost_seeds(settings), f"costs{title_suffix}"
+        {f"{axis_name} {case}": partial(planned_costs, make_plan) for case, make_plan in cases.items()},
+        cost_seeds(settings),
+        f"costs{title_suffix}",
     )
     costs = dict(zip(cases, runs.values(), strict=True))
     for case, each in costs.items():
         ours, std = mean_std([cost.unit for cost in each])
         extra_json = {component: mean_component(each, component) for component in COST_COMPONENTS}
         outcome.rows.append(
-            TableRow(row=f"{axis_name} {case}{title_suffix}", column="unit cost", ours=ours, std=std, unit="per point", extra_json=extra_json)
+            TableRow(
+                row=f"{axis_name} {case}{title_suffix}",
+                column="unit cost",
+                ours=ours,
+                std=std,
+                unit="per point",
+                extra_json=extra_json,
+            )
         )
-    cells = [[case, *(f"{mean_component(each, component):.3f}" for component in COST_COMPONENTS)] for case, each in costs.items()]
-    outcome.tables.append(ResultTable(f"Costs per point, and fractions of the points{title_suffix}", (axis_name, *COST_COMPONENTS), cells))
+    cells = [
+        [case, *(f"{mean_component(each, component):.3f}" for component in COST_COMPONENTS)]
+        for case, each in costs.items()
+    ]
+    outcome.tables.append(
+        ResultTable(f"Costs per point, and fractions of the points{title_suffix}", (axis_name, *COST_COMPONENTS), cells)
+    )
     if all(case.replace(".", "", 1).isdigit() for case in costs):
         lines = [
-            PlotLine(component, [(float(case), mean_component(each, component)) for case, each in costs.items()]) for component in COST_COMPONENTS
+            PlotLine(component, [(float(case), mean_component(each, component)) for case, each in costs.items()])
+            for component in COST_COMPONENTS
         ]
         outcome.plots.append(
-            Plot(name=f"costs{len(outcome.plots)}", title=f"costs per point{title_suffix}", x=axis_name, y="cost, fraction", lines=lines)
+            Plot(
+                name=f"costs{len(outcome.plots)}",
+                title=f"costs per point{title_suffix}",
+                x=axis_name,
+                y="cost, fraction",
+                lines=lines,
+            )
         )
     return costs
 
@@ -110,10 +135,17 @@ def sweep_accuracy(
 ) -> dict[str, list[float]]:
     """Accuracy of each case, one per seed; adds rows."""
     runs = settings.run_per_seed(
-        {f"{axis_name} {case}": partial(planned_accuracy, fleet, model, make_plan) for case, (fleet, make_plan) in cases.items()}, seeds, model
+        {
+            f"{axis_name} {case}": partial(planned_accuracy, fleet, model, make_plan)
+            for case, (fleet, make_plan) in cases.items()
+        },
+        seeds,
+        model,
     )
     accuracies = dict(zip(cases, runs.values(), strict=True))
-    outcome.rows += [mean_row(f"{axis_name} {case}", f"accuracy, {model}", values, "accuracy") for case, values in accuracies.items()]
+    outcome.rows += [
+        mean_row(f"{axis_name} {case}", f"accuracy, {model}", values, "accuracy") for case, values in accuracies.items()
+    ]
     return accuracies
 
 
@@ -128,4 +160,8 @@ def verdict_trend(subject: str, costs: Mapping[str, list[PointCosts]], component
 def verdict_falls_steadily(subject: str, costs: Mapping[str, list[PointCosts]], component: str) -> str:
     """Verdict that the mean falls from each case to the next."""
     means = [mean_component(each, component) for each in costs.values()]
-    return format_verdict(f"{subject} falls in each step", all(a > b for a, b in pairwise(means)), ", ".join(f"{each:.3f}" for each in means))
+    return format_verdict(
+        f"{subject} falls in each step",
+        all(a > b for a, b in pairwise(means)),
+        ", ".join(f"{each:.3f}" for each in means),
+    )

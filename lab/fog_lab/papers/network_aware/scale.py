@@ -19,13 +19,19 @@ SOLVERS: Final[dict[str, tuple[str, str, tuple[Any, ...]]]] = {
 """Title -> case of naware_solvers, error cost, further arguments."""
 
 
-def run(settings: ExperimentSettings, nodes: Sequence[int] = (), intervals: Sequence[int] = (), limit_s: int = 0) -> ExperimentOutcome:
+def run(
+    settings: ExperimentSettings, nodes: Sequence[int] = (), intervals: Sequence[int] = (), limit_s: int = 0
+) -> ExperimentOutcome:
     """For tests: nodes; intervals; limit_s, most CPU seconds of a plan."""
     nodes = nodes or ((5, 10, 20) if settings.quick else (10, 20, 50, 100))
     intervals = intervals or ((10, 20) if settings.quick else (10, 30, 100))
     limit_s = limit_s or (60 if settings.quick else 300)
     outcome = ExperimentOutcome(
-        setting={"links": "full mesh", "points": f"{MEAN_ARRIVALS} per node and interval", "limit": f"{limit_s} CPU seconds for a plan"},
+        setting={
+            "links": "full mesh",
+            "points": f"{MEAN_ARRIVALS} per node and interval",
+            "limit": f"{limit_s} CPU seconds for a plan",
+        },
         assumptions=[
             "The costs and capacities are drawn as in the paper, with more points than its 6 per node and interval, which would leave most links of a large fleet "
             "without capacity.",
@@ -35,14 +41,26 @@ def run(settings: ExperimentSettings, nodes: Sequence[int] = (), intervals: Sequ
             "Costs are synthetic. Each plan is made in a process of its own with one thread; times are CPU seconds without drawing the problem."
         ],
     )
-    axes = {"nodes": [(each, max(intervals)) for each in nodes], "intervals": [(max(nodes) // 2, each) for each in intervals]}
-    series = settings.run_all({(title, x): partial(_measure_series, title, sizes, limit_s) for x, sizes in axes.items() for title in SOLVERS})
+    axes = {
+        "nodes": [(each, max(intervals)) for each in nodes],
+        "intervals": [(max(nodes) // 2, each) for each in intervals],
+    }
+    series = settings.run_all(
+        {(title, x): partial(_measure_series, title, sizes, limit_s) for x, sizes in axes.items() for title in SOLVERS}
+    )
     for x, values in (("nodes", nodes), ("intervals", intervals)):
         lines = []
         for title in SOLVERS:
             outcome.rows += series[title, x]
             lines.append(
-                PlotLine(title, [(float(value), row.ours) for value, row in zip(values, series[title, x], strict=False) if row.ours is not None])
+                PlotLine(
+                    title,
+                    [
+                        (float(value), row.ours)
+                        for value, row in zip(values, series[title, x], strict=False)
+                        if row.ours is not None
+                    ],
+                )
             )
         outcome.plots.append(Plot(name=x, title="CPU seconds for a plan", x=x, y="s", lines=lines, log_x=True))
     return outcome
@@ -58,6 +76,13 @@ def _measure_series(title: str, sizes: Sequence[tuple[int, int]], limit_s: int) 
         if isinstance(measurement, str):
             return [*rows, TableRow(row=row, column=title, unit="s", note=measurement)]
         rows.append(
-            TableRow(row=row, column=title, ours=measurement["plan_s"], unit="s", note=f"{measurement['gb']:.2g} GB", extra_json=dict(measurement))
+            TableRow(
+                row=row,
+                column=title,
+                ours=measurement["plan_s"],
+                unit="s",
+                note=f"{measurement['gb']:.2g} GB",
+                extra_json=dict(measurement),
+            )
         )
     return rows

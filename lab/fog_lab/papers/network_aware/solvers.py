@@ -48,7 +48,9 @@ def run_in_subprocess(case: str, *arguments: object, limit_s: int = 600) -> dict
     """What a function of CASES returns in a process of its own, with one thread; or why it did not, e.g. that it needs more CPU seconds."""
     single_thread_env = {name: "1" for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "RAYON_NUM_THREADS")}
     command = [sys.executable, "-m", MODULE, str(limit_s), case, *map(str, arguments)]
-    process = subprocess.run(command, capture_output=True, text=True, env={**os.environ, **single_thread_env}, check=False)
+    process = subprocess.run(
+        command, capture_output=True, text=True, env={**os.environ, **single_thread_env}, check=False
+    )
     if process.returncode == 0:
         return dict(json.loads(process.stdout))
     if process.returncode == -signal.SIGXCPU:
@@ -59,7 +61,9 @@ def run_in_subprocess(case: str, *arguments: object, limit_s: int = 600) -> dict
 # -- cases, each run in a process of its own -----------------------------------------------
 
 
-def time_our_solver(error: ErrorCost, nodes: str, intervals: str = str(INTERVALS), tolerance: str = "0", solver: str = "") -> dict[str, float]:
+def time_our_solver(
+    error: ErrorCost, nodes: str, intervals: str = str(INTERVALS), tolerance: str = "0", solver: str = ""
+) -> dict[str, float]:
     """Our plan: its cost; `plan_s`, CPU seconds; `seconds`, with drawing and checking the problem; `gb` of the process. solver: highs, or the fastest.
     Loading the solver does not count."""
     chosen_solver = solve_with_highs if solver == "highs" else None
@@ -114,8 +118,13 @@ def _solve_with_highs(problem: MovementProblem) -> float:
     arrivals, transfer_cost, nodes = problem.arrivals, problem.transfer_cost, problem.nodes
     interval, link = np.indices(transfer_cost.shape).reshape(2, -1)
     ones, node_intervals, links = np.ones(transfer_cost.size), arrivals.size, np.arange(transfer_cost.size)
-    outflow = csr_array((ones, (interval * nodes + problem.senders[link], links)), shape=(node_intervals, transfer_cost.size))
-    inflow = csr_array((ones, ((interval + 1) * nodes + problem.receivers[link], links)), shape=(node_intervals + nodes, transfer_cost.size))
+    outflow = csr_array(
+        (ones, (interval * nodes + problem.senders[link], links)), shape=(node_intervals, transfer_cost.size)
+    )
+    inflow = csr_array(
+        (ones, ((interval + 1) * nodes + problem.receivers[link], links)),
+        shape=(node_intervals + nodes, transfer_cost.size),
+    )
     identity, zeros = eye_array(node_intervals, format="csr"), csr_array((node_intervals + nodes, node_intervals))
     solution = linprog(
         np.concatenate(
@@ -169,12 +178,23 @@ def _solve_with_clarabel(problem: MovementProblem) -> float:
     costs = np.concatenate([network.costs[: network.first_process_arc], compute, errors[processors], np.zeros(loads)])
     g, e, u, row = (first + np.arange(loads) for first in (network.first_process_arc, arcs, arcs + loads, 0))
     entries = ((0, e, -1), (0, u, -1), (2, e, -1), (2, u, 1), (3, g, -1), (4, u, -2), (5, g, -1))
-    coordinates = (np.concatenate([6 * row + offset for offset, _, _ in entries]), np.concatenate([columns for _, columns, _ in entries]))
-    cones = csc_array((np.repeat([float(factor) for _, _, factor in entries], loads), coordinates), shape=(6 * loads, len(costs)))
+    coordinates = (
+        np.concatenate([6 * row + offset for offset, _, _ in entries]),
+        np.concatenate([columns for _, columns, _ in entries]),
+    )
+    cones = csc_array(
+        (np.repeat([float(factor) for _, _, factor in entries], loads), coordinates), shape=(6 * loads, len(costs))
+    )
     flows = hstack([eye_array(arcs), csc_array((arcs, 2 * loads))])
     balance = hstack([_incidence_matrix(network), csc_array((len(network.supplies) - 1, 2 * loads))])
-    limits = np.concatenate([network.supplies[:-1], network.capacities, np.zeros(arcs), np.tile([0.0, 2, 0, 2, 0, 0], loads)])
-    cone_types = [clarabel.ZeroConeT(len(network.supplies) - 1), clarabel.NonnegativeConeT(2 * arcs), *[clarabel.SecondOrderConeT(3)] * (2 * loads)]
+    limits = np.concatenate(
+        [network.supplies[:-1], network.capacities, np.zeros(arcs), np.tile([0.0, 2, 0, 2, 0, 0], loads)]
+    )
+    cone_types = [
+        clarabel.ZeroConeT(len(network.supplies) - 1),
+        clarabel.NonnegativeConeT(2 * arcs),
+        *[clarabel.SecondOrderConeT(3)] * (2 * loads),
+    ]
     settings = clarabel.DefaultSettings()
     settings.verbose = False
     quadratic_term, matrix = csc_matrix((len(costs), len(costs))), csc_matrix(vstack([balance, flows, -flows, cones]))

@@ -23,7 +23,9 @@ PAPER: Final = {
 PASSES, QUICK_PASSES = 5, 2
 
 
-def run(settings: ExperimentSettings, fleet: OffloadingFleet | None = None, models: Sequence[str] = (), passes: int = 0) -> ExperimentOutcome:
+def run(
+    settings: ExperimentSettings, fleet: OffloadingFleet | None = None, models: Sequence[str] = (), passes: int = 0
+) -> ExperimentOutcome:
     """fleet, models, passes: for tests."""
     fleet, seeds = fleet or OffloadingFleet(), settings.seed_range(full=5, quick=1)
     passes = passes or (QUICK_PASSES if settings.quick else PASSES)
@@ -50,7 +52,11 @@ def run(settings: ExperimentSettings, fleet: OffloadingFleet | None = None, mode
                     accuracies["federated"],
                     -1.0,
                 ),
-                verdict_accuracy_above(f"{model}, {passes_label}: centralised is the best", accuracies["centralised"], accuracies["network-aware"]),
+                verdict_accuracy_above(
+                    f"{model}, {passes_label}: centralised is the best",
+                    accuracies["centralised"],
+                    accuracies["network-aware"],
+                ),
             ]
     return outcome
 

@@ -22,9 +22,21 @@ from fog_lab.papers.base import (
     verdict_accuracy_above,
 )
 from fog_lab.papers.network_aware.fleet import SETTINGS, OffloadingFleet, Setting, mean_component
-from fog_lab.papers.network_aware.runs import COST_COMPONENTS, PlanFactory, cost_seeds, new_outcome, planned_accuracy, planned_costs
+from fog_lab.papers.network_aware.runs import (
+    COST_COMPONENTS,
+    PlanFactory,
+    cost_seeds,
+    new_outcome,
+    planned_accuracy,
+    planned_costs,
+)
 
-PAPER: Final[dict[Setting, tuple[float, float]]] = {"A": (0.8289, 0.48), "B": (0.9024, 0.26), "C": (0.8924, 0.23), "D": (0.8210, 0.24)}
+PAPER: Final[dict[Setting, tuple[float, float]]] = {
+    "A": (0.8289, 0.48),
+    "B": (0.9024, 0.26),
+    "C": (0.8924, 0.23),
+    "D": (0.8210, 0.24),
+}
 """(accuracy, unit cost)."""
 PAPER_ORDER_BY_COST: Final[tuple[Setting, ...]] = ("C", "D", "B", "A")
 PAPER_ORDER_BY_ACCURACY: Final[tuple[Setting, ...]] = ("B", "C", "A", "D")
@@ -33,7 +45,9 @@ INTERPRETATIONS: Final = {"costs anew in each interval": False, "costs drawn onc
 """Title -> OffloadingFleet.static_costs."""
 
 
-def run(settings: ExperimentSettings, fleet: OffloadingFleet | None = None, models: Sequence[str] = ()) -> ExperimentOutcome:
+def run(
+    settings: ExperimentSettings, fleet: OffloadingFleet | None = None, models: Sequence[str] = ()
+) -> ExperimentOutcome:
     """fleet, models: for tests."""
     fleet, seeds = fleet or OffloadingFleet(), settings.seed_range(full=5, quick=1)
     models = models or (("MLP",) if settings.quick else ("MLP", "CNN"))
@@ -53,54 +67,97 @@ def run(settings: ExperimentSettings, fleet: OffloadingFleet | None = None, mode
     return outcome
 
 
-def _report_costs(outcome: ExperimentOutcome, settings: ExperimentSettings, interpretation: str, fleet: OffloadingFleet) -> None:
+def _report_costs(
+    outcome: ExperimentOutcome, settings: ExperimentSettings, interpretation: str, fleet: OffloadingFleet
+) -> None:
     plans: dict[str, PlanFactory] = {setting: partial(fleet.make_plan, setting) for setting in SETTINGS}
-    plans |= {f"B, f = {error_cost:g}": partial(replace(fleet, error_cost=error_cost).make_plan, "B") for error_cost in ERROR_COSTS}
-    runs = settings.run_per_seed({case: partial(planned_costs, each) for case, each in plans.items()}, cost_seeds(settings), interpretation)
+    plans |= {
+        f"B, f = {error_cost:g}": partial(replace(fleet, error_cost=error_cost).make_plan, "B")
+        for error_cost in ERROR_COSTS
+    }
+    runs = settings.run_per_seed(
+        {case: partial(planned_costs, each) for case, each in plans.items()}, cost_seeds(settings), interpretation
+    )
     costs = {setting: runs[setting] for setting in SETTINGS}
     unit_costs = {setting: [each.unit for each in seed_costs] for setting, seed_costs in costs.items()}
     for setting, values in unit_costs.items():
         ours, std = mean_std(values)
         outcome.rows.append(
-            TableRow(row=f"{setting}, {interpretation}", column="unit cost", paper=PAPER[setting][1], ours=ours, std=std, unit="per point")
+            TableRow(
+                row=f"{setting}, {interpretation}",
+                column="unit cost",
+                paper=PAPER[setting][1],
+                ours=ours,
+                std=std,
+                unit="per point",
+            )
         )
-    cells = [[setting, *(f"{mean_component(seed_costs, component):.3f}" for component in COST_COMPONENTS)] for setting, seed_costs in costs.items()]
-    outcome.tables.append(ResultTable(f"Costs per point, and fractions of the points; {interpretation}", ("setting", *COST_COMPONENTS), cells))
+    cells = [
+        [setting, *(f"{mean_component(seed_costs, component):.3f}" for component in COST_COMPONENTS)]
+        for setting, seed_costs in costs.items()
+    ]
+    outcome.tables.append(
+        ResultTable(
+            f"Costs per point, and fractions of the points; {interpretation}", ("setting", *COST_COMPONENTS), cells
+        )
+    )
     outcome.findings += [
-        verdict_above(f"{interpretation}: {a} costs less than {b}", unit_costs[b], unit_costs[a]) for a, b in pairwise(PAPER_ORDER_BY_COST)
+        verdict_above(f"{interpretation}: {a} costs less than {b}", unit_costs[b], unit_costs[a])
+        for a, b in pairwise(PAPER_ORDER_BY_COST)
     ]
     paper_saving = 1 - PAPER["B"][1] / PAPER["A"][1]
     for error_cost in ERROR_COSTS:
         savings = [
-            1 - offloaded.unit / baseline_cost for offloaded, baseline_cost in zip(runs[f"B, f = {error_cost:g}"], unit_costs["A"], strict=True)
+            1 - offloaded.unit / baseline_cost
+            for offloaded, baseline_cost in zip(runs[f"B, f = {error_cost:g}"], unit_costs["A"], strict=True)
         ]
         ours = fmean(savings)
-        outcome.rows.append(mean_row(interpretation, f"saving of B against A, f = {error_cost:g}", savings, "fraction", paper_saving))
+        outcome.rows.append(
+            mean_row(interpretation, f"saving of B against A, f = {error_cost:g}", savings, "fraction", paper_saving)
+        )
         if error_cost == fleet.error_cost:
             outcome.findings.append(
-                format_verdict(f"{interpretation}: B saves at least the paper's {paper_saving:.0%}", ours >= paper_saving, f"{ours:.0%}")
+                format_verdict(
+                    f"{interpretation}: B saves at least the paper's {paper_saving:.0%}",
+                    ours >= paper_saving,
+                    f"{ours:.0%}",
+                )
             )
 
 
-def _report_accuracies(outcome: ExperimentOutcome, settings: ExperimentSettings, model: str, fleet: OffloadingFleet, seeds: range) -> None:
+def _report_accuracies(
+    outcome: ExperimentOutcome, settings: ExperimentSettings, model: str, fleet: OffloadingFleet, seeds: range
+) -> None:
     def training(setting: Setting, static_costs: bool) -> partial[float]:
-        case_fleet = fleet if setting == "A" else replace(fleet, static_costs=static_costs)  # without movement both readings are one run
+        case_fleet = (
+            fleet if setting == "A" else replace(fleet, static_costs=static_costs)
+        )  # without movement both readings are one run
         return partial(planned_accuracy, case_fleet, model, partial(case_fleet.make_plan, setting))
 
     cases = {
-        (setting, interpretation): training(setting, static_costs) for interpretation, static_costs in INTERPRETATIONS.items() for setting in SETTINGS
+        (setting, interpretation): training(setting, static_costs)
+        for interpretation, static_costs in INTERPRETATIONS.items()
+        for setting in SETTINGS
     }
     runs = settings.run_per_seed(cases, seeds, model)
     for interpretation in INTERPRETATIONS:
         accuracies = {setting: runs[setting, interpretation] for setting in SETTINGS}
         for setting in SETTINGS:
             paper = PAPER[setting][0] if model == "CNN" else None
-            outcome.rows.append(mean_row(f"{setting}, {interpretation}", f"accuracy, {model}", accuracies[setting], "accuracy", paper))
+            outcome.rows.append(
+                mean_row(f"{setting}, {interpretation}", f"accuracy, {model}", accuracies[setting], "accuracy", paper)
+            )
         outcome.findings += [
-            verdict_accuracy_above(f"{model}, {interpretation}: B is more accurate than A", accuracies["B"], accuracies["A"]),
-            verdict_accuracy_above(f"{model}, {interpretation}: C is at most 2 points below B", accuracies["C"], accuracies["B"], -2.0),
+            verdict_accuracy_above(
+                f"{model}, {interpretation}: B is more accurate than A", accuracies["B"], accuracies["A"]
+            ),
+            verdict_accuracy_above(
+                f"{model}, {interpretation}: C is at most 2 points below B", accuracies["C"], accuracies["B"], -2.0
+            ),
             *(
-                verdict_accuracy_above(f"{model}, {interpretation}: {a} is more accurate than {b}", accuracies[a], accuracies[b])
+                verdict_accuracy_above(
+                    f"{model}, {interpretation}: {a} is more accurate than {b}", accuracies[a], accuracies[b]
+                )
                 for a, b in pairwise(PAPER_ORDER_BY_ACCURACY)
             ),
         ]

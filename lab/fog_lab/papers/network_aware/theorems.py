@@ -21,7 +21,9 @@ from fog_learning.protocols.offload.movement.theory import (
 )
 
 
-def simulate_mean_wait(rate: float, arrivals: float, seed: int, runs: int = 400, points: int = 4000) -> tuple[float, float]:
+def simulate_mean_wait(
+    rate: float, arrivals: float, seed: int, runs: int = 400, points: int = 4000
+) -> tuple[float, float]:
     """Mean wait in a D/M/1 queue: `arrivals` points per interval come evenly, `rate` are processed on average. The first half of a run fills it."""
     rng = np.random.default_rng(seed)
     sums = np.cumsum(rng.exponential(1 / rate, (runs, points)) - 1 / arrivals, axis=1)
@@ -36,12 +38,16 @@ def cheapest_loads(links: NDArray[Any], costs: NDArray[Any]) -> tuple[NDArray[An
     """
     arrivals = np.zeros((2 * len(costs), costs.shape[1]))
     arrivals[::2] = 1  # what is sent in an even interval is processed in the next one, at the same cost
-    plan = cheapest_uncapacitated_plan(movement_problem(arrivals, links, compute_cost=np.repeat(costs, 2, axis=0), error_cost=np.inf))
+    plan = cheapest_uncapacitated_plan(
+        movement_problem(arrivals, links, compute_cost=np.repeat(costs, 2, axis=0), error_cost=np.inf)
+    )
     loads = plan.processed[:-1:2] + plan.processed[1::2]
     return loads, (loads * costs).mean(axis=1)
 
 
-def simulate_saving(links: NDArray[Any], nodes: int, largest_cost: float, seed: int, draws: int = 400) -> tuple[float, float]:
+def simulate_saving(
+    links: NDArray[Any], nodes: int, largest_cost: float, seed: int, draws: int = 400
+) -> tuple[float, float]:
     """What a point costs less if it may be sent to any neighbour; the nodes' costs are uniform from 0 to `largest_cost`."""
     costs = np.random.default_rng(seed).uniform(0, largest_cost, (draws, nodes))
     return mean_and_standard_error(costs.mean(axis=1) - cheapest_loads(links, costs)[1])
@@ -70,10 +76,14 @@ def random_links(nodes: int, density: float, seed: int) -> NDArray[Any]:
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
     seed, outcome = 1, ExperimentOutcome(simulated=["Formulas and simulations; nothing is trained."])
 
-    def report_comparison(claim: str, formula: float, simulated: tuple[float, float], unit: str, exact: bool = True) -> None:
+    def report_comparison(
+        claim: str, formula: float, simulated: tuple[float, float], unit: str, exact: bool = True
+    ) -> None:
         simulated_mean, standard_error = simulated
         note = f"paper: the formula; ± {standard_error:.2g} standard error"
-        outcome.rows.append(TableRow(row=claim, column="formula, simulation", paper=formula, ours=simulated_mean, unit=unit, note=note))
+        outcome.rows.append(
+            TableRow(row=claim, column="formula, simulation", paper=formula, ours=simulated_mean, unit=unit, note=note)
+        )
         evidence = f"{formula:.4f} by formula, {simulated_mean:.4f} ± {standard_error:.4f} simulated"
         outcome.findings.append(
             format_verdict(claim, abs(simulated_mean - formula) < 4 * standard_error, evidence)
@@ -93,9 +103,20 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         degrees = np.bincount(links[:, 0], minlength=nodes)
         graph = f"{nodes} nodes with {degrees.mean():.1f} neighbours"
         capacities = np.random.default_rng(2).uniform(0, 40, 1000)
-        report_comparison(f"Theorem 5: saving per point, {graph}", offloading_value(degrees, 1), simulate_saving(links, nodes, 1, 3), "cost")
+        report_comparison(
+            f"Theorem 5: saving per point, {graph}",
+            offloading_value(degrees, 1),
+            simulate_saving(links, nodes, 1, 3),
+            "cost",
+        )
         overloaded = simulate_overloads(links, nodes, 10, capacities, 4)
-        report_comparison(f"Theorem 6: overloaded nodes, {graph}", expected_overloads(nodes, links, 10, capacities), overloaded, "nodes", exact=False)
+        report_comparison(
+            f"Theorem 6: overloaded nodes, {graph}",
+            expected_overloads(nodes, links, 10, capacities),
+            overloaded,
+            "nodes",
+            exact=False,
+        )
     return outcome
 
 
@@ -122,9 +143,13 @@ def _verdict_theorem_4() -> str:
     def cost(sent: NDArray[Any], discarded: NDArray[Any]) -> NDArray[Any]:
         kept = 1 - sent - discarded
         local = devices * (kept * arrivals * device + error / np.sqrt(kept * arrivals))
-        return np.asarray(local + devices * sent * arrivals * (server + transfer) + error / np.sqrt(sent * devices * arrivals))
+        return np.asarray(
+            local + devices * sent * arrivals * (server + transfer) + error / np.sqrt(sent * devices * arrivals)
+        )
 
-    formula_cost = cost(*(np.array(share) for share in fractions_with_server(devices, arrivals, device, server, transfer, error)))
+    formula_cost = cost(
+        *(np.array(share) for share in fractions_with_server(devices, arrivals, device, server, transfer, error))
+    )
     sent, discarded = np.meshgrid(np.linspace(0.001, 0.999, 999), np.linspace(0, 0.998, 999))
     feasible = sent + discarded < 0.9995
     grid_minimum = cost(sent[feasible], discarded[feasible]).min()

@@ -19,15 +19,29 @@ from fog_lab.papers.base import (
     paired_difference,
     verdict_accuracy_above,
 )
-from fog_lab.papers.personalised.adaptation_runs import ADAPTATION_STEPS, FIXED_STEP_SIZE, STEP_SIZES, Accuracies, MethodConfig, NonIidFleet
+from fog_lab.papers.personalised.adaptation_runs import (
+    ADAPTATION_STEPS,
+    FIXED_STEP_SIZE,
+    STEP_SIZES,
+    Accuracies,
+    MethodConfig,
+    NonIidFleet,
+)
 
 DIRICHLET, TWO_SHARDS = "Dirichlet 0.3", "2 shards"
-PARTITIONS: Final[dict[str, dict[str, Any]]] = {DIRICHLET: {"kind": "dirichlet", "alpha": 0.3}, TWO_SHARDS: {"kind": "shards"}}
+PARTITIONS: Final[dict[str, dict[str, Any]]] = {
+    DIRICHLET: {"kind": "dirichlet", "alpha": 0.3},
+    TWO_SHARDS: {"kind": "shards"},
+}
 LOCAL, FEDAVG, FIRST_ORDER, HESSIAN_FREE = "local", "fedavg", "per_fedavg, first order", "per_fedavg, Hessian-free"
 NODE_GROUPS: Final = {False: "trained", True: "held-out"}
 PARITY_MARGIN_POINTS: Final = 1.0
 """Points by which the interval may reach below tuned fine-tuning."""
-PROTOTYPE_NOTES: Final = {FEDAVG: "prototype 0.966", FIRST_ORDER: "prototype 0.962 to 0.964", HESSIAN_FREE: "prototype 0.962 to 0.964"}
+PROTOTYPE_NOTES: Final = {
+    FEDAVG: "prototype 0.966",
+    FIRST_ORDER: "prototype 0.962 to 0.964",
+    HESSIAN_FREE: "prototype 0.962 to 0.964",
+}
 
 MethodRuns = Mapping[tuple[str, str], Sequence[Accuracies]]
 """(partition, method) -> by seed"""
@@ -55,13 +69,18 @@ def run(settings: ExperimentSettings, fleet: NonIidFleet | None = None) -> Exper
     """fleet: for tests."""
     fleet, seeds = fleet or NonIidFleet(rounds=10 if settings.quick else 40), settings.seed_range(full=10)
     cases = method_configs(fleet.local_steps)
-    runs = settings.run_per_seed({case: partial(fleet.measure_accuracies, config) for case, config in cases.items()}, seeds)
+    runs = settings.run_per_seed(
+        {case: partial(fleet.measure_accuracies, config) for case, config in cases.items()}, seeds
+    )
     return ExperimentOutcome(
         rows=list(_rows(runs)),
         tables=[_means_table(runs), _differences_table(runs), _per_node_table(runs)],
         plots=[_plot(runs, partition) for partition in PARTITIONS],
         setting={name: getattr(fleet, name) for name in fleet.__struct_fields__}
-        | {"seeds": list(seeds), "lr": [f"{partition} {name} {config.lr:g}" for (partition, name), config in cases.items()]},
+        | {
+            "seeds": list(seeds),
+            "lr": [f"{partition} {name} {config.lr:g}" for (partition, name), config in cases.items()],
+        },
         findings=list(_findings(runs)),
         assumptions=[
             "A figure is the mean over nodes of the accuracy on each node's own held-out rows; ± is the standard deviation over seeds.",
@@ -73,7 +92,9 @@ def run(settings: ExperimentSettings, fleet: NonIidFleet | None = None) -> Exper
             f"Parity: the paired 95 % interval lies above -{PARITY_MARGIN_POINTS:g} point. The prototype had another setting, so only its gap compares.",
             "local is ditto with pull 0; it has no model for held-out nodes.",
         ],
-        simulated=["Training and adaptation are real (torch, CPU), by the same state machines, transfer and messages as on a fleet."],
+        simulated=[
+            "Training and adaptation are real (torch, CPU), by the same state machines, transfer and messages as on a fleet."
+        ],
     )
 
 
@@ -87,7 +108,10 @@ def tuned(runs: Sequence[Accuracies], held_out: bool, steps: int) -> list[float]
     def best_step_size(others: Sequence[Accuracies]) -> float:
         return max(STEP_SIZES, key=lambda step_size: fmean(each.mean(held_out, steps, step_size) for each in others))
 
-    return [each.mean(held_out, steps, best_step_size([*runs[:seed_index], *runs[seed_index + 1 :]] or runs)) for seed_index, each in enumerate(runs)]
+    return [
+        each.mean(held_out, steps, best_step_size([*runs[:seed_index], *runs[seed_index + 1 :]] or runs))
+        for seed_index, each in enumerate(runs)
+    ]
 
 
 def _rows(runs: MethodRuns) -> Iterator[TableRow]:
@@ -96,7 +120,11 @@ def _rows(runs: MethodRuns) -> Iterator[TableRow]:
             values = (tuned if name == FEDAVG else fixed)(each, True, ADAPTATION_STEPS[-1])
             column = f"{name}, tuned" if name == FEDAVG else name
             yield mean_row(
-                f"{partition}, held-out nodes, {ADAPTATION_STEPS[-1]} steps", column, values, "accuracy", note=PROTOTYPE_NOTES.get(name, "")
+                f"{partition}, held-out nodes, {ADAPTATION_STEPS[-1]} steps",
+                column,
+                values,
+                "accuracy",
+                note=PROTOTYPE_NOTES.get(name, ""),
             )
 
 
@@ -106,13 +134,23 @@ def _means_table(runs: MethodRuns) -> ResultTable:
         return f"{mean:.3f}" + ("" if std is None else f" ± {std:.3f}")
 
     rows = [
-        [partition, node_group, name, step_size_rule.__name__, *(cell(step_size_rule(each, held_out, steps)) for steps in ADAPTATION_STEPS)]
+        [
+            partition,
+            node_group,
+            name,
+            step_size_rule.__name__,
+            *(cell(step_size_rule(each, held_out, steps)) for steps in ADAPTATION_STEPS),
+        ]
         for held_out, node_group in NODE_GROUPS.items()
         for (partition, name), each in runs.items()
         for step_size_rule in ((fixed, tuned) if name in PROTOTYPE_NOTES else (fixed,))
         if not (held_out and name == LOCAL)
     ]
-    return ResultTable("Accuracy by steps of adaptation", ("partition", "nodes", "method", "step size", *map(str, ADAPTATION_STEPS)), rows)
+    return ResultTable(
+        "Accuracy by steps of adaptation",
+        ("partition", "nodes", "method", "step size", *map(str, ADAPTATION_STEPS)),
+        rows,
+    )
 
 
 def _differences_table(runs: MethodRuns) -> ResultTable:
@@ -125,7 +163,10 @@ def _differences_table(runs: MethodRuns) -> ResultTable:
             node_group,
             name,
             step_size_rule.__name__,
-            *(cell(fixed(each, held_out, steps), step_size_rule(runs[partition, FEDAVG], held_out, steps)) for steps in ADAPTATION_STEPS[1:]),
+            *(
+                cell(fixed(each, held_out, steps), step_size_rule(runs[partition, FEDAVG], held_out, steps))
+                for steps in ADAPTATION_STEPS[1:]
+            ),
         ]
         for held_out, node_group in NODE_GROUPS.items()
         for (partition, name), each in runs.items()
@@ -133,20 +174,31 @@ def _differences_table(runs: MethodRuns) -> ResultTable:
         if name != FEDAVG and not (held_out and name == LOCAL)
     ]
     title = "Points above fine-tuned fedavg by steps, with paired 95 % intervals"
-    return ResultTable(title, ("partition", "nodes", "method, fixed step size", "step size of fedavg", *map(str, ADAPTATION_STEPS[1:])), rows)
+    return ResultTable(
+        title,
+        ("partition", "nodes", "method, fixed step size", "step size of fedavg", *map(str, ADAPTATION_STEPS[1:])),
+        rows,
+    )
 
 
 def _per_node_table(runs: MethodRuns) -> ResultTable:
-    first_seed_runs = {name: each[0] for (partition, name), each in runs.items() if partition == DIRICHLET and name != LOCAL}
+    first_seed_runs = {
+        name: each[0] for (partition, name), each in runs.items() if partition == DIRICHLET and name != LOCAL
+    }
     rows = [
         [
             str(slot),
-            *(" ".join(f"{nodes[slot]:.2f}" for nodes in each.values[STEP_SIZES.index(FIXED_STEP_SIZE)]) for each in first_seed_runs.values()),
+            *(
+                " ".join(f"{nodes[slot]:.2f}" for nodes in each.values[STEP_SIZES.index(FIXED_STEP_SIZE)])
+                for each in first_seed_runs.values()
+            ),
         ]
         for slot in range(first_seed_runs[FEDAVG].held_out)
     ]
     return ResultTable(
-        f"Each held-out node after {', '.join(map(str, ADAPTATION_STEPS))} steps: {DIRICHLET}, first seed, fixed", ("slot", *first_seed_runs), rows
+        f"Each held-out node after {', '.join(map(str, ADAPTATION_STEPS))} steps: {DIRICHLET}, first seed, fixed",
+        ("slot", *first_seed_runs),
+        rows,
     )
 
 
@@ -154,9 +206,19 @@ def _plot(runs: MethodRuns, partition: str) -> Plot:
     def line(label: str, step_size_rule: Any, each: Sequence[Accuracies]) -> PlotLine:
         return PlotLine(label, [(steps, fmean(step_size_rule(each, True, steps))) for steps in ADAPTATION_STEPS])
 
-    lines = [line(name, fixed, each) for (run_partition, name), each in runs.items() if run_partition == partition and name != LOCAL]
+    lines = [
+        line(name, fixed, each)
+        for (run_partition, name), each in runs.items()
+        if run_partition == partition and name != LOCAL
+    ]
     lines.append(line(f"{FEDAVG}, tuned", tuned, runs[partition, FEDAVG]))
-    return Plot(name=PARTITIONS[partition]["kind"], title=f"{partition}, held-out nodes", x="steps of adaptation", y="accuracy", lines=lines)
+    return Plot(
+        name=PARTITIONS[partition]["kind"],
+        title=f"{partition}, held-out nodes",
+        x="steps of adaptation",
+        y="accuracy",
+        lines=lines,
+    )
 
 
 def _findings(runs: MethodRuns) -> Iterator[str]:
@@ -166,7 +228,10 @@ def _findings(runs: MethodRuns) -> Iterator[str]:
             each, max_steps = runs[partition, name], ADAPTATION_STEPS[-1]
             claim = f"{partition}: {name} is at parity with tuned fine-tuning on held-out nodes after {max_steps} steps"
             yield verdict_accuracy_above(
-                claim, fixed(each, True, max_steps), tuned(fedavg_runs, True, max_steps), margin_points=-PARITY_MARGIN_POINTS
+                claim,
+                fixed(each, True, max_steps),
+                tuned(fedavg_runs, True, max_steps),
+                margin_points=-PARITY_MARGIN_POINTS,
             )
             for held_out, node_group in NODE_GROUPS.items():
                 yield verdict_accuracy_above(
@@ -177,4 +242,6 @@ def _findings(runs: MethodRuns) -> Iterator[str]:
     for name in ("ditto", "fedper"):
         for other in (LOCAL, FEDAVG):
             claim = f"{DIRICHLET}: on nodes that have trained, {name} is above {other} without adaptation"
-            yield verdict_accuracy_above(claim, fixed(runs[DIRICHLET, name], False, 0), fixed(runs[DIRICHLET, other], False, 0))
+            yield verdict_accuracy_above(
+                claim, fixed(runs[DIRICHLET, name], False, 0), fixed(runs[DIRICHLET, other], False, 0)
+            )

@@ -86,11 +86,19 @@ class NonIidFleet(Struct, frozen=True, kw_only=True):
     def measure_accuracies(self, config: MethodConfig, seed: int) -> Accuracies:
         """Those of the size FIXED are the numbers of the job's last round."""
         spec, slots = self.spec(config, seed), range(self.nodes)
-        fixed_fleet = FixedFleet(spec, star_tasks(spec, self.nodes), backend=partial(open_backend, kind=StepSizeSweepBackend), seed=seed)
+        fixed_fleet = FixedFleet(
+            spec, star_tasks(spec, self.nodes), backend=partial(open_backend, kind=StepSizeSweepBackend), seed=seed
+        )
         metrics = fixed_fleet.run().history[-1].numbers
         sweep_accuracies = fixed_fleet.backend.sweep_accuracies | {
-            (FIXED_STEP_SIZE, steps, slot): metrics[adapted_metric_name(steps, slot)] for steps in ADAPTATION_STEPS for slot in slots
+            (FIXED_STEP_SIZE, steps, slot): metrics[adapted_metric_name(steps, slot)]
+            for steps in ADAPTATION_STEPS
+            for slot in slots
         }
         return Accuracies(
-            [[[sweep_accuracies[step_size, steps, slot] for slot in slots] for steps in ADAPTATION_STEPS] for step_size in STEP_SIZES], self.held_out
+            [
+                [[sweep_accuracies[step_size, steps, slot] for slot in slots] for steps in ADAPTATION_STEPS]
+                for step_size in STEP_SIZES
+            ],
+            self.held_out,
         )

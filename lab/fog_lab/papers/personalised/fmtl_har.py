@@ -23,11 +23,20 @@ QUARTERS: Final = {
     "second quarter": TimeSplit(0.25, from_start=True, offset_share=0.25),
     "first quarter": TimeSplit(0.25, from_start=True),
 }
-SPLITS: Final = {**QUARTERS, "second half": TimeSplit(0.5), "last quarter, 10 windows": TimeSplit(0.25, max_train_windows=10)}
+SPLITS: Final = {
+    **QUARTERS,
+    "second half": TimeSplit(0.5),
+    "last quarter, 10 windows": TimeSplit(0.25, max_train_windows=10),
+}
 CROSS_VALIDATED: Final = "each quarter in turn"
 JUDGED_SPLITS: Final = (*QUARTERS, CROSS_VALIDATED)
 """These train on three quarters, as the prototype did; MOCHA must beat the global model in them."""
-PENALTY_WEIGHTS: Final = {GLOBAL: (0.03, 0.3, 3.0), LOCAL: (0.003, 0.03, 0.3), MEAN_REGULARISED: (0.1, 1.0, 10.0), MOCHA: (0.003, 0.03, 0.3)}
+PENALTY_WEIGHTS: Final = {
+    GLOBAL: (0.03, 0.3, 3.0),
+    LOCAL: (0.003, 0.03, 0.3),
+    MEAN_REGULARISED: (0.1, 1.0, 10.0),
+    MOCHA: (0.003, 0.03, 0.3),
+}
 PROTOTYPE_ERRORS: Final = {GLOBAL: 3.1, LOCAL: 1.7, MEAN_REGULARISED: 2.0, MOCHA: 0.7}
 
 
@@ -46,7 +55,13 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
     }
     results = settings.run_all(cases, "test")
     outcome = ExperimentOutcome(
-        setting={"rounds": rounds, "steps a round": 16, "batch": 32, "rounds between updates of Ω": 10, "seeds": list(seeds)},
+        setting={
+            "rounds": rounds,
+            "steps a round": 16,
+            "batch": 32,
+            "rounds between updates of Ω": 10,
+            "seeds": list(seeds),
+        },
         assumptions=[
             FEATURES_NOTE,
             "A split is named by its test part, which is cut from the windows of each person and activity in the order of time; one window between "
@@ -65,19 +80,37 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
     for name, model in weights:
         errors[name][model] = np.array([each.errors for case, each in results.items() if case[:2] == (name, model)])
     if not settings.quick:
-        errors = {CROSS_VALIDATED: {model: np.mean([errors[name][model] for name in QUARTERS], axis=0) for model in PENALTY_WEIGHTS}, **errors}
+        errors = {
+            CROSS_VALIDATED: {
+                model: np.mean([errors[name][model] for name in QUARTERS], axis=0) for model in PENALTY_WEIGHTS
+            },
+            **errors,
+        }
     gains = []
     for name, split_errors in errors.items():
-        outcome.rows += [_row(name, model, weights.get((name, model)), split_errors[model]) for model in PENALTY_WEIGHTS]
-        error_reduction = {model: split_errors[model].mean(0) - split_errors[MOCHA].mean(0) for model in (GLOBAL, LOCAL, MEAN_REGULARISED)}
-        gains.append([name, *("{:+.2f} ± {:.2f}".format(*_mean_and_standard_error(each)) for each in error_reduction.values())])
+        outcome.rows += [
+            _row(name, model, weights.get((name, model)), split_errors[model]) for model in PENALTY_WEIGHTS
+        ]
+        error_reduction = {
+            model: split_errors[model].mean(0) - split_errors[MOCHA].mean(0)
+            for model in (GLOBAL, LOCAL, MEAN_REGULARISED)
+        }
+        gains.append(
+            [name, *("{:+.2f} ± {:.2f}".format(*_mean_and_standard_error(each)) for each in error_reduction.values())]
+        )
         outcome.findings.append(_verdict(name, error_reduction[GLOBAL]))
     outcome.tables.append(
-        ResultTable("Points of error that MOCHA saves, ± paired standard error", ("test part", GLOBAL, LOCAL, MEAN_REGULARISED), gains)
+        ResultTable(
+            "Points of error that MOCHA saves, ± paired standard error",
+            ("test part", GLOBAL, LOCAL, MEAN_REGULARISED),
+            gains,
+        )
     )
     values = unpack_pair_matrix(results[JUDGED_SPLITS[0], MOCHA, seeds[0]].pairs)
     persons = tuple(f"person {slot + 1}" for slot in range(len(values)))
-    outcome.plots.append(HeatMap("omega", PairMatrixInfo(title=METHODS["fmtl"].pairs, round=rounds, nodes=persons, values=values)))
+    outcome.plots.append(
+        HeatMap("omega", PairMatrixInfo(title=METHODS["fmtl"].pairs, round=rounds, nodes=persons, values=values))
+    )
     return outcome
 
 
@@ -91,7 +124,9 @@ def _tune_penalty_weights(settings: ExperimentSettings, runs: dict[str, HarRun])
     }
     validation_results = settings.run_all(cases, "validation")
     return {
-        (name, model): min((fmean(validation_results[name, model, each].errors), each) for each in PENALTY_WEIGHTS[model])[1]
+        (name, model): min(
+            (fmean(validation_results[name, model, each].errors), each) for each in PENALTY_WEIGHTS[model]
+        )[1]
         for name in runs
         for model in PENALTY_WEIGHTS
     }
@@ -99,10 +134,16 @@ def _tune_penalty_weights(settings: ExperimentSettings, runs: dict[str, HarRun])
 
 def _row(name: str, model: str, weight: float | None, errors: Array) -> TableRow:
     """errors: (seeds, persons)."""
-    (mean, standard_error), means, is_cross_validated = _mean_and_standard_error(errors.mean(0)), errors.mean(1), name == CROSS_VALIDATED
+    (mean, standard_error), means, is_cross_validated = (
+        _mean_and_standard_error(errors.mean(0)),
+        errors.mean(1),
+        name == CROSS_VALIDATED,
+    )
     notes = [f"prototype {PROTOTYPE_ERRORS[model]}" if is_cross_validated else f"weight {weight:g}"]
     notes += [f"seeds {means.min():.2f} to {means.max():.2f}"] if len(means) > 1 else []
-    return TableRow(row=name, column=model, paper=None, ours=mean, std=standard_error, unit="% error", note=", ".join(notes))
+    return TableRow(
+        row=name, column=model, paper=None, ours=mean, std=standard_error, unit="% error", note=", ".join(notes)
+    )
 
 
 def _verdict(name: str, error_reduction: Array) -> str:
@@ -111,7 +152,11 @@ def _verdict(name: str, error_reduction: Array) -> str:
     evidence = f"{mean:+.2f} ± {standard_error:.2f} points; better for {(error_reduction > 1e-9).sum()} persons, worse for {(error_reduction < -1e-9).sum()}, by up to {-error_reduction.min():.1f}"
     if name not in JUDGED_SPLITS:
         return f"{name}, for information only: MOCHA against the global model {evidence}"
-    return format_verdict(f"{name}: MOCHA is better than the global model by 2 paired standard errors", mean > 2 * standard_error, evidence)
+    return format_verdict(
+        f"{name}: MOCHA is better than the global model by 2 paired standard errors",
+        mean > 2 * standard_error,
+        evidence,
+    )
 
 
 def _mean_and_standard_error(values: Array) -> tuple[float, float]:

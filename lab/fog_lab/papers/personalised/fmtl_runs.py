@@ -49,10 +49,15 @@ class HarRun(Struct, frozen=True):
         x = np.column_stack([x, np.ones(len(x), x.dtype)])
         models = fit_with_lbfgs(x, y, [train_rows for train_rows, _ in rows], model, weight)
         return PersonErrors(
-            [100 * float(np.mean((x[test_rows] @ w).argmax(1) != y[test_rows])) for w, (_, test_rows) in zip(models, rows, strict=True)]
+            [
+                100 * float(np.mean((x[test_rows] @ w).argmax(1) != y[test_rows]))
+                for w, (_, test_rows) in zip(models, rows, strict=True)
+            ]
         )
 
-    def _run_mocha(self, x: Array, y: Array, rows: list[tuple[Array, Array]], coupling: float, seed: int) -> PersonErrors:
+    def _run_mocha(
+        self, x: Array, y: Array, rows: list[tuple[Array, Array]], coupling: float, seed: int
+    ) -> PersonErrors:
         spec: dict[str, Any] = {
             "name": "har",
             "method": {"name": "fmtl", "coupling": coupling},
@@ -72,7 +77,9 @@ class HarRun(Struct, frozen=True):
             return torch_backend, model_costs(job, torch_backend.models.spec, 0, roster_size)
 
         last_round = FixedFleet(spec, star_tasks(spec, len(rows)), backend=backend).run().history[-1]
-        return PersonErrors([100 * (1 - last_round.numbers[f"{PER_SLOT_PREFIX}{slot}"]) for slot in range(len(rows))], last_round.pairs)
+        return PersonErrors(
+            [100 * (1 - last_round.numbers[f"{PER_SLOT_PREFIX}{slot}"]) for slot in range(len(rows))], last_round.pairs
+        )
 
 
 def fit_with_lbfgs(x: Array, y: Array, rows: list[Array], model: str, weight: float) -> Array:
@@ -82,7 +89,10 @@ def fit_with_lbfgs(x: Array, y: Array, rows: list[Array], model: str, weight: fl
     inputs, classes = np.zeros((len(rows), max(map(len, rows)), x.shape[1]), x.dtype), int(y.max()) + 1
     targets = np.zeros((*inputs.shape[:2], classes), x.dtype)
     for person, person_rows in enumerate(rows):
-        inputs[person, : len(person_rows)], targets[person, : len(person_rows)] = x[person_rows], np.eye(classes)[y[person_rows]]
+        inputs[person, : len(person_rows)], targets[person, : len(person_rows)] = (
+            x[person_rows],
+            np.eye(classes)[y[person_rows]],
+        )
     shape, row_mask = (1 if model == GLOBAL else len(rows), x.shape[1], classes), targets.sum(2, keepdims=True)
 
     def objective(flat: Array) -> tuple[float, Array]:
@@ -96,7 +106,13 @@ def fit_with_lbfgs(x: Array, y: Array, rows: list[Array], model: str, weight: fl
             gradient.sum(0) if model == GLOBAL else gradient
         ).ravel() + 2 * half_penalty_gradient.ravel()
 
-    solution = minimize(objective, np.zeros(np.prod(shape)), jac=True, method="L-BFGS-B", options={"maxiter": LBFGS_ITERATIONS, "maxcor": 5})
+    solution = minimize(
+        objective,
+        np.zeros(np.prod(shape)),
+        jac=True,
+        method="L-BFGS-B",
+        options={"maxiter": LBFGS_ITERATIONS, "maxcor": 5},
+    )
     return np.broadcast_to(solution.x.reshape(shape), (len(rows), *shape[1:]))
 
 
@@ -106,5 +122,9 @@ def _penalty(models: Array, model: str, weight: float) -> tuple[float, Array]:
         values, vectors = np.linalg.eigh(models @ models.T)
         roots = np.sqrt(np.maximum(values, 0.0) + SMOOTHING)
         return weight * roots.sum() ** 2, weight * roots.sum() * (vectors / roots) @ vectors.T @ models
-    half_penalty_gradient = weight * (models - models.mean(0)) + MEAN_REGULARISED_RIDGE * models if model == MEAN_REGULARISED else weight * models
+    half_penalty_gradient = (
+        weight * (models - models.mean(0)) + MEAN_REGULARISED_RIDGE * models
+        if model == MEAN_REGULARISED
+        else weight * models
+    )
     return float(np.vdot(models, half_penalty_gradient)), half_penalty_gradient

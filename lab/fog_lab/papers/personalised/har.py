@@ -41,16 +41,24 @@ def extract_features(signals: Array) -> Array:
     mean, deviation = channels.mean(2), channels.std(2)
     standardised = (channels - mean[..., None]) / (deviation[..., None] + 1e-9)
     power = np.add.reduceat(np.abs(np.fft.rfft(channels)) ** 2, BANDS, axis=2).reshape(len(signals), -1)
-    correlations = [(standardised[:, first + a] * standardised[:, first + b]).mean(1) for first in (0, 3, 6) for a, b in ((0, 1), (0, 2), (1, 2))]
+    correlations = [
+        (standardised[:, first + a] * standardised[:, first + b]).mean(1)
+        for first in (0, 3, 6)
+        for a, b in ((0, 1), (0, 2), (1, 2))
+    ]
     skewness = (standardised * standardised * standardised).mean(2)
-    return np.column_stack([mean, deviation, channels.min(2), channels.max(2), skewness, np.log(power + 1e-6), *correlations])
+    return np.column_stack(
+        [mean, deviation, channels.min(2), channels.max(2), skewness, np.log(power + 1e-6), *correlations]
+    )
 
 
 def har_file(env: Mapping[str, str]) -> str:
     """ConfigError if the data set's folder lacks the file."""
     files = [folder / FILE for folder in dataset_search_paths("uci-har", {}, env) if (folder / FILE).is_file()]
     if not files:
-        raise ConfigError(f"the folder uci-har in FOGLEARN_DATA has no {FILE}; see `fogctl docs federated-methods` for what it holds")
+        raise ConfigError(
+            f"the folder uci-har in FOGLEARN_DATA has no {FILE}; see `fogctl docs federated-methods` for what it holds"
+        )
     return str(files[0])
 
 
@@ -78,8 +86,13 @@ class TimeSplit(Struct, frozen=True):
         for person in np.unique(windows.person):
             train_rows, test_rows = [], []
             for activity in range(ACTIVITIES):
-                before_test = np.flatnonzero((windows.person == person) & (windows.activity == activity))[:: -1 if self.from_start else 1]
-                end, test_count = len(before_test) - int(self.offset_share * len(before_test)), int(self.test_share * len(before_test))
+                before_test = np.flatnonzero((windows.person == person) & (windows.activity == activity))[
+                    :: -1 if self.from_start else 1
+                ]
+                end, test_count = (
+                    len(before_test) - int(self.offset_share * len(before_test)),
+                    int(self.test_share * len(before_test)),
+                )
                 before_test, held_out, after_test = (
                     before_test[: end - test_count - GAP_WINDOWS],
                     before_test[end - test_count : end],

@@ -8,7 +8,17 @@ from functools import partial
 from statistics import fmean, geometric_mean
 from typing import Any, Final
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, ResultTable, TableRow, format_verdict, mean_row, mean_std
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    Plot,
+    PlotLine,
+    ResultTable,
+    TableRow,
+    format_verdict,
+    mean_row,
+    mean_std,
+)
 from fog_lab.papers.stragglers.fedbuff_runs import DROP_STRAGGLERS_JOB, SIMULATION_NOTES, StragglerFleet, TimeToAccuracy
 
 TARGETS: Final = {"iid": 0.95, "shards": 0.90}
@@ -18,10 +28,18 @@ MAX_EVALUATIONS: Final = 80
 """A run that has not reached its target ends after so many."""
 UNTARGETED_EVALUATIONS: Final = 40
 """Ratings of a run without a target."""
-SYNC, SYNC_DOUBLE_SERVER_LR, BUFFERED, BUFFER_OF_ONE = "synchronous", "synchronous, server step 2", "buffer 4", "buffer 1, server step 0.99"
+SYNC, SYNC_DOUBLE_SERVER_LR, BUFFERED, BUFFER_OF_ONE = (
+    "synchronous",
+    "synchronous, server step 2",
+    "buffer 4",
+    "buffer 1, server step 0.99",
+)
 JOBS: Final[dict[str, dict[str, Any]]] = {
     SYNC: DROP_STRAGGLERS_JOB,
-    SYNC_DOUBLE_SERVER_LR: {**DROP_STRAGGLERS_JOB, "method": {"server_optimizer": "momentum", "beta1": 0.0, "server_lr": 2.0}},
+    SYNC_DOUBLE_SERVER_LR: {
+        **DROP_STRAGGLERS_JOB,
+        "method": {"server_optimizer": "momentum", "beta1": 0.0, "server_lr": 2.0},
+    },
     BUFFERED: {"rounds": {"mode": "async", "buffer": 4}},
 }
 BUFFER_OF_ONE_JOB: Final = {"rounds": {"mode": "async", "buffer": 1, "server_lr": 0.99}}
@@ -48,15 +66,24 @@ def run(
     }
     untargeted_results = settings.run_per_seed(untargeted_cases, seeds, "without a target")
     return ExperimentOutcome(
-        rows=[time_row(f"{partition} to {targets[partition]:g}", name, each) for (partition, name), each in results.items()]
+        rows=[
+            time_row(f"{partition} to {targets[partition]:g}", name, each)
+            for (partition, name), each in results.items()
+        ]
         + [_worst_accuracy_row(*each) for each in untargeted_results.items()],
         tables=[_table(results, seeds)],
         plots=[
-            _plot(partition, {name: each[0] for (run_partition, name), each in results.items() if run_partition == partition})
+            _plot(
+                partition,
+                {name: each[0] for (run_partition, name), each in results.items() if run_partition == partition},
+            )
             for partition in targets
         ],
         setting={name: getattr(fleet, name) for name in fleet.__struct_fields__} | {"seeds": list(seeds)},
-        findings=[_verdict(partition, targets[partition], results[partition, BUFFERED], results[partition, SYNC]) for partition in targets],
+        findings=[
+            _verdict(partition, targets[partition], results[partition, BUFFERED], results[partition, SYNC])
+            for partition in targets
+        ],
         assumptions=[
             "A synchronous round closes as soon as 80 % of the nodes have answered, and drops the other updates.",
             "The nodes use the same learning rate in all jobs, and the jobs are evaluated after about the same numbers of updates.",
@@ -74,7 +101,13 @@ def time_row(row: str, column: str, results: Sequence[TimeToAccuracy]) -> TableR
     if len(times) < len(results):
         note += f"; {len(results) - len(times)} of {len(results)} seeds miss the target, last accuracy {fmean(run_result.curve[-1][1] for run_result in results):.3f}"
     return TableRow(
-        row=row, column=column, ours=mean, std=std, unit="s", note=note, extra_json={"values": [run_result.seconds for run_result in results]}
+        row=row,
+        column=column,
+        ours=mean,
+        std=std,
+        unit="s",
+        note=note,
+        extra_json={"values": [run_result.seconds for run_result in results]},
     )
 
 
@@ -86,8 +119,13 @@ def _worst_accuracy_row(name: str, results: Sequence[TimeToAccuracy]) -> TableRo
 
 
 def _table(results: Mapping[tuple[str, str], Sequence[TimeToAccuracy]], seeds: Sequence[int]) -> ResultTable:
-    rows = [[*case, *("-" if run_result.seconds is None else f"{run_result.seconds:.1f}" for run_result in each)] for case, each in results.items()]
-    return ResultTable("Simulated seconds to the target", ("partition", "rounds", *(f"seed {seed}" for seed in seeds)), rows)
+    rows = [
+        [*case, *("-" if run_result.seconds is None else f"{run_result.seconds:.1f}" for run_result in each)]
+        for case, each in results.items()
+    ]
+    return ResultTable(
+        "Simulated seconds to the target", ("partition", "rounds", *(f"seed {seed}" for seed in seeds)), rows
+    )
 
 
 def _plot(partition: str, results: Mapping[str, TimeToAccuracy]) -> Plot:
@@ -95,13 +133,21 @@ def _plot(partition: str, results: Mapping[str, TimeToAccuracy]) -> Plot:
     return Plot(name=partition, title=f"{partition}, first seed", x="simulated seconds", y="accuracy", lines=lines)
 
 
-def _verdict(partition: str, target: float, buffered: Sequence[TimeToAccuracy], synchronous: Sequence[TimeToAccuracy]) -> str:
+def _verdict(
+    partition: str, target: float, buffered: Sequence[TimeToAccuracy], synchronous: Sequence[TimeToAccuracy]
+) -> str:
     """A synchronous run that misses the target counts with its last rating, which is too early."""
     claim = f"{partition}: asynchronous rounds reach {target:g} in at most {MAX_TIME_RATIOS[partition]:g} of the synchronous time"
-    ratios = [ours.seconds / other.curve[-1][0] for ours, other in zip(buffered, synchronous, strict=True) if ours.seconds is not None]
+    ratios = [
+        ours.seconds / other.curve[-1][0]
+        for ours, other in zip(buffered, synchronous, strict=True)
+        if ours.seconds is not None
+    ]
     if len(ratios) < len(buffered):
         return format_verdict(claim, False, f"{len(buffered) - len(ratios)} seeds miss the target")
     mean = geometric_mean(ratios)
     return format_verdict(
-        claim, mean <= MAX_TIME_RATIOS[partition], f"geometric mean {mean:.2f} of {len(ratios)} seeds, {min(ratios):.2f} to {max(ratios):.2f}"
+        claim,
+        mean <= MAX_TIME_RATIOS[partition],
+        f"geometric mean {mean:.2f} of {len(ratios)} seeds, {min(ratios):.2f} to {max(ratios):.2f}",
     )

@@ -40,7 +40,11 @@ class TimeToAccuracy(Struct, frozen=True):
             None if target_round is None else target_round.closed_at,
             sum(record.updates for record in rounds_to_target),
             fmean(record.numbers.get("mean_staleness", 0.0) for record in rounds_to_target),
-            [(record.closed_at, record.numbers["accuracy"]) for record in rounds_to_target if "accuracy" in record.numbers],
+            [
+                (record.closed_at, record.numbers["accuracy"])
+                for record in rounds_to_target
+                if "accuracy" in record.numbers
+            ],
         )
 
 
@@ -60,13 +64,17 @@ class StragglerFleet(Struct, frozen=True, kw_only=True):
     def slowdown_factors(self, seed: int) -> list[float]:
         """By slot."""
         rng = Random(f"fedbuff-{seed}")
-        factors = [self.straggling] * self.stragglers + [rng.uniform(1.0, self.slowest) for _ in range(self.nodes - self.stragglers)]
+        factors = [self.straggling] * self.stragglers + [
+            rng.uniform(1.0, self.slowest) for _ in range(self.nodes - self.stragglers)
+        ]
         rng.shuffle(factors)
         return factors
 
     def spec(self, job_sections: dict[str, Any], partition: str, max_evaluations: int, seed: int) -> dict[str, Any]:
         """The job file. Every job is rated after about as many updates, so that none has more chances to touch the target."""
-        evaluate_every = max(1, round(QUORUM * self.nodes / job_sections["rounds"]["buffer"])) if "rounds" in job_sections else 1
+        evaluate_every = (
+            max(1, round(QUORUM * self.nodes / job_sections["rounds"]["buffer"])) if "rounds" in job_sections else 1
+        )
         return {
             **job_sections,
             "name": "fedbuff",
@@ -78,7 +86,9 @@ class StragglerFleet(Struct, frozen=True, kw_only=True):
             "seed": seed,
         }
 
-    def run_to_target(self, job_sections: dict[str, Any], partition: str, target: float, max_evaluations: int, seed: int) -> TimeToAccuracy:
+    def run_to_target(
+        self, job_sections: dict[str, Any], partition: str, target: float, max_evaluations: int, seed: int
+    ) -> TimeToAccuracy:
         """keys: sections of the job beside the common ones; ratings: the run ends after so many."""
         spec, slowness = self.spec(job_sections, partition, max_evaluations, seed), self.slowdown_factors(seed)
         fixed_fleet = FixedFleet(

@@ -40,14 +40,21 @@ class SiteFleet(Struct, frozen=True, kw_only=True):
     """A run that has not reached its target ends after so many."""
 
     def tasks(self) -> list[FixedTask]:
-        heads = [FixedTask(f"head-{site}", "aggregator", parent="server", site=f"site-{site}") for site in range(self.sites)]
+        heads = [
+            FixedTask(f"head-{site}", "aggregator", parent="server", site=f"site-{site}") for site in range(self.sites)
+        ]
         head_of_slot = [head for head in heads for _ in range(self.per_site)]
-        trainers = [FixedTask(f"trainer-{slot}", "trainer", slot, head.name, "thing", head.site) for slot, head in enumerate(head_of_slot)]
+        trainers = [
+            FixedTask(f"trainer-{slot}", "trainer", slot, head.name, "thing", head.site)
+            for slot, head in enumerate(head_of_slot)
+        ]
         return [FixedTask("server", "server", tier="cloud", site="cloud"), *heads, *trainers]
 
     def node_model(self, task: FixedTask) -> NodeModel:
         slow = task.slot >= (self.sites - 1) * self.per_site
-        return CLOUD_NODE if task.tier == "cloud" else NodeModel(flops=self.flops / self.slowness if slow else self.flops)
+        return (
+            CLOUD_NODE if task.tier == "cloud" else NodeModel(flops=self.flops / self.slowness if slow else self.flops)
+        )
 
     def run_to_target(self, job_sections: dict[str, Any], partition: str, target: float, seed: int) -> TimeToAccuracy:
         """Run one job until it reaches the target. Every job is evaluated after about as many updates, so that none has more chances."""
@@ -62,10 +69,15 @@ class SiteFleet(Struct, frozen=True, kw_only=True):
             "evaluation": {"every": evaluate_every},
             "seed": seed,
         }
-        return TimeToAccuracy.measure(target, FixedFleet(spec, self.tasks(), links=lambda task: (LAN, None), node_model=self.node_model, seed=seed))
+        return TimeToAccuracy.measure(
+            target,
+            FixedFleet(spec, self.tasks(), links=lambda task: (LAN, None), node_model=self.node_model, seed=seed),
+        )
 
 
-def run(settings: ExperimentSettings, fleet: SiteFleet | None = None, targets: Mapping[str, float] = TARGETS) -> ExperimentOutcome:
+def run(
+    settings: ExperimentSettings, fleet: SiteFleet | None = None, targets: Mapping[str, float] = TARGETS
+) -> ExperimentOutcome:
     """fleet, targets: for tests."""
     fleet, seeds = fleet or SiteFleet(), settings.seed_range(full=3, quick=1)
     cases = {
@@ -76,9 +88,18 @@ def run(settings: ExperimentSettings, fleet: SiteFleet | None = None, targets: M
     results = settings.run_per_seed(cases, seeds, "to the target")
     lines = {partition: [PlotLine(name, results[partition, name][0].curve) for name in JOBS] for partition in targets}
     return ExperimentOutcome(
-        rows=[time_row(f"{partition} to {targets[partition]:g}", name, each) for (partition, name), each in results.items()],
+        rows=[
+            time_row(f"{partition} to {targets[partition]:g}", name, each)
+            for (partition, name), each in results.items()
+        ],
         plots=[
-            Plot(name=partition, title=f"{partition}, first seed", x="simulated seconds", y="accuracy", lines=lines[partition])
+            Plot(
+                name=partition,
+                title=f"{partition}, first seed",
+                x="simulated seconds",
+                y="accuracy",
+                lines=lines[partition],
+            )
             for partition in targets
         ],
         setting={name: getattr(fleet, name) for name in fleet.__struct_fields__} | {"seeds": list(seeds)},

@@ -10,7 +10,13 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, format_mean_interval, format_verdict, mean_row_with_interval
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    format_mean_interval,
+    format_verdict,
+    mean_row_with_interval,
+)
 from fog_lab.papers.fixed_fleet import FixedFleet, star_tasks
 from fog_lab.papers.stragglers.fedbuff_runs import TimeToAccuracy
 from fog_sim.links import PRESETS, WIRED
@@ -38,20 +44,37 @@ class LocalStepsFleet(Struct, frozen=True, kw_only=True):
             "seed": seed,
         }
         link = PRESETS[links].link or WIRED
-        fixed_fleet = FixedFleet(spec, star_tasks(spec, self.nodes), links=lambda task: (link if task.slot >= 0 else WIRED, None), seed=seed)
+        fixed_fleet = FixedFleet(
+            spec, star_tasks(spec, self.nodes), links=lambda task: (link if task.slot >= 0 else WIRED, None), seed=seed
+        )
         return TimeToAccuracy.measure(target, fixed_fleet).curve[-1][0]
 
 
-def run(settings: ExperimentSettings, fleet: LocalStepsFleet | None = None, targets: Mapping[str, float] = TARGETS) -> ExperimentOutcome:
+def run(
+    settings: ExperimentSettings, fleet: LocalStepsFleet | None = None, targets: Mapping[str, float] = TARGETS
+) -> ExperimentOutcome:
     """fleet, targets: for tests."""
-    fleet, seeds, grid = fleet or LocalStepsFleet(), settings.seed_range(full=5, quick=1), FIXED_STEPS[2::2] if settings.quick else FIXED_STEPS
-    cases: list[tuple[int | str, str, str]] = [(steps, links, partition) for partition in targets for links in LINKS for steps in (*grid, "auto")]
-    times = settings.run_per_seed({case: partial(fleet.seconds_to_target, *case, targets[case[2]]) for case in cases}, seeds)
+    fleet, seeds, grid = (
+        fleet or LocalStepsFleet(),
+        settings.seed_range(full=5, quick=1),
+        FIXED_STEPS[2::2] if settings.quick else FIXED_STEPS,
+    )
+    cases: list[tuple[int | str, str, str]] = [
+        (steps, links, partition) for partition in targets for links in LINKS for steps in (*grid, "auto")
+    ]
+    times = settings.run_per_seed(
+        {case: partial(fleet.seconds_to_target, *case, targets[case[2]]) for case in cases}, seeds
+    )
     findings = []
     for partition in targets:
         for links in LINKS:
             _, best_steps = min((fmean(times[steps, links, partition]), steps) for steps in grid)
-            ratios = [ours / other for ours, other in zip(times["auto", links, partition], times[best_steps, links, partition], strict=True)]
+            ratios = [
+                ours / other
+                for ours, other in zip(
+                    times["auto", links, partition], times[best_steps, links, partition], strict=True
+                )
+            ]
             findings.append(
                 format_verdict(
                     f"{partition}, {links}: auto is within 15 % of the best",
@@ -66,6 +89,8 @@ def run(settings: ExperimentSettings, fleet: LocalStepsFleet | None = None, targ
         ],
         setting=asdict(fleet) | {"steps": list(grid), "seeds": list(seeds)},
         assumptions=["All jobs have the same learning rate, and are evaluated after every round."],
-        simulated=["Training is real. Time is modelled, for nodes like a Raspberry Pi and the simulator's link presets."],
+        simulated=[
+            "Training is real. Time is modelled, for nodes like a Raspberry Pi and the simulator's link presets."
+        ],
         findings=findings,
     )

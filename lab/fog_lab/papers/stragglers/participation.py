@@ -41,28 +41,41 @@ class SampledFleet(Struct, frozen=True, kw_only=True):
             "name": "participation",
             "method": {"name": "fedavg", "local_steps": 5},
             "model": {"name": "mlp", "hidden": [32]},
-            "data": {"name": "digits", "partition": {"kind": partition, **({"alpha": self.alpha} if partition == "dirichlet" else {})}},
+            "data": {
+                "name": "digits",
+                "partition": {"kind": partition, **({"alpha": self.alpha} if partition == "dirichlet" else {})},
+            },
             "train": {"rounds": self.rounds, "batch_size": 32, "lr": 0.2},
             "participation": {"count": self.count, "by": rule},
             "seed": seed,
         }
         rows = TorchBackend(job_from(spec), {}, self.nodes, device="cpu", threads=1, read=load_dataset_cached).rows
-        tasks = [task if task.slot < 0 else replace(task, rows=len(rows.train(task.slot))) for task in star_tasks(spec, self.nodes)]
+        tasks = [
+            task if task.slot < 0 else replace(task, rows=len(rows.train(task.slot)))
+            for task in star_tasks(spec, self.nodes)
+        ]
         speed_ranks = Random(seed).sample(range(self.nodes), self.nodes)
         speeds = [self.flops / self.slower ** (rank / (self.nodes - 1)) for rank in speed_ranks]
         fixed_fleet = FixedFleet(
-            spec, tasks, links=lambda task: (LAN, None), node_model=lambda task: CLOUD_NODE if task.slot < 0 else NodeModel(flops=speeds[task.slot])
+            spec,
+            tasks,
+            links=lambda task: (LAN, None),
+            node_model=lambda task: CLOUD_NODE if task.slot < 0 else NodeModel(flops=speeds[task.slot]),
         )
         history = fixed_fleet.run().history
         target_round = first_round_reaching(self.target, history)
-        rounds_by_slot = [[record.round for record in history if Slots.in_bits(slot, record.slots)] for slot in range(self.nodes)]
+        rounds_by_slot = [
+            [record.round for record in history if Slots.in_bits(slot, record.slots)] for slot in range(self.nodes)
+        ]
         return {
             "rounds to the target": (target_round or history[-1]).round,
             "seconds to the target": (target_round or history[-1]).closed_at,
             "missed the target": float(target_round is None),
             "final accuracy": fmean(record.numbers["accuracy"] for record in history[-FINAL_ROUNDS:]),
             "longest wait": max(
-                later - earlier - 1 for slot_rounds in rounds_by_slot for earlier, later in pairwise([0, *slot_rounds, self.rounds + 1])
+                later - earlier - 1
+                for slot_rounds in rounds_by_slot
+                for earlier, later in pairwise([0, *slot_rounds, self.rounds + 1])
             ),
             "largest share of rounds": max(map(len, rounds_by_slot)) / self.rounds,
         }
@@ -77,7 +90,11 @@ def run(settings: ExperimentSettings, fleet: SampledFleet | None = None) -> Expe
         assumptions=["Digits, an MLP with 32 units, 5 steps a round. A node's speed does not depend on its rows."],
         simulated=["Training and messages are real; the nodes' speeds and their local network are modelled."],
     )
-    cases = {(partition, rule): partial(fleet.simulate, rule, partition) for partition in PARTITIONS for rule in SAMPLING_RULES}
+    cases = {
+        (partition, rule): partial(fleet.simulate, rule, partition)
+        for partition in PARTITIONS
+        for rule in SAMPLING_RULES
+    }
     for (partition, rule), runs in settings.run_per_seed(cases, seeds).items():
         for column in runs[0]:
             mean, std = mean_std([each[column] for each in runs])

@@ -49,7 +49,11 @@ class AirCase(Struct, frozen=True):
 
     def cell(self) -> CellModel:
         default_cell = CellModel(air=None if self.cutoff is None else AirModel(cutoff=self.cutoff))
-        edge_sinr = float(Channel(default_cell).sinr(dbm_to_watts(default_cell.up_dbm), default_cell.radius_m, default_cell.up_interference_w))
+        edge_sinr = float(
+            Channel(default_cell).sinr(
+                dbm_to_watts(default_cell.up_dbm), default_cell.radius_m, default_cell.up_interference_w
+            )
+        )
         return replace(default_cell, up_dbm=default_cell.up_dbm + self.snr_db - 10 * math.log10(edge_sinr))
 
 
@@ -81,12 +85,18 @@ class AirStudy(Struct, frozen=True, kw_only=True):
         cell_model = case.cell()
         fixed_fleet = CellRun(job=job, nodes=case.nodes, cell=cell_model).build_fleet(seed)
         run = fixed_fleet.run()
-        terminals = {name: node.port.terminal for name, node in fixed_fleet.nodes.items() if node.port.terminal is not None}
-        frames_s = sum(run.far[name].sent / terminal.uncontended_link(0.0).up_bytes_s for name, terminal in terminals.items())
+        terminals = {
+            name: node.port.terminal for name, node in fixed_fleet.nodes.items() if node.port.terminal is not None
+        }
+        frames_s = sum(
+            run.far[name].sent / terminal.uncontended_link(0.0).up_bytes_s for name, terminal in terminals.items()
+        )
         air = fixed_fleet.station and fixed_fleet.station.air
         transmissions = air.log if air else []
         uplink_s = frames_s + sum(each.seconds for each in transmissions)
-        radiated_j = frames_s * dbm_to_watts(cell_model.up_dbm) * cell_model.blocks + sum(sum(each.radiated_j.values()) for each in transmissions)
+        radiated_j = frames_s * dbm_to_watts(cell_model.up_dbm) * cell_model.blocks + sum(
+            sum(each.radiated_j.values()) for each in transmissions
+        )
         metrics = {
             "accuracy": run.accuracy(),
             "bytes up": sum(run.far[name].sent for name in terminals) / self.rounds,
@@ -123,15 +133,28 @@ def _format_interval(values: Sequence[float]) -> str:
 
 
 def _table(title: str, runs: Runs, cases: Sequence[AirCase], names: Sequence[str]) -> ResultTable:
-    rows = [[str(case), *(_format_interval(_metric_by_seed(runs, case, name)) if name in runs[case][0] else "-" for name in names)] for case in cases]
+    rows = [
+        [
+            str(case),
+            *(_format_interval(_metric_by_seed(runs, case, name)) if name in runs[case][0] else "-" for name in names),
+        ]
+        for case in cases
+    ]
     return ResultTable(f"{title} (mean ± half of the 95 % interval)", ("", *names), rows)
 
 
 def _findings(study: AirStudy, runs: Runs, by_snr: Sequence[AirCase]) -> list[str]:
     digital = _metric_by_seed(runs, AirCase(study.nodes, 0.0, None), "accuracy")
-    max_deviation_db = max(abs(each["error dB"] - each["formula dB"]) for seed_runs in runs.values() for each in seed_runs if "error dB" in each)
+    max_deviation_db = max(
+        abs(each["error dB"] - each["formula dB"])
+        for seed_runs in runs.values()
+        for each in seed_runs
+        if "error dB" in each
+    )
     weakest, strongest = by_snr[0], by_snr[-1]
-    error_drop_db = paired_difference(_metric_by_seed(runs, weakest, "first error dB"), _metric_by_seed(runs, strongest, "first error dB"))[0]
+    error_drop_db = paired_difference(
+        _metric_by_seed(runs, weakest, "first error dB"), _metric_by_seed(runs, strongest, "first error dB")
+    )[0]
     snr_gain_db = strongest.snr_db - weakest.snr_db
     findings = [
         format_verdict(
@@ -147,19 +170,35 @@ def _findings(study: AirStudy, runs: Runs, by_snr: Sequence[AirCase]) -> list[st
     ]
     for case in by_snr:
         claim = f"at {case.snr_db:g} dB the air loses less than {100 * ACCURACY_TOLERANCE:g} point of accuracy"
-        findings.append(verdict_above(claim, _metric_by_seed(runs, case, "accuracy"), digital, " points", 100.0, -100 * ACCURACY_TOLERANCE))
+        findings.append(
+            verdict_above(
+                claim, _metric_by_seed(runs, case, "accuracy"), digital, " points", 100.0, -100 * ACCURACY_TOLERANCE
+            )
+        )
     for nodes in study.sizes:
-        ours, others = (_metric_by_seed(runs, AirCase(nodes, 0.0, cutoff), "channel uses") for cutoff in (DEFAULT_CUTOFF, None))
+        ours, others = (
+            _metric_by_seed(runs, AirCase(nodes, 0.0, cutoff), "channel uses") for cutoff in (DEFAULT_CUTOFF, None)
+        )
         claim = f"with {nodes} nodes float32 takes more channel uses than the air with its reports"
         findings.append(
-            verdict_above(claim, [other / seed_runs for other, seed_runs in zip(others, ours, strict=True)], [0.0] * len(ours), " times", margin=1.0)
+            verdict_above(
+                claim,
+                [other / seed_runs for other, seed_runs in zip(others, ours, strict=True)],
+                [0.0] * len(ours),
+                " times",
+                margin=1.0,
+            )
         )
     return findings
 
 
 def run(settings: ExperimentSettings, study: AirStudy | None = None) -> ExperimentOutcome:
     """study: for tests."""
-    study = study or (AirStudy(snrs_db=(-20.0, 0.0, 20.0), sizes=(5, 20), cutoffs=(0.0, DEFAULT_CUTOFF)) if settings.quick else AirStudy())
+    study = study or (
+        AirStudy(snrs_db=(-20.0, 0.0, 20.0), sizes=(5, 20), cutoffs=(0.0, DEFAULT_CUTOFF))
+        if settings.quick
+        else AirStudy()
+    )
     seeds, digital = settings.seed_range(full=5), AirCase(study.nodes, 0.0, None)
     by_snr = [AirCase(study.nodes, snr_db, DEFAULT_CUTOFF) for snr_db in study.snrs_db]
     by_cutoff = [AirCase(study.nodes, study.cutoffs_db, cutoff) for cutoff in study.cutoffs]
@@ -173,17 +212,32 @@ def run(settings: ExperimentSettings, study: AirStudy | None = None) -> Experime
 
     def line(label: str, name: str, plotted_cases: Sequence[AirCase], dashed: bool = False) -> PlotLine:
         return PlotLine(
-            label, [(snr_db, fmean(_metric_by_seed(runs, case, name))) for snr_db, case in zip(study.snrs_db, plotted_cases, strict=True)], dashed
+            label,
+            [
+                (snr_db, fmean(_metric_by_seed(runs, case, name)))
+                for snr_db, case in zip(study.snrs_db, plotted_cases, strict=True)
+            ],
+            dashed,
         )
 
     x = "mean SNR at the cell's edge, dB"
     errors = [line("measured", "error dB", by_snr), line("formula", "formula dB", by_snr, dashed=True)]
-    accuracies = [line("over the air", "accuracy", by_snr), line("digital", "accuracy", [digital] * len(by_snr), dashed=True)]
+    accuracies = [
+        line("over the air", "accuracy", by_snr),
+        line("digital", "accuracy", [digital] * len(by_snr), dashed=True),
+    ]
     costs = ("bytes up", "analog uses", "channel uses", "uplink ms", "radiated mJ", "round ms")
     return ExperimentOutcome(
         setting=asdict(study) | {"seeds": list(seeds)},
         rows=[
-            TableRow(row=str(case), column="error of the sum", paper=formula, ours=error, unit="dB", note="paper: the formula")
+            TableRow(
+                row=str(case),
+                column="error of the sum",
+                paper=formula,
+                ours=error,
+                unit="dB",
+                note="paper: the formula",
+            )
             for case, (_, error), (_, formula) in zip(by_snr, errors[0].points, errors[1].points, strict=True)
         ],
         tables=[

@@ -11,12 +11,26 @@ from typing import Any, Final, Literal
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, ResultTable, TableRow, format_verdict, mean_std, paired_difference
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    ResultTable,
+    TableRow,
+    format_verdict,
+    mean_std,
+    paired_difference,
+)
 from fog_lab.papers.report import format_number
 from fog_lab.papers.wireless.runs import CellRun
 from fog_sim.links import CellModel, NodeModel, SchedulerModel
 
-COLUMNS: Final = {"loss": ("loss",), "T_T, E_T": ("T_T", "E_T"), "T_C, E_C": ("T_C", "E_C"), "N_T": ("N_T",), "reliability": ("reliability",)}
+COLUMNS: Final = {
+    "loss": ("loss",),
+    "T_T, E_T": ("T_T", "E_T"),
+    "T_C, E_C": ("T_C", "E_C"),
+    "N_T": ("N_T",),
+    "reliability": ("reliability",),
+}
 """Column of the slide -> its figures."""
 UNITS: Final = {"T_T": "s", "E_T": "J", "T_C": "s", "E_C": "J", "N_T": "rounds", "time": "s", "energy": "J"}
 LINK_COLUMNS: Final = ("loss", "T_T, E_T", "N_T", "reliability")
@@ -69,7 +83,12 @@ class FactorStudy(Struct, frozen=True, kw_only=True):
         job: dict[str, Any] = {
             "method": {"name": "fedavg", "local_steps": 5},
             "model": {"name": "mlp", "hidden": [self.hidden // divisors["parameters trained"]]},
-            "data": {"name": self.data, "partition": {"kind": "dirichlet", "alpha": 0.5}, "train_limit": nodes * self.rows, "test_limit": 2000},
+            "data": {
+                "name": self.data,
+                "partition": {"kind": "dirichlet", "alpha": 0.5},
+                "train_limit": nodes * self.rows,
+                "test_limit": 2000,
+            },
             "train": {"rounds": self.rounds, "batch_size": 32, "lr": self.lr},
         }
         if divisors["parameters sent"] > 1:
@@ -86,7 +105,10 @@ class FactorStudy(Struct, frozen=True, kw_only=True):
     def simulate(self, factor: str, seed: int) -> dict[str, float]:
         """Figure -> value. T and E are those of a round in which a node sends; a run that misses the target counts with its end."""
         report = self.with_factor_reduced(factor).simulate(seed)
-        until_target, granted_rounds = report.until(self.target), [each for each in report.rounds if each.granted] or report.rounds
+        until_target, granted_rounds = (
+            report.until(self.target),
+            [each for each in report.rounds if each.granted] or report.rounds,
+        )
         return {
             "loss": fmean(each.loss for each in report.rounds[-FINAL_ROUNDS:] if each.loss is not None),
             "T_T": fmean(each.send_s for each in granted_rounds),
@@ -131,7 +153,9 @@ VERDICT_LABELS: Final[dict[tuple[bool, ObservedEffect], str]] = {
 
 def _format_change(name: str, varied: Sequence[RunMetrics], base: Sequence[RunMetrics]) -> str:
     mean, low, high = (100 * each for each in relative_change(name, varied, base))
-    return f"{round(mean):+d}" + (f" ({round(low):+d} to {round(high):+d})" if math.isfinite(low) and high - low >= 0.5 else "")
+    return f"{round(mean):+d}" + (
+        f" ({round(low):+d} to {round(high):+d})" if math.isfinite(low) and high - low >= 0.5 else ""
+    )
 
 
 def _report_study(outcome: ExperimentOutcome, title: str, runs: Mapping[str, Sequence[RunMetrics]]) -> None:
@@ -139,9 +163,15 @@ def _report_study(outcome: ExperimentOutcome, title: str, runs: Mapping[str, Seq
     for factor, seed_runs in runs.items():
         for name in seed_runs[0]:
             mean, std = mean_std([each[name] for each in seed_runs])
-            outcome.rows.append(TableRow(row=f"{title}: {factor}", column=name, ours=mean, std=std, unit=UNITS.get(name, "")))
+            outcome.rows.append(
+                TableRow(row=f"{title}: {factor}", column=name, ours=mean, std=std, unit=UNITS.get(name, ""))
+            )
     names = [name for metric_names in COLUMNS.values() for name in metric_names]
-    effects = {(factor, column): classify_effect(column, runs[factor], base) for factor in EXPECTED_EFFECTS for column in COLUMNS}
+    effects = {
+        (factor, column): classify_effect(column, runs[factor], base)
+        for factor in EXPECTED_EFFECTS
+        for column in COLUMNS
+    }
     changes = [[factor, *(_format_change(name, runs[factor], base) for name in names)] for factor in EXPECTED_EFFECTS]
     verdict_rows = [
         [factor, *(VERDICT_LABELS[column in expected_to_move, effects[factor, column]] for column in COLUMNS)]
@@ -151,13 +181,27 @@ def _report_study(outcome: ExperimentOutcome, title: str, runs: Mapping[str, Seq
         ResultTable(
             f"{title}: change in % of the base (reliability: in points), with 95 % interval",
             ("factor", *names),
-            [[BASE, *(f"{format_number(fmean(each[name] for each in base))} {UNITS.get(name, '')}".strip() for name in names)], *changes],
+            [
+                [
+                    BASE,
+                    *(
+                        f"{format_number(fmean(each[name] for each in base))} {UNITS.get(name, '')}".strip()
+                        for name in names
+                    ),
+                ],
+                *changes,
+            ],
         ),
         ResultTable(f"{title}: the slide's ticks, whose columns are reconstructed", ("factor", *COLUMNS), verdict_rows),
     ]
-    expected_to_move = [observed for (factor, column), observed in effects.items() if column in EXPECTED_EFFECTS[factor]]
+    expected_to_move = [
+        observed for (factor, column), observed in effects.items() if column in EXPECTED_EFFECTS[factor]
+    ]
     others = [observed for (factor, column), observed in effects.items() if column not in EXPECTED_EFFECTS[factor]]
-    for claim, cells, expected in (("each ticked figure moves", expected_to_move, "moves"), ("no other figure moves", others, "flat")):
+    for claim, cells, expected in (
+        ("each ticked figure moves", expected_to_move, "moves"),
+        ("no other figure moves", others, "flat"),
+    ):
         evidence = f"of {len(cells)}: {cells.count('moves')} move, {cells.count('flat')} are flat, {cells.count('open')} are open"
         outcome.findings.append(format_verdict(f"{title}: {claim}", set(cells) == {expected}, evidence))
 
@@ -167,7 +211,12 @@ def run(settings: ExperimentSettings, studies: Sequence[FactorStudy] = ()) -> Ex
     studies = studies or (FactorStudy(), FactorStudy(time_s=3.0, by=2))
     seeds = settings.seed_range(full=10)
     outcome = ExperimentOutcome(
-        setting={**asdict(studies[0]), "time_s": [study.time_s for study in studies], "by": [study.by for study in studies], "seeds": list(seeds)},
+        setting={
+            **asdict(studies[0]),
+            "time_s": [study.time_s for study in studies],
+            "by": [study.by for study in studies],
+            "seeds": list(seeds),
+        },
         assumptions=[
             "RECONSTRUCTED: our copy of the slide has only the number of ticks in each row. Their columns follow from what each factor acts on, "
             "and were fixed before the first run.",
@@ -180,10 +229,17 @@ def run(settings: ExperimentSettings, studies: Sequence[FactorStudy] = ()) -> Ex
             "Nodes and blocks are drawn at random. A node that would miss the budget gets no grant. "
             "The chance of an error does not depend on an update's size.",
         ],
-        simulated=["Training and messages are real; the cell, its errors, and the nodes' speed and power are modelled."],
+        simulated=[
+            "Training and messages are real; the cell, its errors, and the nodes' speed and power are modelled."
+        ],
     )
     runs = settings.run_per_seed(
-        {(study.title, factor): partial(study.simulate, factor) for study in studies for factor in (BASE, *EXPECTED_EFFECTS)}, seeds
+        {
+            (study.title, factor): partial(study.simulate, factor)
+            for study in studies
+            for factor in (BASE, *EXPECTED_EFFECTS)
+        },
+        seeds,
     )
     for study in studies:
         _report_study(outcome, study.title, {factor: runs[study.title, factor] for factor in (BASE, *EXPECTED_EFFECTS)})

@@ -27,16 +27,29 @@ class CellRun(Struct, frozen=True, kw_only=True):
         """seed: of the job, the places and the fading."""
         spec = {"name": "wireless", **self.job, "seed": seed}
         rows = TorchBackend(job_from(spec), {}, self.nodes, device="cpu", threads=1, read=load_dataset_cached).rows
-        tasks = [task if task.slot < 0 else replace(task, rows=len(rows.train(task.slot))) for task in star_tasks(spec, self.nodes)]
-        return FixedFleet(spec, tasks, node_model=lambda task: CLOUD_NODE if task.slot < 0 else self.node, cell=Cell(self.cell, seed), seed=seed)
+        tasks = [
+            task if task.slot < 0 else replace(task, rows=len(rows.train(task.slot)))
+            for task in star_tasks(spec, self.nodes)
+        ]
+        return FixedFleet(
+            spec,
+            tasks,
+            node_model=lambda task: CLOUD_NODE if task.slot < 0 else self.node,
+            cell=Cell(self.cell, seed),
+            seed=seed,
+        )
 
     def simulate(self, seed: int, seconds: float | None = None) -> RadioReport:
         """seconds: of job time, after which no round counts; None: all rounds of the job."""
         fixed_fleet = self.build_fleet(seed)
         assert fixed_fleet.station is not None
         history = fixed_fleet.run(
-            should_stop=lambda closed_rounds: seconds is not None and bool(closed_rounds) and closed_rounds[-1].closed_at > seconds
+            should_stop=lambda closed_rounds: (
+                seconds is not None and bool(closed_rounds) and closed_rounds[-1].closed_at > seconds
+            )
         ).history
         return radio_report(
-            fixed_fleet.station.log, [record for record in history if seconds is None or record.closed_at <= seconds], fixed_fleet.station.air
+            fixed_fleet.station.log,
+            [record for record in history if seconds is None or record.closed_at <= seconds],
+            fixed_fleet.station.air,
         )

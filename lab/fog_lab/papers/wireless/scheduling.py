@@ -10,7 +10,16 @@ from typing import Any, Final, get_args
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, ResultTable, TableRow, paired_difference, verdict_above
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    Plot,
+    PlotLine,
+    ResultTable,
+    TableRow,
+    paired_difference,
+    verdict_above,
+)
 from fog_lab.papers.wireless.runs import CellRun
 from fog_sim.links import BlockRule, CellModel, NodeModel, SchedulerModel
 from fog_sim.radio.report import RadioReport
@@ -57,7 +66,9 @@ class CellStudy(Struct, frozen=True, kw_only=True):
     """Time budget of a job of the second study."""
     target: float = 0.88
 
-    def run_scheduler_study(self, rule: BlockRule, speed_m_s: float, partition: dict[str, Any], seed: int) -> RadioReport:
+    def run_scheduler_study(
+        self, rule: BlockRule, speed_m_s: float, partition: dict[str, Any], seed: int
+    ) -> RadioReport:
         scheduler = SchedulerModel(by=rule, blocks=self.blocks, time_s=self.time_s, energy_j=self.energy_j)
         return self._cell_run(scheduler, speed_m_s, self.rounds, partition, {}).simulate(seed)
 
@@ -65,10 +76,21 @@ class CellStudy(Struct, frozen=True, kw_only=True):
         sampling_rule, rule = SELECTIONS[name]
         scheduler = SchedulerModel(by=rule, blocks=self.blocks, waterfall_db=None)
         return self._cell_run(
-            scheduler, speed_m_s, 10_000, NON_IID_PARTITION, {"participation": {"count": self.blocks, "by": sampling_rule}}
+            scheduler,
+            speed_m_s,
+            10_000,
+            NON_IID_PARTITION,
+            {"participation": {"count": self.blocks, "by": sampling_rule}},
         ).simulate(seed, self.total_s)
 
-    def _cell_run(self, scheduler: SchedulerModel, speed_m_s: float, rounds: int, partition: dict[str, Any], sections: dict[str, Any]) -> CellRun:
+    def _cell_run(
+        self,
+        scheduler: SchedulerModel,
+        speed_m_s: float,
+        rounds: int,
+        partition: dict[str, Any],
+        sections: dict[str, Any],
+    ) -> CellRun:
         job = {
             "method": {"name": "fedavg", "local_steps": 5},
             "model": {"name": "mlp", "hidden": [self.hidden]},
@@ -86,8 +108,16 @@ def run(settings: ExperimentSettings, study: CellStudy | None = None) -> Experim
         **{motion: (speed, NON_IID_PARTITION) for motion, speed in SPEEDS.items()},
         STANDING_IID: (0.0, {"kind": "iid"}),
     }
-    rules = {(motion, rule): partial(study.run_scheduler_study, rule, *fleet) for motion, fleet in fleets.items() for rule in get_args(BlockRule)}
-    selections = {(motion, name): partial(study.run_selection_study, name, speed) for motion, speed in SPEEDS.items() for name in SELECTIONS}
+    rules = {
+        (motion, rule): partial(study.run_scheduler_study, rule, *fleet)
+        for motion, fleet in fleets.items()
+        for rule in get_args(BlockRule)
+    }
+    selections = {
+        (motion, name): partial(study.run_selection_study, name, speed)
+        for motion, speed in SPEEDS.items()
+        for name in SELECTIONS
+    }
     runs: StudyRuns = settings.run_per_seed({**rules, **selections}, seeds)
     scheduler_runs, selection_runs = {case: runs[case] for case in rules}, {case: runs[case] for case in selections}
     outcome = ExperimentOutcome(
@@ -113,18 +143,33 @@ def run(settings: ExperimentSettings, study: CellStudy | None = None) -> Experim
     )
     for motion in fleets:
         for rule, published in PAPER_LOSS_REDUCTION.items():
-            gains = _percent_lower(*([_final_mean(run, "loss") for run in scheduler_runs[motion, each]] for each in ("joint", rule)))
+            gains = _percent_lower(
+                *([_final_mean(run, "loss") for run in scheduler_runs[motion, each]] for each in ("joint", rule))
+            )
             _report_gain(outcome, f"{motion}: joint against {rule}", "loss lower by", gains, published)
     for motion in SPEEDS:
-        for name, base in ((BY_NORM_FASTEST_BLOCKS, ALL_RANDOM), (FASTEST_BLOCKS, ALL_RANDOM), (BY_NORM_FASTEST_BLOCKS, FASTEST_BLOCKS)):
-            row, is_published_pair = f"{motion}: {name} against {base}", (name, base) == (BY_NORM_FASTEST_BLOCKS, ALL_RANDOM)
-            gains = _percent_lower(*([run.until(study.target).seconds for run in selection_runs[motion, each]] for each in (name, base)))
-            _report_gain(outcome, row, "convergence time lower by", gains, PAPER_TIME_SAVED if is_published_pair else None)
+        for name, base in (
+            (BY_NORM_FASTEST_BLOCKS, ALL_RANDOM),
+            (FASTEST_BLOCKS, ALL_RANDOM),
+            (BY_NORM_FASTEST_BLOCKS, FASTEST_BLOCKS),
+        ):
+            row, is_published_pair = (
+                f"{motion}: {name} against {base}",
+                (name, base) == (BY_NORM_FASTEST_BLOCKS, ALL_RANDOM),
+            )
+            gains = _percent_lower(
+                *([run.until(study.target).seconds for run in selection_runs[motion, each]] for each in (name, base))
+            )
+            _report_gain(
+                outcome, row, "convergence time lower by", gains, PAPER_TIME_SAVED if is_published_pair else None
+            )
             points = [
                 100 * (_final_mean(a, "accuracy") - _final_mean(b, "accuracy"))
                 for a, b in zip(selection_runs[motion, name], selection_runs[motion, base], strict=True)
             ]
-            _report_gain(outcome, row, "accuracy higher by", points, PAPER_ACCURACY_GAIN if is_published_pair else None, "points")
+            _report_gain(
+                outcome, row, "accuracy higher by", points, PAPER_ACCURACY_GAIN if is_published_pair else None, "points"
+            )
     return outcome
 
 
@@ -137,11 +182,17 @@ def _percent_lower(ours: Sequence[float], others: Sequence[float]) -> list[float
     return [100 * (other - own) / fmean(others) for own, other in zip(ours, others, strict=True)]
 
 
-def _report_gain(outcome: ExperimentOutcome, row: str, column: str, gains: Sequence[float], published: float | None, unit: str = "%") -> None:
+def _report_gain(
+    outcome: ExperimentOutcome, row: str, column: str, gains: Sequence[float], published: float | None, unit: str = "%"
+) -> None:
     zeros = [0.0] * len(gains)
     mean, low, high = paired_difference(gains, zeros)
     note = f"95 % interval {low:.1f} to {high:.1f}" if len(gains) > 1 else ""
-    outcome.rows.append(TableRow(row=row, column=column, paper=published, ours=mean, unit=unit, note=note, extra_json={"values": list(gains)}))
+    outcome.rows.append(
+        TableRow(
+            row=row, column=column, paper=published, ours=mean, unit=unit, note=note, extra_json={"values": list(gains)}
+        )
+    )
     outcome.findings.append(verdict_above(f"{row}: {column.removesuffix(' by')}", gains, zeros, f" {unit}"))
 
 

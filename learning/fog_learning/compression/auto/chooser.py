@@ -77,7 +77,11 @@ class LinkEstimator(Struct, array_like=True):
 
     def record_answer(self, seconds: float, busy_s: float, size_bytes: int) -> None:
         """An answer came so long after its call. busy_s: the part of it on the node, from 0 to `seconds`."""
-        transfer_s, size, noise = seconds - busy_s, float(max(1, size_bytes)), max(MIN_NOISE_S, RELATIVE_NOISE * seconds)
+        transfer_s, size, noise = (
+            seconds - busy_s,
+            float(max(1, size_bytes)),
+            max(MIN_NOISE_S, RELATIVE_NOISE * seconds),
+        )
         self.recent_compute_s = [*self.recent_compute_s, busy_s][-RECENT_ANSWERS:]
         if self.recent_transfer_s and not 1 / DISTINCT_SIZE_RATIO < size / self.size_bytes < DISTINCT_SIZE_RATIO:
             extra_bytes = size - self.size_bytes
@@ -95,7 +99,9 @@ class LinkEstimator(Struct, array_like=True):
     def _update_rate(self, byte_s: float, error: float) -> None:
         """Take a measured figure, unless the present one is not a guess and lies within its error."""
         if self.is_guess or abs(self.byte_s - byte_s) > error:
-            floor_byte_s = min(error / UNMEASURED_SPEED_FACTOR, self.announced_byte_s, self.byte_s / UNMEASURED_SPEED_GROWTH)
+            floor_byte_s = min(
+                error / UNMEASURED_SPEED_FACTOR, self.announced_byte_s, self.byte_s / UNMEASURED_SPEED_GROWTH
+            )
             self.byte_s, self.is_guess = max(MIN_BYTE_S, byte_s, floor_byte_s), byte_s < error
 
 
@@ -131,16 +137,29 @@ class LossTrend(Struct, omit_defaults=True):
             self.log_losses.append(log(loss))
         if len(self.log_losses) < TREND_WINDOW_ROUNDS:
             return
-        log_loss_drop = fmean(self.log_losses[: TREND_WINDOW_ROUNDS // 2]) - fmean(self.log_losses[TREND_WINDOW_ROUNDS // 2 :])
+        log_loss_drop = fmean(self.log_losses[: TREND_WINDOW_ROUNDS // 2]) - fmean(
+            self.log_losses[TREND_WINDOW_ROUNDS // 2 :]
+        )
         scaled_drop = log_loss_drop * (round_number - TREND_WINDOW_ROUNDS / 2)
         if log_loss_drop < -LOG_LOSS_NOISE and self.round_multiple >= MIN_COMPARABLE_RATIO:
             self._update_exponent(MAX_PENALTY_EXPONENT)
-        elif log_loss_drop > LOG_LOSS_NOISE and self.previous_window is not None and self.previous_window[0] != self.round_multiple:
-            self._update_exponent(log(scaled_drop / self.previous_window[1]) / log(self.previous_window[0] / self.round_multiple))
-        self.log_losses, self.previous_window = [], (self.round_multiple, scaled_drop) if log_loss_drop > LOG_LOSS_NOISE else None
+        elif (
+            log_loss_drop > LOG_LOSS_NOISE
+            and self.previous_window is not None
+            and self.previous_window[0] != self.round_multiple
+        ):
+            self._update_exponent(
+                log(scaled_drop / self.previous_window[1]) / log(self.previous_window[0] / self.round_multiple)
+            )
+        self.log_losses, self.previous_window = (
+            [],
+            (self.round_multiple, scaled_drop) if log_loss_drop > LOG_LOSS_NOISE else None,
+        )
 
     def _update_exponent(self, penalty_exponent: float) -> None:
-        self.penalty_exponent += EVIDENCE_WEIGHT * (min(max(penalty_exponent, MIN_PENALTY_EXPONENT), MAX_PENALTY_EXPONENT) - self.penalty_exponent)
+        self.penalty_exponent += EVIDENCE_WEIGHT * (
+            min(max(penalty_exponent, MIN_PENALTY_EXPONENT), MAX_PENALTY_EXPONENT) - self.penalty_exponent
+        )
 
 
 UNIT_COSTS: Final = (Cost(1.0, 0.0, 0.0), Cost(0.0, 1.0, 0.0), Cost(0.0, 0.0, 1e6))
@@ -218,9 +237,19 @@ class SchemeChooser(Struct, omit_defaults=True):
             return None
         placement = job.placement or PlacementSection()
         prices = Prices(*(OBJECTIVES[placement.objective].price(unit, placement.weights) for unit in UNIT_COSTS))
-        level_schemes = [scheme for scheme in ROUNDS_BY_SCHEME if scheme.is_dense or job.averaging.rule in ("mean", "each", "clipped")]
+        level_schemes = [
+            scheme
+            for scheme in ROUNDS_BY_SCHEME
+            if scheme.is_dense or job.averaging.rule in ("mean", "each", "clipped")
+        ]
         return cls(
-            level_schemes, prices, job.train.rounds, DEFAULT_STEP_S * local_steps, job.compression.down_scheme, value_bytes(job), job.participation
+            level_schemes,
+            prices,
+            job.train.rounds,
+            DEFAULT_STEP_S * local_steps,
+            job.compression.down_scheme,
+            value_bytes(job),
+            job.participation,
         )
 
     def add_peer(self, peer: Peer) -> None:
@@ -229,7 +258,9 @@ class SchemeChooser(Struct, omit_defaults=True):
         if existing is None or existing.node != peer.node:
             board, link = resolve_board(None, peer.tier, core_w=peer.link.core_w), peer.link
             byte_j = DEFAULT_BYTE_J if link.byte_j is None else link.byte_j
-            self.slots[peer.slot] = SlotState(peer.node, LinkEstimator.from_link(link), peer.examples or 1, (board.idle_w, board.core_w), byte_j)
+            self.slots[peer.slot] = SlotState(
+                peer.node, LinkEstimator.from_link(link), peer.examples or 1, (board.idle_w, board.core_w), byte_j
+            )
             self.unassigned_slots += [peer.slot] if existing is None or existing.level >= 0 else []
 
     def schemes_for(self, slot: int) -> tuple[Scheme, Scheme]:
@@ -256,7 +287,9 @@ class SchemeChooser(Struct, omit_defaults=True):
         slot_state.misses = 0
         if slot_state.down_bytes is not None:
             slot_state.link.record_answer(
-                seconds, min(busy_s, seconds) if busy_s is not None and busy_s >= 0 else 0.0, HEADER_BYTES + up_bytes + slot_state.down_bytes
+                seconds,
+                min(busy_s, seconds) if busy_s is not None and busy_s >= 0 else 0.0,
+                HEADER_BYTES + up_bytes + slot_state.down_bytes,
             )
 
     def close_round(self, round_number: int, loss: float, live: Collection[int], missed: Collection[int]) -> None:
@@ -267,7 +300,9 @@ class SchemeChooser(Struct, omit_defaults=True):
                 slot_state.level, slot_state.reason = len(self.level_schemes) - 1, "late"
         if not (slots := sorted(slot for slot in live if self.slots[slot].misses < MAX_MISSED_ROUNDS)):
             return
-        self.busy_s = median([busy[-1] for slot in slots if (busy := self.slots[slot].link.recent_compute_s)] or [self.busy_s])
+        self.busy_s = median(
+            [busy[-1] for slot in slots if (busy := self.slots[slot].link.recent_compute_s)] or [self.busy_s]
+        )
         current_choice = [self.slots[slot].level for slot in slots]
         self.trend.record_loss(round_number, loss, self._cost_model(slots, 1.0).round_multiple(current_choice))
         cost_model = self._cost_model(slots)
@@ -276,14 +311,22 @@ class SchemeChooser(Struct, omit_defaults=True):
         ):
             current_choice, self.last_change_round = best_choice, round_number
         self._apply_choice(slots, cost_model, current_choice)
-        self.round_s, self.round_multiple = cost_model.round_s(current_choice), cost_model.round_multiple(current_choice)
+        self.round_s, self.round_multiple = (
+            cost_model.round_s(current_choice),
+            cost_model.round_multiple(current_choice),
+        )
 
     def slowest_first(self, slots: Iterable[int]) -> list[int]:
         """The slowest link first. Of the slots with one down scheme, the first keeps its reference."""
         return sorted(slots, key=lambda slot: (-self.slots[slot].link.byte_s, slot))
 
     def _is_change_worthwhile(
-        self, round_number: int, slots: Sequence[int], cost_model: CostModel, current_choice: list[int], best_choice: list[int]
+        self,
+        round_number: int,
+        slots: Sequence[int],
+        cost_model: CostModel,
+        current_choice: list[int],
+        best_choice: list[int],
     ) -> bool:
         """After the first round all hold the same model, and the choice so far was a guess."""
         current_cost, best_cost = cost_model.cost(current_choice), cost_model.cost(best_choice)
@@ -293,13 +336,25 @@ class SchemeChooser(Struct, omit_defaults=True):
             round_number - self.last_change_round < MIN_ROUNDS_BETWEEN_CHANGES and best_cost > current_cost / 2
         ):
             return False
-        new_levels, source_levels, model_bytes = dict(zip(slots, best_choice, strict=True)), dict[int, int](), self.value_count * self.value_bytes
+        new_levels, source_levels, model_bytes = (
+            dict(zip(slots, best_choice, strict=True)),
+            dict[int, int](),
+            self.value_count * self.value_bytes,
+        )
         needing_full_model = [
-            slot for slot in self.slowest_first(slots) if source_levels.setdefault(new_levels[slot], self.slots[slot].level) != self.slots[slot].level
+            slot
+            for slot in self.slowest_first(slots)
+            if source_levels.setdefault(new_levels[slot], self.slots[slot].level) != self.slots[slot].level
         ]
         full_model_nodes = [] if self.down_scheme else self._node_costs(needing_full_model)
-        waiting_cost = cost_model.price_per_second * model_bytes * max((node.byte_s for node in full_model_nodes), default=0.0)
-        saving = min(PAYBACK_ROUNDS, self.rounds - round_number) * (current_cost - best_cost) / cost_model.round_multiple(best_choice)
+        waiting_cost = (
+            cost_model.price_per_second * model_bytes * max((node.byte_s for node in full_model_nodes), default=0.0)
+        )
+        saving = (
+            min(PAYBACK_ROUNDS, self.rounds - round_number)
+            * (current_cost - best_cost)
+            / cost_model.round_multiple(best_choice)
+        )
         return saving > waiting_cost + model_bytes * sum(map(cost_model.price_per_byte, full_model_nodes))
 
     def _apply_choice(self, slots: Sequence[int], cost_model: CostModel, choice: Sequence[int]) -> None:
@@ -312,7 +367,9 @@ class SchemeChooser(Struct, omit_defaults=True):
         def size(scheme: Scheme) -> int:
             return payload_bytes(scheme, [(self.value_count,)], self.value_bytes)
 
-        rounds_between_calls = 1.0 if self.participation is None else len(self.slots) / self.participation.sample_size(len(self.slots))
+        rounds_between_calls = (
+            1.0 if self.participation is None else len(self.slots) / self.participation.sample_size(len(self.slots))
+        )
         exponent = self.trend.penalty_exponent if penalty_exponent is None else penalty_exponent
         levels = [
             CompressionLevel(
@@ -342,7 +399,9 @@ class SchemeChooser(Struct, omit_defaults=True):
     def metric_commands(self, live: Iterable[int]) -> list[ReportMetric]:
         """Nodes by scheme and reason; 0 for a pair that has none any more."""
         counts = Counter(
-            codec_gauge(str(self.level_schemes[level]), reason) for (level, reason), group in self._group_by_level(live).items() for _ in group
+            codec_gauge(str(self.level_schemes[level]), reason)
+            for (level, reason), group in self._group_by_level(live).items()
+            for _ in group
         )
         self.reported_gauges = sorted({*self.reported_gauges, *counts})
         return [ReportMetric(name, float(counts[name])) for name in self.reported_gauges]
@@ -353,13 +412,22 @@ class SchemeChooser(Struct, omit_defaults=True):
         for (level, reason), group in sorted(self._group_by_level(live).items()):
             names = format_list([slot_state.node for slot_state in group], MAX_NAMED_NODES)
             rate = (
-                f" ({'from ' * (len(group) > 1)}{1e-3 / max(slot_state.link.byte_s for slot_state in group):,.0f} kB/s)" if reason == "time" else ""
+                f" ({'from ' * (len(group) > 1)}{1e-3 / max(slot_state.link.byte_s for slot_state in group):,.0f} kB/s)"
+                if reason == "time"
+                else ""
             )
             lines.append(f"{self.level_schemes[level]} for {names}{rate}: {REASON_TEXTS[reason]}")
         penalty_exponent = self.trend.penalty_exponent
-        evidence = "" if penalty_exponent == 1.0 else f", and the job's loss suggests {'more' if penalty_exponent > 1 else 'fewer'} than usual"
+        evidence = (
+            ""
+            if penalty_exponent == 1.0
+            else f", and the job's loss suggests {'more' if penalty_exponent > 1 else 'fewer'} than usual"
+        )
         return (
-            [*lines, f"modelled: {self.round_s:.2g} s a round, {self.round_multiple:.2f} times the rounds without compression{evidence}"]
+            [
+                *lines,
+                f"modelled: {self.round_s:.2g} s a round, {self.round_multiple:.2f} times the rounds without compression{evidence}",
+            ]
             if lines
             else []
         )

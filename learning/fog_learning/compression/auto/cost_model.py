@@ -64,10 +64,15 @@ class CostModel(Struct, frozen=True):
 
     def round_s(self, choice: Sequence[int]) -> float:
         """Of a round."""
-        return max(node.response_s(self.levels[level_index]) for node, level_index in zip(self.nodes, choice, strict=True))
+        return max(
+            node.response_s(self.levels[level_index]) for node, level_index in zip(self.nodes, choice, strict=True)
+        )
 
     def round_multiple(self, choice: Sequence[int]) -> float:
-        logarithms = sum(node.rows * log(self.levels[level_index].round_multiple) for node, level_index in zip(self.nodes, choice, strict=True))
+        logarithms = sum(
+            node.rows * log(self.levels[level_index].round_multiple)
+            for node, level_index in zip(self.nodes, choice, strict=True)
+        )
         return exp(logarithms / sum(node.rows for node in self.nodes))
 
     @property
@@ -83,14 +88,18 @@ class CostModel(Struct, frozen=True):
         priced = [(self.cost(choice), choice) for choice in map(self.best_choice_within, self._candidate_durations())]
         min_cost = min(cost for cost, _ in priced)
         return min(
-            (choice for cost, choice in priced if cost <= COST_TOLERANCE * min_cost), key=lambda choice: (self.round_multiple(choice), sum(choice))
+            (choice for cost, choice in priced if cost <= COST_TOLERANCE * min_cost),
+            key=lambda choice: (self.round_multiple(choice), sum(choice)),
         )
 
     def best_choice_within(self, seconds: float) -> list[int]:
         """The cheapest choice for a round of this length. A node that is too slow for it gets the last rung."""
         last_level = len(self.levels) - 1
         least_compressed = [
-            next((level_index for level_index, level in enumerate(self.levels) if node.response_s(level) <= seconds), last_level)
+            next(
+                (level_index for level_index, level in enumerate(self.levels) if node.response_s(level) <= seconds),
+                last_level,
+            )
             for node in self.nodes
         ]
         if not (self.prices.energy or self.prices.bytes):
@@ -105,7 +114,13 @@ class CostModel(Struct, frozen=True):
         def reason(node: NodeCosts, level_index: int, cheapest: int) -> CodecReason:
             if not level_index:
                 return "free"
-            return "time" if node.response_s(self.levels[level_index - 1]) > seconds else "steady" if cheapest < level_index else "price"
+            return (
+                "time"
+                if node.response_s(self.levels[level_index - 1]) > seconds
+                else "steady"
+                if cheapest < level_index
+                else "price"
+            )
 
         return list(map(reason, self.nodes, choice, self.best_choice_within(seconds)))
 
@@ -115,7 +130,8 @@ class CostModel(Struct, frozen=True):
     def _round_price(self, choice: Sequence[int], seconds: float) -> float:
         node_levels = zip(self.nodes, choice, strict=True)
         return self.price_per_second * seconds + sum(
-            self.prices.energy * node.work_j + self.price_per_byte(node) * self.levels[level_index].size_bytes for node, level_index in node_levels
+            self.prices.energy * node.work_j + self.price_per_byte(node) * self.levels[level_index].size_bytes
+            for node, level_index in node_levels
         )
 
     def _refine_choice(self, choice: list[int], least_compressed: Sequence[int], seconds: float) -> list[int]:
@@ -139,6 +155,11 @@ class CostModel(Struct, frozen=True):
         uniform_durations = [max(node.response_s(level) for node in self.nodes) for level in self.levels]
         longest = min(uniform_durations) * max(level.round_multiple for level in self.levels)
         between = sorted(
-            {seconds for node in self.nodes for level in self.levels if min(uniform_durations) < (seconds := node.response_s(level)) < longest}
+            {
+                seconds
+                for node in self.nodes
+                for level in self.levels
+                if min(uniform_durations) < (seconds := node.response_s(level)) < longest
+            }
         )
         return sorted({*uniform_durations, *between[:: len(between) // MAX_TRIED_DURATIONS + 1]})

@@ -38,7 +38,9 @@ def encode_rows(rows: Array, scheme: Scheme) -> Array | None:
     if not rows.size or not is_encodable(rows):
         return None
     rows = rows.astype(np.float32, copy=False)
-    return np.hstack(_encode_quantized(rows, int(scheme.amount)) if scheme.codec == "quantize" else _encode_sparse(rows, scheme))
+    return np.hstack(
+        _encode_quantized(rows, int(scheme.amount)) if scheme.codec == "quantize" else _encode_sparse(rows, scheme)
+    )
 
 
 def decode_rows(content: Array, size: int, scheme: Scheme) -> Array:
@@ -46,7 +48,9 @@ def decode_rows(content: Array, size: int, scheme: Scheme) -> Array:
     header, body = content[:, :SCALE_BYTES].copy(), content[:, SCALE_BYTES:]
     with np.errstate(all="ignore"):
         rows, valid = (
-            _decode_quantized(header, body, size, int(scheme.amount)) if scheme.codec == "quantize" else _decode_sparse(header, body, size, scheme)
+            _decode_quantized(header, body, size, int(scheme.amount))
+            if scheme.codec == "quantize"
+            else _decode_sparse(header, body, size, scheme)
         )
     rows[~valid] = np.nan
     return rows
@@ -147,7 +151,10 @@ def _encode_sparse(rows: Array, scheme: Scheme) -> list[Array]:
         values, scale = normalise_rows(values)
         fields = values.astype("<f2").view(np.uint8)
     else:
-        scale, fields = np.abs(values).sum(1) / np.maximum(used.sum(1), 1), np.packbits(values < 0, axis=1, bitorder="little")
+        scale, fields = (
+            np.abs(values).sum(1) / np.maximum(used.sum(1), 1),
+            np.packbits(values < 0, axis=1, bitorder="little"),
+        )
     return [scale.astype("<f4")[:, None].view(np.uint8), _encode_positions(positions, size), fields]
 
 

@@ -22,7 +22,17 @@ from fog_learning.core.arrays import Array
 from fog_learning.core.costs.codec_sizes import Shapes, kept_value_count, total_values
 from fog_learning.job.compression_scheme import CodecName, Scheme
 
-CODECS_BY_NUMBER: Final[tuple[CodecName, ...]] = ("none", "float16", "quantize", "topk", "ternary", "sign", "lowrank", "tcs", "union")
+CODECS_BY_NUMBER: Final[tuple[CodecName, ...]] = (
+    "none",
+    "float16",
+    "quantize",
+    "topk",
+    "ternary",
+    "sign",
+    "lowrank",
+    "tcs",
+    "union",
+)
 """A codec's place is its number on the wire; a new one goes to the end."""
 LOSSLESS: Final = ("none", "union")
 SPARSE_CODECS: Final = ("topk", "ternary", "tcs")
@@ -50,7 +60,11 @@ def encode(values: Array, shapes: Shapes, scheme: Scheme, seed: int = 0, last_ch
 
 
 def decode(
-    content: Buffer, shapes: Shapes, dtype: DTypeLike = np.float32, allowed: Collection[Scheme] | None = None, last_change: Array | None = None
+    content: Buffer,
+    shapes: Shapes,
+    dtype: DTypeLike = np.float32,
+    allowed: Collection[Scheme] | None = None,
+    last_change: Array | None = None,
 ) -> Array:
     """A new 1-d array of finite values, as many as `shapes` has. Raises WireError, also for a codec or parameter that is not `allowed` (None: any).
 
@@ -98,14 +112,18 @@ def _read_header(reader: FieldReader, size: int) -> tuple[CodecName, int]:
     return codec, parameter
 
 
-def _write_body(values: Array, shapes: Shapes, scheme: Scheme, parameter: int, seed: int, last_change: Array | None) -> bytes:
+def _write_body(
+    values: Array, shapes: Shapes, scheme: Scheme, parameter: int, seed: int, last_change: Array | None
+) -> bytes:
     match scheme.codec:
         case "none":
             return values.astype(f"<f{parameter}", copy=False).tobytes()
         case "float16":
             return write_float16(values)
         case "quantize":
-            return write_quantized(values, shapes, parameter, np.random.default_rng(seed) if scheme.stochastic else None)
+            return write_quantized(
+                values, shapes, parameter, np.random.default_rng(seed) if scheme.stochastic else None
+            )
         case "topk":
             return sparse.write_topk(values, parameter)
         case "ternary":
@@ -122,11 +140,17 @@ def _write_body(values: Array, shapes: Shapes, scheme: Scheme, parameter: int, s
 
 def _write_sign_codec(values: Array, rng: np.random.Generator) -> bytes:
     """A zero gets a random sign, or every sender would vote to move an unused weight the same way."""
-    random_bits = np.unpackbits(np.frombuffer(rng.bytes(len(values) // 8 + 1), np.uint8), count=len(values)).view(np.bool_)
-    return sparse.write_signs((values < 0) | (values == 0) & random_bits, float(np.abs(values).sum(dtype=np.float64)) / max(1, len(values)))
+    random_bits = np.unpackbits(np.frombuffer(rng.bytes(len(values) // 8 + 1), np.uint8), count=len(values)).view(
+        np.bool_
+    )
+    return sparse.write_signs(
+        (values < 0) | (values == 0) & random_bits, float(np.abs(values).sum(dtype=np.float64)) / max(1, len(values))
+    )
 
 
-def _read_body(reader: FieldReader, shapes: Shapes, codec: CodecName, parameter: int, last_change: Array | None) -> Array:
+def _read_body(
+    reader: FieldReader, shapes: Shapes, codec: CodecName, parameter: int, last_change: Array | None
+) -> Array:
     size = total_values(shapes)
     match codec:
         case "none":

@@ -36,7 +36,9 @@ def write_bit_fields(codes: Array, bits: int) -> bytes:
         return np.packbits(codes, bitorder="little").tobytes()
     if bits in (2, 4, 8):
         codes_per_byte = 8 // bits
-        codes = np.ascontiguousarray(np.pad(codes, (0, -len(codes) % codes_per_byte)) if len(codes) % codes_per_byte else codes, np.uint8)
+        codes = np.ascontiguousarray(
+            np.pad(codes, (0, -len(codes) % codes_per_byte)) if len(codes) % codes_per_byte else codes, np.uint8
+        )
         # Each word holds the codes of one byte, which the shifts move together.
         words = codes.view(f"<u{codes_per_byte}")
         for shift in PACKING_SHIFTS[bits]:
@@ -57,7 +59,9 @@ def write_float16(values: Array) -> bytes:
 def round_to_bfloat16(scales: Array, round_up: bool = False) -> Array:
     """Scales >= 0 as float32 whose lower 16 bits are 0 (bfloat16). up: rounded up, not to the nearest."""
     scales = np.where(scales < MIN_SCALE, 0, scales).astype(np.float32)
-    return np.asarray((scales.view(np.uint32) + np.uint32(0xFFFF if round_up else 0x8000)) & np.uint32(0xFFFF0000)).view(np.float32)
+    return np.asarray(
+        (scales.view(np.uint32) + np.uint32(0xFFFF if round_up else 0x8000)) & np.uint32(0xFFFF0000)
+    ).view(np.float32)
 
 
 def write_scales(scales: Array) -> bytes:

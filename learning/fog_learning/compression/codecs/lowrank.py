@@ -24,7 +24,10 @@ def write_lowrank(values: Array, shapes: Shapes, rank: int, rng: np.random.Gener
     for shape in shapes:
         tensor, start = values[start : start + prod(shape)], start + prod(shape)
         matrix_shape = low_rank_matrix_shape(shape, rank)
-        fields += [write_float16(part) for part in (_factors(tensor.reshape(matrix_shape), rank, rng) if matrix_shape else [tensor])]
+        fields += [
+            write_float16(part)
+            for part in (_factors(tensor.reshape(matrix_shape), rank, rng) if matrix_shape else [tensor])
+        ]
     return b"".join(fields)
 
 
@@ -43,7 +46,8 @@ def read_lowrank(reader: FieldReader, shapes: Shapes, rank: int) -> Array:
     """float64."""
     layout = [(prod(shape), low_rank_matrix_shape(shape, rank)) for shape in shapes]
     parts = [
-        [reader.read_float16(rank * side) for side in matrix_shape] if matrix_shape else [reader.read_float16(size)] for size, matrix_shape in layout
+        [reader.read_float16(rank * side) for side in matrix_shape] if matrix_shape else [reader.read_float16(size)]
+        for size, matrix_shape in layout
     ]
     values, start = np.zeros(total_values(shapes)), 0
     for (size, matrix_shape), fields in zip(layout, parts, strict=True):

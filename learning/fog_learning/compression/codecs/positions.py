@@ -33,7 +33,9 @@ def write_positions(positions: Array, size: int) -> bytes:
 def bytes_by_format(gaps: Array, size: int) -> dict[int, int]:
     """The length of each form worth trying; gaps: the positions skipped before each position."""
     count, mean_gap_bits = len(gaps), int(gaps.mean()).bit_length()
-    varint_bytes = count + sum(int(np.count_nonzero(gaps >> shift)) for shift in range(7, int(gaps.max()).bit_length(), 7))
+    varint_bytes = count + sum(
+        int(np.count_nonzero(gaps >> shift)) for shift in range(7, int(gaps.max()).bit_length(), 7)
+    )
     lengths = {BITMAP: -(-size // 8), VARINTS: len(write_varint(varint_bytes)) + varint_bytes}
     for low_bits in range(max(0, mean_gap_bits - 2), mean_gap_bits + 1):
         unary_bytes = -(-(int((gaps >> low_bits).sum()) + count) // 8)
@@ -68,7 +70,11 @@ def read_positions(reader: FieldReader, size: int, max_count: int) -> Array:
     format_id = reader.read_varint("the form of the positions", RICE + size.bit_length())
     if format_id == BITMAP:
         return _positions_of_ones(reader.read_bit_fields(size, 1), count)
-    gaps = _read_varint_gaps(reader, count, size) if format_id == VARINTS else _read_rice_gaps(reader, count, size, format_id - RICE)
+    gaps = (
+        _read_varint_gaps(reader, count, size)
+        if format_id == VARINTS
+        else _read_rice_gaps(reader, count, size, format_id - RICE)
+    )
     # A sum of floats cannot wrap around.
     if gaps.sum(dtype=np.float64) + count > size:
         raise WireError(f"compressed values: a position lies beyond the {size} values")

@@ -28,7 +28,11 @@ def quantize_rows(rows: Array, bits: int, rng: np.random.Generator | None = None
         max_level = (1 << bits - 1) - 1
         step = round_to_bfloat16(magnitudes.max(1, keepdims=True) / max_level, round_up=True)
         steps = np.divide(rows, np.where(step > 0, step, np.inf), out=magnitudes)
-        steps = np.floor(steps + rng.random(rows.shape, np.float32)).clip(-max_level, max_level) if rng else np.rint(steps, out=steps)
+        steps = (
+            np.floor(steps + rng.random(rows.shape, np.float32)).clip(-max_level, max_level)
+            if rng
+            else np.rint(steps, out=steps)
+        )
         steps += max_level
         return steps.astype(np.uint8), step
     if rng:
@@ -51,7 +55,9 @@ def split_into_two_levels(magnitudes: Array) -> tuple[Array, Array]:
     weights = is_high.astype(np.float32)
     count, high_sum = np.einsum("rn->r", weights), np.einsum("rn,rn->r", magnitudes, weights)
     low_sum = np.einsum("rn->r", magnitudes) - high_sum
-    return is_high, round_to_bfloat16(np.stack([low_sum / np.maximum(size - count, 1), high_sum / np.maximum(count, 1)], 1))
+    return is_high, round_to_bfloat16(
+        np.stack([low_sum / np.maximum(size - count, 1), high_sum / np.maximum(count, 1)], 1)
+    )
 
 
 def dequantize_rows(codes: Array, scales: Array, bits: int, out: Array | None = None) -> Array:
@@ -96,9 +102,9 @@ def write_quantized(values: Array, shapes: Shapes, bits: int, rng: np.random.Gen
 
 
 def read_quantized(reader: FieldReader, shapes: Shapes, bits: int) -> Array:
-    scales = reader.read_scales(scales_per_bucket(bits) * sum(-(-prod(shape) // QUANTIZE_BUCKET_SIZE) for shape in shapes)).reshape(
-        -1, scales_per_bucket(bits)
-    )
+    scales = reader.read_scales(
+        scales_per_bucket(bits) * sum(-(-prod(shape) // QUANTIZE_BUCKET_SIZE) for shape in shapes)
+    ).reshape(-1, scales_per_bucket(bits))
     codes = reader.read_bit_fields(total_values(shapes), bits)
     values = np.empty(len(codes), np.float32)
     for block, bucket in _blocks(shapes):

@@ -32,7 +32,11 @@ def largest_positions(values: Array, count: int) -> Array:
 def _candidates(magnitudes: Array, count: int) -> Array:
     """Positions among which the largest are; a sample gives a bound that most values miss."""
     sample, rank = magnitudes[::SAMPLE_STRIDE], count * 5 // (4 * SAMPLE_STRIDE) + 16
-    if rank < len(sample) and (bound := np.sort(sample)[-rank]) > 0 and len(positions := np.flatnonzero(magnitudes >= bound)) >= count:
+    if (
+        rank < len(sample)
+        and (bound := np.sort(sample)[-rank]) > 0
+        and len(positions := np.flatnonzero(magnitudes >= bound)) >= count
+    ):
         return positions
     return np.flatnonzero(magnitudes > 0)
 
@@ -70,7 +74,9 @@ def read_topk(reader: FieldReader, size: int, count: int) -> Array:
 def write_ternary(values: Array, count: int) -> bytes:
     positions = largest_positions(values, count)
     chosen = values[positions]
-    return write_positions(positions, len(values)) + write_signs(chosen < 0, float(np.abs(chosen).sum(dtype=np.float64)) / max(1, len(chosen)))
+    return write_positions(positions, len(values)) + write_signs(
+        chosen < 0, float(np.abs(chosen).sum(dtype=np.float64)) / max(1, len(chosen))
+    )
 
 
 def read_ternary(reader: FieldReader, size: int, count: int) -> Array:

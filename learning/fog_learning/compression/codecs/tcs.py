@@ -25,7 +25,11 @@ MAX_BOUND_RATIO: Final = 2.0**10
 
 
 def _global_mask(last_change: Array | None, count: int) -> Array:
-    return np.arange(0) if last_change is None else largest_positions(last_change, count - kept_value_count(TCS_LOCAL_SHARE, count))
+    return (
+        np.arange(0)
+        if last_change is None
+        else largest_positions(last_change, count - kept_value_count(TCS_LOCAL_SHARE, count))
+    )
 
 
 def _mask_checksum(mask: Array) -> bytes:
@@ -40,7 +44,9 @@ def write_tcs(values: Array, count: int, last_change: Array | None) -> bytes:
     sent = values[np.concatenate([mask, local_positions])].astype(np.float64)
     magnitudes = np.abs(sent)
     max_magnitude = magnitudes.max(initial=0) or 1.0
-    bounds = np.geomspace(max(magnitudes.min(initial=max_magnitude), max_magnitude / MAX_BOUND_RATIO), max_magnitude, INTERVALS + 1)
+    bounds = np.geomspace(
+        max(magnitudes.min(initial=max_magnitude), max_magnitude / MAX_BOUND_RATIO), max_magnitude, INTERVALS + 1
+    )
     intervals = np.searchsorted(bounds[1:-1], magnitudes)
     means = np.bincount(intervals, magnitudes, INTERVALS) / np.maximum(np.bincount(intervals, minlength=INTERVALS), 1)
     return (
@@ -60,4 +66,8 @@ def read_tcs(reader: FieldReader, size: int, count: int, last_change: Array | No
         raise WireError("compressed values: a local position of tcs lies in the global mask")
     means = reader.read_scales(INTERVALS)
     levels = np.stack([means, -means], 1).reshape(-1)
-    return scatter(np.concatenate([mask, local_positions]), levels[reader.read_bit_fields(len(mask) + len(local_positions), TCS_BITS)], size)
+    return scatter(
+        np.concatenate([mask, local_positions]),
+        levels[reader.read_bit_fields(len(mask) + len(local_positions), TCS_BITS)],
+        size,
+    )

@@ -60,12 +60,18 @@ def payload_bytes(scheme: Scheme, shapes: Shapes, value_bytes: int = 4) -> int:
         case "float16":
             return 3 + 2 * size
         case "quantize":
-            return 2 + ceil(size * amount / 8) + 2 * scales_per_bucket(amount) * sum(ceil(prod(shape) / QUANTIZE_BUCKET_SIZE) for shape in shapes)
+            return (
+                2
+                + ceil(size * amount / 8)
+                + 2 * scales_per_bucket(amount) * sum(ceil(prod(shape) / QUANTIZE_BUCKET_SIZE) for shape in shapes)
+            )
         case "sign":
             return 6 + ceil(size / 8)
         case "lowrank":
             matrices = [(shape, low_rank_matrix_shape(shape, amount)) for shape in shapes]
-            return 2 + sum(2 + 2 * amount * sum(matrix) if matrix else 1 + 2 * prod(shape) for shape, matrix in matrices)
+            return 2 + sum(
+                2 + 2 * amount * sum(matrix) if matrix else 1 + 2 * prod(shape) for shape, matrix in matrices
+            )
         case "tcs":
             return 44 + ceil((count * TCS_BITS + position_bits(kept_value_count(TCS_LOCAL_SHARE, count), size)) / 8)
         case "topk" | "ternary" | "union":

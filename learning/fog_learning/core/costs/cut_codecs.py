@@ -25,7 +25,9 @@ def check_cut_codec(codec: CutCodec, key: str) -> None:
     if isinstance(codec, str):
         return
     if codec.scheme.codec not in PER_ROW_CODECS:
-        raise ConfigError(f"{key}: {codec.scheme.codec} compresses model updates, not activations; use float16, int8, {', '.join(PER_ROW_CODECS)}")
+        raise ConfigError(
+            f"{key}: {codec.scheme.codec} compresses model updates, not activations; use float16, int8, {', '.join(PER_ROW_CODECS)}"
+        )
     if codec.scheme.stochastic:
         raise ConfigError(f"{key}.rounding: activations at a cut are rounded to the nearest value; remove the key")
 
@@ -47,4 +49,8 @@ def coded_row_bytes(scheme: Scheme, value_count: int) -> int:
     if scheme.codec == "quantize":
         return SCALE_BYTES + ceil(value_count * scheme.amount / 8)
     count = kept_value_count(scheme.amount, value_count)
-    return SCALE_BYTES + ceil(position_encoding(count, value_count)[1] / 8) + (2 * count if scheme.codec == "topk" else ceil(count / 8))
+    return (
+        SCALE_BYTES
+        + ceil(position_encoding(count, value_count)[1] / 8)
+        + (2 * count if scheme.codec == "topk" else ceil(count / 8))
+    )

@@ -148,12 +148,16 @@ def worker_memory_bytes(job: JobFile, parameters: int, activations: float, copie
     return WORKER_BYTES + int(value_bytes(job) * (parameters * copies + activations))
 
 
-def role_memory_bytes(job: JobFile, spec: ModelSpec, copies: float, trains: bool = False, torch_free: bool = False) -> int:
+def role_memory_bytes(
+    job: JobFile, spec: ModelSpec, copies: float, trains: bool = False, torch_free: bool = False
+) -> int:
     """Memory of a worker that holds `copies` of the whole model and, if it trains, what a batch keeps for its backward pass.
 
     light: it needs no torch.
     """
-    memory_bytes = worker_memory_bytes(job, spec.parameters, activation_count(spec) * job.train.batch_size * 2 if trains else 0, copies)
+    memory_bytes = worker_memory_bytes(
+        job, spec.parameters, activation_count(spec) * job.train.batch_size * 2 if trains else 0, copies
+    )
     if not torch_free and (section := pretrained_of(job.model)) is not None and section.base is not None:
         memory_bytes += TRANSFORMERS_BYTES + (0 if spec.factory else section.base.file.size_bytes)
     torch_free_bytes = memory_bytes - WORKER_BYTES + TORCH_FREE_WORKER_BYTES
@@ -168,14 +172,22 @@ def role_memory_bytes(job: JobFile, spec: ModelSpec, copies: float, trains: bool
 
 def interpreter_bytes(memory_bytes: int) -> int:
     """The part of a worker's memory that its tasks share."""
-    return WORKER_BYTES if memory_bytes >= WORKER_BYTES and memory_bytes % 1000 != TORCH_FREE_MARKER else min(memory_bytes, TORCH_FREE_WORKER_BYTES)
+    return (
+        WORKER_BYTES
+        if memory_bytes >= WORKER_BYTES and memory_bytes % 1000 != TORCH_FREE_MARKER
+        else min(memory_bytes, TORCH_FREE_WORKER_BYTES)
+    )
 
 
 def evaluation_phases(job: JobFile, spec: ModelSpec, role: str, test_examples: int) -> tuple[Phase, ...]:
     """The phase of a central evaluation, with its average cost per round; () without one."""
     if job.evaluation.where != "central" or not test_examples:
         return ()
-    return (Phase(role, float(spec.flops) * test_examples, 1 + test_examples / 512, often=1 / job.evaluation.every, rates=True),)
+    return (
+        Phase(
+            role, float(spec.flops) * test_examples, 1 + test_examples / 512, often=1 / job.evaluation.every, rates=True
+        ),
+    )
 
 
 def activation_count(spec: ModelSpec, first: int = 0, last: int | None = None) -> int:

@@ -31,7 +31,9 @@ def large_model_bytes(job: JobFile, spec: ModelSpec) -> int:
 
 def large_shared_bytes(job: JobFile, spec: ModelSpec) -> int:
     """The same of the part that travels and is checkpointed."""
-    return size if is_large(size := shared_parameter_count(spec, job.method.get("layers") or []) * value_bytes(job)) else 0
+    return (
+        size if is_large(size := shared_parameter_count(spec, job.method.get("layers") or []) * value_bytes(job)) else 0
+    )
 
 
 def training_copies(job: JobFile, spec: ModelSpec) -> float:
@@ -40,7 +42,14 @@ def training_copies(job: JobFile, spec: ModelSpec) -> float:
     optimizer_copies = bool(train.momentum) if train.optimizer == "sgd" else 2 + largest_tensor_share
     gradient_copies = bool(train.clip_norm) + bool(train.weight_decay and train.optimizer != "adamw")
     privacy_copies = MASKING_COPIES * bool(job.privacy.secure) + NOISE_COPIES * bool(job.privacy.per_row_dp)
-    return 2 + MARGIN_COPIES + privacy_copies + optimizer_copies + gradient_copies + (1 + largest_tensor_share if job.method.get("prox_mu") else 0)
+    return (
+        2
+        + MARGIN_COPIES
+        + privacy_copies
+        + optimizer_copies
+        + gradient_copies
+        + (1 + largest_tensor_share if job.method.get("prox_mu") else 0)
+    )
 
 
 def averaging_copies(job: JobFile, spec: ModelSpec, updates: int = 0, is_root: bool = True) -> float:
@@ -50,8 +59,12 @@ def averaging_copies(job: JobFile, spec: ModelSpec, updates: int = 0, is_root: b
     if not is_root:
         return copies
     moments = _moment_count(job)
-    server_step_copies = 6 if job.strategy is not UNSET else moments and 2 + moments + (1 + moments) * _largest_tensor_share(spec)
-    return copies + server_step_copies + 1.5 * bool(job.evaluation.at_root or spec.factory) + bool(job.checkpoint_every_s)
+    server_step_copies = (
+        6 if job.strategy is not UNSET else moments and 2 + moments + (1 + moments) * _largest_tensor_share(spec)
+    )
+    return (
+        copies + server_step_copies + 1.5 * bool(job.evaluation.at_root or spec.factory) + bool(job.checkpoint_every_s)
+    )
 
 
 def checkpoint_bytes(job: JobFile, spec: ModelSpec) -> int:

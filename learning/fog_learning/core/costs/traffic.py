@@ -26,7 +26,11 @@ def row_bytes(value_count: int, codec: CutCodec, value_bytes: int) -> float:
     """Bytes on the wire of one row of `value_count` values, with its scales. value_bytes: of the job's dtype."""
     if codec == "float32" or not value_count:
         return value_count * value_bytes
-    return value_count * BYTES_PER_VALUE[codec] + SCALE_BYTES if isinstance(codec, str) else coded_row_bytes(codec.scheme, value_count)
+    return (
+        value_count * BYTES_PER_VALUE[codec] + SCALE_BYTES
+        if isinstance(codec, str)
+        else coded_row_bytes(codec.scheme, value_count)
+    )
 
 
 def target_bytes(outputs: int, number_bytes: int = 0) -> int:

@@ -36,7 +36,9 @@ class DiskRowReader:
 
     augments = False
 
-    def __init__(self, location: str, shape: tuple[int, ...], dtype: np.dtype[Any], convert: Callable[[Array], Array]) -> None:
+    def __init__(
+        self, location: str, shape: tuple[int, ...], dtype: np.dtype[Any], convert: Callable[[Array], Array]
+    ) -> None:
         self._location, self._shape, self._stored_dtype, self._convert = location, shape, dtype, convert
         empty_batch = convert(np.empty((0, *shape[1:]), dtype))
         self.row_shape, self.dtype = tuple[int, ...](empty_batch.shape[1:]), empty_batch.dtype
@@ -52,7 +54,9 @@ class DiskRowReader:
                 field_lengths = LOCAL_HEADER.unpack(os.pread(self._fd, LOCAL_HEADER.size, member.header_offset))
                 self._data_offset = member.header_offset + LOCAL_HEADER.size + sum(field_lengths) + header_bytes
             else:
-                folder = os.environ.get("TMPDIR") or ("/var/tmp" if os.access("/var/tmp", os.W_OK) else tempfile.gettempdir())  # /tmp may be memory
+                folder = os.environ.get("TMPDIR") or (
+                    "/var/tmp" if os.access("/var/tmp", os.W_OK) else tempfile.gettempdir()
+                )  # /tmp may be memory
                 if reason := disk_space_error(FolderFileStore(Path(folder)), member.file_size):
                     raise DataError(
                         f"{self._location} cannot be unpacked into {folder} ({reason}); write it with numpy.savez, or set $TMPDIR",
@@ -70,9 +74,13 @@ class DiskRowReader:
     def read(self, rows: Array, seeds: Array | None = None) -> Array:
         x = np.empty((len(rows), *self._shape[1:]), self._stored_dtype)
         row_bytes, buffer, bytes_read = x[:1].nbytes, x.reshape(-1).view(np.uint8).data, 0
-        for first, end in pairwise([*np.flatnonzero(np.diff(rows, prepend=-2) != 1).tolist(), len(rows)]):  # runs of consecutive rows
+        for first, end in pairwise(
+            [*np.flatnonzero(np.diff(rows, prepend=-2) != 1).tolist(), len(rows)]
+        ):  # runs of consecutive rows
             offset = self._data_offset + (int(rows[first]) - first) * row_bytes
-            while bytes_read < end * row_bytes and (count := os.preadv(self._fd, [buffer[bytes_read : end * row_bytes]], offset + bytes_read)):
+            while bytes_read < end * row_bytes and (
+                count := os.preadv(self._fd, [buffer[bytes_read : end * row_bytes]], offset + bytes_read)
+            ):
                 bytes_read += count
         if bytes_read != x.nbytes or os.fstat(self._fd).st_mtime_ns != self._mtime_ns:
             raise DataError(

@@ -21,7 +21,9 @@ from fog_learning.data.train_test import LabelledRows, assemble_dataset, list_vi
 
 Array = np.ndarray[Any, Any]
 
-FILE_NAME_PATTERN: Final = re.compile(r"(?P<set>.*?)-?(?P<part>train|t10k|test)-(?P<kind>images|labels)[-.]idx[13]-ubyte(\.gz)?", re.IGNORECASE)
+FILE_NAME_PATTERN: Final = re.compile(
+    r"(?P<set>.*?)-?(?P<part>train|t10k|test)-(?P<kind>images|labels)[-.]idx[13]-ubyte(\.gz)?", re.IGNORECASE
+)
 """Names of the published files: train-images-idx3-ubyte.gz, t10k-labels.idx1-ubyte, emnist-letters-test-images-idx3-ubyte …"""
 CHUNK_BYTES: Final = 1 << 20
 
@@ -48,7 +50,9 @@ def read_idx(path: Path, axes: int) -> Array:
                 bytes_read += len(chunk)
             extra_byte = file.read(1)
     except (OSError, EOFError, zlib.error) as error:
-        raise DataError(f"{path} cannot be read: {getattr(error, 'strerror', None) or error}", UNREADABLE_MESSAGE) from None
+        raise DataError(
+            f"{path} cannot be read: {getattr(error, 'strerror', None) or error}", UNREADABLE_MESSAGE
+        ) from None
     if bytes_read != size or extra_byte:
         raise DataError(
             f"{path} declares shape {shape} = {size} B but holds {'more' if extra_byte else f'{bytes_read} B'}; download it again",
@@ -75,8 +79,12 @@ def load_idx(name: str, path: Path, options: LoadOptions) -> Dataset | None:
         )
     set_files = files[name.lower()] if len(files) > 1 else next(iter(files.values()))
     transposed = "emnist" in name.lower() or "emnist" in set_files["train", "images"].name.lower()
-    parts = [_read_part(set_files, part, transposed, options) for part in ("train", "test") if (part, "images") in set_files]
-    return assemble_dataset(name, path, parts[0], parts[1] if len(parts) > 1 else None, hold_out_test=options.hold_out_test)
+    parts = [
+        _read_part(set_files, part, transposed, options) for part in ("train", "test") if (part, "images") in set_files
+    ]
+    return assemble_dataset(
+        name, path, parts[0], parts[1] if len(parts) > 1 else None, hold_out_test=options.hold_out_test
+    )
 
 
 def _find_file_sets(path: Path) -> dict[str, dict[tuple[str, str], Path]]:
@@ -96,7 +104,9 @@ def _read_part(files: dict[tuple[str, str], Path], part: str, transposed: bool, 
         raise DataError(f"{images} is here, but {labels_name}[.gz] is not", "the idx file with the labels is missing")
     x, y = read_idx(images, 3), read_idx(labels, 1)
     if len(x) != len(y):
-        raise DataError(f"{images} has {len(x)} images, {labels.name} {len(y)} labels", "the numbers of images and of labels differ")
+        raise DataError(
+            f"{images} has {len(x)} images, {labels.name} {len(y)} labels", "the numbers of images and of labels differ"
+        )
     upright_images = (transpose_in_place(x, (0, 2, 1)) if transposed else x)[:, None]
     return LabelledRows(
         images,

@@ -33,9 +33,12 @@ def load_npz(name: str, path: Path, options: LoadOptions) -> Dataset | None:
     train, test = _read_part(files[0], "train", options), None
     if train is None:
         y = options.label or "y"
-        required_arrays = f"the arrays x and {y}, or x_train and {y}_train" if options.labelled else "the array x or x_train"
+        required_arrays = (
+            f"the arrays x and {y}, or x_train and {y}_train" if options.labelled else "the array x or x_train"
+        )
         raise DataError(
-            f"{files[0]} needs {required_arrays}; it has {', '.join(_array_names(files[0])[:8]) or 'none'}", f"the npz file needs {required_arrays}"
+            f"{files[0]} needs {required_arrays}; it has {', '.join(_array_names(files[0])[:8]) or 'none'}",
+            f"the npz file needs {required_arrays}",
         )
     if files[1] is None:
         test = _read_part(files[0], "test", options)
@@ -57,8 +60,14 @@ def read_prediction_arrays(file: Path, options: LoadOptions) -> tuple[LabelledRo
             return part, _read_id_texts(file, names, f"id_{part_name}" if part_name else DEFAULT_ID_COLUMN, len(part.x))
     x = next((name for name in names if name.lower() in ("x", "x_test")), names[0] if len(names) == 1 else None)
     if x is None:
-        raise DataError(f"{file} needs the array x; it has {', '.join(names[:8]) or 'none'}", "the npz file needs the array x")
-    part = LabelledRows(file, channels_first(to_torch_compatible(f"{file}, array {x}", _read_array(file, x, require_numeric=True))), None)
+        raise DataError(
+            f"{file} needs the array x; it has {', '.join(names[:8]) or 'none'}", "the npz file needs the array x"
+        )
+    part = LabelledRows(
+        file,
+        channels_first(to_torch_compatible(f"{file}, array {x}", _read_array(file, x, require_numeric=True))),
+        None,
+    )
     return part, _read_id_texts(file, names, DEFAULT_ID_COLUMN + x.lower().removeprefix("x"), len(part.x))
 
 
@@ -78,20 +87,32 @@ def _read_part(file: Path, part_name: str, options: LoadOptions) -> LabelledRows
     for suffix in (f"_{part_name}", "") if part_name == "train" else (f"_{part_name}" if part_name else "",):
         x, y = stored_names.get(f"x{suffix}"), stored_names.get(f"{label}{suffix}") if options.labelled else None
         if x is not None and (y is not None or not options.labelled):
-            inputs, labels = _read_array(file, x, require_numeric=True, read_mode=options.read_mode), None if y is None else _read_array(file, y)
+            inputs, labels = (
+                _read_array(file, x, require_numeric=True, read_mode=options.read_mode),
+                None if y is None else _read_array(file, y),
+            )
             if labels is None and not inputs.shape:
                 raise DataError(
-                    f"{file}: {x} is a single number; it needs a row for each example", "an array is a single number; it needs a row for each example"
+                    f"{file}: {x} is a single number; it needs a row for each example",
+                    "an array is a single number; it needs a row for each example",
                 )
             if labels is not None and (not inputs.shape or labels.shape[:1] != inputs.shape[:1]):
                 raise DataError(
                     f"{file}: {x} has shape {inputs.shape} and {y} {labels.shape}; they need the same number of rows",
                     "the inputs and the labels need the same number of rows",
                 )
-            groups = next((_read_array(file, key) for key in GROUP_KEYS if key in names), None) if part_name == "train" else None
+            groups = (
+                next((_read_array(file, key) for key in GROUP_KEYS if key in names), None)
+                if part_name == "train"
+                else None
+            )
             if groups is not None and groups.shape != inputs.shape[:1]:
                 groups = None
-            inputs = inputs if isinstance(inputs, LazyRows) else channels_first(to_torch_compatible(f"{file}, array {x}", inputs))
+            inputs = (
+                inputs
+                if isinstance(inputs, LazyRows)
+                else channels_first(to_torch_compatible(f"{file}, array {x}", inputs))
+            )
             ids, no_ids_reason = (
                 _read_ids(file, stored_names.get(f"{options.id or DEFAULT_ID_COLUMN}{suffix}"), len(inputs), options)
                 if options.with_ids
@@ -135,7 +156,9 @@ def _with_archive(file: Path, read: Callable[[zipfile.ZipFile], Any]) -> Any:
     except DataError:
         raise
     except Exception as error:  # zipfile, lzma, zlib and numpy each raise their own
-        raise DataError(f"{file} cannot be read as npz: {error or type(error).__name__}", "a file cannot be read as npz") from None
+        raise DataError(
+            f"{file} cannot be read as npz: {error or type(error).__name__}", "a file cannot be read as npz"
+        ) from None
 
 
 def _read_array(file: Path, name: str, require_numeric: bool = False, read_mode: str = "whole") -> Array:
@@ -146,7 +169,9 @@ def _read_array(file: Path, name: str, require_numeric: bool = False, read_mode:
         member = archive.getinfo(f"{name}.npy")
         with archive.open(member) as content:
             version = np.lib.format.read_magic(content)
-            read_header = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
+            read_header = (
+                np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
+            )
             (shape, fortran_order, dtype), header_bytes = read_header(content), content.tell()
         if require_numeric or dtype.hasobject:
             check_numeric_dtype(location, dtype)
@@ -161,7 +186,9 @@ def _read_array(file: Path, name: str, require_numeric: bool = False, read_mode:
         if lazy:
             from fog_learning.data.array_files.disk_rows import DiskRowReader
 
-            reader = DiskRowReader(location, shape, dtype, lambda rows: channels_first(to_torch_compatible(location, rows)))
+            reader = DiskRowReader(
+                location, shape, dtype, lambda rows: channels_first(to_torch_compatible(location, rows))
+            )
             check_fits_in_memory(location, 8 * shape[0])
             if read_mode == "lazy":
                 reader.open(archive, member, header_bytes)

@@ -31,7 +31,9 @@ def load_digits(options: LoadOptions = LoadOptions()) -> Dataset:
     table = _load_table("digits", ("digits.csv.gz",), b",")
     x, y = table[:, :-1].astype(np.uint8).reshape(-1, 1, 8, 8), table[:, -1].astype(np.int64)
     scale = DATASETS["digits"].scale
-    dataset = assemble_dataset("digits", ORIGIN, LabelledRows(ORIGIN, x, labels_from_array(ORIGIN, y, options.regression)), None)
+    dataset = assemble_dataset(
+        "digits", ORIGIN, LabelledRows(ORIGIN, x, labels_from_array(ORIGIN, y, options.regression)), None
+    )
     return replace(dataset.with_row_ids(), scale=scale and Scale(*scale))
 
 
@@ -40,8 +42,13 @@ def load_diabetes(options: LoadOptions) -> Dataset:
     without scikit-learn."""
     refuse_column_keys(ORIGIN, options)
     table = _load_table("diabetes", ("diabetes_data_raw.csv.gz", "diabetes_target.csv.gz"), None, scaled=False)
-    x, y = table[:, :-1].astype(np.float32), labels_from_array(ORIGIN, table[:, -1], options.regression or not options.labelled)
-    return assemble_dataset("diabetes", ORIGIN, LabelledRows(ORIGIN, x, y), None, features=DIABETES_FEATURES).with_row_ids()
+    x, y = (
+        table[:, :-1].astype(np.float32),
+        labels_from_array(ORIGIN, table[:, -1], options.regression or not options.labelled),
+    )
+    return assemble_dataset(
+        "diabetes", ORIGIN, LabelledRows(ORIGIN, x, y), None, features=DIABETES_FEATURES
+    ).with_row_ids()
 
 
 def _load_table(name: str, files: tuple[str, ...], separator: bytes | None, **loader_options: Any) -> Array:
@@ -61,4 +68,6 @@ def _load_table(name: str, files: tuple[str, ...], separator: bytes | None, **lo
 @cache
 def _parse_file(path: Path, separator: bytes | None) -> Array:
     """The numbers of a file, read once: a simulator opens the data set for each job. Callers copy them."""
-    return np.array([line.split(separator) for line in gzip.decompress(path.read_bytes()).splitlines()], dtype=np.float64)
+    return np.array(
+        [line.split(separator) for line in gzip.decompress(path.read_bytes()).splitlines()], dtype=np.float64
+    )

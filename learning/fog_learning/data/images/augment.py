@@ -24,7 +24,12 @@ def augment_image(pixels: Array, kinds: Collection[str], seed: int) -> Array:
         (height, width), cropped_fraction = x.shape[1:], (1 - MIN_CROP_FRACTION) * uniform()
         left, top = cropped_fraction * uniform(), cropped_fraction * uniform()
         box = (left * width, top * height, (1 - cropped_fraction + left) * width, (1 - cropped_fraction + top) * height)
-        x = np.stack([np.asarray(Image.fromarray(channel).resize((width, height), Image.Resampling.BILINEAR, box)) for channel in x])
+        x = np.stack(
+            [
+                np.asarray(Image.fromarray(channel).resize((width, height), Image.Resampling.BILINEAR, box))
+                for channel in x
+            ]
+        )
     if "color" in kinds:
         brightness, contrast, saturation = (1 + COLOUR_JITTER * (2 * uniform() - 1) for _ in range(3))
         grey, mean = x.mean(0), x.mean()

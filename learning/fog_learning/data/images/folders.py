@@ -17,7 +17,22 @@ from fog_learning.data.images.rows import ImageRowReader, format_file_count
 from fog_learning.data.labels import Labels, labels_as_targets, normalise_label
 from fog_learning.data.train_test import LabelledRows, assemble_dataset, list_visible, refuse_column_keys
 
-IMAGE_SUFFIXES: Final = (".png", ".jpg", ".jpeg", ".jfif", ".jpe", ".bmp", ".gif", ".tif", ".tiff", ".webp", ".pgm", ".ppm", ".heic", ".heif")
+IMAGE_SUFFIXES: Final = (
+    ".png",
+    ".jpg",
+    ".jpeg",
+    ".jfif",
+    ".jpe",
+    ".bmp",
+    ".gif",
+    ".tif",
+    ".tiff",
+    ".webp",
+    ".pgm",
+    ".ppm",
+    ".heic",
+    ".heif",
+)
 TRAIN_FOLDERS: Final = ("train", "training")
 TEST_FOLDERS: Final = ("test", "testing", "val", "valid", "validation")
 """The first that is there holds the test part."""
@@ -42,34 +57,52 @@ def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset |
     for root, images_by_class, part_files in zip(roots, classes, files, strict=True):
         images, labels = [file for file in part_files if file in rows], _folder_labels(root, images_by_class, rows)
         ids, no_ids_reason = (
-            try_parse_ids(f"{root}, names of the images", [file.stem for file in images], required=False) if options.with_ids else (None, None)
+            try_parse_ids(f"{root}, names of the images", [file.stem for file in images], required=False)
+            if options.with_ids
+            else (None, None)
         )
         pixels = reader.select_rows([rows[file] for file in images])
         parts.append(
-            LabelledRows(root, pixels, labels_as_targets(root, labels) if options.regression else labels, ids=ids, no_ids_reason=no_ids_reason)
+            LabelledRows(
+                root,
+                pixels,
+                labels_as_targets(root, labels) if options.regression else labels,
+                ids=ids,
+                no_ids_reason=no_ids_reason,
+            )
         )
     notes = (*reader.notes, *_skipped_file_notes(path, all_files))
     return replace(
-        assemble_dataset(name, path, parts[0], parts[1] if len(parts) > 1 else None, notes=notes, hold_out_test=options.hold_out_test),
+        assemble_dataset(
+            name, path, parts[0], parts[1] if len(parts) > 1 else None, notes=notes, hold_out_test=options.hold_out_test
+        ),
         image=reader.image,
     )
 
 
-def read_prediction_images(path: Path, options: LoadOptions, colour: bool) -> tuple[LabelledRows, tuple[str, ...], tuple[str, ...]]:
+def read_prediction_images(
+    path: Path, options: LoadOptions, colour: bool
+) -> tuple[LabelledRows, tuple[str, ...], tuple[str, ...]]:
     """(images about which a finished model is asked, their files, notes): one file, those of a folder, or of folders whose names are the labels.
     colour: the model takes 3 channels, which grey images are then given."""
     classes = _images_by_class(path) if path.is_dir() and not images_in(path) else {}
     files = [file for images in classes.values() for file in images] or (images_in(path) if path.is_dir() else [path])
     if not files:
         raise DataError(
-            f"{path} holds no image ({', '.join(IMAGE_SUFFIXES)}); if it has a CSV or npz file, name that file", "its folders hold no image"
+            f"{path} holds no image ({', '.join(IMAGE_SUFFIXES)}); if it has a CSV or npz file, name that file",
+            "its folders hold no image",
         )
     reader = ImageRowReader(path, files, options, colour)
     rows = {file: row for row, file in enumerate(files) if row not in reader.broken_rows}
     labels = _folder_labels(path, classes, rows) if classes else None
-    notes = (*reader.notes, *(_skipped_file_notes(path, files, "in a folder that is not read") if path.is_dir() else ()))
+    notes = (
+        *reader.notes,
+        *(_skipped_file_notes(path, files, "in a folder that is not read") if path.is_dir() else ()),
+    )
     part = LabelledRows(
-        path, reader.select_rows([*rows.values()]), labels_as_targets(path, labels) if labels is not None and options.regression else labels
+        path,
+        reader.select_rows([*rows.values()]),
+        labels_as_targets(path, labels) if labels is not None and options.regression else labels,
     )
     return part, tuple(str(file.relative_to(path)) if path.is_dir() else file.name for file in rows), notes
 
@@ -88,7 +121,11 @@ def _walk_files(folder: Path, max_depth: int = MAX_FOLDER_DEPTH) -> Iterator[Pat
     for entry in list_visible(folder):
         if not entry.is_dir():
             yield entry
-        elif max_depth and os.access(entry, os.R_OK) and not (entry.is_symlink() and folder.resolve().is_relative_to(entry.resolve())):
+        elif (
+            max_depth
+            and os.access(entry, os.R_OK)
+            and not (entry.is_symlink() and folder.resolve().is_relative_to(entry.resolve()))
+        ):
             yield from _walk_files(entry, max_depth - 1)
 
 
@@ -100,13 +137,21 @@ def _find_part_roots(path: Path) -> list[Path]:
     folders = [(set(re.findall("[a-z]+", entry.name.lower())), entry) for entry in list_visible(path) if entry.is_dir()]
     folders.sort(key=lambda each: len(each[1].name))
     has_class_folder = any(
-        images_in(entry) for name_words, entry in folders if name_words.isdisjoint(TRAIN_FOLDERS + TEST_FOLDERS) and os.access(entry, os.R_OK)
+        images_in(entry)
+        for name_words, entry in folders
+        if name_words.isdisjoint(TRAIN_FOLDERS + TEST_FOLDERS) and os.access(entry, os.R_OK)
     )
 
     def folders_named(names: tuple[str, ...]) -> list[Path]:
         exact_matches = [entry for name in names for _, entry in folders if entry.name.lower() == name]
-        partial_matches = [entry for name in names for name_words, entry in folders if name in name_words and not has_class_folder]
-        return [entry for entry in exact_matches + partial_matches if not images_in(entry) and any(map(_is_image, _walk_files(entry)))]
+        partial_matches = [
+            entry for name in names for name_words, entry in folders if name in name_words and not has_class_folder
+        ]
+        return [
+            entry
+            for entry in exact_matches + partial_matches
+            if not images_in(entry) and any(map(_is_image, _walk_files(entry)))
+        ]
 
     train = folders_named(TRAIN_FOLDERS)
     return [train[0], *(entry for entry in folders_named(TEST_FOLDERS) if entry != train[0])][:2] if train else [path]
@@ -115,11 +160,21 @@ def _find_part_roots(path: Path) -> list[Path]:
 def _images_by_class(root: Path) -> dict[str, list[Path]]:
     """Folder name -> its images; a folder with other files only is no class. DataError if the classes may as well be one level further down."""
     folders = [folder for folder in list_visible(root) if folder.is_dir()]
-    classes = {folder.name: images for folder in folders if (images := [*filter(_is_image, _walk_files(folder))]) or not list_visible(folder)}
+    classes = {
+        folder.name: images
+        for folder in folders
+        if (images := [*filter(_is_image, _walk_files(folder))]) or not list_visible(folder)
+    }
     subfolder_names = [
-        {file.relative_to(root).parts[1] if file.parent.parent != root else "" for file in images} for images in classes.values() if images
+        {file.relative_to(root).parts[1] if file.parent.parent != root else "" for file in images}
+        for images in classes.values()
+        if images
     ]
-    if subfolder_names and not any("" in names for names in subfolder_names) and (common_subfolders := sorted(set.intersection(*subfolder_names))):
+    if (
+        subfolder_names
+        and not any("" in names for names in subfolder_names)
+        and (common_subfolders := sorted(set.intersection(*subfolder_names)))
+    ):
         raise DataError(
             f"{root}: the classes may be {', '.join([*classes][:3])} or the folders inside them, {', '.join(common_subfolders[:3])}; put the images into "
             "CLASS/, or into train/CLASS/ and test/CLASS/",
@@ -128,12 +183,18 @@ def _images_by_class(root: Path) -> dict[str, list[Path]]:
     return classes
 
 
-def _skipped_file_notes(path: Path, images: list[Path], unused_image_reason: str = "in no class of the training or test part") -> list[str]:
+def _skipped_file_notes(
+    path: Path, images: list[Path], unused_image_reason: str = "in no class of the training or test part"
+) -> list[str]:
     """Sentences about the files below the place that are not among the images. apart: why an image is not."""
     used_images = set(images)
-    skipped_files = [file for file in _walk_files(path) if file not in used_images and file.name.lower() not in SYSTEM_FILE_NAMES]
+    skipped_files = [
+        file for file in _walk_files(path) if file not in used_images and file.name.lower() not in SYSTEM_FILE_NAMES
+    ]
     reasons = {
-        f"not {', '.join(suffix[1:] for suffix in IMAGE_SUFFIXES)}": [file for file in skipped_files if not _is_image(file)],
+        f"not {', '.join(suffix[1:] for suffix in IMAGE_SUFFIXES)}": [
+            file for file in skipped_files if not _is_image(file)
+        ],
         unused_image_reason: [file for file in skipped_files if _is_image(file)],
     }
     return [

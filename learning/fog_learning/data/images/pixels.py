@@ -39,7 +39,9 @@ class BadImage(DataError):
     """The text goes on after the image's name, and quotes nothing of its content."""
 
 
-def decode_image(source: Path | bytes, image_input: ImageInput, formats: Sequence[str] | None = None, max_pixels: int = MAX_PIXELS) -> Array:
+def decode_image(
+    source: Path | bytes, image_input: ImageInput, formats: Sequence[str] | None = None, max_pixels: int = MAX_PIXELS
+) -> Array:
     """Return an image as uint8 of `wanted.shape`. formats: Pillow's names of those that are accepted. Raises BadImage."""
     with open_image(source, formats) as image:
         if isinstance(source, bytes) and image.info.get("progressive") and source.count(b"\xff\xda") > MAX_JPEG_SCANS:
@@ -53,9 +55,13 @@ def request_reduced_decode(image: Image, image_input: ImageInput, max_pixels: in
     side = OVERSAMPLING * max(image_input.resize or image_input.size)
     if not isinstance(image_input, DeclaredImage) or width * height > MAX_EXACT_PIXELS:
         image.draft(None, (side, side))
-    decoded_pixels = width * height if image.info.get("progressive") else image.width * image.height  # such a JPEG keeps all its coefficients
+    decoded_pixels = (
+        width * height if image.info.get("progressive") else image.width * image.height
+    )  # such a JPEG keeps all its coefficients
     if decoded_pixels > max_pixels or max(width, height) > MAX_SIDE_PIXELS:
-        raise BadImage(f"has {width} x {height} pixels, and the limit is {max_pixels // 10**6} million, and {MAX_SIDE_PIXELS} a side; scale it down")
+        raise BadImage(
+            f"has {width} x {height} pixels, and the limit is {max_pixels // 10**6} million, and {MAX_SIDE_PIXELS} a side; scale it down"
+        )
     return image
 
 
@@ -77,7 +83,9 @@ def open_image(source: Path | bytes, formats: Sequence[str] | None = None) -> It
     except Exception as error:  # Pillow raises many kinds for a broken file
         if isinstance(error, OSError) and error.strerror:
             raise BadImage(f"cannot be read: {error.strerror}") from None
-        raise BadImage("is truncated; copy or send all of it" if "truncated" in str(error).lower() else "is damaged; save it again") from None
+        raise BadImage(
+            "is truncated; copy or send all of it" if "truncated" in str(error).lower() else "is damaged; save it again"
+        ) from None
 
 
 @cache
@@ -87,7 +95,9 @@ def _import_pillow() -> Any:
     except ImportError:
         raise DataError(public("images need the package pillow; pip install pillow")) from None
     warnings.filterwarnings("ignore", category=Image.DecompressionBombWarning)  # MAX_PIXELS takes its place
-    warnings.filterwarnings("ignore", category=UserWarning, module="PIL.TiffImagePlugin")  # of odd EXIF tags, without the file's name
+    warnings.filterwarnings(
+        "ignore", category=UserWarning, module="PIL.TiffImagePlugin"
+    )  # of odd EXIF tags, without the file's name
     with suppress(ImportError):
         __import__("pillow_heif").register_heif_opener()
     return Image
@@ -159,7 +169,9 @@ def fit_image(image: Image, image_input: ImageInput, high_bit_depth: bool = Fals
         resized, image = image.resize((resized_width, resized_height), resample), Image.new(mode, (width, height))
         image.paste(resized, ((width - resized_width) // 2, (height - resized_height) // 2))
     else:
-        round_offset = round if isinstance(image_input, DeclaredImage) else int  # torchvision's CenterCrop rounds, and transformers' does not
+        round_offset = (
+            round if isinstance(image_input, DeclaredImage) else int
+        )  # torchvision's CenterCrop rounds, and transformers' does not
         left, top = round_offset((resized_width - width) / 2), round_offset((resized_height - height) / 2)
         box = (
             left * image.width / resized_width,

@@ -52,14 +52,20 @@ class ImageRowReader:
         self._transparent_files: set[Path] = set()
         headers = {header for row in range(len(files)) if (header := self._read_header(row))}
         sizes, modes = {size for size, _ in headers}, {mode for _, mode in headers}
-        self._image_input = options.image_input or self._choose_image_input(sizes, 3 if colour or modes - {*GREY_MODES} else 1)
-        high_bit_depth = modes <= HIGH_BIT_DEPTH_MODES and options.image_input is None and self._image_input.channels == 1
+        self._image_input = options.image_input or self._choose_image_input(
+            sizes, 3 if colour or modes - {*GREY_MODES} else 1
+        )
+        high_bit_depth = (
+            modes <= HIGH_BIT_DEPTH_MODES and options.image_input is None and self._image_input.channels == 1
+        )
         if modes & HIGH_BIT_DEPTH_MODES and not high_bit_depth:
             self._notes.append(f"{folder}: images of 16 bits are read with their upper 8")
         self.image = None if high_bit_depth else self._image_input
         """How a file becomes a row; None for rows of more than 8 bits."""
         self.row_shape: tuple[int, ...] = self._image_input.shape
-        self.dtype: np.dtype[Any] = np.dtype(np.uint8 if not high_bit_depth else np.float32 if "F" in modes else np.int32)
+        self.dtype: np.dtype[Any] = np.dtype(
+            np.uint8 if not high_bit_depth else np.float32 if "F" in modes else np.int32
+        )
         if options.read_mode != "headers":
             self._decode_all()
 
@@ -76,7 +82,9 @@ class ImageRowReader:
         ]
         transparent_files = sorted(self._transparent_files)
         transparent = (
-            [f"transparent parts are read as white, or as black if the rest is all white: {format_file_count(transparent_files)}"]
+            [
+                f"transparent parts are read as white, or as black if the rest is all white: {format_file_count(transparent_files)}"
+            ]
             if transparent_files
             else []
         )
@@ -93,7 +101,9 @@ class ImageRowReader:
         x = np.empty((len(rows), *self.row_shape), self.dtype)
         for index, row in enumerate(rows.tolist()):
             pixels = self._substitute_pixels(row) if (loaded := self._load_pixels(row)) is None else loaded
-            x[index] = pixels if seeds is None else augment_image(pixels, self._options.image.augment, int(seeds[index]))
+            x[index] = (
+                pixels if seeds is None else augment_image(pixels, self._options.image.augment, int(seeds[index]))
+            )
         return x
 
     def _read_header(self, row: int) -> tuple[tuple[int, int], str] | None:
@@ -106,7 +116,12 @@ class ImageRowReader:
                 request_reduced_decode(image, ImageInput(DEFAULT_SIZE))
                 is_rotated = False
                 with ignore_exif_errors():
-                    is_rotated = Image.getexif(image).get(EXIF_ORIENTATION_TAG) in (5, 6, 7, 8)  # the method of a PNG would decode it
+                    is_rotated = Image.getexif(image).get(EXIF_ORIENTATION_TAG) in (
+                        5,
+                        6,
+                        7,
+                        8,
+                    )  # the method of a PNG would decode it
                 if is_rotated:
                     width, height = (
                         orient_and_flatten(image)[0].size if image.format == "TIFF" else (height, width)
@@ -123,20 +138,32 @@ class ImageRowReader:
             channels, size = shape[0], size or (shape[1], shape[2])
         if size is None and len(sizes) > 1:
             size = DEFAULT_SIZE
-            self._notes.append(f"{self._folder}: the images have {len(sizes)} sizes, and become 224 x 224 unless the job or its model has another")
+            self._notes.append(
+                f"{self._folder}: the images have {len(sizes)} sizes, and become 224 x 224 unless the job or its model has another"
+            )
         elif size is None and prod(min(sizes)) > LARGE_IMAGE_PIXELS:
             size = min(sizes)
             advice = f"{self._folder}: the images have {size[1]} x {size[0]} pixels; set data.image.size to what the model needs, such as 224"
-            if self._options.read_mode != "headers" and (prod(size) > MAX_PIXELS or len(self._files) * channels * prod(size) > memory_bytes()):
+            if self._options.read_mode != "headers" and (
+                prod(size) > MAX_PIXELS or len(self._files) * channels * prod(size) > memory_bytes()
+            ):
                 raise Unclear(advice, "the images are large; set data.image.size to what the model needs")
             self._notes.append(advice)
         return ImageInput(size or min(sizes), 1 if channels == 1 else 3, section.fit or "crop")
 
     def _decode_all(self) -> None:
-        count, row_bytes, budget_bytes = len(self._files), prod(self.row_shape) * self.dtype.itemsize, self._options.image.cache_mb * 10**6
-        self._all_in_memory = self._options.read_mode == "whole" or (count * row_bytes <= min(budget_bytes, LARGE_BYTES) and not self.augments)
+        count, row_bytes, budget_bytes = (
+            len(self._files),
+            prod(self.row_shape) * self.dtype.itemsize,
+            self._options.image.cache_mb * 10**6,
+        )
+        self._all_in_memory = self._options.read_mode == "whole" or (
+            count * row_bytes <= min(budget_bytes, LARGE_BYTES) and not self.augments
+        )
         cached_rows = count if self._all_in_memory else min(count, budget_bytes // row_bytes)
-        check_fits_in_memory(f"{self._folder} with {count} images of {self.row_shape[2]} x {self.row_shape[1]}", cached_rows * row_bytes)
+        check_fits_in_memory(
+            f"{self._folder} with {count} images of {self.row_shape[2]} x {self.row_shape[1]}", cached_rows * row_bytes
+        )
         self._cache = np.empty((cached_rows, *self.row_shape), self.dtype)
         self._cache_slot_by_row: dict[int, int] = {}
         self._row_by_cache_slot: dict[int, int] = {}
@@ -172,7 +199,9 @@ class ImageRowReader:
             if self.image is not None:
                 return fit_image(image, self._image_input)
             pixels = (
-                np.asarray(image)[None] if image.size[::-1] == self._image_input.size else fit_image(image, self._image_input, high_bit_depth=True)
+                np.asarray(image)[None]
+                if image.size[::-1] == self._image_input.size
+                else fit_image(image, self._image_input, high_bit_depth=True)
             )
         if not fits_float32(pixels):
             raise BadImage("holds NaN or infinity; correct it")
@@ -184,13 +213,17 @@ class ImageRowReader:
             raise DataError(f"{self._files[row]} {error}", "an image cannot be read; correct or remove it")
         if len(self.broken_rows) == count:
             raise DataError(
-                f"{self._folder}: none of its {count} images can be read; {self._files[row].name} {error}", "none of its images can be read"
+                f"{self._folder}: none of its {count} images can be read; {self._files[row].name} {error}",
+                "none of its images can be read",
             )
 
     def _substitute_pixels(self, row: int) -> Array:
         """For a file that has gone or broken during the job, the nearest one of its folder, which has the same label."""
         file = self._files[row]
-        for other in sorted((index for index, each in enumerate(self._files) if each.parent == file.parent), key=lambda index: abs(index - row)):
+        for other in sorted(
+            (index for index, each in enumerate(self._files) if each.parent == file.parent),
+            key=lambda index: abs(index - row),
+        ):
             if (pixels := self._load_pixels(other)) is not None:
                 log.warning("%s stands in for %s, which %s", self._files[other].name, file, self.broken_rows[row])
                 return pixels
@@ -201,4 +234,8 @@ class ImageRowReader:
 
 
 def format_file_count(files: list[Path]) -> str:
-    return f"1 file ({files[0]})" if len(files) == 1 else f"{len(files)} files ({', '.join(map(str, files[:3]))}{', …' if len(files) > 3 else ''})"
+    return (
+        f"1 file ({files[0]})"
+        if len(files) == 1
+        else f"{len(files)} files ({', '.join(map(str, files[:3]))}{', …' if len(files) > 3 else ''})"
+    )

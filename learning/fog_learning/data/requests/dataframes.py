@@ -24,8 +24,17 @@ def encode_dataframe(inputs: Sequence[InputColumn], frame: Any) -> Array:
     if missing := [input_column.name for input_column in inputs if input_column.name not in frame]:
         raise ValueError(f"the rows have no column {', '.join(missing[:8])}, on which the model was trained")
     columns = [_convert_column(input_column, frame[input_column.name]) for input_column in inputs]
-    if len(lengths := {len(column.values): input_column.name for input_column, column in zip(inputs, columns, strict=True)}) > 1:
-        raise ValueError(f"the columns need the same number of rows ({', '.join(f'{name}: {rows}' for rows, name in lengths.items())})")
+    if (
+        len(
+            lengths := {
+                len(column.values): input_column.name for input_column, column in zip(inputs, columns, strict=True)
+            }
+        )
+        > 1
+    ):
+        raise ValueError(
+            f"the columns need the same number of rows ({', '.join(f'{name}: {rows}' for rows, name in lengths.items())})"
+        )
     return encode_columns(inputs, columns)
 
 
@@ -37,18 +46,25 @@ def _convert_column(input_column: InputColumn, raw_values: Any) -> Column:
         values = values.astype("datetime64[us]").astype(object)
     if input_column.kind == "word":
         code_by_word: dict[str, int] = {}
-        texts = convert_cells([None if _is_missing(value) else value for value in values.tolist()], ServedColumn(input_column.name, "word"))
+        texts = convert_cells(
+            [None if _is_missing(value) else value for value in values.tolist()],
+            ServedColumn(input_column.name, "word"),
+        )
         codes = [code_by_word.setdefault(str(text), len(code_by_word)) if text else -1 for text in texts]
         return Column("word", np.array(codes, np.int32), tuple(code_by_word))
     is_numeric = values.dtype.kind in "biuf" and input_column.kind != "boolean"
     numbers = (
         values.astype(np.float64)
         if is_numeric
-        else np.array([_parse_number(input_column, row, value) for row, value in enumerate(values.tolist())], np.float64)
+        else np.array(
+            [_parse_number(input_column, row, value) for row, value in enumerate(values.tolist())], np.float64
+        )
     )
     if (invalid := np.isinf(numbers) if input_column.fill is not None else ~np.isfinite(numbers)).any():
         row = int(invalid.argmax())
-        reason = "infinite" if np.isinf(numbers[row]) else "missing, and the model has nothing to fill in (data.missing)"
+        reason = (
+            "infinite" if np.isinf(numbers[row]) else "missing, and the model has nothing to fill in (data.missing)"
+        )
         raise ValueError(f"column {input_column.name}, row {row}: the value is {reason}")
     if input_column.kind == "time":
         from fog_learning.data.tables.reader.typed import to_epoch_seconds
@@ -78,7 +94,9 @@ def _parse_number(input_column: InputColumn, row: int, value: Any) -> float:
     except (TypeError, ValueError, OverflowError):
         pass
     hint = "; give a datetime, ISO 8601 text, or seconds since 1970" if input_column.kind == "time" else ""
-    raise ValueError(f"column {input_column.name}, row {row}: {str(value)[:40]!r} cannot be read as a {input_column.kind}{hint}")
+    raise ValueError(
+        f"column {input_column.name}, row {row}: {str(value)[:40]!r} cannot be read as a {input_column.kind}{hint}"
+    )
 
 
 def _parse_timestamp(value: Any) -> float:
@@ -88,9 +106,9 @@ def _parse_timestamp(value: Any) -> float:
     if isinstance(value, str):
         if value.strip().isdecimal() and len(value.strip()) == len("YYYYMMDD"):  # a date, or seconds
             raise ValueError
-        (unambiguous_seconds,) = {parse_timestamp(value.strip(), day_first) for day_first in (True, False)} - {None} or {
-            float(value)
-        }  # ValueError for 03/04/2024
+        (unambiguous_seconds,) = {parse_timestamp(value.strip(), day_first) for day_first in (True, False)} - {
+            None
+        } or {float(value)}  # ValueError for 03/04/2024
         value = unambiguous_seconds
     if not isinstance(value, date):
         return float(value)

@@ -64,7 +64,11 @@ def _to_records(file: Path, value: dict[str, Any], features: tuple[str, ...]) ->
     feature_columns = {name: value[name] for name in features if name in value}
     try:
         if not feature_columns and isinstance(value.get("data"), list):
-            return [dict(zip(value["columns"], row, strict=True)) for row in value["data"]] if "columns" in value else value["data"]
+            return (
+                [dict(zip(value["columns"], row, strict=True)) for row in value["data"]]
+                if "columns" in value
+                else value["data"]
+            )
         if not feature_columns and value and all(isinstance(row, dict) for row in value.values()):
             return list(value.values())
         if feature_columns and all(isinstance(column, list) for column in feature_columns.values()):
@@ -111,7 +115,9 @@ def reshape_to_rows(file: Path, values: Any, shape: tuple[int, ...]) -> Array:
 __all__ = ["PredictionInputs", "align_sources", "inputs_from_values", "load_prediction_inputs"]
 
 
-def load_prediction_inputs(path: Path, options: LoadOptions, shape: tuple[int, ...], inputs: Sequence[InputColumn] = ()) -> PredictionInputs:
+def load_prediction_inputs(
+    path: Path, options: LoadOptions, shape: tuple[int, ...], inputs: Sequence[InputColumn] = ()
+) -> PredictionInputs:
     """The rows of a table, a JSON, npy or npz file, an image or a folder of images. DataError for others.
 
     columns: features, label and kind of the model. shape: of its rows, as for `reshape_to_rows`. inputs: its raw columns, if it has any.
@@ -125,9 +131,13 @@ def load_prediction_inputs(path: Path, options: LoadOptions, shape: tuple[int, .
             return inputs_from_values(path, *read_json_rows(path, options.features), options, shape, inputs)
         if not is_image_input and table_suffix(path):
             loaded = read_prediction_table(path, options, inputs)
-            loaded = loaded if inputs else replace(loaded, x=reshape_to_rows(path, loaded.x, shape))  # without a vocabulary, words give no numbers
+            loaded = (
+                loaded if inputs else replace(loaded, x=reshape_to_rows(path, loaded.x, shape))
+            )  # without a vocabulary, words give no numbers
         elif inputs:
-            raise DataError(f"{path}: the model takes the columns {format_column_names(options.features)}, not an array; give a table or JSON")
+            raise DataError(
+                f"{path}: the model takes the columns {format_column_names(options.features)}, not an array; give a table or JSON"
+            )
         else:
             loaded = _read_array_inputs(path, is_image_input, options, shape)
     except OSError as error:
@@ -137,16 +147,25 @@ def load_prediction_inputs(path: Path, options: LoadOptions, shape: tuple[int, .
 
 
 def inputs_from_values(
-    path: Path, rows: Any, has_names: bool, options: LoadOptions, shape: tuple[int, ...], inputs: Sequence[InputColumn] = ()
+    path: Path,
+    rows: Any,
+    has_names: bool,
+    options: LoadOptions,
+    shape: tuple[int, ...],
+    inputs: Sequence[InputColumn] = (),
 ) -> PredictionInputs:
     """As `load_prediction_inputs`, for the values of JSON: a row, or a list of rows. named: the file gave the names of the values."""
     order = () if has_names else options.features
     if not inputs:
-        return PredictionInputs(to_torch_compatible(path, reshape_to_rows(path, rows, shape)), (), assumed_column_order=order)
+        return PredictionInputs(
+            to_torch_compatible(path, reshape_to_rows(path, rows, shape)), (), assumed_column_order=order
+        )
     rows = rows if isinstance(rows, list) and rows and isinstance(rows[0], list) else [rows]
     if not all(isinstance(row, list) and len(row) == len(inputs) for row in rows):
         raise DataError(f"{path}: each row needs {len(inputs)} values ({format_column_names(options.features)})")
-    with tempfile.TemporaryDirectory() as folder:  # the reader of tables knows the spellings of times, booleans and missing values
+    with (
+        tempfile.TemporaryDirectory() as folder
+    ):  # the reader of tables knows the spellings of times, booleans and missing values
         file = Path(folder, "rows.jsonl")
         file.write_text("".join(json.dumps(dict(zip(options.features, row, strict=True))) + "\n" for row in rows))
 
@@ -160,7 +179,9 @@ def inputs_from_values(
     return replace(loaded, notes=tuple(map(rewrite_location, loaded.notes)), assumed_column_order=order)
 
 
-def _read_array_inputs(path: Path, is_image_input: bool, options: LoadOptions, shape: tuple[int, ...]) -> PredictionInputs:
+def _read_array_inputs(
+    path: Path, is_image_input: bool, options: LoadOptions, shape: tuple[int, ...]
+) -> PredictionInputs:
     notes: tuple[str, ...] = ()
     if is_image_input:
         part, names, notes = read_prediction_images(path, options, colour=len(shape) == 3 and shape[0] == 3)
@@ -168,12 +189,23 @@ def _read_array_inputs(path: Path, is_image_input: bool, options: LoadOptions, s
         part, names = read_prediction_arrays(path, options)
     elif path.suffix.lower() == ".npy":
         return PredictionInputs(
-            to_torch_compatible(path, reshape_to_rows(path, read_npy_rows(path), shape)), (), assumed_column_order=options.features
+            to_torch_compatible(path, reshape_to_rows(path, read_npy_rows(path), shape)),
+            (),
+            assumed_column_order=options.features,
         )
     else:
-        raise DataError(f"{path} is neither a table ({', '.join(TABLE_SUFFIXES)}), a JSON, npy or npz file nor an image or a folder of images")
+        raise DataError(
+            f"{path} is neither a table ({', '.join(TABLE_SUFFIXES)}), a JSON, npy or npz file nor an image or a folder of images"
+        )
     labels = tuple(part.y.names[index] for index in part.y.index.tolist()) if isinstance(part.y, Labels) else ()
-    return PredictionInputs(part.x, names, labels, None if isinstance(part.y, Labels) else part.y, notes=notes, assumed_column_order=options.features)
+    return PredictionInputs(
+        part.x,
+        names,
+        labels,
+        None if isinstance(part.y, Labels) else part.y,
+        notes=notes,
+        assumed_column_order=options.features,
+    )
 
 
 def align_sources(files: Mapping[str, PredictionInputs]) -> tuple[PredictionInputs, list[Array]]:
@@ -187,7 +219,9 @@ def align_sources(files: Mapping[str, PredictionInputs]) -> tuple[PredictionInpu
         ids_by_file: list[Iterable[int]] = [range(len(file_inputs.x)) for file_inputs in files.values()]
     else:
         ids_by_file = [ids.tolist() for ids in known_ids]
-    position_by_id = {example_id: index for index, example_id in enumerate(dict.fromkeys(chain.from_iterable(ids_by_file)))}
+    position_by_id = {
+        example_id: index for index, example_id in enumerate(dict.fromkeys(chain.from_iterable(ids_by_file)))
+    }
     names, labels, targets, rows_by_file = [""] * len(position_by_id), [""] * len(position_by_id), None, []
     for (file, file_inputs), file_ids in zip(files.items(), ids_by_file, strict=True):
         positions = np.array([position_by_id[example_id] for example_id in file_ids])
@@ -207,11 +241,15 @@ def align_sources(files: Mapping[str, PredictionInputs]) -> tuple[PredictionInpu
             file_targets = file_inputs.targets.reshape(len(positions), -1)
             targets = np.full((len(position_by_id), file_targets.shape[1]), np.nan) if targets is None else targets
             if file_targets.shape[1] != targets.shape[1]:
-                raise DataError(f"{file} has {file_targets.shape[1]} numbers to learn per row, another file {targets.shape[1]}")
+                raise DataError(
+                    f"{file} has {file_targets.shape[1]} numbers to learn per row, another file {targets.shape[1]}"
+                )
             targets[positions] = file_targets
     notes = tuple(note for file_inputs in files.values() for note in file_inputs.notes)
     column_order = tuple(column for file_inputs in files.values() for column in file_inputs.assumed_column_order)
-    return PredictionInputs(np.empty(0), tuple(names), tuple(labels), targets, notes=notes, assumed_column_order=column_order), rows_by_file
+    return PredictionInputs(
+        np.empty(0), tuple(names), tuple(labels), targets, notes=notes, assumed_column_order=column_order
+    ), rows_by_file
 
 
 def _check_rows_align(files: Mapping[str, PredictionInputs]) -> None:

@@ -13,7 +13,12 @@ from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSp
 from fog_common.wire.text import printable
 
 BOOLEANS: Final = {"true": 1.0, "yes": 1.0, "on": 1.0, "false": 0.0, "no": 0.0, "off": 0.0}
-EXPECTED_BY_KIND: Final = {"number": "a number", "boolean": "true or false", "time": "a time in ISO 8601, or seconds since 1970", "word": "a string"}
+EXPECTED_BY_KIND: Final = {
+    "number": "a number",
+    "boolean": "true or false",
+    "time": "a time in ISO 8601, or seconds since 1970",
+    "word": "a string",
+}
 MAX_LISTED_NAMES: Final = 32
 MAX_NAME_LIST_CHARS: Final = 400
 """With MAX_LISTED_NAMES, of the names in one text."""
@@ -24,20 +29,33 @@ _ISO_8601_PATTERN: Final = re.compile(
 
 def served_columns(columns: Sequence[InputColumn]) -> tuple[ServedColumn, ...]:
     """What may be told of a model's columns to all who read the broker."""
-    return tuple(ServedColumn(column.name, column.kind, column.kind == "word" or column.fill is not None) for column in columns)
+    return tuple(
+        ServedColumn(column.name, column.kind, column.kind == "word" or column.fill is not None) for column in columns
+    )
 
 
 def column_inputs(signature: Signature) -> list[tuple[TensorSpec, tuple[ServedColumn, ...]]]:
     """Each input whose second axis has named columns, with these in their order; [] if the model names none."""
     if not signature.columns:
         kind: ColumnKind = "word" if signature.inputs[0].datatype == "BYTES" else "number"
-        return [(signature.inputs[0], tuple(ServedColumn(name, kind) for name in signature.features))] if signature.features else []
-    return [(spec, tuple(each for each in signature.columns if (each.kind == "word") == (spec.datatype == "BYTES"))) for spec in signature.inputs]
+        return (
+            [(signature.inputs[0], tuple(ServedColumn(name, kind) for name in signature.features))]
+            if signature.features
+            else []
+        )
+    return [
+        (spec, tuple(each for each in signature.columns if (each.kind == "word") == (spec.datatype == "BYTES")))
+        for spec in signature.inputs
+    ]
 
 
 def inputs_are_columns(signature: Signature) -> bool:
     """Whether the model has an input for each column of a table, as one that was converted for a DataFrame has."""
-    return len(signature.inputs) > 1 and not signature.features and all(spec.shape[1:] == (1,) for spec in signature.inputs)
+    return (
+        len(signature.inputs) > 1
+        and not signature.features
+        and all(spec.shape[1:] == (1,) for spec in signature.inputs)
+    )
 
 
 def is_keyed_by_column(provided_names: Collection[object], signature: Signature) -> bool:
@@ -52,14 +70,21 @@ def missing_columns_problem(provided_names: Collection[object], signature: Signa
     """Why values with these names are not all columns of the model, as the end of a sentence; None if they are."""
     if missing := [name for name in signature.features if name not in provided_names]:
         return f"has no column {format_names(missing)}, which the model takes"
-    return "cannot name the model's columns, since two have the same name" if len(set(signature.features)) < len(signature.features) else None
+    return (
+        "cannot name the model's columns, since two have the same name"
+        if len(set(signature.features)) < len(signature.features)
+        else None
+    )
 
 
 def describe_column_order(signature: Signature) -> str:
     """The order in which unnamed values are taken, for a person and of a bounded length; '' if the model names no columns."""
     if not signature.columns or len(signature.inputs) == 1:
         return format_names(signature.features)
-    return "; ".join(f"{spec.name}: {format_names([column.name for column in columns])}" for spec, columns in column_inputs(signature))
+    return "; ".join(
+        f"{spec.name}: {format_names([column.name for column in columns])}"
+        for spec, columns in column_inputs(signature)
+    )
 
 
 def format_names(names: Sequence[str]) -> str:
@@ -67,20 +92,30 @@ def format_names(names: Sequence[str]) -> str:
     listed_names = list(names[:MAX_LISTED_NAMES])
     while len(text := ", ".join(listed_names)) > MAX_NAME_LIST_CHARS and len(listed_names) > 1:
         del listed_names[len(listed_names) * 3 // 4 :]
-    return printable(text, MAX_NAME_LIST_CHARS) + (f" and {len(names) - len(listed_names)} more" if len(listed_names) < len(names) else "")
+    return printable(text, MAX_NAME_LIST_CHARS) + (
+        f" and {len(names) - len(listed_names)} more" if len(listed_names) < len(names) else ""
+    )
 
 
 def convert_cells(values: Sequence[object], column: ServedColumn) -> list[float] | list[str]:
     """The values as the model takes them; None and NaN are missing. ValueError, which names the column and the place but no value."""
     converted: list[float] | list[str] = []
     convert = (
-        _to_word if column.kind == "word" else _to_timestamp if column.kind == "time" else _to_boolean if column.kind == "boolean" else _to_number
+        _to_word
+        if column.kind == "word"
+        else _to_timestamp
+        if column.kind == "time"
+        else _to_boolean
+        if column.kind == "boolean"
+        else _to_number
     )
     try:
         for value in values:
             converted.append(convert(value))  # type: ignore[arg-type]
     except (ValueError, TypeError, OverflowError):
-        raise ValueError(f"column {printable(column.name, 128)!r}, value {len(converted) + 1}: expected {EXPECTED_BY_KIND[column.kind]}") from None
+        raise ValueError(
+            f"column {printable(column.name, 128)!r}, value {len(converted) + 1}: expected {EXPECTED_BY_KIND[column.kind]}"
+        ) from None
     return converted
 
 
@@ -123,7 +158,12 @@ def _parse_iso_8601(text: str) -> float:
     year, month, day, hour, minute, zone_hour, zone_minute = (int(match[index] or 0) for index in (1, 2, 3, 4, 5, 8, 9))
     second, leap = float((match[6] or "0").replace(",", ".")), year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
     month_lengths = (31, 28 + leap, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)
-    if not (1 <= month <= 12 and 1 <= day <= month_lengths[month - 1] and max(hour, zone_hour) < 24 and max(minute, second, zone_minute) < 60):
+    if not (
+        1 <= month <= 12
+        and 1 <= day <= month_lengths[month - 1]
+        and max(hour, zone_hour) < 24
+        and max(minute, second, zone_minute) < 60
+    ):
         raise ValueError
     leap_days = (year - 1) // 4 - (year - 1) // 100 + (year - 1) // 400 - 477  # 477 lie before 1970
     days = (year - 1970) * 365 + leap_days + sum(month_lengths[: month - 1]) + day - 1
@@ -133,4 +173,6 @@ def _parse_iso_8601(text: str) -> float:
 
 def shape_matches(shape: Sequence[int], expected_shape: Sequence[int]) -> bool:
     """wanted: -1 for an axis of any length."""
-    return len(shape) == len(expected_shape) and all(expected in (-1, length) for length, expected in zip(shape, expected_shape, strict=True))
+    return len(shape) == len(expected_shape) and all(
+        expected in (-1, length) for length, expected in zip(shape, expected_shape, strict=True)
+    )

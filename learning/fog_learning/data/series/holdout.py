@@ -30,14 +30,18 @@ def split_by_time(spans: Array, y: Array, fraction: float) -> tuple[Array, Array
     classes = y if y.dtype.kind == "i" else np.zeros(len(y), np.int64)
     order = np.lexsort((first, groups, classes))
     held_out, short_groups_by_class = np.zeros(len(y), bool), defaultdict(list)
-    for group_windows in np.split(order, np.flatnonzero((np.diff(groups[order]) != 0) | (np.diff(classes[order]) != 0)) + 1):
+    for group_windows in np.split(
+        order, np.flatnonzero((np.diff(groups[order]) != 0) | (np.diff(classes[order]) != 0)) + 1
+    ):
         count = round(fraction * len(group_windows))
         if count and end[group_windows[0]] <= first[group_windows[-count]]:
             held_out[group_windows[-count:]] = True
         else:
             short_groups_by_class[classes[group_windows[0]]].append(group_windows)
     for short_groups in short_groups_by_class.values():
-        for group_windows in short_groups[len(short_groups) - min(len(short_groups) - 1, round(fraction * len(short_groups))) :]:
+        for group_windows in short_groups[
+            len(short_groups) - min(len(short_groups) - 1, round(fraction * len(short_groups))) :
+        ]:
             held_out[group_windows] = True
     for candidate_mask in (held_out, first == first.max()):
         if candidate_mask.any() and len(train := _non_overlapping_windows(first, end, candidate_mask)):
@@ -53,7 +57,8 @@ def split_slot_by_time(dataset: Dataset, slot_windows: Array, fraction: float) -
     """
     assert dataset.train_spans is not None
     train, held_out = (
-        np.intersect1d(slot_windows, part, assume_unique=True) for part in split_by_time(dataset.train_spans, dataset.train_y, fraction)
+        np.intersect1d(slot_windows, part, assume_unique=True)
+        for part in split_by_time(dataset.train_spans, dataset.train_y, fraction)
     )
     if not len(train):
         raise DataError(
@@ -66,5 +71,8 @@ def split_slot_by_time(dataset: Dataset, slot_windows: Array, fraction: float) -
 
 def _non_overlapping_windows(first: Array, end: Array, held_out: Array) -> Array:
     """Find the windows that share no row with a held-out one."""
-    started_count, ended_count = np.searchsorted(np.sort(first[held_out]), end), np.searchsorted(np.sort(end[held_out]), first, "right")
+    started_count, ended_count = (
+        np.searchsorted(np.sort(first[held_out]), end),
+        np.searchsorted(np.sort(end[held_out]), first, "right"),
+    )
     return np.flatnonzero(started_count == ended_count)

@@ -46,7 +46,9 @@ class Series:
         return np.minimum(np.repeat(first, counts) + window_index * step, ends - width), ends
 
 
-def build_series(location: object, table: Table, time: Column | None, group: Column | None, usable: Array, windowing: Windowing) -> Series:
+def build_series(
+    location: object, table: Table, time: Column | None, group: Column | None, usable: Array, windowing: Windowing
+) -> Series:
     """Put the rows of a table in order, and find the gaps.
 
     Args:
@@ -69,14 +71,19 @@ def build_series(location: object, table: Table, time: Column | None, group: Col
     if time is not None and original_time is not None:
         time, clock_changes = _without_summer_time(table, rows, groups, time)
         notes += [
-            f"{table.locate_row(row)}: the clock goes back by an hour, as summer time ends; the rows keep their order" for row in clock_changes[:1]
+            f"{table.locate_row(row)}: the clock goes back by an hour, as summer time ends; the rows keep their order"
+            for row in clock_changes[:1]
         ]
         rows = rows[np.lexsort((time.values[rows], groups[rows]))]
         if (out_of_order := (np.diff(rows) < 0) & (np.diff(groups[rows]) == 0)).any():
-            notes.append(f"{table.locate_row(int(rows[out_of_order.argmax()]))} is out of order; the rows are sorted by {windowing.time}")
+            notes.append(
+                f"{table.locate_row(int(rows[out_of_order.argmax()]))} is out of order; the rows are sorted by {windowing.time}"
+            )
         unique_rows = _drop_duplicate_rows(table, rows, groups[rows], time, original_time, windowing)
         if len(unique_rows) < len(rows):
-            notes.append(f"{location}: {len(rows) - len(unique_rows)} of {len(rows)} rows repeat another row and are left out")
+            notes.append(
+                f"{location}: {len(rows) - len(unique_rows)} of {len(rows)} rows repeat another row and are left out"
+            )
         rows = unique_rows
     contiguous, period = np.diff(groups[rows]) == 0, 0.0
     if time is not None:
@@ -93,7 +100,9 @@ def build_series(location: object, table: Table, time: Column | None, group: Col
         contiguous &= np.diff(np.cumsum(~has_time_and_group)[rows]) == 0  # a row without a group may be of any
     contiguous &= usable[rows[1:]] & usable[rows[:-1]]
     edges = np.concatenate([[0], np.flatnonzero(~contiguous) + 1, [len(rows)]])
-    runs = np.stack([edges[:-1], edges[1:]], axis=1)[usable[rows[edges[:-1]]]] if len(rows) else np.empty((0, 2), np.int64)
+    runs = (
+        np.stack([edges[:-1], edges[1:]], axis=1)[usable[rows[edges[:-1]]]] if len(rows) else np.empty((0, 2), np.int64)
+    )
     if time is not None and period:
         _check_rate(table, rows, runs[runs[:, 1] - runs[:, 0] >= max(windowing.length, 10)], time, period)
     return Series(rows, groups[rows], runs, period, tuple(notes))
@@ -130,8 +139,12 @@ def _without_summer_time(table: Table, rows: Array, groups: Array, time: Column)
     if (median_step := float(np.median(steps[contiguous]))) < 0:
         rows, steps, contiguous, median_step = rows[::-1], -steps[::-1], contiguous[::-1], -median_step
     times, shifts = time.values[rows], np.zeros(len(rows))
-    is_clock_change = contiguous & (steps > -HOUR_S) & ((steps < 0) | (abs(steps + HOUR_S - median_step) <= HOUR_S / 12))
-    is_clock_change &= (times[1:] - 3 * 24 * HOUR_S) % (7 * 24 * HOUR_S) < 4 * HOUR_S  # a Sunday before 04:00; 1970 began on a Thursday
+    is_clock_change = (
+        contiguous & (steps > -HOUR_S) & ((steps < 0) | (abs(steps + HOUR_S - median_step) <= HOUR_S / 12))
+    )
+    is_clock_change &= (times[1:] - 3 * 24 * HOUR_S) % (
+        7 * 24 * HOUR_S
+    ) < 4 * HOUR_S  # a Sunday before 04:00; 1970 began on a Thursday
     is_clock_change[is_clock_change] = np.isin(
         times[1:][is_clock_change].astype("datetime64[s]").astype("datetime64[M]").astype(int) % 12 + 1, (4, 9, 10, 11)
     )
@@ -160,14 +173,20 @@ def _rows_differ(table: Table, one: Array, other: Array) -> Array:
     return differ
 
 
-def _drop_duplicate_rows(table: Table, rows: Array, groups: Array, time: Column, original_time: Column, windowing: Windowing) -> Array:
+def _drop_duplicate_rows(
+    table: Table, rows: Array, groups: Array, time: Column, original_time: Column, windowing: Windowing
+) -> Array:
     """Leave out the sorted rows that repeat the one before. DataError for those that only share its time. written: the time as in the file."""
     repeated = np.flatnonzero((np.diff(time.values[rows]) == 0) & (np.diff(groups) == 0))
     one, other = rows[repeated], rows[repeated + 1]
     if (differ := _rows_differ(table, one, other)).any():
         first, second = int(one[differ.argmax()]), int(other[differ.argmax()])
-        hint = "" if windowing.group else "if the table holds several series, name their column with data.windows.group; "
-        hint += "if the clock was put back, write the times in UTC or with their offset; " if time.kind == "time" else ""
+        hint = (
+            "" if windowing.group else "if the table holds several series, name their column with data.windows.group; "
+        )
+        hint += (
+            "if the clock was put back, write the times in UTC or with their offset; " if time.kind == "time" else ""
+        )
         raise DataError(
             Problem(
                 f"{table.locate_row(second)}: {windowing.time} is {format_time(original_time, second)} as in {table.locate_row(first)}, but the values differ; {hint}"

@@ -19,7 +19,13 @@ from fog_learning.data.base import DataError, Dataset, LoadOptions, Unclear
 from fog_learning.data.labels import Labels, encode_labels, natural_sort_key, normalise_label
 from fog_learning.data.series.holdout import split_by_time
 from fog_learning.data.series.timeline import DOCS_HINT, Series, build_series, format_time
-from fog_learning.data.tables.column_roles import drop_label_columns, find_id_column, find_label_column, format_column_names, named_column_positions
+from fog_learning.data.tables.column_roles import (
+    drop_label_columns,
+    find_id_column,
+    find_label_column,
+    format_column_names,
+    named_column_positions,
+)
 from fog_learning.data.tables.dataset import check_numeric_column
 from fog_learning.data.tables.files import find_table_files
 from fog_learning.data.tables.prediction import PredictionInputs
@@ -30,7 +36,9 @@ Array = np.ndarray[Any, Any]
 
 MAX_WINDOW_VALUES: Final = 1 << 28
 """In the windows of one table, each of which is a copy of its rows: 1 GiB in float32."""
-NO_IDS_REASON: Final = "windows have none; leave data.local out, or make the windows beforehand and store them with ids in an npz file"
+NO_IDS_REASON: Final = (
+    "windows have none; leave data.local out, or make the windows beforehand and store them with ids in an npz file"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,21 +73,33 @@ def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
     series_columns = _read_series_columns(source, features, options, windowing)
     windowing = msgspec.structs.replace(windowing, period=series_columns.series.period)
     dtype = max(
-        smallest_float_dtype(column.values[series_columns.series.rows][~column.missing[series_columns.series.rows], None])
+        smallest_float_dtype(
+            column.values[series_columns.series.rows][~column.missing[series_columns.series.rows], None]
+        )
         for column in series_columns.features.values()
     )
     parts = [
         series_columns,
-        *([_read_series_columns(_open_series_table(files.test, options, windowing), features, options, windowing)] if files.test else []),
+        *(
+            [_read_series_columns(_open_series_table(files.test, options, windowing), features, options, windowing)]
+            if files.test
+            else []
+        ),
     ]
     starts = [part.series.window_starts(windowing.length + windowing.forecast, windowing.step)[0] for part in parts]
     for part, part_starts in zip(parts, starts, strict=True):
-        notes += [*part.table.notes, *part.series.notes, _summarise_windows(part, len(part_starts), windowing.length + windowing.forecast)]
+        notes += [
+            *part.table.notes,
+            *part.series.notes,
+            _summarise_windows(part, len(part_starts), windowing.length + windowing.forecast),
+        ]
     part_targets = [
         _window_targets(part, part_starts, part_starts + windowing.length + windowing.forecast, windowing)
         for part, part_starts in zip(parts, starts, strict=True)
     ]
-    y, outputs, names = _encode_targets(series_columns.location, part_targets, [len(part_starts) for part_starts in starts], windowing)
+    y, outputs, names = _encode_targets(
+        series_columns.location, part_targets, [len(part_starts) for part_starts in starts], windowing
+    )
     spans = _window_spans(series_columns.series, starts[0], windowing)
     if not files.test:
         train, test = split_by_time(spans, y[0], HOLDOUT_FRACTION)
@@ -88,10 +108,34 @@ def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
                 f"{series_columns.location} gives {len(train)} windows, which all overlap, so none can be held out; lower data.windows.length",
                 "all windows overlap, so none can be held out; lower data.windows.length",
             )
-        parts, starts, y, spans = parts * 2, [starts[0][train], starts[0][test]], [y[0][train], y[0][test]], spans[train]
-    train_x, test_x = (_cut_windows(part, part_starts, windowing.length, dtype) for part, part_starts in zip(parts, starts, strict=True))
-    dataset_fields: dict[str, Any] = {"origin": str(path), "features": features, "notes": (*files.notes, *notes), "no_ids_reason": NO_IDS_REASON}
-    return Dataset(name, train_x, y[0], test_x, y[1], outputs, class_names=names, windows=windowing, train_spans=spans, **dataset_fields)
+        parts, starts, y, spans = (
+            parts * 2,
+            [starts[0][train], starts[0][test]],
+            [y[0][train], y[0][test]],
+            spans[train],
+        )
+    train_x, test_x = (
+        _cut_windows(part, part_starts, windowing.length, dtype)
+        for part, part_starts in zip(parts, starts, strict=True)
+    )
+    dataset_fields: dict[str, Any] = {
+        "origin": str(path),
+        "features": features,
+        "notes": (*files.notes, *notes),
+        "no_ids_reason": NO_IDS_REASON,
+    }
+    return Dataset(
+        name,
+        train_x,
+        y[0],
+        test_x,
+        y[1],
+        outputs,
+        class_names=names,
+        windows=windowing,
+        train_spans=spans,
+        **dataset_fields,
+    )
 
 
 def series_files(path: Path) -> tuple[Path, ...]:
@@ -115,15 +159,26 @@ def read_prediction_windows(files: Sequence[Path], options: LoadOptions, shape: 
     windowing = options.windows
     assert windowing is not None
     if shape != (len(options.features), windowing.length):
-        raise DataError(f"the model takes examples of shape {shape}, which are not its windows of {windowing}; export it again")
+        raise DataError(
+            f"the model takes examples of shape {shape}, which are not its windows of {windowing}; export it again"
+        )
     source = _open_series_table(files, options, windowing)
     series_columns = _read_series_columns(source, options.features, options, windowing, for_prediction=True)
-    starts, ends = series_columns.series.window_starts(windowing.length, windowing.step, include_last=bool(windowing.forecast))
-    notes = (*series_columns.table.notes, *series_columns.series.notes, _summarise_windows(series_columns, len(starts), windowing.length))
+    starts, ends = series_columns.series.window_starts(
+        windowing.length, windowing.step, include_last=bool(windowing.forecast)
+    )
+    notes = (
+        *series_columns.table.notes,
+        *series_columns.series.notes,
+        _summarise_windows(series_columns, len(starts), windowing.length),
+    )
     last = series_columns.series.rows[starts + windowing.length - 1].tolist()
     names = [f"row {row + 1}" if series_columns.time is None else format_time(series_columns.time, row) for row in last]
     if series_columns.group is not None:
-        names = [f"{series_columns.group.words[series_columns.group.values[row]]} {name}" for row, name in zip(last, names, strict=True)]
+        names = [
+            f"{series_columns.group.words[series_columns.group.values[row]]} {name}"
+            for row, name in zip(last, names, strict=True)
+        ]
     inputs, y = (
         PredictionInputs(_cut_windows(series_columns, starts, windowing.length, "float64"), tuple(names), notes=notes),
         _window_targets(series_columns, starts, ends, windowing),
@@ -137,7 +192,11 @@ def read_prediction_windows(files: Sequence[Path], options: LoadOptions, shape: 
 
 
 def _open_series_table(files: Sequence[Path], options: LoadOptions, windowing: Windowing) -> TableFiles:
-    source = open_table(files, options.format, (*options.features, *filter(None, (options.label, windowing.label, windowing.time, windowing.group))))
+    source = open_table(
+        files,
+        options.format,
+        (*options.features, *filter(None, (options.label, windowing.label, windowing.time, windowing.group))),
+    )
     if not any(source.names):
         raise DataError(
             f"{files[0]} has no header; windows are made of named columns, so its first line must be their names",
@@ -146,35 +205,54 @@ def _open_series_table(files: Sequence[Path], options: LoadOptions, windowing: W
     return source
 
 
-def _select_columns(source: TableFiles, options: LoadOptions, windowing: Windowing) -> tuple[tuple[str, ...], str, list[str]]:
+def _select_columns(
+    source: TableFiles, options: LoadOptions, windowing: Windowing
+) -> tuple[tuple[str, ...], str, list[str]]:
     """Return the features in the model's order, the label ('' without one), and notes."""
     file, notes = source.files[0], []
     positions = named_column_positions(file, source.names)
     if unknown := [name for name in options.ignore if name not in positions]:
         notes.append(f"{file} has no column {format_column_names(unknown)} to ignore")
     usable = [name for name in positions if name not in (windowing.time, windowing.group, *options.ignore)]
-    label = _find_label(file, list(positions) if windowing.forecast or options.label == windowing.group else usable, options)
+    label = _find_label(
+        file, list(positions) if windowing.forecast or options.label == windowing.group else usable, options
+    )
     usable = usable if options.labelled else drop_label_columns(file, usable, options, notes)
     if not windowing.forecast:
         if label in options.features:
-            raise DataError(public(f"data.features names {label}, which is the label; to predict its next values set data.windows.forecast"))
+            raise DataError(
+                public(
+                    f"data.features names {label}, which is the label; to predict its next values set data.windows.forecast"
+                )
+            )
         usable = [name for name in usable if name != label]
     if not options.features and (ids := find_id_column(file, positions, label, options)) in usable:
-        notes.append(f"{file}: column {ids} is not used as a feature; list it in data.features if it is one, or name it in data.windows.group")
+        notes.append(
+            f"{file}: column {ids} is not used as a feature; list it in data.features if it is one, or name it in data.windows.group"
+        )
         usable = [name for name in usable if name != ids]
     if not (features := options.features or tuple(sorted(usable, key=natural_sort_key))):
-        raise DataError(f"{file} has no feature columns (found: {format_column_names(positions)})", "the table has no feature columns")
+        raise DataError(
+            f"{file} has no feature columns (found: {format_column_names(positions)})",
+            "the table has no feature columns",
+        )
     return features, label, notes
 
 
 def _find_label(file: Path, names: list[str], options: LoadOptions) -> str:
     if not options.labelled:
         return ""
-    return find_label_column(file, [name for name in names if options.label or name not in options.features], options.label)
+    return find_label_column(
+        file, [name for name in names if options.label or name not in options.features], options.label
+    )
 
 
 def _read_series_columns(
-    source: TableFiles, features: tuple[str, ...], options: LoadOptions, windowing: Windowing, for_prediction: bool = False
+    source: TableFiles,
+    features: tuple[str, ...],
+    options: LoadOptions,
+    windowing: Windowing,
+    for_prediction: bool = False,
 ) -> _SeriesColumns:
     """Read and check the columns. asked: by a finished model, which needs no labels."""
     location = source.files[0] if len(source.files) == 1 else source.files[0].parent
@@ -183,8 +261,16 @@ def _read_series_columns(
         required_names = [name for name in (windowing.time, windowing.group, windowing.label, *features) if name]
         others = {name.casefold(): index for name, index in positions.items() if name not in required_names}
         folded = [name.casefold() for name in positions]
-        positions |= {name: others[name.casefold()] for name in required_names if name.casefold() in others and folded.count(name.casefold()) == 1}
-    names_by_key = {"data.windows.time": (windowing.time,), "data.windows.group": (windowing.group,), "data.features": features}
+        positions |= {
+            name: others[name.casefold()]
+            for name in required_names
+            if name.casefold() in others and folded.count(name.casefold()) == 1
+        }
+    names_by_key = {
+        "data.windows.time": (windowing.time,),
+        "data.windows.group": (windowing.group,),
+        "data.features": features,
+    }
     for key, names in (names_by_key if for_prediction else {**names_by_key, "data.label": (windowing.label,)}).items():
         if missing := [name for name in names if name and name not in positions]:
             reason = f"on which the model was trained ({key})" if for_prediction else f"which the job needs ({key})"
@@ -192,7 +278,10 @@ def _read_series_columns(
                 f"{location} has no column {format_column_names(missing)}, {reason}; found: {format_column_names(positions)}",
                 f"the table has no column {format_column_names(missing)}, {reason}",
             )
-    kinds: dict[str, ColumnKind | None] = {windowing.label: "number" if options.regression else "word", windowing.group: "word"}
+    kinds: dict[str, ColumnKind | None] = {
+        windowing.label: "number" if options.regression else "word",
+        windowing.group: "word",
+    }
     kinds |= dict.fromkeys((windowing.time, *features))
     table = source.read({positions[name]: kind for name, kind in kinds.items() if name in positions})
     if not table.rows:
@@ -206,7 +295,9 @@ def _read_series_columns(
             is_missing = np.array([*(not normalise_label(each) for each in column.words), True])[column.values]
         if not (for_prediction and name == windowing.label and name not in features):
             if is_missing.any() and not windowing.skips_missing:
-                remedy = "complete or remove the row" + ("" if for_prediction else ", or set data.missing: drop, with which it leaves a gap")
+                remedy = "complete or remove the row" + (
+                    "" if for_prediction else ", or set data.missing: drop, with which it leaves a gap"
+                )
                 raise DataError(
                     f"{table.locate_row(int(is_missing.argmax()))}, column {name}: the value is missing; {remedy}",
                     f"in column {name}, a value is missing; {remedy}",
@@ -223,11 +314,19 @@ def _read_series_columns(
     time, group = columns_by_name.get(windowing.time), columns_by_name.get(windowing.group)
     series = build_series(location, table, time, group, usable, windowing)
     return _SeriesColumns(
-        location, table, {name: columns_by_name[name] for name in features}, columns_by_name.get(windowing.label), time, group, series
+        location,
+        table,
+        {name: columns_by_name[name] for name in features},
+        columns_by_name.get(windowing.label),
+        time,
+        group,
+        series,
     )
 
 
-def _check_kinds(table: Table, columns_by_name: dict[str, Column], features: tuple[str, ...], windowing: Windowing) -> None:
+def _check_kinds(
+    table: Table, columns_by_name: dict[str, Column], features: tuple[str, ...], windowing: Windowing
+) -> None:
     for name in features:
         if (kind := columns_by_name[name].kind) in ("word", "time") and not columns_by_name[name].missing.all():
             key = "group" if kind == "word" else "time"
@@ -236,7 +335,11 @@ def _check_kinds(table: Table, columns_by_name: dict[str, Column], features: tup
                 f"{table.locate_row(0)}, column {name}: windows hold numbers and booleans, not {kind}s; {hint}leave it out with data.ignore",
                 f"column {name} holds {kind}s, but windows hold numbers and booleans; {hint}leave it out with data.ignore",
             )
-    if windowing.time and (time := columns_by_name[windowing.time]).kind not in ("time", "number") and not time.missing.all():
+    if (
+        windowing.time
+        and (time := columns_by_name[windowing.time]).kind not in ("time", "number")
+        and not time.missing.all()
+    ):
         raise DataError(
             f"{table.locate_row(0)}, column {windowing.time}: it holds {time.kind}s, but data.windows.time needs timestamps or numbers; "
             "data.format.time_format gives an unusual spelling",
@@ -259,7 +362,9 @@ def _summarise_windows(series_columns: _SeriesColumns, windows: int, width: int)
             "no stretch of rows is long enough for a window; give more rows, or lower data.windows.length, or raise data.windows.gap",
         )
     skipped_rows = series_columns.table.rows - int(lengths[lengths >= width].sum())
-    skipped_text = f"; {skipped_rows} rows are in no stretch of {width} complete rows and are left out" if skipped_rows else ""
+    skipped_text = (
+        f"; {skipped_rows} rows are in no stretch of {width} complete rows and are left out" if skipped_rows else ""
+    )
     if (group := series_columns.group) is not None:
         used = set(group.values[series.rows[series.runs[lengths >= width, 0]]].tolist())
         if unused_groups := [name for code, name in enumerate(group.words) if code not in used]:
@@ -277,11 +382,15 @@ def _cut_windows(series_columns: _SeriesColumns, starts: Array, length: int, dty
         )
     x = np.empty((len(starts), len(series_columns.features), length), dtype)
     for index, column in enumerate(series_columns.features.values()):
-        x[:, index] = np.lib.stride_tricks.sliding_window_view(column.values[series_columns.series.rows].astype(dtype), length)[starts]
+        x[:, index] = np.lib.stride_tricks.sliding_window_view(
+            column.values[series_columns.series.rows].astype(dtype), length
+        )[starts]
     return x
 
 
-def _window_targets(series_columns: _SeriesColumns, starts: Array, ends: Array, windowing: Windowing) -> Labels | Array | None:
+def _window_targets(
+    series_columns: _SeriesColumns, starts: Array, ends: Array, windowing: Windowing
+) -> Labels | Array | None:
     """Give each window its most frequent class, its last value, or the values after it, which are NaN from its place in `ends` on."""
     if series_columns.label is None:
         return None
@@ -311,7 +420,10 @@ def _encode_targets(
     if classes := [each for each in part_targets if isinstance(each, Labels)]:
         return encode_labels(location, classes)
     return (
-        [each if isinstance(each, np.ndarray) else np.zeros(count, np.int64) for each, count in zip(part_targets, counts, strict=True)],
+        [
+            each if isinstance(each, np.ndarray) else np.zeros(count, np.int64)
+            for each, count in zip(part_targets, counts, strict=True)
+        ],
         windowing.forecast or 1,
         (),
     )

@@ -22,7 +22,9 @@ _HASH_MULTIPLIER: Final = 0x9E3779B1
 def is_held_out(rows: np.ndarray[Any, Any], fraction: float) -> np.ndarray[Any, Any]:
     """bool (rows,): true for about this fraction of different rows."""
     checksums = np.fromiter(
-        (zlib.crc32(np.ascontiguousarray(row, "<f8").data) for block in iter_row_blocks(rows) for row in block), np.uint64, len(rows)
+        (zlib.crc32(np.ascontiguousarray(row, "<f8").data) for block in iter_row_blocks(rows) for row in block),
+        np.uint64,
+        len(rows),
     )
     return np.asarray(checksums * _HASH_MULTIPLIER % 2**32 < fraction * 2**32)
 

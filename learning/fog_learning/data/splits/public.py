@@ -27,19 +27,25 @@ def set_aside_public_rows(dataset: Dataset, rows: int, train_limit: int | None, 
     """
     count = len(dataset.train_y)
     if rows >= count:
-        raise DataError(f"data.public.rows: data set {dataset.name} has {count} training examples, so {rows} leave none for the nodes; lower it")
+        raise DataError(
+            f"data.public.rows: data set {dataset.name} has {count} training examples, so {rows} leave none for the nodes; lower it"
+        )
     public = dataset.train_x[stream("train_limit", seed).permutation(count)[-rows:]]
     return replace(dataset.limit_rows(min(train_limit or count, count - rows), None, seed), public_x=public)
 
 
-def with_public_dataset(dataset: Dataset, name: str, rows: int, paths: Mapping[str, str], env: Mapping[str, str], seed: int) -> Dataset:
+def with_public_dataset(
+    dataset: Dataset, name: str, rows: int, paths: Mapping[str, str], env: Mapping[str, str], seed: int
+) -> Dataset:
     """The set with so many rows of the data set `name` as `public_x`. DataError if they are missing, too few or of another shape."""
     try:
         public = _read_public_rows(dataset, name, paths, env)
     except DataError as error:
         raise DataError(f"data.public.name: {error}") from None
     if public.shape[1:] != dataset.input_shape:
-        raise DataError(f"data.public.name: the rows of {name} have shape {public.shape[1:]}, those of {dataset.name} {dataset.input_shape}")
+        raise DataError(
+            f"data.public.name: the rows of {name} have shape {public.shape[1:]}, those of {dataset.name} {dataset.input_shape}"
+        )
     if len(public) < rows:
         raise DataError(f"data.public.rows: data set {name} has {len(public)} rows on this node, not {rows}; lower it")
     return replace(dataset, public_x=public[stream("public", seed).permutation(len(public))[:rows]])
@@ -65,4 +71,6 @@ def _read_public_rows(dataset: Dataset, name: str, paths: Mapping[str, str], env
             path = entries[0]
     except OSError as error:
         raise DataError(f"{error.filename or name} cannot be read: {error.strerror or error}") from None
-    return load_prediction_inputs(path, LoadOptions(features=dataset.features, image_input=dataset.image), dataset.input_shape).x
+    return load_prediction_inputs(
+        path, LoadOptions(features=dataset.features, image_input=dataset.image), dataset.input_shape
+    ).x

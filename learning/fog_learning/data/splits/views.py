@@ -42,7 +42,9 @@ def apply_view(x: Array, ids: Array, view: View, *stream_key: int | str) -> Arra
         return x
     if view.transform in ("horizontal_flip", "vertical_flip"):
         return np.ascontiguousarray(x[..., ::-1] if view.transform == "horizontal_flip" else x[..., ::-1, :])
-    transform = {"gaussian_blur": _gaussian_blur, "random_erasure": _random_erase, "random_crop": _random_crop}[view.transform]
+    transform = {"gaussian_blur": _gaussian_blur, "random_erasure": _random_erase, "random_crop": _random_crop}[
+        view.transform
+    ]
     draws, result = _uniform_per_id(ids, 4, *stream_key), np.empty_like(x)
     for first in range(0, len(x), BLOCK_IMAGES):
         block = slice(first, first + BLOCK_IMAGES)
@@ -75,10 +77,14 @@ def _gaussian_blur(x: Array, draws: Array) -> Array:
     values = _to_float(x)
     for axis in (2, 3):
         size = x.shape[axis]
-        padded = np.pad(values, [(BLUR_RADIUS, BLUR_RADIUS) if each == axis else (0, 0) for each in range(4)], mode="reflect")
+        padded = np.pad(
+            values, [(BLUR_RADIUS, BLUR_RADIUS) if each == axis else (0, 0) for each in range(4)], mode="reflect"
+        )
         values = np.zeros_like(values)
         for offset, weight in enumerate(weights.tolist()):
-            values += weight * (padded[:, :, offset : offset + size] if axis == 2 else padded[..., offset : offset + size])
+            values += weight * (
+                padded[:, :, offset : offset + size] if axis == 2 else padded[..., offset : offset + size]
+            )
     return _round_for_dtype(values, x.dtype)
 
 
@@ -88,7 +94,10 @@ def _random_erase(x: Array, draws: Array) -> Array:
     area = (ERASE_AREA_RANGE[0] + draws[0] * (ERASE_AREA_RANGE[1] - ERASE_AREA_RANGE[0])) * height * width
     ratio = np.exp(np.log(ERASE_ASPECT_RANGE[0]) + draws[1] * np.log(ERASE_ASPECT_RANGE[1] / ERASE_ASPECT_RANGE[0]))
     axis_masks = []
-    for size, target_length, draw in ((height, np.sqrt(area * ratio), draws[2]), (width, np.sqrt(area / ratio), draws[3])):
+    for size, target_length, draw in (
+        (height, np.sqrt(area * ratio), draws[2]),
+        (width, np.sqrt(area / ratio), draws[3]),
+    ):
         length = np.clip(target_length.round(), 1, size)
         first = np.floor(draw * (size - length + 1))
         positions = np.arange(size)
@@ -100,7 +109,8 @@ def _random_crop(x: Array, draws: Array) -> Array:
     """A part at a random place, stretched by bilinear interpolation."""
     crop_size = [max(1, round(CROP_FRACTION * size)) for size in x.shape[2:]]
     offsets = [
-        np.floor(draw * (size - crop_length + 1)).astype(np.int64) for draw, size, crop_length in zip(draws, x.shape[2:], crop_size, strict=False)
+        np.floor(draw * (size - crop_length + 1)).astype(np.int64)
+        for draw, size, crop_length in zip(draws, x.shape[2:], crop_size, strict=False)
     ]
     crops = np.lib.stride_tricks.sliding_window_view(x, crop_size, axis=(2, 3))
     values = _to_float(crops[np.arange(len(x)), :, offsets[0], offsets[1]])

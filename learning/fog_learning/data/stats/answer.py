@@ -17,7 +17,14 @@ from fog_common.errors import ConfigError, WireError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.envelopes import open_envelope, seal_envelope
 from fog_common.identity.interfaces import IdentityKeys
-from fog_common.wire.data.data_stats import MAX_STATS_BYTES, BinLimits, DatasetSummary, StatsAnswer, StatsRequest, StatsWorkItem
+from fog_common.wire.data.data_stats import (
+    MAX_STATS_BYTES,
+    BinLimits,
+    DatasetSummary,
+    StatsAnswer,
+    StatsRequest,
+    StatsWorkItem,
+)
 from fog_common.wire.security.signatures import SealedEnvelope
 from fog_common.wire.text import printable
 from fog_learning.job.table_format import TableFormat
@@ -35,11 +42,15 @@ def answer_stats_query(order: StatsWorkItem, keys: IdentityKeys | None) -> Stats
         return StatsAnswer(order.node, request.ticket, refusal=printable(f"the query fails its check: {error}", 500))
     content = msgspec.msgpack.encode(_summarise_dataset(order, limits))
     if len(content) > MAX_STATS_BYTES:
-        content = msgspec.msgpack.encode(DatasetSummary(problem=f"its columns and words take more than the {MAX_STATS_BYTES} B of an answer"))
+        content = msgspec.msgpack.encode(
+            DatasetSummary(problem=f"its columns and words take more than the {MAX_STATS_BYTES} B of an answer")
+        )
     return StatsAnswer(
         order.node,
         request.ticket,
-        content if keys is None or operator is None else seal_envelope(keys, operator, request.associated_data("figures"), content),
+        content
+        if keys is None or operator is None
+        else seal_envelope(keys, operator, request.associated_data("figures"), content),
     )
 
 
@@ -62,13 +73,17 @@ def _summarise_dataset(order: StatsWorkItem, limits: dict[str, tuple[float, floa
 
     request = order.query.request
     try:
-        source = read_dataset_columns(request.data, Path(order.path), request.label, config.convert(request.format, TableFormat))
+        source = read_dataset_columns(
+            request.data, Path(order.path), request.label, config.convert(request.format, TableFormat)
+        )
         summary = measure_dataset(source, request.min_rows, limits, order.withhold_classes)
         return msgspec.structs.replace(summary, notes=tuple(map(_without_values, summary.notes)))
     except ConfigError as error:
         return DatasetSummary(problem=_without_values(problem_of(error).unsealed))
     except Exception as error:  # its text may quote a row, and would travel unsealed as this process's last words
-        return DatasetSummary(problem=f"its reader has failed with {type(error).__name__}; run `fog-agent check` on the node")
+        return DatasetSummary(
+            problem=f"its reader has failed with {type(error).__name__}; run `fog-agent check` on the node"
+        )
 
 
 def _without_values(text: str) -> str:

@@ -33,11 +33,19 @@ class MeanAndDeviation(NamedTuple):
     deviation: float
 
     def __str__(self) -> str:
-        return f"{self.mean:.6g} ± {self.deviation:.3g}" if abs(self.mean) >= 1000 else f"{self.mean:.4g} ± {self.deviation:.3g}"
+        return (
+            f"{self.mean:.6g} ± {self.deviation:.3g}"
+            if abs(self.mean) >= 1000
+            else f"{self.mean:.4g} ± {self.deviation:.3g}"
+        )
 
 
 def build_stats_report(
-    dataset_name: str, answers: SummariesByNode, limits: Mapping[str, tuple[float, float]], min_rows: int, unanswered: Sequence[NodeFinding] = ()
+    dataset_name: str,
+    answers: SummariesByNode,
+    limits: Mapping[str, tuple[float, float]],
+    min_rows: int,
+    unanswered: Sequence[NodeFinding] = (),
 ) -> DataStats:
     """Join the nodes' answers.
 
@@ -57,8 +65,16 @@ def build_stats_report(
         node_findings += [NodeFinding("missing_column", node, label, f"no column {label}") for node in summaries]
         label = ""
     for column in columns:
-        node_findings += [*_schema_findings(column, summaries), *_constant_findings(column, summaries), *_unit_findings(column)]
-        node_findings += _class_findings(column, summaries, min_rows) if column.overall.name == label else _rare_word_findings(column, summaries)
+        node_findings += [
+            *_schema_findings(column, summaries),
+            *_constant_findings(column, summaries),
+            *_unit_findings(column),
+        ]
+        node_findings += (
+            _class_findings(column, summaries, min_rows)
+            if column.overall.name == label
+            else _rare_word_findings(column, summaries)
+        )
     names = sorted({*answers, *(finding.node for finding in unanswered)})
     return DataStats(
         data=dataset_name,
@@ -72,19 +88,31 @@ def build_stats_report(
 
 def _node_stats(name: str, summary: DatasetSummary, columns: Sequence[PooledColumn]) -> NodeStats:
     node_columns = tuple(column.nodes[name] for column in columns if name in column.nodes)
-    distance, farthest = max(((each.distance, each.name) for each in node_columns if each.distance is not None), default=(None, ""))
+    distance, farthest = max(
+        ((each.distance, each.name) for each in node_columns if each.distance is not None), default=(None, "")
+    )
     return NodeStats(
-        node=name, rows=summary.rows, distance=distance, farthest=farthest, columns=node_columns, notes=tuple(map(printable, summary.notes))
+        node=name,
+        rows=summary.rows,
+        distance=distance,
+        farthest=farthest,
+        columns=node_columns,
+        notes=tuple(map(printable, summary.notes)),
     )
 
 
 def _group_findings(node_findings: Sequence[NodeFinding], nodes: int) -> tuple[DataFinding, ...]:
     grouped: dict[tuple[FindingKind, str, str], list[str]] = {}
-    for kind, node, column, text in sorted(node_findings, key=lambda finding: get_args(FindingKind).index(finding.kind)):
+    for kind, node, column, text in sorted(
+        node_findings, key=lambda finding: get_args(FindingKind).index(finding.kind)
+    ):
         grouped.setdefault((kind, column, text), []).append(node)
     return tuple(
         DataFinding(
-            kind=kind, nodes=tuple(names), column=column, text=printable(f"{'all nodes' if len(names) == nodes > 1 else format_list(names)}: {text}")
+            kind=kind,
+            nodes=tuple(names),
+            column=column,
+            text=printable(f"{'all nodes' if len(names) == nodes > 1 else format_list(names)}: {text}"),
         )
         for (kind, column, text), names in grouped.items()
     )
@@ -97,14 +125,22 @@ def _node_findings(answers: SummariesByNode, min_rows: int) -> Iterator[NodeFind
         elif not summary.columns:
             yield NodeFinding("few_rows", node, "", f"fewer than {min_rows} rows, which is too few to share statistics")
         elif withheld := [name for name, column in summary.columns.items() if column.withheld]:
-            yield NodeFinding("withheld", node, "", f"no figures of {format_list(withheld)}, because the agent's policy withholds class_counts")
+            yield NodeFinding(
+                "withheld",
+                node,
+                "",
+                f"no figures of {format_list(withheld)}, because the agent's policy withholds class_counts",
+            )
 
 
 def _shape_findings(summaries: SummariesByNode) -> Iterator[NodeFinding]:
     for typical, _ in Counter(summary.shape for summary in summaries.values()).most_common(1):
         for node, summary in summaries.items():
             if summary.shape != typical:
-                node_text, typical_text = (f"arrays of shape {list(shape)}" if shape else "rows of a table" for shape in (summary.shape, typical))
+                node_text, typical_text = (
+                    f"arrays of shape {list(shape)}" if shape else "rows of a table"
+                    for shape in (summary.shape, typical)
+                )
                 yield NodeFinding("shape", node, "", f"the examples are {node_text}, but {typical_text} on other nodes")
 
 
@@ -119,12 +155,23 @@ def _schema_findings(column: PooledColumn, summaries: SummariesByNode) -> Iterat
         if 2 * len(column.nodes) < len(summaries):
             yield NodeFinding("missing_column", node, name, f"a column {name} that the other nodes lack")
         if not summary.value_count(name):
-            yield NodeFinding("missing_values", node, name, f"{name} is empty, or has fewer than {MIN_REPORTED_COUNT} values")
+            yield NodeFinding(
+                "missing_values", node, name, f"{name} is empty, or has fewer than {MIN_REPORTED_COUNT} values"
+            )
             continue
         if node_column.kind != kind:
-            yield NodeFinding("kind", node, name, f"{name} holds {KIND_PLURALS[node_column.kind]}, but {KIND_PLURALS[kind]} on other nodes")
+            yield NodeFinding(
+                "kind",
+                node,
+                name,
+                f"{name} holds {KIND_PLURALS[node_column.kind]}, but {KIND_PLURALS[kind]} on other nodes",
+            )
         if node_column.missing or node_column.few_missing:
-            rows = f"{node_column.missing} of {summary.rows}" if node_column.missing else f"fewer than {MIN_REPORTED_COUNT}"
+            rows = (
+                f"{node_column.missing} of {summary.rows}"
+                if node_column.missing
+                else f"fewer than {MIN_REPORTED_COUNT}"
+            )
             yield NodeFinding("missing_values", node, name, f"{name} is missing in {rows} rows")
 
 
@@ -132,7 +179,12 @@ def _constant_findings(column: PooledColumn, summaries: SummariesByNode) -> Iter
     name = column.overall.name
     for node, node_column in column.nodes.items():
         if node_column.deviation == 0:
-            yield NodeFinding("constant", node, name, f"{name} is constant" + (f" ({node_column.mean:g})" if node_column.kind == "number" else ""))
+            yield NodeFinding(
+                "constant",
+                node,
+                name,
+                f"{name} is constant" + (f" ({node_column.mean:g})" if node_column.kind == "number" else ""),
+            )
         elif list(node_column.counts.values()) == [summaries[node].value_count(name)]:
             yield NodeFinding("constant", node, name, f"{name} is constant ({next(iter(node_column.counts))})")
 
@@ -144,10 +196,18 @@ def _class_findings(label: PooledColumn, summaries: SummariesByNode, min_rows: i
             continue
         if rare := [name for name in label.overall.counts if name not in node_column.counts]:
             classes = f"class {rare[0]} is" if len(rare) == 1 else f"classes {format_list(rare)} are"
-            yield NodeFinding("missing_class", node, node_column.name, f"{classes} missing, or in fewer than {MIN_REPORTED_COUNT} rows")
+            yield NodeFinding(
+                "missing_class",
+                node,
+                node_column.name,
+                f"{classes} missing, or in fewer than {MIN_REPORTED_COUNT} rows",
+            )
         elif not node_column.few_missing and sum(node_column.counts.values()) < values:
             yield NodeFinding(
-                "missing_class", node, node_column.name, f"some classes have fewer than {MIN_REPORTED_COUNT} rows; they may be misspelt"
+                "missing_class",
+                node,
+                node_column.name,
+                f"some classes have fewer than {MIN_REPORTED_COUNT} rows; they may be misspelt",
             )
 
 
@@ -155,15 +215,26 @@ def _rare_word_findings(column: PooledColumn, summaries: SummariesByNode) -> Ite
     """A few rows with odd words among frequent ones. A column of names or ids has many."""
     for node, node_column in column.nodes.items():
         values, reported_count = summaries[node].value_count(node_column.name), sum(node_column.counts.values())
-        if not node_column.few_missing and 0.9 * values <= reported_count < values and len(node_column.counts) < MAX_CATEGORIES:
+        if (
+            not node_column.few_missing
+            and 0.9 * values <= reported_count < values
+            and len(node_column.counts) < MAX_CATEGORIES
+        ):
             yield NodeFinding(
-                "rare_words", node, node_column.name, f"{node_column.name} has words in fewer than {MIN_REPORTED_COUNT} rows; they may be misspelt"
+                "rare_words",
+                node,
+                node_column.name,
+                f"{node_column.name} has words in fewer than {MIN_REPORTED_COUNT} rows; they may be misspelt",
             )
 
 
 def _unit_findings(column: PooledColumn) -> Iterator[NodeFinding]:
     """Compare each node with the median node, which a few odd ones do not move."""
-    spreads = {node: spread for node, node_spread in column.nodes.items() if (spread := _mean_and_deviation(node_spread)) is not None}
+    spreads = {
+        node: spread
+        for node, node_spread in column.nodes.items()
+        if (spread := _mean_and_deviation(node_spread)) is not None
+    }
     if len(spreads) < 2:
         return
     name = column.overall.name
@@ -171,7 +242,10 @@ def _unit_findings(column: PooledColumn) -> Iterator[NodeFinding]:
         (other, typical), *rest = spreads.items()
         spreads, reference_text = dict(rest), f"on {other}"
     else:
-        typical, reference_text = MeanAndDeviation(*map(median_low, zip(*spreads.values(), strict=True))), "on a typical node"
+        typical, reference_text = (
+            MeanAndDeviation(*map(median_low, zip(*spreads.values(), strict=True))),
+            "on a typical node",
+        )
     for node, node_spread in spreads.items():
         ratio = node_spread.deviation / typical.deviation
         is_far, deviation_differs = (
@@ -179,16 +253,26 @@ def _unit_findings(column: PooledColumn) -> Iterator[NodeFinding]:
             max(ratio, 1 / max(ratio, 1e-300)) >= OUTLIER_DEVIATION_RATIO,
         )
         comparison = f"{node_spread}, but {typical} {reference_text}"
-        if (is_far or deviation_differs) and (_is_unit_conversion(node_spread, typical) or _is_unit_conversion(typical, node_spread)):
+        if (is_far or deviation_differs) and (
+            _is_unit_conversion(node_spread, typical) or _is_unit_conversion(typical, node_spread)
+        ):
             yield NodeFinding("unit", node, name, f"{name} looks like another unit ({comparison})")
         elif is_far or deviation_differs:
-            description = "lies far from the other nodes' values" if is_far else f"varies much {'more' if ratio > 1 else 'less'} than on other nodes"
+            description = (
+                "lies far from the other nodes' values"
+                if is_far
+                else f"varies much {'more' if ratio > 1 else 'less'} than on other nodes"
+            )
             yield NodeFinding("outlier", node, name, f"{name} {description} ({comparison})")
 
 
 def _mean_and_deviation(column: ColumnStats) -> MeanAndDeviation | None:
     """None for a column in which no unit shows."""
-    return MeanAndDeviation(column.mean, column.deviation) if column.mean is not None and column.deviation and is_comparable(column) else None
+    return (
+        MeanAndDeviation(column.mean, column.deviation)
+        if column.mean is not None and column.deviation and is_comparable(column)
+        else None
+    )
 
 
 def _is_unit_conversion(small: MeanAndDeviation, large: MeanAndDeviation) -> bool:
@@ -198,6 +282,8 @@ def _is_unit_conversion(small: MeanAndDeviation, large: MeanAndDeviation) -> boo
     if small.mean and large.mean / small.mean >= 2:
         conversions.append((large.mean / small.mean, 0.0))
     return any(
-        (offset or factor >= 2) and 0.6 <= ratio / factor <= 1.6 and abs(small.mean * factor + offset - large.mean) <= 2 * large.deviation
+        (offset or factor >= 2)
+        and 0.6 <= ratio / factor <= 1.6
+        and abs(small.mean * factor + offset - large.mean) <= 2 * large.deviation
         for factor, offset in conversions
     )

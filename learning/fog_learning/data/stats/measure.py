@@ -10,7 +10,14 @@ from typing import Any, Final
 import numpy as np
 from msgspec.structs import replace
 
-from fog_common.wire.data.data_stats import HISTOGRAM_BINS, MAX_CATEGORIES, MIN_REPORTED_COUNT, BinRun, ColumnSummary, DatasetSummary
+from fog_common.wire.data.data_stats import (
+    HISTOGRAM_BINS,
+    MAX_CATEGORIES,
+    MIN_REPORTED_COUNT,
+    BinRun,
+    ColumnSummary,
+    DatasetSummary,
+)
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.lazy import BLOCK_VALUES
@@ -46,7 +53,10 @@ def measure_dataset(
         if 0 < len(values) < MIN_REPORTED_COUNT:  # the number of missing values would tell that of the others
             missing = source.rows
         may_be_classes = (is_label or withhold_classes) and _may_be_classes(column, values)
-        summary = ColumnSummary("word" if is_label and may_be_classes else column.kind, None if 0 < missing < MIN_REPORTED_COUNT else missing)
+        summary = ColumnSummary(
+            "word" if is_label and may_be_classes else column.kind,
+            None if 0 < missing < MIN_REPORTED_COUNT else missing,
+        )
         if withhold_classes and (is_label or may_be_classes):
             columns[name] = replace(summary, withheld=True)
         elif len(values) < min_rows:
@@ -54,7 +64,9 @@ def measure_dataset(
         elif summary.kind in ("word", "boolean"):
             columns[name] = replace(summary, category_counts=_count_words(column, values, is_label))
         else:
-            columns[name] = replace(summary, moments=_moments(values), bin_runs=_histogram(values, *limits[name]) if name in limits else ())
+            columns[name] = replace(
+                summary, moments=_moments(values), bin_runs=_histogram(values, *limits[name]) if name in limits else ()
+            )
     return DatasetSummary(source.rows, source.shape, source.label, columns, source.notes[:20])
 
 
@@ -76,22 +88,36 @@ def _present_values(column: Column) -> Array:
     values = column.values
     if column.kind == "word":
         return np.asarray(values[values >= 0])
-    return values if values.ndim > 1 else np.asarray(values[np.abs(values.astype(np.float64, copy=False)) < MAX_MAGNITUDE])
+    return (
+        values if values.ndim > 1 else np.asarray(values[np.abs(values.astype(np.float64, copy=False)) < MAX_MAGNITUDE])
+    )
 
 
 def _may_be_classes(column: Column, values: Array) -> bool:
     if column.kind != "number" or values.ndim > 1:
         return column.kind in ("word", "boolean")
     distinct = np.unique(values)
-    return bool((distinct % 1 == 0).all()) and len(distinct) <= max(MAX_LIKELY_CLASSES, min(MAX_ITEMS, len(values) // MIN_REPORTED_COUNT))
+    return bool((distinct % 1 == 0).all()) and len(distinct) <= max(
+        MAX_LIKELY_CLASSES, min(MAX_ITEMS, len(values) // MIN_REPORTED_COUNT)
+    )
 
 
 def _count_words(column: Column, values: Array, is_label: bool) -> dict[str, int]:
     counts = Counter[str]()
     for value, count in zip(*(each.tolist() for each in np.unique(values, return_counts=True)), strict=True):
-        text = column.words[value] if column.kind == "word" else ("false", "true")[int(value)] if column.kind == "boolean" else str(value)
+        text = (
+            column.words[value]
+            if column.kind == "word"
+            else ("false", "true")[int(value)]
+            if column.kind == "boolean"
+            else str(value)
+        )
         counts[(normalise_label(text) if is_label else text)[:MAX_NAME_CHARS]] += count
-    return {text: count for text, count in counts.most_common(MAX_ITEMS if is_label else MAX_CATEGORIES) if count >= MIN_REPORTED_COUNT}
+    return {
+        text: count
+        for text, count in counts.most_common(MAX_ITEMS if is_label else MAX_CATEGORIES)
+        if count >= MIN_REPORTED_COUNT
+    }
 
 
 def _chunks(values: Array) -> Iterator[Array]:
@@ -110,4 +136,6 @@ def _histogram(values: Array, low: float, high: float) -> tuple[BinRun, ...]:
     edges, counts = np.linspace(low, max(low, high), HISTOGRAM_BINS + 1), np.zeros(HISTOGRAM_BINS + 2, np.int64)
     for chunk in _chunks(values):
         counts += np.bincount(np.searchsorted(edges, chunk, side="right"), minlength=HISTOGRAM_BINS + 2)
-    return merge_small_bins(counts.tolist(), MIN_REPORTED_COUNT * values[0].size)  # that many pixels come from at least MIN_REPORTED_COUNT images
+    return merge_small_bins(
+        counts.tolist(), MIN_REPORTED_COUNT * values[0].size
+    )  # that many pixels come from at least MIN_REPORTED_COUNT images

@@ -33,7 +33,9 @@ class PooledColumn:
 
 def bin_limits(summaries: SummariesByNode) -> dict[str, tuple[float, float]]:
     """Column -> the ends of its equal bins, for those whose values vary."""
-    moments_by_column = {name: _pooled_moments(name, _majority_kind(name, summaries)[1]) for name in _column_names(summaries)}
+    moments_by_column = {
+        name: _pooled_moments(name, _majority_kind(name, summaries)[1]) for name in _column_names(summaries)
+    }
     return {
         name: (
             max(-MAX_BIN_LIMIT, moments[0] - BIN_RANGE_DEVIATIONS * moments[1]),
@@ -63,42 +65,71 @@ def _majority_kind(name: str, summaries: SummariesByNode) -> tuple[ColumnKind, S
     nodes_with_column = {node: summary for node, summary in summaries.items() if name in summary.columns}
     kinds = Counter(
         summary.columns[name].kind
-        for summary in [each for each in nodes_with_column.values() if each.value_count(name)] or nodes_with_column.values()
+        for summary in [each for each in nodes_with_column.values() if each.value_count(name)]
+        or nodes_with_column.values()
     )
     kind = kinds.most_common(1)[0][0]
-    return kind, {node: summary for node, summary in nodes_with_column.items() if summary.columns[name].kind == kind or not summary.value_count(name)}
+    return kind, {
+        node: summary
+        for node, summary in nodes_with_column.items()
+        if summary.columns[name].kind == kind or not summary.value_count(name)
+    }
 
 
 def _pooled_moments(name: str, summaries: SummariesByNode) -> tuple[float, float] | None:
     """(mean, standard deviation) of all values."""
-    parts = [(summary.value_count(name), *moments) for summary in summaries.values() if (moments := summary.columns[name].moments) is not None]
+    parts = [
+        (summary.value_count(name), *moments)
+        for summary in summaries.values()
+        if (moments := summary.columns[name].moments) is not None
+    ]
     if not parts:
         return None
     total, origin = sum(part[0] for part in parts), parts[0][1]
     mean = origin + sum(count / total * (node_mean - origin) for count, node_mean, _ in parts)
-    return mean, sqrt(sum(count / total * (deviation**2 + (node_mean - mean) ** 2) for count, node_mean, deviation in parts))
+    return mean, sqrt(
+        sum(count / total * (deviation**2 + (node_mean - mean) ** 2) for count, node_mean, deviation in parts)
+    )
 
 
 def _pool_column(name: str, summaries: SummariesByNode, limits: tuple[float, float] | None) -> PooledColumn:
     kind, matching_nodes = _majority_kind(name, summaries)
-    nodes = {node: _node_column_stats(name, summary.columns[name]) for node, summary in summaries.items() if name in summary.columns}
+    nodes = {
+        node: _node_column_stats(name, summary.columns[name])
+        for node, summary in summaries.items()
+        if name in summary.columns
+    }
     mean, deviation = _pooled_moments(name, matching_nodes) or (None, None)
     counts = Counter[str]()
     for node in matching_nodes:
         counts.update(nodes[node].counts)
-    missing, few_missing = sum(nodes[node].missing for node in matching_nodes), sum(nodes[node].few_missing for node in matching_nodes)
+    missing, few_missing = (
+        sum(nodes[node].missing for node in matching_nodes),
+        sum(nodes[node].few_missing for node in matching_nodes),
+    )
     overall = ColumnStats(
-        name=name, kind=kind, missing=missing, few_missing=few_missing, mean=mean, deviation=deviation, counts=dict(counts.most_common())
+        name=name,
+        kind=kind,
+        missing=missing,
+        few_missing=few_missing,
+        mean=mean,
+        deviation=deviation,
+        counts=dict(counts.most_common()),
     )
     counts_by_node: dict[str, Sequence[float]] = {}
     if counts:
         word_counts_by_node = {node: nodes[node].counts for node in matching_nodes if nodes[node].counts}
         counts_by_node = {
-            node: [*(node_counts.get(word, 0) for word in counts), matching_nodes[node].value_count(name) - sum(node_counts.values())]
+            node: [
+                *(node_counts.get(word, 0) for word in counts),
+                matching_nodes[node].value_count(name) - sum(node_counts.values()),
+            ]
             for node, node_counts in word_counts_by_node.items()
         }
     elif limits is not None:
-        edges = tuple(limits[0] + (limits[1] - limits[0]) * index / HISTOGRAM_BINS for index in range(HISTOGRAM_BINS + 1))
+        edges = tuple(
+            limits[0] + (limits[1] - limits[0]) * index / HISTOGRAM_BINS for index in range(HISTOGRAM_BINS + 1)
+        )
         counts_by_node = {
             node: _estimate_bin_counts(each.columns[name], each.value_count(name), edges)
             for node, each in matching_nodes.items()
@@ -111,10 +142,15 @@ def _pool_column(name: str, summaries: SummariesByNode, limits: tuple[float, flo
         }
     total = [sum(each) for each in zip(*counts_by_node.values(), strict=True)]
     if counts_by_node and not counts:
-        overall = replace(overall, histogram=Histogram(edges=edges, counts=tuple(map(round, total))), quartiles=_quartiles(total, edges))
+        overall = replace(
+            overall,
+            histogram=Histogram(edges=edges, counts=tuple(map(round, total))),
+            quartiles=_quartiles(total, edges),
+        )
     if len(counts_by_node) > 1 and is_comparable(overall):
         nodes |= {
-            node: replace(nodes[node], distance=_distance(node_counts, total, ordered=not counts)) for node, node_counts in counts_by_node.items()
+            node: replace(nodes[node], distance=_distance(node_counts, total, ordered=not counts))
+            for node, node_counts in counts_by_node.items()
         }
     return PooledColumn(overall, nodes)
 
@@ -138,7 +174,10 @@ def _estimate_bin_counts(column: ColumnSummary, values: int, edges: Sequence[flo
     width = edges[1] - edges[0]
     mean, deviation = column.moments or (edges[HISTOGRAM_BINS // 2], 0.0)
     scale = max(deviation, width / 2) or 1.0
-    weights = [exp(-(min(abs(edges[0] + (index - 0.5) * width - mean) / scale, 30.0) ** 2) / 2) for index in range(HISTOGRAM_BINS + 2)]
+    weights = [
+        exp(-(min(abs(edges[0] + (index - 0.5) * width - mean) / scale, 30.0) ** 2) / 2)
+        for index in range(HISTOGRAM_BINS + 2)
+    ]
     parts: list[tuple[Sequence[int], int]] = [(range(first, end), count) for first, end, count in column.bin_runs]
     unreported_bins = sorted(set(range(HISTOGRAM_BINS + 2)).difference(*(bins for bins, _ in parts)))
     counts = [0.0] * (HISTOGRAM_BINS + 2)
@@ -157,12 +196,18 @@ def _quartiles(counts: Sequence[float], edges: Sequence[float]) -> tuple[float, 
         index = next(index for index, count in enumerate(cumulative) if count >= target_count)
         if not 1 <= index <= HISTOGRAM_BINS:
             return ()
-        quartiles.append(edges[index - 1] + (edges[index] - edges[index - 1]) * (target_count - cumulative[index - 1]) / counts[index])
+        quartiles.append(
+            edges[index - 1]
+            + (edges[index] - edges[index - 1]) * (target_count - cumulative[index - 1]) / counts[index]
+        )
     return tuple(quartiles)
 
 
 def _distance(node_counts: Sequence[float], total: Sequence[float], ordered: bool) -> float:
     """Between a node and the others: that of Kolmogorov and Smirnov for bins, and the total variation for words."""
     node_total, others_total = sum(node_counts), max(1.0, sum(total) - sum(node_counts))
-    differences = [count / node_total - (total_count - count) / others_total for count, total_count in zip(node_counts, total, strict=True)]
+    differences = [
+        count / node_total - (total_count - count) / others_total
+        for count, total_count in zip(node_counts, total, strict=True)
+    ]
     return round(min(1.0, max(map(abs, accumulate(differences))) if ordered else sum(map(abs, differences)) / 2), 4)

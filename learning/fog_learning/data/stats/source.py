@@ -41,7 +41,9 @@ def read_dataset_columns(name: str, path: Path, label: str, format: TableFormat)
     """
     try:
         root = innermost_folder(path)
-        has_arrays = root.is_dir() and any(file.suffix.lower() == ".npz" or "ubyte" in file.name for file in list_visible(root))
+        has_arrays = root.is_dir() and any(
+            file.suffix.lower() == ".npz" or "ubyte" in file.name for file in list_visible(root)
+        )
         if not has_arrays and (parts := find_table_files(root, LoadOptions(label or None))) is not None:
             return _read_table_columns(parts, label, format)
     except OSError as error:
@@ -50,7 +52,10 @@ def read_dataset_columns(name: str, path: Path, label: str, format: TableFormat)
 
 
 def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat) -> DatasetColumns:
-    table_source, notes = open_table(parts.train, format), parts.notes  # the label is no hint for the header, since it could name a value
+    table_source, notes = (
+        open_table(parts.train, format),
+        parts.notes,
+    )  # the label is no hint for the header, since it could name a value
     if parts.test and {*open_table(parts.test, format).names} == {*table_source.names}:
         table_source = open_table((*parts.train, *parts.test), format)
     elif parts.test:
@@ -59,7 +64,11 @@ def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat) 
     for index, raw_name in enumerate(table_source.names):
         name = raw_name[:MAX_NAME_CHARS] or f"column {index + 1}"
         positions[f"{name} (column {index + 1})" if name in positions else name] = index
-    label_candidates = [name for name in positions if name.lower() in LABEL_COLUMNS and not (name.lower() == "y" and {"x", "X"} & positions.keys())]
+    label_candidates = [
+        name
+        for name in positions
+        if name.lower() in LABEL_COLUMNS and not (name.lower() == "y" and {"x", "X"} & positions.keys())
+    ]
     label_name = label or (label_candidates[0] if len(label_candidates) == 1 else "")
     kept_names, truncation_notes = _limit_columns(list(positions), label_name)
     table = table_source.read(dict.fromkeys(positions[name] for name in kept_names))
@@ -73,20 +82,27 @@ def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat) 
 def _header_may_be_data(columns: dict[str, Column], format: TableFormat) -> bool:
     """Whether the header looks like values. With `skip_rows` any row could otherwise leave as names, and so could the first of a table of words."""
     typed_names = [name for name, column in columns.items() if column.kind in ("number", "time")]
-    has_numeric_name = any(not name.lstrip("+-.,$€£ ")[:1].isalpha() and any(map(str.isdigit, name)) for name in typed_names)
+    has_numeric_name = any(
+        not name.lstrip("+-.,$€£ ")[:1].isalpha() and any(map(str.isdigit, name)) for name in typed_names
+    )
     if typed_names:
         return bool(format.skip_rows or format.header) and has_numeric_name
-    return bool(format.skip_rows) or (not format.header and any(name in column.words for name, column in columns.items()))
+    return bool(format.skip_rows) or (
+        not format.header and any(name in column.words for name, column in columns.items())
+    )
 
 
 def _read_array_columns(name: str, path: Path, label: str) -> DatasetColumns:
     try:
-        dataset = load_dataset(name, {name: str(path)}, {}, with_default_image_size(name, str(path), LoadOptions(label or None)))
+        dataset = load_dataset(
+            name, {name: str(path)}, {}, with_default_image_size(name, str(path), LoadOptions(label or None))
+        )
     except Unclear:
         dataset = load_dataset(name, {name: str(path)}, {}, LoadOptions(label or None, regression=True))
     x, y = np.concatenate([dataset.train_x, dataset.test_x]), np.concatenate([dataset.train_y, dataset.test_y])
     columns = {
-        f"{'column' if x.ndim == 2 else 'channel'} {index + 1}": Column("number", x[:, index]) for index in range(min(x.shape[1], MAX_ITEMS + 1))
+        f"{'column' if x.ndim == 2 else 'channel'} {index + 1}": Column("number", x[:, index])
+        for index in range(min(x.shape[1], MAX_ITEMS + 1))
     }
     label = (label or "label") if y.ndim == 1 else ""
     if label and y.dtype.kind == "f":

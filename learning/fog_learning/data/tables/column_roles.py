@@ -42,7 +42,8 @@ def named_column_positions(file: Path, header: tuple[str, ...]) -> dict[str, int
     name_counts = Counter(column for column in header if not _UNNAMED_COLUMN_PATTERN.fullmatch(column))
     if duplicates := [column for column, count in name_counts.items() if count > 1]:
         raise DataError(
-            f"{file} has several columns {duplicates[0]!r}; give each a unique name", "two columns have the same name; give each a unique name"
+            f"{file} has several columns {duplicates[0]!r}; give each a unique name",
+            "two columns have the same name; give each a unique name",
         )
     return {column: index for index, column in enumerate(header) if column in name_counts}
 
@@ -65,11 +66,15 @@ def select_columns(file: Path, header: tuple[str, ...], options: LoadOptions) ->
     usable = {column: index for column, index in positions.items() if column not in options.ignore}
     label = ""
     if options.labelled:
-        label = find_label_column(file, [column for column in usable if options.label or column not in options.features], options.label)
+        label = find_label_column(
+            file, [column for column in usable if options.label or column not in options.features], options.label
+        )
     else:
         usable = {column: usable[column] for column in drop_label_columns(file, usable, options, notes)}
     id_name = find_id_column(file, positions, label, options)
-    features = options.features or sorted((column for column in usable if column not in (label, id_name)), key=natural_sort_key)
+    features = options.features or sorted(
+        (column for column in usable if column not in (label, id_name)), key=natural_sort_key
+    )
     if missing := [column for column in features if column not in positions]:
         raise DataError(
             f"{file} has no column {', '.join(missing)}, which data.features names (found: {format_column_names(header)})",
@@ -79,13 +84,18 @@ def select_columns(file: Path, header: tuple[str, ...], options: LoadOptions) ->
         raise DataError(public(f"data.features names {label}, which is the label"))
     if not features:
         raise DataError(
-            f"{file} has no feature columns " + (f"beside the label {label}" if label else f"(found: {format_column_names(header)})"),
+            f"{file} has no feature columns "
+            + (f"beside the label {label}" if label else f"(found: {format_column_names(header)})"),
             "the table has no feature columns",
         )
     if options.id is None and id_name in usable and not options.features:
-        notes.append(f"{file}: column {id_name} is taken as the ids of the rows, and is not used as a feature; list it in data.features if it is one")
+        notes.append(
+            f"{file}: column {id_name} is taken as the ids of the rows, and is not used as a feature; list it in data.features if it is one"
+        )
     feature_positions = {column: positions[column] for column in features}
-    return ColumnSelection(positions.get(label), feature_positions, tuple(notes), None if id_name is None else positions[id_name])
+    return ColumnSelection(
+        positions.get(label), feature_positions, tuple(notes), None if id_name is None else positions[id_name]
+    )
 
 
 def drop_label_columns(file: Path, names: Iterable[str], options: LoadOptions, notes: list[str]) -> list[str]:
@@ -101,20 +111,31 @@ def drop_label_columns(file: Path, names: Iterable[str], options: LoadOptions, n
 def _select_all_columns(file: Path, header: tuple[str, ...], requested_label: str | None) -> ColumnSelection:
     label_candidates = (column for name in LABEL_COLUMNS for column in header if column.lower() == name)
     label = header.index(find_label_column(file, list(header), requested_label or next(label_candidates, None)))
-    return ColumnSelection(label, {column: index for column, index in all_column_positions(header).items() if index != label})
+    return ColumnSelection(
+        label, {column: index for column, index in all_column_positions(header).items() if index != label}
+    )
 
 
 def find_id_column(file: Path, positions: dict[str, int], label: str, options: LoadOptions) -> str | None:
     """Name of the column with the ids; None without one. DataError if the job names one that has another use or does not exist."""
     if options.id is None:
-        return next((column for column in positions if column.lower() == DEFAULT_ID_COLUMN and column not in (label, *options.features)), None)
+        return next(
+            (
+                column
+                for column in positions
+                if column.lower() == DEFAULT_ID_COLUMN and column not in (label, *options.features)
+            ),
+            None,
+        )
     if options.id not in positions:
         raise DataError(
             f"{file} has no column {options.id}, which data.id names (found: {format_column_names(positions)})",
             f"the table has no column {options.id}, which data.id names",
         )
     if options.id in (label, *options.features):
-        raise DataError(public(f"data.id names {options.id}, which is {'the label' if options.id == label else 'in data.features'}"))
+        raise DataError(
+            public(f"data.id names {options.id}, which is {'the label' if options.id == label else 'in data.features'}")
+        )
     return options.id
 
 

@@ -20,7 +20,9 @@ UNSCALED_KINDS: Final = ("word", "time")
 
 def column_kinds(description: ExampleSummary | Inputs) -> tuple[ColumnKind, ...]:
     """The kind of each of `features`."""
-    columns: Iterable[InputColumn | NodeColumn] = map(InputColumn, description.features) if description.columns is UNSET else description.columns
+    columns: Iterable[InputColumn | NodeColumn] = (
+        map(InputColumn, description.features) if description.columns is UNSET else description.columns
+    )
     return tuple(column.kind for column in columns)
 
 
@@ -32,10 +34,16 @@ def vocabulary_size_problem(names: Sequence[str], vocabulary: Vocabulary) -> str
     return f"the columns have {reason}; leave out a column such as {largest} with data.ignore"
 
 
-def merge_vocabularies(names: Sequence[str], kinds: Sequence[ColumnKind], node_vocabularies: Iterable[Vocabulary]) -> Vocabulary:
+def merge_vocabularies(
+    names: Sequence[str], kinds: Sequence[ColumnKind], node_vocabularies: Iterable[Vocabulary]
+) -> Vocabulary:
     """Join the words that the nodes have told. ConfigError for too many, and for a column of words without any."""
     vocabulary = tuple(tuple(sorted(set().union(*column))) for column in zip(*node_vocabularies, strict=True))
-    if empty := [name for name, kind, column_words in zip(names, kinds, vocabulary, strict=True) if kind == "word" and not column_words]:
+    if empty := [
+        name
+        for name, kind, column_words in zip(names, kinds, vocabulary, strict=True)
+        if kind == "word" and not column_words
+    ]:
         raise ConfigError(
             f"column {empty[0][:80]} holds words, but none of them stands in {MIN_ROWS_PER_WORD} training rows of one node, so there is nothing to learn "
             f"from it; leave it out with data.ignore, or name its kind in data.kinds; see `fogctl docs columns`"
@@ -59,7 +67,9 @@ def _expand_scale(columns: Sequence[InputColumn], scale: tuple[float, ...], neut
     if len(scale) not in (1, len(columns)):
         raise ConfigError(f"data.scale does not fit the {len(columns)} columns; set data.scale: shared")
     return tuple(
-        neutral if each.kind in UNSCALED_KINDS else scale[index % len(scale)] for index, each in enumerate(columns) for _ in range(each.width)
+        neutral if each.kind in UNSCALED_KINDS else scale[index % len(scale)]
+        for index, each in enumerate(columns)
+        for _ in range(each.width)
     )
 
 
@@ -70,4 +80,6 @@ def encoding_changes_shape(inputs: Inputs | None) -> bool:
 
 def with_encoded_input_shape(model: dict[str, Any], inputs: Inputs | None) -> dict[str, Any]:
     """A job's `model` section, whose `input_shape` counts raw columns, with the shape that they have once they are encoded."""
-    return model | {"input_shape": list(inputs.shape)} if inputs is not None and encoding_changes_shape(inputs) else model
+    return (
+        model | {"input_shape": list(inputs.shape)} if inputs is not None and encoding_changes_shape(inputs) else model
+    )

@@ -41,7 +41,11 @@ Array = np.ndarray[Any, Any]
 def check_no_missing(table: Table, position: int, name: str) -> None:
     """Raise `Unclear` with the line of the first value that a column lacks."""
     if (missing := table.columns[position].missing).any():
-        remedies = "drop (nothing can stand in for a time)" if table.columns[position].kind == "time" else "drop, mean or a number"
+        remedies = (
+            "drop (nothing can stand in for a time)"
+            if table.columns[position].kind == "time"
+            else "drop, mean or a number"
+        )
         raise Unclear(
             f"{table.locate_row(int(missing.argmax()))}, column {name}: the value is missing; correct or remove the row, set data.missing to {remedies}, "
             "or leave the column out with data.ignore",
@@ -62,7 +66,13 @@ def drop_incomplete_rows(file: object, table: Table, positions: Collection[int])
         )
     note = f"{table.rows - len(kept_rows)} of {table.rows} rows lack a value and are dropped (data.missing); the first is {locate_row(int(incomplete.argmax()))}"
     columns = {position: replace(column, values=column.values[kept_rows]) for position, column in table.columns.items()}
-    return replace(table, rows=len(kept_rows), columns=columns, locate_row=lambda row: locate_row(int(kept_rows[row])), notes=(note, *table.notes))
+    return replace(
+        table,
+        rows=len(kept_rows),
+        columns=columns,
+        locate_row=lambda row: locate_row(int(kept_rows[row])),
+        notes=(note, *table.notes),
+    )
 
 
 def describe_raw_columns(
@@ -74,18 +84,23 @@ def describe_raw_columns(
     train_words = {column.name: column.words for column in train_columns}
     columns_by_name = {name: table.columns[position] for name, position in features.items()}
     return tuple(
-        InputColumn(name, column.kind, tuple(dict.fromkeys((*train_words.get(name, ()), *column.words)))) for name, column in columns_by_name.items()
+        InputColumn(name, column.kind, tuple(dict.fromkeys((*train_words.get(name, ()), *column.words))))
+        for name, column in columns_by_name.items()
     )
 
 
-def raw_matrix(table: Table, features: dict[str, int], raw_columns: Sequence[InputColumn], options: LoadOptions, dtype: str = "") -> Array:
+def raw_matrix(
+    table: Table, features: dict[str, int], raw_columns: Sequence[InputColumn], options: LoadOptions, dtype: str = ""
+) -> Array:
     """As `feature_matrix`, with the raw values of `Dataset.columns`. DataError with the line of a value that is missing and may not be."""
     dtypes = [_checked_dtype(table, position, name, options.missing == "keep") for name, position in features.items()]
     x = np.empty((table.rows, len(raw_columns)), dtype or max(dtypes))
     for target_index, (position, raw_column) in enumerate(zip(features.values(), raw_columns, strict=True)):
         column, code_by_word = table.columns.pop(position), {word: code for code, word in enumerate(raw_column.words)}
         x[:, target_index] = (
-            np.array([*map(code_by_word.__getitem__, column.words), np.nan])[column.values] if column.kind == "word" else column.values
+            np.array([*map(code_by_word.__getitem__, column.words), np.nan])[column.values]
+            if column.kind == "word"
+            else column.values
         )
     return x
 
@@ -93,7 +108,11 @@ def raw_matrix(table: Table, features: dict[str, int], raw_columns: Sequence[Inp
 def kinds_note(raw_columns: Sequence[InputColumn]) -> list[str]:
     """A sentence about the columns that are not numbers, if there are any."""
     descriptions = [f"{column.name} ({column.kind}s)" for column in raw_columns if column.kind != "number"]
-    return [f"features other than numbers: {', '.join(descriptions)}; data.kinds and data.ignore change that"] if descriptions else []
+    return (
+        [f"features other than numbers: {', '.join(descriptions)}; data.kinds and data.ignore change that"]
+        if descriptions
+        else []
+    )
 
 
 def _checked_dtype(table: Table, position: int, name: str, allow_missing: bool) -> str:
@@ -135,7 +154,10 @@ def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset |
         source, _ = _open_with_header(files.test, options)
         test_selection = _select_columns_redacted(source, options)
         if list(test_selection.features) != list(selection.features):
-            train_features, test_features = format_column_names(selection.features), format_column_names(test_selection.features)
+            train_features, test_features = (
+                format_column_names(selection.features),
+                format_column_names(test_selection.features),
+            )
             raise DataError(
                 f"{files.test[0]} has the features {test_features}, but {files.train[0].name} {train_features}; set data.features or data.ignore",
                 "the test file has other features than the training file; set data.features or data.ignore",
@@ -143,7 +165,15 @@ def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset |
         kinds = tuple((column.name, column.kind) for column in train.columns or map(InputColumn, selection.features))
         test, read_notes = _read_part(source, test_selection, replace(options, kinds=kinds), train)
         notes += read_notes
-    return assemble_dataset(name, path, train, test, features=tuple(selection.features), notes=tuple(notes), hold_out_test=options.hold_out_test)
+    return assemble_dataset(
+        name,
+        path,
+        train,
+        test,
+        features=tuple(selection.features),
+        notes=tuple(notes),
+        hold_out_test=options.hold_out_test,
+    )
 
 
 def _open_with_header(files: Sequence[Path], options: LoadOptions) -> tuple[TableFiles, tuple[str, ...]]:
@@ -166,16 +196,25 @@ def _read_part(
     table = read_selected_columns(source, selection, options)
     if options.missing == "drop":
         table = drop_incomplete_rows(
-            source.files[0], table, [position for position in (*selection.features.values(), selection.label) if position is not None]
+            source.files[0],
+            table,
+            [position for position in (*selection.features.values(), selection.label) if position is not None],
         )
     raw_columns = describe_raw_columns(table, selection.features, options, train.columns if train else ())
-    return to_labelled_rows(source, table, selection, options, train.x.dtype.name if train else "", raw_columns), table.notes
+    return to_labelled_rows(
+        source, table, selection, options, train.x.dtype.name if train else "", raw_columns
+    ), table.notes
 
 
 def open_table_part(files: Sequence[Path], options: LoadOptions) -> TableFiles:
     """Find the columns of the files of one part."""
     source = open_table(files, options.format, (*options.features, *filter(None, (options.label, options.id))))
-    if options.private and source.has_header and not source.names_certain and (options.use_all_columns or not options.features):
+    if (
+        options.private
+        and source.has_header
+        and not source.names_certain
+        and (options.use_all_columns or not options.features)
+    ):
         remedy = "put the names of the columns above the rows and call the label's column `label`, or list the names in data.features"
         raise DataError(
             f"{files[0]}: the header ({format_column_names(source.names)!r}) may be a row, which must not leave the node as names; {remedy}",
@@ -197,7 +236,9 @@ def _select_columns_redacted(source: TableFiles, options: LoadOptions) -> Column
 def read_selected_columns(source: TableFiles, selection: ColumnSelection, options: LoadOptions) -> Table:
     """Read the features as the kinds that their values have, ids as words, and the label as words or numbers. DataError without rows."""
     declared_kinds = dict(options.kinds)
-    kinds: dict[int, ColumnKind | None] = {position: declared_kinds.get(name) for name, position in selection.features.items()}
+    kinds: dict[int, ColumnKind | None] = {
+        position: declared_kinds.get(name) for name, position in selection.features.items()
+    }
     if selection.id is not None:
         kinds[selection.id] = "word"
     if selection.label is not None:
@@ -209,7 +250,12 @@ def read_selected_columns(source: TableFiles, selection: ColumnSelection, option
 
 
 def to_labelled_rows(
-    source: TableFiles, table: Table, selection: ColumnSelection, options: LoadOptions, dtype: str = "", raw_columns: tuple[InputColumn, ...] = ()
+    source: TableFiles,
+    table: Table,
+    selection: ColumnSelection,
+    options: LoadOptions,
+    dtype: str = "",
+    raw_columns: tuple[InputColumn, ...] = (),
 ) -> LabelledRows:
     """Make rows of what `read_selected_columns` gave. It takes the features out of `table`. dtype: as for `feature_matrix`. own: as `Dataset.columns`."""
     location = source.files[0] if len(source.files) == 1 else source.files[0].parent
@@ -217,8 +263,14 @@ def to_labelled_rows(
     no_ids_reason: str | None
     ids, no_ids_reason = None, f"{location} has no column id; set data.id if it has another name"
     if selection.id is not None:
-        ids, no_ids_reason = try_parse_ids(location, column_texts(table.columns[selection.id]), required=options.id is not None)
-    x = raw_matrix(table, selection.features, raw_columns, options, dtype) if raw_columns else feature_matrix(table, selection.features, dtype)
+        ids, no_ids_reason = try_parse_ids(
+            location, column_texts(table.columns[selection.id]), required=options.id is not None
+        )
+    x = (
+        raw_matrix(table, selection.features, raw_columns, options, dtype)
+        if raw_columns
+        else feature_matrix(table, selection.features, dtype)
+    )
     return LabelledRows(location, x, y, ids=ids, no_ids_reason=no_ids_reason, columns=raw_columns)
 
 
@@ -238,7 +290,9 @@ def feature_matrix(table: Table, features: dict[str, int], dtype: str = "") -> A
             )
         check_no_missing(table, position, name)
         check_numeric_column(table, position, name)
-    dtype = dtype or max(smallest_float_dtype(table.columns[position].values[:, None]) for position in features.values())
+    dtype = dtype or max(
+        smallest_float_dtype(table.columns[position].values[:, None]) for position in features.values()
+    )
     x = np.empty((table.rows, len(features)), dtype)
     for target_index, position in enumerate(features.values()):
         x[:, target_index] = table.columns.pop(position).values
@@ -246,15 +300,23 @@ def feature_matrix(table: Table, features: dict[str, int], dtype: str = "") -> A
 
 
 def check_numeric_column(
-    table: Table, position: int, name: str, remedy: str = "correct or remove the row, or leave the column out with data.ignore"
+    table: Table,
+    position: int,
+    name: str,
+    remedy: str = "correct or remove the row, or leave the column out with data.ignore",
 ) -> None:
     """DataError with the line of the first number of a column that is missing, or that a model cannot hold."""
     values = table.columns[position].values
     if not fits_float32(values):
         row = int((abs(values) <= FLOAT32_MAX).argmin())
-        reason = "the value is missing" if values[row] != values[row] else f"{values[row]:g} is {float32_problem(values[row])}"
+        reason = (
+            "the value is missing"
+            if values[row] != values[row]
+            else f"{values[row]:g} is {float32_problem(values[row])}"
+        )
         raise DataError(
-            f"{table.locate_row(row)}, column {name}: {reason}; {remedy}", f"in column {name}, a number is missing, infinite or too large; {remedy}"
+            f"{table.locate_row(row)}, column {name}: {reason}; {remedy}",
+            f"in column {name}, a number is missing, infinite or too large; {remedy}",
         )
 
 
@@ -262,10 +324,18 @@ def labels_from_column(table: Table, position: int, name: str) -> Labels | Array
     """The classes in a column of words, or the numbers to be learned in another. DataError with the line of a label that is missing."""
     column = table.columns[position]
     label_names = tuple(map(normalise_label, column.words))
-    missing = np.array([*(not each for each in label_names), True])[column.values] if column.kind == "word" else column.missing
+    missing = (
+        np.array([*(not each for each in label_names), True])[column.values]
+        if column.kind == "word"
+        else column.missing
+    )
     if missing.any():
         more = f" ({missing.sum()} rows have no label)" if missing.sum() > 1 else ""
-        hint = f"; if {column.missing_markers[0]!r} is a class, add it to data.format.not_missing" if column.missing_markers else ""
+        hint = (
+            f"; if {column.missing_markers[0]!r} is a class, add it to data.format.not_missing"
+            if column.missing_markers
+            else ""
+        )
         raise DataError(
             f"{table.locate_row(int(missing.argmax()))}: the label is empty or marked as missing; complete or remove the row{more}{hint}",
             "a label is empty or marked as missing; complete or remove the row",
@@ -289,8 +359,14 @@ def read_table_by_position(file: Path) -> tuple[LabelledRows, tuple[str, ...], t
     """
     source = open_table([file], _V1_TABLE_FORMAT)
     named_column_positions(file, source.names)
-    label = next((position for name in LABEL_COLUMNS for position, column in enumerate(source.names) if column.lower() == name), None)
-    selection = ColumnSelection(label, {column: position for column, position in all_column_positions(source.names).items() if position != label})
+    label = next(
+        (position for name in LABEL_COLUMNS for position, column in enumerate(source.names) if column.lower() == name),
+        None,
+    )
+    selection = ColumnSelection(
+        label,
+        {column: position for column, position in all_column_positions(source.names).items() if position != label},
+    )
     if not selection.features:
         raise DataError(f"{file} has no feature columns beside the label")
     table = read_selected_columns(source, selection, LoadOptions())

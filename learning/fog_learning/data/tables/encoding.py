@@ -20,7 +20,9 @@ BLOCK_ROWS: Final = 16_384
 
 def encode_columns(inputs: Sequence[InputColumn], columns: Sequence[Column]) -> Array:
     """Encode one column for each of `inputs`, of its kind, as float64 (rows, sum of the widths). A missing number without a `fill` stays NaN."""
-    return np.concatenate([_encode_column(input_column, column) for input_column, column in zip(inputs, columns, strict=True)], axis=1)
+    return np.concatenate(
+        [_encode_column(input_column, column) for input_column, column in zip(inputs, columns, strict=True)], axis=1
+    )
 
 
 def _encode_column(input_column: InputColumn, column: Column) -> Array:
@@ -28,13 +30,21 @@ def _encode_column(input_column: InputColumn, column: Column) -> Array:
         code_by_word = {word: index for index, word in enumerate(input_column.words)}
         codes = np.array([*(code_by_word.get(word, -1) for word in column.words), -1])[column.values]
         return (codes[:, None] == np.arange(input_column.width)).astype(np.float64)
-    values = column.values[:, None] if input_column.fill is None else np.where(column.missing, input_column.fill, column.values)[:, None]
+    values = (
+        column.values[:, None]
+        if input_column.fill is None
+        else np.where(column.missing, input_column.fill, column.values)[:, None]
+    )
     if input_column.kind != "time":
         return values
-    return np.concatenate([wave(values % period * (tau / period)) for period in TIME_PERIODS_S for wave in (np.sin, np.cos)], axis=1)
+    return np.concatenate(
+        [wave(values % period * (tau / period)) for period in TIME_PERIODS_S for wave in (np.sin, np.cos)], axis=1
+    )
 
 
-def encode_raw_rows(inputs: Sequence[InputColumn], raw_columns: Sequence[InputColumn], x: Array, dtype: Any = "float64") -> Array:
+def encode_raw_rows(
+    inputs: Sequence[InputColumn], raw_columns: Sequence[InputColumn], x: Array, dtype: Any = "float64"
+) -> Array:
     """As `encode_columns`, of the raw rows x of a data set whose `Dataset.columns` are `raw_columns`; with () all its columns are numbers."""
 
     def column(rows: Array, index: int) -> Column:

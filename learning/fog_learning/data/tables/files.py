@@ -16,7 +16,8 @@ from fog_learning.data.tables.reader import TABLE_SUFFIXES
 from fog_learning.data.train_test import group_by_train_test, list_visible
 
 _DOCUMENTATION_NAME_PATTERN: Final = re.compile(
-    r"(read_?me|licen[cs]e|copying|notice|notes|changelog|citation|requirements|(md5|sha\d+)sums?)(\b|_).*", re.IGNORECASE
+    r"(read_?me|licen[cs]e|copying|notice|notes|changelog|citation|requirements|(md5|sha\d+)sums?)(\b|_).*",
+    re.IGNORECASE,
 )
 """Names of text files that describe a data set."""
 
@@ -60,7 +61,10 @@ def find_table_files(path: Path, options: LoadOptions = LoadOptions()) -> TrainT
         )
     if not (train or others):
         train, test = test, []
-    train_files, test_files = (tuple(file for entry in part for file in tables_by_folder.get(entry, [entry])) for part in (train or others, test))
+    train_files, test_files = (
+        tuple(file for entry in part for file in tables_by_folder.get(entry, [entry]))
+        for part in (train or others, test)
+    )
     if not train_files:
         return None
     notes = [
@@ -69,7 +73,9 @@ def find_table_files(path: Path, options: LoadOptions = LoadOptions()) -> TrainT
         if part[1:]
     ]
     if skipped_names := [file.name for file in files if file not in entries]:
-        notes.append(f"{path}: only the {table_suffix(entries[0])} files are read, not {format_column_names(skipped_names, 3)}")
+        notes.append(
+            f"{path}: only the {table_suffix(entries[0])} files are read, not {format_column_names(skipped_names, 3)}"
+        )
     return TrainTestFiles(train_files, test_files, tuple(notes))
 
 
@@ -80,16 +86,28 @@ def table_suffix(file: Path) -> str:
 
 def _list_tables(folder: Path) -> list[Path]:
     """Without the lock files of Excel, and texts such as README.txt."""
-    files = [file for file in list_visible(folder) if table_suffix(file) and not file.name.startswith("~$") and file.is_file()]
+    files = [
+        file
+        for file in list_visible(folder)
+        if table_suffix(file) and not file.name.startswith("~$") and file.is_file()
+    ]
     return sorted(
-        (file for file in files if table_suffix(file) != ".txt" or not _DOCUMENTATION_NAME_PATTERN.fullmatch(file.name)),
+        (
+            file
+            for file in files
+            if table_suffix(file) != ".txt" or not _DOCUMENTATION_NAME_PATTERN.fullmatch(file.name)
+        ),
         key=lambda file: natural_sort_key(file.name),
     )
 
 
 def _keep_preferred_format(files: list[Path]) -> list[Path]:
     """A packed file is of the format of its content, as when old logs are compressed; it is left out if it is also there unpacked."""
-    formats = {file: table_suffix(file).removesuffix(".gz") for file in files if not (file.suffix.lower() == ".gz" and file.with_suffix("") in files)}
+    formats = {
+        file: table_suffix(file).removesuffix(".gz")
+        for file in files
+        if not (file.suffix.lower() == ".gz" and file.with_suffix("") in files)
+    }
     preferred_format = min(formats.values(), key=lambda each: (each != ".csv", each == ".txt", each), default="")
     return [file for file, format in formats.items() if format == preferred_format]
 
@@ -105,12 +123,19 @@ def _describes_images(file: Path, options: LoadOptions) -> bool:
     with file.open("rb") as content:
         head = content.read(1 << 16).replace(b"\0", b"").decode("latin-1").lower()
     has_metadata_name = re.search(r"meta|label|annotation|class|index|manifest", file.stem.lower())
-    return bool(has_metadata_name) or any(suffix in head for suffix in IMAGE_SUFFIXES) or not {*re.findall(r"\w+", head)} & {*LABEL_COLUMNS}
+    return (
+        bool(has_metadata_name)
+        or any(suffix in head for suffix in IMAGE_SUFFIXES)
+        or not {*re.findall(r"\w+", head)} & {*LABEL_COLUMNS}
+    )
 
 
 def _has_image_classes(folders: list[Path]) -> bool:
     """Whether two or more folders, here or one level down, hold images."""
     image_folders = (
-        entry for folder in folders for entry in (folder, *list_visible(folder)) if entry.is_dir() and os.access(entry, os.R_OK) and images_in(entry)
+        entry
+        for folder in folders
+        for entry in (folder, *list_visible(folder))
+        if entry.is_dir() and os.access(entry, os.R_OK) and images_in(entry)
     )
     return next(image_folders, None) is not None and next(image_folders, None) is not None

@@ -17,7 +17,8 @@ def likely_label_mistakes(dataset: Dataset) -> tuple[str, ...]:
         return ()
     names, location = dataset.class_names, dataset.origin
     train_classes, test_classes = (
-        {names[index] if names else str(index) for index in np.unique(y).tolist()} for y in (dataset.train_y, dataset.test_y)
+        {names[index] if names else str(index) for index in np.unique(y).tolist()}
+        for y in (dataset.train_y, dataset.test_y)
     )
     spellings: dict[str, list[str]] = {}
     for name in sorted(train_classes | test_classes):
@@ -36,5 +37,9 @@ def likely_label_mistakes(dataset: Dataset) -> tuple[str, ...]:
 
 def _simplify_spelling(name: str) -> str:
     """A label without what a slip or an export changes. Signs and decimal points stay, as in -1 and 1.5."""
-    messages = "".join(character for character in unicodedata.normalize("NFKD", name.casefold()) if not unicodedata.combining(character))
+    messages = "".join(
+        character
+        for character in unicodedata.normalize("NFKD", name.casefold())
+        if not unicodedata.combining(character)
+    )
     return re.sub(r"""[\s_*'"]|(?<=\w)-(?=\w)|[.,;:!](?!\d)""", "", messages)

@@ -61,9 +61,16 @@ def read_prediction_table(file: Path, options: LoadOptions, inputs: Sequence[Inp
     Raises:
         DataError: A column of the model is missing, or a value is not of its kind.
     """
-    not_missing = (*options.format.not_missing, *(each for column in inputs for each in column.words if is_missing_word(each)))
-    source, selection, by_name = _open_and_select(file, replace(options, format=changed(options.format, not_missing=not_missing)))
-    kinds: dict[int, ColumnKind | None] = {position: each.kind for position, each in zip(selection.features.values(), inputs, strict=False)}
+    not_missing = (
+        *options.format.not_missing,
+        *(each for column in inputs for each in column.words if is_missing_word(each)),
+    )
+    source, selection, by_name = _open_and_select(
+        file, replace(options, format=changed(options.format, not_missing=not_missing))
+    )
+    kinds: dict[int, ColumnKind | None] = {
+        position: each.kind for position, each in zip(selection.features.values(), inputs, strict=False)
+    }
     kinds = kinds or dict.fromkeys(selection.features.values())
     if selection.id is not None:
         kinds[selection.id] = "word"
@@ -72,8 +79,13 @@ def read_prediction_table(file: Path, options: LoadOptions, inputs: Sequence[Inp
     table = source.read(kinds)
     if not table.rows:
         raise DataError(f"{file} has no rows")
-    notes, raw_columns = [*table.notes, *selection.notes], tuple(table.columns[position] for position in selection.features.values())
-    for (name, position), input_column in zip(selection.features.items(), inputs or map(InputColumn, selection.features), strict=True):
+    notes, raw_columns = (
+        [*table.notes, *selection.notes],
+        tuple(table.columns[position] for position in selection.features.values()),
+    )
+    for (name, position), input_column in zip(
+        selection.features.items(), inputs or map(InputColumn, selection.features), strict=True
+    ):
         if (kind := table.columns[position].kind) in ("word", "time") and not inputs:
             raise DataError(f"{table.locate_row(0)}, column {name}: it holds {kind}s, but the model takes numbers")
         if by_name or options.features:  # a model of arrays may take NaN
@@ -81,9 +93,17 @@ def read_prediction_table(file: Path, options: LoadOptions, inputs: Sequence[Inp
     x = encode_columns(inputs, raw_columns) if inputs else np.stack([column.values for column in raw_columns], axis=1)
     names = () if selection.id is None else column_texts(table.columns[selection.id])
     loaded = PredictionInputs(
-        x, names, notes=tuple(notes), assumed_column_order=() if by_name else options.features, raw_columns=raw_columns if inputs else ()
+        x,
+        names,
+        notes=tuple(notes),
+        assumed_column_order=() if by_name else options.features,
+        raw_columns=raw_columns if inputs else (),
     )
-    return loaded if selection.label is None else _with_labels(loaded, table, selection.label, source.names[selection.label], options.regression)
+    return (
+        loaded
+        if selection.label is None
+        else _with_labels(loaded, table, selection.label, source.names[selection.label], options.regression)
+    )
 
 
 def _open_and_select(file: Path, options: LoadOptions) -> tuple[TableFiles, ColumnSelection, bool]:
@@ -117,7 +137,9 @@ def _select_by_position(file: Path, positions: range, features: tuple[str, ...])
             f"{file} has {len(positions)} columns without names, but the model takes {len(features)} ({format_column_names(features)}); put the names of the "
             "columns into the first line"
         )
-    return ColumnSelection(None, dict(zip(features or (str(position + 1) for position in positions), positions, strict=True)))
+    return ColumnSelection(
+        None, dict(zip(features or (str(position + 1) for position in positions), positions, strict=True))
+    )
 
 
 def _select_by_name(file: Path, header: tuple[str, ...], options: LoadOptions) -> ColumnSelection:
@@ -125,32 +147,51 @@ def _select_by_name(file: Path, header: tuple[str, ...], options: LoadOptions) -
     positions = all_column_positions(header)
     if not options.features:
         if not options.by_position:
-            raise DataError(f"{file}: the model was not trained on named columns; remove the header, or put the rows into an npz file (array x)")
-        label_position = next((position for name in LABEL_COLUMNS for position, column in enumerate(header) if column.lower() == name), None)
+            raise DataError(
+                f"{file}: the model was not trained on named columns; remove the header, or put the rows into an npz file (array x)"
+            )
+        label_position = next(
+            (position for name in LABEL_COLUMNS for position, column in enumerate(header) if column.lower() == name),
+            None,
+        )
         if label_position is not None and len(header) == 1:
             raise DataError(f"{file} has no feature columns beside the label")
         feature_positions = {column: position for column, position in positions.items() if position != label_position}
         return ColumnSelection(
             label_position,
             feature_positions,
-            (f"{file}: the model does not name its columns, so they are taken in the order of the file: {format_column_names(feature_positions)}",),
+            (
+                f"{file}: the model does not name its columns, so they are taken in the order of the file: {format_column_names(feature_positions)}",
+            ),
         )
     others = [column for column in positions if column not in options.features]
-    column_by_feature = {name: name if name in positions else _match_ignoring_case(name, others) for name in options.features}
+    column_by_feature = {
+        name: name if name in positions else _match_ignoring_case(name, others) for name in options.features
+    }
     if missing := [name for name, column in column_by_feature.items() if not column]:
-        raise DataError(f"{file} has no column {format_column_names(missing)}, on which the model was trained (found: {format_column_names(header)})")
+        raise DataError(
+            f"{file} has no column {format_column_names(missing)}, on which the model was trained (found: {format_column_names(header)})"
+        )
     others = [column for column in others if column not in column_by_feature.values()]
     label_candidates = [column for column in others if column.lower() in LABEL_COLUMNS]
     label = (
         options.label
         if options.label in others
-        else _match_ignoring_case(options.label or "", others) or (label_candidates[0] if len(label_candidates) == 1 else "")
+        else _match_ignoring_case(options.label or "", others)
+        or (label_candidates[0] if len(label_candidates) == 1 else "")
     )
     id_name = find_id_column(file, positions, label or "", replace(options, features=tuple(column_by_feature.values())))
     case_mismatches = [f"{column} as {name}" for name, column in column_by_feature.items() if column != name]
-    notes = (f"{file}: the columns are taken whatever their letter case: {format_column_names(case_mismatches, 3)}",) if case_mismatches else ()
+    notes = (
+        (f"{file}: the columns are taken whatever their letter case: {format_column_names(case_mismatches, 3)}",)
+        if case_mismatches
+        else ()
+    )
     return ColumnSelection(
-        positions.get(label or ""), {name: positions[column] for name, column in column_by_feature.items()}, notes, positions.get(id_name or "")
+        positions.get(label or ""),
+        {name: positions[column] for name, column in column_by_feature.items()},
+        notes,
+        positions.get(id_name or ""),
     )
 
 
@@ -167,18 +208,26 @@ def _check_input_column(table: Table, position: int, input_column: InputColumn) 
     if input_column.kind == "word":
         vocabulary = {*input_column.words}
         if vocabulary and (unknown := [code for code, each in enumerate(column.words) if each not in vocabulary]):
-            rows, words = np.isin(column.values, unknown), format_column_names((repr(column.words[code]) for code in unknown), 5)
+            rows, words = (
+                np.isin(column.values, unknown),
+                format_column_names((repr(column.words[code]) for code in unknown), 5),
+            )
             notes.append(
                 f"{_locate_first_row(table, rows, input_column)}: the model does not know {words}, and answers without this column; it knows {format_column_names(input_column.words)}"
             )
     else:
         values = column.values if input_column.fill is None else np.where(missing, input_column.fill, column.values)
         check_numeric_column(
-            replace(table, columns={position: replace(column, values=values)}), position, input_column.name, "correct or remove the row"
+            replace(table, columns={position: replace(column, values=values)}),
+            position,
+            input_column.name,
+            "correct or remove the row",
         )
     if missing.any():
         fallback_text = "answers without it" if input_column.kind == "word" else "fills it in as in training"
-        notes.append(f"{_locate_first_row(table, missing, input_column)}: the value is missing, and the model {fallback_text}")
+        notes.append(
+            f"{_locate_first_row(table, missing, input_column)}: the value is missing, and the model {fallback_text}"
+        )
     return notes
 
 
@@ -187,7 +236,9 @@ def _locate_first_row(table: Table, rows: Array, input_column: InputColumn) -> s
     return f"{table.locate_row(int(rows.argmax()))}{f' and {rows.sum() - 1} more' if rows.sum() > 1 else ''}, column {input_column.name}"
 
 
-def _with_labels(loaded: PredictionInputs, table: Table, position: int, name: str, regression: bool) -> PredictionInputs:
+def _with_labels(
+    loaded: PredictionInputs, table: Table, position: int, name: str, regression: bool
+) -> PredictionInputs:
     """A row without a label is answered, and not rated."""
     column = table.columns[position]
     if column.missing.all():
@@ -195,5 +246,11 @@ def _with_labels(loaded: PredictionInputs, table: Table, position: int, name: st
     if not regression:
         return replace(loaded, labels=column_texts(replace(column, words=tuple(map(normalise_label, column.words)))))
     if column.kind == "word":
-        return replace(loaded, notes=(*loaded.notes, f"column {name} holds words, but the model names no classes, so the answers are not rated"))
+        return replace(
+            loaded,
+            notes=(
+                *loaded.notes,
+                f"column {name} holds words, but the model names no classes, so the answers are not rated",
+            ),
+        )
     return replace(loaded, targets=column.values)

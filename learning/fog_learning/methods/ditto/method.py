@@ -51,12 +51,19 @@ TRAIN_OP: Final = replace(
     flops=lambda workload, params: 3.0 * workload.batch * _total_steps(params),
     steps=_total_steps,
 )
-EVALUATE_OP: Final = replace(OPS["evaluate_local"], name="evaluate_own", function="fog_learning.methods.ditto.ops:evaluate_own")
+EVALUATE_OP: Final = replace(
+    OPS["evaluate_local"], name="evaluate_own", function="fog_learning.methods.ditto.ops:evaluate_own"
+)
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     return star.build(
-        job, plan, peer, TrainerOps(TRAIN_OP.name, EVALUATE_OP.name, {"pull": plan.pull, "own_steps": plan.personalised_steps}, keeps=True)
+        job,
+        plan,
+        peer,
+        TrainerOps(
+            TRAIN_OP.name, EVALUATE_OP.name, {"pull": plan.pull, "own_steps": plan.personalised_steps}, keeps=True
+        ),
     )
 
 
@@ -72,7 +79,9 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
 
 
 def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
-    return star_demands(job, plan, spec, slots, test_examples, passes=1 + plan.personalised_steps / plan.nominal_steps, keeps=True)
+    return star_demands(
+        job, plan, spec, slots, test_examples, passes=1 + plan.personalised_steps / plan.nominal_steps, keeps=True
+    )
 
 
 SYNCHRONOUS = replace(
@@ -88,7 +97,9 @@ SYNCHRONOUS = replace(
     demands=requirements,
     own=lambda plan: "held",
     summed=TRAIN_OP.name,
-    refuses={"learner": "adds a pull towards the shared model to each gradient of a second model, and a Learner does not show its gradients"},
+    refuses={
+        "learner": "adds a pull towards the shared model to each gradient of a second model, and a Learner does not show its gradients"
+    },
 ).with_inferred_support()
 METHOD = with_asynchronous_variant(SYNCHRONOUS, TRAIN_OP, EVALUATE_OP)
 

@@ -8,7 +8,14 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import as_arrays
 from fog_learning.training.backends.tensors import TensorBackend
-from fog_learning.training.local_loop import check_finite, evaluate_rows, learning_rates, make_gradient_fn, run_optimizer_steps, seeded_batches
+from fog_learning.training.local_loop import (
+    check_finite,
+    evaluate_rows,
+    learning_rates,
+    make_gradient_fn,
+    run_optimizer_steps,
+    seeded_batches,
+)
 from fog_learning.training.ops import train
 
 PERSONALISED_STREAM: Final = "own"
@@ -41,4 +48,6 @@ def train_both(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 
 def evaluate_own(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """As `evaluate_local`, of `personalised_weights`; of `weights` on a node that has not trained yet."""
-    return {}, evaluate_rows(backend, backend.rows.held_out(backend.slot_of(task, params)), inputs["weights"], inputs.get("own"))
+    return {}, evaluate_rows(
+        backend, backend.rows.held_out(backend.slot_of(task, params)), inputs["weights"], inputs.get("own")
+    )

@@ -16,7 +16,19 @@ from typing import Final
 from msgspec import Struct, field
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Command, Event, Finish, Machine, Metrics, OpCompleted, OpFailed, Peer, RunOp, Started, Waiting
+from fog_common.runtime.machine import (
+    Command,
+    Event,
+    Finish,
+    Machine,
+    Metrics,
+    OpCompleted,
+    OpFailed,
+    Peer,
+    RunOp,
+    Started,
+    Waiting,
+)
 from fog_common.wire.serving.deployment import Precision
 from fog_learning.core.evaluation_sums import EXAMPLES
 from fog_learning.core.method import Method, Role, no_rounds
@@ -50,11 +62,23 @@ class Converter(Machine, kw_only=True):
             case OpCompleted(tag=("convert",)):
                 self.metric_degradation = dict(event.numbers)
                 self.examples = self.metric_degradation.pop(EXAMPLES, 0.0)
-                reason = self._missing_exit_table_reason(self.metric_degradation.pop(EXIT_ROWS, None)) or self._refusal_reason()
-                return self._finish_once(Finish(why=reason)) if reason else [RunOp("hand_in_files", event.refs, ("hand_in",), dict(event.numbers))]
+                reason = (
+                    self._missing_exit_table_reason(self.metric_degradation.pop(EXIT_ROWS, None))
+                    or self._refusal_reason()
+                )
+                return (
+                    self._finish_once(Finish(why=reason))
+                    if reason
+                    else [RunOp("hand_in_files", event.refs, ("hand_in",), dict(event.numbers))]
+                )
             case OpCompleted():
                 row_metrics = {"held_out_rows": self.examples} if self.examples else {}
-                return self._finish_once(Finish(event.refs, {f"lost_{name}": value for name, value in self.metric_degradation.items()} | row_metrics))
+                return self._finish_once(
+                    Finish(
+                        event.refs,
+                        {f"lost_{name}": value for name, value in self.metric_degradation.items()} | row_metrics,
+                    )
+                )
             case OpFailed():
                 return self._finish_once(Finish(why=f"{self.node}: {event.why.removeprefix('convert_model: ')}"))
         return []
@@ -79,7 +103,9 @@ class Converter(Machine, kw_only=True):
     def _refusal_reason(self) -> str | None:
         if not limited_metric(self.metric_degradation) and self.precision == "int8":
             reason = "has held-out targets that do not vary" if self.metric_degradation else _WITHHOLDS_REASON
-            return f"int8 needs a measurement of the accuracy that it loses, but {self.node} {reason}; choose another node"
+            return (
+                f"int8 needs a measurement of the accuracy that it loses, but {self.node} {reason}; choose another node"
+            )
         return degradation_problem(self.precision, self.metric_degradation, int(self.examples), self.node)
 
 
@@ -87,13 +113,25 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     registry_model = registered_model(job)
     assert registry_model is not None
     has_side_heads = registry_model.card is not None and bool(registry_model.card.model.get("exits"))
-    return Converter(precision=registry_model.precision, node=peer.node, needs_exit_table=has_side_heads and registry_model.precision == "float32")
+    return Converter(
+        precision=registry_model.precision,
+        node=peer.node,
+        needs_exit_table=has_side_heads and registry_model.precision == "float32",
+    )
 
 
 def check(job: JobFile, plan: Struct) -> None:
-    refuse_ineffective_keys(job.data, "data", ("views",), "one node has the rows of all views, which method.views names")
-    refuse_ineffective_keys(job.data, "data", ("scale", "partition"), "the model has its scale, and one node has all rows")
-    if (registry_model := registered_model(job)) is not None and registry_model.precision == "int8" and card_learner(registry_model.card) is not None:
+    refuse_ineffective_keys(
+        job.data, "data", ("views",), "one node has the rows of all views, which method.views names"
+    )
+    refuse_ineffective_keys(
+        job.data, "data", ("scale", "partition"), "the model has its scale, and one node has all rows"
+    )
+    if (
+        (registry_model := registered_model(job)) is not None
+        and registry_model.precision == "int8"
+        and card_learner(registry_model.card) is not None
+    ):
         raise ConfigError(f"model.precision: {NO_INT8_MESSAGE}")
     if (
         registry_model is not None
@@ -102,7 +140,9 @@ def check(job: JobFile, plan: Struct) -> None:
         and registry_model.card.privacy
         and registry_model.card.privacy.data == job.data.name
     ):
-        raise ConfigError(f"data.name: the model protects the rows of {job.data.name}, but the ranges of int8 would get no noise; name public rows")
+        raise ConfigError(
+            f"data.name: the model protects the rows of {job.data.name}, but the ranges of int8 would get no noise; name public rows"
+        )
     if job.stated_slots != 1:
         raise ConfigError("nodes: one node exports a model; set `nodes: {count: 1}`")
 
@@ -123,7 +163,12 @@ METHOD = Method(
             files=True,
             tells="rating",
         ),
-        Op(name="hand_in_files", function="fog_learning.serving.export.ops:hand_in_files", family="convert", engine="exports"),
+        Op(
+            name="hand_in_files",
+            function="fog_learning.serving.export.ops:hand_in_files",
+            family="convert",
+            engine="exports",
+        ),
     ),
     root="converter",
     build=build,

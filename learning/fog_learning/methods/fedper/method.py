@@ -31,14 +31,18 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
 def check(job: JobFile, plan: Plan) -> None:
     if is_custom_model(job.model) and not plan.head:
-        raise ConfigError("method.head: the order of the blocks of a custom module is not known here; name its last one, e.g. head: [classifier]")
+        raise ConfigError(
+            "method.head: the order of the blocks of a custom module is not known here; name its last one, e.g. head: [classifier]"
+        )
     personalised.check(job, plan)
 
 
 def preflight(model: ModelFacts, plan: Plan) -> list[str]:
     if shared_blocks(plan.layers, model.weighted_blocks):
         return model.unknown_block_errors("head", plan.head)
-    return [f"method.head is the whole model {model.name} ({', '.join(model.weighted_blocks)}), so nodes would share nothing; choose a deeper model"]
+    return [
+        f"method.head is the whole model {model.name} ({', '.join(model.weighted_blocks)}), so nodes would share nothing; choose a deeper model"
+    ]
 
 
 SYNCHRONOUS = replace(
@@ -52,6 +56,8 @@ SYNCHRONOUS = replace(
     shared=star.shared_layers,
     own=star.personalised_model_kind,
     summed="train",
-    refuses={"learner": "divides a model by its blocks, whereas a Learner does that itself under fedavg, by keeping its head in round.state"},
+    refuses={
+        "learner": "divides a model by its blocks, whereas a Learner does that itself under fedavg, by keeping its head in round.state"
+    },
 ).with_inferred_support()
 METHOD = with_asynchronous_variant(SYNCHRONOUS)

@@ -29,7 +29,12 @@ from fog_common.runtime.machine import (
 )
 from fog_common.wire.control.slots import Slots
 from fog_learning.compression.messages import UpdateId
-from fog_learning.methods.fog.aggregator_channel import PLAIN_AGGREGATOR_CHANNEL, AggregatorChannel, CompressedAggregatorChannel, HeadResidual
+from fog_learning.methods.fog.aggregator_channel import (
+    PLAIN_AGGREGATOR_CHANNEL,
+    AggregatorChannel,
+    CompressedAggregatorChannel,
+    HeadResidual,
+)
 from fog_learning.methods.fog.plan import BlockSchedule, Plan
 from fog_learning.protocols.rounds.local_steps import TRAINING_S
 from fog_learning.protocols.rounds.timers import MultiTimerMachine
@@ -37,7 +42,14 @@ from fog_learning.protocols.tree.compressed import CompressedMemberChannel
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.messages import CONSENSUS_BOUND, Call, ClusterResult, HeadBoundMessage, MissingBlocksRequest, NoUpdate
+from fog_learning.protocols.tree.messages import (
+    CONSENSUS_BOUND,
+    Call,
+    ClusterResult,
+    HeadBoundMessage,
+    MissingBlocksRequest,
+    NoUpdate,
+)
 from fog_learning.protocols.tree.round_call import Cohort
 
 
@@ -78,7 +90,9 @@ class Aggregator(MultiTimerMachine, kw_only=True):
     @property
     def channel(self) -> AggregatorChannel:
         return (
-            CompressedAggregatorChannel(self.compressed, self.residual, self.head) if self.compressed and self.residual else PLAIN_AGGREGATOR_CHANNEL
+            CompressedAggregatorChannel(self.compressed, self.residual, self.head)
+            if self.compressed and self.residual
+            else PLAIN_AGGREGATOR_CHANNEL
         )
 
     def handle_event(self, event: Event, now: float) -> list[Command]:
@@ -105,8 +119,12 @@ class Aggregator(MultiTimerMachine, kw_only=True):
                 self.head.set_roster(roster, self._member_tasks(roster))
             case Restored(_, roster):
                 self.member.update_parent(peer for peer in roster if peer.task == self.task_id)
-                return self._after_head_step(self.head.resume_after_restore(roster, self._member_tasks(roster), now), now)
-            case TreeChanged(tree_number, tasks) if self.member.on_tree_changed(tree_number, (peer for peer in tasks if peer.task == self.task_id)):
+                return self._after_head_step(
+                    self.head.resume_after_restore(roster, self._member_tasks(roster), now), now
+                )
+            case TreeChanged(tree_number, tasks) if self.member.on_tree_changed(
+                tree_number, (peer for peer in tasks if peer.task == self.task_id)
+            ):
                 self.current_call, self.member.weights, self.waiting_since = None, None, now
                 self.head.on_tree_changed(tasks, [peer for peer in tasks if peer.parent == self.task_id], now)
             case Nearby(seconds):
@@ -114,7 +132,9 @@ class Aggregator(MultiTimerMachine, kw_only=True):
                 self.head.enable_mobility()
             case Joined(peer) if peer.parent == self.task_id:
                 return self._after_head_step(self.head.on_joined(peer, now), now)
-            case Joined() if self.head.secure_sum and self.head.secure_sum.is_set_final:  # a trainer that has moved away may still hold shares
+            case Joined() if (
+                self.head.secure_sum and self.head.secure_sum.is_set_final
+            ):  # a trainer that has moved away may still hold shares
                 return self.head.handle_channel_event(event, now)
             case Left(peer, False) if peer.parent == self.task_id:  # in order: Joined comes with its new instance
                 return self._after_head_step(self.head.on_left(peer, now), now)
@@ -125,24 +145,40 @@ class Aggregator(MultiTimerMachine, kw_only=True):
             case Delivered(sender, message):
                 return self.member.receive_message(sender, message, now)
             case OpCompleted(("encoded", open_count)) if open_count == self.head.open_count and self.current_call:
-                return self._checkpoint_and_answer(self.current_call, *self.channel.on_encoded(self.current_call, event, now), now)
+                return self._checkpoint_and_answer(
+                    self.current_call, *self.channel.on_encoded(self.current_call, event, now), now
+                )
             case OpFailed(("encoded", open_count), reason) if open_count == self.head.open_count:
                 self.head.failure_reason = f"compressing its aggregate failed: {reason}"
                 return self._after_head_step([], now)
             case OpCompleted():
-                return self._after_head_step([*self.head.on_op_completed(event), *self.member.on_op_completed(event, now)], now)
+                return self._after_head_step(
+                    [*self.head.on_op_completed(event), *self.member.on_op_completed(event, now)], now
+                )
             case OpFailed():
-                return self._after_head_step([*self.head.on_op_failed(event, now), *self.member.on_op_failed(event)], now)
+                return self._after_head_step(
+                    [*self.head.on_op_failed(event, now), *self.member.on_op_failed(event)], now
+                )
             case TimerFired():
                 return self._after_head_step([*self.member.on_timer(now), *self.head.on_timer(now)], now)
         return []
 
     def state_for_replica(self) -> Self | None:
         """Leave the models out after an encoded update, unless the head needs the round's weights for a masked sum."""
-        if not self.member.update_ids or self.head.channel.is_collecting or (replica_state := self.channel.state_for_replica()) is None:
+        if (
+            not self.member.update_ids
+            or self.head.channel.is_collecting
+            or (replica_state := self.channel.state_for_replica()) is None
+        ):
             return None
         parent_link, residual = replica_state
-        return replace(self, head=self.head.state_for_replica(), member=replace(self.member, call=None), compressed=parent_link, residual=residual)
+        return replace(
+            self,
+            head=self.head.state_for_replica(),
+            member=replace(self.member, call=None),
+            compressed=parent_link,
+            residual=residual,
+        )
 
     def wake_times(self) -> tuple[float | None, ...]:
         return (self.member.stall_deadline_at, self.head.wake_time())
@@ -151,7 +187,9 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         return self.head.status_note()
 
     def waiting(self, now: float) -> Waiting | None:
-        idle_status = Waiting("the initial full model" if self.awaits_full_model else "the next round", since=self.waiting_since)
+        idle_status = Waiting(
+            "the initial full model" if self.awaits_full_model else "the next round", since=self.waiting_since
+        )
         return self.head.waiting() or self.member.waiting(now) or idle_status
 
     def progress(self) -> int:
@@ -179,8 +217,16 @@ class Aggregator(MultiTimerMachine, kw_only=True):
                 self.awaits_full_model = not self._store_full_model(call)
                 if self.awaits_full_model:
                     self.newest_round = min(self.newest_round, call.round_number - 1)  # the answer is the same call
-                    return [Send(call.head, MissingBlocksRequest(call.round_number, call.lineage), keep=call.root_round)]
-                self.current_call, self.newest_round, self.subrounds_done, self.examples_by_slot, self.reported_empty = (
+                    return [
+                        Send(call.head, MissingBlocksRequest(call.round_number, call.lineage), keep=call.root_round)
+                    ]
+                (
+                    self.current_call,
+                    self.newest_round,
+                    self.subrounds_done,
+                    self.examples_by_slot,
+                    self.reported_empty,
+                ) = (
                     call,
                     call.round_number,
                     0,
@@ -196,8 +242,13 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         if not self.block_schedule.deep:
             return True
         last_full_round = self.block_schedule.last_full_round_before(call.root_round)
-        if call.is_full_model:  # in a whole round no member lacks blocks, and the weights may be those of the parent's block
-            self.full_model, self.full_model_round = call.weights, -1 if self.block_schedule.is_full_round(call.root_round) else last_full_round
+        if (
+            call.is_full_model
+        ):  # in a whole round no member lacks blocks, and the weights may be those of the parent's block
+            self.full_model, self.full_model_round = (
+                call.weights,
+                -1 if self.block_schedule.is_full_round(call.root_round) else last_full_round,
+            )
         elif call.base is not None:
             self.full_model, self.full_model_round = call.base, last_full_round
         return call.is_full_model or self.full_model_round == last_full_round
@@ -208,7 +259,9 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         round_number = (call.round_number - 1) * self.period + self.subrounds_done + 1
         is_full_model = self.block_schedule.is_full_round(root_round) if self.subrounds_done else call.is_full_model
         fraction = 1.0 if call.evaluate == "only" else self.plan.clusters
-        cohort = Cohort.from_slots(fraction, call.chosen_slots, self.head.intake.subtrees).with_gains(call.gains, self.head.children)
+        cohort = Cohort.from_slots(fraction, call.chosen_slots, self.head.intake.subtrees).with_gains(
+            call.gains, self.head.children
+        )
         evaluate = UNSET if self.subrounds_done else call.evaluate
         self.head.call_state.steps = call.steps
         return self.head.open_round(
@@ -230,35 +283,60 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         if call is None:
             return commands
         if self.head.failure_reason:
-            reason, self.current_call, self.newest_round, self.waiting_since = self.head.failure_reason, None, call.round_number - 1, now
+            reason, self.current_call, self.newest_round, self.waiting_since = (
+                self.head.failure_reason,
+                None,
+                call.round_number - 1,
+                now,
+            )
             return [*commands, Send(call.head, NoUpdate(call.round_number, call.lineage, reason), latest=True)]
         if self.head.is_stalled() != self.reported_empty:
             self.reported_empty = not self.reported_empty
             if self.reported_empty:
-                return [*commands, Send(call.head, NoUpdate(call.round_number, call.lineage, "its cluster is empty", is_empty=True), latest=True)]
+                return [
+                    *commands,
+                    Send(
+                        call.head,
+                        NoUpdate(call.round_number, call.lineage, "its cluster is empty", is_empty=True),
+                        latest=True,
+                    ),
+                ]
         if result is None:
             return commands
         self.head.result = None
         if not self.subrounds_done:
             self.evaluation, self.summed_metrics = self.head.evaluation_sums(), UNSET
         if call.evaluate == "only":  # no checkpoint: a new instance is called again
-            self.current_call, self.waiting_since, self.member.observations, self.member.evaluation = None, now, UNSET, self.evaluation
+            self.current_call, self.waiting_since, self.member.observations, self.member.evaluation = (
+                None,
+                now,
+                UNSET,
+                self.evaluation,
+            )
             self.member.store_input(call, call.weights, result.examples, result.slots, {})
             return [*commands, *self.member.send_input(call)]
         self.subrounds_done += 1
         self.examples_by_slot = dict(sorted({**self.examples_by_slot, **result.examples_by_slot}.items()))
-        metrics = result.metrics | {name: value + result.metrics.get(name, 0.0) for name, value in (self.summed_metrics or {}).items()}
+        metrics = result.metrics | {
+            name: value + result.metrics.get(name, 0.0) for name, value in (self.summed_metrics or {}).items()
+        }
         result, self.summed_metrics = replace(result, metrics=metrics), UNSET
         if self.subrounds_done < self.period:
-            self.summed_metrics = {name: metrics[name] for name in (CONSENSUS_BOUND, TRAINING_S) if name in metrics} or UNSET
+            self.summed_metrics = {
+                name: metrics[name] for name in (CONSENSUS_BOUND, TRAINING_S) if name in metrics
+            } or UNSET
             return [*commands, *self._after_head_step(self._open_subround(result.weights, now), now)]
         if self.plan.has_subrounds:  # the weight counts all in-block rounds, not the last alone
-            result = replace(result, examples=sum(self.examples_by_slot.values()), slots=Slots.of(*self.examples_by_slot))
+            result = replace(
+                result, examples=sum(self.examples_by_slot.values()), slots=Slots.of(*self.examples_by_slot)
+            )
         if encode_op := self.channel.encode(call, result, ("encoded", self.head.open_count)):
             return [*commands, encode_op]
         return [*commands, *self._checkpoint_and_answer(call, result, UNSET, now)]
 
-    def _checkpoint_and_answer(self, call: Call, result: ClusterResult, update_ids: dict[str, UpdateId] | UnsetType, now: float) -> list[Command]:
+    def _checkpoint_and_answer(
+        self, call: Call, result: ClusterResult, update_ids: dict[str, UpdateId] | UnsetType, now: float
+    ) -> list[Command]:
         self.current_call, self.waiting_since = None, now
         self.checkpoint_label = max(self.checkpoint_label + 1, call.round_number)
         examples_per_slot = tuple(self.examples_by_slot.values()) if self.plan.has_subrounds else ()

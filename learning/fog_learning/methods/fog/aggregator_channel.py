@@ -114,18 +114,30 @@ class CompressedAggregatorChannel(AggregatorChannel):
         if (base := _reference_model_of(call)) is None:
             return None
         self.residual.aggregate, start, client = aggregate, self.residual.start, self.parent_link.client
-        refs, seed = {"weights": aggregate.weights, **base.op_inputs}, codec_seed(client.seed, client.slot, call.round_number)
-        params: OpParams = {"scheme": str(client.up_scheme), "seed": seed, "feedback": int(client.residual.feedback), "base": base.digest}
+        refs, seed = (
+            {"weights": aggregate.weights, **base.op_inputs},
+            codec_seed(client.seed, client.slot, call.round_number),
+        )
+        params: OpParams = {
+            "scheme": str(client.up_scheme),
+            "seed": seed,
+            "feedback": int(client.residual.feedback),
+            "base": base.digest,
+        }
         if start is None:
             return RunOp("code_update", refs, tag, params)
-        return RunOp("code_update", {**refs, "rest": start.values}, tag, {**params, "scale": start.examples / aggregate.examples})
+        return RunOp(
+            "code_update", {**refs, "rest": start.values}, tag, {**params, "scale": start.examples / aggregate.examples}
+        )
 
     def on_encoded(self, call: Call, event: OpCompleted, now: float) -> tuple[ClusterResult, dict[str, UpdateId]]:
         residual, start = self.residual, self.residual.start
         assert residual.aggregate is not None
         aggregate, residual.aggregate = replace(residual.aggregate, weights=event.refs["coded"]), None
         update_id = UpdateId(
-            int(event.numbers["mark"]), call.round_number if start is None else start.update_id.residual_start_round, event.numbers["left"]
+            int(event.numbers["mark"]),
+            call.round_number if start is None else start.update_id.residual_start_round,
+            event.numbers["left"],
         )
         if "rest" in event.refs:
             residual.history.append(KeptResidual(call.round_number, update_id, event.refs["rest"], aggregate.examples))
@@ -139,7 +151,9 @@ class CompressedAggregatorChannel(AggregatorChannel):
         """Without models and residuals. The parent sends the model again, and the root names the loss."""
         client, has_learner = self.parent_link.client, self.residual.has_learner
         client = replace(
-            client, follower=ModelFollower(client.follower.keeps_last_change, client.follower.relays_changes), first_model_done=has_learner
+            client,
+            follower=ModelFollower(client.follower.keeps_last_change, client.follower.relays_changes),
+            first_model_done=has_learner,
         )
         return CompressedMemberChannel(client), HeadResidual(has_learner)
 

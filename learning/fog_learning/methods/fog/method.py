@@ -101,7 +101,9 @@ def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     if peer.role == EVALUATOR:
         return Evaluator()
     block_schedule = BlockSchedule(tuple(plan.deep), plan.deep_every, job.train.rounds)
-    return {"trainer": _build_trainer, "aggregator": _build_aggregator, "server": _build_root}[peer.role](job, plan, block_schedule, peer)
+    return {"trainer": _build_trainer, "aggregator": _build_aggregator, "server": _build_root}[peer.role](
+        job, plan, block_schedule, peer
+    )
 
 
 def _build_trainer(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer: Peer) -> Machine:
@@ -114,7 +116,9 @@ def _build_trainer(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer
         member=member,
         row_queue=None
         if plan.movement_settings is None
-        else plan.movement_settings.build_row_queue(peer.slot, plan.nominal_steps, job.train.rounds * plan.period_of_layer(1)),
+        else plan.movement_settings.build_row_queue(
+            peer.slot, plan.nominal_steps, job.train.rounds * plan.period_of_layer(1)
+        ),
         sharer=sharing.build_sharer(job, peer.slot),
         compressed=CompressedMemberChannel(client) if client else UNSET,
         learner_state=LearnerState.from_job(job),
@@ -124,11 +128,19 @@ def _build_trainer(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer
 def _build_aggregator(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer: Peer) -> Machine:
     head, period = _build_head(job, plan, peer), plan.period_of_layer(max(1, peer.layer))
     aggregator = Aggregator(
-        plan=plan, block_schedule=block_schedule, task_id=peer.task, head=head, member=_build_member(job, plan, peer), period=period
+        plan=plan,
+        block_schedule=block_schedule,
+        task_id=peer.task,
+        head=head,
+        member=_build_member(job, plan, peer),
+        period=period,
     )
     if client := CompressedClientChannel.from_job(job, zlib.crc32(peer.task.encode())):  # the number seeds its codec
         client.follower.relays_changes, client.first_model_done = bool(head.intake.compressed), job.learner is not UNSET
-        aggregator.compressed, aggregator.residual = CompressedMemberChannel(client), HeadResidual(job.learner is not UNSET)
+        aggregator.compressed, aggregator.residual = (
+            CompressedMemberChannel(client),
+            HeadResidual(job.learner is not UNSET),
+        )
     return aggregator
 
 
@@ -157,7 +169,11 @@ def _build_root(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer: P
 
 def _build_member(job: JobFile, plan: Plan, peer: Peer) -> ClusterMember:
     return ClusterMember(
-        job.seed, plan.consensus, head=peer.parent, parent_task=peer.parent, consensus=ConsensusState(clip=job.averaging.clip or 0.0)
+        job.seed,
+        plan.consensus,
+        head=peer.parent,
+        parent_task=peer.parent,
+        consensus=ConsensusState(clip=job.averaging.clip or 0.0),
     )
 
 
@@ -170,7 +186,11 @@ def _build_head(job: JobFile, plan: Plan, peer: Peer) -> ClusterHead:
         consensus=ConsensusLeader(peer.task, job.seed, plan.uplink, plan.consensus),
         awaited_heads=AwaitedHeads(plan.absent_s),
         closing_policy=RoundClosingPolicy(job.stragglers),
-        intake=UpdateIntake(job.averaging, StrikeCounter(job.averaging.strikes), SubtreeIndex(peer.task, has_subclusters=peer.layer != 1)),
+        intake=UpdateIntake(
+            job.averaging,
+            StrikeCounter(job.averaging.strikes),
+            SubtreeIndex(peer.task, has_subclusters=peer.layer != 1),
+        ),
         job_metrics=JobMetrics.from_job(job) if job.evaluation.where == "federated" else UNSET,
     )
     if plan.movement_settings is not None:
@@ -178,8 +198,16 @@ def _build_head(job: JobFile, plan: Plan, peer: Peer) -> ClusterHead:
     if job.participation is not None and job.participation.rule.needs_measurements:
         head.intake.observations = {}
     if job.compression is not None and (peer.role == "server" or max(1, peer.layer) > plan.uncompressed_layers):
-        allowed_schemes = chooser.level_schemes if (chooser := SchemeChooser.from_job(job)) else [job.compression.up_scheme or Scheme()]
-        head.intake.compressed, head.mode_chooser.mode, head.call_state.downlink = CompressedHeadChannel(allowed_schemes), "vertical", "direct"
+        allowed_schemes = (
+            chooser.level_schemes
+            if (chooser := SchemeChooser.from_job(job))
+            else [job.compression.up_scheme or Scheme()]
+        )
+        head.intake.compressed, head.mode_chooser.mode, head.call_state.downlink = (
+            CompressedHeadChannel(allowed_schemes),
+            "vertical",
+            "direct",
+        )
     if secure_sum := SecureServerChannel.from_job(job):
         head.secure_sum, head.checkpoint_label = secure_sum, 0
     return head
@@ -201,7 +229,10 @@ def check(job: JobFile, plan: Plan) -> None:
     check_server_step(job, plan)
     if job.strategy is not UNSET:
         refuse_ineffective_keys(
-            plan, "method", ("deep",), "a strategy makes the whole next model of the whole mean, but most rounds would have no mean of these blocks"
+            plan,
+            "method",
+            ("deep",),
+            "a strategy makes the whole next model of the whole mean, but most rounds would have no mean of these blocks",
         )
     if plan.movement_settings is not None:
         check_movement(job, plan.movement_settings)
@@ -211,30 +242,52 @@ def check(job: JobFile, plan: Plan) -> None:
             "data.arrive: this needs method.movement, which decides where the examples are processed; set it to none, theorem3 or optimal"
         )
     if plan.clusters < 1.0 and job.given_topology.layers == []:
-        raise ConfigError("method.clusters: a star (topology.layers: []) has no clusters to choose from; remove one of the two")
+        raise ConfigError(
+            "method.clusters: a star (topology.layers: []) has no clusters to choose from; remove one of the two"
+        )
     if job.participation is not None:
-        refuse_ineffective_keys(plan, "method", ("clusters",), "participation chooses the nodes of a round, and with them its clusters")
-        refuse_ineffective_keys(plan, "method", ("movement",), "moving examples needs all nodes in every round, but participation chooses only some")
+        refuse_ineffective_keys(
+            plan, "method", ("clusters",), "participation chooses the nodes of a round, and with them its clusters"
+        )
+        refuse_ineffective_keys(
+            plan,
+            "method",
+            ("movement",),
+            "moving examples needs all nodes in every round, but participation chooses only some",
+        )
         if job.participation.rule.reweights_updates and (plan.has_subrounds or plan.deep):
             key = "period" if plan.has_subrounds else "deep"
             raise ConfigError(
                 f"method.{key}: by: {job.participation.by} scales one update from the root's weights; remove the key, or choose another rule"
             )
     if plan.has_subrounds:
-        refuse_ineffective_keys(job.train, "train", ("schedule",), "with method.period a node counts the rounds of its cluster, not those of the job")
+        refuse_ineffective_keys(
+            job.train,
+            "train",
+            ("schedule",),
+            "with method.period a node counts the rounds of its cluster, not those of the job",
+        )
     layers = job.given_topology.layers
     if isinstance(plan.period, list) and layers is not None and len(plan.period) > len(layers):
         raise ConfigError(
             f"method.period names {len(plan.period)} layers of inner nodes, topology.layers {len(layers)}; remove the last of method.period"
         )
     if plan.deep_every > 1 and not plan.deep:
-        raise ConfigError("method.deep_every: name the blocks that are averaged less often in method.deep, or remove the key")
-    if plan.deep and MODELS.get(str(job.model.get("name"))) is not None:  # a user's own module is checked on a node, by the preflight
+        raise ConfigError(
+            "method.deep_every: name the blocks that are averaged less often in method.deep, or remove the key"
+        )
+    if (
+        plan.deep and MODELS.get(str(job.model.get("name"))) is not None
+    ):  # a user's own module is checked on a node, by the preflight
         _check_deep(job, plan)
     uses_d2d = _effective_mode(job, plan) != "vertical" and (job.compression is None or plan.compressed != "all")
-    check_decentralised_rule(job, "clusters that average among themselves (method.mode: d2d or auto)" if uses_d2d else None)
+    check_decentralised_rule(
+        job, "clusters that average among themselves (method.mode: d2d or auto)" if uses_d2d else None
+    )
     if plan.deep and job.averaging.rule == "clipped":
-        raise ConfigError("aggregation: clipped measures updates of all blocks, which method.deep leaves out at times; choose another rule")
+        raise ConfigError(
+            "aggregation: clipped measures updates of all blocks, which method.deep leaves out at times; choose another rule"
+        )
     if job.stragglers.late == "accept":
         raise ConfigError(
             "stragglers.late: a cluster's mean holds updates of one round only; set late: drop, or let slow clusters count later with `rounds: {mode: async}`"
@@ -245,11 +298,27 @@ def _check_secure(job: JobFile, plan: Plan) -> None:
     """Raise ConfigError for keys of fog that do not go with secure aggregation."""
     lowest_cluster_size = job.given_topology.layers[0].size if job.given_topology.layers else None
     for is_set, key, reason in (
-        (plan.mode == "d2d", "method.mode", "with d2d the neighbours see each other's updates; set vertical, or auto for d2d between cluster heads"),
-        (plan.has_subrounds, "method.period", "a lost head would repeat its rounds, and two sums of one round reveal an update; remove the key"),
+        (
+            plan.mode == "d2d",
+            "method.mode",
+            "with d2d the neighbours see each other's updates; set vertical, or auto for d2d between cluster heads",
+        ),
+        (
+            plan.has_subrounds,
+            "method.period",
+            "a lost head would repeat its rounds, and two sums of one round reveal an update; remove the key",
+        ),
         (plan.deep, "method.deep", "the nodes must begin each round from the same whole model; remove the key"),
-        (job.participation, "participation", "sampling nodes leaves too few in each cluster; sample whole clusters with method.clusters"),
-        (job.compression and not plan.uncompressed_layers, "compression", "masked updates cannot be compressed; set method.compressed: upper"),
+        (
+            job.participation,
+            "participation",
+            "sampling nodes leaves too few in each cluster; sample whole clusters with method.clusters",
+        ),
+        (
+            job.compression and not plan.uncompressed_layers,
+            "compression",
+            "masked updates cannot be compressed; set method.compressed: upper",
+        ),
         (
             lowest_cluster_size and lowest_cluster_size < MIN_GROUP_SIZE,
             "topology.layers",
@@ -273,13 +342,20 @@ def _check_compression(job: JobFile, plan: Plan) -> None:
     check_compression(job)
     refuse_ineffective_keys(plan, "method", ("deep",), "compression encodes the change of the whole model")
     refuse_ineffective_keys(
-        plan, "method", ("movement",), "moved examples count in one update only, but compression carries a late update over to the next"
+        plan,
+        "method",
+        ("movement",),
+        "moved examples count in one update only, but compression carries a late update over to the next",
     )
     if plan.mode == "d2d" and plan.compressed == "all":
-        raise ConfigError("method.compressed: all leaves no cluster for mode: d2d, whose exchanges are not compressed; set compressed: upper or root")
+        raise ConfigError(
+            "method.compressed: all leaves no cluster for mode: d2d, whose exchanges are not compressed; set compressed: upper or root"
+        )
     periods = [plan.period] * 2 if isinstance(plan.period, int) else plan.period
     if layers := [layer for layer, period in enumerate(periods, 1) if period > 1 and layer > plan.uncompressed_layers]:
-        remedy = f"compressed: upper with period: [{periods[0]}]" if layers == [1] or isinstance(plan.period, int) else ""
+        remedy = (
+            f"compressed: upper with period: [{periods[0]}]" if layers == [1] or isinstance(plan.period, int) else ""
+        )
         raise ConfigError(
             "method.period: compressed links carry changes of the root's model, but rounds within a cluster begin from other models; "
             f"set {remedy and f'{remedy}, or '}compressed: root"
@@ -290,19 +366,30 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
     yield from plan.idle_optimizer_keys()
     is_star = job.given_topology.layers == []
     if is_star:
-        is_key_set = {"period": plan.has_subrounds, "clusters": plan.clusters < 1.0, "compressed": plan.compressed != "all", "absent_s": True}
+        is_key_set = {
+            "period": plan.has_subrounds,
+            "clusters": plan.clusters < 1.0,
+            "compressed": plan.compressed != "all",
+            "absent_s": True,
+        }
         yield IneffectiveKeys(
-            "method", tuple(filter(is_key_set.get, is_key_set)), "the job's tree is a star, without cluster heads", "give it layers (topology.layers)"
+            "method",
+            tuple(filter(is_key_set.get, is_key_set)),
+            "the job's tree is a star, without cluster heads",
+            "give it layers (topology.layers)",
         )
     for entry in _ineffective_cluster_keys(
-        replace(plan, mode=_effective_mode(job, plan)), all_compressed=job.compression is not None and (is_star or plan.compressed == "all")
+        replace(plan, mode=_effective_mode(job, plan)),
+        all_compressed=job.compression is not None and (is_star or plan.compressed == "all"),
     ):
         if job.topology != "auto":
             yield entry
         elif entry.section != "method.costs":  # the choice of the tree reads them
             yield replace(entry, keys=tuple(key for key in entry.keys if key != "costs"))
     if plan.deep_every == 1:
-        yield IneffectiveKeys("method", ("deep",), "these blocks are averaged in every round, like all others", "set deep_every above 1")
+        yield IneffectiveKeys(
+            "method", ("deep",), "these blocks are averaged in every round, like all others", "set deep_every above 1"
+        )
     if plan.movement_settings is not None:
         yield from plan.movement_settings.ineffective_keys()
     yield from ineffective_keys_of_one_step(job, plan.nominal_steps)
@@ -312,22 +399,39 @@ def _ineffective_cluster_keys(plan: Plan, all_compressed: bool) -> Iterator[Inef
     """coded: all clusters are compressed. `stall_s` and `costs` also say how long a member waits for weights that a neighbour relays."""
     relays = plan.downlink == "relay" and not all_compressed
     if all_compressed:
-        non_default_keys = (*(("mode",) if plan.mode != "vertical" else ()), *(("downlink",) if plan.downlink != "direct" else ()))
+        non_default_keys = (
+            *(("mode",) if plan.mode != "vertical" else ()),
+            *(("downlink",) if plan.downlink != "direct" else ()),
+        )
         keys = (*non_default_keys, "consensus", "uplink", "objective", "costs")
         yield IneffectiveKeys(
-            "method", keys, "all clusters are compressed, so their heads exchange with each member directly", "leave a layer uncompressed"
+            "method",
+            keys,
+            "all clusters are compressed, so their heads exchange with each member directly",
+            "leave a layer uncompressed",
         )
         return
     if plan.mode != "auto":
-        yield IneffectiveKeys("method", ("objective",) if relays else ("objective", "costs"), f"only mode: auto reads it, this is {plan.mode}")
+        yield IneffectiveKeys(
+            "method",
+            ("objective",) if relays else ("objective", "costs"),
+            f"only mode: auto reads it, this is {plan.mode}",
+        )
         if relays:
-            yield IneffectiveKeys("method.costs", ("up_j_per_byte", "d2d_j_per_byte"), f"only mode: auto reads it, this is {plan.mode}")
+            yield IneffectiveKeys(
+                "method.costs", ("up_j_per_byte", "d2d_j_per_byte"), f"only mode: auto reads it, this is {plan.mode}"
+            )
     if plan.mode != "vertical":
         yield from plan.consensus.ineffective_keys()
         return
-    reason, remedy = "with mode: vertical the members of a cluster do not average among themselves", "set mode: d2d or auto"
+    reason, remedy = (
+        "with mode: vertical the members of a cluster do not average among themselves",
+        "set mode: d2d or auto",
+    )
     if relays and plan.consensus.stall_s != Consensus().stall_s:
-        yield IneffectiveKeys("method.consensus", tuple(key for key in Consensus.__struct_fields__ if key != "stall_s"), reason, remedy)
+        yield IneffectiveKeys(
+            "method.consensus", tuple(key for key in Consensus.__struct_fields__ if key != "stall_s"), reason, remedy
+        )
     else:
         yield IneffectiveKeys("method", ("consensus",), reason, remedy)
     yield IneffectiveKeys("method", ("uplink",), reason, remedy)
@@ -336,16 +440,22 @@ def _ineffective_cluster_keys(plan: Plan, all_compressed: bool) -> Iterator[Inef
 def _check_deep(job: JobFile, plan: Plan) -> None:
     spec = placeholder_spec(job.model)
     if unknown := [name for name in plan.deep if name not in spec.block_names]:
-        raise ConfigError(f"method.deep: model {spec.name} has no block {', '.join(unknown)}; its blocks are {', '.join(spec.block_names)}")
+        raise ConfigError(
+            f"method.deep: model {spec.name} has no block {', '.join(unknown)}; its blocks are {', '.join(spec.block_names)}"
+        )
     if not {name.split(".")[0] for name in spec.parameter_shapes()} - set(plan.deep):
-        raise ConfigError("method.deep names every block that has weights, so that nothing would be averaged in between; leave one out")
+        raise ConfigError(
+            "method.deep names every block that has weights, so that nothing would be averaged in between; leave one out"
+        )
 
 
 def preflight(model: ModelFacts, plan: Plan) -> list[str]:
     if problems := model.unknown_block_errors("deep", plan.deep):
         return problems
     if plan.deep and not set(model.weighted_blocks) - set(plan.deep):
-        return [f"method.deep names all blocks of model {model.name}, so that nothing would be averaged in between; leave one out"]
+        return [
+            f"method.deep names all blocks of model {model.name}, so that nothing would be averaged in between; leave one out"
+        ]
     return []
 
 
@@ -422,7 +532,20 @@ METHOD = Method(
     ),
     ops=(
         *ops_named(
-            "init", "train", "evaluate", "evaluate_local", "accumulate", "vet", "mean", "combine", "pair", "mix", "settle", "join", "sketch", "spread"
+            "init",
+            "train",
+            "evaluate",
+            "evaluate_local",
+            "accumulate",
+            "vet",
+            "mean",
+            "combine",
+            "pair",
+            "mix",
+            "settle",
+            "join",
+            "sketch",
+            "spread",
         ),
         *ops_named("server_opt", "aggregate", "value_updates"),
         *compression.OPS,
@@ -431,7 +554,17 @@ METHOD = Method(
     ),
     root="server",
     build=build,
-    sections=("data", "train", "participation", "rounds", "stragglers", "aggregation", "evaluation", "topology", "compression"),
+    sections=(
+        "data",
+        "train",
+        "participation",
+        "rounds",
+        "stragglers",
+        "aggregation",
+        "evaluation",
+        "topology",
+        "compression",
+    ),
     rows=("arrive", "shared"),
     headline=(EVALUATION_METRICS, LOSS),
     check=check,

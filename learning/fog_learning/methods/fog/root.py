@@ -121,7 +121,11 @@ class Root(MultiTimerMachine, kw_only=True):
             return self._handle_while_stopping(event)
         self.head.set_checkpoint_label(self.round_log.round - 1)
         if self.head.channel.can_handle(event):
-            return self._after_head_step(self.head.handle_channel_event(event, now), now) if self.phase == "running" else []
+            return (
+                self._after_head_step(self.head.handle_channel_event(event, now), now)
+                if self.phase == "running"
+                else []
+            )
         self._track_membership(event)
         match event:
             case Started(roster):
@@ -133,12 +137,21 @@ class Root(MultiTimerMachine, kw_only=True):
                     self._ops_after_restore(label),
                     self.head.resume_after_restore(roster, self._member_tasks(roster), now),
                 )
-                return [*restore_commands, *(self._open_round(now) if self.phase == "idle" else self._after_head_step(resume_commands, now))]
+                return [
+                    *restore_commands,
+                    *(self._open_round(now) if self.phase == "idle" else self._after_head_step(resume_commands, now)),
+                ]
             case TreeChanged(tree_number, tasks) if tree_number != self.tree_number:
                 self.tree_number = tree_number
                 self.head.on_tree_changed(tasks, [peer for peer in tasks if self._is_member(peer)], now)
                 self._advance_lineage()
-                return self._call_members(now) if self.phase == "running" else self._open_round(now) if self.phase == "idle" else []
+                return (
+                    self._call_members(now)
+                    if self.phase == "running"
+                    else self._open_round(now)
+                    if self.phase == "idle"
+                    else []
+                )
             case Nearby():
                 self.head.enable_mobility()
             case Joined(peer) if self._is_member(peer):
@@ -169,11 +182,15 @@ class Root(MultiTimerMachine, kw_only=True):
                 if (weights := self.channel.server.on_op_completed(event)) is not None and self.head.result is not None:
                     return self._close_round(replace(self.head.result, weights=weights), now)
             case OpFailed((op_kind, *_), reason) if op_kind in SERVER_OP_DESCRIPTIONS:
-                return self.round_log.fail(f"{SERVER_OP_DESCRIPTIONS[str(op_kind)]} failed in round {self.round_log.displayed_round}: {reason}")
+                return self.round_log.fail(
+                    f"{SERVER_OP_DESCRIPTIONS[str(op_kind)]} failed in round {self.round_log.displayed_round}: {reason}"
+                )
             case OpCompleted():
                 return self._after_head_step(self.head.on_op_completed(event), now)
             case OpFailed(("init" | "rated" as op_kind, *_), reason):
-                return self.round_log.fail(f"{'creating the initial weights' if op_kind == 'init' else 'the evaluation'} failed: {reason}")
+                return self.round_log.fail(
+                    f"{'creating the initial weights' if op_kind == 'init' else 'the evaluation'} failed: {reason}"
+                )
             case OpFailed():
                 return self._after_head_step(self.head.on_op_failed(event, now), now)
             case TimerFired():
@@ -185,7 +202,14 @@ class Root(MultiTimerMachine, kw_only=True):
 
     def status_note(self) -> str:
         return "; ".join(
-            filter(None, (self.head.status_note(), self.channel.status_note(), self.remote_evaluation.status_note if self.remote_evaluation else ""))
+            filter(
+                None,
+                (
+                    self.head.status_note(),
+                    self.channel.status_note(),
+                    self.remote_evaluation.status_note if self.remote_evaluation else "",
+                ),
+            )
         )
 
     def waiting(self, now: float) -> Waiting | None:
@@ -201,7 +225,9 @@ class Root(MultiTimerMachine, kw_only=True):
         return self.round_log.displayed_round
 
     def _is_member(self, peer: Peer) -> bool:
-        return (peer.parent == self.task_id and peer.role in ("aggregator", "trainer")) or (peer.parent == "" and peer.role == "trainer")
+        return (peer.parent == self.task_id and peer.role in ("aggregator", "trainer")) or (
+            peer.parent == "" and peer.role == "trainer"
+        )
 
     def _member_tasks(self, roster: tuple[Peer, ...]) -> tuple[str, ...]:
         return tuple(peer.task for peer in roster if self._is_member(peer))
@@ -253,14 +279,20 @@ class Root(MultiTimerMachine, kw_only=True):
         """Call the members to the open round."""
         assert self.weights is not None
         round_number = self.round_log.round
-        evaluate: EvaluationMode | UnsetType = "first" if self.evaluates_federated and self.round_log.is_evaluated(round_number - 1) else UNSET
+        evaluate: EvaluationMode | UnsetType = (
+            "first" if self.evaluates_federated and self.round_log.is_evaluated(round_number - 1) else UNSET
+        )
         if round_number > self.round_log.rounds:
             cohort, evaluate = Cohort(), "only"
         else:
-            cohort = Cohort.from_slots(self.plan.clusters, None if self.sampler is None else self.sampler.chosen, self.head.intake.subtrees)
+            cohort = Cohort.from_slots(
+                self.plan.clusters, None if self.sampler is None else self.sampler.chosen, self.head.intake.subtrees
+            )
             cohort = cohort if self.sampler is None else cohort.with_gains(self.sampler.gains, self.head.children)
         self.channel.open_round(cohort.chosen_slots)
-        is_full_model = self.block_schedule.last_full_round_before(round_number) == round_number - 1 or evaluate == "only"
+        is_full_model = (
+            self.block_schedule.last_full_round_before(round_number) == round_number - 1 or evaluate == "only"
+        )
         self.head.call_state.steps = self.hooks.steps
         calls = self.head.open_round(
             round_number,
@@ -279,11 +311,21 @@ class Root(MultiTimerMachine, kw_only=True):
     def _after_head_step(self, commands: list[Command], now: float) -> list[Command]:
         result = self.head.result
         is_training_round = self.round_log.round <= self.round_log.rounds
-        if is_training_round and self.sampler is not None and (self.head.failure_reason or self.head.is_stalled()) and self.sampler.choose_more():
+        if (
+            is_training_round
+            and self.sampler is not None
+            and (self.head.failure_reason or self.head.is_stalled())
+            and self.sampler.choose_more()
+        ):
             self._advance_lineage()
             return [*commands, *self._call_members(now)]
         if self.head.failure_reason:
-            return [*commands, *self.round_log.fail(f"no node can continue in round {self.round_log.displayed_round}: {self.head.failure_reason}")]
+            return [
+                *commands,
+                *self.round_log.fail(
+                    f"no node can continue in round {self.round_log.displayed_round}: {self.head.failure_reason}"
+                ),
+            ]
         if result is None or self.phase != "running":
             return commands
         if not is_training_round:
@@ -294,8 +336,12 @@ class Root(MultiTimerMachine, kw_only=True):
         """Return the op that values the members' updates, if this round has one."""
         assert self.weights is not None
         member_models, rows = result.member_models or (), self.head.intake.subtrees.rows_by_slot
-        updates = [(model, {slot: rows.get(slot, 1) for slot in member_input.slots}) for model, member_input in member_models]
-        if ops := self.hooks.before_merge(self.round_log.round, self.weights, updates, [member_input.examples for _, member_input in member_models]):
+        updates = [
+            (model, {slot: rows.get(slot, 1) for slot in member_input.slots}) for model, member_input in member_models
+        ]
+        if ops := self.hooks.before_merge(
+            self.round_log.round, self.weights, updates, [member_input.examples for _, member_input in member_models]
+        ):
             self.phase = "valuing"
         return ops
 
@@ -305,17 +351,28 @@ class Root(MultiTimerMachine, kw_only=True):
     def _strategy_op(self, strategy: ServerStrategy, result: ClusterResult) -> RunOp:
         """Return the op that makes the next weights of the tree's mean. A cluster's update has no slot."""
         assert self.weights is not None
-        self.phase, member_models = "stepping", (result.member_models or ()) if self.head.intake.aggregation.rule == "each" else ()
+        self.phase, member_models = (
+            "stepping",
+            (result.member_models or ()) if self.head.intake.aggregation.rule == "each" else (),
+        )
         models = [(model, float(member_input.examples)) for model, member_input in member_models]
-        run = strategy.step_op(self.weights, result.weights, ("stepped",), self.round_log.round, len(result.slots), result.examples, models)
-        slot_params = {f"slot{i}": member_input.slots.members[0] for i, (_, member_input) in enumerate(member_models) if len(member_input.slots) == 1}
+        run = strategy.step_op(
+            self.weights, result.weights, ("stepped",), self.round_log.round, len(result.slots), result.examples, models
+        )
+        slot_params = {
+            f"slot{i}": member_input.slots.members[0]
+            for i, (_, member_input) in enumerate(member_models)
+            if len(member_input.slots) == 1
+        }
         refs = run.refs if self.full_model is None or self._has_all_blocks else {**run.refs, "own": self.full_model}
         return replace(run, refs=refs, numbers={**run.numbers, **slot_params})
 
     def _publish_weights(self, result: ClusterResult, now: float) -> list[Command]:
         """Close the round, once its weights are ready to be sent."""
         is_sent = not self.round_log.is_last_round or self.evaluates_federated
-        if is_sent and (ops := self.channel.publish(result.weights, self.round_log.round, result.metrics.get("loss", 0.0))):
+        if is_sent and (
+            ops := self.channel.publish(result.weights, self.round_log.round, result.metrics.get("loss", 0.0))
+        ):
             self.phase = "coding"
             return ops
         return self._close_round(result, now)
@@ -331,17 +388,34 @@ class Root(MultiTimerMachine, kw_only=True):
             close_commands = [
                 *self._record_federated_evaluation(),
                 *self.round_log.close(
-                    record, rate=self.round_log.is_evaluated(round_number), weights=self.result_weights if self._has_all_blocks else None
+                    record,
+                    rate=self.round_log.is_evaluated(round_number),
+                    weights=self.result_weights if self._has_all_blocks else None,
                 ),
             ]
             return [*close_commands, SaveCheckpoint(round_number), *metric_commands, *self._open_round(now)]
-        evaluation_ops = [self._evaluation_op(round_number)] if self.round_log.is_evaluated_centrally(round_number) else []
-        close_commands = self.round_log.close(record, rate=bool(evaluation_ops), weights=self.weights if self._has_all_blocks else None)
+        evaluation_ops = (
+            [self._evaluation_op(round_number)] if self.round_log.is_evaluated_centrally(round_number) else []
+        )
+        close_commands = self.round_log.close(
+            record, rate=bool(evaluation_ops), weights=self.weights if self._has_all_blocks else None
+        )
         if self.round_log.is_last_round:
             self.phase = "rating"
-            return [*close_commands, SaveCheckpoint(round_number), *metric_commands, *(evaluation_ops or self.round_log.finish(self.weights))]
+            return [
+                *close_commands,
+                SaveCheckpoint(round_number),
+                *metric_commands,
+                *(evaluation_ops or self.round_log.finish(self.weights)),
+            ]
         if self._evaluates_before_checkpoint:
-            return [*close_commands, *evaluation_ops, SaveCheckpoint(round_number), *metric_commands, *self._open_round(now)]
+            return [
+                *close_commands,
+                *evaluation_ops,
+                SaveCheckpoint(round_number),
+                *metric_commands,
+                *self._open_round(now),
+            ]
         return [
             *close_commands,
             SaveCheckpoint(round_number),
@@ -376,12 +450,18 @@ class Root(MultiTimerMachine, kw_only=True):
     def _evaluation_op(self, round_number: int) -> RunOp:
         assert self.weights is not None
         deep_block_inputs = {} if self.full_model is None or self._has_all_blocks else {"own": self.full_model}
-        return RunOp("evaluate", {"weights": self.weights, **deep_block_inputs}, ("rated", round_number), {"round": round_number})
+        return RunOp(
+            "evaluate", {"weights": self.weights, **deep_block_inputs}, ("rated", round_number), {"round": round_number}
+        )
 
     def _record_federated_evaluation(self) -> list[Command]:
         """Record the trainers' evaluation of the round before the one that has just ended."""
         sums = self.head.evaluation_sums()
-        return [] if sums is UNSET else self.round_log.record_evaluation(self.round_log.round - 1, sums.round_metrics(self.round_log.metrics))
+        return (
+            []
+            if sums is UNSET
+            else self.round_log.record_evaluation(self.round_log.round - 1, sums.round_metrics(self.round_log.metrics))
+        )
 
     def _on_evaluated(self, round_number: int, metrics: Metrics) -> list[Command]:
         commands = self.round_log.record_evaluation(round_number, metrics)
@@ -402,7 +482,9 @@ class Root(MultiTimerMachine, kw_only=True):
             return [*skipped_evaluations, Finish({"weights": self.result_weights}, self.latest_metrics())]
         self.phase = "stopping"
         running_sum = Handle("whole")
-        add_op = RunOp("accumulate", {"sum": running_sum, "add": self.weights}, ("summed",), {"n": 1}, {"sum": running_sum})
+        add_op = RunOp(
+            "accumulate", {"sum": running_sum, "add": self.weights}, ("summed",), {"n": 1}, {"sum": running_sum}
+        )
         return [*skipped_evaluations, add_op, RunOp("mean", {"sum": running_sum, "base": self.full_model}, ("whole",))]
 
     def _handle_while_stopping(self, event: Event) -> list[Command]:
@@ -422,8 +504,13 @@ class Root(MultiTimerMachine, kw_only=True):
         """Without the models that the channel rebuilds. Only the job's last weights stay."""
         if (replica_state := self.channel.state_for_replica()) is None:
             return None
-        weights, strategy = self.weights if self.phase == "rating" else None, self.strategy and self.strategy.for_small_replica()
-        return replace(self, weights=weights, strategy=strategy, head=self.head.state_for_replica(), compressed=replica_state)
+        weights, strategy = (
+            self.weights if self.phase == "rating" else None,
+            self.strategy and self.strategy.for_small_replica(),
+        )
+        return replace(
+            self, weights=weights, strategy=strategy, head=self.head.state_for_replica(), compressed=replica_state
+        )
 
     def _rebuild_weights(self) -> list[Command]:
         """Return the op that makes the models which a replica lacks; [] for the root's own checkpoint."""
@@ -435,7 +522,11 @@ class Root(MultiTimerMachine, kw_only=True):
     def _ops_after_restore(self, label: int) -> list[Command]:
         """Return the ops that stood before the checkpoint."""
         commands = self._rebuild_weights()
-        is_due = self._evaluates_before_checkpoint and self.round_log.is_evaluated_centrally(label) and self.round_log.awaits_evaluation(label)
+        is_due = (
+            self._evaluates_before_checkpoint
+            and self.round_log.is_evaluated_centrally(label)
+            and self.round_log.awaits_evaluation(label)
+        )
         if is_due and self.weights is not None and self.phase != "rating":
             commands.append(self._evaluation_op(label))
         return commands

@@ -32,7 +32,9 @@ class SenderTable(Struct):
     def client_id(self, key: str) -> int:
         return self.client_ids.setdefault(key, len(self.client_ids))
 
-    def receipts_for_round(self, receipts: ReceiptTracker, subtrees: SubtreeIndex, chosen_slots: Slots | None) -> dict[str, Receipt]:
+    def receipts_for_round(
+        self, receipts: ReceiptTracker, subtrees: SubtreeIndex, chosen_slots: Slots | None
+    ) -> dict[str, Receipt]:
         """Return those of all senders that may take part in a round. chosen: its slots; None: all."""
         head_by_slot = (
             subtrees.parent_by_slot
@@ -42,7 +44,11 @@ class SenderTable(Struct):
         head_by_sender = {str(slot): head for slot, head in head_by_slot.items()} | {
             name: head for name, head in subtrees.parent_by_head.items() if name in self.is_uncompressed
         }
-        return {key: receipts.receipt_for(self.client_ids.get(key, -1)) for key, head in head_by_sender.items() if not self.is_uncompressed.get(head)}
+        return {
+            key: receipts.receipt_for(self.client_ids.get(key, -1))
+            for key, head in head_by_sender.items()
+            if not self.is_uncompressed.get(head)
+        }
 
 
 class RootChannel(Struct):
@@ -100,21 +106,28 @@ class CompressedRootChannel(RootChannel):
 
     def add_peers(self, peers: Iterable[Peer], members: Iterable[Peer]) -> None:
         self.senders.is_uncompressed |= {
-            peer.task: max(1, peer.layer) <= self.senders.uncompressed_layers for peer in peers if peer.role == "aggregator"
+            peer.task: max(1, peer.layer) <= self.senders.uncompressed_layers
+            for peer in peers
+            if peer.role == "aggregator"
         }
         if self.server.chooser is None:
             return
         subtrees = self.head.intake.subtrees
         for peer in filter(self.head.intake.strikes.add_peer, members):
-            examples = sum(rows for slot, rows in subtrees.rows_by_slot.items() if subtrees.member_of_slot(slot) == peer.task)
-            self.server.add_peer(replace(peer, slot=self.senders.client_id(sender_key(peer.slot, peer.task)), examples=examples))
+            examples = sum(
+                rows for slot, rows in subtrees.rows_by_slot.items() if subtrees.member_of_slot(slot) == peer.task
+            )
+            self.server.add_peer(
+                replace(peer, slot=self.senders.client_id(sender_key(peer.slot, peer.task)), examples=examples)
+            )
         if not self.server.running_encodings:  # a reference model that began now would miss this round's change
             self.server.assign_new_clients()
 
     def open_round(self, chosen_slots: Slots | None) -> None:
         self.server.assign_new_clients()
         self.member_links.open_round(
-            self.server.main_reference.current, self.senders.receipts_for_round(self.server.receipts, self.head.intake.subtrees, chosen_slots)
+            self.server.main_reference.current,
+            self.senders.receipts_for_round(self.server.receipts, self.head.intake.subtrees, chosen_slots),
         )
 
     def downlink(self, member: str) -> Downlink:
@@ -124,11 +137,15 @@ class CompressedRootChannel(RootChannel):
 
     def record_sent(self, member: str, model: ModelDelivery | None) -> None:
         """Answers are timed from the opening of the round, so only a call at that moment measures the link."""
-        self.server.record_call_size(self._client_ids([member]), model if self.now == self.head.closing_policy.opened_at else None)
+        self.server.record_call_size(
+            self._client_ids([member]), model if self.now == self.head.closing_policy.opened_at else None
+        )
 
     def record_arrival(self, member: str, update: MemberUpdate, now: float) -> None:
         for client_id in self._client_ids([member]):
-            self.server.record_arrival(client_id, now - self.head.closing_policy.opened_at, update.weights, update.metrics)
+            self.server.record_arrival(
+                client_id, now - self.head.closing_policy.opened_at, update.weights, update.metrics
+            )
 
     def publish(self, weights: Ref, round_number: int, loss: float) -> list[Command]:
         metric_commands = self.server.adapt_codecs(
@@ -137,10 +154,15 @@ class CompressedRootChannel(RootChannel):
         return [*self.server.publish(weights, round_number), *metric_commands]
 
     def close_round(self, round_number: int) -> None:
-        update_ids = {self.senders.client_id(key): update_id for key, update_id in self.member_links.update_ids_of(self.head.answers).items()}
+        update_ids = {
+            self.senders.client_id(key): update_id
+            for key, update_id in self.member_links.update_ids_of(self.head.answers).items()
+        }
         for client_id, update_id in update_ids.items():
             self.server.record_update_id(client_id, update_id)
-        self.server.close_round(round_number, [(client_id, round_number, update_id) for client_id, update_id in update_ids.items()])
+        self.server.close_round(
+            round_number, [(client_id, round_number, update_id) for client_id, update_id in update_ids.items()]
+        )
 
     def state_for_replica(self) -> CompressedServerChannel:
         return self.server.state_for_replica()

@@ -134,20 +134,36 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
                 return [ReportMetric("updates", 1, "bad")]
             case Delivered(sender, message):
                 return self.member.receive_message(sender, message, now)
-            case OpCompleted(("evaluated", _, training_count), _, metrics) if training_count == self.training_count and self.current_call:
+            case OpCompleted(("evaluated", _, training_count), _, metrics) if (
+                training_count == self.training_count and self.current_call
+            ):
                 return self._on_evaluated(self.current_call, metrics, now)
-            case OpCompleted(("encoded", _, training_count)) if training_count == self.training_count and self.current_call:
+            case OpCompleted(("encoded", _, training_count)) if (
+                training_count == self.training_count and self.current_call
+            ):
                 return self._on_encoded(self.current_call, self.channel.on_encoded(self.current_call, event, now), now)
-            case OpCompleted(("trained", _, training_count), refs, metrics, seconds) if training_count == self.training_count and self.current_call:
-                return self._on_trained(refs["weights"], refs.get("own"), with_training_time(metrics, seconds, self.current_call.steps), now)
+            case OpCompleted(("trained", _, training_count), refs, metrics, seconds) if (
+                training_count == self.training_count and self.current_call
+            ):
+                return self._on_trained(
+                    refs["weights"], refs.get("own"), with_training_time(metrics, seconds, self.current_call.steps), now
+                )
             case OpFailed(("evaluated" | "trained" | "encoded" as op_kind, _, training_count), reason) if (
                 training_count == self.training_count and self.current_call is not None
             ):
                 call = self.current_call
                 self.newest_round = call.round_number - 1  # another call of this round tries again
                 reason = f"{'evaluation' if op_kind == 'evaluated' else 'training'} failed: {reason}"
-                cancellations = [Cancel((op, call.round_number, training_count)) for op in ("trained", "encoded")] if op_kind == "evaluated" else []
-                return [*cancellations, Send(call.head, NoUpdate(call.round_number, call.lineage, reason), latest=True), *self._begin_next_call(now)]
+                cancellations = (
+                    [Cancel((op, call.round_number, training_count)) for op in ("trained", "encoded")]
+                    if op_kind == "evaluated"
+                    else []
+                )
+                return [
+                    *cancellations,
+                    Send(call.head, NoUpdate(call.round_number, call.lineage, reason), latest=True),
+                    *self._begin_next_call(now),
+                ]
             case OpCompleted():
                 return self.member.on_op_completed(event, now)
             case OpFailed():
@@ -162,7 +178,9 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
     def waiting(self, now: float) -> Waiting | None:
         if self.current_call is not None:
             return None
-        return self.member.waiting(now) or Waiting("the initial full model" if self.awaits_full_model else "the next round", since=self.waiting_since)
+        return self.member.waiting(now) or Waiting(
+            "the initial full model" if self.awaits_full_model else "the next round", since=self.waiting_since
+        )
 
     def progress(self) -> int:
         return self.newest_round
@@ -176,7 +194,12 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
     @property
     def _is_repeatable(self) -> bool:
         """Whether a call is all that it takes to make the update again. Neighbours that average need it without a call."""
-        stateful = self.row_queue or self.sharer or self.block_schedule.deep or (self.learner_state and self.learner_state.is_used)
+        stateful = (
+            self.row_queue
+            or self.sharer
+            or self.block_schedule.deep
+            or (self.learner_state and self.learner_state.is_used)
+        )
         return self.channel.is_stateless and not stateful and self.member.call is not None and not self.member.call.d2d
 
     def _on_call(self, call: Call) -> list[Command]:
@@ -204,20 +227,29 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
     def _begin_call(self, call: Call) -> list[Command]:
         deep_blocks = None if call.is_full_model else call.base or self._deep_blocks_for(call)
         self.awaits_full_model = not call.is_full_model and deep_blocks is None
-        if self.awaits_full_model:  # the answer is the same call; for an earlier head this task may have done a later one
+        if (
+            self.awaits_full_model
+        ):  # the answer is the same call; for an earlier head this task may have done a later one
             self.newest_round = min(self.newest_round, call.round_number - 1)
             return [Send(call.head, MissingBlocksRequest(call.round_number, call.lineage), keep=call.root_round)]
         if sent_update := self.channel.find_for_resend(call):
             self.newest_round = call.round_number
             return self._send_coded_update(call, sent_update)
-        self.current_call, self.newest_round, self.deep_blocks_in_use, self.evaluation_metrics = call, call.round_number, deep_blocks, UNSET
+        self.current_call, self.newest_round, self.deep_blocks_in_use, self.evaluation_metrics = (
+            call,
+            call.round_number,
+            deep_blocks,
+            UNSET,
+        )
         self.training_count += 1
         if self.learner_state:
             self.learner_state.discard_training()
         refs = {"weights": call.weights} if deep_blocks is None else {"weights": call.weights, "own": deep_blocks}
         if call.evaluate is UNSET:
             return self._training_ops(call, refs)
-        state_inputs = self.learner_state.inputs_before(call.root_round, call.round_number) if self.learner_state else {}
+        state_inputs = (
+            self.learner_state.inputs_before(call.root_round, call.round_number) if self.learner_state else {}
+        )
         final_params = {FINAL_PARAM: 1} if call.evaluate == "only" else {}
         evaluation_op = RunOp(
             "evaluate_local",
@@ -241,7 +273,9 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         if residual_only_op := self.channel.skip_training_op(call, ("encoded", call.round_number, self.training_count)):
             return [residual_only_op]
         if self.row_queue is not None:
-            return self.row_queue.train(call.round_number, call.weights, call.lost_trainers, ("trained", call.round_number, self.training_count))
+            return self.row_queue.train(
+                call.round_number, call.weights, call.lost_trainers, ("trained", call.round_number, self.training_count)
+            )
         refs |= {} if self.sharer is None else self.sharer.training_inputs()
         refs |= self.learner_state.begin(call.root_round, call.round_number) if self.learner_state else {}
         params: dict[str, float | int | str] = {
@@ -258,7 +292,11 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         """Own blocks for a call without them; None without any. A repeated round begins with the same blocks as the first time."""
         if self.deep_blocks_round != self.block_schedule.last_full_round_before(call.root_round):
             return None
-        return self.deep_blocks_after if (call.root_round, call.round_number) > self.last_trained_round else self.deep_blocks_before
+        return (
+            self.deep_blocks_after
+            if (call.root_round, call.round_number) > self.last_trained_round
+            else self.deep_blocks_before
+        )
 
     def _on_trained(self, weights: Ref, deep_blocks_after: Ref | None, metrics: Metrics, now: float) -> list[Command]:
         call, deep_blocks = self.current_call, self.deep_blocks_in_use
@@ -268,7 +306,9 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         if encode_op := self.channel.encode(call, weights, tag, examples, reported_metrics(metrics)):
             return [encode_op]
         generation, borrowed_rows, row_commands = (
-            (0, (), []) if self.row_queue is None else (self.row_queue.generation, *self.row_queue.finish_training(examples))
+            (0, (), [])
+            if self.row_queue is None
+            else (self.row_queue.generation, *self.row_queue.finish_training(examples))
         )
         next_call_commands = self._begin_next_call(now)
         if next_call_commands:  # the head has closed this round or begun it anew, so the update would not count
@@ -286,18 +326,39 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         if not examples:
             return [
                 SaveCheckpoint(self.checkpoint_label),
-                Send(call.head, NoUpdate(call.round_number, call.lineage, "no rows to process", is_empty=True), latest=True),
+                Send(
+                    call.head,
+                    NoUpdate(call.round_number, call.lineage, "no rows to process", is_empty=True),
+                    latest=True,
+                ),
                 *row_commands,
             ]
         self.member.update_ids, self.member.evaluation = UNSET, _to_evaluation_sums(self.evaluation_metrics)
-        self.member.store_input(call, weights, examples, Slots.of(self.slot), reported_metrics(metrics), (), generation, borrowed_rows)
+        self.member.store_input(
+            call, weights, examples, Slots.of(self.slot), reported_metrics(metrics), (), generation, borrowed_rows
+        )
         answer_commands = self.channel.send_input(call, self.member)
-        if self._is_repeatable and isinstance(call.weights, Blob) and is_large(call.weights.size):  # a spool would hold the last two in memory
-            answer_commands = [replace(each, keep=None, latest=True) if isinstance(each, Send) else each for each in answer_commands]
-        return [SaveCheckpoint(self.checkpoint_label), *answer_commands, *row_commands, *self.channel.metric_commands(metrics)]
+        if (
+            self._is_repeatable and isinstance(call.weights, Blob) and is_large(call.weights.size)
+        ):  # a spool would hold the last two in memory
+            answer_commands = [
+                replace(each, keep=None, latest=True) if isinstance(each, Send) else each for each in answer_commands
+            ]
+        return [
+            SaveCheckpoint(self.checkpoint_label),
+            *answer_commands,
+            *row_commands,
+            *self.channel.metric_commands(metrics),
+        ]
 
     def _begin_next_call(self, now: float) -> list[Command]:
-        call, self.current_call, self.next_call, self.deep_blocks_in_use, self.waiting_since = self.next_call, None, None, None, now
+        call, self.current_call, self.next_call, self.deep_blocks_in_use, self.waiting_since = (
+            self.next_call,
+            None,
+            None,
+            None,
+            now,
+        )
         return [] if call is None else self._begin_call(call)
 
     def _on_encoded(self, call: Call, sent_update: SentUpdate, now: float) -> list[Command]:
@@ -314,6 +375,9 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         return [SaveCheckpoint(self.checkpoint_label), *answer_commands, *self._begin_next_call(now)]
 
     def _send_coded_update(self, call: Call, sent_update: SentUpdate) -> list[Command]:
-        self.member.update_ids, self.member.evaluation = {str(self.slot): sent_update.update_id}, _to_evaluation_sums(sent_update.evaluation)
+        self.member.update_ids, self.member.evaluation = (
+            {str(self.slot): sent_update.update_id},
+            _to_evaluation_sums(sent_update.evaluation),
+        )
         self.member.store_input(call, sent_update.coded, sent_update.examples, Slots.of(self.slot), sent_update.metrics)
         return self.channel.send_input(call, self.member)

@@ -94,8 +94,14 @@ class FinalModelCollector(Struct):
         """Give up peers whose time is over, ask the next ones, and begin the next op. The last op has the tag (TAG, "mean")."""
         for name in [name for name, deadline_at in self.request_deadlines.items() if now >= deadline_at]:
             self._record_outcome(name, "silent")
-        self.return_deadlines = {name: deadline_at for name, deadline_at in self.return_deadlines.items() if now < deadline_at}
-        to_ask = [name for name in self.queue[:MAX_MODELS_IN_FLIGHT] if name not in self.request_deadlines and name not in self.received_models]
+        self.return_deadlines = {
+            name: deadline_at for name, deadline_at in self.return_deadlines.items() if now < deadline_at
+        }
+        to_ask = [
+            name
+            for name in self.queue[:MAX_MODELS_IN_FLIGHT]
+            if name not in self.request_deadlines and name not in self.received_models
+        ]
         self.request_deadlines |= dict.fromkeys(to_ask, now + self.wait_s)
         return [*(Send(name, ModelRequest(self.round)) for name in to_ask), *self._start_next_op()]
 
@@ -111,7 +117,9 @@ class FinalModelCollector(Struct):
         if self.is_closed:
             return None
         averaged_count = sum(outcome == "averaged" for outcome in self.outcomes.values())
-        awaited_tasks = (*self.request_deadlines, *self.return_deadlines) or tuple(name for name in self.outcomes if self._needs_model_of(name))
+        awaited_tasks = (*self.request_deadlines, *self.return_deadlines) or tuple(
+            name for name in self.outcomes if self._needs_model_of(name)
+        )
         needed_count = max(1, averaged_count + len(self.queue) + len(self.return_deadlines))
         return Waiting(
             "the peers' last models",
@@ -124,7 +132,11 @@ class FinalModelCollector(Struct):
         )
 
     def _needs_model_of(self, name: str) -> bool:
-        return not self.is_closed and name not in self.received_models and self.outcomes.get(name, "away") in ("away", "silent")
+        return (
+            not self.is_closed
+            and name not in self.received_models
+            and self.outcomes.get(name, "away") in ("away", "silent")
+        )
 
     def _record_outcome(self, name: str, outcome: PeerModelOutcome) -> None:
         self.outcomes[name] = outcome
@@ -143,7 +155,15 @@ class FinalModelCollector(Struct):
             return []
         self.is_op_running, (weights, examples) = True, self.received_models[self.queue[0]]
         if self.template is None:
-            return [RunOp("init", {"first": weights} if self.template_from_peer else {}, (RESULT_TAG, "like"), {"layers": ""})]
+            return [
+                RunOp(
+                    "init", {"first": weights} if self.template_from_peer else {}, (RESULT_TAG, "like"), {"layers": ""}
+                )
+            ]
         sum_handle = Handle("result")
-        refs = {"add": weights, "like": self.template, **({} if self.running_sum is None else {"sum": self.running_sum})}
+        refs = {
+            "add": weights,
+            "like": self.template,
+            **({} if self.running_sum is None else {"sum": self.running_sum}),
+        }
         return [RunOp("accumulate", refs, (RESULT_TAG, "added"), {"n": examples}, {"sum": sum_handle})]

@@ -93,14 +93,23 @@ def check_compression(job: JobFile, plan: Plan) -> None:
     """ConfigError for keys that do not work with public copies, or only with them."""
     if job.compression is not None:
         if job.compression.up in ("auto", "sign"):
-            raise ConfigError(f"compression.up: gossip has no root, which {job.compression.up} needs; name a codec, e.g. {{ternary: 0.05}}")
-        refuse_ineffective_keys(job.compression, "compression", ("down", "step"), "the peers of gossip use `up` for everything that they exchange")
+            raise ConfigError(
+                f"compression.up: gossip has no root, which {job.compression.up} needs; name a codec, e.g. {{ternary: 0.05}}"
+            )
+        refuse_ineffective_keys(
+            job.compression,
+            "compression",
+            ("down", "step"),
+            "the peers of gossip use `up` for everything that they exchange",
+        )
         refuse_ineffective_keys(job.compression, "compression", ("feedback",), "gossip always uses error feedback")
     if (scheme := _compression_scheme(job)) is None:
         refuse_ineffective_keys(plan, "method", ("consensus_step",), "only compressed exchanges use it")
         return
     if scheme.codec == "tcs":
-        raise ConfigError("compression.up: tcs needs a change that all nodes know, and gossip has none; use {ternary: FRACTION}")
+        raise ConfigError(
+            "compression.up: tcs needs a change that all nodes know, and gossip has none; use {ternary: FRACTION}"
+        )
     if scheme.stochastic and scheme.amount < 4:
         raise ConfigError(
             "compression.up: stochastic rounding below 4 bits makes the neighbours' copies of a model drift away from it; set rounding: nearest"
@@ -109,42 +118,72 @@ def check_compression(job: JobFile, plan: Plan) -> None:
         raise ConfigError(
             f"method.consensus_step is missing: with {scheme.codec} set it to about the fraction of the values that are sent, e.g. 0.05"
         )
-    refuse_ineffective_keys(plan, "method", ("tracking",), "the corrections need exact exchanges, but this job has compression")
+    refuse_ineffective_keys(
+        plan, "method", ("tracking",), "the corrections need exact exchanges, but this job has compression"
+    )
     if job.averaging.rule == "clipped":
-        raise ConfigError("aggregation: clipped measures a neighbour's whole model, which compression does not send; remove one of the two")
+        raise ConfigError(
+            "aggregation: clipped measures a neighbour's whole model, which compression does not send; remove one of the two"
+        )
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     if peer.role == EVALUATOR:
         return Evaluator()
     if peer.role == "observer":
-        return Observer(round_log=round_log_of(job), seed=job.seed, remote_evaluation=RemoteEvaluation.from_job(job, peer), wait_s=plan.wait_s)
+        return Observer(
+            round_log=round_log_of(job),
+            seed=job.seed,
+            remote_evaluation=RemoteEvaluation.from_job(job, peer),
+            wait_s=plan.wait_s,
+        )
     consensus = ConsensusState(clip=job.averaging.clip or 0.0, public_copies=build_public_copies(job, plan, peer.slot))
     state = LearnerState.from_job(job, rounds=1)  # a peer repeats only the round that it has not finished
-    return GossipPeer(plan=plan, task_id=peer.task, slot=peer.slot, seed=job.seed, rounds=job.train.rounds, consensus=consensus, learner_state=state)
+    return GossipPeer(
+        plan=plan,
+        task_id=peer.task,
+        slot=peer.slot,
+        seed=job.seed,
+        rounds=job.train.rounds,
+        consensus=consensus,
+        learner_state=state,
+    )
 
 
 def check(job: JobFile, plan: Plan) -> None:
     check_decentralised_rule(job, "the peers of gossip")
     if plan.tracking and (job.train.optimizer != "sgd" or job.train.momentum):
         optimiser = job.train.optimizer if job.train.optimizer != "sgd" else f"momentum {job.train.momentum:g}"
-        raise ConfigError(f"method.tracking corrects plain gradient steps: expected train.optimizer sgd with momentum 0, got {optimiser}")
+        raise ConfigError(
+            f"method.tracking corrects plain gradient steps: expected train.optimizer sgd with momentum 0, got {optimiser}"
+        )
     if plan.tracking:
         refuse_ineffective_keys(
-            job.train, "train", ("schedule", "local_epochs", "clip_norm"), "method.tracking corrects plain gradient steps of one size and number"
+            job.train,
+            "train",
+            ("schedule", "local_epochs", "clip_norm"),
+            "method.tracking corrects plain gradient steps of one size and number",
         )
     defaults, settings = Consensus(), plan.consensus
     if settings.turns == "auto":
-        raise ConfigError("method.consensus.turns: gossip has no head that could measure the error and add turns; give a number")
-    if unused := [key for key in ("shrink", "max_error", "max_turns") if getattr(settings, key) != getattr(defaults, key)]:
-        raise ConfigError(f"method.consensus.{unused[0]}: gossip exchanges for a fixed number of turns; set turns, and remove the key")
+        raise ConfigError(
+            "method.consensus.turns: gossip has no head that could measure the error and add turns; give a number"
+        )
+    if unused := [
+        key for key in ("shrink", "max_error", "max_turns") if getattr(settings, key) != getattr(defaults, key)
+    ]:
+        raise ConfigError(
+            f"method.consensus.{unused[0]}: gossip exchanges for a fixed number of turns; set turns, and remove the key"
+        )
     check_compression(job, plan)
 
 
 def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
     yield from plan.consensus.ineffective_keys()
     yield from ineffective_keys_of_one_step(job, plan.local_steps)
-    yield IneffectiveKeys("aggregation", ("strikes",), "gossip drops the link to a peer whose share is refused, and excludes no node")
+    yield IneffectiveKeys(
+        "aggregation", ("strikes",), "gossip drops the link to a peer whose share is refused, and excludes no node"
+    )
 
 
 def variant(job: JobFile) -> Method | None:
@@ -172,7 +211,14 @@ METHOD = Method(
             casts_to=("peer",),
         ),
         Role(
-            "peer", GossipPeer, bound="slot", heritable=True, copies=6, large_copies=_peer_copies, talks_to=("peer", "observer"), casts_to=("peer",)
+            "peer",
+            GossipPeer,
+            bound="slot",
+            heritable=True,
+            copies=6,
+            large_copies=_peer_copies,
+            talks_to=("peer", "observer"),
+            casts_to=("peer",),
         ),
         evaluator.role("observer"),
     ),
@@ -200,7 +246,10 @@ METHOD = Method(
     idle=ineffective_keys,
     variant=variant,
     refuses={
-        **dict.fromkeys(("server_optimizer", "strategy"), "has no server and no common model, but only weighted means among neighbours"),
+        **dict.fromkeys(
+            ("server_optimizer", "strategy"),
+            "has no server and no common model, but only weighted means among neighbours",
+        ),
         "sampling": "has no server that calls some of the nodes, and its mixing weights keep the mean only if all neighbours take part",
         "asynchrony": "keeps the mean of the models only because both ends of a link mix the models of the same turn",
     },

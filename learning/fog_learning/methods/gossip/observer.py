@@ -67,7 +67,10 @@ class PeerData(Struct, array_like=True):
 
     def weight(self, claimed_examples: int) -> int:
         """The examples by which its model counts: no more than the table gives it."""
-        return min(claimed_examples or self.reported_examples or self.declared_rows or 1, self.declared_rows or MAX_EXAMPLES - 1)
+        return min(
+            claimed_examples or self.reported_examples or self.declared_rows or 1,
+            self.declared_rows or MAX_EXAMPLES - 1,
+        )
 
 
 class Observer(Machine):
@@ -107,11 +110,16 @@ class Observer(Machine):
             return [Finish(why=f"{reason}; there was no model yet")]
         if self.remote_evaluation is not None:
             self.remote_evaluation.set_roster(roster)
-            self.remote_evaluation.requests, self.remote_evaluation.request_count = [], self.remote_evaluation.request_count + REQUEST_ID_GAP
+            self.remote_evaluation.requests, self.remote_evaluation.request_count = (
+                [],
+                self.remote_evaluation.request_count + REQUEST_ID_GAP,
+            )
         self.round_log.rounds, self.model_requests, self.evaluations = self.round, {}, None
         reopen_commands = self.round_log.reopen(self.round, now)
         record = self.round_log.unrated[self.round]  # it may have the evaluation of one peer's model
-        training_metrics = {name: value for name, value in record.numbers.items() if name in (LOSS, CONSENSUS_ERROR)} | train_metrics(record.numbers)
+        training_metrics = {
+            name: value for name, value in record.numbers.items() if name in (LOSS, CONSENSUS_ERROR)
+        } | train_metrics(record.numbers)
         self.round_log.unrated[self.round] = replace(record, numbers=training_metrics)
         self._start_final_collection(now)
         return [*reopen_commands, *self._advance_pending_work(now)]
@@ -129,7 +137,11 @@ class Observer(Machine):
                 self._set_roster(roster)
                 self.model_requests.pop(self.round_log.rounds, None)  # an earlier release asked one peer for the result
                 self.evaluations = None
-                repeated_requests = [command for round_number in list(self.model_requests) for command in self._request_model(round_number)]
+                repeated_requests = [
+                    command
+                    for round_number in list(self.model_requests)
+                    for command in self._request_model(round_number)
+                ]
                 # ops for rounds before the checkpoint are lost, so these rounds stay without their numbers
                 awaited_rounds = {
                     *self.model_requests,
@@ -146,13 +158,21 @@ class Observer(Machine):
                 return [*repeated_requests, *lost_round_commands, *self._close_finished_rounds(now)]
             case Joined(peer) if peer.role == "peer":
                 self._add_peer(peer)
-                self.live_peer_progress = dict(sorted([*self.live_peer_progress.items(), (peer.task, self._reported_up_to(peer.task))]))
+                self.live_peer_progress = dict(
+                    sorted([*self.live_peer_progress.items(), (peer.task, self._reported_up_to(peer.task))])
+                )
                 if self.collector is not None:
                     self.collector.on_joined(peer.task)
-                repeated_evaluations = self.evaluations.ask_again(peer.task, self.round, self.result, now) if self.evaluations and self.result else []
+                repeated_evaluations = (
+                    self.evaluations.ask_again(peer.task, self.round, self.result, now)
+                    if self.evaluations and self.result
+                    else []
+                )
                 return [*self._repeat_lost_requests(), *repeated_evaluations]
             case Left(peer) if peer.role == "peer":
-                self.live_peer_progress = {name: round_ for name, round_ in self.live_peer_progress.items() if name != peer.task}
+                self.live_peer_progress = {
+                    name: round_ for name, round_ in self.live_peer_progress.items() if name != peer.task
+                }
                 if self.collector is not None:
                     self.collector.on_left(peer.task, now)
                 if self.evaluations is not None:
@@ -164,15 +184,23 @@ class Observer(Machine):
                     is_far_ahead = report.round - self.round - 1 > max(
                         len(self.live_peer_progress) // 2, MAX_SKETCHES // len(self.live_peer_progress)
                     )
-                    self.reports.setdefault(report.round, {}).setdefault(sender, replace(report, sketch=None) if is_far_ahead else report)
+                    self.reports.setdefault(report.round, {}).setdefault(
+                        sender, replace(report, sketch=None) if is_far_ahead else report
+                    )
                 return self._close_finished_rounds(now)
             case Delivered(sender, ModelReply(round_number, weights, last_trained_round, examples)) if (
                 self.collector and round_number == self.round and sender in self.peer_data
             ):
-                self.collector.receive_model(sender, weights if last_trained_round else None, self.peer_data[sender].weight(examples))
-            case Delivered(sender, ModelReply(round_number, weights, last_trained_round)) if self.model_requests.get(round_number) == sender:
+                self.collector.receive_model(
+                    sender, weights if last_trained_round else None, self.peer_data[sender].weight(examples)
+                )
+            case Delivered(sender, ModelReply(round_number, weights, last_trained_round)) if (
+                self.model_requests.get(round_number) == sender
+            ):
                 del self.model_requests[round_number]
-                if last_trained_round - round_number > MAX_EVALUATION_LAG or not self.round_log.awaits_evaluation(round_number):
+                if last_trained_round - round_number > MAX_EVALUATION_LAG or not self.round_log.awaits_evaluation(
+                    round_number
+                ):
                     return self._on_evaluated(round_number, {})
                 self.round_log.add_metrics(
                     round_number, result_origin.encode_single_peer(self.peer_data[sender].slot, last_trained_round)
@@ -181,7 +209,9 @@ class Observer(Machine):
                 return self._start_evaluation(round_number, weights, now)
             case Delivered(sender, EvaluationResult() as answer) if self.evaluations is not None:
                 self.evaluations.receive_answer(sender, answer, now)
-            case Delivered(sender, PeerFailed(reason)) if sender in self.live_peer_progress:  # otherwise its neighbours wait for ever
+            case Delivered(sender, PeerFailed(reason)) if (
+                sender in self.live_peer_progress
+            ):  # otherwise its neighbours wait for ever
                 return self.round_log.fail(f"{sender} cannot continue: {reason}")
             case OpCompleted(("spread", round_number), _, metrics):
                 return self._on_error_measured(int(round_number), metrics["error"], now)
@@ -189,25 +219,36 @@ class Observer(Machine):
                 return self._on_evaluated(int(round_number), evaluation_metrics(metrics))
             case OpCompleted(tag, refs) if tag == (RESULT_TAG, "mean"):
                 unanswered, self.model_requests, self.result = self.model_requests, {}, refs["weights"]
-                skipped_evaluations = [command for round_number in unanswered for command in self._on_evaluated(round_number, {})]
+                skipped_evaluations = [
+                    command for round_number in unanswered for command in self._on_evaluated(round_number, {})
+                ]
                 return [*skipped_evaluations, *self._start_evaluation(self.round, self.result, now)]
-            case OpCompleted(tag) | OpFailed(tag) if tag[0] == RESULT_TAG and self.collector is not None and not self.collector.is_closed:
+            case OpCompleted(tag) | OpFailed(tag) if (
+                tag[0] == RESULT_TAG and self.collector is not None and not self.collector.is_closed
+            ):
                 return self.round_log.fail(problem) if (problem := self.collector.on_op_ended(event)) else []
             case OpFailed((op_kind, *_), reason):
-                activity = {"rated": "the evaluation", RESULT_TAG: "averaging the peers' models"}.get(str(op_kind), "measuring the disagreement")
+                activity = {"rated": "the evaluation", RESULT_TAG: "averaging the peers' models"}.get(
+                    str(op_kind), "measuring the disagreement"
+                )
                 return self.round_log.fail(f"{activity} failed: {reason}")
         return []
 
     def waiting(self, now: float) -> Waiting | None:
         if self.collector is not None and (collector_status := self.collector.waiting()) is not None:
             return collector_status
-        if self.remote_evaluation is not None and (evaluation_status := self.remote_evaluation.waiting(self.round_log)) is not None:
+        if (
+            self.remote_evaluation is not None
+            and (evaluation_status := self.remote_evaluation.waiting(self.round_log)) is not None
+        ):
             return evaluation_status
         if self.round_log.is_last_round:
             return self.evaluations.waiting() if self.evaluations else None
         if not self.live_peer_progress:
             return Waiting("peers", 0, 1, (), self.waiting_since)
-        lagging_peers = tuple(name for name, round_number in self.live_peer_progress.items() if round_number <= self.round)
+        lagging_peers = tuple(
+            name for name, round_number in self.live_peer_progress.items() if round_number <= self.round
+        )
         return Waiting(
             f"round {self.round + 1} of all peers",
             len(self.live_peer_progress) - len(lagging_peers),
@@ -224,7 +265,9 @@ class Observer(Machine):
 
     def _set_roster(self, roster: tuple[Peer, ...]) -> None:
         self.live_peer_progress = {
-            peer.task: self._reported_up_to(peer.task) for peer in sorted(roster, key=lambda peer: peer.task) if peer.role == "peer"
+            peer.task: self._reported_up_to(peer.task)
+            for peer in sorted(roster, key=lambda peer: peer.task)
+            if peer.role == "peer"
         }
         for peer in roster:
             if peer.role == "peer":
@@ -250,7 +293,11 @@ class Observer(Machine):
     def _close_finished_rounds(self, now: float) -> list[Command]:
         """Close the rounds that all live peers have finished."""
         commands: list[Command] = []
-        while not self.round_log.is_last_round and self.live_peer_progress and min(self.live_peer_progress.values()) > self.round:
+        while (
+            not self.round_log.is_last_round
+            and self.live_peer_progress
+            and min(self.live_peer_progress.values()) > self.round
+        ):
             self.round_log.open()
             self.waiting_since = now
             reports = [report for _, report in sorted(self.reports.pop(self.round, {}).items()) if report.examples]
@@ -260,13 +307,21 @@ class Observer(Machine):
             sketched_reports = [report for report in reports if report.sketch is not None]
             commands.append(SaveCheckpoint(self.round))
             if len(sketched_reports) > 1 and len(sketched_reports) == len(reports):
-                refs = {f"sketch{i}": report.sketch for i, report in enumerate(sketched_reports) if report.sketch is not None}
-                params: dict[str, float | int | str] = {f"m{i}": 1 for i in range(len(sketched_reports))}  # the sketches are those of the models
+                refs = {
+                    f"sketch{i}": report.sketch
+                    for i, report in enumerate(sketched_reports)
+                    if report.sketch is not None
+                }
+                params: dict[str, float | int | str] = {
+                    f"m{i}": 1 for i in range(len(sketched_reports))
+                }  # the sketches are those of the models
                 params["exact"] = int(all(report.is_exact for report in sketched_reports))
                 commands.append(RunOp("spread", refs, ("spread", self.round), params))
             else:
                 commands += self._on_error_measured(self.round, None, now)
-            for round_number in [round_number for round_number in self.model_requests if round_number < self.round - MAX_EVALUATION_LAG]:
+            for round_number in [
+                round_number for round_number in self.model_requests if round_number < self.round - MAX_EVALUATION_LAG
+            ]:
                 del self.model_requests[round_number]
                 commands += self._on_evaluated(round_number, {})
         return commands
@@ -274,11 +329,17 @@ class Observer(Machine):
     def _on_error_measured(self, round_number: int, error: float | None, now: float) -> list[Command]:
         if not self.round_log.awaits_evaluation(round_number):
             return []
-        metric_commands: list[Command] = [] if error is None else self.round_log.add_metrics(round_number, {CONSENSUS_ERROR: error})
+        metric_commands: list[Command] = (
+            [] if error is None else self.round_log.add_metrics(round_number, {CONSENSUS_ERROR: error})
+        )
         if round_number < self.round_log.rounds:
             return [
                 *metric_commands,
-                *(self._request_model(round_number) if self.round_log.is_evaluated(round_number) else self._on_evaluated(round_number, {})),
+                *(
+                    self._request_model(round_number)
+                    if self.round_log.is_evaluated(round_number)
+                    else self._on_evaluated(round_number, {})
+                ),
             ]
         if self.collector is None:
             self._start_final_collection(now)
@@ -289,19 +350,24 @@ class Observer(Machine):
         if not self.live_peer_progress:
             self.model_requests[round_number] = ""
             return []
-        self.model_requests[round_number] = random.Random(f"ask/{self.seed}/{round_number}/{len(self.live_peer_progress)}").choice(
-            list(self.live_peer_progress)
-        )
+        self.model_requests[round_number] = random.Random(
+            f"ask/{self.seed}/{round_number}/{len(self.live_peer_progress)}"
+        ).choice(list(self.live_peer_progress))
         return [Send(self.model_requests[round_number], ModelRequest(round_number))]
 
     def _repeat_lost_requests(self) -> list[Command]:
-        lost = [round_number for round_number, name in self.model_requests.items() if name not in self.live_peer_progress]
+        lost = [
+            round_number for round_number, name in self.model_requests.items() if name not in self.live_peer_progress
+        ]
         return [command for round_number in lost for command in self._request_model(round_number)]
 
     def _start_final_collection(self, now: float) -> None:
         """Begin the result. A peer that has finished the last round and has left since may be back soon."""
         has_learner = self.round_log.metrics is not UNSET and self.round_log.metrics.has_learner
-        self.collector, self.result = FinalModelCollector(self.round, self.wait_s, has_learner and not self.round_log.evaluation.at_root, now), None
+        self.collector, self.result = (
+            FinalModelCollector(self.round, self.wait_s, has_learner and not self.round_log.evaluation.at_root, now),
+            None,
+        )
         for name in sorted(self.peer_data, key=lambda name: self.peer_data[name].slot):
             if name in self.live_peer_progress:
                 self.collector.on_joined(name)
@@ -311,9 +377,13 @@ class Observer(Machine):
     def _advance_pending_work(self, now: float) -> list[Command]:
         """Go on with the federated evaluations and the collection, and set the alarm for them."""
         commands: list[Command] = []
-        for round_number, metrics_by_peer in self.evaluations.pop_finished(now).items() if self.evaluations and not self.round_log.over else ():
+        for round_number, metrics_by_peer in (
+            self.evaluations.pop_finished(now).items() if self.evaluations and not self.round_log.over else ()
+        ):
             by_slot = {self.peer_data[name].slot: peer_metrics for name, peer_metrics in metrics_by_peer.items()}
-            commands += self._on_evaluated(round_number, federated_metrics(dict(sorted(by_slot.items())), self.round_log.metrics))
+            commands += self._on_evaluated(
+                round_number, federated_metrics(dict(sorted(by_slot.items())), self.round_log.metrics)
+            )
         if self.round_log.over:
             return commands
         if (collector := self.collector) is not None:
@@ -324,9 +394,18 @@ class Observer(Machine):
                 and all(collector.outcomes.get(name) in ("refused", "untrained") for name in self.live_peer_progress)
             ):
                 return self.round_log.fail(f"no peer has a model for the result: {collector.first_refusal}")
-            if collector.is_empty and self.progress_by_peer and all(collector.outcomes.get(name) == "untrained" for name in self.progress_by_peer):
+            if (
+                collector.is_empty
+                and self.progress_by_peer
+                and all(collector.outcomes.get(name) == "untrained" for name in self.progress_by_peer)
+            ):
                 return self.round_log.fail("no peer has a model for the result: all have lost their checkpoints")
-        times = [time for pending_work in (self.collector, self.evaluations) if pending_work is not None for time in pending_work.wake_times()]
+        times = [
+            time
+            for pending_work in (self.collector, self.evaluations)
+            if pending_work is not None
+            for time in pending_work.wake_times()
+        ]
         return [*commands, SetTimer(min(times))] if times else commands
 
     def _start_evaluation(self, round_number: int, weights: Ref, now: float) -> list[Command]:
@@ -344,15 +423,25 @@ class Observer(Machine):
                 return self._on_evaluated(round_number, {})
 
     def _on_evaluated(self, round_number: int, metrics: Metrics) -> list[Command]:
-        if not metrics and (record := self.round_log.unrated.get(round_number)) is not None:  # it has evaluated nobody's model
+        if (
+            not metrics and (record := self.round_log.unrated.get(round_number)) is not None
+        ):  # it has evaluated nobody's model
             self.round_log.unrated[round_number] = replace(record, numbers=without_breakdowns(record.numbers))
         commands = self.round_log.record_evaluation(round_number, metrics)
         if not commands or self.round_log.unrated or self.result is None or self.collector is None:
             return commands
-        if self.round_log.classes is not UNSET and self.round_log.classes[0] != self.round:  # they are of one peer's model
+        if (
+            self.round_log.classes is not UNSET and self.round_log.classes[0] != self.round
+        ):  # they are of one peer's model
             self.round_log.classes = UNSET
         (finish,) = self.round_log.finish(self.result)
         assert isinstance(finish, Finish)
-        outcome_values = result_origin.encode_peer_parts({self.peer_data[name].slot: outcome for name, outcome in self.collector.outcomes.items()})
-        final_metrics = finish.numbers if len(finish.numbers) + len(outcome_values) <= MAX_ITEMS else without_breakdowns(finish.numbers)
+        outcome_values = result_origin.encode_peer_parts(
+            {self.peer_data[name].slot: outcome for name, outcome in self.collector.outcomes.items()}
+        )
+        final_metrics = (
+            finish.numbers
+            if len(finish.numbers) + len(outcome_values) <= MAX_ITEMS
+            else without_breakdowns(finish.numbers)
+        )
         return [*commands, replace(finish, numbers=final_metrics | outcome_values)]

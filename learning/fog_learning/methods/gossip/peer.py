@@ -52,7 +52,14 @@ from fog_learning.protocols.rounds.strikes import MAX_EXAMPLES
 from fog_learning.protocols.rounds.timers import MultiTimerMachine
 from fog_learning.protocols.rounds.train_metrics import report_loss, train_metrics
 from fog_learning.protocols.tree.consensus_member import ConsensusShare, ConsensusState, Epoch
-from fog_learning.protocols.tree.graphs import Graph, contact_graph, make_graph, metropolis_weights, multi_site_graph, remove_edges
+from fog_learning.protocols.tree.graphs import (
+    Graph,
+    contact_graph,
+    make_graph,
+    metropolis_weights,
+    multi_site_graph,
+    remove_edges,
+)
 
 TRANSFER_TIMEOUT_FACTOR: Final = 20.0
 """A model may take so many times as long as its link's rate allows, because a slow link is often down as well, and slower up than down."""
@@ -171,7 +178,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
                 return self._on_contact_report(sender, report, now)
             case TimerFired():
                 return self._on_timer(now)
-            case Delivered(_, NewcomerModel() as model) if model.membership_id == self.membership_id and self.is_newcomer:
+            case Delivered(_, NewcomerModel() as model) if (
+                model.membership_id == self.membership_id and self.is_newcomer
+            ):
                 self.received_model = model
                 return self._start_training(now) if self.phase == "fetching" else []
             case Delivered(sender, ConsensusShare() as share) if share.epoch[1:] == self._epoch()[1:]:
@@ -181,7 +190,11 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
                     return [self._reply_with_model(sender, round_number)]
                 self.early_model_requests[round_number] = sender
             case Delivered(sender, EvaluationRequest(request_id, _, weights)) if sender == self.observer:
-                state_inputs = {"own": self.learner_state.latest} if self.learner_state and self.learner_state.latest is not None else {}
+                state_inputs = (
+                    {"own": self.learner_state.latest}
+                    if self.learner_state and self.learner_state.latest is not None
+                    else {}
+                )
                 final_params = {FINAL_PARAM: 1} if request_id[1] == 0 else {}  # the observer's number for the result
                 return [
                     RunOp(
@@ -198,25 +211,40 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
                 self.initial_digest = int(metrics.get("digest", 0))
                 self.size_bytes = int(metrics.get("bytes", 0))
                 model_replies, self.early_model_requests = (
-                    [self._reply_with_model(sender, round_number) for round_number, sender in self.early_model_requests.items()],
+                    [
+                        self._reply_with_model(sender, round_number)
+                        for round_number, sender in self.early_model_requests.items()
+                    ],
                     {},
                 )
                 self.sync_number = max(1, self.sync_number)
                 return [*model_replies, *self._announce_progress(now)]
-            case OpCompleted(("trained", training_count), refs, metrics) if training_count == self.training_count and self.is_training:
+            case OpCompleted(("trained", training_count), refs, metrics) if (
+                training_count == self.training_count and self.is_training
+            ):
                 self.is_training = False
-                self.unmixed_weights, self.examples, self.loss = refs["weights"], int(metrics["examples"]), metrics.get("loss")
+                self.unmixed_weights, self.examples, self.loss = (
+                    refs["weights"],
+                    int(metrics["examples"]),
+                    metrics.get("loss"),
+                )
                 self.metrics = train_metrics(metrics) or UNSET
                 if self.learner_state:
                     self.learner_state.on_trained(refs)
                     self.learner_state.commit()
                 return self._prepare_exchange(now) if self.phase == "training" else []
-            case OpCompleted(("settled", *epoch), refs) if tuple(epoch) == self.consensus.epoch and self.phase == "settling":
+            case OpCompleted(("settled", *epoch), refs) if (
+                tuple(epoch) == self.consensus.epoch and self.phase == "settling"
+            ):
                 return self._on_averaged(refs["weights"], now)
-            case OpCompleted(("tracked", *epoch), refs) if tuple(epoch) == self.consensus.epoch and self.phase == "settling":
+            case OpCompleted(("tracked", *epoch), refs) if (
+                tuple(epoch) == self.consensus.epoch and self.phase == "settling"
+            ):
                 self.weights, self.correction = refs["weights"], refs["correction"]
                 return self._sketch_or_finish(now)
-            case OpCompleted(("sketched", *epoch), refs, metrics) if tuple(epoch) == self.consensus.epoch and self.phase == "settling":
+            case OpCompleted(("sketched", *epoch), refs, metrics) if (
+                tuple(epoch) == self.consensus.epoch and self.phase == "settling"
+            ):
                 return self._finish_round(refs["sketch"], metrics.get("exact", 0.0) == 1.0, now)
             case OpCompleted():
                 return self._after_consensus_step(self.consensus.on_op_completed(event), now)
@@ -225,7 +253,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
                 return [
                     Send(
                         self.observer,
-                        PeerFailed(f"{_OP_DESCRIPTIONS.get(str(op_kind), str(op_kind))} failed in round {self.rounds_done + 1}: {reason}"),
+                        PeerFailed(
+                            f"{_OP_DESCRIPTIONS.get(str(op_kind), str(op_kind))} failed in round {self.rounds_done + 1}: {reason}"
+                        ),
                         latest=True,
                     )
                 ]
@@ -235,11 +265,21 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         match self.phase:
             case "meeting":
                 awaited_tasks = tuple(name for name in self.peers if name not in self.announcements)
-                return Waiting("peers to report their progress", len(self.announcements), len(self.peers), awaited_tasks, self.waiting_since)
+                return Waiting(
+                    "peers to report their progress",
+                    len(self.announcements),
+                    len(self.peers),
+                    awaited_tasks,
+                    self.waiting_since,
+                )
             case "linking":
                 awaited_tasks = tuple(sorted(self.peers.keys() - self._current_contact_reports().keys()))
                 return Waiting(
-                    "peers to name their neighbours", len(self.peers) - len(awaited_tasks), len(self.peers), awaited_tasks, self.waiting_since
+                    "peers to name their neighbours",
+                    len(self.peers) - len(awaited_tasks),
+                    len(self.peers),
+                    awaited_tasks,
+                    self.waiting_since,
                 )
             case "fetching":
                 return Waiting("a neighbour's model", since=self.waiting_since)
@@ -267,7 +307,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
 
     def _reply_with_model(self, observer: str, round_number: int) -> Send:
         assert self.weights is not None
-        return Send(observer, ModelReply(round_number, self.weights, self.rounds_done - self.skipped_rounds, self.examples))
+        return Send(
+            observer, ModelReply(round_number, self.weights, self.rounds_done - self.skipped_rounds, self.examples)
+        )
 
     # -- the crew has changed --------------------------------------------------------------
 
@@ -296,16 +338,26 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         self.phase = "meeting"
         initial_digest = self.initial_digest if self.is_newcomer and not self.rounds_done else 0
         announcement = SyncAnnouncement(
-            self.membership_id, self.rounds_done + 1, self.is_newcomer, self.sync_number, tuple(self.dead_links), self.examples, initial_digest
+            self.membership_id,
+            self.rounds_done + 1,
+            self.is_newcomer,
+            self.sync_number,
+            tuple(self.dead_links),
+            self.examples,
+            initial_digest,
         )
         self.announcements[self.task_id] = announcement
         return [Broadcast("peer", announcement, latest=True), *self._finish_sync_if_ready(now)]
 
     def _on_announcement(self, sender: str, announcement: SyncAnnouncement, now: float) -> list[Command]:
         """Follow a peer into a later meeting: it begins again after a change that perhaps only it has seen."""
-        if announcement.sync_number < self.sync_number or (announcement.sync_number == self.sync_number and sender in self.announcements):
+        if announcement.sync_number < self.sync_number or (
+            announcement.sync_number == self.sync_number and sender in self.announcements
+        ):
             return []
-        commands = self._start_sync(now, announcement.sync_number) if announcement.sync_number > self.sync_number else []
+        commands = (
+            self._start_sync(now, announcement.sync_number) if announcement.sync_number > self.sync_number else []
+        )
         self.announcements[sender] = announcement
         return [*commands, *(self._finish_sync_if_ready(now) if self.phase == "meeting" else [])]
 
@@ -315,19 +367,33 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             return []
         target_round = max(announcement.next_round for announcement in self.announcements.values())
         commands: list[Command] = []
-        if self.initial_digest and all(announcement.initial_digest == self.initial_digest for announcement in self.announcements.values()):
+        if self.initial_digest and all(
+            announcement.initial_digest == self.initial_digest for announcement in self.announcements.values()
+        ):
             self.consensus.channel.restart(self.weights)
         if any(
             announcement.next_round < target_round for announcement in self.announcements.values()
         ):  # all peers see this, so all corrections begin anew
             self.correction = None
-        if self.rounds_done + 1 < target_round:  # the other peers are ahead: the trained, unmixed weights become this peer's model
+        if (
+            self.rounds_done + 1 < target_round
+        ):  # the other peers are ahead: the trained, unmixed weights become this peer's model
             first_skipped_round, self.rounds_done = self.rounds_done + 1, target_round - 1
-            trained_weights = None if self.plan.tracking else self.unmixed_weights  # with tracking it holds z_i, too, and the step is lost
+            trained_weights = (
+                None if self.plan.tracking else self.unmixed_weights
+            )  # with tracking it holds z_i, too, and the step is lost
             self.weights, self.unmixed_weights, self.is_training = trained_weights or self.weights, None, False
-            self.skipped_rounds = self.rounds_done - first_skipped_round + (0 if trained_weights else self.skipped_rounds + 1)
-            commands += self._send_report(RoundReport(self.rounds_done, 0, Slots(), {}, first_skipped_round=first_skipped_round))
-        donors = [name for name in self.peers if self.announcements[name].next_round == target_round and not self.announcements[name].is_newcomer]
+            self.skipped_rounds = (
+                self.rounds_done - first_skipped_round + (0 if trained_weights else self.skipped_rounds + 1)
+            )
+            commands += self._send_report(
+                RoundReport(self.rounds_done, 0, Slots(), {}, first_skipped_round=first_skipped_round)
+            )
+        donors = [
+            name
+            for name in self.peers
+            if self.announcements[name].next_round == target_round and not self.announcements[name].is_newcomer
+        ]
         newcomers = [name for name in self.peers if self.announcements[name].is_newcomer and target_round > 1]
         if donors and donors[0] == self.task_id:
             assert self.weights is not None
@@ -335,7 +401,10 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         if self.task_id in newcomers and donors and self.received_model is None:
             self.phase, self.waiting_since = "fetching", now
             return commands
-        return [*commands, *(self._prepare_exchange(now) if self.unmixed_weights is not None else self._start_training(now))]
+        return [
+            *commands,
+            *(self._prepare_exchange(now) if self.unmixed_weights is not None else self._start_training(now)),
+        ]
 
     # -- dead links ------------------------------------------------------------------------
 
@@ -355,8 +424,13 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     @property
     def _stall_s(self) -> float:
         """Silence after which a link may be dead. A peer on a slow link holds up its neighbours, and they hold up theirs."""
-        slowest_bytes_s = min((peer.link.bandwidth_bytes_s or math.inf for peer in self.peers.values()), default=math.inf)
-        return max(self.plan.consensus.stall_s, TRANSFER_TIMEOUT_FACTOR * len(self.consensus.link_weights) * (self.size_bytes or 0) / slowest_bytes_s)
+        slowest_bytes_s = min(
+            (peer.link.bandwidth_bytes_s or math.inf for peer in self.peers.values()), default=math.inf
+        )
+        return max(
+            self.plan.consensus.stall_s,
+            TRANSFER_TIMEOUT_FACTOR * len(self.consensus.link_weights) * (self.size_bytes or 0) / slowest_bytes_s,
+        )
 
     def _on_timer(self, now: float) -> list[Command]:
         """Ask all peers for silent neighbours, again after every `stall_s`."""
@@ -365,15 +439,29 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         missing = self.consensus.missing_neighbours()
         self.stall_deadline_at = now + self._stall_s if missing else None
         return (
-            [Broadcast("peer", SilentNeighbours(self.membership_id, self.rounds_done + 1, self.consensus.iteration, missing), latest=True)]
+            [
+                Broadcast(
+                    "peer",
+                    SilentNeighbours(self.membership_id, self.rounds_done + 1, self.consensus.iteration, missing),
+                    latest=True,
+                )
+            ]
             if missing
             else []
         )
 
     def _on_reported_silent(self, sender: str, silent: SilentNeighbours, now: float) -> list[Command]:
         """`sender` lacks our share of a turn. If we sent it, and have waited for `stall_s` since, the link between us is dead."""
-        has_sent_share = (self.rounds_done + 1, self.consensus.iteration, self.consensus.phase == "waiting") > (silent.round, silent.iteration, False)
-        if not has_sent_share or self.phase not in ("mixing", "done") or now - self.shares_awaited_since < self._stall_s:
+        has_sent_share = (self.rounds_done + 1, self.consensus.iteration, self.consensus.phase == "waiting") > (
+            silent.round,
+            silent.iteration,
+            False,
+        )
+        if (
+            not has_sent_share
+            or self.phase not in ("mixing", "done")
+            or now - self.shares_awaited_since < self._stall_s
+        ):
             return []
         ends = sorted([instance_of(self.peers[self.task_id]), instance_of(self.peers[sender])])
         return [ReportMetric("broken_links", 1), *self._merge_dead_links([(ends[0], ends[1])], now)]
@@ -382,7 +470,12 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
 
     def _start_training(self, now: float) -> list[Command]:
         if self.received_model is not None:
-            self.weights, self.is_newcomer, self.received_model, self.unmixed_weights = self.received_model.weights, False, None, None
+            self.weights, self.is_newcomer, self.received_model, self.unmixed_weights = (
+                self.received_model.weights,
+                False,
+                None,
+                None,
+            )
             self.skipped_rounds, self.is_training = self.rounds_done, False
         if self.rounds_done >= self.rounds:
             self.phase, self.shares_awaited_since = "done", now
@@ -400,7 +493,11 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             "layers": "",
             "tracking": int(self.plan.tracking),
         }
-        refs = {"weights": self.weights} if self.correction is None else {"weights": self.weights, "correction": self.correction}
+        refs = (
+            {"weights": self.weights}
+            if self.correction is None
+            else {"weights": self.weights, "correction": self.correction}
+        )
         refs |= self.learner_state.begin(self.rounds_done + 1) if self.learner_state else {}
         return [RunOp("train", refs, ("trained", self.training_count), params)]
 
@@ -408,14 +505,23 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         if self.nearby:
             self.phase, link = "linking", self.nearby.link
             own_report = ContactReport(
-                self._epoch(), self.nearby.seconds, (link.rtt_s or 0.0) + (self.size_bytes or 0) / (link.bandwidth_bytes_s or math.inf)
+                self._epoch(),
+                self.nearby.seconds,
+                (link.rtt_s or 0.0) + (self.size_bytes or 0) / (link.bandwidth_bytes_s or math.inf),
             )
             return [Broadcast("peer", own_report), *self._on_contact_report(self.task_id, own_report, now)]
         names, settings = list(self.peers), self.plan.consensus
         sites = [peer.site for peer in self.peers.values()]
-        graph = multi_site_graph(sites, lambda n: make_graph(settings.graph, n, self.seed, settings.radius, settings.degree, settings.rewire))
+        graph = multi_site_graph(
+            sites, lambda n: make_graph(settings.graph, n, self.seed, settings.radius, settings.degree, settings.rewire)
+        )
         graph = remove_edges(
-            graph, {(min(pair), max(pair)) for one, other in self._active_dead_links() if (pair := (names.index(one[0]), names.index(other[0])))}
+            graph,
+            {
+                (min(pair), max(pair))
+                for one, other in self._active_dead_links()
+                if (pair := (names.index(one[0]), names.index(other[0])))
+            },
         )
         return self._start_exchange(graph, now)
 
@@ -430,7 +536,10 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     def _on_contact_report(self, sender: str, report: ContactReport, now: float) -> list[Command]:
         """Begin the exchange once all peers have named their contacts."""
         self.contact_reports = self.contact_reports or {}
-        self.contact_reports[sender] = [*(each for each in self.contact_reports.get(sender, ()) if each.epoch != report.epoch), report][-2:]
+        self.contact_reports[sender] = [
+            *(each for each in self.contact_reports.get(sender, ()) if each.epoch != report.epoch),
+            report,
+        ][-2:]
         if self.phase != "linking" or len(reports := self._current_contact_reports()) < len(self.peers):
             return []
         contacts, link_s = (
@@ -439,7 +548,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         )
         for one, other in self._active_dead_links():
             contacts[one[0]].pop(other[0], None)
-        return self._start_exchange(contact_graph(list(self.peers), contacts, 0.0, lambda graph: link_s * max(map(len, graph))), now)
+        return self._start_exchange(
+            contact_graph(list(self.peers), contacts, 0.0, lambda graph: link_s * max(map(len, graph))), now
+        )
 
     @property
     def _iterations(self) -> int:
@@ -452,7 +563,10 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         row = metropolis_weights(graph, self._masses())[own_index]
         link_weights = {names[j]: row[j] for j in graph[own_index]}
         return self._after_consensus_step(
-            self.consensus.begin_epoch(self._epoch(), link_weights, self._iterations, self.unmixed_weights, 1, 1, self.weights, self._gain()), now
+            self.consensus.begin_epoch(
+                self._epoch(), link_weights, self._iterations, self.unmixed_weights, 1, 1, self.weights, self._gain()
+            ),
+            now,
         )
 
     def _epoch(self) -> Epoch:
@@ -465,7 +579,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
 
     def _masses(self) -> list[float]:
         """y_i of all peers, in their order: half of all examples is divided by n_i, the other half evenly. n_i: at most what the table says."""
-        examples = [min(self.announcements[name].examples, peer.examples or MAX_EXAMPLES) for name, peer in self.peers.items()]
+        examples = [
+            min(self.announcements[name].examples, peer.examples or MAX_EXAMPLES) for name, peer in self.peers.items()
+        ]
         return [(n + sum(examples) / len(examples)) / 2 for n in examples]
 
     def _gain(self) -> float:
@@ -481,7 +597,12 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         if self.consensus.phase != "settled" or self.phase != "mixing" or self.consensus.value is None:
             return commands
         self.phase = "settling"
-        settle = RunOp("settle", {"value": self.consensus.value}, ("settled", *self.consensus.epoch), {"m": self.consensus.mass, "part": 0, "of": 1})
+        settle = RunOp(
+            "settle",
+            {"value": self.consensus.value},
+            ("settled", *self.consensus.epoch),
+            {"m": self.consensus.mass, "part": 0, "of": 1},
+        )
         return [*commands, settle]
 
     def _on_averaged(self, weights: Ref, now: float) -> list[Command]:
@@ -500,7 +621,10 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
 
     def _sketch_ops(self) -> list[Command]:
         assert self.consensus.value is not None
-        params: dict[str, float | int | str] = {"size": self.plan.consensus.sketch, "seed": f"{self.seed}/{self.rounds_done + 1}"}
+        params: dict[str, float | int | str] = {
+            "size": self.plan.consensus.sketch,
+            "seed": f"{self.seed}/{self.rounds_done + 1}",
+        }
         return [RunOp("sketch", {"value": self.consensus.value}, ("sketched", *self.consensus.epoch), params)]
 
     def _finish_round(self, sketch: Ref | None, is_exact: bool, now: float) -> list[Command]:
@@ -508,7 +632,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         self.unmixed_weights, self.received_model, self.is_newcomer, self.waiting_since = None, None, False, now
         self.consensus.value, self.consensus.sent_value = None, None
         metrics = {**({} if self.loss is None else {"loss": self.loss}), **(self.metrics or {})}
-        report = self._send_report(RoundReport(self.rounds_done, self.examples, Slots.of(self.slot), metrics, sketch, is_exact))
+        report = self._send_report(
+            RoundReport(self.rounds_done, self.examples, Slots.of(self.slot), metrics, sketch, is_exact)
+        )
         return [SaveCheckpoint(self.rounds_done), *report, *report_loss(metrics), *self._start_training(now)]
 
     def _send_report(self, report: RoundReport) -> list[Command]:

@@ -46,7 +46,9 @@ TRAIN_OP: Final = replace(
     name="train_meta",
     function="fog_learning.methods.per_fedavg.ops:train_meta",
     trial="",
-    flops=lambda workload, params: 3.0 * workload.batch * steps_from_params(params) * GRADIENTS_PER_STEP[str(params["form"])],
+    flops=lambda workload, params: (
+        3.0 * workload.batch * steps_from_params(params) * GRADIENTS_PER_STEP[str(params["form"])]
+    ),
 )
 
 
@@ -85,6 +87,8 @@ SYNCHRONOUS = replace(
     demands=requirements,
     own=lambda plan: "derived",
     summed=TRAIN_OP.name,
-    refuses={"learner": "takes each gradient at weights that another gradient has moved, and a Learner does not show its gradients"},
+    refuses={
+        "learner": "takes each gradient at weights that another gradient has moved, and a Learner does not show its gradients"
+    },
 ).with_inferred_support()
 METHOD = with_asynchronous_variant(SYNCHRONOUS, TRAIN_OP, *ops_named("adapt"))

@@ -28,13 +28,22 @@ def train_meta(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     """
     slot, steps, round_number = backend.slot_of(task, params), int(params["steps"]), int(params["round"])
     alpha, delta, module = float(params["adapt_lr"]), float(params["delta"]), backend.models.training_module()
-    step_range, values_per_example = steps_of_round(backend, slot, round_number, steps), prod(backend.models.spec.input_shape)
-    outer_batches, hessian_batches = (
-        backend.batches.iter_batches(slot, step_range, values_per_example, stream_name=lane) for lane in (OUTER_STREAM, HESSIAN_STREAM)
+    step_range, values_per_example = (
+        steps_of_round(backend, slot, round_number, steps),
+        prod(backend.models.spec.input_shape),
     )
-    base_gradient_fn, step_counter = make_gradient_fn(backend, module, backend.rows.train(slot).y), count(step_range.start)
+    outer_batches, hessian_batches = (
+        backend.batches.iter_batches(slot, step_range, values_per_example, stream_name=lane)
+        for lane in (OUTER_STREAM, HESSIAN_STREAM)
+    )
+    base_gradient_fn, step_counter = (
+        make_gradient_fn(backend, module, backend.rows.train(slot).y),
+        count(step_range.start),
+    )
 
-    def gradient_at_offset(direction: Gradients, factor: float, x: Tensor, y: Tensor, *seed_parts: int | str) -> tuple[Tensor, Gradients]:
+    def gradient_at_offset(
+        direction: Gradients, factor: float, x: Tensor, y: Tensor, *seed_parts: int | str
+    ) -> tuple[Tensor, Gradients]:
         """Loss and gradients at w + factor way; the module has w again afterwards, bit for bit."""
         parameters = list(backend.models.tensors(module).trainable.values())
         with torch.no_grad():
@@ -48,11 +57,16 @@ def train_meta(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 
     def meta_gradient(x: Tensor, y: Tensor) -> tuple[Tensor, Gradients]:
         step = next(step_counter)
-        loss, gradients = gradient_at_offset(base_gradient_fn(x, y)[1], -alpha, *next(outer_batches), OUTER_STREAM, slot, step)
+        loss, gradients = gradient_at_offset(
+            base_gradient_fn(x, y)[1], -alpha, *next(outer_batches), OUTER_STREAM, slot, step
+        )
         if params["form"] == "hessian_free":
-            x, y = next(hessian_batches)  # both sides have the same dropout, and each its copy, to which a module may write
+            x, y = next(
+                hessian_batches
+            )  # both sides have the same dropout, and each its copy, to which a module may write
             gradients_plus, gradients_minus = (
-                gradient_at_offset(gradients, offset, x.clone(), y, HESSIAN_STREAM, slot, step)[1] for offset in (delta, -delta)
+                gradient_at_offset(gradients, offset, x.clone(), y, HESSIAN_STREAM, slot, step)[1]
+                for offset in (delta, -delta)
             )
             with torch.no_grad():
                 _add_scaled(gradients_plus, gradients_minus, -1.0)

@@ -47,7 +47,11 @@ class AdmittedRequest(Struct, gc=False):
     """It has image files or texts that are not decoded yet."""
 
     def can_batch_with(self, other: AdmittedRequest) -> bool:
-        return self.running_version.supports_batching and self.running_version == other.running_version and self._row_shapes() == other._row_shapes()
+        return (
+            self.running_version.supports_batching
+            and self.running_version == other.running_version
+            and self._row_shapes() == other._row_shapes()
+        )
 
     def _row_shapes(self) -> dict[str, tuple[int, ...]]:
         return {tensor.name: tensor.shape[1:] for tensor in self.request.inputs}

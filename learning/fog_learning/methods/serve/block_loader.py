@@ -76,10 +76,14 @@ class BlockLoader(Struct):
     def set_desired(self, releases: Mapping[int, Release], desired_spans: Iterable[BlockSpan], attempt: int) -> None:
         """A part that has failed gets another try with a new attempt, or when its files are fetched anew."""
         unchanged_versions = {
-            version for version, release in releases.items() if version in self.releases and is_same_session(release, self.releases[version])
+            version
+            for version, release in releases.items()
+            if version in self.releases and is_same_session(release, self.releases[version])
         }
         self.releases, self.desired_spans = dict(releases), list(dict.fromkeys(desired_spans))
-        self.times = {version: self.times[version] if version in unchanged_versions else BlockTimes() for version in releases}
+        self.times = {
+            version: self.times[version] if version in unchanged_versions else BlockTimes() for version in releases
+        }
         self.failed = {
             span: reason
             for span, reason in self.failed.items()
@@ -102,15 +106,28 @@ class BlockLoader(Struct):
         """The next op, if one is due."""
         if self.busy_span is not None:
             return []
-        spans = (span for span in self.desired_spans if span not in self.loaded and span not in self.failed and self._has_files(span))
+        spans = (
+            span
+            for span in self.desired_spans
+            if span not in self.loaded and span not in self.failed and self._has_files(span)
+        )
         if (span := next(spans, None) or next(self._spans_to_time(), None)) is None:
             return []
         self.busy_span, release = span, self.releases[span.version]
         if (loaded := self.loaded.get(span)) is not None:
-            runs = self._timing_runs(span) if span != self.span_being_timed or len(self.timing_samples) < TIMING_SAMPLES else 0
+            runs = (
+                self._timing_runs(span)
+                if span != self.span_being_timed or len(self.timing_samples) < TIMING_SAMPLES
+                else 0
+            )
             return [
                 RunOpOnMessage(
-                    "time_blocks", {"session": loaded.session}, (BLOCK_OP_TAG, "time"), {"flops": runs * loaded.flops}, argument=runs, concurrent=True
+                    "time_blocks",
+                    {"session": loaded.session},
+                    (BLOCK_OP_TAG, "time"),
+                    {"flops": runs * loaded.flops},
+                    argument=runs,
+                    concurrent=True,
                 )
             ]
         flops = WEIGHT_PASS_FLOPS * sum(file.size_bytes for file in release.files_of(range(span.first, span.end)))
@@ -130,7 +147,9 @@ class BlockLoader(Struct):
         elif (session := event.refs.get("session")) is None:
             self.failed[span] = event.result
         else:
-            self.loaded[span] = LoadedSpan(session, sum(block_flops(self.releases[span.version].export)[span.first : span.end]))
+            self.loaded[span] = LoadedSpan(
+                session, sum(block_flops(self.releases[span.version].export)[span.first : span.end])
+            )
             self._drop_unneeded(self.releases)
         return True
 
@@ -154,7 +173,10 @@ class BlockLoader(Struct):
 
     def block_seconds(self) -> dict[int, dict[int, float]]:
         """As in SplitState."""
-        return {version: {block: each * times.slowdown for block, each in times.seconds.items()} for version, times in self.times.items()}
+        return {
+            version: {block: each * times.slowdown for block, each in times.seconds.items()}
+            for version, times in self.times.items()
+        }
 
     def _present_blocks(self, version: int) -> tuple[int, ...]:
         split = self.releases[version].split
@@ -164,11 +186,21 @@ class BlockLoader(Struct):
         return set(range(span.first, span.end)).issubset(self._present_blocks(span.version))
 
     def _timing_runs(self, span: BlockSpan) -> int:
-        return max(1, min(MAX_TIMING_RUNS, int(TARGET_TIMING_FLOPS / max(1.0, block_flops(self.releases[span.version].export)[span.first]))))
+        return max(
+            1,
+            min(
+                MAX_TIMING_RUNS,
+                int(TARGET_TIMING_FLOPS / max(1.0, block_flops(self.releases[span.version].export)[span.first])),
+            ),
+        )
 
     def _spans_to_time(self) -> Iterator[BlockSpan]:
         for version, times in self.times.items():
-            spans = [BlockSpan(version, block, block + 1) for block in self._present_blocks(version) if block not in times.seconds]
+            spans = [
+                BlockSpan(version, block, block + 1)
+                for block in self._present_blocks(version)
+                if block not in times.seconds
+            ]
             spans += self._reference_spans(version) if times.stale else []
             yield from (span for span in spans if span not in self.failed)
 
@@ -182,16 +214,28 @@ class BlockLoader(Struct):
         return [BlockSpan(version, block, block + 1) for block in blocks[:1]]
 
     def _record_timing(self, span: BlockSpan, seconds: float) -> bool:
-        self.timing_samples, self.span_being_timed = [*(self.timing_samples if span == self.span_being_timed else ()), max(seconds, 1e-9)], span
+        self.timing_samples, self.span_being_timed = (
+            [*(self.timing_samples if span == self.span_being_timed else ()), max(seconds, 1e-9)],
+            span,
+        )
         times = self.times[span.version]
-        if len(self.timing_samples) < (TIMING_SAMPLES if (is_retiming := span.first in times.seconds) else 2 * TIMING_SAMPLES):
+        if len(self.timing_samples) < (
+            TIMING_SAMPLES if (is_retiming := span.first in times.seconds) else 2 * TIMING_SAMPLES
+        ):
             return False
         shortest_s, self.span_being_timed = min(self.timing_samples[:TIMING_SAMPLES]), None
         if is_retiming:
-            times.recent_slowdowns, times.stale = [*times.recent_slowdowns[-1:], shortest_s / times.op_seconds[span.first]], False
+            times.recent_slowdowns, times.stale = (
+                [*times.recent_slowdowns[-1:], shortest_s / times.op_seconds[span.first]],
+                False,
+            )
         else:
             times.op_seconds[span.first] = shortest_s / times.slowdown
-            times.seconds[span.first] = max(0.0, shortest_s - min(self.timing_samples[TIMING_SAMPLES:])) / self._timing_runs(span) / times.slowdown
+            times.seconds[span.first] = (
+                max(0.0, shortest_s - min(self.timing_samples[TIMING_SAMPLES:]))
+                / self._timing_runs(span)
+                / times.slowdown
+            )
         self._drop_unneeded(self.releases)
         return not is_retiming  # the report frees the block's session
 
@@ -202,4 +246,6 @@ class BlockLoader(Struct):
             next(self._spans_to_time(), None),
             *(span for version in self.times for span in self._reference_spans(version)),
         }
-        self.loaded = {span: loaded for span, loaded in self.loaded.items() if span in needed_spans and span.version in versions}
+        self.loaded = {
+            span: loaded for span, loaded in self.loaded.items() if span in needed_spans and span.version in versions
+        }

@@ -116,7 +116,14 @@ class RouteTable(Struct):
             )
 
     def choose_routes(self, blocks: BlockLoader, now: float) -> None:
-        previous_health, self.health, self.best, self.local_only, self.problems, self.awaited_helpers = self.health, {}, {}, {}, {}, []
+        previous_health, self.health, self.best, self.local_only, self.problems, self.awaited_helpers = (
+            self.health,
+            {},
+            {},
+            {},
+            {},
+            [],
+        )
         for version, release in blocks.releases.items():
             assert release.split is not None
             problems = [release.split.reason] if release.split.reason else []
@@ -129,25 +136,41 @@ class RouteTable(Struct):
                 else:
                     score_bytes = row_bytes(release.export.signature.outputs[0])
                     sent_row_bytes = max(
-                        (row_bytes(tensor_before(release.export, hop.first_block)) + ROW_EXTRA_BYTES for hop in chain.hops), default=0
+                        (
+                            row_bytes(tensor_before(release.export, hop.first_block)) + ROW_EXTRA_BYTES
+                            for hop in chain.hops
+                        ),
+                        default=0,
                     )
-                    route = ChainRoute(chain, loaded.session, loaded.flops, score_bytes, MAX_TENSOR_BYTES // max(1, sent_row_bytes + score_bytes))
+                    route = ChainRoute(
+                        chain,
+                        loaded.session,
+                        loaded.flops,
+                        score_bytes,
+                        MAX_TENSOR_BYTES // max(1, sent_row_bytes + score_bytes),
+                    )
                     if not chain.hops:
                         self.local_only[version] = route
-                    if not (reason := health.backoff_reason if now < health.backoff_until else self._not_ready_reason(chain)):
+                    if not (
+                        reason := health.backoff_reason if now < health.backoff_until else self._not_ready_reason(chain)
+                    ):
                         self.best.setdefault(version, route)
                 if version not in self.best:
                     assert reason is not None
                     problems.append(reason)
                     self.awaited_helpers += [
-                        hop.task for hop in chain.hops if hop.task in self.live_helpers and not self._is_ready_at(hop.task, chain)
+                        hop.task
+                        for hop in chain.hops
+                        if hop.task in self.live_helpers and not self._is_ready_at(hop.task, chain)
                     ]
             if problems or version not in self.best:
                 self.problems[version] = problems[0] if problems else "the coordinator has not chosen its cut yet"
 
     def next_backoff_end(self, now: float) -> float | None:
         """The next end of a pause."""
-        return min((health.backoff_until for health in self.health.values() if health.backoff_until > now), default=None)
+        return min(
+            (health.backoff_until for health in self.health.values() if health.backoff_until > now), default=None
+        )
 
     def _is_ready_at(self, task: str, chain: SegmentChain) -> bool:
         return task in self.latest_pongs and chain.key in self.latest_pongs[task].ready_chains

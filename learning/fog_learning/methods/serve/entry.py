@@ -11,7 +11,19 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import Command, Delivered, Event, Machine, OpCompleted, OpFailed, Ref, RunOpOnMessage, Send, SetTimer, TimerFired
+from fog_common.runtime.machine import (
+    Command,
+    Delivered,
+    Event,
+    Machine,
+    OpCompleted,
+    OpFailed,
+    Ref,
+    RunOpOnMessage,
+    Send,
+    SetTimer,
+    TimerFired,
+)
 from fog_common.runtime.serving_events import Deployed, RequestReceived, Respond, ServedVersions, ShuttingDown
 from fog_common.telemetry.inference_counters import ROW_COUNTERS, count_request, observe_latency
 from fog_common.wire.serving.deployment import ServingState, ShadowCounts
@@ -20,7 +32,15 @@ from fog_learning.methods.serve.backlog import AdmittedRequest, Caller, RequestQ
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.versions import NodeVersions, RunningVersion
 from fog_learning.serving.inference.checks import is_media, request_problem
-from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferReply, InferRequest, InferTensors, RefusalReason, tensor_bytes
+from fog_learning.serving.inference.messages import (
+    InferAnswer,
+    InferRefusal,
+    InferReply,
+    InferRequest,
+    InferTensors,
+    RefusalReason,
+    tensor_bytes,
+)
 from fog_learning.serving.inference.op_table import ShadowRequest, ShadowResult
 from fog_learning.serving.inference.request_sample import RequestSample
 
@@ -55,7 +75,9 @@ class ShadowComparison(Struct):
         if self.version_pair is None or admitted.running_version != self.version_pair[0]:
             return
         queue = self.queue
-        if queue.waiting and (len(queue.waiting) >= MAX_SHADOW_REQUESTS or queue.size_bytes + admitted.size_bytes > MAX_SHADOW_BYTES):
+        if queue.waiting and (
+            len(queue.waiting) >= MAX_SHADOW_REQUESTS or queue.size_bytes + admitted.size_bytes > MAX_SHADOW_BYTES
+        ):
             self.skipped += 1
         else:
             queue.add(admitted)
@@ -70,7 +92,9 @@ class ShadowComparison(Struct):
             {"active": active.session, "standby": standby.session},
             ("shadow", self.attempt),
             {"flops": 2 * request.rows * (active.flops + standby.flops)},
-            argument=ShadowRequest(request.request.inputs, plan.agree_by, plan.rtol, plan.atol, standby_first=self.requests % 2 == 1),
+            argument=ShadowRequest(
+                request.request.inputs, plan.agree_by, plan.rtol, plan.atol, standby_first=self.requests % 2 == 1
+            ),
             concurrent=True,
         )
 
@@ -86,7 +110,13 @@ class ShadowComparison(Struct):
 
     def counts(self) -> ShadowCounts:
         return ShadowCounts(
-            self.requests, int(self.agreed), self.active_errors, self.standby_errors, _p95(self.active_s), _p95(self.standby_s), self.skipped
+            self.requests,
+            int(self.agreed),
+            self.active_errors,
+            self.standby_errors,
+            _p95(self.active_s),
+            _p95(self.standby_s),
+            self.skipped,
         )
 
 
@@ -118,7 +148,11 @@ class AnswerCache(Struct):
     def lookup(self, caller: Caller, signature_digest: bytes, now: float) -> CachedAnswer | None:
         """signature: of the version that would answer now. The client reads the outputs by it, so an answer of another one does not count."""
         cached = self.answers.get(caller.user, {}).get(caller.cache_key)
-        return cached if cached is not None and cached.signature_digest == signature_digest and now < cached.expires_at else None
+        return (
+            cached
+            if cached is not None and cached.signature_digest == signature_digest and now < cached.expires_at
+            else None
+        )
 
     def store(self, plan: Plan, caller: Caller, answer: CachedAnswer) -> None:
         user, key = caller.user, caller.cache_key
@@ -233,7 +267,11 @@ class EntryTask(Machine, kw_only=True):
             case OpFailed(("load",), reason):
                 self.versions.end_load(reason, None)
             case _:
-                result, seconds = (event.result, event.seconds) if isinstance(event, OpCompleted) else (ShadowResult(0.0, 0.0, None), 1.0)
+                result, seconds = (
+                    (event.result, event.seconds)
+                    if isinstance(event, OpCompleted)
+                    else (ShadowResult(0.0, 0.0, None), 1.0)
+                )
                 self.next_shadow_at = now + seconds * (1 / self.plan.shadow_budget - 1)
                 if event.tag == ("shadow", self.shadow.attempt):
                     self.shadow.record_result(result)
@@ -246,11 +284,20 @@ class EntryTask(Machine, kw_only=True):
         plan, queue, size = self.plan, self.queue, tensor_bytes(request.inputs)
         caller = Caller(reply_to, request.id, request.digest() if request.id else "", device)
         if size > plan.request_bytes:
-            return [self._refuse(caller, "too_large", f"the inputs have {size} bytes, but the limit is {plan.request_bytes}; send fewer rows")]
+            return [
+                self._refuse(
+                    caller,
+                    "too_large",
+                    f"the inputs have {size} bytes, but the limit is {plan.request_bytes}; send fewer rows",
+                )
+            ]
         if (loaded := self.versions.loaded.get(request.version or self.versions.default_version)) is None:
             return [self._refuse(caller, *self._unavailable_reason(request.version))]
         release, running_version = loaded
-        if caller.id and (cached := self.answer_cache.lookup(caller, running_version.signature_digest, now)) is not None:
+        if (
+            caller.id
+            and (cached := self.answer_cache.lookup(caller, running_version.signature_digest, now)) is not None
+        ):
             return [self._reply_from_cache(caller, cached)]
         if problem := request_problem(request, release.export.signature):
             return [self._refuse(caller, "bad_input", problem)]
@@ -260,7 +307,14 @@ class EntryTask(Machine, kw_only=True):
         rows = request.inputs[0].shape[0] if running_version.supports_batching else 1
         queue.add(
             AdmittedRequest(
-                caller, request, running_version, rows, size, now, deadline, has_undecoded_media=is_media(request.inputs, release.export.signature)
+                caller,
+                request,
+                running_version,
+                rows,
+                size,
+                now,
+                deadline,
+                has_undecoded_media=is_media(request.inputs, release.export.signature),
             )
         )
         return self._set_timer(deadline)
@@ -275,14 +329,20 @@ class EntryTask(Machine, kw_only=True):
             return "not_ready", f"version {version} cannot run on this node: {self.versions.failed[version][1]}"
         if version in desired_versions:
             return "not_ready", f"version {version} is not loaded yet; try again later"
-        return "not_found", f"this node has no version {version}, only {', '.join(map(str, sorted({*desired_versions, *self.versions.loaded})))}"
+        return (
+            "not_found",
+            f"this node has no version {version}, only {', '.join(map(str, sorted({*desired_versions, *self.versions.loaded})))}",
+        )
 
     def _begin_batch(self, now: float, immediately: bool) -> list[Command]:
         if (first_index := self._first_runnable_index(now)) is None:
             return []
         indices, is_full = self.queue.next_batch(self._max_rows(first_index), first_index)
         if self.plan.batch_wait_s and not (immediately or is_full):
-            wait_until = min(each.arrived_at + min(self.plan.batch_wait_s, (each.deadline - each.arrived_at) / 2) for each in self.queue.waiting)
+            wait_until = min(
+                each.arrived_at + min(self.plan.batch_wait_s, (each.deadline - each.arrived_at) / 2)
+                for each in self.queue.waiting
+            )
             if now < wait_until:
                 return self._set_timer(wait_until)
         self.batch, self.batch_started_at = self.queue.take(indices), now
@@ -309,29 +369,52 @@ class EntryTask(Machine, kw_only=True):
     def _infer_op(self) -> RunOpOnMessage:
         """The op that takes the batch through a whole model."""
         assert self.session is not None
-        flops, inputs = self.batch[0].running_version.flops * sum(each.rows for each in self.batch), [each.request.inputs for each in self.batch]
-        flops = 0.0 if self.batch[0].has_undecoded_media else flops  # unknown, so that the thread of the server never decodes
+        flops, inputs = (
+            self.batch[0].running_version.flops * sum(each.rows for each in self.batch),
+            [each.request.inputs for each in self.batch],
+        )
+        flops = (
+            0.0 if self.batch[0].has_undecoded_media else flops
+        )  # unknown, so that the thread of the server never decodes
         return RunOpOnMessage(
-            "infer", {"session": self.session}, ("infer",), {"flops": flops, "batch": self.batch_count, "max_batch": self._max_batch}, argument=inputs
+            "infer",
+            {"session": self.session},
+            ("infer",),
+            {"flops": flops, "batch": self.batch_count, "max_batch": self._max_batch},
+            argument=inputs,
         )
 
     def _interrupt_abandoned_batch(self) -> list[Command]:
         """End a batch for which no request waits any more."""
-        if self.session is None or self.interrupted_batch == self.batch_count or not all(each.refused for each in self.batch):
+        if (
+            self.session is None
+            or self.interrupted_batch == self.batch_count
+            or not all(each.refused for each in self.batch)
+        ):
             return []
         self.interrupted_batch = self.batch_count
         return [
             RunOpOnMessage(
-                "interrupt", {"session": self.session}, ("interrupt", self.batch_count), {"flops": 0}, argument=self.batch_count, concurrent=True
+                "interrupt",
+                {"session": self.session},
+                ("interrupt", self.batch_count),
+                {"flops": 0},
+                argument=self.batch_count,
+                concurrent=True,
             )
         ]
 
-    def _end_batch(self, results: list[InferTensors | InferRefusal], now: float, exit_kind: str = "last") -> list[Command]:
+    def _end_batch(
+        self, results: list[InferTensors | InferRefusal], now: float, exit_kind: str = "last"
+    ) -> list[Command]:
         """end: as which the rows count."""
         commands = self._expire_if_due(now)
         batch, self.batch, self.session = self.batch, [], None
         pairs = list(zip(batch, results, strict=True))
-        self._count_rows(exit_kind, sum(each.rows for each, result in pairs if not (each.refused or isinstance(result, InferRefusal))))
+        self._count_rows(
+            exit_kind,
+            sum(each.rows for each, result in pairs if not (each.refused or isinstance(result, InferRefusal))),
+        )
         return commands + self._reply_to_computed(pairs, self.batch_started_at, now)
 
     def _count_rows(self, exit_kind: str, count: int) -> None:
@@ -360,15 +443,24 @@ class EntryTask(Machine, kw_only=True):
         cached = {
             index: answer
             for index, each in enumerate(self.queue.waiting)
-            if each.caller.id in ids and (answer := self.answer_cache.lookup(each.caller, each.running_version.signature_digest, now))
+            if each.caller.id in ids
+            and (answer := self.answer_cache.lookup(each.caller, each.running_version.signature_digest, now))
         }
-        return [self._reply_from_cache(each.caller, answer) for each, answer in zip(self.queue.take([*cached]), cached.values(), strict=True)]
+        return [
+            self._reply_from_cache(each.caller, answer)
+            for each, answer in zip(self.queue.take([*cached]), cached.values(), strict=True)
+        ]
 
     def _reply_from_cache(self, caller: Caller, cached: CachedAnswer) -> Command:
         return self._reply(caller, InferAnswer(cached.outputs, cached.version, caller.id, caller.digest))
 
     def _answer(self, admitted: AdmittedRequest, outputs: InferTensors, started_at: float, now: float) -> Command:
-        caller, version, queue_s, compute_s = admitted.caller, admitted.running_version.version, started_at - admitted.arrived_at, now - started_at
+        caller, version, queue_s, compute_s = (
+            admitted.caller,
+            admitted.running_version.version,
+            started_at - admitted.arrived_at,
+            now - started_at,
+        )
         if self.request_sample.max_requests:
             self.request_sample.offer(version, caller.device, caller.id, admitted.request.inputs, outputs)
         if admitted.request.outputs:
@@ -378,7 +470,9 @@ class EntryTask(Machine, kw_only=True):
             signature_digest = admitted.running_version.signature_digest
             if (cached := self.answer_cache.lookup(caller, signature_digest, now)) is not None:
                 return self._reply_from_cache(caller, cached)
-            self.answer_cache.store(self.plan, caller, CachedAnswer(outputs, version, signature_digest, now + self.plan.remember_s))
+            self.answer_cache.store(
+                self.plan, caller, CachedAnswer(outputs, version, signature_digest, now + self.plan.remember_s)
+            )
         observe_latency(self.counters, "queue", queue_s)
         observe_latency(self.counters, "compute", compute_s)
         return self._reply(caller, InferAnswer(outputs, version, caller.id, caller.digest, queue_s, compute_s))
@@ -392,7 +486,10 @@ class EntryTask(Machine, kw_only=True):
 
     def _expire(self, now: float) -> list[Command]:
         expired = [each for each in self._unanswered_requests() if each.deadline <= now]
-        commands = [self._abandon(each, "deadline", f"no answer within the deadline of {each.deadline - each.arrived_at:.3g} s") for each in expired]
+        commands = [
+            self._abandon(each, "deadline", f"no answer within the deadline of {each.deadline - each.arrived_at:.3g} s")
+            for each in expired
+        ]
         self.queue.remove(lambda each: each.refused)
         deadlines = [each.deadline for each in self._unanswered_requests()]
         return commands + (self._set_timer(min(deadlines)) if deadlines else [])
@@ -447,4 +544,10 @@ class EntryTask(Machine, kw_only=True):
         versions = self.versions
         assert versions.deployment is not None
         signatures = {version: release.export.signature for version, (release, _) in versions.loaded.items()}
-        return ServedVersions(versions.deployment.model, versions.default_version, signatures, self.plan.request_bytes, versions.loading_finished)
+        return ServedVersions(
+            versions.deployment.model,
+            versions.default_version,
+            signatures,
+            self.plan.request_bytes,
+            versions.loading_finished,
+        )

@@ -35,12 +35,17 @@ def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     if peer.slot < 0:
         return HelperTask(plan=plan, name=peer.task, prober=LinkProber(probe_interval_s))
     return SplitEntryTask(
-        plan=plan, prober=LinkProber(probe_interval_s, MIN_REQUESTS_PER_PROBE), last_batch_id=(peer.since % 4096 << 8 | peer.incarnation % 256) << 32
+        plan=plan,
+        prober=LinkProber(probe_interval_s, MIN_REQUESTS_PER_PROBE),
+        last_batch_id=(peer.since % 4096 << 8 | peer.incarnation % 256) << 32,
     )
 
 
 def _optimises_for_time(job: JobFile) -> bool:
-    return job.placement is None or job.placement.objective not in ("bytes", "energy")  # measuring again would only add to these two
+    return job.placement is None or job.placement.objective not in (
+        "bytes",
+        "energy",
+    )  # measuring again would only add to these two
 
 
 def check(job: JobFile, plan: Plan) -> None:
@@ -53,17 +58,26 @@ def check(job: JobFile, plan: Plan) -> None:
 
 def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
     if not plan.is_cut:
-        yield IneffectiveKeys("method", ("helpers", "fallback", "probe_s", "low_battery"), "each node runs the whole model", "set cut: auto")
+        yield IneffectiveKeys(
+            "method",
+            ("helpers", "fallback", "probe_s", "low_battery"),
+            "each node runs the whole model",
+            "set cut: auto",
+        )
     elif plan.cut != AUTO:
         yield IneffectiveKeys("method", ("probe_s",), "links are measured only with cut: auto")
     elif not _optimises_for_time(job):
-        yield IneffectiveKeys("method", ("probe_s",), "links are not measured for a placement.objective of bytes or energy")
+        yield IneffectiveKeys(
+            "method", ("probe_s",), "links are not measured for a placement.objective of bytes or energy"
+        )
     if plan.exit_blocks == ():
         yield IneffectiveKeys("method", ("exit_loss",), "no exit is enabled", "set exits: all")
     if not plan.remember:
         yield IneffectiveKeys("method", ("remember_mb", "remember_s"), "with remember: 0 no answer is cached")
     if plan.max_batch == 1:
-        yield IneffectiveKeys("method", ("batch_wait_s",), "with max_batch: 1 every batch is full at once", "raise max_batch")
+        yield IneffectiveKeys(
+            "method", ("batch_wait_s",), "with max_batch: 1 every batch is full at once", "raise max_batch"
+        )
 
 
 METHOD = Method(

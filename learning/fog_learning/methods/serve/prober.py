@@ -67,8 +67,12 @@ class LinkEstimator(Struct):
         """Size of the next long LinkPing."""
         if not self.samples:
             return INITIAL_PING_BYTES
-        slowest = min((estimate_link(self.samples), estimate_link(self.samples[-1:])), key=lambda each: each.bytes_per_s)
-        return int(min(MAX_PING_BYTES, max(MIN_PING_BYTES, slowest.bytes_per_s * max(TARGET_PING_S, slowest.rtt_s / 2))))
+        slowest = min(
+            (estimate_link(self.samples), estimate_link(self.samples[-1:])), key=lambda each: each.bytes_per_s
+        )
+        return int(
+            min(MAX_PING_BYTES, max(MIN_PING_BYTES, slowest.bytes_per_s * max(TARGET_PING_S, slowest.rtt_s / 2)))
+        )
 
     def is_expected_rtt(self, rtt_s: float) -> bool:
         """Whether the round trip is as in the samples, and no series is under way."""
@@ -79,7 +83,9 @@ class LinkEstimator(Struct):
 
 def estimate_link(samples: Sequence[PingSample]) -> LinkMeasurement:
     rtt_s = min(sample.rtt_s for sample in samples)
-    return LinkMeasurement(rtt_s, max(1.0, *(sample.size_bytes / max(sample.long_ping_s - rtt_s, TIME_RESOLUTION_S) for sample in samples)))
+    return LinkMeasurement(
+        rtt_s, max(1.0, *(sample.size_bytes / max(sample.long_ping_s - rtt_s, TIME_RESOLUTION_S) for sample in samples))
+    )
 
 
 def _differ_significantly(one: LinkMeasurement, other: LinkMeasurement) -> bool:
@@ -135,27 +141,41 @@ class LinkProber(Struct):
 
     def on_pong(self, sender: str, ping_number: int, now: float) -> bool:
         """A LinkPong has come; returns whether the coordinator should hear of its way at once."""
-        return self.pending is not None and (self.pending.task, self.last_ping_number) == (sender, ping_number) and self._finish_ping(now)
+        return (
+            self.pending is not None
+            and (self.pending.task, self.last_ping_number) == (sender, ping_number)
+            and self._finish_ping(now)
+        )
 
     @property
     def timeout_at(self) -> float | None:
         return None if self.pending is None else self.pending.sent_at + PING_TIMEOUT_S
 
     def measurements(self) -> dict[str, LinkMeasurement]:
-        return {task: estimator.reported for task, estimator in self.estimators.items() if estimator.reported is not None}
+        return {
+            task: estimator.reported for task, estimator in self.estimators.items() if estimator.reported is not None
+        }
 
     def _finish_ping(self, now: float) -> bool:
         """A LinkPong that has not come counts as if it came now."""
         assert self.pending is not None
         ping, self.pending = self.pending, None
         estimator, elapsed_s = self.estimators[ping.task], now - ping.sent_at
-        rtt_s, estimator.pending_rtt_s, estimator.measured_at, estimator.uses_when_measured = estimator.pending_rtt_s, None, now, self.uses
+        rtt_s, estimator.pending_rtt_s, estimator.measured_at, estimator.uses_when_measured = (
+            estimator.pending_rtt_s,
+            None,
+            now,
+            self.uses,
+        )
         if rtt_s is not None:
             estimator.long_ping_at = now
             return estimator.add(PingSample(rtt_s, ping.size_bytes, elapsed_s))
         if now >= ping.sent_at + PING_TIMEOUT_S:
             self.estimators[ping.task] = self.estimators.pop(ping.task)
             return estimator.add(PingSample(elapsed_s, estimator.long_ping_bytes(), 2 * elapsed_s))
-        if not estimator.is_expected_rtt(elapsed_s) or now >= estimator.long_ping_at + LONG_PING_EVERY * self.interval_s:
+        if (
+            not estimator.is_expected_rtt(elapsed_s)
+            or now >= estimator.long_ping_at + LONG_PING_EVERY * self.interval_s
+        ):
             estimator.pending_rtt_s = elapsed_s
         return False

@@ -32,7 +32,14 @@ from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.prober import MAX_QUEUED_PINGS, LinkProber
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 from fog_learning.serving.inference.op_table import AdvanceResult
-from fog_learning.serving.inference.split_messages import MAX_BATCHES_IN_FLIGHT, BatchDeclined, ChainResult, ForwardedRows, LinkPing, LinkPong
+from fog_learning.serving.inference.split_messages import (
+    MAX_BATCHES_IN_FLIGHT,
+    BatchDeclined,
+    ChainResult,
+    ForwardedRows,
+    LinkPing,
+    LinkPong,
+)
 from fog_learning.serving.inference.split_settings import row_bytes, tensor_before
 
 
@@ -82,7 +89,11 @@ class HelperTask(Machine, kw_only=True):
         loaded = tuple(sorted({span.version for span in blocks.desired_spans if span in blocks.loaded}))
         split = SplitState(blocks.block_seconds(), self.prober.measurements())
         return ServingState(
-            loaded_versions=loaded, failed_versions=blocks.failures(), attempt=blocks.attempt, loading_version=blocks.loading_version, split=split
+            loaded_versions=loaded,
+            failed_versions=blocks.failures(),
+            attempt=blocks.attempt,
+            loading_version=blocks.loading_version,
+            split=split,
         )
 
     def _handle_event(self, event: Event, now: float) -> list[Command]:
@@ -91,12 +102,18 @@ class HelperTask(Machine, kw_only=True):
                 return self._admit(sender, forwarded)
             case OpCompleted(("advance",)):
                 batch, self.batch = self.batch, []
-                return [self._forward_result(queued, result) for queued, result in zip(batch, event.result, strict=True)]
+                return [
+                    self._forward_result(queued, result) for queued, result in zip(batch, event.result, strict=True)
+                ]
             case OpFailed(("advance",)):
                 batch, self.batch = self.batch, []
-                return [_decline(each.position.entry, each.forwarded, "has failed to compute its blocks") for each in batch]
+                return [
+                    _decline(each.position.entry, each.forwarded, "has failed to compute its blocks") for each in batch
+                ]
             case OpCompleted() | OpFailed() if event.tag[0] == BLOCK_OP_TAG:
-                return self._on_chains_changed() if self.blocks.on_op_ended(event) else [*self.blocks.next_op(self.plan)]
+                return (
+                    self._on_chains_changed() if self.blocks.on_op_ended(event) else [*self.blocks.next_op(self.plan)]
+                )
             case Delivered(sender, LinkPing(ping_number)):
                 return [self._pong(sender, ping_number), *(self._on_probed(sender, now) if ping_number else ())]
             case Delivered(sender, LinkPong(ping_number)):
@@ -126,14 +143,24 @@ class HelperTask(Machine, kw_only=True):
         export, rows, outcomes = self.blocks.releases[position.span.version].export, forwarded.rows, forwarded.outcomes
         score_bytes = row_bytes(export.signature.outputs[0])
         row_counts_match = not outcomes.statuses if sender == position.entry else outcomes.pending_count == rows.count
-        if not (row_counts_match and rows.fits(tensor_before(export, position.span.first), self.plan.activations) and outcomes.fits(score_bytes)):
+        if not (
+            row_counts_match
+            and rows.fits(tensor_before(export, position.span.first), self.plan.activations)
+            and outcomes.fits(score_bytes)
+        ):
             return [_decline(position.entry, forwarded, f"has received rows from {sender} that do not fit")]
         if (
-            max(rows.count * row_bytes(tensor_before(export, position.span.end)), max(rows.count, len(outcomes.statuses)) * score_bytes)
+            max(
+                rows.count * row_bytes(tensor_before(export, position.span.end)),
+                max(rows.count, len(outcomes.statuses)) * score_bytes,
+            )
             > MAX_TENSOR_BYTES
         ):
             return [_decline(position.entry, forwarded, "cannot send the outputs of so many rows")]
-        sizes = [(each.position.entry, len(each.forwarded.rows.data) + len(each.forwarded.outcomes.scores)) for each in self.queue]
+        sizes = [
+            (each.position.entry, len(each.forwarded.rows.data) + len(each.forwarded.outcomes.scores))
+            for each in self.queue
+        ]
         entry_sizes = [size for entry, size in sizes if entry == position.entry]
         capacity_bytes = self.plan.queue_bytes
         if (
@@ -156,9 +183,17 @@ class HelperTask(Machine, kw_only=True):
             else:
                 self.queue.append(each)
         self.batch_count += 1
-        params: OpParams = {"flops": first.loaded.flops * rows, "batch": self.batch_count, "activations": cut_codec_name(self.plan.activations)}
+        params: OpParams = {
+            "flops": first.loaded.flops * rows,
+            "batch": self.batch_count,
+            "activations": cut_codec_name(self.plan.activations),
+        }
         return RunOpOnMessage(
-            "advance", {"session": first.loaded.session}, ("advance",), params, argument=[[each.forwarded.rows] for each in self.batch]
+            "advance",
+            {"session": first.loaded.session},
+            ("advance",),
+            params,
+            argument=[[each.forwarded.rows] for each in self.batch],
         )
 
     def _forward_result(self, queued: QueuedRows, result: AdvanceResult) -> Send:
@@ -177,9 +212,13 @@ class HelperTask(Machine, kw_only=True):
             for chain in release.split.chains if release.split is not None else ():
                 tasks = (*chain.tasks, "")
                 index = tasks.index(self.name)
-                self.positions[chain.key] = ChainPosition(chain.entry, tasks[index - 1], tasks[index + 1], BlockSpan.of(chain, self.name, release))
+                self.positions[chain.key] = ChainPosition(
+                    chain.entry, tasks[index - 1], tasks[index + 1], BlockSpan.of(chain, self.name, release)
+                )
         self.blocks.set_desired(
-            {release.version: release for release in deployment.releases}, (position.span for position in self.positions.values()), deployment.attempt
+            {release.version: release for release in deployment.releases},
+            (position.span for position in self.positions.values()),
+            deployment.attempt,
         )
         return self._on_chains_changed()
 
@@ -187,7 +226,9 @@ class HelperTask(Machine, kw_only=True):
         """Tell the entries whose chains have become ready here, or have ceased to be."""
         previously_ready, self.ready_chains = self.ready_chains, {}
         for key, position in self.positions.items():
-            if position.span in self.blocks.loaded and (not position.next_task or position.next_task in self.live_tasks):
+            if position.span in self.blocks.loaded and (
+                not position.next_task or position.next_task in self.live_tasks
+            ):
                 self.ready_chains[position.entry] = (*self.ready_chains.get(position.entry, ()), key)
         self.prober.set_targets(task for task in self.probe_targets if task in self.live_tasks)
         entries = [
@@ -199,7 +240,11 @@ class HelperTask(Machine, kw_only=True):
 
     def _pong(self, recipient: str, ping_number: int = 0) -> Send:
         self.pong_serial += 1
-        return Send(recipient, LinkPong(ping_number, self.pong_serial, self.ready_chains.get(recipient, ())), newest=MAX_QUEUED_PINGS)
+        return Send(
+            recipient,
+            LinkPong(ping_number, self.pong_serial, self.ready_chains.get(recipient, ())),
+            newest=MAX_QUEUED_PINGS,
+        )
 
     def _on_probed(self, sender: str, now: float) -> list[RunOpOnMessage]:
         """A task measures its way here, so requests come: this task renews its own figures, too."""

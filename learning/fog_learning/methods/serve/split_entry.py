@@ -35,7 +35,14 @@ from fog_learning.methods.serve.block_loader import BLOCK_OP_TAG, BlockLoader, B
 from fog_learning.methods.serve.chains import ChainRoute, RouteTable
 from fog_learning.methods.serve.entry import EntryTask
 from fog_learning.methods.serve.prober import MAX_QUEUED_PINGS, LinkProber
-from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferRefusal, InferRequest, InferTensor, InferTensors, RefusalReason
+from fog_learning.serving.inference.messages import (
+    MAX_TENSOR_BYTES,
+    InferRefusal,
+    InferRequest,
+    InferTensor,
+    InferTensors,
+    RefusalReason,
+)
 from fog_learning.serving.inference.op_table import AdvanceResult
 from fog_learning.serving.inference.split_messages import (
     MAX_BATCHES_IN_FLIGHT,
@@ -94,12 +101,16 @@ class SplitEntryTask(EntryTask, kw_only=True):
     def step(self, event: Event, now: float) -> list[Command]:
         commands = super().step(event, now)
         if self.prober.estimators and (probes := self._probe_links(now)):
-            commands += probes + (self._begin_batch(now, immediately=True) if self.queue.waiting and not self.batch else [])
+            commands += probes + (
+                self._begin_batch(now, immediately=True) if self.queue.waiting and not self.batch else []
+            )
         return commands
 
     def serving(self) -> ServingState:
         active_chains = tuple(route.chain.key for route in self.routes.best.values())
-        draining = tuple({route.chain.key: None for route in self._routes_in_use() if route.chain.key not in active_chains})
+        draining = tuple(
+            {route.chain.key: None for route in self._routes_in_use() if route.chain.key not in active_chains}
+        )
         version = self.versions.default_version or next(iter(self.blocks.releases), 0)
         rows = {exit_kind: int(self.counters.get(name, 0)) for exit_kind, name in ROW_COUNTERS.items()}
         split = SplitState(
@@ -138,19 +149,27 @@ class SplitEntryTask(EntryTask, kw_only=True):
             case Delivered(sender, LinkPong() as pong):
                 measured, changed = self.prober.on_pong(sender, pong.number, now), self.routes.record_pong(sender, pong)
                 return self._on_versions_changed(now) if measured or changed else []
-            case Delivered(sender, InferRequest()) if sender in self.routes.live_helpers:  # a segment has no right to ask
+            case Delivered(sender, InferRequest()) if (
+                sender in self.routes.live_helpers
+            ):  # a segment has no right to ask
                 return []
             case OpCompleted(("infer",)):
                 return self._end_batch_locally(event.result, now)
             case OpFailed(("advance" | "infer",), reason):
                 return self._end_batch_locally([InferRefusal("failed", reason)] * len(self.batch), now)
             case OpCompleted() | OpFailed() if event.tag[0] == BLOCK_OP_TAG:
-                return self._on_versions_changed(now) if self.blocks.on_op_ended(event) else [*self.blocks.next_op(self.plan)]
+                return (
+                    self._on_versions_changed(now)
+                    if self.blocks.on_op_ended(event)
+                    else [*self.blocks.next_op(self.plan)]
+                )
             case Started(roster):
                 self.routes.live_helpers = {peer.task for peer in roster if peer.slot < 0}
             case Joined(peer) | Left(peer):
                 self.routes.live_helpers = (
-                    self.routes.live_helpers | {peer.task} if isinstance(event, Joined) else self.routes.live_helpers - {peer.task}
+                    self.routes.live_helpers | {peer.task}
+                    if isinstance(event, Joined)
+                    else self.routes.live_helpers - {peer.task}
                 )
                 self.routes.latest_pongs.pop(peer.task, None)
                 self.readiness_polled_at = -RETRY_INTERVAL_S
@@ -166,7 +185,10 @@ class SplitEntryTask(EntryTask, kw_only=True):
         yield from (each for sent_batch in self.in_flight.values() for each in sent_batch.requests if not each.refused)
 
     def _routes_in_use(self) -> list[ChainRoute]:
-        return [*(sent_batch.route for sent_batch in self.in_flight.values()), *(() if self.route is None else (self.route,))]
+        return [
+            *(sent_batch.route for sent_batch in self.in_flight.values()),
+            *(() if self.route is None else (self.route,)),
+        ]
 
     def _first_runnable_index(self, now: float) -> int | None:
         is_held_for_probe = self.probe_due_since is not None and now >= self.probe_due_since + MAX_PROBE_WAIT_S
@@ -180,10 +202,19 @@ class SplitEntryTask(EntryTask, kw_only=True):
             for version, route in self.routes.best.items()
             if not (route.chain.hops and (is_saturated or self._should_wait_for_more_rows(route)))
         }
-        return next((index for index, each in enumerate(self.queue.waiting) if each.running_version.version in versions), None) if versions else None
+        return (
+            next(
+                (index for index, each in enumerate(self.queue.waiting) if each.running_version.version in versions),
+                None,
+            )
+            if versions
+            else None
+        )
 
     def _max_rows(self, first_index: int) -> int:
-        return min(self.plan.max_batch, self.routes.best[self.queue.waiting[first_index].running_version.version].max_rows)
+        return min(
+            self.plan.max_batch, self.routes.best[self.queue.waiting[first_index].running_version.version].max_rows
+        )
 
     def _begin_batch(self, now: float, immediately: bool) -> list[Command]:
         """A batch that is refused at once is followed by the next."""
@@ -233,7 +264,9 @@ class SplitEntryTask(EntryTask, kw_only=True):
             int(self.batch_count % BYTE_INPUT_CHECK_EVERY == 1),
             self.blocks.retime_if_due(self.plan, self.prober.interval_s, now),
         )
-        if not (checks_byte_inputs or route.chain.hops or self.blocks.releases[version].exits):  # alone it costs no more than an entry without a cut
+        if not (
+            checks_byte_inputs or route.chain.hops or self.blocks.releases[version].exits
+        ):  # alone it costs no more than an entry without a cut
             return [self._infer_op(), *timing_ops]
         inputs = [PackedRows(each.rows, "plain", each.request.inputs[0].data) for each in self.batch]
         params: OpParams = {
@@ -242,7 +275,10 @@ class SplitEntryTask(EntryTask, kw_only=True):
             "activations": cut_codec_name(self.plan.activations),
             "look": checks_byte_inputs,
         }
-        return [RunOpOnMessage("advance", {"session": route.session}, ("advance",), params, argument=[inputs]), *timing_ops]
+        return [
+            RunOpOnMessage("advance", {"session": route.session}, ("advance",), params, argument=[inputs]),
+            *timing_ops,
+        ]
 
     def _on_decoded(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:
         """Requests with images go back to their places in the queue with pixels, since their chain may have changed meanwhile."""
@@ -263,7 +299,11 @@ class SplitEntryTask(EntryTask, kw_only=True):
     def _exit_kind_of(self, route: ChainRoute) -> str:
         """As which the rows count that pass the last block on this way."""
         split = release.split if (release := self.blocks.releases.get(route.chain.version)) is not None else None
-        return "fallback" if not route.chain.hops and split is not None and (split.reason or route.chain not in split.chains[:1]) else "last"
+        return (
+            "fallback"
+            if not route.chain.hops and split is not None and (split.reason or route.chain not in split.chains[:1])
+            else "last"
+        )
 
     def _on_local_blocks_done(self, result: AdvanceResult, now: float) -> list[Command]:
         """The batch has passed this node's blocks."""
@@ -273,7 +313,9 @@ class SplitEntryTask(EntryTask, kw_only=True):
         if result.byte_inputs is not None:
             self.byte_inputs = result.byte_inputs
         pairs = list(zip(batch, result.outcomes.split((each.rows for each in batch), route.score_bytes), strict=True))
-        commands += self._reply_to_finished([pair for pair in pairs if not pair[1].pending_count], route, self.batch_started_at, now)
+        commands += self._reply_to_finished(
+            [pair for pair in pairs if not pair[1].pending_count], route, self.batch_started_at, now
+        )
         pairs = [pair for pair in pairs if pair[1].pending_count]
         if not self.routes.is_ready(route.chain):
             self.queue.requeue([each for each, _ in pairs if not each.refused])
@@ -283,7 +325,14 @@ class SplitEntryTask(EntryTask, kw_only=True):
             remaining_s = min(each.deadline for each in requests if not each.refused) - now
             timeout_at = now + self.routes.timeout_s(route.chain, remaining_s, result.pending_rows.count, self.blocks)
             self.in_flight[self.last_batch_id] = InFlightBatch(
-                route, requests, local_outcomes, result.pending_rows.count, len(result.pending_rows.data), self.batch_started_at, now, timeout_at
+                route,
+                requests,
+                local_outcomes,
+                result.pending_rows.count,
+                len(result.pending_rows.data),
+                self.batch_started_at,
+                now,
+                timeout_at,
             )
             commands.append(
                 Send(
@@ -306,11 +355,15 @@ class SplitEntryTask(EntryTask, kw_only=True):
         self.routes.record_success(route.chain, now - sent_batch.sent_at)
         row_outcomes = [
             local_outcomes.merge(remote_outcomes, route.score_bytes)
-            for local_outcomes, remote_outcomes in zip(sent_batch.local_outcomes, outcomes.split(counts, route.score_bytes), strict=True)
+            for local_outcomes, remote_outcomes in zip(
+                sent_batch.local_outcomes, outcomes.split(counts, route.score_bytes), strict=True
+            )
         ]
         return (
             commands
-            + self._reply_to_finished(zip(sent_batch.requests, row_outcomes, strict=True), route, sent_batch.started_at, now)
+            + self._reply_to_finished(
+                zip(sent_batch.requests, row_outcomes, strict=True), route, sent_batch.started_at, now
+            )
             + self._report_if_drained(route, now)
         )
 
@@ -321,12 +374,22 @@ class SplitEntryTask(EntryTask, kw_only=True):
         results = [(each, self._result(each, outcomes, route)) for each, outcomes in pairs if not each.refused]
         return self._reply_to_computed(results, started_at, now)
 
-    def _result(self, admitted: AdmittedRequest, outcomes: RowOutcomes, route: ChainRoute) -> InferTensors | InferRefusal:
+    def _result(
+        self, admitted: AdmittedRequest, outcomes: RowOutcomes, route: ChainRoute
+    ) -> InferTensors | InferRefusal:
         if ROW_NOT_FINITE in outcomes.statuses:
-            return InferRefusal("bad_input", f"input {admitted.request.inputs[0].name!r} holds NaN or infinity, the model takes finite values only")
+            return InferRefusal(
+                "bad_input",
+                f"input {admitted.request.inputs[0].name!r} holds NaN or infinity, the model takes finite values only",
+            )
         if ROW_FAILED in outcomes.statuses:
-            return InferRefusal("failed", "the model failed on this request: a block cannot take its values, or its outputs hold NaN")
-        release, early_exits = self.blocks.releases[admitted.running_version.version], outcomes.statuses.count(ROW_EXITED_EARLY)
+            return InferRefusal(
+                "failed", "the model failed on this request: a block cannot take its values, or its outputs hold NaN"
+            )
+        release, early_exits = (
+            self.blocks.releases[admitted.running_version.version],
+            outcomes.statuses.count(ROW_EXITED_EARLY),
+        )
         self._count_rows("exit", early_exits)
         self._count_rows(self._exit_kind_of(route), admitted.rows - early_exits)
         spec = release.export.signature.outputs[0]
@@ -335,7 +398,9 @@ class SplitEntryTask(EntryTask, kw_only=True):
     def _report_if_drained(self, route: ChainRoute, now: float) -> list[Command]:
         """The coordinator hears at once when a chain that has been replaced is empty."""
         best = self.routes.best.get(route.chain.version)
-        if (best is not None and best.chain == route.chain) or any(other.chain == route.chain for other in self._routes_in_use()):
+        if (best is not None and best.chain == route.chain) or any(
+            other.chain == route.chain for other in self._routes_in_use()
+        ):
             return []
         return self._on_versions_changed(now)
 
@@ -347,7 +412,9 @@ class SplitEntryTask(EntryTask, kw_only=True):
         return self._on_versions_changed(now)
 
     def _requeue_in_flight(self, batch_ids: list[int]) -> None:
-        self.queue.requeue([each for batch_id in batch_ids for each in self.in_flight.pop(batch_id).requests if not each.refused])
+        self.queue.requeue(
+            [each for batch_id in batch_ids for each in self.in_flight.pop(batch_id).requests if not each.refused]
+        )
 
     def _abandon(self, admitted: AdmittedRequest, reason: RefusalReason, detail: str) -> Command:
         problem = self._route_problem(admitted.running_version.version) if reason == "deadline" else None
@@ -372,12 +439,18 @@ class SplitEntryTask(EntryTask, kw_only=True):
             chain, sent_batch.timeout_at = sent_batch.route.chain, now + RETRY_INTERVAL_S
             if chain.version in self.routes.local_only or all(each.refused for each in sent_batch.requests):
                 self.routes.back_off(
-                    chain, f"{' or '.join(chain.tasks[1:])} has not answered for {now - sent_batch.sent_at:.1f} s", now, now - sent_batch.sent_at
+                    chain,
+                    f"{' or '.join(chain.tasks[1:])} has not answered for {now - sent_batch.sent_at:.1f} s",
+                    now,
+                    now - sent_batch.sent_at,
                 )
                 self.routes.reset_readiness(chain)
                 any_timed_out = True
         commands = self._reconcile(now, urgent=any_timed_out)
-        for wake_at in (min((sent_batch.timeout_at for sent_batch in self.in_flight.values()), default=None), self.prober.timeout_at):
+        for wake_at in (
+            min((sent_batch.timeout_at for sent_batch in self.in_flight.values()), default=None),
+            self.prober.timeout_at,
+        ):
             commands += self._set_timer(wake_at) if wake_at is not None and wake_at > now else []
         return commands
 
@@ -405,15 +478,24 @@ class SplitEntryTask(EntryTask, kw_only=True):
         previous_state = routes.best, routes.problems, versions.default_version
         self._update_desired_blocks()
         routes.choose_routes(blocks, now)
-        self.unroutable_since = {version: self.unroutable_since.get(version, now) for version in blocks.releases if version not in routes.best}
+        self.unroutable_since = {
+            version: self.unroutable_since.get(version, now)
+            for version in blocks.releases
+            if version not in routes.best
+        }
         versions_in_grace = {
-            version for version, since in self.unroutable_since.items() if version in versions.loaded and now < since + self.plan.deadline_s
+            version
+            for version, since in self.unroutable_since.items()
+            if version in versions.loaded and now < since + self.plan.deadline_s
         }
         sessions = {
-            version: routes.local_only[version].session if version in routes.local_only else None for version in (*routes.best, *versions_in_grace)
+            version: routes.local_only[version].session if version in routes.local_only else None
+            for version in (*routes.best, *versions_in_grace)
         }
         versions.set_from_blocks(blocks.releases, sessions, blocks.failures())
-        self._requeue_in_flight([batch_id for batch_id, sent_batch in self.in_flight.items() if not routes.is_ready(sent_batch.route.chain)])
+        self._requeue_in_flight(
+            [batch_id for batch_id, sent_batch in self.in_flight.items() if not routes.is_ready(sent_batch.route.chain)]
+        )
         if self._update_desired_blocks():
             routes.choose_routes(blocks, now)
         self.prober.set_targets(task for task in versions.deployment.links if task in routes.live_helpers)
@@ -425,12 +507,22 @@ class SplitEntryTask(EntryTask, kw_only=True):
     def _update_desired_blocks(self) -> bool:
         """Name the versions that are told, and those that still answer or have requests; returns whether they have changed."""
         versions, blocks = self.versions, self.blocks
-        versions_in_use = {versions.default_version, *(each.running_version.version for each in self._unanswered_requests())}
+        versions_in_use = {
+            versions.default_version,
+            *(each.running_version.version for each in self._unanswered_requests()),
+        }
         releases = {release.version: release for release in versions.desired_releases}
-        releases |= {version: release for version, release in blocks.releases.items() if version in versions_in_use and version not in releases}
+        releases |= {
+            version: release
+            for version, release in blocks.releases.items()
+            if version in versions_in_use and version not in releases
+        }
         changed = releases.keys() != blocks.releases.keys()
         desired_spans = [
-            BlockSpan.of(chain, chain.entry, each) for each in releases.values() if each.split is not None for chain in each.split.chains
+            BlockSpan.of(chain, chain.entry, each)
+            for each in releases.values()
+            if each.split is not None
+            for chain in each.split.chains
         ]
         blocks.set_desired(releases, desired_spans, versions.attempt)
         return changed
@@ -440,11 +532,20 @@ class SplitEntryTask(EntryTask, kw_only=True):
         commands: list[Command] = []
         if self.routes.awaited_helpers and now >= self.readiness_polled_at + RETRY_INTERVAL_S:
             self.readiness_polled_at = now
-            commands += [Send(task, LinkPing(), newest=MAX_QUEUED_PINGS) for task in dict.fromkeys(self.routes.awaited_helpers)]
-        wake_times = [since + self.plan.deadline_s for version, since in self.unroutable_since.items() if version in self.versions.loaded]
+            commands += [
+                Send(task, LinkPing(), newest=MAX_QUEUED_PINGS) for task in dict.fromkeys(self.routes.awaited_helpers)
+            ]
+        wake_times = [
+            since + self.plan.deadline_s
+            for version, since in self.unroutable_since.items()
+            if version in self.versions.loaded
+        ]
         wake_times += [self.readiness_polled_at + RETRY_INTERVAL_S] if self.routes.awaited_helpers else []
         if (
-            wake_at := min((each for each in (*wake_times, self.routes.next_backoff_end(now)) if each is not None and each > now), default=None)
+            wake_at := min(
+                (each for each in (*wake_times, self.routes.next_backoff_end(now)) if each is not None and each > now),
+                default=None,
+            )
         ) is not None:
             commands += self._set_timer(wake_at)
         return commands

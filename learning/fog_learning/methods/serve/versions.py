@@ -53,9 +53,17 @@ class NodeVersions(Struct):
     @property
     def shadow_pair(self) -> tuple[RunningVersion, RunningVersion] | None:
         """(active, standby) while requests are to be shadowed."""
-        running_versions = [self.loaded[release.version][1] for release in self.desired_releases if release.version in self.loaded]
-        running_versions = [running_version for running_version in running_versions if running_version.session is not None]
-        return (running_versions[0], running_versions[1]) if self.deployment and self.deployment.shadow and len(running_versions) == 2 else None
+        running_versions = [
+            self.loaded[release.version][1] for release in self.desired_releases if release.version in self.loaded
+        ]
+        running_versions = [
+            running_version for running_version in running_versions if running_version.session is not None
+        ]
+        return (
+            (running_versions[0], running_versions[1])
+            if self.deployment and self.deployment.shadow and len(running_versions) == 2
+            else None
+        )
 
     def deploy(self, deployment: Deployment) -> None:
         if deployment.attempt != self.attempt:
@@ -68,7 +76,11 @@ class NodeVersions(Struct):
     def begin_load(self) -> Release | None:
         """The release to load now; one at a time."""
         release = (
-            None if self.loading else next((each for each in self.desired_releases if each.is_stored and not self._was_load_attempted(each)), None)
+            None
+            if self.loading
+            else next(
+                (each for each in self.desired_releases if each.is_stored and not self._was_load_attempted(each)), None
+            )
         )
         if release is not None:
             self.loading = release, self.attempt
@@ -86,9 +98,14 @@ class NodeVersions(Struct):
             self.failed[release.version] = release, reason
         self._choose_default_version()
 
-    def set_from_blocks(self, releases: Mapping[int, Release], sessions: Mapping[int, Ref | None], failed: Mapping[int, str]) -> None:
+    def set_from_blocks(
+        self, releases: Mapping[int, Release], sessions: Mapping[int, Ref | None], failed: Mapping[int, str]
+    ) -> None:
         """In place of loads, for a model that is run by blocks. sessions: of the versions that can answer, as in RunningVersion."""
-        self.loaded = {version: (releases[version], _running_version(releases[version], session)) for version, session in sessions.items()}
+        self.loaded = {
+            version: (releases[version], _running_version(releases[version], session))
+            for version, session in sessions.items()
+        }
         self.failed = {version: (releases[version], reason) for version, reason in failed.items()}
         self.default_version = self.default_version if self.default_version in self.loaded else 0
         self._choose_default_version()
@@ -97,7 +114,9 @@ class NodeVersions(Struct):
         return any(each.is_stored and is_same_session(each, release) for each in self.desired_releases)
 
     def _was_load_attempted(self, release: Release) -> bool:
-        return release.version in self.failed or (release.version in self.loaded and is_same_session(self.loaded[release.version][0], release))
+        return release.version in self.failed or (
+            release.version in self.loaded and is_same_session(self.loaded[release.version][0], release)
+        )
 
     def _choose_default_version(self) -> None:
         assert self.deployment is not None
@@ -105,11 +124,16 @@ class NodeVersions(Struct):
         if active.version in self.loaded:
             self.default_version = active.version
         elif (
-            self.deployment.falls_back and standby and standby.version in self.loaded and (active.version in self.failed or not self.default_version)
+            self.deployment.falls_back
+            and standby
+            and standby.version in self.loaded
+            and (active.version in self.failed or not self.default_version)
         ):
             self.default_version = standby.version
         kept_versions = {self.default_version, *(release.version for release in self.desired_releases)}
-        self.loaded = {version: loaded_entry for version, loaded_entry in self.loaded.items() if version in kept_versions}
+        self.loaded = {
+            version: loaded_entry for version, loaded_entry in self.loaded.items() if version in kept_versions
+        }
 
 
 def _running_version(release: Release, session: Ref | None) -> RunningVersion:
@@ -127,5 +151,7 @@ def _row_flops(export: Export) -> float:
 
 def is_same_session(one: Release, other: Release) -> bool:
     """Whether both make the same sessions."""
-    first, second = ((each.version, each.export.whole, each.export.signature, each.scale, each.exits) for each in (one, other))
+    first, second = (
+        (each.version, each.export.whole, each.export.signature, each.scale, each.exits) for each in (one, other)
+    )
     return first == second

@@ -48,7 +48,9 @@ class BaseDescription(Struct, frozen=True):
 
 def base_cache() -> FolderFileStore:
     """The bases that were packed or pulled on this machine, for simulations and for loading results."""
-    return FolderFileStore(Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "foglearn" / "bases")
+    return FolderFileStore(
+        Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "foglearn" / "bases"
+    )
 
 
 def hash_file(file: Path) -> StoredFile:
@@ -72,9 +74,17 @@ def find_base(section: Pretrained, files: Mapping[str, str]) -> Path:
         if file_matches(path, expected):
             return path
     if configured_paths:
-        raise ConfigError(f"{configured_paths[0]} is missing, or is not the base {section.source} with which the model was trained")
-    remedy = f"run `fogctl model pull {section.source}` in this folder" if pulled_paths else "simulate a job with that source here"
-    raise ConfigError(f"the pretrained base {section.source} is not on this machine; {remedy}, or in Python pass weights={{{name!r}: PATH}}")
+        raise ConfigError(
+            f"{configured_paths[0]} is missing, or is not the base {section.source} with which the model was trained"
+        )
+    remedy = (
+        f"run `fogctl model pull {section.source}` in this folder"
+        if pulled_paths
+        else "simulate a job with that source here"
+    )
+    raise ConfigError(
+        f"the pretrained base {section.source} is not on this machine; {remedy}, or in Python pass weights={{{name!r}: PATH}}"
+    )
 
 
 def read_description(file: Path, title: str) -> BaseDescription:
@@ -82,7 +92,9 @@ def read_description(file: Path, title: str) -> BaseDescription:
     with file.open("rb") as stream:
         content = memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ))
     try:
-        return msgspec.json.decode({each.name: each.buffer for each in tensors.unpack(content)}[DESCRIPTION_TENSOR], type=BaseDescription)
+        return msgspec.json.decode(
+            {each.name: each.buffer for each in tensors.unpack(content)}[DESCRIPTION_TENSOR], type=BaseDescription
+        )
     except (KeyError, WireError, msgspec.MsgspecError, RecursionError):
         raise ConfigError(
             f"{title} is not a pretrained base that this version of foglearn can read; give a name on the hub or a folder as the source, "

@@ -34,7 +34,9 @@ class HubCheckpoint:
         if self._repository and not _HUB_NAME_PATTERN.fullmatch(source):
             raise ConfigError(f"{source} is neither a folder nor a name on the hub, such as facebook/dinov2-small")
         if (config := self.fetch_file("config.json")) is None:
-            raise ConfigError(f"{source} has no config.json; give a model of the library transformers, as its save_pretrained writes it")
+            raise ConfigError(
+                f"{source} has no config.json; give a model of the library transformers, as its save_pretrained writes it"
+            )
         self.folder, self.config = config.parent, _read_json_object(config)
         self._revision, self._model_exists = self.folder.name, True  # the commit, so that all files are of one
 
@@ -63,7 +65,9 @@ class HubCheckpoint:
         files: list[Path] = []
         for name in names:
             if "/" in name or not name.endswith(".safetensors") or (file := self.fetch_file(name)) is None:
-                raise ConfigError(f"{self._source} has no safetensors file {name[:80]!r}, which {SHARD_INDEX_FILE} names; save the model again")
+                raise ConfigError(
+                    f"{self._source} has no safetensors file {name[:80]!r}, which {SHARD_INDEX_FILE} names; save the model again"
+                )
             files.append(file)
             self._check_size(sum(each.stat().st_size for each in files))
         return files
@@ -83,7 +87,9 @@ class HubCheckpoint:
         return UNSET if found == Provenance() else found
 
     def _no_weights_error(self) -> ConfigError:
-        if any(self._remote_size(name) is not None if self._repository else self.fetch_file(name) for name in PICKLE_FILES):
+        if any(
+            self._remote_size(name) is not None if self._repository else self.fetch_file(name) for name in PICKLE_FILES
+        ):
             return ConfigError(
                 f"{self._source} has its weights only as a pickle ({PICKLE_FILES[0]}), which can run code when it is opened; choose a model with "
                 f"{WEIGHTS_FILE}, or, if you trust this one, load it with transformers and give the folder that save_pretrained writes"
@@ -92,13 +98,19 @@ class HubCheckpoint:
 
     def _check_size(self, size: int) -> None:
         if size > MAX_BLOB_BYTES:
-            raise ConfigError(f"the weights of {self._source} are beyond the limit of {MAX_BLOB_BYTES >> 30} GiB; choose a smaller model")
+            raise ConfigError(
+                f"the weights of {self._source} are beyond the limit of {MAX_BLOB_BYTES >> 30} GiB; choose a smaller model"
+            )
 
     def _remote_size(self, name: str) -> int | None:
         """Ask the hub once, where a download would try again and again. None without such a file."""
         import huggingface_hub as hub
 
-        found = self._call_hub(lambda: hub.get_hf_file_metadata(hub.hf_hub_url(self._repository, name, revision=self._revision or None), timeout=30))
+        found = self._call_hub(
+            lambda: hub.get_hf_file_metadata(
+                hub.hf_hub_url(self._repository, name, revision=self._revision or None), timeout=30
+            )
+        )
         return None if found is None else found.size or 0
 
     def _call_hub(self, request: Callable[[], Any]) -> Any:
@@ -109,16 +121,22 @@ class HubCheckpoint:
         except errors.RemoteEntryNotFoundError:
             return None
         except errors.GatedRepoError:
-            raise ConfigError(f"{self._source} is gated; accept its terms on the hub, and set HF_TOKEN to your token") from None
+            raise ConfigError(
+                f"{self._source} is gated; accept its terms on the hub, and set HF_TOKEN to your token"
+            ) from None
         except Exception as error:  # also those of the hub's HTTP client
-            if isinstance(error, errors.HFValidationError) or getattr(getattr(error, "response", None), "status_code", 0) in (401, 403, 404):
+            if isinstance(error, errors.HFValidationError) or getattr(
+                getattr(error, "response", None), "status_code", 0
+            ) in (401, 403, 404):
                 if self._model_exists:  # a mirror may not say that only the file is missing
                     return None
                 raise ConfigError(
                     f"the hub has no model {self._source}, and there is no such folder; check the spelling, or set HF_TOKEN if it is private"
                 ) from None
             if isinstance(error, OSError) and error.strerror:
-                raise FogError(f"{self._source} cannot be stored in {constants.HF_HUB_CACHE}: {error.strerror}") from None
+                raise FogError(
+                    f"{self._source} cannot be stored in {constants.HF_HUB_CACHE}: {error.strerror}"
+                ) from None
             raise FogError(
                 f"{self._source} cannot be downloaded, because the hub at {constants.ENDPOINT} cannot be reached ({type(error).__name__}); "
                 "try again, or download it elsewhere and give its folder"

@@ -49,11 +49,17 @@ class Backbone(nn.Module):
         self.model = getattr(model, "vision_model", model)
         if self._preprocessing is not None:
             for name in ("shift", "divide"):
-                self.register_buffer(name, torch.tensor(getattr(self._preprocessing, name)).reshape(-1, 1, 1), persistent=False)
+                self.register_buffer(
+                    name, torch.tensor(getattr(self._preprocessing, name)).reshape(-1, 1, 1), persistent=False
+                )
         self.eval()
 
     def forward(self, x: Tensor) -> Tensor:
-        features = self._text_features(x.long()) if self._preprocessing is None else self._image_features(x.flip(1) if self._preprocessing.bgr else x)
+        features = (
+            self._text_features(x.long())
+            if self._preprocessing is None
+            else self._image_features(x.flip(1) if self._preprocessing.bgr else x)
+        )
         return FEATURE_NORM * nn.functional.normalize(features)
 
     def feature_width(self, shape: tuple[int, ...]) -> int:
@@ -66,7 +72,9 @@ class Backbone(nn.Module):
         output = self.model(pixel_values=(pixels - self.shift) / self.divide, return_dict=True)
         if (pooled := output.get("pooler_output")) is not None:
             return pooled.flatten(1)
-        return hidden_state[:, 0] if (hidden_state := output.last_hidden_state).dim() == 3 else hidden_state.mean((2, 3))
+        return (
+            hidden_state[:, 0] if (hidden_state := output.last_hidden_state).dim() == 3 else hidden_state.mean((2, 3))
+        )
 
     def _text_features(self, ids: Tensor) -> Tensor:
         """The mean over the tokens."""
@@ -115,7 +123,9 @@ def _drop_frozen_keys(network: PretrainedNetwork, state: dict[str, Tensor], pref
 
 
 def _allow_missing_frozen_keys(network: PretrainedNetwork, keys: Any) -> None:
-    keys.missing_keys[:] = [name for name in keys.missing_keys if name[name.find("backbone.") :] not in network.left_out]
+    keys.missing_keys[:] = [
+        name for name in keys.missing_keys if name[name.find("backbone.") :] not in network.left_out
+    ]
 
 
 def _add_adapters(model: nn.Module, rank: int) -> None:
@@ -124,7 +134,9 @@ def _add_adapters(model: nn.Module, rank: int) -> None:
     from transformers.pytorch_utils import Conv1D
 
     targets = [name for name, layer in model.named_modules() if type(layer) in (nn.Linear, Conv1D)]
-    targets = targets or [name for name, layer in model.named_modules() if type(layer) is nn.Conv2d and layer.groups == 1]
+    targets = targets or [
+        name for name, layer in model.named_modules() if type(layer) is nn.Conv2d and layer.groups == 1
+    ]
     inject_adapter_in_model(LoraConfig(r=rank, lora_alpha=rank, target_modules=targets), model)
 
 
@@ -138,7 +150,9 @@ def load_backbone(section: Pretrained, files: Mapping[str, str]) -> Backbone:
             width = backbone.feature_width(section.raw_shape)
         except (ValueError, RuntimeError, IndexError) as error:
             remedy = "remove data.image.size" if section.pinned.image else "lower model.max_tokens"
-            raise ConfigError(f"it does not take examples of shape {section.raw_shape}; {remedy} ({str(error)[:200]})") from None
+            raise ConfigError(
+                f"it does not take examples of shape {section.raw_shape}; {remedy} ({str(error)[:200]})"
+            ) from None
         if width != section.pinned.width:
             raise ConfigError(f"it gives {width} features here, but {section.pinned.width} where it was packed")
     return backbone
@@ -159,9 +173,15 @@ def takes_images(config: Mapping[str, Any]) -> bool:
         raise ConfigError("its weights are quantised; choose the original model")
     if model_type in known.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES:
         return True
-    main_input = "input_ids" if model_type in known.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING_NAMES else _input_of_bare_model(model_type)
+    main_input = (
+        "input_ids"
+        if model_type in known.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING_NAMES
+        else _input_of_bare_model(model_type)
+    )
     if main_input not in ("pixel_values", "input_ids") or config.get("is_encoder_decoder"):
-        raise ConfigError(f"its architecture {model_type[:60]!r} is no image or text encoder that transformers has built in; choose another model")
+        raise ConfigError(
+            f"its architecture {model_type[:60]!r} is no image or text encoder that transformers has built in; choose another model"
+        )
     return main_input == "pixel_values"
 
 
@@ -182,7 +202,15 @@ def safe_config(config: Mapping[str, Any]) -> Any:
     def strip_unsafe_keys(value: Any) -> Any:
         if not isinstance(value, dict):
             return value
-        unsafe_key_parts = ("implementation", "backbone", "auto_map", "quantization", "transformers_weights", "use_kernels", "kernel_config")
+        unsafe_key_parts = (
+            "implementation",
+            "backbone",
+            "auto_map",
+            "quantization",
+            "transformers_weights",
+            "use_kernels",
+            "kernel_config",
+        )
         return {
             key: strip_unsafe_keys(each)
             for key, each in value.items()
@@ -197,7 +225,9 @@ def safe_config(config: Mapping[str, Any]) -> Any:
 def translate_transformers_errors(title: str) -> Iterator[None]:
     """Keep transformers quiet, and make one ConfigError of whatever it raises. title: names the model."""
     if missing_packages := [name for name in ("transformers", "peft") if find_spec(name) is None]:
-        raise ConfigError(f"a pretrained model needs {' and '.join(missing_packages)} here: pip install 'foglearn[models]'")
+        raise ConfigError(
+            f"a pretrained model needs {' and '.join(missing_packages)} here: pip install 'foglearn[models]'"
+        )
     from transformers.utils import logging
 
     level, had_progress_bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
@@ -208,7 +238,11 @@ def translate_transformers_errors(title: str) -> Iterator[None]:
     except Exception as error:
         if type(error) in (FogError, MemoryError):
             raise
-        reason = str(error) if isinstance(error, ConfigError) else f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
+        reason = (
+            str(error)
+            if isinstance(error, ConfigError)
+            else f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
+        )
         raise ConfigError(f"{title} cannot be used: {reason}") from None
     finally:
         logging.set_verbosity(level)

@@ -22,7 +22,15 @@ from fog_learning.models.pretrained.hub import HubCheckpoint
 from fog_learning.models.pretrained.network import Backbone, safe_config, takes_images, translate_transformers_errors
 from fog_learning.models.pretrained.preprocessing import infer_preprocessing
 
-VOCABULARY_FILES: Final = ("tokenizer.json", "vocab.txt", "vocab.json", "spiece.model", "sentencepiece.bpe.model", "spm.model", "tokenizer.model")
+VOCABULARY_FILES: Final = (
+    "tokenizer.json",
+    "vocab.txt",
+    "vocab.json",
+    "spiece.model",
+    "sentencepiece.bpe.model",
+    "spm.model",
+    "tokenizer.model",
+)
 LOCAL_ONLY_OPTIONS: Final = {"local_files_only": True, "trust_remote_code": False}
 
 
@@ -35,8 +43,12 @@ def pack_base(checkpoint: HubCheckpoint, title: str, provenance: Provenance | Un
         description = _describe_image_model(checkpoint) if is_image_model else _describe_text_model(checkpoint, config)
         state = {name: tensor for file in files for name, tensor in load_file(file).items()}
         shape = description.preprocessing.image.shape if description.preprocessing else (8,)
-        description = replace(description, width=_measure_feature_width(Backbone(description, state), shape), provenance=provenance)
-    state[DESCRIPTION_TENSOR] = torch.frombuffer(bytearray(msgspec.json.encode(description, order="sorted")), dtype=torch.uint8)
+        description = replace(
+            description, width=_measure_feature_width(Backbone(description, state), shape), provenance=provenance
+        )
+    state[DESCRIPTION_TENSOR] = torch.frombuffer(
+        bytearray(msgspec.json.encode(description, order="sorted")), dtype=torch.uint8
+    )
     cache = base_cache()
     with translate_transformers_errors(f"the folder {cache.folder}"):
         cache.folder.mkdir(parents=True, exist_ok=True)
@@ -67,19 +79,25 @@ def _image_processor(folder: Path) -> Any:
     """Load the processor's variant for Pillow. DINOv3's exists only for torchvision, but takes the same steps as ViT's, with other defaults."""
     settings, _ = transformers.ViTImageProcessorPil.get_image_processor_dict(folder, local_files_only=True)
     if str(settings.get("image_processor_type")).startswith("DINOv3ViTImageProcessor"):
-        return transformers.ViTImageProcessorPil.from_dict({"image_mean": IMAGENET_DEFAULT_MEAN, "image_std": IMAGENET_DEFAULT_STD} | settings)
+        return transformers.ViTImageProcessorPil.from_dict(
+            {"image_mean": IMAGENET_DEFAULT_MEAN, "image_std": IMAGENET_DEFAULT_STD} | settings
+        )
     return transformers.AutoImageProcessor.from_pretrained(folder, backend="pil", **LOCAL_ONLY_OPTIONS)
 
 
 def _describe_text_model(checkpoint: HubCheckpoint, config: Any) -> BaseDescription:
     if not (vocabulary := next(filter(checkpoint.fetch_file, VOCABULARY_FILES), "")):
         raise ConfigError("it has no tokenizer.json; save its tokenizer beside it")
-    legacy_files = () if vocabulary == "tokenizer.json" else ("special_tokens_map.json", "merges.txt", "added_tokens.json")
+    legacy_files = (
+        () if vocabulary == "tokenizer.json" else ("special_tokens_map.json", "merges.txt", "added_tokens.json")
+    )
     for name in ("tokenizer_config.json", *legacy_files):
         checkpoint.fetch_file(name)
     tokenizer = transformers.AutoTokenizer.from_pretrained(checkpoint.folder, config=config, **LOCAL_ONLY_OPTIONS)
     if not hasattr(tokenizer, "backend_tokenizer"):
         raise ConfigError("its tokenizer does not run on the package tokenizers; choose a model with a tokenizer.json")
     if len(tokenizer) > config.vocab_size:
-        raise ConfigError(f"its tokenizer has {len(tokenizer)} tokens, but the model only {config.vocab_size}; save its own tokenizer beside it")
+        raise ConfigError(
+            f"its tokenizer has {len(tokenizer)} tokens, but the model only {config.vocab_size}; save its own tokenizer beside it"
+        )
     return BaseDescription(checkpoint.config, tokenizer=tokenizer.backend_tokenizer.to_str())

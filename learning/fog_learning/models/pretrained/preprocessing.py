@@ -27,18 +27,32 @@ def infer_preprocessing(processor: Any) -> Preprocessing:
     divide = 255 / (white - black)[:, :1, :1]
     shift, bgr = -black[:, :1, :1] * divide, bool(red[0, 0, 0] == black[0, 0, 0])
     noise = Image.frombytes("RGB", (48, 48), np.random.RandomState(0).bytes(48 * 48 * 3))
-    test_cases = [(image, (run_processor(image) * divide + shift)[:: -1 if bgr else 1]) for image in map(noise.resize, ((500, 375), (300, 451)))]
+    test_cases = [
+        (image, (run_processor(image) * divide + shift)[:: -1 if bgr else 1])
+        for image in map(noise.resize, ((500, 375), (300, 451)))
+    ]
     for candidate in _candidates(processor.to_dict(), black.shape[1], black.shape[2]):
-        if all(pixels.shape == candidate.shape and np.abs(fit_image(image, candidate) - pixels).mean() < TOLERANCE for image, pixels in test_cases):
-            return Preprocessing(candidate, tuple(shift.round(3).ravel().tolist()), tuple(divide.round(3).ravel().tolist()), bgr)
-    raise ConfigError(f"its {type(processor).__name__} does more than resize, crop and normalise an image; choose another model")
+        if all(
+            pixels.shape == candidate.shape and np.abs(fit_image(image, candidate) - pixels).mean() < TOLERANCE
+            for image, pixels in test_cases
+        ):
+            return Preprocessing(
+                candidate, tuple(shift.round(3).ravel().tolist()), tuple(divide.round(3).ravel().tolist()), bgr
+            )
+    raise ConfigError(
+        f"its {type(processor).__name__} does more than resize, crop and normalise an image; choose another model"
+    )
 
 
 def _candidates(settings: dict[str, Any], height: int, width: int) -> Iterator[ImageInput]:
     size, resample = settings.get("size") or {}, get_args(Resample)[int(settings.get("resample", 2))]
     resized_height, resized_width = (size.get(key) or size.get("shortest_edge") or 0 for key in ("height", "width"))
     crop_fraction = settings.get("crop_pct") or 0.875
-    for resize in (None, (resized_height, resized_width), (int(resized_height / crop_fraction), int(resized_width / crop_fraction))):
+    for resize in (
+        None,
+        (resized_height, resized_width),
+        (int(resized_height / crop_fraction), int(resized_width / crop_fraction)),
+    ):
         if resize is None or (resize[0] >= height and resize[1] >= width):
             yield ImageInput((height, width), 3, "crop", resample, resize)
             yield ImageInput((height, width), 3, "stretch", resample, resize)

@@ -19,11 +19,15 @@ def trained_spec(section: Pretrained, input_shape: Shape, classes: int) -> Model
     """What a job trains. The base decides the shape of its inputs."""
     if section.train != "head":
         return full_network_spec(section, classes)
-    return ModelSpec(PRETRAINED, (section.pinned.width,), classes, (Block("head", (Flatten(), Linear("linear", classes))),))
+    return ModelSpec(
+        PRETRAINED, (section.pinned.width,), classes, (Block("head", (Flatten(), Linear("linear", classes))),)
+    )
 
 
 def full_network_spec(section: Pretrained, classes: int) -> ModelSpec:
-    return ModelSpec(PRETRAINED, section.raw_shape, classes, factory=PRETRAINED, arguments={"section": section, "files": {}})
+    return ModelSpec(
+        PRETRAINED, section.raw_shape, classes, factory=PRETRAINED, arguments={"section": section, "files": {}}
+    )
 
 
 def is_full_pretrained_network(spec: ModelSpec) -> bool:

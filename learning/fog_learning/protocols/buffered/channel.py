@@ -9,9 +9,20 @@ from msgspec.structs import replace
 
 from fog_common.compat.backports import Self
 from fog_common.runtime.machine import Command, Machine, OpCompleted, Ref, RunOp, Tag
-from fog_learning.compression.channel import CallModel, CompressedClientChannel, CompressedServerChannel, PlainClientChannel, PlainServerChannel
+from fog_learning.compression.channel import (
+    CallModel,
+    CompressedClientChannel,
+    CompressedServerChannel,
+    PlainClientChannel,
+    PlainServerChannel,
+)
 from fog_learning.compression.messages import ModelDelivery
-from fog_learning.protocols.buffered.messages import CodedLocalRoundCall, LocalRoundCall, LocalRoundUpdate, ModelVersions
+from fog_learning.protocols.buffered.messages import (
+    CodedLocalRoundCall,
+    LocalRoundCall,
+    LocalRoundUpdate,
+    ModelVersions,
+)
 
 
 class PlainBufferServerChannel(PlainServerChannel):
@@ -24,7 +35,9 @@ class PlainBufferServerChannel(PlainServerChannel):
         """The name of the updates' codec, for the op `advance`."""
         return None
 
-    def call(self, slot: int, local_round: int, bases: ModelVersions, weights: Ref) -> LocalRoundCall | CodedLocalRoundCall:
+    def call(
+        self, slot: int, local_round: int, bases: ModelVersions, weights: Ref
+    ) -> LocalRoundCall | CodedLocalRoundCall:
         """Return the call for a trainer's turn. weights: those of the last base."""
         return LocalRoundCall(local_round, bases, weights)
 
@@ -60,7 +73,10 @@ class CompressedBufferServerChannel(CompressedServerChannel, PlainBufferServerCh
 
     def call(self, slot: int, local_round: int, bases: ModelVersions, weights: Ref) -> CodedLocalRoundCall:
         return CodedLocalRoundCall(
-            local_round, bases, self.delivery_for(slot), replace(self.receipts.receipt_for(slot), oldest_open_round=local_round)
+            local_round,
+            bases,
+            self.delivery_for(slot),
+            replace(self.receipts.receipt_for(slot), oldest_open_round=local_round),
         )
 
     def evaluation_model(self, weights: Ref, held_digest: int) -> ModelDelivery:

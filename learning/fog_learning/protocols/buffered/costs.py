@@ -26,15 +26,25 @@ def _equivalent_synchronous_job(job: JobFile, buffer_size: int) -> JobFile:
     return replace(job, rounds=None, compression=None, participation=Participation(count=buffer_size))
 
 
-def _model_bytes(job: JobFile, plan: StarSettings, spec: ModelSpec, buffer_size: int) -> tuple[float, tuple[float, float] | None]:
+def _model_bytes(
+    job: JobFile, plan: StarSettings, spec: ModelSpec, buffer_size: int
+) -> tuple[float, tuple[float, float] | None]:
     """Bytes of the averaged blocks: whole, and (up, down) as compressed changes."""
-    return float(shared_parameter_count(spec, plan.layers) * value_bytes(job)), link_bytes(job, spec, buffer_size, plan.layers)
+    return float(shared_parameter_count(spec, plan.layers) * value_bytes(job)), link_bytes(
+        job, spec, buffer_size, plan.layers
+    )
 
 
-def _bytes_per_update(job: JobFile, plan: StarSettings, spec: ModelSpec, buffer_size: int, slots: int) -> tuple[float, float]:
+def _bytes_per_update(
+    job: JobFile, plan: StarSettings, spec: ModelSpec, buffer_size: int, slots: int
+) -> tuple[float, float]:
     """Bytes (up, down) of one update. With compression a trainer gets the changes of all rounds since its last turn, or the model if that is less."""
     full_bytes, coded_bytes = _model_bytes(job, plan, spec, buffer_size)
-    return (full_bytes, full_bytes) if coded_bytes is None else (coded_bytes[0], min(full_bytes, slots / buffer_size * coded_bytes[1]))
+    return (
+        (full_bytes, full_bytes)
+        if coded_bytes is None
+        else (coded_bytes[0], min(full_bytes, slots / buffer_size * coded_bytes[1]))
+    )
 
 
 def _bytes_per_evaluation(job: JobFile, plan: StarSettings, spec: ModelSpec, buffer_size: int) -> float:
@@ -42,59 +52,113 @@ def _bytes_per_evaluation(job: JobFile, plan: StarSettings, spec: ModelSpec, buf
     full_bytes, coded_bytes = _model_bytes(job, plan, spec, buffer_size)
     if job.evaluation.where != "federated":
         return 0.0
-    return full_bytes if coded_bytes is None or job.evaluation.every > MAX_KEPT_CHANGES else min(full_bytes, job.evaluation.every * coded_bytes[1])
+    return (
+        full_bytes
+        if coded_bytes is None or job.evaluation.every > MAX_KEPT_CHANGES
+        else min(full_bytes, job.evaluation.every * coded_bytes[1])
+    )
 
 
-def requirements(synchronous: Method, job: JobFile, plan: StarSettings, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
+def requirements(
+    synchronous: Method, job: JobFile, plan: StarSettings, spec: ModelSpec, slots: int, test_examples: int
+) -> tuple[Requirements, ...]:
     """The only way to run the job. slots: number of trainers, each of which may have an update at the server."""
     assert job.rounds is not None
     assert synchronous.demands is not None
     buffer_size, compresses = max(1, min(job.rounds.buffer, slots - job.held_out)), job.compression is not None
-    (sync_requirements,) = synchronous.demands(_equivalent_synchronous_job(job, buffer_size), plan, spec, slots, test_examples)
-    slots, local_state_bytes = max(1, slots - job.held_out), sync_requirements.memory["trainer"] - role_memory_bytes(job, spec, 4, trains=True)
-    (trainer, server), (up_bytes, down_bytes) = sync_requirements.cycle, _bytes_per_update(job, plan, spec, buffer_size, slots)
+    (sync_requirements,) = synchronous.demands(
+        _equivalent_synchronous_job(job, buffer_size), plan, spec, slots, test_examples
+    )
+    slots, local_state_bytes = (
+        max(1, slots - job.held_out),
+        sync_requirements.memory["trainer"] - role_memory_bytes(job, spec, 4, trains=True),
+    )
+    (trainer, server), (up_bytes, down_bytes) = (
+        sync_requirements.cycle,
+        _bytes_per_update(job, plan, spec, buffer_size, slots),
+    )
     evaluation_copies = MAX_OPEN_EVALUATIONS if job.evaluation.where == "federated" else 0
     memory = {
-        "trainer": role_memory_bytes(job, spec, 5 + evaluation_copies + compresses * COMPRESSION_MODEL_COPIES, trains=True) + local_state_bytes,
+        "trainer": role_memory_bytes(
+            job, spec, 5 + evaluation_copies + compresses * COMPRESSION_MODEL_COPIES, trains=True
+        )
+        + local_state_bytes,
         "server": role_memory_bytes(
             job,
             spec,
-            7 + evaluation_copies + compresses * COMPRESSION_MODEL_COPIES + slots + buffer_size * (compresses + (not job.averaging.is_streaming)),
+            7
+            + evaluation_copies
+            + compresses * COMPRESSION_MODEL_COPIES
+            + slots
+            + buffer_size * (compresses + (not job.averaging.is_streaming)),
             torch_free=not job.evaluation.at_root,
         ),
     }
-    if model_bytes := large_model_bytes(job, spec):  # its trainers hold the call and their last change, and waiting updates lie in files
+    if model_bytes := large_model_bytes(
+        job, spec
+    ):  # its trainers hold the call and their last change, and waiting updates lie in files
         held_copies = buffer_size * (compresses + (not job.averaging.is_streaming))
         extra_copies = {"trainer": 2, "server": held_copies - 2 * (not held_copies)}
         memory = {
-            role: sync_requirements.memory[role] + (copies + evaluation_copies + compresses * COMPRESSION_MODEL_COPIES) * model_bytes // 1000 * 1000
+            role: sync_requirements.memory[role]
+            + (copies + evaluation_copies + compresses * COMPRESSION_MODEL_COPIES) * model_bytes // 1000 * 1000
             for role, copies in extra_copies.items()
         }
     evaluation_bytes = (
         slots / buffer_size * _bytes_per_evaluation(job, plan, spec, buffer_size) / job.evaluation.every
     )  # a round's share, as if it went to its trainers
-    cycle = (replace(trainer, bytes=up_bytes, saves=max(trainer.saves, compresses)), replace(server, bytes=down_bytes + evaluation_bytes))
+    cycle = (
+        replace(trainer, bytes=up_bytes, saves=max(trainer.saves, compresses)),
+        replace(server, bytes=down_bytes + evaluation_bytes),
+    )
     concurrency = None if job.participation is None else job.participation.sample_size(slots)
-    return (replace(sync_requirements, cycle=cycle, chosen=buffer_size, waits_for=1.0, buffered=True, concurrency=concurrency, memory=memory),)
+    return (
+        replace(
+            sync_requirements,
+            cycle=cycle,
+            chosen=buffer_size,
+            waits_for=1.0,
+            buffered=True,
+            concurrency=concurrency,
+            memory=memory,
+        ),
+    )
 
 
-def traffic(job: JobFile, plan: StarSettings, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> TrafficEstimate | None:
+def traffic(
+    job: JobFile, plan: StarSettings, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None
+) -> TrafficEstimate | None:
     """A model down and a change up for each counted update, and a model for each training that the last round has left running.
 
     A federated evaluation sends a model to each trainer, the first time whole.
     """
     assert job.rounds is not None
-    if not records or (count := star_traffic.traffic(_equivalent_synchronous_job(job, job.rounds.buffer), plan, spec, records, stored)) is None:
+    if (
+        not records
+        or (
+            count := star_traffic.traffic(
+                _equivalent_synchronous_job(job, job.rounds.buffer), plan, spec, records, stored
+            )
+        )
+        is None
+    ):
         return None
-    updates, other_trainers = sum(record.updates for record in records), max(0, int.from_bytes(records[-1].unchosen).bit_count() - job.held_out)
+    updates, other_trainers = (
+        sum(record.updates for record in records),
+        max(0, int.from_bytes(records[-1].unchosen).bit_count() - job.held_out),
+    )
     buffer_size = max(1, records[-1].updates)
     full_bytes = _model_bytes(job, plan, spec, buffer_size)[0]
     still_training = (
-        other_trainers if job.participation is None else min(other_trainers, job.participation.sample_size(buffer_size + other_trainers) - 1)
+        other_trainers
+        if job.participation is None
+        else min(other_trainers, job.participation.sample_size(buffer_size + other_trainers) - 1)
     )
     up_bytes, down_bytes = _bytes_per_update(job, plan, spec, buffer_size, buffer_size + other_trainers)
     evaluation_bytes = count.formula_bytes - 2 * updates * full_bytes
-    evaluations = sum(record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records)
+    evaluations = sum(
+        record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records
+    )
     if job.evaluation.where == "federated" and evaluations:
         evaluation_bytes += (buffer_size + other_trainers) * (
             full_bytes + (evaluations - 1) * _bytes_per_evaluation(job, plan, spec, buffer_size)

@@ -90,7 +90,9 @@ def asynchronous_variant(method: Method, *ops: Op) -> Method:
             EvaluationAnswer,
         ),
         ops=(
-            *ops_named("init", "train", "evaluate", "evaluate_local", "difference", "vet", "advance", "server_opt", "aggregate"),
+            *ops_named(
+                "init", "train", "evaluate", "evaluate_local", "difference", "vet", "advance", "server_opt", "aggregate"
+            ),
             *compression.OPS,
             *ops,
         ),

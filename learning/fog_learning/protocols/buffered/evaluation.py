@@ -77,10 +77,14 @@ class ServerEvaluations(Struct):
     def held_out(self) -> int:
         return self.adaptation.held_out if self.adaptation else 0
 
-    def begin(self, call: EvaluationCall, weights: Ref, tasks: Mapping[int, str], now: float, is_last_round: bool) -> list[Command]:
+    def begin(
+        self, call: EvaluationCall, weights: Ref, tasks: Mapping[int, str], now: float, is_last_round: bool
+    ) -> list[Command]:
         self.pending.append(OpenEvaluation(call, weights, now, held_out=0 if is_last_round else self.held_out))
         self.digest = call.model.digest
-        return [Send(tasks[slot], call, newest=MAX_OPEN_EVALUATIONS) for slot in self.pending[-1].participating_slots(tasks)]
+        return [
+            Send(tasks[slot], call, newest=MAX_OPEN_EVALUATIONS) for slot in self.pending[-1].participating_slots(tasks)
+        ]
 
     def ask_again(self, tasks: Mapping[int, str]) -> list[Command]:
         """Repeat the unanswered calls of these slots, because they or the server are a new instance."""
@@ -94,7 +98,12 @@ class ServerEvaluations(Struct):
     def receive_answer(self, slot: int, task: str, answer: EvaluationAnswer) -> list[Command]:
         """Take a trainer's first answer to an open call, and ignore any other."""
         evaluation = next(
-            (evaluation for evaluation in self.pending if (evaluation.call.base, evaluation.call.model.digest) == (answer.base, answer.digest)), None
+            (
+                evaluation
+                for evaluation in self.pending
+                if (evaluation.call.base, evaluation.call.model.digest) == (answer.base, answer.digest)
+            ),
+            None,
         )
         if (
             evaluation is None
@@ -105,7 +114,13 @@ class ServerEvaluations(Struct):
             return []
         if answer.needs_full_model:
             evaluation.sent_full_model[slot] = True
-            return [Send(task, EvaluationCall(answer.base, ModelDelivery(answer.digest, full_model=evaluation.weights)), newest=MAX_OPEN_EVALUATIONS)]
+            return [
+                Send(
+                    task,
+                    EvaluationCall(answer.base, ModelDelivery(answer.digest, full_model=evaluation.weights)),
+                    newest=MAX_OPEN_EVALUATIONS,
+                )
+            ]
         evaluation.metrics_by_slot[slot] = answer.metrics
         if not answer.metrics:
             evaluation.last_error = f"slot {slot}: {printable(answer.reason, 200)}"
@@ -116,7 +131,9 @@ class ServerEvaluations(Struct):
         results, wait_s = [], round_log.evaluation.wait_s
         while self.pending:
             oldest = self.pending[0]
-            if oldest.metrics_by_slot and all(slot in oldest.metrics_by_slot for slot in oldest.participating_slots(live)):
+            if oldest.metrics_by_slot and all(
+                slot in oldest.metrics_by_slot for slot in oldest.participating_slots(live)
+            ):
                 reason = oldest.last_error
             elif now >= oldest.started_at + wait_s - 1e-9:
                 reason = f"no answer within {wait_s:g} s (evaluation.wait_s)"
@@ -133,7 +150,9 @@ class ServerEvaluations(Struct):
             if self.adaptation and round_number >= round_log.rounds:
                 results.append((round_number, adaptation_metrics(self.adaptation, metrics_by_slot)))
             else:
-                results.append((round_number, federated_metrics(metrics_by_slot, round_log.metrics) if metrics_by_slot else {}))
+                results.append(
+                    (round_number, federated_metrics(metrics_by_slot, round_log.metrics) if metrics_by_slot else {})
+                )
         return results
 
     def waiting(self, round_log: RoundLog, tasks: Mapping[int, str]) -> Waiting | None:
@@ -147,7 +166,13 @@ class ServerEvaluations(Struct):
         )
         until = oldest.started_at + round_log.evaluation.wait_s
         return Waiting(
-            "the evaluation", answer_count, max(1, answer_count + len(awaited_tasks)), awaited_tasks, oldest.started_at, until, "ends without them"
+            "the evaluation",
+            answer_count,
+            max(1, answer_count + len(awaited_tasks)),
+            awaited_tasks,
+            oldest.started_at,
+            until,
+            "ends without them",
         )
 
 
@@ -170,7 +195,10 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         if job.evaluation.where != "federated":
             return UNSET
         return cls(
-            slot, ops=ops, adaptation=job.adaptation or UNSET, last_round=job.train.rounds if ops or job.adaptation or job.evaluates_privately else 0
+            slot,
+            ops=ops,
+            adaptation=job.adaptation or UNSET,
+            last_round=job.train.rounds if ops or job.adaptation or job.evaluates_privately else 0,
         )
 
     def step(self, event: Event, state: Ref | None) -> list[Command]:
@@ -178,9 +206,13 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         match event:
             case Restored():  # the server asks a new instance again
                 self.running, self.adapted_metrics = [], {}
-            case Delivered(sender, EvaluationCall() as call) if sender == SERVER and not self._find_call(_call_key(call)):
+            case Delivered(sender, EvaluationCall() as call) if sender == SERVER and not self._find_call(
+                _call_key(call)
+            ):
                 return self._begin_evaluation(call, state)
-            case OpCompleted(("evaluation model", *call_key), refs, metrics) if running_call := self._find_call(tuple(call_key)):
+            case OpCompleted(("evaluation model", *call_key), refs, metrics) if running_call := self._find_call(
+                tuple(call_key)
+            ):
                 return self._evaluation_ops(running_call, self.follower.on_followed(refs, metrics).weights, state)
             case OpCompleted(("adapted", *call_key, steps), _, metrics) if (
                 self._find_call(tuple(call_key)) and (metric := primary_metric_value(metrics)) is not None
@@ -190,12 +222,17 @@ class TrainerEvaluations(Struct, omit_defaults=True):
                 return [self._finish_with_answer(running_call, {**self.adapted_metrics, **metrics})]
             case OpFailed(("adapted", *call_key, _), reason) if running_call := self._find_call(tuple(call_key)):
                 return [self._finish_with_answer(running_call, {}, f"adaptation failed: {reason}")]
-            case OpFailed(("evaluation model" | "evaluation" as op_kind, *call_key), reason) if running_call := self._find_call(tuple(call_key)):
+            case OpFailed(("evaluation model" | "evaluation" as op_kind, *call_key), reason) if (
+                running_call := self._find_call(tuple(call_key))
+            ):
                 if op_kind == "evaluation model":
                     self.follower.on_follow_failed()
                 return [
                     self._finish_with_answer(
-                        running_call, {}, reason, needs_full_model=op_kind == "evaluation model" and running_call.model.full_model is None
+                        running_call,
+                        {},
+                        reason,
+                        needs_full_model=op_kind == "evaluation model" and running_call.model.full_model is None,
                     )
                 ]
         return []
@@ -204,9 +241,14 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         return next((call for call in self.running if _call_key(call) == call_key), None)
 
     def _begin_evaluation(self, call: EvaluationCall, state: Ref | None) -> list[Command]:
-        evicted_calls, self.running = self.running[: 1 - MAX_OPEN_EVALUATIONS], [*self.running[1 - MAX_OPEN_EVALUATIONS :], call]
+        evicted_calls, self.running = (
+            self.running[: 1 - MAX_OPEN_EVALUATIONS],
+            [*self.running[1 - MAX_OPEN_EVALUATIONS :], call],
+        )
         cancelled: list[Command] = [
-            Cancel((op_kind, *_call_key(evicted))) for evicted in evicted_calls for op_kind in ("evaluation model", "evaluation")
+            Cancel((op_kind, *_call_key(evicted)))
+            for evicted in evicted_calls
+            for op_kind in ("evaluation model", "evaluation")
         ]
         if not call.model.digest and call.model.full_model is not None:
             return [*cancelled, *self._evaluation_ops(call, call.model.full_model, state)]
@@ -222,16 +264,25 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         ops = self.ops or FEDAVG_OPS
         params: OpParams = {"slot": self.slot, **ops.numbers}
         adaptation_commands = (
-            adaptation_ops(self.adaptation, refs, ("adapted", *_call_key(call)), params) if call.base.version == self.last_round else []
+            adaptation_ops(self.adaptation, refs, ("adapted", *_call_key(call)), params)
+            if call.base.version == self.last_round
+            else []
         )
         final_params = {FINAL_PARAM: 1} if call.base.version == self.last_round else {}
-        return [*adaptation_commands, RunOp(ops.rate, refs, ("evaluation", *_call_key(call)), {**params, **final_params})]
+        return [
+            *adaptation_commands,
+            RunOp(ops.rate, refs, ("evaluation", *_call_key(call)), {**params, **final_params}),
+        ]
 
-    def _finish_with_answer(self, call: EvaluationCall, metrics: Metrics, reason: str = "", needs_full_model: bool = False) -> Send:
+    def _finish_with_answer(
+        self, call: EvaluationCall, metrics: Metrics, reason: str = "", needs_full_model: bool = False
+    ) -> Send:
         self.running.remove(call)
         self.adapted_metrics = {}
         return Send(
-            SERVER, EvaluationAnswer(call.base, call.model.digest, metrics, printable(reason, 200), needs_full_model), newest=2 * MAX_OPEN_EVALUATIONS
+            SERVER,
+            EvaluationAnswer(call.base, call.model.digest, metrics, printable(reason, 200), needs_full_model),
+            newest=2 * MAX_OPEN_EVALUATIONS,
         )
 
 

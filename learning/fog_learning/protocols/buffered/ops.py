@@ -47,23 +47,33 @@ def advance(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Ar
         layout = VectorLayout(old_weights, backend.untrained_tensors)
         changes = [layout.unflatten(*decode_update(layout, change, None, allowed)) for change in changes]
     if params["rule"] != "mean":
-        client_models = {f"add{i}": _apply_changes(backend, old_weights, [changes[i]], [1.0], [factors[i]]) for i in range(count)}
+        client_models = {
+            f"add{i}": _apply_changes(backend, old_weights, [changes[i]], [1.0], [factors[i]]) for i in range(count)
+        }
         outputs, metrics = combine(backend, task, {"like": old_weights, **client_models}, {**params, "without": ""})
         return outputs | (client_models if params["rule"] == "each" else {}), metrics
     examples = [float(params[f"n{i}"]) for i in range(count)]
     weights = _apply_changes(backend, old_weights, changes, [n / sum(examples) for n in examples], factors)
-    if non_finite_name := next((name for name, tensor in weights.items() if name not in backend.untrained_tensors and not is_finite(tensor)), None):
+    if non_finite_name := next(
+        (name for name, tensor in weights.items() if name not in backend.untrained_tensors and not is_finite(tensor)),
+        None,
+    ):
         raise OpError(f"{non_finite_name} is not finite after the round's changes; lower rounds.server_lr or train.lr")
     return {"weights": weights}, {"bytes": float(weights.size_bytes)}
 
 
-def _apply_changes(backend: ArrayBackend, old_weights: Arrays, changes: list[Arrays], shares: list[float], factors: list[float]) -> Arrays:
+def _apply_changes(
+    backend: ArrayBackend, old_weights: Arrays, changes: list[Arrays], shares: list[float], factors: list[float]
+) -> Arrays:
     """old + Σ share · factor · change; of untrained tensors Σ share · change."""
     new_weights = Arrays.packed({name: (tensor.dtype, tensor.shape) for name, tensor in old_weights.items()})
     for name, tensor in old_weights.items():
         is_trained = name not in backend.untrained_tensors
         for result, start, *parts in zip(
-            split_into_blocks(new_weights[name]), split_into_blocks(tensor), *(split_into_blocks(change[name]) for change in changes), strict=True
+            split_into_blocks(new_weights[name]),
+            split_into_blocks(tensor),
+            *(split_into_blocks(change[name]) for change in changes),
+            strict=True,
         ):
             total = np.array(start, np.float64) if is_trained else np.zeros(len(start))
             for part, share, factor in zip(parts, shares, factors, strict=True):

@@ -142,11 +142,21 @@ class SlotUpdate(Struct, frozen=True, array_like=True):
 
 
 def advance_op(
-    aggregation: Aggregation, server_lr: float, version: int, weights: Ref, arrivals: Sequence[SlotUpdate], scheme: str | None = None
+    aggregation: Aggregation,
+    server_lr: float,
+    version: int,
+    weights: Ref,
+    arrivals: Sequence[SlotUpdate],
+    scheme: str | None = None,
 ) -> RunOp:
     """The op that makes the next version, with the tag ("advanced", that version). The order of the arrivals has no effect. scheme: their codec."""
     refs: dict[str, Ref] = {"weights": weights}
-    params: OpParams = {"rule": aggregation.rule, "byzantine": aggregation.byzantine or 0, "clip": aggregation.clip or 0.0, "updates": len(arrivals)}
+    params: OpParams = {
+        "rule": aggregation.rule,
+        "byzantine": aggregation.byzantine or 0,
+        "clip": aggregation.clip or 0.0,
+        "updates": len(arrivals),
+    }
     params |= {"allowed": scheme} if scheme else {}
     for index, arrival in enumerate(sorted(arrivals, key=lambda arrival: arrival.slot)):
         refs[f"add{index}"] = arrival.update.change
@@ -155,18 +165,36 @@ def advance_op(
     return RunOp("advance", refs, ("advanced", version + 1), params)
 
 
-def strategy_op(strategy: ServerStrategy, version: int, weights: Ref, advance_outputs: Mapping[str, Ref], arrivals: Sequence[SlotUpdate]) -> RunOp:
+def strategy_op(
+    strategy: ServerStrategy,
+    version: int,
+    weights: Ref,
+    advance_outputs: Mapping[str, Ref],
+    arrivals: Sequence[SlotUpdate],
+) -> RunOp:
     """The op that follows `advance_op`, whose outputs it takes as the round's mean and updates. It has the tag ("stepped", the next version)."""
     ordered = sorted(arrivals, key=lambda arrival: arrival.slot)
     client_models = [
-        (advance_outputs[f"add{i}"], float(arrival.update.examples)) for i, arrival in enumerate(ordered) if f"add{i}" in advance_outputs
+        (advance_outputs[f"add{i}"], float(arrival.update.examples))
+        for i, arrival in enumerate(ordered)
+        if f"add{i}" in advance_outputs
     ]
     examples, round_number = sum(arrival.update.examples for arrival in arrivals), version + 1
-    run = strategy.step_op(weights, advance_outputs["weights"], ("stepped", round_number), round_number, len(arrivals), examples, client_models)
+    run = strategy.step_op(
+        weights,
+        advance_outputs["weights"],
+        ("stepped", round_number),
+        round_number,
+        len(arrivals),
+        examples,
+        client_models,
+    )
     return replace(run, numbers={**run.numbers, **{f"slot{i}": ordered[i].slot for i in range(len(client_models))}})
 
 
-def round_record(version: int, arrivals: Sequence[SlotUpdate], pending_slots: Slots, now: float, loss_is_optional: bool = False) -> RoundRecord:
+def round_record(
+    version: int, arrivals: Sequence[SlotUpdate], pending_slots: Slots, now: float, loss_is_optional: bool = False
+) -> RoundRecord:
     """The record of the round after this version. busy: slots whose updates are left for later rounds. learner: the job has one."""
     stalenesses = [arrival.staleness(version) for arrival in arrivals]
     means = mean_metrics((arrival.update.examples, arrival.update.all_metrics) for arrival in arrivals)
@@ -176,7 +204,11 @@ def round_record(version: int, arrivals: Sequence[SlotUpdate], pending_slots: Sl
         now,
         len(arrivals),
         sum(arrival.update.examples for arrival in arrivals),
-        {**training_metrics, "mean_staleness": sum(stalenesses) / len(stalenesses), "most_staleness": float(max(stalenesses))},
+        {
+            **training_metrics,
+            "mean_staleness": sum(stalenesses) / len(stalenesses),
+            "most_staleness": float(max(stalenesses)),
+        },
         Slots.of(*(arrival.slot for arrival in arrivals)).bits(),
         pending_slots.bits(),
         order=tuple((arrival.slot, arrival.update.local_round, arrival.update.base.version) for arrival in arrivals),
@@ -263,9 +295,9 @@ class BufferServer(ServerWithChannel):
                 return [*self._invite_slots([peer.slot]), *self._repeat_evaluation_calls([peer.slot])]
             case Left(peer, False) if peer.role == "trainer":  # in order: Joined comes with its new instance
                 self.local_rounds.remove(peer.slot)
-            case Delivered(sender, LocalRoundUpdate() | LocalRoundFailed() | FullModelRequest() | EvaluationAnswer()) if not self._is_participant(
-                sender
-            ):
+            case Delivered(
+                sender, LocalRoundUpdate() | LocalRoundFailed() | FullModelRequest() | EvaluationAnswer()
+            ) if not self._is_participant(sender):
                 return [ReportMetric("updates", 1, "bad")]
             case Delivered(sender, EvaluationAnswer() as answer) if self.evaluations:
                 return self.evaluations.receive_answer(self.local_rounds.slot_by_task[sender], sender, answer)
@@ -275,7 +307,9 @@ class BufferServer(ServerWithChannel):
                 self.local_rounds.slot_by_task[sender], local_round, printable(reason, 300)
             ):
                 return [ReportMetric("updates", 1, "troubled")]
-            case Delivered(sender, FullModelRequest()) if self.channel.request_full_model(self.local_rounds.slot_by_task[sender]):
+            case Delivered(sender, FullModelRequest()) if self.channel.request_full_model(
+                self.local_rounds.slot_by_task[sender]
+            ):
                 return self._invite_slots([self.local_rounds.slot_by_task[sender]])
             case OpCompleted(("init",), refs, metrics):
                 self.weights = self.channel.on_first_model(refs, metrics)
@@ -285,22 +319,36 @@ class BufferServer(ServerWithChannel):
             case OpFailed(("checked", int(slot), local_round), reason) if self._is_being_checked(slot, local_round):
                 del self.unchecked[slot]
                 return self._refuse_update(slot, reason)
-            case OpCompleted(("advanced", round_number), refs, metrics) if self.aggregating_count and round_number == self.round_log.round:
-                self.last_underfilled_round = self.round_log.round if metrics.get("median") else self.last_underfilled_round
+            case OpCompleted(("advanced", round_number), refs, metrics) if (
+                self.aggregating_count and round_number == self.round_log.round
+            ):
+                self.last_underfilled_round = (
+                    self.round_log.round if metrics.get("median") else self.last_underfilled_round
+                )
                 if self.strategy and self.weights is not None:
-                    return [strategy_op(self.strategy, self.base.version, self.weights, refs, self._aggregating_updates)]
+                    return [
+                        strategy_op(self.strategy, self.base.version, self.weights, refs, self._aggregating_updates)
+                    ]
                 return self._publish_weights(refs["weights"], now)
-            case OpCompleted(("stepped", round_number), refs) if self.strategy and self.aggregating_count and round_number == self.round_log.round:
+            case OpCompleted(("stepped", round_number), refs) if (
+                self.strategy and self.aggregating_count and round_number == self.round_log.round
+            ):
                 return self._publish_weights(self.strategy.apply_step_outputs(refs), now)
             case OpCompleted((op_kind, *_)) if op_kind in SERVER_OP_DESCRIPTIONS:
                 if (weights := self.channel.on_op_completed(event)) is not None:
                     return self._close_round(weights, now)
                 if op_kind == "rebuilt":
-                    return self.round_log.finish(self._model) if self.stopping else self._invite_slots(self.local_rounds.live)
+                    return (
+                        self.round_log.finish(self._model)
+                        if self.stopping
+                        else self._invite_slots(self.local_rounds.live)
+                    )
             case OpCompleted(("rated", round_number), _, metrics):
                 return self._on_evaluated(int(round_number), evaluation_metrics(metrics))
             case OpFailed((str(op_kind), *_), reason) if op_kind in _OP_DESCRIPTIONS:
-                return self.round_log.fail(f"{_OP_DESCRIPTIONS[op_kind]} failed in round {self.round_log.round}: {reason}")
+                return self.round_log.fail(
+                    f"{_OP_DESCRIPTIONS[op_kind]} failed in round {self.round_log.round}: {reason}"
+                )
         return []
 
     def waiting(self, now: float) -> Waiting | None:
@@ -312,11 +360,15 @@ class BufferServer(ServerWithChannel):
             return None if self.remote_evaluation is None else self.remote_evaluation.waiting(self.round_log)
         received_count, training = len(self.buffer) + len(self.unchecked), self.local_rounds.training
         if not received_count and not training:
-            return Waiting("trainers that are not held out" if self._held_out_count else "trainers", 0, 1, (), self.opened_at)
+            return Waiting(
+                "trainers that are not held out" if self._held_out_count else "trainers", 0, 1, (), self.opened_at
+            )
         possible_count = received_count + len(training) + len(self._idle_slots)
         needed_count = min(self.settings.buffer, possible_count)
         should_name_tasks = possible_count == needed_count or now >= self.opened_at + NAME_STRAGGLERS_AFTER_S
-        awaited_tasks = tuple(self.local_rounds.by_slot[slot].task for slot in sorted(training)) if should_name_tasks else ()
+        awaited_tasks = (
+            tuple(self.local_rounds.by_slot[slot].task for slot in sorted(training)) if should_name_tasks else ()
+        )
         return Waiting(
             "updates",
             min(received_count, needed_count),
@@ -330,7 +382,9 @@ class BufferServer(ServerWithChannel):
         """Rounds that wait for their evaluation close without it, so that the history has the order of all updates in the result."""
         self.stopping = True
         finish = self._rebuild_weights() or (
-            super().stop(reason, roster, now) if self.weights is None else [Finish({"weights": self._model}, self.latest_metrics())]
+            super().stop(reason, roster, now)
+            if self.weights is None
+            else [Finish({"weights": self._model}, self.latest_metrics())]
         )
         return [*self.round_log.skip_evaluations(), *finish]
 
@@ -339,7 +393,9 @@ class BufferServer(ServerWithChannel):
         if not self._is_open or (replica := super().state_for_replica()) is None:
             return None
         evaluations = self.evaluations and ServerEvaluations(adaptation=self.evaluations.adaptation)
-        return replace(replica, weights=None, evaluations=evaluations, strategy=self.strategy and self.strategy.for_small_replica())
+        return replace(
+            replica, weights=None, evaluations=evaluations, strategy=self.strategy and self.strategy.for_small_replica()
+        )
 
     def _rebuild_weights(self) -> list[Command]:
         """The op that makes the weights which a replica lacks; [] for any other checkpoint."""
@@ -353,14 +409,19 @@ class BufferServer(ServerWithChannel):
         self.aggregating_count, rebuild_ops = 0, self._rebuild_weights()
         if self.evaluations and rebuild_ops:  # a replica lacks the models of the open evaluations
             return [*rebuild_ops, *self.round_log.skip_evaluations()]
-        return [*rebuild_ops, *(() if self.remote_evaluation or self.evaluations else self._start_evaluation(label, self.opened_at))]
+        return [
+            *rebuild_ops,
+            *(() if self.remote_evaluation or self.evaluations else self._start_evaluation(label, self.opened_at)),
+        ]
 
     def status_note(self) -> str:
         live_count, buffer_size = len(self._trainer_slots), self.settings.buffer
         parts = (
             self.strikes.status_note(),
-            0 < live_count < buffer_size and f"rounds close with {live_count} of {buffer_size} updates, since no more nodes take part",
-            self.too_stale_count and f"updates refused as too stale (rounds.max_staleness: {self.settings.max_staleness}): {self.too_stale_count}",
+            0 < live_count < buffer_size
+            and f"rounds close with {live_count} of {buffer_size} updates, since no more nodes take part",
+            self.too_stale_count
+            and f"updates refused as too stale (rounds.max_staleness: {self.settings.max_staleness}): {self.too_stale_count}",
             too_few_updates_note(self.aggregation, self.last_underfilled_round),
             self.channel.status_note(),
             self.remote_evaluation and self.remote_evaluation.status_note,
@@ -399,7 +460,10 @@ class BufferServer(ServerWithChannel):
         free_slots = [
             slot
             for slot in slots
-            if slot >= self._held_out_count and slot in self.local_rounds.live and slot not in self.buffer and slot not in self.unchecked
+            if slot >= self._held_out_count
+            and slot in self.local_rounds.live
+            and slot not in self.buffer
+            and slot not in self.unchecked
         ]
         if not self.sampler:
             return self._call_slots(free_slots)
@@ -409,9 +473,16 @@ class BufferServer(ServerWithChannel):
 
     def _sample_idle_slots(self, now: float) -> list[Command]:
         """Give the free places to idle slots. Once the round has its updates, they wait for its model."""
-        if not self.sampler or not self._can_call or self.aggregating_count or len(self.buffer) + len(self.unchecked) >= self.settings.buffer:
+        if (
+            not self.sampler
+            or not self._can_call
+            or self.aggregating_count
+            or len(self.buffer) + len(self.unchecked) >= self.settings.buffer
+        ):
             return []
-        return self._call_slots(self.sampler.draw(self._idle_slots, len(self.local_rounds.training), len(self._trainer_slots), now))
+        return self._call_slots(
+            self.sampler.draw(self._idle_slots, len(self.local_rounds.training), len(self._trainer_slots), now)
+        )
 
     @property
     def _held_out_count(self) -> int:
@@ -437,7 +508,11 @@ class BufferServer(ServerWithChannel):
             return []
         local_rounds = {slot: self.local_rounds.invite(slot, self.base) for slot in sorted(slots)}
         return [
-            Send(local_round.task, self.channel.call(slot, local_round.number, local_round.bases, self.weights), latest=True)
+            Send(
+                local_round.task,
+                self.channel.call(slot, local_round.number, local_round.bases, self.weights),
+                latest=True,
+            )
             for slot, local_round in local_rounds.items()
         ]
 
@@ -446,7 +521,11 @@ class BufferServer(ServerWithChannel):
     def _receive_update(self, arrival: SlotUpdate, now: float) -> list[Command]:
         slot, update = arrival.slot, arrival.update
         if not self.local_rounds.expects(slot, update):
-            return [ReportMetric("updates", 1, "repeated" if update.local_round < self.local_rounds.by_slot[slot].number else "late")]
+            return [
+                ReportMetric(
+                    "updates", 1, "repeated" if update.local_round < self.local_rounds.by_slot[slot].number else "late"
+                )
+            ]
         self.local_rounds.finish(slot)
         if self.sampler:
             self.sampler.record_answer(slot, now)
@@ -460,7 +539,9 @@ class BufferServer(ServerWithChannel):
 
     def _check_update_op(self, arrival: SlotUpdate) -> RunOp:
         assert self.weights is not None
-        return self.channel.check_update_op(arrival.update, self.weights, ("checked", arrival.slot, arrival.update.local_round))
+        return self.channel.check_update_op(
+            arrival.update, self.weights, ("checked", arrival.slot, arrival.update.local_round)
+        )
 
     def _is_being_checked(self, slot: int, local_round: int | str) -> bool:
         return slot in self.unchecked and self.unchecked[slot].update.local_round == local_round
@@ -504,7 +585,11 @@ class BufferServer(ServerWithChannel):
     def _drop_stale_updates(self, now: float) -> list[Command]:
         """Refuse the updates that became too stale in the buffer, before a round takes them."""
         stale = (
-            [slot for slot, arrival in self.buffer.items() if arrival.update.base.version < self._oldest_allowed_version]
+            [
+                slot
+                for slot, arrival in self.buffer.items()
+                if arrival.update.base.version < self._oldest_allowed_version
+            ]
             if self._is_ready_to_aggregate(now)
             else []
         )
@@ -522,7 +607,12 @@ class BufferServer(ServerWithChannel):
         self.aggregating_count = min(len(self.buffer), self.settings.buffer)
         return [
             advance_op(
-                self.aggregation, self.settings.server_lr, self.base.version, self.weights, self._aggregating_updates, self.channel.up_scheme_name
+                self.aggregation,
+                self.settings.server_lr,
+                self.base.version,
+                self.weights,
+                self._aggregating_updates,
+                self.channel.up_scheme_name,
             )
         ]
 
@@ -532,7 +622,9 @@ class BufferServer(ServerWithChannel):
             return False
         if self.buffer and (len(self.buffer) >= self.settings.buffer or self._is_overdue(now)):
             return True
-        return bool(self.buffer or self.local_rounds.errors_by_slot) and not (self.local_rounds.training or self.unchecked or self._idle_slots)
+        return bool(self.buffer or self.local_rounds.errors_by_slot) and not (
+            self.local_rounds.training or self.unchecked or self._idle_slots
+        )
 
     @property
     def _aggregating_updates(self) -> list[SlotUpdate]:
@@ -559,11 +651,20 @@ class BufferServer(ServerWithChannel):
         record = self._round_record(arrivals, now)
         for arrival in arrivals:
             self.channel.count_update(arrival.slot, self.buffer.pop(arrival.slot).update)
-        update_keys = [(arrival.update.local_round, (arrival.slot,), arrival.update.base.branch) for arrival in arrivals]
+        update_keys = [
+            (arrival.update.local_round, (arrival.slot,), arrival.update.base.branch) for arrival in arrivals
+        ]
         round_number = record.round
-        self.weights, self.base, self.aggregating_count = weights, ModelVersion(round_number, next_branch(previous_base.branch, update_keys)), 0
+        self.weights, self.base, self.aggregating_count = (
+            weights,
+            ModelVersion(round_number, next_branch(previous_base.branch, update_keys)),
+            0,
+        )
         close_commands = round_log.close(record, rate=round_log.is_evaluated(round_number), weights=self._model)
-        metric_commands = [*report_loss(record.numbers), ReportMetric("staleness_rounds", record.numbers["most_staleness"])]
+        metric_commands = [
+            *report_loss(record.numbers),
+            ReportMetric("staleness_rounds", record.numbers["most_staleness"]),
+        ]
         evaluation_commands = self._start_evaluation(round_number, now)
         if round_log.is_last_round:
             self.buffer, self.unchecked = {}, {}
@@ -600,7 +701,9 @@ class BufferServer(ServerWithChannel):
         if not self.evaluations:
             return [RunOp("evaluate", {"weights": self._model}, ("rated", round_number), {"round": round_number})]
         model = self.channel.evaluation_model(self._model, self.evaluations.digest)
-        return self.evaluations.begin(EvaluationCall(self.base, model), self._model, self._evaluators, now, round_number >= self.round_log.rounds)
+        return self.evaluations.begin(
+            EvaluationCall(self.base, model), self._model, self._evaluators, now, round_number >= self.round_log.rounds
+        )
 
     def _repeat_evaluation_calls(self, slots: Iterable[int]) -> list[Command]:
         return self.evaluations.ask_again(self.local_rounds.live_tasks(slots)) if self.evaluations else []
@@ -610,7 +713,9 @@ class BufferServer(ServerWithChannel):
         if not self.evaluations or self.round_log.over or self.stopping:
             return []
         finished = self.evaluations.pop_finished(self.round_log, self._evaluators, now)
-        commands = [command for round_number, metrics in finished for command in self._on_evaluated(round_number, metrics)]
+        commands = [
+            command for round_number, metrics in finished for command in self._on_evaluated(round_number, metrics)
+        ]
         waiting = self.evaluations.waiting(self.round_log, {})
         return [*commands, SetTimer(waiting.until)] if waiting and waiting.until else commands
 

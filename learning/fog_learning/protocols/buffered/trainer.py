@@ -79,7 +79,9 @@ class BufferTrainer(TrainerWithChannel):
 
     @gives_first_weights
     def step(self, event: Event, now: float) -> list[Command]:
-        evaluation_commands = self.evaluations.step(event, self.state.latest if self.state else None) if self.evaluations else []
+        evaluation_commands = (
+            self.evaluations.step(event, self.state.latest if self.state else None) if self.evaluations else []
+        )
         return [*evaluation_commands, *self._handle_event(event, now)]
 
     def _handle_event(self, event: Event, now: float) -> list[Command]:
@@ -95,8 +97,12 @@ class BufferTrainer(TrainerWithChannel):
             ):
                 self.newest_call = (call.local_round, call.bases[-1].version)
                 return self._on_call(call)
-            case Delivered(sender, EvaluationCall(base)) if sender == SERVER and self.evaluations and base.version == self.evaluations.last_round:
-                return self._abandon_local_round()  # no round is left for the update, and the result is to have the state that is evaluated
+            case Delivered(sender, EvaluationCall(base)) if (
+                sender == SERVER and self.evaluations and base.version == self.evaluations.last_round
+            ):
+                return (
+                    self._abandon_local_round()
+                )  # no round is left for the update, and the result is to have the state that is evaluated
             case OpCompleted((op_kind, *_)) if event.tag == self.running_tag:
                 self.running_tag, self.waiting_since = (), now
                 if op_kind == "fetched" and self.wanted_model:
@@ -117,7 +123,11 @@ class BufferTrainer(TrainerWithChannel):
         return self.base.version + 1 if self.local_round else 0
 
     def personalised_model(self, shared: Ref | None) -> Ref | RunOp | None:
-        return self.ops.personalised_model(shared, self.state.latest if self.state else None, self._op_params) if self.ops else None
+        return (
+            self.ops.personalised_model(shared, self.state.latest if self.state else None, self._op_params)
+            if self.ops
+            else None
+        )
 
     @property
     def _op_params(self) -> OpParams:
@@ -131,12 +141,26 @@ class BufferTrainer(TrainerWithChannel):
         wanted_model = self.channel.receive(call)
         updates = (*(self.remembered_updates or ()), self.update)
         existing_update = next(
-            (update for update in updates if update and update.local_round == call.local_round and update.base in call.bases), None
+            (
+                update
+                for update in updates
+                if update and update.local_round == call.local_round and update.base in call.bases
+            ),
+            None,
         )
-        if existing_update is None and self.base_weights is not None and call.local_round == self.local_round and self.base in call.bases:
+        if (
+            existing_update is None
+            and self.base_weights is not None
+            and call.local_round == self.local_round
+            and self.base in call.bases
+        ):
             return []
         cancellations = self._abandon_local_round()
-        self.local_round, self.base, self.update = call.local_round, existing_update.base if existing_update else call.bases[-1], existing_update
+        self.local_round, self.base, self.update = (
+            call.local_round,
+            existing_update.base if existing_update else call.bases[-1],
+            existing_update,
+        )
         if existing_update is not None:
             return [*cancellations, Send(SERVER, existing_update, latest=True)]
         self.wanted_model = wanted_model
@@ -164,7 +188,10 @@ class BufferTrainer(TrainerWithChannel):
         if isinstance(weights_or_op, RunOp):
             return self._track_op(weights_or_op)
         self.base_weights = weights_or_op
-        return self._track_op(self.channel.skip_training_op(self.local_round, model, self._op_tag("encoded")) or self._training_op(weights_or_op))
+        return self._track_op(
+            self.channel.skip_training_op(self.local_round, model, self._op_tag("encoded"))
+            or self._training_op(weights_or_op)
+        )
 
     def _training_op(self, weights: Ref) -> RunOp:
         params: OpParams = {**self._op_params, "round": self.local_round, "steps": self.steps, "prox_mu": self.prox_mu}
@@ -178,9 +205,16 @@ class BufferTrainer(TrainerWithChannel):
         if self.state:
             self.state.on_trained(event.refs)
         encode_op = self.channel.encode(
-            self.local_round, self.wanted_model or self.base_weights, trained_weights, tag, int(event.numbers["examples"]), {}
+            self.local_round,
+            self.wanted_model or self.base_weights,
+            trained_weights,
+            tag,
+            int(event.numbers["examples"]),
+            {},
         )
-        return self._track_op(encode_op or RunOp("difference", {"trained": trained_weights, "base": self.base_weights}, tag))
+        return self._track_op(
+            encode_op or RunOp("difference", {"trained": trained_weights, "base": self.base_weights}, tag)
+        )
 
     def _on_encoded(self, event: OpCompleted, now: float) -> list[Command]:
         change, examples, metrics = (
@@ -188,9 +222,18 @@ class BufferTrainer(TrainerWithChannel):
             int(self.training_metrics["examples"]),
             train_metrics(self.training_metrics),
         )
-        update = LocalRoundUpdate(self.local_round, self.base, change, examples, self.training_metrics.get("loss", UNSET), metrics=metrics or UNSET)
+        update = LocalRoundUpdate(
+            self.local_round,
+            self.base,
+            change,
+            examples,
+            self.training_metrics.get("loss", UNSET),
+            metrics=metrics or UNSET,
+        )
         update = self.channel.prepare_update(update, event, now)
-        self.remembered_updates = [each for each in (*(self.remembered_updates or ()), update) if self.channel.remembers_update(each)] or UNSET
+        self.remembered_updates = [
+            each for each in (*(self.remembered_updates or ()), update) if self.channel.remembers_update(each)
+        ] or UNSET
         self.update, self.base_weights = update, None
         return [*self._commit_and_checkpoint(), Send(SERVER, update, latest=True), *report_loss(self.training_metrics)]
 

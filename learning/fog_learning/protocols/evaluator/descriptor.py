@@ -29,4 +29,11 @@ MESSAGES: Final = (EvaluationRequest, EvaluationResult)
 
 def role(root: str) -> Role:
     """root: the role for which it rates."""
-    return Role(EVALUATOR, Evaluator, bound="free", rates=True, count=lambda job, plan: int(job.evaluation.by == "data_node"), talks_to=(root,))
+    return Role(
+        EVALUATOR,
+        Evaluator,
+        bound="free",
+        rates=True,
+        count=lambda job, plan: int(job.evaluation.by == "data_node"),
+        talks_to=(root,),
+    )

@@ -32,7 +32,15 @@ class PeerEvaluations(Struct):
     pending: dict[int, PendingEvaluation] = field(default_factory=dict, name="open")
     """By round."""
 
-    def begin(self, request_id: RequestId, round_number: int, weights: Ref, peers: Iterable[str], now: float, role: str = "peer") -> list[Command]:
+    def begin(
+        self,
+        request_id: RequestId,
+        round_number: int,
+        weights: Ref,
+        peers: Iterable[str],
+        now: float,
+        role: str = "peer",
+    ) -> list[Command]:
         self.pending[round_number] = PendingEvaluation(request_id, list(peers), now, now + self.wait_s)
         return [Broadcast(role, EvaluationRequest(request_id, round_number, weights))]
 
@@ -67,10 +75,14 @@ class PeerEvaluations(Struct):
             for round_number, request in self.pending.items()
             if not (request.awaited_peers or request.absent_until) or now >= request.deadline_at
         ]
-        return {round_number: self.pending.pop(round_number).metrics_by_peer for round_number in sorted(finished_rounds)}
+        return {
+            round_number: self.pending.pop(round_number).metrics_by_peer for round_number in sorted(finished_rounds)
+        }
 
     def wake_times(self) -> list[float]:
-        return [time for request in self.pending.values() for time in (request.deadline_at, *request.absent_until.values())]
+        return [
+            time for request in self.pending.values() for time in (request.deadline_at, *request.absent_until.values())
+        ]
 
     def waiting(self, role: str = "peer") -> Waiting | None:
         if not self.pending:

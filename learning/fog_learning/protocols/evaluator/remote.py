@@ -83,7 +83,9 @@ class RemoteEvaluation(Struct):
         """None unless the job has an evaluator."""
         return cls(root.task) if job.evaluation.by == "data_node" else None
 
-    def wrap_step(self, step: Callable[[Event], list[Command]], round_log: RoundLog, event: Event, now: float) -> list[Command]:
+    def wrap_step(
+        self, step: Callable[[Event], list[Command]], round_log: RoundLog, event: Event, now: float
+    ) -> list[Command]:
         """One step of the root. The last round takes over the root's alarm, which it needs no more."""
         in_flight, commands = self.requests[:1], list[Command]()
         events: list[Event] = [event]
@@ -99,7 +101,9 @@ class RemoteEvaluation(Struct):
                 events = (
                     [
                         self._finish_request(
-                            in_flight[0], sanitise_evaluation(metrics, round_log.metrics), printable(reason, 200) or "its metrics are out of range"
+                            in_flight[0],
+                            sanitise_evaluation(metrics, round_log.metrics),
+                            printable(reason, 200) or "its metrics are out of range",
                         )
                     ]
                     if is_expected
@@ -107,14 +111,23 @@ class RemoteEvaluation(Struct):
                 )
         wait_s = round_log.evaluation.wait_s
         if in_flight and in_flight == self.requests[:1] and now >= self.waiting_since + wait_s:
-            events += [self._finish_request(each, {}, f"no answer within {wait_s:g} s (evaluation.wait_s)") for each in list(self.requests)]
+            events += [
+                self._finish_request(each, {}, f"no answer within {wait_s:g} s (evaluation.wait_s)")
+                for each in list(self.requests)
+            ]
         for each in events:
             commands += [command for command in step(each) if not self._intercept_evaluation(command)]
         while len(self.requests) > MAX_OPEN_EVALUATIONS:
-            oldest = min(self.requests[1:] if self.evaluator_is_live else self.requests, key=lambda request: request.round)
+            oldest = min(
+                self.requests[1:] if self.evaluator_is_live else self.requests, key=lambda request: request.round
+            )
             commands += step(
                 self._finish_request(
-                    oldest, {}, "the evaluator cannot keep up; raise evaluation.every" if self.evaluator_is_live else "the evaluator is offline"
+                    oldest,
+                    {},
+                    "the evaluator cannot keep up; raise evaluation.every"
+                    if self.evaluator_is_live
+                    else "the evaluator is offline",
                 )
             )
         if in_flight != self.requests[:1]:
@@ -130,7 +143,15 @@ class RemoteEvaluation(Struct):
         """The wait for ratings once the last round is closed; None before it."""
         if round_log.over or not self.requests or round_log.record(round_log.rounds) is None:
             return None
-        return Waiting("the evaluation", 0, 1, (EVALUATOR,), self.waiting_since, self.waiting_since + round_log.evaluation.wait_s, "ends without it")
+        return Waiting(
+            "the evaluation",
+            0,
+            1,
+            (EVALUATOR,),
+            self.waiting_since,
+            self.waiting_since + round_log.evaluation.wait_s,
+            "ends without it",
+        )
 
     def _intercept_evaluation(self, command: Command) -> bool:
         """Make a request of a command that rates; False for any other."""
@@ -138,7 +159,9 @@ class RemoteEvaluation(Struct):
             return False
         self.request_count += 1
         self.requests.append(
-            EvaluationRequest((self.view, self.request_count), int(command.tag[1]), command.refs["weights"], command.refs.get("own"))
+            EvaluationRequest(
+                (self.view, self.request_count), int(command.tag[1]), command.refs["weights"], command.refs.get("own")
+            )
         )
         return True
 

@@ -27,20 +27,36 @@ class ContributionEstimator(Struct):
     def from_job(cls, job: JobFile) -> ContributionEstimator | UnsetType:
         return cls(job.valuation, job.root_averaging) if job.valuation else UNSET
 
-    def begin(self, round_number: int, weights: Ref, updates: Sequence[tuple[Ref, dict[int, int]]], examples: Sequence[int] = ()) -> list[Command]:
+    def begin(
+        self,
+        round_number: int,
+        weights: Ref,
+        updates: Sequence[tuple[Ref, dict[int, int]]],
+        examples: Sequence[int] = (),
+    ) -> list[Command]:
         """Return the op, with the tag ("valued", number), if this round is due.
 
         weights: with which it began. updates: (model, examples by slot). examples: the weight of each update, if not that of its slots.
         """
         self.rows, self.op_metrics = [], {}
-        if (round_number - 1) % self.settings.every or not 0 < sum(len(rows) for _, rows in updates) <= MAX_REPORTED_SLOTS:
+        if (round_number - 1) % self.settings.every or not 0 < sum(
+            len(rows) for _, rows in updates
+        ) <= MAX_REPORTED_SLOTS:
             return []
         self.rows = [rows for _, rows in updates]
-        weighted = zip((model for model, _ in updates), examples or [sum(rows.values()) for rows in self.rows], strict=True)
+        weighted = zip(
+            (model for model, _ in updates), examples or [sum(rows.values()) for rows in self.rows], strict=True
+        )
         run = merge_updates_op(self.aggregation, list(weighted), weights, None, ("valued", round_number))
         return [
             replace(
-                run, op="value_updates", numbers={**run.numbers, "round": round_number, "evaluations": self.settings.max_evaluations(len(updates))}
+                run,
+                op="value_updates",
+                numbers={
+                    **run.numbers,
+                    "round": round_number,
+                    "evaluations": self.settings.max_evaluations(len(updates)),
+                },
             )
         ]
 

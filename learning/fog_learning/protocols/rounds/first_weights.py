@@ -13,7 +13,21 @@ from typing import Any, Final, TypeVar, cast
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, OpCompleted, OpFailed, Ref, RunOp, Send, SetTimer, Started, Waiting
+from fog_common.runtime.machine import (
+    Command,
+    Delivered,
+    Event,
+    Joined,
+    Left,
+    OpCompleted,
+    OpFailed,
+    Ref,
+    RunOp,
+    Send,
+    SetTimer,
+    Started,
+    Waiting,
+)
 from fog_common.wire.text import printable
 from fog_common.wire.types import Text
 from fog_learning.job.sections import JobFile
@@ -86,13 +100,21 @@ class FirstWeightsRequest(Struct):
             case _:
                 self._track_trainers(event, now)
                 commands = step(event)
-                if op := next((command for command in commands if isinstance(command, RunOp) and command.tag == INIT_TAG), None):
+                if op := next(
+                    (command for command in commands if isinstance(command, RunOp) and command.tag == INIT_TAG), None
+                ):
                     self.init_op = op
                     commands.remove(op)
         return [*commands, *self._ask_next_trainer(step, now)]
 
     def waiting(self) -> Waiting | None:
-        return None if self.answers else Waiting("the initial weights from a node with data", 0, 1, tuple(self.awaited_trainers), self.waiting_since)
+        return (
+            None
+            if self.answers
+            else Waiting(
+                "the initial weights from a node with data", 0, 1, tuple(self.awaited_trainers), self.waiting_since
+            )
+        )
 
     def _track_trainers(self, event: Event, now: float) -> None:
         match event:
@@ -100,7 +122,9 @@ class FirstWeightsRequest(Struct):
                 self.live, self.waiting_since = {peer.task: peer.slot for peer in roster if peer.role == TRAINER}, now
             case Joined(peer) if peer.role == TRAINER:
                 self.live[peer.task] = peer.slot
-                self.awaited_trainers = [task for task in self.awaited_trainers if task != peer.task]  # the request was lost with the old instance
+                self.awaited_trainers = [
+                    task for task in self.awaited_trainers if task != peer.task
+                ]  # the request was lost with the old instance
             case Left(peer, False) if peer.role == TRAINER:  # in order: Joined comes with its new instance
                 self.live.pop(peer.task, None)
                 self.awaited_trainers = [task for task in self.awaited_trainers if task != peer.task]
@@ -112,11 +136,19 @@ class FirstWeightsRequest(Struct):
     def _ask_next_trainer(self, step: Callable[[Event], list[Command]], now: float) -> list[Command]:
         if self.init_op is None or self.answers:
             return []
-        candidates = [task for task in self.live if task not in self.refusal_reasons and task not in self.awaited_trainers]
-        if self.refusal_reasons and (len(self.refusal_reasons) >= MAX_ATTEMPTS or not (candidates or self.awaited_trainers)):
+        candidates = [
+            task for task in self.live if task not in self.refusal_reasons and task not in self.awaited_trainers
+        ]
+        if self.refusal_reasons and (
+            len(self.refusal_reasons) >= MAX_ATTEMPTS or not (candidates or self.awaited_trainers)
+        ):
             task, reason = next(iter(self.refusal_reasons.items()))
             return step(OpFailed(INIT_TAG, f"{task}: {reason}"))
-        if not candidates or len(self.awaited_trainers) >= MAX_ATTEMPTS or (self.awaited_trainers and now < self.asked_at + ANSWER_TIMEOUT_S):
+        if (
+            not candidates
+            or len(self.awaited_trainers) >= MAX_ATTEMPTS
+            or (self.awaited_trainers and now < self.asked_at + ANSWER_TIMEOUT_S)
+        ):
             return []
         self.awaited_trainers.append(min(candidates, key=self.live.__getitem__))
         self.asked_at = now

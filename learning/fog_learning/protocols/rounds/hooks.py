@@ -34,7 +34,11 @@ class RoundHooks(NamedTuple):
             self.step_chooser.model_bytes = model_bytes
 
     def before_merge(
-        self, round_number: int, weights: Ref, updates: Sequence[tuple[Ref, dict[int, int]]], examples: Sequence[int] = ()
+        self,
+        round_number: int,
+        weights: Ref,
+        updates: Sequence[tuple[Ref, dict[int, int]]],
+        examples: Sequence[int] = (),
     ) -> list[Command]:
         """Return the op, if any, that must see the round's single updates. Its tag and the arguments are those of `ContributionEstimator.begin`."""
         return self.contributions.begin(round_number, weights, updates, examples) if self.contributions else []

@@ -52,7 +52,10 @@ class LearnerState(Struct):
 
     def inputs_before(self, round_number: int, subround: int = 0) -> dict[str, Ref]:
         """Return the state with which that training begins, as further inputs of an op."""
-        state = next((training.state_before for training in self.history[self._count_earlier(round_number, subround) :]), self.latest)
+        state = next(
+            (training.state_before for training in self.history[self._count_earlier(round_number, subround) :]),
+            self.latest,
+        )
         return {} if state is None else {"own": state}
 
     def on_trained(self, outputs: Mapping[str, Ref]) -> None:
@@ -71,8 +74,12 @@ class LearnerState(Struct):
             return
         (finished, self.latest), self.uncommitted = self.uncommitted, None
         history = [*self.history[: self._count_earlier(finished.round, finished.subround)], finished]
-        first_of_each_round = list({training.round: training for training in reversed(history)}.values())[: self.max_undo_rounds]
-        self.history = [training for training in history if training.round == finished.round or training in first_of_each_round]
+        first_of_each_round = list({training.round: training for training in reversed(history)}.values())[
+            : self.max_undo_rounds
+        ]
+        self.history = [
+            training for training in history if training.round == finished.round or training in first_of_each_round
+        ]
 
     def _count_earlier(self, round_number: int, subround: int) -> int:
         """Count the trainings that stay before this one. A round older than the newest can only be repeated from its beginning."""

@@ -15,7 +15,9 @@ from fog_common.wire.control.slots import Slots
 from fog_learning.core.op_table import GRANT_OP
 
 
-def grant_all(backend: object, task: str, inputs: dict[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
+def grant_all(
+    backend: object, task: str, inputs: dict[str, Any], params: Mapping[str, Any]
+) -> tuple[dict[str, Any], Metrics]:
     """The op on a link without radio control: all may send, and the link repairs its errors."""
     return {}, GrantAnswer().to_metrics()
 
@@ -30,7 +32,9 @@ class GrantAnswer(Struct, frozen=True):
     garbled: frozenset[int] = frozenset()
 
     def to_metrics(self) -> Metrics:
-        return {f"silent{slot}": 1.0 for slot in sorted(self.silent)} | {f"garbled{slot}": 1.0 for slot in sorted(self.garbled)}
+        return {f"silent{slot}": 1.0 for slot in sorted(self.silent)} | {
+            f"garbled{slot}": 1.0 for slot in sorted(self.garbled)
+        }
 
 
 class LinkGrants(Struct):
@@ -47,7 +51,9 @@ class LinkGrants(Struct):
 
     def open_round(self, oldest_round: int) -> None:
         """oldest: the first round whose updates may still come."""
-        self.garbled = {round_number: slots for round_number, slots in self.garbled.items() if round_number >= oldest_round}
+        self.garbled = {
+            round_number: slots for round_number, slots in self.garbled.items() if round_number >= oldest_round
+        }
         self.all_denied = self.received_garbled = False
 
     def request_op(self, round_number: int, slots: Slots) -> RunOp:
@@ -57,7 +63,12 @@ class LinkGrants(Struct):
 
     def on_answer(self, round_number: int, metrics: Metrics) -> Slots:
         """Takes the numbers of the op; returns the slots that may send."""
-        granted, self.requested = Slots.of(*(slot for slot in self.requested or () if f"silent{slot}" not in metrics)), None
-        self.garbled[round_number] = Slots.of(*self.garbled.get(round_number, ()), *(slot for slot in granted if f"garbled{slot}" in metrics))
+        granted, self.requested = (
+            Slots.of(*(slot for slot in self.requested or () if f"silent{slot}" not in metrics)),
+            None,
+        )
+        self.garbled[round_number] = Slots.of(
+            *self.garbled.get(round_number, ()), *(slot for slot in granted if f"garbled{slot}" in metrics)
+        )
         self.all_denied = not granted
         return granted

@@ -53,7 +53,11 @@ def pacing_metrics(updates: Iterable[tuple[int, Metrics]]) -> Metrics:
 
 def local_steps_of(record: RoundRecord, default_steps: int) -> int:
     """Return the local steps of a closed round."""
-    return int(record.numbers["local_steps"]) if is_plausible(record.numbers.get("local_steps"), 1, MAX_STEPS) else default_steps
+    return (
+        int(record.numbers["local_steps"])
+        if is_plausible(record.numbers.get("local_steps"), 1, MAX_STEPS)
+        else default_steps
+    )
 
 
 class StepChooser(Struct):
@@ -79,18 +83,34 @@ class StepChooser(Struct):
         return cls(job.budgets, job.stragglers.deadline_s) if job.method.get("local_steps") == "auto" else UNSET
 
     def set_roster(self, roster: Iterable[Peer]) -> None:
-        nodes = [(resolve_board(None, peer.tier, core_w=peer.link.core_w), peer.link.byte_j or DEFAULT_BYTE_J) for peer in roster if peer.slot >= 0]
+        nodes = [
+            (resolve_board(None, peer.tier, core_w=peer.link.core_w), peer.link.byte_j or DEFAULT_BYTE_J)
+            for peer in roster
+            if peer.slot >= 0
+        ]
         if nodes:
-            self.power = fmean(board.idle_w for board, _ in nodes), fmean(board.core_w for board, _ in nodes), fmean(joules for _, joules in nodes)
+            self.power = (
+                fmean(board.idle_w for board, _ in nodes),
+                fmean(board.core_w for board, _ in nodes),
+                fmean(joules for _, joules in nodes),
+            )
 
     def close_round(self, metrics: Metrics, round_s: float, now: float, nodes: int) -> Metrics:
         """Choose the steps of the next round from the loss and `pacing_metrics` of this one; returns the numbers for its record."""
         steps_taken, loss, start_loss = self.steps, metrics.get("loss", 0.0), metrics.get(START_LOSS, 0.0)
         retained_progress = min(1.0, max(0.01, (self.last_loss or loss) / start_loss)) if start_loss > 0 else 1.0
-        self.retained_progress, self.last_loss = sqrt(retained_progress * (self.retained_progress or retained_progress)), loss
+        self.retained_progress, self.last_loss = (
+            sqrt(retained_progress * (self.retained_progress or retained_progress)),
+            loss,
+        )
         if (training_s := min(round_s, metrics.get(TRAINING_S, 0.0))) > 1e-9:
-            self.recent_times = [*self.recent_times, (training_s / steps_taken, round_s - training_s)][-TIMING_WINDOW_ROUNDS:]
-            self.steps = max(1, round(min(MAX_STEPS, self._best_steps(HORIZON_SCALE * self.retained_progress**3, now, max(1, nodes)))))
+            self.recent_times = [*self.recent_times, (training_s / steps_taken, round_s - training_s)][
+                -TIMING_WINDOW_ROUNDS:
+            ]
+            self.steps = max(
+                1,
+                round(min(MAX_STEPS, self._best_steps(HORIZON_SCALE * self.retained_progress**3, now, max(1, nodes)))),
+            )
         return {"local_steps": float(steps_taken)}
 
     def _best_steps(self, horizon: float, now: float, nodes: int) -> float:
@@ -101,7 +121,11 @@ class StepChooser(Struct):
         if budgets.time_s is not None:  # a round that a budget cuts off is lost
             step_limits.append(((budgets.time_s - now) / 2 - exchange_s) / step_s)
         idle_w, core_w, byte_j = self.power
-        if idle_w and (energy_budgets := [joules for joules in (budgets.node_joules, budgets.joules and budgets.joules / nodes) if joules]):
+        if idle_w and (
+            energy_budgets := [
+                joules for joules in (budgets.node_joules, budgets.joules and budgets.joules / nodes) if joules
+            ]
+        ):
             step_cost, exchange_cost = (idle_w + core_w) * step_s, idle_w * exchange_s + 2 * self.model_bytes * byte_j
             self.spent_j += exchange_cost + self.steps * step_cost
             step_limits.append(((min(energy_budgets) - self.spent_j) / 2 - exchange_cost) / step_cost)

@@ -45,7 +45,10 @@ class RoundClosingPolicy(Struct):
         self.adaptive_deadline_passed, self.fixed_deadline_passed = False, False
         del self.recent_arrivals[: -max(MIN_RECENT_ARRIVALS, 4 * member_count)]
         delay_s = adaptive_deadline_s(
-            self.stragglers, self.recent_arrivals[-max(MIN_RECENT_ARRIVALS, 4 * (member_count if called_count is None else called_count)) :]
+            self.stragglers,
+            self.recent_arrivals[
+                -max(MIN_RECENT_ARRIVALS, 4 * (member_count if called_count is None else called_count)) :
+            ],
         )
         self.adaptive_deadline_at = None if delay_s is None else now + delay_s
 
@@ -83,7 +86,11 @@ class RoundClosingPolicy(Struct):
 
     def required_updates(self, member_count: int) -> int:
         """Updates without which a round would go on waiting for a slow task."""
-        return quorum_size(self.stragglers.quorum, member_count) if self.stragglers.quorum < 1.0 and self.stragglers.deadline_s is None else 1
+        return (
+            quorum_size(self.stragglers.quorum, member_count)
+            if self.stragglers.quorum < 1.0 and self.stragglers.deadline_s is None
+            else 1
+        )
 
     def fixed_deadline_at(self) -> float | None:
         """The fixed deadline, while it has not passed."""
@@ -91,7 +98,10 @@ class RoundClosingPolicy(Struct):
 
     def latest_close_at(self, received_count: int, member_count: int) -> float | None:
         """Latest time at which the round closes, by its present updates; None without a deadline."""
-        times = (self.adaptive_deadline_at if self.has_quorum(received_count, member_count) else None, self.fixed_deadline_at())
+        times = (
+            self.adaptive_deadline_at if self.has_quorum(received_count, member_count) else None,
+            self.fixed_deadline_at(),
+        )
         return min((deadline_at for deadline_at in times if deadline_at is not None), default=None)
 
     def wake_times(self) -> tuple[float | None, float | None]:

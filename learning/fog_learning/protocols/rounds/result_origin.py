@@ -45,5 +45,7 @@ def decode_peer_parts(metrics: Metrics, slots: Iterable[int]) -> dict[int, PeerM
         bits = metrics.get(f"{part}/{slot // SLOTS_PER_VALUE}", 0.0)
         return is_plausible(bits, 0.0, 2.0**SLOTS_PER_VALUE) and bool(int(bits) >> slot % SLOTS_PER_VALUE & 1)
 
-    parts: dict[int, PeerModelOutcome] = {slot: next((part for part in get_args(PeerModelOutcome) if has_part(part, slot)), "away") for slot in slots}
+    parts: dict[int, PeerModelOutcome] = {
+        slot: next((part for part in get_args(PeerModelOutcome) if has_part(part, slot)), "away") for slot in slots
+    }
     return parts if "averaged" in parts.values() else {}

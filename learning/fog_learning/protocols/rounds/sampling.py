@@ -41,12 +41,21 @@ def inclusion_probabilities(rows: Mapping[int, int], norms: Mapping[int, float],
     """
     median_norm = median(list(norms.values())) if norms else 0.0
     importance = {
-        slot: n * (min(max(norms.get(slot, median_norm) / median_norm, 1 / MAX_NORM_RATIO), MAX_NORM_RATIO) if median_norm else 1.0)
+        slot: n
+        * (
+            min(max(norms.get(slot, median_norm) / median_norm, 1 / MAX_NORM_RATIO), MAX_NORM_RATIO)
+            if median_norm
+            else 1.0
+        )
         for slot, n in rows.items()
     }
     order, remaining_count, shares = sorted(importance, key=lambda slot: (importance[slot], slot)), float(count), {}
-    for slot, remaining_importance in reversed(list(zip(order, accumulate(importance[slot] for slot in order), strict=True))):
-        shares[slot] = min(1.0, remaining_count * importance[slot] / remaining_importance)  # the excess over 1 goes to the smaller ones
+    for slot, remaining_importance in reversed(
+        list(zip(order, accumulate(importance[slot] for slot in order), strict=True))
+    ):
+        shares[slot] = min(
+            1.0, remaining_count * importance[slot] / remaining_importance
+        )  # the excess over 1 goes to the smaller ones
         remaining_count = max(0.0, remaining_count - shares[slot])
     return {slot: UNIFORM_SHARE * count / len(rows) + (1 - UNIFORM_SHARE) * share for slot, share in shares.items()}
 
@@ -60,7 +69,9 @@ def systematic_sample(order: Sequence[int], probabilities: Mapping[int, float], 
     return drawn
 
 
-def importance_gains(drawn: Sequence[int], rows: Mapping[int, int], probabilities: Mapping[int, float]) -> dict[int, float]:
+def importance_gains(
+    drawn: Sequence[int], rows: Mapping[int, int], probabilities: Mapping[int, float]
+) -> dict[int, float]:
     """Slot -> the factor of its update, with which the mean by rows over `drawn` is Σ rows x update / chance over all rows."""
     drawn_row_share = sum(rows[slot] for slot in drawn) / sum(rows.values())
     return {slot: drawn_row_share / probabilities[slot] for slot in drawn}
@@ -93,7 +104,9 @@ def gain_params(gain: float | UnsetType) -> dict[str, float]:
 
 def reported_metrics(metrics: Metrics) -> Metrics:
     """Those numbers of a training op that go with its update."""
-    return {name: metrics[name] for name in ("loss", "norm", "gap", TRAINING_S, START_LOSS) if name in metrics} | train_metrics(metrics)
+    return {
+        name: metrics[name] for name in ("loss", "norm", "gap", TRAINING_S, START_LOSS) if name in metrics
+    } | train_metrics(metrics)
 
 
 class ClientSampler(Struct, omit_defaults=True):
@@ -143,14 +156,19 @@ class ClientSampler(Struct, omit_defaults=True):
             standing, observation = self.standings[slot], observations.get(slot)
             standing.last_called_round = self.round
             if self.participation.rule.needs_measurements:
-                standing.response_time_s = max(standing.response_time_s, 2 * slowest_s) if observation is None else observation.seconds
+                standing.response_time_s = (
+                    max(standing.response_time_s, 2 * slowest_s) if observation is None else observation.seconds
+                )
                 standing.update_norm = None if observation is None else observation.norm
 
     def choose_more(self) -> bool:
         """Choose more slots for the open round; returns whether the choice has changed."""
         if self.chosen is None or not self.live:
             return False
-        candidates, extra_count = self._ranked_unchosen(), max(len(self.chosen), self.participation.sample_size(len(self.live)))
+        candidates, extra_count = (
+            self._ranked_unchosen(),
+            max(len(self.chosen), self.participation.sample_size(len(self.live))),
+        )
         self.gains = {}
         self.chosen = Slots.of(*self.chosen, *candidates[:extra_count]) if candidates else None
         return True
@@ -162,7 +180,11 @@ class ClientSampler(Struct, omit_defaults=True):
     def _ranked_unchosen(self) -> list[int]:
         rank, default_standing = self.participation.rule.rank, SlotSamplingStats()
         return sorted(
-            self.unchosen(), key=lambda slot: (rank(self.standings.get(slot, default_standing), self.round), random_draw(self.seed, self.round, slot))
+            self.unchosen(),
+            key=lambda slot: (
+                rank(self.standings.get(slot, default_standing), self.round),
+                random_draw(self.seed, self.round, slot),
+            ),
         )
 
     def _draw_by_importance(self) -> None:

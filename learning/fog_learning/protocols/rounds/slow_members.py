@@ -114,7 +114,11 @@ class StragglerBackoff(Struct, omit_defaults=True):
         return straggler.round == self.round
 
     def _record_call(self, straggler: Straggler) -> None:
-        straggler.round, straggler.called_at, straggler.retry_at = self.round, self.opened_at, self.opened_at + straggler.backoff_s
+        straggler.round, straggler.called_at, straggler.retry_at = (
+            self.round,
+            self.opened_at,
+            self.opened_at + straggler.backoff_s,
+        )
         straggler.tries += 1
 
     def recall(self, tasks: Collection[str]) -> list[str]:
@@ -126,22 +130,34 @@ class StragglerBackoff(Struct, omit_defaults=True):
 
     def expects_late_update(self, tasks: Collection[str], oldest_round: int) -> bool:
         """Whether one of these members works on an earlier round, from round `oldest_round` on."""
-        return any(self.stragglers[task].called_at is not None and self.stragglers[task].round >= oldest_round for task in self.left_out(tasks))
+        return any(
+            self.stragglers[task].called_at is not None and self.stragglers[task].round >= oldest_round
+            for task in self.left_out(tasks)
+        )
 
     def record_late_arrival(self, task: str, round_number: int, now: float) -> bool:
         """An update of that closed round has arrived; return whether it answers a resting member's call."""
         if task not in self and (
-            round_number == self.round or (round_number == self.round - 1 and now - self.opened_at < NEAR_MISS_SHARE * self.previous_round_s)
+            round_number == self.round
+            or (round_number == self.round - 1 and now - self.opened_at < NEAR_MISS_SHARE * self.previous_round_s)
         ):
             self.stragglers.setdefault(task, Straggler(self.opened_at)).near_misses += 1
         straggler = self.stragglers.get(task)
         if straggler is None or straggler.called_at is None or round_number != straggler.round:
             return False
-        straggler.took_s, straggler.took_rounds, straggler.called_at = now - straggler.called_at, self.round - round_number, None
+        straggler.took_s, straggler.took_rounds, straggler.called_at = (
+            now - straggler.called_at,
+            self.round - round_number,
+            None,
+        )
         if straggler.tries == 1:
             straggler.retry_at = now
         else:
-            straggler.retry_at, straggler.tries, straggler.counts_late = now + max(straggler.backoff_s, straggler.took_s), 0, False
+            straggler.retry_at, straggler.tries, straggler.counts_late = (
+                now + max(straggler.backoff_s, straggler.took_s),
+                0,
+                False,
+            )
         return True
 
     def record_late_count(self, task: str) -> None:
@@ -164,7 +180,10 @@ class StragglerBackoff(Struct, omit_defaults=True):
 
     def on_joined(self, peer: Peer) -> None:
         """A new instance begins anew: it may have crashed rather than been slow, and may be on another node."""
-        if peer.task in self.stragglers and self.stragglers[peer.task].departed_instance != (peer.since, peer.incarnation):
+        if peer.task in self.stragglers and self.stragglers[peer.task].departed_instance != (
+            peer.since,
+            peer.incarnation,
+        ):
             self.forget(peer.task)
 
     def record_miss(self, task: str, now: float, late_rounds: int = 0) -> None:
@@ -174,17 +193,24 @@ class StragglerBackoff(Struct, omit_defaults=True):
             return
         straggler.round, straggler.missed_rounds = self.round, straggler.missed_rounds + 1
         if (
-            straggler.missed_rounds - (1 - NEAR_MISS_SHARE) * straggler.near_misses >= BACKOFF_AFTER_ROUNDS + late_rounds
+            straggler.missed_rounds - (1 - NEAR_MISS_SHARE) * straggler.near_misses
+            >= BACKOFF_AFTER_ROUNDS + late_rounds
             and now - straggler.first_missed_at >= BACKOFF_AFTER_S
         ):
             straggler.base_backoff_s = now - straggler.first_missed_at
             round_s = straggler.base_backoff_s / straggler.missed_rounds
-            straggler.retry_at = now + (late_rounds + 2) * round_s  # the first call comes soon, because it empties the member's queue
+            straggler.retry_at = (
+                now + (late_rounds + 2) * round_s
+            )  # the first call comes soon, because it empties the member's queue
 
-    def status_note(self, live: Collection[str], nodes: Mapping[str, str], settings: Stragglers, may_accept_late: bool) -> str:
+    def status_note(
+        self, live: Collection[str], nodes: Mapping[str, str], settings: Stragglers, may_accept_late: bool
+    ) -> str:
         """Say who rests and what to change; '' if nobody does. nodes: by task. may_accept: the job allows `late: accept`."""
         slow = {
-            nodes.get(task, task): self.stragglers[task] for task in self.in_backoff(live) if self.stragglers[task].is_too_slow_to_count(settings)
+            nodes.get(task, task): self.stragglers[task]
+            for task in self.in_backoff(live)
+            if self.stragglers[task].is_too_slow_to_count(settings)
         }
         if not slow:
             return ""
@@ -193,15 +219,20 @@ class StragglerBackoff(Struct, omit_defaults=True):
         if settings.deadline_s is None and settings.quorum >= 1.0:
             return f"{subject}: the link breaks before an update gets through. Repair it, or add `compression` to make updates smaller"
         reason = f"an update takes {slowest.took_s:.0f} s and arrives" if slowest.took_s else "updates arrive"
-        remedies = [*([_accept_late_advice(settings, slowest)] if may_accept_late else []), _wait_longer_advice(settings, slowest)]
-        return (
-            f"{subject}: {reason} too late to count. To learn from that data, {', or '.join(remedies)}, or add `compression` to make updates smaller"
-        )
+        remedies = [
+            *([_accept_late_advice(settings, slowest)] if may_accept_late else []),
+            _wait_longer_advice(settings, slowest),
+        ]
+        return f"{subject}: {reason} too late to count. To learn from that data, {', or '.join(remedies)}, or add `compression` to make updates smaller"
 
 
 def _accept_late_advice(settings: Stragglers, slowest: Straggler) -> str:
     """A round that expects a late update lasts until its deadline, and so longer than those that were measured."""
-    rounds = slowest.took_rounds if settings.deadline_s is None or settings.quorum < 1.0 else math.ceil(slowest.took_s / settings.deadline_s)
+    rounds = (
+        slowest.took_rounds
+        if settings.deadline_s is None or settings.quorum < 1.0
+        else math.ceil(slowest.took_s / settings.deadline_s)
+    )
     needed_rounds = math.ceil(1.25 * rounds) + 1
     if settings.late == "accept":
         return f"raise `stragglers.late_rounds`{f' to {needed_rounds}' if needed_rounds > settings.late_rounds else ''}"

@@ -44,12 +44,17 @@ class StrikeCounter(Struct):
             max_examples = sum(self.declared_rows.values()) or MAX_EXAMPLES
         if not examples:
             return "it has no examples"
-        return f"it claims {examples} examples, the node has {max_examples}" if not 0 < examples <= max_examples else None
+        return (
+            f"it claims {examples} examples, the node has {max_examples}" if not 0 < examples <= max_examples else None
+        )
 
     def record_refusal(self, task: str, reason: str) -> bool:
         """Count a refused update; returns whether the task's node is out now."""
         node = self.node_by_task.get(task, task)
-        self.refusal_counts[node], self.last_reasons[node] = self.refusal_counts.get(node, 0) + 1, " ".join(reason.split())[:200]
+        self.refusal_counts[node], self.last_reasons[node] = (
+            self.refusal_counts.get(node, 0) + 1,
+            " ".join(reason.split())[:200],
+        )
         return self.is_excluded(task)
 
     def is_excluded(self, task: str) -> bool:

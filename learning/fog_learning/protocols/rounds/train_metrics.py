@@ -18,7 +18,9 @@ _TRAIN_METRIC_NAME: Final = re.compile(r"train_[A-Za-z0-9_]{0,40}")
 def train_metrics(values: Metrics) -> Metrics:
     """Return the `train_NAME` among the numbers of an op or of another node's update, without those that no Learner can give."""
     return dict(
-        [(name, value) for name, value in values.items() if _TRAIN_METRIC_NAME.fullmatch(name) and is_plausible(value)][:MAX_METRICS_PER_CALL]
+        [(name, value) for name, value in values.items() if _TRAIN_METRIC_NAME.fullmatch(name) and is_plausible(value)][
+            :MAX_METRICS_PER_CALL
+        ]
     )
 
 

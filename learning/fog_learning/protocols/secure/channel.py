@@ -61,7 +61,12 @@ RETRY_S: Final = 5.0
 TOO_FEW_SUBJECT: Final = f"nodes with an update (secure aggregation needs {MIN_GROUP_SIZE})"
 
 AttemptStep = Literal["idle", "keys", "shares", "updates", "reveal", "unmask"]
-_AWAITED_BY_STEP: Final = {"keys": "keys", "shares": "encrypted shares", "updates": "masked updates", "reveal": "shares to unmask the sum"}
+_AWAITED_BY_STEP: Final = {
+    "keys": "keys",
+    "shares": "encrypted shares",
+    "updates": "masked updates",
+    "reveal": "shares to unmask the sum",
+}
 
 
 class SumUnmasked(Struct, frozen=True, tag=True):
@@ -101,7 +106,9 @@ class Member(Struct):
         """summed: the metrics that the sum holds; None: all."""
         assert self.offer is not None
         names = frozenset(name for name in self.offer.metrics if self.examples or not name.startswith(TRAINING_PREFIX))
-        return Contributor(names if summed_metrics is None else names.intersection(summed_metrics), frozenset(self.offer.classes))
+        return Contributor(
+            names if summed_metrics is None else names.intersection(summed_metrics), frozenset(self.offer.classes)
+        )
 
 
 class SecureServerChannel(Struct):
@@ -162,7 +169,14 @@ class SecureServerChannel(Struct):
         return self._begin_step("keys", dict.fromkeys(self.members, KeyRequest(self.attempt)), now)
 
     def reset(self) -> None:
-        self.step, self.sum, self.scale, self.running_additions, self.retry_at, self.outcome = "idle", None, None, 0, None, None
+        self.step, self.sum, self.scale, self.running_additions, self.retry_at, self.outcome = (
+            "idle",
+            None,
+            None,
+            0,
+            None,
+            None,
+        )
         self.members, self.pending_requests, self.dropped, self.groups, self.busy_members = {}, {}, {}, [], {}
 
     def take_outcome(self) -> SumUnmasked | AttemptAbandoned | AggregationFailed | None:
@@ -187,8 +201,12 @@ class SecureServerChannel(Struct):
             case OpCompleted((_, count, *_)) | OpFailed((_, count, *_)) if count != self.attempt[-1] or not self.busy:
                 pass
             case OpCompleted((_, _), outputs, _, _, metrics):
-                self.last_clipped_round = self.attempt[0] if CLIPPED_COUNT_METRIC in metrics.training else self.last_clipped_round
-                self.declined = {task: reason for task, reason in self.dropped.items() if reason and task not in self.members}
+                self.last_clipped_round = (
+                    self.attempt[0] if CLIPPED_COUNT_METRIC in metrics.training else self.last_clipped_round
+                )
+                self.declined = {
+                    task: reason for task, reason in self.dropped.items() if reason and task not in self.members
+                }
                 self._end_attempt(SumUnmasked(tuple(self.members), outputs.get("weights"), metrics, self.declined))
             case OpFailed((_, _), reason):
                 self._end_attempt(AggregationFailed(reason))
@@ -216,7 +234,14 @@ class SecureServerChannel(Struct):
     def on_timer(self, now: float) -> list[Command]:
         retries: list[Command] = []
         if self.retry_at is not None and now >= self.retry_at:
-            retries, self.retry_at = [Send(task, self.pending_requests[task]) for task in self.busy_members if task in self.pending_requests], None
+            retries, self.retry_at = (
+                [
+                    Send(task, self.pending_requests[task])
+                    for task in self.busy_members
+                    if task in self.pending_requests
+                ],
+                None,
+            )
         return [*retries, *self._advance(now)]
 
     def wake_time(self) -> float | None:
@@ -226,24 +251,42 @@ class SecureServerChannel(Struct):
     def waiting(self) -> Waiting | None:
         if self.step not in _AWAITED_BY_STEP:
             return None
-        answer_count, needed_count, awaited_tasks = len(self.members) - len(self.pending_requests), len(self.members), tuple(self.pending_requests)
+        answer_count, needed_count, awaited_tasks = (
+            len(self.members) - len(self.pending_requests),
+            len(self.members),
+            tuple(self.pending_requests),
+        )
         if self.is_set_final:
-            incomplete_groups = {index for index, group in enumerate(self.groups) if len(group.revealed_shares) < group.threshold}
+            incomplete_groups = {
+                index for index, group in enumerate(self.groups) if len(group.revealed_shares) < group.threshold
+            }
             answer_count = sum(min(len(group.revealed_shares), group.threshold) for group in self.groups)
             needed_count, awaited_tasks = (
                 sum(group.threshold for group in self.groups),
                 tuple(task for task in awaited_tasks if self.members[task].group in incomplete_groups),
             )
-        return Waiting(_AWAITED_BY_STEP[self.step], answer_count, needed_count, awaited_tasks, self.closing_policy.opened_at)
+        return Waiting(
+            _AWAITED_BY_STEP[self.step], answer_count, needed_count, awaited_tasks, self.closing_policy.opened_at
+        )
 
     def status_note(self) -> str:
         clipping_notes = (
-            [f"round {self.last_clipped_round} had changes above {self.bound:g}, which were cut; raise privacy.secure_aggregation.bound"]
+            [
+                f"round {self.last_clipped_round} had changes above {self.bound:g}, which were cut; raise privacy.secure_aggregation.bound"
+            ]
             if self.last_clipped_round
             else []
         )
-        busy_notes = [f"{task}: {reason}" for task, reason in self.busy_members.items() if task in self.pending_requests]
-        return "; ".join([*clipping_notes, *busy_notes, *(f"the last sum lacks {task}: {reason}" for task, reason in self.declined.items())][:4])
+        busy_notes = [
+            f"{task}: {reason}" for task, reason in self.busy_members.items() if task in self.pending_requests
+        ]
+        return "; ".join(
+            [
+                *clipping_notes,
+                *busy_notes,
+                *(f"the last sum lacks {task}: {reason}" for task, reason in self.declined.items()),
+            ][:4]
+        )
 
     # -- answers ---------------------------------------------------------------------------
 
@@ -261,11 +304,22 @@ class SecureServerChannel(Struct):
                 self.sum = total = Handle(f"masked{self.attempt[-1]}")
                 self.running_additions += 1
                 commands = [
-                    RunOpOnMessage("add_masked", {"sum": total, "add": masked, **refs}, ("secure", self.attempt[-1], task), {}, {"sum": total}, scale)
+                    RunOpOnMessage(
+                        "add_masked",
+                        {"sum": total, "add": masked, **refs},
+                        ("secure", self.attempt[-1], task),
+                        {},
+                        {"sum": total},
+                        scale,
+                    )
                 ]
-            case UnmaskRequest(), RevealedShares(shares=shares) if shares.keys() == {*self.groups[member.group].sharing_slots}:
+            case UnmaskRequest(), RevealedShares(shares=shares) if shares.keys() == {
+                *self.groups[member.group].sharing_slots
+            }:
                 self.groups[member.group].revealed_shares[member.slot] = shares
-                if self.step == "reveal" and all(len(group.revealed_shares) >= group.threshold for group in self.groups):
+                if self.step == "reveal" and all(
+                    len(group.revealed_shares) >= group.threshold for group in self.groups
+                ):
                     commands = [self._unmask_op(refs)]
             case (KeyRequest(), KeyOffer()) | (ShareRequest(), SealedShares()) | (UnmaskRequest(), RevealedShares()):
                 self._drop_member(task, "its answer names the wrong slots")
@@ -296,13 +350,21 @@ class SecureServerChannel(Struct):
     def _has_enough_members(self, tasks: Collection[str]) -> bool:
         """Whether the attempt can go on with these members alone."""
         sizes = Counter(self.members[task].group for task in tasks if self.members[task].live or self.is_set_final)
-        return sizes.total() >= MIN_GROUP_SIZE and all(sizes[index] >= group.threshold for index, group in enumerate(self.groups))
+        return sizes.total() >= MIN_GROUP_SIZE and all(
+            sizes[index] >= group.threshold for index, group in enumerate(self.groups)
+        )
 
     def _advance(self, now: float) -> list[Command]:
         if self.step == "reveal" and not self._has_enough_members(self.members.keys() - self.dropped.keys()):
-            missing_text = "; ".join(f"{task}: {reason or 'it has lost its shares'}" for task, reason in self.dropped.items() if task in self.members)
+            missing_text = "; ".join(
+                f"{task}: {reason or 'it has lost its shares'}"
+                for task, reason in self.dropped.items()
+                if task in self.members
+            )
             self._end_attempt(
-                AggregationFailed(f"too few nodes can help to unmask the sum, and a second sum could reveal an update ({missing_text[:1000]})")
+                AggregationFailed(
+                    f"too few nodes can help to unmask the sum, and a second sum could reveal an update ({missing_text[:1000]})"
+                )
             )
         if not self.busy or self.is_set_final:
             return []
@@ -317,7 +379,9 @@ class SecureServerChannel(Struct):
         ):
             return []
         self.members = answered
-        return {"keys": self._form_groups, "shares": self._forward_shares, "updates": self._finalise_set}[self.step](now)
+        return {"keys": self._form_groups, "shares": self._forward_shares, "updates": self._finalise_set}[self.step](
+            now
+        )
 
     def _begin_step(self, step: AttemptStep, requests: Mapping[str, Request], now: float) -> list[Command]:
         self.step, self.pending_requests, self.busy_members, self.closing_policy = (
@@ -343,7 +407,9 @@ class SecureServerChannel(Struct):
         for index, member in enumerate(self.members.values()):
             member.group = index % count
         return self._begin_step(
-            "shares", {task: ShareRequest(self.attempt, self.groups[member.group].keys) for task, member in self.members.items()}, now
+            "shares",
+            {task: ShareRequest(self.attempt, self.groups[member.group].keys) for task, member in self.members.items()},
+            now,
         )
 
     def _forward_shares(self, now: float) -> list[Command]:
@@ -370,7 +436,9 @@ class SecureServerChannel(Struct):
     def _hides_metrics(self) -> bool:
         """Whether each metric in the masked sum still has enough contributors after the drop-outs."""
         assert self.scale is not None
-        if any(member.offer is None for member in self.members.values()):  # the state of a version that did not keep them
+        if any(
+            member.offer is None for member in self.members.values()
+        ):  # the state of a version that did not keep them
             return False
         groups = self._contributors(frozenset(self.scale.metrics))
         return {name for group in groups for member in group for name in member.metrics} == set(safe_metrics(groups))
@@ -391,17 +459,31 @@ class SecureServerChannel(Struct):
         slots = {member.slot for member in self.members.values()}
         for group in self.groups:
             group.counted_slots = tuple(slot for slot in group.sharing_slots if slot in slots)
-        requests = {task: UnmaskRequest(self.attempt, self.groups[member.group].counted_slots) for task, member in self.members.items()}
+        requests = {
+            task: UnmaskRequest(self.attempt, self.groups[member.group].counted_slots)
+            for task, member in self.members.items()
+        }
         return [SaveCheckpoint(self.checkpoint_label), *self._begin_step("reveal", requests, now)]
 
     def _unmask_op(self, refs: dict[str, Ref]) -> RunOp:
         assert self.sum is not None
         self.step = "unmask"
-        params: OpParams = {"bound": self.bound, "model": self.model, "examples": sum(member.examples for member in self.members.values())}
+        params: OpParams = {
+            "bound": self.bound,
+            "model": self.model,
+            "examples": sum(member.examples for member in self.members.values()),
+        }
         groups = [
-            MaskingGroup(group.keys, group.sharing_slots, group.counted_slots, dict(group.revealed_shares)) for group in self.groups
+            MaskingGroup(group.keys, group.sharing_slots, group.counted_slots, dict(group.revealed_shares))
+            for group in self.groups
         ]  # more answers may come meanwhile
-        return RunOpOnMessage("unmask", {"sum": self.sum, **refs}, ("secure", self.attempt[-1]), params, argument=(self.attempt, self.scale, groups))
+        return RunOpOnMessage(
+            "unmask",
+            {"sum": self.sum, **refs},
+            ("secure", self.attempt[-1]),
+            params,
+            argument=(self.attempt, self.scale, groups),
+        )
 
     def _end_attempt(self, outcome: SumUnmasked | AttemptAbandoned | AggregationFailed) -> None:
         self.reset()
@@ -442,7 +524,9 @@ class SecureClientChannel(Struct):
                         argument=(request, self.update),
                     )
                 ]
-            case OpCompleted(("answered", str(head), int(round_number), int(view), int(incarnation), int(count)), refs, _, _, answer):
+            case OpCompleted(
+                ("answered", str(head), int(round_number), int(view), int(incarnation), int(count)), refs, _, _, answer
+            ):
                 if isinstance(answer, RevealedShares) and self.update is not None and self.update.round == round_number:
                     self.release()
                 return [Send(head, answer or MaskedUpdate((round_number, view, incarnation, count), refs["masked"]))]

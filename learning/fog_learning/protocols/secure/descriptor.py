@@ -22,10 +22,19 @@ OPS: Final = (
         flops=lambda work, params: codec_flops(work, params) * float(params["masks"]),
     ),
     Op(name="add_masked", function=f"{_OPS_PACKAGE}.head:add_masked", family="average", engine="plain"),
-    Op(name="unmask", function=f"{_OPS_PACKAGE}.head:unmask", family="average", engine="plain", secrets=True, flops=codec_flops),
+    Op(
+        name="unmask",
+        function=f"{_OPS_PACKAGE}.head:unmask",
+        family="average",
+        engine="plain",
+        secrets=True,
+        flops=codec_flops,
+    ),
 )
 
 
 def secure_variant(method: Method) -> Method:
     """Return the descriptor for jobs with `privacy.secure_aggregation`."""
-    return replace(method, messages=(*method.messages, *MESSAGES), ops=(*method.ops, *OPS), traffic=None, summed="", secure=True)
+    return replace(
+        method, messages=(*method.messages, *MESSAGES), ops=(*method.ops, *OPS), traffic=None, summed="", secure=True
+    )

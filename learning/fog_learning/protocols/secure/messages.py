@@ -16,7 +16,16 @@ from msgspec import Meta, Struct, field
 
 from fog_common.compat.deprecation import keep_old_names
 from fog_common.runtime.machine import Metrics, Ref
-from fog_common.wire.types import MAX_ITEMS, CertificateBytes, NonNegativeInt, Round, ShortBytes, ShortStr, SlotNumber, Text
+from fog_common.wire.types import (
+    MAX_ITEMS,
+    CertificateBytes,
+    NonNegativeInt,
+    Round,
+    ShortBytes,
+    ShortStr,
+    SlotNumber,
+    Text,
+)
 from fog_learning.job.privacy import MAX_GROUP_SIZE
 
 Attempt = tuple[Round, NonNegativeInt, NonNegativeInt, NonNegativeInt]

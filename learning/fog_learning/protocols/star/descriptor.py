@@ -61,7 +61,15 @@ from fog_learning.protocols.rounds.quorum_and_deadline import RoundClosingPolicy
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import StrikeCounter
 from fog_learning.protocols.secure.channel import SecureClientChannel, SecureServerChannel
-from fog_learning.protocols.star.messages import CatchUp, CatchUpRequest, CodedCall, CodedUpdate, NoUpdate, RoundCall, Update
+from fog_learning.protocols.star.messages import (
+    CatchUp,
+    CatchUpRequest,
+    CodedCall,
+    CodedUpdate,
+    NoUpdate,
+    RoundCall,
+    Update,
+)
 from fog_learning.protocols.star.participants import HeldOutTrainers, TrainerPool
 from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.server_channel import CompressedStarServerChannel
@@ -70,7 +78,9 @@ from fog_learning.protocols.star.trainer_channel import CompressedTrainerChannel
 
 MESSAGES: Final = (RoundCall, Update, NoUpdate, *evaluator.MESSAGES)
 CODED_MESSAGES: Final = (CodedCall, CodedUpdate, CatchUpRequest, CatchUp)
-SERVER: Final = Role("server", Server, bound="free", light=True, stateful=True, talks_to=("trainer", EVALUATOR), casts_to=("trainer",))
+SERVER: Final = Role(
+    "server", Server, bound="free", light=True, stateful=True, talks_to=("trainer", EVALUATOR), casts_to=("trainer",)
+)
 OPS: Final = ops_named(
     "init",
     "train",
@@ -130,7 +140,9 @@ def build(job: JobFile, plan: StarSettings, peer: Peer, ops: TrainerOps | UnsetT
 
 def check(job: JobFile, plan: StarSettings) -> None:
     if plan.layers and job.evaluation.where == "central":
-        raise ConfigError("method.layers gives each node a personalised model: evaluation.where must be federated or none, got central")
+        raise ConfigError(
+            "method.layers gives each node a personalised model: evaluation.where must be federated or none, got central"
+        )
     check_server_step(job, plan)
 
 

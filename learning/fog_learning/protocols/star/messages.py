@@ -38,7 +38,9 @@ class RoundCall(Struct, frozen=True, tag="Round"):
     evaluate: bool = field(default=False, name="rate")
     branch: Branch = ""
     """Branch of these weights."""
-    lost_trainers: Annotated[dict[SlotNumber, LostTrainer], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="lost")
+    lost_trainers: Annotated[dict[SlotNumber, LostTrainer], Meta(max_length=MAX_FLEET_ITEMS)] = field(
+        default={}, name="lost"
+    )
     """With moving rows: trainers that the server gave up at some time."""
     gain: Gain | UnsetType = UNSET
     """With `participation.by: importance`."""
@@ -96,7 +98,11 @@ def branch_from_digest(digest: int) -> Branch:
 
 
 class CodedCall(
-    CatchUpMessage, frozen=True, tag="C", omit_defaults=True, rename={"round_number": "n", "model": "m", "receipts": "r", "receipt": "o"}
+    CatchUpMessage,
+    frozen=True,
+    tag="C",
+    omit_defaults=True,
+    rename={"round_number": "n", "model": "m", "receipts": "r", "receipt": "o"},
 ):
     """Server -> trainers: as RoundCall. A trainer that cannot make the model, or read the receipts, says Behind."""
 
@@ -113,7 +119,9 @@ class CodedCall(
     gain: Gain | UnsetType = UNSET
     rejoined: bool = field(default=False, name="again")
     """The trainer has joined anew, so that the answer to its last question may be lost."""
-    lost_trainers: Annotated[dict[SlotNumber, LostTrainer], Meta(max_length=MAX_FLEET_ITEMS)] = field(default_factory=dict, name="lost")
+    lost_trainers: Annotated[dict[SlotNumber, LostTrainer], Meta(max_length=MAX_FLEET_ITEMS)] = field(
+        default_factory=dict, name="lost"
+    )
     steps: Steps | UnsetType = UNSET
 
     @classmethod

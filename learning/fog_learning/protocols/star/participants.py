@@ -63,7 +63,9 @@ class TrainerPool(Struct):
         """Live trainers that would take part in the open round if they did not rest."""
         if self.sample is None:
             return []
-        return [task for task in self.backoff.left_out(self.live) if self.is_chosen(self.live[task], self.backoff.round)]
+        return [
+            task for task in self.backoff.left_out(self.live) if self.is_chosen(self.live[task], self.backoff.round)
+        ]
 
     def admit(self, peer: Peer, round_number: int) -> None:
         """A trainer is live in the open round `round_number`."""
@@ -90,16 +92,23 @@ class TrainerPool(Struct):
         return self.live.pop(task, None) is not None
 
     def is_chosen(self, slot: int, round_number: int) -> bool:
-        return not self.is_held_out(slot) and (round_number not in self.chosen_by_round or Slots.in_bits(slot, self.chosen_by_round[round_number]))
+        return not self.is_held_out(slot) and (
+            round_number not in self.chosen_by_round or Slots.in_bits(slot, self.chosen_by_round[round_number])
+        )
 
     def open_round(self, call: RoundCall, channel: Channel, oldest_round: int) -> list[Command]:
         """Call the trainers of a round; all of them if it only rates the result. oldest: the first round whose updates may still come.
 
         A cast reaches every node, so each trainer gets a message of its own if some are not chosen, or rest.
         """
-        self.chosen_by_round = {round_number: bits for round_number, bits in self.chosen_by_round.items() if round_number >= oldest_round}
+        self.chosen_by_round = {
+            round_number: bits for round_number, bits in self.chosen_by_round.items() if round_number >= oldest_round
+        }
         if self.held_out is not UNSET and not call.train:
-            self.live, self.held_out = self.live | self.held_out.waiting, HeldOutTrainers(self.held_out.count, called=True)
+            self.live, self.held_out = (
+                self.live | self.held_out.waiting,
+                HeldOutTrainers(self.held_out.count, called=True),
+            )
         if not call.train:
             self.backoff.recall(self.live)
         if not call.train or (self.sampler is None and not self.backoff.in_backoff(self.live)):
@@ -123,7 +132,10 @@ class TrainerPool(Struct):
         """Call the trainers that may send. numbers: of the op `grant`."""
         assert self.link_grants is not UNSET
         return self._call_chosen(
-            Slots.from_bits(self.chosen_by_round[call.round_number]) | self.link_grants.on_answer(call.round_number, metrics), call, channel
+            Slots.from_bits(self.chosen_by_round[call.round_number])
+            | self.link_grants.on_answer(call.round_number, metrics),
+            call,
+            channel,
         )
 
     def check_garbled(self, slot: int, round_number: int, open_round: int) -> bool:
@@ -175,12 +187,22 @@ class TrainerPool(Struct):
     def record_counted(self, counted_slots: Iterable[int]) -> None:
         """The open round closes with the updates of these slots."""
         if self.sampler is not None:
-            self.sampler.record_round(UNSET if self.observations is UNSET else {slot: self.observations[slot] for slot in counted_slots})
+            self.sampler.record_round(
+                UNSET if self.observations is UNSET else {slot: self.observations[slot] for slot in counted_slots}
+            )
 
     def unchosen_bits(self, counted_slots: Slots) -> bytes:
         """As RoundRecord.unchosen, of the open round. counted: slots in its model, among them those of late updates."""
-        left_out = Slots() if self.sampler is None else self.sampler.unchosen() if self.link_grants is UNSET else self._uncalled_slots()
-        return Slots.of(*{*left_out, *range(0 if self.held_out is UNSET else self.held_out.count)} - {*counted_slots}).bits()
+        left_out = (
+            Slots()
+            if self.sampler is None
+            else self.sampler.unchosen()
+            if self.link_grants is UNSET
+            else self._uncalled_slots()
+        )
+        return Slots.of(
+            *{*left_out, *range(0 if self.held_out is UNSET else self.held_out.count)} - {*counted_slots}
+        ).bits()
 
     def _uncalled_slots(self) -> Slots:
         return Slots.of(*(slot for task, slot in self.live.items() if task not in self.called))
@@ -193,5 +215,13 @@ class TrainerPool(Struct):
         else:
             self.chosen_by_round[call.round_number] = chosen.bits()
         tasks = self.backoff.select(task for task, slot in self.live.items() if self.is_chosen(slot, call.round_number))
-        self.sample = None if chosen is None and not self.backoff.in_backoff(self.live) else {task: self.live[task] for task in tasks}
-        return [channel.call(task, slot, self.call_for(slot, call)) for task, slot in self.called.items() if task not in already_called]
+        self.sample = (
+            None
+            if chosen is None and not self.backoff.in_backoff(self.live)
+            else {task: self.live[task] for task in tasks}
+        )
+        return [
+            channel.call(task, slot, self.call_for(slot, call))
+            for task, slot in self.called.items()
+            if task not in already_called
+        ]

@@ -34,17 +34,29 @@ NO_AUTOGRAD_OVERHEAD: Final = 0.4
 
 def _block_overhead(job: JobFile, spec: ModelSpec) -> float:
     dense = all(isinstance(layer, Linear | Relu | Flatten) for block in spec.blocks for layer in block.layers)
-    return NO_AUTOGRAD_OVERHEAD if dense and not (spec.factory or spec.exits) and job.loss == "cross_entropy" and job.train.has_default_loss else 1.0
+    return (
+        NO_AUTOGRAD_OVERHEAD
+        if dense and not (spec.factory or spec.exits) and job.loss == "cross_entropy" and job.train.has_default_loss
+        else 1.0
+    )
 
 
 def requirements(
-    job: JobFile, plan: StarSettings, spec: ModelSpec, slots: int, test_examples: int, passes: float = 1.0, keeps: bool = False
+    job: JobFile,
+    plan: StarSettings,
+    spec: ModelSpec,
+    slots: int,
+    test_examples: int,
+    passes: float = 1.0,
+    keeps: bool = False,
 ) -> tuple[Requirements, ...]:
     """The only way to run the job. slots: number of trainers. passes: gradients of a batch per local step. keeps: a trainer has a whole model of its own."""
     steps, batch, parameters = expected_steps(job, plan.nominal_steps, slots), job.train.batch_size, spec.parameters
     shared_value_count = shared_parameter_count(spec, plan.layers)
     weight_bytes, slots = float(shared_value_count * value_bytes(job)), max(1, slots - job.held_out)
-    local_state_copies = (MAX_UNDO_ROUNDS + 1) * (1.0 if keeps else 1.0 - shared_value_count / parameters if plan.layers and parameters else 0.0)
+    local_state_copies = (MAX_UNDO_ROUNDS + 1) * (
+        1.0 if keeps else 1.0 - shared_value_count / parameters if plan.layers and parameters else 0.0
+    )
     """Models that a trainer holds of its own state."""
     blocks = (len(spec.facts()) + len(spec.exits)) * _block_overhead(job, spec) + 1  # drawing a batch counts as a block
     standard_steps = passes * steps * blocks / BENCHMARK_MODEL_BLOCKS
@@ -52,14 +64,26 @@ def requirements(
     updates = sample_size or slots
     up_bytes, down_bytes = link_bytes(job, spec, updates, plan.layers) or (weight_bytes, weight_bytes)
     compresses = int(job.compression is not None)
-    trainer_checkpoints = compresses or job.stragglers.late == "accept" or keeps or bool(plan.layers) or job.data.shared is not None  # ADR 27
-    trainer_flops = (TRAINING_STEP_COST * spec.flops * batch + UPDATE_FLOPS * parameters) * passes * steps + compresses * CODEC_FLOPS * parameters
+    trainer_checkpoints = (
+        compresses or job.stragglers.late == "accept" or keeps or bool(plan.layers) or job.data.shared is not None
+    )  # ADR 27
+    trainer_flops = (
+        TRAINING_STEP_COST * spec.flops * batch + UPDATE_FLOPS * parameters
+    ) * passes * steps + compresses * CODEC_FLOPS * parameters
     trainer_phase = Phase(
-        "trainer", trainer_flops, 1 + 2 * compresses, to="server", bytes=up_bytes, steps=standard_steps, saves=int(trainer_checkpoints)
+        "trainer",
+        trainer_flops,
+        1 + 2 * compresses,
+        to="server",
+        bytes=up_bytes,
+        steps=standard_steps,
+        saves=int(trainer_checkpoints),
     )
     held_updates = 0 if job.root_averaging.is_streaming else updates
     """Updates that the server holds until the round closes."""
-    server_flops = UPDATE_FLOPS * parameters * (updates + 1) + (robust_rule_flops(parameters, updates, job.averaging.rule) if held_updates else 0.0)
+    server_flops = UPDATE_FLOPS * parameters * (updates + 1) + (
+        robust_rule_flops(parameters, updates, job.averaging.rule) if held_updates else 0.0
+    )
     server_phase = Phase(
         "server",
         server_flops + compresses * CODEC_FLOPS * parameters,
@@ -74,9 +98,16 @@ def requirements(
         7.0 + max(held_updates, updates * up_bytes / max(1.0, weight_bytes)),
     )  # small updates arrive in memory, all at once
     if large_model_bytes(job, spec):
-        holds_call = (trainer_checkpoints and not compresses) or passes > 1 or job.checkpoint_every_s or job.stragglers.quorum < 1
+        holds_call = (
+            (trainer_checkpoints and not compresses)
+            or passes > 1
+            or job.checkpoint_every_s
+            or job.stragglers.quorum < 1
+        )
         trainer_copies = training_copies(job, spec) + bool(holds_call) + 2 * (passes > 1)
-        server_copies = averaging_copies(job, spec, updates) + held_updates * (compresses or job.strategy is not UNSET) - compresses
+        server_copies = (
+            averaging_copies(job, spec, updates) + held_updates * (compresses or job.strategy is not UNSET) - compresses
+        )
     return (
         Requirements(
             title="",
@@ -86,8 +117,15 @@ def requirements(
             chosen=sample_size,
             waits_for=job.stragglers.quorum,
             memory={
-                "trainer": role_memory_bytes(job, spec, trainer_copies + local_state_copies + compresses * COMPRESSION_MODEL_COPIES, trains=True),
-                "server": role_memory_bytes(job, spec, server_copies + compresses * COMPRESSION_MODEL_COPIES, torch_free=not job.evaluation.at_root),
+                "trainer": role_memory_bytes(
+                    job, spec, trainer_copies + local_state_copies + compresses * COMPRESSION_MODEL_COPIES, trains=True
+                ),
+                "server": role_memory_bytes(
+                    job,
+                    spec,
+                    server_copies + compresses * COMPRESSION_MODEL_COPIES,
+                    torch_free=not job.evaluation.at_root,
+                ),
             },
         ),
     )

@@ -49,7 +49,15 @@ from fog_learning.protocols.rounds.quorum_and_deadline import RoundClosingPolicy
 from fog_learning.protocols.rounds.strikes import StrikeCounter
 from fog_learning.protocols.rounds.train_metrics import mean_metrics, report_loss
 from fog_learning.protocols.secure.channel import TOO_FEW_SUBJECT, AggregationFailed, AttemptAbandoned, SumUnmasked
-from fog_learning.protocols.star.messages import AnyUpdate, Branch, NoUpdate, RoundCall, Update, next_branch, update_id_of
+from fog_learning.protocols.star.messages import (
+    AnyUpdate,
+    Branch,
+    NoUpdate,
+    RoundCall,
+    Update,
+    next_branch,
+    update_id_of,
+)
 from fog_learning.protocols.star.participants import TrainerPool
 from fog_learning.protocols.star.server_channel import CHANNEL_OPS, CallAgain, ServerEvent, ServerWithChannel
 from fog_learning.protocols.star.tally import ReceivedUpdate, RoundTally
@@ -120,7 +128,9 @@ class Server(ServerWithChannel):
     def model(self) -> Ref:
         """The weights that are evaluated, and are the result. Trainers can evaluate only what they have received."""
         assert self.weights is not None
-        return self.channel.as_received(self.weights) if self.round_log.evaluation.where == "federated" else self.weights
+        return (
+            self.channel.as_received(self.weights) if self.round_log.evaluation.where == "federated" else self.weights
+        )
 
     # -- events ------------------------------------------------------------------------
 
@@ -145,19 +155,34 @@ class Server(ServerWithChannel):
                 previously_live, self.tally.interrupted = set(self.trainers.live), {}
                 self._set_roster(roster)
                 restore_commands = self._ops_after_restore(label)
-                calls = [call for task in self.trainers.live if task not in previously_live for call in self._repeat_call(task)]
-                return [*restore_commands, *calls, *(self._open_round(now) if self.phase == "idle" else self._close_if_ready(now))]
+                calls = [
+                    call
+                    for task in self.trainers.live
+                    if task not in previously_live
+                    for call in self._repeat_call(task)
+                ]
+                return [
+                    *restore_commands,
+                    *calls,
+                    *(self._open_round(now) if self.phase == "idle" else self._close_if_ready(now)),
+                ]
             case Joined(peer) if peer.role == "trainer":
                 return self._on_trainer_joined(peer, now)
             case Left(peer, False) if peer.role == "trainer":  # in order: Joined comes with its new instance
                 return self._on_trainer_left(peer, now)
-            case Delivered(sender, Update() | NoUpdate() as message) if not self._sender_owns_slot(sender, message.slots):
+            case Delivered(sender, Update() | NoUpdate() as message) if not self._sender_owns_slot(
+                sender, message.slots
+            ):
                 return [ReportMetric("updates", 1, "bad")]
             case Delivered(_, Update() as update):
                 return self._receive_update(update, now)
-            case Delivered(_, NoUpdate(round_number, slots, reason)) if self.phase == "open" and round_number == self.round:
+            case Delivered(_, NoUpdate(round_number, slots, reason)) if (
+                self.phase == "open" and round_number == self.round
+            ):
                 self.tally.errors_by_slot |= {
-                    slot: reason for slot in slots if slot not in self.received_slots[round_number] and self.trainers.is_chosen(slot, round_number)
+                    slot: reason
+                    for slot in slots
+                    if slot not in self.received_slots[round_number] and self.trainers.is_chosen(slot, round_number)
                 }
                 return [ReportMetric("updates", 1, "troubled"), *self._close_if_ready(now)]
             case CallAgain(task):
@@ -176,15 +201,24 @@ class Server(ServerWithChannel):
             case OpCompleted(("granted", round_number), _, metrics) if (
                 self.phase == "open" and round_number == self.round and self.trainers.awaits_grant
             ):
-                return [*self.trainers.call_granted(self._round_call(), self.channel, metrics), *self._close_if_ready(now)]
+                return [
+                    *self.trainers.call_granted(self._round_call(), self.channel, metrics),
+                    *self._close_if_ready(now),
+                ]
             case OpCompleted(("valued", _), _, metrics):
                 self.hooks.on_contributions(metrics)
             case OpCompleted(("mean", round_number), _, metrics):
-                self.last_underfilled_round = int(round_number) if metrics.get("median") else self.last_underfilled_round
+                self.last_underfilled_round = (
+                    int(round_number) if metrics.get("median") else self.last_underfilled_round
+                )
                 if self.custom_strategy and self.strategy and self.phase == "averaging" and round_number == self.round:
                     return [self._custom_strategy_op(self.strategy, metrics.get("n"))]
-            case OpCompleted(("weights", round_number), refs, metrics) if self.phase == "averaging" and round_number == self.round:
-                self.last_underfilled_round = int(round_number) if metrics.get("median") else self.last_underfilled_round
+            case OpCompleted(("weights", round_number), refs, metrics) if (
+                self.phase == "averaging" and round_number == self.round
+            ):
+                self.last_underfilled_round = (
+                    int(round_number) if metrics.get("median") else self.last_underfilled_round
+                )
                 return self._on_aggregated(refs, now)
             case OpCompleted((op_kind, *_)) if op_kind in CHANNEL_OPS:
                 if (weights := self.channel.on_op_completed(event)) is not None:
@@ -216,12 +250,24 @@ class Server(ServerWithChannel):
         if self.first_weights:
             return self.first_weights.waiting()
         if self._has_too_few_updates() and self._all_answered():
-            awaited_tasks = tuple(task for slot, task in self.trainers.task_by_slot.items() if slot not in self.received_slots[self.round])
-            return Waiting(TOO_FEW_SUBJECT, len(self.tally.updates), self.channel.min_updates, awaited_tasks, self.closing_policy.opened_at)
+            awaited_tasks = tuple(
+                task for slot, task in self.trainers.task_by_slot.items() if slot not in self.received_slots[self.round]
+            )
+            return Waiting(
+                TOO_FEW_SUBJECT,
+                len(self.tally.updates),
+                self.channel.min_updates,
+                awaited_tasks,
+                self.closing_policy.opened_at,
+            )
         if self.phase == "idle" or (self.phase == "open" and not self.trainers.live):
-            return Waiting("trainers that are not held out" if self.trainers.held_out else "trainers", 0, 1, (), self.waiting_since)
+            return Waiting(
+                "trainers that are not held out" if self.trainers.held_out else "trainers", 0, 1, (), self.waiting_since
+            )
         if self.phase != "open":
-            return self.channel.waiting() or (None if self.remote_evaluation is None else self.remote_evaluation.waiting(self.round_log))
+            return self.channel.waiting() or (
+                None if self.remote_evaluation is None else self.remote_evaluation.waiting(self.round_log)
+            )
         if self.trainers.awaits_grant:
             return Waiting("a grant of the link", since=self.closing_policy.opened_at)
         awaited_tasks = tuple(task for task, slot in self.trainers.called.items() if not self._has_answered(slot))
@@ -234,8 +280,17 @@ class Server(ServerWithChannel):
                 tuple(self.trainers.task_by_slot[slot] for slot in self.tally.refused_slots),
                 self.closing_policy.opened_at,
             )
-        until = self.closing_policy.latest_close_at(received_count, len(self.trainers.called) + len(self.trainers.backed_off))
-        return Waiting("updates", received_count, received_count + len(awaited_tasks), awaited_tasks, self.closing_policy.opened_at, until)
+        until = self.closing_policy.latest_close_at(
+            received_count, len(self.trainers.called) + len(self.trainers.backed_off)
+        )
+        return Waiting(
+            "updates",
+            received_count,
+            received_count + len(awaited_tasks),
+            awaited_tasks,
+            self.closing_policy.opened_at,
+            until,
+        )
 
     def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         skipped_evaluations = self.round_log.skip_evaluations() if self.remote_evaluation else []
@@ -261,12 +316,18 @@ class Server(ServerWithChannel):
         return self.channel.rebuilds_models and self.remote_evaluation is None
 
     def _ops_after_restore(self, label: int) -> list[Command]:
-        evaluates = self._evaluates_before_checkpoint and self.round_log.is_evaluated_centrally(label) and self.round_log.awaits_evaluation(label)
+        evaluates = (
+            self._evaluates_before_checkpoint
+            and self.round_log.is_evaluated_centrally(label)
+            and self.round_log.awaits_evaluation(label)
+        )
         return [*self._rebuild_weights(), *([self._evaluation_op(label)] if evaluates else [])]
 
     def status_note(self) -> str:
         live = self.trainers.live
-        backoff_note = self.trainers.backoff.status_note(live, self.strikes.node_by_task, self.stragglers, self._may_accept_late)
+        backoff_note = self.trainers.backoff.status_note(
+            live, self.strikes.node_by_task, self.stragglers, self._may_accept_late
+        )
         parts = (
             self.strikes.status_note(),
             self.channel.status_note(live.values()),
@@ -279,7 +340,12 @@ class Server(ServerWithChannel):
     @property
     def _may_accept_late(self) -> bool:
         """Whether the job's checks would allow `late: accept`."""
-        return type(self) is Server and self.aggregation.is_streaming and self.hooks.steps is UNSET and self.channel.takes_late_updates
+        return (
+            type(self) is Server
+            and self.aggregation.is_streaming
+            and self.hooks.steps is UNSET
+            and self.channel.takes_late_updates
+        )
 
     def progress(self) -> int:
         return self.round_log.displayed_round
@@ -325,7 +391,10 @@ class Server(ServerWithChannel):
 
         One that holds its update back may have reported it while it did not count as live.
         """
-        return not self.channel.defers_updates and self.tally.interrupted.pop(peer.task, None) == (peer.since, peer.incarnation)
+        return not self.channel.defers_updates and self.tally.interrupted.pop(peer.task, None) == (
+            peer.since,
+            peer.incarnation,
+        )
 
     def _admit_trainer(self, peer: Peer) -> bool:
         """Let a trainer take part, unless its node is out of the job."""
@@ -352,7 +421,9 @@ class Server(ServerWithChannel):
         self.received_slots[self.round] = {}
         rounds_to_keep = self.stragglers.late_rounds if self.stragglers.late == "accept" else 1
         self.received_slots = {
-            round_number: slots for round_number, slots in self.received_slots.items() if round_number >= self.round - rounds_to_keep
+            round_number: slots
+            for round_number, slots in self.received_slots.items()
+            if round_number >= self.round - rounds_to_keep
         }
         self.trainers.backoff.open_round(self.round, now)
         calls = self.trainers.open_round(self._round_call(), self.channel, self.round - rounds_to_keep)
@@ -363,7 +434,12 @@ class Server(ServerWithChannel):
         assert self.weights is not None
         should_evaluate = self.round_log.evaluation.where == "federated" and self.round_log.is_evaluated(self.round - 1)
         return RoundCall(
-            self.round, self.weights, train=self.round <= self.round_log.rounds, evaluate=should_evaluate, branch=self.branch, steps=self.hooks.steps
+            self.round,
+            self.weights,
+            train=self.round <= self.round_log.rounds,
+            evaluate=should_evaluate,
+            branch=self.branch,
+            steps=self.hooks.steps,
         )
 
     def _call_trainer(self, task: str, slot: int) -> Command:
@@ -386,16 +462,26 @@ class Server(ServerWithChannel):
 
     def _sender_owns_slot(self, sender: str, slots: Slots) -> bool:
         """Whether the sender speaks for its own slot, and takes part. The last message of a trainer that has just left is accepted."""
-        return len(slots) == 1 and self.trainers.task_by_slot.get(slots.members[0]) == sender and not self.strikes.is_excluded(sender)
+        return (
+            len(slots) == 1
+            and self.trainers.task_by_slot.get(slots.members[0]) == sender
+            and not self.strikes.is_excluded(sender)
+        )
 
     def _receive_update(self, update: Update, now: float) -> list[Command]:
-        task, is_late = self.trainers.task_by_slot[update.slots.members[0]], update.round < self.round or self.phase != "open"
+        task, is_late = (
+            self.trainers.task_by_slot[update.slots.members[0]],
+            update.round < self.round or self.phase != "open",
+        )
         if self.channel.defers_updates and task not in self.trainers.live:
             return [ReportMetric("updates", 1, "late")]
         if (
             self.channel.defers_updates and self._must_have_weights(update) and (reason := self._refusal_reason(update))
         ):  # its number of examples is all that can be checked
-            return [ReportMetric("updates", 1, "bad"), *self._refuse_update(update.slots.members[0], reason, update.round, now)]
+            return [
+                ReportMetric("updates", 1, "bad"),
+                *self._refuse_update(update.slots.members[0], reason, update.round, now),
+            ]
         was_expected = is_late and self.trainers.backoff.record_late_arrival(task, update.round, now)
         return [*self._process_update(update, now), *(self._close_if_ready(now) if was_expected else ())]
 
@@ -404,9 +490,13 @@ class Server(ServerWithChannel):
         self.channel.record_update_id(slot, update_id_of(update))
         if round_number > self.round:
             return self._store_early_update(update)
-        if round_number not in self.received_slots or not self.trainers.is_chosen(slot, round_number):  # too old, or called by a lost server
+        if round_number not in self.received_slots or not self.trainers.is_chosen(
+            slot, round_number
+        ):  # too old, or called by a lost server
             return [ReportMetric("updates", 1, "late")]
-        if round_number == self.round and not self.channel.is_current(update, self.branch, self.phase == "open"):  # made from a lost server's weights
+        if round_number == self.round and not self.channel.is_current(
+            update, self.branch, self.phase == "open"
+        ):  # made from a lost server's weights
             return [ReportMetric("updates", 1, "late"), *self._repeat_call(self.trainers.task_by_slot[slot])]
         received_slots = self.received_slots[round_number]
         if slot in received_slots:
@@ -435,7 +525,9 @@ class Server(ServerWithChannel):
         if update.weights is not None and must_have_weights:
             add_commands = [
                 *self._add_late_updates(),
-                *self.tally.batches.add(self._add_update_op(update, update.examples, len(self.tally.updates) - 1), len(self.trainers.called)),
+                *self.tally.batches.add(
+                    self._add_update_op(update, update.examples, len(self.tally.updates) - 1), len(self.trainers.called)
+                ),
             ]
         return [*add_commands, *self._close_if_ready(now)]
 
@@ -480,7 +572,10 @@ class Server(ServerWithChannel):
         assert self.weights is not None
         assert update.weights is not None
         self.tally.sum = Handle(f"sum{self.round}")
-        slot, into = update.slots.members[0], self.tally.sum if self.aggregation.is_streaming else Handle(f"update{self.round}-{index}")
+        slot, into = (
+            update.slots.members[0],
+            self.tally.sum if self.aggregation.is_streaming else Handle(f"update{self.round}-{index}"),
+        )
         if (update_id := update_id_of(update)) is not None:
             self.tally.update_ids[slot, update.round] = update_id
         tag = ("added", self.round, index, slot)
@@ -493,8 +588,13 @@ class Server(ServerWithChannel):
 
     def _add_late_updates(self) -> list[Command]:
         """Add late updates after the round's first own update: until then `sum` must be empty, for the Save."""
-        late_updates, self.late_updates = [update for update in self.late_updates if self.round - update.round <= self.stragglers.late_rounds], []
-        self.tally.max_staleness = max([self.tally.max_staleness, *(self.round - update.round for update in late_updates)])
+        late_updates, self.late_updates = (
+            [update for update in self.late_updates if self.round - update.round <= self.stragglers.late_rounds],
+            [],
+        )
+        self.tally.max_staleness = max(
+            [self.tally.max_staleness, *(self.round - update.round for update in late_updates)]
+        )
         self.tally.late_updates += [(update.round, update.slots.members, update.branch) for update in late_updates]
         ages = [self.round - update.round for update in late_updates]
         return [
@@ -504,11 +604,18 @@ class Server(ServerWithChannel):
 
     def _on_add_failed(self, round_number: int, index: int, slot: int, reason: str, now: float) -> list[Command]:
         if round_number == self.round and index < 0:
-            self.tally.late_updates = [update_key for update_key in self.tally.late_updates if update_key[:2] != (round_number + index, (slot,))]
+            self.tally.late_updates = [
+                update_key
+                for update_key in self.tally.late_updates
+                if update_key[:2] != (round_number + index, (slot,))
+            ]
         elif round_number == self.round:
             self.tally.updates[index].refusal_reason, self.tally.updates[index].weights = reason, None
             self.received_slots[round_number].pop(slot, None)
-        return [ReportMetric("updates", 1, "bad"), *self._refuse_update(slot, reason, round_number if index >= 0 else round_number + index, now)]
+        return [
+            ReportMetric("updates", 1, "bad"),
+            *self._refuse_update(slot, reason, round_number if index >= 0 else round_number + index, now),
+        ]
 
     def _refuse_update(self, slot: int, reason: str, round_number: int, now: float) -> list[Command]:
         """Count a refused update of round `round_number`; after too many of them the round waits no more for this node, nor does any later one."""
@@ -535,7 +642,9 @@ class Server(ServerWithChannel):
         received_count, called_count = len(self.received_slots[self.round]), len(self.trainers.called)
         all_answered = received_count + len(self.tally.errors_by_slot) >= called_count and self._all_answered()
         no_trainer_can_continue = (
-            all_answered and not received_count and any(slot not in self.tally.refused_slots for slot in self.trainers.called.values())
+            all_answered
+            and not received_count
+            and any(slot not in self.tally.refused_slots for slot in self.trainers.called.values())
         )
         member_count = called_count + len(self.trainers.backed_off)  # a rest does not lower the quorum
         if (
@@ -557,8 +666,12 @@ class Server(ServerWithChannel):
 
     def _expects_late_update(self, received_count: int, member_count: int) -> bool:
         """Whether the round waits until its deadline for an update of an earlier one, which quicker rounds would make too old."""
-        has_deadline = self.stragglers.deadline_s is not None or self.closing_policy.has_quorum(received_count, member_count)
-        return has_deadline and self.trainers.backoff.expects_late_update(self.trainers.live, self.round + 1 - self.stragglers.max_lateness)
+        has_deadline = self.stragglers.deadline_s is not None or self.closing_policy.has_quorum(
+            received_count, member_count
+        )
+        return has_deadline and self.trainers.backoff.expects_late_update(
+            self.trainers.live, self.round + 1 - self.stragglers.max_lateness
+        )
 
     def _start_aggregation(self, now: float) -> list[Command]:
         self.closing_policy.close()
@@ -577,7 +690,9 @@ class Server(ServerWithChannel):
         if self._is_empty_round():
             return self._on_aggregated({"weights": self.weights, **self.strategy_state}, now)
         updates = [
-            (received.weights, {received.slot: received.examples}) for received in self.tally.accepted_updates() if received.weights is not None
+            (received.weights, {received.slot: received.examples})
+            for received in self.tally.accepted_updates()
+            if received.weights is not None
         ]
         return [*self.hooks.before_merge(self.round, self.weights, updates), *self._aggregation_ops()]
 
@@ -594,7 +709,11 @@ class Server(ServerWithChannel):
 
     def _is_empty_round(self) -> bool:
         """Whether the round closes with the weights that it began with."""
-        return not self.tally.accepted_updates() and not self.tally.late_updates and self.trainers.is_blocked_by_link(has_stuck_trainer=False)
+        return (
+            not self.tally.accepted_updates()
+            and not self.tally.late_updates
+            and self.trainers.is_blocked_by_link(has_stuck_trainer=False)
+        )
 
     def _aggregation_ops(self) -> list[Command]:
         """The ops that make the next weights; the last has the tag ("weights", round)."""
@@ -610,19 +729,29 @@ class Server(ServerWithChannel):
 
     def _mean_op(self) -> RunOp:
         assert self.weights is not None
-        models = [(received.weights, received.examples) for received in self.tally.accepted_updates() if received.weights is not None]
-        return self.channel.merge_op(self.aggregation, models, self.weights, self.tally.sum, ("weights", self.round), self.round)
+        models = [
+            (received.weights, received.examples)
+            for received in self.tally.accepted_updates()
+            if received.weights is not None
+        ]
+        return self.channel.merge_op(
+            self.aggregation, models, self.weights, self.tally.sum, ("weights", self.round), self.round
+        )
 
     def _mean_and_strategy_ops(self, strategy: ServerStrategy, examples: float | None = None) -> list[RunOp]:
         assert self.weights is not None
         examples = examples or sum(received.examples for received in self.tally.accepted_updates())
-        return strategy.chain_after_mean(self._mean_op(), self.weights, self.round, self.tally.included_slots(), examples)
+        return strategy.chain_after_mean(
+            self._mean_op(), self.weights, self.round, self.tally.included_slots(), examples
+        )
 
     def _on_aggregated(self, refs: dict[str, Ref], now: float) -> list[Command]:
         self.weights = refs["weights"]
         self.strategy_state = {name: ref for name, ref in refs.items() if name != "weights"} if self.strategy else {}
         missed_slots = [slot for slot in self.trainers.called.values() if not self._has_answered(slot)]
-        metric_commands = self.channel.adapt_codecs(self.round, self.tally.mean_loss(), self.trainers.live.values(), missed_slots)
+        metric_commands = self.channel.adapt_codecs(
+            self.round, self.tally.mean_loss(), self.trainers.live.values(), missed_slots
+        )
         return [*(self.channel.publish(self.weights, self.round) or self._close_round(now)), *metric_commands]
 
     def _close_round(self, now: float) -> list[Command]:
@@ -636,13 +765,22 @@ class Server(ServerWithChannel):
         previous_round_closes = (
             []
             if self.remote_evaluation
-            else [command for command in round_log.record_evaluation(round_number - 1, self._federated_metrics()) if isinstance(command, CloseRound)]
+            else [
+                command
+                for command in round_log.record_evaluation(round_number - 1, self._federated_metrics())
+                if isinstance(command, CloseRound)
+            ]
         )
         close_commands = [
             *previous_round_closes,
-            *round_log.close(self._extend_record(record), rate=round_log.is_evaluated(round_number), weights=self.model),
+            *round_log.close(
+                self._extend_record(record), rate=round_log.is_evaluated(round_number), weights=self.model
+            ),
         ]
-        metric_commands = [*report_loss(record.numbers), ReportMetric("staleness_rounds", float(self.tally.max_staleness))]
+        metric_commands = [
+            *report_loss(record.numbers),
+            ReportMetric("staleness_rounds", float(self.tally.max_staleness)),
+        ]
         checkpoint_commands: list[Command] = [*close_commands, SaveCheckpoint(round_number), *metric_commands]
         if not round_log.awaits_evaluation(round_number):
             return [*checkpoint_commands, *(round_log.finish(self.model) if is_last_round else self._open_round(now))]
@@ -650,8 +788,14 @@ class Server(ServerWithChannel):
             return [*checkpoint_commands, *self._open_round(now)]
         if is_last_round:
             self.phase = "rating"
-        commands = checkpoint_commands if is_last_round else [*checkpoint_commands, *self._open_round(now)]  # the evaluation overlaps the next round
-        return [self._evaluation_op(round_number), *commands] if self._evaluates_before_checkpoint else [*commands, self._evaluation_op(round_number)]
+        commands = (
+            checkpoint_commands if is_last_round else [*checkpoint_commands, *self._open_round(now)]
+        )  # the evaluation overlaps the next round
+        return (
+            [self._evaluation_op(round_number), *commands]
+            if self._evaluates_before_checkpoint
+            else [*commands, self._evaluation_op(round_number)]
+        )
 
     def _account_for_round(self, now: float) -> RoundRecord:
         """Tell the sampler, the channel and the hooks which updates have counted, and return the round's record."""
@@ -660,24 +804,35 @@ class Server(ServerWithChannel):
         self._record_attendance({received.slot for received in accepted}, now)
         for received in accepted:
             received.weights = None
-        update_keys = [*self.tally.late_updates, *((self.round, received.slots.members, self.branch) for received in accepted)]
+        update_keys = [
+            *self.tally.late_updates,
+            *((self.round, received.slots.members, self.branch) for received in accepted),
+        ]
         self.branch = next_branch(self.branch, update_keys)
         self.channel.close_round(
-            self.round, ((slot, update_round, self.tally.update_ids.get((slot, update_round))) for update_round, (slot,), _ in update_keys)
+            self.round,
+            (
+                (slot, update_round, self.tally.update_ids.get((slot, update_round)))
+                for update_round, (slot,), _ in update_keys
+            ),
         )
         reports = [(received.examples, received.metrics) for received in accepted]
         training_metrics = mean_metrics(reports) if self.loss_is_optional else {"loss": self.tally.mean_loss()}
         metrics = (
             training_metrics
             | self.channel.round_metrics
-            | self.hooks.close_round(training_metrics | pacing_metrics(reports), now - self.closing_policy.opened_at, now, len(accepted))
+            | self.hooks.close_round(
+                training_metrics | pacing_metrics(reports), now - self.closing_policy.opened_at, now, len(accepted)
+            )
         )
         if self.hooks.steps is not UNSET:  # a round that is closed again may choose other steps
             self.branch = next_branch(f"{self.branch}/{self.hooks.steps}", ())
         if not accepted and self.trainers.is_blocked_by_link(has_stuck_trainer=False):
             metrics.pop("loss", None)
         slots, examples = Slots.of(*self.tally.included_slots()), sum(received.examples for received in accepted)
-        return RoundRecord(self.round, now, len(accepted), examples, metrics, slots.bits(), self.trainers.unchosen_bits(slots))
+        return RoundRecord(
+            self.round, now, len(accepted), examples, metrics, slots.bits(), self.trainers.unchosen_bits(slots)
+        )
 
     def _record_attendance(self, counted_slots: set[int], now: float) -> None:
         """counted: the slots whose updates of the closing round are in its model."""
@@ -717,7 +872,10 @@ class Server(ServerWithChannel):
 
     def _call_more_trainers(self) -> list[Command]:
         """All called trainers have answered, and too few have an update."""
-        if self.tally.errors_by_slot and len(self.trainers.task_by_slot) - len(self.tally.errors_by_slot) < self.channel.min_updates:
+        if (
+            self.tally.errors_by_slot
+            and len(self.trainers.task_by_slot) - len(self.tally.errors_by_slot) < self.channel.min_updates
+        ):
             return self.round_log.fail(f"round {self.round} has too few {TOO_FEW_SUBJECT}: {self.tally.first_error}")
         return self.trainers.call_more(self._round_call(), self.channel)
 
@@ -734,23 +892,35 @@ class Server(ServerWithChannel):
                 self._forget_deferred_update(slot)
             if reason := dropped.get(task):
                 self.tally.errors_by_slot[slot] = reason
-        calls = [self._call_trainer(task, slot) for task, slot in self.trainers.called.items() if not self._has_answered(slot)]
+        calls = [
+            self._call_trainer(task, slot)
+            for task, slot in self.trainers.called.items()
+            if not self._has_answered(slot)
+        ]
         return [*calls, *self._close_if_ready(now)]
 
     def _on_secure_sum(self, result: SumUnmasked, now: float) -> list[Command]:
         """Go on with the mean of the updates. Its metrics stand for those of each member."""
         assert self.weights is not None
         owners, member_tasks = self.trainers.task_by_slot, set(result.members)
-        self.tally.errors_by_slot |= {slot: result.declined[task] for slot, task in owners.items() if task in result.declined}
+        self.tally.errors_by_slot |= {
+            slot: result.declined[task] for slot, task in owners.items() if task in result.declined
+        }
         self.tally.updates = [
-            replace(received, metrics=result.metrics.training) for received in self.tally.updates if owners[received.slot] in member_tasks
+            replace(received, metrics=result.metrics.training)
+            for received in self.tally.updates
+            if owners[received.slot] in member_tasks
         ]
         if result.weights is None:
             return self._on_evaluated(self.round_log.rounds, self._federated_metrics())
         if self.strategy is None:
             return self._on_aggregated({"weights": result.weights}, now)
         examples = sum(received.examples for received in self.tally.updates)
-        return [self.strategy.step_op(self.weights, result.weights, ("weights", self.round), self.round, len(self.tally.updates), examples)]
+        return [
+            self.strategy.step_op(
+                self.weights, result.weights, ("weights", self.round), self.round, len(self.tally.updates), examples
+            )
+        ]
 
 
 _OP_DESCRIPTIONS = {

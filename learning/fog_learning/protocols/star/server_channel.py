@@ -36,9 +36,24 @@ from fog_learning.compression.channel import SERVER_OP_DESCRIPTIONS, CompressedS
 from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX, federated_metrics
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.job.privacy import MIN_GROUP_SIZE
-from fog_learning.protocols.secure.channel import CLIPPED_COUNT_METRIC, AggregationFailed, AttemptAbandoned, SecureServerChannel, SumUnmasked
+from fog_learning.protocols.secure.channel import (
+    CLIPPED_COUNT_METRIC,
+    AggregationFailed,
+    AttemptAbandoned,
+    SecureServerChannel,
+    SumUnmasked,
+)
 from fog_learning.protocols.secure.messages import SummedMetrics
-from fog_learning.protocols.star.messages import Branch, CatchUp, CatchUpRequest, CodedCall, CodedUpdate, RoundCall, Update, branch_from_digest
+from fog_learning.protocols.star.messages import (
+    Branch,
+    CatchUp,
+    CatchUpRequest,
+    CodedCall,
+    CodedUpdate,
+    RoundCall,
+    Update,
+    branch_from_digest,
+)
 
 CHANNEL_OPS: Final = SERVER_OP_DESCRIPTIONS
 """The ops whose ends the server passes to its channel's `ran`."""
@@ -102,7 +117,9 @@ class PlainStarServerChannel(PlainServerChannel):
         """Ask the trainers (task, slot, examples) for the updates that they hold back. Opened, Abandoned or Broken follows if this returns commands."""
         return []
 
-    def federated_evaluation(self, metrics_by_slot: Mapping[int, Metrics], job_metrics: JobMetrics | UnsetType) -> Metrics:
+    def federated_evaluation(
+        self, metrics_by_slot: Mapping[int, Metrics], job_metrics: JobMetrics | UnsetType
+    ) -> Metrics:
         """Return the federated evaluation of the closing round. parts: by slot, as the updates have brought them."""
         return federated_metrics(metrics_by_slot, job_metrics)
 
@@ -148,7 +165,11 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
         self.record_call_size([slot], None if is_model_unknown else model)
         return Send(
             task,
-            replace(CodedCall.from_call(call, model, self.up_scheme_for(slot)), receipt=self.receipts.receipt_for(slot), rejoined=is_model_unknown),
+            replace(
+                CodedCall.from_call(call, model, self.up_scheme_for(slot)),
+                receipt=self.receipts.receipt_for(slot),
+                rejoined=is_model_unknown,
+            ),
             latest=True,
         )
 
@@ -157,7 +178,13 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
         if model is None:
             return [self.call(task, slot, call) for task, slot in live.items()]
         up_scheme = self.up_scheme_for(next(iter(live.values()), -1))
-        return [Broadcast("trainer", replace(CodedCall.from_call(call, model, up_scheme), receipts=self.receipts.newest), latest=True)]
+        return [
+            Broadcast(
+                "trainer",
+                replace(CodedCall.from_call(call, model, up_scheme), receipts=self.receipts.newest),
+                latest=True,
+            )
+        ]
 
     def repeat_call(self, task: str, slot: int, call: RoundCall) -> list[Command]:
         """Only `up: auto` has several reference models, of which a replica keeps one."""
@@ -188,7 +215,12 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
 
     def base_model_of(self, update: Update) -> HeldModel | None:
         return next(
-            (reference.current for reference in self.references.values() if branch_from_digest(reference.current.digest) == update.branch), None
+            (
+                reference.current
+                for reference in self.references.values()
+                if branch_from_digest(reference.current.digest) == update.branch
+            ),
+            None,
         )
 
 
@@ -199,7 +231,9 @@ class SecureStarServerChannel:
     min_updates = MIN_GROUP_SIZE
     takes_late_updates = False
 
-    def __init__(self, inner: PlainStarServerChannel, secure_sum: SecureServerChannel, state: ServerWithChannel) -> None:
+    def __init__(
+        self, inner: PlainStarServerChannel, secure_sum: SecureServerChannel, state: ServerWithChannel
+    ) -> None:
         self.inner, self.secure_sum, self.state = inner, secure_sum, state
 
     def __getattr__(self, name: str) -> Any:
@@ -209,8 +243,12 @@ class SecureStarServerChannel:
         commands, events = self.inner.receive(event, live, template, now)
         match event:
             case Started(roster) | Restored(_, roster):
-                self.state.instance = next(((peer.since, peer.incarnation) for peer in roster if peer.role == "server"), self.state.instance)
-            case Delivered(sender, Update() as update) if events:  # nothing else that a single trainer sends may enter the round
+                self.state.instance = next(
+                    ((peer.since, peer.incarnation) for peer in roster if peer.role == "server"), self.state.instance
+                )
+            case Delivered(sender, Update() as update) if (
+                events
+            ):  # nothing else that a single trainer sends may enter the round
                 return [], [Delivered(sender, update.as_ready_notice())]
             case Joined(peer) if self.secure_sum.busy:
                 return self.secure_sum.on_joined(peer.task), events
@@ -236,10 +274,14 @@ class SecureStarServerChannel:
 
     def collect(self, round_number: int, ready_trainers: Iterable[tuple[str, int, int]], now: float) -> list[Command]:
         members = {task: (slot, examples) for task, slot, examples in ready_trainers}
-        requests = self.secure_sum.begin_attempt(round_number, self.state.instance or (0, 0), round_number - 1, members, now)
+        requests = self.secure_sum.begin_attempt(
+            round_number, self.state.instance or (0, 0), round_number - 1, members, now
+        )
         return [*requests, *self._timer_commands()]
 
-    def federated_evaluation(self, metrics_by_slot: Mapping[int, Metrics], job_metrics: JobMetrics | UnsetType) -> Metrics:
+    def federated_evaluation(
+        self, metrics_by_slot: Mapping[int, Metrics], job_metrics: JobMetrics | UnsetType
+    ) -> Metrics:
         """Only the sum of the parts is known."""
         assert self.state.summed_metrics
         metrics = federated_metrics({0: self.state.summed_metrics.evaluation}, job_metrics)
@@ -251,7 +293,9 @@ class SecureStarServerChannel:
     @property
     def round_metrics(self) -> Metrics:
         training = self.state.summed_metrics.training if self.state.summed_metrics else {}
-        return self.inner.round_metrics | ({CLIPPED_COUNT_METRIC: training[CLIPPED_COUNT_METRIC]} if CLIPPED_COUNT_METRIC in training else {})
+        return self.inner.round_metrics | (
+            {CLIPPED_COUNT_METRIC: training[CLIPPED_COUNT_METRIC]} if CLIPPED_COUNT_METRIC in training else {}
+        )
 
     def status_note(self, live: Iterable[int] = ()) -> str:
         return "; ".join(part for part in (self.inner.status_note(live), self.secure_sum.status_note()) if part)

@@ -17,12 +17,21 @@ from fog_learning.protocols.rounds.local_steps import local_steps_of
 
 
 def traffic_per_step(
-    spec: ModelSpec, nodes: int, local_steps: int = 1, value_bytes: int = 4, layers: Sequence[str] = (), sampled: bool = False
+    spec: ModelSpec,
+    nodes: int,
+    local_steps: int = 1,
+    value_bytes: int = 4,
+    layers: Sequence[str] = (),
+    sampled: bool = False,
 ) -> Traffic:
     """Bytes of one local step: a round's weights up and down, divided by its local steps. layers: blocks that travel; empty: all.
     sampled: the nodes are chosen from more, so each gets the weights in a message of its own."""
     weight_bytes = value_bytes * shared_parameter_count(spec, layers) / local_steps
-    return Traffic(up=nodes * weight_bytes, down=nodes * weight_bytes if sampled else 0.0, broadcast=0.0 if sampled else weight_bytes)
+    return Traffic(
+        up=nodes * weight_bytes,
+        down=nodes * weight_bytes if sampled else 0.0,
+        broadcast=0.0 if sampled else weight_bytes,
+    )
 
 
 def paper_values_per_step(spec: ModelSpec, nodes: int) -> int:
@@ -30,26 +39,40 @@ def paper_values_per_step(spec: ModelSpec, nodes: int) -> int:
     return 2 * nodes * spec.parameters
 
 
-def traffic(job: JobFile, plan: StarSettings, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> TrafficEstimate | None:
-    slots = job.nodes.count or max((record.updates + int.from_bytes(record.unchosen).bit_count() for record in records), default=1)
+def traffic(
+    job: JobFile, plan: StarSettings, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None
+) -> TrafficEstimate | None:
+    slots = job.nodes.count or max(
+        (record.updates + int.from_bytes(record.unchosen).bit_count() for record in records), default=1
+    )
     bytes_per_value, steps = job_value_bytes(job), expected_steps(job, plan.nominal_steps, slots)
     rounds_by_updates = Counter(record.updates for record in records).items()  # (updates, rounds with so many)
     formula_bytes = sum(
-        round_count * steps * traffic_per_step(spec, updates, steps, bytes_per_value, plan.layers, job.participation is not None).total
+        round_count
+        * steps
+        * traffic_per_step(spec, updates, steps, bytes_per_value, plan.layers, job.participation is not None).total
         for updates, round_count in rounds_by_updates
     )
     if coded_rounds := [
-        (updates, round_count, sizes) for updates, round_count in rounds_by_updates if (sizes := link_bytes(job, spec, updates, plan.layers))
+        (updates, round_count, sizes)
+        for updates, round_count in rounds_by_updates
+        if (sizes := link_bytes(job, spec, updates, plan.layers))
     ]:
         formula_bytes = sum(
-            round_count * (updates * up + (updates if job.participation else 1) * down) for updates, round_count, (up, down) in coded_rounds
+            round_count * (updates * up + (updates if job.participation else 1) * down)
+            for updates, round_count, (up, down) in coded_rounds
         )
     if job.evaluation.by == "data_node":
         formula_bytes += (
-            bytes_per_value * spec.exchanged * sum(record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records)
+            bytes_per_value
+            * spec.exchanged
+            * sum(record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records)
         )
     return TrafficEstimate(
         sum(local_steps_of(record, steps) for record in records),
         formula_bytes,
-        float(bytes_per_value * sum(round_count * paper_values_per_step(spec, updates) for updates, round_count in rounds_by_updates)),
+        float(
+            bytes_per_value
+            * sum(round_count * paper_values_per_step(spec, updates) for updates, round_count in rounds_by_updates)
+        ),
     )

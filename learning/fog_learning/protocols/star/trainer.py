@@ -43,7 +43,14 @@ from fog_learning.protocols.rounds.local_steps import step_params, with_training
 from fog_learning.protocols.rounds.sampling import gain_params, reported_metrics
 from fog_learning.protocols.rounds.slow_members import queue_length
 from fog_learning.protocols.star.messages import AnyCall, Branch, CodedUpdate, NoUpdate, Update, branch_from_digest
-from fog_learning.protocols.star.trainer_channel import CallObsolete, ModelUnavailable, ReceivedCall, RetryFetch, TrainerEvent, TrainerWithChannel
+from fog_learning.protocols.star.trainer_channel import (
+    CallObsolete,
+    ModelUnavailable,
+    ReceivedCall,
+    RetryFetch,
+    TrainerEvent,
+    TrainerWithChannel,
+)
 
 
 class TrainerOps(Struct, frozen=True):
@@ -132,7 +139,12 @@ class Trainer(TrainerWithChannel):
 
     @gives_first_weights
     def step(self, event: Event, now: float) -> list[Command]:
-        if self.is_held_out and isinstance(event, Delivered) and isinstance(event.message, AnyCall) and event.message.train:
+        if (
+            self.is_held_out
+            and isinstance(event, Delivered)
+            and isinstance(event.message, AnyCall)
+            and event.message.train
+        ):
             return []
         sharing_commands = [] if self.sharer is None else self.sharer.step(event)
         commands, events = self.channel.receive(event, self.current_call, ",".join(self.plan.layers), now)
@@ -145,7 +157,10 @@ class Trainer(TrainerWithChannel):
             case Started():
                 self.waiting_since = now
             case Restored():
-                self.waiting_since, self.server_restarted = now, True  # the server may have fallen back together with us
+                self.waiting_since, self.server_restarted = (
+                    now,
+                    True,
+                )  # the server may have fallen back together with us
             case Joined(peer) if peer.role == "server":
                 self.server_restarted = True
             case ReceivedCall():
@@ -163,8 +178,12 @@ class Trainer(TrainerWithChannel):
                 self.evaluation_metrics = {**self.evaluation_metrics, adapted_metric_name(int(steps)): metric}
             case OpCompleted(("scored", round_number), _, metrics) if self._is_running_round(round_number):
                 return self._on_evaluated(metrics, now)
-            case OpCompleted(("trained", round_number), refs, metrics, seconds) if self.current_call and self._is_running_round(round_number):
-                return self._on_trained(refs, with_training_time(metrics, seconds, self.current_call.message.steps), now)
+            case OpCompleted(("trained", round_number), refs, metrics, seconds) if (
+                self.current_call and self._is_running_round(round_number)
+            ):
+                return self._on_trained(
+                    refs, with_training_time(metrics, seconds, self.current_call.message.steps), now
+                )
             case OpFailed((op_kind, round_number, *_), reason) if self._is_running_round(round_number):
                 return self._on_op_failed(str(op_kind), reason, now)
         return []
@@ -172,7 +191,11 @@ class Trainer(TrainerWithChannel):
     def waiting(self, now: float) -> Waiting | None:
         if self.channel.blocked:
             return Waiting("the model", since=self.waiting_since)
-        return None if self.current_call else Waiting("the end of the training" if self.is_held_out else "the next round", since=self.waiting_since)
+        return (
+            None
+            if self.current_call
+            else Waiting("the end of the training" if self.is_held_out else "the next round", since=self.waiting_since)
+        )
 
     def status_note(self) -> str:
         return self.channel.status_note()
@@ -189,7 +212,9 @@ class Trainer(TrainerWithChannel):
         """The state with which that round begins."""
         if round_number > self.last_trained_round:
             return self.state_after
-        return next((entry.state_before for entry in self.undo_log or () if entry.round >= round_number), self.state_before)
+        return next(
+            (entry.state_before for entry in self.undo_log or () if entry.round >= round_number), self.state_before
+        )
 
     def _commit_local_state(self, round_number: int, branch: Branch, state: Ref | None) -> None:
         """A training has made `state` of `state_in_use`. The same training again leaves the later ones, whose updates may still count."""
@@ -198,9 +223,10 @@ class Trainer(TrainerWithChannel):
             return
         self.state_before, self.state_after, self.last_trained_round = self.state_in_use, state, round_number
         if state is not None or undo_log:
-            self.undo_log = [*(entry for entry in undo_log if entry.round < round_number), UndoEntry(round_number, branch, self.state_in_use)][
-                -MAX_UNDO_ROUNDS:
-            ]
+            self.undo_log = [
+                *(entry for entry in undo_log if entry.round < round_number),
+                UndoEntry(round_number, branch, self.state_in_use),
+            ][-MAX_UNDO_ROUNDS:]
 
     def _is_running_round(self, round_number: str | int) -> bool:
         return self.current_call is not None and self.current_call.message.round_number == round_number
@@ -250,7 +276,10 @@ class Trainer(TrainerWithChannel):
             case ModelUnavailable(request):
                 return request if self.next_call is None else [*request, *self._begin_next_call(self.waiting_since)]
             case SentUpdate() as sent:
-                return [Send(self.current_call.sender, self._coded_update(sent)), *self._begin_next_call(self.waiting_since)]
+                return [
+                    Send(self.current_call.sender, self._coded_update(sent)),
+                    *self._begin_next_call(self.waiting_since),
+                ]
             case model:
                 return self._start_ops(self.current_call, model)
 
@@ -260,12 +289,18 @@ class Trainer(TrainerWithChannel):
         self.state_in_use = self.state_before_round(round_number)
         if self.state_in_use is not None:
             inputs["own"] = self.state_in_use
-        commands = [] if call.message.train else adaptation_ops(self.adaptation, inputs, ("adapted", round_number), self._op_params)
+        commands = (
+            []
+            if call.message.train
+            else adaptation_ops(self.adaptation, inputs, ("adapted", round_number), self._op_params)
+        )
         if call.message.evaluate or not call.message.train:
             final_params = {} if call.message.train else {FINAL_PARAM: 1}
             commands.append(RunOp(ops.rate, inputs, ("scored", round_number), {**self._op_params, **final_params}))
         if call.message.train:
-            residual_only_op = self.channel.skip_training_op(round_number, call.message.model, ("encoded", round_number), call.message.up_scheme)
+            residual_only_op = self.channel.skip_training_op(
+                round_number, call.message.model, ("encoded", round_number), call.message.up_scheme
+            )
             commands += [residual_only_op] if residual_only_op else self._training_ops(call.message, inputs)
             if self._should_release_model(model):
                 self.current_call = ReceivedCall(call.sender, replace(call.message, weights=CONSUMED))
@@ -295,30 +330,61 @@ class Trainer(TrainerWithChannel):
         if self.current_call.message.train:
             return []
         update = Update(
-            self.current_call.message.round_number, None, 0, Slots.of(self.slot), {}, self.current_call.message.branch, self.evaluation_metrics
+            self.current_call.message.round_number,
+            None,
+            0,
+            Slots.of(self.slot),
+            {},
+            self.current_call.message.branch,
+            self.evaluation_metrics,
         )
         answer = Send(self.current_call.sender, self.channel.prepare_update(update), latest=True)
         return [answer, *self._begin_next_call(now)]
 
     def _on_trained(self, refs: dict[str, Ref], metrics: Metrics, now: float) -> list[Command]:
         assert self.current_call is not None
-        round_number, sender, branch = self.current_call.message.round_number, self.current_call.sender, self.current_call.message.branch
+        round_number, sender, branch = (
+            self.current_call.message.round_number,
+            self.current_call.sender,
+            self.current_call.message.branch,
+        )
         self._commit_local_state(round_number, branch, refs.get("own"))
         call, examples = self.current_call.message, int(metrics["examples"])
         weights = refs["weights"] if examples else None
         if weights and (
             encode_op := self.channel.encode(
-                round_number, call.model, weights, ("encoded", round_number), examples, reported_metrics(metrics), call.up_scheme
+                round_number,
+                call.model,
+                weights,
+                ("encoded", round_number),
+                examples,
+                reported_metrics(metrics),
+                call.up_scheme,
             )
         ):
             return [encode_op]
         update, follow_up_commands = self._complete_update(
-            Update(round_number, weights, examples, Slots.of(self.slot), reported_metrics(metrics), branch, self.evaluation_metrics)
+            Update(
+                round_number,
+                weights,
+                examples,
+                Slots.of(self.slot),
+                reported_metrics(metrics),
+                branch,
+                self.evaluation_metrics,
+            )
         )
         update = self.channel.prepare_update(update)
         next_call_commands = self._begin_next_call(now)
-        if self.late_policy == "drop" and next_call_commands and (self.newest_round, self.branch) != (round_number, branch):
-            return [ReportMetric("updates", 1, "late"), *next_call_commands]  # the round is closed or called anew, so the update would not count
+        if (
+            self.late_policy == "drop"
+            and next_call_commands
+            and (self.newest_round, self.branch) != (round_number, branch)
+        ):
+            return [
+                ReportMetric("updates", 1, "late"),
+                *next_call_commands,
+            ]  # the round is closed or called anew, so the update would not count
         keep_until_round = round_number + self.late_rounds if self.late_policy == "accept" else round_number
         if self._is_repeatable and call.model == CONSUMED:
             send = Send(sender, update, latest=True, once=True)
@@ -347,16 +413,29 @@ class Trainer(TrainerWithChannel):
 
     def _should_release_model(self, model: Ref) -> bool:
         """Whether the trainer lets go of the model once it is loaded, and of the update once it has arrived (ADR 65)."""
-        return isinstance(model, Blob) and is_large(model.size) and self._is_repeatable and not self.channel.keeps_model and self.ops is UNSET
+        return (
+            isinstance(model, Blob)
+            and is_large(model.size)
+            and self._is_repeatable
+            and not self.channel.keeps_model
+            and self.ops is UNSET
+        )
 
     def _on_op_failed(self, op_kind: str, reason: str, now: float) -> list[Command]:
         assert self.current_call is not None
         round_number, sender = self.current_call.message.round_number, self.current_call.sender
         error_message = Send(
-            sender, NoUpdate(round_number, Slots.of(self.slot), f"{_OP_DESCRIPTIONS.get(op_kind, op_kind)} failed: {reason}"), latest=True
+            sender,
+            NoUpdate(round_number, Slots.of(self.slot), f"{_OP_DESCRIPTIONS.get(op_kind, op_kind)} failed: {reason}"),
+            latest=True,
         )
         self.newest_round = round_number - 1  # another call of this round tries again
-        return [Cancel(("trained", round_number)), *self.channel.cancel_round(round_number), error_message, *self._begin_next_call(now)]
+        return [
+            Cancel(("trained", round_number)),
+            *self.channel.cancel_round(round_number),
+            error_message,
+            *self._begin_next_call(now),
+        ]
 
     def _begin_next_call(self, now: float) -> list[Command]:
         """Begin the next round, if one waits."""
@@ -373,11 +452,25 @@ class Trainer(TrainerWithChannel):
             else Send(self.current_call.sender, self._coded_update(sent), newest=self._next_queue_length(sent.round))
         )
         next_call_commands = self._begin_next_call(now)
-        return [SaveCheckpoint(self._checkpoint_label(sent.round)), send_or_count, *self.channel.metric_commands(sent.metrics), *next_call_commands]
+        return [
+            SaveCheckpoint(self._checkpoint_label(sent.round)),
+            send_or_count,
+            *self.channel.metric_commands(sent.metrics),
+            *next_call_commands,
+        ]
 
     def _coded_update(self, sent: SentUpdate) -> CodedUpdate:
         slots, branch = Slots.of(self.slot), branch_from_digest(sent.base_digest)
-        return CodedUpdate(sent.round, sent.coded, sent.examples, slots, sent.metrics, branch, sent.evaluation, update_id=sent.update_id)
+        return CodedUpdate(
+            sent.round,
+            sent.coded,
+            sent.examples,
+            slots,
+            sent.metrics,
+            branch,
+            sent.evaluation,
+            update_id=sent.update_id,
+        )
 
 
 _OP_DESCRIPTIONS = {

@@ -146,7 +146,9 @@ class CompressedTrainerChannel(CompressedClientChannel, PlainTrainerChannel):
     def _record_call(self, call: CodedCall, now: float) -> None:
         self.record_delivery(call.model, call.receipt or call.receipts, now)
         self.calls_received += 1
-        pending_answer_suffices = self.pending_request_round < call.round_number <= self.pending_request_round + MAX_KEPT_CHANGES
+        pending_answer_suffices = (
+            self.pending_request_round < call.round_number <= self.pending_request_round + MAX_KEPT_CHANGES
+        )
         if call.rejoined or not pending_answer_suffices:
             self.pending_request_round = 0
 
@@ -154,7 +156,11 @@ class CompressedTrainerChannel(CompressedClientChannel, PlainTrainerChannel):
         assert current_call is not None
         assert isinstance(current_call.message, CodedCall)
         digest = current_call.message.model.digest
-        if answer.calls_received != self.calls_received or answer.model.digest == digest or self.follower.can_reach(digest):
+        if (
+            answer.calls_received != self.calls_received
+            or answer.model.digest == digest
+            or self.follower.can_reach(digest)
+        ):
             return RetryFetch()
         self.blocked = False
         return CallObsolete()
@@ -173,7 +179,9 @@ class CompressedTrainerChannel(CompressedClientChannel, PlainTrainerChannel):
             return ModelUnavailable([])
         self.pending_request_round = round_number
         held_digest = model.digest if self.follower.can_reach(model.digest) else self.follower.digest
-        return ModelUnavailable([Send(call.sender, CatchUpRequest(held_digest, self.calls_received, model.digest), latest=True)])
+        return ModelUnavailable(
+            [Send(call.sender, CatchUpRequest(held_digest, self.calls_received, model.digest), latest=True)]
+        )
 
     def cancel_round(self, round_number: int) -> list[Command]:
         return [Cancel(("encoded", round_number))]
@@ -217,7 +225,9 @@ class SecureTrainerChannel:
             base.digest if isinstance(base, Blob) and self.inner is _PLAIN_CHANNEL else update.branch
         )  # a reference model's digest is its branch
         self.secure_sum.hold(
-            LocalUpdate(update.round, model_digest, update.examples, SummedMetrics(update.metrics, update.evaluation)), update.weights, base
+            LocalUpdate(update.round, model_digest, update.examples, SummedMetrics(update.metrics, update.evaluation)),
+            update.weights,
+            base,
         )
         self.state.ready_notice = update.as_ready_notice()
         return self.state.ready_notice
@@ -226,7 +236,9 @@ class SecureTrainerChannel:
         ready_notice = self.state.ready_notice
         return (
             ready_notice
-            if self.secure_sum.update and ready_notice and (ready_notice.round, ready_notice.branch) == (call.round_number, call.branch)
+            if self.secure_sum.update
+            and ready_notice
+            and (ready_notice.round, ready_notice.branch) == (call.round_number, call.branch)
             else None
         )
 

@@ -10,7 +10,19 @@ from typing import Final, TypeAlias
 
 from msgspec import Struct, UnsetType
 
-from fog_common.runtime.machine import Command, Delivered, Event, Handle, Metrics, OpCompleted, Ref, RunOp, Send, Tag, Waiting
+from fog_common.runtime.machine import (
+    Command,
+    Delivered,
+    Event,
+    Handle,
+    Metrics,
+    OpCompleted,
+    Ref,
+    RunOp,
+    Send,
+    Tag,
+    Waiting,
+)
 from fog_common.wire.control.slots import Slots
 from fog_learning.compression.error_feedback import SentUpdate
 from fog_learning.job.aggregation import Aggregation
@@ -28,7 +40,9 @@ ReceiveResult: TypeAlias = Call | list[Command] | None
 class HeadChannel(Struct):
     """The head's end: sends whole models, and takes each update as it is."""
 
-    def send_calls(self, calls: Mapping[str, Call], children: Mapping[str, Child], subtrees: SubtreeIndex, latest: bool = True) -> list[Command]:
+    def send_calls(
+        self, calls: Mapping[str, Call], children: Mapping[str, Child], subtrees: SubtreeIndex, latest: bool = True
+    ) -> list[Command]:
         """Return the messages that carry these calls, which are given by member. latest: as in Send."""
         return [Send(name, call, latest=latest) for name, call in calls.items()]
 
@@ -49,7 +63,13 @@ class HeadChannel(Struct):
         ), None if aggregation.is_streaming else update.weights
 
     def merge_op(
-        self, aggregation: Aggregation, models: Sequence[tuple[Ref, float]], template: Ref, running_sum: Handle | None, tag: Tag, excluded_blocks: str
+        self,
+        aggregation: Aggregation,
+        models: Sequence[tuple[Ref, float]],
+        template: Ref,
+        running_sum: Handle | None,
+        tag: Tag,
+        excluded_blocks: str,
     ) -> RunOp:
         """Return the op that makes one model of what `take` has kept or added up."""
         return merge_updates_op(aggregation, models, template, running_sum, tag, excluded_blocks=excluded_blocks)
@@ -72,7 +92,12 @@ class HeadChannel(Struct):
         """Give up the sum that is being collected."""
 
     def begin_masked_sum(
-        self, round_number: int, instance: tuple[int, int], checkpoint_label: int, ready_members: Mapping[str, MemberInput], now: float
+        self,
+        round_number: int,
+        instance: tuple[int, int],
+        checkpoint_label: int,
+        ready_members: Mapping[str, MemberInput],
+        now: float,
     ) -> list[Command]:
         """Begin to collect the sum of these members' masked updates. label: of the checkpoint that will hold it."""
         return []
@@ -98,7 +123,9 @@ class HeadChannel(Struct):
     def wake_time(self) -> float | None:
         return None
 
-    def waiting(self, is_stalled: bool, answer_count: int, empty_members: tuple[str, ...], since: float) -> Waiting | None:
+    def waiting(
+        self, is_stalled: bool, answer_count: int, empty_members: tuple[str, ...], since: float
+    ) -> Waiting | None:
         """Return what the sum waits for. deserted, empty: as in ClusterHead."""
         return None
 

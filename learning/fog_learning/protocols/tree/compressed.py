@@ -35,7 +35,15 @@ from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.protocols.tree.channel import HeadChannel, MemberChannel, ReceiveResult
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.messages import Call, Child, CodedClusterCall, MemberUpdate, ModelCatchUpReply, ModelCatchUpRequest, NoUpdate
+from fog_learning.protocols.tree.messages import (
+    Call,
+    Child,
+    CodedClusterCall,
+    MemberUpdate,
+    ModelCatchUpReply,
+    ModelCatchUpRequest,
+    NoUpdate,
+)
 from fog_learning.protocols.tree.subtrees import SubtreeIndex
 
 
@@ -103,12 +111,19 @@ class CompressedHeadChannel(HeadChannel, dict=True):
 
     # -- down ------------------------------------------------------------------------------
 
-    def send_calls(self, calls: Mapping[str, Call], children: Mapping[str, Child], subtrees: SubtreeIndex, latest: bool = True) -> list[Command]:
+    def send_calls(
+        self, calls: Mapping[str, Call], children: Mapping[str, Child], subtrees: SubtreeIndex, latest: bool = True
+    ) -> list[Command]:
         """No member passes a CodedClusterCall on, so each one may replace an earlier one."""
         receipts_by_member = self._receipts_by_member(children, subtrees) if calls else {}
-        return [Send(name, self._coded_call(name, call, receipts_by_member.get(name, {})), latest=True) for name, call in calls.items()]
+        return [
+            Send(name, self._coded_call(name, call, receipts_by_member.get(name, {})), latest=True)
+            for name, call in calls.items()
+        ]
 
-    def _receipts_by_member(self, children: Mapping[str, Child], subtrees: SubtreeIndex) -> dict[str, dict[str, Receipt]]:
+    def _receipts_by_member(
+        self, children: Mapping[str, Child], subtrees: SubtreeIndex
+    ) -> dict[str, dict[str, Receipt]]:
         """Member -> its receipt and those of the senders below it."""
         member_by_key = {sender_key(child.slot, name): name for name, child in children.items()}
         receipts_by_member: dict[str, dict[str, Receipt]] = {}
@@ -124,7 +139,9 @@ class CompressedHeadChannel(HeadChannel, dict=True):
         downlink, is_model_unknown = self._source.downlink(name), name not in self.sent_digests
         last_change = downlink.change_log.changes.get(downlink.model.digest)
         delivery = self._delivery_since(
-            name, self.sent_digests.get(name, downlink.model.digest if last_change is None else last_change.base_digest), downlink
+            name,
+            self.sent_digests.get(name, downlink.model.digest if last_change is None else last_change.base_digest),
+            downlink,
         )
         self._source.record_sent(name, delivery)
         return CodedClusterCall(
@@ -142,7 +159,9 @@ class CompressedHeadChannel(HeadChannel, dict=True):
 
     def _answer_catch_up(self, name: str, held_digest: int) -> Send:
         self._source.record_sent(name, None)
-        return Send(name, ModelCatchUpReply(self._delivery_since(name, held_digest, self._source.downlink(name))), latest=True)
+        return Send(
+            name, ModelCatchUpReply(self._delivery_since(name, held_digest, self._source.downlink(name))), latest=True
+        )
 
     def _delivery_since(self, name: str, held_digest: int, downlink: Downlink) -> ModelDelivery:
         self.sent_digests[name] = downlink.model.digest
@@ -169,10 +188,24 @@ class CompressedHeadChannel(HeadChannel, dict=True):
             if key in slots or (key in subtrees.parent_by_head and name in subtrees.parent_by_head)
         }
         target_handle = running_sum if aggregation.is_streaming else Handle(f"{running_sum.name}-{name}")
-        return decode_update_op(aggregation, (update.weights, float(update.examples)), template, target_handle, tag, self.base, self.allowed_schemes)
+        return decode_update_op(
+            aggregation,
+            (update.weights, float(update.examples)),
+            template,
+            target_handle,
+            tag,
+            self.base,
+            self.allowed_schemes,
+        )
 
     def merge_op(
-        self, aggregation: Aggregation, models: Sequence[tuple[Ref, float]], template: Ref, running_sum: Handle | None, tag: Tag, excluded_blocks: str
+        self,
+        aggregation: Aggregation,
+        models: Sequence[tuple[Ref, float]],
+        template: Ref,
+        running_sum: Handle | None,
+        tag: Tag,
+        excluded_blocks: str,
     ) -> RunOp:
         return merge_decoded_op(aggregation, models, template, running_sum, tag)
 
@@ -214,7 +247,11 @@ class CompressedMemberChannel(MemberChannel):
                 return None
             case Delivered(sender, CodedClusterCall() as call) if member.accepts_from(sender, call):
                 self.client.record_delivery(call.model, None, now)
-                if self.call is None or sender != self.head or (call.lineage, call.round_number) >= (self.call.lineage, self.call.round_number):
+                if (
+                    self.call is None
+                    or sender != self.head
+                    or (call.lineage, call.round_number) >= (self.call.lineage, self.call.round_number)
+                ):
                     self.awaits_catch_up = self.awaits_catch_up and sender == self.head and not call.rejoined
                     self.head, self.call, self.is_call_pending = sender, call, True
             case Delivered(sender, ModelCatchUpReply() as answer) if member.accepts_from(sender, answer):
@@ -229,7 +266,11 @@ class CompressedMemberChannel(MemberChannel):
                     self.is_call_pending = False
                     return [
                         Send(
-                            self.head, NoUpdate(failed_call.round_number, failed_call.lineage, f"it cannot rebuild the model: {reason}"), latest=True
+                            self.head,
+                            NoUpdate(
+                                failed_call.round_number, failed_call.lineage, f"it cannot rebuild the model: {reason}"
+                            ),
+                            latest=True,
                         )
                     ]
             case _:
@@ -276,7 +317,11 @@ class CompressedMemberChannel(MemberChannel):
         return self.client.skip_training_op(call.round_number, call.model, tag) if call.model else None
 
     def encode(self, call: Call, trained_weights: Ref, tag: Tag, examples: int, metrics: Metrics) -> RunOp | None:
-        return self.client.encode(call.round_number, call.model, trained_weights, tag, examples, metrics) if call.model else None
+        return (
+            self.client.encode(call.round_number, call.model, trained_weights, tag, examples, metrics)
+            if call.model
+            else None
+        )
 
     def on_encoded(self, call: Call, event: OpCompleted, now: float) -> SentUpdate:
         return self.client.on_encoded(call.round_number, event, now)

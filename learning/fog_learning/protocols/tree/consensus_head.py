@@ -36,7 +36,14 @@ from fog_learning.protocols.tree.graphs import (
     second_eigenvalue,
     subgraph,
 )
-from fog_learning.protocols.tree.messages import Consensus, ConsensusDone, ExtendConsensus, Lineage, ResultRequest, StartConsensus
+from fog_learning.protocols.tree.messages import (
+    Consensus,
+    ConsensusDone,
+    ExtendConsensus,
+    Lineage,
+    ResultRequest,
+    StartConsensus,
+)
 from fog_learning.strategies.commands import accept_update_op, merge_updates_op
 
 DEFAULT_TOLERANCE: Final = 0.4
@@ -85,10 +92,14 @@ class ConsensusLeader(Struct):
         settings = self.settings
         if settings.turns and settings.turns != "auto":
             return min(settings.max_turns, settings.turns)
-        max_eigenvalue = max(second_eigenvalue(metropolis_weights(subgraph(graph, component))) for component in components(graph))
+        max_eigenvalue = max(
+            second_eigenvalue(metropolis_weights(subgraph(graph, component))) for component in components(graph)
+        )
         return min(
             settings.max_turns,
-            iterations_needed(max_eigenvalue, min(0.9, settings.tolerance or DEFAULT_TOLERANCE) if settings.turns else settings.shrink),
+            iterations_needed(
+                max_eigenvalue, min(0.9, settings.tolerance or DEFAULT_TOLERANCE) if settings.turns else settings.shrink
+            ),
         )
 
     def record_contacts(self, name: str, contacts: Mapping[str, float] | UnsetType, now: float) -> None:
@@ -99,7 +110,11 @@ class ConsensusLeader(Struct):
     def retry_needed_links(self, names: Sequence[str]) -> None:
         """Try broken links again that a cluster of these sorted names needs to be connected, so that no member stays out for ever."""
         connected_components = components(remove_edges(full_graph(len(names)), self._broken_edges(names)))
-        component_of = {names[index]: component_index for component_index, component in enumerate(connected_components) for index in component}
+        component_of = {
+            names[index]: component_index
+            for component_index, component in enumerate(connected_components)
+            for index in component
+        }
         self.broken_links = [(a, b) for a, b in self.broken_links if component_of.get(a) == component_of.get(b)]
 
     def break_links(self, name: str, missing: tuple[str, ...]) -> None:
@@ -116,7 +131,9 @@ class ConsensusLeader(Struct):
 
     # -- an epoch --------------------------------------------------------------------------
 
-    def begin_epoch(self, examples: dict[str, int], lineage: Lineage, round_number: int, now: float = 0.0, share_s: float = 0.0) -> list[Command]:
+    def begin_epoch(
+        self, examples: dict[str, int], lineage: Lineage, round_number: int, now: float = 0.0, share_s: float = 0.0
+    ) -> list[Command]:
         """Begin an epoch from the inputs of these members, in round `number`. examples: by name, sorted; line: that of the call, then this
         instance's. share_s: seconds to send one share."""
         names = list(examples)
@@ -126,22 +143,35 @@ class ConsensusLeader(Struct):
         if self.contacts is not UNSET:
             for one, other in self.broken_links:
                 self.contacts.get(one, {}).pop(other, None)
-            graph = contact_graph(names, self.contacts, now, lambda links: self.iterations_for(links) * max(map(len, links)) * share_s)
+            graph = contact_graph(
+                names, self.contacts, now, lambda links: self.iterations_for(links) * max(map(len, links)) * share_s
+            )
             if len(connected_components := components(graph)) > 1:
                 self.component_by_member = {
-                    names[index]: component_index for component_index, component in enumerate(connected_components) for index in component
+                    names[index]: component_index
+                    for component_index, component in enumerate(connected_components)
+                    for index in component
                 }
         elif broken_edges & edges_of(graph):
             graph = remove_edges(graph, broken_edges)
             component = components(graph)[0]  # members outside the largest part sit this round out
             graph, names = subgraph(graph, component), [names[old_index] for old_index in component]
-        self.members, self.iterations = tuple(names), 2 * self.iterations // 3 if self.settings.turns == "auto" else self.iterations_for(graph)
+        self.members, self.iterations = (
+            tuple(names),
+            2 * self.iterations // 3 if self.settings.turns == "auto" else self.iterations_for(graph),
+        )
         self.done_reports, self.slice_senders, self.slices = {}, {}, {}
         self.epoch_count += 1
         self.epoch = (*lineage, self.epoch_count, round_number)
         mixing_weights, max_examples = metropolis_weights(graph), max(examples[name] for name in names)
         return [
-            Send(name, StartConsensus(self.epoch, self.iterations, {names[j]: mixing_weights[i][j] for j in graph[i]}, max_examples), latest=True)
+            Send(
+                name,
+                StartConsensus(
+                    self.epoch, self.iterations, {names[j]: mixing_weights[i][j] for j in graph[i]}, max_examples
+                ),
+                latest=True,
+            )
             for i, name in enumerate(names)
         ]
 
@@ -157,7 +187,9 @@ class ConsensusLeader(Struct):
         params["exact"] = int(all(report.is_exact for report in reports))
         if self.component_by_member:
             params |= {f"part{i}": self.component_by_member[name] for i, name in enumerate(self.members)}
-        return RunOp("spread", {f"sketch{i}": report.sketch for i, report in enumerate(reports)}, self.error_op_tag, params)
+        return RunOp(
+            "spread", {f"sketch{i}": report.sketch for i, report in enumerate(reports)}, self.error_op_tag, params
+        )
 
     def measure_error(self, template: Ref, excluded_blocks: str) -> list[Command]:
         """As `error_op`. With `turns: auto` it also measures the length of the mean update from the weights `template`."""
@@ -171,7 +203,11 @@ class ConsensusLeader(Struct):
         }
         return [
             RunOp("sketch", {"value": template}, ("based",), sketch_params, {"sketch": base_sketch}),
-            replace(error_op, refs={**error_op.refs, f"sketch{len(self.members)}": base_sketch}, numbers={**error_op.numbers, "base": 1}),
+            replace(
+                error_op,
+                refs={**error_op.refs, f"sketch{len(self.members)}": base_sketch},
+                numbers={**error_op.numbers, "base": 1},
+            ),
         ]
 
     def error_bound(self) -> float:
@@ -192,13 +228,21 @@ class ConsensusLeader(Struct):
 
     def _holders(self, slice_index: int) -> list[str]:
         """Members that hold this slice of the result, or that of this part."""
-        return [name for name in sorted(self.done_reports) if not self.component_by_member or self.component_by_member[name] == slice_index]
+        return [
+            name
+            for name in sorted(self.done_reports)
+            if not self.component_by_member or self.component_by_member[name] == slice_index
+        ]
 
     @property
     def _slice_indices(self) -> range:
         """The parts of the graph, or else the slices of the result."""
         return range(
-            len(set(self.component_by_member.values())) if self.component_by_member else len(self.members) if self.uplink == "diversity" else 1
+            len(set(self.component_by_member.values()))
+            if self.component_by_member
+            else len(self.members)
+            if self.uplink == "diversity"
+            else 1
         )
 
     @property
@@ -219,9 +263,12 @@ class ConsensusLeader(Struct):
         if 0.0 < settings.max_error < self.error:
             extra_iterations = self.iterations
         elif self.error_metrics and "step" in self.error_metrics:
-            error = self._combined_error(self._choose_senders(self._slice_indices, len(self._slice_indices), self.epoch[-1]))
+            error = self._combined_error(
+                self._choose_senders(self._slice_indices, len(self._slice_indices), self.epoch[-1])
+            )
             if (
-                error <= max(self._rounding_error, (settings.tolerance or DEFAULT_TOLERANCE) * self.error_metrics["step"])
+                error
+                <= max(self._rounding_error, (settings.tolerance or DEFAULT_TOLERANCE) * self.error_metrics["step"])
                 or self.error <= self._rounding_error
             ):
                 return []
@@ -244,7 +291,12 @@ class ConsensusLeader(Struct):
         self.done_reports.pop(name, None)
         return (
             self._request_slices(
-                [slice_index for slice_index, sender in self.slice_senders.items() if sender == name and slice_index not in self.slices], round_number
+                [
+                    slice_index
+                    for slice_index, sender in self.slice_senders.items()
+                    if sender == name and slice_index not in self.slices
+                ],
+                round_number,
             )
             if self.is_result_available
             else []
@@ -252,11 +304,15 @@ class ConsensusLeader(Struct):
 
     def _request_slices(self, slice_indices: list[int], round_number: int) -> list[Command]:
         slice_count = len(self.slice_senders)
-        self.slice_senders.update(zip(slice_indices, self._choose_senders(slice_indices, slice_count, round_number), strict=True))
+        self.slice_senders.update(
+            zip(slice_indices, self._choose_senders(slice_indices, slice_count, round_number), strict=True)
+        )
         return [
             Send(
                 self.slice_senders[slice_index],
-                ResultRequest(self.epoch) if self.component_by_member else ResultRequest(self.epoch, slice_index, slice_count),
+                ResultRequest(self.epoch)
+                if self.component_by_member
+                else ResultRequest(self.epoch, slice_index, slice_count),
             )
             for slice_index in slice_indices
         ]
@@ -268,7 +324,11 @@ class ConsensusLeader(Struct):
             if self.component_by_member:
                 yield next(self.random_holders(self._holders(slice_index), round_number))
             else:
-                yield self.members[slice_index] if slice_count > 1 and self.members[slice_index] in self.done_reports else next(random_holders)
+                yield (
+                    self.members[slice_index]
+                    if slice_count > 1 and self.members[slice_index] in self.done_reports
+                    else next(random_holders)
+                )
 
     def random_holders(self, holders: Sequence[str], round_number: int) -> Iterator[str]:
         """Random members of the sorted `holders` to ask in round `number`, a function of the seed."""
@@ -293,12 +353,17 @@ class ConsensusLeader(Struct):
             return RunOp("vet", {"add": self.slices[0], "like": template}, tag, {"without": excluded_blocks})
         return RunOp(
             "join",
-            {"like": template, **{f"slice{slice_index}": self.slices[slice_index] for slice_index in sorted(self.slices)}},
+            {
+                "like": template,
+                **{f"slice{slice_index}": self.slices[slice_index] for slice_index in sorted(self.slices)},
+            },
             tag,
             {"without": excluded_blocks},
         )
 
-    def average_components(self, examples: Mapping[str, int], template: Ref, tag: Tag, excluded_blocks: str) -> list[Command]:
+    def average_components(
+        self, examples: Mapping[str, int], template: Ref, tag: Tag, excluded_blocks: str
+    ) -> list[Command]:
         """In place of `join_op`: the ops that average the parts' results. One that is refused fails with the tag ("part", member, *epoch)."""
         assert self.component_by_member
         running_sum, aggregation = Handle(f"parts-{self.epoch_count}"), Aggregation()
@@ -322,10 +387,14 @@ class ConsensusLeader(Struct):
     def waiting(self, awaits_result: bool, since: float) -> Waiting:
         """For the members' turns or, pulling, for the result."""
         if awaits_result:
-            awaited_tasks = tuple(name for slice_index, name in self.slice_senders.items() if slice_index not in self.slices)
+            awaited_tasks = tuple(
+                name for slice_index, name in self.slice_senders.items() if slice_index not in self.slices
+            )
             return Waiting("the cluster's weights", len(self.slices), len(self.slice_senders), awaited_tasks, since)
         awaited_tasks = tuple(name for name in self.members if name not in self.done_reports)
-        return Waiting(f"consensus ({self.iterations} turns)", len(self.done_reports), len(self.members), awaited_tasks, since)
+        return Waiting(
+            f"consensus ({self.iterations} turns)", len(self.done_reports), len(self.members), awaited_tasks, since
+        )
 
     def clear(self) -> None:
         """Forget the results of a finished round."""

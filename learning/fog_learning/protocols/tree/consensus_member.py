@@ -95,10 +95,22 @@ class ConsensusState(Struct):
         """
         if epoch <= self.epoch:
             return []
-        self.epoch, self.link_weights, self.iterations, self.iteration = epoch, dict(sorted(link_weights.items())), iterations, 0
-        self.mass, self.max_mass, self.phase, self.value, self.sent_value = float(n), max_examples * (1 + MASS_TOLERANCE), "pairing", None, None
+        self.epoch, self.link_weights, self.iterations, self.iteration = (
+            epoch,
+            dict(sorted(link_weights.items())),
+            iterations,
+            0,
+        )
+        self.mass, self.max_mass, self.phase, self.value, self.sent_value = (
+            float(n),
+            max_examples * (1 + MASS_TOLERANCE),
+            "pairing",
+            None,
+            None,
+        )
         valid_shares = {
-            sender: [share for share in shares if share.epoch > epoch or self._is_valid_share(share)] for sender, shares in self.inbox.items()
+            sender: [share for share in shares if share.epoch > epoch or self._is_valid_share(share)]
+            for sender, shares in self.inbox.items()
         }
         self.inbox = {sender: shares for sender, shares in valid_shares.items() if shares}
         epoch_name = "-".join(str(part) for part in epoch)
@@ -106,7 +118,12 @@ class ConsensusState(Struct):
         if weights_before is None:
             return [RunOp("pair", {"weights": weights}, ("paired", *epoch), {"n": float(n)}, output_handles)]
         return [
-            self.channel.pair_op({"weights": weights, "before": weights_before}, ("paired", *epoch), {"n": float(n), "gain": gain}, output_handles)
+            self.channel.pair_op(
+                {"weights": weights, "before": weights_before},
+                ("paired", *epoch),
+                {"n": float(n), "gain": gain},
+                output_handles,
+            )
         ]
 
     def extend(self, iterations: int) -> list[Command]:
@@ -122,7 +139,12 @@ class ConsensusState(Struct):
             not 0 < share.mass < MAX_MASS
             or share.epoch < self.epoch
             or (
-                share.epoch == self.epoch and (share.iteration < self.iteration or sender not in self.link_weights or not self._is_valid_share(share))
+                share.epoch == self.epoch
+                and (
+                    share.iteration < self.iteration
+                    or sender not in self.link_weights
+                    or not self._is_valid_share(share)
+                )
             )
         ):
             return []
@@ -141,16 +163,27 @@ class ConsensusState(Struct):
                 self.value, self.sent_value = event.refs["value"], event.refs["sent"]
                 self.channel.on_op_completed(event)
                 return self._send_shares()
-            case ("mixed", iteration, *epoch) if tuple(epoch) == self.epoch and iteration == self.iteration and self.phase == "mixing":
+            case ("mixed", iteration, *epoch) if (
+                tuple(epoch) == self.epoch and iteration == self.iteration and self.phase == "mixing"
+            ):
                 self.value, self.sent_value = event.refs["value"], event.refs["sent"]
                 if invalid_position := int(event.numbers.get("bad", 0)):
-                    name = [name for name in self.link_weights if self._current_share(name) is not None][invalid_position - 1]
-                    self.inbox[name] = [share for share in self.inbox[name] if (share.epoch, share.iteration) != (self.epoch, self.iteration)]
+                    name = [name for name in self.link_weights if self._current_share(name) is not None][
+                        invalid_position - 1
+                    ]
+                    self.inbox[name] = [
+                        share
+                        for share in self.inbox[name]
+                        if (share.epoch, share.iteration) != (self.epoch, self.iteration)
+                    ]
                     self.phase, self.got_invalid_share = "waiting", True
                     return []
                 self.channel.on_op_completed(event)
                 self.last_change_norm, metrics = event.numbers.get("change", 0.0), event.numbers
-                self.mass += sum(metrics.get(f"kept{i}", 1.0) * w * (share.mass - self.mass) for i, (w, share) in enumerate(self._weighted_shares()))
+                self.mass += sum(
+                    metrics.get(f"kept{i}", 1.0) * w * (share.mass - self.mass)
+                    for i, (w, share) in enumerate(self._weighted_shares())
+                )
                 self._drop_used_shares()
                 self.iteration += 1
                 return self._send_shares()
@@ -158,7 +191,11 @@ class ConsensusState(Struct):
 
     def missing_neighbours(self) -> tuple[str, ...]:
         """Neighbours whose share of this turn is missing."""
-        return tuple(name for name in self.link_weights if self._current_share(name) is None) if self.phase == "waiting" else ()
+        return (
+            tuple(name for name in self.link_weights if self._current_share(name) is None)
+            if self.phase == "waiting"
+            else ()
+        )
 
     def stop(self) -> None:
         """Forget the values; a later epoch may begin."""
@@ -181,7 +218,14 @@ class ConsensusState(Struct):
         return [*(Send(name, share, once=True) for name in self.link_weights), *self._mix_if_ready()]
 
     def _current_share(self, name: str) -> ConsensusShare | None:
-        return next((share for share in self.inbox.get(name, ()) if share.epoch == self.epoch and share.iteration == self.iteration), None)
+        return next(
+            (
+                share
+                for share in self.inbox.get(name, ())
+                if share.epoch == self.epoch and share.iteration == self.iteration
+            ),
+            None,
+        )
 
     def _weighted_shares(self) -> list[tuple[float, ConsensusShare]]:
         return [(w, share) for name, w in self.link_weights.items() if (share := self._current_share(name)) is not None]
@@ -193,7 +237,11 @@ class ConsensusState(Struct):
         assert self.value is not None
         assert self.sent_value is not None
         self.phase = "mixing"
-        refs = {"value": self.value, "sent": self.sent_value, **{f"from{i}": share.value for i, (_, share) in enumerate(shares)}}
+        refs = {
+            "value": self.value,
+            "sent": self.sent_value,
+            **{f"from{i}": share.value for i, (_, share) in enumerate(shares)},
+        }
         output_handles = {"value": self.value} if isinstance(self.value, Handle) else {}
         params: dict[str, float | int | str] = {f"w{i}": w for i, (w, _) in enumerate(shares)}
         params |= {"m": self.mass, **{f"m{i}": share.mass for i, (_, share) in enumerate(shares)}}
@@ -201,7 +249,11 @@ class ConsensusState(Struct):
             params["clip"] = self.clip
         return [
             self.channel.mix_op(
-                refs, ("mixed", self.iteration, *self.epoch), params, output_handles, is_last_iteration=self.iteration + 1 >= self.iterations
+                refs,
+                ("mixed", self.iteration, *self.epoch),
+                params,
+                output_handles,
+                is_last_iteration=self.iteration + 1 >= self.iterations,
             )
         ]
 
@@ -209,7 +261,9 @@ class ConsensusState(Struct):
         """Drop the shares of the finished turn."""
         for sender in list(self.inbox):
             later_shares = [
-                share for share in self.inbox[sender] if share.epoch > self.epoch or (share.epoch == self.epoch and share.iteration > self.iteration)
+                share
+                for share in self.inbox[sender]
+                if share.epoch > self.epoch or (share.epoch == self.epoch and share.iteration > self.iteration)
             ]
             if later_shares:
                 self.inbox[sender] = later_shares

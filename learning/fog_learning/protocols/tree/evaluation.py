@@ -32,17 +32,30 @@ class EvaluationSums(Struct, frozen=True, omit_defaults=True):
 
     subtotals: Annotated[tuple[Metrics, ...], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=(), name="parts")
     """As in `core.evaluation_sums`. There are several only if the nodes report different metrics."""
-    metric_by_slot: Annotated[dict[SlotNumber, AnyFloat], Meta(max_length=MAX_REPORTED_SLOTS)] = field(default={}, name="own")
+    metric_by_slot: Annotated[dict[SlotNumber, AnyFloat], Meta(max_length=MAX_REPORTED_SLOTS)] = field(
+        default={}, name="own"
+    )
     """From a head: the most important metric of each of the first slots alone."""
     metric_name: ShortStr = field(default="", name="metric")
     """The name of that metric, in a job that chooses its metrics."""
 
     @classmethod
-    def add_up(cls, answers: Iterable[tuple[Slots, EvaluationSums | UnsetType]], job_metrics: JobMetrics | UnsetType) -> EvaluationSums:
+    def add_up(
+        cls, answers: Iterable[tuple[Slots, EvaluationSums | UnsetType]], job_metrics: JobMetrics | UnsetType
+    ) -> EvaluationSums:
         """Add up what the members of a cluster sent for their slots."""
         sums = [evaluation._sanitised(slots, job_metrics) for slots, evaluation in answers if evaluation is not UNSET]
-        metric_name = "" if job_metrics is UNSET else job_metrics.primary_name({evaluation.metric_name: 0.0 for evaluation in sums})
-        slot_values = sorted(pair for evaluation in sums if evaluation.metric_name == metric_name for pair in evaluation.metric_by_slot.items())
+        metric_name = (
+            ""
+            if job_metrics is UNSET
+            else job_metrics.primary_name({evaluation.metric_name: 0.0 for evaluation in sums})
+        )
+        slot_values = sorted(
+            pair
+            for evaluation in sums
+            if evaluation.metric_name == metric_name
+            for pair in evaluation.metric_by_slot.items()
+        )
         return cls(
             tuple(pool_into_subtotals((part for evaluation in sums for part in evaluation.subtotals), job_metrics)),
             dict(slot_values[:MAX_REPORTED_SLOTS]),
@@ -56,7 +69,11 @@ class EvaluationSums(Struct, frozen=True, omit_defaults=True):
             min_value = 0.0 if job_metrics is UNSET else -inf
             return EvaluationSums(
                 parts,
-                {slot: value for slot, value in self.metric_by_slot.items() if slot in slots and min_value <= value and isfinite(value)},
+                {
+                    slot: value
+                    for slot, value in self.metric_by_slot.items()
+                    if slot in slots and min_value <= value and isfinite(value)
+                },
                 self.metric_name,
             )
         if job_metrics is UNSET or is_noisy(parts[0]):

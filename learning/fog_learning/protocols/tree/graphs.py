@@ -74,7 +74,9 @@ def small_world_graph(n: int, degree: int, rewire: float, seed: int) -> Graph:
     return connect_components(graph_from_edges(n, edges), lambda a, b: min(abs(a - b), n - abs(a - b)))
 
 
-def make_graph(kind: GraphKind, n: int, seed: int = 0, radius: float = 0.5, degree: int = 4, rewire: float = 0.2) -> Graph:
+def make_graph(
+    kind: GraphKind, n: int, seed: int = 0, radius: float = 0.5, degree: int = 4, rewire: float = 0.2
+) -> Graph:
     """A connected graph of this kind on n >= 1 nodes; the same for the same arguments."""
     match kind:
         case "full" | "measured":
@@ -97,12 +99,20 @@ def multi_site_graph(sites: Sequence[str], make_site_graph: Callable[[int], Grap
     for nodes in members.values():
         edges |= {(nodes[a], nodes[b]) for a, b in edges_of(make_site_graph(len(nodes)))}
     groups = list(members.values())
-    adjacent_sites = zip(groups, groups[1:] + groups[:1], strict=True) if len(groups) > 2 else [(groups[0], groups[1])] if len(groups) == 2 else []
+    adjacent_sites = (
+        zip(groups, groups[1:] + groups[:1], strict=True)
+        if len(groups) > 2
+        else [(groups[0], groups[1])]
+        if len(groups) == 2
+        else []
+    )
     edges |= {(one[-1], other[0]) for one, other in adjacent_sites}
     return graph_from_edges(len(sites), edges)
 
 
-def contact_graph(names: Sequence[str], contacts: Mapping[str, Mapping[str, float]], now: float, needed_s: Callable[[Graph], float]) -> Graph:
+def contact_graph(
+    names: Sequence[str], contacts: Mapping[str, Mapping[str, float]], now: float, needed_s: Callable[[Graph], float]
+) -> Graph:
     """The graph of nodes that move, which may have several parts. contacts: node -> neighbour -> when it expects to lose that one.
 
     A link needs the word of both ends. One that would end before the exchange does is used only if nothing longer connects its parts.
@@ -112,7 +122,8 @@ def contact_graph(names: Sequence[str], contacts: Mapping[str, Mapping[str, floa
         (index[one], index[other]): seconds
         for one in names
         for other, until in contacts.get(one, {}).items()
-        if index[one] < index.get(other, -1) and (seconds := min(until, contacts.get(other, {}).get(one, now)) - now) > 0
+        if index[one] < index.get(other, -1)
+        and (seconds := min(until, contacts.get(other, {}).get(one, now)) - now) > 0
     }
     exchange_s = needed_s(graph_from_edges(len(names), set(seconds_left)))
     edges, component_of = set(), list(range(len(names)))
@@ -161,7 +172,9 @@ def remove_edges(graph: Graph, broken_edges: set[tuple[int, int]]) -> Graph:
     The result has several parts if all pairs between them are broken.
     """
     remaining = graph_from_edges(len(graph), edges_of(graph) - broken_edges)
-    linked = connect_components(remaining, lambda a, b: math.inf if (min(a, b), max(a, b)) in broken_edges else abs(a - b))
+    linked = connect_components(
+        remaining, lambda a, b: math.inf if (min(a, b), max(a, b)) in broken_edges else abs(a - b)
+    )
     return graph_from_edges(len(graph), edges_of(linked) - broken_edges)
 
 
@@ -175,7 +188,9 @@ def metropolis_weights(graph: Graph, masses: Sequence[float] = ()) -> MixingWeig
     reaches it. Without masses all are 1: W_ij = 1 / (1 + max(degree_i, degree_j)), symmetric, doubly stochastic.
     """
     masses = masses or [1.0] * len(graph)
-    neighbourhood_mass = [math.fsum([masses[i], *(masses[j] for j in neighbours)]) for i, neighbours in enumerate(graph)]
+    neighbourhood_mass = [
+        math.fsum([masses[i], *(masses[j] for j in neighbours)]) for i, neighbours in enumerate(graph)
+    ]
     rows: list[dict[int, float]] = []
     for i, neighbours in enumerate(graph):
         row = {j: masses[j] / max(neighbourhood_mass[i], neighbourhood_mass[j]) for j in neighbours}

@@ -13,14 +13,34 @@ from typing import Literal
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Blob, Command, Event, Handle, Joined, Left, OpCompleted, OpFailed, Peer, Ref, ReportMetric, TimerFired, Waiting
+from fog_common.runtime.machine import (
+    Blob,
+    Command,
+    Event,
+    Handle,
+    Joined,
+    Left,
+    OpCompleted,
+    OpFailed,
+    Peer,
+    Ref,
+    ReportMetric,
+    TimerFired,
+    Waiting,
+)
 from fog_common.wire.control.slots import Slots
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.protocols.rounds.quorum_and_deadline import RoundClosingPolicy
 from fog_learning.protocols.rounds.slow_members import StragglerBackoff
 from fog_learning.protocols.rounds.strikes import StrikeCounter
-from fog_learning.protocols.secure.channel import TOO_FEW_SUBJECT, AggregationFailed, AttemptAbandoned, SecureServerChannel, SumUnmasked
+from fog_learning.protocols.secure.channel import (
+    TOO_FEW_SUBJECT,
+    AggregationFailed,
+    AttemptAbandoned,
+    SecureServerChannel,
+    SumUnmasked,
+)
 from fog_learning.protocols.tree.channel import PLAIN_HEAD_CHANNEL, HeadChannel
 from fog_learning.protocols.tree.consensus_head import ConsensusLeader
 from fog_learning.protocols.tree.evaluation import EvaluationMode, EvaluationSums
@@ -59,7 +79,11 @@ class AwaitedHeads(Struct):
 
     def drop_expired(self, now: float, returned: Collection[str] = ()) -> None:
         """Wait no more for those whose time is over, nor for those that are back."""
-        self.deadlines = {name: deadline_at for name, deadline_at in self.deadlines.items() if deadline_at > now and name not in returned}
+        self.deadlines = {
+            name: deadline_at
+            for name, deadline_at in self.deadlines.items()
+            if deadline_at > now and name not in returned
+        }
 
 
 class ClusterHead(Struct):
@@ -117,7 +141,9 @@ class ClusterHead(Struct):
     def state_for_replica(self) -> ClusterHead:
         """Return the head without models, for the replica of a checkpoint; no update of an open round has come at that time."""
         compressed = self.intake.compressed and replace(self.intake.compressed, base=None)
-        return replace(self, call_state=replace(self.call_state, weights=None), intake=replace(self.intake, compressed=compressed))
+        return replace(
+            self, call_state=replace(self.call_state, weights=None), intake=replace(self.intake, compressed=compressed)
+        )
 
     # -- members ---------------------------------------------------------------------------
 
@@ -127,11 +153,19 @@ class ClusterHead(Struct):
         for peer in roster:
             self.intake.subtrees.add_peer(peer, peer.task in member_set)
         self.own_lineage = (
-            (by_name[self.task_id].since, by_name[self.task_id].incarnation, *self.own_lineage[2:]) if self.task_id in by_name else self.own_lineage
+            (by_name[self.task_id].since, by_name[self.task_id].incarnation, *self.own_lineage[2:])
+            if self.task_id in by_name
+            else self.own_lineage
         )
-        self.children = {name: Child.from_peer(by_name[name]) for name in sorted(member_tasks) if self.intake.strikes.add_peer(by_name[name])}
+        self.children = {
+            name: Child.from_peer(by_name[name])
+            for name in sorted(member_tasks)
+            if self.intake.strikes.add_peer(by_name[name])
+        }
 
-    def resume_after_restore(self, roster: tuple[Peer, ...], member_tasks: tuple[str, ...], now: float) -> list[Command]:
+    def resume_after_restore(
+        self, roster: tuple[Peer, ...], member_tasks: tuple[str, ...], now: float
+    ) -> list[Command]:
         """Go on after a restart within a round; members may have joined or left meanwhile."""
         previous_children, self.consensus.broken_links = self.children, []
         self.set_roster(roster, member_tasks)
@@ -140,7 +174,9 @@ class ClusterHead(Struct):
             self.awaited_heads.start_waiting(name, previous_children[name], now, self.intake.strikes)
             self._record_lost_member(name, previous_children[name])
         new_members = tuple(
-            name for name in self.children if name not in self.called_members and (name not in previous_children or not self.children[name].is_head)
+            name
+            for name in self.children
+            if name not in self.called_members and (name not in previous_children or not self.children[name].is_head)
         )
         if self.phase != "gathering":
             return []
@@ -155,8 +191,12 @@ class ClusterHead(Struct):
 
     def on_tree_changed(self, tasks: tuple[Peer, ...], member_peers: Collection[Peer], now: float) -> None:
         """Drop the open round, and take the members of a new tree. The next round waits for heads that have not started yet."""
-        self.intake.subtrees = SubtreeIndex(self.task_id, self.intake.subtrees.has_subclusters, rows_by_slot=self.intake.subtrees.rows_by_slot)
-        self.set_roster(tuple(peer for peer in tasks if peer.live), tuple(peer.task for peer in member_peers if peer.live))
+        self.intake.subtrees = SubtreeIndex(
+            self.task_id, self.intake.subtrees.has_subclusters, rows_by_slot=self.intake.subtrees.rows_by_slot
+        )
+        self.set_roster(
+            tuple(peer for peer in tasks if peer.live), tuple(peer.task for peer in member_peers if peer.live)
+        )
         self.phase, self.awaited_heads.deadlines, self.consensus.epoch = "idle", {}, ()
         self.open_count += 1
         for peer in member_peers:
@@ -186,7 +226,9 @@ class ClusterHead(Struct):
         self.call_state.on_joined(name, was_interrupted=name in self.backoff.stragglers)
         if not self.intake.strikes.add_peer(peer):
             return []
-        recovery_commands = self._on_instance_lost(name, now) if name in self.children and self.phase != "gathering" else []
+        recovery_commands = (
+            self._on_instance_lost(name, now) if name in self.children and self.phase != "gathering" else []
+        )
         child = Child.from_peer(peer)
         may_be_unsampled = (
             child.is_head
@@ -204,13 +246,17 @@ class ClusterHead(Struct):
         if self.call_state.d2d:
             self.answers.pop(name, None)
         if name in self.called_members:
-            if self.phase == "gathering" and self.call_state.is_relay(name):  # its old instance may not have passed the Call on
+            if self.phase == "gathering" and self.call_state.is_relay(
+                name
+            ):  # its old instance may not have passed the Call on
                 return [*recovery_commands, *self._call_unreached(self.missing_members())]
             return recovery_commands if name in self.answers else [*recovery_commands, *self._send_call((name,))]
         if may_be_unsampled and any(other in self.children for other in self.called_members):
             return recovery_commands
         if not self.backoff.select([name]):
-            self.backed_off = tuple(sorted({*self.backed_off, *self.call_state.cohort.filter_eligible([name], self.children)}))
+            self.backed_off = tuple(
+                sorted({*self.backed_off, *self.call_state.cohort.filter_eligible([name], self.children)})
+            )
             return [*recovery_commands, *self._close_if_ready(now)]
         return [*recovery_commands, *self._call_more_members((name,))]
 
@@ -232,12 +278,16 @@ class ClusterHead(Struct):
         return commands
 
     def _record_lost_member(self, name: str, child: Child) -> None:
-        self.call_state.lost_trainers = self.intake.record_lost_member(child, self.call_state.round_number, name in self.answers)
+        self.call_state.lost_trainers = self.intake.record_lost_member(
+            child, self.call_state.round_number, name in self.answers
+        )
 
     def wake_time(self) -> float | None:
         """Job time at which the owner must call woke(); None without a timer."""
         head_deadlines = (
-            [until for name, until in self.awaited_heads.deadlines.items() if name in self.missing_members()] if self.phase == "gathering" else []
+            [until for name, until in self.awaited_heads.deadlines.items() if name in self.missing_members()]
+            if self.phase == "gathering"
+            else []
         )
         closes_at, ends_at = self.closing_policy.wake_times()
         times = [*head_deadlines, closes_at, ends_at if self.phase == "gathering" else None, self.channel.wake_time()]
@@ -255,7 +305,10 @@ class ClusterHead(Struct):
             return slice_requests if self.consensus.is_result_available else self._restart_consensus_without(name, now)
         if self.phase != "gathering":
             return []
-        return [*(self._call_unreached(self.missing_members()) if self.call_state.is_relay(name) else []), *self._close_if_ready(now)]
+        return [
+            *(self._call_unreached(self.missing_members()) if self.call_state.is_relay(name) else []),
+            *self._close_if_ready(now),
+        ]
 
     def _call_more_members(self, names: tuple[str, ...]) -> list[Command]:
         """Call more members to the round. Before the first answer this may switch between vertical and d2d; then all are called again."""
@@ -303,7 +356,9 @@ class ClusterHead(Struct):
         evaluate: EvaluationMode | UnsetType = UNSET,
     ) -> list[Command]:
         """Call the members to round `round_number`. above: line of the parent's call; cohort, whole, base, without, evaluate: see the fields."""
-        self.call_state.open_round(round_number, root_round, (*parent_lineage, *self.own_lineage), weights, is_full_model, base, cohort)
+        self.call_state.open_round(
+            round_number, root_round, (*parent_lineage, *self.own_lineage), weights, is_full_model, base, cohort
+        )
         self.excluded_blocks, self.call_state.evaluate = excluded_blocks, evaluate
         self.open_count += 1
         self.phase, self.result, self.failure_reason = "gathering", None, ""
@@ -312,7 +367,9 @@ class ClusterHead(Struct):
         self.consensus.retry_needed_links(sorted(self.children))
         self.consensus.members, self.consensus.done_reports, self.consensus.error = (), {}, 0.0
         self.awaited_heads.drop_expired(now)
-        chosen = cohort.select_members(self.children, self.awaited_heads.deadlines, f"clusters/{self.seed}/{self.task_id}/{round_number}")
+        chosen = cohort.select_members(
+            self.children, self.awaited_heads.deadlines, f"clusters/{self.seed}/{self.task_id}/{round_number}"
+        )
         self.backoff.open_round(round_number, now)
         if evaluate == "only" or not self.backoff.select(chosen):
             self.backoff.recall(chosen)
@@ -354,20 +411,28 @@ class ClusterHead(Struct):
                 call_state.matches(round_number, lineage) and self.phase != "idle" and call_state.base is not None
             ):
                 return self._resend_call([sender], call_state.base) if sender in self.children else []
-            case RelayMissed(round_number, lineage) if call_state.matches(round_number, lineage) and sender in self.called_members:
+            case RelayMissed(round_number, lineage) if (
+                call_state.matches(round_number, lineage) and sender in self.called_members
+            ):
                 call_state.on_relay_missed(sender, now - self.closing_policy.opened_at)
             case Ready() | MemberUpdate(epoch=()):
                 return self._receive_answer(sender, message, now)
             case NoUpdate(round_number, lineage, reason, is_cluster_empty) if (
-                call_state.matches(round_number, lineage) and sender in self.called_members and sender not in self.answers
+                call_state.matches(round_number, lineage)
+                and sender in self.called_members
+                and sender not in self.answers
             ):
                 if is_cluster_empty:
                     self.empty_members = tuple(sorted({*self.empty_members, sender}))
                     return self._close_if_ready(now)
                 return self._on_member_error(sender, reason, now)
-            case NoUpdate(round_number, lineage, reason) if call_state.matches(round_number, lineage) and self._is_in_consensus(sender):
+            case NoUpdate(round_number, lineage, reason) if call_state.matches(
+                round_number, lineage
+            ) and self._is_in_consensus(sender):
                 return self._on_member_error(sender, reason, now)
-            case ConsensusDone(epoch) if epoch == consensus.epoch and self._is_in_consensus(sender) and message.iteration >= consensus.iterations:
+            case ConsensusDone(epoch) if (
+                epoch == consensus.epoch and self._is_in_consensus(sender) and message.iteration >= consensus.iterations
+            ):
                 if consensus.record_done(sender, message):
                     self.phase = "judging"
                     return consensus.measure_error(call_state.template, self.excluded_blocks)
@@ -375,26 +440,39 @@ class ClusterHead(Struct):
                 consensus.break_links(sender, missing)
                 return [ReportMetric("broken_links", len(missing)), *self._start_consensus(now)]
             case MemberUpdate(epoch=epoch) if (
-                epoch == consensus.epoch and self.phase == "pulling" and consensus.was_asked_for(sender, message.slice_index, message.slice_count)
+                epoch == consensus.epoch
+                and self.phase == "pulling"
+                and consensus.was_asked_for(sender, message.slice_index, message.slice_count)
             ):
                 if consensus.store_slice(
-                    consensus.component_by_member[sender] if consensus.component_by_member else message.slice_index, message.weights
+                    consensus.component_by_member[sender] if consensus.component_by_member else message.slice_index,
+                    message.weights,
                 ):
                     return self._join_result()
         return []
 
     def _join_result(self) -> list[Command]:
-        self.phase, template, tag = "joining", self.call_state.template, ("joined", self.call_state.round_number, self.open_count)
+        self.phase, template, tag = (
+            "joining",
+            self.call_state.template,
+            ("joined", self.call_state.round_number, self.open_count),
+        )
         if not self.consensus.component_by_member:
             return [self.consensus.join_op(template, tag, self.excluded_blocks)]
-        return self.consensus.average_components({name: each.examples for name, each in self.answers.items()}, template, tag, self.excluded_blocks)
+        return self.consensus.average_components(
+            {name: each.examples for name, each in self.answers.items()}, template, tag, self.excluded_blocks
+        )
 
     def _is_in_consensus(self, name: str) -> bool:
         return self.phase == "agreeing" and name in self.consensus.members
 
     def _answers_with_ready(self, name: str) -> bool:
         """Whether the member answers the call with Ready, and keeps its weights."""
-        return self.call_state.d2d or self.call_state.evaluate == "only" or (name in self.children and self.channel.masks_member(self.children[name]))
+        return (
+            self.call_state.d2d
+            or self.call_state.evaluate == "only"
+            or (name in self.children and self.channel.masks_member(self.children[name]))
+        )
 
     def _receive_answer(self, sender: str, message: Ready | MemberUpdate, now: float) -> list[Command]:
         call_state = self.call_state
@@ -405,8 +483,14 @@ class ClusterHead(Struct):
         if not call_state.matches(message.round_number, message.lineage) or sender not in self.called_members:
             return [ReportMetric("updates", 1, "late")]
         is_training_round = call_state.evaluate != "only"
-        if isinstance(message, Ready) != self._answers_with_ready(sender):  # called before the switch between vertical and d2d
-            return self._resend_call([sender]) if self.phase in ("gathering", "agreeing") and sender not in self.answers else []
+        if isinstance(message, Ready) != self._answers_with_ready(
+            sender
+        ):  # called before the switch between vertical and d2d
+            return (
+                self._resend_call([sender])
+                if self.phase in ("gathering", "agreeing") and sender not in self.answers
+                else []
+            )
         call_state.add_holder(sender)
         if sender in self.answers:
             return [ReportMetric("updates", 1, "repeated")]
@@ -414,14 +498,18 @@ class ClusterHead(Struct):
             return [ReportMetric("updates", 1, "late")]
         if is_training_round and self.intake.is_outdated(message):
             return [ReportMetric("updates", 1, "late")]
-        if (reason := self.intake.refusal_reason(sender, message, self.children, self.answers, self.missing_members())) is not None:
+        if (
+            reason := self.intake.refusal_reason(sender, message, self.children, self.answers, self.missing_members())
+        ) is not None:
             return self._refuse_update(sender, reason, now) if reason else []
         self.closing_policy.record_arrival(now)
         self.errors_by_member.pop(sender, None)
         self.empty_members = tuple(name for name in self.empty_members if name != sender)
         if is_training_round:
             self.intake.record_input(message, now - self.closing_policy.opened_at)
-        self.answers[sender] = MemberInput(message.slots, message.examples, message.metrics, message.examples_per_slot, message.evaluation)
+        self.answers[sender] = MemberInput(
+            message.slots, message.examples, message.metrics, message.examples_per_slot, message.evaluation
+        )
         if isinstance(message, Ready):
             self.consensus.record_contacts(sender, message.contacts, now)
         if self.phase == "agreeing":  # the member is back in time: the consensus begins again with it
@@ -434,16 +522,24 @@ class ClusterHead(Struct):
             Handle(f"sum{self.call_state.round_number}-{self.open_count}"),
             ("added", self.call_state.round_number, self.open_count, name),
         )
-        return self.intake.add_update_op(self._inner_channel, name, update, self.call_state.template, running_sum, tag, self.excluded_blocks)
+        return self.intake.add_update_op(
+            self._inner_channel, name, update, self.call_state.template, running_sum, tag, self.excluded_blocks
+        )
 
     def _on_member_error(self, name: str, reason: str, now: float) -> list[Command]:
         self.errors_by_member[name] = reason
         self.answers.pop(name, None)
-        return [ReportMetric("updates", 1, "troubled"), *(self._start_consensus(now) if self._is_in_consensus(name) else self._close_if_ready(now))]
+        return [
+            ReportMetric("updates", 1, "troubled"),
+            *(self._start_consensus(now) if self._is_in_consensus(name) else self._close_if_ready(now)),
+        ]
 
     def _refuse_update(self, name: str, reason: str, now: float) -> list[Command]:
         is_excluded = self.intake.record_refusal(name, reason)
-        return [*self._on_member_error(name, f"its update was refused: {reason}", now), *(self._remove_member(name, now) if is_excluded else [])]
+        return [
+            *self._on_member_error(name, f"its update was refused: {reason}", now),
+            *(self._remove_member(name, now) if is_excluded else []),
+        ]
 
     # -- a round closes --------------------------------------------------------------------
 
@@ -454,7 +550,9 @@ class ClusterHead(Struct):
         """Members whose answer this round waits for: live ones, and awaited heads."""
         responded = {*self.answers, *self.errors_by_member, *self.empty_members}
         return tuple(
-            name for name in self.called_members if (name in self.children or name in self.awaited_heads.deadlines) and name not in responded
+            name
+            for name in self.called_members
+            if (name in self.children or name in self.awaited_heads.deadlines) and name not in responded
         )
 
     def is_stalled(self) -> bool:
@@ -472,9 +570,16 @@ class ClusterHead(Struct):
         if (resolved_dispute := self.intake.pop_resolved_dispute(self.missing_members())) is not None:
             return self._receive_answer(*resolved_dispute, now)
         backed_off = tuple(name for name in self.backed_off if name in self.children)
-        member_count = sum(1 for name in self.called_members if name in self.children) + len(backed_off)  # a rest does not lower the quorum
+        member_count = sum(1 for name in self.called_members if name in self.children) + len(
+            backed_off
+        )  # a rest does not lower the quorum
         all_answered = not self.missing_members()
-        if all_answered and backed_off and not self._has_enough_answers(member_count) and (calls := self._call_more_members(backed_off)):
+        if (
+            all_answered
+            and backed_off
+            and not self._has_enough_answers(member_count)
+            and (calls := self._call_more_members(backed_off))
+        ):
             return calls
         if self.closing_policy.decide(now, len(self.answers), member_count, all_answered) != "open":
             return self._close_round(now)
@@ -508,12 +613,19 @@ class ClusterHead(Struct):
         if len(masked) >= MIN_GROUP_SIZE:
             self.phase = "averaging"
             return self.channel.begin_masked_sum(
-                self.call_state.round_number, (self.own_lineage[0], self.own_lineage[1]), self.checkpoint_label or 0, masked, now
+                self.call_state.round_number,
+                (self.own_lineage[0], self.own_lineage[1]),
+                self.checkpoint_label or 0,
+                masked,
+                now,
             )
         if not self._has_usable_answers():
             if self.errors_by_member and not self.missing_members():
                 name = min(self.errors_by_member)
-                self.phase, self.failure_reason = "idle", f"too few {TOO_FEW_SUBJECT}: {name}: {self.errors_by_member[name]}"
+                self.phase, self.failure_reason = (
+                    "idle",
+                    f"too few {TOO_FEW_SUBJECT}: {name}: {self.errors_by_member[name]}",
+                )
             return []
         self.answers = {name: answer for name, answer in self.answers.items() if name not in masked}
         self._record_attendance(self.answers, now)
@@ -528,13 +640,19 @@ class ClusterHead(Struct):
         self.phase = "averaging"
         return [
             self.intake.merge_op(
-                self._inner_channel, self.call_state.template, ("mean", self.call_state.round_number, self.open_count), self.excluded_blocks
+                self._inner_channel,
+                self.call_state.template,
+                ("mean", self.call_state.round_number, self.open_count),
+                self.excluded_blocks,
             )
         ]
 
     def on_op_completed(self, event: OpCompleted) -> list[Command]:
         match event.tag:
-            case ("mean" | "joined", _, open_count) if open_count == self.open_count and self.phase in ("averaging", "joining"):
+            case ("mean" | "joined", _, open_count) if open_count == self.open_count and self.phase in (
+                "averaging",
+                "joining",
+            ):
                 self.size_bytes = int(event.numbers.get("bytes", self.size_bytes))
                 self.intake.last_underfilled_round = (
                     self.call_state.round_number if event.numbers.get("median") else self.intake.last_underfilled_round
@@ -549,7 +667,9 @@ class ClusterHead(Struct):
         match event.tag:
             case ("added", _, open_count, str() as name) if open_count == self.open_count:
                 return self._refuse_update(name, event.why, now)
-            case ("mean", _, open_count) if open_count == self.open_count and not self.answers:  # every update was refused
+            case ("mean", _, open_count) if (
+                open_count == self.open_count and not self.answers
+            ):  # every update was refused
                 self.phase = "gathering"
                 return self._close_if_ready(now)
             case ("part", str() as name, *epoch) if tuple(epoch) == self.consensus.epoch and self.phase == "joining":
@@ -564,9 +684,15 @@ class ClusterHead(Struct):
                 self.phase = "agreeing"
                 return self._refuse_update(self.consensus.slice_senders[0], event.why, now)
             case ("mean", _, open_count) if open_count == self.open_count:
-                self.phase, self.failure_reason = "idle", f"averaging failed in round {self.call_state.round_number}: {event.why}"
+                self.phase, self.failure_reason = (
+                    "idle",
+                    f"averaging failed in round {self.call_state.round_number}: {event.why}",
+                )
             case ("spread", _, *epoch) if tuple(epoch) == self.consensus.epoch:
-                self.phase, self.failure_reason = "idle", f"measuring the consensus error failed in round {self.call_state.round_number}: {event.why}"
+                self.phase, self.failure_reason = (
+                    "idle",
+                    f"measuring the consensus error failed in round {self.call_state.round_number}: {event.why}",
+                )
         return []
 
     def _finish_round(self, weights: Ref) -> None:
@@ -580,7 +706,8 @@ class ClusterHead(Struct):
         self.result = replace(result, metrics=result.metrics | self.channel.round_metrics(self.answers.values()))
         if self.intake.member_models:
             member_models = sorted(
-                ((model, self.answers[name]) for name, (model, _) in self.intake.member_models.items()), key=lambda pair: pair[1].slots.members
+                ((model, self.answers[name]) for name, (model, _) in self.intake.member_models.items()),
+                key=lambda pair: pair[1].slots.members,
             )
             self.result = replace(self.result, member_models=tuple(member_models))
         self.phase, self.call_state.weights = "idle", None
@@ -591,7 +718,9 @@ class ClusterHead(Struct):
         """Add up the members' evaluations of the weights with which the ended round began; UNSET if it asked for none."""
         if self.call_state.evaluate is UNSET:
             return UNSET
-        return EvaluationSums.add_up(((each.slots, each.evaluation) for _, each in sorted(self.answers.items())), self.job_metrics)
+        return EvaluationSums.add_up(
+            ((each.slots, each.evaluation) for _, each in sorted(self.answers.items())), self.job_metrics
+        )
 
     # -- masked updates: the channel collects their sum ------------------------------------
 
@@ -625,7 +754,10 @@ class ClusterHead(Struct):
         self.errors_by_member |= {name: reason for name, reason in dropped.items() if reason}
         trainers = [name for name, child in self.children.items() if not child.is_head and name not in self.backed_off]
         self.called_members = tuple(sorted({*self.called_members, *trainers}))
-        return [*self._resend_call(name for name in self.missing_members() if name in self.children), *self._close_if_ready(now)]
+        return [
+            *self._resend_call(name for name in self.missing_members() if name in self.children),
+            *self._close_if_ready(now),
+        ]
 
     def _on_secure_sum(self, unmasked: SumUnmasked, now: float) -> list[Command]:
         """Count the sum as one input, under the name of its first member."""
@@ -636,9 +768,13 @@ class ClusterHead(Struct):
         head_answers = {name: answer for name, answer in self.answers.items() if name not in masked}
         self.errors_by_member |= unmasked.declined
         self._record_attendance({*head_answers, *unmasked.members}, now)
-        self.answers = head_answers | {first_member: MemberInput(slots, examples, unmasked.metrics.training, evaluation=evaluation)}
+        self.answers = head_answers | {
+            first_member: MemberInput(slots, examples, unmasked.metrics.training, evaluation=evaluation)
+        }
         if head_answers and unmasked.weights is not None:
-            mean = MemberUpdate(self.call_state.round_number, self.call_state.lineage, unmasked.weights, examples, slots)
+            mean = MemberUpdate(
+                self.call_state.round_number, self.call_state.lineage, unmasked.weights, examples, slots
+            )
             return [self._add_update_op(first_member, mean), *self._start_averaging(now)]
         self._finish_round(unmasked.weights or self.call_state.template)
         assert self.result is not None
@@ -651,17 +787,26 @@ class ClusterHead(Struct):
         """Begin a new epoch from the inputs of all ready members; without any, gather again."""
         examples = {name: self.answers[name].examples for name in sorted(self.answers) if name in self.children}
         if not examples:
-            self.phase, self.answers, self.call_state.holders = "gathering", {}, ()  # members that answered too late are called again
+            self.phase, self.answers, self.call_state.holders = (
+                "gathering",
+                {},
+                (),
+            )  # members that answered too late are called again
             return [*self._call_unreached(self.missing_members()), *self._close_if_ready(now)]
         self.phase = "agreeing"
         share_s = self.mode_chooser.costs.d2d_latency_s + self._model_bytes / self.mode_chooser.costs.d2d_bytes_s
-        return self.consensus.begin_epoch(examples, (*self.call_state.lineage, *self.own_lineage), self.call_state.round_number, now, share_s)
+        return self.consensus.begin_epoch(
+            examples, (*self.call_state.lineage, *self.own_lineage), self.call_state.round_number, now, share_s
+        )
 
     def _restart_consensus_without(self, name: str, now: float) -> list[Command]:
         """The consensus has lost a member. One that heads a cluster is waited for, as it is before a consensus."""
         if name not in self.awaited_heads.deadlines:
             return self._start_consensus(now)
-        self.phase, self.answers = "gathering", {other: each for other, each in self.answers.items() if other in self.children}
+        self.phase, self.answers = (
+            "gathering",
+            {other: each for other, each in self.answers.items() if other in self.children},
+        )
         return [*self._call_unreached(self.missing_members()), *self._close_if_ready(now)]
 
     def _on_error_measured(self) -> list[Command]:
@@ -669,18 +814,38 @@ class ClusterHead(Struct):
             self.phase = "agreeing"
             return extend_commands
         self.phase = "pulling"
-        return [ReportMetric("consensus_error", self.consensus.error), *self.consensus.request_result(self.call_state.round_number)]
+        return [
+            ReportMetric("consensus_error", self.consensus.error),
+            *self.consensus.request_result(self.call_state.round_number),
+        ]
 
     def status_note(self) -> str:
         """'vertical: reason' or 'd2d: reason' ('' before the first round), and what is to say of refused updates."""
-        mode_note = f"{'d2d' if self.call_state.d2d else 'vertical'}: {self.mode_chooser.reason}" if self.mode_chooser.reason else ""
+        mode_note = (
+            f"{'d2d' if self.call_state.d2d else 'vertical'}: {self.mode_chooser.reason}"
+            if self.mode_chooser.reason
+            else ""
+        )
         backoff_note = self.backoff.status_note(
             self.children, self.intake.strikes.node_by_task, self.closing_policy.stragglers, may_accept_late=False
         )
-        return "; ".join(filter(None, (mode_note, self.channel.status_note(), self.intake.status_note(), backoff_note, self.channel.problem_note())))
+        return "; ".join(
+            filter(
+                None,
+                (
+                    mode_note,
+                    self.channel.status_note(),
+                    self.intake.status_note(),
+                    backoff_note,
+                    self.channel.problem_note(),
+                ),
+            )
+        )
 
     def waiting(self) -> Waiting | None:
-        if waiting := self.channel.waiting(self.is_stalled(), len(self.answers), self.empty_members, self.closing_policy.opened_at):
+        if waiting := self.channel.waiting(
+            self.is_stalled(), len(self.answers), self.empty_members, self.closing_policy.opened_at
+        ):
             return waiting
         match self.phase:
             case "gathering" if not self.missing_members() and not self.answers:
@@ -691,7 +856,14 @@ class ClusterHead(Struct):
                     "ready members" if self.call_state.d2d else "updates",
                     self.closing_policy.latest_close_at(received_count, received_count + len(awaited_tasks)),
                 )
-                return Waiting(description, received_count, received_count + len(awaited_tasks), awaited_tasks, self.closing_policy.opened_at, until)
+                return Waiting(
+                    description,
+                    received_count,
+                    received_count + len(awaited_tasks),
+                    awaited_tasks,
+                    self.closing_policy.opened_at,
+                    until,
+                )
             case "agreeing" | "pulling":
                 return self.consensus.waiting(self.phase == "pulling", self.closing_policy.opened_at)
         return None

@@ -118,17 +118,31 @@ class ClusterMember(Struct):
             self.head, self.lineage, self.call, self.pending_relays = call.head, (), None, []
         if call.lineage < self.lineage:
             return []
-        already_has_weights = call.weights in self.relayed_weights.values() or (self.call is not None and self.call.weights == call.weights)
-        self.relayed_weights = {name: weights for name, weights in self.relayed_weights.items() if weights != call.weights}
+        already_has_weights = call.weights in self.relayed_weights.values() or (
+            self.call is not None and self.call.weights == call.weights
+        )
+        self.relayed_weights = {
+            name: weights for name, weights in self.relayed_weights.items() if weights != call.weights
+        }
         if self.call is None or (call.lineage, call.round_number) >= (self.call.lineage, self.call.round_number):
             self.call, self.head = replace(call, relay_to=(), base=None), call.head
-        due_relays = [request for request in self.pending_relays if (request.round_number, request.lineage) == (call.round_number, call.lineage)]
+        due_relays = [
+            request
+            for request in self.pending_relays
+            if (request.round_number, request.lineage) == (call.round_number, call.lineage)
+        ]
         self.pending_relays = [request for request in self.pending_relays if request not in due_relays]
         relay_targets = [*call.relay_to, *(name for request in due_relays for name in request.relay_to)]
-        missed_notice = [Send(call.head, RelayMissed(call.round_number, call.lineage))] if call.is_relayed and not already_has_weights else []
+        missed_notice = (
+            [Send(call.head, RelayMissed(call.round_number, call.lineage))]
+            if call.is_relayed and not already_has_weights
+            else []
+        )
         return [*missed_notice, *_relay_weights(call.weights, relay_targets)]
 
-    def classify_call(self, call: Call, current_call: Call | None, newest_round: int) -> Literal["drop", "again", "adopt", "begin", "elsewhere"]:
+    def classify_call(
+        self, call: Call, current_call: Call | None, newest_round: int
+    ) -> Literal["drop", "again", "adopt", "begin", "elsewhere"]:
         """Decide about a call.
 
         drop: it is outdated or a copy; again: give the input again; adopt: the running work serves it, too; begin: begin to work;
@@ -141,9 +155,16 @@ class ClusterMember(Struct):
         has_newer_lineage, self.lineage = call.lineage > self.lineage, call.lineage
         if call.round_number < newest_round and not has_newer_lineage:
             return "drop"
-        if call.round_number == self.round_number and self.weights is not None and _weights_digest(call) == self.base_digest:
+        if (
+            call.round_number == self.round_number
+            and self.weights is not None
+            and _weights_digest(call) == self.base_digest
+        ):
             return "again"
-        if current_call is not None and (call.round_number, _weights_digest(call)) == (current_call.round_number, _weights_digest(current_call)):
+        if current_call is not None and (call.round_number, _weights_digest(call)) == (
+            current_call.round_number,
+            _weights_digest(current_call),
+        ):
             return "adopt"
         return "begin" if has_newer_lineage or call.round_number > newest_round else "drop"
 
@@ -167,7 +188,12 @@ class ClusterMember(Struct):
             slots,
             metrics,
         )
-        self.weights, self.examples_per_slot, self.generation, self.borrowed_rows = weights, examples_per_slot, generation, borrowed_rows
+        self.weights, self.examples_per_slot, self.generation, self.borrowed_rows = (
+            weights,
+            examples_per_slot,
+            generation,
+            borrowed_rows,
+        )
         self.consensus.stop()
         self.stall_deadline_at = None
 
@@ -181,7 +207,12 @@ class ClusterMember(Struct):
         return [
             Send(
                 call.head,
-                NoUpdate(call.round_number, call.lineage, f"its part of round {call.root_round} is with {self.input_sent_to}", is_empty=True),
+                NoUpdate(
+                    call.round_number,
+                    call.lineage,
+                    f"its part of round {call.root_round} is with {self.input_sent_to}",
+                    is_empty=True,
+                ),
                 latest=True,
             )
         ]
@@ -218,7 +249,9 @@ class ClusterMember(Struct):
             update_ids=self.update_ids,
             evaluation=self.evaluation,
         )
-        return [Send(call.head, update, keep=call.root_round, newest=queue_length(self.previous_round, call.round_number))]
+        return [
+            Send(call.head, update, keep=call.root_round, newest=queue_length(self.previous_round, call.round_number))
+        ]
 
     def receive_message(self, sender: str, message: MemberBoundMessage, now: float) -> list[Command]:
         match message:
@@ -227,9 +260,14 @@ class ClusterMember(Struct):
             case RelayedWeights(weights) if self.call is None or self.call.weights != weights:
                 others = [(name, ref) for name, ref in self.relayed_weights.items() if name != sender]
                 self.relayed_weights = dict([*others, (sender, weights)][-MAX_RELAYED_MODELS:])
-            case StartConsensus(epoch, iterations, link_weights, max_examples) if epoch[-1] == self.round_number and self.weights is not None:
+            case StartConsensus(epoch, iterations, link_weights, max_examples) if (
+                epoch[-1] == self.round_number and self.weights is not None
+            ):
                 return self._after_consensus_step(
-                    self.consensus.begin_epoch(epoch, link_weights, iterations, self.weights, self.examples, max_examples), now
+                    self.consensus.begin_epoch(
+                        epoch, link_weights, iterations, self.weights, self.examples, max_examples
+                    ),
+                    now,
                 )
             case ExtendConsensus(epoch, iterations) if epoch == self.consensus.epoch:
                 return self._after_consensus_step(self.consensus.extend(iterations), now)
@@ -254,10 +292,21 @@ class ClusterMember(Struct):
         match event.tag:
             case ("paired" | "mixed", *_):
                 return self._after_consensus_step(self.consensus.on_op_completed(event), now)
-            case ("sketched", iteration, *epoch) if tuple(epoch) == self.consensus.epoch and iteration == self.consensus.iteration:
+            case ("sketched", iteration, *epoch) if (
+                tuple(epoch) == self.consensus.epoch and iteration == self.consensus.iteration
+            ):
                 exact = event.numbers.get("exact", 0.0) == 1.0
                 return [
-                    Send(self.head, ConsensusDone(self.consensus.epoch, self.consensus.iteration, self.consensus.mass, event.refs["sketch"], exact))
+                    Send(
+                        self.head,
+                        ConsensusDone(
+                            self.consensus.epoch,
+                            self.consensus.iteration,
+                            self.consensus.mass,
+                            event.refs["sketch"],
+                            exact,
+                        ),
+                    )
                 ]
             case ("pulled", int() as slice_index, int() as slice_count, *epoch) if tuple(epoch) == self.consensus.epoch:
                 result_slice = MemberUpdate(
@@ -276,12 +325,18 @@ class ClusterMember(Struct):
     def on_op_failed(self, event: OpFailed) -> list[Command]:
         """An op of the consensus failed: the other members go on without this node."""
         match event.tag:
-            case ("paired" | "mixed" | "sketched" | "pulled" as op_kind, *rest) if tuple(rest[-len(self.consensus.epoch) :]) == self.consensus.epoch:
+            case ("paired" | "mixed" | "sketched" | "pulled" as op_kind, *rest) if (
+                tuple(rest[-len(self.consensus.epoch) :]) == self.consensus.epoch
+            ):
                 self.consensus.stop()
                 return [
                     Send(
                         self.head,
-                        NoUpdate(self.round_number, self.lineage, f"averaging with its neighbours failed ({op_kind}): {event.why}"),
+                        NoUpdate(
+                            self.round_number,
+                            self.lineage,
+                            f"averaging with its neighbours failed ({op_kind}): {event.why}",
+                        ),
                         latest=True,
                     )
                 ]
@@ -321,8 +376,16 @@ class ClusterMember(Struct):
             self.stall_deadline_at, consensus.got_invalid_share = now, False
         if consensus.phase == "settled" and self.sketched_iteration != position and consensus.value is not None:
             self.sketched_iteration = position
-            params: dict[str, float | int | str] = {"size": self.consensus_settings.sketch, "seed": sketch_seed(self.seed, *position)}
-            return [*commands, RunOp("sketch", {"value": consensus.value}, ("sketched", consensus.iteration, *consensus.epoch), params)]
+            params: dict[str, float | int | str] = {
+                "size": self.consensus_settings.sketch,
+                "seed": sketch_seed(self.seed, *position),
+            }
+            return [
+                *commands,
+                RunOp(
+                    "sketch", {"value": consensus.value}, ("sketched", consensus.iteration, *consensus.epoch), params
+                ),
+            ]
         return commands
 
 

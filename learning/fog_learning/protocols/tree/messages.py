@@ -78,11 +78,17 @@ class Consensus(Struct, frozen=True, forbid_unknown_fields=True):
 
     def ineffective_keys(self) -> Iterator[IneffectiveKeys]:
         if self.graph != "geometric":
-            yield IneffectiveKeys("method.consensus", ("radius",), f"only graph: geometric reads it, this is {self.graph}")
+            yield IneffectiveKeys(
+                "method.consensus", ("radius",), f"only graph: geometric reads it, this is {self.graph}"
+            )
         if self.graph != "small_world":
-            yield IneffectiveKeys("method.consensus", ("degree", "rewire"), f"only graph: small_world reads it, this is {self.graph}")
+            yield IneffectiveKeys(
+                "method.consensus", ("degree", "rewire"), f"only graph: small_world reads it, this is {self.graph}"
+            )
         if self.turns == "auto":
-            yield IneffectiveKeys("method.consensus", ("shrink",), "turns: auto follows the measured error", "set tolerance")
+            yield IneffectiveKeys(
+                "method.consensus", ("shrink",), "turns: auto follows the measured error", "set tolerance"
+            )
             return
         yield IneffectiveKeys("method.consensus", ("tolerance",), "only turns: auto reads it")
         if self.turns:
@@ -118,7 +124,9 @@ class Call(Struct, frozen=True, tag="Call"):
     is_relayed: bool = field(default=False, name="relayed")
     is_full_model: bool = field(default=True, name="whole")
     base: Ref | None = None
-    lost_trainers: Annotated[dict[SlotNumber, LostTrainer], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="lost")
+    lost_trainers: Annotated[dict[SlotNumber, LostTrainer], Meta(max_length=MAX_FLEET_ITEMS)] = field(
+        default={}, name="lost"
+    )
     """With moving rows: members that the head gave up at some time."""
     chosen_slots: Slots | None = field(default=None, name="chosen")
     """To a member that heads a cluster: the slots below it that take part (client sampling); None: all."""
@@ -197,7 +205,9 @@ class MemberUpdate(ExpiringMessage, frozen=True, tag="Update"):
     borrowed_rows: RowPortions = field(default=(), name="used")
     observations: SlotObservations | UnsetType = field(default=UNSET, name="showings")
     """From a member that heads a cluster, if the rule of `participation` listens."""
-    update_ids: Annotated[dict[ShortStr, UpdateId], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = field(default=UNSET, name="stamps")
+    update_ids: Annotated[dict[ShortStr, UpdateId], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = field(
+        default=UNSET, name="stamps"
+    )
     """In a compressed cluster, where `weights` is a coded change: of the sender and of those in its aggregate, by `sender_key`."""
     evaluation: EvaluationSums | UnsetType = UNSET
     """Of the call's weights, if the call asks for it."""
@@ -254,7 +264,9 @@ class ConsensusStalled(Struct, frozen=True, tag="Stuck"):
     missing: Names
 
 
-HeadBoundMessage = MissingBlocksRequest | RelayMissed | Ready | MemberUpdate | NoUpdate | ConsensusDone | ConsensusStalled
+HeadBoundMessage = (
+    MissingBlocksRequest | RelayMissed | Ready | MemberUpdate | NoUpdate | ConsensusDone | ConsensusStalled
+)
 
 # -- members and inputs at the head --------------------------------------------------------
 
@@ -290,7 +302,9 @@ class MemberInput(Struct):
 
 def consensus_bound_of(metrics: Metrics) -> float:
     """Return the BOUND of another task's numbers. A head of an earlier release sends only its error."""
-    return next((metrics[name] for name in (CONSENSUS_BOUND, "consensus_error") if is_plausible(metrics.get(name), 0.0)), 0.0)
+    return next(
+        (metrics[name] for name in (CONSENSUS_BOUND, "consensus_error") if is_plausible(metrics.get(name), 0.0)), 0.0
+    )
 
 
 class ClusterResult(Struct, frozen=True):
@@ -307,20 +321,35 @@ class ClusterResult(Struct, frozen=True):
     """If the rule keeps them: the members' models, in the order of their slots."""
 
     @classmethod
-    def from_inputs(cls, weights: Ref, inputs: Sequence[MemberInput], error: float | None, bound: float = 0.0) -> ClusterResult:
+    def from_inputs(
+        cls, weights: Ref, inputs: Sequence[MemberInput], error: float | None, bound: float = 0.0
+    ) -> ClusterResult:
         """The result from these inputs. error: consensus error of their average; None if the members did not average among themselves.
 
         bound: on the distance of `weights` from the mean of the inputs. By the triangle inequality, the inputs' own bounds add to it by their weights.
         """
         examples = sum(each.examples for each in inputs)
         metrics = mean_metrics((each.examples, each.metrics) for each in inputs)
-        errors = [each for member_input in inputs if (each := member_input.metrics.get("consensus_error")) is not None and is_plausible(each, 0.0)]
+        errors = [
+            each
+            for member_input in inputs
+            if (each := member_input.metrics.get("consensus_error")) is not None and is_plausible(each, 0.0)
+        ]
         if error is not None or errors:
             metrics["consensus_error"] = max([*errors, *([] if error is None else [error])])
-            metrics[CONSENSUS_BOUND] = bound + sum(each.examples * consensus_bound_of(each.metrics) for each in inputs) / examples
+            metrics[CONSENSUS_BOUND] = (
+                bound + sum(each.examples * consensus_bound_of(each.metrics) for each in inputs) / examples
+            )
         metrics |= pacing_metrics((each.examples, each.metrics) for each in inputs)
         examples_by_slot = {slot: n for each in inputs for slot, n in each.examples_by_slot().items()}
-        return cls(weights, examples, Slots.of(*(slot for each in inputs for slot in each.slots)), len(inputs), metrics, examples_by_slot)
+        return cls(
+            weights,
+            examples,
+            Slots.of(*(slot for each in inputs for slot in each.slots)),
+            len(inputs),
+            metrics,
+            examples_by_slot,
+        )
 
 
 class CodedClusterCall(Struct, frozen=True, tag="LeanCall", omit_defaults=True):

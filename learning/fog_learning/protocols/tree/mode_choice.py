@@ -43,7 +43,10 @@ class LinkCosts(Struct, frozen=True, forbid_unknown_fields=True):
 def apply_known_links(costs: LinkCosts, links: Sequence[NodeLink]) -> LinkCosts:
     """The job's link costs, replaced by the slowest and dearest known `links` of the members."""
     rates = [rate for link in links if (rate := link.bandwidth_bytes_s or 0.0) > 0.0]
-    max_rtt_s, max_byte_j = max((link.rtt_s or 0.0 for link in links), default=0.0), max((link.byte_j or 0.0 for link in links), default=0.0)
+    max_rtt_s, max_byte_j = (
+        max((link.rtt_s or 0.0 for link in links), default=0.0),
+        max((link.byte_j or 0.0 for link in links), default=0.0),
+    )
     overrides: dict[str, float] = {"up_bytes_s": min(rates)} if rates else {}
     overrides |= {"up_latency_s": max_rtt_s / 2} if max_rtt_s > 0.0 else {}
     overrides |= {"up_j_per_byte": max_byte_j} if max_byte_j > 0.0 else {}
@@ -66,11 +69,22 @@ class ModeComparison(Struct, frozen=True):
 def relay_s(member_count: int, size_bytes: int, costs: LinkCosts) -> float:
     """Seconds until the last of so many members has the weights, if the first receives them over the uplink and passes them on."""
     size = size_bytes or DEFAULT_MODEL_BYTES
-    return costs.up_latency_s + size / costs.up_bytes_s + (member_count - 1) * size / costs.d2d_bytes_s + costs.d2d_latency_s
+    return (
+        costs.up_latency_s
+        + size / costs.up_bytes_s
+        + (member_count - 1) * size / costs.d2d_bytes_s
+        + costs.d2d_latency_s
+    )
 
 
 def compare_modes(
-    graph: Graph, iterations: int, size_bytes: int, costs: LinkCosts, objective: Objective, slices: int = 1, relay: bool = True
+    graph: Graph,
+    iterations: int,
+    size_bytes: int,
+    costs: LinkCosts,
+    objective: Objective,
+    slices: int = 1,
+    relay: bool = True,
 ) -> ModeComparison:
     """Choose by the objective. graph: of the members; turns: of the consensus; slices: parts of the result, each sent up by another member.
 
@@ -112,7 +126,9 @@ class ModeChooser(Struct):
         """Seconds until all members have the weights, if one of them passes them on."""
         return relay_s(len(members), size_bytes, apply_known_links(self.costs, [member.link for member in members]))
 
-    def should_use_d2d(self, called_count: int, members: Sequence[Child], consensus: ConsensusLeader, size_bytes: int, relay: bool) -> bool:
+    def should_use_d2d(
+        self, called_count: int, members: Sequence[Child], consensus: ConsensusLeader, size_bytes: int, relay: bool
+    ) -> bool:
         """Whether the members average among themselves. called: number of members that take part, `members` being the live ones."""
         sites = {member.site for member in members}
         if self.mode != "vertical" and len(sites) > 1:
@@ -125,6 +141,8 @@ class ModeChooser(Struct):
             graph = consensus.build_graph(called_count)
             slices = called_count if consensus.uplink == "diversity" else 1
             costs = apply_known_links(self.costs, [member.link for member in members])
-            choice = compare_modes(graph, consensus.iterations_for(graph), size_bytes, costs, self.objective, slices, relay)
+            choice = compare_modes(
+                graph, consensus.iterations_for(graph), size_bytes, costs, self.objective, slices, relay
+            )
             d2d, self.reason = choice.d2d, choice.reason
         return d2d

@@ -41,7 +41,12 @@ class Cohort(Struct, frozen=True):
             return self
         slots = {name: self.slots_by_member.get(name, (child.slot,)) for name, child in children.items()}
         gains_by_member = {name: {slot: gains[slot] for slot in each if slot in gains} for name, each in slots.items()}
-        return Cohort(self.fraction, self.chosen_slots, self.slots_by_member, {name: each for name, each in gains_by_member.items() if each})
+        return Cohort(
+            self.fraction,
+            self.chosen_slots,
+            self.slots_by_member,
+            {name: each for name, each in gains_by_member.items() if each},
+        )
 
     def gains_of(self, name: str) -> dict[int, float] | UnsetType:
         return UNSET if self.gains is UNSET else self.gains.get(name, UNSET)
@@ -51,14 +56,22 @@ class Cohort(Struct, frozen=True):
         if self.chosen_slots is None:
             return tuple(names)
         slots = set(self.chosen_slots)
-        return tuple(name for name in names if name in self.slots_by_member or (name in children and children[name].slot in slots))
+        return tuple(
+            name
+            for name in names
+            if name in self.slots_by_member or (name in children and children[name].slot in slots)
+        )
 
-    def select_members(self, children: Mapping[str, Child], awaited_heads: Iterable[str], rng_seed: str) -> tuple[str, ...]:
+    def select_members(
+        self, children: Mapping[str, Child], awaited_heads: Iterable[str], rng_seed: str
+    ) -> tuple[str, ...]:
         """The members that a round calls at its opening. awaited: lost heads; dice: name of a random stream."""
         heads = sorted({*awaited_heads, *(name for name, child in children.items() if child.is_head)})
         if self.fraction < 1.0 and heads:
             heads = random.Random(rng_seed).sample(heads, max(1, math.ceil(self.fraction * len(heads) - 1e-9)))
-        return self.filter_eligible(sorted({*heads, *(name for name, child in children.items() if not child.is_head)}), children)
+        return self.filter_eligible(
+            sorted({*heads, *(name for name, child in children.items() if not child.is_head)}), children
+        )
 
 
 def with_random_first(names: Sequence[str], rng_seed: str) -> tuple[str, ...]:
@@ -100,7 +113,14 @@ class CallState(Struct):
     """As in Call; the owner sets them."""
 
     def open_round(
-        self, round_number: int, root_round: int, lineage: Lineage, weights: Ref, is_full_model: bool, base: Ref | None, cohort: Cohort
+        self,
+        round_number: int,
+        root_round: int,
+        lineage: Lineage,
+        weights: Ref,
+        is_full_model: bool,
+        base: Ref | None,
+        cohort: Cohort,
     ) -> None:
         """Begin the Call of another round, which no member has yet."""
         self.round_number, self.root_round, self.weights, self.is_full_model, self.base, self.cohort = (
@@ -174,40 +194,64 @@ class CallState(Struct):
     def unreached_members(self, missing: Iterable[str], children: Mapping[str, Child]) -> tuple[str, ...]:
         """Return those of the `missing` that may lack the Call: the neighbour that brings the weights is gone, or they joined during a consensus."""
         self.relay_by_member = {
-            name: neighbour for name, neighbour in self.relay_by_member.items() if neighbour in self.holders and neighbour in children
+            name: neighbour
+            for name, neighbour in self.relay_by_member.items()
+            if neighbour in self.holders and neighbour in children
         }
-        return tuple(name for name in missing if name in children and name not in self.holders and name not in self.relay_by_member)
+        return tuple(
+            name
+            for name in missing
+            if name in children and name not in self.holders and name not in self.relay_by_member
+        )
 
-    def send_call(self, names: tuple[str, ...], children: Mapping[str, Child], channel: HeadChannel, subtrees: SubtreeIndex) -> list[Command]:
+    def send_call(
+        self, names: tuple[str, ...], children: Mapping[str, Child], channel: HeadChannel, subtrees: SubtreeIndex
+    ) -> list[Command]:
         """Give the Call to members. children: the live ones.
 
         downlink: direct: with the weights. relay, which needs a channel with whole models: a neighbour of their site that has the weights brings
         them; without one, d2d the first of the members. What counts is in any case the Call, which each gets from this head.
         """
         commands, direct_targets = list[Command](), list(names)
-        self.relay_by_member = {name: neighbour for name, neighbour in self.relay_by_member.items() if name not in names}
+        self.relay_by_member = {
+            name: neighbour for name, neighbour in self.relay_by_member.items() if name not in names
+        }
         if self.downlink == "relay":
             holder_by_site: dict[str, str] = {}  # site -> the first of its members that has the weights
             for name in self.holders:
                 if name in children and name not in names:
                     holder_by_site.setdefault(children[name].site, name)
             for site, neighbour in holder_by_site.items():
-                if relay_targets := self._assign_relay(neighbour, [name for name in direct_targets if children[name].site == site]):
+                if relay_targets := self._assign_relay(
+                    neighbour, [name for name in direct_targets if children[name].site == site]
+                ):
                     commands.append(Send(neighbour, RelayRequest(self.round_number, self.lineage, relay_targets)))
             direct_targets = [name for name in names if name not in self.relay_by_member]
             if direct_targets and self.d2d:
                 relay_targets = self._assign_relay(direct_targets[0], direct_targets[1:])
-                commands.append(Send(direct_targets[0], replace(self.call_for(direct_targets[0]), relay_to=relay_targets), latest=True))
+                commands.append(
+                    Send(
+                        direct_targets[0],
+                        replace(self.call_for(direct_targets[0]), relay_to=relay_targets),
+                        latest=True,
+                    )
+                )
                 self.add_holder(direct_targets[0])
                 direct_targets = [name for name in direct_targets[1:] if name not in relay_targets]
         for name in direct_targets:
             self.add_holder(name)
         commands += channel.send_calls({name: self.call_for(name) for name in direct_targets}, children, subtrees)
-        relayed = {name: replace(self.call_for(name), is_relayed=True) for name in names if name in self.relay_by_member}
+        relayed = {
+            name: replace(self.call_for(name), is_relayed=True) for name in names if name in self.relay_by_member
+        }
         return [*commands, *(Send(name, call, latest=True, defer_s=self.defer_s) for name, call in relayed.items())]
 
     def _assign_relay(self, neighbour: str, names: list[str]) -> tuple[str, ...]:
         """Note that the neighbour brings the weights to these members; returns those that it has not failed before."""
-        relay_targets = tuple(name for name in names if (neighbour, name) not in self.failed_relays and name not in (self.interrupted or ()))
+        relay_targets = tuple(
+            name
+            for name in names
+            if (neighbour, name) not in self.failed_relays and name not in (self.interrupted or ())
+        )
         self.relay_by_member |= dict.fromkeys(relay_targets, neighbour)
         return relay_targets

@@ -27,7 +27,16 @@ from fog_learning.protocols.secure.messages import KeyRequest, LocalUpdate, Summ
 from fog_learning.protocols.tree.channel import HeadChannel, MemberChannel, ReceiveResult
 from fog_learning.protocols.tree.consensus_member import ConsensusShare
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.messages import Call, Child, ExtendConsensus, MemberInput, NoUpdate, Ready, ResultRequest, StartConsensus
+from fog_learning.protocols.tree.messages import (
+    Call,
+    Child,
+    ExtendConsensus,
+    MemberInput,
+    NoUpdate,
+    Ready,
+    ResultRequest,
+    StartConsensus,
+)
 
 
 class SecureHeadChannel(Struct):
@@ -50,10 +59,19 @@ class SecureHeadChannel(Struct):
         self.secure_sum.reset()
 
     def begin_masked_sum(
-        self, round_number: int, instance: tuple[int, int], checkpoint_label: int, ready_members: Mapping[str, MemberInput], now: float
+        self,
+        round_number: int,
+        instance: tuple[int, int],
+        checkpoint_label: int,
+        ready_members: Mapping[str, MemberInput],
+        now: float,
     ) -> list[Command]:
         return self.secure_sum.begin_attempt(
-            round_number, instance, checkpoint_label, {name: (each.slots.members[0], each.examples) for name, each in ready_members.items()}, now
+            round_number,
+            instance,
+            checkpoint_label,
+            {name: (each.slots.members[0], each.examples) for name, each in ready_members.items()},
+            now,
         )
 
     @property
@@ -67,7 +85,9 @@ class SecureHeadChannel(Struct):
         self, event: Event, children: Mapping[str, Child], template: Ref | None, now: float
     ) -> tuple[list[Command], SumUnmasked | AttemptAbandoned | AggregationFailed | None]:
         match event:
-            case Joined(peer) if peer.task in children or self.secure_sum.is_set_final:  # one that has moved away may still hold shares
+            case Joined(peer) if (
+                peer.task in children or self.secure_sum.is_set_final
+            ):  # one that has moved away may still hold shares
                 commands = self.secure_sum.on_joined(peer.task)
             case Left(peer):
                 commands = self.secure_sum.on_left(peer.task, now)
@@ -86,9 +106,13 @@ class SecureHeadChannel(Struct):
     def wake_time(self) -> float | None:
         return self.secure_sum.wake_time()
 
-    def waiting(self, is_stalled: bool, answer_count: int, empty_members: tuple[str, ...], since: float) -> Waiting | None:
+    def waiting(
+        self, is_stalled: bool, answer_count: int, empty_members: tuple[str, ...], since: float
+    ) -> Waiting | None:
         if is_stalled and (answer_count or empty_members):
-            return Waiting(f"a cluster with enough {TOO_FEW_SUBJECT}", answer_count, MIN_GROUP_SIZE, empty_members, since)
+            return Waiting(
+                f"a cluster with enough {TOO_FEW_SUBJECT}", answer_count, MIN_GROUP_SIZE, empty_members, since
+            )
         return self.secure_sum.waiting()
 
     def problem_note(self) -> str | None:
@@ -108,9 +132,9 @@ class SecureMemberChannel(Struct):
         match event:
             case Delivered(sender, KeyRequest() as request) if not member.accepts_from(sender, request):
                 return []
-            case Delivered(sender, StartConsensus() | ExtendConsensus() | ResultRequest() | ConsensusShare() as message) if member.accepts_from(
-                sender, message
-            ):
+            case Delivered(
+                sender, StartConsensus() | ExtendConsensus() | ResultRequest() | ConsensusShare() as message
+            ) if member.accepts_from(sender, message):
                 return []  # averaging with its neighbours would show them the update
         commands = self.secure_sum.handle(event)
         return self.inner.receive(event, member, now) if commands is None else commands
@@ -121,8 +145,12 @@ class SecureMemberChannel(Struct):
             return [Send(call.head, NoUpdate(call.round_number, call.lineage, reason, is_empty=True), latest=True)]
         metrics = SummedMetrics(member.metrics, member.evaluation.subtotals[0] if member.evaluation else {})
         trained_weights = None if call.evaluate == "only" else member.weights
-        self.secure_sum.hold(LocalUpdate(call.round_number, member.base_digest, member.examples, metrics), trained_weights, call.weights)
-        return [Send(call.head, Ready(call.round_number, call.lineage, member.examples, member.slots), keep=call.root_round)]
+        self.secure_sum.hold(
+            LocalUpdate(call.round_number, member.base_digest, member.examples, metrics), trained_weights, call.weights
+        )
+        return [
+            Send(call.head, Ready(call.round_number, call.lineage, member.examples, member.slots), keep=call.root_round)
+        ]
 
     def metric_commands(self, metrics: Metrics) -> list[Command]:
         """The node's heartbeats would carry its loss."""

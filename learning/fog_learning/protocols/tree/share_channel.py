@@ -56,7 +56,14 @@ class ShareChannel(Struct):
         """Return the op that makes the first share of an epoch; the arguments are those of the op `pair_op`."""
         return RunOp("pair", refs, tag, params, output_handles)
 
-    def mix_op(self, refs: dict[str, Ref], tag: Tag, params: OpParams, output_handles: dict[str, Handle], is_last_iteration: bool) -> RunOp:
+    def mix_op(
+        self,
+        refs: dict[str, Ref],
+        tag: Tag,
+        params: OpParams,
+        output_handles: dict[str, Handle],
+        is_last_iteration: bool,
+    ) -> RunOp:
         """Return the op that takes a turn's shares and makes the next one; the arguments are those of the op `mix_op`."""
         return RunOp("mix", refs, tag, params, output_handles)
 
@@ -90,9 +97,22 @@ class PublicCopies(ShareChannel):
 
     def pair_op(self, refs: dict[str, Ref], tag: Tag, params: OpParams, output_handles: dict[str, Handle]) -> RunOp:
         self.is_uncompressed = self.public_copy is None
-        return RunOp("public_pair", refs | self._state_refs(), tag, params | {"scheme": self._current_scheme(), "seed": self.seed}, output_handles)
+        return RunOp(
+            "public_pair",
+            refs | self._state_refs(),
+            tag,
+            params | {"scheme": self._current_scheme(), "seed": self.seed},
+            output_handles,
+        )
 
-    def mix_op(self, refs: dict[str, Ref], tag: Tag, params: OpParams, output_handles: dict[str, Handle], is_last_iteration: bool) -> RunOp:
+    def mix_op(
+        self,
+        refs: dict[str, Ref],
+        tag: Tag,
+        params: OpParams,
+        output_handles: dict[str, Handle],
+        is_last_iteration: bool,
+    ) -> RunOp:
         params = params | {
             "step": self.consensus_step,
             "scheme": self._current_scheme(),
@@ -110,4 +130,6 @@ class PublicCopies(ShareChannel):
         return str(Scheme() if self.is_uncompressed else self.scheme)
 
     def _state_refs(self) -> dict[str, Ref]:
-        return {name: ref for name, ref in (("public", self.public_copy), ("pull", self.disagreement)) if ref is not None}
+        return {
+            name: ref for name, ref in (("public", self.public_copy), ("pull", self.disagreement)) if ref is not None
+        }

@@ -67,12 +67,19 @@ class SubtreeIndex(Struct):
         slots_by_member: dict[str, list[int]] = {}
         for slot in slots:
             slots_by_member.setdefault(self.member_of_slot(slot), []).append(slot)
-        return {name: Slots.of(*member_slots) for name, member_slots in slots_by_member.items() if name in self.parent_by_head}
+        return {
+            name: Slots.of(*member_slots)
+            for name, member_slots in slots_by_member.items()
+            if name in self.parent_by_head
+        }
 
     def has_foreign_slot(self, name: str, slots: Slots) -> bool:
         """Whether one of these slots is not the member's, and was not in this round. Of an unknown slot no other member can speak."""
         return any(
-            slot in self.parent_by_slot and self.member_of_slot(slot) != name and name not in self.former_members.get(slot, ()) for slot in slots
+            slot in self.parent_by_slot
+            and self.member_of_slot(slot) != name
+            and name not in self.former_members.get(slot, ())
+            for slot in slots
         )
 
     def other_owners(self, name: str, slots: Slots) -> set[str]:

@@ -57,7 +57,12 @@ class UpdateIntake(Struct):
         self.subtrees.open_round()
 
     def refusal_reason(
-        self, name: str, message: Ready | MemberUpdate, children: Mapping[str, Child], answers: Mapping[str, MemberInput], missing: Iterable[str]
+        self,
+        name: str,
+        message: Ready | MemberUpdate,
+        children: Mapping[str, Child],
+        answers: Mapping[str, MemberInput],
+        missing: Iterable[str],
     ) -> str | None:
         """Reason for which a member's input does not count; '' if others must speak first (see due); None if it counts."""
         child = children.get(name)
@@ -83,10 +88,14 @@ class UpdateIntake(Struct):
         """The input counts. seconds: since the round opened. The times that a head tells are moved so that its slowest slot took as long."""
         if self.observations is not UNSET:
             subtree_observations = {} if message.observations is UNSET else message.observations
-            reported = {slot: subtree_observations.get(slot) or SlotObservation.from_metrics(0.0, message.metrics) for slot in message.slots}
+            reported = {
+                slot: subtree_observations.get(slot) or SlotObservation.from_metrics(0.0, message.metrics)
+                for slot in message.slots
+            }
             slowest_s = max((observation.seconds for observation in reported.values()), default=0.0)
             self.observations |= {
-                slot: SlotObservation(max(0.0, seconds - slowest_s + observation.seconds), observation.norm) for slot, observation in reported.items()
+                slot: SlotObservation(max(0.0, seconds - slowest_s + observation.seconds), observation.norm)
+                for slot, observation in reported.items()
             }
         if self.lost_trainers is not None and len(message.slots) == 1:
             self.lost_trainers.record_update(message.slots.members[0], message.round_number, message.borrowed_rows)
@@ -100,7 +109,9 @@ class UpdateIntake(Struct):
         return (
             self.lost_trainers is not None
             and len(message.slots) == 1
-            and not self.lost_trainers.accepts_update(message.slots.members[0], message.generation, message.round_number)
+            and not self.lost_trainers.accepts_update(
+                message.slots.members[0], message.generation, message.round_number
+            )
         )
 
     def record_lost_member(self, child: Child, round_number: int, input_counts: bool) -> dict[int, LostTrainer]:
@@ -114,18 +125,36 @@ class UpdateIntake(Struct):
     def pop_resolved_dispute(self, missing: Iterable[str]) -> tuple[str, Ready | MemberUpdate] | None:
         """A disputed input for which nobody has to speak first any more; it leaves the list."""
         missing = tuple(missing)
-        name = next((name for name, message in self.disputed_inputs.items() if not self._awaits_other_owner(name, message, missing)), None)
+        name = next(
+            (
+                name
+                for name, message in self.disputed_inputs.items()
+                if not self._awaits_other_owner(name, message, missing)
+            ),
+            None,
+        )
         return None if name is None else (name, self.disputed_inputs.pop(name))
 
     def _awaits_other_owner(self, name: str, message: Ready | MemberUpdate, missing: Iterable[str]) -> bool:
         """Whether a member that has one of the slots by the table has not spoken yet."""
-        return not (set(missing) - self.disputed_inputs.keys()).isdisjoint(self.subtrees.other_owners(name, message.slots))
+        return not (set(missing) - self.disputed_inputs.keys()).isdisjoint(
+            self.subtrees.other_owners(name, message.slots)
+        )
 
     def add_update_op(
-        self, channel: HeadChannel, name: str, update: MemberUpdate, template: Ref, running_sum: Handle, tag: Tag, excluded_blocks: str
+        self,
+        channel: HeadChannel,
+        name: str,
+        update: MemberUpdate,
+        template: Ref,
+        running_sum: Handle,
+        tag: Tag,
+        excluded_blocks: str,
     ) -> RunOp:
         """Return the op that checks an update, and adds it to `running_sum` unless the rule keeps each model."""
-        run, model = channel.add_update_op(self.aggregation, name, update, self.subtrees, template, running_sum, tag, excluded_blocks)
+        run, model = channel.add_update_op(
+            self.aggregation, name, update, self.subtrees, template, running_sum, tag, excluded_blocks
+        )
         if isinstance(self.running_sum, Blob):  # from a checkpoint within the round
             run = replace(run, refs={**run.refs, "sum": self.running_sum})
         if model is None:
@@ -147,10 +176,22 @@ class UpdateIntake(Struct):
         """Return the op that makes one model of the round's updates."""
         assert not isinstance(self.running_sum, Blob)
         return channel.merge_op(
-            self.aggregation, [self.member_models[name] for name in sorted(self.member_models)], template, self.running_sum, tag, excluded_blocks
+            self.aggregation,
+            [self.member_models[name] for name in sorted(self.member_models)],
+            template,
+            self.running_sum,
+            tag,
+            excluded_blocks,
         )
 
     def status_note(self) -> str:
         return "; ".join(
-            filter(None, (self.strikes.status_note(), self.last_dispute, too_few_updates_note(self.aggregation, self.last_underfilled_round)))
+            filter(
+                None,
+                (
+                    self.strikes.status_note(),
+                    self.last_dispute,
+                    too_few_updates_note(self.aggregation, self.last_underfilled_round),
+                ),
+            )
         )

@@ -59,7 +59,14 @@ class SampleSource(Machine):
                 sender, self.requester, self.waiting_since = self.requester, "", now
                 return [Send(sender, SamplesUnavailable(self.slot, reason))]
             case Delivered(sender, EvaluationRequest(request_id, _, weights)):
-                return [RunOp("evaluate_local", {"weights": weights}, ("evaluated", sender, *request_id), {"slot": self.slot, "layers": ""})]
+                return [
+                    RunOp(
+                        "evaluate_local",
+                        {"weights": weights},
+                        ("evaluated", sender, *request_id),
+                        {"slot": self.slot, "layers": ""},
+                    )
+                ]
             case OpCompleted(("evaluated", str(center), int(instance), int(request_number)), _, metrics):
                 return [Send(center, EvaluationResult((instance, request_number), metrics))]
             case OpFailed(("evaluated", str(center), int(instance), int(request_number)), reason):
@@ -96,7 +103,11 @@ class Center(Machine):
         if self.round_log.over:
             return []
         commands = self._handle_event(event, now)
-        return commands if self.evaluation is UNSET else [*commands, *self._advance_evaluation(self.evaluation, event, now)]
+        return (
+            commands
+            if self.evaluation is UNSET
+            else [*commands, *self._advance_evaluation(self.evaluation, event, now)]
+        )
 
     def _handle_event(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -106,19 +117,29 @@ class Center(Machine):
             case Restored(_, roster):
                 self._set_roster(roster)
                 sample_requests: list[Command] = [
-                    Send(task, SamplesRequest(), latest=True) for task, slot in self.sources.items() if slot not in self.samples
+                    Send(task, SamplesRequest(), latest=True)
+                    for task, slot in self.sources.items()
+                    if slot not in self.samples
                 ]
                 return [*sample_requests, *self._train_if_ready()]
             case Joined(peer) if peer.role == "source":
                 self.sources[peer.task], self.task_by_slot[peer.slot] = peer.slot, peer.task
-                return [] if peer.slot in self.samples or self.phase == "starting" else [Send(peer.task, SamplesRequest(), latest=True)]
+                return (
+                    []
+                    if peer.slot in self.samples or self.phase == "starting"
+                    else [Send(peer.task, SamplesRequest(), latest=True)]
+                )
             case Left(peer, False) if peer.role == "source":
                 self.sources.pop(peer.task, None)
                 return self._train_if_ready()
-            case Delivered(sender, Samples(slot, samples, examples)) if slot not in self.samples and self.task_by_slot.get(slot) == sender:
+            case Delivered(sender, Samples(slot, samples, examples)) if (
+                slot not in self.samples and self.task_by_slot.get(slot) == sender
+            ):
                 self.samples[slot], self.example_counts[slot] = samples, examples
                 return self._train_if_ready()
-            case Delivered(sender, SamplesUnavailable(slot, reason)) if slot not in self.samples and self.task_by_slot.get(slot) == sender:
+            case Delivered(sender, SamplesUnavailable(slot, reason)) if (
+                slot not in self.samples and self.task_by_slot.get(slot) == sender
+            ):
                 return self.round_log.fail(f"slot {slot} does not share its samples: {reason}")
             case OpCompleted(("init",), refs):
                 self.weights, self.phase, self.waiting_since = refs["weights"], "collecting", now
@@ -137,7 +158,13 @@ class Center(Machine):
         if self.phase != "collecting":
             return None
         awaited_tasks = tuple(task for task, slot in self.sources.items() if slot not in self.samples)
-        return Waiting("samples", len(self.samples), max(1, len(self.samples) + len(awaited_tasks)), awaited_tasks, self.waiting_since)
+        return Waiting(
+            "samples",
+            len(self.samples),
+            max(1, len(self.samples) + len(awaited_tasks)),
+            awaited_tasks,
+            self.waiting_since,
+        )
 
     def progress(self) -> int:
         return self.round_log.round
@@ -147,7 +174,11 @@ class Center(Machine):
         self.task_by_slot |= {slot: task for task, slot in self.sources.items()}
 
     def _train_if_ready(self) -> list[Command]:
-        if self.phase != "collecting" or not self.samples or any(slot not in self.samples for slot in self.sources.values()):
+        if (
+            self.phase != "collecting"
+            or not self.samples
+            or any(slot not in self.samples for slot in self.sources.values())
+        ):
             return []
         self.phase = "training"
         return [SaveCheckpoint(0), self._training_op()]
@@ -155,7 +186,10 @@ class Center(Machine):
     def _training_op(self) -> RunOp:
         assert self.weights is not None
         round_number = self.round_log.open()
-        refs: dict[str, Ref] = {"weights": self.weights, **{f"samples{slot}": self.samples[slot] for slot in sorted(self.samples)}}
+        refs: dict[str, Ref] = {
+            "weights": self.weights,
+            **{f"samples{slot}": self.samples[slot] for slot in sorted(self.samples)},
+        }
         if self.opt is not None:
             refs["opt"] = self.opt
         return RunOp(
@@ -178,7 +212,9 @@ class Center(Machine):
         )
         loss_report = ReportMetric("loss", metrics["loss"])
         is_evaluated_centrally = self.round_log.is_evaluated_centrally(round_number)
-        close_commands = self.round_log.close(record, rate=self.round_log.is_evaluated(round_number), weights=self.weights)
+        close_commands = self.round_log.close(
+            record, rate=self.round_log.is_evaluated(round_number), weights=self.weights
+        )
         if self.round_log.awaits_evaluation(round_number) and not is_evaluated_centrally:
             self.evaluation = PeerEvaluations(EVALUATION_TIMEOUT_S)
             return [
@@ -187,7 +223,9 @@ class Center(Machine):
                 *self.evaluation.begin((0, round_number), round_number, self.weights, self.sources, now, "source"),
             ]
         evaluation_ops: list[Command] = (
-            [RunOp("evaluate", {"weights": self.weights}, ("rated", round_number), {"round": round_number})] if is_evaluated_centrally else []
+            [RunOp("evaluate", {"weights": self.weights}, ("rated", round_number), {"round": round_number})]
+            if is_evaluated_centrally
+            else []
         )
         if not is_last_round:
             next_commands: list[Command] = [self._training_op()]
@@ -214,7 +252,11 @@ class Center(Machine):
             return [*commands, SetTimer(min(evaluation.wake_times()))]
         self.evaluation, metrics_by_slot = (
             UNSET,
-            {slot: metrics_by_task[task] for slot, task in sorted(self.task_by_slot.items()) if task in metrics_by_task},
+            {
+                slot: metrics_by_task[task]
+                for slot, task in sorted(self.task_by_slot.items())
+                if task in metrics_by_task
+            },
         )
         commands += self._on_evaluated(round_number, federated_metrics(metrics_by_slot, self.round_log.metrics))
         return commands if self.round_log.is_last_round else [*commands, self._training_op()]

@@ -25,7 +25,11 @@ from fog_learning.research.centralized.messages import Plan
 
 def traffic_per_step(spec: ModelSpec, samples: int, steps: int, value_bytes: int = 4, number_bytes: int = 0) -> Traffic:
     """Bytes of one of `steps` steps if all samples (values and target) go up once. number_bytes: as of target_bytes."""
-    return Traffic(up=samples * (value_bytes * prod(spec.input_shape) + target_bytes(spec.classes, number_bytes)) / steps, down=0.0, broadcast=0.0)
+    return Traffic(
+        up=samples * (value_bytes * prod(spec.input_shape) + target_bytes(spec.classes, number_bytes)) / steps,
+        down=0.0,
+        broadcast=0.0,
+    )
 
 
 def paper_values_per_step(spec: ModelSpec, batches: Sequence[int]) -> int:
@@ -33,15 +37,28 @@ def paper_values_per_step(spec: ModelSpec, batches: Sequence[int]) -> int:
     return sum(batches) * prod(spec.input_shape)
 
 
-def traffic(job: JobFile, plan: Plan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None) -> TrafficEstimate | None:
+def traffic(
+    job: JobFile, plan: Plan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None
+) -> TrafficEstimate | None:
     """None without `stored_value_bytes`, because samples travel as they are stored."""
     if stored_value_bytes is None:
         return None
     steps = plan.round_steps * len(records)
-    formula_bytes = steps * traffic_per_step(spec, int(records[-1].numbers["samples"]), steps, stored_value_bytes, 8 if job.regression else 0).total
+    formula_bytes = (
+        steps
+        * traffic_per_step(
+            spec, int(records[-1].numbers["samples"]), steps, stored_value_bytes, 8 if job.regression else 0
+        ).total
+    )
     if job.evaluation.where == "federated":  # one broadcast of the model for each evaluation
-        formula_bytes += spec.parameters * value_bytes(job) * sum(round_log_of(job).is_evaluated(record.round) for record in records)
-    return TrafficEstimate(steps, formula_bytes, float(value_bytes(job) * paper_values_per_step(spec, [record.examples for record in records])))
+        formula_bytes += (
+            spec.parameters * value_bytes(job) * sum(round_log_of(job).is_evaluated(record.round) for record in records)
+        )
+    return TrafficEstimate(
+        steps,
+        formula_bytes,
+        float(value_bytes(job) * paper_values_per_step(spec, [record.examples for record in records])),
+    )
 
 
 def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:

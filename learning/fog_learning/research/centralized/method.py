@@ -42,7 +42,9 @@ def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
 
 def check(job: JobFile, plan: Struct) -> None:
     if job.privacy.share_samples is not True:
-        raise ConfigError("privacy.share_samples: centralized sends the nodes' samples away; that needs `privacy: {share_samples: true}`")
+        raise ConfigError(
+            "privacy.share_samples: centralized sends the nodes' samples away; that needs `privacy: {share_samples: true}`"
+        )
 
 
 SAMPLES_OP = op_from_function("research.centralized.ops:samples", "other", dry_run="try_samples")
@@ -72,7 +74,10 @@ METHOD = Method(
     traffic=traffic,
     refuses={
         "learner": "trains on the samples of all nodes in one place, and a Learner never hands out its samples",
-        **dict.fromkeys(("server_optimizer", "strategy", "robust_rule"), "trains one model in one place, so there are no updates to combine"),
+        **dict.fromkeys(
+            ("server_optimizer", "strategy", "robust_rule"),
+            "trains one model in one place, so there are no updates to combine",
+        ),
         **dict.fromkeys(("sampling", "asynchrony"), "collects the samples once, and no node takes part in its rounds"),
         "compression": "sends samples, which are no change of a common model that a codec could encode",
     },

@@ -33,9 +33,9 @@ def try_samples(backend: TensorBackend, slot: int) -> None:
     """Two rows to a message and back."""
     tensors = samples(backend, "", {}, {"slot": slot})[0]["samples"]
     two_rows = Weights({name: tensor[:2] if name in ("x", "y") else tensor for name, tensor in tensors.items()})
-    ReceivedRows({slot: backend.decode(backend.encode(two_rows))}, backend.device, backend.dtype, backend.models.spec.classes).train(slot).take(
-        slice(None)
-    )
+    ReceivedRows(
+        {slot: backend.decode(backend.encode(two_rows))}, backend.device, backend.dtype, backend.models.spec.classes
+    ).train(slot).take(slice(None))
 
 
 def train_union(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -43,8 +43,15 @@ def train_union(backend: TensorBackend, task: str, inputs: dict[str, Any], param
 
     Gives the mean loss, weighted by the batches' sizes, and the examples seen.
     """
-    samples_by_slot = {int(name.removeprefix("samples")): tensors for name, tensors in sorted(inputs.items()) if name.startswith("samples")}
-    slots, source = sorted(samples_by_slot), ReceivedRows(samples_by_slot, backend.device, backend.dtype, backend.models.spec.classes)
+    samples_by_slot = {
+        int(name.removeprefix("samples")): tensors
+        for name, tensors in sorted(inputs.items())
+        if name.startswith("samples")
+    }
+    slots, source = (
+        sorted(samples_by_slot),
+        ReceivedRows(samples_by_slot, backend.device, backend.dtype, backend.models.spec.classes),
+    )
     weights, opt = inputs["weights"], prepare_optimizer_state(inputs.get("opt"), backend.device)
     module, train, steps = backend.models.module().train(), backend.job.train, int(params["steps"])
     backend.models.load(module, weights)
@@ -52,7 +59,9 @@ def train_union(backend: TensorBackend, task: str, inputs: dict[str, Any], param
     total_loss, examples_seen = 0.0, 0
     step_range = range((int(params["round"]) - 1) * steps, int(params["round"]) * steps)
     gradient_fn = make_gradient_fn(
-        backend, module, torch.cat([source.train(slot).y for slot in slots]) if train.class_weights == "balanced" else None
+        backend,
+        module,
+        torch.cat([source.train(slot).y for slot in slots]) if train.class_weights == "balanced" else None,
     )
     for step, lr in zip(step_range, learning_rates(backend, step_range), strict=True):
         batches = [backend.batches.batch_at(slot, step, source) for slot in slots]
@@ -63,5 +72,10 @@ def train_union(backend: TensorBackend, task: str, inputs: dict[str, Any], param
         optimizer_step(trained_parameters, gradients, opt, train, lr, int(opt[STEP_COUNT_KEY]))
         total_loss, examples_seen = total_loss + float(loss.detach()) * len(y), examples_seen + len(y)
     if not isfinite(total_loss):
-        raise OpError(f"training diverged in round {int(params['round'])}: the loss is {total_loss}; lower train.lr ({train.lr:g})")
-    return {"weights": backend.models.weights_of(module), "opt": opt}, {"loss": total_loss / max(1, examples_seen), "examples": float(examples_seen)}
+        raise OpError(
+            f"training diverged in round {int(params['round'])}: the loss is {total_loss}; lower train.lr ({train.lr:g})"
+        )
+    return {"weights": backend.models.weights_of(module), "opt": opt}, {
+        "loss": total_loss / max(1, examples_seen),
+        "examples": float(examples_seen),
+    }

@@ -44,16 +44,24 @@ class ConsensusServer(Server, kw_only=True):
             self.tally.updates[index].weights = update.weights
             return RunOp("add_outputs", {"add": update.weights}, tag, params)
         self.tally.sum = Handle(f"sum{self.round}")
-        return RunOp("add_outputs", {"sum": self.tally.sum, "add": update.weights}, tag, params, {"sum": self.tally.sum})
+        return RunOp(
+            "add_outputs", {"sum": self.tally.sum, "add": update.weights}, tag, params, {"sum": self.tally.sum}
+        )
 
     def _aggregation_ops(self) -> list[Command]:
         assert self.weights is not None
         refs: dict[str, Ref] = {"before": self.weights, **({} if self.tally.sum is None else {"sum": self.tally.sum})}
         params: OpParams = {**self._update_shape_params, "temperature": self.temperature}
         if not self.aggregation.is_streaming:
-            held_outputs = [received.weights for received in self.tally.accepted_updates() if received.weights is not None]
+            held_outputs = [
+                received.weights for received in self.tally.accepted_updates() if received.weights is not None
+            ]
             refs |= {f"add{i}": outputs for i, outputs in enumerate(held_outputs)}
-            params |= {"rule": self.aggregation.rule, "byzantine": self.aggregation.byzantine or 0, "updates": len(held_outputs)}
+            params |= {
+                "rule": self.aggregation.rule,
+                "byzantine": self.aggregation.byzantine or 0,
+                "updates": len(held_outputs),
+            }
         return [RunOp("next_consensus", refs, ("weights", self.round), params)]
 
 
@@ -74,13 +82,30 @@ class Student(Trainer):
         digested_model = Handle(f"digested{round_number}")
         commands: list[Command] = [replace(digest_op, into={"own": digested_model})]
         if call.message.evaluate or not call.message.train:
-            commands.append(RunOp(self.ops.rate, {"weights": digested_model}, ("scored", round_number), self._op_params))
-        return [*commands, *(self._training_ops(call.message, {**digest_op.refs, "model": digested_model}) if call.message.train else ())]
+            commands.append(
+                RunOp(self.ops.rate, {"weights": digested_model}, ("scored", round_number), self._op_params)
+            )
+        return [
+            *commands,
+            *(
+                self._training_ops(call.message, {**digest_op.refs, "model": digested_model})
+                if call.message.train
+                else ()
+            ),
+        ]
 
     def _digest_op(self, consensus: Ref, state: Ref | None, tag: Tag) -> RunOp:
         assert self.ops
-        return RunOp("digest", {"weights": consensus} | ({} if state is None else {"own": state}), tag, {"slot": self.slot, **self.ops.numbers})
+        return RunOp(
+            "digest",
+            {"weights": consensus} | ({} if state is None else {"own": state}),
+            tag,
+            {"slot": self.slot, **self.ops.numbers},
+        )
 
     def _on_op_failed(self, op_kind: str, reason: str, now: float) -> list[Command]:
         assert self.current_call is not None
-        return [Cancel(("scored", self.current_call.message.round_number)), *super()._on_op_failed(op_kind, reason, now)]
+        return [
+            Cancel(("scored", self.current_call.message.round_number)),
+            *super()._on_op_failed(op_kind, reason, now),
+        ]

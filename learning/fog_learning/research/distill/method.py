@@ -86,7 +86,9 @@ def digest_flops(workload: Workload, params: Arguments) -> float:
 def revisit_flops(workload: Workload, params: Arguments) -> float:
     """Per label a node's rows count as those of its steps."""
     steps = steps_from_params(params)
-    return TRAINING_STEP_COST * workload.batch * steps + workload.forward * (float(params["rows"]) or steps * workload.batch_size)
+    return TRAINING_STEP_COST * workload.batch * steps + workload.forward * (
+        float(params["rows"]) or steps * workload.batch_size
+    )
 
 
 def consensus_flops(workload: Workload, params: Arguments) -> float:
@@ -99,7 +101,9 @@ def outputs_bytes(job: JobFile, plan: DistillPlan, spec: ModelSpec) -> int:
     return (plan.public_rows_per_round(job) or spec.classes) * spec.classes * value_bytes(job)
 
 
-def requirements(job: JobFile, plan: DistillPlan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
+def requirements(
+    job: JobFile, plan: DistillPlan, spec: ModelSpec, slots: int, test_examples: int
+) -> tuple[Requirements, ...]:
     """The only way to run the job. slots: number of trainers."""
     batch, message_bytes = job.train.batch_size, outputs_bytes(job, plan, spec)
     steps = plan.local_steps + (0 if plan.per_label else plan.distill_steps)
@@ -110,33 +114,58 @@ def requirements(job: JobFile, plan: DistillPlan, spec: ModelSpec, slots: int, t
     sample_size = None if job.participation is None else job.participation.sample_size(slots)
     updates = sample_size or slots
     trainer_phase = Phase(
-        "trainer", flops, 2, to="server", bytes=message_bytes, steps=steps * (len(spec.facts()) + 1) / BENCHMARK_MODEL_BLOCKS, saves=1
+        "trainer",
+        flops,
+        2,
+        to="server",
+        bytes=message_bytes,
+        steps=steps * (len(spec.facts()) + 1) / BENCHMARK_MODEL_BLOCKS,
+        saves=1,
     )
     held_updates, value_count = 0 if job.averaging.is_streaming else updates, message_bytes // value_bytes(job)
     aggregation_flops = UPDATE_FLOPS * value_count * updates + (
         robust_rule_flops(value_count, held_updates, job.averaging.rule) if held_updates else 0.0
     )
-    server_phase = Phase("server", aggregation_flops, updates + 1, to="trainer", bytes=message_bytes, cast=sample_size is None, saves=1)
+    server_phase = Phase(
+        "server", aggregation_flops, updates + 1, to="trainer", bytes=message_bytes, cast=sample_size is None, saves=1
+    )
     memory = {
         "trainer": role_memory_bytes(job, spec, 6 + MAX_UNDO_ROUNDS, trains=True),
         "server": role_memory_bytes(job, spec, 0, torch_free=True) + (8 + 3 * held_updates) * message_bytes,
     }
     return (
-        Requirements(title="", cycle=(trainer_phase, server_phase), steps=steps, chosen=sample_size, waits_for=job.stragglers.quorum, memory=memory),
+        Requirements(
+            title="",
+            cycle=(trainer_phase, server_phase),
+            steps=steps,
+            chosen=sample_size,
+            waits_for=job.stragglers.quorum,
+            memory=memory,
+        ),
     )
 
 
-def traffic(job: JobFile, plan: DistillPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None) -> Traffic:
+def traffic(
+    job: JobFile, plan: DistillPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None
+) -> Traffic:
     """The papers count an update and a consensus for each node."""
     message_bytes, updates = outputs_bytes(job, plan, spec), sum(record.updates for record in records)
     return Traffic(
-        plan.local_steps * len(records), message_bytes * (updates + (updates if job.participation else len(records))), 2.0 * message_bytes * updates
+        plan.local_steps * len(records),
+        message_bytes * (updates + (updates if job.participation else len(records))),
+        2.0 * message_bytes * updates,
     )
 
 
 _OPS: Final = (
     *(
-        Op(name=name, function=f"fog_learning.research.distill.ops.consensus:{name}", family="average", engine="plain", flops=consensus_flops)
+        Op(
+            name=name,
+            function=f"fog_learning.research.distill.ops.consensus:{name}",
+            family="average",
+            engine="plain",
+            flops=consensus_flops,
+        )
         for name in ("first_consensus", "add_outputs", "next_consensus")
     ),
     Op(
@@ -163,19 +192,27 @@ def build(job: JobFile, plan: DistillPlan, peer: Peer) -> Machine:
     """To the star every rating is federated, since it comes from the nodes."""
     where, public_rows = job.evaluation.where, plan.public_rows_per_round(job)
     star_job = job if where == "none" else replace(job, evaluation=replace(job.evaluation, where="federated"))
-    params: dict[str, Any] = {"rows": public_rows, "gamma": plan.gamma, "digest_steps": 0 if plan.per_label else plan.distill_steps}
+    params: dict[str, Any] = {
+        "rows": public_rows,
+        "gamma": plan.gamma,
+        "digest_steps": 0 if plan.per_label else plan.distill_steps,
+    }
     ops = TrainerOps("revisit", "evaluate" if where == "central" else "evaluate_local", params, keeps=True)
     fields = asdict(star.build(star_job, StarSettings(local_steps=plan.local_steps), peer, ops))
     if peer.role == "server":
         temperature = plan.temperature if plan.variant == "dsfl" else 0.0
-        return ConsensusServer(**fields, public_rows=public_rows, temperature=temperature, regression=job.regression or UNSET)
+        return ConsensusServer(
+            **fields, public_rows=public_rows, temperature=temperature, regression=job.regression or UNSET
+        )
     return Student(**fields)
 
 
 def check(job: JobFile, plan: DistillPlan) -> None:
     if job.regression and plan.variant != "fedmd":
         variant_behaviour = "averages outputs for each class" if plan.per_label else "sharpens class probabilities"
-        raise ConfigError(f"method.variant: {plan.variant} {variant_behaviour}, and a regression (loss: mse) has no classes; set variant: fedmd")
+        raise ConfigError(
+            f"method.variant: {plan.variant} {variant_behaviour}, and a regression (loss: mse) has no classes; set variant: fedmd"
+        )
     _check_variant(job, plan)
     if job.averaging.rule == "clipped":
         raise ConfigError(
@@ -187,12 +224,20 @@ def check(job: JobFile, plan: DistillPlan) -> None:
             "use mean, or variant: fedmd"
         )
     if job.stragglers.late == "accept":
-        raise ConfigError("stragglers.late: outputs belong to their round; set late: drop, and a late node still keeps what it has learned")
+        raise ConfigError(
+            "stragglers.late: outputs belong to their round; set late: drop, and a late node still keeps what it has learned"
+        )
     if job.participation is not None and job.participation.rule.reweights_updates:
-        raise ConfigError(f"participation.by: {job.participation.by} scales changes of weights, and distill sends none; choose another rule")
-    refuse_ineffective_keys(job.evaluation, "evaluation", ("keep_best", "keep_every"), "distill has no common model to keep")
+        raise ConfigError(
+            f"participation.by: {job.participation.by} scales changes of weights, and distill sends none; choose another rule"
+        )
+    refuse_ineffective_keys(
+        job.evaluation, "evaluation", ("keep_best", "keep_every"), "distill has no common model to keep"
+    )
     if job.data.local and job.evaluation.where == "central":
-        raise ConfigError("evaluation.where: nodes that own their data (data.local: true) have no common test part; use federated or none")
+        raise ConfigError(
+            "evaluation.where: nodes that own their data (data.local: true) have no common test part; use federated or none"
+        )
 
 
 def _check_variant(job: JobFile, plan: DistillPlan) -> None:
@@ -203,25 +248,34 @@ def _check_variant(job: JobFile, plan: DistillPlan) -> None:
         return
     if job.data.public is UNSET:
         example = "{name: DATA_SET, rows: 1000}" if job.data.local else "{rows: 1000}"
-        raise ConfigError(f"data.public: variant {plan.variant} needs rows that all nodes have; set `data: {{public: {example}}}`, or variant: fd")
+        raise ConfigError(
+            f"data.public: variant {plan.variant} needs rows that all nodes have; set `data: {{public: {example}}}`, or variant: fd"
+        )
 
 
 def ineffective_keys(job: JobFile, plan: DistillPlan) -> Iterator[IneffectiveKeys]:
     if plan.variant != "dsfl":
         yield IneffectiveKeys("method", ("temperature",), f"only variant: dsfl reads it, this is {plan.variant}")
     if plan.per_label:
-        yield IneffectiveKeys("method", ("public_per_round", "distill_steps"), "only the variants fedmd and dsfl read it")
+        yield IneffectiveKeys(
+            "method", ("public_per_round", "distill_steps"), "only the variants fedmd and dsfl read it"
+        )
     else:
         yield IneffectiveKeys("method", ("gamma",), f"only variant: fd reads it, this is {plan.variant}")
 
 
-_NO_COMMON_MODEL_REASON: Final = "has no common model that a server could step: each round's consensus replaces the one before"
+_NO_COMMON_MODEL_REASON: Final = (
+    "has no common model that a server could step: each round's consensus replaces the one before"
+)
 METHOD = Method(
     name="distill",
     title="Federated distillation (FD, FedMD, DS-FL)",
     source="Jeong et al. 2018, Algorithm 1; Li and Wang 2019; Itahara et al. 2021",
     plan=DistillPlan,
-    roles=(replace(star.SERVER, machine=ConsensusServer, talks_to=("trainer",)), Role("trainer", Student, bound="slot", talks_to=("server",))),
+    roles=(
+        replace(star.SERVER, machine=ConsensusServer, talks_to=("trainer",)),
+        Role("trainer", Student, bound="slot", talks_to=("server",)),
+    ),
     messages=(RoundCall, Update, NoUpdate),
     ops=_OPS,
     root="server",

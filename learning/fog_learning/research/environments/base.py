@@ -65,10 +65,14 @@ class JointAgent:
 
     def step(self, actions: Array) -> Stepped:
         digits = np.asarray(actions) // self._digit_values
-        digits[:, :-1] %= self._inner.spaces.actions  # The highest digit stays whole, so that the check finds an action out of range.
+        digits[:, :-1] %= (
+            self._inner.spaces.actions
+        )  # The highest digit stays whole, so that the check finds an action out of range.
         step_result = self._inner.step(digits)
         return step_result._replace(
-            observed=self._join_observations(step_result.observed), own=step_result.team[:, None], split=step_result.team[:, None]
+            observed=self._join_observations(step_result.observed),
+            own=step_result.team[:, None],
+            split=step_result.team[:, None],
         )
 
     def _join_observations(self, observed: Observed) -> Observed:

@@ -46,7 +46,10 @@ class CheckedEnvironment:
             raise self._make_error("it gave only one of served and asked", "give both or neither")
         observed, agents = self._check_observed(step_result.observed), (self.spaces.agents,)
         team = self._check_array("Stepped.team", step_result.team)
-        rewards = self._check_array("Stepped.own", step_result.own, agents), self._check_array("Stepped.split", step_result.split, agents)
+        rewards = (
+            self._check_array("Stepped.own", step_result.own, agents),
+            self._check_array("Stepped.split", step_result.split, agents),
+        )
         served = None if step_result.served is None else self._check_array("Stepped.served", step_result.served)
         requests = None if step_result.asked is None else self._check_array("Stepped.asked", step_result.asked)
         terminated = self._check_array("Stepped.terminated", step_result.terminated, dtype=bool)
@@ -64,22 +67,31 @@ class CheckedEnvironment:
     def _check_actions(self, actions: Array) -> Array:
         shape = (len(self._seeds), self.spaces.agents)
         if actions.shape != shape or actions.dtype.kind not in "iu":
-            raise self._make_error(f"the actions are {actions.dtype} of shape {actions.shape}", f"give whole numbers of shape {shape}")
+            raise self._make_error(
+                f"the actions are {actions.dtype} of shape {actions.shape}", f"give whole numbers of shape {shape}"
+            )
         actions = actions.astype(np.int64)
         if self._ended is not None:
             actions[self._ended] = 0
         if (out_of_range := (actions < 0) | (actions >= self.spaces.actions)).any():
             env_index, agent = np.argwhere(out_of_range)[0]
-            raise self._make_error(f"agent {agent} chose action {actions[env_index, agent]}", f"its actions are 0 to {self.spaces.actions - 1}")
+            raise self._make_error(
+                f"agent {agent} chose action {actions[env_index, agent]}",
+                f"its actions are 0 to {self.spaces.actions - 1}",
+            )
         return actions
 
     def _check_observed(self, observed: object) -> Observed:
         if not isinstance(observed, Observed):
             raise self._make_error(f"it gave a {type(observed).__name__}", "return an Observed")
-        observations = self._check_array("Observed.observations", observed.observations, (self.spaces.agents, *self.spaces.observation))
+        observations = self._check_array(
+            "Observed.observations", observed.observations, (self.spaces.agents, *self.spaces.observation)
+        )
         return Observed(observations, self._check_array("Observed.state", observed.state, (self.spaces.state,)))
 
-    def _check_array(self, name: str, array: object, shape_per_env: tuple[int, ...] = (), dtype: type = np.float32) -> Array:
+    def _check_array(
+        self, name: str, array: object, shape_per_env: tuple[int, ...] = (), dtype: type = np.float32
+    ) -> Array:
         """each: the shape for one copy."""
         shape = (len(self._seeds), *shape_per_env)
         if not isinstance(array, np.ndarray) or array.dtype.kind not in ("b" if dtype is bool else "fiub"):
@@ -95,7 +107,8 @@ class CheckedEnvironment:
             index = np.argwhere(~np.isfinite(values))[0]
             agent_text = f" for agent {index[1]}" if name in _PER_AGENT_FIELDS else ""
             raise self._make_error(
-                f"{name} has {values[tuple(index)]}{agent_text} in the episode of seed {self._seeds[index[0]]}", "give finite numbers"
+                f"{name} has {values[tuple(index)]}{agent_text} in the episode of seed {self._seeds[index[0]]}",
+                "give finite numbers",
             )
         return values
 
@@ -106,7 +119,9 @@ class CheckedEnvironment:
             self._truncated, self._ended = self._truncated | ~ended, np.ones_like(ended)
         elif ended.any():
             if not self.spaces.ends_early:
-                problem = f"the episode of seed {self._seeds[ended.argmax()]} ended before its {self.spaces.steps} steps"
+                problem = (
+                    f"the episode of seed {self._seeds[ended.argmax()]} ended before its {self.spaces.steps} steps"
+                )
                 raise self._make_error(problem, "if it may, set ends_early=True in its spaces")
             self._ended = ended
 

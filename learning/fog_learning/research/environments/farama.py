@@ -27,9 +27,15 @@ class SingleAgentAdapter:
     possible_agents: Final = (ONLY_AGENT,)
 
     def __init__(self, settings: GymnasiumSettings) -> None:
-        if not settings.import_target and not str(gymnasium.spec(settings.id).entry_point).startswith(SAFE_ENTRY_POINTS):
-            raise ConfigError(f"is not of Gymnasium's classic control, toy text or Box2D; name its module, as in id: pkg.mod:{settings.id}")
-        self._inner = gymnasium.make(settings.id, max_episode_steps=settings.steps, disable_env_checker=True, **settings.arguments)
+        if not settings.import_target and not str(gymnasium.spec(settings.id).entry_point).startswith(
+            SAFE_ENTRY_POINTS
+        ):
+            raise ConfigError(
+                f"is not of Gymnasium's classic control, toy text or Box2D; name its module, as in id: pkg.mod:{settings.id}"
+            )
+        self._inner = gymnasium.make(
+            settings.id, max_episode_steps=settings.steps, disable_env_checker=True, **settings.arguments
+        )
 
     def observation_space(self, agent: str) -> Any:
         return self._inner.observation_space
@@ -54,7 +60,9 @@ class VectorisedParallelEnv:
     def __init__(self, make_env: Callable[[], Any], steps: int) -> None:
         first_env = make_env()
         if hasattr(first_env, "agent_iter") or not getattr(first_env, "possible_agents", None):
-            raise ConfigError(f"gave a {type(first_env).__name__}, not a parallel environment with possible_agents; name its parallel_env")
+            raise ConfigError(
+                f"gave a {type(first_env).__name__}, not a parallel environment with possible_agents; name its parallel_env"
+            )
         self._make_env, self._envs, self._agent_names = make_env, [first_env], list(first_env.possible_agents)
         self._observation_spaces = [first_env.observation_space(name) for name in self._agent_names]
         self._action_spaces = [first_env.action_space(name) for name in self._agent_names]
@@ -67,7 +75,9 @@ class VectorisedParallelEnv:
                 )
         shape, actions = sizes[0]
         state = len(sizes) * prod(shape) if self._state_space is None else flatdim(self._state_space)
-        self.spaces = Spaces(agents=len(sizes), observation=shape, actions=actions, state=state, steps=steps, ends_early=True)
+        self.spaces = Spaces(
+            agents=len(sizes), observation=shape, actions=actions, state=state, steps=steps, ends_early=True
+        )
 
     def reset(self, seeds: Sequence[int]) -> Observed:
         self._envs += [self._make_env() for _ in range(len(self._envs), len(seeds))]
@@ -90,41 +100,63 @@ class VectorisedParallelEnv:
             terminated = self._values_per_agent(terminations, "termination")
             ended = [
                 bool(is_terminated or is_truncated)
-                for is_terminated, is_truncated in zip(terminated, self._values_per_agent(truncations, "truncation"), strict=True)
+                for is_terminated, is_truncated in zip(
+                    terminated, self._values_per_agent(truncations, "truncation"), strict=True
+                )
             ]
             if any(ended) and not all(ended):
-                raise OpError(f"agent {self._agent_names[ended.index(True)]} has ended while others continue; keep it until the end with a wrapper")
-            self._terminated[env_index], self._truncated[env_index] = all(terminated), all(ended) and not all(terminated)
+                raise OpError(
+                    f"agent {self._agent_names[ended.index(True)]} has ended while others continue; keep it until the end with a wrapper"
+                )
+            self._terminated[env_index], self._truncated[env_index] = (
+                all(terminated),
+                all(ended) and not all(terminated),
+            )
         return Stepped(observed, agent_rewards.sum(1), agent_rewards, agent_rewards, self._terminated, self._truncated)
 
     def _space_sizes(self, agent: int) -> tuple[tuple[int, ...], int]:
         observation_space, action_space = self._observation_spaces[agent], self._action_spaces[agent]
         if not isinstance(action_space, Discrete):
-            raise ConfigError(f"has actions {action_space}; only discrete actions are supported, so make them Discrete with a wrapper")
-        return (observation_space.shape if isinstance(observation_space, Box) and observation_space.shape else (flatdim(observation_space),)), int(
-            action_space.n
-        )
+            raise ConfigError(
+                f"has actions {action_space}; only discrete actions are supported, so make them Discrete with a wrapper"
+            )
+        return (
+            observation_space.shape
+            if isinstance(observation_space, Box) and observation_space.shape
+            else (flatdim(observation_space),)
+        ), int(action_space.n)
 
     def _empty_observed(self) -> Observed:
         env_count, spaces = len(self._terminated), self.spaces
-        return Observed(np.zeros((env_count, spaces.agents, *spaces.observation), np.float32), np.zeros((env_count, spaces.state), np.float32))
+        return Observed(
+            np.zeros((env_count, spaces.agents, *spaces.observation), np.float32),
+            np.zeros((env_count, spaces.state), np.float32),
+        )
 
     def _store_observations(self, observed: Observed, env_index: int, observations: Mapping[Any, Any]) -> None:
         shape = self.spaces.observation
-        for agent, (space, value) in enumerate(zip(self._observation_spaces, self._values_per_agent(observations, "observation"), strict=True)):
+        for agent, (space, value) in enumerate(
+            zip(self._observation_spaces, self._values_per_agent(observations, "observation"), strict=True)
+        ):
             values = _flatten_observation(space, value)
             if values.size != prod(shape):
-                raise OpError(f"agent {self._agent_names[agent]} sees {values.size} values, its space has {prod(shape)}; correct the environment")
+                raise OpError(
+                    f"agent {self._agent_names[agent]} sees {values.size} values, its space has {prod(shape)}; correct the environment"
+                )
             observed.observations[env_index, agent] = values.reshape(shape)
         state = (
-            observed.observations[env_index] if self._state_space is None else _flatten_observation(self._state_space, self._envs[env_index].state())
+            observed.observations[env_index]
+            if self._state_space is None
+            else _flatten_observation(self._state_space, self._envs[env_index].state())
         )
         observed.state[env_index] = state.reshape(self.spaces.state)
 
     def _values_per_agent(self, values: Mapping[Any, Any], value_name: str) -> list[Any]:
         for name in self._agent_names:
             if name not in values:
-                raise OpError(f"agent {name} has no {value_name}; all possible_agents must act from the first step to the last")
+                raise OpError(
+                    f"agent {name} has no {value_name}; all possible_agents must act from the first step to the last"
+                )
         return [values[name] for name in self._agent_names]
 
 

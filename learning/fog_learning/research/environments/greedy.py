@@ -20,7 +20,11 @@ def greedy_policy(networks: Sequence[nn.Module]) -> ActingPolicy:
         observations_by_agent = torch.from_numpy(observations).unbind(1)
         with torch.no_grad():
             return np.stack(
-                [network(rows.to(dtype)).argmax(1).numpy() for network, dtype, rows in zip(networks, dtypes, observations_by_agent, strict=True)], 1
+                [
+                    network(rows.to(dtype)).argmax(1).numpy()
+                    for network, dtype, rows in zip(networks, dtypes, observations_by_agent, strict=True)
+                ],
+                1,
             )
 
     return act

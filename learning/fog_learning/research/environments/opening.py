@@ -26,7 +26,9 @@ from fog_learning.research.environments.spaces import Spaces
 from fog_learning.research.environments.uav import UavField
 
 
-def open_environment(settings: EnvironmentSettings, agents: int, joint: bool = False, allowed: Sequence[str] = ()) -> Environment:
+def open_environment(
+    settings: EnvironmentSettings, agents: int, joint: bool = False, allowed: Sequence[str] = ()
+) -> Environment:
     """agents: of the environment. joint: one agent acts for all of them. allowed: the node's `allow_models`.
 
     Refused: code that the node does not allow; nothing has been imported then. ConfigError: it cannot be made, or differs from the job.
@@ -47,7 +49,9 @@ def open_environment(settings: EnvironmentSettings, agents: int, joint: bool = F
         raise ConfigError(f"environment {settings.title} {error}") from None
     except (Exception, SystemExit) as error:  # A user's code may raise anything, or call sys.exit.
         advice = "install it on this node" if isinstance(error, ImportError) else "check method.environment"
-        raise ConfigError(f"environment {settings.title} cannot be made: it {describe_exception(error)}; {advice}") from error
+        raise ConfigError(
+            f"environment {settings.title} cannot be made: it {describe_exception(error)}; {advice}"
+        ) from error
     checked = CheckedEnvironment(inner, settings.title)
     return JointAgent(checked) if joint else checked
 
@@ -60,7 +64,9 @@ def _create_environment(settings: EnvironmentSettings, agents: int) -> Environme
         case BlocksSettings():
             return CompetingLinks(settings, agents)
         case CustomEnvironmentSettings():
-            custom_environment: Environment = _import_factory(settings.factory)(agents=agents, steps=settings.steps, **settings.arguments)
+            custom_environment: Environment = _import_factory(settings.factory)(
+                agents=agents, steps=settings.steps, **settings.arguments
+            )
             return custom_environment
         case GymnasiumSettings() | PettingZooSettings():
             if find_spec("gymnasium") is None:
@@ -71,7 +77,9 @@ def _create_environment(settings: EnvironmentSettings, agents: int) -> Environme
 
             if isinstance(settings, GymnasiumSettings):
                 return VectorisedParallelEnv(partial(SingleAgentAdapter, settings), settings.steps)
-            return VectorisedParallelEnv(partial(_import_factory(settings.factory), **settings.arguments), settings.steps)
+            return VectorisedParallelEnv(
+                partial(_import_factory(settings.factory), **settings.arguments), settings.steps
+            )
     assert_never(settings)
 
 
@@ -80,8 +88,13 @@ def _import_factory(name: str) -> Any:
     module, _, attribute = name.partition(":")
     factory = getattr(import_module(module), attribute)
     defining_module = str(getattr(factory, "__module__", ""))
-    if not callable(factory) or (defining_module.partition(".")[0] != module.partition(".")[0] and defining_module != "pettingzoo.utils.conversions"):
-        raise ConfigError("is not a class or function of that module's own package; write one that returns the environment")
+    if not callable(factory) or (
+        defining_module.partition(".")[0] != module.partition(".")[0]
+        and defining_module != "pettingzoo.utils.conversions"
+    ):
+        raise ConfigError(
+            "is not a class or function of that module's own package; write one that returns the environment"
+        )
     return factory
 
 
@@ -90,7 +103,8 @@ def _check_spaces(inner: object, agents: int, steps: int) -> None:
     if not isinstance(spaces, Spaces):
         raise ConfigError(f"gave a {type(inner).__name__} without `spaces`; give it a Spaces, `reset` and `step`")
     if not isinstance(spaces.observation, tuple) or not all(
-        type(size) is int and size > 0 for size in (spaces.agents, *(spaces.observation or (0,)), spaces.actions, spaces.state, spaces.steps)
+        type(size) is int and size > 0
+        for size in (spaces.agents, *(spaces.observation or (0,)), spaces.actions, spaces.state, spaces.steps)
     ):
         raise ConfigError(f"has {spaces}; each size must be an int above 0, and `observation` a tuple of them")
     if spaces.agents != agents:

@@ -53,7 +53,13 @@ class UavSettings(EnvironmentKind, tag="uav", frozen=True, kw_only=True):
     """The number of cells along each side of the square area."""
     steps: Annotated[int, Meta(ge=1, le=1000)] = 25
     """The number of steps in an episode."""
-    clusters: Annotated[tuple[Annotated[int, Meta(ge=1, le=100)], ...], Meta(min_length=1, max_length=32)] = (14, 8, 7, 6, 5)
+    clusters: Annotated[tuple[Annotated[int, Meta(ge=1, le=100)], ...], Meta(min_length=1, max_length=32)] = (
+        14,
+        8,
+        7,
+        6,
+        5,
+    )
     """The number of users in each cluster. The largest cluster is always busy. Each of the others is busy for half of the episode, and they start one
     after another."""
     layout: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
@@ -87,7 +93,11 @@ class UavSettings(EnvironmentKind, tag="uav", frozen=True, kw_only=True):
         """
         per_uav = 2 if self.battery is None else 3
         return Spaces(
-            agents=agents, observation=(per_uav + 2 + agents,), actions=HEADING_COUNTS[self.space] + 1, state=agents * per_uav + 1, steps=self.steps
+            agents=agents,
+            observation=(per_uav + 2 + agents,),
+            actions=HEADING_COUNTS[self.space] + 1,
+            state=agents * per_uav + 1,
+            steps=self.steps,
         )
 
 
@@ -107,7 +117,13 @@ class BlocksSettings(EnvironmentKind, tag="blocks", frozen=True, kw_only=True):
 
     def spaces(self, agents: int) -> Spaces:
         observation_size = self.blocks + 3
-        return Spaces(agents=agents, observation=(observation_size,), actions=self.blocks + 1, state=agents * observation_size, steps=self.steps)
+        return Spaces(
+            agents=agents,
+            observation=(observation_size,),
+            actions=self.blocks + 1,
+            state=agents * observation_size,
+            steps=self.steps,
+        )
 
 
 MAX_JOINT_ACTIONS: Final = 65_536
@@ -117,7 +133,14 @@ _MODULE_PATTERN: Final = r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*"
 class GymnasiumSettings(EnvironmentKind, tag="gymnasium", frozen=True, kw_only=True):
     """A Gymnasium environment with discrete actions, for one agent. It needs the extra `rl`."""
 
-    id: Annotated[str, Meta(pattern=rf"^({_MODULE_PATTERN}:)?[\w./-]+\Z", max_length=256, description="an id like CartPole-v1 or pkg.mod:Name-v0")]
+    id: Annotated[
+        str,
+        Meta(
+            pattern=rf"^({_MODULE_PATTERN}:)?[\w./-]+\Z",
+            max_length=256,
+            description="an id like CartPole-v1 or pkg.mod:Name-v0",
+        ),
+    ]
     """The environment's id, as you would pass it to `gymnasium.make`."""
     arguments: Builtins = field(default_factory=dict)
     """Keyword arguments for the environment. `render_mode` is not allowed."""
@@ -132,15 +155,18 @@ class GymnasiumSettings(EnvironmentKind, tag="gymnasium", frozen=True, kw_only=T
 
     def spaces(self, agents: int) -> None:
         if agents != 1:
-            raise ConfigError(f"method.agents is {agents}, but a Gymnasium environment has one agent; set agents: 1, or use pettingzoo")
+            raise ConfigError(
+                f"method.agents is {agents}, but a Gymnasium environment has one agent; set agents: 1, or use pettingzoo"
+            )
 
 
 class ImportedSettings(EnvironmentKind, frozen=True, kw_only=True):
     """An environment that installed code makes."""
 
-    factory: Annotated[str, Meta(pattern=rf"^{_MODULE_PATTERN}:[A-Za-z_]\w*\Z", max_length=256, description="a name like pkg.mod:Factory")] = field(
-        name="import"
-    )
+    factory: Annotated[
+        str,
+        Meta(pattern=rf"^{_MODULE_PATTERN}:[A-Za-z_]\w*\Z", max_length=256, description="a name like pkg.mod:Factory"),
+    ] = field(name="import")
     """The class or function that creates the environment, as `"package.module:Factory"`. It must be installed on the nodes, and their agents must
     allow it."""
     arguments: Builtins = field(default_factory=dict)
@@ -175,4 +201,6 @@ def joint_spaces(spaces: Spaces) -> Spaces:
         )
     if spaces.agents == 1:
         return spaces
-    return replace(spaces, agents=1, observation=(spaces.agents * prod(spaces.observation),), actions=spaces.actions**spaces.agents)
+    return replace(
+        spaces, agents=1, observation=(spaces.agents * prod(spaces.observation),), actions=spaces.actions**spaces.agents
+    )

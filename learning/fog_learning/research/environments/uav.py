@@ -18,7 +18,9 @@ RECHARGE_DISTANCE: Final = 0.75
 OBSERVATION_SCALE: Final = 3.0
 """An agent sees place, charge and time so many times as large as the state has them, because small networks then tell cells apart sooner."""
 _DIAGONAL: Final = 0.5**0.5
-MOVES: Final = np.array([(0, 0), (1, 0), (0, 1), (-1, 0), (0, -1), *((x * _DIAGONAL, y * _DIAGONAL) for x in (1, -1) for y in (1, -1))])
+MOVES: Final = np.array(
+    [(0, 0), (1, 0), (0, 1), (-1, 0), (0, -1), *((x * _DIAGONAL, y * _DIAGONAL) for x in (1, -1) for y in (1, -1))]
+)
 """(9, 2): the step in x and y of each action. The grid has the first five."""
 
 
@@ -47,7 +49,11 @@ class UavField:
         self._request_rngs = [np.random.default_rng((seed, 0)) for seed in seeds]
         self._uav_rngs = [np.random.default_rng((seed, 1 + agent)) for seed in seeds for agent in range(shape[1])]
         unit_positions = _draw_uniform(self._uav_rngs, 2).reshape(*shape, 2)
-        self.positions: Array = np.floor(unit_positions * settings.side) if settings.space == "grid" else unit_positions * (settings.side - 1)
+        self.positions: Array = (
+            np.floor(unit_positions * settings.side)
+            if settings.space == "grid"
+            else unit_positions * (settings.side - 1)
+        )
         """(E, n, 2)"""
         if settings.base is not None:
             self.positions[:] = settings.base
@@ -66,7 +72,9 @@ class UavField:
         self.positions = np.clip(self.positions + moves * airborne[..., None], 0, settings.side - 1)
         self.charges = self.charges - airborne
         if settings.battery is not None and settings.base is not None:
-            self.charges[np.linalg.norm(self.positions - settings.base, axis=-1) <= RECHARGE_DISTANCE] = settings.battery
+            self.charges[np.linalg.norm(self.positions - settings.base, axis=-1) <= RECHARGE_DISTANCE] = (
+                settings.battery
+            )
         self.requests = _draw_uniform(self._request_rngs, len(self.users)) < self.request_probabilities[self._step]
         self.serving = self.covered_users(self.positions) & self.requests[:, None] & airborne[..., None]
         self._step += 1
@@ -77,7 +85,9 @@ class UavField:
             observed=self._observe(served_per_uav),
             team=(served * reward_per_request).astype(np.float32),
             own=(served_per_uav * reward_per_request[:, None]).astype(np.float32),
-            split=((self.serving / np.maximum(uavs_per_user, 1)[:, None]).sum(2) * reward_per_request[:, None]).astype(np.float32),
+            split=((self.serving / np.maximum(uavs_per_user, 1)[:, None]).sum(2) * reward_per_request[:, None]).astype(
+                np.float32
+            ),
             terminated=np.full(len(request_counts), self._step == settings.steps),
             truncated=np.zeros(len(request_counts), bool),
             served=served.astype(np.float32),
@@ -87,11 +97,15 @@ class UavField:
     def covered_users(self, positions: Array) -> Array:
         """(E, n, 2) -> (E, n, U) bool: the users that each UAV reaches. With `snr` each call draws a new fading."""
         settings = self.settings
-        squared_distances: Array = (positions[..., :1] - self.users[:, 0]) ** 2 + (positions[..., 1:] - self.users[:, 1]) ** 2
+        squared_distances: Array = (positions[..., :1] - self.users[:, 0]) ** 2 + (
+            positions[..., 1:] - self.users[:, 1]
+        ) ** 2
         if settings.coverage == "distance":
             return squared_distances <= settings.radius**2
         fading = -np.log1p(-_draw_uniform(self._uav_rngs, len(self.users))).reshape(squared_distances.shape)
-        relative_path_loss: Array = ((squared_distances + settings.height**2) / (settings.radius**2 + settings.height**2)) ** (settings.path_loss / 2)
+        relative_path_loss: Array = (
+            (squared_distances + settings.height**2) / (settings.radius**2 + settings.height**2)
+        ) ** (settings.path_loss / 2)
         return relative_path_loss <= fading
 
     def _observe(self, served_per_uav: Array) -> Observed:
@@ -129,7 +143,9 @@ def _generate_layout(settings: UavSettings, cluster_of: Array) -> tuple[Array, A
         centres = np.vstack([centres, candidates[nearest.argmax()]])
     area_fraction, angle_fraction = rng.random((2, len(cluster_of)))
     offsets = (
-        settings.spread * np.sqrt(area_fraction)[:, None] * np.stack([np.cos(2 * np.pi * angle_fraction), np.sin(2 * np.pi * angle_fraction)], 1)
+        settings.spread
+        * np.sqrt(area_fraction)[:, None]
+        * np.stack([np.cos(2 * np.pi * angle_fraction), np.sin(2 * np.pi * angle_fraction)], 1)
     )
     return centres, np.clip(centres[cluster_of] + offsets, 0, settings.side - 1)
 

@@ -31,7 +31,9 @@ from fog_learning.models import ModelSpec
 from fog_learning.research.fcddt.messages import Plan, trunk_block_range
 
 
-def traffic_per_step(spec: ModelSpec, plan: Plan, batches: Sequence[float], value_bytes: int = 4, regression: bool = False) -> Traffic:
+def traffic_per_step(
+    spec: ModelSpec, plan: Plan, batches: Sequence[float], value_bytes: int = 4, regression: bool = False
+) -> Traffic:
     """Bytes of one step of this implementation. batches: B_i of each node; value_bytes: of the job's dtype."""
     trunk_start, trunk_end = trunk_block_range(plan, spec.block_names)
     blocks = spec.facts()
@@ -53,22 +55,30 @@ def traffic_per_step(spec: ModelSpec, plan: Plan, batches: Sequence[float], valu
 def paper_values_per_step(spec: ModelSpec, trunk_start: int, batches: Sequence[float]) -> float:
     """Values per step by the paper's formula: sum_i (B_i l_m + |w_local|). first: first block of the trunk."""
     blocks = spec.facts()
-    return sum(batches) * prod(blocks[trunk_start - 1].output_shape) + len(batches) * sum(block.parameters for block in blocks[:trunk_start])
+    return sum(batches) * prod(blocks[trunk_start - 1].output_shape) + len(batches) * sum(
+        block.parameters for block in blocks[:trunk_start]
+    )
 
 
-def traffic(job: JobFile, plan: Plan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None) -> TrafficEstimate | None:
+def traffic(
+    job: JobFile, plan: Plan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None
+) -> TrafficEstimate | None:
     """None with federated evaluation, because the history does not tell how many rows the fronts hold out."""
     if job.evaluation.where == "federated":
         return None
     trunk_start, _ = trunk_block_range(plan, spec.block_names)
     bytes_per_value, steps = value_bytes(job), plan.round_steps
     formula_bytes, paper_bytes = 0.0, 0.0
-    for (updates, examples), round_count in Counter((record.updates, record.examples) for record in records).items():  # most rounds are alike
+    for (updates, examples), round_count in Counter(
+        (record.updates, record.examples) for record in records
+    ).items():  # most rounds are alike
         front_count = max(1, updates)
         batches = [examples / steps / front_count] * front_count
         step_traffic = traffic_per_step(spec, plan, batches, bytes_per_value, job.regression)
         formula_bytes += (
-            round_count * steps * (step_traffic.total + (0.0 if job.participation is None else (front_count - 1) * step_traffic.broadcast))
+            round_count
+            * steps
+            * (step_traffic.total + (0.0 if job.participation is None else (front_count - 1) * step_traffic.broadcast))
         )  # no broadcast
         paper_bytes += round_count * steps * bytes_per_value * paper_values_per_step(spec, trunk_start, batches)
     return TrafficEstimate(steps * len(records), formula_bytes, paper_bytes)
@@ -81,8 +91,13 @@ def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_exa
         return (_requirements_for_cut(job, plan, spec, slots, test_examples),)
     trunk_end = len(names) - (plan.tail if plan.u_shaped else 0)
     if trunk_end < 2:
-        raise ConfigError(f"method.cut: model {spec.name} has {len(names)} blocks ({', '.join(names)}); there is no place to cut it")
-    return tuple(_requirements_for_cut(job, replace(plan, cut=trunk_start), spec, slots, test_examples) for trunk_start in range(1, trunk_end))
+        raise ConfigError(
+            f"method.cut: model {spec.name} has {len(names)} blocks ({', '.join(names)}); there is no place to cut it"
+        )
+    return tuple(
+        _requirements_for_cut(job, replace(plan, cut=trunk_start), spec, slots, test_examples)
+        for trunk_start in range(1, trunk_end)
+    )
 
 
 def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> Requirements:
@@ -91,7 +106,8 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
     slots = sample_size or slots
     blocks, batch = spec.facts(), job.train.batch_size
     front_flops, trunk_flops, tail_flops = (
-        sum(block.flops for block in part) for part in (blocks[:trunk_start], blocks[trunk_start:trunk_end], blocks[trunk_end:])
+        sum(block.flops for block in part)
+        for part in (blocks[:trunk_start], blocks[trunk_start:trunk_end], blocks[trunk_end:])
     )
     front_parameters, trunk_parameters = (
         sum(block.parameters for block in [*blocks[:trunk_start], *blocks[trunk_end:]]),
@@ -99,9 +115,17 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
     )
     bytes_per_value = value_bytes(job)
     activation_bytes = batch * row_bytes(prod(blocks[trunk_start - 1].output_shape), plan.wire, bytes_per_value)
-    tail_bytes = batch * row_bytes(prod(blocks[trunk_end - 1].output_shape), plan.wire, bytes_per_value) if plan.u_shaped else 0.0
+    tail_bytes = (
+        batch * row_bytes(prod(blocks[trunk_end - 1].output_shape), plan.wire, bytes_per_value)
+        if plan.u_shaped
+        else 0.0
+    )
     label_bytes = 0 if plan.u_shaped else batch * target_bytes(spec.classes, bytes_per_value if job.regression else 0)
-    total_rows, front_bytes, sync_frequency = batch * slots, float(front_parameters * bytes_per_value), 1.0 / plan.sync_every
+    total_rows, front_bytes, sync_frequency = (
+        batch * slots,
+        float(front_parameters * bytes_per_value),
+        1.0 / plan.sync_every,
+    )
     forward_phase = Phase("front", float(front_flops * batch), to="trunk", bytes=activation_bytes + label_bytes)
     deferred_flops = (
         0.0 if spec.factory else float(trunk_flops * total_rows)
@@ -111,12 +135,21 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
         Phase("trunk", 0.0, 0.0, to="front", bytes=activation_bytes),
         _backward_phases(plan, front_flops * batch, front_parameters, front_bytes, slots, sync_frequency),
     )
-    backward_phases = backward_phases if sample_size is None else tuple(replace(phase, cast=False) for phase in backward_phases)
-    micro_batches = plan.micro_batches(plan.quorum_size(slots), plan.quorum_size(slots) * (activation_bytes + label_bytes))
+    backward_phases = (
+        backward_phases if sample_size is None else tuple(replace(phase, cast=False) for phase in backward_phases)
+    )
+    micro_batches = plan.micro_batches(
+        plan.quorum_size(slots), plan.quorum_size(slots) * (activation_bytes + label_bytes)
+    )
     if plan.is_front_frozen:
         cycle: tuple[Phase, ...] = (
             forward_phase,
-            Phase("trunk", TRAINING_STEP_COST * trunk_flops * total_rows + UPDATE_FLOPS * (trunk_parameters + front_parameters * slots), 2),
+            Phase(
+                "trunk",
+                TRAINING_STEP_COST * trunk_flops * total_rows
+                + UPDATE_FLOPS * (trunk_parameters + front_parameters * slots),
+                2,
+            ),
         )
     elif plan.u_shaped:
         cycle = (
@@ -129,16 +162,26 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
     else:
         cycle = (
             forward_phase,
-            replace(gradient_phase, flops=TRAINING_STEP_COST * trunk_flops * total_rows - deferred_flops, ops=micro_batches, parts=micro_batches),
+            replace(
+                gradient_phase,
+                flops=TRAINING_STEP_COST * trunk_flops * total_rows - deferred_flops,
+                ops=micro_batches,
+                parts=micro_batches,
+            ),
             *backward_phases,
         )
     syncs_every_step = (
         not plan.is_front_frozen and not plan.takes_local_steps
     )  # the last update of a round comes before its checkpoint, and overlaps nothing
     final_phases = (
-        (replace(gradient_phase, often=1.0 / micro_batches), backward_phases[0]) if plan.takes_local_steps or micro_batches > 1 else ()
+        (replace(gradient_phase, often=1.0 / micro_batches), backward_phases[0])
+        if plan.takes_local_steps or micro_batches > 1
+        else ()
     )  # the last Cuts, and the backward pass after them
-    total_parameters, optimiser_copies = front_parameters + trunk_parameters, 2 if job.train.optimizer != "sgd" else 1 if job.train.momentum else 0
+    total_parameters, optimiser_copies = (
+        front_parameters + trunk_parameters,
+        2 if job.train.optimizer != "sgd" else 1 if job.train.momentum else 0,
+    )
     return Requirements(
         title=f"cut after {spec.block_names[trunk_start - 1]}",
         settings={"cut": trunk_start},
@@ -148,7 +191,9 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
         overlaps=plan.is_front_frozen,
         chosen=sample_size,
         waits_for=1.0 - plan.straggler_rate,
-        beside=() if plan.is_front_frozen else (replace(update_phase, often=1.0 - syncs_every_step / plan.round_steps),),
+        beside=()
+        if plan.is_front_frozen
+        else (replace(update_phase, often=1.0 - syncs_every_step / plan.round_steps),),
         head_start=final_phases
         if plan.takes_local_steps
         else (
@@ -162,7 +207,10 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
         ),
         memory={
             "front": worker_memory_bytes(
-                job, front_parameters, 2 * batch * (activation_count(spec, 0, trunk_start) + activation_count(spec, trunk_end)), 4
+                job,
+                front_parameters,
+                2 * batch * (activation_count(spec, 0, trunk_start) + activation_count(spec, trunk_end)),
+                4,
             ),
             "trunk": worker_memory_bytes(
                 job,
@@ -174,7 +222,9 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
     )
 
 
-def _backward_phases(plan: Plan, flops: float, front_parameters: int, front_bytes: float, slots: int, sync_frequency: float) -> tuple[Phase, ...]:
+def _backward_phases(
+    plan: Plan, flops: float, front_parameters: int, front_bytes: float, slots: int, sync_frequency: float
+) -> tuple[Phase, ...]:
     """The phases from the gradient of the cut to the next step."""
     if not plan.takes_local_steps:
         return (
@@ -184,5 +234,12 @@ def _backward_phases(plan: Plan, flops: float, front_parameters: int, front_byte
     return (
         Phase("front", BACKWARD_PASS_COST * flops + UPDATE_FLOPS * front_parameters),
         Phase("front", 0.0, 0.0, to="trunk", bytes=front_bytes, often=sync_frequency),
-        Phase("trunk", UPDATE_FLOPS * front_parameters * slots, to="front", bytes=front_bytes, cast=True, often=sync_frequency),
+        Phase(
+            "trunk",
+            UPDATE_FLOPS * front_parameters * slots,
+            to="front",
+            bytes=front_bytes,
+            cast=True,
+            often=sync_frequency,
+        ),
     )

@@ -12,8 +12,28 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import Command, Delivered, Event, Handle, Joined, Left, Metrics, OpCompleted, OpFailed, Ref, RunOp, Send, Waiting
-from fog_learning.research.fcddt.messages import FrontEvaluationRequest, FrontEvaluationResult, HeldOutActivations, HeldOutOutputs, Plan
+from fog_common.runtime.machine import (
+    Command,
+    Delivered,
+    Event,
+    Handle,
+    Joined,
+    Left,
+    Metrics,
+    OpCompleted,
+    OpFailed,
+    Ref,
+    RunOp,
+    Send,
+    Waiting,
+)
+from fog_learning.research.fcddt.messages import (
+    FrontEvaluationRequest,
+    FrontEvaluationResult,
+    HeldOutActivations,
+    HeldOutOutputs,
+    Plan,
+)
 
 EVALUATION_TAG = "held"
 """First part of the tags of its ops."""
@@ -45,7 +65,13 @@ class TrunkEvaluation(Struct):
                 trunk_instance,
                 attempt,
             ) == evaluation_key and sender in self.awaited_fronts:
-                return [RunOp("trunk_evaluate", {"trunk": trunk_weights, "rows": rows}, (EVALUATION_TAG, *evaluation_key, sender, batch))]
+                return [
+                    RunOp(
+                        "trunk_evaluate",
+                        {"trunk": trunk_weights, "rows": rows},
+                        (EVALUATION_TAG, *evaluation_key, sender, batch),
+                    )
+                ]
             case OpCompleted(("held", trunk_instance, attempt, str(front), int(batch)), refs) if (
                 trunk_instance,
                 attempt,
@@ -95,8 +121,13 @@ class FrontEvaluation(Struct):
     """For the trunk's outputs."""
 
     def evaluation_op(self, refs: dict[str, Ref]) -> RunOp:
-        tag, params = (EVALUATION_TAG, self.request.trunk_instance, self.request.attempt, self.batch), {"slot": self.slot, "batch": self.batch}
-        return RunOp("front_evaluate", {"local": self.request.front_weights, **refs}, tag, {**params}, {"outputs": OUTPUTS})
+        tag, params = (
+            (EVALUATION_TAG, self.request.trunk_instance, self.request.attempt, self.batch),
+            {"slot": self.slot, "batch": self.batch},
+        )
+        return RunOp(
+            "front_evaluate", {"local": self.request.front_weights, **refs}, tag, {**params}, {"outputs": OUTPUTS}
+        )
 
     def step(self, event: Event) -> list[Command]:
         evaluation_key = (self.request.trunk_instance, self.request.attempt)
@@ -104,7 +135,11 @@ class FrontEvaluation(Struct):
             case OpCompleted(tag, refs) if tag == (EVALUATION_TAG, *evaluation_key, self.batch) and "rows" in refs:
                 self.outputs, self.awaits_outputs = OUTPUTS, True
                 return [Send(self.trunk_task, HeldOutActivations(*evaluation_key, self.batch, refs["rows"]), once=True)]
-            case Delivered(_, HeldOutOutputs(trunk_instance, attempt, batch, features)) if (trunk_instance, attempt, batch) == (
+            case Delivered(_, HeldOutOutputs(trunk_instance, attempt, batch, features)) if (
+                trunk_instance,
+                attempt,
+                batch,
+            ) == (
                 *evaluation_key,
                 self.batch,
             ) and self.awaits_outputs:

@@ -99,8 +99,8 @@ class Front(Machine):
                         {"tail": TAIL_GRADIENTS},
                     )
                 ]
-            case Delivered(_, CutGradient(trunk_instance, step_number, attempt, cut_gradient, next_step)) if self._is_current_step(
-                trunk_instance, step_number, attempt
+            case Delivered(_, CutGradient(trunk_instance, step_number, attempt, cut_gradient, next_step)) if (
+                self._is_current_step(trunk_instance, step_number, attempt)
             ):
                 return self._on_cut_gradient(cut_gradient, next_step, now)
             case OpCompleted(("forward", trunk_instance, step_number, attempt), refs, values) if (
@@ -112,7 +112,14 @@ class Front(Machine):
                 return [
                     Send(
                         self.trunk_task,
-                        FrontActivations(self.trunk_instance, int(step_number), int(attempt), self.slot, refs["rows"], self.batch_examples),
+                        FrontActivations(
+                            self.trunk_instance,
+                            int(step_number),
+                            int(attempt),
+                            self.slot,
+                            refs["rows"],
+                            self.batch_examples,
+                        ),
                         once=True,
                     )
                 ]
@@ -120,7 +127,11 @@ class Front(Machine):
                 self.tail_gradients = TAIL_GRADIENTS
                 self._set_waiting("gradient of the cut", now)
                 return [
-                    Send(self.trunk_task, TailGradient(self.trunk_instance, *self.current_step, self.slot, refs["heads"], values["loss"]), once=True)
+                    Send(
+                        self.trunk_task,
+                        TailGradient(self.trunk_instance, *self.current_step, self.slot, refs["heads"], values["loss"]),
+                        once=True,
+                    )
                 ]
             case OpCompleted(("backward", *step_key), refs) if step_key == [*self._step_key()]:
                 self.graph = self.tail_gradients = None
@@ -128,7 +139,9 @@ class Front(Machine):
                 return [
                     Send(
                         self.trunk_task,
-                        FrontUpdate(self.trunk_instance, *self.current_step, self.slot, refs["gradient"], self.batch_examples),
+                        FrontUpdate(
+                            self.trunk_instance, *self.current_step, self.slot, refs["gradient"], self.batch_examples
+                        ),
                         once=True,
                     )
                 ]
@@ -142,7 +155,13 @@ class Front(Machine):
                 return [
                     Send(
                         self.trunk_task,
-                        FrontUpdate(self.trunk_instance, *self.current_step, self.slot, self.front_weights, self.examples_since_sync),
+                        FrontUpdate(
+                            self.trunk_instance,
+                            *self.current_step,
+                            self.slot,
+                            self.front_weights,
+                            self.examples_since_sync,
+                        ),
                         once=True,
                     )
                 ]
@@ -153,7 +172,13 @@ class Front(Machine):
                 return [
                     Send(
                         self.trunk_task,
-                        FrontStepFailed(self.trunk_instance, int(step_number), int(attempt), self.slot, f"{op_kind} failed: {reason}"),
+                        FrontStepFailed(
+                            self.trunk_instance,
+                            int(step_number),
+                            int(attempt),
+                            self.slot,
+                            f"{op_kind} failed: {reason}",
+                        ),
                     )
                 ]
         return []
@@ -237,7 +262,10 @@ class Front(Machine):
         self.last_started_step = max(self.last_started_step, self.until_step)
         if first_step <= self.until_step:
             self._set_waiting("", now, "forward")
-        return [*cancellations, *(self._forward_op(step_number) for step_number in range(first_step, self.until_step + 1))]
+        return [
+            *cancellations,
+            *(self._forward_op(step_number) for step_number in range(first_step, self.until_step + 1)),
+        ]
 
     def _forward_op(self, step_number: int) -> RunOp:
         assert self.front_weights is not None
@@ -269,4 +297,7 @@ class Front(Machine):
         self.examples_since_sync += self.batch_examples
         self.front_weights, self.opt = FRONT_WEIGHTS, OPT  # the following ops find the stepped values under these names
         step_op = RunOp("front_step", refs, ("step", *step_key), params, {"local": FRONT_WEIGHTS, "opt": OPT})
-        return [step_op, *(self._advance_to_step((next_step, self.current_step[1]), next_step, now) if next_step else [])]
+        return [
+            step_op,
+            *(self._advance_to_step((next_step, self.current_step[1]), next_step, now) if next_step else []),
+        ]

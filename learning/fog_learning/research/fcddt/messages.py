@@ -58,7 +58,9 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
 
     def micro_batches(self, fronts: int, size_bytes: float) -> int:
         """Number of ops among which the trunk divides the fronts of a step. size_bytes: of all their rows."""
-        return max(1, min(fronts, MAX_MICRO_BATCHES, int(size_bytes // MIN_MICRO_BATCH_BYTES))) if self.is_pipelined else 1
+        return (
+            max(1, min(fronts, MAX_MICRO_BATCHES, int(size_bytes // MIN_MICRO_BATCH_BYTES))) if self.is_pipelined else 1
+        )
 
     def is_sync(self, step: int) -> bool:
         return step % self.sync_every == 0
@@ -72,7 +74,9 @@ def trunk_block_range(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, int]:
     """(first block of the trunk, first block of the tail or the number of blocks). ConfigError for an impossible cut."""
     names, trunk_end = ", ".join(blocks), len(blocks) - (plan.tail if plan.u_shaped else 0)
     if len(blocks) < 2:
-        raise ConfigError(f"method.cut: the model has one block with weights ({names}), and a cut needs two; choose a method that trains it uncut")
+        raise ConfigError(
+            f"method.cut: the model has one block with weights ({names}), and a cut needs two; choose a method that trains it uncut"
+        )
     if isinstance(plan.cut, str):
         if plan.cut not in blocks:
             raise ConfigError(f"method.cut: the model has no block {plan.cut!r}; it has {names}")

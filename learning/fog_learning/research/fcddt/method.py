@@ -101,21 +101,29 @@ def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
 def check(job: JobFile, plan: Plan) -> None:
     check_cut_codec(plan.wire, "method.wire")
     if plan.round_steps % plan.sync_every:
-        raise ConfigError(f"method.sync_every must divide method.round_steps ({plan.round_steps}), got {plan.sync_every}")
+        raise ConfigError(
+            f"method.sync_every must divide method.round_steps ({plan.round_steps}), got {plan.sync_every}"
+        )
     if plan.is_front_frozen and plan.sync_every > 1:
         raise ConfigError("method.sync_every: a frozen front has nothing to sync; remove the key")
     if plan.is_front_frozen and plan.u_shaped:
-        raise ConfigError("method.u_shaped: the last blocks learn on the nodes, which frozen_front does not allow; set backward: cut_gradient")
+        raise ConfigError(
+            "method.u_shaped: the last blocks learn on the nodes, which frozen_front does not allow; set backward: cut_gradient"
+        )
     if job.participation is not None and job.participation.rule.needs_measurements:
         raise ConfigError(
             f"participation.by: {job.participation.by} judges a node by its own update, but the fronts of fcddt take every step together, "
             "so that none has an update or a duration of its own; choose random or fair"
         )
     if job.participation is not None and job.participation.grants:
-        raise ConfigError("participation.grants: a grant is for one upload in a round, but the fronts of fcddt send in every step; remove the key")
+        raise ConfigError(
+            "participation.grants: a grant is for one upload in a round, but the fronts of fcddt send in every step; remove the key"
+        )
     built_in_model = MODELS.get(str(job.model.get("name")))
     if plan.cut == AUTO and built_in_model is None:
-        raise ConfigError("method.cut: auto needs a built-in model; name the last block of your module that runs on the nodes (`fogctl models show`)")
+        raise ConfigError(
+            "method.cut: auto needs a built-in model; name the last block of your module that runs on the nodes (`fogctl models show`)"
+        )
     if built_in_model is not None:  # a custom module is cut on a node, by the preflight
         trunk_block_range(plan if plan.cut != AUTO else replace(plan, cut=1), placeholder_spec(job.model).block_names)
 

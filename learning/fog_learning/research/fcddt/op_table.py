@@ -9,31 +9,62 @@ from fog_learning.core.op_table import op_from_function, ops_named
 
 OPS: Final = (
     op_from_function(
-        "research.fcddt.ops:front_evaluate", "evaluate", tells="rating", flops=lambda workload, params: workload.segment(0) + workload.segment(2)
+        "research.fcddt.ops:front_evaluate",
+        "evaluate",
+        tells="rating",
+        flops=lambda workload, params: workload.segment(0) + workload.segment(2),
     ),
-    op_from_function("research.fcddt.ops:trunk_evaluate", "evaluate", flops=lambda workload, params: workload.segment(1)),
+    op_from_function(
+        "research.fcddt.ops:trunk_evaluate", "evaluate", flops=lambda workload, params: workload.segment(1)
+    ),
     op_from_function("research.fcddt.ops:split_init", "split"),
-    op_from_function("research.fcddt.ops:front_forward", "split", dry_run="try_front", flops=lambda workload, params: workload.segment(0)),
-    op_from_function("research.fcddt.ops:front_head", "split", flops=lambda workload, params: 3.0 * workload.segment(2)),
-    op_from_function("research.fcddt.ops:front_backward", "split", flops=lambda workload, params: 2.0 * workload.segment(0), steps=one_step),
-    op_from_function("research.fcddt.ops:front_step", "split", flops=lambda workload, params: 2.0 * workload.segment(0), steps=one_step),
+    op_from_function(
+        "research.fcddt.ops:front_forward",
+        "split",
+        dry_run="try_front",
+        flops=lambda workload, params: workload.segment(0),
+    ),
+    op_from_function(
+        "research.fcddt.ops:front_head", "split", flops=lambda workload, params: 3.0 * workload.segment(2)
+    ),
+    op_from_function(
+        "research.fcddt.ops:front_backward",
+        "split",
+        flops=lambda workload, params: 2.0 * workload.segment(0),
+        steps=one_step,
+    ),
+    op_from_function(
+        "research.fcddt.ops:front_step",
+        "split",
+        flops=lambda workload, params: 2.0 * workload.segment(0),
+        steps=one_step,
+    ),
     op_from_function(
         "research.fcddt.ops:trunk_step",
         "split",
         flops=lambda workload, params: 2.0 * workload.segment(1) * workload.slots * row_fraction(params),
         steps=row_fraction,
     ),
-    op_from_function("research.fcddt.ops:trunk_forward", "split", flops=lambda workload, params: workload.segment(1) * workload.slots),
     op_from_function(
-        "research.fcddt.ops:trunk_backward", "split", flops=lambda workload, params: workload.segment(1) * workload.slots, steps=one_step
+        "research.fcddt.ops:trunk_forward", "split", flops=lambda workload, params: workload.segment(1) * workload.slots
     ),
     op_from_function(
-        "research.fcddt.ops:trunk_gradients", "split", flops=lambda workload, params: workload.segment(1) * workload.slots * row_fraction(params)
+        "research.fcddt.ops:trunk_backward",
+        "split",
+        flops=lambda workload, params: workload.segment(1) * workload.slots,
+        steps=one_step,
+    ),
+    op_from_function(
+        "research.fcddt.ops:trunk_gradients",
+        "split",
+        flops=lambda workload, params: workload.segment(1) * workload.slots * row_fraction(params),
     ),
     op_from_function(
         "research.fcddt.ops:trunk_update",
         "split",
-        flops=lambda workload, params: workload.segment(1) * workload.slots * row_fraction(params) + weight_pass_flops(workload, params),
+        flops=lambda workload, params: (
+            workload.segment(1) * workload.slots * row_fraction(params) + weight_pass_flops(workload, params)
+        ),
     ),
     # trunk_update counts the optimiser step of all weights
     op_from_function("research.fcddt.ops:split_apply", "split", flops=lambda workload, params: 0.0),

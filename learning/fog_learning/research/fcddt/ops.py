@@ -77,12 +77,25 @@ def split_model_of(backend: TensorBackend) -> SplitModel:
         tail = backend.models.module(trunk_end, None) if plan.u_shaped else None
         trunk = backend.models.module(trunk_start, trunk_end if plan.u_shaped else None)
         front = backend.models.module(0, trunk_start)
-        front_parameter_names = {name for part in (front, tail) if part is not None for name in trained_parameters(backend, part)}
+        front_parameter_names = {
+            name for part in (front, tail) if part is not None for name in trained_parameters(backend, part)
+        }
         for part in (front, trunk, tail):
             load_untrained_tensors(backend, part)
-        ranges = {"front": (0, trunk_start), "trunk": (trunk_start, trunk_end if plan.u_shaped else None), "tail": (trunk_end, None)}
+        ranges = {
+            "front": (0, trunk_start),
+            "trunk": (trunk_start, trunk_end if plan.u_shaped else None),
+            "tail": (trunk_end, None),
+        }
         split = _split_models[backend] = SplitModel(
-            plan.wire, plan.is_front_frozen, plan.u_shaped, front.train(), trunk.train(), tail, front_parameter_names, ranges
+            plan.wire,
+            plan.is_front_frozen,
+            plan.u_shaped,
+            front.train(),
+            trunk.train(),
+            tail,
+            front_parameter_names,
+            ranges,
         )
     return split
 
@@ -113,10 +126,16 @@ def try_front(backend: TensorBackend, slot: int) -> None:
     split = split_model_of(backend)
     parts = [part for part in (split.front, split.tail) if part is not None]
     front_weights = Weights(
-        {name: tensor.detach().to("cpu", copy=True) for part in parts for name, tensor in trained_parameters(backend, part).items()}
+        {
+            name: tensor.detach().to("cpu", copy=True)
+            for part in parts
+            for name, tensor in trained_parameters(backend, part).items()
+        }
     )
     if not split.is_front_frozen and not trained_parameters(backend, split.front):
-        raise OpError("the blocks on the nodes have no parameter that is trained; set method.backward: frozen_front, or cut the model later")
+        raise OpError(
+            "the blocks on the nodes have no parameter that is trained; set method.backward: frozen_front, or cut the model later"
+        )
     outputs = front_forward(backend, "", {"local": front_weights}, {"slot": slot, "step": 1})[0]
     backend.encode(outputs["rows"])
     if not split.is_front_frozen:
@@ -141,11 +160,15 @@ def front_head(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     input_gradients, gradients = backward(graph, loss, defer_weight_gradients=False)
     local_scale = total_rows / len(y) if int(params["own"]) else 1.0
     tail_weight_gradients = Weights(
-        {name: gradient * local_scale if local_scale != 1.0 else gradient for name, gradient in gradients.compute().items()}
+        {
+            name: gradient * local_scale if local_scale != 1.0 else gradient
+            for name, gradient in gradients.compute().items()
+        }
     )
-    return {"heads": Weights(pack_activations("z", input_gradients[slot], split.wire)), "tail": tail_weight_gradients}, {
-        "loss": require_finite_loss(float(loss.detach()), backend)
-    }
+    return {
+        "heads": Weights(pack_activations("z", input_gradients[slot], split.wire)),
+        "tail": tail_weight_gradients,
+    }, {"loss": require_finite_loss(float(loss.detach()), backend)}
 
 
 def front_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -155,7 +178,9 @@ def front_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 
 def front_step(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """One optimiser step of the front by itself, in place; opt None: begins anew."""
-    front_weights, opt = apply_optimiser_step(backend, inputs["local"], _front_gradient(backend, inputs), inputs.get("opt"))
+    front_weights, opt = apply_optimiser_step(
+        backend, inputs["local"], _front_gradient(backend, inputs), inputs.get("opt")
+    )
     return {"local": front_weights, "opt": opt}, {}
 
 
@@ -163,7 +188,9 @@ def _front_gradient(backend: TensorBackend, inputs: dict[str, Any]) -> Weights:
     graph: ForwardGraph = inputs["graph"]
     cut_gradient = unpack_activations("z", inputs["cut"], backend, split_model_of(backend).wire)
     if cut_gradient.shape != graph.output.shape:
-        raise OpError(f"the gradient of the cut has shape {tuple(cut_gradient.shape)}, the activations had {tuple(graph.output.shape)}")
+        raise OpError(
+            f"the gradient of the cut has shape {tuple(cut_gradient.shape)}, the activations had {tuple(graph.output.shape)}"
+        )
     gradient = backward(graph, graph.output, cut_gradient)[1].compute()
     gradient.update(inputs.get("tail") or {})
     return gradient
@@ -177,7 +204,10 @@ def split_init(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     split, initial_weights = split_model_of(backend), backend.models.initial_weights()
     copy = Weights({name: tensor.clone() for name, tensor in initial_weights.items()})
     front_weights = Weights({name: tensor for name, tensor in copy.items() if name in split.front_parameter_names})
-    return {"local": front_weights, "trunk": Weights({name: tensor for name, tensor in copy.items() if name not in split.front_parameter_names})}, {}
+    return {
+        "local": front_weights,
+        "trunk": Weights({name: tensor for name, tensor in copy.items() if name not in split.front_parameter_names}),
+    }, {}
 
 
 def trunk_step(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -203,7 +233,8 @@ def trunk_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], par
     graph, wire = _forward_union_batch(backend, inputs, params)[0], split_model_of(backend).wire
     parts = torch.split(graph.output, [len(z) for z in graph.inputs_by_slot.values()])
     features: dict[str, Any] = {
-        f"features{slot}": Weights(pack_activations("z", part, wire)) for slot, part in zip(graph.inputs_by_slot, parts, strict=True)
+        f"features{slot}": Weights(pack_activations("z", part, wire))
+        for slot, part in zip(graph.inputs_by_slot, parts, strict=True)
     }
     return {**features, "graph": graph}, {}
 
@@ -212,10 +243,15 @@ def trunk_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
     """u_shaped: cut{slot} and the trunk's grads, as of trunk_step, from heads{slot} = dl/dfeatures."""
     graph: ForwardGraph = inputs["graph"]
     tail_gradient = torch.cat(
-        [unpack_activations("z", inputs[f"heads{slot}"], backend, split_model_of(backend).wire) for slot in graph.inputs_by_slot]
+        [
+            unpack_activations("z", inputs[f"heads{slot}"], backend, split_model_of(backend).wire)
+            for slot in graph.inputs_by_slot
+        ]
     )
     if tail_gradient.shape != graph.output.shape:
-        raise OpError(f"head gradients have shape {tuple(tail_gradient.shape)}, the features had {tuple(graph.output.shape)}")
+        raise OpError(
+            f"head gradients have shape {tuple(tail_gradient.shape)}, the features had {tuple(graph.output.shape)}"
+        )
     cut_gradients, grads = backward(graph, graph.output, tail_gradient)
     return {**_pack_cut_gradients(backend, cut_gradients, len(tail_gradient), bool(params["own"])), "grads": grads}, {}
 
@@ -227,7 +263,9 @@ def split_apply(backend: TensorBackend, task: str, inputs: dict[str, Any], param
         _check_same_tensors(inputs[f"gradient{slot}"], gradient_sum, slot)
         for name, gradient in inputs[f"gradient{slot}"].items():
             gradient_sum[name].add_(gradient)
-    front_weights, opt = apply_optimiser_step(backend, inputs["local"], gradient_sum, inputs.get("opt"), count_step=False)
+    front_weights, opt = apply_optimiser_step(
+        backend, inputs["local"], gradient_sum, inputs.get("opt"), count_step=False
+    )
     return {"local": front_weights, "opt": opt}, {}
 
 
@@ -264,7 +302,11 @@ def split_join(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     """weights of the whole model, in its order. Without `copy` they share memory with the parts: for an op behind this one, or the result."""
     parts = {**inputs["local"], **inputs["trunk"]}
     full_weights = {name: parts[name] for name in backend.models.initial_weights()}
-    return {"weights": Weights({name: part.clone() for name, part in full_weights.items()} if params.get("copy") else full_weights)}, {}
+    return {
+        "weights": Weights(
+            {name: part.clone() for name, part in full_weights.items()} if params.get("copy") else full_weights
+        )
+    }, {}
 
 
 # -- federated evaluation --------------------------------------------------------------------
@@ -275,14 +317,20 @@ def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 
     After the last batch it gives no rows, but the part of all held-out rows (`core.evaluation_sums`).
     """
-    rows, batch_size, batch = backend.rows.held_out(backend.slot_of(task, params)), evaluation_batch_size(backend), int(params["batch"])
+    rows, batch_size, batch = (
+        backend.rows.held_out(backend.slot_of(task, params)),
+        evaluation_batch_size(backend),
+        int(params["batch"]),
+    )
     outputs = inputs["outputs"] if batch else Weights()
     if batch:
         _, y = rows.take(slice((batch - 1) * batch_size, batch * batch_size))
         output = unpack_activations("z", inputs["features"], backend, "float32")
         if len(output) != len(y):
             raise OpError(f"outputs of {len(output)} rows came back for a batch of {len(y)}")
-        output = _evaluate_part(backend, "tail", inputs["local"], output) if split_model_of(backend).u_shaped else output
+        output = (
+            _evaluate_part(backend, "tail", inputs["local"], output) if split_model_of(backend).u_shaped else output
+        )
         outputs[f"output{batch}"], outputs[f"loss{batch}"] = output.cpu(), backend.loss.total(output, y).cpu()
     if batch * batch_size < len(rows):
         x, _ = rows.take(slice(batch * batch_size, (batch + 1) * batch_size))
@@ -301,7 +349,13 @@ def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 def trunk_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """features: the trunk's outputs for a front's held-out `rows`."""
     return {
-        "features": Weights({"z": _evaluate_part(backend, "trunk", inputs["trunk"], unpack_activations("z", inputs["rows"], backend, "float32"))})
+        "features": Weights(
+            {
+                "z": _evaluate_part(
+                    backend, "trunk", inputs["trunk"], unpack_activations("z", inputs["rows"], backend, "float32")
+                )
+            }
+        )
     }, {}
 
 
@@ -317,18 +371,31 @@ def _evaluate_part(backend: TensorBackend, part: str, weights: Weights, value: T
 # -- pieces ----------------------------------------------------------------------------------
 
 
-def _forward_union_batch(backend: TensorBackend, inputs: dict[str, Any], params: Arguments) -> tuple[ForwardGraph, list[Tensor]]:
+def _forward_union_batch(
+    backend: TensorBackend, inputs: dict[str, Any], params: Arguments
+) -> tuple[ForwardGraph, list[Tensor]]:
     """(the trunk's forward pass on all rows (N, Z) in the order of their slots, labels per slot: none if u_shaped)."""
     split = split_model_of(backend)
     slots = suffix_numbers(inputs, "rows")
     rows = {slot: inputs[f"rows{slot}"] for slot in slots}
     activations = {
-        slot: unpack_activations("z", value, backend, split.wire, aligned=False).detach().requires_grad_(not split.is_front_frozen)
+        slot: unpack_activations("z", value, backend, split.wire, aligned=False)
+        .detach()
+        .requires_grad_(not split.is_front_frozen)
         for slot, value in rows.items()
     }
-    labels = [] if split.u_shaped else [_validated_labels(backend, slot, value, len(activations[slot])) for slot, value in rows.items()]
+    labels = (
+        []
+        if split.u_shaped
+        else [_validated_labels(backend, slot, value, len(activations[slot])) for slot, value in rows.items()]
+    )
     backend.models.seed_module_rng("trunk", int(params["step"]), *(slots[:1] if "total" in params else ()))
-    graph = forward(backend, split.trunk, leaf_parameters(backend, split.trunk, inputs["trunk"]), torch.cat(list(activations.values())))
+    graph = forward(
+        backend,
+        split.trunk,
+        leaf_parameters(backend, split.trunk, inputs["trunk"]),
+        torch.cat(list(activations.values())),
+    )
     graph.inputs_by_slot = {} if split.is_front_frozen else activations
     return graph, labels
 
@@ -348,15 +415,21 @@ def _validated_labels(backend: TensorBackend, slot: int, rows: dict[str, Tensor]
     return y
 
 
-def _pack_cut_gradients(backend: TensorBackend, gradients: dict[int, Tensor], total_rows: int, scale_to_local_mean: bool) -> dict[str, Weights]:
+def _pack_cut_gradients(
+    backend: TensorBackend, gradients: dict[int, Tensor], total_rows: int, scale_to_local_mean: bool
+) -> dict[str, Weights]:
     """cut{slot} from dl/dz (B, Z) by slot; own: scaled by total / B, to the gradient of the slot's own mean."""
     wire = split_model_of(backend).wire
     return {
-        f"cut{slot}": Weights(pack_activations("z", gradient * (total_rows / len(gradient)) if scale_to_local_mean else gradient, wire))
+        f"cut{slot}": Weights(
+            pack_activations("z", gradient * (total_rows / len(gradient)) if scale_to_local_mean else gradient, wire)
+        )
         for slot, gradient in gradients.items()
     }
 
 
 def _check_same_tensors(tensors: Weights, template: Weights, slot: int) -> None:
     if set(tensors) != set(template) or any(tensors[name].shape != template[name].shape for name in template):
-        raise OpError(f"slot {slot} sent other tensors than the front has: {', '.join(sorted(set(tensors) ^ set(template))[:3]) or 'shapes differ'}")
+        raise OpError(
+            f"slot {slot} sent other tensors than the front has: {', '.join(sorted(set(tensors) ^ set(template))[:3]) or 'shapes differ'}"
+        )

@@ -61,7 +61,9 @@ GRADS = tuple(Handle(f"grads{index}") for index in range(MAX_MICRO_BATCHES))
 class Trunk(Machine):
     plan: Plan
     round_log: RoundLog = field(name="ledger")
-    phase: Literal["starting", "idle", "rows", "computing", "heads", "locals", "applying", "evaluating", "ending"] = "starting"
+    phase: Literal["starting", "idle", "rows", "computing", "heads", "locals", "applying", "evaluating", "ending"] = (
+        "starting"
+    )
     trunk_instance: str = field(default="", name="life")
     step_number: int = field(default=1, name="number")
     """The running step, from 1."""
@@ -103,7 +105,11 @@ class Trunk(Machine):
         if self.evaluation is UNSET or self.trunk_weights is None or self.round_log.over:
             return commands
         commands += self.evaluation.step(event, self.trunk_weights)
-        return [*commands, *self._on_federated_evaluation(self.evaluation, now)] if self.evaluation.is_over(self.plan) else commands
+        return (
+            [*commands, *self._on_federated_evaluation(self.evaluation, now)]
+            if self.evaluation.is_over(self.plan)
+            else commands
+        )
 
     def _handle_event(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -114,7 +120,9 @@ class Trunk(Machine):
                 self._set_roster(roster)
                 if self.phase == "evaluating":
                     return self._start_federated_evaluation(now)
-                return self._final_ops() if self.phase == "ending" else [*self._begin_step(now), *self._evaluation_ops()]
+                return (
+                    self._final_ops() if self.phase == "ending" else [*self._begin_step(now), *self._evaluation_ops()]
+                )
             case Joined(peer) if peer.role == "front":
                 self.fronts[peer.task] = peer.slot
                 if self.sampler is not UNSET:
@@ -124,7 +132,9 @@ class Trunk(Machine):
                 self.fronts.pop(peer.task, None)
                 if self.sampler is not UNSET and not is_planned:
                     self.sampler.remove(peer.slot)
-                if is_planned and self._can_rejoin_step():  # Joined follows with a new instance, which sends the same rows
+                if (
+                    is_planned and self._can_rejoin_step()
+                ):  # Joined follows with a new instance, which sends the same rows
                     self.activations_by_step.get(self.step_number, {}).pop(peer.slot, None)
                     return []
                 return self._continue_without(peer.slot, now)
@@ -134,12 +144,16 @@ class Trunk(Machine):
             case Delivered(sender, FrontActivations() as activations):
                 return self._receive_activations(sender, activations, now)
             case Delivered(sender, TailGradient() as tail_gradient) if (
-                self._is_current_message(tail_gradient, sender) and self.phase == "heads" and tail_gradient.slot in self.step_slots
+                self._is_current_message(tail_gradient, sender)
+                and self.phase == "heads"
+                and tail_gradient.slot in self.step_slots
             ):
                 self.tail_gradients[tail_gradient.slot] = tail_gradient
                 return self._backward_if_ready(now)
             case Delivered(sender, FrontUpdate() as front_update) if (
-                self._is_current_message(front_update, sender) and self._accepts_front_updates() and front_update.slot in self.step_slots
+                self._is_current_message(front_update, sender)
+                and self._accepts_front_updates()
+                and front_update.slot in self.step_slots
             ):
                 self.front_updates[front_update.slot] = front_update
                 return self._apply_if_ready(now)
@@ -156,18 +170,28 @@ class Trunk(Machine):
                     TRUNK_WEIGHTS,
                     OPT,
                 )  # the ops of the next step run behind the trunk's update
-                return self._finish_step(now) if self.step_number % self.plan.round_steps else []  # a checkpoint waits for that update
+                return (
+                    self._finish_step(now) if self.step_number % self.plan.round_steps else []
+                )  # a checkpoint waits for that update
             case OpCompleted(("applied", *step_key), refs) if self._is_current_step(step_key):
                 return self._on_applied(refs, now)
             case OpCompleted(("rated", round_number), _, metrics):
-                return self.round_log.record_evaluation(int(round_number), evaluation_metrics(metrics), Handle(f"whole{round_number}"))
+                return self.round_log.record_evaluation(
+                    int(round_number), evaluation_metrics(metrics), Handle(f"whole{round_number}")
+                )
             case OpCompleted(("joined",), refs):
                 self.weights = refs["weights"]
                 return self.round_log.finish(self.weights)
-            case OpFailed((op_kind, *step_key), reason) if op_kind in ("init", "rated", "joined", "whole", "applied") or self._is_current_step(
-                step_key
-            ):
-                return self.round_log.fail(f"{op_kind} failed in step {step_key[1] if op_kind == 'applied' else self.step_number}: {reason}")
+            case OpFailed((op_kind, *step_key), reason) if op_kind in (
+                "init",
+                "rated",
+                "joined",
+                "whole",
+                "applied",
+            ) or self._is_current_step(step_key):
+                return self.round_log.fail(
+                    f"{op_kind} failed in step {step_key[1] if op_kind == 'applied' else self.step_number}: {reason}"
+                )
         return []
 
     def waiting(self, now: float) -> Waiting | None:
@@ -226,7 +250,9 @@ class Trunk(Machine):
             self.sampler.live = {}
             self.sampler.add_peers(peer for peer in roster if peer.role == "front")
         trunk_peer = next((peer for peer in roster if peer.role == "trunk"), None)
-        self.trunk_instance = "" if trunk_peer is None else f"{trunk_peer.node}.{trunk_peer.incarnation}.{trunk_peer.since}"
+        self.trunk_instance = (
+            "" if trunk_peer is None else f"{trunk_peer.node}.{trunk_peer.incarnation}.{trunk_peer.since}"
+        )
 
     def _called_fronts(self) -> dict[int, str]:
         """Slot -> task of the live fronts that this round calls."""
@@ -259,7 +285,9 @@ class Trunk(Machine):
 
     def _can_rejoin_step(self) -> bool:
         """Whether a front that begins anew can still take part in this step; with own steps, only in the first one after a sync."""
-        return self.phase == "rows" and not (self.plan.takes_local_steps and not self.plan.is_sync(self.step_number - 1))
+        return self.phase == "rows" and not (
+            self.plan.takes_local_steps and not self.plan.is_sync(self.step_number - 1)
+        )
 
     def _continue_without(self, slot: int, now: float) -> list[Command]:
         """Go on without a front that took part in this step."""
@@ -271,10 +299,16 @@ class Trunk(Machine):
             return self._compute_if_ready(now)
         if slot not in self.step_slots or slot in self.front_updates or self.plan.is_front_frozen:
             return []
-        if self.phase == "applying" or (self.plan.takes_local_steps and (self.phase == "locals" or not self.plan.u_shaped)):
+        if self.phase == "applying" or (
+            self.plan.takes_local_steps and (self.phase == "locals" or not self.plan.u_shaped)
+        ):
             self.step_slots.remove(slot)  # the other fronts have the gradient at the cut already, or will get it
             return self._apply_if_ready(now)
-        return [Cancel(("featured", *self._step_key())), Cancel(("stepped", *self._step_key())), *self._repeat_step(now)]
+        return [
+            Cancel(("featured", *self._step_key())),
+            Cancel(("stepped", *self._step_key())),
+            *self._repeat_step(now),
+        ]
 
     def _repeat_step(self, now: float) -> list[Command]:
         """Repeat the step with the remaining fronts; no weights have changed, so this is exact."""
@@ -309,32 +343,58 @@ class Trunk(Machine):
         return tuple(step_key) == self._step_key()
 
     def _is_current_message(self, message: TailGradient | FrontUpdate | FrontStepFailed, sender: str) -> bool:
-        return (message.trunk_instance, message.step_number, message.attempt) == self._step_key() and self.active_fronts.get(message.slot) == sender
+        return (
+            message.trunk_instance,
+            message.step_number,
+            message.attempt,
+        ) == self._step_key() and self.active_fronts.get(message.slot) == sender
 
     def _clear_step_state(self, now: float) -> None:
         self.activations_by_step = {
-            step_number: activations for step_number, activations in self.activations_by_step.items() if step_number == self.step_number
+            step_number: activations
+            for step_number, activations in self.activations_by_step.items()
+            if step_number == self.step_number
         }
-        self.step_slots, self.tail_gradients, self.front_updates, self.finished_backwards, self.graph = [], {}, {}, [], None
+        self.step_slots, self.tail_gradients, self.front_updates, self.finished_backwards, self.graph = (
+            [],
+            {},
+            {},
+            [],
+            None,
+        )
         self.waiting_since = now
 
     def _last_allowed_step(self) -> int:
         """Last step that the fronts may forward: with a frozen front one ahead, but never beyond the round, whose checkpoint holds no activations."""
-        return self.step_number + 1 if self.plan.is_front_frozen and self.step_number % self.plan.round_steps else self.step_number
+        return (
+            self.step_number + 1
+            if self.plan.is_front_frozen and self.step_number % self.plan.round_steps
+            else self.step_number
+        )
 
     def _step_call(self) -> StepCall:
         assert self.front_weights is not None
-        return StepCall(self.trunk_instance, self.step_number, self.attempt, self.front_weights, self._last_allowed_step())
+        return StepCall(
+            self.trunk_instance, self.step_number, self.attempt, self.front_weights, self._last_allowed_step()
+        )
 
     def _begin_step(self, now: float) -> list[Command]:
         """Give all live fronts the weights and this step."""
         self.activations_by_step = {}
         self._clear_step_state(now)
-        if len(self.errors_by_slot) and all(slot in self.errors_by_slot for slot in self.fronts.values()) and self.fronts:
+        if (
+            len(self.errors_by_slot)
+            and all(slot in self.errors_by_slot for slot in self.fronts.values())
+            and self.fronts
+        ):
             slot = min(self.errors_by_slot)
-            return self.round_log.fail(f"no front can continue in step {self.step_number}: slot {slot}: {self.errors_by_slot[slot]}")
+            return self.round_log.fail(
+                f"no front can continue in step {self.step_number}: slot {slot}: {self.errors_by_slot[slot]}"
+            )
         self._sample_fronts()
-        self.active_fronts = {slot: task for slot, task in self._called_fronts().items() if slot not in self.errors_by_slot}
+        self.active_fronts = {
+            slot: task for slot, task in self._called_fronts().items() if slot not in self.errors_by_slot
+        }
         if not self.active_fronts:
             self.phase = "idle"
             return []
@@ -346,7 +406,9 @@ class Trunk(Machine):
         if activations.trunk_instance != self.trunk_instance or self.active_fronts.get(activations.slot) != sender:
             return [ReportMetric("rows", 1, "late")]
         open_step = self.step_number if self.phase == "rows" else self.step_number + 1
-        if activations.attempt == self.attempt and open_step <= activations.step_number <= max(self._last_allowed_step(), self._next_local_step()):
+        if activations.attempt == self.attempt and open_step <= activations.step_number <= max(
+            self._last_allowed_step(), self._next_local_step()
+        ):
             self.activations_by_step.setdefault(activations.step_number, {})[activations.slot] = activations
             return self._compute_if_ready(now) if activations.step_number == self.step_number else []
         if (
@@ -359,7 +421,9 @@ class Trunk(Machine):
         next_step = self.step_number if self.phase == "rows" else self._next_local_step()
         return [
             ReportMetric("rows", 1, "late"),
-            Send(sender, CutGradient(self.trunk_instance, activations.step_number, activations.attempt, None, next_step)),
+            Send(
+                sender, CutGradient(self.trunk_instance, activations.step_number, activations.attempt, None, next_step)
+            ),
         ]
 
     def _compute_if_ready(self, now: float) -> list[Command]:
@@ -385,7 +449,9 @@ class Trunk(Machine):
             ]
         self.loss, self.micro_batches = (
             0.0,
-            self.plan.micro_batches(len(activations), sum(ref.size for ref in activations.values() if isinstance(ref, Blob))),
+            self.plan.micro_batches(
+                len(activations), sum(ref.size for ref in activations.values() if isinstance(ref, Blob))
+            ),
         )
         runs: list[Command] = [self._micro_batch_op(activations, index) for index in range(self.micro_batches)]
         return [*runs, self._trunk_update_op(self.opt)] if self.plan.is_front_frozen else runs
@@ -397,7 +463,13 @@ class Trunk(Machine):
         if self.micro_batches > 1:
             params |= {"total": sum(self.examples.values()), "share": len(slots) / len(activations)}
             params |= {f"examples{slot}": self.examples[slot] for slot in slots}
-        return RunOp("trunk_step", self._trunk_inputs(activations, slots), ("stepped", *self._step_key()), params, {"grads": GRADS[index]})
+        return RunOp(
+            "trunk_step",
+            self._trunk_inputs(activations, slots),
+            ("stepped", *self._step_key()),
+            params,
+            {"grads": GRADS[index]},
+        )
 
     def _trunk_inputs(self, activations: dict[int, Ref], slots: list[int]) -> dict[str, Ref]:
         assert self.trunk_weights is not None
@@ -407,14 +479,20 @@ class Trunk(Machine):
         self.graph = GRAPH
         self.phase, self.waiting_since = "heads", now
         step_key, total_rows = self._step_key(), sum(self.examples[slot] for slot in self.step_slots)
-        return [Send(self.active_fronts[slot], TrunkOutputs(*step_key, refs[f"features{slot}"], total_rows), once=True) for slot in self.step_slots]
+        return [
+            Send(self.active_fronts[slot], TrunkOutputs(*step_key, refs[f"features{slot}"], total_rows), once=True)
+            for slot in self.step_slots
+        ]
 
     def _backward_if_ready(self, now: float) -> list[Command]:
         if len(self.tail_gradients) < len(self.step_slots) or self.graph is None:
             return []
         self.phase, self.waiting_since = "computing", now
         self.loss = math.fsum(self.tail_gradients[slot].loss for slot in self.step_slots)
-        refs: dict[str, Ref] = {"graph": self.graph, **{f"heads{slot}": self.tail_gradients[slot].gradient for slot in self.step_slots}}
+        refs: dict[str, Ref] = {
+            "graph": self.graph,
+            **{f"heads{slot}": self.tail_gradients[slot].gradient for slot in self.step_slots},
+        }
         params: dict[str, float | int | str] = {
             "own": int(self.plan.takes_local_steps),
             **{f"examples{slot}": self.examples[slot] for slot in self.step_slots},
@@ -433,7 +511,8 @@ class Trunk(Machine):
         next_step = self._next_local_step()
         slots = [slot for slot in self.step_slots if slot in self.active_fronts and f"cut{slot}" in refs]
         gradient_sends: list[Command] = [
-            Send(self.active_fronts[slot], CutGradient(*self._step_key(), refs[f"cut{slot}"], next_step), once=True) for slot in slots
+            Send(self.active_fronts[slot], CutGradient(*self._step_key(), refs[f"cut{slot}"], next_step), once=True)
+            for slot in slots
         ]
         if len(self.finished_backwards) < self.micro_batches:
             return gradient_sends
@@ -466,7 +545,10 @@ class Trunk(Machine):
     def _trunk_update_op(self, opt: Ref | None, early_count: int = 0) -> RunOp:
         """early: micro-batches whose gradients are summed already, in the place of the last of them."""
         assert self.trunk_weights is not None
-        refs: dict[str, Ref] = {"trunk": self.trunk_weights, **{grads.name: grads for grads in GRADS[max(0, early_count - 1) : self.micro_batches]}}
+        refs: dict[str, Ref] = {
+            "trunk": self.trunk_weights,
+            **{grads.name: grads for grads in GRADS[max(0, early_count - 1) : self.micro_batches]},
+        }
         if opt is not None:
             refs["opt"] = opt
         return RunOp(
@@ -480,7 +562,10 @@ class Trunk(Machine):
     def _apply_gradients_ops(self) -> list[Command]:
         """Step the fronts' weights first: their cast and the next forward pass overlap the trunk's own update."""
         assert self.front_weights is not None
-        refs = {"local": self.front_weights, **{f"gradient{slot}": self.front_updates[slot].gradient_or_weights for slot in self.step_slots}}
+        refs = {
+            "local": self.front_weights,
+            **{f"gradient{slot}": self.front_updates[slot].gradient_or_weights for slot in self.step_slots},
+        }
         if self.opt is not None:
             refs["opt"] = self.opt
         self.front_updates = {}
@@ -499,8 +584,12 @@ class Trunk(Machine):
         self.phase, self.waiting_since = "applying", now
         if not self.plan.takes_local_steps:
             return self._apply_gradients_ops()
-        refs: dict[str, Ref] = {f"local{slot}": self.front_updates[slot].gradient_or_weights for slot in self.step_slots}
-        params: dict[str, float | int | str] = {f"examples{slot}": self.front_updates[slot].examples for slot in self.step_slots}
+        refs: dict[str, Ref] = {
+            f"local{slot}": self.front_updates[slot].gradient_or_weights for slot in self.step_slots
+        }
+        params: dict[str, float | int | str] = {
+            f"examples{slot}": self.front_updates[slot].examples for slot in self.step_slots
+        }
         self.front_updates = {}
         return [RunOp("split_mean", refs, ("applied", *self._step_key()), params, {"local": FRONT_WEIGHTS})]
 
@@ -540,7 +629,9 @@ class Trunk(Machine):
         self._clear_step_state(now)
         self.phase = "rows"
         continue_commands = (
-            self._send_to_fronts(ContinueSteps(self.trunk_instance, self.step_number, self.attempt, self._last_allowed_step()))
+            self._send_to_fronts(
+                ContinueSteps(self.trunk_instance, self.step_number, self.attempt, self._last_allowed_step())
+            )
             if self.plan.is_front_frozen
             else []
         )
@@ -571,7 +662,9 @@ class Trunk(Machine):
         self.activations_by_step, self.active_fronts = {}, {}
         self._clear_step_state(now)
         self.phase, self.attempt = "evaluating", self.attempt + 1
-        self.evaluation = TrunkEvaluation(FrontEvaluationRequest(self.trunk_instance, self.attempt, self.front_weights), dict(self.fronts), now)
+        self.evaluation = TrunkEvaluation(
+            FrontEvaluationRequest(self.trunk_instance, self.attempt, self.front_weights), dict(self.fronts), now
+        )
         return [Broadcast("front", self.evaluation.request, latest=True)]
 
     def _on_federated_evaluation(self, evaluation: TrunkEvaluation, now: float) -> list[Command]:
@@ -579,23 +672,37 @@ class Trunk(Machine):
         self.evaluation, round_number = UNSET, self.round_log.round
         if evaluation.failures and not evaluation.metrics_by_slot:
             slot = min(evaluation.failures)
-            return self.round_log.fail(f"no front can evaluate round {round_number}: slot {slot}: {evaluation.failures[slot]}")
-        full_model = Handle(f"whole{round_number}") if self.round_log.keeps_models and not self.round_log.is_last_round else None
+            return self.round_log.fail(
+                f"no front can evaluate round {round_number}: slot {slot}: {evaluation.failures[slot]}"
+            )
+        full_model = (
+            Handle(f"whole{round_number}") if self.round_log.keeps_models and not self.round_log.is_last_round else None
+        )
         record_commands = self.round_log.record_evaluation(
-            round_number, federated_metrics(dict(sorted(evaluation.metrics_by_slot.items())), self.round_log.metrics), full_model
+            round_number,
+            federated_metrics(dict(sorted(evaluation.metrics_by_slot.items())), self.round_log.metrics),
+            full_model,
         )
         if self.round_log.is_last_round:
             self.phase = "ending"
             return [*record_commands, *self._final_ops()]
         keep_model_ops = (
-            [self._full_model_op(("whole", round_number), {"weights": full_model})] if full_model and round_number in self.round_log.kept else []
+            [self._full_model_op(("whole", round_number), {"weights": full_model})]
+            if full_model and round_number in self.round_log.kept
+            else []
         )
         return [*keep_model_ops, *record_commands, *self._begin_step(now)]
 
     def _full_model_op(self, tag: Tag, into: dict[str, Handle]) -> RunOp:
         assert self.front_weights is not None
         assert self.trunk_weights is not None
-        return RunOp("split_join", {"local": self.front_weights, "trunk": self.trunk_weights}, tag, {"copy": int(self.round_log.keeps_models)}, into)
+        return RunOp(
+            "split_join",
+            {"local": self.front_weights, "trunk": self.trunk_weights},
+            tag,
+            {"copy": int(self.round_log.keeps_models)},
+            into,
+        )
 
     def _evaluation_ops(self) -> list[Command]:
         """Evaluate the weights of the newest unevaluated round, before the next step changes them."""

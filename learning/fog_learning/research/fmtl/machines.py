@@ -41,10 +41,19 @@ class SubproblemSolver(Trainer, kw_only=True):
     """The newest call, which has the node's model."""
 
     def personalised_model(self, shared: Ref | None) -> RunOp | None:
-        return None if self.latest_call_weights is None else RunOp("called_model", {"weights": self.latest_call_weights}, ())
+        return (
+            None
+            if self.latest_call_weights is None
+            else RunOp("called_model", {"weights": self.latest_call_weights}, ())
+        )
 
     def _handle_event(self, event: TrainerEvent, now: float) -> list[Command]:
-        if self.work_s is not None and isinstance(event, OpCompleted) and event.tag[0] == "trained" and event.seconds > 0:
+        if (
+            self.work_s is not None
+            and isinstance(event, OpCompleted)
+            and event.tag[0] == "trained"
+            and event.seconds > 0
+        ):
             affordable_steps = int(event.numbers["steps"] * self.work_s / event.seconds)
             self.plan = replace(self.plan, local_steps=max(1, min(self.max_steps, affordable_steps)))
         return super()._handle_event(event, now)
@@ -56,13 +65,17 @@ class SubproblemSolver(Trainer, kw_only=True):
     def _on_evaluated(self, metrics: Metrics, now: float) -> list[Command]:
         """The final model is durable before the server hears its rating."""
         assert self.current_call is not None
-        checkpoints = [] if self.current_call.message.train else [SaveCheckpoint(self.current_call.message.round_number)]
+        checkpoints = (
+            [] if self.current_call.message.train else [SaveCheckpoint(self.current_call.message.round_number)]
+        )
         return [*checkpoints, *super()._on_evaluated(metrics, now)]
 
 
 REPORTED_UPDATE_BITS: Final = 3
 """An update of Ω is told if its number has at most so many significant bits: 1 to 8, then four of each doubling. So a long history stays small."""
-TOO_MANY_NODES_ERROR: Final = f"only {MAX_PAIRED_SLOTS} nodes can take part; choose them with nodes.select or nodes.count"
+TOO_MANY_NODES_ERROR: Final = (
+    f"only {MAX_PAIRED_SLOTS} nodes can take part; choose them with nodes.select or nodes.count"
+)
 
 
 class PersonalisedTrainerPool(TrainerPool):
@@ -98,10 +111,16 @@ class MultiTaskServer(Server, kw_only=True):
         return self.relation
 
     def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
-        return super().stop(reason, roster, now) if self.relation is None else [Finish({"weights": self.model}, self.latest_metrics())]
+        return (
+            super().stop(reason, roster, now)
+            if self.relation is None
+            else [Finish({"weights": self.model}, self.latest_metrics())]
+        )
 
     def status_note(self) -> str:
-        return "; ".join(part for part in (super().status_note(), TOO_MANY_NODES_ERROR if self.has_too_many_slots else "") if part)
+        return "; ".join(
+            part for part in (super().status_note(), TOO_MANY_NODES_ERROR if self.has_too_many_slots else "") if part
+        )
 
     def _handle_event(self, event: ServerEvent, now: float) -> list[Command]:
         match event:
@@ -115,7 +134,9 @@ class MultiTaskServer(Server, kw_only=True):
                 )
             case OpCompleted(("init",), refs):
                 self.dual_sums, self.relation = refs["sums"], refs["relation"]
-            case OpCompleted(("weights", round_number), result=pair_correlations) if self.phase == "averaging" and round_number == self.round:
+            case OpCompleted(("weights", round_number), result=pair_correlations) if (
+                self.phase == "averaging" and round_number == self.round
+            ):
                 self.pair_correlations = pair_correlations
             case OpCompleted(("calls", _), refs) if self.phase == "starting":
                 self.trainers.weights_by_slot = {int(slot): ref for slot, ref in refs.items()}
@@ -138,11 +159,19 @@ class MultiTaskServer(Server, kw_only=True):
         assert update.weights is not None
         if index >= 0:
             self.tally.updates[index].weights = update.weights
-        return RunOp("vet_sum", {"add": update.weights, "like": self.weights}, ("added", self.round, index, update.slots.members[0]), {"n": weight})
+        return RunOp(
+            "vet_sum",
+            {"add": update.weights, "like": self.weights},
+            ("added", self.round, index, update.slots.members[0]),
+            {"n": weight},
+        )
 
     def _aggregation_ops(self) -> list[Command]:
         assert self.weights is not None
-        refs, params = {"like": self.weights, **self._state_refs()}, {**self._op_params(), "relate": int(self._should_update_relation)}
+        refs, params = (
+            {"like": self.weights, **self._state_refs()},
+            {**self._op_params(), "relate": int(self._should_update_relation)},
+        )
         slots = []
         for received in self.tally.accepted_updates():
             assert received.weights is not None
@@ -157,17 +186,31 @@ class MultiTaskServer(Server, kw_only=True):
         return self._close_round(now)
 
     def _extend_record(self, record: RoundRecord) -> RoundRecord:
-        relation_update_number, pair_correlations, self.pair_correlations = self.round // self.settings.relate_every, self.pair_correlations, b""
-        should_report_pairs = self.round_log.is_last_round or (
-            self._should_update_relation and relation_update_number % (1 << max(0, relation_update_number.bit_length() - REPORTED_UPDATE_BITS)) == 0
+        relation_update_number, pair_correlations, self.pair_correlations = (
+            self.round // self.settings.relate_every,
+            self.pair_correlations,
+            b"",
         )
-        duality_gap = weighted_mean((received.examples, received.metrics.get("gap")) for received in self.tally.accepted_updates())
-        return replace(record, numbers={**record.numbers, "gap": duality_gap}, pairs=pair_correlations if should_report_pairs else b"")
+        should_report_pairs = self.round_log.is_last_round or (
+            self._should_update_relation
+            and relation_update_number % (1 << max(0, relation_update_number.bit_length() - REPORTED_UPDATE_BITS)) == 0
+        )
+        duality_gap = weighted_mean(
+            (received.examples, received.metrics.get("gap")) for received in self.tally.accepted_updates()
+        )
+        return replace(
+            record,
+            numbers={**record.numbers, "gap": duality_gap},
+            pairs=pair_correlations if should_report_pairs else b"",
+        )
 
     @property
     def _should_update_relation(self) -> bool:
         """Whether Ω is updated after the open round. The duals get a whole period to follow the last update."""
-        return self.round % self.settings.relate_every == 0 and self.round + self.settings.relate_every <= self.round_log.rounds
+        return (
+            self.round % self.settings.relate_every == 0
+            and self.round + self.settings.relate_every <= self.round_log.rounds
+        )
 
     def _state_refs(self) -> dict[str, Ref]:
         assert self.dual_sums is not None

@@ -63,12 +63,19 @@ def calls_op_flops(workload: Workload, params: Arguments) -> float:
 
 
 def take_sums_flops(workload: Workload, params: Arguments) -> float:
-    return UPDATE_FLOPS * workload.parameters * float(params["slots"]) + 2.0 * float(params["relate"]) * calls_op_flops(workload, params)
+    return UPDATE_FLOPS * workload.parameters * float(params["slots"]) + 2.0 * float(params["relate"]) * calls_op_flops(
+        workload, params
+    )
 
 
-def requirements(job: JobFile, plan: MultiTaskPlan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
+def requirements(
+    job: JobFile, plan: MultiTaskPlan, spec: ModelSpec, slots: int, test_examples: int
+) -> tuple[Requirements, ...]:
     steps, layer_parameters = plan.local_steps, spec.facts()[-1].parameters
-    layer_bytes, sample_size = float(layer_parameters * value_bytes(job)), None if job.participation is None else job.participation.sample_size(slots)
+    layer_bytes, sample_size = (
+        float(layer_parameters * value_bytes(job)),
+        None if job.participation is None else job.participation.sample_size(slots),
+    )
     trainer_phase = Phase(
         "trainer",
         TRAINING_STEP_COST * spec.flops * job.train.batch_size * steps,
@@ -77,13 +84,29 @@ def requirements(job: JobFile, plan: MultiTaskPlan, spec: ModelSpec, slots: int,
         steps=steps / BENCHMARK_MODEL_BLOCKS,
         saves=1,
     )
-    server_phase = Phase("server", mixing_flops(layer_parameters, slots), (sample_size or slots) + 2, to="trainer", bytes=2 * layer_bytes, saves=1)
+    server_phase = Phase(
+        "server",
+        mixing_flops(layer_parameters, slots),
+        (sample_size or slots) + 2,
+        to="trainer",
+        bytes=2 * layer_bytes,
+        saves=1,
+    )
     memory = {
         "trainer": role_memory_bytes(job, spec, 4, trains=True),
-        "server": role_memory_bytes(job, spec, 2 + SERVER_COPIES * slots * layer_parameters / spec.parameters, torch_free=True),
+        "server": role_memory_bytes(
+            job, spec, 2 + SERVER_COPIES * slots * layer_parameters / spec.parameters, torch_free=True
+        ),
     }
     return (
-        Requirements(title="", cycle=(trainer_phase, server_phase), steps=steps, chosen=sample_size, waits_for=job.stragglers.quorum, memory=memory),
+        Requirements(
+            title="",
+            cycle=(trainer_phase, server_phase),
+            steps=steps,
+            chosen=sample_size,
+            waits_for=job.stragglers.quorum,
+            memory=memory,
+        ),
     )
 
 
@@ -104,7 +127,9 @@ def build(job: JobFile, plan: MultiTaskPlan, peer: Peer) -> Machine:
     star_settings = StarSettings(local_steps=plan.local_steps)
     if peer.role == "trainer":
         ops = TrainerOps("ascend_duals", "rate_last_layer", keeps=True)
-        return SubproblemSolver(plan=star_settings, slot=peer.slot, ops=ops, max_steps=plan.local_steps, work_s=plan.work_s)
+        return SubproblemSolver(
+            plan=star_settings, slot=peer.slot, ops=ops, max_steps=plan.local_steps, work_s=plan.work_s
+        )
     round_log, aggregation = round_log_of(job), job.averaging
     if job.evaluation.where == "none":  # The call that rates the result also brings each node its final model.
         round_log.evaluation = Evaluation(where="federated", every=job.train.rounds)
@@ -124,16 +149,30 @@ def check(job: JobFile, plan: MultiTaskPlan) -> None:
     if job.evaluation.where == "central":
         raise ConfigError("evaluation.where: method fmtl gives each node a personalised model; use federated or none")
     if (nodes := job.stated_slots) > MAX_PAIRED_SLOTS:
-        raise ConfigError(f"nodes: method fmtl relates each pair of nodes, and takes at most {MAX_PAIRED_SLOTS}, not {nodes}; make several jobs")
+        raise ConfigError(
+            f"nodes: method fmtl relates each pair of nodes, and takes at most {MAX_PAIRED_SLOTS}, not {nodes}; make several jobs"
+        )
     if job.train.rounds < 2 * plan.relate_every:
-        raise ConfigError(f"method.relate_every: Ω is never learned in fewer than {2 * plan.relate_every} rounds; lower it, or raise train.rounds")
+        raise ConfigError(
+            f"method.relate_every: Ω is never learned in fewer than {2 * plan.relate_every} rounds; lower it, or raise train.rounds"
+        )
     if job.averaging.rule not in ("mean", "clipped"):
-        raise ConfigError(f"aggregation: method fmtl keeps each node's update, and {job.averaging.rule} drops some; use clipped, or remove the key")
+        raise ConfigError(
+            f"aggregation: method fmtl keeps each node's update, and {job.averaging.rule} drops some; use clipped, or remove the key"
+        )
     if job.participation is not None and job.participation.rule.reweights_updates:
-        raise ConfigError(f"participation.by: {job.participation.by} scales updates, which method fmtl cannot; choose another rule")
-    refuse_ineffective_keys(job.stragglers, "stragglers", ("late",), "in method fmtl the work of a late node counts with its next update")
-    refuse_ineffective_keys(job.evaluation, "evaluation", ("keep_best", "keep_every"), "method fmtl keeps no models of earlier rounds")
-    refuse_ineffective_keys(job.train, "train", ("optimizer", "lr", "momentum", "weight_decay"), "dual ascent finds its own step sizes")
+        raise ConfigError(
+            f"participation.by: {job.participation.by} scales updates, which method fmtl cannot; choose another rule"
+        )
+    refuse_ineffective_keys(
+        job.stragglers, "stragglers", ("late",), "in method fmtl the work of a late node counts with its next update"
+    )
+    refuse_ineffective_keys(
+        job.evaluation, "evaluation", ("keep_best", "keep_every"), "method fmtl keeps no models of earlier rounds"
+    )
+    refuse_ineffective_keys(
+        job.train, "train", ("optimizer", "lr", "momentum", "weight_decay"), "dual ascent finds its own step sizes"
+    )
 
 
 _NO_MEAN_REASON: Final = "has no common model and no mean of updates: each node's model follows from the duals of all"
@@ -148,12 +187,29 @@ METHOD = Method(
     ),
     messages=(RoundCall, Update, NoUpdate),
     ops=(
-        replace(OPS["train"], name="ascend_duals", function=f"{SOLVER_OPS_PREFIX}ascend_duals", trial=f"{SOLVER_OPS_PREFIX}try_ascend"),
+        replace(
+            OPS["train"],
+            name="ascend_duals",
+            function=f"{SOLVER_OPS_PREFIX}ascend_duals",
+            trial=f"{SOLVER_OPS_PREFIX}try_ascend",
+        ),
         replace(OPS["evaluate_local"], name="rate_last_layer", function=f"{SOLVER_OPS_PREFIX}rate_last_layer"),
         Op(name="first_relation", function=f"{RELATION_OPS_PREFIX}first_relation", family="train", engine="plain"),
-        Op(name="own_calls", function=f"{RELATION_OPS_PREFIX}own_calls", family="average", engine="plain", flops=calls_op_flops),
+        Op(
+            name="own_calls",
+            function=f"{RELATION_OPS_PREFIX}own_calls",
+            family="average",
+            engine="plain",
+            flops=calls_op_flops,
+        ),
         Op(name="vet_sum", function=f"{RELATION_OPS_PREFIX}vet_sum", family="average", engine="plain"),
-        Op(name="take_sums", function=f"{RELATION_OPS_PREFIX}take_sums", family="average", engine="plain", flops=take_sums_flops),
+        Op(
+            name="take_sums",
+            function=f"{RELATION_OPS_PREFIX}take_sums",
+            family="average",
+            engine="plain",
+            flops=take_sums_flops,
+        ),
         Op(name="called_model", function=f"{RELATION_OPS_PREFIX}called_model", family="other", engine="plain"),
     ),
     root="server",

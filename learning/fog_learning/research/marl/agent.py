@@ -98,7 +98,9 @@ class AgentTask(Machine, kw_only=True):
         match event:
             case Delivered("mixer", PrepareRound() as request):
                 commands = self._on_prepare_round(request)
-            case Delivered(sender, message) if getattr(message, "attempt", None) == self.attempt and not self.is_op_running:
+            case Delivered(sender, message) if (
+                getattr(message, "attempt", None) == self.attempt and not self.is_op_running
+            ):
                 commands = self._on_mixer_message(message) if sender == MIXER else self._on_world_message(message)
             case OpCompleted(("first",), refs):
                 self.network_state.weights = refs["weights"]
@@ -109,7 +111,10 @@ class AgentTask(Machine, kw_only=True):
                 commands = self._on_op_completed(str(op), event)
             case OpFailed(("first",), reason):
                 commands = [Send(MIXER, TaskFailed(NO_ATTEMPT, reason))]
-            case OpFailed((_, mixer_instance, attempt_number), reason) if (mixer_instance, attempt_number) == self.attempt:
+            case OpFailed((_, mixer_instance, attempt_number), reason) if (
+                mixer_instance,
+                attempt_number,
+            ) == self.attempt:
                 commands = [Send(MIXER, TaskFailed(self.attempt, reason))]
             case Started():
                 commands = [
@@ -138,7 +143,9 @@ class AgentTask(Machine, kw_only=True):
         if self.network_state.weights is None:
             return []  # Uncalled follows
         if not is_newer_attempt(request.attempt, self.attempt):
-            is_already_prepared = request.attempt == self.attempt and self.phase == "mustered" and not self.is_op_running
+            is_already_prepared = (
+                request.attempt == self.attempt and self.phase == "mustered" and not self.is_op_running
+            )
             return [self._ready_message()] if is_already_prepared else []
         if self.has_unsaved_changes or self.last_learned_round > request.cursor[0]:
             return [RollBack(request.cursor[0])]
@@ -157,14 +164,28 @@ class AgentTask(Machine, kw_only=True):
                     "slot": self.slot,
                     "steps": self.updates_per_round,
                 }
-                return self._start_op("estimate" if self.updates_via_mixer else "learn_alone", self.network_state.op_inputs(), params, UPDATE_OUTPUTS)
+                return self._start_op(
+                    "estimate" if self.updates_via_mixer else "learn_alone",
+                    self.network_state.op_inputs(),
+                    params,
+                    UPDATE_OUTPUTS,
+                )
             case QGradients(_, self.index, q_gradients) if self.phase == "updating" and self.updates_via_mixer:
                 self.index += 1
                 return self._start_op(
-                    "learn", {"practice": UPDATE_SESSION}, {}, UPDATE_OUTPUTS if self.index == self.updates_per_round else {}, q_gradients
+                    "learn",
+                    {"practice": UPDATE_SESSION},
+                    {},
+                    UPDATE_OUTPUTS if self.index == self.updates_per_round else {},
+                    q_gradients,
                 )
             case SharedNetwork(_, weights) if self.phase in ("mustered", "acting") and not self.has_shared_network:
-                self.network_state.weights, self.has_shared_network, self.has_unsaved_changes, self.phase = weights, True, True, "acting"
+                self.network_state.weights, self.has_shared_network, self.has_unsaved_changes, self.phase = (
+                    weights,
+                    True,
+                    True,
+                    "acting",
+                )
                 early_observations, self.early_observations = self.early_observations, None
                 return self._on_world_message(early_observations)
         return []
@@ -177,11 +198,23 @@ class AgentTask(Machine, kw_only=True):
                 self.early_observations = message
             case Observations(_, self.index, observations):
                 self.phase = "acting"
-                params = {"round": self.cursor[0] + 1, "step": self.index, "slot": self.slot, "copies": self.parallel_episodes}
-                return self._start_op("act", {"weights": weights, "lived": TRAJECTORY}, params, {"lived": TRAJECTORY}, observations)
+                params = {
+                    "round": self.cursor[0] + 1,
+                    "step": self.index,
+                    "slot": self.slot,
+                    "copies": self.parallel_episodes,
+                }
+                return self._start_op(
+                    "act", {"weights": weights, "lived": TRAJECTORY}, params, {"lived": TRAJECTORY}, observations
+                )
             case EpisodesOver(_, transitions, report) if self.index:
-                self.cursor, self.has_unsaved_changes = (self.cursor[0] + 1, self.cursor[1] + transitions, *self.attempt), True
-                return self._start_op("remember", {"replay": REPLAY, "lived": TRAJECTORY}, {}, {}, (self.cursor, report))
+                self.cursor, self.has_unsaved_changes = (
+                    (self.cursor[0] + 1, self.cursor[1] + transitions, *self.attempt),
+                    True,
+                )
+                return self._start_op(
+                    "remember", {"replay": REPLAY, "lived": TRAJECTORY}, {}, {}, (self.cursor, report)
+                )
         return []
 
     def _on_op_completed(self, op: str, completed: OpCompleted) -> list[Command]:
@@ -197,22 +230,35 @@ class AgentTask(Machine, kw_only=True):
                 return [
                     Send(
                         MIXER,
-                        UpdatesDone(self.attempt, completed.numbers.get("loss", 0.0), self.network_state.weights if self.shares_network else None),
+                        UpdatesDone(
+                            self.attempt,
+                            completed.numbers.get("loss", 0.0),
+                            self.network_state.weights if self.shares_network else None,
+                        ),
                     )
                 ]
             case "act":
                 self.index += 1
                 return [Send(WORLD, Actions(self.attempt, self.index - 1, completed.result))]
-            case "remember" if self.trial_start_weights and self.network_state.weights and self.cursor[0] % self.trial_rounds == 0:
-                return self._start_op("move_start", {"start": self.trial_start_weights, "weights": self.network_state.weights}, {}, {})
+            case "remember" if (
+                self.trial_start_weights and self.network_state.weights and self.cursor[0] % self.trial_rounds == 0
+            ):
+                return self._start_op(
+                    "move_start", {"start": self.trial_start_weights, "weights": self.network_state.weights}, {}, {}
+                )
             case "move_start":
-                self.trial_start_weights, self.network_state = completed.refs["start"], QNetworkState(completed.refs["start"])
+                self.trial_start_weights, self.network_state = (
+                    completed.refs["start"],
+                    QNetworkState(completed.refs["start"]),
+                )
         self.phase, self.has_unsaved_changes, self.last_learned_round = "idle", False, self.cursor[0]
         return [SaveCheckpoint(self.last_learned_round), Send(MIXER, RoundCheckpointed(self.attempt))]
 
     def _ready_message(self) -> Send:
         return Send(MIXER, AgentReady(self.attempt, self.first_transition_id, self.last_learned_round))
 
-    def _start_op(self, op: str, refs: dict[str, Ref], params: dict[str, int], into: dict[str, Handle], argument: object = b"") -> list[Command]:
+    def _start_op(
+        self, op: str, refs: dict[str, Ref], params: dict[str, int], into: dict[str, Handle], argument: object = b""
+    ) -> list[Command]:
         self.is_op_running = True
         return [RunOpOnMessage(op, refs, (op, *self.attempt), {**params}, into, argument)]

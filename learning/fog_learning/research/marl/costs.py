@@ -7,7 +7,14 @@ from math import prod
 from typing import Final
 
 from fog_common.runtime.machine import RoundRecord
-from fog_learning.core.costs.demands import BENCHMARK_MODEL_BLOCKS, UPDATE_FLOPS, Phase, Requirements, role_memory_bytes, value_bytes
+from fog_learning.core.costs.demands import (
+    BENCHMARK_MODEL_BLOCKS,
+    UPDATE_FLOPS,
+    Phase,
+    Requirements,
+    role_memory_bytes,
+    value_bytes,
+)
 from fog_learning.core.costs.traffic import TrafficEstimate
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
@@ -46,21 +53,39 @@ def _step_bytes(spec: ModelSpec) -> tuple[int, int]:
     return OBSERVATION_VALUE_BYTES * prod(spec.input_shape), 1 if spec.classes <= 256 else 2
 
 
-def requirements(job: JobFile, plan: TeamPlan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
+def requirements(
+    job: JobFile, plan: TeamPlan, spec: ModelSpec, slots: int, test_examples: int
+) -> tuple[Requirements, ...]:
     """The only way to run the job, if all episodes are as long as they may be."""
-    batch, steps, is_qmix, weight_bytes = job.train.batch_size, plan.environment.steps, plan.mix == "qmix", spec.parameters * value_bytes(job)
+    batch, steps, is_qmix, weight_bytes = (
+        job.train.batch_size,
+        plan.environment.steps,
+        plan.mix == "qmix",
+        spec.parameters * value_bytes(job),
+    )
     (up_bytes, down_bytes), (observation_bytes, action_bytes) = update_bytes(job, plan), _step_bytes(spec)
-    flops, overhead = UPDATE_PASSES * spec.flops * batch + UPDATE_FLOPS * spec.parameters, (len(spec.facts()) + 1) / BENCHMARK_MODEL_BLOCKS
+    flops, overhead = (
+        UPDATE_PASSES * spec.flops * batch + UPDATE_FLOPS * spec.parameters,
+        (len(spec.facts()) + 1) / BENCHMARK_MODEL_BLOCKS,
+    )
     cycle: tuple[Phase, ...] = (Phase(AGENT, flops, 0, steps=overhead),)
     if plan.updates_via_mixer:
         mixer_phase = Phase(
-            MIXER, batch * (UPDATE_PASSES * mixer_flops(job, plan) if is_qmix else slots), to=AGENT, bytes=down_bytes, steps=float(is_qmix)
+            MIXER,
+            batch * (UPDATE_PASSES * mixer_flops(job, plan) if is_qmix else slots),
+            to=AGENT,
+            bytes=down_bytes,
+            steps=float(is_qmix),
         )
         cycle = (Phase(AGENT, flops, to=MIXER, bytes=up_bytes, steps=overhead), mixer_phase)
     round_phases = (
         Phase(MIXER, 0.0, 0, to=AGENT, cast=True, often=2),
         Phase(AGENT, 0.0, to=MIXER, bytes=plan.share * weight_bytes / 2, often=2),
-        *([Phase(MIXER, UPDATE_FLOPS * spec.parameters * slots, 2, to=AGENT, bytes=weight_bytes, cast=True)] if plan.share else []),
+        *(
+            [Phase(MIXER, UPDATE_FLOPS * spec.parameters * slots, 2, to=AGENT, bytes=weight_bytes, cast=True)]
+            if plan.share
+            else []
+        ),
         Phase(
             WORLD,
             ENVIRONMENT_STEP_FLOPS * plan.parallel_episodes * plan.agents,
@@ -68,7 +93,13 @@ def requirements(job: JobFile, plan: TeamPlan, spec: ModelSpec, slots: int, test
             bytes=plan.parallel_episodes * observation_bytes,
             often=steps,
         ),
-        Phase(AGENT, plan.parallel_episodes * spec.flops, to=WORLD, bytes=plan.parallel_episodes * action_bytes, often=steps),
+        Phase(
+            AGENT,
+            plan.parallel_episodes * spec.flops,
+            to=WORLD,
+            bytes=plan.parallel_episodes * action_bytes,
+            often=steps,
+        ),
         Phase(AGENT, 0.0, to=MIXER, saves=1),
         Phase(MIXER, 0.0, 0, saves=1),
     )
@@ -78,12 +109,15 @@ def requirements(job: JobFile, plan: TeamPlan, spec: ModelSpec, slots: int, test
         + plan.replay * (2 * observation_bytes + TRANSITION_BYTES),
         MIXER: role_memory_bytes(job, spec, plan.share * (slots + 3), torch_free=not is_qmix)
         + is_qmix * plan.replay * (2 * state_bytes + TRANSITION_BYTES),
-        WORLD: role_memory_bytes(job, spec, 0, torch_free=True) + steps * plan.parallel_episodes * (slots * observation_bytes + state_bytes),
+        WORLD: role_memory_bytes(job, spec, 0, torch_free=True)
+        + steps * plan.parallel_episodes * (slots * observation_bytes + state_bytes),
     }
     return (Requirements(title="", cycle=cycle, cycles=plan.updates, round=round_phases, memory=memory),)
 
 
-def traffic(job: JobFile, plan: TeamPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None) -> TrafficEstimate | None:
+def traffic(
+    job: JobFile, plan: TeamPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None
+) -> TrafficEstimate | None:
     """None before the first update, and if the length of the episodes is not known here.
 
     For comparison, in place of the updates' values: each agent sends its gradient and gets weights back; or it sends its transitions to one learner,
@@ -95,12 +129,22 @@ def traffic(job: JobFile, plan: TeamPlan, spec: ModelSpec, records: Sequence[Rou
     (observation_bytes, action_bytes), weight_bytes = _step_bytes(spec), spec.parameters * value_bytes(job)
     slots, steps, learning_rounds = plan.slots, spaces.steps, sum(record.updates > 0 for record in records)
     reward_and_end_bytes = OBSERVATION_VALUE_BYTES * steps + EPISODE_END_BYTES
-    state_bytes = plan.episodes * (OBSERVATION_VALUE_BYTES * spaces.state * (steps + 1) + reward_and_end_bytes) if plan.mix == "qmix" else 0
+    state_bytes = (
+        plan.episodes * (OBSERVATION_VALUE_BYTES * spaces.state * (steps + 1) + reward_and_end_bytes)
+        if plan.mix == "qmix"
+        else 0
+    )
     episode_bytes = len(records) * (
-        slots * (steps * plan.parallel_episodes * (observation_bytes + action_bytes) + plan.episodes * (observation_bytes + reward_and_end_bytes))
+        slots
+        * (
+            steps * plan.parallel_episodes * (observation_bytes + action_bytes)
+            + plan.episodes * (observation_bytes + reward_and_end_bytes)
+        )
         + state_bytes
     )
-    learning_bytes = updates * slots * sum(update_bytes(job, plan)) + plan.share * weight_bytes * (slots * learning_rounds + len(records))
+    learning_bytes = updates * slots * sum(update_bytes(job, plan)) + plan.share * weight_bytes * (
+        slots * learning_rounds + len(records)
+    )
     transition_bytes, returned_weight_bytes = (
         slots * (observation_bytes + action_bytes + OBSERVATION_VALUE_BYTES),
         slots * weight_bytes * learning_rounds,
@@ -109,9 +153,15 @@ def traffic(job: JobFile, plan: TeamPlan, spec: ModelSpec, records: Sequence[Rou
         "for learning": learning_bytes,
         "for the episodes": episode_bytes,
         "if gradients were sent": 2 * updates * slots * weight_bytes,
-        "if each batch were sent": updates * job.train.batch_size * (transition_bytes + slots * observation_bytes) + returned_weight_bytes,
-        "if experience were sent once": sum(record.examples for record in records) * transition_bytes + returned_weight_bytes,
+        "if each batch were sent": updates * job.train.batch_size * (transition_bytes + slots * observation_bytes)
+        + returned_weight_bytes,
+        "if experience were sent once": sum(record.examples for record in records) * transition_bytes
+        + returned_weight_bytes,
     }
     return TrafficEstimate(
-        updates, learning_bytes + episode_bytes, None, "update", {title: float(count) for title, count in comparison_bytes.items()}
+        updates,
+        learning_bytes + episode_bytes,
+        None,
+        "update",
+        {title: float(count) for title, count in comparison_bytes.items()},
     )

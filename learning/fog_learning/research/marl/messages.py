@@ -17,7 +17,12 @@ WORLD: Final = "world"
 AGENT: Final = "agent"
 REPLAY: Final = Handle("~replay")
 UPDATE_SESSION: Final = Handle("~practice")
-UPDATE_OUTPUTS: Final = {"weights": Handle("weights"), "target": Handle("target"), "opt": Handle("opt"), "practice": UPDATE_SESSION}
+UPDATE_OUTPUTS: Final = {
+    "weights": Handle("weights"),
+    "target": Handle("target"),
+    "opt": Handle("opt"),
+    "practice": UPDATE_SESSION,
+}
 """Outputs of the ops that update a network."""
 
 

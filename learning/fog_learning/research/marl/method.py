@@ -33,7 +33,9 @@ def build(job: JobFile, plan: TeamPlan, peer: Peer) -> Machine:
         flops, round_log = mixer_flops(job, plan), RoundLog(job.train.rounds, Evaluation(where="none"))
         return MixerTask(plan=plan, batch_size=job.train.batch_size, mixer_flops=flops, round_log=round_log)
     if peer.role == WORLD:
-        return WorldTask(slot_count=plan.slots, step_flops=ENVIRONMENT_STEP_FLOPS * plan.parallel_episodes * plan.agents)
+        return WorldTask(
+            slot_count=plan.slots, step_flops=ENVIRONMENT_STEP_FLOPS * plan.parallel_episodes * plan.agents
+        )
     initial_weights_name = plan.starts[peer.slot] if plan.starts else ""
     return AgentTask(
         slot=peer.slot,
@@ -54,7 +56,9 @@ def check(job: JobFile, plan: TeamPlan) -> None:
     if plan.share and plan.slots == 1:
         raise ConfigError("method.share: there is one network, and none to average it with; remove the key")
     if plan.replay < job.train.batch_size:
-        raise ConfigError(f"method.replay: {plan.replay} transitions never fill a batch of {job.train.batch_size} (train.batch_size); raise it")
+        raise ConfigError(
+            f"method.replay: {plan.replay} transitions never fill a batch of {job.train.batch_size} (train.batch_size); raise it"
+        )
     _check_layouts(job, plan)
     _check_starts(plan)
     key, rounds = ("method.meta.rounds", plan.meta.rounds) if plan.meta else ("train.rounds", job.train.rounds)
@@ -68,7 +72,9 @@ def check(job: JobFile, plan: TeamPlan) -> None:
         raise ConfigError("nodes.device: the agents' networks compute on the CPU; use auto or cpu")
     if (spaces := plan.spaces()) is not None:
         state_value_count = spaces.state * plan.episodes * (spaces.steps + 1) if plan.mix == "qmix" else 0
-        if (message_bytes := 4 * max(prod(spaces.observation) * plan.parallel_episodes, state_value_count)) > MAX_BODY_BYTES // 2:
+        if (
+            message_bytes := 4 * max(prod(spaces.observation) * plan.parallel_episodes, state_value_count)
+        ) > MAX_BODY_BYTES // 2:
             raise ConfigError(
                 f"method.episodes: one message would have {message_bytes >> 20} MB, at most {MAX_BODY_BYTES >> 21} are possible; lower it"
             )
@@ -77,7 +83,9 @@ def check(job: JobFile, plan: TeamPlan) -> None:
 def _check_layouts(job: JobFile, plan: TeamPlan) -> None:
     key = "meta" if plan.meta else "layouts"
     if (plan.meta or plan.layouts > 1) and not isinstance(plan.environment, UavSettings):
-        raise ConfigError(f"method.{key}: environment {plan.environment.title} has no layouts, only uav has; remove the key")
+        raise ConfigError(
+            f"method.{key}: environment {plan.environment.title} has no layouts, only uav has; remove the key"
+        )
     if plan.meta and plan.layouts == 1:
         raise ConfigError("method.meta: meta-learning needs several layouts; set their number in method.layouts")
     trial_count, leftover_rounds = divmod(job.train.rounds, plan.trial_rounds or 1)
@@ -107,7 +115,11 @@ def ineffective_keys(job: JobFile, plan: TeamPlan) -> Iterator[IneffectiveKeys]:
     if plan.explore.first == plan.explore.last:
         yield IneffectiveKeys("method.explore", ("over",), "first and last are the same")
     if isinstance(plan.environment, UavSettings) and plan.environment.coverage != "snr":
-        yield IneffectiveKeys("method.environment", ("height", "path_loss"), f"only coverage: snr reads it, this is {plan.environment.coverage}")
+        yield IneffectiveKeys(
+            "method.environment",
+            ("height", "path_loss"),
+            f"only coverage: snr reads it, this is {plan.environment.coverage}",
+        )
 
 
 def model_shape(job: JobFile, plan: TeamPlan) -> tuple[Shape, int] | None:
@@ -129,7 +141,10 @@ def variant(job: JobFile) -> Method:
 @cache
 def _cached_variant(qmix: bool, share: bool) -> Method:
     """The mixer of qmix needs torch, and agents that share their network give one model."""
-    method = replace(METHOD, roles=tuple(replace(role, light=False) if qmix and role.name == MIXER else role for role in METHOD.roles))
+    method = replace(
+        METHOD,
+        roles=tuple(replace(role, light=False) if qmix and role.name == MIXER else role for role in METHOD.roles),
+    )
     return replace(method, ops=(*OPS, *SHARING_OPS), gives_model=True) if share else method
 
 
@@ -139,7 +154,16 @@ METHOD = Method(
     source="Sunehag et al. 2018; Rashid et al. 2018; Chen et al. 2021, Distributed Learning in Wireless Networks",
     plan=TeamPlan,
     roles=(
-        Role(MIXER, MixerTask, bound="free", talks_to=(AGENT, WORLD), casts_to=(AGENT,), stateful=True, insight=True, light=True),
+        Role(
+            MIXER,
+            MixerTask,
+            bound="free",
+            talks_to=(AGENT, WORLD),
+            casts_to=(AGENT,),
+            stateful=True,
+            insight=True,
+            light=True,
+        ),
         Role(WORLD, WorldTask, bound="free", talks_to=(AGENT, MIXER), insight=True, light=True, trial="try_world"),
         Role(AGENT, AgentTask, bound="slot", talks_to=(MIXER, WORLD), stateful=True, heritable=True),
     ),

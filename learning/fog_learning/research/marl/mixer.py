@@ -130,7 +130,11 @@ class MixerTask(Machine, kw_only=True):
 
     def waiting(self, now: float) -> Waiting | None:
         if self.absent_tasks:
-            return Waiting("the whole team, which acts and learns together", who=tuple(sorted(self.absent_tasks)), since=self.waiting_since)
+            return Waiting(
+                "the whole team, which acts and learns together",
+                who=tuple(sorted(self.absent_tasks)),
+                since=self.waiting_since,
+            )
         if self.phase == "playing" and self.episode_results is None:
             return Waiting("the episodes", who=(WORLD,), since=self.waiting_since)
         if self.is_op_running or self.phase == "saved":
@@ -141,7 +145,13 @@ class MixerTask(Machine, kw_only=True):
             "practising": "agents done with their updates",
         }
         missing = tuple(task for task, slot in self.agents.items() if slot not in self.answers)
-        return Waiting(subject_by_phase.get(self.phase, "checkpoints"), len(self.answers), self.plan.slots, missing, self.waiting_since)
+        return Waiting(
+            subject_by_phase.get(self.phase, "checkpoints"),
+            len(self.answers),
+            self.plan.slots,
+            missing,
+            self.waiting_since,
+        )
 
     def status_note(self) -> str:
         return self.recovery_note
@@ -160,10 +170,18 @@ class MixerTask(Machine, kw_only=True):
                 return self.round_log.fail(f"{sender} in round {self.round_log.round}: {printable(reason, 1000)}")
             case Delivered(sender, AgentRestarted()) if self.phase == "mustering" and sender in self.agents:
                 return [Send(sender, PrepareRound(self.attempt, self.cursor))]
-            case Delivered("world", EpisodesOver(self.attempt) as episode_results) if self.phase == "playing" and self.episode_results is None:
+            case Delivered("world", EpisodesOver(self.attempt) as episode_results) if (
+                self.phase == "playing" and self.episode_results is None
+            ):
                 self.episode_results = episode_results
                 if self.plan.mix == "qmix":
-                    return [self._start_op("remember", {"replay": REPLAY}, argument=(self._cursor_after(episode_results), episode_results.report))]
+                    return [
+                        self._start_op(
+                            "remember",
+                            {"replay": REPLAY},
+                            argument=(self._cursor_after(episode_results), episode_results.report),
+                        )
+                    ]
                 return self._advance_if_ready(now)
             case Delivered(sender, answer) if sender in self.agents and self._is_expected_answer(answer):
                 self.answers.setdefault(self.agents[sender], answer)
@@ -171,7 +189,10 @@ class MixerTask(Machine, kw_only=True):
             case OpCompleted((op, mixer_instance, attempt_number)) if (mixer_instance, attempt_number) == self.attempt:
                 self.is_op_running = False
                 return self._on_op_completed(str(op), event, now)
-            case OpFailed((_, mixer_instance, attempt_number), reason) if (mixer_instance, attempt_number) == self.attempt:
+            case OpFailed((_, mixer_instance, attempt_number), reason) if (
+                mixer_instance,
+                attempt_number,
+            ) == self.attempt:
                 return self.round_log.fail(f"mixer in round {self.round_log.round}: {reason}")
             case Started(roster):
                 self._set_roster(roster, 0)
@@ -194,7 +215,9 @@ class MixerTask(Machine, kw_only=True):
         """era: of the last attempt before a Rewind."""
         self.agents |= agent_slots(roster)
         self.absent_tasks = {*self.agents, WORLD} - {peer.task for peer in roster}
-        mixer_instance = next((f"{peer.node}.{peer.incarnation}.{peer.since}" for peer in roster if peer.role == MIXER), "")
+        mixer_instance = next(
+            (f"{peer.node}.{peer.incarnation}.{peer.since}" for peer in roster if peer.role == MIXER), ""
+        )
         self.attempt = (crc32(mixer_instance.encode()), max(attempt_number, self.attempt[1]))
 
     def _on_task_joined(self, peer: Peer) -> list[Command]:
@@ -214,16 +237,25 @@ class MixerTask(Machine, kw_only=True):
 
     def _finish(self) -> list[Command]:
         if not self.completed_updates:
-            return self.round_log.fail(f"no round had {self.batch_size} transitions for a batch; raise method.episodes or train.rounds")
+            return self.round_log.fail(
+                f"no round had {self.batch_size} transitions for a batch; raise method.episodes or train.rounds"
+            )
         self.round_log.over = True
-        return [Finish({} if self.weights is None else {"weights": self.trial_start_weights or self.weights}, self.round_log.latest_metrics)]
+        return [
+            Finish(
+                {} if self.weights is None else {"weights": self.trial_start_weights or self.weights},
+                self.round_log.latest_metrics,
+            )
+        ]
 
     def _begin_attempt(self) -> list[Command]:
         self.round_log.open()
         self.attempt = (self.attempt[0], self.attempt[1] + 1)
         self.phase, self.first_transition_id, self.update_index, self.loss_sum = "mustering", 0, 0, 0.0
         load_replay_ops = (
-            [self._start_op("recall", {"replay": REPLAY}, into={"replay": REPLAY}, argument=self.cursor)] if self.plan.mix == "qmix" else []
+            [self._start_op("recall", {"replay": REPLAY}, into={"replay": REPLAY}, argument=self.cursor)]
+            if self.plan.mix == "qmix"
+            else []
         )
         return [Broadcast(AGENT, PrepareRound(self.attempt, self.cursor)), *load_replay_ops]
 
@@ -241,7 +273,11 @@ class MixerTask(Machine, kw_only=True):
 
     def _advance_if_ready(self, now: float) -> list[Command]:
         """Leave the phase, or the update, once all have answered."""
-        if self.is_op_running or len(self.answers) < self.plan.slots or (self.phase == "playing" and self.episode_results is None):
+        if (
+            self.is_op_running
+            or len(self.answers) < self.plan.slots
+            or (self.phase == "playing" and self.episode_results is None)
+        ):
             return []
         answers: list[Any] = [self.answers[slot] for slot in range(self.plan.slots)]
         self.answers = {}
@@ -277,7 +313,12 @@ class MixerTask(Machine, kw_only=True):
         return self._advance_if_ready(now)
 
     def _start_op(
-        self, op: str, refs: Mapping[str, Ref] = {}, params: Mapping[str, int | str] = {}, into: Mapping[str, Handle] = {}, argument: object = None
+        self,
+        op: str,
+        refs: Mapping[str, Ref] = {},
+        params: Mapping[str, int | str] = {},
+        into: Mapping[str, Handle] = {},
+        argument: object = None,
     ) -> Command:
         self.is_op_running = True
         return RunOpOnMessage(op, {**refs}, (op, *self.attempt), {**params}, {**into}, argument)
@@ -287,23 +328,35 @@ class MixerTask(Machine, kw_only=True):
     def _start_updates(self, answers: list[AgentReady]) -> list[Command]:
         round_number, end_id = self.cursor[:2]
         tasks_without_replay = [MIXER] if round_number and self.first_transition_id == end_id else []
-        tasks_without_replay += [task for task, slot in self.agents.items() if round_number and answers[slot].first_transition_id >= end_id]
+        tasks_without_replay += [
+            task for task, slot in self.agents.items() if round_number and answers[slot].first_transition_id >= end_id
+        ]
         outdated_agents = [
             f"{task} with its network of round {answers[slot].last_learned_round}"
             for task, slot in self.agents.items()
             if answers[slot].last_learned_round < round_number
         ]
         if tasks_without_replay or outdated_agents:
-            self.recovery_note = (
-                f"round {round_number + 1} began: {', '.join([*(f'{task} with an empty replay' for task in tasks_without_replay), *outdated_agents])}"
-            )
+            self.recovery_note = f"round {round_number + 1} began: {', '.join([*(f'{task} with an empty replay' for task in tasks_without_replay), *outdated_agents])}"
         self.first_transition_id = min(
-            end_id, max(self.first_transition_id, self.earlier_trial_totals[0], *(answer.first_transition_id for answer in answers))
+            end_id,
+            max(
+                self.first_transition_id,
+                self.earlier_trial_totals[0],
+                *(answer.first_transition_id for answer in answers),
+            ),
         )
         if end_id - self.first_transition_id < self.batch_size:
             return self._start_episodes()
         self.phase = "updating" if self.plan.updates_via_mixer else "practising"
-        return [Broadcast(AGENT, StartUpdates(self.attempt, self.first_transition_id, self.completed_updates - self.earlier_trial_totals[1]))]
+        return [
+            Broadcast(
+                AGENT,
+                StartUpdates(
+                    self.attempt, self.first_transition_id, self.completed_updates - self.earlier_trial_totals[1]
+                ),
+            )
+        ]
 
     def _mixing_op(self, values: tuple[bytes, ...]) -> Command:
         if self.plan.mix == "vdn":
@@ -316,14 +369,21 @@ class MixerTask(Machine, kw_only=True):
             "cost": self.mixer_flops,
         }
         return self._start_op(
-            "mix", {"practice": UPDATE_SESSION} if self.update_index else self.network_state.op_inputs(), params, UPDATE_OUTPUTS, values
+            "mix",
+            {"practice": UPDATE_SESSION} if self.update_index else self.network_state.op_inputs(),
+            params,
+            UPDATE_OUTPUTS,
+            values,
         )
 
     def _on_mixed(self, completed: OpCompleted) -> list[Command]:
         if not isfinite(completed.numbers["loss"]):
-            return self.round_log.fail(f"the loss is not finite in round {self.round_log.round}; lower train.lr, or scale the rewards")
+            return self.round_log.fail(
+                f"the loss is not finite in round {self.round_log.round}; lower train.lr, or scale the rewards"
+            )
         gradient_sends: list[Command] = [
-            Send(task, QGradients(self.attempt, self.update_index, completed.result[slot])) for task, slot in self.agents.items()
+            Send(task, QGradients(self.attempt, self.update_index, completed.result[slot]))
+            for task, slot in self.agents.items()
         ]
         self.update_index, self.loss_sum = self.update_index + 1, self.loss_sum + completed.numbers["loss"]
         if self.update_index == self.plan.updates:
@@ -334,7 +394,10 @@ class MixerTask(Machine, kw_only=True):
 
     def _on_updates_done(self, answers: list[UpdatesDone]) -> list[Command]:
         if not self.plan.updates_via_mixer:
-            self.update_index, self.loss_sum = self.plan.updates, self.plan.updates * sum(answer.loss for answer in answers) / len(answers)
+            self.update_index, self.loss_sum = (
+                self.plan.updates,
+                self.plan.updates * sum(answer.loss for answer in answers) / len(answers),
+            )
         if self.weights is None:
             return self._start_episodes()
         networks = {f"add{slot}": answer.weights for slot, answer in enumerate(answers) if answer.weights is not None}
@@ -345,7 +408,9 @@ class MixerTask(Machine, kw_only=True):
 
     def _start_episodes(self) -> list[Command]:
         self.phase = "playing"
-        network_broadcast = [] if self.weights is None else [Broadcast(AGENT, SharedNetwork(self.attempt, self.weights))]
+        network_broadcast = (
+            [] if self.weights is None else [Broadcast(AGENT, SharedNetwork(self.attempt, self.weights))]
+        )
         return [*network_broadcast, Send(WORLD, PlayEpisodes(self.attempt, self.round_log.round))]
 
     def _cursor_after(self, episode_results: EpisodesOver) -> ReplayCursor:
@@ -357,14 +422,24 @@ class MixerTask(Machine, kw_only=True):
     def _close_round(self, now: float) -> list[Command]:
         episode_results, round_number = self.episode_results, self.round_log.round
         assert episode_results is not None
-        metrics = {"return": episode_results.mean_return} | ({} if episode_results.served_ratio is None else {"served": episode_results.served_ratio})
+        metrics = {"return": episode_results.mean_return} | (
+            {} if episode_results.served_ratio is None else {"served": episode_results.served_ratio}
+        )
         metrics |= {"loss": self.loss_sum / self.update_index} if self.update_index else {}
-        metrics |= {"explore": self.plan.epsilon(round_number, self.round_log.rounds), "replay": float(self.cursor[1] - self.first_transition_id)}
-        self.cursor, self.completed_updates = self._cursor_after(episode_results), self.completed_updates + self.update_index
+        metrics |= {
+            "explore": self.plan.epsilon(round_number, self.round_log.rounds),
+            "replay": float(self.cursor[1] - self.first_transition_id),
+        }
+        self.cursor, self.completed_updates = (
+            self._cursor_after(episode_results),
+            self.completed_updates + self.update_index,
+        )
         metrics |= {"updates_so_far": float(self.completed_updates), "transitions_so_far": float(self.cursor[1])}
         if self._is_end_of_trial():
             self.earlier_trial_totals, self.network_state = (self.cursor[1], self.completed_updates), QNetworkState()
         return [
-            *self.round_log.close(RoundRecord(round_number, now, self.update_index, episode_results.transitions, metrics)),
+            *self.round_log.close(
+                RoundRecord(round_number, now, self.update_index, episode_results.transitions, metrics)
+            ),
             *self._checkpoint_round(now),
         ]

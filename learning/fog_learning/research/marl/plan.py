@@ -115,7 +115,10 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """With the layout of the round with this number, from 1."""
         if not isinstance(self.environment, UavSettings):
             return self.environment
-        return replace(self.environment, layout=self.environment.layout + (round_number - 1) // (self.trial_rounds or 1) % self.layouts)
+        return replace(
+            self.environment,
+            layout=self.environment.layout + (round_number - 1) // (self.trial_rounds or 1) % self.layouts,
+        )
 
     def spaces(self) -> Spaces | None:
         """As a slot's network sees them; None if only a node that opens the environment can know. ConfigError if the agents do not fit."""

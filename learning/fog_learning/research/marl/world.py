@@ -56,19 +56,43 @@ class WorldTask(Machine, kw_only=True):
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Delivered(sender, Actions(self.attempt, self.step_index, actions)) if self.actions_by_slot is not None and sender in self.agents:
+            case Delivered(sender, Actions(self.attempt, self.step_index, actions)) if (
+                self.actions_by_slot is not None and sender in self.agents
+            ):
                 self.actions_by_slot.setdefault(self.agents[sender], actions)
                 if len(self.actions_by_slot) == self.slot_count:
-                    actions_by_slot, self.actions_by_slot, self.is_op_running, self.waiting_since = self.actions_by_slot, None, True, now
+                    actions_by_slot, self.actions_by_slot, self.is_op_running, self.waiting_since = (
+                        self.actions_by_slot,
+                        None,
+                        True,
+                        now,
+                    )
                     ordered_actions = tuple(actions_by_slot[slot] for slot in range(self.slot_count))
                     return [
-                        RunOpOnMessage("step_episodes", {"playing": WORLD_STATE}, self.attempt, {"cost": self.step_flops}, argument=ordered_actions)
+                        RunOpOnMessage(
+                            "step_episodes",
+                            {"playing": WORLD_STATE},
+                            self.attempt,
+                            {"cost": self.step_flops},
+                            argument=ordered_actions,
+                        )
                     ]
             case OpCompleted(self.attempt, _, metrics):
                 self.is_op_running, self.waiting_since = False, now
-                return self._send_episode_reports(metrics, event.result) if "transitions" in metrics else self._send_observations(event.result)
+                return (
+                    self._send_episode_reports(metrics, event.result)
+                    if "transitions" in metrics
+                    else self._send_observations(event.result)
+                )
             case Delivered("mixer", PlayEpisodes(attempt, round_number)) if is_newer_attempt(attempt, self.attempt):
-                self.attempt, self.round, self.step_index, self.actions_by_slot, self.is_op_running, self.waiting_since = (
+                (
+                    self.attempt,
+                    self.round,
+                    self.step_index,
+                    self.actions_by_slot,
+                    self.is_op_running,
+                    self.waiting_since,
+                ) = (
                     attempt,
                     round_number,
                     -1,
@@ -96,18 +120,35 @@ class WorldTask(Machine, kw_only=True):
 
     def waiting(self, now: float) -> Waiting | None:
         if self.actions_by_slot is None:
-            return Waiting(f"the environment's step {self.step_index + 1}" if self.is_op_running else "the mixer's call", since=self.waiting_since)
+            return Waiting(
+                f"the environment's step {self.step_index + 1}" if self.is_op_running else "the mixer's call",
+                since=self.waiting_since,
+            )
         missing = tuple(task for task, slot in self.agents.items() if slot not in self.actions_by_slot)
-        return Waiting(f"the actions of step {self.step_index + 1}", len(self.actions_by_slot), self.slot_count, missing, self.waiting_since)
+        return Waiting(
+            f"the actions of step {self.step_index + 1}",
+            len(self.actions_by_slot),
+            self.slot_count,
+            missing,
+            self.waiting_since,
+        )
 
     def progress(self) -> int:
         return self.round
 
     def _send_observations(self, observations: tuple[bytes, ...]) -> list[Command]:
         self.step_index, self.actions_by_slot = self.step_index + 1, {}
-        return [Send(task, Observations(self.attempt, self.step_index, observations[slot])) for task, slot in self.agents.items()]
+        return [
+            Send(task, Observations(self.attempt, self.step_index, observations[slot]))
+            for task, slot in self.agents.items()
+        ]
 
     def _send_episode_reports(self, metrics: dict[str, float], reports: tuple[bytes, ...]) -> list[Command]:
         transitions = int(metrics["transitions"])
-        agent_sends = [Send(task, EpisodesOver(self.attempt, transitions, reports[slot])) for task, slot in self.agents.items()]
-        return [*agent_sends, Send(MIXER, EpisodesOver(self.attempt, transitions, reports[-1], metrics["return"], metrics.get("served")))]
+        agent_sends = [
+            Send(task, EpisodesOver(self.attempt, transitions, reports[slot])) for task, slot in self.agents.items()
+        ]
+        return [
+            *agent_sends,
+            Send(MIXER, EpisodesOver(self.attempt, transitions, reports[-1], metrics["return"], metrics.get("served"))),
+        ]

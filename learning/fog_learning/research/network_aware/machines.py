@@ -40,7 +40,9 @@ class OffloadingServer(Server, kw_only=True):
         return False
 
     def _open_round(self, now: float) -> list[Command]:
-        if self.round + 1 >= self.round_log.rounds:  # the last round calls all, so that no row is left waiting for its node's turn
+        if (
+            self.round + 1 >= self.round_log.rounds
+        ):  # the last round calls all, so that no row is left waiting for its node's turn
             self.trainers.sampler, self.trainers.backoff = None, StragglerBackoff()
         return super()._open_round(now)
 
@@ -79,12 +81,17 @@ class OffloadingTrainer(Trainer, kw_only=True):
         return super()._is_on_new_branch(call) or self.queue.was_lost(call.lost_trainers)
 
     def _training_ops(self, call: AnyCall, inputs: dict[str, Ref]) -> list[Command]:
-        return self.queue.train(call.round_number, inputs["weights"], call.lost_trainers, ("trained", call.round_number))
+        return self.queue.train(
+            call.round_number, inputs["weights"], call.lost_trainers, ("trained", call.round_number)
+        )
 
     def _complete_update(self, update: Update) -> tuple[Update, list[Command]]:
         borrowed_rows, follow_up_commands = self.queue.finish_training(update.examples)
         return replace(
-            update, metrics={**update.metrics, **self.queue.cost_metrics}, generation=self.queue.generation, borrowed_rows=borrowed_rows
+            update,
+            metrics={**update.metrics, **self.queue.cost_metrics},
+            generation=self.queue.generation,
+            borrowed_rows=borrowed_rows,
         ), follow_up_commands
 
     def _checkpoint_label(self, round_number: int) -> int:
@@ -120,7 +127,9 @@ class OffloadingTrainer(Trainer, kw_only=True):
         borrowed_rows, follow_up_commands = self.queue.finish_training(sent.examples)
         sent.metrics = {**sent.metrics, **self.queue.cost_metrics}
         row_usage_by_round = {**(self.row_usage_by_round or {}), sent.round: (self.queue.generation, borrowed_rows)}
-        self.row_usage_by_round = {round_number: row_usage_by_round[round_number] for round_number in self.channel.remembered_rounds()}
+        self.row_usage_by_round = {
+            round_number: row_usage_by_round[round_number] for round_number in self.channel.remembered_rounds()
+        }
         return [*super()._on_encoded(sent, now), *follow_up_commands]
 
     def _coded_update(self, sent: SentUpdate) -> CodedUpdate:
@@ -132,9 +141,12 @@ class OffloadingTrainer(Trainer, kw_only=True):
 def sum_trainer_metrics(updates: Iterable[ReceivedUpdate]) -> Metrics:
     """Sums of what the trainers measured beside the loss."""
     all_updates = list(updates)
-    names = sorted({name for received in all_updates for name in received.metrics if not name.startswith(FLOW_PREFIX)} - {"loss"})[
-        :MAX_SUMMED_METRICS
-    ]
-    sums = {name: sum(value for received in all_updates if is_plausible(value := received.metrics.get(name, 0.0), 0.0)) for name in names}
+    names = sorted(
+        {name for received in all_updates for name in received.metrics if not name.startswith(FLOW_PREFIX)} - {"loss"}
+    )[:MAX_SUMMED_METRICS]
+    sums = {
+        name: sum(value for received in all_updates if is_plausible(value := received.metrics.get(name, 0.0), 0.0))
+        for name in names
+    }
     flows = (flow for received in all_updates for flow in flow_metrics_of(received.slot, received.metrics).items())
     return sums | largest_flows((name, rows) for name, rows in flows if is_plausible(rows, 0.0))

@@ -18,7 +18,15 @@ from fog_learning.features.compression import check_compression
 from fog_learning.job.ineffective_keys import IneffectiveKeys, refuse_ineffective_keys
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.evaluator import descriptor as evaluator
-from fog_learning.protocols.offload.movement.descriptor import COST_METRIC, MESSAGES, OPS, Movement, PlanningMethod, check_movement, example_limit
+from fog_learning.protocols.offload.movement.descriptor import (
+    COST_METRIC,
+    MESSAGES,
+    OPS,
+    Movement,
+    PlanningMethod,
+    check_movement,
+    example_limit,
+)
 from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.planner import FlowPlanner
 from fog_learning.protocols.star import descriptor as star
@@ -47,7 +55,9 @@ def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
         machine.strikes.example_limit = example_limit(job)
         return OffloadingServer(**asdict(machine), lost_trainers=LostTrainers())
     if isinstance(machine, Trainer):
-        return OffloadingTrainer(**asdict(machine), queue=plan.row_movement.build_row_queue(peer.slot, plan.nominal_steps, job.train.rounds))
+        return OffloadingTrainer(
+            **asdict(machine), queue=plan.row_movement.build_row_queue(peer.slot, plan.nominal_steps, job.train.rounds)
+        )
     return machine
 
 

@@ -61,7 +61,10 @@ def joint_sizes(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) 
         features=features,
         branches=tuple(branch_spec.parameters for branch_spec in joint.branches),
         junction=(sum(features) + 1) * prod(shared.input_shape) if joint.junction else 0,
-        segments=tuple(sum(block_parameters[start - joint.first_shared_block : end - joint.first_shared_block]) for start, end in pairwise(bounds)),
+        segments=tuple(
+            sum(block_parameters[start - joint.first_shared_block : end - joint.first_shared_block])
+            for start, end in pairwise(bounds)
+        ),
     )
 
 
@@ -69,8 +72,12 @@ def junction_extra_flops(job: JobFile, plan: JointSettings, spec: ModelSpec, slo
     """As Segments.extra_flops."""
     joint, facts = _joint_spec(job, plan, spec, slots), spec.facts()
     joined_block, single_source_block = joint.shared.facts()[0], facts[joint.first_shared_block]
-    extra_branch_flops = fmean(branch.flops for branch in joint.branches) - sum(block.flops for block in facts[: joint.first_shared_block])
-    return extra_branch_flops, float(joined_block.flops - single_source_block.flops) + 2.0 * joint_sizes(job, plan, spec, slots).junction
+    extra_branch_flops = fmean(branch.flops for branch in joint.branches) - sum(
+        block.flops for block in facts[: joint.first_shared_block]
+    )
+    return extra_branch_flops, float(joined_block.flops - single_source_block.flops) + 2.0 * joint_sizes(
+        job, plan, spec, slots
+    ).junction
 
 
 def _joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) -> JointSpec:
@@ -82,28 +89,51 @@ def _joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) 
     return JointSpec(tuple(branches), spec, first_shared_block, junction=bool(plan.junction_init))
 
 
-def requirements(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
+def requirements(
+    job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_examples: int
+) -> tuple[Requirements, ...]:
     """One way to run the job per possible place of the junction, or the one that the job names. ConfigError without a possible place."""
     names = spec.block_names
     if plan.first_shared_block != AUTO:
         return (_requirements_for_cut(job, plan, spec, slots, test_examples),)
     block_limit = names.index(plan.stages[0]) if plan.stages and plan.stages[0] in names else len(names)
     if block_limit < 2:
-        raise ConfigError(f"method.{plan.first_shared_block_key}: model {spec.name} has {', '.join(names)}; there is no place to join the sources")
+        raise ConfigError(
+            f"method.{plan.first_shared_block_key}: model {spec.name} has {', '.join(names)}; there is no place to join the sources"
+        )
     return tuple(
         _requirements_for_cut(job, plan.with_first_shared_block(first_shared_block), spec, slots, test_examples)
         for first_shared_block in range(1, block_limit)
     )
 
 
-def _requirements_for_cut(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_examples: int) -> Requirements:
+def _requirements_for_cut(
+    job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_examples: int
+) -> Requirements:
     bounds = (*cut_points(plan, spec.block_names), len(spec.block_names))
-    first_shared_block, facts, sizes, batch = bounds[0], spec.facts(), joint_sizes(job, plan, spec, slots), job.train.batch_size
+    first_shared_block, facts, sizes, batch = (
+        bounds[0],
+        spec.facts(),
+        joint_sizes(job, plan, spec, slots),
+        job.train.batch_size,
+    )
     branches = _joint_spec(job, plan, spec, slots).branches
-    flops = [float(sum(block.flops for block in facts[start:end])) for start, end in zip((0, *bounds), bounds, strict=False)]
-    flops[0], flops[1] = max(float(branch_spec.flops) for branch_spec in branches), flops[1] + junction_extra_flops(job, plan, spec, slots)[1]
-    feature_bytes, later_segment_flops = batch * max(row_bytes(values, plan.wire, value_bytes(job)) for values in sizes.features), sum(flops[2:])
-    segment_link_bytes = batch * row_bytes(prod(facts[bounds[1] - 1].output_shape), plan.wire, value_bytes(job)) if later_segment_flops else 0.0
+    flops = [
+        float(sum(block.flops for block in facts[start:end])) for start, end in zip((0, *bounds), bounds, strict=False)
+    ]
+    flops[0], flops[1] = (
+        max(float(branch_spec.flops) for branch_spec in branches),
+        flops[1] + junction_extra_flops(job, plan, spec, slots)[1],
+    )
+    feature_bytes, later_segment_flops = (
+        batch * max(row_bytes(values, plan.wire, value_bytes(job)) for values in sizes.features),
+        sum(flops[2:]),
+    )
+    segment_link_bytes = (
+        batch * row_bytes(prod(facts[bounds[1] - 1].output_shape), plan.wire, value_bytes(job))
+        if later_segment_flops
+        else 0.0
+    )
     segment_phases = (
         Phase("junction", flops[1] * batch, to="segment", bytes=segment_link_bytes),
         Phase(
@@ -116,7 +146,9 @@ def _requirements_for_cut(job: JobFile, plan: JointSettings, spec: ModelSpec, sl
     )
     junction_parameters = sizes.junction + sizes.segments[0]
     ops = 1 + slots / BENCHMARK_MODEL_BLOCKS  # the features of each source pass a block of their own
-    update_phase = Phase("junction", flops[1] * batch + UPDATE_FLOPS * junction_parameters)  # the gradient of its weights, and their step
+    update_phase = Phase(
+        "junction", flops[1] * batch + UPDATE_FLOPS * junction_parameters
+    )  # the gradient of its weights, and their step
     cycle = (
         Phase("source", flops[0] * batch, to="junction", bytes=feature_bytes),
         *(segment_phases if later_segment_flops else ()),
@@ -130,10 +162,18 @@ def _requirements_for_cut(job: JobFile, plan: JointSettings, spec: ModelSpec, sl
         Phase("source", BACKWARD_PASS_COST * flops[0] * batch + UPDATE_FLOPS * max(sizes.branches)),
     )
     examples = test_examples / max(1, len(job.data.views))
-    evaluation_flops = examples * (sum(branch_spec.flops for branch_spec in branches) + sum(flops[1:])) if job.evaluation.where == "central" else 0.0
-    evaluation_phase = Phase("junction", evaluation_flops, (slots + 1) * (1 + examples // 512), often=1 / job.evaluation.every, rates=True)
+    evaluation_flops = (
+        examples * (sum(branch_spec.flops for branch_spec in branches) + sum(flops[1:]))
+        if job.evaluation.where == "central"
+        else 0.0
+    )
+    evaluation_phase = Phase(
+        "junction", evaluation_flops, (slots + 1) * (1 + examples // 512), often=1 / job.evaluation.every, rates=True
+    )
     # the last update of a round is part of its step's op, and overlaps nothing
-    checkpoint_phase = Phase("junction", update_phase.flops, 0.0, saves=plan.round_steps / (plan.save_every or plan.round_steps))
+    checkpoint_phase = Phase(
+        "junction", update_phase.flops, 0.0, saves=plan.round_steps / (plan.save_every or plan.round_steps)
+    )
     state_copies = 3 if job.train.optimizer != "sgd" else 2 if job.train.momentum else 1
     return Requirements(
         title=f"sources joined before {spec.block_names[first_shared_block]}",
@@ -145,12 +185,21 @@ def _requirements_for_cut(job: JobFile, plan: JointSettings, spec: ModelSpec, sl
         head_start=(Phase("junction", 0.0, 0.0, to="source", bytes=feature_bytes), cycle[-1]),
         round=(evaluation_phase, checkpoint_phase) if evaluation_flops else (checkpoint_phase,),
         memory={
-            "source": worker_memory_bytes(job, max(sizes.branches), 2 * batch * max(map(activation_count, branches)), 2 + state_copies),
+            "source": worker_memory_bytes(
+                job, max(sizes.branches), 2 * batch * max(map(activation_count, branches)), 2 + state_copies
+            ),
             "junction": worker_memory_bytes(
-                job, junction_parameters, 3 * batch * (sum(sizes.features) + activation_count(spec, first_shared_block, bounds[1])), 2 + state_copies
+                job,
+                junction_parameters,
+                3 * batch * (sum(sizes.features) + activation_count(spec, first_shared_block, bounds[1])),
+                2 + state_copies,
             ),
             **(
-                {"segment": worker_memory_bytes(job, max(sizes.segments[1:]), 2 * batch * activation_count(spec, bounds[1]), 2 + state_copies)}
+                {
+                    "segment": worker_memory_bytes(
+                        job, max(sizes.segments[1:]), 2 * batch * activation_count(spec, bounds[1]), 2 + state_copies
+                    )
+                }
                 if later_segment_flops
                 else {}
             ),
@@ -162,19 +211,30 @@ def traffic(
     job: JobFile, plan: JointSettings, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None
 ) -> TrafficEstimate | None:
     """Features up and their gradients down, and the parameters after shared steps and evaluated rounds. The paper counts features and gradients."""
-    slots, steps, bytes_per_value = len(job.data.views) or max((record.updates for record in records), default=1), plan.round_steps, value_bytes(job)
+    slots, steps, bytes_per_value = (
+        len(job.data.views) or max((record.updates for record in records), default=1),
+        plan.round_steps,
+        value_bytes(job),
+    )
     sizes, bounds = joint_sizes(job, plan, spec, slots), cut_points(plan, spec.block_names)
     segment_link_values = [prod(spec.facts()[start - 1].output_shape) for start in bounds[1:]]
     formula_bytes = paper_bytes = 0.0
     for record in records:
         present_slots = [slot for slot in range(slots) if Slots.in_bits(slot, record.slots)]
         paper_bytes += 2 * record.examples * sum(sizes.features[slot] for slot in present_slots) * bytes_per_value
-        formula_bytes += 2 * record.examples * sum(row_bytes(sizes.features[slot], plan.wire, bytes_per_value) for slot in present_slots)
+        formula_bytes += (
+            2
+            * record.examples
+            * sum(row_bytes(sizes.features[slot], plan.wire, bytes_per_value) for slot in present_slots)
+        )
         formula_bytes += record.examples * sum(
-            2 * row_bytes(values, plan.wire, bytes_per_value) + target_bytes(spec.classes) for values in segment_link_values
+            2 * row_bytes(values, plan.wire, bytes_per_value) + target_bytes(spec.classes)
+            for values in segment_link_values
         )
         branch_bytes = sum(sizes.branches[slot] for slot in present_slots) * bytes_per_value
-        formula_bytes += 2 * branch_bytes * (steps / plan.average_branches_every if plan.average_branches_every else 0.0)
+        formula_bytes += (
+            2 * branch_bytes * (steps / plan.average_branches_every if plan.average_branches_every else 0.0)
+        )
         if collects_parameters(job, record.round):
             formula_bytes += branch_bytes + bytes_per_value * sum(sizes.segments[1:])
     return TrafficEstimate(steps * len(records), formula_bytes, paper_bytes)
@@ -182,4 +242,6 @@ def traffic(
 
 def collects_parameters(job: JobFile, round_number: int) -> bool:
     """Whether the junction needs all parameters after this round."""
-    return round_number >= job.train.rounds or (job.evaluation.where == "central" and round_number % job.evaluation.every == 0)
+    return round_number >= job.train.rounds or (
+        job.evaluation.where == "central" and round_number % job.evaluation.every == 0
+    )

@@ -161,9 +161,9 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
                 return self._on_task_joined(peer, now)
             case Delivered(sender, LabelReport() as report) if self._is_valid_sender(sender, report.member_index):
                 return self._on_label_report(sender, report, now)
-            case Delivered(sender, MemberStepFailed() as failure) if self._is_valid_sender(sender, failure.member_index) and self._is_for_step(
-                failure, self.completed_steps + 1
-            ):
+            case Delivered(sender, MemberStepFailed() as failure) if self._is_valid_sender(
+                sender, failure.member_index
+            ) and self._is_for_step(failure, self.completed_steps + 1):
                 return self.round_log.fail(f"{sender} cannot do step {failure.step_number}: {failure.reason}")
             case Delivered(sender, Forward() as forward) if self.sources.get(forward.member_index) == sender:
                 if (
@@ -174,14 +174,22 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
                     self.features[forward.member_index] = forward
                     return self._join_if_ready(now)
             case Delivered(sender, Backward() as backward) if (
-                self.phase == "above" and sender == self.segments[0] and self._is_for_step(backward, self.completed_steps + 1)
+                self.phase == "above"
+                and sender == self.segments[0]
+                and self._is_for_step(backward, self.completed_steps + 1)
             ):
                 assert self.graph is not None
                 graph, self.graph, self.loss = self.graph, None, backward.loss
                 return [self._start_op("segment_step", "stepped", {"graph": graph, "gradient": backward.gradient}, now)]
-            case Delivered(sender, Parameters() as parameters) if self._is_valid_sender(sender, parameters.member_index):
-                if self._is_for_step(parameters, self.completed_steps) or self._is_for_step(parameters, self.completed_steps + 1):
-                    self.parameters[f"{'segment' if sender in self.segments else 'branch'}{parameters.member_index}"] = parameters
+            case Delivered(sender, Parameters() as parameters) if self._is_valid_sender(
+                sender, parameters.member_index
+            ):
+                if self._is_for_step(parameters, self.completed_steps) or self._is_for_step(
+                    parameters, self.completed_steps + 1
+                ):
+                    self.parameters[
+                        f"{'segment' if sender in self.segments else 'branch'}{parameters.member_index}"
+                    ] = parameters
                     return self._continue_if_collected(now)
             case TimerFired():
                 return self._on_source_timeout(now)
@@ -191,7 +199,12 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
                 self.slots_with_same_examples = tuple(slot for slot in self.sources if metrics.get(f"same{slot}"))
                 return self._resume_training(now)
             case OpCompleted(("joined", *step_key), refs, metrics) if step_key == [*self._step_key()]:
-                self.graph, self.batch_examples, self.phase, self.waiting_since = GRAPH, int(metrics["examples"]), "above", now
+                self.graph, self.batch_examples, self.phase, self.waiting_since = (
+                    GRAPH,
+                    int(metrics["examples"]),
+                    "above",
+                    now,
+                )
                 return [Send(self.segments[0], Forward(*self._step_key(), 0, refs["features"]), once=True)]
             case OpCompleted(("stepped", *step_key), refs, metrics) if step_key == [*self._step_key()]:
                 return self._on_step_computed(refs, metrics, now)
@@ -206,15 +219,24 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
             case OpCompleted(("rated", round_or_step), _, metrics):
                 full_model = Handle(f"whole{round_or_step}") if self.round_log.keeps_models else None
                 return self._defer_unsafe_closes(
-                    self.round_log.record_evaluation(int(round_or_step), {**evaluation_metrics(metrics), **contribution_metrics(metrics)}, full_model)
+                    self.round_log.record_evaluation(
+                        int(round_or_step), {**evaluation_metrics(metrics), **contribution_metrics(metrics)}, full_model
+                    )
                 )
             case OpCompleted(("whole",), refs):
                 close_commands, self.pending_records = [CloseRound(record) for record in self.pending_records], []
                 return [*close_commands, *self.round_log.finish(refs["weights"])]
             case OpFailed(("updated", round_or_step), reason):
                 return self.round_log.fail(f"the update failed in step {round_or_step}: {reason}")
-            case OpFailed((op_kind, *step_key), reason) if op_kind in ("init", "aligned", "rated", "whole") or step_key == [*self._step_key()]:
-                return self.round_log.fail(f"{op_kind} failed in step {self.completed_steps + 1}: {reason}" if op_kind != "aligned" else reason)
+            case OpFailed((op_kind, *step_key), reason) if op_kind in (
+                "init",
+                "aligned",
+                "rated",
+                "whole",
+            ) or step_key == [*self._step_key()]:
+                return self.round_log.fail(
+                    f"{op_kind} failed in step {self.completed_steps + 1}: {reason}" if op_kind != "aligned" else reason
+                )
         return []
 
     def waiting(self, now: float) -> Waiting | None:
@@ -223,17 +245,26 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
             case "calling":
                 tasks = (*(self.sources[slot] for slot in active_slots), *self.segments)
                 subject = f"tasks ready to continue with step {self.completed_steps + 1}"
-                return self._waiting_for_tasks(subject, tuple(task for task in tasks if task not in self.label_reports), len(tasks))
+                return self._waiting_for_tasks(
+                    subject, tuple(task for task in tasks if task not in self.label_reports), len(tasks)
+                )
             case "features":
                 silent_sources = tuple(self.sources[slot] for slot in active_slots if slot not in self.features)
-                return self._waiting_for_tasks(f"features of step {self.completed_steps + 1}", silent_sources, len(active_slots))
+                return self._waiting_for_tasks(
+                    f"features of step {self.completed_steps + 1}", silent_sources, len(active_slots)
+                )
             case "above":
-                return Waiting(f"the gradient of step {self.completed_steps + 1}", since=self.waiting_since, who=self.segments[:1])
+                return Waiting(
+                    f"the gradient of step {self.completed_steps + 1}", since=self.waiting_since, who=self.segments[:1]
+                )
             case "parameters":
                 task_by_name = {f"branch{slot}": task for slot, task in self.sources.items()}
-                task_by_name |= {f"segment{segment_number}": task for segment_number, task in enumerate(self.segments, 1)}
+                task_by_name |= {
+                    f"segment{segment_number}": task for segment_number, task in enumerate(self.segments, 1)
+                }
                 return self._waiting_for_tasks(
-                    f"parameters after step {self.completed_steps}", tuple(task_by_name[name] for name in self._missing_parameters())
+                    f"parameters after step {self.completed_steps}",
+                    tuple(task_by_name[name] for name in self._missing_parameters()),
                 )
         return None
 
@@ -241,10 +272,20 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         """A wait for tasks. If only sources lack, and another one is there, it ends after wait_s. need: 0 tells no numbers."""
         has_other_sources = len(self._active_slots()) > len(missing_tasks) or self.rejoining_slots
         deadline_at = (
-            self.waiting_since + self.wait_s if missing_tasks and has_other_sources and not set(missing_tasks) & set(self.segments) else None
+            self.waiting_since + self.wait_s
+            if missing_tasks and has_other_sources and not set(missing_tasks) & set(self.segments)
+            else None
         )
         consequence = f"continues without {'it' if len(missing_tasks) == 1 else 'them'}"
-        return Waiting(subject, max(0, needed_count - len(missing_tasks)), needed_count, missing_tasks, self.waiting_since, deadline_at, consequence)
+        return Waiting(
+            subject,
+            max(0, needed_count - len(missing_tasks)),
+            needed_count,
+            missing_tasks,
+            self.waiting_since,
+            deadline_at,
+            consequence,
+        )
 
     def status_note(self) -> str:
         return "; ".join(self._describe_absence(slot) for slot in self.absent_slots)
@@ -271,13 +312,17 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     def _set_roster(self, roster: tuple[Peer, ...]) -> None:
         self.sources |= {peer.slot: peer.task for peer in roster if peer.role == "source"}
         junction_peer = next((peer for peer in roster if peer.role == "junction"), None)
-        self.junction_instance = "" if junction_peer is None else f"{junction_peer.node}.{junction_peer.incarnation}.{junction_peer.since}"
+        self.junction_instance = (
+            "" if junction_peer is None else f"{junction_peer.node}.{junction_peer.incarnation}.{junction_peer.since}"
+        )
 
     def _active_slots(self) -> list[int]:
         return sorted(slot for slot in self.sources if slot not in self.absent_slots)
 
     def _is_valid_sender(self, sender: str, member_index: int) -> bool:
-        return self.sources.get(member_index) == sender or (0 < member_index <= len(self.segments) and self.segments[member_index - 1] == sender)
+        return self.sources.get(member_index) == sender or (
+            0 < member_index <= len(self.segments) and self.segments[member_index - 1] == sender
+        )
 
     def _begin_roll_call(self, now: float) -> list[Command]:
         """Call all tasks to the label of this one."""
@@ -295,7 +340,9 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
             RollbackRequest(
                 self.junction_instance,
                 self.generation,
-                self.schedule.label_after_step(self.last_learned_steps.get(slot, 0) if slot in self.absent_slots else self.completed_steps),
+                self.schedule.label_after_step(
+                    self.last_learned_steps.get(slot, 0) if slot in self.absent_slots else self.completed_steps
+                ),
             ),
         )
 
@@ -318,7 +365,11 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
 
     def _on_label_report(self, sender: str, report: LabelReport, now: float) -> list[Command]:
         if (report.junction_instance, report.generation) != (self.junction_instance, self.generation):
-            return [] if self.phase == "starting" else [self._rollback_request(sender, -1 if sender in self.segments else report.member_index)]
+            return (
+                []
+                if self.phase == "starting"
+                else [self._rollback_request(sender, -1 if sender in self.segments else report.member_index)]
+            )
         if sender not in self.segments and report.member_index in self.absent_slots:
             self.rejoining_slots[report.member_index] = report.last_learned_step
             return [] if self._active_slots() or self.phase != "calling" else self._begin_if_all_reported(now)
@@ -338,11 +389,14 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         lagging_reports = [
             report
             for task, report in self.label_reports.items()
-            if report.last_learned_step < (self.completed_steps if task in self.segments else self.last_learned_steps.get(report.member_index, 0))
+            if report.last_learned_step
+            < (self.completed_steps if task in self.segments else self.last_learned_steps.get(report.member_index, 0))
         ]
         oldest_usable_label = self.schedule.label_after_step(self.completed_steps - 2 * self.schedule.checkpoint_every)
         if usable_labels := [
-            report.label for report in lagging_reports if oldest_usable_label <= report.label < self.schedule.label_after_step(self.completed_steps)
+            report.label
+            for report in lagging_reports
+            if oldest_usable_label <= report.label < self.schedule.label_after_step(self.completed_steps)
         ]:
             self.safe_label = min(usable_labels)
             return self._roll_back()
@@ -350,9 +404,13 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         restarted_slots = {
             report.member_index: report.last_learned_step
             for report in lagging_reports
-            if self.sources.get(report.member_index) in self.label_reports and self.label_reports[self.sources[report.member_index]] is report
+            if self.sources.get(report.member_index) in self.label_reports
+            and self.label_reports[self.sources[report.member_index]] is report
         }
-        self.absent_slots, self.rejoining_slots = tuple(sorted({*self.absent_slots, *restarted_slots})), self.rejoining_slots | restarted_slots
+        self.absent_slots, self.rejoining_slots = (
+            tuple(sorted({*self.absent_slots, *restarted_slots})),
+            self.rejoining_slots | restarted_slots,
+        )
         if self.labelled_examples is None:
             self.phase = "computing"
             return [
@@ -386,7 +444,11 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         return self._begin_if_all_reported(now)
 
     def _is_for_step(self, message: Forward | Backward | Parameters | MemberStepFailed, step_number: int) -> bool:
-        return (message.junction_instance, message.generation, message.step_number) == (self.junction_instance, self.generation, step_number)
+        return (message.junction_instance, message.generation, message.step_number) == (
+            self.junction_instance,
+            self.generation,
+            step_number,
+        )
 
     def _on_restored(self, label: int, reason: str, now: float) -> list[Command]:
         """Go on from a checkpoint. why: of the Rewind of this task: its era, and slots that were not heard."""
@@ -403,7 +465,11 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
 
     def _responding_slots(self) -> set[int]:
         missing = self._missing_parameters()
-        return set(self.features) if self.phase == "features" else {slot for slot in self._active_slots() if f"branch{slot}" not in missing}
+        return (
+            set(self.features)
+            if self.phase == "features"
+            else {slot for slot in self._active_slots() if f"branch{slot}" not in missing}
+        )
 
     def _resume_training(self, now: float) -> list[Command]:
         self.safe_label = self.schedule.label_after_step(self.completed_steps)
@@ -414,37 +480,56 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     def _step_key(self) -> tuple[str, int, int]:
         return self.junction_instance, self.generation, self.completed_steps + 1
 
-    def _start_op(self, op: str, tag: str, refs: dict[str, Ref], now: float, extra_params: dict[str, int] = {}) -> RunOp:  # noqa: B006 - never changed
+    def _start_op(
+        self, op: str, tag: str, refs: dict[str, Ref], now: float, extra_params: dict[str, int] = {}
+    ) -> RunOp:  # noqa: B006 - never changed
         """Run an op on the parameters of this segment, which it may change in place."""
         assert self.weights is not None
         self.phase, self.waiting_since = "computing", now
         refs, into = {**refs, "weights": self.weights}, {"weights": WEIGHTS, "opt": OPT}
         if op == "segment_forward":
             into = {"graph": GRAPH}
-        elif tag == "stepped" and not self.schedule.ends_round(self.completed_steps + 1):  # a checkpoint needs the updated weights at once
+        elif tag == "stepped" and not self.schedule.ends_round(
+            self.completed_steps + 1
+        ):  # a checkpoint needs the updated weights at once
             into, extra_params = {"grads": GRADS}, {"defer": 1}
         elif self.opt is not None:
             refs["opt"] = self.opt
-        return RunOp(op, refs, (tag, *self._step_key()), {"segment": 0, "step": self.completed_steps + 1, **extra_params}, into)
+        return RunOp(
+            op, refs, (tag, *self._step_key()), {"segment": 0, "step": self.completed_steps + 1, **extra_params}, into
+        )
 
     def _join_if_ready(self, now: float) -> list[Command]:
         if self.phase != "features" or len(self.features) < len(self._active_slots()) or self.labelled_examples is None:
             return []
-        refs = {"rows": self.labelled_examples, **{f"features{slot}": forward.features for slot, forward in sorted(self.features.items())}}
-        return [self._start_op("segment_forward", "joined", refs, now) if self.segments else self._start_op("segment_loss", "stepped", refs, now)]
+        refs = {
+            "rows": self.labelled_examples,
+            **{f"features{slot}": forward.features for slot, forward in sorted(self.features.items())},
+        }
+        return [
+            self._start_op("segment_forward", "joined", refs, now)
+            if self.segments
+            else self._start_op("segment_loss", "stepped", refs, now)
+        ]
 
     def _on_step_computed(self, refs: dict[str, Ref], metrics: Metrics, now: float) -> list[Command]:
         """Give each source its gradient, and count the step."""
         update_ops = [self._deferred_update_op()] if "grads" in refs else []
         self.weights, self.opt, self.loss = WEIGHTS, OPT, metrics.get("loss", self.loss)
-        features, self.features = self.features, {}  # those of the next step may come before this one has all its parameters
+        features, self.features = (
+            self.features,
+            {},
+        )  # those of the next step may come before this one has all its parameters
         commands: list[Command] = [
-            Send(self.sources[slot], Backward(*self._step_key(), refs[f"gradient{slot}"], self.loss), once=True) for slot in sorted(features)
+            Send(self.sources[slot], Backward(*self._step_key(), refs[f"gradient{slot}"], self.loss), once=True)
+            for slot in sorted(features)
         ]
         commands += update_ops
         self.step_sums.add(self.loss, int(metrics.get("examples", self.batch_examples)), len(features))
         if self.schedule.is_checkpoint_step(self.completed_steps):
-            self.safe_label = self.schedule.label_after_step(self.completed_steps)  # all sent something behind the checkpoint of that step
+            self.safe_label = self.schedule.label_after_step(
+                self.completed_steps
+            )  # all sent something behind the checkpoint of that step
         self.completed_steps += 1
         self.last_learned_steps |= dict.fromkeys(features, self.completed_steps)
         self.phase, self.waiting_since = "parameters", now
@@ -460,21 +545,32 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         """The rest of a deferred step; later ops run behind it."""
         assert self.weights is not None
         refs = {"weights": self.weights, "grads": GRADS, **({"opt": self.opt} if self.opt is not None else {})}
-        return RunOp("segment_update", refs, ("updated", self.completed_steps + 1), {"segment": 0}, {"weights": WEIGHTS, "opt": OPT})
+        return RunOp(
+            "segment_update",
+            refs,
+            ("updated", self.completed_steps + 1),
+            {"segment": 0},
+            {"weights": WEIGHTS, "opt": OPT},
+        )
 
     def _end_round(self, slots: Slots, now: float) -> list[Command]:
         if not self.schedule.ends_round(self.completed_steps):
             return []
         self.round_log.round = self.completed_steps // self.schedule.round_steps
         record, self.step_sums = self.step_sums.round_record(self.round_log.round, now, slots.bits()), StepSums()
-        return self._defer_unsafe_closes(self.round_log.close(record, rate=self.schedule.is_evaluation_step(self.completed_steps)))
+        return self._defer_unsafe_closes(
+            self.round_log.close(record, rate=self.schedule.is_evaluation_step(self.completed_steps))
+        )
 
     def _defer_unsafe_closes(self, commands: list[Command]) -> list[Command]:
         """Hold rounds back until their label is safe."""
         self.pending_records += [command.record for command in commands if isinstance(command, CloseRound)]
         safe_records = [record for record in self.pending_records if record.round <= self.safe_label]
         self.pending_records = [record for record in self.pending_records if record.round > self.safe_label]
-        return [*(CloseRound(record) for record in safe_records), *(command for command in commands if not isinstance(command, CloseRound))]
+        return [
+            *(CloseRound(record) for record in safe_records),
+            *(command for command in commands if not isinstance(command, CloseRound)),
+        ]
 
     # -- parameters of the others ----------------------------------------------------------
 
@@ -482,7 +578,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         """Names of parameters that are to come after this step."""
         names = (
             [f"branch{slot}" for slot in self._active_slots()]
-            if self.schedule.is_collection_step(self.completed_steps) or self.schedule.is_averaging_step(self.completed_steps)
+            if self.schedule.is_collection_step(self.completed_steps)
+            or self.schedule.is_averaging_step(self.completed_steps)
             else []
         )
         names += (
@@ -490,11 +587,21 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
             if self.schedule.is_collection_step(self.completed_steps)
             else []
         )
-        received = {name: message for name, message in self.parameters.items() if self._is_for_step(message, self.completed_steps)}
+        received = {
+            name: message
+            for name, message in self.parameters.items()
+            if self._is_for_step(message, self.completed_steps)
+        }
         if (
-            self.held_out_examples is not None and self.schedule.is_evaluation_step(self.completed_steps) and not self._is_average_pending()
+            self.held_out_examples is not None
+            and self.schedule.is_evaluation_step(self.completed_steps)
+            and not self._is_average_pending()
         ):  # the sources evaluate the branches that they go on with
-            received = {name: message for name, message in received.items() if message.held_out_features is not None or name.startswith("segment")}
+            received = {
+                name: message
+                for name, message in received.items()
+                if message.held_out_features is not None or name.startswith("segment")
+            }
         return [name for name in names if name not in received]
 
     def _is_average_pending(self) -> bool:
@@ -513,9 +620,14 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     def _on_branches_averaged(self, mean: Ref, now: float) -> list[Command]:
         active_slots = self._active_slots()
         for slot in active_slots:
-            self.parameters[f"branch{slot}"] = Parameters(self.junction_instance, self.generation, self.completed_steps, slot, mean)
+            self.parameters[f"branch{slot}"] = Parameters(
+                self.junction_instance, self.generation, self.completed_steps, slot, mean
+            )
         self.last_averaged_step, self.phase, self.waiting_since = self.completed_steps, "parameters", now
-        sends = [Send(self.sources[slot], MeanBranch(self.junction_instance, self.generation, self.completed_steps, mean)) for slot in active_slots]
+        sends = [
+            Send(self.sources[slot], MeanBranch(self.junction_instance, self.generation, self.completed_steps, mean))
+            for slot in active_slots
+        ]
         return [*sends, *self._continue_if_collected(now)]
 
     def _full_model_op(self, tag: Tag, into: dict[str, Handle]) -> RunOp:
@@ -528,17 +640,29 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         round_number = self.round_log.round
         if not self.round_log.awaits_evaluation(round_number):
             return []
-        can_evaluate = self.held_out_examples is None or any(parameters.held_out_features is not None for parameters in self.parameters.values())
-        return self._evaluation_ops(round_number) if can_evaluate else self._defer_unsafe_closes(self.round_log.record_evaluation(round_number))
+        can_evaluate = self.held_out_examples is None or any(
+            parameters.held_out_features is not None for parameters in self.parameters.values()
+        )
+        return (
+            self._evaluation_ops(round_number)
+            if can_evaluate
+            else self._defer_unsafe_closes(self.round_log.record_evaluation(round_number))
+        )
 
     def _evaluation_ops(self, round_number: int) -> list[Command]:
         """Evaluate the model as it is now, with the sources that took part in this round, whoever has gone or come since."""
         record = self.round_log.record(round_number)
         assert self.weights is not None and record is not None
         absent_branches = {f"branch{slot}" for slot in self.sources if not Slots.in_bits(slot, record.slots)}
-        weights_by_name = {name: parameters.weights for name, parameters in sorted(self.parameters.items()) if name not in absent_branches}
+        weights_by_name = {
+            name: parameters.weights
+            for name, parameters in sorted(self.parameters.items())
+            if name not in absent_branches
+        }
         keep_model_ops = (
-            [self._full_model_op(("kept", round_number), {"weights": Handle(f"whole{round_number}")})] if self.round_log.keeps_models else []
+            [self._full_model_op(("kept", round_number), {"weights": Handle(f"whole{round_number}")})]
+            if self.round_log.keeps_models
+            else []
         )
         if self.held_out_examples is not None:
             weights_by_name |= {
@@ -560,12 +684,22 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     # -- the next step ---------------------------------------------------------------------
 
     def _finish_step(self, now: float) -> list[Command]:
-        evaluation_ops = self._evaluation_ops(self.round_log.round) if self.schedule.is_evaluation_step(self.completed_steps) else []
+        evaluation_ops = (
+            self._evaluation_ops(self.round_log.round) if self.schedule.is_evaluation_step(self.completed_steps) else []
+        )
         if self.completed_steps == self.schedule.total_steps:
-            return [*evaluation_ops, *self._final_ops(), SaveCheckpoint(self.schedule.label_after_step(self.completed_steps))]
+            return [
+                *evaluation_ops,
+                *self._final_ops(),
+                SaveCheckpoint(self.schedule.label_after_step(self.completed_steps)),
+            ]
         return [
             *evaluation_ops,
-            *(self._checkpoint_and_continue(now) if self.schedule.is_checkpoint_step(self.completed_steps) else self._await_features(now)),
+            *(
+                self._checkpoint_and_continue(now)
+                if self.schedule.is_checkpoint_step(self.completed_steps)
+                else self._await_features(now)
+            ),
         ]
 
     def _final_ops(self) -> list[Command]:
@@ -582,23 +716,40 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         column_changes |= {f"drop{slot}": 1 for slot in self._slots_to_forget()}
         if column_changes and self.can_resize:
             return [self._start_op("resize_junction", "resized", {}, now, column_changes)]
-        self.absent_slots, self.rejoining_slots = tuple(slot for slot in self.absent_slots if slot not in self.rejoining_slots), {}
+        self.absent_slots, self.rejoining_slots = (
+            tuple(slot for slot in self.absent_slots if slot not in self.rejoining_slots),
+            {},
+        )
         self.parameters = {
             name: replace(parameters, held_out_features=None) for name, parameters in self.parameters.items()
         }  # a checkpoint needs no features
         begin_sends = [
             Send(
                 self.sources[slot],
-                BeginStep(*self._step_key(), None if slot in self.slots_with_same_examples else self.example_ids, self.held_out_ids),
+                BeginStep(
+                    *self._step_key(),
+                    None if slot in self.slots_with_same_examples else self.example_ids,
+                    self.held_out_ids,
+                ),
             )
             for slot in self._active_slots()
         ]
-        return [*self._await_features(now), *begin_sends, SaveCheckpoint(self.schedule.label_after_step(self.completed_steps))]
+        return [
+            *self._await_features(now),
+            *begin_sends,
+            SaveCheckpoint(self.schedule.label_after_step(self.completed_steps)),
+        ]
 
     def _slots_to_forget(self) -> list[int]:
         """Slots of sources that were away for too many steps and still have columns of the junction."""
-        absent_slots = (slot for slot in self.absent_slots if slot in self.last_learned_steps and slot not in self.rejoining_slots)
-        return [slot for slot in absent_slots if self.forget_after and self.completed_steps - self.last_learned_steps[slot] >= self.forget_after]
+        absent_slots = (
+            slot for slot in self.absent_slots if slot in self.last_learned_steps and slot not in self.rejoining_slots
+        )
+        return [
+            slot
+            for slot in absent_slots
+            if self.forget_after and self.completed_steps - self.last_learned_steps[slot] >= self.forget_after
+        ]
 
     def _await_features(self, now: float) -> list[Command]:
         self.phase, self.waiting_since = "features", now

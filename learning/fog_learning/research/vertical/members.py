@@ -72,7 +72,12 @@ class MemberTask(Machine):
                 return self._on_rollback_request(sender, message, now)
             case OpFailed((op_kind, *step_key), reason) if op_kind == "init" or step_key == [*self._step_key()]:
                 self._set_waiting("the junction", now)
-                return [Send(self.junction_task, MemberStepFailed(*self._step_key(), self.member_index, f"{op_kind} failed: {reason}"))]
+                return [
+                    Send(
+                        self.junction_task,
+                        MemberStepFailed(*self._step_key(), self.member_index, f"{op_kind} failed: {reason}"),
+                    )
+                ]
         return []
 
     def waiting(self, now: float) -> Waiting | None:
@@ -89,7 +94,11 @@ class MemberTask(Machine):
         return self.junction_instance, self.generation, self.completed_steps + 1
 
     def _is_for_step(self, message: Forward | BeginStep, step_number: int) -> bool:
-        return (message.junction_instance, message.generation, message.step_number) == (self.junction_instance, self.generation, step_number)
+        return (message.junction_instance, message.generation, message.step_number) == (
+            self.junction_instance,
+            self.generation,
+            step_number,
+        )
 
     def _on_started(self, roster: tuple[Peer, ...], now: float) -> None:
         self.junction_task = next((peer.task for peer in roster if peer.role == JUNCTION), "")
@@ -121,7 +130,10 @@ class MemberTask(Machine):
 
     def _on_rollback_request(self, sender: str, message: RollbackRequest, now: float) -> list[Command]:
         """Stand at the label of the call, and say so."""
-        if self.has_advanced and (message.junction_instance, message.generation) == (self.junction_instance, self.generation):
+        if self.has_advanced and (message.junction_instance, message.generation) == (
+            self.junction_instance,
+            self.generation,
+        ):
             return []  # a repeated message
         self.junction_task = sender
         if self.weights is None:
@@ -151,7 +163,14 @@ class MemberTask(Machine):
         assert self.weights is not None
         return Send(
             self.junction_task,
-            Parameters(self.junction_instance, self.generation, self.completed_steps, self.member_index, self.weights, held_out_features),
+            Parameters(
+                self.junction_instance,
+                self.generation,
+                self.completed_steps,
+                self.member_index,
+                self.weights,
+                held_out_features,
+            ),
         )
 
     def _with_weights_and_opt(self, refs: dict[str, Ref]) -> dict[str, Ref]:
@@ -189,13 +208,23 @@ class SegmentTask(MemberTask):
                 else:
                     assert self.weights is not None
                     refs["weights"] = self.weights
-                return [RunOp("segment_forward" if self.next_task else "segment_loss", refs, ("forward", *self._step_key()), self._op_params(), into)]
+                return [
+                    RunOp(
+                        "segment_forward" if self.next_task else "segment_loss",
+                        refs,
+                        ("forward", *self._step_key()),
+                        self._op_params(),
+                        into,
+                    )
+                ]
             case OpCompleted(("forward", *step_key), refs, metrics) if step_key == [*self._step_key()]:
                 if not self.next_task:
                     return self._finish_step(refs, metrics["loss"], now)
                 self.graph = GRAPH
                 self._set_waiting("the gradient of its features", now)
-                return [Send(self.next_task, Forward(*self._step_key(), self.member_index, refs["features"]), once=True)]
+                return [
+                    Send(self.next_task, Forward(*self._step_key(), self.member_index, refs["features"]), once=True)
+                ]
             case Delivered(_, Backward(junction_instance, generation, step_number, gradient, loss)) if (
                 junction_instance,
                 generation,
@@ -204,7 +233,15 @@ class SegmentTask(MemberTask):
                 refs = self._with_weights_and_opt({"graph": self.graph, "gradient": gradient})
                 self.graph, self.loss = None, loss
                 self._set_waiting("", now)
-                return [RunOp("segment_step", refs, ("step", *self._step_key()), self._op_params(), {"weights": WEIGHTS, "opt": OPT})]
+                return [
+                    RunOp(
+                        "segment_step",
+                        refs,
+                        ("step", *self._step_key()),
+                        self._op_params(),
+                        {"weights": WEIGHTS, "opt": OPT},
+                    )
+                ]
             case OpCompleted(("step", *step_key), refs) if step_key == [*self._step_key()]:
                 return self._finish_step(refs, self.loss, now)
         return super().step(event, now)
@@ -214,7 +251,12 @@ class SegmentTask(MemberTask):
 
     def _finish_step(self, refs: dict[str, Ref], loss: float, now: float) -> list[Command]:
         step_key = self._step_key()
-        self.weights, self.opt, self.completed_steps, self.is_in_step = refs["weights"], refs["opt"], self.completed_steps + 1, False
+        self.weights, self.opt, self.completed_steps, self.is_in_step = (
+            refs["weights"],
+            refs["opt"],
+            self.completed_steps + 1,
+            False,
+        )
         self.last_learned_step = self.completed_steps
         self._set_waiting("features" if self.completed_steps < self.schedule.total_steps else "the end of the job", now)
         return [
@@ -248,24 +290,41 @@ class ViewSource(MemberTask):
         match event:
             case Started(roster):
                 self._on_started(roster, now)
-                return [RunOp("branch_init", {}, ("init",), {"slot": self.member_index, "labels": int(self.sends_labels)})]
+                return [
+                    RunOp("branch_init", {}, ("init",), {"slot": self.member_index, "labels": int(self.sends_labels)})
+                ]
             case OpCompleted(("init",), refs):
                 self.labelled_examples = refs["rows"]
                 return self._on_initial_weights(refs["weights"], now)
             case Restored(_, roster, reason):
                 self.last_allowed_step, self.awaits_begin, self.awaits_mean = 0, False, False
                 return self._on_restored(roster, reason, now)
-            case Delivered(_, BeginStep() as message) if self._is_for_step(message, max(message.step_number, self.last_allowed_step + 1)):
-                self.last_allowed_step, self.example_ids, self.held_out_ids = message.step_number, message.example_ids, message.held_out_ids
+            case Delivered(_, BeginStep() as message) if self._is_for_step(
+                message, max(message.step_number, self.last_allowed_step + 1)
+            ):
+                self.last_allowed_step, self.example_ids, self.held_out_ids = (
+                    message.step_number,
+                    message.example_ids,
+                    message.held_out_ids,
+                )
                 if self.has_advanced:
                     return [self._forward_op(now)] if self.awaits_begin else []
                 has_skipped_steps, self.has_advanced = message.step_number > self.completed_steps + 1, True
                 self.completed_steps = message.step_number - 1  # the others may have gone on without this source
-                return [self._forward_op(now), *([SaveCheckpoint(self.schedule.label_after_step(self.completed_steps))] if has_skipped_steps else [])]
+                return [
+                    self._forward_op(now),
+                    *(
+                        [SaveCheckpoint(self.schedule.label_after_step(self.completed_steps))]
+                        if has_skipped_steps
+                        else []
+                    ),
+                ]
             case OpCompleted(("forward", *step_key), refs) if step_key == [*self._step_key()]:
                 self.graph = GRAPH
                 self._set_waiting("the gradient of its features", now)
-                return [Send(self.junction_task, Forward(*self._step_key(), self.member_index, refs["features"]), once=True)]
+                return [
+                    Send(self.junction_task, Forward(*self._step_key(), self.member_index, refs["features"]), once=True)
+                ]
             case Delivered(_, Backward(junction_instance, generation, step_number, gradient)) if (
                 junction_instance,
                 generation,
@@ -274,10 +333,21 @@ class ViewSource(MemberTask):
                 refs = self._with_weights_and_opt({"graph": self.graph, "gradient": gradient})
                 self.graph = None
                 self._set_waiting("", now)
-                return [RunOp("segment_step", refs, ("step", *self._step_key()), {"slot": self.member_index}, {"weights": WEIGHTS, "opt": OPT})]
+                return [
+                    RunOp(
+                        "segment_step",
+                        refs,
+                        ("step", *self._step_key()),
+                        {"slot": self.member_index},
+                        {"weights": WEIGHTS, "opt": OPT},
+                    )
+                ]
             case OpCompleted(("step", *step_key), refs) if step_key == [*self._step_key()]:
                 self.weights, self.opt, self.completed_steps = refs["weights"], refs["opt"], self.completed_steps + 1
-                self.last_learned_step, self.awaits_mean = self.completed_steps, self.schedule.is_averaging_step(self.completed_steps)
+                self.last_learned_step, self.awaits_mean = (
+                    self.completed_steps,
+                    self.schedule.is_averaging_step(self.completed_steps),
+                )
                 if not self.awaits_mean:
                     return self._send_parameters(now)
                 self._set_waiting("the mean of the branches", now)
@@ -299,7 +369,11 @@ class ViewSource(MemberTask):
         refs = {"weights": self.weights, **({"ids": self.example_ids} if self.example_ids is not None else {})}
         self._set_waiting("", now)
         return RunOp(
-            "branch_forward", refs, ("forward", *self._step_key()), {"slot": self.member_index, "step": self.completed_steps + 1}, {"graph": GRAPH}
+            "branch_forward",
+            refs,
+            ("forward", *self._step_key()),
+            {"slot": self.member_index, "step": self.completed_steps + 1},
+            {"graph": GRAPH},
         )
 
     def _send_parameters(self, now: float, already_averaged: bool = False) -> list[Command]:
@@ -307,10 +381,19 @@ class ViewSource(MemberTask):
         if self.held_out_ids is not None and self.schedule.is_evaluation_step(self.completed_steps):
             assert self.weights is not None
             return [
-                RunOp("branch_held", {"weights": self.weights, "ids": self.held_out_ids}, ("held", *self._step_key()), {"slot": self.member_index})
+                RunOp(
+                    "branch_held",
+                    {"weights": self.weights, "ids": self.held_out_ids},
+                    ("held", *self._step_key()),
+                    {"slot": self.member_index},
+                )
             ]
         return [
-            *([self._parameters_message()] if self.schedule.is_collection_step(self.completed_steps) and not already_averaged else []),
+            *(
+                [self._parameters_message()]
+                if self.schedule.is_collection_step(self.completed_steps) and not already_averaged
+                else []
+            ),
             *self._begin_next_step(now),
         ]
 
@@ -319,5 +402,10 @@ class ViewSource(MemberTask):
         if not self.schedule.is_checkpoint_step(self.completed_steps):
             return [self._forward_op(now)]
         self.awaits_begin = self.completed_steps >= self.last_allowed_step
-        self._set_waiting("the next step" if self.completed_steps < self.schedule.total_steps else "the end of the job", now)
-        return [*([] if self.awaits_begin else [self._forward_op(now)]), SaveCheckpoint(self.schedule.label_after_step(self.completed_steps))]
+        self._set_waiting(
+            "the next step" if self.completed_steps < self.schedule.total_steps else "the end of the job", now
+        )
+        return [
+            *([] if self.awaits_begin else [self._forward_op(now)]),
+            SaveCheckpoint(self.schedule.label_after_step(self.completed_steps)),
+        ]

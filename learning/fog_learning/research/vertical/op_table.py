@@ -9,34 +9,51 @@ from fog_learning.core.op_table import op_from_function
 
 OPS: Final = (
     op_from_function("research.vertical.ops.training:branch_init", "split", dry_run="try_branch"),
-    op_from_function("research.vertical.ops.training:branch_forward", "split", flops=lambda workload, params: workload.segment(0)),
-    op_from_function("research.vertical.ops.training:branch_held", "evaluate", flops=lambda workload, params: workload.segment(0)),
+    op_from_function(
+        "research.vertical.ops.training:branch_forward", "split", flops=lambda workload, params: workload.segment(0)
+    ),
+    op_from_function(
+        "research.vertical.ops.training:branch_held", "evaluate", flops=lambda workload, params: workload.segment(0)
+    ),
     op_from_function("research.vertical.ops.training:align", "split"),
     op_from_function("research.vertical.ops.training:segment_init", "split"),
     op_from_function(
-        "research.vertical.ops.training:segment_forward", "split", flops=lambda workload, params: workload.segment(1 + int(params["segment"]))
+        "research.vertical.ops.training:segment_forward",
+        "split",
+        flops=lambda workload, params: workload.segment(1 + int(params["segment"])),
     ),
     op_from_function(
         "research.vertical.ops.training:segment_loss",
         "split",
-        flops=lambda workload, params: (3.0 - float(params.get("defer", 0))) * workload.segment(1 + int(params["segment"])),
+        flops=lambda workload, params: (
+            (3.0 - float(params.get("defer", 0))) * workload.segment(1 + int(params["segment"]))
+        ),
         steps=one_step,
     ),
     op_from_function(
         "research.vertical.ops.training:segment_step",
         "split",
-        flops=lambda workload, params: (2.0 - float(params.get("defer", 0))) * workload.segment(1 + int(params.get("segment", -1))),
+        flops=lambda workload, params: (
+            (2.0 - float(params.get("defer", 0))) * workload.segment(1 + int(params.get("segment", -1)))
+        ),
         steps=one_step,
     ),
     op_from_function(
-        "research.vertical.ops.training:segment_update", "split", flops=lambda workload, params: workload.segment(1 + int(params["segment"]))
+        "research.vertical.ops.training:segment_update",
+        "split",
+        flops=lambda workload, params: workload.segment(1 + int(params["segment"])),
     ),
     op_from_function(
         "research.vertical.ops.evaluation:joint_rate",
         "evaluate",
         flops=lambda workload, params: (
-            ((sum(workload.segments) or workload.forward) + (workload.slots - 1) * sum(workload.segments[:1])) * workload.test_examples
+            ((sum(workload.segments) or workload.forward) + (workload.slots - 1) * sum(workload.segments[:1]))
+            * workload.test_examples
         ),
     ),
-    op_from_function("research.vertical.ops.training:joint_whole", "split", result="fog_learning.research.vertical.ops.training:result_shapes"),
+    op_from_function(
+        "research.vertical.ops.training:joint_whole",
+        "split",
+        result="fog_learning.research.vertical.ops.training:result_shapes",
+    ),
 )

@@ -34,7 +34,9 @@ from fog_learning.research.vertical.step_schedule import StepSchedule
 
 MESSAGES = (RollbackRequest, LabelReport, BeginStep, Forward, Backward, Parameters, MeanBranch, MemberStepFailed)
 
-_ONE_OPTIMIZER_REASON = "takes each step with the one optimiser of `train`, and makes no updates of nodes that a server could combine"
+_ONE_OPTIMIZER_REASON = (
+    "takes each step with the one optimiser of `train`, and makes no updates of nodes that a server could combine"
+)
 SPLIT_MODEL_REFUSALS = {
     "learner": "passes activations and gradients between the parts of a model, and a Learner offers only whole rounds of training",
     "server_optimizer": _ONE_OPTIMIZER_REASON,
@@ -116,7 +118,15 @@ def roles() -> tuple[Role, ...]:
     return (
         Role("source", ViewSource, bound="slot", talks_to=(JUNCTION,)),
         Role(JUNCTION, JunctionTask, bound="free", stateful=True, insight=True, talks_to=("source", "segment")),
-        Role("segment", SegmentTask, bound="free", count=segment_count, stateful=True, insight=True, talks_to=(JUNCTION, "segment")),
+        Role(
+            "segment",
+            SegmentTask,
+            bound="free",
+            count=segment_count,
+            stateful=True,
+            insight=True,
+            talks_to=(JUNCTION, "segment"),
+        ),
     )
 
 
@@ -127,10 +137,17 @@ def segment_count(job: JobFile, plan: JointSettings) -> int:
 
 def build(job: JobFile, plan: JointSettings, peer: Peer) -> Machine:
     schedule = StepSchedule(
-        job.train.rounds, plan.round_steps, plan.save_every or plan.round_steps, plan.average_branches_every, job.evaluation, plan.sources.worth_every
+        job.train.rounds,
+        plan.round_steps,
+        plan.save_every or plan.round_steps,
+        plan.average_branches_every,
+        job.evaluation,
+        plan.sources.worth_every,
     )
     if peer.role == "source":
-        return ViewSource(schedule=schedule, member_index=peer.slot, sends_labels=plan.labels in ("", source_name(job, peer.slot)))
+        return ViewSource(
+            schedule=schedule, member_index=peer.slot, sends_labels=plan.labels in ("", source_name(job, peer.slot))
+        )
     stage_count = len(plan.stages)
     tasks = tuple("segment" if stage_count == 1 else f"segment-{index}" for index in range(stage_count))
     if peer.role == JUNCTION:
@@ -160,25 +177,44 @@ def source_name(job: JobFile, slot: int) -> str:
 def check(job: JobFile, plan: JointSettings) -> None:
     check_cut_codec(plan.wire, "method.wire")
     if plan.save_every and plan.save_every % plan.round_steps:
-        raise ConfigError(f"method.save_every: expected a multiple of method.round_steps ({plan.round_steps}), got {plan.save_every}")
+        raise ConfigError(
+            f"method.save_every: expected a multiple of method.round_steps ({plan.round_steps}), got {plan.save_every}"
+        )
     built_in_model = MODELS.get(str(job.model.get("name")))
     if plan.first_shared_block == AUTO and built_in_model is None:
-        raise ConfigError(f"method.{plan.first_shared_block_key}: auto needs a built-in model; name the first shared block of your module")
+        raise ConfigError(
+            f"method.{plan.first_shared_block_key}: auto needs a built-in model; name the first shared block of your module"
+        )
     if built_in_model is not None:  # a custom module is cut on a node, by the preflight
-        cut_points(plan if plan.first_shared_block != AUTO else plan.with_first_shared_block(1), placeholder_spec(job.model).block_names)
+        cut_points(
+            plan if plan.first_shared_block != AUTO else plan.with_first_shared_block(1),
+            placeholder_spec(job.model).block_names,
+        )
     names = [source_name(job, slot) for slot in range(len(job.data.views) or job.nodes.count or 0)]
     if plan.labels not in ("", JUNCTION, *names) and names:
-        raise ConfigError(f"method.labels: {plan.labels!r}: {unknown_name_message(plan.labels, [*names, JUNCTION], 'source')}")
+        raise ConfigError(
+            f"method.labels: {plan.labels!r}: {unknown_name_message(plan.labels, [*names, JUNCTION], 'source')}"
+        )
     if plan.sources.forget_after and not plan.junction_init:
-        raise ConfigError("method.sources.forget_after: the number of sources is fixed without a junction layer; remove the key")
+        raise ConfigError(
+            "method.sources.forget_after: the number of sources is fixed without a junction layer; remove the key"
+        )
     views = job.data.resolved_views
-    if plan.average_branches_every and (describe_shape_mismatch(views, None) or not all(view.uses_job_defaults for view in views.values())):
-        raise ConfigError("method.share_branches_every: the sources have blocks of different shapes, which cannot be averaged; remove the key")
+    if plan.average_branches_every and (
+        describe_shape_mismatch(views, None) or not all(view.uses_job_defaults for view in views.values())
+    ):
+        raise ConfigError(
+            "method.share_branches_every: the sources have blocks of different shapes, which cannot be averaged; remove the key"
+        )
     where = job.evaluation.where
     if job.data.local and where == "central":
-        raise ConfigError("evaluation.where: no node has the examples of all sources (data.local: true); use federated or none")
+        raise ConfigError(
+            "evaluation.where: no node has the examples of all sources (data.local: true); use federated or none"
+        )
     if where == "federated" and not job.data.local:
-        raise ConfigError("evaluation.where: with data.views the junction's node has the test part of all sources; use central or none")
+        raise ConfigError(
+            "evaluation.where: with data.views the junction's node has the test part of all sources; use central or none"
+        )
 
 
 def ineffective_keys(job: JobFile, plan: JointSettings) -> Iterator[IneffectiveKeys]:
@@ -198,7 +234,9 @@ def joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec) -> JointSpec 
         return None
     first_shared_block = cut_points(plan, spec.block_names)[0]
     branches = tuple(
-        branch_spec(job.data.view(slot), job.model, spec, shape, first_shared_block) for slot, shape in enumerate(shapes) if shape is not None
+        branch_spec(job.data.view(slot), job.model, spec, shape, first_shared_block)
+        for slot, shape in enumerate(shapes)
+        if shape is not None
     )
     joint = JointSpec(branches, spec, first_shared_block, junction=bool(plan.junction_init))
     joint.check(plan.junction_init)
@@ -215,7 +253,9 @@ def cut_points(plan: JointSettings, blocks: tuple[str, ...]) -> tuple[int, ...]:
     if isinstance(configured_block, str) and configured_block not in blocks:
         raise ConfigError(f"method.{key}: the model has no block {configured_block!r}; it has {names}")
     first_shared_block = (
-        blocks.index(configured_block) if isinstance(configured_block, str) else configured_block + len(blocks) * (configured_block == -1)
+        blocks.index(configured_block)
+        if isinstance(configured_block, str)
+        else configured_block + len(blocks) * (configured_block == -1)
     )
     if not 0 < first_shared_block < len(blocks):
         raise ConfigError(

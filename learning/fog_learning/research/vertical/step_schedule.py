@@ -41,7 +41,11 @@ class StepSchedule(Struct, frozen=True):
     def is_evaluation_step(self, step: int) -> bool:
         """Whether the junction evaluates the model after this step."""
         round_number, evaluation = step // self.round_steps, self.evaluation
-        return self.ends_round(step) and evaluation.where != "none" and (round_number % evaluation.every == 0 or step == self.total_steps)
+        return (
+            self.ends_round(step)
+            and evaluation.where != "none"
+            and (round_number % evaluation.every == 0 or step == self.total_steps)
+        )
 
     def measures_contributions(self, round_number: int) -> bool:
         """Whether the evaluation of this round says what each source is worth."""

@@ -29,9 +29,13 @@ def choose_exits(export: Export, blocks: Sequence[str] | None, max_accuracy_loss
     if not export.exits:
         raise ConfigError("the model has no side heads; train it with `model: {exits: [BLOCK]}`")
     if unknown := [name for name in blocks or () if name not in export.exits]:
-        raise ConfigError(f"the model has no side head after {unknown[0]!r}; name some of {', '.join(export.exits)}, or train it with model.exits")
+        raise ConfigError(
+            f"the model has no side head after {unknown[0]!r}; name some of {', '.join(export.exits)}, or train it with model.exits"
+        )
     if not 0 <= max_accuracy_loss <= 1:
-        raise ConfigError(f"the accuracy that may be lost must be from 0 to 100 points, got {100 * max_accuracy_loss:g}")
+        raise ConfigError(
+            f"the accuracy that may be lost must be from 0 to 100 points, got {100 * max_accuracy_loss:g}"
+        )
     exit_blocks, table = tuple(name for name in export.exits if blocks is None or name in blocks), export.exit_table
     if not exit_blocks:
         return ()
@@ -59,7 +63,13 @@ def accuracy_loss_bounds(counts: ExitCounts, rows: int) -> list[float]:
     """By threshold: upper confidence bound of the accuracy that is lost. Without any changed answer it is Z² / rows, as Wilson's."""
     pairs = zip(counts.spoiled, counts.mended, strict=True)
     return [
-        (became_wrong - became_right + Z_SCORE * Z_SCORE / 2 + Z_SCORE * sqrt(became_wrong + became_right + Z_SCORE * Z_SCORE / 4)) / rows
+        (
+            became_wrong
+            - became_right
+            + Z_SCORE * Z_SCORE / 2
+            + Z_SCORE * sqrt(became_wrong + became_right + Z_SCORE * Z_SCORE / 4)
+        )
+        / rows
         for became_wrong, became_right in pairs
     ]
 
@@ -81,7 +91,9 @@ def table_problem(export: Export) -> str | None:
     if any(lower >= higher for higher, lower in pairwise(table.thresholds)):
         return "its thresholds do not fall"
     for each in table.counts:
-        if len(each.ended) != len(each.blocks) or {*map(len, (each.spoiled, each.mended, *each.ended))} != {len(table.thresholds)}:
+        if len(each.ended) != len(each.blocks) or {*map(len, (each.spoiled, each.mended, *each.ended))} != {
+            len(table.thresholds)
+        }:
             return "it lacks numbers, or has too many"
         if not all(
             became_wrong + became_right <= sum(exited_rows) <= table.rows

@@ -17,19 +17,31 @@ THRESHOLDS: Final = (0.9999, 0.9995, 0.999, 0.998, 0.995, 0.99, *(percent / 100 
 
 def exit_indices(confidences: Sequence[Array], threshold: float) -> Array:
     """(rows,): the place of the first side head that is sure enough of each row; their number if none is."""
-    return np.asarray(np.stack([*(each >= threshold for each in confidences), np.ones(len(confidences[0]), bool)]).argmax(0))
+    return np.asarray(
+        np.stack([*(each >= threshold for each in confidences), np.ones(len(confidences[0]), bool)]).argmax(0)
+    )
 
 
 def exit_table(head_scores: Mapping[str, Array], full_scores: Array, labels: Array) -> ExitTable:
     """heads: block -> (rows, classes) scores of its side head, in order. whole: those of the model. labels: (rows,)."""
     confidences = {name: confidence(scores) for name, scores in head_scores.items()}
-    head_correct, full_correct = {name: scores.argmax(1) == labels for name, scores in head_scores.items()}, full_scores.argmax(1) == labels
+    head_correct, full_correct = (
+        {name: scores.argmax(1) == labels for name, scores in head_scores.items()},
+        full_scores.argmax(1) == labels,
+    )
 
     def counts_for(blocks: tuple[str, ...]) -> ExitCounts:
-        exits_taken = np.stack([exit_indices([confidences[name] for name in blocks], threshold) for threshold in THRESHOLDS])
+        exits_taken = np.stack(
+            [exit_indices([confidences[name] for name in blocks], threshold) for threshold in THRESHOLDS]
+        )
         correct = np.choose(exits_taken, [*(head_correct[name] for name in blocks), full_correct])
         exited_rows = tuple(_count_per_threshold(exits_taken == exit_index) for exit_index in range(len(blocks)))
-        return ExitCounts(blocks, exited_rows, _count_per_threshold(full_correct & ~correct), _count_per_threshold(correct & ~full_correct))
+        return ExitCounts(
+            blocks,
+            exited_rows,
+            _count_per_threshold(full_correct & ~correct),
+            _count_per_threshold(correct & ~full_correct),
+        )
 
     return ExitTable(len(labels), THRESHOLDS, tuple(map(counts_for, exit_sets(list(head_scores)))))
 

@@ -37,8 +37,14 @@ def main() -> int:
     parser.add_argument("folder", type=Path, metavar="FOLDER")
     parser.add_argument("--card", type=Path, help="JSON file with the card, for a result without one")
     parser.add_argument("--card-out", type=Path, help="file for the card that SOURCE has inside, as JSON")
-    parser.add_argument("--claimed", type=Path, help="JSON file with an Export that a node has made of SOURCE: check its files in FOLDER, write none")
-    parser.add_argument("--cpu-s", type=int, help="default: 20, and 1 for each 4 MB of SOURCE, or 10 for each MB of a claimed file")
+    parser.add_argument(
+        "--claimed",
+        type=Path,
+        help="JSON file with an Export that a node has made of SOURCE: check its files in FOLDER, write none",
+    )
+    parser.add_argument(
+        "--cpu-s", type=int, help="default: 20, and 1 for each 4 MB of SOURCE, or 10 for each MB of a claimed file"
+    )
     parser.add_argument("--memory-mb", type=int, help="default: 1024, and 12 times that size")
     options = parser.parse_args()
     size_mb = options.source.stat().st_size >> 20 if options.source.is_file() else 0
@@ -47,19 +53,28 @@ def main() -> int:
             f"the model has {size_mb} MiB, and an ONNX model can have {MAX_ONNX_BYTES >> 20} MiB; use it in Python with foglearn.load"
         )
     size_mb = max(size_mb, _claimed_mb(options.claimed, options.folder))
-    cpu_s, memory_mb = options.cpu_s or 20 + (10 * size_mb if options.claimed else size_mb // 4), options.memory_mb or 1024 + 12 * size_mb
+    cpu_s, memory_mb = (
+        options.cpu_s or 20 + (10 * size_mb if options.claimed else size_mb // 4),
+        options.memory_mb or 1024 + 12 * size_mb,
+    )
     parent = os.getpid()
     if not (child := os.fork()):
         die_with_parent(parent)
         _set_resource_limits(cpu_s, memory_mb)
-        os._exit(_export(options.source, options.folder, options.card, options.claimed, options.card_out, memory_mb=memory_mb))
+        os._exit(
+            _export(
+                options.source, options.folder, options.card, options.claimed, options.card_out, memory_mb=memory_mb
+            )
+        )
     code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     if code in (0, 2, 3, 4):
         return code
     if code == -signal.SIGXCPU:
         return _report_error(f"the model's trial takes more than {cpu_s} s of CPU")
     if code in (-signal.SIGALRM, -signal.SIGTERM, -signal.SIGKILL):
-        return _report_error("the model's trial was stopped, or this machine is too busy for it", EXIT_ENVIRONMENT_ERROR)
+        return _report_error(
+            "the model's trial was stopped, or this machine is too busy for it", EXIT_ENVIRONMENT_ERROR
+        )
     return _report_error(f"the model's trial has crashed, or needs more than {memory_mb} MB (exit code {code})")
 
 
@@ -67,26 +82,39 @@ def _claimed_mb(claimed: Path | None, folder: Path) -> int:
     """Size of the claimed export, which holds a Learner's frozen base although SOURCE does not; 0 if it is unknown."""
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         if claimed is not None:
-            return (FolderFileStore(folder).size(msgspec.json.decode(claimed.read_bytes(), type=Export).whole.digest) or 0) >> 20
+            return (
+                FolderFileStore(folder).size(msgspec.json.decode(claimed.read_bytes(), type=Export).whole.digest) or 0
+            ) >> 20
     return 0
 
 
 def _set_resource_limits(cpu_s: int, memory_mb: int) -> None:
     os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")  # each thread has buffers that count
-    for kind, limit in ((resource.RLIMIT_CPU, cpu_s), (resource.RLIMIT_DATA, memory_mb << 20), (resource.RLIMIT_CORE, 0)):
+    for kind, limit in (
+        (resource.RLIMIT_CPU, cpu_s),
+        (resource.RLIMIT_DATA, memory_mb << 20),
+        (resource.RLIMIT_CORE, 0),
+    ):
         with contextlib.suppress(ValueError):  # the system's own limit is lower
             resource.setrlimit(kind, (limit, resource.getrlimit(kind)[1]))
     signal.alarm(WALL_S_PER_CPU_S * max(cpu_s, 20))
 
 
-def _export(source: Path, folder: Path, card_file: Path | None, claimed: Path | None, card_out: Path | None, *, memory_mb: int) -> int:
+def _export(
+    source: Path, folder: Path, card_file: Path | None, claimed: Path | None, card_out: Path | None, *, memory_mb: int
+) -> int:
     try:
         from fog_learning.core.model_card import read_card
         from fog_learning.serving.export.source import export_source, is_result, verify_node_export
 
         card = msgspec.json.decode(card_file.read_bytes(), type=ModelCard) if card_file else None
         if claimed:
-            export = verify_node_export(msgspec.json.decode(claimed.read_bytes(), type=Export), FolderFileStore(folder), source.read_bytes(), card)
+            export = verify_node_export(
+                msgspec.json.decode(claimed.read_bytes(), type=Export),
+                FolderFileStore(folder),
+                source.read_bytes(),
+                card,
+            )
         else:
             content = source.read_bytes()
             if card_out and card is None and is_result(content):
@@ -95,11 +123,17 @@ def _export(source: Path, folder: Path, card_file: Path | None, claimed: Path | 
             files.write(folder)
             export = files.export
     except ImportError as error:
-        return _report_error(f"the export needs the package {error.name}: pip install 'foglearn[export]'", EXIT_ENVIRONMENT_ERROR)
+        return _report_error(
+            f"the export needs the package {error.name}: pip install 'foglearn[export]'", EXIT_ENVIRONMENT_ERROR
+        )
     except OSError as error:
-        return _report_error(f"the export cannot use {error.filename or folder}: {error.strerror}", EXIT_ENVIRONMENT_ERROR)
+        return _report_error(
+            f"the export cannot use {error.filename or folder}: {error.strerror}", EXIT_ENVIRONMENT_ERROR
+        )
     except Exception as error:  # the parsers of a hostile file may raise any exception
-        if isinstance(error, MemoryError) or any(marker in str(error) for marker in ("bad_alloc", "Failed to allocate", "Unable to allocate")):
+        if isinstance(error, MemoryError) or any(
+            marker in str(error) for marker in ("bad_alloc", "Failed to allocate", "Unable to allocate")
+        ):
             return _report_error(f"the model's trial needs more than {memory_mb} MB")
         if isinstance(error, FogError):
             return _report_error(str(error), Refused.exit_code if isinstance(error, Refused) else ConfigError.exit_code)

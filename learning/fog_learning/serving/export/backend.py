@@ -52,9 +52,19 @@ class ExportBackend(BackendDefaults):
         project: Path | None = None,
     ) -> None:
         registered, (self._method, plan) = registered_model(job), plan_of(job)
-        if registered is None or registered.card is None or registered.source is None or not isinstance(plan, ExportPlan):
+        if (
+            registered is None
+            or registered.card is None
+            or registered.source is None
+            or not isinstance(plan, ExportPlan)
+        ):
             raise ConfigError("the job needs a model of a coordinator's registry; submit it")
-        self.card, self.source, self.precision, self.plan = registered.card, registered.source, registered.precision, plan
+        self.card, self.source, self.precision, self.plan = (
+            registered.card,
+            registered.source,
+            registered.precision,
+            plan,
+        )
         self.version = registered.registry
         self.job = replace(job, loss="mse" if self.card.loss == "mse" else "cross_entropy")
         self.allow_models, self._paths = allow_models, paths or {}
@@ -79,7 +89,11 @@ class ExportBackend(BackendDefaults):
             return load_dataset(name, paths, env, dataclasses.replace(columns, image_input=image))
 
         return full_dataset(
-            self.job, wrap_reader_for_pretrained(pretrained_of(self.card.model), self.weight_files, read), self._paths, os.environ, self.job.data
+            self.job,
+            wrap_reader_for_pretrained(pretrained_of(self.card.model), self.weight_files, read),
+            self._paths,
+            os.environ,
+            self.job.data,
         )
 
     def learner_process(self) -> LearnerProcess:
@@ -87,11 +101,23 @@ class ExportBackend(BackendDefaults):
         section = card_learner(self.card)
         assert section is not None
         locations: dict[str, Any] = {"project": self._project, "paths": self._paths, "weights": self.weight_files}
-        return LearnerProcess(section, allow_models=self.allow_models, seed=self.card.seed or 0, threads=self.job.resources.threads, **locations)
+        return LearnerProcess(
+            section,
+            allow_models=self.allow_models,
+            seed=self.card.seed or 0,
+            threads=self.job.resources.threads,
+            **locations,
+        )
 
     def preflight(self) -> list[str]:
-        needs_torch = needs_torch_to_export(self.card.model)  # a Learner may have an environment of its own, and its process names what that lacks
-        if missing := [name for name in ("onnx", "onnxruntime", *(("torch", "onnxscript") if needs_torch else ())) if find_spec(name) is None]:
+        needs_torch = needs_torch_to_export(
+            self.card.model
+        )  # a Learner may have an environment of its own, and its process names what that lacks
+        if missing := [
+            name
+            for name in ("onnx", "onnxruntime", *(("torch", "onnxscript") if needs_torch else ()))
+            if find_spec(name) is None
+        ]:
             extra = "foglearn[export-torch]" if needs_torch else "foglearn[export]"
             return [public(f"this node lacks {', '.join(missing)}: pip install '{extra}', or choose another node")]
         try:

@@ -18,10 +18,16 @@ def block_models(model: BlockModel) -> Iterator[tuple[str, ModelProto]]:
     available = {info.name: info for info in full_model.graph.input}
     for name, cut_point in model.cut_points.items():
         used = _upstream_tensors(full_model.graph, cut_point.name, available)
-        block = ModelProto(ir_version=full_model.ir_version, producer_name=full_model.producer_name, opset_import=full_model.opset_import)
+        block = ModelProto(
+            ir_version=full_model.ir_version,
+            producer_name=full_model.producer_name,
+            opset_import=full_model.opset_import,
+        )
         block.graph.name = name
         block.graph.input.extend(info for key, info in available.items() if key in used)
-        block.graph.node.extend(node for node in full_model.graph.node if any(key in used and key not in available for key in node.output))
+        block.graph.node.extend(
+            node for node in full_model.graph.node if any(key in used and key not in available for key in node.output)
+        )
         block.graph.initializer.extend(tensor for tensor in full_model.graph.initializer if tensor.name in used)
         block.graph.output.append(cut_point)
         available[cut_point.name] = cut_point

@@ -9,7 +9,9 @@ from fog_common.wire.serving.deployment import TensorSpec
 from fog_common.wire.text import printable
 
 
-def find_class_output(classes: Any, outputs: Sequence[TensorSpec], first_has_scores: bool = False) -> tuple[TensorSpec, Any]:
+def find_class_output(
+    classes: Any, outputs: Sequence[TensorSpec], first_has_scores: bool = False
+) -> tuple[TensorSpec, Any]:
     """Return the output and its names, which are unchecked.
 
     Args:
@@ -26,7 +28,9 @@ def find_class_output(classes: Any, outputs: Sequence[TensorSpec], first_has_sco
         if others:
             raise ValueError("it names several outputs, and only one can have the classes")
         if output not in by_name:
-            raise ValueError(f"the model has no output {printable(str(output), 60)!r}, only {_format_output_names(outputs)}")
+            raise ValueError(
+                f"the model has no output {printable(str(output), 60)!r}, only {_format_output_names(outputs)}"
+            )
         return by_name[output], names
     count = len(classes) if isinstance(classes, list | tuple | dict) else None
     matching = [spec for spec in outputs if spec.shape[-1:] == (count,)]

@@ -22,7 +22,9 @@ TIE_TOLERANCE: Final = 1e-5
 _THRESHOLD_OPS: Final = ("Greater", "GreaterOrEqual", "Less", "LessOrEqual")
 
 
-def check_against_module(proto: ModelProto, session: ProbeSession, test_cases: Mapping[str, Mapping[str, Array]]) -> None:
+def check_against_module(
+    proto: ModelProto, session: ProbeSession, test_cases: Mapping[str, Mapping[str, Array]]
+) -> None:
     """Raise ConfigError unless the model gives the expected outputs in each trial.
 
     The tolerance is relative for outputs above 1, since a Learner's outputs may be in any unit. An output may differ where it follows
@@ -33,7 +35,9 @@ def check_against_module(proto: ModelProto, session: ProbeSession, test_cases: M
         feed = {name: np.asarray(test_case[name], dtype) for name, dtype in session.dtypes.items()}
         for spec, actual in zip(session.outputs, _run_test_case(session, feed, title), strict=True):
             expected = test_case[spec.name]
-            if actual.squeeze().shape == expected.squeeze().shape:  # squeeze() in forward also drops the axis of a single row
+            if (
+                actual.squeeze().shape == expected.squeeze().shape
+            ):  # squeeze() in forward also drops the axis of a single row
                 expected = expected.reshape(actual.shape)
             difference = _describe_difference(actual, expected)
             if difference is not None and actual.shape == expected.shape:
@@ -53,7 +57,10 @@ def _run_test_case(session: ProbeSession, feed: Mapping[str, Array], title: str)
     try:
         return session.run(feed)
     except ConfigError as error:
-        prefix, cause = f"the export fails on {title}, which the module takes", str(error).rpartition("Status Message: ")[2].strip()
+        prefix, cause = (
+            f"the export fails on {title}, which the module takes",
+            str(error).rpartition("Status Message: ")[2].strip(),
+        )
         cause = cause if len(cause) <= 200 else f"… {cause[-200:].partition(' ')[2]}"
         remedy = "the first axis must count the rows, in each input and inside the module; build recurrent layers with batch_first=True"
         raise ConfigError(Problem(f"{prefix} ({cause}); {remedy}", f"{prefix}; {remedy}")) from None
@@ -75,7 +82,9 @@ class _TieDetector:
     def __init__(self, proto: ModelProto) -> None:
         self._proto = proto
         self._ranking_nodes = [
-            node for node in proto.graph.node if node.op_type in ("TopK", "ArgMax", "ArgMin") or node.op_type.endswith("Classifier")
+            node
+            for node in proto.graph.node
+            if node.op_type in ("TopK", "ArgMax", "ArgMin") or node.op_type.endswith("Classifier")
         ]
         self._threshold_nodes = [node for node in proto.graph.node if node.op_type in _THRESHOLD_OPS]
 
@@ -91,8 +100,15 @@ class _TieDetector:
 
     def is_on_threshold(self, output: str, feed: Mapping[str, Array]) -> bool:
         """Whether the output follows from a comparison of two floats that are equal."""
-        pairs = (self._session.run(list(node.input), feed) for node in self._threshold_nodes if output in self._downstream_tensors(node.output[0]))
-        return any(left.dtype.kind == "f" and np.isclose(left, right, rtol=TIE_TOLERANCE, atol=0).any() for left, right in pairs)
+        pairs = (
+            self._session.run(list(node.input), feed)
+            for node in self._threshold_nodes
+            if output in self._downstream_tensors(node.output[0])
+        )
+        return any(
+            left.dtype.kind == "f" and np.isclose(left, right, rtol=TIE_TOLERANCE, atol=0).any()
+            for left, right in pairs
+        )
 
     def _downstream_tensors(self, tensor: str) -> set[str]:
         """The tensors that depend on this one."""

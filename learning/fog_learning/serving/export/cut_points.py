@@ -15,7 +15,9 @@ class CutPointCollector:
 
     def __init__(self, signature: Signature) -> None:
         self._signature = signature
-        self._is_sequential = signature.batches and len(signature.inputs) == len(signature.outputs) == 1 and not signature.has_strings
+        self._is_sequential = (
+            signature.batches and len(signature.inputs) == len(signature.outputs) == 1 and not signature.has_strings
+        )
         self._block_outputs: dict[str, TensorSpec] = {}
 
     def add_block(self, name: str, block: ProbeSession) -> None:
@@ -41,7 +43,9 @@ class CutPointCollector:
             pending_flops += block_flops
             if name in self._block_outputs:
                 flops_by_cut_point[name], pending_flops = pending_flops, 0.0
-        return {name: CutPoint(tensor, flops_by_cut_point.get(name, 0.0)) for name, tensor in self._block_outputs.items()}
+        return {
+            name: CutPoint(tensor, flops_by_cut_point.get(name, 0.0)) for name, tensor in self._block_outputs.items()
+        }
 
 
 def batched_output_spec(session: ProbeSession) -> TensorSpec | None:

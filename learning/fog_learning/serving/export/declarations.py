@@ -26,11 +26,18 @@ from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 METADATA_PREFIX: Final = "foglearn."
 """Of the keys of a declaration. Release 0.2.0 reads the key `image`, and would ignore a scale in it."""
 MEDIA_KINDS: Final = ("image", "sound")
-_DATATYPES: Final[dict[int, Datatype]] = {helper.np_dtype_to_tensor_dtype(np.dtype(dtype)): name for name, dtype in DTYPES.items()}
+_DATATYPES: Final[dict[int, Datatype]] = {
+    helper.np_dtype_to_tensor_dtype(np.dtype(dtype)): name for name, dtype in DTYPES.items()
+}
 
 
 def apply_declarations(
-    proto: ModelProto, *, classes: Mapping[str, Sequence[str]] | None = None, image: Any = None, sound: Any = None, example: Array | None = None
+    proto: ModelProto,
+    *,
+    classes: Mapping[str, Sequence[str]] | None = None,
+    image: Any = None,
+    sound: Any = None,
+    example: Array | None = None,
 ) -> DeclaredImage | SoundInput | None:
     """Complete the export of a Learner: write its declarations, add the lengths of outputs that vary, and return the declared input.
 
@@ -56,12 +63,16 @@ def apply_declarations(
 def write_media_declaration(proto: ModelProto, image: Any, sound: Any) -> DeclaredImage | SoundInput | None:
     """Check a declaration, and put it in place of the file's own."""
     entries = {
-        METADATA_PREFIX + kind: json.dumps(to_json_value(keys)) for kind, keys in zip(MEDIA_KINDS, (image, sound), strict=True) if keys is not None
+        METADATA_PREFIX + kind: json.dumps(to_json_value(keys))
+        for kind, keys in zip(MEDIA_KINDS, (image, sound), strict=True)
+        if keys is not None
     }
     if not entries:
         return None
     replaced_keys = (*MEDIA_KINDS, *(METADATA_PREFIX + kind for kind in MEDIA_KINDS))
-    helper.set_model_props(proto, {key: value for key, value in _metadata(proto).items() if key not in replaced_keys} | entries)
+    helper.set_model_props(
+        proto, {key: value for key, value in _metadata(proto).items() if key not in replaced_keys} | entries
+    )
     return apply_declared_shape(proto)
 
 
@@ -69,8 +80,12 @@ def write_classes(proto: ModelProto, classes: Sequence[str] | Mapping[str, Seque
     """classes: the names, or those by their output. The only output needs no name, and release 0.2.0 reads them only without it."""
     if isinstance(classes, Mapping) and list(classes) == [info.name for info in proto.graph.output]:
         (classes,) = classes.values()
-    value = {output: list(names) for output, names in classes.items()} if isinstance(classes, Mapping) else list(classes)
-    helper.set_model_props(proto, _metadata(proto) | {"classes": json.dumps(value, ensure_ascii=False, separators=(",", ":"))})
+    value = (
+        {output: list(names) for output, names in classes.items()} if isinstance(classes, Mapping) else list(classes)
+    )
+    helper.set_model_props(
+        proto, _metadata(proto) | {"classes": json.dumps(value, ensure_ascii=False, separators=(",", ":"))}
+    )
 
 
 def apply_declared_shape(proto: ModelProto) -> DeclaredImage | SoundInput | None:
@@ -84,21 +99,35 @@ def apply_declared_shape(proto: ModelProto) -> DeclaredImage | SoundInput | None
     return declared
 
 
-def read_media_declaration(metadata: Mapping[str, str], inputs: tuple[TensorSpec, ...]) -> tuple[DeclaredImage | SoundInput, TensorSpec] | None:
+def read_media_declaration(
+    metadata: Mapping[str, str], inputs: tuple[TensorSpec, ...]
+) -> tuple[DeclaredImage | SoundInput, TensorSpec] | None:
     """Return what `declared_input` does for a file's metadata; None if that declares nothing."""
     for kind in MEDIA_KINDS:
-        if isinstance(keys := _parse_json(metadata.get(kind, "")), dict) and keys.keys() & {"scale", "mean", "std", "bgr", "rate"}:
-            raise ConfigError(f"the metadata `{kind}` of the model is not where a declaration is read; rename the key to `{METADATA_PREFIX}{kind}`")
+        if isinstance(keys := _parse_json(metadata.get(kind, "")), dict) and keys.keys() & {
+            "scale",
+            "mean",
+            "std",
+            "bgr",
+            "rate",
+        }:
+            raise ConfigError(
+                f"the metadata `{kind}` of the model is not where a declaration is read; rename the key to `{METADATA_PREFIX}{kind}`"
+            )
     kinds = [key.removeprefix(METADATA_PREFIX) for key in metadata if key.startswith(METADATA_PREFIX)]
     if unknown := next((kind for kind in kinds if kind not in MEDIA_KINDS), None):
-        raise ConfigError(f"the metadata `{METADATA_PREFIX}{unknown[:60]}` of the model: {unknown_name_message(unknown, list(MEDIA_KINDS))}")
+        raise ConfigError(
+            f"the metadata `{METADATA_PREFIX}{unknown[:60]}` of the model: {unknown_name_message(unknown, list(MEDIA_KINDS))}"
+        )
     if len(kinds) > 1:
         raise ConfigError("the model declares both `image` and `sound`; its one input is one of them")
     if not kinds:
         return None
     declared, spec = declared_input(kinds[0], _parse_json(metadata[METADATA_PREFIX + kinds[0]]), inputs)
     if prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype] > MAX_TENSOR_BYTES:
-        raise ConfigError(f"{kinds[0]}: one example of shape {list(spec.shape[1:])} has more than the {MAX_TENSOR_BYTES >> 20} MB of a request")
+        raise ConfigError(
+            f"{kinds[0]}: one example of shape {list(spec.shape[1:])} has more than the {MAX_TENSOR_BYTES >> 20} MB of a request"
+        )
     return declared, spec
 
 
@@ -106,7 +135,9 @@ def tensor_spec(info: ValueInfoProto) -> TensorSpec:
     """An input or output as the file declares it."""
     tensor = info.type.tensor_type
     datatype = _DATATYPES.get(tensor.elem_type, _DATATYPES[TensorProto.STRING])
-    return TensorSpec(info.name, datatype, tuple(dim.dim_value if dim.dim_value > 0 else -1 for dim in tensor.shape.dim))
+    return TensorSpec(
+        info.name, datatype, tuple(dim.dim_value if dim.dim_value > 0 else -1 for dim in tensor.shape.dim)
+    )
 
 
 def _metadata(proto: ModelProto) -> dict[str, str]:

@@ -30,11 +30,17 @@ BATCH_SIZES: Final = (1, 3)
 def dry_run(process: LearnerProcess, private: bool) -> list[Problem]:
     """Return the warnings about an export. private: the module gets made-up values in place of its example."""
     if missing := [name for name in ("onnx", "onnxruntime") if find_spec(name) is None]:
-        return [public(f"{NOT_TRIED_PREFIX}this node lacks {', '.join(missing)}; pip install 'foglearn[export-torch]', or [export-sklearn]")]
+        return [
+            public(
+                f"{NOT_TRIED_PREFIX}this node lacks {', '.join(missing)}; pip install 'foglearn[export-torch]', or [export-sklearn]"
+            )
+        ]
     from fog_learning.serving.export.learner import write_and_check_export, write_in_process
 
     try:
-        files = write_and_check_export(partial(write_in_process, process, {}, initial=True, synthetic=private), sizes=BATCH_SIZES)
+        files = write_and_check_export(
+            partial(write_in_process, process, {}, initial=True, synthetic=private), sizes=BATCH_SIZES
+        )
     except FogError as error:
         problem = problem_of(error)
         if NO_MODULE_MESSAGE in problem.public:
@@ -42,7 +48,9 @@ def dry_run(process: LearnerProcess, private: bool) -> list[Problem]:
         if problem.public.startswith(MISSING_PACKAGE_PREFIX):
             return [wrap_problem(NOT_TRIED_PREFIX, problem)]
         return [wrap_problem("the result cannot be served as the code is now: ", problem)]
-    return [wrap_problem("export: ", note) for note in files.export.notes or ()]  # not public, because a shape or a name may come from the rows
+    return [
+        wrap_problem("export: ", note) for note in files.export.notes or ()
+    ]  # not public, because a shape or a name may come from the rows
 
 
 def main(folder: Path) -> None:

@@ -30,7 +30,11 @@ def convert_estimator(estimator: Any, example: Any, opset: int, synthetic: bool)
     steps = [step for _, step in estimator.steps] if isinstance(estimator, Pipeline) else [estimator]
     columns = list(example.columns) if hasattr(example, "columns") else None
     by_column = columns is not None and any(isinstance(step, ColumnTransformer) for step in steps)
-    inputs = {str(name): _example_array(example[[name]], "f") for name in columns or ()} if by_column else {"input": _example_array(example, "fiub")}
+    inputs = (
+        {str(name): _example_array(example[[name]], "f") for name in columns or ()}
+        if by_column
+        else {"input": _example_array(example, "fiub")}
+    )
     inputs = {name: _randomise_rows(rows, synthetic) for name, rows in inputs.items()}
     if columns is None:
         estimator_input = inputs["input"]
@@ -51,7 +55,9 @@ def convert_estimator(estimator: Any, example: Any, opset: int, synthetic: bool)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             options = {id(steps[-1]): {"zipmap": False}} if "probabilities" in expected else None
-            proto = convert_sklearn(estimator, "model", types, target_opset={"": opset, "ai.onnx.ml": 3}, options=options)
+            proto = convert_sklearn(
+                estimator, "model", types, target_opset={"": opset, "ai.onnx.ml": 3}, options=options
+            )
     except Exception as error:  # those of skl2onnx have no common base
         remedy = "replace that step, or let module() return an onnx.ModelProto"
         raise ConfigError(_make_problem(f"skl2onnx cannot convert the {estimator_name}", error, remedy)) from None
@@ -72,7 +78,9 @@ def _example_array(example: Any, float_kinds: str) -> np.ndarray[Any, Any]:
     """The example as float32 if its dtype is of these kinds, and otherwise as int64 or words."""
     rows: np.ndarray[Any, Any] = np.asarray(example.toarray() if hasattr(example, "toarray") else example)
     if rows.ndim not in (1, 2) or not len(rows):
-        raise ConfigError(public("example_input must give an array or a DataFrame with a row for each example, and at least one"))
+        raise ConfigError(
+            public("example_input must give an array or a DataFrame with a row for each example, and at least one")
+        )
     rows = rows[:MAX_ROWS]
     if rows.dtype.kind in float_kinds:
         rows = rows.astype(np.float32)
@@ -101,7 +109,9 @@ def _expected_outputs(estimator: Any, final_step: Any, rows: Any) -> Arrays:
         return {"output": predicted}
     if hasattr(estimator, "predict_proba"):
         return {"label": predicted, "probabilities": np.asarray(estimator.predict_proba(rows))}
-    has_a_score_per_class = not hasattr(final_step, "support_") and len(getattr(final_step, "coef_", ())) == len(final_step.classes_)
+    has_a_score_per_class = not hasattr(final_step, "support_") and len(getattr(final_step, "coef_", ())) == len(
+        final_step.classes_
+    )
     if has_a_score_per_class:
         return {"label": predicted, "scores": estimator.decision_function(rows)}
     return {"label": predicted}
@@ -113,12 +123,16 @@ def _check_float32(estimator: Any, final_step: Any, example: Any) -> None:
         return
     rows = example[:MAX_ROWS]
     if hasattr(rows, "columns"):
-        rounded = rows.astype({name: np.float32 for name, dtype in rows.dtypes.items() if dtype.kind in "fiu"}).astype(rows.dtypes.to_dict())
+        rounded = rows.astype({name: np.float32 for name, dtype in rows.dtypes.items() if dtype.kind in "fiu"}).astype(
+            rows.dtypes.to_dict()
+        )
     else:
         rounded = rows.astype(np.float32).astype(rows.dtype) if rows.dtype.kind in "fiu" else rows
     exact, served = (_expected_outputs(estimator, final_step, each) for each in (rows, rounded))
     for name, values in exact.items():
-        if values.dtype.kind == "f" and np.abs(values - served[name]).max() > ROUNDING_TOLERANCE * max(1.0, float(np.ptp(values))):
+        if values.dtype.kind == "f" and np.abs(values - served[name]).max() > ROUNDING_TOLERANCE * max(
+            1.0, float(np.ptp(values))
+        ):
             raise ConfigError(
                 "the answers change when the example is rounded to float32, in which the export computes; "
                 "subtract an offset from columns with many digits, such as times, before they reach the estimator"
@@ -128,7 +142,9 @@ def _check_float32(estimator: Any, final_step: Any, example: Any) -> None:
 def _check_encoders(graph: Any) -> None:
     for node in graph.node:
         if node.op_type == "OneHotEncoder" and any(each.name == "zeros" and not each.i for each in node.attribute):
-            raise ConfigError(public('a served model must take unknown categories; write OneHotEncoder(handle_unknown="ignore")'))
+            raise ConfigError(
+                public('a served model must take unknown categories; write OneHotEncoder(handle_unknown="ignore")')
+            )
 
 
 def _rank_raw_scores(graph: Any) -> None:

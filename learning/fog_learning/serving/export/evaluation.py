@@ -31,10 +31,13 @@ class RawRows(Struct, frozen=True):
 
     def batches(self, session: ProbeSession) -> Iterator[dict[str, Array]]:
         """All inputs of the session's model, in its types."""
-        scale_inputs = {} if self.scale is None else {key: np.array(getattr(self.scale, key), np.float64) for key in SCALE_INPUTS}
+        scale_inputs = (
+            {} if self.scale is None else {key: np.array(getattr(self.scale, key), np.float64) for key in SCALE_INPUTS}
+        )
         for start in range(0, len(self.labels), BATCH_ROWS):
             yield scale_inputs | {
-                name: np.asarray(rows[start : start + BATCH_ROWS]).astype(session.dtypes[name]) for name, rows in self.inputs.items()
+                name: np.asarray(rows[start : start + BATCH_ROWS]).astype(session.dtypes[name])
+                for name, rows in self.inputs.items()
             }
 
 
@@ -73,10 +76,15 @@ def evaluate_metrics(session: ProbeSession, rows: RawRows) -> dict[str, float]:
         return {"accuracy": float((outputs.argmax(1) == rows.labels).mean())}
     targets = rows.labels.reshape(outputs.shape)
     return evaluation_metrics(
-        regression_partial_result(np.square(outputs - targets).mean(0).tolist(), targets.mean(0).tolist(), targets.var(0).tolist())
+        regression_partial_result(
+            np.square(outputs - targets).mean(0).tolist(), targets.mean(0).tolist(), targets.var(0).tolist()
+        )
     )
 
 
 def metric_degradation(before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
     """Metric -> by how much it has become worse."""
-    return {name: round(after[name] - value if name == "rmse" else value - after[name], 12) for name, value in before.items()}
+    return {
+        name: round(after[name] - value if name == "rmse" else value - after[name], 12)
+        for name, value in before.items()
+    }

@@ -18,13 +18,19 @@ def inline_external_data(file: Path) -> tuple[bytes, list[str]] | None:
         model = ModelProto.FromString(file.read_bytes())
     except Exception:  # the upload or the coordinator's check says what is wrong
         return None
-    tensors = [part for part in walk_messages(model) if isinstance(part, TensorProto) and part.data_location == TensorProto.EXTERNAL]
+    tensors = [
+        part
+        for part in walk_messages(model)
+        if isinstance(part, TensorProto) and part.data_location == TensorProto.EXTERNAL
+    ]
     if not tensors:
         return None
     try:
         locations = [_locate_tensor_data(file, tensor) for tensor in tensors]
         if (size := file.stat().st_size + sum(length for *_, length in locations)) >= MAX_ONNX_BYTES:
-            raise ConfigError(f"{file} has {size >> 20} MiB with its external data; a model can have {MAX_ONNX_BYTES >> 20} MiB")
+            raise ConfigError(
+                f"{file} has {size >> 20} MiB with its external data; a model can have {MAX_ONNX_BYTES >> 20} MiB"
+            )
         for tensor, (path, offset, length) in zip(tensors, locations, strict=True):
             with path.open("rb") as stream:
                 stream.seek(offset)
@@ -33,7 +39,9 @@ def inline_external_data(file: Path) -> tuple[bytes, list[str]] | None:
             tensor.ClearField("data_location")
     except OSError as error:
         raise ConfigError(f"the external data of {file} cannot be read: {error.filename}: {error.strerror}") from None
-    return model.SerializeToString(deterministic=True), sorted({str(path.relative_to(file.parent.resolve())) for path, *_ in locations})
+    return model.SerializeToString(deterministic=True), sorted(
+        {str(path.relative_to(file.parent.resolve())) for path, *_ in locations}
+    )
 
 
 def _locate_tensor_data(file: Path, tensor: TensorProto) -> tuple[Path, int, int]:
@@ -44,7 +52,9 @@ def _locate_tensor_data(file: Path, tensor: TensorProto) -> tuple[Path, int, int
     remedy = "or export the model as one file (torch.onnx.export: external_data=False)"
     path = (folder / location.replace("\\", "/").replace("\0", "")).resolve()
     if not path.is_relative_to(folder) or any(part.startswith(".") for part in path.relative_to(folder).parts):
-        raise ConfigError(f"{prefix}, which is hidden or leads out of the model's folder; copy the model and its data into one folder, {remedy}")
+        raise ConfigError(
+            f"{prefix}, which is hidden or leads out of the model's folder; copy the model and its data into one folder, {remedy}"
+        )
     if not path.is_file():
         raise ConfigError(f"{prefix}, and there is no such file; put it beside the model under that name, {remedy}")
     size = path.stat().st_size
@@ -53,5 +63,7 @@ def _locate_tensor_data(file: Path, tensor: TensorProto) -> tuple[Path, int, int
     offset = int(entries.get("offset", 0))
     length = int(entries.get("length", max(size - offset, 0)))
     if offset + length > size:
-        raise ConfigError(f"{prefix}, which has {size} bytes where {offset + length} are needed; copy it again, {remedy}")
+        raise ConfigError(
+            f"{prefix}, which has {size} bytes where {offset + length} are needed; copy it again, {remedy}"
+        )
     return path, offset, length

@@ -61,9 +61,17 @@ def check_onnx_file(content: bytes) -> ExportFiles:
     signature = infer_signature(session)
     _check_worst_case(content, signature)
     rss_growth = psutil.Process().memory_info().rss - rss_before
-    memory = estimate_session_memory(len(content), constant_bytes, row_bytes, signature, session.metadata["tokenizer"] if signature.text else "")
+    memory = estimate_session_memory(
+        len(content), constant_bytes, row_bytes, signature, session.metadata["tokenizer"] if signature.text else ""
+    )
     memory = replace(memory, load_bytes=max(memory.load_bytes, rss_growth - rss_growth % MEMORY_GRANULARITY_BYTES))
-    export = Export("float32", stored_file(content), signature, memory.for_batch(BATCH_ROWS if signature.batches else 1), memory=memory)
+    export = Export(
+        "float32",
+        stored_file(content),
+        signature,
+        memory.for_batch(BATCH_ROWS if signature.batches else 1),
+        memory=memory,
+    )
     try:
         msgspec.json.decode(msgspec.json.encode(export), type=Export)
     except msgspec.ValidationError as error:
@@ -83,7 +91,9 @@ def _check_worst_case(content: bytes, signature: Signature) -> None:
             session = ProbeSession(worst_case)
             session.run(random_inputs(session, 1, 0, signature.trial_length))
         except ConfigError as error:
-            raise ConfigError(f"the model selects by a mask, and must also run if that selects everything: {error}") from None
+            raise ConfigError(
+                f"the model selects by a mask, and must also run if that selects everything: {error}"
+            ) from None
 
 
 def build_export_files(model: BlockModel, precision: Precision = "float32") -> ExportFiles:
@@ -92,7 +102,9 @@ def build_export_files(model: BlockModel, precision: Precision = "float32") -> E
     blocks, contents = {}, dict(full_model.contents)
     chain = CutPointCollector(full_model.export.signature)
     for name, block in block_models(model):
-        content = block.SerializeToString(deterministic=True) if len(model.cut_points) > 1 else full_model.full_model_bytes
+        content = (
+            block.SerializeToString(deterministic=True) if len(model.cut_points) > 1 else full_model.full_model_bytes
+        )
         blocks[name] = stored_file(content)
         contents[blocks[name].digest] = content
         chain.add_block(name, ProbeSession(content))
@@ -103,7 +115,15 @@ def build_export_files(model: BlockModel, precision: Precision = "float32") -> E
         exits[name] = ExitHead(stored_file(content), float(model.heads[name].flops))
         contents[exits[name].file.digest] = content
     return ExportFiles(
-        replace(full_model.export, precision=precision, flops=float(model.flops), blocks=blocks, borders=cut_points, exits=exits), contents
+        replace(
+            full_model.export,
+            precision=precision,
+            flops=float(model.flops),
+            blocks=blocks,
+            borders=cut_points,
+            exits=exits,
+        ),
+        contents,
     )
 
 

@@ -36,7 +36,9 @@ class GraphWriter:
     """Adds nodes to a model. A node has the name of its one output."""
 
     def __init__(self) -> None:
-        self.proto = ModelProto(ir_version=IR_VERSION, producer_name="foglearn", opset_import=[helper.make_opsetid("", OPSET)])
+        self.proto = ModelProto(
+            ir_version=IR_VERSION, producer_name="foglearn", opset_import=[helper.make_opsetid("", OPSET)]
+        )
         self.graph = self.proto.graph
         self.graph.name = "model"
         self.cut_points: dict[str, ValueInfoProto] = {}

@@ -13,13 +13,19 @@ from fog_learning.serving.export.graph import BlockModel, GraphWriter, batched_v
 from fog_learning.serving.export.zoo import write_blocks
 
 
-def build_side_heads(spec: ModelSpec, cut_points: Mapping[str, ValueInfoProto], weights: Mapping[str, Array]) -> dict[str, BlockModel]:
+def build_side_heads(
+    spec: ModelSpec, cut_points: Mapping[str, ValueInfoProto], weights: Mapping[str, Array]
+) -> dict[str, BlockModel]:
     """Block -> its side head in float32."""
     models = {}
     for head in spec.exits:
         writer, cut_point = GraphWriter(), cut_points[head.after]
         writer.graph.input.append(cut_point)
-        writer.graph.output.append(batched_value_info(write_blocks(writer, cut_point.name, head.spec, weights), TensorProto.FLOAT, (spec.classes,)))
+        writer.graph.output.append(
+            batched_value_info(
+                write_blocks(writer, cut_point.name, head.spec, weights), TensorProto.FLOAT, (spec.classes,)
+            )
+        )
         models[head.after] = BlockModel(writer.proto, writer.cut_points, head.spec.flops)
     return models
 
@@ -31,7 +37,11 @@ def head_model(model: BlockModel, block: str) -> ModelProto:
     if cut_point.name != head_input.name:
         quantiser = next(node for node in model.proto.graph.node if cut_point.name in node.output)
         quantisation_params = quantiser.input[1:]
-        proto.graph.initializer.extend(tensor for tensor in model.proto.graph.initializer if tensor.name in quantisation_params)
-        proto.graph.node.insert(0, helper.make_node("DequantizeLinear", [cut_point.name, *quantisation_params], [head_input.name]))
+        proto.graph.initializer.extend(
+            tensor for tensor in model.proto.graph.initializer if tensor.name in quantisation_params
+        )
+        proto.graph.node.insert(
+            0, helper.make_node("DequantizeLinear", [cut_point.name, *quantisation_params], [head_input.name])
+        )
         head_input.CopyFrom(cut_point)
     return proto

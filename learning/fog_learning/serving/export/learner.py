@@ -73,25 +73,39 @@ def export_learner(backend: ExportBackend, source: bytes) -> ExportFiles:
             check_base_digest("the version", backend.card, description["base"])
             return write_and_check_export(partial(write_in_process, process, Arrays.decode(source)), backend.precision)
         except (ConfigError, OpError) as error:
-            raise ConfigError(wrap_problem("", problem_of(error), f". With mended code, `{command}` exports it without training again")) from None
+            raise ConfigError(
+                wrap_problem(
+                    "", problem_of(error), f". With mended code, `{command}` exports it without training again"
+                )
+            ) from None
 
 
 def no_module_problem(flower: bool) -> Problem:
     """Return the error of a Learner that has nothing to export."""
-    return public(f"the Flower app has no model to export; {FLOWER_REMEDY}" if flower else f"{NO_MODULE_MESSAGE}; add it, and example_input()")
+    return public(
+        f"the Flower app has no model to export; {FLOWER_REMEDY}"
+        if flower
+        else f"{NO_MODULE_MESSAGE}; add it, and example_input()"
+    )
 
 
-def write_in_process(process: LearnerProcess, weights: dict[str, Array], **arguments: Any) -> tuple[Mapping[str, Array], Any]:
+def write_in_process(
+    process: LearnerProcess, weights: dict[str, Array], **arguments: Any
+) -> tuple[Mapping[str, Array], Any]:
     """Call `writing.write` in a Learner's process. Raises OpError."""
     try:
         return process.call_function("fog_learning.serving.export.writing:write", weights, **arguments)
     except OpError as error:  # the process names the function that has failed, which is ours
         problem = problem_of(error)
         forms = (problem, problem.public, problem.unsealed)
-        raise OpError(Problem(*(form.removeprefix("write: ").replace("write raised", "the export raised", 1) for form in forms))) from None
+        raise OpError(
+            Problem(*(form.removeprefix("write: ").replace("write raised", "the export raised", 1) for form in forms))
+        ) from None
 
 
-def write_and_check_export(write: WriteModel, precision: Precision = "float32", sizes: Sequence[int] = COMPARISON_BATCH_SIZES) -> ExportFiles:
+def write_and_check_export(
+    write: WriteModel, precision: Precision = "float32", sizes: Sequence[int] = COMPARISON_BATCH_SIZES
+) -> ExportFiles:
     """Let a Learner write its module, and check and complete the file. Its notes name what is not served.
 
     sizes: of the batches on which it is compared. Errors as of `export_learner`.
@@ -108,7 +122,9 @@ def write_and_check_export(write: WriteModel, precision: Precision = "float32", 
     check_against_module(proto, session, _unpack_test_cases(report, arrays))
     classes, notes = assign_classes_to_output(report.classes, session.outputs)
     notes += _write_feature_names(proto, report.features, session.inputs[0])
-    declared = apply_declarations(proto, classes=classes, image=report.image, sound=report.sound, example=arrays.get(f"{REAL_ROWS_PREFIX}example"))
+    declared = apply_declarations(
+        proto, classes=classes, image=report.image, sound=report.sound, example=arrays.get(f"{REAL_ROWS_PREFIX}example")
+    )
     if declared is not None and (batch := arrays.get(f"{REAL_ROWS_PREFIX}batch")) is not None:
         notes += batch_notes(declared, batch)
     if precision == "float16":
@@ -116,7 +132,12 @@ def write_and_check_export(write: WriteModel, precision: Precision = "float32", 
     with _mark_errors_public():
         files = check_learner_file(proto.SerializeToString(deterministic=True))
     notes = [*report.notes, *notes, *(files.export.notes or ())]
-    return replace(files, export=replace(files.export, precision=precision, flops=report.flops, notes=tuple(note[:500] for note in notes) or UNSET))
+    return replace(
+        files,
+        export=replace(
+            files.export, precision=precision, flops=report.flops, notes=tuple(note[:500] for note in notes) or UNSET
+        ),
+    )
 
 
 @contextmanager
@@ -130,7 +151,9 @@ def _mark_errors_public(remedy: str = "") -> Iterator[None]:
 
 def _open_session(proto: ModelProto) -> ProbeSession:
     has_float64 = any(tensor.data_type == TensorProto.DOUBLE and tensor.dims for tensor in proto.graph.initializer)
-    with _mark_errors_public("; it lacks many operators in float64, so convert module and example with .float()" if has_float64 else ""):
+    with _mark_errors_public(
+        "; it lacks many operators in float64, so convert module and example with .float()" if has_float64 else ""
+    ):
         return ProbeSession(proto.SerializeToString())
 
 
@@ -149,7 +172,8 @@ def _fix_class_axis(proto: ModelProto, report: ExportReport, arrays: Mapping[str
 def _unpack_test_cases(report: ExportReport, arrays: Mapping[str, Array]) -> dict[str, dict[str, Array]]:
     values = {**arrays, **{key: np.array(strings, object) for key, strings in report.string_arrays.items()}}
     return {
-        title: {key.partition("/")[2]: array for key, array in values.items() if key.startswith(f"{title}/")} for title in report.test_case_titles
+        title: {key.partition("/")[2]: array for key, array in values.items() if key.startswith(f"{title}/")}
+        for title in report.test_case_titles
     }
 
 
@@ -161,5 +185,8 @@ def _write_feature_names(proto: ModelProto, features: list[str], first_input: Te
         return [
             f"`features` is not used: that needs an input of shape [rows, {len(features)}], but {first_input.name!r} is {list(first_input.shape)}"
         ]
-    helper.set_model_props(proto, {each.key: each.value for each in proto.metadata_props} | {"features": msgspec.json.encode(features).decode()})
+    helper.set_model_props(
+        proto,
+        {each.key: each.value for each in proto.metadata_props} | {"features": msgspec.json.encode(features).decode()},
+    )
     return []

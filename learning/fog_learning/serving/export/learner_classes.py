@@ -13,7 +13,9 @@ from fog_common.wire.serving.deployment import TensorSpec
 MAX_SHOWN_NAMES: Final = 6
 
 
-def assign_classes_to_output(classes: Mapping[str, list[str]], outputs: Sequence[TensorSpec]) -> tuple[dict[str, list[str]], list[str]]:
+def assign_classes_to_output(
+    classes: Mapping[str, list[str]], outputs: Sequence[TensorSpec]
+) -> tuple[dict[str, list[str]], list[str]]:
     """Find the output with a score for each class.
 
     Args:
@@ -33,11 +35,17 @@ def assign_classes_to_output(classes: Mapping[str, list[str]], outputs: Sequence
     ((output_name, names),) = classes.items()
     candidates = [spec for spec in outputs if output_name in ("", spec.name)]
     if not candidates:
-        raise ConfigError(public(f"`classes` names an output that the module lacks; it has only {_format_names([spec.name for spec in outputs])}"))
+        raise ConfigError(
+            public(
+                f"`classes` names an output that the module lacks; it has only {_format_names([spec.name for spec in outputs])}"
+            )
+        )
     if any(spec.name == "logits" and spec.shape[1:] == (len(names),) for spec in candidates):
         return {"logits": names}, []
     if label_output := next((spec for spec in candidates if _is_label_output(spec, bool(output_name))), None):
-        return {}, [f"`classes` is not used: {label_output.name!r} has the numbers of classes, and answers give them as they are"]
+        return {}, [
+            f"`classes` is not used: {label_output.name!r} has the numbers of classes, and answers give them as they are"
+        ]
     matching = [spec for spec in candidates if spec.shape[1:] == (len(names),) and spec.datatype != "BYTES"]
     if len(matching) > 1:
         raise ConfigError(_ambiguous_output_problem([spec.name for spec in matching], names))

@@ -46,6 +46,12 @@ def _wrap_user_errors(project: str) -> Iterator[None]:
     except FogError:
         raise
     except Exception as error:
-        user_frames = [frame for frame in traceback.extract_tb(error.__traceback__) if is_user_file(frame.filename, project)]
-        location = f" ({Path(user_frames[-1].filename).name}:{user_frames[-1].lineno}: {user_frames[-1].line})" if user_frames else ""
+        user_frames = [
+            frame for frame in traceback.extract_tb(error.__traceback__) if is_user_file(frame.filename, project)
+        ]
+        location = (
+            f" ({Path(user_frames[-1].filename).name}:{user_frames[-1].lineno}: {user_frames[-1].line})"
+            if user_frames
+            else ""
+        )
         raise ConfigError(f"the Learner raised {type(error).__name__}: {error}{location}") from error

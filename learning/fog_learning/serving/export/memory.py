@@ -26,12 +26,18 @@ FUSED_OPS: Final = ("Relu", "Clip", "Add", "BatchNormalization")
 """Operators that write into the output of a convolution before them."""
 
 
-def estimate_session_memory(file_bytes: int, constant_bytes: int, row_bytes: int, signature: Signature, tokenizer: str = "") -> SessionMemory:
+def estimate_session_memory(
+    file_bytes: int, constant_bytes: int, row_bytes: int, signature: Signature, tokenizer: str = ""
+) -> SessionMemory:
     """constant_bytes, row_bytes: as `screen` gives them."""
     weight_bytes = max(constant_bytes, file_bytes)
     input_bytes = sum(prod(spec.concrete_shape(1, 1)) * ITEM_BYTES[spec.datatype] for spec in signature.inputs)
     resident_bytes = weight_bytes + TOKENIZER_COPIES * len(tokenizer)
-    return SessionMemory(int(LOAD_COPIES * (file_bytes + weight_bytes)), resident_bytes, int(ARENA_FACTOR * row_bytes) + INPUT_COPIES * input_bytes)
+    return SessionMemory(
+        int(LOAD_COPIES * (file_bytes + weight_bytes)),
+        resident_bytes,
+        int(ARENA_FACTOR * row_bytes) + INPUT_COPIES * input_bytes,
+    )
 
 
 def peak_live_bytes(graph: GraphProto, sizes: Mapping[str, int]) -> int:
@@ -43,7 +49,9 @@ def peak_live_bytes(graph: GraphProto, sizes: Mapping[str, int]) -> int:
     conv_outputs = {name for _, node in steps if node.op_type == "Conv" for name in node.output}
     for step, node in steps:
         if node.op_type in FUSED_OPS and (
-            reusable_inputs := [name for name in dict.fromkeys(node.input) if name in conv_outputs and last_used_at[name] == step]
+            reusable_inputs := [
+                name for name in dict.fromkeys(node.input) if name in conv_outputs and last_used_at[name] == step
+            ]
         ):
             reused, *fused_inputs = sorted(reusable_inputs, key=written_at.__getitem__)
             last_used_at |= {reused: step - 1} | {

@@ -69,7 +69,13 @@ class _SourceListAdapter(nn.Module):  # type: ignore[misc]
 
 
 def write_module(
-    card: ModelCard, allow_models: Collection[str], files: Mapping[str, str], writer: GraphWriter, value: str, spec: ModelSpec, content: Buffer
+    card: ModelCard,
+    allow_models: Collection[str],
+    files: Mapping[str, str],
+    writer: GraphWriter,
+    value: str,
+    spec: ModelSpec,
+    content: Buffer,
 ) -> tuple[str, int]:
     """A ModuleWriter, after the result's card and the node's `allow_models:` and `weights:`.
 
@@ -85,9 +91,16 @@ def write_module(
     except ConfigError:
         names = ("all",)
     proto = _export_with_free_batch(
-        _BlockInputRecorder(module, spec.classes, names[1:]).eval(), module_cuts.probe_examples(module, spec.input_shape, 2), spec.name
+        _BlockInputRecorder(module, spec.classes, names[1:]).eval(),
+        module_cuts.probe_examples(module, spec.input_shape, 2),
+        spec.name,
     )
-    _check_against_torch(lambda rows: module(*rows), proto, spec, lambda size: [module_cuts.probe_examples(module, spec.input_shape, size)])
+    _check_against_torch(
+        lambda rows: module(*rows),
+        proto,
+        spec,
+        lambda size: [module_cuts.probe_examples(module, spec.input_shape, size)],
+    )
     output, *block_inputs = _insert_graph(writer, proto, [value])
     for name, info in zip(names, block_inputs, strict=False):
         tensor = info.type.tensor_type
@@ -95,7 +108,9 @@ def write_module(
         if shape[:1] == (0,) and all(shape[1:]):  # rows along the first axis
             writer.cut_points[name] = batched_value_info(info.name, tensor.elem_type, shape[1:])
     writer.block_flops = _block_flops(module, names, spec)
-    return writer.add_cut_point(names[-1], output.name, (spec.classes,)), module_cuts.measure_as_one_block(module, spec.input_shape).flops
+    return writer.add_cut_point(names[-1], output.name, (spec.classes,)), module_cuts.measure_as_one_block(
+        module, spec.input_shape
+    ).flops
 
 
 def write_pretrained(
@@ -114,12 +129,14 @@ def write_pretrained(
         return [rows]
 
     proto = _export_with_free_batch(network, make_examples(2)[0], section.source)
-    _check_against_torch(lambda rows: network(*rows), proto, spec, make_examples, COMPARISON_BATCH_SIZES[:2], PRETRAINED_TOLERANCE)
+    _check_against_torch(
+        lambda rows: network(*rows), proto, spec, make_examples, COMPARISON_BATCH_SIZES[:2], PRETRAINED_TOLERANCE
+    )
     if tokenizer := read_description(find_base(section, files), section.source).tokenizer:
         writer.proto.metadata_props.add(key="tokenizer", value=tokenizer)
-    return writer.add_cut_point("all", _insert_graph(writer, proto, [value])[0].name, (spec.classes,)), module_cuts.measure_as_one_block(
-        network, spec.input_shape
-    ).flops
+    return writer.add_cut_point(
+        "all", _insert_graph(writer, proto, [value])[0].name, (spec.classes,)
+    ), module_cuts.measure_as_one_block(network, spec.input_shape).flops
 
 
 def write_multi_source_module(
@@ -142,12 +159,19 @@ def write_multi_source_module(
         rng = torch.Generator().manual_seed(size)
         return [torch.rand(size, *each.shape, generator=rng) for each in sources.values()]
 
-    names, dynamic_axes = [f"{INPUT}_{slot}" for slot in range(len(values))], [{0: torch.export.Dim.DYNAMIC} for _ in values]
-    proto = strip_source_info(export_to_onnx(module, (make_examples(2),), (dynamic_axes,), f"model {spec.name}", OPSET, names))
+    names, dynamic_axes = (
+        [f"{INPUT}_{slot}" for slot in range(len(values))],
+        [{0: torch.export.Dim.DYNAMIC} for _ in values],
+    )
+    proto = strip_source_info(
+        export_to_onnx(module, (make_examples(2),), (dynamic_axes,), f"model {spec.name}", OPSET, names)
+    )
     _check_against_torch(module, proto, spec, make_examples)
     with torch.no_grad(), FlopCounterMode(display=False) as counter:
         module(make_examples(2))
-    return writer.add_cut_point("all", _insert_graph(writer, proto, values)[0].name, (spec.classes,)), counter.get_total_flops() // 2
+    return writer.add_cut_point(
+        "all", _insert_graph(writer, proto, values)[0].name, (spec.classes,)
+    ), counter.get_total_flops() // 2
 
 
 def _insert_graph(writer: GraphWriter, proto: ModelProto, values: list[str]) -> list[ValueInfoProto]:
@@ -164,17 +188,25 @@ def _block_flops(module: nn.Module, names: tuple[str, ...], spec: ModelSpec) -> 
     """FLOPs of one row from the start of each block to that of the next."""
     counter, flops_at_block_start = FlopCounterMode(display=False), [0]
     hooks = [
-        module.get_submodule(name).register_forward_pre_hook(lambda *_: flops_at_block_start.append(counter.get_total_flops())) for name in names[1:]
+        module.get_submodule(name).register_forward_pre_hook(
+            lambda *_: flops_at_block_start.append(counter.get_total_flops())
+        )
+        for name in names[1:]
     ]
     with torch.no_grad(), counter:
         module(module_cuts.probe_examples(module, spec.input_shape, 2))
     for hook in hooks:
         hook.remove()
-    return {name: (end - start) / 2 for name, (start, end) in zip(names, pairwise([*flops_at_block_start, counter.get_total_flops()]), strict=True)}
+    return {
+        name: (end - start) / 2
+        for name, (start, end) in zip(names, pairwise([*flops_at_block_start, counter.get_total_flops()]), strict=True)
+    }
 
 
 def _export_with_free_batch(module: nn.Module, example: Tensor, name: str) -> ModelProto:
-    return strip_source_info(export_to_onnx(module, (example,), ({0: torch.export.Dim.DYNAMIC},), f"model {name}", OPSET, [INPUT]))
+    return strip_source_info(
+        export_to_onnx(module, (example,), ({0: torch.export.Dim.DYNAMIC},), f"model {name}", OPSET, [INPUT])
+    )
 
 
 def _check_against_torch(
@@ -188,7 +220,9 @@ def _check_against_torch(
     session = ProbeSession(proto.SerializeToString())
     for size in sizes:
         rows = make_examples(size)
-        actual = session.run({graph_input.name: each.numpy() for graph_input, each in zip(proto.graph.input, rows, strict=True)})[0]
+        actual = session.run(
+            {graph_input.name: each.numpy() for graph_input, each in zip(proto.graph.input, rows, strict=True)}
+        )[0]
         with torch.no_grad():
             expected = module(rows).reshape(-1, spec.classes).numpy()
         difference = largest_difference(actual, expected)

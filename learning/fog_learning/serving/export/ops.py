@@ -44,12 +44,16 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
     if card.learner is not msgspec.UNSET:
         return {"converted": msgspec.msgpack.encode(export_learner(backend, source))}, {}
     if card.loss == "reconstruction" and precision != "float32":
-        raise ConfigError(f"the threshold of an autoencoder holds for its exact weights, and {precision} would change its scores; use float32")
+        raise ConfigError(
+            f"the threshold of an autoencoder holds for its exact weights, and {precision} would change its scores; use float32"
+        )
     model = _build_float32_model(backend, source)
     session = held_out = None
     if precision != "float32" and not (reason := _reason_not_to_evaluate(backend)):
         session = ProbeSession(model.proto.SerializeToString())
-        calibration, held_out = calibration_and_test_rows(backend.dataset, job, backend.plan, card, infer_signature(session), str(params["node"]))
+        calibration, held_out = calibration_and_test_rows(
+            backend.dataset, job, backend.plan, card, infer_signature(session), str(params["node"])
+        )
         compute_outputs(session, calibration)  # an error of the quantiser would quote the row on which the model fails
         model = with_int8(model, calibration.batches(session)) if precision == "int8" else with_float16(model)
     elif precision == "int8":
@@ -67,7 +71,10 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
         ) | {EXAMPLES: float(len(backend.dataset.test_y))}
     if files.export.exits:
         table = _measure_exit_table(backend, files, str(params["node"]))
-        files, reported_metrics[EXIT_ROWS] = replace(files, export=replace(files.export, exit_table=table)), float(table.rows if table else 0)
+        files, reported_metrics[EXIT_ROWS] = (
+            replace(files, export=replace(files.export, exit_table=table)),
+            float(table.rows if table else 0),
+        )
     return {"converted": msgspec.msgpack.encode(files)}, reported_metrics
 
 
@@ -77,7 +84,10 @@ def hand_in_files(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
     reported_metrics = {name: float(value) for name, value in params.items() if name not in (EXAMPLES, EXIT_ROWS)}
     table = files.export.exit_table if params.get(EXIT_ROWS) else None
     export = replace(files.export, lost=reported_metrics, held_out_rows=int(params.get(EXAMPLES, 0)), exit_table=table)
-    return {EXPORTS: msgspec.json.encode([export]), **{f"file-{index}": content for index, content in enumerate(files.contents.values())}}, {}
+    return {
+        EXPORTS: msgspec.json.encode([export]),
+        **{f"file-{index}": content for index, content in enumerate(files.contents.values())},
+    }, {}
 
 
 def _build_float32_model(backend: ExportBackend, source: bytes) -> BlockModel:
@@ -89,14 +99,19 @@ def _build_float32_model(backend: ExportBackend, source: bytes) -> BlockModel:
     if (section := pretrained_of(card.model)) is not None:
         return build_result_model(source, card, partial(write_pretrained, section, backend.weight_files))
     return build_result_model(
-        source, card, partial(write_module, card, allow_models, backend.weight_files), partial(write_multi_source_module, card, allow_models)
+        source,
+        card,
+        partial(write_module, card, allow_models, backend.weight_files),
+        partial(write_multi_source_module, card, allow_models),
     )
 
 
 def _measure_exit_table(backend: ExportBackend, files: ExportFiles, node: str) -> ExitTable | None:
     """None if it would tell too much of each of a few rows."""
     held_out, data = backend.held_out, backend.job.data
-    if held_out is None or min(len(held_out.train_y), backend.plan.exit_rows) < max(MIN_TABLE_ROWS, data.min_rows if data.local else 0):
+    if held_out is None or min(len(held_out.train_y), backend.plan.exit_rows) < max(
+        MIN_TABLE_ROWS, data.min_rows if data.local else 0
+    ):
         return None
     rows = exit_table_rows(held_out, backend.job, backend.plan, backend.card, files.export.signature, node)
     head_scores, final_scores = exit_scores(files, rows)

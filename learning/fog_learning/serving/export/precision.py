@@ -81,7 +81,9 @@ def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> Bloc
     proto.graph.initializer.extend(graph.initializer)
     quantised = {node.input[0]: node.output[0] for node in graph.node if node.op_type == "QuantizeLinear"}
     cut_points = deepcopy(model.cut_points)
-    for cut_point in cut_points.values():  # a cut before QuantizeLinear would keep the layer in front from computing with integers
+    for (
+        cut_point
+    ) in cut_points.values():  # a cut before QuantizeLinear would keep the layer in front from computing with integers
         if cut_point.name in quantised:
             cut_point.name, cut_point.type.tensor_type.elem_type = quantised[cut_point.name], TensorProto.UINT8
     return replace(model, proto=proto, cut_points=cut_points, heads=_float16_heads(model))

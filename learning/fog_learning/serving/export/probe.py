@@ -28,7 +28,9 @@ from fog_learning.serving.inference.onnx_sessions import runtime_session
 from fog_learning.serving.inference.session import SELF_TEST_STRING
 
 _RUNTIME_TYPE_NAMES: Final = {"FP16": "float16", "FP32": "float", "FP64": "double", "BYTES": "string"}
-_DATATYPES: Final[dict[str, Datatype]] = {f"tensor({_RUNTIME_TYPE_NAMES.get(name, name.lower())})": name for name in get_args(Datatype)}
+_DATATYPES: Final[dict[str, Datatype]] = {
+    f"tensor({_RUNTIME_TYPE_NAMES.get(name, name.lower())})": name for name in get_args(Datatype)
+}
 """By onnxruntime's names."""
 PROBE_ROWS: Final = 5
 PROBE_LENGTHS: Final = {1: 32, 32: 64, 224: 256}
@@ -53,14 +55,18 @@ class ProbeSession:
         except Exception as error:  # those of onnxruntime have no common base
             raise ConfigError(f"onnxruntime cannot load the model: {error}") from None
         self.dtypes = {spec.name: np.dtype(DTYPES[spec.datatype]) for spec in self.inputs}
-        self.has_scale_inputs = len(self.inputs) > 2 and self.inputs[-2:] == tuple(TensorSpec(name, "FP64", (-1,)) for name in SCALE_INPUTS)
+        self.has_scale_inputs = len(self.inputs) > 2 and self.inputs[-2:] == tuple(
+            TensorSpec(name, "FP64", (-1,)) for name in SCALE_INPUTS
+        )
         if self.has_scale_inputs:
             self.inputs = self.inputs[:-2]
 
     def run(self, values: Mapping[str, Any]) -> list[Array]:
         """All outputs. values: at least the inputs, by name, of any type of numbers."""
         try:
-            return list(self._session.run(None, {name: np.asarray(values[name], dtype) for name, dtype in self.dtypes.items()}))
+            return list(
+                self._session.run(None, {name: np.asarray(values[name], dtype) for name, dtype in self.dtypes.items()})
+            )
         except Exception as error:
             raise ConfigError(f"the model fails on a trial input: {error}") from None
 
@@ -80,17 +86,32 @@ def infer_signature(session: ProbeSession) -> Signature:
     length, results = _first_run(session)
     for spec, result, repeated in zip(session.outputs, results, _run_with_sizes(session, 1, length), strict=True):
         if not np.array_equal(result, repeated, equal_nan=result.dtype != object):
-            raise ConfigError(f"output {spec.name!r} of the model differs from run to run; export the model in evaluation mode")
-    supports_batches = all(spec.shape[:1] == (-1,) and -1 not in spec.shape[1:] for spec in inputs) and has_independent_rows(session)
+            raise ConfigError(
+                f"output {spec.name!r} of the model differs from run to run; export the model in evaluation mode"
+            )
+    supports_batches = all(
+        spec.shape[:1] == (-1,) and -1 not in spec.shape[1:] for spec in inputs
+    ) and has_independent_rows(session)
     runs = [results]
     if not supports_batches and any(-1 in spec.shape for spec in inputs):
         for sizes in ((2, length), (1, PROBE_LENGTHS[length])):
             with suppress(ConfigError):
                 runs.append(_run_with_sizes(session, *sizes))
-    outputs = tuple(_observed_spec(spec, run_results, supports_batches) for spec, *run_results in zip(session.outputs, *runs, strict=True))
+    outputs = tuple(
+        _observed_spec(spec, run_results, supports_batches)
+        for spec, *run_results in zip(session.outputs, *runs, strict=True)
+    )
     (outputs, classes), names = _read_classes(session, outputs), _read_metadata(session, "features", Names) or ()
     features = names if (len(names),) == inputs[0].shape[1:2] else ()
-    signature = Signature(inputs, outputs, classes, features, batches=supports_batches, own_scale=session.has_scale_inputs, trial_length=length)
+    signature = Signature(
+        inputs,
+        outputs,
+        classes,
+        features,
+        batches=supports_batches,
+        own_scale=session.has_scale_inputs,
+        trial_length=length,
+    )
     signature = _with_media(session, _with_windows(session, signature))
     return _with_columns(session, replace(signature, probabilities=False) if classes else signature)
 
@@ -102,8 +123,15 @@ def _with_columns(session: ProbeSession, signature: Signature) -> Signature:
         return signature
     with_columns = replace(signature, features=tuple(column.name for column in columns), columns=columns)
     inputs = column_inputs(with_columns)
-    matches = all(spec.datatype in ("FP64", "BYTES") and spec.shape[1:2] == (len(input_columns),) for spec, input_columns in inputs)
-    return with_columns if matches and sum(len(input_columns) for _, input_columns in inputs) == len(columns) else signature
+    matches = all(
+        spec.datatype in ("FP64", "BYTES") and spec.shape[1:2] == (len(input_columns),)
+        for spec, input_columns in inputs
+    )
+    return (
+        with_columns
+        if matches and sum(len(input_columns) for _, input_columns in inputs) == len(columns)
+        else signature
+    )
 
 
 def _first_run(session: ProbeSession) -> tuple[int, list[Array]]:
@@ -116,11 +144,16 @@ def _first_run(session: ProbeSession) -> tuple[int, list[Array]]:
             return length, _run_with_sizes(session, 1, length)
         except ConfigError as error:
             errors.append(str(error))
-    raise ConfigError(f"none of the lengths {list(PROBE_LENGTHS)} suits the model's free axes; export it with fixed sizes ({errors[0]})")
+    raise ConfigError(
+        f"none of the lengths {list(PROBE_LENGTHS)} suits the model's free axes; export it with fixed sizes ({errors[0]})"
+    )
 
 
 def _run_with_sizes(session: ProbeSession, rows: int, length: int) -> list[Array]:
-    if sum(prod(spec.concrete_shape(rows, length)) * session.dtypes[spec.name].itemsize for spec in session.inputs) > MAX_TENSOR_BYTES:
+    if (
+        sum(prod(spec.concrete_shape(rows, length)) * session.dtypes[spec.name].itemsize for spec in session.inputs)
+        > MAX_TENSOR_BYTES
+    ):
         raise ConfigError(f"the model's inputs have more than the {MAX_TENSOR_BYTES >> 20} MB of a request")
     results = session.run(random_inputs(session, rows, 0, length))
     for spec, result in zip(session.outputs, results, strict=True):
@@ -131,17 +164,28 @@ def _run_with_sizes(session: ProbeSession, rows: int, length: int) -> list[Array
 
 def _tensor_spec(kind: str, argument: Any) -> TensorSpec:
     if argument.type not in _DATATYPES:
-        raise ConfigError(f"{kind} {argument.name!r} of the model is a {argument.type}; only tensors of numbers, booleans or strings can be served")
+        raise ConfigError(
+            f"{kind} {argument.name!r} of the model is a {argument.type}; only tensors of numbers, booleans or strings can be served"
+        )
     if not (argument.name.isprintable() and len(argument.name) <= 128):
-        raise ConfigError(f"{kind} {argument.name[:128]!r} of the model needs a name of at most 128 printable characters")
-    return TensorSpec(argument.name, _DATATYPES[argument.type], tuple(n if isinstance(n, int) and n >= 0 else -1 for n in argument.shape))
+        raise ConfigError(
+            f"{kind} {argument.name[:128]!r} of the model needs a name of at most 128 printable characters"
+        )
+    return TensorSpec(
+        argument.name,
+        _DATATYPES[argument.type],
+        tuple(n if isinstance(n, int) and n >= 0 else -1 for n in argument.shape),
+    )
 
 
 def _observed_spec(spec: TensorSpec, results: list[Array], supports_batches: bool) -> TensorSpec:
     """An output as it really is: onnxruntime does not hold a file to the shapes that it declares."""
     result = results[0]
     declared = spec.shape if len(spec.shape) == result.ndim else (-1,) * result.ndim
-    shape = tuple(length if all(each.shape[axis : axis + 1] == (length,) for each in results) else -1 for axis, length in enumerate(declared))
+    shape = tuple(
+        length if all(each.shape[axis : axis + 1] == (length,) for each in results) else -1
+        for axis, length in enumerate(declared)
+    )
     return TensorSpec(spec.name, spec.datatype, (-1, *result.shape[1:]) if supports_batches else shape)
 
 
@@ -170,13 +214,19 @@ def has_independent_rows(session: ProbeSession, length: int = 1) -> bool:
             for spec in session.inputs:
                 other_batch[spec.name][row_slice] = batch[spec.name][row_slice]
             single_results = session.run(batch | {spec.name: batch[spec.name][row_slice] for spec in session.inputs})
-            for in_batch, on_its_own, in_other_batch in zip(batch_results, single_results, session.run(other_batch), strict=True):
-                if on_its_own.shape != in_batch[row_slice].shape or not np.array_equal(in_batch[row_slice], in_other_batch[row_slice]):
+            for in_batch, on_its_own, in_other_batch in zip(
+                batch_results, single_results, session.run(other_batch), strict=True
+            ):
+                if on_its_own.shape != in_batch[row_slice].shape or not np.array_equal(
+                    in_batch[row_slice], in_other_batch[row_slice]
+                ):
                     return False
                 if in_batch.dtype == object:
                     if not np.array_equal(in_batch[row_slice], on_its_own):
                         return False
-                elif not np.allclose(in_batch[row_slice], on_its_own, rtol=0, atol=1e-3 * float(np.abs(in_batch).max(initial=0))):
+                elif not np.allclose(
+                    in_batch[row_slice], on_its_own, rtol=0, atol=1e-3 * float(np.abs(in_batch).max(initial=0))
+                ):
                     return False
     except ConfigError:
         return False
@@ -186,7 +236,9 @@ def has_independent_rows(session: ProbeSession, length: int = 1) -> bool:
 def _with_windows(session: ProbeSession, signature: Signature) -> Signature:
     """Add the windows that the file's metadata describes, if its input takes them."""
     windows = _read_metadata(session, "windows", Windowing)
-    takes_windows = windows is not None and [spec.shape[1:] for spec in signature.inputs] == [(len(signature.features), windows.length)]
+    takes_windows = windows is not None and [spec.shape[1:] for spec in signature.inputs] == [
+        (len(signature.features), windows.length)
+    ]
     return replace(signature, windows=windows) if takes_windows else signature
 
 
@@ -195,20 +247,33 @@ def _with_media(session: ProbeSession, signature: Signature) -> Signature:
     if (declaration := read_media_declaration(session.metadata, signature.inputs)) is not None:
         declared, declared_spec = declaration
         if declared_spec != signature.inputs[0]:
-            raise ConfigError(f"the model declares an input of shape {list(declared_spec.shape)}, but leaves its size free; export it with that size")
-        return replace(signature, declared_image=declared) if isinstance(declared, DeclaredImage) else replace(signature, sound=declared)
+            raise ConfigError(
+                f"the model declares an input of shape {list(declared_spec.shape)}, but leaves its size free; export it with that size"
+            )
+        return (
+            replace(signature, declared_image=declared)
+            if isinstance(declared, DeclaredImage)
+            else replace(signature, sound=declared)
+        )
     spec, *others = signature.inputs
     if others or spec.shape[:1] not in ((-1,), (1,)):
         return signature
     image, text = _read_metadata(session, "image", ImageInput), _read_metadata(session, "text", TextInput)
     if image is not None and spec.shape[1:] == image.shape and spec.datatype in ("UINT8", "FP16", "FP32", "FP64"):
         return replace(signature, image=image)
-    if text is not None and spec.shape[1:] == (text.max_tokens,) and spec.datatype in ("INT32", "INT64", "FP32") and "tokenizer" in session.metadata:
+    if (
+        text is not None
+        and spec.shape[1:] == (text.max_tokens,)
+        and spec.datatype in ("INT32", "INT64", "FP32")
+        and "tokenizer" in session.metadata
+    ):
         return replace(signature, text=text)
     return signature
 
 
-def _read_classes(session: ProbeSession, outputs: tuple[TensorSpec, ...]) -> tuple[tuple[TensorSpec, ...], tuple[str, ...]]:
+def _read_classes(
+    session: ProbeSession, outputs: tuple[TensorSpec, ...]
+) -> tuple[tuple[TensorSpec, ...], tuple[str, ...]]:
     """(the outputs with that of the classes first, their names); no names unless the metadata's fit, and leave no doubt about the output."""
     try:
         scores, declared_names = find_class_output(msgspec.json.decode(session.metadata.get("classes", "[]")), outputs)

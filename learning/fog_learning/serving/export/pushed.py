@@ -26,7 +26,16 @@ from fog_learning.serving.export.probe import PROBE_ROWS, ProbeSession, has_inde
 from fog_learning.serving.export.screening import screen_model
 from fog_learning.serving.inference.scores import are_probabilities
 
-PASS_THROUGH_OPS: Final = ("Identity", "Cast", "Reshape", "Squeeze", "Unsqueeze", "Flatten", "QuantizeLinear", "DequantizeLinear")
+PASS_THROUGH_OPS: Final = (
+    "Identity",
+    "Cast",
+    "Reshape",
+    "Squeeze",
+    "Unsqueeze",
+    "Flatten",
+    "QuantizeLinear",
+    "DequantizeLinear",
+)
 """Operators that hand on the values of their first input."""
 _ARGMAX_PRESERVING_OPS: Final = (*PASS_THROUGH_OPS, "ArgMax", "Softmax", "LogSoftmax", "Sigmoid", "Normalizer")
 _LABEL_ATTRIBUTES: Final = ("classlabels_strings", "classlabels_ints", "classlabels_int64s")
@@ -35,7 +44,12 @@ _LABEL_ATTRIBUTES: Final = ("classlabels_strings", "classlabels_ints", "classlab
 def remove_zip_maps(model: ModelProto) -> bool:
     """Turn the outputs that are maps of scores into matrices; whether there was one."""
     graph = model.graph
-    zipped = [(info, node) for info in graph.output for node in producer_chain(graph, info.name, ("Identity",)) if node.op_type == "ZipMap"]
+    zipped = [
+        (info, node)
+        for info in graph.output
+        for node in producer_chain(graph, info.name, ("Identity",))
+        if node.op_type == "ZipMap"
+    ]
     for info, node in zipped:
         info.type.CopyFrom(helper.make_tensor_type_proto(TensorProto.FLOAT, [None, len(_class_labels(node))]))
     for _, node in zipped:
@@ -71,14 +85,24 @@ def _find_label(graph: GraphProto, output: str) -> ModelLabel | None:
         values = _class_labels(last)
     elif last.op_type == "ArgMax":
         values = ()
-    elif last.op_type in ("ArrayFeatureExtractor", "Gather") and any(node.op_type == "ArgMax" for node in producer_chain(graph, last.input[1])):
+    elif last.op_type in ("ArrayFeatureExtractor", "Gather") and any(
+        node.op_type == "ArgMax" for node in producer_chain(graph, last.input[1])
+    ):
         table = next((numpy_helper.to_array(each) for each in graph.initializer if each.name == last.input[0]), None)
-        values = tuple(table.tolist()) if table is not None and table.ndim == 1 and table.dtype.kind in "biuOUT" else None
-    return None if values is None else ModelLabel(output, tuple(str(int(value) if isinstance(value, bool) else value) for value in values))
+        values = (
+            tuple(table.tolist()) if table is not None and table.ndim == 1 and table.dtype.kind in "biuOUT" else None
+        )
+    return (
+        None
+        if values is None
+        else ModelLabel(output, tuple(str(int(value) if isinstance(value, bool) else value) for value in values))
+    )
 
 
 def _class_labels(node: NodeProto) -> tuple[Any, ...]:
-    values = [value for each in node.attribute if each.name in _LABEL_ATTRIBUTES for value in helper.get_attribute_value(each)]
+    values = [
+        value for each in node.attribute if each.name in _LABEL_ATTRIBUTES for value in helper.get_attribute_value(each)
+    ]
     return tuple(value.decode(errors="replace") if isinstance(value, bytes) else value for value in values)
 
 
@@ -113,9 +137,7 @@ def _parse_literal(text: str) -> Any:
 
 _SEQUENCE_OPS: Final = {"LSTM", "GRU", "RNN", "Scan", "CumSum"}
 """If rows affect each other in a model with one of these, they are taken for the steps of one sequence."""
-_ONE_BY_ONE_NOTE: Final = (
-    "the rows of one request affect each other's answers, so `fogctl infer` and Python send them one by one; over HTTP, do the same"
-)
+_ONE_BY_ONE_NOTE: Final = "the rows of one request affect each other's answers, so `fogctl infer` and Python send them one by one; over HTTP, do the same"
 
 
 def check_pushed_file(content: bytes) -> ExportFiles:
@@ -142,16 +164,26 @@ def _with_declared_sizes(content: bytes) -> bytes:
     model = parse_model(content)
     inputs = [*map(tensor_spec, model.graph.input)]
     apply_declared_shape(model)
-    return content if inputs == [*map(tensor_spec, model.graph.input)] else bytes(model.SerializeToString(deterministic=True))
+    return (
+        content
+        if inputs == [*map(tensor_spec, model.graph.input)]
+        else bytes(model.SerializeToString(deterministic=True))
+    )
 
 
 def _squeezed_outputs(session: ProbeSession, signature: Signature) -> dict[str, tuple[int, ...]]:
     """Output -> the shape of its rows, for those that have an axis of rows only if there are several."""
     with suppress(ConfigError):
-        single_results, pair_results = (session.run(random_inputs(session, rows, 0, signature.trial_length)) for rows in (1, 2))
+        single_results, pair_results = (
+            session.run(random_inputs(session, rows, 0, signature.trial_length)) for rows in (1, 2)
+        )
         if all(-1 not in spec.shape[1:] for spec in signature.inputs):
             shapes = zip(session.outputs, single_results, pair_results, strict=True)
-            return {spec.name: single_output.shape for spec, single_output, pair_output in shapes if pair_output.shape == (2, *single_output.shape)}
+            return {
+                spec.name: single_output.shape
+                for spec, single_output, pair_output in shapes
+                if pair_output.shape == (2, *single_output.shape)
+            }
     return {}
 
 
@@ -163,7 +195,11 @@ def _restore_batch_axis(content: bytes, squeezed: dict[str, tuple[int, ...]]) ->
         squeezed_name, shape = _unused_name(graph, f"{info.name}.squeezed"), _unused_name(graph, f"{info.name}.shape")
         for names in (names for node in all_nodes(graph.node) for names in (node.input, node.output)):
             names[:] = [squeezed_name if name == info.name else name for name in names]
-        graph.node.append(helper.make_node("Constant", [], [shape], value=numpy_helper.from_array(np.array([-1, *squeezed[info.name]], np.int64))))
+        graph.node.append(
+            helper.make_node(
+                "Constant", [], [shape], value=numpy_helper.from_array(np.array([-1, *squeezed[info.name]], np.int64))
+            )
+        )
         graph.node.append(helper.make_node("Reshape", [squeezed_name, shape], [info.name]))
         info.type.CopyFrom(helper.make_tensor_type_proto(info.type.tensor_type.elem_type, [None, *squeezed[info.name]]))
     del graph.value_info[:]
@@ -172,7 +208,9 @@ def _restore_batch_axis(content: bytes, squeezed: dict[str, tuple[int, ...]]) ->
 
 
 def _unused_name(graph: GraphProto, candidate: str) -> str:
-    used = {name for node in all_nodes(graph.node) for name in node.output} | {each.name for each in (*graph.input, *graph.initializer)}
+    used = {name for node in all_nodes(graph.node) for name in node.output} | {
+        each.name for each in (*graph.input, *graph.initializer)
+    }
     while candidate in used:
         candidate += "_"
     return candidate
@@ -183,9 +221,16 @@ def _describe_outputs(export: Export, model: ModelProto, session: ProbeSession) 
     first_input = signature.inputs[0]
     if not signature.features and (text := session.metadata.get("features")) is not None:
         try:
-            signature = replace(signature, features=validate_names(_parse_literal(text), text, first_input.shape, 1, f"input {first_input.name!r}"))
+            signature = replace(
+                signature,
+                features=validate_names(
+                    _parse_literal(text), text, first_input.shape, 1, f"input {first_input.name!r}"
+                ),
+            )
         except ValueError as error:
-            notes.append(f"the metadata `features` is not used, so columns are taken in the order in which they come: {error}")
+            notes.append(
+                f"the metadata `features` is not used, so columns are taken in the order in which they come: {error}"
+            )
     if signature.classes:
         signature = replace(signature, probabilities=gives_probabilities(model, session, signature))
     if not signature.batches:
@@ -198,13 +243,17 @@ def _with_classes(signature: Signature, text: str | None) -> tuple[Signature, li
     """(with the classes that the metadata's text names, or else the model's own labels; notes for the user)."""
     label, model_labels = signature.label, signature.label.values if signature.label else ()
     if label and label.output == signature.outputs[0].name:
-        notes = [] if text is None else ["the metadata `classes` is not used, as the model gives no score for each class"]
+        notes = (
+            [] if text is None else ["the metadata `classes` is not used, as the model gives no score for each class"]
+        )
         return replace(signature, classes=()), notes
     fallback_signature = replace(signature, classes=model_labels)
     if text is None:
         return fallback_signature, []
     try:
-        scores, declared_names = find_class_output(_parse_literal(text), signature.outputs, first_has_scores=bool(label))
+        scores, declared_names = find_class_output(
+            _parse_literal(text), signature.outputs, first_has_scores=bool(label)
+        )
         classes = validate_names(declared_names, text, scores.shape, -1, f"output {scores.name!r}")
     except ValueError as error:
         consequence = "answers have the model's own labels" if model_labels else "answers are numbers"
@@ -212,22 +261,36 @@ def _with_classes(signature: Signature, text: str | None) -> tuple[Signature, li
     if scores != signature.outputs[0]:  # the label is that of another output
         return replace(signature, outputs=move_to_front(scores, signature.outputs), classes=classes, label=UNSET), []
     if classes != model_labels and set(classes) == set(model_labels):
-        return fallback_signature, ["the metadata `classes` is not used: it has the model's own labels in another order"]
+        return fallback_signature, [
+            "the metadata `classes` is not used: it has the model's own labels in another order"
+        ]
     return replace(signature, classes=classes), []
 
 
 def _with_label(signature: Signature, graph: GraphProto) -> Signature:
     """With the model's one label, and with its scores as the first output if there is one for each value of the label."""
-    scalar_outputs = (spec for spec in signature.outputs if not spec.datatype.startswith(("FP", "BOOL")) and spec.shape[1:] in ((), (1,)))
+    scalar_outputs = (
+        spec
+        for spec in signature.outputs
+        if not spec.datatype.startswith(("FP", "BOOL")) and spec.shape[1:] in ((), (1,))
+    )
     labels = [label for spec in scalar_outputs if (label := _find_label(graph, spec.name))]
     if len(labels) != 1:
         return signature
     (label,) = labels
-    matrices = [spec for spec in signature.outputs if spec.datatype.startswith("FP") and len(spec.shape) == 2 and spec.shape[1] > 1]
+    matrices = [
+        spec
+        for spec in signature.outputs
+        if spec.datatype.startswith("FP") and len(spec.shape) == 2 and spec.shape[1] > 1
+    ]
     matching = [spec for spec in matrices if len(label.values) in (0, spec.shape[1])]
     if not matching:
-        return replace(signature, label=label) if label.values and label.output == signature.outputs[0].name else signature
-    if not label.values and len(signature.outputs) > 2:  # a bare ArgMax does not say that its output is the one with the classes
+        return (
+            replace(signature, label=label) if label.values and label.output == signature.outputs[0].name else signature
+        )
+    if (
+        not label.values and len(signature.outputs) > 2
+    ):  # a bare ArgMax does not say that its output is the one with the classes
         return signature
     label_origins = _score_origins(graph, label.output)
     scores = next((spec for spec in matching if label_origins & _score_origins(graph, spec.name)), None)
@@ -261,9 +324,13 @@ def gives_probabilities(model: ModelProto, session: ProbeSession, signature: Sig
     for seed in range(3):
         with suppress(ConfigError):
             sampled_scores.append(
-                session.run(random_inputs(session, PROBE_ROWS if signature.batches else 1, seed, signature.trial_length))[output_index]
+                session.run(
+                    random_inputs(session, PROBE_ROWS if signature.batches else 1, seed, signature.trial_length)
+                )[output_index]
             )
-    rows = [row for scores in sampled_scores for row in scores.reshape(-1, len(signature.classes)) if np.isfinite(row).all()]
+    rows = [
+        row for scores in sampled_scores for row in scores.reshape(-1, len(signature.classes)) if np.isfinite(row).all()
+    ]
     return bool(rows) and are_probabilities(np.array(rows))
 
 
@@ -274,7 +341,9 @@ def _needs_single_rows(model: ModelProto, session: ProbeSession, signature: Sign
         return (1,) in first_axes and first_axes <= {(1,), (-1,)}
     operators = {node.op_type for node in all_nodes(model.graph.node)}
     takes_tokens = any(spec.shape in ((-1, -1), (-1, 1)) and "INT" in spec.datatype for spec in signature.inputs)
-    is_transformer = takes_tokens and not operators.isdisjoint({"Softmax", "Attention"})  # its first axis is time if its rows affect each other
+    is_transformer = takes_tokens and not operators.isdisjoint(
+        {"Softmax", "Attention"}
+    )  # its first axis is time if its rows affect each other
     if (operators & _SEQUENCE_OPS or is_transformer) and "DynamicQuantizeLinear" not in operators:
         return False
     try:

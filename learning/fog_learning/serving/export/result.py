@@ -46,14 +46,26 @@ def write_anomaly_scores(writer: GraphWriter, scaled: str, reconstructed: str, s
     The graph keeps no borders, because its end needs the inputs, which would have to cross every cut.
     """
     columns = (shape[0], prod(shape[1:]))
-    pair = [writer.reshape(reconstructed, columns, "_score.reconstructed"), writer.reshape(scaled, columns, "_score.given")]
+    pair = [
+        writer.reshape(reconstructed, columns, "_score.reconstructed"),
+        writer.reshape(scaled, columns, "_score.given"),
+    ]
     value = writer.node("Cast", [writer.node("Sub", pair, "_score.errors")], "_score.wide", to=TensorProto.DOUBLE)
     value = writer.node("Mul", [value, value], "_score.squares")
-    value = writer.node("ReduceMean", [value, writer.constant("_score.places", [2], np.int64)], "_score.columns", keepdims=0)
+    value = writer.node(
+        "ReduceMean", [value, writer.constant("_score.places", [2], np.int64)], "_score.columns", keepdims=0
+    )
     writer.node("ReduceMax", [value, writer.constant("_score.axis", [1], np.int64)], SCORE_OUTPUT, keepdims=0)
-    normal = writer.node("LessOrEqual", [SCORE_OUTPUT, writer.constant("_score.threshold", threshold, np.float64)], "_score.normal")
+    normal = writer.node(
+        "LessOrEqual", [SCORE_OUTPUT, writer.constant("_score.threshold", threshold, np.float64)], "_score.normal"
+    )
     writer.node("Not", [normal], ANOMALY_OUTPUT)
-    writer.graph.output.extend([batched_value_info(SCORE_OUTPUT, TensorProto.DOUBLE, ()), batched_value_info(ANOMALY_OUTPUT, TensorProto.BOOL, ())])
+    writer.graph.output.extend(
+        [
+            batched_value_info(SCORE_OUTPUT, TensorProto.DOUBLE, ()),
+            batched_value_info(ANOMALY_OUTPUT, TensorProto.BOOL, ()),
+        ]
+    )
     writer.cut_points.clear()
 
 
@@ -67,7 +79,10 @@ JointWriter = Callable[[GraphWriter, list[str], ModelSpec, Mapping[str, Inputs],
 
 
 def build_result_model(
-    content: Buffer, card: ModelCard | None = None, write_module: ModuleWriter | None = None, write_multi_source: JointWriter | None = None
+    content: Buffer,
+    card: ModelCard | None = None,
+    write_module: ModuleWriter | None = None,
+    write_multi_source: JointWriter | None = None,
 ) -> BlockModel:
     """The model of a result. card: replaces that of the file.
 
@@ -75,23 +90,36 @@ def build_result_model(
     """
     card, inputs = read_card(ERROR_SUBJECT, content, card)
     if (learner := card_learner(card)) is not None:
-        raise Refused(f"{ERROR_SUBJECT} is the result of the Learner {learner.reference}, which only a node with its code and torch can export")
+        raise Refused(
+            f"{ERROR_SUBJECT} is the result of the Learner {learner.reference}, which only a node with its code and torch can export"
+        )
     if len(card.sources) > MAX_ITEMS or not all(map(is_id, card.sources)):
-        raise ConfigError(f"{ERROR_SUBJECT} may have {MAX_ITEMS} sources, with names of lower-case letters, digits and -")
+        raise ConfigError(
+            f"{ERROR_SUBJECT} may have {MAX_ITEMS} sources, with names of lower-case letters, digits and -"
+        )
     writer, arrays, heads = GraphWriter(), Arrays.decode(content), {}
     if sources := source_inputs(ERROR_SUBJECT, card, inputs, ""):
-        values, features = [write_scaled_input(writer, name, [each]) for name, each in sources.items()], next(iter(sources.values())).features
+        values, features = (
+            [write_scaled_input(writer, name, [each]) for name, each in sources.items()],
+            next(iter(sources.values())).features,
+        )
         if is_custom_model(card.model) and write_multi_source is not None:
             spec = resolve_model(card.model, inputs.shape, card.outputs)
             value, flops = write_multi_source(writer, values, spec, sources, content)
         else:
             joint = joint_spec(ERROR_SUBJECT, card, sources, arrays)
-            value, flops, spec = write_joint_model(writer, values, joint, _cast_to_float32(arrays)), joint_flops(joint), joint.full_model
+            value, flops, spec = (
+                write_joint_model(writer, values, joint, _cast_to_float32(arrays)),
+                joint_flops(joint),
+                joint.full_model,
+            )
     else:
         (spec, inputs), features = served_model(card, inputs), inputs.features
         value = scaled = write_scaled_input(writer, INPUT, _input_scales(card, inputs), card.scale == "per_node")
         if spec.input_shape != inputs.shape:
-            raise ConfigError(f"{ERROR_SUBJECT}: its model takes examples of shape {spec.input_shape}, its rows have {inputs.shape}")
+            raise ConfigError(
+                f"{ERROR_SUBJECT}: its model takes examples of shape {spec.input_shape}, its rows have {inputs.shape}"
+            )
         if not spec.factory:
             check_no_missing_blocks(ERROR_SUBJECT, card, spec, arrays)
             check_shapes(ERROR_SUBJECT, spec, spec.parameter_shapes(), arrays)
@@ -128,13 +156,20 @@ def _input_scales(card: ModelCard, inputs: Inputs) -> list[Inputs]:
     if card.scale != "per_node":
         return [node_inputs(ERROR_SUBJECT, card, inputs, "")]
     if not card.scales:
-        raise ConfigError(f"each node of {card.job} scaled its data separately (data.scale: per_node), and none has shared its scale")
+        raise ConfigError(
+            f"each node of {card.job} scaled its data separately (data.scale: per_node), and none has shared its scale"
+        )
     return [node_inputs(ERROR_SUBJECT, card, inputs, node) for node in card.scales]
 
 
 def _cast_to_float32(arrays: Mapping[str, Array]) -> dict[str, Array]:
     with np.errstate(all="ignore"):
-        weights = {name: array if array.dtype == np.float32 else to_float64(array).astype(np.float32) for name, array in arrays.items()}
+        weights = {
+            name: array if array.dtype == np.float32 else to_float64(array).astype(np.float32)
+            for name, array in arrays.items()
+        }
     if non_finite := next((name for name, array in weights.items() if not np.isfinite(array).all()), None):
-        raise ConfigError(f"{ERROR_SUBJECT}: {non_finite} is not finite in float32; train the model again, with a lower learning rate")
+        raise ConfigError(
+            f"{ERROR_SUBJECT}: {non_finite} is not finite in float32; train the model again, with a lower learning rate"
+        )
     return weights

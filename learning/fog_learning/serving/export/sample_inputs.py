@@ -28,7 +28,9 @@ def calibration_and_test_rows(
     views = views or {"": FULL_VIEW}
     _check_dataset_matches(dataset, list(views.values()), signature)
     if signature.own_scale and node not in card.scales:
-        raise ConfigError("each node scaled its data separately (data.scale: per_node); name one that has trained the model: --on node=NAME")
+        raise ConfigError(
+            "each node scaled its data separately (data.scale: per_node); name one that has trained the model: --on node=NAME"
+        )
 
     def to_raw_rows(x: Array, y: Array, ids: Array | None) -> RawRows:
         assert ids is not None
@@ -44,15 +46,23 @@ def calibration_and_test_rows(
         )
 
     sample = dataset.with_row_ids().limit_rows(plan.calibration_rows, None, job.seed)
-    return to_raw_rows(sample.train_x, sample.train_y, sample.ids), to_raw_rows(sample.test_x, sample.test_y, sample.test_ids)
+    return to_raw_rows(sample.train_x, sample.train_y, sample.ids), to_raw_rows(
+        sample.test_x, sample.test_y, sample.test_ids
+    )
 
 
-def exit_table_rows(held_out: Dataset, job: JobFile, plan: ExportPlan, card: ModelCard, signature: Signature, node: str) -> RawRows:
+def exit_table_rows(
+    held_out: Dataset, job: JobFile, plan: ExportPlan, card: ModelCard, signature: Signature, node: str
+) -> RawRows:
     """The rows for a table of side heads: each in one of the views, since a margin needs rows that are independent. ConfigError as of `calibration_and_test_rows`."""
-    rows = calibration_and_test_rows(held_out, job, replace(plan, calibration_rows=plan.exit_rows), card, signature, node)[0]
+    rows = calibration_and_test_rows(
+        held_out, job, replace(plan, calibration_rows=plan.exit_rows), card, signature, node
+    )[0]
     count = min(len(held_out.train_y), plan.exit_rows)
     indices = np.arange(count) + count * (np.arange(count) % (len(rows.labels) // count))
-    return replace(rows, inputs={name: each[indices] for name, each in rows.inputs.items()}, labels=rows.labels[indices])
+    return replace(
+        rows, inputs={name: each[indices] for name, each in rows.inputs.items()}, labels=rows.labels[indices]
+    )
 
 
 def _to_model_inputs(x: Array, dataset: Dataset, signature: Signature) -> dict[str, Array]:
@@ -72,7 +82,10 @@ def _to_model_inputs(x: Array, dataset: Dataset, signature: Signature) -> dict[s
             else column_values
         )
 
-    return {spec.name: np.stack([values(column) for column in columns], axis=1) for spec, columns in column_inputs(signature)}
+    return {
+        spec.name: np.stack([values(column) for column in columns], axis=1)
+        for spec, columns in column_inputs(signature)
+    }
 
 
 def _check_dataset_matches(dataset: Dataset, views: list[View], signature: Signature) -> None:
@@ -82,7 +95,11 @@ def _check_dataset_matches(dataset: Dataset, views: list[View], signature: Signa
         )
 
     for slot, view in enumerate(views):
-        shape = (len(signature.columns),) if signature.columns else signature.inputs[min(slot, len(signature.inputs) - 1)].shape[1:]
+        shape = (
+            (len(signature.columns),)
+            if signature.columns
+            else signature.inputs[min(slot, len(signature.inputs) - 1)].shape[1:]
+        )
         if view.mismatch_reason(dataset.input_shape) or view.shape(dataset.input_shape) != shape:
             raise mismatch_error("examples of shape", dataset.input_shape, shape)
     if (features := views[0].select_channels(dataset.features)) != signature.features:

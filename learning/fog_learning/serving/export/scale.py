@@ -28,8 +28,13 @@ def write_columns(writer: GraphWriter, name: str, columns: Sequence[InputColumn]
     """Add the inputs that `Signature.columns` describes; the name of the encoded rows, in float64. name: of the input of numbers."""
     writer.proto.metadata_props.add(key="columns", value=msgspec.json.encode(served_columns(columns)).decode())
     numeric_columns = [index for index, column in enumerate(columns) if column.kind != "word"]
-    time_columns, word_columns = ([index for index, column in enumerate(columns) if column.kind == kind] for kind in ("time", "word"))
-    parts, origins = [], []  # tensors, and for each of their columns the raw one that it encodes; -1: the seconds of a time, which are dropped
+    time_columns, word_columns = (
+        [index for index, column in enumerate(columns) if column.kind == kind] for kind in ("time", "word")
+    )
+    parts, origins = (
+        [],
+        [],
+    )  # tensors, and for each of their columns the raw one that it encodes; -1: the seconds of a time, which are dropped
     if numeric_columns:
         parts.append(filled := _write_filled_input(writer, name, [columns[index] for index in numeric_columns]))
         origins += [-1 if columns[index].kind == "time" else index for index in numeric_columns]
@@ -49,7 +54,9 @@ def _write_filled_input(writer: GraphWriter, name: str, columns: Sequence[InputC
     writer.graph.input.append(batched_value_info(name, TensorProto.DOUBLE, (len(columns),)))
     if all(column.fill is None for column in columns):
         return name
-    fills = writer.constant(f"{name}.fills", [nan if column.fill is None else column.fill for column in columns], np.float64)
+    fills = writer.constant(
+        f"{name}.fills", [nan if column.fill is None else column.fill for column in columns], np.float64
+    )
     return writer.node("Where", [writer.node("IsNaN", [name], f"{name}.missing"), fills, name], f"{name}.filled")
 
 
@@ -57,19 +64,34 @@ def _write_time_phases(writer: GraphWriter, numeric_input: str, positions: Seque
     """The cosine is a shifted sine, because older releases of onnxruntime have no Cos in float64."""
     periods = np.tile(np.repeat(TIME_PERIODS_S, 2), len(positions))
     value = writer.node(
-        "Gather", [numeric_input, writer.constant("_time.places", np.repeat(positions, 2 * len(TIME_PERIODS_S)), np.int64)], "_time.seconds", axis=1
+        "Gather",
+        [numeric_input, writer.constant("_time.places", np.repeat(positions, 2 * len(TIME_PERIODS_S)), np.int64)],
+        "_time.seconds",
+        axis=1,
     )
     value = writer.node("Mod", [value, writer.constant("_time.periods", periods, np.float64)], "_time.within", fmod=1)
     value = writer.node("Mul", [value, writer.constant("_time.speeds", tau / periods, np.float64)], "_time.angles")
-    value = writer.node("Add", [value, writer.constant("_time.ahead", np.resize([0, tau / 4], len(periods)), np.float64)], "_time.shifted")
+    value = writer.node(
+        "Add",
+        [value, writer.constant("_time.ahead", np.resize([0, tau / 4], len(periods)), np.float64)],
+        "_time.shifted",
+    )
     return writer.node("Sin", [value], "_time.phases")
 
 
 def _write_one_hot(writer: GraphWriter, position: int, vocabulary: Sequence[str]) -> str:
     name, codes = f"_word{position}", list(range(len(vocabulary)))
-    value = writer.node("Gather", [STRING_INPUT, writer.constant(f"{name}.place", [position], np.int64)], f"{name}.text", axis=1)
     value = writer.node(
-        "LabelEncoder", [value], f"{name}.code", domain=ML_DOMAIN, keys_strings=list(vocabulary), values_int64s=codes, default_int64=-1
+        "Gather", [STRING_INPUT, writer.constant(f"{name}.place", [position], np.int64)], f"{name}.text", axis=1
+    )
+    value = writer.node(
+        "LabelEncoder",
+        [value],
+        f"{name}.code",
+        domain=ML_DOMAIN,
+        keys_strings=list(vocabulary),
+        values_int64s=codes,
+        default_int64=-1,
     )
     value = writer.node("Equal", [value, writer.constant(f"{name}.codes", codes, np.int64)], f"{name}.equal")
     return writer.node("Cast", [value], f"{name}.hot", to=TensorProto.DOUBLE)
@@ -86,13 +108,17 @@ def write_scaled_input(writer: GraphWriter, name: str, scales: Sequence[Inputs],
         value = write_columns(writer, name, inputs.columns)
     else:
         is_float64 = any(map(needs_float64, scales))
-        writer.graph.input.append(batched_value_info(name, TensorProto.DOUBLE if is_float64 else TensorProto.FLOAT, inputs.shape))
+        writer.graph.input.append(
+            batched_value_info(name, TensorProto.DOUBLE if is_float64 else TensorProto.FLOAT, inputs.shape)
+        )
         value = name if is_float64 else writer.node("Cast", [name], f"{name}.wide", to=TensorProto.DOUBLE)
     broadcast_shape = (-1, *(1,) * (len(inputs.shape) - 1))
     for op, key in zip(("Sub", "Div"), SCALE_INPUTS, strict=True):
         if per_node_scale:
             writer.graph.input.append(helper.make_tensor_value_info(key, TensorProto.DOUBLE, [f"{key}_columns"]))
-            operand = writer.node("Reshape", [key, writer.constant(f"{name}.{key}.shape", broadcast_shape, np.int64)], f"{name}.{key}")
+            operand = writer.node(
+                "Reshape", [key, writer.constant(f"{name}.{key}.shape", broadcast_shape, np.int64)], f"{name}.{key}"
+            )
         else:
             operand = writer.constant(f"{name}.{key}", np.reshape(getattr(inputs, key), broadcast_shape), np.float64)
         value = writer.node(op, [value, operand], f"{name}.{op.lower()}")
@@ -107,9 +133,15 @@ def write_output(writer: GraphWriter, value: str, inputs: Inputs, outputs: int) 
             raise ConfigError(f"the scale of the model's targets is not that of its {outputs} outputs")
         element_type = TensorProto.DOUBLE
         value = writer.node("Cast", [value], "_target.wide", to=element_type)
-        value = writer.node("Mul", [value, writer.constant("_target.divide", inputs.target_divide, np.float64)], "_target.mul")
-        value = writer.node("Add", [value, writer.constant("_target.shift", inputs.target_shift, np.float64)], "_target.add")
-    name = f"{OUTPUT}_" if any(info.name == OUTPUT for info in writer.graph.input) else OUTPUT  # a source may have this name
+        value = writer.node(
+            "Mul", [value, writer.constant("_target.divide", inputs.target_divide, np.float64)], "_target.mul"
+        )
+        value = writer.node(
+            "Add", [value, writer.constant("_target.shift", inputs.target_shift, np.float64)], "_target.add"
+        )
+    name = (
+        f"{OUTPUT}_" if any(info.name == OUTPUT for info in writer.graph.input) else OUTPUT
+    )  # a source may have this name
     output = batched_value_info(writer.node("Identity", [value], name), element_type, (outputs,))
     writer.graph.output.append(output)
     writer.cut_points[next(reversed(writer.cut_points))] = output
@@ -127,5 +159,7 @@ def embed_scale(content: bytes, scale: Scale) -> bytes:
     if {len(scale.shift), len(scale.divide)} - {1, columns}:
         raise ConfigError(f"the node's scale is not that of the model's {columns} columns or channels")
     del model.graph.input[1:]
-    model.graph.initializer.extend(numpy_helper.from_array(np.array(getattr(scale, key), np.float64), key) for key in SCALE_INPUTS)
+    model.graph.initializer.extend(
+        numpy_helper.from_array(np.array(getattr(scale, key), np.float64), key) for key in SCALE_INPUTS
+    )
     return bytes(model.SerializeToString(deterministic=True))

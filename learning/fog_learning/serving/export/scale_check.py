@@ -22,7 +22,9 @@ MIN_CORRELATION: Final = 0.5
 def check_scale(declared: DeclaredImage | SoundInput, example: Array) -> None:
     """Raise ConfigError if these rows of the module's input contradict the declaration."""
     if (text := _find_contradiction(declared, example, "the example input")) is not None:
-        raise ConfigError(f"{text}. If your loop scales the batches itself, give an example_input as the module gets it")
+        raise ConfigError(
+            f"{text}. If your loop scales the batches itself, give an example_input as the module gets it"
+        )
 
 
 def batch_notes(declared: DeclaredImage | SoundInput, batch: Array) -> list[str]:
@@ -69,7 +71,11 @@ def _look_like_photos(pixels: Array) -> bool:
     centred = pixels - pixels.mean((2, 3), keepdims=True)
     energy = float(np.square(centred).sum())
     enough_pixels = pixels[0, 0].size >= 64
-    return enough_pixels and energy > 1e-6 and float((centred[..., 1:] * centred[..., :-1]).sum()) > MIN_CORRELATION * energy
+    return (
+        enough_pixels
+        and energy > 1e-6
+        and float((centred[..., 1:] * centred[..., :-1]).sum()) > MIN_CORRELATION * energy
+    )
 
 
 def _are_integers(values: Array) -> bool:

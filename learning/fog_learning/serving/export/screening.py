@@ -11,14 +11,33 @@ from math import prod
 from typing import Final
 
 import onnx
-from onnx import FunctionProto, GraphProto, ModelProto, NodeProto, SparseTensorProto, TensorProto, helper, inliner, numpy_helper
+from onnx import (
+    FunctionProto,
+    GraphProto,
+    ModelProto,
+    NodeProto,
+    SparseTensorProto,
+    TensorProto,
+    helper,
+    inliner,
+    numpy_helper,
+)
 
 from fog_common.errors import ConfigError
 from fog_learning.serving.export.graph import all_nodes, parse_model, required_inputs, subgraphs, walk_messages
 from fog_learning.serving.export.memory import peak_live_bytes
 from fog_learning.serving.export.varying_outputs import MASK_INPUT_INDEX
 
-_STRING_PASS_THROUGH_OPS: Final = {"Identity", "Reshape", "Flatten", "Squeeze", "Unsqueeze", "Transpose", "Slice", "Split"}
+_STRING_PASS_THROUGH_OPS: Final = {
+    "Identity",
+    "Reshape",
+    "Flatten",
+    "Squeeze",
+    "Unsqueeze",
+    "Transpose",
+    "Slice",
+    "Split",
+}
 """Their outputs hold each string at most once."""
 _STRING_GATHER_OPS: Final = {"Gather", "ArrayFeatureExtractor"}
 """The same, if they pick one index."""
@@ -37,7 +56,10 @@ def check_strings(content: bytes) -> None:
         if (
             is_standard
             and node is outer
-            and (node.op_type in _STRING_PASS_THROUGH_OPS or (node.op_type in _STRING_GATHER_OPS and node.input[1] in scalar_constants))
+            and (
+                node.op_type in _STRING_PASS_THROUGH_OPS
+                or (node.op_type in _STRING_GATHER_OPS and node.input[1] in scalar_constants)
+            )
         ):
             strings.update(node.output)
         elif not (is_standard and node.op_type in _STRING_LOOKUP_OPS):
@@ -57,14 +79,27 @@ MAX_ITERATIONS: Final = 10_000
 _DOMAINS: Final = {"": "", "ai.onnx": "", "ai.onnx.ml": "ai.onnx.ml"}
 _RUNTIME_DOMAINS: Final = ("ai.onnx", "com.microsoft", "com.ms", "org.pytorch")
 """A function in one of these could hide an operator of onnxruntime, which would run in its place."""
-_RANDOM_OPS: Final = {"RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike", "Bernoulli", "Multinomial"}
+_RANDOM_OPS: Final = {
+    "RandomNormal",
+    "RandomNormalLike",
+    "RandomUniform",
+    "RandomUniformLike",
+    "Bernoulli",
+    "Multinomial",
+}
 _SIZE_DECIDING_INPUTS: Final = {
     op: positions
     for positions, ops in (
         (slice(0, None), "ConstantOfShape Range If NonZero Unique StringSplit StringNormalizer ImageDecoder"),
         (slice(0, None), "BlackmanWindow HammingWindow HannWindow MelWeightMatrix"),
-        (slice(1, None), "Expand Tile Reshape Resize Upsample Slice Split Squeeze Unsqueeze TopK Compress CenterCropPad Col2Im AffineGrid"),
-        (slice(1, None), "DFT STFT RoiAlign SplitToSequence SequenceAt SequenceErase ReduceL1 ReduceL2 ReduceLogSum ReduceLogSumExp"),
+        (
+            slice(1, None),
+            "Expand Tile Reshape Resize Upsample Slice Split Squeeze Unsqueeze TopK Compress CenterCropPad Col2Im AffineGrid",
+        ),
+        (
+            slice(1, None),
+            "DFT STFT RoiAlign SplitToSequence SequenceAt SequenceErase ReduceL1 ReduceL2 ReduceLogSum ReduceLogSumExp",
+        ),
         (slice(1, None), "ReduceMax ReduceMean ReduceMin ReduceProd ReduceSum ReduceSumSquare"),
         (slice(2, None), "MaxUnpool SequenceInsert"),
         (slice(1, None, 2), "Pad"),
@@ -90,11 +125,22 @@ def screen_model(content: bytes) -> tuple[int, int]:
         if model.functions:
             model = inliner.inline_local_functions(model)
         if model.functions:
-            raise ConfigError("the model has functions of another opset than its own; export it with its functions inlined")
+            raise ConfigError(
+                "the model has functions of another opset than its own; export it with its functions inlined"
+            )
         inputs = {info.name for info in required_inputs(model.graph)}
-        final_outputs = {info.name for info in model.graph.output} - {name for node in all_nodes(model.graph.node) for name in node.input}
+        final_outputs = {info.name for info in model.graph.output} - {
+            name for node in all_nodes(model.graph.node) for name in node.input
+        }
         return _measure_sizes(model, _check_data_flow(model.graph, inputs, {}, final_outputs, _MaskTracker()))
-    except (onnx.checker.ValidationError, onnx.shape_inference.InferenceError, RuntimeError, ValueError, TypeError, LookupError) as error:
+    except (
+        onnx.checker.ValidationError,
+        onnx.shape_inference.InferenceError,
+        RuntimeError,
+        ValueError,
+        TypeError,
+        LookupError,
+    ) as error:
         raise ConfigError(f"the file is not valid ONNX: {error}") from None
 
 
@@ -112,20 +158,26 @@ def _check_tensors_and_ops(model: ModelProto) -> None:
             _checked_element_count(part.values.name, part.dims)
         elif isinstance(part, FunctionProto):
             if not part.domain or str(part.domain).startswith(_RUNTIME_DOMAINS):
-                raise ConfigError(f"the model defines {part.name!r} in the reserved domain {part.domain!r}; export it with its functions inlined")
+                raise ConfigError(
+                    f"the model defines {part.name!r} in the reserved domain {part.domain!r}; export it with its functions inlined"
+                )
         elif isinstance(part, NodeProto) and (part.domain, part.op_type, part.overload) not in functions:
             if part.domain not in _DOMAINS or not onnx.defs.has(part.op_type, _DOMAINS[part.domain]):
                 raise ConfigError(
                     f"the model has the custom operator {part.op_type!r} of domain {part.domain!r}; only those of standard ONNX may run"
                 )
             if part.op_type in _RANDOM_OPS:
-                raise ConfigError(f"the model draws random numbers ({part.op_type}), but a repeated request must get the same answer")
+                raise ConfigError(
+                    f"the model draws random numbers ({part.op_type}), but a repeated request must get the same answer"
+                )
     for count, _ in enumerate(_expand_function_calls(model.graph.node, functions, 0)):
         if count == MAX_GRAPH_NODES:
             raise ConfigError(f"the model has more than {MAX_GRAPH_NODES} operators")
 
 
-def _expand_function_calls(nodes: Iterable[NodeProto], functions: Mapping[tuple[str, str, str], FunctionProto], depth: int) -> Iterator[NodeProto]:
+def _expand_function_calls(
+    nodes: Iterable[NodeProto], functions: Mapping[tuple[str, str, str], FunctionProto], depth: int
+) -> Iterator[NodeProto]:
     if depth > MAX_CALL_DEPTH:
         raise ConfigError(f"the model's functions call each other more than {MAX_CALL_DEPTH} deep")
     for node in all_nodes(nodes):
@@ -144,7 +196,10 @@ class _MaskTracker:
     def loses_bound(self, node: NodeProto, is_mask: bool) -> bool:
         """Take the next node, and tell whether its outputs follow from a count in any other way. masks: it selects by a request's values."""
         input_names = {name for each in all_nodes([node]) for name in each.input}
-        reads_selection, reads_count = not self._selected.isdisjoint(input_names), not self._counts.isdisjoint(input_names)
+        reads_selection, reads_count = (
+            not self._selected.isdisjoint(input_names),
+            not self._counts.isdisjoint(input_names),
+        )
         passes_through = node.op_type in _PASS_THROUGH_OPS and self._counts.isdisjoint(node.input[1:])
         if node.op_type in ("Shape", "Size"):
             self._counts.update(node.output if reads_selection else ())
@@ -190,7 +245,9 @@ def _check_data_flow(
         if node.op_type == "NonMaxSuppression" and depends_on_request:
             _check_non_max_suppression(node, constants, final_outputs)
         for body in subgraphs(node):
-            request_dependent.update(info.name for info in body.input[2 if is_loop else 0 :])  # not the counter and the condition
+            request_dependent.update(
+                info.name for info in body.input[2 if is_loop else 0 :]
+            )  # not the counter and the condition
             _check_data_flow(body, request_dependent, constants)
             depends_on_request |= any(info.name in request_dependent for info in body.output)
             if is_loop:
@@ -209,9 +266,13 @@ def _is_valid_bound(count: TensorProto | None) -> bool:
     return count is not None and bool(numpy_helper.to_array(count).max() <= MAX_ITERATIONS)
 
 
-def _check_non_max_suppression(node: NodeProto, constants: Mapping[str, TensorProto], final_outputs: Collection[str]) -> None:
+def _check_non_max_suppression(
+    node: NodeProto, constants: Mapping[str, TensorProto], final_outputs: Collection[str]
+) -> None:
     if len(node.input) < 3 or not _is_valid_bound(constants.get(node.input[2])):
-        raise ConfigError(f"the model's NonMaxSuppression needs a constant max_output_boxes_per_class of at most {MAX_ITERATIONS}")
+        raise ConfigError(
+            f"the model's NonMaxSuppression needs a constant max_output_boxes_per_class of at most {MAX_ITERATIONS}"
+        )
     if node.output[0] not in final_outputs:
         raise ConfigError(
             "the values of a request decide how many boxes NonMaxSuppression selects, so a trial cannot show what the steps after it cost; "
@@ -224,7 +285,10 @@ def _measure_sizes(model: ModelProto, request_dependent: set[str]) -> tuple[int,
     constant_bytes = 0
     for tensor in model.graph.initializer:
         constant_bytes += prod(tensor.dims) * helper.tensor_dtype_to_np_dtype(tensor.data_type).itemsize
-        if prod(tensor.dims) > 1024 and tensor.data_type not in (TensorProto.INT64, TensorProto.INT32):  # inference copies the model
+        if prod(tensor.dims) > 1024 and tensor.data_type not in (
+            TensorProto.INT64,
+            TensorProto.INT32,
+        ):  # inference copies the model
             tensor.ClearField("raw_data")
     del model.graph.value_info[:]
     for info in required_inputs(model.graph):
@@ -238,14 +302,20 @@ def _measure_sizes(model: ModelProto, request_dependent: set[str]) -> tuple[int,
     for scope in (graph, *(body for node in all_nodes(graph.node) for body in subgraphs(node))):
         for info in (*required_inputs(scope), *scope.value_info, *scope.output):
             if element_type := info.type.tensor_type.elem_type:
-                element_count = _checked_element_count(info.name, [max(dim.dim_value, 1) for dim in info.type.tensor_type.shape.dim])
+                element_count = _checked_element_count(
+                    info.name, [max(dim.dim_value, 1) for dim in info.type.tensor_type.shape.dim]
+                )
                 sizes[info.name] = element_count * helper.tensor_dtype_to_np_dtype(element_type).itemsize
     constant_bytes += sum(size for name, size in sizes.items() if name not in request_dependent)
-    return constant_bytes, peak_live_bytes(graph, {name: size for name, size in sizes.items() if name in request_dependent})
+    return constant_bytes, peak_live_bytes(
+        graph, {name: size for name, size in sizes.items() if name in request_dependent}
+    )
 
 
 def _checked_element_count(name: str, dims: Iterable[int]) -> int:
     shape = list(dims)
     if len(shape) > 32 or min(shape, default=0) < 0 or prod(max(length, 1) for length in shape) > MAX_TENSOR_ELEMENTS:
-        raise ConfigError(f"tensor {name!r} of the model has shape {shape[:33]}; allowed are 32 axes and {MAX_TENSOR_ELEMENTS} values")
+        raise ConfigError(
+            f"tensor {name!r} of the model has shape {shape[:33]}; allowed are 32 axes and {MAX_TENSOR_ELEMENTS} values"
+        )
     return prod(shape)

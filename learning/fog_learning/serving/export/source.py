@@ -48,7 +48,9 @@ def export_source(content: bytes, card: ModelCard | None = None) -> ExportFiles:
         return build_export_files(build_result_model(content, card))
     files = check_pushed_file(content)
     if files.export.signature.own_scale:
-        raise ConfigError("the model takes a node's scale as inputs; push the job's result, or a file that was pulled for one node")
+        raise ConfigError(
+            "the model takes a node's scale as inputs; push the job's result, or a file that was pulled for one node"
+        )
     return files
 
 
@@ -64,15 +66,22 @@ def verify_node_export(node_export: Export, store: FileStore, source: bytes, car
     if card.learner is not UNSET:
         return _check_learner_export(node_export, store)
     model = build_result_model(
-        source, card, _write_placeholder_body, lambda writer, values, spec, *_: _write_placeholder_body(writer, values[0], spec, source)
+        source,
+        card,
+        _write_placeholder_body,
+        lambda writer, values, spec, *_: _write_placeholder_body(writer, values[0], spec, source),
     )
     if node_export.precision == "float32" and model.heads:
         return _with_exit_table(build_export_files(model).export, node_export)
     content = load_file(store, node_export.whole)
     measured = check_onnx_file(content).export
     actual, expected = ModelProto.FromString(content), model.proto
-    actual_metadata = [each for each in actual.metadata_props if each.key != "tokenizer" or not measured.signature.text]  # only the node has the base
-    expected_metadata = [each for each in expected.metadata_props if each.key != "image" or measured.signature.image]  # an older node writes none
+    actual_metadata = [
+        each for each in actual.metadata_props if each.key != "tokenizer" or not measured.signature.text
+    ]  # only the node has the base
+    expected_metadata = [
+        each for each in expected.metadata_props if each.key != "image" or measured.signature.image
+    ]  # an older node writes none
     if (actual.graph.input, actual.graph.output, actual_metadata) != (
         expected.graph.input,
         expected.graph.output,
@@ -84,8 +93,16 @@ def verify_node_export(node_export: Export, store: FileStore, source: bytes, car
     chain = CutPointCollector(measured.signature)
     if node_export.blocks and not _blocks_match_full_model(ProbeSession(content), node_export, store, chain):
         raise ConfigError("the chain of the exported blocks does not give the answers of the whole model")
-    cut_points = chain.cut_points(model.block_flops or {name: cut_point.flops for name, cut_point in node_export.borders.items()})
-    checked = replace(node_export, signature=measured.signature, memory_bytes=measured.memory_bytes, memory=measured.memory, borders=cut_points)
+    cut_points = chain.cut_points(
+        model.block_flops or {name: cut_point.flops for name, cut_point in node_export.borders.items()}
+    )
+    checked = replace(
+        node_export,
+        signature=measured.signature,
+        memory_bytes=measured.memory_bytes,
+        memory=measured.memory,
+        borders=cut_points,
+    )
     return _with_exit_table(replace(checked, exits=_check_side_heads(checked, model, store)), node_export)
 
 
@@ -93,9 +110,13 @@ def _check_learner_export(node_export: Export, store: FileStore) -> Export:
     """Only the Learner knows what its module takes and gives, so the file is checked like a pushed one."""
     measured = check_learner_file(load_file(store, node_export.whole)).export
     if node_export.precision == "int8" or node_export.blocks or node_export.exits or measured.signature.own_scale:
-        raise ConfigError("the export of a Learner is one file in float32 or float16, without inputs named shift and divide")
+        raise ConfigError(
+            "the export of a Learner is one file in float32 or float16, without inputs named shift and divide"
+        )
     if measured.whole != node_export.whole:
-        raise ConfigError("the coordinator would have to change the node's file to serve it; give both the same version of foglearn")
+        raise ConfigError(
+            "the coordinator would have to change the node's file to serve it; give both the same version of foglearn"
+        )
     notes = tuple(printable(note, 500) for note in (node_export.notes or ())[:MAX_NOTES])
     return replace(measured, precision=node_export.precision, flops=node_export.flops, notes=notes or UNSET)
 
@@ -114,21 +135,27 @@ def _check_side_heads(node_export: Export, model: BlockModel, store: FileStore) 
             or not head.batches
             or head_outputs != [("FP32", node_export.signature.outputs[0].shape)]
         ):
-            raise ConfigError(f"the side head after {name} does not take that block's output, or does not give the model's scores")
+            raise ConfigError(
+                f"the side head after {name} does not take that block's output, or does not give the model's scores"
+            )
     return {name: ExitHead(node_export.exits[name].file, float(model.heads[name].flops)) for name in head_blocks}
 
 
 def _with_exit_table(export: Export, node_export: Export) -> Export:
     """The export with the table that a node has measured on its files."""
     if set(files_of(export)) != set(files_of(node_export)):
-        raise ConfigError("the node's float32 files are not those of the coordinator; give both the same version of foglearn")
+        raise ConfigError(
+            "the node's float32 files are not those of the coordinator; give both the same version of foglearn"
+        )
     export = replace(export, exit_table=node_export.exit_table)
     if reason := table_problem(export):
         raise ConfigError(f"the table of the export's side heads is refused: {reason}")
     return export
 
 
-def _blocks_match_full_model(full_model: ProbeSession, node_export: Export, store: FileStore, chain: CutPointCollector) -> bool:
+def _blocks_match_full_model(
+    full_model: ProbeSession, node_export: Export, store: FileStore, chain: CutPointCollector
+) -> bool:
     """Whether all blocks lead to the output of the whole model. Rounding may differ, as the node has chosen the borders on another processor."""
     values, output = random_inputs(full_model, PROBE_ROWS, 0), full_model.outputs[0].name
     expected = full_model.run(values)[0]

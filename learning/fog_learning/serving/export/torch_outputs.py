@@ -34,20 +34,36 @@ def named_tensors(result: Any, per_row_lists: Collection[OutputPath] = ()) -> di
     if not tensors:
         kinds = " and ".join(sorted({type(value).__name__ for _, value in _leaves(result, (), (), ())}))
         description = type(result).__name__ + (f" of {kinds}" if kinds and _children(result) else "")
-        raise ConfigError(public(f"the module returns a {description}, without a tensor; return a tensor, or tuples, lists or dicts of tensors"))
+        raise ConfigError(
+            public(
+                f"the module returns a {description}, without a tensor; return a tensor, or tuples, lists or dicts of tensors"
+            )
+        )
     return {name: tensors[name] for name in sorted(tensors, key=lambda name: name != "logits")}
 
 
 def non_tensor_notes(result: Any, per_row_lists: Collection[OutputPath]) -> list[str]:
     """Return a note that names the parts of a result that are no tensors, if there are any. Arguments as of `named_tensors`."""
-    non_tensors = [f"{name!r} ({type(value).__name__})" for name, value in _leaves(result, (), (), per_row_lists) if not isinstance(value, Tensor)]
+    non_tensors = [
+        f"{name!r} ({type(value).__name__})"
+        for name, value in _leaves(result, (), (), per_row_lists)
+        if not isinstance(value, Tensor)
+    ]
     more = f" and {len(non_tensors) - 5} more" if len(non_tensors) > 5 else ""
-    return [f"outputs that are no tensors are not served: {', '.join(non_tensors[:5])}{more}; return tensors to serve them"] if non_tensors else []
+    return (
+        [
+            f"outputs that are no tensors are not served: {', '.join(non_tensors[:5])}{more}; return tensors to serve them"
+        ]
+        if non_tensors
+        else []
+    )
 
 
 def find_per_row_lists(results: Mapping[int, Any]) -> set[OutputPath]:
     """Find the lists that have an entry for each row, in a module's results by their numbers of rows."""
-    candidates = [{path for path, length in _list_lengths(result, ()) if length == rows} for rows, result in results.items()]
+    candidates = [
+        {path for path, length in _list_lengths(result, ()) if length == rows} for rows, result in results.items()
+    ]
     return set.intersection(*candidates)
 
 
@@ -58,12 +74,16 @@ def _children(value: Any) -> list[tuple[str | int, Any]] | None:
     if dataclasses.is_dataclass(value):
         return [(field.name, getattr(value, field.name)) for field in dataclasses.fields(value)]
     if isinstance(value, tuple | list):
-        fields = getattr(value, "_fields", None) or getattr(value, "__match_args__", None)  # the latter: results of torch.max or topk
+        fields = getattr(value, "_fields", None) or getattr(
+            value, "__match_args__", None
+        )  # the latter: results of torch.max or topk
         return list(zip(fields or range(len(value)), value, strict=True))
     return None
 
 
-def _leaves(value: Any, path: OutputPath, name: OutputPath, per_row_lists: Collection[OutputPath]) -> Iterator[tuple[str, Any]]:
+def _leaves(
+    value: Any, path: OutputPath, name: OutputPath, per_row_lists: Collection[OutputPath]
+) -> Iterator[tuple[str, Any]]:
     if path in per_row_lists:
         for leaf_name, leaf in _leaves(value[0], (*path, 0), name, per_row_lists):
             yield leaf_name, leaf[None] if isinstance(leaf, Tensor) else leaf

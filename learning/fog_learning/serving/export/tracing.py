@@ -27,15 +27,9 @@ TRACED_ROWS: Final = 2
 """Torch would take a batch of one row for a constant."""
 RANDOM_ROWS: Final = 8
 """Of the trial that stands in for an example whose values are all equal."""
-_DATA_DEPENDENT_MESSAGE: Final = (
-    "its control flow depends on data{}; use tensor operations such as torch.where in place of `if`, .item() and .tolist()"
-)
-_PACKED_SEQUENCE_MESSAGE: Final = (
-    "ONNX has no packed sequences{}; in evaluation mode, run the layer on the padded batch and gather the step at each length"
-)
-_HIDDEN_STATE_REMEDY: Final = (
-    "a served model keeps no hidden state, so let module() return a wrapper that starts from zeros (`fogctl docs export-a-learner`)"
-)
+_DATA_DEPENDENT_MESSAGE: Final = "its control flow depends on data{}; use tensor operations such as torch.where in place of `if`, .item() and .tolist()"
+_PACKED_SEQUENCE_MESSAGE: Final = "ONNX has no packed sequences{}; in evaluation mode, run the layer on the padded batch and gather the step at each length"
+_HIDDEN_STATE_REMEDY: Final = "a served model keeps no hidden state, so let module() return a wrapper that starts from zeros (`fogctl docs export-a-learner`)"
 
 Inputs = Mapping[str, Tensor]
 ModuleCaller = Callable[[nn.Module, dict[str, Tensor]], Any]
@@ -60,14 +54,23 @@ class _FlatModule(nn.Module):  # type: ignore[misc]
         return named_tensors(self.raw_output(*inputs), self.row_lists)
 
 
-def trace(learner: str, module: nn.Module, example: Any, opset: int, sizes: Sequence[int], synthetic: bool) -> ConvertedModel:
+def trace(
+    learner: str, module: nn.Module, example: Any, opset: int, sizes: Sequence[int], synthetic: bool
+) -> ConvertedModel:
     """Export the module of the Learner with this name. Other arguments and errors as of `writing.write`."""
     if isinstance(module, torch.jit.ScriptModule):
-        raise ConfigError(public(f"torch cannot export TorchScript; give {learner} the module without torch.jit.script or torch.jit.trace"))
+        raise ConfigError(
+            public(
+                f"torch cannot export TorchScript; give {learner} the module without torch.jit.script or torch.jit.trace"
+            )
+        )
     example = _select_only_input(module, example, synthetic)
     inputs, call = _named_inputs(learner, module, example)
     if synthetic:
-        inputs = {key: _random_like(each) if each.is_floating_point() else torch.ones_like(each) for key, each in inputs.items()}
+        inputs = {
+            key: _random_like(each) if each.is_floating_point() else torch.ones_like(each)
+            for key, each in inputs.items()
+        }
     flat_module, title = _FlatModule(module.cpu(), list(inputs), call).eval(), f"the module of {learner}"
     with _without_fast_path():
         with torch.no_grad():
@@ -83,15 +86,23 @@ def trace(learner: str, module: nn.Module, example: Any, opset: int, sizes: Sequ
             raise ConfigError(public(f"{title} has an input and an output named {name_clashes[0]!r}; rename one"))
         for key, tensor in (inputs | outputs).items():
             _check_dtype(key, tensor)
-        converted = ConvertedModel(None, flops=counter.get_total_flops() / rows, notes=non_tensor_notes(result, flat_module.row_lists))
+        converted = ConvertedModel(
+            None, flops=counter.get_total_flops() / rows, notes=non_tensor_notes(result, flat_module.row_lists)
+        )
         try:
             converted.proto = _export_flat_module(flat_module, inputs, rows, title, opset, list(outputs))
         except ConfigError as error:
             # A loop over the rows fixes their number. One row at a time then gives the same answers, unless the rows affect each other.
-            if rows == 1 or "depends on data" in str(error) or not _has_independent_rows(flat_module, random_inputs or inputs):
+            if (
+                rows == 1
+                or "depends on data" in str(error)
+                or not _has_independent_rows(flat_module, random_inputs or inputs)
+            ):
                 raise
             rows, converted.proto = 1, _export_flat_module(flat_module, inputs, 1, title, opset, list(outputs))
-        converted.test_cases = _build_test_cases(flat_module, inputs, random_inputs, converted.proto, sizes if rows > 1 else ())
+        converted.test_cases = _build_test_cases(
+            flat_module, inputs, random_inputs, converted.proto, sizes if rows > 1 else ()
+        )
     if isinstance(example, Mapping):
         _drop_unused_inputs(converted.proto, keep=ForwardSignature(module).keywords)
     return converted
@@ -108,34 +119,58 @@ def sample_real_inputs(learner: Learner, module: nn.Module) -> Arrays:
 
 
 def _first_input(module: nn.Module, example: Any) -> np.ndarray[Any, Any]:
-    rows: np.ndarray[Any, Any] = next(iter(_named_inputs("", module, _select_only_input(module, example))[0].values())).numpy()
+    rows: np.ndarray[Any, Any] = next(
+        iter(_named_inputs("", module, _select_only_input(module, example))[0].values())
+    ).numpy()
     return rows
 
 
 def export_to_onnx(
-    module: nn.Module, example: tuple[Tensor, ...], free_axes: Any, title: str, opset: int, inputs: list[str], outputs: list[str] | None = None
+    module: nn.Module,
+    example: tuple[Tensor, ...],
+    free_axes: Any,
+    title: str,
+    opset: int,
+    inputs: list[str],
+    outputs: list[str] | None = None,
 ) -> Any:
     """Run torch's exporter, and return the ModelProto. Raises ConfigError with the reason, in which the module is called `title`."""
     try:
         with quiet_export(), _without_transformers_checks():
             return torch.onnx.export(
-                module, example, dynamo=True, opset_version=opset, input_names=inputs, output_names=outputs, dynamic_shapes=free_axes, verbose=False
+                module,
+                example,
+                dynamo=True,
+                opset_version=opset,
+                input_names=inputs,
+                output_names=outputs,
+                dynamic_shapes=free_axes,
+                verbose=False,
             ).model_proto
     except Exception as error:  # a user's module may raise any exception
         raise ConfigError(_export_problem(error, title)) from None
 
 
 def _export_problem(error: BaseException, title: str) -> Problem:
-    while error.__cause__ is not None and type(error).__module__.startswith("torch.onnx") and "No ONNX function" not in str(error):
+    while (
+        error.__cause__ is not None
+        and type(error).__module__.startswith("torch.onnx")
+        and "No ONNX function" not in str(error)
+    ):
         error = error.__cause__
     first, _, rest = str(error).strip().partition("\n")
     cause = f"{first} {next(iter(rest.strip().splitlines()), '')}" if first.endswith(":") else first
     cause, location, prefix = cause[:400], _user_code_location(error), f"torch cannot export {title}"
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    if any("pack_padded" in frame.f_code.co_name or PackedSequence in map(type, frame.f_locals.values()) for frame in frames):
+    if any(
+        "pack_padded" in frame.f_code.co_name or PackedSequence in map(type, frame.f_locals.values())
+        for frame in frames
+    ):
         return public(f"{prefix}: {_PACKED_SEQUENCE_MESSAGE.format(location)}")
     if any(frame.f_code.co_name == "_detect_is_causal_mask" for frame in frames):
-        return public(f"{prefix}: the transformer looks at the values of its mask{location}; pass is_causal=True or False with the mask")
+        return public(
+            f"{prefix}: the transformer looks at the values of its mask{location}; pass is_causal=True or False with the mask"
+        )
     if "data-dependent" in cause:
         return public(f"{prefix}: {_DATA_DEPENDENT_MESSAGE.format(location)}")
     remedy = "; write that step with other torch operations, or leave it out in evaluation mode"
@@ -148,9 +183,17 @@ def _user_code_location(error: BaseException) -> str:
     frames = traceback.extract_tb(error.__traceback__)
     libraries = (Path(torch.__file__).parents[1], Path(os.__file__).parent, Path(__file__).parents[2])
     user_frames = [
-        frame for frame in frames if frame.line and Path(frame.filename).is_file() and not any(map(Path(frame.filename).is_relative_to, libraries))
+        frame
+        for frame in frames
+        if frame.line
+        and Path(frame.filename).is_file()
+        and not any(map(Path(frame.filename).is_relative_to, libraries))
     ]
-    return f" ({Path(user_frames[-1].filename).name}:{user_frames[-1].lineno}: {(user_frames[-1].line or '')[:120]})" if user_frames else ""
+    return (
+        f" ({Path(user_frames[-1].filename).name}:{user_frames[-1].lineno}: {(user_frames[-1].line or '')[:120]})"
+        if user_frames
+        else ""
+    )
 
 
 @contextmanager
@@ -184,7 +227,9 @@ def _named_inputs(learner: str, module: nn.Module, example: Any) -> tuple[dict[s
     arguments, call = _bind_arguments(ForwardSignature(module), example)
     for key, value in arguments.items():
         if not isinstance(value, Tensor | np.ndarray):
-            remedy = _HIDDEN_STATE_REMEDY if isinstance(value, tuple) else "give a tensor, or a tuple or dict of tensors"
+            remedy = (
+                _HIDDEN_STATE_REMEDY if isinstance(value, tuple) else "give a tensor, or a tuple or dict of tensors"
+            )
             raise ConfigError(public(f"{learner}.example_input gave a {type(value).__name__} as {key!r}; {remedy}"))
     inputs = {key: torch.as_tensor(value).detach().cpu() for key, value in arguments.items()}
     rows = {tuple(each.shape[:1]) for each in inputs.values()}
@@ -220,20 +265,33 @@ def _bind_arguments(forward: ForwardSignature, example: Any) -> tuple[dict[str, 
         if len(forward.required) == 1 and forward.required[0] not in example:  # it takes the whole dict
             return tensors or dict(example), lambda module, inputs: module(options | inputs)
         options = {key: value for key, value in options.items() if key in forward.keywords or forward.takes_any_keyword}
-        arguments = {key: value for key, value in example.items() if key in forward.keywords and key not in options and value is not None}
+        arguments = {
+            key: value
+            for key, value in example.items()
+            if key in forward.keywords and key not in options and value is not None
+        }
         accepted = arguments | (tensors if forward.takes_any_keyword else {})
-        return {key: accepted[key] for key in example if key in accepted}, lambda module, inputs: module(**inputs, **options)
+        return {key: accepted[key] for key in example if key in accepted}, lambda module, inputs: module(
+            **inputs, **options
+        )
     if not isinstance(example, tuple | list) or len(example) < 2:
         arguments = {"input": example[0] if isinstance(example, tuple | list) and example else example}
     elif len(forward.positional) == 1 and not forward.takes_any_position:  # it takes the whole tuple
-        return {f"input_{index}": each for index, each in enumerate(example)}, lambda module, inputs: module(list(inputs.values()))
+        return {f"input_{index}": each for index, each in enumerate(example)}, lambda module, inputs: module(
+            list(inputs.values())
+        )
     else:
-        arguments = {forward.positional[index] if index < len(forward.positional) else f"input_{index}": each for index, each in enumerate(example)}
+        arguments = {
+            forward.positional[index] if index < len(forward.positional) else f"input_{index}": each
+            for index, each in enumerate(example)
+        }
     return arguments, lambda module, inputs: module(*inputs.values())
 
 
 def _format_shapes(inputs: Inputs) -> str:
-    return ", ".join(f"{key} {str(each.dtype).removeprefix('torch.')} {list(each.shape)}" for key, each in inputs.items())
+    return ", ".join(
+        f"{key} {str(each.dtype).removeprefix('torch.')} {list(each.shape)}" for key, each in inputs.items()
+    )
 
 
 def _results_by_batch_size(flat_module: _FlatModule, inputs: Inputs, title: str) -> dict[int, Any]:
@@ -244,13 +302,23 @@ def _results_by_batch_size(flat_module: _FlatModule, inputs: Inputs, title: str)
         failure = error
     with suppress(Exception):
         return {1: flat_module.raw_output(*_repeat_rows(inputs, 1))}
-    failing_input, remedy = "its example input", "give example_input=TENSORS, exactly as your training loop passes them to the module"
+    failing_input, remedy = (
+        "its example input",
+        "give example_input=TENSORS, exactly as your training loop passes them to the module",
+    )
     with suppress(Exception):
         flat_module.raw_output(*(each.clone() for each in inputs.values()))
-        failing_input, remedy = "another number of rows than its example has", "put the rows on the first axis, and take their number from the input"
+        failing_input, remedy = (
+            "another number of rows than its example has",
+            "put the rows on the first axis, and take their number from the input",
+        )
     kind, location = type(failure).__name__, _user_code_location(failure)
-    text = f"{title} fails on {failing_input} ({_format_shapes(inputs)}): {kind}: {str(failure)[:200]}{location}; {remedy}"
-    raise ConfigError(Problem(text, f"{title} fails on {failing_input} ({', '.join(inputs)}): {kind}{location}; {remedy}"))
+    text = (
+        f"{title} fails on {failing_input} ({_format_shapes(inputs)}): {kind}: {str(failure)[:200]}{location}; {remedy}"
+    )
+    raise ConfigError(
+        Problem(text, f"{title} fails on {failing_input} ({', '.join(inputs)}): {kind}{location}; {remedy}")
+    )
 
 
 def _random_like(template: Tensor) -> Tensor:
@@ -291,20 +359,35 @@ def _has_independent_rows(flat_module: _FlatModule, inputs: Inputs) -> bool:
     batch = [each + _random_like(each) if each.is_floating_point() else each for each in _repeat_rows(inputs, 3)]
     with torch.no_grad(), suppress(Exception):
         single_outputs = [flat_module(*(each[row : row + 1].clone() for each in batch)) for row in range(3)]
-        return all(_is_close(batched_output, torch.cat(parts)) for batched_output, *parts in zip(flat_module(*batch), *single_outputs, strict=True))
+        return all(
+            _is_close(batched_output, torch.cat(parts))
+            for batched_output, *parts in zip(flat_module(*batch), *single_outputs, strict=True)
+        )
     return False
 
 
-def _export_flat_module(flat_module: _FlatModule, inputs: Inputs, rows: int, title: str, opset: int, outputs: list[str]) -> Any:
+def _export_flat_module(
+    flat_module: _FlatModule, inputs: Inputs, rows: int, title: str, opset: int, outputs: list[str]
+) -> Any:
     """The model for any number of rows, or with `rows` 1 for exactly one."""
     dim, sequence_inputs = torch.export.Dim, _sequence_inputs(inputs)
     if not hasattr(dim, "DYNAMIC"):
-        raise ConfigError(public(f"{MISSING_PACKAGE_PREFIX} torch 2.6 or newer; export with `fogctl model export --on node=NAME` where it is"))
+        raise ConfigError(
+            public(
+                f"{MISSING_PACKAGE_PREFIX} torch 2.6 or newer; export with `fogctl model export --on node=NAME` where it is"
+            )
+        )
     batch_axis = {0: dim.DYNAMIC} if rows > 1 else {}
-    axes = tuple(batch_axis | ({1: dim.AUTO} if key in sequence_inputs else {}) for key in inputs)  # AUTO: free unless the module fixes it
+    axes = tuple(
+        batch_axis | ({1: dim.AUTO} if key in sequence_inputs else {}) for key in inputs
+    )  # AUTO: free unless the module fixes it
     proto = export_to_onnx(flat_module, _repeat_rows(inputs, rows), (axes,), title, opset, list(inputs), outputs)
     if rows > 1 and any(each.type.tensor_type.shape.dim[0].dim_value for each in proto.graph.input):
-        raise ConfigError(public(f"torch cannot export {title} for any number of rows; replace its loop over the first axis by tensor operations"))
+        raise ConfigError(
+            public(
+                f"torch cannot export {title} for any number of rows; replace its loop over the first axis by tensor operations"
+            )
+        )
     _fix_squeezed_axes(proto.graph)
     return proto
 
@@ -340,11 +423,17 @@ def _drop_unused_inputs(proto: Any, keep: Collection[str]) -> None:
 
 def _sequence_inputs(inputs: Inputs) -> set[str]:
     """Names of the inputs that may have any length: (rows, length) of whole numbers, such as token ids, and their masks."""
-    shapes = {each.shape for each in inputs.values() if each.ndim == 2 and each.shape[1] > 1 and each.dtype in (torch.int32, torch.int64)}
+    shapes = {
+        each.shape
+        for each in inputs.values()
+        if each.ndim == 2 and each.shape[1] > 1 and each.dtype in (torch.int32, torch.int64)
+    }
     return {key for key, each in inputs.items() if each.shape in shapes}
 
 
-def _build_test_cases(flat_module: _FlatModule, inputs: Inputs, random_inputs: Inputs | None, proto: Any, sizes: Sequence[int]) -> dict[str, Arrays]:
+def _build_test_cases(
+    flat_module: _FlatModule, inputs: Inputs, random_inputs: Inputs | None, proto: Any, sizes: Sequence[int]
+) -> dict[str, Arrays]:
     """sizes: of the batches; () for a model that takes one row."""
     batches = {f"a batch of {size}": _repeat_rows(inputs, size) for size in sizes}
     if sizes and random_inputs is not None:
@@ -352,18 +441,26 @@ def _build_test_cases(flat_module: _FlatModule, inputs: Inputs, random_inputs: I
     if not sizes:
         for kind, rows in (("example", inputs), ("random", random_inputs or {})):
             count = min(RANDOM_ROWS, max(map(len, rows.values()), default=0))
-            batches |= {f"{kind} row {row + 1}": tuple(each[row : row + 1] for each in rows.values()) for row in range(count)}
+            batches |= {
+                f"{kind} row {row + 1}": tuple(each[row : row + 1] for each in rows.values()) for row in range(count)
+            }
     sequence_inputs = _sequence_inputs(inputs)
     if free_length_inputs := [
-        each.name for each in proto.graph.input if each.name in sequence_inputs and each.type.tensor_type.shape.dim[1].dim_param
+        each.name
+        for each in proto.graph.input
+        if each.name in sequence_inputs and each.type.tensor_type.shape.dim[1].dim_param
     ]:
         shorter = {key: each[:, :-1] if key in free_length_inputs else each for key, each in inputs.items()}
-        batches["shorter sequences"] = _repeat_rows(shorter, TRACED_ROWS + 1 if sizes else 1)  # not the traced number, which a graph may have kept
+        batches["shorter sequences"] = _repeat_rows(
+            shorter, TRACED_ROWS + 1 if sizes else 1
+        )  # not the traced number, which a graph may have kept
     test_cases = {}
     for title, batch in batches.items():
         try:
             with torch.no_grad():  # the module gets a copy, which it may change in place
-                tensors = dict(zip(inputs, batch, strict=True)) | flat_module.named_outputs(*(each.clone() for each in batch))
+                tensors = dict(zip(inputs, batch, strict=True)) | flat_module.named_outputs(
+                    *(each.clone() for each in batch)
+                )
         except Exception:
             # Another input may hold the lengths of the sequences, and squeeze() may take the axis of a single row.
             if title not in ("shorter sequences", "a batch of 1"):
@@ -380,4 +477,8 @@ def _repeat_rows(inputs: Inputs, size: int) -> tuple[Tensor, ...]:
 
 def _check_dtype(name: str, tensor: Tensor) -> None:
     if tensor.dtype == torch.bfloat16 or tensor.is_complex():
-        raise ConfigError(public(f"{name!r} of the module is {tensor.dtype}, which cannot be served; convert module and example with .float()"))
+        raise ConfigError(
+            public(
+                f"{name!r} of the module is {tensor.dtype}, which cannot be served; convert module and example with .float()"
+            )
+        )

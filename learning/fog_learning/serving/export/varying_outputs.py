@@ -22,27 +22,41 @@ def with_all_true_masks(content: bytes) -> bytes | None:
     model = inliner.inline_local_functions(model) if model.functions else model
     nodes, request_dependent = [], {info.name for info in required_inputs(model.graph)}
     for index, node in enumerate(model.graph.node):
-        if node.op_type in MASK_INPUT_INDEX and (mask := node.input[MASK_INPUT_INDEX[node.op_type]]) in request_dependent:
+        if (
+            node.op_type in MASK_INPUT_INDEX
+            and (mask := node.input[MASK_INPUT_INDEX[node.op_type]]) in request_dependent
+        ):
             shape, all_true = f"{mask}.shape.{index}", f"{mask}.full.{index}"
             nodes.append(helper.make_node("Shape", [mask], [shape]))
-            nodes.append(helper.make_node("ConstantOfShape", [shape], [all_true], value=numpy_helper.from_array(np.array([True]))))
+            nodes.append(
+                helper.make_node(
+                    "ConstantOfShape", [shape], [all_true], value=numpy_helper.from_array(np.array([True]))
+                )
+            )
             node.input[MASK_INPUT_INDEX[node.op_type]] = all_true
-        if node.op_type not in ("Shape", "Size") and (not request_dependent.isdisjoint(node.input) or node.op_type == "If"):
+        if node.op_type not in ("Shape", "Size") and (
+            not request_dependent.isdisjoint(node.input) or node.op_type == "If"
+        ):
             request_dependent.update(node.output)
         nodes.append(node)
     if len(nodes) == len(model.graph.node):
         return None
     new_graph = helper.make_graph(nodes, "costliest", model.graph.input, model.graph.output, model.graph.initializer)
-    return bytes(helper.make_model(new_graph, ir_version=model.ir_version, opset_imports=model.opset_import).SerializeToString())
+    return bytes(
+        helper.make_model(new_graph, ir_version=model.ir_version, opset_imports=model.opset_import).SerializeToString()
+    )
 
 
 def add_length_outputs(proto: ModelProto) -> None:
     """Add NAME.length for each output of shape [1, any, …] of a model that takes one row of fixed size. A node can then pad several rows."""
     graph = proto.graph
     inputs, outputs = (
-        [[dim.dim_value for dim in info.type.tensor_type.shape.dim] for info in each] for each in (required_inputs(graph), graph.output)
+        [[dim.dim_value for dim in info.type.tensor_type.shape.dim] for info in each]
+        for each in (required_inputs(graph), graph.output)
     )
-    if not all(shape[:1] == [1] and all(shape) for shape in inputs) or not all(shape[:1] == [1] and all(shape[2:]) for shape in outputs):
+    if not all(shape[:1] == [1] and all(shape) for shape in inputs) or not all(
+        shape[:1] == [1] and all(shape[2:]) for shape in outputs
+    ):
         return
     for name in [info.name for info, shape in zip(graph.output, outputs, strict=True) if not all(shape)]:
         graph.node.append(helper.make_node("Shape", [name], [name + LENGTH_SUFFIX], start=1, end=2))

@@ -23,7 +23,14 @@ REAL_ROWS_PREFIX: Final = "real rows of the "
 
 
 def write(
-    learner: Learner, weights: Arrays, *, file: str, opset: int, sizes: Sequence[int], initial: bool = False, synthetic: bool = False
+    learner: Learner,
+    weights: Arrays,
+    *,
+    file: str,
+    opset: int,
+    sizes: Sequence[int],
+    initial: bool = False,
+    synthetic: bool = False,
 ) -> tuple[Arrays, dict[str, Any]]:
     """Write the Learner's module with these weights as ONNX.
 
@@ -64,7 +71,9 @@ def write(
         converted = convert_estimator(module, _example_input(learner), opset, synthetic)
     for key, value in declared.items():
         if isinstance(value, int | str | tuple):  # a Learner may have an attribute of that name for another purpose
-            converted.notes.append(f"`{key}` is not used: it is a {type(value).__name__}; declare the input with a dict")
+            converted.notes.append(
+                f"`{key}` is not used: it is a {type(value).__name__}; declare the input with a dict"
+            )
     Path(file).write_bytes(converted.proto.SerializeToString())
     string_arrays: dict[str, Any] = {}
     for title, test_case in converted.test_cases.items():
@@ -83,7 +92,9 @@ def write(
     }
     features = converted.features or _parse_names(getattr(learner, "features", None)) or []
     classes = getattr(learner, "classes", None)
-    if library == "sklearn" and isinstance(classes, Integral):  # an estimator has its own labels, which need not count from 0
+    if library == "sklearn" and isinstance(
+        classes, Integral
+    ):  # an estimator has its own labels, which need not count from 0
         classes = None
     return arrays, {**report, "classes": _parse_classes(classes, converted.notes), "features": features}
 
@@ -91,7 +102,11 @@ def write(
 def _detect_library(learner: str, module: Any) -> str:
     if module is None:
         raise ConfigError(public(NO_MODULE_MESSAGE))
-    for library, package, base in (("torch", "torch.nn", "Module"), ("sklearn", "sklearn.base", "BaseEstimator"), ("onnx", "onnx", "ModelProto")):
+    for library, package, base in (
+        ("torch", "torch.nn", "Module"),
+        ("sklearn", "sklearn.base", "BaseEstimator"),
+        ("onnx", "onnx", "ModelProto"),
+    ):
         if package in sys.modules and isinstance(module, getattr(sys.modules[package], base)):
             return library
     kinds = "a torch.nn.Module, a scikit-learn estimator, or an onnx.ModelProto that you convert it to"
@@ -100,13 +115,21 @@ def _detect_library(learner: str, module: Any) -> str:
 
 def _require_packages(packages: Iterable[str], extra: str) -> None:
     if missing := [name for name in packages if find_spec(name) is None]:
-        raise ConfigError(public(f"{MISSING_PACKAGE_PREFIX} {', '.join(missing)}; pip install {' '.join(missing)}, or 'foglearn[{extra}]'"))
+        raise ConfigError(
+            public(
+                f"{MISSING_PACKAGE_PREFIX} {', '.join(missing)}; pip install {' '.join(missing)}, or 'foglearn[{extra}]'"
+            )
+        )
 
 
 def _example_input(learner: Learner) -> Any:
     if (example := learner.example_input()) is None:
         name = type(learner).__name__
-        raise ConfigError(public(f"{name} has no method example_input(), which the export needs; return one batch of inputs for its module"))
+        raise ConfigError(
+            public(
+                f"{name} has no method example_input(), which the export needs; return one batch of inputs for its module"
+            )
+        )
     return example
 
 
@@ -116,11 +139,15 @@ def _parse_classes(value: Any, notes: list[str]) -> dict[str, list[str]]:
         return {}
     if (names := _parse_names(value)) is not None:
         return {"": names} if names else {}
-    if isinstance(value, Mapping) and (len(value) == 1 or not all(isinstance(each, Integral) for each in value.values())):
+    if isinstance(value, Mapping) and (
+        len(value) == 1 or not all(isinstance(each, Integral) for each in value.values())
+    ):
         by_output = {str(output): names for output, each in value.items() if (names := _parse_names(each))}
         if len(by_output) == len(value):
             return by_output
-    notes.append(f"`classes` is not used: it is a {type(value).__name__}; give a list of names in the order of the scores")
+    notes.append(
+        f"`classes` is not used: it is a {type(value).__name__}; give a list of names in the order of the scores"
+    )
     return {}
 
 

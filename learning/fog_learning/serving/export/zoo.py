@@ -15,7 +15,9 @@ from fog_learning.models.spec import ModelSpec
 from fog_learning.serving.export.graph import GraphWriter
 
 
-def write_blocks(writer: GraphWriter, value: str, spec: ModelSpec, weights: Mapping[str, Array], prefix: str = "") -> str:
+def write_blocks(
+    writer: GraphWriter, value: str, spec: ModelSpec, weights: Mapping[str, Array], prefix: str = ""
+) -> str:
     """Add all blocks behind `value`, (B, *spec.input_shape); the name of their output. prefix: of the names of blocks and weights."""
     shape = spec.input_shape
     writer.block_flops |= {prefix + facts.name: facts.flops for facts in spec.facts()}
@@ -30,13 +32,23 @@ def write_blocks(writer: GraphWriter, value: str, spec: ModelSpec, weights: Mapp
 def write_joint_model(writer: GraphWriter, values: list[str], spec: JointSpec, weights: Mapping[str, Array]) -> str:
     """Add a model over several sources, whose scaled rows are `values`, by slot; the name of its output."""
     shared = spec.shared
-    features = [write_blocks(writer, values[slot], branch, weights, f"branches.{slot}.") for slot, branch in enumerate(spec.branches)]
+    features = [
+        write_blocks(writer, values[slot], branch, weights, f"branches.{slot}.")
+        for slot, branch in enumerate(spec.branches)
+    ]
     if spec.junction:
         features = [writer.node("Flatten", [value], f"junction.flatten.{slot}") for slot, value in enumerate(features)]
     value = writer.node("Concat", features, "junction.concat", axis=1)
     if spec.junction:
-        weight = writer.constant("junction.weight", np.hstack([weights[f"junction.columns.{slot}"] for slot in range(len(features))]))
-        value = writer.node("Gemm", [value, weight, writer.constant("junction.bias", weights["junction.bias"])], "junction.linear", transB=1)
+        weight = writer.constant(
+            "junction.weight", np.hstack([weights[f"junction.columns.{slot}"] for slot in range(len(features))])
+        )
+        value = writer.node(
+            "Gemm",
+            [value, weight, writer.constant("junction.bias", weights["junction.bias"])],
+            "junction.linear",
+            transB=1,
+        )
         value = writer.reshape(value, shared.input_shape, "junction.rows")
     writer.block_flops["junction"] = joint_flops(spec) - sum(part.flops for part in (*spec.branches, shared))
     return write_blocks(writer, writer.add_cut_point("junction", value, shared.input_shape), shared, weights)
@@ -48,7 +60,9 @@ def joint_flops(spec: JointSpec) -> int:
     return sum(branch.flops for branch in spec.branches) + junction + spec.shared.flops
 
 
-def _write_layer(writer: GraphWriter, value: str, layer: Layer, shape: Shape, name: str, weights: Mapping[str, Array]) -> str:
+def _write_layer(
+    writer: GraphWriter, value: str, layer: Layer, shape: Shape, name: str, weights: Mapping[str, Array]
+) -> str:
     def parameter(key: str, *axes: int) -> str:
         array = weights[f"{name}.{key}"]
         return writer.constant(f"{name}.{key}", array.reshape(*array.shape, *axes))
@@ -65,13 +79,29 @@ def _write_layer(writer: GraphWriter, value: str, layer: Layer, shape: Shape, na
             }
             return writer.node("Conv", [value, parameter("weight"), parameter("bias")], name, **window)
         case GroupNorm():  # the operator GroupNormalization has weights by channel only from opset 21 on
-            groups, broadcast_axes = writer.reshape(value, (layer.groups, prod(shape) // layer.groups), f"{name}.groups"), (1,) * (len(shape) - 1)
-            ones, zeros = writer.constant(f"{name}.ones", np.ones(layer.groups)), writer.constant(f"{name}.zeros", np.zeros(layer.groups))
+            groups, broadcast_axes = (
+                writer.reshape(value, (layer.groups, prod(shape) // layer.groups), f"{name}.groups"),
+                (1,) * (len(shape) - 1),
+            )
+            ones, zeros = (
+                writer.constant(f"{name}.ones", np.ones(layer.groups)),
+                writer.constant(f"{name}.zeros", np.zeros(layer.groups)),
+            )
             value = writer.node("InstanceNormalization", [groups, ones, zeros], f"{name}.standard", epsilon=1e-5)
-            value = writer.node("Mul", [writer.reshape(value, shape, f"{name}.channels"), parameter("weight", *broadcast_axes)], f"{name}.weighted")
+            value = writer.node(
+                "Mul",
+                [writer.reshape(value, shape, f"{name}.channels"), parameter("weight", *broadcast_axes)],
+                f"{name}.weighted",
+            )
             return writer.node("Add", [value, parameter("bias", *broadcast_axes)], name)
         case MaxPool():
-            return writer.node("MaxPool", [value], name, kernel_shape=[layer.kernel] * spatial_dims, strides=[layer.kernel] * spatial_dims)
+            return writer.node(
+                "MaxPool",
+                [value],
+                name,
+                kernel_shape=[layer.kernel] * spatial_dims,
+                strides=[layer.kernel] * spatial_dims,
+            )
         case Relu():
             return writer.node("Relu", [value], name)
         case Flatten():

@@ -27,7 +27,9 @@ def tensor_array(tensor: InferTensor) -> NDArray[Any]:
 
 def array_tensor(spec: TensorSpec, array: NDArray[Any]) -> InferTensor:
     """array: of the datatype of `spec`."""
-    return InferTensor(spec.name, spec.datatype, array.shape, pack_texts(array.flat) if spec.datatype == "BYTES" else array.tobytes())
+    return InferTensor(
+        spec.name, spec.datatype, array.shape, pack_texts(array.flat) if spec.datatype == "BYTES" else array.tobytes()
+    )
 
 
 def has_nan(array: NDArray[Any]) -> bool:
@@ -42,7 +44,9 @@ def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str 
             f"input {name!r} holds unscaled whole numbers, but the model takes values from {low:.3g} to {high:.3g}; "
             f"scale them as training did, or send the {signature.media_noun}'s file (with an older fogctl, upgrade it)"
         )
-    if not signature.columns and not (signature.finite and array.dtype.kind == "f" and np.count_nonzero(np.isfinite(array)) < array.size):
+    if not signature.columns and not (
+        signature.finite and array.dtype.kind == "f" and np.count_nonzero(np.isfinite(array)) < array.size
+    ):
         return None
     columns = next((columns for spec, columns in column_inputs(signature) if spec.name == name), ())
     if signature.columns:
@@ -62,12 +66,19 @@ def _has_unscaled_row(array: NDArray[Any], low: float, high: float) -> bool:
 
 def _columns_problem(columns: tuple[ServedColumn, ...], array: NDArray[Any]) -> str | None:
     values = np.moveaxis(array, 1, -1)
-    kinds, required = np.array([column.kind for column in columns]), np.array([not column.optional for column in columns])
+    kinds, required = (
+        np.array([column.kind for column in columns]),
+        np.array([not column.optional for column in columns]),
+    )
     missing = values == "" if array.dtype == object else np.isnan(values)
-    masks_by_problem = {"the value is missing, and the model was trained without missing values there": missing & required}
+    masks_by_problem = {
+        "the value is missing, and the model was trained without missing values there": missing & required
+    }
     if array.dtype != object:
         masks_by_problem["expected a finite number"] = np.isinf(values)
-        masks_by_problem["expected true or false, or 1 or 0"] = (kinds == "boolean") & ~missing & (values != 0) & (values != 1)
+        masks_by_problem["expected true or false, or 1 or 0"] = (
+            (kinds == "boolean") & ~missing & (values != 0) & (values != 1)
+        )
         masks_by_problem["expected seconds since 1970, not a smaller unit such as milliseconds"] = (kinds == "time") & (
             np.abs(values) > MAX_TIMESTAMP_S
         )

@@ -11,7 +11,15 @@ from msgspec.structs import replace
 from fog_common.wire.serving.deployment import Datatype, Signature, TensorSpec
 from fog_common.wire.text import printable
 from fog_learning.data.requests.served_columns import shape_matches
-from fog_learning.serving.inference.messages import LENGTH_BYTES, MAX_TENSOR_BYTES, MAX_TEXTS, InferRequest, InferTensor, unpack_bytes, unpack_texts
+from fog_learning.serving.inference.messages import (
+    LENGTH_BYTES,
+    MAX_TENSOR_BYTES,
+    MAX_TEXTS,
+    InferRequest,
+    InferTensor,
+    unpack_bytes,
+    unpack_texts,
+)
 
 DTYPES: Final[dict[Datatype, str]] = {
     "BOOL": "|b1",
@@ -29,15 +37,15 @@ DTYPES: Final[dict[Datatype, str]] = {
     "BYTES": "|O",
 }
 """As numpy names them."""
-ITEM_BYTES: Final = {datatype: LENGTH_BYTES if datatype == "BYTES" else int(dtype[2]) for datatype, dtype in DTYPES.items()}
+ITEM_BYTES: Final = {
+    datatype: LENGTH_BYTES if datatype == "BYTES" else int(dtype[2]) for datatype, dtype in DTYPES.items()
+}
 """Of BYTES, the least."""
 MAX_MEDIA_ITEMS: Final = 256
 """Files or texts of one request."""
 IMAGE_MAGIC_BYTES: Final = (b"\xff\xd8\xff", b"\x89PNG")
 FILE_MAGIC_BYTES: Final = (*IMAGE_MAGIC_BYTES, b"RIFF", b"RF64")
-HOW_TO_DECLARE: Final = (
-    "to send files, give a Learner `image` or `sound`, or push an ONNX file with --image or --sound; see `fogctl docs photos-and-sound`"
-)
+HOW_TO_DECLARE: Final = "to send files, give a Learner `image` or `sound`, or push an ONNX file with --image or --sound; see `fogctl docs photos-and-sound`"
 
 
 def request_problem(request: InferRequest, signature: Signature) -> str | None:
@@ -48,12 +56,22 @@ def request_problem(request: InferRequest, signature: Signature) -> str | None:
     for spec in signature.inputs:
         if spec.name not in tensors_by_name or len(request.inputs) != len(signature.inputs):
             return f"the model takes the inputs {_format_names(signature.inputs)}, got {_format_names(request.inputs)}"
-        if problem := _tensor_problem(tensors_by_name[spec.name], replace(spec, shape=(-1, *spec.shape[1:])) if padded else spec):
-            may_be_files = tensors_by_name[spec.name].datatype == "BYTES" != spec.datatype and len(tensors_by_name) == 1 and not signature.features
+        if problem := _tensor_problem(
+            tensors_by_name[spec.name], replace(spec, shape=(-1, *spec.shape[1:])) if padded else spec
+        ):
+            may_be_files = (
+                tensors_by_name[spec.name].datatype == "BYTES" != spec.datatype
+                and len(tensors_by_name) == 1
+                and not signature.features
+            )
             return f"input {spec.name!r} {problem}" + (f"; {HOW_TO_DECLARE}" if may_be_files else "")
     if padded and request.inputs[0].shape[0] > MAX_MEDIA_ITEMS:
         return f"the request has {request.inputs[0].shape[0]} rows, and the limit for this model is {MAX_MEDIA_ITEMS}; send fewer at a time"
-    if (signature.batches or padded) and len(tensors_by_name) > 1 and len({tensor.shape[:1] for tensor in request.inputs}) > 1:
+    if (
+        (signature.batches or padded)
+        and len(tensors_by_name) > 1
+        and len({tensor.shape[:1] for tensor in request.inputs}) > 1
+    ):
         return "all inputs must have the same number of rows"
     return _outputs_problem(request, signature)
 

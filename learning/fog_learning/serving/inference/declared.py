@@ -46,13 +46,19 @@ class SoundKeys(Struct, frozen=True, forbid_unknown_fields=True):
     scale: tuple[Finite, Finite] | None = None
 
 
-def declared_input(kind: str, keys: Any, inputs: tuple[TensorSpec, ...]) -> tuple[DeclaredImage | SoundInput, TensorSpec]:
+def declared_input(
+    kind: str, keys: Any, inputs: tuple[TensorSpec, ...]
+) -> tuple[DeclaredImage | SoundInput, TensorSpec]:
     """Return the complete declaration, and the model's input with the sizes that it gives to free axes. kind: "image" or "sound"."""
     if len(inputs) != 1:
-        raise ConfigError(f"{kind}: a file can only become a model's one input, and this model has {', '.join(spec.name for spec in inputs)}")
+        raise ConfigError(
+            f"{kind}: a file can only become a model's one input, and this model has {', '.join(spec.name for spec in inputs)}"
+        )
     (spec,) = inputs
     if len(spec.shape) < 2 or spec.shape[0] not in (-1, 1):
-        raise ConfigError(f"{kind}: {_describe_input(spec)}; export the model with a first axis for the batch, which is free or 1")
+        raise ConfigError(
+            f"{kind}: {_describe_input(spec)}; export the model with a first axis for the batch, which is free or 1"
+        )
     declared, shape = _declare_image(keys, spec) if kind == "image" else _declare_sound(keys, spec)
     return declared, replace(spec, shape=(spec.shape[0], *shape))
 
@@ -60,9 +66,13 @@ def declared_input(kind: str, keys: Any, inputs: tuple[TensorSpec, ...]) -> tupl
 def to_json_value(value: Any) -> Any:
     """Return a declaration as JSON would give it: tuples, arrays and tensors become lists."""
     try:
-        return msgspec.json.decode(msgspec.json.encode(value, enc_hook=lambda each: dict(each) if isinstance(each, Mapping) else each.tolist()))
+        return msgspec.json.decode(
+            msgspec.json.encode(value, enc_hook=lambda each: dict(each) if isinstance(each, Mapping) else each.tolist())
+        )
     except (AttributeError, TypeError):
-        raise ConfigError("a declaration of an image or a sound is a dict of numbers, lists and words, without objects such as transforms") from None
+        raise ConfigError(
+            "a declaration of an image or a sound is a dict of numbers, lists and words, without objects such as transforms"
+        ) from None
 
 
 def _parse_keys(kind: str, keys: Any, type: type[_Keys]) -> _Keys:
@@ -70,7 +80,9 @@ def _parse_keys(kind: str, keys: Any, type: type[_Keys]) -> _Keys:
         example = '{"scale": [0, 1], "fit": "stretch"}' if kind == "image" else '{"rate": 16000}'
         raise ConfigError(f"{kind}: expected a dict such as {example}")
     if isinstance(keys.get("scale"), int | float | str):
-        ranges = "[0, 1] after ToTensor or / 255, [0, 255] or [-1, 1]" if kind == "image" else "[-1, 1] or [-32768, 32767]"
+        ranges = (
+            "[0, 1] after ToTensor or / 255, [0, 255] or [-1, 1]" if kind == "image" else "[-1, 1] or [-32768, 32767]"
+        )
         raise ConfigError(f"{kind}.scale: expected the range of the values, such as {ranges}")
     return convert(keys, type, key=kind)
 
@@ -82,18 +94,26 @@ def _declare_image(raw_keys: Any, spec: TensorSpec) -> tuple[DeclaredImage, tupl
     channels, size, channels_last = _image_axes(keys, spec)
     missing = []
     if keys.scale is None and spec.datatype not in _INTEGER_PIXEL_TYPES:
-        missing.append("image.scale is missing: give the range of the pixels before any mean and std, [0, 1] after ToTensor or / 255, or [0, 255]")
+        missing.append(
+            "image.scale is missing: give the range of the pixels before any mean and std, [0, 1] after ToTensor or / 255, or [0, 255]"
+        )
     if keys.fit is None and keys.resize is None:
-        missing.append("image.fit is missing: give stretch if training resized to both sides, crop if it kept the centre, or pad")
+        missing.append(
+            "image.fit is missing: give stretch if training resized to both sides, crop if it kept the centre, or pad"
+        )
     if missing:
         raise ConfigError("; ".join(missing))
     resize = _as_pair(keys.resize)
     if resize is not None and (keys.fit == "pad" or resize[0] < size[0] or resize[1] < size[1]):
-        raise ConfigError(f"image.resize: the centre of {list(size)} is cut from it, so it must be at least that, and does not go with fit: pad")
+        raise ConfigError(
+            f"image.resize: the centre of {list(size)} is cut from it, so it must be at least that, and does not go with fit: pad"
+        )
     if keys.bgr and channels == 1:
         raise ConfigError(f"image.bgr: {_describe_input(spec)}, which is grey; leave the key out")
     fit = keys.fit or ("crop" if isinstance(keys.resize, int) else "stretch")  # as torchvision's Resize
-    image = DeclaredImage(size, channels, fit, keys.resample, resize, *_image_scale(keys, spec, channels), channels_last, keys.bgr)
+    image = DeclaredImage(
+        size, channels, fit, keys.resample, resize, *_image_scale(keys, spec, channels), channels_last, keys.bgr
+    )
     full_shape = (*size, channels) if channels_last else (channels, *size)
     return image, {1: (prod(full_shape),), 2: size, 3: full_shape}[len(spec.shape) - 1]
 
@@ -104,45 +124,73 @@ def _image_axes(keys: ImageKeys, spec: TensorSpec) -> tuple[Literal[1, 3], tuple
     if len(row_shape) > 3:
         raise ConfigError(f"image: {_describe_input(spec)}, which has too many axes for images")
     channels_last = (
-        len(row_shape) == 3 and row_shape[0] not in (1, 3) and row_shape[2] in (1, 3) if keys.channels_last is None else keys.channels_last
+        len(row_shape) == 3 and row_shape[0] not in (1, 3) and row_shape[2] in (1, 3)
+        if keys.channels_last is None
+        else keys.channels_last
     )
     if len(row_shape) == 1:
         depth, sides = row_shape[0] / prod(size) if size and row_shape[0] > 0 else -1, (-1, -1)
     elif len(row_shape) == 2:
         depth, sides = 1, (row_shape[0], row_shape[1])
     else:
-        depth, sides = (row_shape[2], (row_shape[0], row_shape[1])) if channels_last else (row_shape[0], (row_shape[1], row_shape[2]))
+        depth, sides = (
+            (row_shape[2], (row_shape[0], row_shape[1]))
+            if channels_last
+            else (row_shape[0], (row_shape[1], row_shape[2]))
+        )
     if size is None and min(sides) < 1:
-        raise ConfigError(f"image.size is missing: {_describe_input(spec)}, which does not tell it; give [HEIGHT, WIDTH]")
-    if size is not None and any(side not in (-1, declared_side) for side, declared_side in zip(sides, size, strict=True)):
-        raise ConfigError(f"image.size: {list(size)} is not the height and width of the model's input: {_describe_input(spec)}; leave the key out")
+        raise ConfigError(
+            f"image.size is missing: {_describe_input(spec)}, which does not tell it; give [HEIGHT, WIDTH]"
+        )
+    if size is not None and any(
+        side not in (-1, declared_side) for side, declared_side in zip(sides, size, strict=True)
+    ):
+        raise ConfigError(
+            f"image.size: {list(size)} is not the height and width of the model's input: {_describe_input(spec)}; leave the key out"
+        )
     if depth not in (-1, 1, 3):
-        raise ConfigError(f"{'image.size' if len(row_shape) == 1 else 'image'}: {_describe_input(spec)}, which is no such image with 1 or 3 channels")
+        raise ConfigError(
+            f"{'image.size' if len(row_shape) == 1 else 'image'}: {_describe_input(spec)}, which is no such image with 1 or 3 channels"
+        )
     if keys.channels is not None and depth not in (-1, keys.channels):
-        raise ConfigError(f"image.channels: {_describe_input(spec)}, which does not have {keys.channels}; leave the key out")
+        raise ConfigError(
+            f"image.channels: {_describe_input(spec)}, which does not have {keys.channels}; leave the key out"
+        )
     return keys.channels or (1 if depth == 1 else 3), size or sides, channels_last
 
 
-def _image_scale(keys: ImageKeys, spec: TensorSpec, channels: int) -> tuple[tuple[float, float], tuple[float, ...], tuple[float, ...]]:
+def _image_scale(
+    keys: ImageKeys, spec: TensorSpec, channels: int
+) -> tuple[tuple[float, float], tuple[float, ...], tuple[float, ...]]:
     """(scale, mean, std), the last two for each channel."""
     low, high = scale = keys.scale or PIXEL_RANGE
     if low >= high:
-        raise ConfigError(f"image.scale: expected the value of black and then a larger one of white, got [{low:g}, {high:g}]")
+        raise ConfigError(
+            f"image.scale: expected the value of black and then a larger one of white, got [{low:g}, {high:g}]"
+        )
     mean, std = _per_channel("mean", keys.mean, channels), _per_channel("std", keys.std, channels)
     if spec.datatype in _INTEGER_PIXEL_TYPES and (scale != PIXEL_RANGE or mean or std):
-        raise ConfigError(f"image.scale: {_describe_input(spec)}, so it takes pixels from 0 to 255; leave out scale, mean and std")
+        raise ConfigError(
+            f"image.scale: {_describe_input(spec)}, so it takes pixels from 0 to 255; leave out scale, mean and std"
+        )
     span = high - low
     if any(not low <= each <= high for each in mean) or (mean and std and span > 100 and max(*mean, *std) < 1):
-        raise ConfigError(f"image.mean: {list(mean)} is not that of pixels from {low:g} to {high:g}; `scale` is the range before mean and std")
+        raise ConfigError(
+            f"image.mean: {list(mean)} is not that of pixels from {low:g} to {high:g}; `scale` is the range before mean and std"
+        )
     if any(each > 2 * span for each in std):
-        raise ConfigError(f"image.std: {list(std)} is not that of pixels from {low:g} to {high:g}; `scale` is the range before mean and std")
+        raise ConfigError(
+            f"image.std: {list(std)} is not that of pixels from {low:g} to {high:g}; `scale` is the range before mean and std"
+        )
     return scale, mean, std
 
 
 def _per_channel(key: str, value: float | tuple[float, ...], channels: int) -> tuple[float, ...]:
     values = value if isinstance(value, tuple) else (value,)
     if len(values) not in (0, 1, channels):
-        raise ConfigError(f"image.{key}: expected one number{f', or {channels}' if channels > 1 else ' for a grey image'}, got {len(values)}")
+        raise ConfigError(
+            f"image.{key}: expected one number{f', or {channels}' if channels > 1 else ' for a grey image'}, got {len(values)}"
+        )
     return values * channels if len(values) == 1 else values
 
 
@@ -158,9 +206,13 @@ def _declare_sound(raw_keys: Any, spec: TensorSpec) -> tuple[SoundInput, tuple[i
         raise ConfigError(f"sound: {_describe_input(spec)}, and samples need floats or INT16")
     long_axes = [length for length in row_shape if length != 1]
     if len(long_axes) != 1:
-        raise ConfigError(f"sound: {_describe_input(spec)}, which is not one channel of samples; compute features such as a spectrogram in the model")
+        raise ConfigError(
+            f"sound: {_describe_input(spec)}, which is not one channel of samples; compute features such as a spectrogram in the model"
+        )
     if keys.length is None and long_axes[0] < 0:
-        raise ConfigError(f"sound.length is missing: {_describe_input(spec)}, which does not tell it; give the number of samples")
+        raise ConfigError(
+            f"sound.length is missing: {_describe_input(spec)}, which does not tell it; give the number of samples"
+        )
     if keys.length is not None and long_axes[0] not in (-1, keys.length):
         raise ConfigError(f"sound.length: {_describe_input(spec)}, not {keys.length} samples; leave the key out")
     scale = keys.scale or (INT16_RANGE if spec.datatype == "INT16" else (-1, 1))

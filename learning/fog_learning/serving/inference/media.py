@@ -25,7 +25,9 @@ MAX_SOUND_BYTES: Final = 1 << 30
 """Of a file that a client reads."""
 
 
-def media_rows(tensor: InferTensor, signature: Signature, tokenizer: TextTokenizer | None, is_cancelled: Callable[[], bool] = bool) -> NDArray[Any]:
+def media_rows(
+    tensor: InferTensor, signature: Signature, tokenizer: TextTokenizer | None, is_cancelled: Callable[[], bool] = bool
+) -> NDArray[Any]:
     """tensor: was checked. given_up: is asked before each file. DataError, which quotes nothing of the input."""
     count, spec, noun = tensor.shape[0], signature.inputs[0], signature.media_noun
     if tokenizer is not None:
@@ -54,7 +56,9 @@ def file_rows(sources: list[Path | bytes], signature: Signature, index_offset: i
         try:
             rows[index] = _decode_file(source, signature)
         except (BadImage, BadSound) as error:
-            raise DataError(f"{f'{signature.media_noun} {index_offset + index + 1}' if isinstance(source, bytes) else source} {error}") from None
+            raise DataError(
+                f"{f'{signature.media_noun} {index_offset + index + 1}' if isinstance(source, bytes) else source} {error}"
+            ) from None
     return rows
 
 
@@ -84,7 +88,9 @@ def _decode_file(source: Path | bytes, signature: Signature, *image_limits: Any)
 def scaled_pixels(pixels: NDArray[Any], image: DeclaredImage) -> NDArray[Any]:
     """Turn RGB or grey bytes of `image.shape` into the model's values and order of axes, in float32 and in the steps of torchvision."""
     low, high = image.scale
-    values: NDArray[Any] = (pixels[::-1] if image.bgr else pixels).astype(np.float32) / np.float32(255 / (high - low)) + np.float32(low)
+    values: NDArray[Any] = (pixels[::-1] if image.bgr else pixels).astype(np.float32) / np.float32(
+        255 / (high - low)
+    ) + np.float32(low)
     values = (values - _by_channel(image.mean, 0)) / _by_channel(image.std, 1)
     return values.transpose(1, 2, 0) if image.channels_last else values
 
@@ -92,8 +98,12 @@ def scaled_pixels(pixels: NDArray[Any], image: DeclaredImage) -> NDArray[Any]:
 def unscaled_pixels(row: NDArray[Any], image: DeclaredImage) -> NDArray[Any]:
     """The reverse of `scaled_pixels`, in floats that are neither rounded nor clipped."""
     low, high = image.scale
-    values = row.reshape(*image.size, image.channels).transpose(2, 0, 1) if image.channels_last else row.reshape(image.shape)
-    pixels: NDArray[Any] = (values * _by_channel(image.std, 1) + _by_channel(image.mean, 0) - low) * (255 / (high - low))
+    values = (
+        row.reshape(*image.size, image.channels).transpose(2, 0, 1) if image.channels_last else row.reshape(image.shape)
+    )
+    pixels: NDArray[Any] = (values * _by_channel(image.std, 1) + _by_channel(image.mean, 0) - low) * (
+        255 / (high - low)
+    )
     return pixels[::-1] if image.bgr else pixels
 
 

@@ -13,7 +13,16 @@ from blake3 import blake3
 from msgspec import Meta, Struct, field
 
 from fog_common.wire.serving.deployment import Datatype
-from fog_common.wire.types import MAX_ITEMS, Dims, HashOrNone, NonNegativeFloat, NonNegativeInt, ShortStr, ShortStrs, Text
+from fog_common.wire.types import (
+    MAX_ITEMS,
+    Dims,
+    HashOrNone,
+    NonNegativeFloat,
+    NonNegativeInt,
+    ShortStr,
+    ShortStrs,
+    Text,
+)
 
 LENGTH_BYTES: Final = 4
 MAX_TEXTS: Final = 100_000

@@ -19,12 +19,18 @@ LOG_LEVEL_FATAL: Final = 4
 """Level of the runtime's own log, whose errors may quote inputs."""
 _FAILED_OPERATOR: Final = re.compile(r"while running (\w+) node\. Name:'([^']*)'")
 """Type and name of the operator in an error of the runtime."""
-RUNTIME_NAMES: Final = {"tensorrt": "TensorrtExecutionProvider", "cuda": "CUDAExecutionProvider", "openvino": "OpenVINOExecutionProvider"}
+RUNTIME_NAMES: Final = {
+    "tensorrt": "TensorrtExecutionProvider",
+    "cuda": "CUDAExecutionProvider",
+    "openvino": "OpenVINOExecutionProvider",
+}
 
 
 def built_providers() -> list[str]:
     """The accelerators that this build of the runtime knows. Their drivers and devices may be missing."""
-    return [name for name, runtime_name in RUNTIME_NAMES.items() if runtime_name in onnxruntime.get_available_providers()]
+    return [
+        name for name, runtime_name in RUNTIME_NAMES.items() if runtime_name in onnxruntime.get_available_providers()
+    ]
 
 
 def session_options(threads: int, memory_bytes: int = 0) -> Any:
@@ -32,22 +38,32 @@ def session_options(threads: int, memory_bytes: int = 0) -> Any:
     onnxruntime.set_default_logger_severity(LOG_LEVEL_FATAL)
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads, options.inter_op_num_threads, options.log_severity_level = threads, 1, LOG_LEVEL_FATAL
-    options.add_session_config_entry("session.intra_op.allow_spinning", "0")  # a node that waits for requests uses no CPU
+    options.add_session_config_entry(
+        "session.intra_op.allow_spinning", "0"
+    )  # a node that waits for requests uses no CPU
     options.add_session_config_entry("session.load_model_format", "ONNX")
     options.add_session_config_entry("session.model_external_initializers_file_folder_path", os.devnull)
     if memory_bytes:
-        cpu = onnxruntime.OrtMemoryInfo("Cpu", onnxruntime.OrtAllocatorType.ORT_ARENA_ALLOCATOR, 0, onnxruntime.OrtMemType.DEFAULT)
+        cpu = onnxruntime.OrtMemoryInfo(
+            "Cpu", onnxruntime.OrtAllocatorType.ORT_ARENA_ALLOCATOR, 0, onnxruntime.OrtMemType.DEFAULT
+        )
         # One region, so that runs of changing sizes do not fragment it; pages count once they are used. Earlier sessions keep their arenas.
-        onnxruntime.create_and_register_allocator(cpu, onnxruntime.OrtArenaCfg(memory_bytes, 0, min(memory_bytes, 1 << 30), 1 << 20))
+        onnxruntime.create_and_register_allocator(
+            cpu, onnxruntime.OrtArenaCfg(memory_bytes, 0, min(memory_bytes, 1 << 30), 1 << 20)
+        )
         options.add_session_config_entry("session.use_env_allocators", "1")
         options.enable_mem_pattern = False  # it keeps a plan for every size that was asked
     return options
 
 
-def runtime_session(content: bytes, threads: int = 1, memory_bytes: int = 0, *, options: Any = None, providers: Sequence[Any] = ()) -> Any:
+def runtime_session(
+    content: bytes, threads: int = 1, memory_bytes: int = 0, *, options: Any = None, providers: Sequence[Any] = ()
+) -> Any:
     """An InferenceSession with `session_options`, unless others are given. providers: before the CPU's. Errors are the runtime's."""
     options = options or session_options(threads, memory_bytes)
-    session = onnxruntime.InferenceSession(content, options, [*providers, "CPUExecutionProvider"], enable_fallback=0, read_config_from_model=0)
+    session = onnxruntime.InferenceSession(
+        content, options, [*providers, "CPUExecutionProvider"], enable_fallback=0, read_config_from_model=0
+    )
     session._model_bytes = None  # the runtime keeps the whole file only to fall back to another provider
     return session
 
@@ -72,7 +88,9 @@ class CpuGraph:
                 raise BadRun("it needs more memory than method.run_mb allows; send smaller inputs") from None
             if operator := _FAILED_OPERATOR.search(str(error)):
                 where = f"{operator[1]} {printable(operator[2], 100)}".rstrip()
-                raise BadRun(f"its operator {where} cannot take these inputs; check their sizes and the range of indices") from error
+                raise BadRun(
+                    f"its operator {where} cannot take these inputs; check their sizes and the range of indices"
+                ) from error
             raise
         return arrays
 

@@ -67,7 +67,14 @@ INFERENCE_OPS: Final = (
     Op(name="decode", function=f"{_MODEL_OPS_MODULE}:decode", family="infer", engine="onnx", flops=_flops),
     Op(name="interrupt", function=f"{_MODEL_OPS_MODULE}:interrupt", family="infer", engine="onnx", flops=_flops),
     Op(name="shadow", function=f"{_MODEL_OPS_MODULE}:shadow", family="shadow", engine="onnx", flops=_flops),
-    Op(name="load_blocks", function=f"{_BLOCK_OPS_MODULE}:load_blocks", family="load", engine="onnx", flops=_flops, files=True),
+    Op(
+        name="load_blocks",
+        function=f"{_BLOCK_OPS_MODULE}:load_blocks",
+        family="load",
+        engine="onnx",
+        flops=_flops,
+        files=True,
+    ),
     Op(name="advance", function=f"{_BLOCK_OPS_MODULE}:advance", family="infer", engine="onnx", flops=_flops),
     Op(name="time_blocks", function=f"{_BLOCK_OPS_MODULE}:time_blocks", family="load", engine="onnx", flops=_flops),
 )

@@ -46,7 +46,9 @@ class RequestSample(Struct):
             self.ids[device, id] = self.serial
         if priority > self.evicted_priority:
             self.size_bytes += (size := tensor_bytes(inputs) + tensor_bytes(outputs))
-            heapq.heappush(self.heap, (priority, self.serial, size, AnsweredRequest(version, device, id, inputs, outputs)))
+            heapq.heappush(
+                self.heap, (priority, self.serial, size, AnsweredRequest(version, device, id, inputs, outputs))
+            )
             while len(self.heap) > (1 if self.size_bytes > MAX_SAMPLE_BYTES else self.max_requests):
                 self.evicted_priority, _, size, _ = heapq.heappop(self.heap)
                 self.size_bytes -= size
@@ -54,7 +56,10 @@ class RequestSample(Struct):
     def requests(self, version: int) -> list[AnsweredRequest]:
         """Return those of a version, oldest first. One whose id a newer request has used again has none."""
         of_version = sorted((serial, each) for _, serial, _, each in self.heap if each.version == version)
-        return [each if self.ids.get((each.device, each.id)) == serial else replace(each, id="") for serial, each in of_version]
+        return [
+            each if self.ids.get((each.device, each.id)) == serial else replace(each, id="")
+            for serial, each in of_version
+        ]
 
 
 def _hash_priority(serial: int) -> int:

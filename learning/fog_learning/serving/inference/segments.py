@@ -12,12 +12,24 @@ from numpy.typing import NDArray
 
 from fog_common.errors import OpError
 from fog_common.wire.serving.deployment import Export, Release, Signature, StoredFile, TensorSpec
-from fog_learning.compression.codecs.activations import decode_min_max_rows, decode_rows, encode_float16_rows, encode_min_max_rows, encode_rows
+from fog_learning.compression.codecs.activations import (
+    decode_min_max_rows,
+    decode_rows,
+    encode_float16_rows,
+    encode_min_max_rows,
+    encode_rows,
+)
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.scores import confidence
 from fog_learning.serving.inference.session import BadRun, Feed, ModelSession, Runnable, Terminable
-from fog_learning.serving.inference.split_messages import ROW_COMPLETED, ROW_EXITED_EARLY, ROW_FAILED, ROW_PENDING, PackedRows
+from fog_learning.serving.inference.split_messages import (
+    ROW_COMPLETED,
+    ROW_EXITED_EARLY,
+    ROW_FAILED,
+    ROW_PENDING,
+    PackedRows,
+)
 from fog_learning.serving.inference.split_settings import tensor_before
 
 Rows = NDArray[Any]
@@ -69,13 +81,20 @@ class BlockGraphs:
         if len(files) > 1 and self._has_no_exits and sum(file.size_bytes for file in files) <= max_fused_bytes:
             flops = sum(export.borders[name].flops for name in names)
             if (
-                fused := open_fused(Export(export.precision, files[0], Signature((input_spec,), (self.output_spec,)), flops=flops), files)
+                fused := open_fused(
+                    Export(export.precision, files[0], Signature((input_spec,), (self.output_spec,)), flops=flops),
+                    files,
+                )
             ) is not None:
                 self._blocks.append(_Block(fused, input_spec, self.output_spec, None, 1))
                 return
         for index, (name, cut_point) in list(enumerate(export.borders.items()))[blocks.start : blocks.stop]:
             input_spec, side_head = tensor_before(export, index), export.exits[name] if name in thresholds else None
-            exit_head = None if side_head is None else open_file(side_head.file, side_head.flops, cut_point.tensor, self.scores_spec)
+            exit_head = (
+                None
+                if side_head is None
+                else open_file(side_head.file, side_head.flops, cut_point.tensor, self.scores_spec)
+            )
             self._blocks.append(
                 _Block(
                     open_file(export.blocks[name], cut_point.flops, input_spec, cut_point.tensor),
@@ -116,13 +135,22 @@ class BlockGraphs:
         scores, row_indices = self.zero_scores(len(rows)), np.arange(len(rows))
         for block in self._blocks:
             rows, extra_inputs = (
-                _check_output(block.graph.run([], {block.input_spec.name: rows, **extra_inputs}, options)[0], block.output_spec, len(rows)),
+                _check_output(
+                    block.graph.run([], {block.input_spec.name: rows, **extra_inputs}, options)[0],
+                    block.output_spec,
+                    len(rows),
+                ),
                 {},
             )
             if block.exit_head is not None:
-                head_scores = _check_output(block.exit_head.run([], {block.output_spec.name: rows}, options)[0], self.scores_spec, len(rows))
+                head_scores = _check_output(
+                    block.exit_head.run([], {block.output_spec.name: rows}, options)[0], self.scores_spec, len(rows)
+                )
                 if (is_confident := confidence(head_scores) >= block.threshold).any():
-                    statuses[row_indices[is_confident]], scores[row_indices[is_confident]] = ROW_EXITED_EARLY, head_scores[is_confident]
+                    statuses[row_indices[is_confident]], scores[row_indices[is_confident]] = (
+                        ROW_EXITED_EARLY,
+                        head_scores[is_confident],
+                    )
                     rows, row_indices = rows[~is_confident], row_indices[~is_confident]
                     if not len(rows):
                         return SegmentOutput(statuses, scores, self.empty_rows())
@@ -138,7 +166,11 @@ class BlockGraphs:
         count = len(rows)
         for block in self._blocks:
             rows, extra_inputs = (
-                _check_output(block.graph.run([], {block.input_spec.name: rows, **extra_inputs}, options)[0], block.output_spec, count),
+                _check_output(
+                    block.graph.run([], {block.input_spec.name: rows, **extra_inputs}, options)[0],
+                    block.output_spec,
+                    count,
+                ),
                 {},
             )
         if not self._reaches_output:
@@ -169,19 +201,26 @@ class SegmentSession(ModelSession):
     def __init__(self, graphs: BlockGraphs, release: Release, blocks: range, max_batch: int) -> None:
         export, self.graphs, self.blocks = release.export, graphs, blocks
         self.input_spec = tensor_before(export, blocks.start)
-        signature = replace(export.signature, inputs=(self.input_spec,), own_scale=export.signature.own_scale and 0 in blocks)
+        signature = replace(
+            export.signature, inputs=(self.input_spec,), own_scale=export.signature.own_scale and 0 in blocks
+        )
         super().__init__(graphs, replace(release, export=replace(export, signature=signature)), max_batch)
 
     def advance(self, rows: Rows, options: Terminable | None = None) -> SegmentOutput:
         """Errors as of `run`."""
         max_rows = self._max_batch
         return concatenate_outputs(
-            [self.graphs.advance(rows[first : first + max_rows], self._scale_inputs, options) for first in range(0, len(rows), max_rows)]
+            [
+                self.graphs.advance(rows[first : first + max_rows], self._scale_inputs, options)
+                for first in range(0, len(rows), max_rows)
+            ]
         )
 
     def example_rows(self, count: int) -> Rows:
         shape = (count, *self.input_spec.shape[1:])
-        return np.linspace(1.0, 0.1, prod(shape), dtype=np.float32).astype(DTYPES[self.input_spec.datatype]).reshape(shape)
+        return (
+            np.linspace(1.0, 0.1, prod(shape), dtype=np.float32).astype(DTYPES[self.input_spec.datatype]).reshape(shape)
+        )
 
     def _self_test(self) -> None:
         output = self.advance(self.example_rows(2))
@@ -190,12 +229,16 @@ class SegmentSession(ModelSession):
 
 
 def concatenate_outputs(parts: Sequence[SegmentOutput]) -> SegmentOutput:
-    return parts[0] if len(parts) == 1 else SegmentOutput(*(np.concatenate(arrays) for arrays in zip(*parts, strict=True)))
+    return (
+        parts[0] if len(parts) == 1 else SegmentOutput(*(np.concatenate(arrays) for arrays in zip(*parts, strict=True)))
+    )
 
 
 def _check_output(array: Rows, spec: TensorSpec, count: int) -> Rows:
     if array.dtype != DTYPES[spec.datatype] or array.shape != (count, *spec.shape[1:]):
-        raise BadRun(f"{spec.name!r} is {array.dtype} {list(array.shape)}, the export says {spec.datatype} {list(spec.shape)}")
+        raise BadRun(
+            f"{spec.name!r} is {array.dtype} {list(array.shape)}, the export says {spec.datatype} {list(spec.shape)}"
+        )
     return array
 
 
@@ -235,5 +278,7 @@ def unpack_rows(rows: PackedRows, tensor: TensorSpec, activations: str = "float3
     if rows.coding == "int8":
         return decode_min_max_rows(rows.data, rows.count).reshape(shape)
     if rows.coding == "coded":
-        return decode_rows(np.frombuffer(rows.data, np.uint8).reshape(rows.count, -1), prod(shape[1:]), Scheme.parse(activations)).reshape(shape)
+        return decode_rows(
+            np.frombuffer(rows.data, np.uint8).reshape(rows.count, -1), prod(shape[1:]), Scheme.parse(activations)
+        ).reshape(shape)
     return np.ndarray(shape, "<f2" if rows.coding == "float16" else np.uint8, rows.data).astype(np.float32)

@@ -80,7 +80,11 @@ class ModelSession:
         """Of a request that was checked. DataError for a file or a text that cannot be read."""
         if not is_media(inputs, self.signature):
             return feed_of(inputs)
-        return {self.signature.inputs[0].name: media_rows(inputs[0], self.signature, self.tokenizer, lambda: bool(options and options.terminate))}
+        return {
+            self.signature.inputs[0].name: media_rows(
+                inputs[0], self.signature, self.tokenizer, lambda: bool(options and options.terminate)
+            )
+        }
 
     def set_max_batch(self, rows: int) -> None:
         """Set the most rows of one run."""
@@ -108,27 +112,42 @@ class ModelSession:
             self.peak_rows = max(self.peak_rows, _row_count(chunk) if self.signature.batches else 1)
             for spec, output in zip(self.signature.outputs, outputs, strict=True):
                 shape = (_row_count(chunk), *spec.shape[1:]) if self.signature.batches else spec.shape
-                if output.dtype != DTYPES[spec.datatype] or (output.shape != shape and not shape_matches(output.shape, shape)):
-                    raise BadRun(f"output {spec.name!r} is {output.dtype} {list(output.shape)}, the signature says {spec.datatype} {list(shape)}")
-                size += output.nbytes + (sum(len(text.encode()) for text in output.flat) if spec.datatype == "BYTES" else 0)
+                if output.dtype != DTYPES[spec.datatype] or (
+                    output.shape != shape and not shape_matches(output.shape, shape)
+                ):
+                    raise BadRun(
+                        f"output {spec.name!r} is {output.dtype} {list(output.shape)}, the signature says {spec.datatype} {list(shape)}"
+                    )
+                size += output.nbytes + (
+                    sum(len(text.encode()) for text in output.flat) if spec.datatype == "BYTES" else 0
+                )
             if self.signature.classes and has_nan(outputs[0]):
                 raise BadRun("its outputs hold NaN, so that they name no class")
             if size > MAX_TENSOR_BYTES:
                 raise BadRun(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")
         if len(parts) == 1:
             return parts[0]
-        return _pad_and_stack(parts) if self._pads_outputs else [np.concatenate(chunks) for chunks in zip(*parts, strict=True)]
+        return (
+            _pad_and_stack(parts)
+            if self._pads_outputs
+            else [np.concatenate(chunks) for chunks in zip(*parts, strict=True)]
+        )
 
     def seconds(self, feed: Feed) -> float:
         """CPU seconds of the graph alone."""
-        return sum(self._graph.seconds(self._output_names, chunk | self._scale_inputs) for chunk in self._split_rows(feed))
+        return sum(
+            self._graph.seconds(self._output_names, chunk | self._scale_inputs) for chunk in self._split_rows(feed)
+        )
 
     def _split_rows(self, feed: Feed) -> list[Feed]:
         """The memory of a run grows with its rows, so a long request is cut."""
         max_rows = 1 if self._pads_outputs else self._max_batch
         if not (self.signature.batches or self._pads_outputs) or _row_count(feed) <= max_rows:
             return [feed]
-        return [{name: array[first : first + max_rows] for name, array in feed.items()} for first in range(0, _row_count(feed), max_rows)]
+        return [
+            {name: array[first : first + max_rows] for name, array in feed.items()}
+            for first in range(0, _row_count(feed), max_rows)
+        ]
 
     def _self_test(self) -> None:
         """Compute made-up inputs: two rows if requests may be joined. Other free axes have the length of the trial."""
@@ -141,7 +160,11 @@ class ModelSession:
                 shape[:1] = [2]
             # From 1 towards 0: valid as indices, and as floats also for a logarithm or a division.
             values = np.linspace(1.0, 0.1, prod(shape), dtype=np.float32).reshape(shape)
-            feed[spec.name] = np.full(shape, SELF_TEST_STRING, object) if spec.datatype == "BYTES" else values.astype(DTYPES[spec.datatype])
+            feed[spec.name] = (
+                np.full(shape, SELF_TEST_STRING, object)
+                if spec.datatype == "BYTES"
+                else values.astype(DTYPES[spec.datatype])
+            )
         if any(map(has_nan, self.run(feed))):
             raise OpError("its outputs hold NaN")
 

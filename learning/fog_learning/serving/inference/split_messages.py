@@ -59,7 +59,8 @@ class RowOutcomes(Struct, frozen=True, array_like=True, gc=False):
     def fits(self, score_bytes: int) -> bool:
         """score_bytes: of one row."""
         return (
-            max(self.statuses, default=ROW_PENDING) <= ROW_NOT_FINITE and len(self.scores) == (len(self.statuses) - self.pending_count) * score_bytes
+            max(self.statuses, default=ROW_PENDING) <= ROW_NOT_FINITE
+            and len(self.scores) == (len(self.statuses) - self.pending_count) * score_bytes
         )
 
     def merge(self, later: RowOutcomes, score_bytes: int) -> RowOutcomes:
@@ -71,7 +72,9 @@ class RowOutcomes(Struct, frozen=True, array_like=True, gc=False):
             statuses.append(status := previous_status or next(later_statuses))
             if status != ROW_PENDING:
                 is_from_later = previous_status == ROW_PENDING
-                scores.append((self, later)[is_from_later].scores[offsets[is_from_later] : offsets[is_from_later] + score_bytes])
+                scores.append(
+                    (self, later)[is_from_later].scores[offsets[is_from_later] : offsets[is_from_later] + score_bytes]
+                )
                 offsets[is_from_later] += score_bytes
         return RowOutcomes(bytes(statuses), b"".join(scores))
 
@@ -80,7 +83,12 @@ class RowOutcomes(Struct, frozen=True, array_like=True, gc=False):
         parts, row, offset = [], 0, 0
         for count in row_counts:
             statuses = self.statuses[row : (row := row + count)]
-            parts.append(RowOutcomes(statuses, self.scores[offset : (offset := offset + (count - statuses.count(ROW_PENDING)) * score_bytes)]))
+            parts.append(
+                RowOutcomes(
+                    statuses,
+                    self.scores[offset : (offset := offset + (count - statuses.count(ROW_PENDING)) * score_bytes)],
+                )
+            )
         return parts
 
     def __repr__(self) -> str:

@@ -78,7 +78,9 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         if len(self.cuts) > self.helpers:
             raise ConfigError(f"method.helpers: {len(self.cuts)} cuts need as many helpers, got {self.helpers}")
         if self.activations != "float32" and not self.is_cut:
-            raise ConfigError("method.activations: without a cut, no activations are sent; set `cut: auto` or remove the key")
+            raise ConfigError(
+                "method.activations: without a cut, no activations are sent; set `cut: auto` or remove the key"
+            )
         if self.exit_loss != CutKeys().exit_loss and self.exit_blocks == ():
             raise ConfigError("method.exit_loss: no exit is enabled; set `exits: all` or remove the key")
 
@@ -94,12 +96,16 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         cut_points = [INPUT, *export.borders][:-1]
         for name in self.cuts:
             if name not in cut_points:
-                raise ConfigError(f"method.cut: expected auto, none or some of {', '.join(cut_points)}, got {name[:80]!r}")
+                raise ConfigError(
+                    f"method.cut: expected auto, none or some of {', '.join(cut_points)}, got {name[:80]!r}"
+                )
         starts = tuple(map(cut_points.index, self.cuts))
         if list(starts) != sorted(set(starts)):
             raise ConfigError(f"method.cut: name each cut once, in the model's order: {', '.join(cut_points)}")
         if 0 in starts and export.signature.own_scale:
-            raise ConfigError("method.cut: the model scales its inputs by each node's own numbers, so its first block stays on the entry")
+            raise ConfigError(
+                "method.cut: the model scales its inputs by each node's own numbers, so its first block stays on the entry"
+            )
         return starts
 
 
@@ -142,4 +148,9 @@ def blocks_memory_bytes(export: Export, blocks: Iterable[int]) -> int:
     """Estimate of the memory of these blocks in a worker."""
     files = list(export.blocks.values())
     sizes = [files[index].size_bytes for index in blocks]
-    return SESSION_MEMORY_FACTOR * sum(sizes) + max(0, export.memory_bytes - SESSION_MEMORY_FACTOR * export.whole.size_bytes) if sizes else 0
+    return (
+        SESSION_MEMORY_FACTOR * sum(sizes)
+        + max(0, export.memory_bytes - SESSION_MEMORY_FACTOR * export.whole.size_bytes)
+        if sizes
+        else 0
+    )

@@ -35,11 +35,17 @@ def serve(open_session: Callable[[bytes, str, int], Any]) -> None:
             elif command["do"] == "run":
                 outputs = sessions[command["graph"]].run(command["outputs"], groups["arrays"])
             else:
-                sessions = {graph_id: session for graph_id, session in sessions.items() if graph_id not in command["graphs"]}
+                sessions = {
+                    graph_id: session for graph_id, session in sessions.items() if graph_id not in command["graphs"]
+                }
         except Exception as error:
             error_text = clean_error_message(str(error)) if command.get("trial", True) else ""
             error_text = error_text or type(error).__name__
-        pipe.send(sock, {"error": error_text, "cpu_s": time.process_time()}, {"arrays": {str(index): array for index, array in enumerate(outputs)}})
+        pipe.send(
+            sock,
+            {"error": error_text, "cpu_s": time.process_time()},
+            {"arrays": {str(index): array for index, array in enumerate(outputs)}},
+        )
 
 
 def clean_error_message(text: str) -> str:

@@ -38,13 +38,19 @@ class GraphSource(NamedTuple):
 
 def candidate_providers(configured: Sequence[str] | None, built: Collection[str]) -> list[str]:
     """The accelerators to try, in order. named: in the agent's file. built: those that the runtime was built with."""
-    return [name for name in ACCELERATORS if name in built] if configured is None else [name for name in configured if name in ACCELERATORS]
+    return (
+        [name for name in ACCELERATORS if name in built]
+        if configured is None
+        else [name for name in configured if name in ACCELERATORS]
+    )
 
 
 class ProviderSelector:
     """Of one worker. One thread tries them, for one graph after the other."""
 
-    def __init__(self, configured: Sequence[str] | None, built: Collection[str], new_process: Callable[[str], ProviderProcess]) -> None:
+    def __init__(
+        self, configured: Sequence[str] | None, built: Collection[str], new_process: Callable[[str], ProviderProcess]
+    ) -> None:
         """named, built: as for `candidate_providers`."""
         candidate_names = candidate_providers(configured, built)
         self.usable = [name for name in candidate_names if name in built]
@@ -58,7 +64,9 @@ class ProviderSelector:
 
     def accelerate(self, cpu_graph: Runnable, source: GraphSource) -> Runnable:
         """A graph that answers at once, and moves to a provider later."""
-        if not self.usable or source.export.signature.has_strings:  # the pipe to a provider's process carries numbers only
+        if (
+            not self.usable or source.export.signature.has_strings
+        ):  # the pipe to a provider's process carries numbers only
             return cpu_graph
         graph = AcceleratedGraph(cpu_graph, source, self.usable, self._enqueue)
         with self._changed:
@@ -81,8 +89,14 @@ class ProviderSelector:
         names = {graph.provider for graph in graphs} or {"cpu"}
         failures = {name: reason for graph in graphs for name, reason in graph.failures.copy().items()}
         loading = dict.fromkeys(name for graph in graphs if (name := graph.next_candidate))
-        notes = [*self._missing_notes, *(f"{name}: {reason}" for name, reason in failures.items()), *(f"{name}: loading" for name in loading)]
-        return ProviderState(tuple(name for name in (*ACCELERATORS, "cpu") if name in names), printable("; ".join(notes), 990))
+        notes = [
+            *self._missing_notes,
+            *(f"{name}: {reason}" for name, reason in failures.items()),
+            *(f"{name}: loading" for name in loading),
+        ]
+        return ProviderState(
+            tuple(name for name in (*ACCELERATORS, "cpu") if name in names), printable("; ".join(notes), 990)
+        )
 
     def wait_until_idle(self) -> None:
         """Wait until no provider is being tried."""
@@ -115,7 +129,13 @@ class ProviderSelector:
 class AcceleratedGraph:
     """A Runnable. A provider that has failed at it is not tried again."""
 
-    def __init__(self, cpu_graph: Runnable, source: GraphSource, providers: Sequence[str], enqueue: Callable[[AcceleratedGraph], None]) -> None:
+    def __init__(
+        self,
+        cpu_graph: Runnable,
+        source: GraphSource,
+        providers: Sequence[str],
+        enqueue: Callable[[AcceleratedGraph], None],
+    ) -> None:
         self._cpu_graph, self._source, self._providers, self._enqueue = cpu_graph, source, providers, enqueue
         self.versions: set[int] = set()
         """Of the model, that use it."""
@@ -160,7 +180,9 @@ class AcceleratedGraph:
             return self._cpu_graph.run(outputs, feed, options)
         deadline, reason = time.monotonic() + self._timeout_s, None
         try:
-            arrays = chosen[1].run(outputs, feed, lambda: time.monotonic() < deadline and not (options is not None and options.terminate))
+            arrays = chosen[1].run(
+                outputs, feed, lambda: time.monotonic() < deadline and not (options is not None and options.terminate)
+            )
         except ProviderError as error:
             arrays, reason = None, f"it failed on a request: {error}"
         if arrays is not None and _all_finite(arrays):

@@ -19,7 +19,11 @@ With float16 a provider may compute in the type of the weights, and with int8 an
 
 
 def find_disagreement(
-    run_on_cpu: Callable[[Feed], Outputs], run_on_provider: Callable[[Feed], Outputs], export: Export, max_batch: int, extra_inputs: Feed
+    run_on_cpu: Callable[[Feed], Outputs],
+    run_on_provider: Callable[[Feed], Outputs],
+    export: Export,
+    max_batch: int,
+    extra_inputs: Feed,
 ) -> str | None:
     """How the answers of `other` differ, for a person; None if they agree. fixed: inputs beside the signature's. Errors are those of `other`."""
     max_magnitudes: dict[int, float] = {}
@@ -28,20 +32,32 @@ def find_disagreement(
             expected = run_on_cpu(feed | extra_inputs)
         except Exception:  # made-up values need not suit a model
             continue
-        if problem := _describe_difference(expected, run_on_provider(feed | extra_inputs), TOLERANCE[export.precision], max_magnitudes):
+        if problem := _describe_difference(
+            expected, run_on_provider(feed | extra_inputs), TOLERANCE[export.precision], max_magnitudes
+        ):
             return problem
-    return None if max_magnitudes else "its answers cannot be compared with the CPU's, because the model refuses the made-up inputs"
+    return (
+        None
+        if max_magnitudes
+        else "its answers cannot be compared with the CPU's, because the model refuses the made-up inputs"
+    )
 
 
 def _test_inputs(signature: Signature, max_batch: int) -> Iterator[Feed]:
     """The largest batch and the smallest, so that TensorRT builds its engine for all between; then values as large as raw pixels."""
     rng = np.random.default_rng(0)
-    for rows, max_value in ((max_batch if signature.batches else 1, 1.0), (1, 1.0), (min(2, max_batch) if signature.batches else 1, 255.0)):
+    for rows, max_value in (
+        (max_batch if signature.batches else 1, 1.0),
+        (1, 1.0),
+        (min(2, max_batch) if signature.batches else 1, 255.0),
+    ):
         feed = {}
         for spec in signature.inputs:
             shape, dtype = spec.concrete_shape(rows, signature.trial_length), np.dtype(DTYPES[spec.datatype])
             # 0 and 1 are valid as indices and masks, and positive floats also for a logarithm or a division.
-            values = rng.uniform(0.01, max_value, shape) if dtype.kind == "f" else rng.integers(int(rows == 1), 2, shape)
+            values = (
+                rng.uniform(0.01, max_value, shape) if dtype.kind == "f" else rng.integers(int(rows == 1), 2, shape)
+            )
             feed[spec.name] = values.astype(dtype)
         yield feed
 

@@ -46,7 +46,9 @@ class ProviderLimits(NamedTuple):
 class ProviderProcess:
     """Takes one order at a time, from any thread. It ends with the last of its graphs."""
 
-    def __init__(self, provider: str, limits: ProviderLimits, module: str = "fog_learning.serving.providers.child") -> None:
+    def __init__(
+        self, provider: str, limits: ProviderLimits, module: str = "fog_learning.serving.providers.child"
+    ) -> None:
         self._provider, self._limits, self._module = provider, limits, module
         self.exit_reason: str | None = None
         """Why it has ended; None while it runs."""
@@ -72,12 +74,16 @@ class ProviderProcess:
                 return None
             self._last_graph_id += 1
             self._live_graph_ids.add(self._last_graph_id)
-            weakref.finalize(graph := RemoteGraph(self, self._last_graph_id), self._dropped_graph_ids.append, self._last_graph_id)
+            weakref.finalize(
+                graph := RemoteGraph(self, self._last_graph_id), self._dropped_graph_ids.append, self._last_graph_id
+            )
             if self._last_graph_id == 1:
                 threading.Thread(target=self._supervise, name=self._provider, daemon=True).start()
         return graph
 
-    def execute(self, command: Mapping[str, Any], arrays: Feed, is_awaited: Callable[[], bool] | None = None) -> Outputs | None:
+    def execute(
+        self, command: Mapping[str, Any], arrays: Feed, is_awaited: Callable[[], bool] | None = None
+    ) -> Outputs | None:
         """ProviderError if the order fails. awaited: given for a run; the result is None once it says no, or if the process is occupied for long."""
         while not self._command_lock.acquire(blocking=False):
             if is_awaited is not None and (self._is_busy_for_long or not is_awaited()):
@@ -124,12 +130,16 @@ class ProviderProcess:
     def _supervise(self) -> None:
         """Thread: start the process, and end it when that is due. The kernel kills it when this thread, its parent, dies."""
         fd, limits = self._child_socket.fileno(), self._limits
-        command = die_with_parent.command_tied_to_parent(sys.executable, "-m", self._module, str(fd), self._provider, str(limits.threads))
+        command = die_with_parent.command_tied_to_parent(
+            sys.executable, "-m", self._module, str(fd), self._provider, str(limits.threads)
+        )
         null = subprocess.DEVNULL  # a library's messages may quote inputs
         process = None
         try:
             with self._child_socket:
-                process = subprocess.Popen(command, stdin=null, stdout=null, stderr=null, env=child_process.child_environment(), pass_fds=(fd,))
+                process = subprocess.Popen(
+                    command, stdin=null, stdout=null, stderr=null, env=child_process.child_environment(), pass_fds=(fd,)
+                )
         except OSError as error:
             self.exit_reason = f"its process cannot start: {error.strerror or error}"
         else:
@@ -175,4 +185,6 @@ class RemoteGraph:
 
     def run(self, outputs: list[str], feed: Feed, is_awaited: Callable[[], bool] | None = None) -> Outputs | None:
         """See `execute`. Without `is_awaited` it is a trial, whose errors may quote its made-up inputs."""
-        return self.process.execute({"do": "run", "graph": self._graph_id, "outputs": outputs, "trial": is_awaited is None}, feed, is_awaited)
+        return self.process.execute(
+            {"do": "run", "graph": self._graph_id, "outputs": outputs, "trial": is_awaited is None}, feed, is_awaited
+        )

@@ -9,7 +9,12 @@ from typing import Any, Final
 import onnxruntime
 
 from fog_common.errors import OpError
-from fog_learning.serving.inference.onnx_sessions import LOG_LEVEL_FATAL, RUNTIME_NAMES, runtime_session, session_options
+from fog_learning.serving.inference.onnx_sessions import (
+    LOG_LEVEL_FATAL,
+    RUNTIME_NAMES,
+    runtime_session,
+    session_options,
+)
 
 LOG_LEVEL_ERROR: Final = 3
 
@@ -41,13 +46,22 @@ def provider_session(content: bytes, provider: str, threads: int) -> Any:
 def _provider_chain(provider: str, threads: int) -> list[tuple[str, dict[str, str]]]:
     """With their options. An operator that one does not support goes to the next, and at last to the CPU."""
     if provider == "openvino":
-        has_gpu = any(device.startswith("GPU") for device in onnxruntime.capi._pybind_state.get_available_openvino_device_ids())
+        has_gpu = any(
+            device.startswith("GPU") for device in onnxruntime.capi._pybind_state.get_available_openvino_device_ids()
+        )
         # Its defaults are FP16 on a GPU and BF16 on newer processors, and a thread on each core.
         full_precision = {"EXECUTION_MODE_HINT": "ACCURACY", "INFERENCE_PRECISION_HINT": "f32"}
         config = (
-            {"GPU": full_precision | {"COMPILATION_NUM_THREADS": str(threads)}} if has_gpu else {"CPU": full_precision | {"ENABLE_CPU_PINNING": "NO"}}
+            {"GPU": full_precision | {"COMPILATION_NUM_THREADS": str(threads)}}
+            if has_gpu
+            else {"CPU": full_precision | {"ENABLE_CPU_PINNING": "NO"}}
         )
-        options = {"device_type": "GPU" if has_gpu else "CPU", "precision": "FP32", "num_of_threads": str(threads), "load_config": json.dumps(config)}
+        options = {
+            "device_type": "GPU" if has_gpu else "CPU",
+            "precision": "FP32",
+            "num_of_threads": str(threads),
+            "load_config": json.dumps(config),
+        }
         return [(RUNTIME_NAMES[provider], options)]
     # The default search times all algorithms anew for each size of batch.
     cuda = RUNTIME_NAMES["cuda"], {"use_tf32": "0", "cudnn_conv_algo_search": "HEURISTIC"}

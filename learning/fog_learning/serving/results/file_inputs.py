@@ -47,7 +47,13 @@ def _input_spec(learner: Learner, kind: str) -> TensorSpec:
     """As the example shows it. That may need data which is not on this machine; the declaration must then give the size."""
     with suppress(Exception):
         example = learner.example_input()
-        (only_input,) = example.values() if isinstance(example, Mapping) else example if isinstance(example, tuple | list) else [example]
+        (only_input,) = (
+            example.values()
+            if isinstance(example, Mapping)
+            else example
+            if isinstance(example, tuple | list)
+            else [example]
+        )
         tensor = torch.as_tensor(only_input)
         return TensorSpec("input", _DATATYPES.get(tensor.dtype, "FP32"), (-1, *tensor.shape[1:]))
     return TensorSpec("input", "FP32", _DEFAULT_SHAPES[kind])

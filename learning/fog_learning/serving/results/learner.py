@@ -64,7 +64,9 @@ def load_learner(
     if section is None or section.flower:  # a Flower client has no module
         return arrays
     if project is None and not is_factory_allowed(section.factory, allow_models):
-        raise Refused(f"{path} is the result of the Learner {section.factory}, which allow_models does not name; add it, or pass project=FOLDER")
+        raise Refused(
+            f"{path} is the result of the Learner {section.factory}, which allow_models does not name; add it, or pass project=FOLDER"
+        )
     with open_learner(path, card, section, project, allow_models, datasets, weights) as learner:
         description = describe(learner, arrays)[1]
         if not description["has_module"]:
@@ -89,8 +91,13 @@ def open_learner(
     weights: Mapping[str, str | Path] | None = None,
 ) -> Iterator[Learner]:
     """Build the Learner of a result. Within the block, the working folder is the project. Errors as of `fog_learning.load`."""
-    path_maps = ({name: str(Path(location).expanduser().absolute()) for name, location in (each or {}).items()} for each in (datasets, weights))
-    data_folder = (configured_folder := environ.get("FOGLEARN_DATA", "")) and str(Path(configured_folder).expanduser().absolute())
+    path_maps = (
+        {name: str(Path(location).expanduser().absolute()) for name, location in (each or {}).items()}
+        for each in (datasets, weights)
+    )
+    data_folder = (configured_folder := environ.get("FOGLEARN_DATA", "")) and str(
+        Path(configured_folder).expanduser().absolute()
+    )
     context = _LocalContext(0, 1, card.seed or 0, "cpu", False, next(path_maps), next(path_maps), data_folder)
     folder = None if project is None else Path(project).expanduser().resolve()
     with ExitStack() as stack:
@@ -103,7 +110,9 @@ def open_learner(
         sys.argv = [section.reference]
         try:
             learner = build_learner(
-                _flower_factory(section, folder) if section.flower else _import_factory(section.factory, folder), context, section.arguments
+                _flower_factory(section, folder) if section.flower else _import_factory(section.factory, folder),
+                context,
+                section.arguments,
             )
         except InterfaceViolation as error:
             raise ConfigError(f"{path}: {error}") from None
@@ -145,7 +154,9 @@ def _check_origin(top_package: str, project: Path) -> None:
         spec = importlib.util.find_spec(top_package)
     except ValueError:  # it is imported, and has no spec
         spec = None
-    locations = [] if spec is None else list(spec.submodule_search_locations or [str(spec.origin) if spec.has_location else ""])
+    locations = (
+        [] if spec is None else list(spec.submodule_search_locations or [str(spec.origin) if spec.has_location else ""])
+    )
     if not locations or not all(location and Path(location).parent.resolve() == project for location in locations):
         raise ConfigError(
             f"project: this process has another module named {top_package} ({(locations and locations[0]) or 'built in'}) than the one in {project}; "
@@ -159,14 +170,18 @@ def _import_factory(reference: str, project: Path | None) -> Callable[..., Any]:
     try:
         factory = getattr(importlib.import_module(module), name, None)
     except ImportError as error:
-        raise ConfigError(f"the Learner {reference} cannot be imported here: {error}; install what it needs, or load only the arrays") from error
+        raise ConfigError(
+            f"the Learner {reference} cannot be imported here: {error}; install what it needs, or load only the arrays"
+        ) from error
     if isinstance(factory, type) and issubclass(factory, Learner):
         return factory
     if isinstance(factory, FunctionType):
         in_project = project is not None and is_user_file(factory.__code__.co_filename, str(project))
         if in_project or factory.__module__.partition(".")[0] == module.partition(".")[0]:
             return factory
-    raise ConfigError(f"module {module} has no Learner {name}, and no function of its own by that name; use the code with which the job ran")
+    raise ConfigError(
+        f"module {module} has no Learner {name}, and no function of its own by that name; use the code with which the job ran"
+    )
 
 
 @contextmanager
@@ -177,5 +192,7 @@ def _preserve_random_state() -> Iterator[None]:
         stack.callback(random.setstate, python_state)
         stack.callback(np.random.set_state, numpy_state)
         if torch is not None:
-            stack.enter_context(torch.random.fork_rng(devices=range(torch.cuda.device_count()) if torch.cuda.is_initialized() else []))
+            stack.enter_context(
+                torch.random.fork_rng(devices=range(torch.cuda.device_count()) if torch.cuda.is_initialized() else [])
+            )
         yield

@@ -47,7 +47,12 @@ from fog_learning.models.pretrained.base_file import find_base, read_description
 from fog_learning.models.pretrained.specs import is_full_pretrained_network, with_weight_files
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.user_code import is_module_trusted, trust_module
-from fog_learning.serving.results.result_file import SuppliedDetails, check_replaceable, map_result_file, read_result_card
+from fog_learning.serving.results.result_file import (
+    SuppliedDetails,
+    check_replaceable,
+    map_result_file,
+    read_result_card,
+)
 from fog_learning.training.backends.base_weights import candidate_paths, load_weights, merge_stored_weights
 from fog_learning.training.backends.frozen import FrozenBase
 
@@ -87,7 +92,9 @@ class SourceScaling(nn.Module):
         """rows: what every source sees, each its channels of it; or by source. ValueError as of LoadedModel."""
         if isinstance(rows, Tensor):
             if not self.alike:
-                raise ValueError(f"the sources have different kinds of data, so give each its own input: {', '.join(self.names)}")
+                raise ValueError(
+                    f"the sources have different kinds of data, so give each its own input: {', '.join(self.names)}"
+                )
             if tuple(rows.shape[1:]) != self.shape:
                 raise ValueError(f"the model takes rows of shape {self.shape}, these have {tuple(rows.shape[1:])}")
             rows = {name: rows[:, channels] if channels else rows for name, channels in self.channels.items()}
@@ -118,7 +125,9 @@ class LoadedModel(nn.Module):
     target_shift: Tensor
     target_divide: Tensor
 
-    def __init__(self, model: nn.Module, card: ModelCard, inputs: Inputs, sources: Mapping[str, Inputs], dtype: torch.dtype) -> None:
+    def __init__(
+        self, model: nn.Module, card: ModelCard, inputs: Inputs, sources: Mapping[str, Inputs], dtype: torch.dtype
+    ) -> None:
         super().__init__()
         self.model, self.card = model, card
         self.scaling = SourceScaling(card, inputs.shape, sources, dtype) if sources else Scaling(inputs, dtype)
@@ -143,27 +152,35 @@ class LoadedModel(nn.Module):
         """ValueError for rows of another shape, an unknown source, no source, unequal numbers of rows, and a column or value that does not fit."""
         if (self.image or self.text) and not self.sources and not isinstance(rows, Tensor):
             rows = rows[self.text.column] if self.text and self.text.column in getattr(rows, "keys", list)() else rows  # type: ignore[call-overload]
-            rows = self._encode_examples([rows] if isinstance(rows, str | bytes | Path) else list(rows)).to(self.target_shift.device)
+            rows = self._encode_examples([rows] if isinstance(rows, str | bytes | Path) else list(rows)).to(
+                self.target_shift.device
+            )
         if not (self.sources or isinstance(rows, Tensor)):
             if not (self.features and len(self.shape) == 1 and hasattr(rows, "keys")):
                 raise ValueError("the model has no sources; give it a tensor of rows")
             columns = self.columns or tuple(map(InputColumn, self.features))
             rows = torch.from_numpy(encode_dataframe(columns, rows)).to(self.target_shift.device)
         elif self.columns and isinstance(rows, Tensor) and tuple(rows.shape[1:]) != self.shape:
-            raise ValueError(f"the model takes its columns by name, in a dict or a DataFrame: {', '.join(self.features)}")
+            raise ValueError(
+                f"the model takes its columns by name, in a dict or a DataFrame: {', '.join(self.features)}"
+            )
         x = self.scaling(rows)
         outputs: Tensor = self.model(x)
         if self.threshold is not None:
             return anomaly_scores(outputs, x)
         if not len(self.target_shift):
             return outputs
-        return outputs.reshape(len(outputs), len(self.target_shift)) * self.target_divide + self.target_shift  # a module may give (B,)
+        return (
+            outputs.reshape(len(outputs), len(self.target_shift)) * self.target_divide + self.target_shift
+        )  # a module may give (B,)
 
     def _encode_examples(self, examples: list[Any]) -> Tensor:
         if self.tokenizer is not None and all(isinstance(each, str) for each in examples):
             return torch.from_numpy(self.tokenizer(examples))
         if self.image is None or not all(isinstance(each, str | bytes | Path) for each in examples):
-            raise ValueError(f"the model takes a tensor of rows, or a list of {'paths or contents of image files' if self.image else 'texts'}")
+            raise ValueError(
+                f"the model takes a tensor of rows, or a list of {'paths or contents of image files' if self.image else 'texts'}"
+            )
         rows = torch.empty(len(examples), *self.image.shape, dtype=torch.uint8)
         for index, each in enumerate(examples):
             try:
@@ -177,7 +194,9 @@ class LoadedModel(nn.Module):
         if self.threshold is None:
             raise ValueError("the model does not find anomalies; that takes a job with `loss: reconstruction`")
         if scores.dim() > 1:
-            raise ValueError(f"expected the scores that the model gives, one for each example, got shape {tuple(scores.shape)}")
+            raise ValueError(
+                f"expected the scores that the model gives, one for each example, got shape {tuple(scores.shape)}"
+            )
         return ~(scores <= self.threshold)
 
     def save(self, path: str | Path) -> None:
@@ -240,12 +259,17 @@ def load(
         check_no_missing_blocks(path, card, spec, weights)
         threshold = anomaly_threshold(path, card, spec)
         weights = with_frozen_base(path, card, spec, weights, allow_models, files or {})
-        module, inputs = build_checked_module(path, spec, weights, dtype, allow_models), node_inputs(path, card, inputs, node)
+        module, inputs = (
+            build_checked_module(path, spec, weights, dtype, allow_models),
+            node_inputs(path, card, inputs, node),
+        )
     module.load_state_dict(weights)
     model = LoadedModel(module, card, inputs, sources, dtype).eval()
     model.threshold = threshold
     if model.text and (section := pretrained_of(card.model)) is not None:
-        model.tokenizer = TextTokenizer(read_description(find_base(section, files or {}), section.source).tokenizer, section.max_tokens)
+        model.tokenizer = TextTokenizer(
+            read_description(find_base(section, files or {}), section.source).tokenizer, section.max_tokens
+        )
     return model
 
 
@@ -253,8 +277,16 @@ def _require_personalised_file(file: Path, node: str) -> Path:
     """ConfigError unless the file of that node's own model is there."""
     if not (node and file.is_file()):
         available = ", ".join(sorted(each.stem for each in file.parent.glob("*.safetensors"))[:20])
-        problem = f"{node} has no model in {file.parent}" if node else "each node of the job has a personalised model: name the node"
-        raise ConfigError(f"{problem}; there are: {available}" if available else f"{problem}; there are none, and {MODELS_ON_NODES_HINT}")
+        problem = (
+            f"{node} has no model in {file.parent}"
+            if node
+            else "each node of the job has a personalised model: name the node"
+        )
+        raise ConfigError(
+            f"{problem}; there are: {available}"
+            if available
+            else f"{problem}; there are none, and {MODELS_ON_NODES_HINT}"
+        )
     return file
 
 
@@ -263,7 +295,12 @@ def _dtype(weights: Weights) -> torch.dtype:
 
 
 def with_frozen_base(
-    path: str, card: ModelCard, spec: ModelSpec, weights: Weights, allow_models: Collection[str], files: Mapping[str, str]
+    path: str,
+    card: ModelCard,
+    spec: ModelSpec,
+    weights: Weights,
+    allow_models: Collection[str],
+    files: Mapping[str, str],
 ) -> Weights:
     """Complete the shared blocks of a job with `method.layers`, if all that they lack is the module's frozen base.
 
@@ -297,7 +334,11 @@ def with_frozen_base(
             )
         initial_weights = as_weights(
             merge_stored_weights(
-                name, load_weights(name, files, os.environ), as_arrays(initial_weights), spec.name, initial_weights.keys() - trainable_names(module)
+                name,
+                load_weights(name, files, os.environ),
+                as_arrays(initial_weights),
+                spec.name,
+                initial_weights.keys() - trainable_names(module),
             )
         )
     frozen = frozen_names(module, spec.input_shape, initial_weights)
@@ -311,7 +352,9 @@ def with_frozen_base(
     return Weights({name: initial_weights[name] for name in missing} | weights)
 
 
-def build_checked_module(path: str, spec: ModelSpec, weights: Weights, dtype: torch.dtype, allow_models: Collection[str]) -> nn.Module:
+def build_checked_module(
+    path: str, spec: ModelSpec, weights: Weights, dtype: torch.dtype, allow_models: Collection[str]
+) -> nn.Module:
     """A module into which the weights of a result fit. Arguments and errors as of `load`."""
     if not spec.factory:  # before memory is taken for it
         check_shapes(path, spec, spec.parameter_shapes(), weights)
@@ -322,17 +365,32 @@ def build_checked_module(path: str, spec: ModelSpec, weights: Weights, dtype: to
 
 
 def build_joint_module(
-    path: str, card: ModelCard, sources: Mapping[str, Inputs], weights: Weights, dtype: torch.dtype, allow_models: Collection[str]
+    path: str,
+    card: ModelCard,
+    sources: Mapping[str, Inputs],
+    weights: Weights,
+    dtype: torch.dtype,
+    allow_models: Collection[str],
 ) -> nn.Module:
     """The same for a model over several sources. sources: as `source_inputs` gives them."""
-    spec = joint_spec(path, card, sources, weights, lambda each: with_block_outline(each, _build_if_allowed(path, each, dtype, allow_models)))
+    spec = joint_spec(
+        path,
+        card,
+        sources,
+        weights,
+        lambda each: with_block_outline(each, _build_if_allowed(path, each, dtype, allow_models)),
+    )
     module = build_joint_network(spec, dtype)
     if spec.full_model.factory:
-        check_shapes(path, spec.full_model, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights)
+        check_shapes(
+            path, spec.full_model, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights
+        )
     return module
 
 
-def _build_if_allowed(path: str, spec: ModelSpec, dtype: torch.dtype, allow_models: Collection[str], seed: int = 0) -> nn.Module:
+def _build_if_allowed(
+    path: str, spec: ModelSpec, dtype: torch.dtype, allow_models: Collection[str], seed: int = 0
+) -> nn.Module:
     if is_full_pretrained_network(spec):
         return build_module(spec, seed=seed, dtype=dtype)
     if isinstance(spec.shipped, ShippedModule):

@@ -21,7 +21,13 @@ from fog_common.wire import tensors
 from fog_common.wire.api.jobs import ModelCard, Version1Data
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core import model_card_v1
-from fog_learning.core.model_card import check_format_version, missing_model_error, missing_scale_error, stored_card, tensor_shapes
+from fog_learning.core.model_card import (
+    check_format_version,
+    missing_model_error,
+    missing_scale_error,
+    stored_card,
+    tensor_shapes,
+)
 from fog_learning.data.known import find_known_dataset
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.scaling import IDENTITY_SCALE
@@ -73,9 +79,15 @@ def read_result_card(path: Path, content: tensors.Buffer, supplied: SuppliedDeta
         ConfigError: It is no result, it lacks something that was not supplied, or it has what was supplied.
     """
     card = stored_card(str(path), content) or _card_from_sidecar(path, content)
-    if card is not None and card.inputs is not None and (card.version1 is msgspec.UNSET or supplied == SuppliedDetails()):
+    if (
+        card is not None
+        and card.inputs is not None
+        and (card.version1 is msgspec.UNSET or supplied == SuppliedDetails())
+    ):
         if supplied != SuppliedDetails():
-            raise ConfigError(f"{path} describes its model and its scale itself; leave out --trained-on, --scale and --model")
+            raise ConfigError(
+                f"{path} describes its model and its scale itself; leave out --trained-on, --scale and --model"
+            )
         return card
     shapes = tensor_shapes(content)
     card = card or model_card_v1.infer_card_from_shapes(path.stem, shapes)
@@ -142,9 +154,16 @@ def _card_from_sidecar(path: Path, content: tensors.Buffer) -> ModelCard | None:
     except (OSError, msgspec.MsgspecError, UnicodeError, RecursionError):
         return None
     check_model(result_json.spec.model)
-    outputs = card.outputs if (card := model_card_v1.infer_card_from_shapes(result_json.job, tensor_shapes(content))) else None
+    outputs = (
+        card.outputs
+        if (card := model_card_v1.infer_card_from_shapes(result_json.job, tensor_shapes(content)))
+        else None
+    )
     return model_card_v1.job_card(
-        result_json.job, result_json.spec.model, outputs, Version1Data(result_json.spec.data.name, result_json.spec.data.local)
+        result_json.job,
+        result_json.spec.model,
+        outputs,
+        Version1Data(result_json.spec.data.name, result_json.spec.data.local),
     )
 
 
@@ -157,9 +176,13 @@ def _complete_card(path: str, card: ModelCard, shapes: Mapping[str, Shape], supp
         data, outputs = replace(data, name=name), outputs or classes
     elif supplied.scale is not None:
         known_dataset = find_known_dataset(data.name)
-        shape = card.model.get("input_shape") or (known_dataset.input_shape if known_dataset else model_card_v1.mlp_input_shape(card.model, shapes))
+        shape = card.model.get("input_shape") or (
+            known_dataset.input_shape if known_dataset else model_card_v1.mlp_input_shape(card.model, shapes)
+        )
         if shape is None:
-            raise ConfigError(f"{path} does not store the shape of its examples; pass it, as in --model '{{input_shape: [1, 28, 28]}}'")
+            raise ConfigError(
+                f"{path} does not store the shape of its examples; pass it, as in --model '{{input_shape: [1, 28, 28]}}'"
+            )
         inputs = _inputs_from_scale(supplied.scale, tuple(shape))
     elif card.inputs is not None:
         return card
@@ -203,8 +226,14 @@ def _inputs_from_scale(scale: str | Mapping[str, Any], shape: Shape) -> Inputs:
     if scale == "none":
         return Inputs(shape, IDENTITY_SCALE.shift, IDENTITY_SCALE.divide)
     if isinstance(scale, str):
-        raise ConfigError(f"--scale: expected none or {{shift: [..], divide: [..]}}, got {scale[:40]!r}; a data set is named by --trained-on")
-    given_scale = config.convert({key: each.tolist() if hasattr(each, "tolist") else each for key, each in scale.items()}, FixedScale, key="scale")
+        raise ConfigError(
+            f"--scale: expected none or {{shift: [..], divide: [..]}}, got {scale[:40]!r}; a data set is named by --trained-on"
+        )
+    given_scale = config.convert(
+        {key: each.tolist() if hasattr(each, "tolist") else each for key, each in scale.items()},
+        FixedScale,
+        key="scale",
+    )
     if {len(given_scale.shift), len(given_scale.divide)} - {1, shape[0]}:
         raise ConfigError(
             f"--scale: shift and divide need one number, or one for each of the {shape[0]} columns or channels of examples of shape {shape}; "

@@ -34,7 +34,9 @@ class SessionBackend(BackendDefaults, ABC):
         """simulated: times are modelled, so that a run can be repeated. providers: as in the agent's file. memory_bytes: as in Limits."""
         self._threads, self._simulated = job.resources.threads, simulated
         limits = ProviderLimits(self._threads, memory_bytes)
-        self.providers = ProviderSelector(providers, self.built_providers(), lambda provider: ProviderProcess(provider, limits))
+        self.providers = ProviderSelector(
+            providers, self.built_providers(), lambda provider: ProviderProcess(provider, limits)
+        )
         self.graphs: WeakValueDictionary[tuple[StoredFile, Signature], Runnable] = WeakValueDictionary()
         """Of the blocks that a session holds."""
         self.opened_versions: list[int] = []

@@ -45,9 +45,18 @@ def fuse_blocks(files: Sequence[bytes]) -> bytes:
     for index, file in enumerate(files):
         dropped_fields = (INPUTS_FIELD,) * (index > 0) + (OUTPUTS_FIELD,) * (index < len(files) - 1)
         (graph,) = (value for field_number, value, _ in _protobuf_fields(file) if field_number == GRAPH_FIELD)
-        fields |= {raw_field: None for field_number, _, raw_field in _protobuf_fields(graph) if field_number not in dropped_fields}
-    graph, others = b"".join(fields), [raw_field for field_number, _, raw_field in _protobuf_fields(files[0]) if field_number != GRAPH_FIELD]
-    return b"".join([*others, _encode_varint(GRAPH_FIELD << 3 | WIRE_LENGTH_DELIMITED), _encode_varint(len(graph)), graph])
+        fields |= {
+            raw_field: None
+            for field_number, _, raw_field in _protobuf_fields(graph)
+            if field_number not in dropped_fields
+        }
+    graph, others = (
+        b"".join(fields),
+        [raw_field for field_number, _, raw_field in _protobuf_fields(files[0]) if field_number != GRAPH_FIELD],
+    )
+    return b"".join(
+        [*others, _encode_varint(GRAPH_FIELD << 3 | WIRE_LENGTH_DELIMITED), _encode_varint(len(graph)), graph]
+    )
 
 
 def _protobuf_fields(message: bytes) -> Iterator[tuple[int, bytes, bytes]]:
@@ -83,7 +92,8 @@ def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], p
     def new_graph(content: bytes, export: Export, read: Callable[[], bytes]) -> Runnable:
         is_first_block = export.signature.inputs[0] == release.export.signature.inputs[0]
         return backend.providers.accelerate(
-            backend.open(content, export, 0), GraphSource(read, export, max_batch, scale_feed(release) if is_first_block else {})
+            backend.open(content, export, 0),
+            GraphSource(read, export, max_batch, scale_feed(release) if is_first_block else {}),
         )
 
     def open_graph(export: Export) -> Runnable:
@@ -155,4 +165,6 @@ def _advance_batch(session: SegmentSession, parts: Sequence[Rows], options: Term
             return session.advance(rows, options)
     if len(parts) > 1:
         return concatenate_outputs([_advance_batch(session, [part], options) for part in parts])
-    return SegmentOutput(np.full(len(rows), status, np.uint8), session.graphs.zero_scores(len(rows)), session.graphs.empty_rows())
+    return SegmentOutput(
+        np.full(len(rows), status, np.uint8), session.graphs.zero_scores(len(rows)), session.graphs.empty_rows()
+    )

@@ -37,7 +37,12 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: 
     release: Release = inputs["argument"]
     error_prefix, source = (
         "",
-        GraphSource(partial(load_file, inputs["files"], release.export.whole), release.export, int(params["max_batch"]), scale_feed(release)),
+        GraphSource(
+            partial(load_file, inputs["files"], release.export.whole),
+            release.export,
+            int(params["max_batch"]),
+            scale_feed(release),
+        ),
     )
     backend.opened_versions.append(release.version)
     try:
@@ -46,7 +51,9 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: 
         graph = backend.open(content, release.export, int(params["run_bytes"]))
         del content
         text = release.export.signature.text
-        tokenizer = TextTokenizer(graph.metadata("tokenizer"), text.max_tokens) if text and hasattr(graph, "metadata") else None
+        tokenizer = (
+            TextTokenizer(graph.metadata("tokenizer"), text.max_tokens) if text and hasattr(graph, "metadata") else None
+        )
         graph = backend.providers.register_version(backend.providers.accelerate(graph, source), release.version)
         error_prefix = "the self-test failed: "
         session = ModelSession(graph, release, source.max_batch)
@@ -71,7 +78,9 @@ def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params:
     return {"result": run_requests(session, inputs["argument"], options)}, {}
 
 
-def run_requests(session: ModelSession, requests: Sequence[InferTensors], options: Terminable) -> list[InferTensors | InferRefusal]:
+def run_requests(
+    session: ModelSession, requests: Sequence[InferTensors], options: Terminable
+) -> list[InferTensors | InferRefusal]:
     """The outputs or the refusal of each request that was checked."""
     feeds, refusals = [], {}
     for index, request in enumerate(requests):
@@ -93,7 +102,10 @@ def _run_batched(session: ModelSession, feeds: list[Feed], options: Terminable) 
             outputs, name = session.run(batch_feed, options), session.signature.inputs[0].name
             if not _feed_problem(session.signature, batch_feed):
                 row_ranges = pairwise(accumulate((len(feed[name]) for feed in feeds), initial=0))
-                return [_output_tensors(session.signature, [output[first:end] for output in outputs]) for first, end in row_ranges]
+                return [
+                    _output_tensors(session.signature, [output[first:end] for output in outputs])
+                    for first, end in row_ranges
+                ]
     return []
 
 
@@ -120,7 +132,10 @@ def _run_single(session: ModelSession, feed: Feed, options: Terminable) -> Infer
     try:
         result: InferTensors | InferRefusal = _output_tensors(session.signature, session.run(feed, options))
     except Exception as error:
-        result = InferRefusal("failed", f"the model failed on this request: {error if isinstance(error, BadRun) else type(error).__name__}")
+        result = InferRefusal(
+            "failed",
+            f"the model failed on this request: {error if isinstance(error, BadRun) else type(error).__name__}",
+        )
     if problem := _feed_problem(session.signature, feed):
         return InferRefusal("bad_input", problem)
     return result
@@ -151,12 +166,20 @@ def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params
     first_runs = [_try_first_output(session, request) for session in sessions]
     (old, _), (new, _) = first_runs[::order]
     if old is None or new is None:
-        return {"result": ShadowResult(float(old is new), None if old is None else 0.0, None if new is None else 0.0)}, {}
+        return {
+            "result": ShadowResult(float(old is new), None if old is None else 0.0, None if new is None else 0.0)
+        }, {}
     timing_pairs: list[list[float]] = []
-    while len(timing_pairs) < 2 or (len(timing_pairs) < MAX_TIMED_PAIRS and sum(map(sum, timing_pairs)) < TIMING_BUDGET_S):
-        timing_pairs.append([session.seconds(feed) for session, (_, feed) in zip(sessions, first_runs, strict=True)][::order])
+    while len(timing_pairs) < 2 or (
+        len(timing_pairs) < MAX_TIMED_PAIRS and sum(map(sum, timing_pairs)) < TIMING_BUDGET_S
+    ):
+        timing_pairs.append(
+            [session.seconds(feed) for session, (_, feed) in zip(sessions, first_runs, strict=True)][::order]
+        )
     active_s, standby_s = map(min, zip(*timing_pairs, strict=True))
-    return {"result": ShadowResult(_agreement(request, old, new, active.signature, standby.signature), active_s, standby_s)}, {}
+    return {
+        "result": ShadowResult(_agreement(request, old, new, active.signature, standby.signature), active_s, standby_s)
+    }, {}
 
 
 def _try_first_output(session: ModelSession, request: ShadowRequest) -> tuple[NDArray[Any] | None, Feed]:
@@ -171,7 +194,9 @@ def _try_first_output(session: ModelSession, request: ShadowRequest) -> tuple[ND
     return None, {}
 
 
-def _agreement(request: ShadowRequest, old: NDArray[Any], new: NDArray[Any], old_signature: Signature, new_signature: Signature) -> float:
+def _agreement(
+    request: ShadowRequest, old: NDArray[Any], new: NDArray[Any], old_signature: Signature, new_signature: Signature
+) -> float:
     """Share of the rows in which the versions agree. Classes count by their names where both have some."""
     if not (old.size and new.size) or (len(old), old.shape[2:]) != (len(new), new.shape[2:]):
         return float(old.shape == new.shape)
@@ -183,11 +208,17 @@ def _agreement(request: ShadowRequest, old: NDArray[Any], new: NDArray[Any], old
         and old.shape[1] > 1
     ):
         old_classes, new_classes = old.argmax(axis=1), new.argmax(axis=1)
-        if old_signature.classes != new_signature.classes and (len(old_signature.classes), len(new_signature.classes)) == (
+        if old_signature.classes != new_signature.classes and (
+            len(old_signature.classes),
+            len(new_signature.classes),
+        ) == (
             old.shape[1],
             new.shape[1],
         ):
-            old_classes, new_classes = np.array(old_signature.classes, object)[old_classes], np.array(new_signature.classes, object)[new_classes]
+            old_classes, new_classes = (
+                np.array(old_signature.classes, object)[old_classes],
+                np.array(new_signature.classes, object)[new_classes],
+            )
         return float(np.mean(old_classes == new_classes))
     if old.shape != new.shape:
         return 0.0

@@ -23,14 +23,20 @@ class OnnxBackend(SessionBackend):
         return built_providers()
 
     def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
-        options = session_options(self._threads, export.memory_bytes + run_bytes if has_varying_cost(export.signature) else 0)
+        options = session_options(
+            self._threads, export.memory_bytes + run_bytes if has_varying_cost(export.signature) else 0
+        )
         if export.memory and export.memory.row_bytes > MEM_PATTERN_MAX_ROW_BYTES:
             options.enable_mem_pattern = False
         session = runtime_session(content, options=options)
-        shapes = {each.name: [size if isinstance(size, int) else -1 for size in each.shape] for each in session.get_inputs()}
+        shapes = {
+            each.name: [size if isinstance(size, int) else -1 for size in each.shape] for each in session.get_inputs()
+        }
         for spec in export.signature.inputs:
             if spec.name not in shapes:
                 raise OpError(f"it has no input {spec.name!r}, which the signature names")
             if shapes[spec.name] and not shape_matches(spec.shape, shapes[spec.name]):
-                raise OpError(f"its input {spec.name!r} has shape {shapes[spec.name]}, the signature says {list(spec.shape)}")
+                raise OpError(
+                    f"its input {spec.name!r} has shape {shapes[spec.name]}, the signature says {list(spec.shape)}"
+                )
         return CpuGraph(session, (export.flops or export.whole.size_bytes) / NOMINAL_FLOPS if self._simulated else None)

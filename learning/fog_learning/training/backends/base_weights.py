@@ -36,7 +36,9 @@ class StoredWeights(Struct, frozen=True):
     frozen: frozenset[str] = frozenset()
 
 
-def encode_full_model(arrays: Arrays, untrained: Collection[str], frozen: Collection[str] = ()) -> bytearray | memoryview:
+def encode_full_model(
+    arrays: Arrays, untrained: Collection[str], frozen: Collection[str] = ()
+) -> bytearray | memoryview:
     """Content of a file with all that a node without torch must know of a model."""
     names_by_key = {UNTRAINED_METADATA_KEY: untrained, **({FROZEN_METADATA_KEY: frozen} if frozen else {})}
     return arrays.encode({key: msgspec.json.encode(sorted(each)).decode() for key, each in names_by_key.items()})
@@ -84,7 +86,9 @@ def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) ->
         raise ConfigError(f"model.weights {name}: {file} cannot be read as safetensors: {error}") from None
 
 
-def merge_stored_weights(name: str, stored: StoredWeights, state: Arrays, model_name: str, untrained: Collection[str] = ()) -> Arrays:
+def merge_stored_weights(
+    name: str, stored: StoredWeights, state: Arrays, model_name: str, untrained: Collection[str] = ()
+) -> Arrays:
     """All tensors of a model's `state`: the given ones, in its dtypes, and of blocks that the file does not have, its own.
 
     ConfigError: a name that the model lacks, another shape, a value that is trained and not finite, no tensor at all, the whole of another model.
@@ -95,12 +99,18 @@ def merge_stored_weights(name: str, stored: StoredWeights, state: Arrays, model_
     merged = dict(state)
     for key, tensor in stored_arrays.items():
         if key not in state:
-            raise ConfigError(f"model.weights {name} holds {key!r}, which model {model_name} does not have (it has {', '.join(list(state)[:4])} …)")
+            raise ConfigError(
+                f"model.weights {name} holds {key!r}, which model {model_name} does not have (it has {', '.join(list(state)[:4])} …)"
+            )
         if tensor.shape != state[key].shape:
-            raise ConfigError(f"model.weights {name}: {key!r} has shape {tuple(tensor.shape)}, model {model_name} needs {tuple(state[key].shape)}")
+            raise ConfigError(
+                f"model.weights {name}: {key!r} has shape {tuple(tensor.shape)}, model {model_name} needs {tuple(state[key].shape)}"
+            )
         merged[key] = tensor if tensor.dtype == state[key].dtype else cast_to(to_float64(tensor), state[key].dtype)
         if key not in untrained and not is_finite(merged[key]):
             raise ConfigError(f"model.weights {name}: {key!r} holds values that are not finite")
     if stored.untrained is not None and (stored_arrays.keys() != state.keys() or stored.untrained != set(untrained)):
-        raise ConfigError(f"model.weights {name} belongs to another version of model {model_name}; write it again with `fogctl models init`")
+        raise ConfigError(
+            f"model.weights {name} belongs to another version of model {model_name}; write it again with `fogctl models init`"
+        )
     return Arrays(merged, frozen=True)

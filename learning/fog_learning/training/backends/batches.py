@@ -31,7 +31,9 @@ class Batches:
         self._permutations: dict[tuple[int, int, str], dict[int, Index]] = {}
         """(slot, its rows, lane) -> pass -> order of its rows, for the newest pass and the one before."""
 
-    def batch_at(self, slot: int, step: int, source: RowSource | None = None, stream_name: str = "") -> tuple[Tensor, Tensor]:
+    def batch_at(
+        self, slot: int, step: int, source: RowSource | None = None, stream_name: str = ""
+    ) -> tuple[Tensor, Tensor]:
         """The slot's batch at `step` (0, 1, 2 …): x (B, *input_shape), y (B,). source: of rows that came from other nodes.
 
         The rows are shuffled anew for each pass, and the passes are read as one stream: all batches are of one size,
@@ -48,13 +50,19 @@ class Batches:
         if self._augments:
             yield from (self.batch_at(slot, step, source, stream_name) for step in steps)
             return
-        row_count, steps_per_fetch = len(rows), max(1, MAX_VALUES_PER_FETCH // (self._job.train.batch_size * values_per_row))
+        row_count, steps_per_fetch = (
+            len(rows),
+            max(1, MAX_VALUES_PER_FETCH // (self._job.train.batch_size * values_per_row)),
+        )
         if steps and row_count <= self._job.train.batch_size:
             x, y = self.batch_at(slot, steps[0], source)
             yield from ((x.clone(), y) for _ in steps)  # a module may write to its input
             return
         for start in range(0, len(steps), steps_per_fetch):
-            index_parts = [self._batch_indices(slot, step, row_count, stream_name) for step in steps[start : start + steps_per_fetch]]
+            index_parts = [
+                self._batch_indices(slot, step, row_count, stream_name)
+                for step in steps[start : start + steps_per_fetch]
+            ]
             x, y = rows.take(torch.from_numpy(np.concatenate(index_parts)))
             if len(index_parts) == 1:
                 yield x, y
@@ -86,10 +94,14 @@ class Batches:
         """Places of the batch that all slots have at `step` in the list of the job's `row_count` ids."""
         return self._batch_indices(ALL_SLOTS, step, row_count)
 
-    def _fetch_batch(self, rows: BatchSource, index: Index, slot: int, step: int, stream_name: str = "") -> tuple[Tensor, Tensor]:
+    def _fetch_batch(
+        self, rows: BatchSource, index: Index, slot: int, step: int, stream_name: str = ""
+    ) -> tuple[Tensor, Tensor]:
         if not (self._augments and isinstance(rows, Examples)):
             return rows.take(torch.from_numpy(index))
-        seeds = stream("augment" + stream_name, self._job.seed, slot, step, reuse=self._rng).randint(2**31, size=len(index))
+        seeds = stream("augment" + stream_name, self._job.seed, slot, step, reuse=self._rng).randint(
+            2**31, size=len(index)
+        )
         return rows.take(torch.from_numpy(index), seeds)
 
     def _batch_indices(self, slot: int, step: int, row_count: int, stream_name: str = "") -> Index:
@@ -100,11 +112,14 @@ class Batches:
         if not self._job.retrain or (captured := self._rows.main.captured) is None:
             return self._shuffled_indices(slot, step, row_count, size, stream_name)
         old_count, captured_count = row_count - len(captured.train_y), len(captured.train_y)
-        captured_in_batch = min(captured_count, max(1, size - old_count, round(size * (1 - self._job.retrain.old_rows))))
+        captured_in_batch = min(
+            captured_count, max(1, size - old_count, round(size * (1 - self._job.retrain.old_rows)))
+        )
         return np.concatenate(
             [
                 self._shuffled_indices(slot, step, old_count, size - captured_in_batch, stream_name),
-                old_count + self._shuffled_indices(slot, step, captured_count, captured_in_batch, stream_name + "captured"),
+                old_count
+                + self._shuffled_indices(slot, step, captured_count, captured_in_batch, stream_name + "captured"),
             ]
         )
 
@@ -120,7 +135,11 @@ class Batches:
         permutations = self._permutations.get((slot, row_count, stream_name), {})
         if epoch not in permutations:
             permutations = self._permutations[slot, row_count, stream_name] = {
-                cached_epoch: permutation for cached_epoch, permutation in permutations.items() if cached_epoch == epoch - 1
+                cached_epoch: permutation
+                for cached_epoch, permutation in permutations.items()
+                if cached_epoch == epoch - 1
             }
-            permutations[epoch] = stream("batches" + stream_name, self._job.seed, slot, epoch, reuse=self._rng).permutation(row_count)
+            permutations[epoch] = stream(
+                "batches" + stream_name, self._job.seed, slot, epoch, reuse=self._rng
+            ).permutation(row_count)
         return permutations[epoch]

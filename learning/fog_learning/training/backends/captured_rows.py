@@ -30,10 +30,14 @@ def captured_dataset(job: JobFile, path: str, inputs: Inputs, weight_files: Mapp
     shape = (sum(each.shape[1] for each in arrays), *x.shape[2:]) if inputs.columns and x.ndim > 1 else x.shape[1:]
     if shape != (expected_shape := () if inputs.text else section.raw_shape if section else inputs.raw_shape):
         raise DataError(
-            public(f"the captured examples have shape {shape}, and the version takes {expected_shape}; retrain the version that is served")
+            public(
+                f"the captured examples have shape {shape}, and the version takes {expected_shape}; retrain the version that is served"
+            )
         )
     if section is not None and inputs.text:
-        x = TextTokenizer(read_description(find_base(section, weight_files), section.source).tokenizer, section.max_tokens)(x.tolist())
+        x = TextTokenizer(
+            read_description(find_base(section, weight_files), section.source).tokenizer, section.max_tokens
+        )(x.tolist())
     elif inputs.columns:
         x, columns = _to_raw_rows(inputs.columns, arrays), inputs.columns
     return Dataset(
@@ -58,7 +62,10 @@ def _to_raw_rows(columns: Sequence[InputColumn], arrays: Sequence[Array]) -> Arr
     """As `Dataset.columns` describes. A word that the version does not know counts as missing, as it does in a request."""
     columns_by_is_word, parts = {each.dtype == object: iter(np.moveaxis(each, 1, 0)) for each in arrays}, []
     for column in columns:
-        values, word_indices = next(columns_by_is_word[column.kind == "word"]), {word: index for index, word in enumerate(column.words)}
+        values, word_indices = (
+            next(columns_by_is_word[column.kind == "word"]),
+            {word: index for index, word in enumerate(column.words)},
+        )
         parts.append(np.array([word_indices.get(word, np.nan) for word in values]) if column.kind == "word" else values)
     return np.stack(parts, 1).astype(np.float64)
 
@@ -66,7 +73,11 @@ def _to_raw_rows(columns: Sequence[InputColumn], arrays: Sequence[Array]) -> Arr
 def read_captured_only(dataset: Dataset | None, *_: Any) -> Dataset:
     """In place of the reader of a job with `old_rows: 0`."""
     if dataset is None:
-        raise NoData(public("this node has no labelled examples to train on, and with old_rows: 0 it reads no others; leave it out"))
+        raise NoData(
+            public(
+                "this node has no labelled examples to train on, and with old_rows: 0 it reads no others; leave it out"
+            )
+        )
     return dataset
 
 
@@ -79,7 +90,9 @@ def read_matching_version(inputs: Inputs, read: Callable[[Data], Dataset], data:
         ("classes", dataset.class_names, inputs.classes),
     ):
         if actual != expected:
-            actual_text, expected_text = (format_names([*map(str, each)]) or "without names" for each in (actual, expected))
+            actual_text, expected_text = (
+                format_names([*map(str, each)]) or "without names" for each in (actual, expected)
+            )
             raise DataError(
                 f"data set {data.name} has the {aspect} {actual_text}, and the version to retrain has {expected_text}; use the `data` of its own job",
                 f"data set {data.name} has other {aspect} than the version to retrain; use the `data` of its own job",

@@ -18,7 +18,14 @@ from fog_learning.training.backends.row_sources import Examples, FileRows, Index
 class NodeRows:
     """Rows by slot: those of the data set that its source sees. read: the data set that a `data` section names, as the job limits it."""
 
-    def __init__(self, job: JobFile, roster_size: int, device: Device, read_dataset: Callable[[Data], Dataset], holds_out_rows: bool = True) -> None:
+    def __init__(
+        self,
+        job: JobFile,
+        roster_size: int,
+        device: Device,
+        read_dataset: Callable[[Data], Dataset],
+        holds_out_rows: bool = True,
+    ) -> None:
         """withholds: as of FileRows."""
 
         def rows(data: Data) -> FileRows:
@@ -27,7 +34,10 @@ class NodeRows:
         self.main = rows(job.data)
         """Those of the job's `data.name`."""
         view_sections = [job.data.for_slot(slot) for slot in range(len(job.data.views))]
-        self._rows_by_dataset = {job.data.name: self.main, **{data.name: rows(data) for data in view_sections if data.name != job.data.name}}
+        self._rows_by_dataset = {
+            job.data.name: self.main,
+            **{data.name: rows(data) for data in view_sections if data.name != job.data.name},
+        }
         self._rows_by_slot = {slot: self._rows_by_dataset[data.name] for slot, data in enumerate(view_sections)}
 
     def for_slot(self, slot: int) -> FileRows:
@@ -35,7 +45,10 @@ class NodeRows:
 
     def slots_by_dataset(self, slots: Collection[int]) -> dict[str, tuple[FileRows, set[int]]]:
         """Name of a data set -> (its rows, those of the slots that see it); '' for the job's `data.name`, which comes first, and without slots."""
-        slots_by_name = {name: {slot for slot in slots if self.for_slot(slot) is rows} for name, rows in self._rows_by_dataset.items()}
+        slots_by_name = {
+            name: {slot for slot in slots if self.for_slot(slot) is rows}
+            for name, rows in self._rows_by_dataset.items()
+        }
         return {
             "" if rows is self.main else name: (rows, slots_by_name[name])
             for name, rows in self._rows_by_dataset.items()

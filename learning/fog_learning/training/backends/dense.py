@@ -31,7 +31,12 @@ class _Kernels(NamedTuple):
 def _kernels() -> _Kernels:
     """AttributeError if this torch lacks one."""
     aten = torch.ops.aten
-    return _Kernels(aten.nll_loss_forward.default, aten.nll_loss_backward.default, torch._log_softmax_backward_data, aten.threshold_backward.default)
+    return _Kernels(
+        aten.nll_loss_forward.default,
+        aten.nll_loss_backward.default,
+        torch._log_softmax_backward_data,
+        aten.threshold_backward.default,
+    )
 
 
 def _allocate_gradient(template: Tensor) -> Tensor:
@@ -60,7 +65,11 @@ class DenseNetwork:
         except AttributeError:
             return None
         layers = [each for each in module.modules() if type(each) not in (nn.Sequential, nn.Flatten)]
-        return cls([*module.parameters()]) if [*map(type, layers)] == [nn.Linear, nn.ReLU] * (len(layers) // 2) + [nn.Linear] else None
+        return (
+            cls([*module.parameters()])
+            if [*map(type, layers)] == [nn.Linear, nn.ReLU] * (len(layers) // 2) + [nn.Linear]
+            else None
+        )
 
     def forward(self, x: Tensor) -> tuple[Tensor, list[Tensor]]:
         """(output (B, classes), the input of each layer) for x (B, *input_shape)."""
@@ -80,8 +89,12 @@ class DenseNetwork:
             loss = (log_probs * grad_output).sum()
         else:
             loss, total_weight = self._kernels.nll(log_probs, y, None, _REDUCTION_MEAN, _IGNORE_INDEX)
-            grad_output = self._kernels.nll_backward(self._one, log_probs, y, None, _REDUCTION_MEAN, _IGNORE_INDEX, total_weight)
-        return loss, self.backward(inputs, self._kernels.log_softmax_backward(grad_output, log_probs, 1, log_probs.dtype))
+            grad_output = self._kernels.nll_backward(
+                self._one, log_probs, y, None, _REDUCTION_MEAN, _IGNORE_INDEX, total_weight
+            )
+        return loss, self.backward(
+            inputs, self._kernels.log_softmax_backward(grad_output, log_probs, 1, log_probs.dtype)
+        )
 
     def backward(self, inputs: list[Tensor], grad_output: Tensor) -> list[Tensor | None]:
         """The gradients in the order of the parameters. inputs: of `forward`; they are used up. slope: dloss/doutput."""
@@ -90,7 +103,9 @@ class DenseNetwork:
             x = inputs.pop()
             gradients += (
                 grad_output.sum(0),
-                torch.mm(grad_output.t(), x, out=_allocate_gradient(weight)) if self.uses_recycled_buffers else grad_output.t().mm(x),
+                torch.mm(grad_output.t(), x, out=_allocate_gradient(weight))
+                if self.uses_recycled_buffers
+                else grad_output.t().mm(x),
             )
             if inputs:
                 grad_output = self._kernels.relu_backward(grad_output.mm(weight), x, 0)

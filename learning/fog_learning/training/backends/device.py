@@ -25,9 +25,13 @@ class Device:
     def torch_device(self) -> torch.device:
         """The device, opened when it is first asked for."""
         if self._torch_device is None:
-            self._torch_device = torch.device("cuda" if self._requested == "cuda" or uses_gpu(torch, self._requested) else "cpu")
+            self._torch_device = torch.device(
+                "cuda" if self._requested == "cuda" or uses_gpu(torch, self._requested) else "cpu"
+            )
             if self._torch_device.type == "cuda":
-                os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # without it cuBLAS may sum in another order each time
+                os.environ.setdefault(
+                    "CUBLAS_WORKSPACE_CONFIG", ":4096:8"
+                )  # without it cuBLAS may sum in another order each time
                 torch.use_deterministic_algorithms(True, warn_only=True)
             elif (warning := gpu_problem(torch, self._requested)) is not None:
                 log.warning("%s", warning)

@@ -26,12 +26,19 @@ class FlowerServer:
         """What this node reports to the coordinator."""
         return UNSET if self._server_side is None else self._server_side.built_in_strategy or FlowerStrategy("FedAvg")
 
-    def read_from_app(self, call: Callable[..., tuple[dict[str, Any], Any]], node_count: int, job_started: bool) -> None:
+    def read_from_app(
+        self, call: Callable[..., tuple[dict[str, Any], Any]], node_count: int, job_started: bool
+    ) -> None:
         """Ask the Learner's process, unless that has been done. call: sends it a request. OpError if the app cannot run in this job."""
         if self._server_side is not None or self._job.learner is UNSET or not self._job.learner.flower:
             return
         client = self._job.learner.flower.partition(":")[0]
-        reply, _ = call("function", {"arrays": {}}, function="fog_learning.training.flower.client:server_side", arguments={"client": client})
+        reply, _ = call(
+            "function",
+            {"arrays": {}},
+            function="fog_learning.training.flower.client:server_side",
+            arguments={"client": client},
+        )
         try:
             self._server_side = read_server_app_info(self._job, reply["value"], node_count)
         except ConfigError as error:

@@ -30,7 +30,9 @@ class FrozenBase:
     omits: False if the job only records their digest, and leaves nothing out. may_change: False if a job must fail when training changes one.
     """
 
-    def __init__(self, initial_weights: Arrays, names: Collection[str], omit_from_messages: bool = True, may_change: bool = True) -> None:
+    def __init__(
+        self, initial_weights: Arrays, names: Collection[str], omit_from_messages: bool = True, may_change: bool = True
+    ) -> None:
         self.names = frozenset(names)
         self.omittable_names = self.names if omit_from_messages else frozenset()
         self.initial_weights, self.may_change = initial_weights, may_change
@@ -54,7 +56,11 @@ class FrozenBase:
         """
         absent_blocks = self._sent_blocks - {_block_of(name) for name in model_tensor_names}
         return Arrays(
-            {name: self.initial_weights[name] for name in sorted(names) if name not in model_tensor_names and _block_of(name) not in absent_blocks},
+            {
+                name: self.initial_weights[name]
+                for name in sorted(names)
+                if name not in model_tensor_names and _block_of(name) not in absent_blocks
+            },
             frozen=True,
         )
 
@@ -62,7 +68,10 @@ class FrozenBase:
         """Join encoded weights with the base. Returns the whole model, encoded; None if the weights lack nothing of the base."""
         if not self.omittable_names or self.omittable_names <= (arrays := Arrays.decode(content)).keys():
             return None
-        return Arrays({name: tensor for name, tensor in self.initial_weights.items() if name in self.names or name in arrays} | arrays).encode()
+        return Arrays(
+            {name: tensor for name, tensor in self.initial_weights.items() if name in self.names or name in arrays}
+            | arrays
+        ).encode()
 
 
 def _block_of(name: str) -> str:
@@ -74,7 +83,12 @@ NO_FROZEN_BASE: Final = FrozenBase(Arrays(), ())
 
 def may_have_frozen_base(job: JobFile) -> bool:
     """Return whether the job trains a user's module by a method whose ops take weights without the frozen tensors."""
-    return is_custom_model(job.model) and not is_pretrained(job.model) and not job.model.get("send_frozen") and method_of(job).learners
+    return (
+        is_custom_model(job.model)
+        and not is_pretrained(job.model)
+        and not job.model.get("send_frozen")
+        and method_of(job).learners
+    )
 
 
 def frozen_base(job: JobFile, initial_weights: Arrays, names: Collection[str]) -> FrozenBase:
@@ -88,9 +102,13 @@ def frozen_base(job: JobFile, initial_weights: Arrays, names: Collection[str]) -
     unfrozen_names = [name for name in initial_weights if name not in names]
     if method_problems(job, model_name(job.model), unfrozen_names):
         return NO_FROZEN_BASE
-    return FrozenBase(initial_weights, names, may_change=not job.privacy.is_enabled)  # masks and noise cover a fixed set of tensors
+    return FrozenBase(
+        initial_weights, names, may_change=not job.privacy.is_enabled
+    )  # masks and noise cover a fixed set of tensors
 
 
 def drop_tensors(arrays: Arrays, names: Collection[str]) -> Arrays:
     """Return the arrays that have none of these names, in the same memory."""
-    return Arrays({name: array for name, array in arrays.items() if name not in names}, arrays.frozen) if names else arrays
+    return (
+        Arrays({name: array for name, array in arrays.items() if name not in names}, arrays.frozen) if names else arrays
+    )

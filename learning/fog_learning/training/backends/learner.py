@@ -57,9 +57,7 @@ UNCHANGED_WEIGHTS_WARNING: Final = (
     "a round of training changed no weight; check that train returns the new weights, that the optimiser steps the model's parameters, "
     "and that the learning rate is above 0"
 )
-EVALUATE_ELSEWHERE_HINT: Final = (
-    "this node only evaluates; to leave that to nodes with data, set evaluation.where: federated, or evaluation.by: data_node"
-)
+EVALUATE_ELSEWHERE_HINT: Final = "this node only evaluates; to leave that to nodes with data, set evaluation.where: federated, or evaluation.by: data_node"
 
 
 class LearnerBackend(BackendDefaults):
@@ -89,10 +87,18 @@ class LearnerBackend(BackendDefaults):
     ) -> None:
         assert job.learner is not UNSET
         self.job, self._learner_section, self._method = job, job.learner, method_of(job)
-        self._process_options: dict[str, Any] = {"project": project, "allow_models": allow_models, "paths": paths, "weights": weights, "env": env}
+        self._process_options: dict[str, Any] = {
+            "project": project,
+            "allow_models": allow_models,
+            "paths": paths,
+            "weights": weights,
+            "env": env,
+        }
         self._slots, self._roster_size, self._dry_run, self._on_unfit = dict(slots), roster_size, trial, on_unfit
         self._try_export, self._memory_bytes = try_export, memory_bytes
-        evaluators = {self._method.root} if job.evaluation.at_root else {role.name for role in self._method.roles if role.rates}
+        evaluators = (
+            {self._method.root} if job.evaluation.at_root else {role.name for role in self._method.roles if role.rates}
+        )
         self._evaluates = job.evaluation.where == "central" and (roles is None or not evaluators.isdisjoint(roles))
         self._process: LearnerProcess | None = None
         self._flower = FlowerServer(job, self._warn)
@@ -142,30 +148,54 @@ class LearnerBackend(BackendDefaults):
         if "first" in inputs or (op_spec.strategy and op != "aggregate" and "strategy" in inputs):
             backend_copy = copy(self)
             backend_copy._initial_weights = initial_weights = (
-                self._check_initial_weights(self._model_tensors(inputs["first"])) if "first" in inputs else self.initial_arrays()
+                self._check_initial_weights(self._model_tensors(inputs["first"]))
+                if "first" in inputs
+                else self.initial_arrays()
             )
             if "strategy" in inputs:
-                backend_copy._initial_weights = initial_with_sidecar(inputs["strategy"], initial_weights, bool(params.get("repeated")))
-            return run_numpy_op(backend_copy, op_spec, task, {name: value for name, value in inputs.items() if name != "first"}, params)
+                backend_copy._initial_weights = initial_with_sidecar(
+                    inputs["strategy"], initial_weights, bool(params.get("repeated"))
+                )
+            return run_numpy_op(
+                backend_copy, op_spec, task, {name: value for name, value in inputs.items() if name != "first"}, params
+            )
         if op_spec.engine == "plain":
             return run_numpy_op(self, op_spec, task, inputs, params)
         if op == "evaluate":
             return {}, self._drop_undefined_metrics(self._evaluate(inputs["weights"], central=True)["numbers"], 0)
         slot = int(params.get("slot", self._slots.get(task, 0)))
         if op == "evaluate_local":
-            return {}, self._drop_undefined_metrics(self._evaluate(inputs["weights"], slot, state=inputs.get("own"))["numbers"], slot)
+            return {}, self._drop_undefined_metrics(
+                self._evaluate(inputs["weights"], slot, state=inputs.get("own"))["numbers"], slot
+            )
         if op != "train":
             raise OpError(f"a Learner cannot run the op {op}")
         if not self._learner_section.flower and not self.count_rows(slot):
-            return {"weights": Arrays({name: array.copy() for name, array in inputs["weights"].items()})}, {"examples": 0.0}
-        reply, outputs = self._train(inputs["weights"], inputs.get("own") or Arrays(), slot, int(params["round"]), mechanism=inputs.get("mechanism"))
+            return {"weights": Arrays({name: array.copy() for name, array in inputs["weights"].items()})}, {
+                "examples": 0.0
+            }
+        reply, outputs = self._train(
+            inputs["weights"],
+            inputs.get("own") or Arrays(),
+            slot,
+            int(params["round"]),
+            mechanism=inputs.get("mechanism"),
+        )
         examples = reply["examples"] if "examples" in reply else self.count_rows(slot)
         if examples and not self.job.privacy.dp and self._is_unchanged(outputs["weights"], inputs["weights"]):
             self._warn(UNCHANGED_WEIGHTS_WARNING, slot)
-        norm_metric = {"norm": self._scale_update(outputs["weights"], inputs["weights"], float(params["gain"]))} if "gain" in params else {}
+        norm_metric = (
+            {"norm": self._scale_update(outputs["weights"], inputs["weights"], float(params["gain"]))}
+            if "gain" in params
+            else {}
+        )
         if self._rounds_to_grid:
             round_to_grid(outputs["weights"])
-        return outputs, {**self._drop_undefined_metrics(reply["numbers"], slot), "examples": float(examples), **norm_metric}
+        return outputs, {
+            **self._drop_undefined_metrics(reply["numbers"], slot),
+            "examples": float(examples),
+            **norm_metric,
+        }
 
     def encode(self, value: Arrays) -> bytearray | memoryview:
         return value.encode()
@@ -234,7 +264,9 @@ class LearnerBackend(BackendDefaults):
 
     # -- the Learner -----------------------------------------------------------------------
 
-    def _call(self, name: str, groups: Mapping[str, Any] | None = None, **values: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+    def _call(
+        self, name: str, groups: Mapping[str, Any] | None = None, **values: Any
+    ) -> tuple[dict[str, Any], dict[str, Any]]:
         job = self.job
         if self._process is None:
             job_settings: dict[str, Any] = {
@@ -244,7 +276,10 @@ class LearnerBackend(BackendDefaults):
                 "threads": job.resources.threads,
             }
             self._process = LearnerProcess(
-                self._learner_section, **self._process_options, **job_settings, secret_seeds=bool(job.privacy.secret_seeds)
+                self._learner_section,
+                **self._process_options,
+                **job_settings,
+                secret_seeds=bool(job.privacy.secret_seeds),
             )
         reply = self._process.call(name, groups, slots=max(1, self._roster_size), **values)
         for warning in self._process.warnings:
@@ -259,12 +294,17 @@ class LearnerBackend(BackendDefaults):
     def _drop_undefined_metrics(self, metrics: Mapping[str, float], slot: int) -> dict[str, float]:
         """Leave out the metrics that have no value on this node, so that the mean is that of the others."""
         if undefined := [name for name, value in metrics.items() if math.isnan(value)]:
-            self._warn(f"{format_list(sorted(undefined), 4)}: not a finite number in some rounds, so this node is left out of the mean there", slot)
+            self._warn(
+                f"{format_list(sorted(undefined), 4)}: not a finite number in some rounds, so this node is left out of the mean there",
+                slot,
+            )
         return {name: value for name, value in metrics.items() if name not in undefined}
 
     def _build_and_describe(self, slot: int = 0, central: bool = False, count_examples: bool = False) -> None:
         """Build an instance. The first one gives the first weights. count: also of a Flower client, which must train to tell its examples."""
-        self._flower.read_from_app(partial(self._call, slot=slot, central=central), self._roster_size, job_started=not self._dry_run)
+        self._flower.read_from_app(
+            partial(self._call, slot=slot, central=central), self._roster_size, job_started=not self._dry_run
+        )
         count_examples = count_examples or not (central or self._learner_section.flower)
         reply, groups = self._call(
             "describe",
@@ -296,7 +336,9 @@ class LearnerBackend(BackendDefaults):
         stored = load_weights(version, self._process_options["weights"] or {}, {}).arrays
         if _layout_digest(stored) != _layout_digest(initial_weights):
             raise OpError(
-                public(f"initial_weights gives other names, shapes or dtypes than {version} has; use the code and arguments of its own job")
+                public(
+                    f"initial_weights gives other names, shapes or dtypes than {version} has; use the code and arguments of its own job"
+                )
             )
         return Arrays({name: stored[name].copy() for name in initial_weights})
 
@@ -306,7 +348,11 @@ class LearnerBackend(BackendDefaults):
         try:
             self._build_and_describe(min(self._slots.values(), default=0), central=not self._slots)
             if agreed_shared_weights is not None and agreed_shared_weights.layout != self.layout:
-                raise OpError(public("initial_weights gives other names, shapes or dtypes here than on the nodes with which the job began"))
+                raise OpError(
+                    public(
+                        "initial_weights gives other names, shapes or dtypes here than on the nodes with which the job began"
+                    )
+                )
         except FogError as error:
             self._initial_weights, self._shared_weights = None, agreed_shared_weights
             self._on_unfit(problem_of(error))
@@ -322,21 +368,37 @@ class LearnerBackend(BackendDefaults):
         return Arrays({name: weights[name] for name in initial_weights})
 
     def _train(
-        self, weights: Arrays, state: Arrays, slot: int, round_number: int, dry_run_timeout_s: float = 0.0, mechanism: object = None
+        self,
+        weights: Arrays,
+        state: Arrays,
+        slot: int,
+        round_number: int,
+        dry_run_timeout_s: float = 0.0,
+        mechanism: object = None,
     ) -> tuple[dict[str, Any], dict[str, Arrays]]:
         """(the answer, the outputs of the op); no outputs of a trial that was interrupted."""
         model, input_groups = self._model_tensors(weights), {"weights": self._in_initial_order(weights), "state": state}
         sidecar = Arrays({name: array for name, array in weights.items() if name not in model})
         input_groups |= {"extras": extras_of(sidecar)} if sidecar else {}
         reply, groups = self._call(
-            "train", input_groups, slot=slot, round=round_number, trial_s=dry_run_timeout_s, config=config_of(sidecar), mechanism=mechanism
+            "train",
+            input_groups,
+            slot=slot,
+            round=round_number,
+            trial_s=dry_run_timeout_s,
+            config=config_of(sidecar),
+            mechanism=mechanism,
         )
         if not groups:
             return reply, {}
         try:
             require_matching_tensors(groups["weights"], model)
         except OpError as error:
-            hint = "the training has diverged" if "NaN" in str(error) else "keep the names, shapes and dtypes of initial_weights"
+            hint = (
+                "the training has diverged"
+                if "NaN" in str(error)
+                else "keep the names, shapes and dtypes of initial_weights"
+            )
             hint += f". {GROWING_MODELS_HINT}" if _has_grown(groups["weights"], model) else ""
             raise OpError(public(f"train returned weights in which {error}; {hint}")) from None
         if not dry_run_timeout_s:
@@ -345,7 +407,12 @@ class LearnerBackend(BackendDefaults):
         return reply, outputs | ({"own": Arrays(groups["state"])} if groups["state"] else {})
 
     def _evaluate(
-        self, weights: Arrays, slot: int = 0, central: bool = False, dry_run_timeout_s: float = 0.0, state: Arrays | None = None
+        self,
+        weights: Arrays,
+        slot: int = 0,
+        central: bool = False,
+        dry_run_timeout_s: float = 0.0,
+        state: Arrays | None = None,
     ) -> dict[str, Any]:
         groups = {"weights": self._in_initial_order(weights), "state": state or Arrays()}
         request = "count_correct" if self.job.privacy.dp and not central else "evaluate"
@@ -354,7 +421,11 @@ class LearnerBackend(BackendDefaults):
     def _is_unchanged(self, weights: Arrays, start_weights: Arrays) -> bool:
         """Running statistics change without any training, so they do not count. What goes back to a Strategy does."""
         buffers = frozenset(self.shared.buffers if self.job.strategy is UNSET else ())
-        return all(np.array_equal(array, start_weights[name]) for name, array in weights.items() if name in start_weights and name not in buffers)
+        return all(
+            np.array_equal(array, start_weights[name])
+            for name, array in weights.items()
+            if name in start_weights and name not in buffers
+        )
 
     def _scale_update(self, weights: Arrays, start_weights: Arrays, gain: float) -> float:
         """Multiply the update by `gain`, in place; returns its norm before that."""
@@ -368,7 +439,9 @@ class LearnerBackend(BackendDefaults):
     def _check_initial_weights(self, initial_weights: Arrays) -> Arrays:
         """The first weights of another node, once they are checked."""
         if _layout_digest(initial_weights) != self.shared.layout:
-            raise OpError("the initial weights have other names, shapes or dtypes than the nodes reported in the preflight")
+            raise OpError(
+                "the initial weights have other names, shapes or dtypes than the nodes reported in the preflight"
+            )
         _require_finite(initial_weights, self.untrained_tensors, "the initial weights")
         return Arrays(initial_weights, frozen=True)
 
@@ -377,7 +450,9 @@ class LearnerBackend(BackendDefaults):
     def _run_preflight(self) -> None:
         slots, state_bytes = sorted(set(self._slots.values())), 0
         self._describe_all(slots)
-        training_slots = [slot for slot in slots if self._examples_by_slot.get(slot, 1)]  # a Flower client has not told its examples yet
+        training_slots = [
+            slot for slot in slots if self._examples_by_slot.get(slot, 1)
+        ]  # a Flower client has not told its examples yet
         for slot in sorted({*slots} - {*training_slots}):
             self._exclude_empty_slot(slot, all_slots_empty=not training_slots)
         if slots and self.job.privacy.dp:
@@ -398,7 +473,9 @@ class LearnerBackend(BackendDefaults):
         if training_slots and self._dry_run:
             self._check_weights_opened(training_slots[0])
         if self._process is not None:
-            costs = LearnerCosts(self.dry_run_seconds.get("train", 0.0), self._process.peak_bytes + MAX_STATE_COPIES * state_bytes)
+            costs = LearnerCosts(
+                self.dry_run_seconds.get("train", 0.0), self._process.peak_bytes + MAX_STATE_COPIES * state_bytes
+            )
             self.examples = ExampleSummary(
                 (),
                 rows=dict(self._examples_by_slot),
@@ -435,7 +512,9 @@ class LearnerBackend(BackendDefaults):
         if conflicting_key := "privacy.dp" if job.privacy.dp else "rounds: async" if job.rounds is not None else None:
             self.unfit_slot = None if all_slots_empty else slot
             raise OpError(
-                public(f"num_examples is 0, and `{conflicting_key}` needs examples on each node; give it data, or leave it out with nodes.select")
+                public(
+                    f"num_examples is 0, and `{conflicting_key}` needs examples on each node; give it data, or leave it out with nodes.select"
+                )
             )
         self._warn(public("num_examples is 0, so the job trains without this node"), slot)
 
@@ -447,12 +526,18 @@ class LearnerBackend(BackendDefaults):
             name = local_name(reference)
             text = f"learner.weights: the Learner has not opened {reference} with context.weights({name!r})"
             if self._is_result_of_this_learner(name):
-                raise OpError(public(f"{text}, so it would start from scratch; to start from that version, write `retrain: {{model: {reference}}}`"))
+                raise OpError(
+                    public(
+                        f"{text}, so it would start from scratch; to start from that version, write `retrain: {{model: {reference}}}`"
+                    )
+                )
             self._warn(public(f"{text}, so the key has had no effect so far"), slot)
 
     def _is_result_of_this_learner(self, name: str) -> bool:
         try:
-            stored = load_weights(name, self._process_options["weights"] or {}, self._process_options["env"] or os.environ).arrays
+            stored = load_weights(
+                name, self._process_options["weights"] or {}, self._process_options["env"] or os.environ
+            ).arrays
         except FogError:
             return False
         return not self.job.retrain and _layout_digest(stored) == self.layout
@@ -489,14 +574,20 @@ class LearnerBackend(BackendDefaults):
         try:
             self._build_and_describe(central=True)
         except FogError as error:
-            raise OpError(wrap_problem("", problem_of(error), f"; {EVALUATE_ELSEWHERE_HINT}" if has_no_data_slots else "")) from None
+            raise OpError(
+                wrap_problem("", problem_of(error), f"; {EVALUATE_ELSEWHERE_HINT}" if has_no_data_slots else "")
+            ) from None
         if self._dry_run:
             self._dry_run_evaluation("evaluate", 0, central=True)
 
     def _dry_run_evaluation(self, op: str, slot: int, central: bool) -> None:
         reply = self._evaluate(self.initial_arrays(), slot, central, DRY_RUN_TIMEOUT_S)
         self.dry_run_seconds[op] = reply["seconds"]
-        if "numbers" in reply and not self.job.evaluates_privately and (missing := missing_metrics(self.job, _nan_to_zero(reply["numbers"]))):
+        if (
+            "numbers" in reply
+            and not self.job.evaluates_privately
+            and (missing := missing_metrics(self.job, _nan_to_zero(reply["numbers"])))
+        ):
             raise OpError(public("; ".join(missing)))
 
 
@@ -515,7 +606,9 @@ def _layout_digest(arrays: Arrays) -> str:
 
 
 def _require_finite(arrays: Arrays, buffers: Collection[str], description: str) -> None:
-    if non_finite_name := next((name for name, array in arrays.items() if name not in buffers and not is_finite(array)), None):
+    if non_finite_name := next(
+        (name for name, array in arrays.items() if name not in buffers and not is_finite(array)), None
+    ):
         raise OpError(public(f"{description}: {non_finite_name[:80]!r} holds NaN or infinity"))
 
 
@@ -525,7 +618,11 @@ def _describe_shared_weights(initial_weights: Arrays, declared_buffers: Collecti
         raise OpError(public(f"buffers names {unknown[0][:80]!r}, which initial_weights does not return"))
     buffers = {*declared_buffers, *(name for name, array in initial_weights.items() if array.dtype.kind != "f")}
     if not any(array.size for name, array in initial_weights.items() if name not in buffers):
-        raise OpError(public(f"initial_weights returned nothing to train; return at least one array of floats. {GROWING_MODELS_HINT}"))
+        raise OpError(
+            public(
+                f"initial_weights returned nothing to train; return at least one array of floats. {GROWING_MODELS_HINT}"
+            )
+        )
     _require_finite(initial_weights, buffers, "initial_weights")
     dtypes = {name: TYPE_NAMES[array.dtype] for name, array in initial_weights.items() if array.dtype != np.float32}
     return SharedWeights(

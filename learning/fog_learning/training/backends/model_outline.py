@@ -27,7 +27,9 @@ ReadDataset = Callable[[str, Mapping[str, str], Mapping[str, str], LoadOptions],
 SET_SHAPE_HINT: Final = "or set model.input_shape and model.classes, which a node without the data cannot know"
 
 
-def job_dataset(job: JobFile, read_dataset: ReadDataset, paths: Mapping[str, str], env: Mapping[str, str], data: Data) -> Dataset:
+def job_dataset(
+    job: JobFile, read_dataset: ReadDataset, paths: Mapping[str, str], env: Mapping[str, str], data: Data
+) -> Dataset:
     """The data set that a `data` section names, as the job limits it, and without the rows that it holds out for side heads or makes public.
 
     DataError if this node does not have it.
@@ -42,7 +44,9 @@ def job_dataset(job: JobFile, read_dataset: ReadDataset, paths: Mapping[str, str
     return dataset.limit_rows(data.train_limit, data.test_limit, job.seed)
 
 
-def full_dataset(job: JobFile, read_dataset: ReadDataset, paths: Mapping[str, str], env: Mapping[str, str], data: Data) -> Dataset:
+def full_dataset(
+    job: JobFile, read_dataset: ReadDataset, paths: Mapping[str, str], env: Mapping[str, str], data: Data
+) -> Dataset:
     """As job_dataset, with all rows."""
     columns = LoadOptions(
         data.label,
@@ -58,7 +62,9 @@ def full_dataset(job: JobFile, read_dataset: ReadDataset, paths: Mapping[str, st
         kinds=tuple((data.kinds or {}).items()),
         image=(data.name == job.data.name and data.image) or ImageSection(),
         input_shape=() if data.views else tuple(job.model.get("input_shape") or ()),
-        read_mode="whole" if data.arrive is not None and data.arrive.rate == "live" else "lazy",  # such files are rewritten during the job
+        read_mode="whole"
+        if data.arrive is not None and data.arrive.rate == "live"
+        else "lazy",  # such files are rewritten during the job
         private=bool(job.privacy.dp),
     )
     dataset = read_dataset(data.name, paths, env, columns)
@@ -67,7 +73,9 @@ def full_dataset(job: JobFile, read_dataset: ReadDataset, paths: Mapping[str, st
     return dataset if data.local else dataset.with_row_ids()
 
 
-def model_spec(job: JobFile, shape_of_slot: Callable[[int], tuple[Shape, int]], allow_models: Sequence[str] | None) -> ModelSpec:
+def model_spec(
+    job: JobFile, shape_of_slot: Callable[[int], tuple[Shape, int]], allow_models: Sequence[str] | None
+) -> ModelSpec:
     """The job's model on its first plain view. shape: slot -> (input shape, classes) of the data here, asked only if neither the name of the
     data set nor the job tells them. allow and errors: as of resolve_model."""
     if not method_of(job).reads_data:
@@ -80,10 +88,16 @@ def model_spec(job: JobFile, shape_of_slot: Callable[[int], tuple[Shape, int]], 
 
 def encoded_spec(job: JobFile, raw_spec: ModelSpec, inputs: Inputs | None) -> ModelSpec:
     """The job's model on the numbers that its columns give. raw: as of `model_spec`."""
-    return resolve_model(with_encoded_input_shape(job.model, inputs), None, raw_spec.classes) if encoding_changes_shape(inputs) else raw_spec
+    return (
+        resolve_model(with_encoded_input_shape(job.model, inputs), None, raw_spec.classes)
+        if encoding_changes_shape(inputs)
+        else raw_spec
+    )
 
 
 def method_problems(job: JobFile, model: str, tensor_names: Iterable[str], blocks: tuple[str, ...] = ()) -> list[str]:
     """ConfigError or sentences if the job's method cannot train a model with tensors of these names. blocks: as in ModelFacts."""
     method, plan = plan_of(job)
-    return method.preflight(ModelFacts(model, tuple(dict.fromkeys(tensor.split(".")[0] for tensor in tensor_names)), blocks), plan)
+    return method.preflight(
+        ModelFacts(model, tuple(dict.fromkeys(tensor.split(".")[0] for tensor in tensor_names)), blocks), plan
+    )

@@ -79,7 +79,10 @@ class Models:
         """Of the job's model on the job's data, as its first plain view has it. ConfigError or Refused."""
         if self._spec is None:
             self._spec = with_weight_files(
-                encoded_spec(self._job, model_spec(self._job, self._shape_of_slot, self._allow_models), self._widened_inputs), self._weight_files
+                encoded_spec(
+                    self._job, model_spec(self._job, self._shape_of_slot, self._allow_models), self._widened_inputs
+                ),
+                self._weight_files,
             )
         return self._spec
 
@@ -87,7 +90,9 @@ class Models:
         """The blocks on the source of a slot (data.views), if those of the job's model from `first` on are shared. DataError if only the data tells
         the shape of its examples, and this node does not have it."""
         shape = source_input_shape(self._job, self.spec, slot)
-        return branch_spec(self._job.data.view(slot), self._job.model, self.spec, shape or self._shape_of_slot(slot)[0], first)
+        return branch_spec(
+            self._job.data.view(slot), self._job.model, self.spec, shape or self._shape_of_slot(slot)[0], first
+        )
 
     @property
     def block_names(self) -> tuple[str, ...]:
@@ -113,7 +118,9 @@ class Models:
             state = module.state_dict()
             self._dtypes = {name: tensor.dtype for name, tensor in state.items()}
             self._untrained = frozenset(state) - trainable_names(module)
-            self._frozen_sizes = {name: each.numel() for name, each in module.named_parameters() if not each.requires_grad}
+            self._frozen_sizes = {
+                name: each.numel() for name, each in module.named_parameters() if not each.requires_grad
+            }
             if name := self._job.model.get("weights"):
                 stored = load_weights(name, self._weight_files, self._env)
                 self._initial_weights, self.weights_file_digest = (
@@ -127,7 +134,11 @@ class Models:
 
     def release_initial_weights(self) -> None:
         """Free large first weights, which are made again if they are needed. Frozen ones are needed in every round, so they stay."""
-        if self._initial_weights is not None and is_large(self._initial_weights.size_bytes) and self.frozen_base is NO_FROZEN_BASE:
+        if (
+            self._initial_weights is not None
+            and is_large(self._initial_weights.size_bytes)
+            and self.frozen_base is NO_FROZEN_BASE
+        ):
             self._initial_weights = None
             return_freed_memory()
 
@@ -140,7 +151,9 @@ class Models:
     def load_named_weights(self, name: str) -> Weights:
         """The first weights, with those in their place that this node has under the name. ConfigError if the file is missing or does not fit."""
         stored = load_weights(name, self._weight_files, self._env)
-        return as_weights(merge_stored_weights(name, stored, as_arrays(self.initial_weights()), self.spec.name, self._untrained))
+        return as_weights(
+            merge_stored_weights(name, stored, as_arrays(self.initial_weights()), self.spec.name, self._untrained)
+        )
 
     @property
     def untrained(self) -> frozenset[str]:
@@ -163,8 +176,12 @@ class Models:
         if not self._frozen_sizes:
             return NO_FROZEN_BASE
         module = self.build_module()
-        reproducible_names = self._names_in_file | {name for name, tensor in module.state_dict().items() if is_bitwise_equal(tensor, initial[name])}
-        return frozen_base(self._job, as_arrays(initial), reproducible_names & frozen_names(module, self.spec.input_shape, initial))
+        reproducible_names = self._names_in_file | {
+            name for name, tensor in module.state_dict().items() if is_bitwise_equal(tensor, initial[name])
+        }
+        return frozen_base(
+            self._job, as_arrays(initial), reproducible_names & frozen_names(module, self.spec.input_shape, initial)
+        )
 
     def count_parameters(self, frozen: Collection[str]) -> int:
         """Count the values of the parameters among these tensors of the base."""
@@ -177,12 +194,20 @@ class Models:
     def widen_for_inputs(self, inputs: Inputs) -> None:
         """Build the model anew if the job's columns give more numbers than the raw row with which the preflight has tried it."""
         if encoding_changes_shape(inputs) and self._widened_inputs is None:
-            self._widened_inputs, self._spec, self._initial_weights, self._modules, self._tensors = inputs, None, None, {}, {}
+            self._widened_inputs, self._spec, self._initial_weights, self._modules, self._tensors = (
+                inputs,
+                None,
+                None,
+                {},
+                {},
+            )
 
     def tensors(self, module: nn.Module) -> ModuleTensors:
         """Those of the zoo's modules are looked up once; a user's own module may replace its tensors at any time."""
         if (tensors := self._tensors.get(module)) is None:
-            tensors = ModuleTensors(module.state_dict(), {name: each for name, each in module.named_parameters() if each.requires_grad})
+            tensors = ModuleTensors(
+                module.state_dict(), {name: each for name, each in module.named_parameters() if each.requires_grad}
+            )
             if not self.spec.factory and module in self._modules.values():
                 tensors = self._tensors[module] = tensors._replace(dense=DenseNetwork.from_module(module))
         return tensors
@@ -201,9 +226,13 @@ class Models:
         for weights in weight_overlays:
             for name, tensor in (weights or {}).items():
                 if name not in state:
-                    raise OpError(f"weights hold {name!r}, which model {self.spec.name} does not have; do the nodes have different models?")
+                    raise OpError(
+                        f"weights hold {name!r}, which model {self.spec.name} does not have; do the nodes have different models?"
+                    )
                 if tensor.shape != state[name].shape:
-                    raise OpError(f"weights {name!r} have shape {tuple(tensor.shape)}, model {self.spec.name} needs {tuple(state[name].shape)}")
+                    raise OpError(
+                        f"weights {name!r} have shape {tuple(tensor.shape)}, model {self.spec.name} needs {tuple(state[name].shape)}"
+                    )
                 merged[name] = tensor
         with torch.no_grad():
             for name, tensor in state.items():
@@ -221,7 +250,9 @@ class Models:
         state = {name: tensor for name, tensor in tensors.state.items() if name not in left_out}
         if packed and is_large(sum(tensor.nbytes for tensor in state.values())):
             return_freed_memory()  # of the gradients
-            dtypes_and_shapes = {name: (ARRAY_TYPES[DTYPE_NAMES[tensor.dtype]], tuple(tensor.shape)) for name, tensor in state.items()}
+            dtypes_and_shapes = {
+                name: (ARRAY_TYPES[DTYPE_NAMES[tensor.dtype]], tuple(tensor.shape)) for name, tensor in state.items()
+            }
             weights = as_weights(Arrays.packed(dtypes_and_shapes, allocate_recycled))
         for name, tensor in state.items():
             if name in weights:
@@ -234,7 +265,9 @@ class Models:
         """Return the names of the `omitted` tensors that get gradients now, or differ from their first values."""
         omitted = {name: tensor for name, tensor in tensors.state.items() if name in self.omitted_names}
         unfrozen = {
-            name for name, tensor in omitted.items() if name in tensors.trainable or not is_bitwise_equal(tensor.cpu(), self.initial_weights()[name])
+            name
+            for name, tensor in omitted.items()
+            if name in tensors.trainable or not is_bitwise_equal(tensor.cpu(), self.initial_weights()[name])
         }
         if unfrozen and not self.frozen_base.may_change:
             raise OpError(
@@ -245,7 +278,10 @@ class Models:
 
     def with_unfrozen(self, weights: Mapping[str, Tensor], names: Collection[str]) -> dict[str, Tensor]:
         """Return the weights, with the first values of those of the tensors `names` that they lack because they were frozen."""
-        return {**weights, **as_weights(self.frozen_base.missing_tensors(weights, self.omitted_names.intersection(names)))}
+        return {
+            **weights,
+            **as_weights(self.frozen_base.missing_tensors(weights, self.omitted_names.intersection(names))),
+        }
 
     def seed_module_rng(self, *stream_key: int | str) -> None:
         """Random numbers of a user's module (dropout) become a function of (seed, name) from here on, so that a computation repeated

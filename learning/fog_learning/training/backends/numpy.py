@@ -29,7 +29,13 @@ from fog_learning.models.groups import MODEL_GROUP_PARAM
 from fog_learning.models.initial_weights import fill_initial_weights
 from fog_learning.training.backends.base_weights import StoredWeights, load_weights, merge_stored_weights
 from fog_learning.training.backends.frozen import NO_FROZEN_BASE, drop_tensors, frozen_base, may_have_frozen_base
-from fog_learning.training.backends.model_outline import SET_SHAPE_HINT, encoded_spec, job_dataset, method_problems, model_spec
+from fog_learning.training.backends.model_outline import (
+    SET_SHAPE_HINT,
+    encoded_spec,
+    job_dataset,
+    method_problems,
+    model_spec,
+)
 from fog_learning.training.backends.pretrained_rows import wrap_reader_for_pretrained
 from fog_learning.training.backends.unfreezing import run_aligned
 from fog_learning.validation.job_reader import missing_shape_reason
@@ -42,12 +48,21 @@ class PlainBackend(BackendDefaults):
     """
 
     def __init__(
-        self, job: JobFile, slots: Mapping[str, int], roster_size: int, on_unfit: Callable[[str], None] = lambda reason: None, **options: Any
+        self,
+        job: JobFile,
+        slots: Mapping[str, int],
+        roster_size: int,
+        on_unfit: Callable[[str], None] = lambda reason: None,
+        **options: Any,
     ) -> None:
         self.job, self._method, self._options, self._on_unfit = job, method_of(job), options, on_unfit
         self._env: Mapping[str, str] = options.get("env", os.environ)
         self.allow_models: Sequence[str] = options.get("allow_models", ())
-        self._assignment: tuple[dict[str, int], int, Inputs | None] = (dict(slots), roster_size, options.get("inherited"))
+        self._assignment: tuple[dict[str, int], int, Inputs | None] = (
+            dict(slots),
+            roster_size,
+            options.get("inherited"),
+        )
         self._engines: dict[Engine, tuple[Backend, object]] = {}
         """Each with the assignment that it knows. Only the thread of the ops changes them."""
         self._frozen_base = NO_FROZEN_BASE
@@ -55,13 +70,19 @@ class PlainBackend(BackendDefaults):
     @property
     def knows_model(self) -> bool:
         """False for a user's own module, unless `model.weights` names a file of `fogctl models init`. ConfigError if that file is missing."""
-        return not is_custom_model(self.job.model) or (self._stored_weights is not None and self._stored_weights.untrained is not None)
+        return not is_custom_model(self.job.model) or (
+            self._stored_weights is not None and self._stored_weights.untrained is not None
+        )
 
     # -- Backend ---------------------------------------------------------------------------
 
     def preflight(self) -> list[str]:
         try:
-            return [public(problem)] if (problem := missing_shape_reason(self.job)) else [public(text) for text in self._check_model()]
+            return (
+                [public(problem)]
+                if (problem := missing_shape_reason(self.job))
+                else [public(text) for text in self._check_model()]
+            )
         except NoData as error:
             return [wrap_problem("", problem_of(error), f"; {SET_SHAPE_HINT}")]
         except FogError as error:
@@ -79,7 +100,12 @@ class PlainBackend(BackendDefaults):
         op_spec = self._method.op(op)
         if op_spec.engine == "plain" and "torch" not in self._engines and MODEL_GROUP_PARAM not in params:
             return run_aligned(
-                self, self._frozen_base if self._frozen_base.omitted_names(self._assignment[2]) else NO_FROZEN_BASE, op_spec, task, inputs, params
+                self,
+                self._frozen_base if self._frozen_base.omitted_names(self._assignment[2]) else NO_FROZEN_BASE,
+                op_spec,
+                task,
+                inputs,
+                params,
             )
         return self._engine("torch" if op_spec.engine == "plain" else op_spec.engine).run(op, task, inputs, params)
 
@@ -115,15 +141,31 @@ class PlainBackend(BackendDefaults):
         """Of the whole model. Made anew each time, since a job asks once."""
         stored = self._stored_weights
         custom_arrays = stored.arrays if stored is not None and is_custom_model(self.job.model) else None
-        shapes = self._encoded_spec.parameter_shapes() if custom_arrays is None else {name: array.shape for name, array in custom_arrays.items()}
+        shapes = (
+            self._encoded_spec.parameter_shapes()
+            if custom_arrays is None
+            else {name: array.shape for name, array in custom_arrays.items()}
+        )
         state = Arrays.packed({name: (self.dtype_of(name), shape) for name, shape in shapes.items()})
         if custom_arrays is None:  # otherwise the file has every tensor
             fill_initial_weights(self._encoded_spec, lambda name, _: state[name], seed=self.job.seed)
-        return state if stored is None else merge_stored_weights(self.job.model["weights"], stored, state, self._model_name, self.untrained_tensors)
+        return (
+            state
+            if stored is None
+            else merge_stored_weights(
+                self.job.model["weights"], stored, state, self._model_name, self.untrained_tensors
+            )
+        )
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
-        custom_array = self._stored_weights.arrays.get(name) if self._stored_weights is not None and is_custom_model(self.job.model) else None
-        return np.dtype(self.job.train.dtype if custom_array is None or custom_array.dtype.kind == "f" else custom_array.dtype)
+        custom_array = (
+            self._stored_weights.arrays.get(name)
+            if self._stored_weights is not None and is_custom_model(self.job.model)
+            else None
+        )
+        return np.dtype(
+            self.job.train.dtype if custom_array is None or custom_array.dtype.kind == "f" else custom_array.dtype
+        )
 
     def count_rows(self, slot: int) -> int:
         return int(self._engine("torch").run("init", "", {}, {"slot": slot})[1]["examples"])
@@ -149,7 +191,9 @@ class PlainBackend(BackendDefaults):
 
     def _shape_of_slot(self, slot: int) -> tuple[Shape, int]:
         data = self.job.data
-        read = wrap_reader_for_pretrained(pretrained_of(self.job.model), self._options.get("weights") or {}, load_dataset)
+        read = wrap_reader_for_pretrained(
+            pretrained_of(self.job.model), self._options.get("weights") or {}, load_dataset
+        )
         dataset = job_dataset(self.job, read, self._options.get("paths") or {}, self._env, data.for_slot(slot))
         return data.view(slot).shape(dataset.input_shape), dataset.classes
 
@@ -161,7 +205,9 @@ class PlainBackend(BackendDefaults):
         self.weights = "" if self._stored_weights is None else self._stored_weights.digest
         if self._stored_weights is not None and self._stored_weights.frozen and may_have_frozen_base(self.job):
             self._frozen_base = frozen_base(
-                self.job, self._build_initial_weights(), self._stored_weights.frozen & self.untrained_tensors & self._stored_weights.arrays.keys()
+                self.job,
+                self._build_initial_weights(),
+                self._stored_weights.frozen & self.untrained_tensors & self._stored_weights.arrays.keys(),
             )
         if not any(role.light for role in self._method.roles):  # the node only hands Saves over
             return []
@@ -170,9 +216,13 @@ class PlainBackend(BackendDefaults):
             if self._stored_weights is None
             else {name: array.shape for name, array in self._build_initial_weights().items()}
         )
-        if self._method.segments is not None or any(op.result for op in self._method.ops):  # the workers with torch know cuts and results
+        if self._method.segments is not None or any(
+            op.result for op in self._method.ops
+        ):  # the workers with torch know cuts and results
             return []
-        self.layout = shared_layout(self.job, {name: (TYPE_NAMES[self.dtype_of(name)], shape) for name, shape in shapes.items()})
+        self.layout = shared_layout(
+            self.job, {name: (TYPE_NAMES[self.dtype_of(name)], shape) for name, shape in shapes.items()}
+        )
         return method_problems(self.job, self._model_name, shapes)
 
     def _engine(self, name: Engine) -> Backend:

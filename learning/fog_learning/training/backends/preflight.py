@@ -58,14 +58,22 @@ def check_module_on_zeros(module: nn.Module, spec: ModelSpec, dtype: torch.dtype
             except Exception as error:  # a user's module may raise any exception
                 raise ConfigError(f"does not take examples of shape {tuple(spec.input_shape)}: {error}") from None
             if not isinstance(output, Tensor):
-                raise ConfigError(f"gives a {type(output).__name__}; forward must return one tensor of shape (rows, {spec.classes})")
+                raise ConfigError(
+                    f"gives a {type(output).__name__}; forward must return one tensor of shape (rows, {spec.classes})"
+                )
             if output.shape != (2, spec.classes) and (spec.classes > 1 or output.shape != (2,)):
-                expectation = f"the data has {spec.classes} classes" if spec.classes > 1 else "a regression needs one number"
+                expectation = (
+                    f"the data has {spec.classes} classes" if spec.classes > 1 else "a regression needs one number"
+                )
                 raise ConfigError(f"gives {tuple(output.shape[1:])} per example, {expectation}")
         if not output.requires_grad:
-            raise ConfigError("gives outputs without gradients; forward must not detach them, nor compute them under no_grad")
+            raise ConfigError(
+                "gives outputs without gradients; forward must not detach them, nor compute them under no_grad"
+            )
         try:
-            torch.autograd.grad(output.sum(), [each for each in module.parameters() if each.requires_grad], allow_unused=True)
+            torch.autograd.grad(
+                output.sum(), [each for each in module.parameters() if each.requires_grad], allow_unused=True
+            )
         except RuntimeError as error:
             raise ConfigError(f"has no gradients: {error}") from None
     module.eval()
@@ -82,8 +90,12 @@ def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
         and takes_integer_inputs(custom_module)
         and any(block.dtype.kind == "f" and (block % 1).any() for block in iter_row_blocks(rows))
     ):
-        return public(f"model {spec.name} takes whole numbers only, such as token ids, but this node's data has other values")
-    has_batch_norm = custom_module is not None and any(isinstance(layer, _BatchNorm) for layer in custom_module.modules())
+        return public(
+            f"model {spec.name} takes whole numbers only, such as token ids, but this node's data has other values"
+        )
+    has_batch_norm = custom_module is not None and any(
+        isinstance(layer, _BatchNorm) for layer in custom_module.modules()
+    )
     if custom_module is not None and is_large(sum(each.nbytes for each in custom_module.parameters())):
         custom_module = None  # it is built again after the step, which needs the memory
     try:
@@ -91,8 +103,12 @@ def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
             if op.trial:
                 resolve_function(op.trial)(small_batch_backend, slot)
         release_spare_buffer()
-        if spec.factory and not backend.job.privacy.per_row_dp:  # a module could keep what it sees outside the private step
-            custom_module = backend.models.build_module().to(backend.device).eval() if custom_module is None else custom_module
+        if (
+            spec.factory and not backend.job.privacy.per_row_dp
+        ):  # a module could keep what it sees outside the private step
+            custom_module = (
+                backend.models.build_module().to(backend.device).eval() if custom_module is None else custom_module
+            )
             with torch.no_grad():
                 if not bool(torch.isfinite(custom_module(x)).all()):
                     return public(f"model {spec.name} gives NaN or infinity when it is evaluated on rows of this node")
@@ -105,7 +121,9 @@ def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
             else ""
         )
         return wrap_problem(
-            f"model {spec.name} fails in a training step on {len(x)} rows of this node: ", problem_of(error), advice and f"; {advice}"
+            f"model {spec.name} fails in a training step on {len(x)} rows of this node: ",
+            problem_of(error),
+            advice and f"; {advice}",
         )
     return None
 
@@ -122,20 +140,32 @@ def column_problems(job: JobFile, dataset: Dataset, examples: ExampleSummary) ->
         "data.public": job.data.public is not UNSET,
         "model.exits": bool(parse_exit_keys(job.model).exits),
         "data.scale: per_node": unscaled_column is not None and job.data.scale == "per_node",
-        "model.weights": unscaled_column is not None and not job.retrain and any(model.get("weights") for model in models),
+        "model.weights": unscaled_column is not None
+        and not job.retrain
+        and any(model.get("weights") for model in models),
         "a module of your own": unscaled_column is not None and any(map(is_custom_model, models)),
     }
     if key := next((key for key, is_conflict in conflicts.items() if is_conflict), ""):
-        offending_column = unscaled_column or next((column for column in dataset.columns if column.kind != "number"), None)
+        offending_column = unscaled_column or next(
+            (column for column in dataset.columns if column.kind != "number"), None
+        )
         if offending_column is None:
-            return [public(f"{key} does not work with data.missing: {job.data.missing}; set data.missing: drop; see `fogctl docs columns`")]
+            return [
+                public(
+                    f"{key} does not work with data.missing: {job.data.missing}; set data.missing: drop; see `fogctl docs columns`"
+                )
+            ]
         remedy = "leave it out with data.ignore, or write it as numbers; see `fogctl docs columns`"
         return [
             public(
                 f"{key} does not work with column {offending_column.name} of data set {dataset.name}, which holds {offending_column.kind}s; {remedy}"
             )
         ]
-    return [f"data set {dataset.name}: {reason}"] if (reason := vocabulary_size_problem(dataset.features, vocabulary_of(examples))) else []
+    return (
+        [f"data set {dataset.name}: {reason}"]
+        if (reason := vocabulary_size_problem(dataset.features, vocabulary_of(examples)))
+        else []
+    )
 
 
 MAX_REPORTED_NAMES: Final = 20
@@ -161,7 +191,11 @@ class PreflightFindings:
 
 
 def run_preflight(
-    backend: TensorBackend, device: Device, slots: Iterable[int], evaluates: bool | None, group_backends: Sequence[TensorBackend] = ()
+    backend: TensorBackend,
+    device: Device,
+    slots: Iterable[int],
+    evaluates: bool | None,
+    group_backends: Sequence[TensorBackend] = (),
 ) -> PreflightFindings:
     """slots: of the tasks here that own data. evaluates: the central evaluation happens here (None: if no task here owns data).
     others: the same backend with further models that tasks here have.
@@ -173,7 +207,10 @@ def run_preflight(
         lambda: [] if device.problem is None else [device.problem],
         lambda: [problem] if (problem := missing_shape_reason(backend.job)) else [],
         lambda: _check_model(
-            backend, findings, has_no_data_slots=not slots, needs_no_data=not (slots or _evaluates_centrally_here(backend, slots, evaluates))
+            backend,
+            findings,
+            has_no_data_slots=not slots,
+            needs_no_data=not (slots or _evaluates_centrally_here(backend, slots, evaluates)),
         ),
         lambda: _check_weights(backend, findings),
         lambda: _check_model_for_dp(backend) if slots and backend.job.privacy.dp else [],
@@ -184,7 +221,9 @@ def run_preflight(
         lambda: [
             problem
             for group_backend in group_backends
-            for problem in _check_model(group_backend, PreflightFindings(), has_no_data_slots=False, needs_no_data=False)
+            for problem in _check_model(
+                group_backend, PreflightFindings(), has_no_data_slots=False, needs_no_data=False
+            )
             or _check_training_step(group_backend, slots)
         ],
     )
@@ -199,7 +238,9 @@ def run_preflight(
     return findings
 
 
-def _check_model(backend: TensorBackend, findings: PreflightFindings, has_no_data_slots: bool, needs_no_data: bool) -> list[str]:
+def _check_model(
+    backend: TensorBackend, findings: PreflightFindings, has_no_data_slots: bool, needs_no_data: bool
+) -> list[str]:
     """alone: no task here owns data; idle: none needs any."""
     try:
         spec = backend.models.spec
@@ -209,16 +250,22 @@ def _check_model(backend: TensorBackend, findings: PreflightFindings, has_no_dat
         raise NoData(wrap_problem("", problem_of(error), f"; {SET_SHAPE_HINT}")) from None
     if not spec.factory:
         shapes = spec.parameter_shapes()
-        findings.layout = _result_layout(backend, {name: (DTYPE_NAMES[backend.dtype], shape) for name, shape in shapes.items()})
+        findings.layout = _result_layout(
+            backend, {name: (DTYPE_NAMES[backend.dtype], shape) for name, shape in shapes.items()}
+        )
         return _check_method(backend, list(shapes))
     module = backend.models.build_module()
-    findings.layout = _result_layout(backend, {name: (DTYPE_NAMES[tensor.dtype], tensor.shape) for name, tensor in module.state_dict().items()})
+    findings.layout = _result_layout(
+        backend, {name: (DTYPE_NAMES[tensor.dtype], tensor.shape) for name, tensor in module.state_dict().items()}
+    )
     try:
         check_module_on_zeros(module, spec, backend.dtype)
     except ConfigError as error:
         return [f"model {spec.name} {error}"]
     if takes_integer_inputs(module) and method_of(backend.job).reads_data and backend.job.data.scale != "none":
-        return [f"model {spec.name} takes whole numbers only, such as token ids, and data.scale changes them; set `data: {{scale: none}}`"]
+        return [
+            f"model {spec.name} takes whole numbers only, such as token ids, and data.scale changes them; set `data: {{scale: none}}`"
+        ]
     problems = _check_method(backend, list(module.state_dict()))
     if not problems:
         _build_segments(backend)
@@ -245,7 +292,14 @@ def _result_layout(backend: TensorBackend, tensors: Mapping[str, tuple[str, Iter
         }  # buffers, whose copies have their names after a prefix
         shapes = resolve_function(result_function)(backend)
         return layout(
-            (name, next((dtype_name for suffix, dtype_name in other_dtypes.items() if f".{name}".endswith(suffix)), default_dtype), shapes[name])
+            (
+                name,
+                next(
+                    (dtype_name for suffix, dtype_name in other_dtypes.items() if f".{name}".endswith(suffix)),
+                    default_dtype,
+                ),
+                shapes[name],
+            )
             for name in shapes
         )
     return shared_layout(backend.job, tensors)
@@ -271,7 +325,12 @@ def _build_segments(backend: TensorBackend) -> None:
 
 
 def _check_method(backend: TensorBackend, tensor_names: list[str]) -> list[str]:
-    return method_problems(backend.job, backend.models.spec.name, tensor_names, backend.models.block_names if _method_cuts_model(backend) else ())
+    return method_problems(
+        backend.job,
+        backend.models.spec.name,
+        tensor_names,
+        backend.models.block_names if _method_cuts_model(backend) else (),
+    )
 
 
 # -- weights and data --------------------------------------------------------------------------
@@ -284,7 +343,8 @@ def _check_weights(backend: TensorBackend, findings: PreflightFindings) -> list[
     backend.models.release_initial_weights()
     if findings.frozen_base.omittable_names:  # so the model is not cut, and reported as one block
         findings.blocks = tuple(
-            replace(block, frozen_parameters=backend.models.count_parameters(findings.frozen_base.omittable_names)) for block in findings.blocks
+            replace(block, frozen_parameters=backend.models.count_parameters(findings.frozen_base.omittable_names))
+            for block in findings.blocks
         )
     return []
 
@@ -293,10 +353,14 @@ def _evaluates_centrally_here(backend: TensorBackend, slots: set[int], evaluates
     """Whether the job's central evaluation happens here."""
     if method_of(backend.job).rates_at_slots:
         return backend.job.evaluation.where == "central" and bool(slots)
-    return backend.job.evaluation.where == "central" and (not slots and backend.job.evaluation.by == "root" if evaluates is None else evaluates)
+    return backend.job.evaluation.where == "central" and (
+        not slots and backend.job.evaluation.by == "root" if evaluates is None else evaluates
+    )
 
 
-def _check_data(backend: TensorBackend, findings: PreflightFindings, slots: set[int], evaluates: bool | None) -> list[str]:
+def _check_data(
+    backend: TensorBackend, findings: PreflightFindings, slots: set[int], evaluates: bool | None
+) -> list[str]:
     evaluates_here, problems = _evaluates_centrally_here(backend, slots, evaluates), list[str]()
     for name, (rows, dataset_slots) in backend.rows.slots_by_dataset(slots).items() if slots or evaluates_here else ():
         problems += _check_dataset(backend, findings, name, rows, dataset_slots, evaluates_here)
@@ -304,7 +368,12 @@ def _check_data(backend: TensorBackend, findings: PreflightFindings, slots: set[
 
 
 def _check_dataset(
-    backend: TensorBackend, findings: PreflightFindings, name: str, rows: FileRows, slots: set[int], evaluates_here: bool
+    backend: TensorBackend,
+    findings: PreflightFindings,
+    name: str,
+    rows: FileRows,
+    slots: set[int],
+    evaluates_here: bool,
 ) -> list[str]:
     """name: as ExampleSummary.data. slots: of the sources here that see it."""
     job = backend.job
@@ -323,36 +392,62 @@ def _check_dataset(
     if dataset.columns and (column_errors := column_problems(job, dataset, rows.examples())):
         return column_errors
     spec, problems = backend.models.spec, []
-    if not method_of(job).branches and (shapes := describe_shape_mismatch(job.data.resolved_views, dataset.input_shape)):
+    if not method_of(job).branches and (
+        shapes := describe_shape_mismatch(job.data.resolved_views, dataset.input_shape)
+    ):
         problems.append(f"data.views: the nodes train one model, so their examples need one shape ({shapes})")
     slot = min(slots, default=job.data.default_view_slot)
     expected_shape = backend.models.branch_spec(slot, 1).input_shape if method_of(job).branches else spec.input_shape
     if (shape := rows.shape(slot)[0]) != expected_shape and not (job.retrain and dataset.columns):
-        columns = f" (columns {', '.join(dataset.features[:MAX_REPORTED_NAMES])}; data.features and data.ignore choose)" if dataset.features else ""
-        problems.append(public(f"data set {dataset.name} has examples of shape {shape}{columns}, the model expects {expected_shape}"))
+        columns = (
+            f" (columns {', '.join(dataset.features[:MAX_REPORTED_NAMES])}; data.features and data.ignore choose)"
+            if dataset.features
+            else ""
+        )
+        problems.append(
+            public(
+                f"data set {dataset.name} has examples of shape {shape}{columns}, the model expects {expected_shape}"
+            )
+        )
     max_label = int(max(dataset.train_y.max(initial=0), dataset.test_y.max(initial=0)))
     if job.regression and dataset.classes != spec.classes:
         targets = dataset.classes  # the columns that are learned
         problems.append(
-            public(f"data set {dataset.name} has {targets} numbers to learn per row, the model gives {spec.classes}; set model.classes: {targets}")
+            public(
+                f"data set {dataset.name} has {targets} numbers to learn per row, the model gives {spec.classes}; set model.classes: {targets}"
+            )
         )
     if not job.regression and max_label >= spec.classes:
         problems.append(_too_few_outputs_problem(job, dataset, max_label, spec.classes))
     if (evaluates_here or job.evaluation.by == "data_node") and not len(dataset.test_y):
-        problems.append(public(f"data set {dataset.name} has no test part on this node, which evaluates; set evaluation.where: federated"))
-    if isinstance(job.data.scale, FixedScale) and {len(job.data.scale.shift), len(job.data.scale.divide)} - {1, dataset.input_shape[0]}:
+        problems.append(
+            public(
+                f"data set {dataset.name} has no test part on this node, which evaluates; set evaluation.where: federated"
+            )
+        )
+    if isinstance(job.data.scale, FixedScale) and {len(job.data.scale.shift), len(job.data.scale.divide)} - {
+        1,
+        dataset.input_shape[0],
+    }:
         width = dataset.input_shape[0]
         problems.append(
-            public(f"data.scale: shift and divide need one number, or one for each of the {width} channels or columns of data set {dataset.name}")
+            public(
+                f"data.scale: shift and divide need one number, or one for each of the {width} channels or columns of data set {dataset.name}"
+            )
         )
     if not problems:
         examples = _redact_examples(rows.examples(), job.data, owns_data=bool(slots))
         rows.retain_rows(slots, test=evaluates_here)
         examples = replace(
-            examples, rows={slot: len(rows.train(slot)) for slot in sorted(slots)}, data=name, class_counts=_class_counts(job, rows, slots)
+            examples,
+            rows={slot: len(rows.train(slot)) for slot in sorted(slots)},
+            data=name,
+            class_counts=_class_counts(job, rows, slots),
         )
         findings.examples = (
-            examples if findings.examples is None else replace(findings.examples, other_datasets=(*findings.examples.other_datasets, examples))
+            examples
+            if findings.examples is None
+            else replace(findings.examples, other_datasets=(*findings.examples.other_datasets, examples))
         )
         if slots and not job.retrain and (job.data.scale == "none" or isinstance(job.data.scale, FixedScale)):
             precision_notes, overflow_problems = _precision_problems(backend, dataset, slot)
@@ -379,21 +474,36 @@ def _dp_leak_problem(job: JobFile, dataset: Dataset) -> str | None:
     """Return what the job would have to be told about private rows; None if nothing."""
     if column := next((each.name for each in dataset.columns if each.kind == "word"), ""):
         return f"privacy.dp: the vocabulary of column {column} would get no noise; leave it out with data.ignore, or write it as numbers"
-    return f"data.scale: under privacy.dp {MEASURED_SCALE_REASON}" if job.data.scale == "shared" and dataset.scale is None else None
+    return (
+        f"data.scale: under privacy.dp {MEASURED_SCALE_REASON}"
+        if job.data.scale == "shared" and dataset.scale is None
+        else None
+    )
 
 
 def _precision_problems(backend: TensorBackend, dataset: Dataset, slot: int) -> tuple[list[str], list[str]]:
     """(a sentence about columns whose differences the job's own scale loses, one about those that it carries beyond the job's dtype)"""
-    names = backend.job.data.view(slot).select_channels(dataset.features or tuple(map(str, range(dataset.input_shape[0]))))
+    names = backend.job.data.view(slot).select_channels(
+        dataset.features or tuple(map(str, range(dataset.input_shape[0])))
+    )
     dtype = str(backend.dtype).removeprefix("torch.")
     collapsed_columns, overflowing_columns = (
-        ", ".join(names[index] for index in columns[:5]) for columns in backend.rows.train(slot).precision_loss_columns()
+        ", ".join(names[index] for index in columns[:5])
+        for columns in backend.rows.train(slot).precision_loss_columns()
     )
     hint = "set data.scale: shared, or numbers that fit"
     overflow_text = f"column {overflowing_columns} is beyond {dtype} after data.scale; {hint}"
     return (
-        [f"{dataset.origin}: {dtype} has one value for all rows of column {collapsed_columns} after data.scale; {hint}"] if collapsed_columns else [],
-        [Problem(f"{dataset.origin}: {overflow_text}", f"data set {dataset.name}: {overflow_text}", f"{dataset.origin}: {overflow_text}")]
+        [f"{dataset.origin}: {dtype} has one value for all rows of column {collapsed_columns} after data.scale; {hint}"]
+        if collapsed_columns
+        else [],
+        [
+            Problem(
+                f"{dataset.origin}: {overflow_text}",
+                f"data set {dataset.name}: {overflow_text}",
+                f"{dataset.origin}: {overflow_text}",
+            )
+        ]
         if overflowing_columns
         else [],
     )
@@ -422,7 +532,11 @@ def _class_counts(job: JobFile, rows: FileRows, slots: set[int]) -> dict[int, tu
     if job.regression or job.finds_anomalies or rows.shape(job.data.default_view_slot)[1] > MAX_COUNTED_CLASSES:
         return {}
     min_rows = job.data.min_rows if job.data.local else 1
-    return {slot: tuple(rows.train(slot).y.bincount().tolist()) for slot in sorted(slots) if len(rows.train(slot)) >= min_rows}
+    return {
+        slot: tuple(rows.train(slot).y.bincount().tolist())
+        for slot in sorted(slots)
+        if len(rows.train(slot)) >= min_rows
+    }
 
 
 def class_set(dataset: Dataset, outputs: int) -> ClassSet:
@@ -439,4 +553,7 @@ def describe_blocks(module: nn.Module, input_shape: tuple[int, ...], is_cut: boo
         blocks = measure_blocks(module, input_shape)[0] if is_cut else (measure_as_one_block(module, input_shape),)
     except Exception:  # whatever torch raises when it counts
         return ()
-    return tuple(BlockReport(block.name, block.input_shape, block.output_shape, block.parameters, block.flops) for block in blocks)
+    return tuple(
+        BlockReport(block.name, block.input_shape, block.output_shape, block.parameters, block.flops)
+        for block in blocks
+    )

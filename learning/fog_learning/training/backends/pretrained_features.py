@@ -61,13 +61,22 @@ class FeatureCache:
 class FeatureExtractor:
     """files: as of `find_base`. cache: the file of a FeatureCache."""
 
-    def __init__(self, section: Pretrained, weight_files: Mapping[str, str], device: Device, cache: Path | None) -> None:
-        self._section, self._weight_files, self._device, self._cache = section, weight_files, device, FeatureCache(cache)
+    def __init__(
+        self, section: Pretrained, weight_files: Mapping[str, str], device: Device, cache: Path | None
+    ) -> None:
+        self._section, self._weight_files, self._device, self._cache = (
+            section,
+            weight_files,
+            device,
+            FeatureCache(cache),
+        )
 
     def read_as_features(self, read: ReadDataset, *arguments: Any) -> Dataset:
         """Read a set, with features in place of its pixels or token ids. ConfigError if the base cannot run here."""
         _, raw = self._backbone, read(*arguments)
-        train, test = (lazy_rows(_FeatureReader(x, self._section.pinned.width, self), len(x)) for x in (raw.train_x, raw.test_x))
+        train, test = (
+            lazy_rows(_FeatureReader(x, self._section.pinned.width, self), len(x)) for x in (raw.train_x, raw.test_x)
+        )
         return replace(raw, train_x=train, test_x=test)
 
     def compute(self, example: Array) -> Array:
@@ -79,7 +88,11 @@ class FeatureExtractor:
         """The features of these examples, from the cache as far as it has them."""
         keys = [blake3(self._cache_key_prefix + example.tobytes()).digest(16) for example in examples]
         cached = self._cache.get(keys)
-        if computed := {key: self.compute(example).tobytes() for key, example in zip(keys, examples, strict=True) if key not in cached}:
+        if computed := {
+            key: self.compute(example).tobytes()
+            for key, example in zip(keys, examples, strict=True)
+            if key not in cached
+        }:
             self._cache.put(computed)
         return [np.frombuffer(computed.get(key) or cached[key], np.float32) for key in keys]
 
@@ -92,7 +105,13 @@ class FeatureExtractor:
         """All that decides the bits of the features, besides the example."""
         software = [version(name) for name in ("torch", "transformers")]
         return repr(
-            (self._section.pinned.file.digest, self._section.raw_shape, software, self._device.torch_device, torch.get_num_threads())
+            (
+                self._section.pinned.file.digest,
+                self._section.raw_shape,
+                software,
+                self._device.torch_device,
+                torch.get_num_threads(),
+            )
         ).encode()
 
 
@@ -110,10 +129,17 @@ class _FeatureReader:
     def read(self, rows: Array, seeds: Array | None = None) -> Array:
         if seeds is not None and self.augments:
             assert isinstance(self._x, LazyRows)
-            features = [self._extractor.compute(self._x[rows[index : index + 1]].read(seeds[index : index + 1])[0]) for index in range(len(rows))]
+            features = [
+                self._extractor.compute(self._x[rows[index : index + 1]].read(seeds[index : index + 1])[0])
+                for index in range(len(rows))
+            ]
         else:
             uncached_rows = sorted({row for row in rows.tolist() if row not in self._features_by_row})
-            for chunk in (uncached_rows[start : start + CHUNK_ROWS] for start in range(0, len(uncached_rows), CHUNK_ROWS)):
-                self._features_by_row.update(zip(chunk, self._extractor.get_or_compute(np.asarray(self._x[np.array(chunk)])), strict=True))
+            for chunk in (
+                uncached_rows[start : start + CHUNK_ROWS] for start in range(0, len(uncached_rows), CHUNK_ROWS)
+            ):
+                self._features_by_row.update(
+                    zip(chunk, self._extractor.get_or_compute(np.asarray(self._x[np.array(chunk)])), strict=True)
+                )
             features = [self._features_by_row[row] for row in rows.tolist()]
         return np.array(features, self.dtype).reshape(len(rows), *self.row_shape)

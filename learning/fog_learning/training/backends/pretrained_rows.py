@@ -25,7 +25,9 @@ from fog_learning.training.backends.model_outline import ReadDataset
 Array = np.ndarray[Any, Any]
 
 
-def wrap_reader_for_pretrained(section: Pretrained | None, weight_files: Mapping[str, str], read: ReadDataset) -> ReadDataset:
+def wrap_reader_for_pretrained(
+    section: Pretrained | None, weight_files: Mapping[str, str], read: ReadDataset
+) -> ReadDataset:
     """Wrap `read`, unless the job has no pretrained model. It then raises DataError for data of the wrong kind. files: as of `find_base`."""
     if section is None:
         return read
@@ -33,12 +35,19 @@ def wrap_reader_for_pretrained(section: Pretrained | None, weight_files: Mapping
     def wrapped(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions) -> Dataset:
         if (image := section.pinned.image) is not None:
             dataset = _as_pixels(
-                read(name, paths, env, replace(columns, image=replace_keys(columns.image, size=None, fit=None), image_input=image)),
+                read(
+                    name,
+                    paths,
+                    env,
+                    replace(columns, image=replace_keys(columns.image, size=None, fit=None), image_input=image),
+                ),
                 image,
                 section.source,
             )
         else:
-            tokenizer = TextTokenizer(read_description(find_base(section, weight_files), section.source).tokenizer, section.max_tokens)
+            tokenizer = TextTokenizer(
+                read_description(find_base(section, weight_files), section.source).tokenizer, section.max_tokens
+            )
             text_columns = replace(columns, kinds=((columns.features[0], "word"),)) if columns.features else columns
             dataset = _as_tokens(read(name, paths, env, text_columns), tokenizer, section.source)
         return replace(dataset, scale=IDENTITY_SCALE)
@@ -57,7 +66,9 @@ def _as_pixels(dataset: Dataset, image: ImageInput, source: str) -> Dataset:
                 "class, or an array of images in uint8"
             )
         )
-    parts = {key: lazy_rows(_ResizedImageReader(x := getattr(dataset, key), image), len(x)) for key in ("train_x", "test_x")}
+    parts = {
+        key: lazy_rows(_ResizedImageReader(x := getattr(dataset, key), image), len(x)) for key in ("train_x", "test_x")
+    }
     return replace(dataset, image=image, **parts)
 
 
@@ -76,7 +87,9 @@ class _ResizedImageReader:
 
         result = np.empty((len(rows), *self.row_shape), self.dtype)
         for row, pixels in zip(result, np.asarray(self._x[rows]), strict=True):
-            row[...] = fit_image(Image.fromarray(pixels[0] if len(pixels) == 1 else pixels.transpose(1, 2, 0)), self._image)
+            row[...] = fit_image(
+                Image.fromarray(pixels[0] if len(pixels) == 1 else pixels.transpose(1, 2, 0)), self._image
+            )
         return result
 
 
@@ -86,7 +99,9 @@ def _as_tokens(dataset: Dataset, tokenizer: TextTokenizer, source: str) -> Datas
     texts = [column for column in texts if column.name.lower() == "text"] or texts
     if not texts:
         raise DataError(
-            public(f"{source} takes text, but data set {dataset.name} has no column with any; give a table with a text and a label in each row")
+            public(
+                f"{source} takes text, but data set {dataset.name} has no column with any; give a table with a text and a label in each row"
+            )
         )
     if len(texts) > 1:
         raise DataError(
@@ -95,12 +110,24 @@ def _as_tokens(dataset: Dataset, tokenizer: TextTokenizer, source: str) -> Datas
             )
         )
     name, tokens = texts[0].name, tokenizer(texts[0].words)
-    train, test = (tokens[x[:, dataset.features.index(name)].astype(np.int64)] for x in (dataset.train_x, dataset.test_x))
+    train, test = (
+        tokens[x[:, dataset.features.index(name)].astype(np.int64)] for x in (dataset.train_x, dataset.test_x)
+    )
     notes = [note for note in dataset.notes if note not in kinds_note(dataset.columns)]
     if unused_columns := [each for each in dataset.features if each != name]:
-        notes.append(f"{dataset.origin}: the model reads the column {name}, and not {format_column_names(unused_columns)}")
+        notes.append(
+            f"{dataset.origin}: the model reads the column {name}, and not {format_column_names(unused_columns)}"
+        )
     if truncated_count := int((train[:, -1] >= 0).sum()):
         notes.append(
             f"{dataset.origin}: {truncated_count} of {len(train)} texts reach the {tokenizer.max_tokens} tokens at which they are cut (model.max_tokens)"
         )
-    return replace(dataset, train_x=train, test_x=test, features=(), columns=(), text=TextInput(tokenizer.max_tokens, name), notes=tuple(notes))
+    return replace(
+        dataset,
+        train_x=train,
+        test_x=test,
+        features=(),
+        columns=(),
+        text=TextInput(tokenizer.max_tokens, name),
+        notes=tuple(notes),
+    )

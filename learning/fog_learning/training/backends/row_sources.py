@@ -70,9 +70,13 @@ class Examples:
         stored, y = self.unscaled_inputs(index, seeds), self.y[index]
         x = stored.to(self.shift.dtype)
         shift, divide = (each[index] if each.dim() == self.x.ndim else each for each in (self.shift, self.divide))
-        x = (x.sub if x is stored else x.sub_)(shift)  # without a conversion x may be a view: the rows themselves must stay as they are
+        x = (x.sub if x is stored else x.sub_)(
+            shift
+        )  # without a conversion x may be a view: the rows themselves must stay as they are
         x = x.div_(divide).to(self.dtype)
-        return x, y if self.target_scale is None else y.to(torch.float64).sub(self.target_scale[0]).div_(self.target_scale[1]).to(self.dtype)
+        return x, y if self.target_scale is None else y.to(torch.float64).sub(self.target_scale[0]).div_(
+            self.target_scale[1]
+        ).to(self.dtype)
 
     def precision_loss_columns(self) -> tuple[list[int], list[int]]:
         """(channels or columns whose different values are all the same once they are scaled and in the job's dtype, those beyond its range)."""
@@ -128,7 +132,9 @@ class RowSource(Protocol):
 class ReceivedRows:
     """Rows that other nodes sent, by slot. OpError for a label that the model has no output for."""
 
-    def __init__(self, rows_by_slot: Mapping[int, Mapping[str, Tensor]], device: torch.device, dtype: torch.dtype, classes: int) -> None:
+    def __init__(
+        self, rows_by_slot: Mapping[int, Mapping[str, Tensor]], device: torch.device, dtype: torch.dtype, classes: int
+    ) -> None:
         self._rows: dict[int, Examples] = {}
         for slot, value in rows_by_slot.items():
             x, y, shift, divide = (value[name] for name in ("x", "y", "shift", "divide"))
@@ -136,7 +142,9 @@ class ReceivedRows:
                 target_scale = value["target_shift"], value["target_divide"]
                 self._rows[slot] = Examples(x, y, shift, divide, dtype, target_scale, device)
                 continue
-            if len(y) and (invalid_labels := [label for label in (int(y.max()), int(y.min())) if not 0 <= label < classes]):
+            if len(y) and (
+                invalid_labels := [label for label in (int(y.max()), int(y.min())) if not 0 <= label < classes]
+            ):
                 raise OpError(f"slot {slot} sent label {invalid_labels[0]}, the model has {classes} outputs")
             self._rows[slot] = Examples(x, y.to(torch.int64), shift, divide, dtype, device=device)
 
@@ -151,7 +159,14 @@ class FileRows:
     A node keeps the rows of its own slots; the rest of the data set is let go. Before the job's scale is told (`apply_inputs`), it is that of the rows here.
     """
 
-    def __init__(self, job: JobFile, roster_size: int, device: Device, read_dataset: Callable[[], Dataset], holds_out_rows: bool = True) -> None:
+    def __init__(
+        self,
+        job: JobFile,
+        roster_size: int,
+        device: Device,
+        read_dataset: Callable[[], Dataset],
+        holds_out_rows: bool = True,
+    ) -> None:
         """withholds: each slot holds rows of its own out if the job evaluates on the nodes."""
         self._job, self._roster_size, self._device, self._read_dataset = job, roster_size, device, read_dataset
         self._holds_out_rows = holds_out_rows and job.evaluation.where == "federated" and not job.data.views
@@ -255,7 +270,11 @@ class FileRows:
             self._roster_size, self._partition = roster_size, None
             slots = ()
         retained_slots, has_shared_views = {-1, *slots}, bool(self._job.data.views) and not self._job.data.local
-        self._rows = {key: rows for key, rows in self._rows.items() if key[1] in retained_slots or (has_shared_views and key[0] == "held")}
+        self._rows = {
+            key: rows
+            for key, rows in self._rows.items()
+            if key[1] in retained_slots or (has_shared_views and key[0] == "held")
+        }
         self._ids = {slot: ids for slot, ids in self._ids.items() if slot in retained_slots}
 
     def retain_rows(self, slots: Collection[int], test: bool) -> None:
@@ -264,15 +283,30 @@ class FileRows:
         if slots and self._partition is None and not (data.local or data.views):
             self._partition = partition(dataset.train_y, max(1, self._roster_size), data.partition, self._job.seed)
         has_shared_views = bool(data.views) and not data.local
-        view_slots = range(len(data.views)) if test and not self._view_shape_mismatch() else [slot for slot in slots if slot < len(data.views)]
-        test_x_by_slot = {slot: self._rows_in_view(slot, dataset.test_x, dataset.test_ids) for slot in view_slots if has_shared_views}
+        view_slots = (
+            range(len(data.views))
+            if test and not self._view_shape_mismatch()
+            else [slot for slot in slots if slot < len(data.views)]
+        )
+        test_x_by_slot = {
+            slot: self._rows_in_view(slot, dataset.test_x, dataset.test_ids) for slot in view_slots if has_shared_views
+        }
         empty: Examples | None = None  # one for all slots
         for slot in sorted(slots):
             train, held_out = self._split_train_holdout(slot, dataset)
-            x, y = self._rows_in_view(slot, dataset.train_x, dataset.ids) if data.views else dataset.train_x, dataset.train_y
-            if not (dataset.columns or data.views) and (data.local or len(slots) == self._roster_size):  # otherwise a copy lets the rest go
+            x, y = (
+                self._rows_in_view(slot, dataset.train_x, dataset.ids) if data.views else dataset.train_x,
+                dataset.train_y,
+            )
+            if not (dataset.columns or data.views) and (
+                data.local or len(slots) == self._roster_size
+            ):  # otherwise a copy lets the rest go
                 x = lazy_if_large(x)
-            parts = ((x, y), (test_x_by_slot[slot], dataset.test_y)) if has_shared_views else ((x[train], y[train]), (x[held_out], y[held_out]))
+            parts = (
+                ((x, y), (test_x_by_slot[slot], dataset.test_y))
+                if has_shared_views
+                else ((x[train], y[train]), (x[held_out], y[held_out]))
+            )
             for part, rows in zip(("train", "held"), parts, strict=True):
                 if len(rows[1]) or data.views:
                     self._rows[part, slot] = self._build_examples(*rows, slot)
@@ -290,11 +324,17 @@ class FileRows:
                 x, y = np.concatenate(list(test_x_by_slot.values())), np.concatenate([y] * len(test_x_by_slot))
             self._rows["test", -1] = self._build_examples(x, y, -1)
         if dataset.public_x is not None:
-            self._rows["public", -1] = self._build_examples(dataset.public_x, np.zeros(len(dataset.public_x), np.int64), -1)
+            self._rows["public", -1] = self._build_examples(
+                dataset.public_x, np.zeros(len(dataset.public_x), np.int64), -1
+            )
         self._dataset = None
 
     def _with_captured(self, old: Examples, captured: Dataset, slot: int) -> Examples:
-        x = encode_raw_rows(captured.columns, captured.columns, captured.train_x) if captured.columns else captured.train_x
+        x = (
+            encode_raw_rows(captured.columns, captured.columns, captured.train_x)
+            if captured.columns
+            else captured.train_x
+        )
         combined_x = concatenate_lazily(old.x if isinstance(old.x, LazyRows) else old.x.numpy(), x)
         return self._attach_scale(combined_x, torch.cat([old.y, _to_tensor(captured.train_y)]), slot)
 
@@ -321,7 +361,9 @@ class FileRows:
 
     def _missing_ids_error(self) -> DataError:
         reason = self._get_dataset_facts()[3] or "name their column or array with data.id"
-        return DataError(f"data set {self._job.data.name}: its rows have no ids, by which nodes recognise the same example: {reason}")
+        return DataError(
+            f"data set {self._job.data.name}: its rows have no ids, by which nodes recognise the same example: {reason}"
+        )
 
     def _rows_in_view(self, slot: int, x: Index, ids: Index | None) -> Index:
         """Rows of the data set in the slot's view."""
@@ -342,7 +384,9 @@ class FileRows:
         if dataset.train_spans is not None:
             return split_slot_by_time(dataset, rows, self._job.evaluation.holdout)
         holdout_count = min(len(rows) - 1, max(1, round(self._job.evaluation.holdout * len(rows))))
-        if self._job.evaluates_privately and self._job.data.local:  # see `fog_learning.data.private_sets.load_in_hash_order`
+        if (
+            self._job.evaluates_privately and self._job.data.local
+        ):  # see `fog_learning.data.private_sets.load_in_hash_order`
             return rows[holdout_count:], rows[:holdout_count]
         shuffled = stream("holdout", self._job.seed, slot).permutation(rows)
         return np.sort(shuffled[holdout_count:]), np.sort(shuffled[:holdout_count])
@@ -369,14 +413,18 @@ class FileRows:
 
     def _has_expected_columns(self) -> bool:
         """Whether the rows here have the kinds of columns that the job expects, as far as it has told them."""
-        return self._job_inputs is None or [each.kind for each in self._job_inputs.columns or ()] == [each.kind for each in self._columns]
+        return self._job_inputs is None or [each.kind for each in self._job_inputs.columns or ()] == [
+            each.kind for each in self._columns
+        ]
 
     def _attach_scale(self, x: Tensor | LazyRows, y: Tensor, slot: int) -> Examples:
         """slot: whose view the rows are; -1: all views, one after another."""
         dtype = _to_tensor(np.empty(0, x.dtype)).dtype if isinstance(x, LazyRows) else x.dtype
         cache_key = (dtype, x.ndim, y.dtype, y.dim())
         if (cached_scale := self._scales.get(cache_key)) is not None:
-            return Examples(x, y, cached_scale[0], cached_scale[1], self._device.dtype, cached_scale[2], self._device.torch_device)
+            return Examples(
+                x, y, cached_scale[0], cached_scale[1], self._device.dtype, cached_scale[2], self._device.torch_device
+            )
         job_inputs, device, data = (
             self._job_inputs or derive_model_inputs(self._job.data, [replace(self.examples(), columns=UNSET)]),
             self._device,
@@ -385,12 +433,19 @@ class FileRows:
         scale = Scale(job_inputs.shift, job_inputs.divide) if job_inputs.shift else local_scale(self.examples())
         views = list(data.resolved_views.values()) if slot < 0 and data.views else [data.view(slot)]
         shift, divide = (
-            _scale_tensor_for_views([view.select_channels(values) for view in views], x, scaling_dtype(dtype, device.dtype))
+            _scale_tensor_for_views(
+                [view.select_channels(values) for view in views], x, scaling_dtype(dtype, device.dtype)
+            )
             for values in (scale.shift, scale.divide)
         )
-        target_scale_values = (job_inputs.target_shift, job_inputs.target_divide) if job_inputs.target_shift else ((0.0,), (1.0,))
+        target_scale_values = (
+            (job_inputs.target_shift, job_inputs.target_divide) if job_inputs.target_shift else ((0.0,), (1.0,))
+        )
         target_scale = (
-            (_scale_tensor(target_scale_values[0], y, torch.float64), _scale_tensor(target_scale_values[1], y, torch.float64))
+            (
+                _scale_tensor(target_scale_values[0], y, torch.float64),
+                _scale_tensor(target_scale_values[1], y, torch.float64),
+            )
             if y.is_floating_point()
             else None
         )
@@ -407,7 +462,9 @@ def _scale_tensor_for_views(views: Sequence[Sequence[float]], rows: Tensor | Laz
     """As _column, for rows in several views one after another: one for all rows if the views agree, otherwise one per row."""
     if all(values == views[0] for values in views):
         return _scale_tensor(views[0], rows, dtype)
-    return torch.stack([_scale_tensor(values, rows, dtype) for values in views]).repeat_interleave(len(rows) // len(views), 0)
+    return torch.stack([_scale_tensor(values, rows, dtype) for values in views]).repeat_interleave(
+        len(rows) // len(views), 0
+    )
 
 
 def _scale_tensor(values: Sequence[float], rows: Tensor | LazyRows, dtype: torch.dtype) -> Tensor:

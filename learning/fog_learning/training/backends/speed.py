@@ -35,7 +35,9 @@ def measure_speed() -> NodeSpeed:
     large, small = _BenchmarkModel(28, BATCH_SIZE), _BenchmarkModel(8, 1)
     step_s, forward_s = min(_time_runs(large.step, 0.6 * BUDGET_S)), min(_time_runs(large.forward, 0.2 * BUDGET_S))
     op_overhead_s = min(median(_time_runs(small.step, 0.2 * BUDGET_S)), step_s / 2)
-    return NodeSpeed(FORWARD_PASSES_PER_STEP * large.flops / (step_s - op_overhead_s), op_overhead_s, large.flops / forward_s)
+    return NodeSpeed(
+        FORWARD_PASSES_PER_STEP * large.flops / (step_s - op_overhead_s), op_overhead_s, large.flops / forward_s
+    )
 
 
 class _BenchmarkModel:

@@ -48,7 +48,9 @@ class StrategyProcess(Strategy):
             "seed": job.seed,
             "secret_seeds": bool(job.privacy.secret_seeds),
         }
-        self._process = UserCodeProcess("strategy", setup, project, os.environ, job.resources.threads, job.strategy.timeout_s)
+        self._process = UserCodeProcess(
+            "strategy", setup, project, os.environ, job.resources.threads, job.strategy.timeout_s
+        )
 
     def start(self) -> None:
         """Build the Strategy. Refused if it is not installed, or may not run here."""
@@ -62,9 +64,16 @@ class StrategyProcess(Strategy):
         groups = {"weights": weights, "state": state, "mean": updates.mean(), "mean/extras": updates.mean_extras()}
         for index, update in enumerate(individual_updates):
             groups |= {str(index): update.weights, f"{index}/extras": update.extras}
-        round_info = {"count": len(updates), "round": updates.round, "slots": updates.slots, "buffers": sorted(updates.buffers)}
+        round_info = {
+            "count": len(updates),
+            "round": updates.round,
+            "slots": updates.slots,
+            "buffers": sorted(updates.buffers),
+        }
         examples_and_slots = [(float(update.examples), update.slot) for update in individual_updates]
-        _, reply = self._call("aggregate", groups, each=examples_and_slots, examples=float(updates.examples), facts=round_info)
+        _, reply = self._call(
+            "aggregate", groups, each=examples_and_slots, examples=float(updates.examples), facts=round_info
+        )
         state.clear()
         state.update(reply["state"])
         return reply["weights"]
@@ -91,7 +100,11 @@ class StrategyProcess(Strategy):
     @cached_property
     def _reference(self) -> str:
         reference = self._section.factory or self._entry_point()
-        if not self._is_in_project and not is_built_in(reference) and not is_factory_allowed(reference, self._allow_models):
+        if (
+            not self._is_in_project
+            and not is_built_in(reference)
+            and not is_factory_allowed(reference, self._allow_models)
+        ):
             module = reference.partition(":")[0]
             ship_hint = "put it beside the job file, or " if self._section.factory else ""
             raise Refused(
@@ -107,22 +120,38 @@ class StrategyProcess(Strategy):
             return targets[0]
         names = sorted({entry_name for entry_name, _ in entry_points})
         hint = f" ({unknown_name_message(name, names, 'strategy')})" if names else ""
-        offered_by = f"several packages ({', '.join(targets)}); uninstall all but one" if targets else f"no installed package{hint}; install one"
-        alternatives = (
-            "" if targets else ", or name your own class with strategy.import, or a built-in one with method.server_optimizer or aggregation"
+        offered_by = (
+            f"several packages ({', '.join(targets)}); uninstall all but one"
+            if targets
+            else f"no installed package{hint}; install one"
         )
-        raise Refused(f"{STRATEGY_NOT_ALLOWED}: {name!r} is offered by {offered_by} (entry points of the group {ENTRY_POINT_GROUP}){alternatives}")
+        alternatives = (
+            ""
+            if targets
+            else ", or name your own class with strategy.import, or a built-in one with method.server_optimizer or aggregation"
+        )
+        raise Refused(
+            f"{STRATEGY_NOT_ALLOWED}: {name!r} is offered by {offered_by} (entry points of the group {ENTRY_POINT_GROUP}){alternatives}"
+        )
 
 
 class _BackendWithStrategy:
     """A backend that passes everything on to `inner`, and gives the root's ops the input `strategy`. Arguments as of `with_strategy`."""
 
     def __init__(
-        self, inner: Any, job: JobFile, roster_size: int, strategy: StrategyProcess | None, dry_run: bool, on_unfit: Callable[[], None]
+        self,
+        inner: Any,
+        job: JobFile,
+        roster_size: int,
+        strategy: StrategyProcess | None,
+        dry_run: bool,
+        on_unfit: Callable[[], None],
     ) -> None:
         self._inner, self._job, self._roster_size = inner, job, roster_size
         self._method, plan = plan_of(job)
-        self._has_cluster_rounds: bool = getattr(plan, "has_blocks", False)  # the clusters of fog run rounds of their own
+        self._has_cluster_rounds: bool = getattr(
+            plan, "has_blocks", False
+        )  # the clusters of fog run rounds of their own
         self._strategy, self._dry_run, self._on_unfit = strategy, dry_run, on_unfit
 
     def __getattr__(self, name: str) -> Any:
@@ -135,7 +164,9 @@ class _BackendWithStrategy:
         try:
             self._strategy.start()
             if self._strategy.needs_each_update and self._job.averaging.rule != "each":
-                raise OpError("the job's strategy iterates over the updates, of which the server keeps only the mean; set `aggregation: each`")
+                raise OpError(
+                    "the job's strategy iterates over the updates, of which the server keeps only the mean; set `aggregation: each`"
+                )
             if self._dry_run:
                 self._dry_run_aggregation(self._strategy)
         except FogError as error:
@@ -152,7 +183,10 @@ class _BackendWithStrategy:
             if self._strategy is None:
                 self._on_unfit()
                 raise OpError("this worker began without the job's strategy")
-            inputs, params = {**inputs, "strategy": self._strategy}, {**params, "slots": self._roster_size, "repeated": int(self._has_cluster_rounds)}
+            inputs, params = (
+                {**inputs, "strategy": self._strategy},
+                {**params, "slots": self._roster_size, "repeated": int(self._has_cluster_rounds)},
+            )
         result: OpResult = self._inner.run(op, task, inputs, params)
         return result
 
@@ -172,8 +206,12 @@ class _BackendWithStrategy:
         else:
             untrained, rng = self._inner.untrained, np.random.default_rng(0)
             frozen_names = untrained if self._job.learner is UNSET and self._inner.frozen else ()
-            sent_weights = Stored({name: array for name, array in self._inner.initial_arrays().items() if name not in frozen_names})
-            trainable_names = [name for name, array in sent_weights.items() if name not in untrained and array.dtype.kind == "f"]
+            sent_weights = Stored(
+                {name: array for name, array in self._inner.initial_arrays().items() if name not in frozen_names}
+            )
+            trainable_names = [
+                name for name, array in sent_weights.items() if name not in untrained and array.dtype.kind == "f"
+            ]
             if self._job.learner is not UNSET:
                 sent_weights = custom.initial_with_sidecar(strategy, sent_weights, self._has_cluster_rounds)
 
@@ -181,17 +219,33 @@ class _BackendWithStrategy:
                 return Stored(
                     sent_weights
                     | {
-                        name: np.asarray(sent_weights[name] + rng.normal(0, 0.01, sent_weights[name].shape), sent_weights[name].dtype)
+                        name: np.asarray(
+                            sent_weights[name] + rng.normal(0, 0.01, sent_weights[name].shape), sent_weights[name].dtype
+                        )
                         for name in trainable_names
                     }
                 )
 
             count = min(max(1, self._roster_size), MAX_DRY_RUN_UPDATES)
             individual_indices = range(count if self._job.averaging.rule == "each" else 0)
-            inputs = {"strategy": strategy, "weights": sent_weights, "mean": make_update(), **{f"add{i}": make_update() for i in individual_indices}}
-            params = {"round": 1, "count": count, "examples": 100 * count, "slots": self._roster_size, "updates": len(individual_indices)}
+            inputs = {
+                "strategy": strategy,
+                "weights": sent_weights,
+                "mean": make_update(),
+                **{f"add{i}": make_update() for i in individual_indices},
+            }
+            params = {
+                "round": 1,
+                "count": count,
+                "examples": 100 * count,
+                "slots": self._roster_size,
+                "updates": len(individual_indices),
+            }
             custom.aggregate(
-                self._inner, "", inputs, params | {f"n{i}": 100 for i in individual_indices} | {f"slot{i}": i for i in individual_indices}
+                self._inner,
+                "",
+                inputs,
+                params | {f"n{i}": 100 for i in individual_indices} | {f"slot{i}": i for i in individual_indices},
             )
         strategy.reset_instance()
 

@@ -94,17 +94,23 @@ class TorchBackend:
             from fog_learning.training.backends.pretrained_features import FeatureExtractor
 
             extractor = FeatureExtractor(section, weights or {}, self._device, feature_cache)
-            read, captured = partial(extractor.read_as_features, read), captured and extractor.read_as_features(partial(read_captured_only, captured))
+            read, captured = (
+                partial(extractor.read_as_features, read),
+                captured and extractor.read_as_features(partial(read_captured_only, captured)),
+            )
         if job.privacy.dp and job.data.local and slots and not evaluates:
             read = partial(load_without_holdout, read)
         read_job_dataset = partial(job_dataset, job, read, paths or {}, environment)
         if inherited is not None:
             read_job_dataset = partial(read_matching_version, inherited, read_job_dataset)
-        self.rows = NodeRows(job, roster_size, self._device, read_job_dataset, holds_out_rows=not method_of(job).branches)
+        self.rows = NodeRows(
+            job, roster_size, self._device, read_job_dataset, holds_out_rows=not method_of(job).branches
+        )
         self.batches = Batches(job, self._device, self.rows)
         self.models = Models(job, self._device, self.rows.shape, allow_models, weights, environment)
         self._models_by_group = {
-            group: Models(job_for_group(job, group), self._device, self.rows.shape, allow_models, weights, environment) for group in job.models or ()
+            group: Models(job_for_group(job, group), self._device, self.rows.shape, allow_models, weights, environment)
+            for group in job.models or ()
         }
         self._groups = sorted(groups or ("", *self._models_by_group))
         self._findings = PreflightFindings()
@@ -139,12 +145,17 @@ class TorchBackend:
     def preflight(self) -> list[str]:
         first_group, *other_groups = self._groups
         self._findings = run_preflight(
-            self.for_group(first_group), self._device, self.slots.values(), self._evaluates, [self.for_group(group) for group in other_groups]
+            self.for_group(first_group),
+            self._device,
+            self.slots.values(),
+            self._evaluates,
+            [self.for_group(group) for group in other_groups],
         )
         if self._findings.blocks and is_pretrained(self.job.model):  # its weights never hold the frozen base
             sent_parameters = sum(tensor.numel() for tensor in self.models.initial_weights().values())
             self._findings.blocks = tuple(
-                replace(block, frozen_parameters=max(0, block.parameters - sent_parameters)) for block in self._findings.blocks
+                replace(block, frozen_parameters=max(0, block.parameters - sent_parameters))
+                for block in self._findings.blocks
             )
         if first_group:
             self._findings.layout = ""  # only the job's model can be the result
@@ -172,7 +183,9 @@ class TorchBackend:
 
         Values that are no dicts, the `argument` and the `result` pass as they are.
         """
-        if self._needs_feature_prefetch and op != "init":  # in the first round, so that no later one is slow and misses a deadline
+        if (
+            self._needs_feature_prefetch and op != "init"
+        ):  # in the first round, so that no later one is slow and misses a deadline
             self._needs_feature_prefetch = False
             self.rows.main.prefetch_evaluation_rows()
         op_spec, backend = self._method.op(op), self.for_group(params.get(MODEL_GROUP_PARAM, ""))
@@ -180,7 +193,10 @@ class TorchBackend:
         if op_spec.engine != "plain":
             operation: Operation = resolve_function(op_spec.function)
             return operation(backend, task, inputs, dict(params))
-        arrays = {name: as_arrays(value) if isinstance(value, dict) and name != "argument" else value for name, value in inputs.items()}
+        arrays = {
+            name: as_arrays(value) if isinstance(value, dict) and name != "argument" else value
+            for name, value in inputs.items()
+        }
         frozen_base = backend.models.frozen_base if backend.models.omitted_names else NO_FROZEN_BASE
         outputs, metrics = run_aligned(backend, frozen_base, op_spec, task, arrays, params)
         if op == "init":
@@ -255,7 +271,9 @@ class TorchBackend:
 
     def with_batch_size(self, size: int) -> TorchBackend:
         backend_copy = copy(self)
-        backend_copy.job = replace(self.job, train=replace(self.job.train, batch_size=min(size, self.job.train.batch_size)))
+        backend_copy.job = replace(
+            self.job, train=replace(self.job.train, batch_size=min(size, self.job.train.batch_size))
+        )
         backend_copy.batches = Batches(backend_copy.job, self._device, self.rows)
         return backend_copy
 

@@ -21,11 +21,15 @@ from fog_learning.strategies.fedavg import EXAMPLE_COUNT_KEY, round_to_grid
 from fog_learning.strategies.update_checks import require_matching_tensors
 from fog_learning.training.backends.frozen import FrozenBase, drop_tensors
 
-MODEL_INPUTS: Final = frozenset({"add", "base", "before", "like", "mean", "own", "public", "reference", "trained", "weights"})
+MODEL_INPUTS: Final = frozenset(
+    {"add", "base", "before", "like", "mean", "own", "public", "reference", "trained", "weights"}
+)
 """Names of the inputs that are models, without their numbers."""
 
 
-def run_aligned(backend: ArrayBackend, base: FrozenBase, op_spec: Op, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
+def run_aligned(
+    backend: ArrayBackend, base: FrozenBase, op_spec: Op, task: str, inputs: Mapping[str, Any], params: Arguments
+) -> OpResult:
     """Run a plain op of a job that leaves `base` out of its weights. Other arguments as of `run_numpy_op`."""
     unfrozen = _unfrozen_in(base, inputs) if base.omittable_names and base.may_change else set()
     if not unfrozen:
@@ -37,11 +41,15 @@ def run_aligned(backend: ArrayBackend, base: FrozenBase, op_spec: Op, task: str,
     if op_spec.name == "code_change":
         # The receivers must arrive at the same reference, and they learn of a tensor only when a change of it travels.
         weights, reference = inputs["weights"], inputs.get("reference", {})
-        unchanged = {name for name in unfrozen - reference.keys() if not has_changed(weights[name], base.initial_weights[name])}
+        unchanged = {
+            name for name in unfrozen - reference.keys() if not has_changed(weights[name], base.initial_weights[name])
+        }
         inputs, unfrozen = {**inputs, "weights": drop_tensors(weights, unchanged)}, unfrozen - unchanged
     if op_spec.name == "follow_changes" and "reference" not in inputs:
         inputs = {**inputs, "reference": backend.initial_arrays()}
-    aligned_inputs = {key: _fill_missing_tensors(backend, base, key, value, params, unfrozen) for key, value in inputs.items()}
+    aligned_inputs = {
+        key: _fill_missing_tensors(backend, base, key, value, params, unfrozen) for key, value in inputs.items()
+    }
     return run_numpy_op(backend, op_spec, task, aligned_inputs, params)
 
 
@@ -54,11 +62,19 @@ def _unfrozen_in(base: FrozenBase, inputs: Mapping[str, Any]) -> set[str]:
     return names & base.omittable_names
 
 
-def _fill_missing_tensors(backend: ArrayBackend, base: FrozenBase, key: str, value: Any, params: Arguments, unfrozen: Collection[str]) -> Any:
+def _fill_missing_tensors(
+    backend: ArrayBackend, base: FrozenBase, key: str, value: Any, params: Arguments, unfrozen: Collection[str]
+) -> Any:
     """Return the input `key` with the unfrozen tensors that it lacks. A coded change needs none: it holds only what differs from its reference."""
-    if not isinstance(value, Arrays) or PAYLOAD_TENSOR in value or not (missing := base.missing_tensors(value, unfrozen)):
+    if (
+        not isinstance(value, Arrays)
+        or PAYLOAD_TENSOR in value
+        or not (missing := base.missing_tensors(value, unfrozen))
+    ):
         return value
-    initial = round_to_grid(missing.own())  # as in an update that holds them, so that sums do not depend on the order of arrival
+    initial = round_to_grid(
+        missing.own()
+    )  # as in an update that holds them, so that sums do not depend on the order of arrival
     kind = key.rstrip(digits)
     if kind in MODEL_INPUTS:
         added = initial
@@ -68,7 +84,12 @@ def _fill_missing_tensors(backend: ArrayBackend, base: FrozenBase, key: str, val
         added = _scale_arrays(initial, float(params.get("m", 1)))
     elif kind in ("sent", "from"):  # such values as they travel: this node's, and its neighbours'
         shares = _scale_arrays(initial, float(params["m" + key.removeprefix(kind)]))
-        added = Arrays({name: share.astype(initial[name].dtype) if initial[name].dtype.kind == "f" else share for name, share in shares.items()})
+        added = Arrays(
+            {
+                name: share.astype(initial[name].dtype) if initial[name].dtype.kind == "f" else share
+                for name, share in shares.items()
+            }
+        )
     else:
         return value
     return Arrays(value | added, value.frozen)
@@ -81,7 +102,9 @@ def _scale_arrays(tensors: Arrays, factor: float) -> Arrays:
 # The members of a cluster may hold different tensors. So that their slices still fit together, each unfrozen tensor is sliced by itself.
 
 
-def _settle_slice(backend: ArrayBackend, op_spec: Op, task: str, value: Arrays, params: Arguments, unfrozen: Collection[str]) -> OpResult:
+def _settle_slice(
+    backend: ArrayBackend, op_spec: Op, task: str, value: Arrays, params: Arguments, unfrozen: Collection[str]
+) -> OpResult:
     outputs, metrics = run_numpy_op(backend, op_spec, task, {"value": drop_tensors(value, unfrozen)}, params)
     for name in sorted(unfrozen):
         part = _slice_of(value[name], int(params["part"]), int(params["of"]))
@@ -90,10 +113,18 @@ def _settle_slice(backend: ArrayBackend, op_spec: Op, task: str, value: Arrays, 
 
 
 def _join_slices(
-    backend: ArrayBackend, base: FrozenBase, op_spec: Op, task: str, inputs: Mapping[str, Any], params: Arguments, unfrozen: Collection[str]
+    backend: ArrayBackend,
+    base: FrozenBase,
+    op_spec: Op,
+    task: str,
+    inputs: Mapping[str, Any],
+    params: Arguments,
+    unfrozen: Collection[str],
 ) -> OpResult:
     """Raises OpError for a part that does not fit its tensor."""
-    weights = run_numpy_op(backend, op_spec, task, {**inputs, "like": drop_tensors(inputs["like"], unfrozen)}, params)[0]["weights"]
+    weights = run_numpy_op(backend, op_spec, task, {**inputs, "like": drop_tensors(inputs["like"], unfrozen)}, params)[
+        0
+    ]["weights"]
     slices = [inputs[f"slice{index}"] for index in range(len(inputs) - 1)]
     for name, initial in base.missing_tensors(weights, unfrozen).items():
         parts = []

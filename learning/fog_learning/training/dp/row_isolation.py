@@ -41,9 +41,14 @@ def isolate_rows(module: nn.Module, loss: object = None) -> Iterator[Callable[[]
     """
     if module in _refused_modules:
         raise ConfigError(_refused_modules[module])
-    for name, layer in module.named_modules():  # the checksums would notice it only once a row has a token with a long vector
+    for (
+        name,
+        layer,
+    ) in module.named_modules():  # the checksums would notice it only once a row has a token with a long vector
         if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm is not None:
-            raise ConfigError(f"privacy.dp: layer {name} has max_norm, which changes the weights of the rows' tokens without noise; remove max_norm")
+            raise ConfigError(
+                f"privacy.dp: layer {name} has max_norm, which changes the weights of the rows' tokens without noise; remove max_norm"
+            )
     snapshot = _Snapshot(module, loss)
     try:
         yield snapshot.restore
@@ -70,7 +75,11 @@ class _Snapshot:
         self._visit(loss, "loss")
 
     def restore(self) -> str | None:
-        replaced = [name for name, holder, key, tensor in self._registered_tensors if key not in holder or not _is_same(holder[key], tensor)]
+        replaced = [
+            name
+            for name, holder, key, tensor in self._registered_tensors
+            if key not in holder or not _is_same(holder[key], tensor)
+        ]
         changed_name = None
         for name, container, saved_content in self._containers:
             if (container or saved_content) and _has_changed(container, saved_content):
@@ -122,7 +131,9 @@ class _Snapshot:
                 with suppress(ValueError):  # the variable has no value yet
                     self._cells.append((variable, cell, cell.cell_contents))
                     self._visit(cell.cell_contents, variable)
-        elif isinstance(value, SimpleNamespace) or (_is_user_package(type(value).__module__) and isinstance(getattr(value, "__dict__", None), dict)):
+        elif isinstance(value, SimpleNamespace) or (
+            _is_user_package(type(value).__module__) and isinstance(getattr(value, "__dict__", None), dict)
+        ):
             self._visit_attributes(value, name)
 
     def _visit_attributes(self, value: object, name: str) -> None:
@@ -158,5 +169,9 @@ def _checksum(array: Tensor | np.ndarray[Any, Any]) -> int:
     """A copy would double the memory of a large frozen base, and a tensor's version counter misses writes through `.data`."""
     if isinstance(array, Tensor):
         values = array.detach().to_dense().cpu().contiguous()
-        return zlib.crc32(values.as_strided((values.numel(),), (1,)).view(torch.uint8).numpy().data) if values.numel() else 0
+        return (
+            zlib.crc32(values.as_strided((values.numel(),), (1,)).view(torch.uint8).numpy().data)
+            if values.numel()
+            else 0
+        )
     return zlib.crc32(array.tobytes())

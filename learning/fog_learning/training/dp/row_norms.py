@@ -24,7 +24,12 @@ _POOLS: Final = (nn.MaxPool1d, nn.MaxPool2d, nn.AvgPool1d, nn.AvgPool2d, nn.Adap
 
 def _is_supported_convolution(layer: Any, x: Tensor) -> bool:
     """Without a dimension for the batch, torch takes the rows for channels. Opacus pads with zeros, and assumes the default strides."""
-    return x.dim() == layer.weight.dim() and layer.padding_mode == "zeros" and isinstance(layer.padding, tuple) and x.is_contiguous()
+    return (
+        x.dim() == layer.weight.dim()
+        and layer.padding_mode == "zeros"
+        and isinstance(layer.padding, tuple)
+        and x.is_contiguous()
+    )
 
 
 KNOWN_LAYERS: Final[dict[type[nn.Module], Callable[[Any, Tensor], bool]]] = {
@@ -35,10 +40,14 @@ KNOWN_LAYERS: Final[dict[type[nn.Module], Callable[[Any, Tensor], bool]]] = {
     nn.Sequential: lambda layer, x: True,
     nn.Flatten: lambda layer, x: layer.start_dim % x.dim() > 0,
     nn.Unflatten: lambda layer, x: layer.dim % x.dim() > 0,
-    nn.Linear: lambda layer, x: x.dim() == 2,  # over a sequence, the terms of the ghost norm can cancel below the precision of float32
+    nn.Linear: lambda layer, x: (
+        x.dim() == 2
+    ),  # over a sequence, the terms of the ghost norm can cancel below the precision of float32
     nn.GroupNorm: lambda layer, x: True,
     nn.LayerNorm: lambda layer, x: x.dim() > len(layer.normalized_shape),
-    nn.Embedding: lambda layer, x: layer.padding_idx is None and layer.max_norm is None and not (layer.scale_grad_by_freq or layer.sparse),
+    nn.Embedding: lambda layer, x: (
+        layer.padding_idx is None and layer.max_norm is None and not (layer.scale_grad_by_freq or layer.sparse)
+    ),
 }
 """Layer -> whether, on this input, it keeps the rows apart and in their order, and Opacus has its norms right. Subclasses do not count."""
 
@@ -53,7 +62,12 @@ def supports_ghost_clipping(module: nn.Module) -> bool:
     if any(getattr(torch_module, f"_global_{kind}") for kind in hooks):
         return False
     for layer in module.modules():
-        if type(layer) not in KNOWN_LAYERS or not layer.training or "forward" in vars(layer) or any(getattr(layer, f"_{kind}") for kind in hooks):
+        if (
+            type(layer) not in KNOWN_LAYERS
+            or not layer.training
+            or "forward" in vars(layer)
+            or any(getattr(layer, f"_{kind}") for kind in hooks)
+        ):
             return False
     parameters = [each for _, each in module.named_parameters(remove_duplicate=False)]
     if len({each.untyped_storage().data_ptr() for each in parameters}) < len(parameters):

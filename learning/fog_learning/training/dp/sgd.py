@@ -41,7 +41,13 @@ def refuse_batch_norm(module: nn.Module) -> None:
 
 
 def noisy_gradients(
-    module: nn.Module, compute_losses: RowLosses, row_count: int, mechanism: DpSgdMechanism, *, separable: bool = False, loss: object = None
+    module: nn.Module,
+    compute_losses: RowLosses,
+    row_count: int,
+    mechanism: DpSgdMechanism,
+    *,
+    separable: bool = False,
+    loss: object = None,
 ) -> Iterator[list[Tensor]]:
     """Yield the gradients of the module's trainable parameters for each step. The caller changes the weights in between.
 
@@ -54,12 +60,21 @@ def noisy_gradients(
         ConfigError: The forward pass changes the module.
     """
     refuse_batch_norm(module)
-    parameters, stream = [each for each in module.parameters() if each.requires_grad], SecretStream(bytes.fromhex(mechanism.key))
+    parameters, stream = (
+        [each for each in module.parameters() if each.requires_grad],
+        SecretStream(bytes.fromhex(mechanism.key)),
+    )
     in_one_pass, needs_state_check = separable and supports_ghost_clipping(module), True
     for _ in range(mechanism.steps):
-        seed_from_secret(stream.uniform(1).tobytes())  # with a public seed, one more row would shift the dropout and augmentation of the others
+        seed_from_secret(
+            stream.uniform(1).tobytes()
+        )  # with a public seed, one more row would shift the dropout and augmentation of the others
         batch = np.flatnonzero(stream.uniform(row_count) < mechanism.rate)
-        totals = _sum_in_one_pass(module, parameters, compute_losses, batch, mechanism.clip) if in_one_pass and len(batch) else None
+        totals = (
+            _sum_in_one_pass(module, parameters, compute_losses, batch, mechanism.clip)
+            if in_one_pass and len(batch)
+            else None
+        )
         if totals is None:
             with isolate_rows(module, loss) as restore_state:
                 totals = _sum_row_by_row(parameters, compute_losses, batch, mechanism.clip, restore_state)
@@ -68,11 +83,18 @@ def noisy_gradients(
                     needs_state_check = False
         for index, (total, parameter) in enumerate(zip(totals, parameters, strict=True)):
             noise = torch.from_numpy(stream.normal(total.numel())).reshape(total.shape).to(total.device)
-            totals[index] = noise.mul_(mechanism.sigma * mechanism.clip).add_(total).div_(mechanism.rate * row_count or 1.0).to(parameter.dtype)
+            totals[index] = (
+                noise.mul_(mechanism.sigma * mechanism.clip)
+                .add_(total)
+                .div_(mechanism.rate * row_count or 1.0)
+                .to(parameter.dtype)
+            )
         yield totals
 
 
-def _sum_in_one_pass(module: nn.Module, parameters: list[Tensor], compute_losses: RowLosses, batch: Array, clip: float) -> list[Tensor] | None:
+def _sum_in_one_pass(
+    module: nn.Module, parameters: list[Tensor], compute_losses: RowLosses, batch: Array, clip: float
+) -> list[Tensor] | None:
     """Return the sum of the clipped gradients; None if the batch must go row by row."""
     with suppress(GhostClippingUnavailable), row_norms(module, lambda: compute_losses(batch)) as (row_losses, norms):
         totals = _gradients((row_losses * (clip / norms.clamp(min=clip))).sum(), parameters)
@@ -93,7 +115,9 @@ def _sum_row_by_row(
     return totals
 
 
-def _refuse_stateful_forward(compute_losses: RowLosses, first_row: Array, second_row: Array, restore_state: Callable[[], str | None]) -> None:
+def _refuse_stateful_forward(
+    compute_losses: RowLosses, first_row: Array, second_row: Array, restore_state: Callable[[], str | None]
+) -> None:
     """Raise ConfigError if the code relies on the attributes that are undone after each row. It would leak nothing, but train wrongly."""
 
     def second_loss() -> Tensor:
@@ -114,7 +138,9 @@ def _refuse_stateful_forward(compute_losses: RowLosses, first_row: Array, second
 
 
 def _gradients(loss: Tensor, parameters: list[Tensor]) -> list[Tensor]:
-    return [_to_full_precision(each.to_dense()) for each in torch.autograd.grad(loss, parameters, materialize_grads=True)]
+    return [
+        _to_full_precision(each.to_dense()) for each in torch.autograd.grad(loss, parameters, materialize_grads=True)
+    ]
 
 
 def _to_full_precision(tensor: Tensor) -> Tensor:

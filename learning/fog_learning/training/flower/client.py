@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from fog_learning.training.flower.releases import legacy  # first, because it refuses a Flower that lacks the modules below
+from fog_learning.training.flower.releases import (
+    legacy,  # first, because it refuses a Flower that lacks the modules below
+)
 
 # isort: split
 import re
@@ -36,17 +38,25 @@ MESSAGE_TTL_S: Final = 7 * 86_400.0
 class FlowerLearner(Learner):
     """client: a ClientApp, a `client_fn`, or a NumPyClient or its class. arguments, config: of the job's `learner`. folder: of the project."""
 
-    def __init__(self, context: Context, client: Any, arguments: Mapping[str, Any], config: Mapping[str, Any], folder: str) -> None:
+    def __init__(
+        self, context: Context, client: Any, arguments: Mapping[str, Any], config: Mapping[str, Any], folder: str
+    ) -> None:
         super().__init__(context)
         if unknown := sorted(set(arguments) - set(ALLOWED_ARGUMENTS)):
             raise ConfigError(
-                public(f"learner.arguments.{unknown[0]}: a Flower client takes {', '.join(ALLOWED_ARGUMENTS)}; its own settings go under run_config")
+                public(
+                    f"learner.arguments.{unknown[0]}: a Flower client takes {', '.join(ALLOWED_ARGUMENTS)}; its own settings go under run_config"
+                )
             )
         self._app, self._config = _as_client_app(client), config
         self._uses_legacy_api = getattr(self._app, "_call", None) is not None
         """The app was made of a `client_fn`, and takes the messages of Flower's older API."""
         self._project = FlowerProject(folder, arguments.get("run_config", {}), arguments.get("initial", ""))
-        self._node_config = {"partition-id": context.slot, "num-partitions": context.slots, **arguments.get("node_config", {})}
+        self._node_config = {
+            "partition-id": context.slot,
+            "num-partitions": context.slots,
+            **arguments.get("node_config", {}),
+        }
         self._private_mods = skip_private_mods(self._app, keep_clipping="clipping_norm" in config)
         self._module = FlowerModule(arguments, folder) if "module" in arguments else None
         if self._module is not None:  # on the instance, since the export asks whether a Learner has replaced `module`
@@ -54,7 +64,9 @@ class FlowerLearner(Learner):
             vars(self).update({key: arguments[key] for key in EXPORT_DECLARATIONS if key in arguments})
         elif ineffective_keys := [key for key in ("example_input", *EXPORT_DECLARATIONS) if key in arguments]:
             raise ConfigError(
-                public(f'learner.arguments.{ineffective_keys[0]}: it describes the served model; name that too, as in `module: "pkg.task:Net"`')
+                public(
+                    f'learner.arguments.{ineffective_keys[0]}: it describes the served model; name that too, as in `module: "pkg.task:Net"`'
+                )
             )
         self._state: Arrays = {}
         self._examples: int | None = None
@@ -76,7 +88,9 @@ class FlowerLearner(Learner):
             return {name: array.copy() for name, array in arrays.items()}
         if self._uses_legacy_api:
             reply = self._send("get_parameters", legacy.getparametersins_to_recorddict(GetParametersIns({})), {})
-            if client_arrays := parameters_to_ndarrays(legacy.recorddict_to_getparametersres(reply, keep_input=True).parameters):
+            if client_arrays := parameters_to_ndarrays(
+                legacy.recorddict_to_getparametersres(reply, keep_input=True).parameters
+            ):
                 return named_arrays(client_arrays)
         if self._module is not None:
             state = self._module.build().state_dict()
@@ -95,52 +109,87 @@ class FlowerLearner(Learner):
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
         config = {**self._project.config("train", round.number), **self._config, **round.config}
         if self._uses_legacy_api:
-            ins = legacy.fitins_to_recorddict(FitIns(ndarrays_to_parameters(list(weights.values())), config), keep_input=False)
-            result = _require_success(legacy.recorddict_to_fitres(self._send("train", ins, round.state), keep_input=False))
+            ins = legacy.fitins_to_recorddict(
+                FitIns(ndarrays_to_parameters(list(weights.values())), config), keep_input=False
+            )
+            result = _require_success(
+                legacy.recorddict_to_fitres(self._send("train", ins, round.state), keep_input=False)
+            )
             arrays, examples, metrics = parameters_to_ndarrays(result.parameters), result.num_examples, result.metrics
             trained = dict(zip(weights, arrays, strict=True)) if len(arrays) == len(weights) else named_arrays(arrays)
         else:
-            reply = self._send("train", self._build_content(weights, {**config, "server-round": round.number}), round.state)
+            reply = self._send(
+                "train", self._build_content(weights, {**config, "server-round": round.number}), round.state
+            )
             if len(reply.array_records) != 1:
-                raise OpError(public(f"the client's reply has {len(reply.array_records)} ArrayRecords; FedAvg takes exactly one"))
-            trained, (examples, metrics) = named_arrays(next(iter(reply.array_records.values()))), self._parse_metrics(reply)
+                raise OpError(
+                    public(f"the client's reply has {len(reply.array_records)} ArrayRecords; FedAvg takes exactly one")
+                )
+            trained, (examples, metrics) = (
+                named_arrays(next(iter(reply.array_records.values()))),
+                self._parse_metrics(reply),
+            )
         round.state["round"] = np.array(round.number)
         self._state, self._examples = round.state, examples
-        cast_weights = {name: array.astype(weights[name].dtype, copy=False) if name in weights else array for name, array in trained.items()}
+        cast_weights = {
+            name: array.astype(weights[name].dtype, copy=False) if name in weights else array
+            for name, array in trained.items()
+        }
         return cast_weights, _normalise_metric_names(metrics, "train_")
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
         round_number, state = int(self._state.get("round", 0)), dict(self._state)
         config = {**self._project.config("evaluate", round_number), **self._config}
         if self._uses_legacy_api:
-            ins = legacy.evaluateins_to_recorddict(EvaluateIns(ndarrays_to_parameters(list(weights.values())), config), keep_input=False)
+            ins = legacy.evaluateins_to_recorddict(
+                EvaluateIns(ndarrays_to_parameters(list(weights.values())), config), keep_input=False
+            )
             result = _require_success(legacy.recorddict_to_evaluateres(self._send("evaluate", ins, state)))
             return result.num_examples, _normalise_metric_names({**result.metrics, "loss": result.loss}, "eval_")
-        examples, metrics = self._parse_metrics(self._send("evaluate", self._build_content(weights, {**config, "server-round": round_number}), state))
+        examples, metrics = self._parse_metrics(
+            self._send("evaluate", self._build_content(weights, {**config, "server-round": round_number}), state)
+        )
         return examples, _normalise_metric_names(metrics, "eval_")
 
     def _send(self, message_type: str, content: Any, state: Arrays) -> Any:
         """Return the content of the client's reply. `state` holds its Context.state before and after."""
         node_id = self.context.slot + 2  # 1 is Flower's server
-        records = serde.recorddict_from_proto(StoredRecords.FromString(state["flower"].tobytes())) if "flower" in state else RecordDict()
+        records = (
+            serde.recorddict_from_proto(StoredRecords.FromString(state["flower"].tobytes()))
+            if "flower" in state
+            else RecordDict()
+        )
         context = FlowerContext(1, node_id, dict(self._node_config), records, dict(self._project.run_config))
         reply = self._app(
-            Message(metadata=Metadata(1, "call", 1, node_id, "", "", time.time(), MESSAGE_TTL_S, message_type), content=content), context
+            Message(
+                metadata=Metadata(1, "call", 1, node_id, "", "", time.time(), MESSAGE_TTL_S, message_type),
+                content=content,
+            ),
+            context,
         )
         if not isinstance(reply, Message):
             raise OpError(public(f"the client returned a {type(reply).__name__}, not a Message"))
         if reply.has_error():
-            raise OpError(Problem(f"the client replied with an error: {reply.error.reason}", "the client replied with an error"))
-        state["flower"] = np.frombuffer(serde.recorddict_to_proto(context.state).SerializeToString(deterministic=True), np.uint8)
+            raise OpError(
+                Problem(f"the client replied with an error: {reply.error.reason}", "the client replied with an error")
+            )
+        state["flower"] = np.frombuffer(
+            serde.recorddict_to_proto(context.state).SerializeToString(deterministic=True), np.uint8
+        )
         return reply.content
 
     def _build_content(self, weights: Arrays, config: dict[str, Any]) -> Any:
-        arrays = ArrayRecord(OrderedDict((name, Array(array)) for name, array in weights.items()))  # older releases take no plain dict
+        arrays = ArrayRecord(
+            OrderedDict((name, Array(array)) for name, array in weights.items())
+        )  # older releases take no plain dict
         return RecordDict({self._project.arrays_key: arrays, self._project.config_key: ConfigRecord(config)})
 
     def _parse_metrics(self, reply: Any) -> tuple[int, dict[str, Any]]:
         """(the reply's weight in the mean, its other metrics)"""
-        key, metrics = self._project.weight_key, {name: value for record in reply.metric_records.values() for name, value in record.items()}
+        key, metrics = (
+            self._project.weight_key,
+            {name: value for record in reply.metric_records.values() for name, value in record.items()},
+        )
         if not isinstance(weight := metrics.pop(key, None), int | float):
             raise OpError(public(f"the client's reply has no metric {key!r}, by which FedAvg weighs it"))
         if weight != round(weight):
@@ -162,7 +211,9 @@ def _as_client_app(client: Any) -> Any:
         return ClientApp(client_fn=lambda context: client().to_client())
     if callable(client) and not isinstance(client, type):
         return ClientApp(client_fn=client)
-    raise ConfigError(public(f"learner.flower names a {type(client).__name__}; expected a ClientApp, a client_fn or a NumPyClient"))
+    raise ConfigError(
+        public(f"learner.flower names a {type(client).__name__}; expected a ClientApp, a client_fn or a NumPyClient")
+    )
 
 
 def _require_success(result: Any) -> Any:

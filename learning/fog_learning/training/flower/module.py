@@ -12,7 +12,9 @@ from fog_learning.training.project_code import import_project_callable
 
 EXPORT_DECLARATIONS: Final = ("classes", "features", "image", "sound")
 """The arguments that become attributes of the Learner, where the export reads them."""
-EXAMPLE_HINT: Final = 'the shape of a batch, as in [1, 3, 32, 32], or a function that returns one, as in "pkg.task:example"'
+EXAMPLE_HINT: Final = (
+    'the shape of a batch, as in [1, 3, 32, 32], or a function that returns one, as in "pkg.task:example"'
+)
 
 
 class FlowerModule:
@@ -21,7 +23,11 @@ class FlowerModule:
     def __init__(self, arguments: Mapping[str, Any], folder: str) -> None:
         self._reference, example = arguments["module"], arguments.get("example_input")
         self._factory = import_project_callable("module", self._reference, folder)
-        is_shape = isinstance(example, list | tuple) and len(example) > 1 and all(type(size) is int and size > 0 for size in example)
+        is_shape = (
+            isinstance(example, list | tuple)
+            and len(example) > 1
+            and all(type(size) is int and size > 0 for size in example)
+        )
         if not is_shape and not isinstance(example, str):
             raise ConfigError(public(f"learner.arguments.example_input: with `module`, give {EXAMPLE_HINT}"))
         self._example: Any = example if is_shape else import_project_callable("example_input", example, folder)
@@ -29,7 +35,11 @@ class FlowerModule:
     def build(self) -> Any:
         module = self._factory()
         if not hasattr(module, "load_state_dict"):
-            raise ConfigError(public(f"learner.arguments.module: {self._reference} gave a {type(module).__name__}; expected a torch.nn.Module"))
+            raise ConfigError(
+                public(
+                    f"learner.arguments.module: {self._reference} gave a {type(module).__name__}; expected a torch.nn.Module"
+                )
+            )
         return module
 
     def with_weights(self, weights: Arrays) -> Any:
@@ -43,7 +53,9 @@ class FlowerModule:
                 raise self._mismatch_error(
                     f"its {name} has the shape {tuple(state[name].shape)}, and the app's array {shared_name} has {array.shape}"
                 )
-        module.load_state_dict({name: torch.tensor(array) for name, array in zip(names, weights.values(), strict=True)}, strict=False)
+        module.load_state_dict(
+            {name: torch.tensor(array) for name, array in zip(names, weights.values(), strict=True)}, strict=False
+        )
         return module
 
     def example_input(self) -> Any:

@@ -11,7 +11,10 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-_PRIVACY_CLASS_PATTERNS: Final = {"dp": r"DifferentialPrivacy\w+|DPFedAvg\w+", "secure_aggregation": r"SecAgg\w*Workflow"}
+_PRIVACY_CLASS_PATTERNS: Final = {
+    "dp": r"DifferentialPrivacy\w+|DPFedAvg\w+",
+    "secure_aggregation": r"SecAgg\w*Workflow",
+}
 _NOISE_FUNCTION_PATTERN: Final = r"add_gaussian_noise\w+"
 """Flower's functions from which a strategy of one's own can make central differential privacy."""
 _PRIVACY_KEY_BY_MOD: Final = {
@@ -79,14 +82,21 @@ def find_privacy_parts_in_source(files: Iterable[Path], folder: Path, used: bool
     """Describe the private parts that these files name, or the project's modules that they import. used: nothing shows that they are unused."""
     names = sorted({name for tree in _parse_with_imports(files, folder) for name in _identifiers(tree)})
     parts = [{"name": name, "key": key, "used": used} for name in names if (key := _privacy_key_of(name))]
-    return parts + [{"name": name, "key": "dp", "used": False} for name in names if re.fullmatch(_NOISE_FUNCTION_PATTERN, name)]
+    return parts + [
+        {"name": name, "key": "dp", "used": False} for name in names if re.fullmatch(_NOISE_FUNCTION_PATTERN, name)
+    ]
 
 
 def module_files(module: str, folder: Path) -> list[Path]:
     """Return the files in the folder that an import of this module runs."""
     parts = [part for part in module.split(".") if part]
     paths = [folder.joinpath(*parts[:length]) for length in range(len(parts) + 1)]
-    return [file for path in paths for file in (path / "__init__.py", Path(f"{path}.py")) if file.is_relative_to(folder) and file.is_file()]
+    return [
+        file
+        for path in paths
+        for file in (path / "__init__.py", Path(f"{path}.py"))
+        if file.is_relative_to(folder) and file.is_file()
+    ]
 
 
 def _identifiers(tree: ast.AST) -> Iterator[str]:
@@ -115,4 +125,8 @@ def _parse_with_imports(files: Iterable[Path], folder: Path) -> Iterator[ast.AST
                 pending += [each for alias in node.names for each in module_files(alias.name, folder)]
             elif isinstance(node, ast.ImportFrom):
                 package = file.relative_to(folder).parts[: -node.level] if node.level else ()
-                pending += [each for alias in node.names for each in module_files(".".join((*package, node.module or "", alias.name)), folder)]
+                pending += [
+                    each
+                    for alias in node.names
+                    for each in module_files(".".join((*package, node.module or "", alias.name)), folder)
+                ]

@@ -19,9 +19,19 @@ from flwr.server.strategy import FedAvg as LegacyFedAvg
 from flwr.server.workflow import DefaultWorkflow
 from flwr.serverapp.strategy import Strategy
 
-from fog_learning.training.flower.privacy import describe_privacy_part, find_privacy_parts_in_source, is_defined_by_flower, module_files
+from fog_learning.training.flower.privacy import (
+    describe_privacy_part,
+    find_privacy_parts_in_source,
+    is_defined_by_flower,
+    module_files,
+)
 from fog_learning.training.flower.releases import toml
-from fog_learning.training.flower.strategy import describe_strategy, find_settings_strategy, proximal_config, reachable_objects
+from fog_learning.training.flower.strategy import (
+    describe_strategy,
+    find_settings_strategy,
+    proximal_config,
+    reachable_objects,
+)
 from fog_learning.training.learner import Arrays
 from fog_learning.training.project_code import import_project_callable
 
@@ -46,7 +56,11 @@ class FlowerProject:
 
     def __init__(self, folder: str, run_config: Mapping[str, Any], initial: str) -> None:
         file = Path(folder, "pyproject.toml")
-        app = toml.loads(file.read_text("utf-8")).get("tool", {}).get("flwr", {}).get("app", {}) if folder and file.is_file() else {}
+        app = (
+            toml.loads(file.read_text("utf-8")).get("tool", {}).get("flwr", {}).get("app", {})
+            if folder and file.is_file()
+            else {}
+        )
         self.run_config = _flatten_config(app.get("config", {})) | _flatten_config(run_config)
         self.initial_weights = named_arrays(import_project_callable("initial", initial, folder)()) if initial else None
         self._folder, self._server_app_reference = folder, app.get("components", {}).get("serverapp", "")
@@ -54,7 +68,8 @@ class FlowerProject:
         try:
             if self._server_app_reference:
                 self._server_start = _run_until_started(
-                    _import_reference(self._server_app_reference), Context(1, 1, {}, RecordDict(), dict(self.run_config))
+                    _import_reference(self._server_app_reference),
+                    Context(1, 1, {}, RecordDict(), dict(self.run_config)),
                 )
         except (Exception, SystemExit) as error:
             if not initial:
@@ -70,7 +85,9 @@ class FlowerProject:
 
     def config(self, kind: str, round_number: int) -> dict[str, Any]:
         """Return what the ServerApp would send with a call to `train` or `evaluate` in that round."""
-        function = getattr(self._settings_strategy, "on_fit_config_fn" if kind == "train" else "on_evaluate_config_fn", None)
+        function = getattr(
+            self._settings_strategy, "on_fit_config_fn" if kind == "train" else "on_evaluate_config_fn", None
+        )
         config = function(round_number) if function else self._server_start.arguments.get(f"{kind}_config") or {}
         return dict(config) | (proximal_config(self._settings_strategy) if kind == "train" else {})
 
@@ -78,15 +95,25 @@ class FlowerProject:
         """Return the fields of `fog_learning.validation.flower_app.ServerAppInfo`. client: its module. nodes: with data."""
         started, files = self._server_start, self._server_files(client)
         if started.strategy is None:
-            return {"custom": self._unreadable_server_text(files), "private": find_privacy_parts_in_source(files, Path(self._folder), used=True)}
+            return {
+                "custom": self._unreadable_server_text(files),
+                "private": find_privacy_parts_in_source(files, Path(self._folder), used=True),
+            }
         description = describe_strategy(started.strategy, node_count)
         description["evaluates"] |= started.arguments.get("evaluate_fn") is not None
         description["ignored"] += [
-            title for title, driver in started.drivers.items() if not is_defined_by_flower(driver) and not describe_privacy_part(driver)
+            title
+            for title, driver in started.drivers.items()
+            if not is_defined_by_flower(driver) and not describe_privacy_part(driver)
         ]
-        used_parts = list(filter(None, map(describe_privacy_part, reachable_objects(started.strategy, *started.drivers.values()))))
+        used_parts = list(
+            filter(None, map(describe_privacy_part, reachable_objects(started.strategy, *started.drivers.values())))
+        )
         parts_in_source = find_privacy_parts_in_source(files, Path(self._folder), used=False)
-        return description | {"private": used_parts + [part for part in parts_in_source if all(part["key"] != other["key"] for other in used_parts)]}
+        return description | {
+            "private": used_parts
+            + [part for part in parts_in_source if all(part["key"] != other["key"] for other in used_parts)]
+        }
 
     def _server_initial_weights(self) -> Arrays | None:
         if (arrays := self._server_start.arguments.get("initial_arrays")) is not None:
@@ -102,7 +129,12 @@ class FlowerProject:
         if self._server_app_reference:
             return module_files(self._server_app_reference.partition(":")[0], folder)
         search_folders = {folder, folder.joinpath(*client.split(".")[:-1])}
-        return sorted(file for search_folder in search_folders for file in search_folder.glob("server*.py") if b"flwr" in file.read_bytes())
+        return sorted(
+            file
+            for search_folder in search_folders
+            for file in search_folder.glob("server*.py")
+            if b"flwr" in file.read_bytes()
+        )
 
     def _unreadable_server_text(self, files: list[Path]) -> str | None:
         """What has kept the strategy from being read; None if the project has no server."""
@@ -128,9 +160,15 @@ def _run_until_started(server: Any, context: Any) -> _ServerStarted:
         return partial(_stop_at_start, strategy, value) if name == "start" else value
 
     def stop_at_workflow(workflow: Any, grid: Any, context: Any) -> None:
-        raise _ServerStarted(context.strategy, drivers={"fit_workflow": workflow.fit_workflow, "evaluate_workflow": workflow.evaluate_workflow})
+        raise _ServerStarted(
+            context.strategy,
+            drivers={"fit_workflow": workflow.fit_workflow, "evaluate_workflow": workflow.evaluate_workflow},
+        )
 
-    with patch.object(Strategy, "__getattribute__", attribute), patch.object(DefaultWorkflow, "__call__", stop_at_workflow):
+    with (
+        patch.object(Strategy, "__getattribute__", attribute),
+        patch.object(DefaultWorkflow, "__call__", stop_at_workflow),
+    ):
         try:
             server(_NoGrid(), context)
         except _ServerStarted as started:
@@ -146,7 +184,9 @@ def _stop_at_start(strategy: Any, start: Any, /, *values: Any, **keywords: Any) 
     arguments = dict(zip(names, values, strict=False)) | keywords
     if not isinstance(arguments.get("initial_arrays"), ArrayRecord):
         arguments["initial_arrays"] = next((each for each in arguments.values() if isinstance(each, ArrayRecord)), None)
-    configs = {name: value for name, value in arguments.items() if not name.endswith("_config") or isinstance(value, Mapping)}
+    configs = {
+        name: value for name, value in arguments.items() if not name.endswith("_config") or isinstance(value, Mapping)
+    }
     raise _ServerStarted(strategy, configs)
 
 
@@ -171,5 +211,8 @@ def _import_reference(reference: str) -> Any:
 
 def _flatten_config(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Flower joins the keys of nested tables with dots."""
-    parts = (_flatten_config(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": value} for key, value in table.items())
+    parts = (
+        _flatten_config(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": value}
+        for key, value in table.items()
+    )
     return {key: value for part in parts for key, value in part.items()}

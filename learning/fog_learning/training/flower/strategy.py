@@ -39,7 +39,12 @@ _OTHER_METHODS: Final = (
     "aggregate_evaluate",
     "evaluate",
 )
-_METRIC_FUNCTIONS: Final = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn", "fit_metrics_aggregation_fn", "evaluate_metrics_aggregation_fn")
+_METRIC_FUNCTIONS: Final = (
+    "train_metrics_aggr_fn",
+    "evaluate_metrics_aggr_fn",
+    "fit_metrics_aggregation_fn",
+    "evaluate_metrics_aggregation_fn",
+)
 _WEIGHTED_MEAN_FUNCTIONS: Final = ("aggregate_metricrecords", "weighted_average")
 """Flower's default function for metrics, and that of its quickstarts. A job computes the same."""
 MAX_DEPTH: Final = 8
@@ -65,7 +70,9 @@ def _children(holder: Any) -> Iterator[object]:
         yield from holder
     elif ismethod(holder):
         yield holder.__self__
-    elif not (ismodule(holder) or isclass(holder) or isfunction(holder)) and type(holder).__module__.partition(".")[0] not in ("logging", "torch"):
+    elif not (ismodule(holder) or isclass(holder) or isfunction(holder)) and type(holder).__module__.partition(".")[
+        0
+    ] not in ("logging", "torch"):
         yield from getattr(holder, "__dict__", {}).values()
 
 
@@ -97,10 +104,20 @@ def describe_strategy(strategy: Any, node_count: int) -> dict[str, Any]:
     if built_in is not None:
         ignored += _overridden_methods(strategy, _OTHER_METHODS)
     functions = {name: getattr(settings, name, None) for name in _METRIC_FUNCTIONS}
-    ignored += [name for name, function in functions.items() if function and getattr(function, "__name__", "") not in _WEIGHTED_MEAN_FUNCTIONS]
+    ignored += [
+        name
+        for name, function in functions.items()
+        if function and getattr(function, "__name__", "") not in _WEIGHTED_MEAN_FUNCTIONS
+    ]
     ignored += [] if getattr(settings, "accept_failures", True) else ["accept_failures"]
     evaluates = getattr(settings, "evaluate_fn", None) is not None
-    return {"strategy": built_in, "custom": custom, "ignored": ignored, "sampled": _sampled_fraction(settings, node_count), "evaluates": evaluates}
+    return {
+        "strategy": built_in,
+        "custom": custom,
+        "ignored": ignored,
+        "sampled": _sampled_fraction(settings, node_count),
+        "evaluates": evaluates,
+    }
 
 
 def _built_in_equivalent(strategy: Any) -> dict[str, Any] | None:
@@ -110,12 +127,17 @@ def _built_in_equivalent(strategy: Any) -> dict[str, Any] | None:
     if name in _FEDAVG_EQUIVALENTS or (name == "FedAvgM" and not values.get("server_opt")):
         name = "FedAvg"
     if "num_malicious_clients" in values:  # the older API
-        values |= {"num_malicious_nodes": values["num_malicious_clients"], "num_nodes_to_select": values.get("num_clients_to_keep")}
+        values |= {
+            "num_malicious_nodes": values["num_malicious_clients"],
+            "num_nodes_to_select": values.get("num_clients_to_keep"),
+        }
         name = "MultiKrum" if values["num_nodes_to_select"] else name
     if name not in _ARGUMENTS_BY_STRATEGY or not values.keys() >= set(_ARGUMENTS_BY_STRATEGY[name]):
         return None
     arguments = {key: float(values[key]) for key in _ARGUMENTS_BY_STRATEGY[name]}
-    if name == "Bulyan" and not is_defined_by_flower(values.get("selection_rule") or values.get("first_aggregation_rule")):
+    if name == "Bulyan" and not is_defined_by_flower(
+        values.get("selection_rule") or values.get("first_aggregation_rule")
+    ):
         return None
     if name == "Bulyan" and isinstance(strategy, LegacyStrategy):
         name = "IterativeBulyan"
@@ -124,7 +146,9 @@ def _built_in_equivalent(strategy: Any) -> dict[str, Any] | None:
 
 def _overridden_methods(strategy: Any, methods: tuple[str, ...]) -> list[str]:
     """Those of the methods that the user's code has replaced, in a class or on the instance, as `Class.method`."""
-    overridden = (name for name in methods if hasattr(strategy, name) and not is_defined_by_flower(getattr(strategy, name)))
+    overridden = (
+        name for name in methods if hasattr(strategy, name) and not is_defined_by_flower(getattr(strategy, name))
+    )
     return [f"{type(strategy).__name__}.{name}" for name in overridden]
 
 

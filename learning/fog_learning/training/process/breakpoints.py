@@ -21,8 +21,12 @@ from fog_learning.training.process import pipe
 
 CALLER_MODULE: Final = "fog_learning.training.process.child"
 """The module that calls the user's code."""
-NO_TERMINAL_ERROR: Final = "a breakpoint needs a terminal, and this process has none; remove it, or run `fogctl sim JOB --local` in a terminal"
-NOT_MAIN_THREAD_ERROR: Final = "a breakpoint works only in the main thread of the process; remove it, or give a DataLoader num_workers=0"
+NO_TERMINAL_ERROR: Final = (
+    "a breakpoint needs a terminal, and this process has none; remove it, or run `fogctl sim JOB --local` in a terminal"
+)
+NOT_MAIN_THREAD_ERROR: Final = (
+    "a breakpoint works only in the main thread of the process; remove it, or give a DataLoader num_workers=0"
+)
 
 
 def install(socket_fd: int, has_terminal: bool) -> None:
@@ -80,7 +84,9 @@ class _PdbFinder:
     def __init__(self, console: _RemoteConsole) -> None:
         self._console = console
 
-    def find_spec(self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
         if name != "pdb" or (spec := PathFinder.find_spec(name)) is None or spec.loader is None:
             return None
         execute = spec.loader.exec_module
@@ -107,7 +113,9 @@ def _adapt_pdb(console: _RemoteConsole) -> None:
             super().set_trace(frame or sys._getframe(1), **options)
 
         def interaction(self, frame: FrameType | None, traceback: Any) -> None:
-            if frame is not None and frame.f_globals.get("__name__") == CALLER_MODULE:  # a step has left the user's code
+            if (
+                frame is not None and frame.f_globals.get("__name__") == CALLER_MODULE
+            ):  # a step has left the user's code
                 console.pending_output = ""
                 self.set_continue()
                 return

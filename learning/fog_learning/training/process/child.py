@@ -28,7 +28,15 @@ from typing import Any, Final, TypeVar
 
 import numpy as np
 
-from fog_common.disclosure import Problem, as_problem, problem_of, problem_with_type_name, public, without_values, wrap_problem
+from fog_common.disclosure import (
+    Problem,
+    as_problem,
+    problem_of,
+    problem_with_type_name,
+    public,
+    without_values,
+    wrap_problem,
+)
 from fog_common.errors import FogError
 from fog_common.system.die_with_parent import die_with_parent, raise_oom_score
 from fog_learning.training.gpu import gpu_problem, uses_gpu
@@ -39,7 +47,14 @@ from fog_learning.training.process import pipe
 from fog_learning.training.process.libraries import imported_libraries
 from fog_learning.training.process.pipe import PipeMessage
 from fog_learning.training.process.project_modules import ProjectModules, is_user_file
-from fog_learning.training.seeding import ImportRngState, noise_uses_global_generators, protect_flower_noise, round_seed, seed_all, seed_from_secret
+from fog_learning.training.seeding import (
+    ImportRngState,
+    noise_uses_global_generators,
+    protect_flower_noise,
+    round_seed,
+    seed_all,
+    seed_from_secret,
+)
 
 MAX_EXAMPLES: Final = 2**32 - 1
 MAX_ERROR_CHARS: Final = 600
@@ -109,7 +124,9 @@ class UserCodeHost:
             gc.enable()
         if not hasattr(namespace, name):
             raise InterfaceViolation(
-                public(f"{self._setup['section']}: module {module} ({getattr(namespace, '__file__', 'built in')}) defines no {name}")
+                public(
+                    f"{self._setup['section']}: module {module} ({getattr(namespace, '__file__', 'built in')}) defines no {name}"
+                )
             )
         return getattr(namespace, name)
 
@@ -140,7 +157,9 @@ class LearnerHost(UserCodeHost):
         super().__init__(setup)
         self._instances: dict[tuple[int, bool], Learner] = {}
         self._weight_files = _RecordingPaths(setup["places"]["weight_files"])
-        self._modules = ProjectModules("" if setup["flower"] else self.folder)  # Flower's own simulation shares them too
+        self._modules = ProjectModules(
+            "" if setup["flower"] else self.folder
+        )  # Flower's own simulation shares them too
         self._import_rng = ImportRngState()
         self._shapes: dict[str, tuple[int, ...]] | None = None
         """Of the initial weights of the first instance."""
@@ -168,7 +187,9 @@ class LearnerHost(UserCodeHost):
         """The coordinator compares the nodes, but the slots of a simulation all live here."""
         shapes = {name: array.shape for name, array in weights.items()}
         reference_shapes = self._shapes = self._shapes or shapes
-        if name := next((name for name in (*reference_shapes, *shapes) if reference_shapes.get(name) != shapes.get(name)), None):
+        if name := next(
+            (name for name in (*reference_shapes, *shapes) if reference_shapes.get(name) != shapes.get(name)), None
+        ):
             difference = f"{name[:80]!r} is {shapes.get(name, 'missing')} here, and {reference_shapes.get(name, 'missing')} on another node"
             remedy = "give all nodes the same vocabulary and classes, instead of deriving them from each node's data"
             text = f"the nodes' Learners share different arrays: {difference}; {remedy}"
@@ -178,7 +199,15 @@ class LearnerHost(UserCodeHost):
         learner, setup = self._get_learner(request), self._setup
         seed = round_seed(setup["seed"], request["slot"], request["round"])
         config, is_dry_run = {**setup["config"], **request.get("config", {})}, bool(request["trial_s"])
-        round_ = Round(request["round"], setup["rounds"], config, groups["state"], seed=seed, trial=is_dry_run, extras=groups.get("extras", {}))
+        round_ = Round(
+            request["round"],
+            setup["rounds"],
+            config,
+            groups["state"],
+            seed=seed,
+            trial=is_dry_run,
+            extras=groups.get("extras", {}),
+        )
 
         def train(seed: int) -> object:
             round_.seed = seed
@@ -188,7 +217,9 @@ class LearnerHost(UserCodeHost):
         with _time_limit(request["trial_s"]):
             if mechanism := request.get("mechanism"):  # which brings its own secret
                 returned = self._call_seeded(
-                    "train", partial(_require_built_in_loop(learner).train_privately, mechanism, groups["weights"], round_), seed
+                    "train",
+                    partial(_require_built_in_loop(learner).train_privately, mechanism, groups["weights"], round_),
+                    seed,
                 )
             else:
                 returned = self._call_with_noise_seed("train", train, seed)
@@ -205,15 +236,23 @@ class LearnerHost(UserCodeHost):
     def privacy(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Return the data sets that the Learner has asked for, and with `per_row` the schedule of its DP-SGD."""
         learner = self._get_learner(request)
-        schedule = self._call_seeded("DP-SGD", _require_built_in_loop(learner).poisson_schedule) if request["per_row"] else (1.0, 1)
+        schedule = (
+            self._call_seeded("DP-SGD", _require_built_in_loop(learner).poisson_schedule)
+            if request["per_row"]
+            else (1.0, 1)
+        )
         return {"schedule": schedule, "data": sorted(learner.context.asked)}, {}
 
     def evaluate(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         learner, started_at = self._get_learner(request), time.perf_counter()
         with _time_limit(request["trial_s"]):
             self._call_seeded("restore", lambda: learner.restore(groups["state"]))
-            if self._setup.get("secret_seeds"):  # only if the job asks: code that draws its held-out rows here needs the same seed each time
-                returned = self._call_with_noise_seed("evaluate", lambda seed: learner.evaluate(groups["weights"]), self._setup["seed"])
+            if self._setup.get(
+                "secret_seeds"
+            ):  # only if the job asks: code that draws its held-out rows here needs the same seed each time
+                returned = self._call_with_noise_seed(
+                    "evaluate", lambda seed: learner.evaluate(groups["weights"]), self._setup["seed"]
+                )
             else:
                 protect_flower_noise()
                 returned = self._call_seeded("evaluate", lambda: learner.evaluate(groups["weights"]))
@@ -228,7 +267,10 @@ class LearnerHost(UserCodeHost):
         learner, started_at = _require_built_in_loop(self._get_learner(request)), time.perf_counter()
         with _time_limit(request["trial_s"]):
             examples, correct = self._call_seeded("evaluate", partial(learner.evaluate_privately, groups["weights"]))
-            return {"numbers": {"examples": float(examples), "correct": float(correct)}, "seconds": time.perf_counter() - started_at}, {}
+            return {
+                "numbers": {"examples": float(examples), "correct": float(correct)},
+                "seconds": time.perf_counter() - started_at,
+            }, {}
         return {"seconds": time.perf_counter() - started_at}, {}
 
     def opened_weights(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
@@ -243,13 +285,16 @@ class LearnerHost(UserCodeHost):
 
     def function(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         learner, (module, _, name) = self._get_learner(request), request["function"].partition(":")
-        arrays, value = self._call_seeded(name, lambda: getattr(import_module(module), name)(learner, groups["arrays"], **request["arguments"]))
+        arrays, value = self._call_seeded(
+            name, lambda: getattr(import_module(module), name)(learner, groups["arrays"], **request["arguments"])
+        )
         return {"value": value}, {"arrays": as_arrays(name, arrays)}
 
     def _count_examples(self, learner: Learner) -> int:
         if self._setup["flower"]:  # a client trains to find it out
             return _require_count(
-                "num_examples", self._call_with_noise_seed("num_examples", lambda seed: learner.num_examples(), self._setup["seed"])
+                "num_examples",
+                self._call_with_noise_seed("num_examples", lambda seed: learner.num_examples(), self._setup["seed"]),
             )
         return _require_count("num_examples", self._call_seeded("num_examples", learner.num_examples))
 
@@ -263,7 +308,11 @@ class LearnerHost(UserCodeHost):
             except Exception:  # an import may register something that a library takes only once
                 if not self._modules.fall_back_to_shared():
                     raise
-                warn(public("the project cannot be imported twice, so the Learners of one process share its globals; keep no data in them"))
+                warn(
+                    public(
+                        "the project cannot be imported twice, so the Learners of one process share its globals; keep no data in them"
+                    )
+                )
                 factory = self._load_factory()
             self._instances[key] = self._build(factory, request)
         return self._instances[key]
@@ -272,16 +321,27 @@ class LearnerHost(UserCodeHost):
         if not self._setup["flower"]:
             factory: Callable[..., Any] = self._import_reference(self._setup["reference"])
             return factory
-        self.current_activity = "importing Flower"  # before the app, whose own imports would fail with a release that is too old
+        self.current_activity = (
+            "importing Flower"  # before the app, whose own imports would fail with a release that is too old
+        )
         from fog_learning.training.flower.client import FlowerLearner
 
         flower_client = self._import_reference(self._setup["reference"])
-        return lambda context, **arguments: FlowerLearner(context, flower_client, arguments, self._setup["config"], self._setup["project"])
+        return lambda context, **arguments: FlowerLearner(
+            context, flower_client, arguments, self._setup["config"], self._setup["project"]
+        )
 
     def _build(self, factory: Callable[..., Any], request: Mapping[str, Any]) -> Learner:
         setup = self._setup
         path_settings = {**setup["places"], "weight_files": self._weight_files}
-        context = Context(request["slot"], request["slots"], setup["seed"], _resolve_device(setup["device"]), request["central"], **path_settings)
+        context = Context(
+            request["slot"],
+            request["slots"],
+            setup["seed"],
+            _resolve_device(setup["device"]),
+            request["central"],
+            **path_settings,
+        )
         self.current_activity = setup["reference"]
         learner = build_learner(factory, context, setup["arguments"])
         if _resolve_device(setup["device"]) != context.device:  # the factory has imported torch
@@ -298,7 +358,9 @@ def build_learner(factory: Callable[..., Any], context: Context, arguments: Mapp
         return build_learner(factory, context, arguments)
     if not isinstance(learner, Learner):
         name = getattr(factory, "__name__", "learner.import")
-        raise InterfaceViolation(public(f"{name} gave a {type(learner).__name__}; it must be a subclass of foglearn.Learner, or return one"))
+        raise InterfaceViolation(
+            public(f"{name} gave a {type(learner).__name__}; it must be a subclass of foglearn.Learner, or return one")
+        )
     vars(learner).setdefault("context", context)
     return learner
 
@@ -346,7 +408,13 @@ def _time_limit(seconds: float) -> Iterator[None]:
 
 def _require_pair(method_name: str, returned: object, expected: str) -> tuple[Any, Any]:
     if not isinstance(returned, tuple | list) or len(returned) != 2:
-        actual = f"{len(returned)} values" if isinstance(returned, tuple | list) else "None" if returned is None else f"a {type(returned).__name__}"
+        actual = (
+            f"{len(returned)} values"
+            if isinstance(returned, tuple | list)
+            else "None"
+            if returned is None
+            else f"a {type(returned).__name__}"
+        )
         raise InterfaceViolation(public(f"{method_name} returned {actual}; return {expected}"))
     return returned[0], returned[1]
 
@@ -357,13 +425,18 @@ def _require_count(method_name: str, value: Any) -> int:
             return count
     expectation = f"as the number of examples; expected a whole number from 0 to {MAX_EXAMPLES}"
     raise InterfaceViolation(
-        Problem(f"{method_name} returned {repr(value)[:40]} {expectation}", f"{method_name} returned a {type(value).__name__} {expectation}")
+        Problem(
+            f"{method_name} returned {repr(value)[:40]} {expectation}",
+            f"{method_name} returned a {type(value).__name__} {expectation}",
+        )
     )
 
 
 def _require_fraction(value: object) -> float:
     if not isinstance(value, int | float) or not 1e-9 <= value <= 1:
-        raise InterfaceViolation(f"train set round.fraction to {repr(value)[:40]}; expected a number above 0, at most 1")
+        raise InterfaceViolation(
+            f"train set round.fraction to {repr(value)[:40]}; expected a number above 0, at most 1"
+        )
     return value
 
 
@@ -372,16 +445,25 @@ def _require_metrics(method_name: str, metrics: object) -> dict[str, float]:
         return to_op_metrics(metrics, training=method_name == "train")
     except ValueError as error:
         text = f"{method_name} returned {error}"
-        raise InterfaceViolation(Problem(text, f"{method_name} returned metrics that are not finite numbers by name", without_values(text))) from None
+        raise InterfaceViolation(
+            Problem(text, f"{method_name} returned metrics that are not finite numbers by name", without_values(text))
+        ) from None
 
 
 def as_arrays(method_name: str, value: object, what: str = "weights") -> Arrays:
     """Numpy arrays of what may also be torch tensors or plain numbers."""
     if not isinstance(value, Mapping):
-        raise InterfaceViolation(public(f"{method_name} gave a {type(value).__name__} as {what}; expected a dict of numpy arrays by name"))
+        raise InterfaceViolation(
+            public(f"{method_name} gave a {type(value).__name__} as {what}; expected a dict of numpy arrays by name")
+        )
     arrays = {}
     for name, tensor in value.items():
-        if not isinstance(name, str) or not name.isprintable() or not name or name.startswith(("#", "z/", "__metadata__")):
+        if (
+            not isinstance(name, str)
+            or not name.isprintable()
+            or not name
+            or name.startswith(("#", "z/", "__metadata__"))
+        ):
             raise InterfaceViolation(
                 f"{method_name} gave {repr(name)[:80]} as a name in {what}; use printable text that begins neither with # nor with z/"
             )
@@ -410,8 +492,14 @@ def _describe_error(error: BaseException, code_host: UserCodeHost) -> Problem:
     del trace.stack[: trace.stack.index(user_frames[0]) if user_frames else 0]
     raised_by_foglearn = isinstance(error, FogError) and user_frames[-1:] != trace.stack[-1:]
     stack = trace.stack.format() if user_frames else []
-    sys.stderr.writelines([*stack, f"{problem_of(error).unsealed}\n"] if raised_by_foglearn else trace.format())  # a log travels unsealed
-    location = f" ({Path(user_frames[-1].filename).name}:{user_frames[-1].lineno}: {(user_frames[-1].line or '')[:120]})" if user_frames else ""
+    sys.stderr.writelines(
+        [*stack, f"{problem_of(error).unsealed}\n"] if raised_by_foglearn else trace.format()
+    )  # a log travels unsealed
+    location = (
+        f" ({Path(user_frames[-1].filename).name}:{user_frames[-1].lineno}: {(user_frames[-1].line or '')[:120]})"
+        if user_frames
+        else ""
+    )
     if isinstance(error, ModuleNotFoundError) and error.name:
         return public(f"Python package {error.name} is not installed{location}; install it for {sys.executable}")
     if isinstance(error, SystemExit):
@@ -422,14 +510,18 @@ def _describe_error(error: BaseException, code_host: UserCodeHost) -> Problem:
             else Problem(text, f"{code_host.current_activity} called exit{location}")
         )
     if isinstance(error, FogError):
-        problem = problem_of(error) if raised_by_foglearn else Problem(str(error), type(error).__name__)  # a user's text may quote anything
+        problem = (
+            problem_of(error) if raised_by_foglearn else Problem(str(error), type(error).__name__)
+        )  # a user's text may quote anything
         return wrap_problem(f"{code_host.current_activity}: ", _one_line(problem), location)
     wrong_arguments = isinstance(error, TypeError) and trace.stack[-1].name == build_learner.__name__
     about_code = wrong_arguments or (isinstance(error, SyntaxError) and is_user_file(error.filename or "", folder))
     problem = problem_with_type_name(error)
     if isinstance(error, ValueError) and "num_samples=0" in str(error):
         location += "; a DataLoader cannot shuffle an empty data set, so write shuffle=len(dataset) > 0, and the job trains without this node"
-    return wrap_problem(f"{code_host.current_activity} raised ", _one_line(public(str(problem)) if about_code else problem), location)
+    return wrap_problem(
+        f"{code_host.current_activity} raised ", _one_line(public(str(problem)) if about_code else problem), location
+    )
 
 
 def _problem_texts(problem: Problem) -> list[str]:
@@ -446,10 +538,15 @@ def _resource_usage() -> dict[str, float]:
     peak = process_usage.ru_maxrss
     with contextlib.suppress(OSError), open("/proc/self/status") as file:  # on Linux ru_maxrss begins with the parent's
         peak = next((1024 * int(line.split()[1]) for line in file if line.startswith("VmHWM:")), 1024 * peak)
-    return {"cpu_s": process_usage.ru_utime + process_usage.ru_stime + children.ru_utime + children.ru_stime, "peak_bytes": peak}
+    return {
+        "cpu_s": process_usage.ru_utime + process_usage.ru_stime + children.ru_utime + children.ru_stime,
+        "peak_bytes": peak,
+    }
 
 
-def main(open_host: Callable[[Mapping[str, Any]], UserCodeHost], parent_pid: int, socket_fd: int, stack_fd: int) -> None:
+def main(
+    open_host: Callable[[Mapping[str, Any]], UserCodeHost], parent_pid: int, socket_fd: int, stack_fd: int
+) -> None:
     """Answer requests until the worker closes the socket. stack_fd gets the stack on a crash, and on SIGUSR1."""
     die_with_parent(parent_pid)
     raise_oom_score()
@@ -472,6 +569,10 @@ def main(open_host: Callable[[Mapping[str, Any]], UserCodeHost], parent_pid: int
                 break
             values["warnings"] = [*map(_problem_texts, take_warnings())]
             values["libraries"] = imported_libraries()
-            pipe.send(sock, {**values, **_resource_usage(), "folder": code_host.folder, "secret_seeds": code_host.secret_seeds}, groups)
+            pipe.send(
+                sock,
+                {**values, **_resource_usage(), "folder": code_host.folder, "secret_seeds": code_host.secret_seeds},
+                groups,
+            )
             del groups
     os._exit(0)

@@ -45,7 +45,9 @@ def is_enabled() -> bool:
     return os.environ.get(ENABLE_ENV_VAR) != "0"
 
 
-def export_warnings(process: LearnerProcess, job: JobFile, options: Mapping[str, Any], memory_bytes: int = 0) -> list[Problem]:
+def export_warnings(
+    process: LearnerProcess, job: JobFile, options: Mapping[str, Any], memory_bytes: int = 0
+) -> list[Problem]:
     """Export the Learner with its initial weights, discard the file, and return what the user should know. It raises nothing.
 
     Args:

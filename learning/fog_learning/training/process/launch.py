@@ -32,7 +32,9 @@ def _interpreter_problem() -> "str | None":
 
 
 def _run(packages: str, parent_pid: int, socket_fd: int, stack_fd: int) -> None:
-    if sys.path[0] == os.path.dirname(os.path.realpath(__file__)):  # 3.10 ignores PYTHONSAFEPATH, and our metrics.py would hide a library's
+    if sys.path[0] == os.path.dirname(
+        os.path.realpath(__file__)
+    ):  # 3.10 ignores PYTHONSAFEPATH, and our metrics.py would hide a library's
         del sys.path[0]
     problem = _interpreter_problem()
     if problem is not None:

@@ -36,7 +36,9 @@ def _versions(module_count: int) -> dict[str, str]:
     """module_count: only renews the cache."""
     versions = {"python": platform.python_version()}
     for module, _ in Counter(name.partition(".")[0] for name in list(sys.modules)).most_common():
-        is_library = module not in sys.stdlib_module_names and module not in FOGLEARN_PACKAGES and not module.startswith("_")
+        is_library = (
+            module not in sys.stdlib_module_names and module not in FOGLEARN_PACKAGES and not module.startswith("_")
+        )
         if is_library and (package := _package_of(module)) is not None:
             versions.setdefault(package.name, package.version)
     return versions
@@ -51,9 +53,20 @@ def _package_of(module: str) -> _Package | None:
         return None
     installed = file.parent if file.stem == "__init__" else file
     sibling_packages = _packages_in(str(installed.parent))
-    if (same_name_package := next((package for package in sibling_packages if package.name == _normalise_name(module)), None)) is not None:
+    if (
+        same_name_package := next(
+            (package for package in sibling_packages if package.name == _normalise_name(module)), None
+        )
+    ) is not None:
         return same_name_package
-    return next((package for package in sibling_packages if installed.name in _top_level_names(package) or module in _top_level_names(package)), None)
+    return next(
+        (
+            package
+            for package in sibling_packages
+            if installed.name in _top_level_names(package) or module in _top_level_names(package)
+        ),
+        None,
+    )
 
 
 @cache
@@ -73,7 +86,9 @@ def _top_level_names(package: _Package) -> frozenset[str]:
     """Return the names of the modules, files or folders that a package has installed."""
     for listing in ("top_level.txt", "RECORD"):
         with contextlib.suppress(OSError):
-            return frozenset(re.findall(r"^[^/,\s]+", (package.metadata / listing).read_text("utf-8", "replace"), re.MULTILINE))
+            return frozenset(
+                re.findall(r"^[^/,\s]+", (package.metadata / listing).read_text("utf-8", "replace"), re.MULTILINE)
+            )
     return frozenset()
 
 

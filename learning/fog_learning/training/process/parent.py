@@ -144,7 +144,9 @@ class UserCodeProcess:
             self.close()
             subject = name if name in _USER_METHOD_REQUESTS else self._title
             raise OpError(
-                public(f"{subject} did not return within {self._timeout_s:g} s{location}; raise {self._section}.timeout_s if it needs longer")
+                public(
+                    f"{subject} did not return within {self._timeout_s:g} s{location}; raise {self._section}.timeout_s if it needs longer"
+                )
             ) from None
         except (EOFError, OSError):
             raise OpError(self._describe_crash(child, name)) from None
@@ -160,7 +162,9 @@ class UserCodeProcess:
             raise OpError(Problem(*reply["error"]))
         if not self.secret_seeds and (reply["secret_seeds"] or "seed_was_public" in reply):
             self.secret_seeds = self._setup["adds_noise"] = True
-            sys.stderr.write(f"{self._section}: this code may add privacy noise, so it gets secret seeds and its results are not repeatable\n")
+            sys.stderr.write(
+                f"{self._section}: this code may add privacy noise, so it gets secret seeds and its results are not repeatable\n"
+            )
         if "seed_was_public" in reply:  # the result could be stripped of its noise, so it ends with its process
             self.close()
             return self.request(name, groups, **values)
@@ -179,7 +183,10 @@ class UserCodeProcess:
         reply, arrays = pipe.receive(child.socket)
         if "debugger" not in reply:
             return reply, arrays
-        heading, prompt_s = f"{self._title} has stopped{_call_text(call, values)}; c continues, q ends the simulation\n", 0.0
+        heading, prompt_s = (
+            f"{self._title} has stopped{_call_text(call, values)}; c continues, q ends the simulation\n",
+            0.0,
+        )
         while "debugger" in reply:
             if reply["debugger"] is None:
                 raise KeyboardInterrupt
@@ -202,7 +209,9 @@ class UserCodeProcess:
                 self._child = _Child(self._python, self._threads, self._timeout_s, self._section)
             except OSError as error:
                 raise OpError(
-                    public(f"{self._title}'s interpreter {self._python} cannot be started: {error.strerror}; check ${PYTHON_ENV_VAR}")
+                    public(
+                        f"{self._title}'s interpreter {self._python} cannot be started: {error.strerror}; check ${PYTHON_ENV_VAR}"
+                    )
                 ) from None
             with contextlib.suppress(OSError):  # the call finds out why the process has ended
                 pipe.send(self._child.socket, {**self._setup, "terminal": terminal.has_terminal()}, {})
@@ -214,10 +223,16 @@ class UserCodeProcess:
         stack = child.read_stack_dump()
         self.close()
         if stack.startswith(launch.BAD_INTERPRETER_PREFIX):
-            return public(f"{self._title}'s interpreter {self._python} (${PYTHON_ENV_VAR}) {stack.removeprefix(launch.BAD_INTERPRETER_PREFIX)}")
+            return public(
+                f"{self._title}'s interpreter {self._python} (${PYTHON_ENV_VAR}) {stack.removeprefix(launch.BAD_INTERPRETER_PREFIX)}"
+            )
         location = self._user_code_location(stack)
         exit_code, call_text = child.process.returncode, f" in {call}" if call in _USER_METHOD_REQUESTS else ""
-        cause = f"exited with code {exit_code}" if exit_code >= 0 else f"was ended by signal {-exit_code} ({signal.strsignal(-exit_code)})"
+        cause = (
+            f"exited with code {exit_code}"
+            if exit_code >= 0
+            else f"was ended by signal {-exit_code} ({signal.strsignal(-exit_code)})"
+        )
         hint = ", perhaps for lack of memory" if exit_code == -signal.SIGKILL else ""
         text = f"{self._title}'s process {cause}{call_text}{location}{hint}"
         return Problem(f"{text}; its last output: {child.output.last_line}" if child.output.last_line else text, text)
@@ -251,7 +266,11 @@ class LearnerProcess(UserCodeProcess):
         threads: int = 1,
         secret_seeds: bool = False,
     ) -> None:
-        if project is None and section.reference != BUILT_IN_LEARNER and not is_factory_allowed(section.reference, allow_models):
+        if (
+            project is None
+            and section.reference != BUILT_IN_LEARNER
+            and not is_factory_allowed(section.reference, allow_models)
+        ):
             module = section.reference.partition(":")[0]
             raise Refused(
                 f"learner: {module} is not in the job's project folder, and not among the installed modules that may run here; put it beside "
@@ -263,12 +282,31 @@ class LearnerProcess(UserCodeProcess):
             "weight_files": {name: _absolute_path(path) for name, path in (weights or {}).items()},
             "data_folder": _absolute_path(env.get("FOGLEARN_DATA", "")),
         }
-        code_settings = {"reference": section.reference, "flower": bool(section.flower), "arguments": section.arguments, "config": section.config}
-        setup = {**code_settings, "places": path_settings, "seed": seed, "rounds": rounds, "device": device, "secret_seeds": secret_seeds}
+        code_settings = {
+            "reference": section.reference,
+            "flower": bool(section.flower),
+            "arguments": section.arguments,
+            "config": section.config,
+        }
+        setup = {
+            **code_settings,
+            "places": path_settings,
+            "seed": seed,
+            "rounds": rounds,
+            "device": device,
+            "secret_seeds": secret_seeds,
+        }
         super().__init__("learner", setup, project, env, threads, section.timeout_s)
 
     def call(
-        self, name: str, groups: Mapping[str, Arrays] | None = None, *, slot: int = 0, slots: int = 1, central: bool = False, **values: Any
+        self,
+        name: str,
+        groups: Mapping[str, Arrays] | None = None,
+        *,
+        slot: int = 0,
+        slots: int = 1,
+        central: bool = False,
+        **values: Any,
     ) -> pipe.PipeMessage:
         """Run a method of `child.Learners` on the instance of that slot. OpError, for a person, whatever the user's code does wrong."""
         return self.request(name, groups, slot=slot, slots=slots, central=central, **values)
@@ -287,7 +325,9 @@ class _Child:
         packages = {spec.name: str(Path(spec.origin).parents[1]) for spec in specs if spec is not None and spec.origin}
         env = {
             **_NO_TELEMETRY_ENV,
-            **children.child_environment(PYTHONHASHSEED="0", PYTHONUNBUFFERED="1", **dict.fromkeys(_THREAD_ENV_VARS, str(threads))),
+            **children.child_environment(
+                PYTHONHASHSEED="0", PYTHONUNBUFFERED="1", **dict.fromkeys(_THREAD_ENV_VARS, str(threads))
+            ),
         }
         self.socket, child_socket = socket.socketpair()
         self.socket.settimeout(timeout_s)
@@ -297,7 +337,13 @@ class _Child:
         command = [python, launch.__file__, json.dumps(packages), *map(str, (os.getpid(), *fds))]
         try:
             self.process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=output_write_fd, stderr=output_write_fd, env=env, pass_fds=fds, start_new_session=True
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=output_write_fd,
+                stderr=output_write_fd,
+                env=env,
+                pass_fds=fds,
+                start_new_session=True,
             )
         except OSError:
             self.socket.close()
@@ -314,7 +360,9 @@ class _Child:
             stderr=subprocess.DEVNULL,
             start_new_session=True,
         )  # however this process ends, the pipe closes, and what the Learner has started is killed
-        self.terminate = weakref.finalize(self, _terminate_child, self.process, watchdog, self.socket, self._stack_fd, self.output, os.getpid())
+        self.terminate = weakref.finalize(
+            self, _terminate_child, self.process, watchdog, self.socket, self._stack_fd, self.output, os.getpid()
+        )
 
     def wait_for_answer(self, timeout_s: float) -> None:
         """TimeoutError; EOFError if the process has ended, even while one that it has forked holds the socket open."""
@@ -332,7 +380,11 @@ class _Child:
     def read_stack_dump(self, wait_s: float = 0.0) -> str:
         """What faulthandler has written, which it does in many small pieces."""
         text = b""
-        while _is_readable(self._stack_fd, 0.1 if text else wait_s) and len(text) < 1 << 20 and (chunk := os.read(self._stack_fd, 1 << 16)):
+        while (
+            _is_readable(self._stack_fd, 0.1 if text else wait_s)
+            and len(text) < 1 << 20
+            and (chunk := os.read(self._stack_fd, 1 << 16))
+        ):
             text += chunk
         return text.decode(errors="replace").partition("\n\nExtension modules")[0]
 
@@ -354,7 +406,12 @@ def _is_readable(fd: int, wait_s: float | None) -> bool:
 
 
 def _terminate_child(
-    process: subprocess.Popen[bytes], watchdog: subprocess.Popen[bytes], sock: socket.socket, stack_fd: int, output: OutputForwarder, owner_pid: int
+    process: subprocess.Popen[bytes],
+    watchdog: subprocess.Popen[bytes],
+    sock: socket.socket,
+    stack_fd: int,
+    output: OutputForwarder,
+    owner_pid: int,
 ) -> None:
     if os.getpid() != owner_pid:  # a fork of the worker or the simulator
         return

@@ -18,7 +18,10 @@ PipeMessage = tuple[dict[str, Any], dict[str, Arrays]]
 
 
 def send(sock: socket.socket, values: Mapping[str, Any], groups: Mapping[str, Arrays]) -> None:
-    array_specs = {group: [(name, array.dtype.str, array.shape) for name, array in arrays.items()] for group, arrays in groups.items()}
+    array_specs = {
+        group: [(name, array.dtype.str, array.shape) for name, array in arrays.items()]
+        for group, arrays in groups.items()
+    }
     header = json.dumps([values, array_specs], default=str).encode()
     sock.sendall(len(header).to_bytes(8, "little") + header)
     for arrays in groups.values():
@@ -31,7 +34,8 @@ def receive(sock: socket.socket) -> PipeMessage:
     size = int.from_bytes(_receive_into(sock, np.empty(8, np.uint8)).tobytes(), "little")
     values, array_specs = json.loads(_receive_into(sock, np.empty(size, np.uint8)).tobytes())
     return values, {
-        group: {name: _receive_into(sock, np.empty(shape, dtype)) for name, dtype, shape in group_specs} for group, group_specs in array_specs.items()
+        group: {name: _receive_into(sock, np.empty(shape, dtype)) for name, dtype, shape in group_specs}
+        for group, group_specs in array_specs.items()
     }
 
 

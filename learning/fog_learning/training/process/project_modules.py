@@ -13,7 +13,9 @@ _FOGLEARN_PACKAGES: Final = ("foglearn", "fog_common", "fog_learning")
 
 def is_user_file(file: str, folder: str) -> bool:
     """Whether a file is the user's code in that folder, which may also hold a virtual environment."""
-    return Path(file).is_relative_to(folder) and not {"site-packages", "fog_learning"} & set(Path(file).relative_to(folder).parts)
+    return Path(file).is_relative_to(folder) and not {"site-packages", "fog_learning"} & set(
+        Path(file).relative_to(folder).parts
+    )
 
 
 class ProjectModules:
@@ -33,7 +35,9 @@ class ProjectModules:
         if owner == self._current_owner:
             return
         self._find_new_modules()
-        self._inactive_modules[self._current_owner] = {name: sys.modules.pop(name) for name in self._project_module_names if name in sys.modules}
+        self._inactive_modules[self._current_owner] = {
+            name: sys.modules.pop(name) for name in self._project_module_names if name in sys.modules
+        }
         sys.modules.update(self._inactive_modules.pop(owner, {}))
         self._current_owner = owner
 
@@ -50,7 +54,13 @@ class ProjectModules:
         self._seen_modules |= new
         for name in new if self._folder else ():
             file = getattr(sys.modules[name], "__dict__", {}).get("__file__")  # getattr would wake a lazy module
-            if isinstance(file, str) and is_user_file(file, self._folder) and name.partition(".")[0] not in _FOGLEARN_PACKAGES:
+            if (
+                isinstance(file, str)
+                and is_user_file(file, self._folder)
+                and name.partition(".")[0] not in _FOGLEARN_PACKAGES
+            ):
                 self._packages.add(name.partition(".")[0])
         if new:  # a package without __init__.py has no file
-            self._project_module_names = {name for name in self._seen_modules if name.partition(".")[0] in self._packages}
+            self._project_module_names = {
+                name for name in self._seen_modules if name.partition(".")[0] in self._packages
+            }

@@ -24,14 +24,20 @@ class StrategyHost(UserCodeHost):
 
     def offered(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Return the entry points of the installed packages, without importing any."""
-        return {"offered": sorted({(point.name, f"{point.module}:{point.attr}") for point in entry_points(group=ENTRY_POINT_GROUP)})}, {}
+        return {
+            "offered": sorted(
+                {(point.name, f"{point.module}:{point.attr}") for point in entry_points(group=ENTRY_POINT_GROUP)}
+            )
+        }, {}
 
     def describe(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         return {"needs_each_update": bool(self._get_strategy(request).needs_each_update)}, {}
 
     def configure(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         strategy, state, round_number = self._get_strategy(request), _read_only(groups["state"]), request["round"]
-        config = self._call_with_noise_seed("configure", lambda seed: strategy.configure(round_number, state), self._seed(round_number))
+        config = self._call_with_noise_seed(
+            "configure", lambda seed: strategy.configure(round_number, state), self._seed(round_number)
+        )
         if not isinstance(config, Mapping):
             raise InterfaceViolation(f"configure returned a {type(config).__name__}; return a dict")
         config = {name: value.item() if isinstance(value, np.generic) else value for name, value in config.items()}
@@ -43,17 +49,29 @@ class StrategyHost(UserCodeHost):
         return {"config": config}, {}
 
     def extras(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
-        strategy, weights, state = self._get_strategy(request), _read_only(groups["weights"]), _read_only(groups["state"])
-        return {}, {"extras": as_arrays("extras", self._call_seeded("extras", lambda: strategy.extras(weights, state)), "extras")}
+        strategy, weights, state = (
+            self._get_strategy(request),
+            _read_only(groups["weights"]),
+            _read_only(groups["state"]),
+        )
+        return {}, {
+            "extras": as_arrays(
+                "extras", self._call_seeded("extras", lambda: strategy.extras(weights, state)), "extras"
+            )
+        }
 
     def aggregate(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         def update(name: str, examples: float, slot: int = -1) -> Update:
             return Update(_read_only(groups[name]), examples, _read_only(groups[f"{name}/extras"]), slot)
 
         strategy, weights, state = self._get_strategy(request), _read_only(groups["weights"]), groups["state"]
-        individual_updates = [update(str(index), examples, slot) for index, (examples, slot) in enumerate(request["each"])]
+        individual_updates = [
+            update(str(index), examples, slot) for index, (examples, slot) in enumerate(request["each"])
+        ]
         updates = Updates(individual_updates, mean=update("mean", request["examples"]), **request["facts"])
-        new_weights = self._call_with_noise_seed("aggregate", lambda seed: strategy.aggregate(weights, updates, state), self._seed(updates.round))
+        new_weights = self._call_with_noise_seed(
+            "aggregate", lambda seed: strategy.aggregate(weights, updates, state), self._seed(updates.round)
+        )
         return {}, {"weights": as_arrays("aggregate", new_weights), "state": as_arrays("aggregate", state, "state")}
 
     def forget(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
@@ -70,7 +88,9 @@ class StrategyHost(UserCodeHost):
             factory = self._import_reference(reference)
             instance = self._call_seeded(reference, lambda: factory(**copy.deepcopy(self._setup["arguments"])))
             if not isinstance(instance, Strategy):
-                raise InterfaceViolation(f"{reference} gave a {type(instance).__name__}; it must be a subclass of foglearn.Strategy, or return one")
+                raise InterfaceViolation(
+                    f"{reference} gave a {type(instance).__name__}; it must be a subclass of foglearn.Strategy, or return one"
+                )
             self._instance = instance
         return self._instance
 

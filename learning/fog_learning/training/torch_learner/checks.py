@@ -27,13 +27,21 @@ def unoptimised_parameters(model: nn.Module, stateful: Collection[Any]) -> list[
     """
     optimisers = [each for each in stateful if hasattr(each, "param_groups")]
     optimised = {id(each): each for optimiser in optimisers for each in _parameters(optimiser)}
-    owned_ids = {id(each) for module in (model, *stateful) if isinstance(module, nn.Module) for each in module.parameters()}
-    missing = [name for name, each in model.named_parameters() if optimisers and each.requires_grad and id(each) not in optimised]
+    owned_ids = {
+        id(each) for module in (model, *stateful) if isinstance(module, nn.Module) for each in module.parameters()
+    }
+    missing = [
+        name
+        for name, each in model.named_parameters()
+        if optimisers and each.requires_grad and id(each) not in optimised
+    ]
     if foreign_parameters := [each for key, each in optimised.items() if each.requires_grad and key not in owned_ids]:
         finding = f"the optimiser holds parameters that are not the model's (shapes {format_list([str(tuple(each.shape)) for each in foreign_parameters], 4)})"
         if missing:
             raise ConfigError(
-                public(f"{finding}, and lacks {format_list(missing, 4)}; build the optimiser after you have replaced layers or copied the model")
+                public(
+                    f"{finding}, and lacks {format_list(missing, 4)}; build the optimiser after you have replaced layers or copied the model"
+                )
             )
         raise ConfigError(
             public(
@@ -51,12 +59,19 @@ def _parameters(optimiser: Any) -> Iterable[Any]:
 def names_with_gradients(model: nn.Module, names: Collection[str]) -> list[str]:
     """Return those of these parameters that have a gradient. Those of 16 bits are left out, because rounding can undo their steps."""
     parameters = ((name, each) for name, each in model.named_parameters() if name in names and each.element_size() > 2)
-    return [name for name, each in parameters if each.grad is not None and not each.grad.is_sparse and bool(each.grad.any())]
+    return [
+        name for name, each in parameters if each.grad is not None and not each.grad.is_sparse and bool(each.grad.any())
+    ]
 
 
 def check_extras(stateful: Mapping[str, Any], model: nn.Module) -> None:
     """Warn of a trained module among the extras, in a Learner that keeps no state."""
-    optimised = {id(each) for optimiser in stateful.values() if hasattr(optimiser, "param_groups") for each in _parameters(optimiser)}
+    optimised = {
+        id(each)
+        for optimiser in stateful.values()
+        if hasattr(optimiser, "param_groups")
+        for each in _parameters(optimiser)
+    }
     local = optimised - {*map(id, model.parameters())}
     for name, module in stateful.items():
         if isinstance(module, nn.Module) and not local.isdisjoint(map(id, module.parameters())):
@@ -86,10 +101,14 @@ def check_input(batch: Any, shapes: Sequence[tuple[int, ...]]) -> None:
 
 def check_scheduler(scheduler: Any, model: nn.Module) -> None:
     """Warn if the scheduler belongs to an optimiser of other parameters."""
-    if hasattr(optimiser := getattr(scheduler, "optimizer", None), "param_groups") and {*map(id, model.parameters())}.isdisjoint(
-        map(id, _parameters(optimiser))
-    ):
-        warn(public("the scheduler belongs to an optimiser that has no parameter of the model; build it after the optimiser that trains"))
+    if hasattr(optimiser := getattr(scheduler, "optimizer", None), "param_groups") and {
+        *map(id, model.parameters())
+    }.isdisjoint(map(id, _parameters(optimiser))):
+        warn(
+            public(
+                "the scheduler belongs to an optimiser that has no parameter of the model; build it after the optimiser that trains"
+            )
+        )
 
 
 def check_loop(optimizer: Any, scheduler: Any, *, private: bool) -> None:
@@ -99,21 +118,33 @@ def check_loop(optimizer: Any, scheduler: Any, *, private: bool) -> None:
         if not required:
             continue
         name = f"the {kind} {type(component).__name__}"
-        takes_loss = required == ["closure"] or (isinstance(component, optim.lr_scheduler.ReduceLROnPlateau) and component.mode == "min")
+        takes_loss = required == ["closure"] or (
+            isinstance(component, optim.lr_scheduler.ReduceLROnPlateau) and component.mode == "min"
+        )
         if private:
-            raise ConfigError(f"privacy.dp: {name} needs `{required[0]}` for its step, which DP-SGD does not reveal; use another {kind}")
+            raise ConfigError(
+                f"privacy.dp: {name} needs `{required[0]}` for its step, which DP-SGD does not reveal; use another {kind}"
+            )
         if not takes_loss:
             raise ConfigError(
-                public(f"{name} needs `{required[0]}` for its step, which the loop of loss= does not have; pass train=FUNCTION instead")
+                public(
+                    f"{name} needs `{required[0]}` for its step, which the loop of loss= does not have; pass train=FUNCTION instead"
+                )
             )
 
 
 def check_schedule_length(scheduler: Any, rounds: int, *, keep_state: bool) -> None:
     """Warn if one step at the end of each round, which is what the loop of `loss=` takes, cannot be what the schedule was made for."""
     name = type(scheduler).__name__
-    planned_steps = getattr(scheduler, "total_steps", 0) or getattr(scheduler, "total_size", 0) or 0  # of OneCycleLR and CyclicLR
+    planned_steps = (
+        getattr(scheduler, "total_steps", 0) or getattr(scheduler, "total_size", 0) or 0
+    )  # of OneCycleLR and CyclicLR
     if not keep_state and rounds > 1:
-        warn(public(f"the scheduler {name} is reset in every round, so the learning rate never changes; pass keep_state=True"))
+        warn(
+            public(
+                f"the scheduler {name} is reset in every round, so the learning rate never changes; pass keep_state=True"
+            )
+        )
     elif planned_steps > 2 * rounds:
         warn(
             public(
@@ -125,7 +156,9 @@ def check_schedule_length(scheduler: Any, rounds: int, *, keep_state: bool) -> N
 def required_arguments(step: Any) -> list[str]:
     """Return the arguments without which an optimiser's or a scheduler's `step` cannot be called."""
     parameters = signature(step).parameters.values()
-    explicit_parameters = [each for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)]
+    explicit_parameters = [
+        each for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+    ]
     return [
         each.name for each in explicit_parameters if each.default is Parameter.empty and each.name != "self"
     ]  # a scheduler wraps the unbound step

@@ -20,9 +20,17 @@ class ForwardSignature:
             parameters = list(inspect.signature(module.forward).parameters.values())
         except ValueError:  # compiled code has no signature
             parameters = list(inspect.signature(nn.Module.__call__).parameters.values())[1:]
-        self.positional = [each.name for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
-        self.keywords = [each.name for each in parameters if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)]
-        self.required = [each.name for each in parameters if each.default is each.empty and each.name in (*self.positional, *self.keywords)]
+        self.positional = [
+            each.name for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)
+        ]
+        self.keywords = [
+            each.name for each in parameters if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)
+        ]
+        self.required = [
+            each.name
+            for each in parameters
+            if each.default is each.empty and each.name in (*self.positional, *self.keywords)
+        ]
         self.takes_any_position = any(each.kind == each.VAR_POSITIONAL for each in parameters)
         self.takes_any_keyword = any(each.kind == each.VAR_KEYWORD for each in parameters)
 
@@ -39,7 +47,9 @@ def batch_inputs(module: nn.Module, batch: Any) -> Any:
         return batch_inputs(module, first)
     if isinstance(first, Tensor) and len(required) > 1:
         return tuple(batch[: len(required)])
-    has_an_entry_per_row = len(batch) > 1 and all(isinstance(part, tuple | list) and len(part) == len(first) for part in batch)
+    has_an_entry_per_row = len(batch) > 1 and all(
+        isinstance(part, tuple | list) and len(part) == len(first) for part in batch
+    )
     if has_an_entry_per_row and len(required) == 1 and first and isinstance(first[0], Tensor):
         return first[0][None]  # a detector's list of images, over which `forward` iterates as it does over a tensor
     return first

@@ -106,9 +106,13 @@ class TorchLearner(Learner):
             raise ValueError("the model has no parameter with requires_grad=True, so there is nothing to train")
         buffers = _persistent_buffers(model)
         self._statistics = _select_statistics(model, buffers, statistics)
-        self._constant_buffers = {name: buffer.clone() for name, buffer in buffers.items() if name not in self._statistics}
+        self._constant_buffers = {
+            name: buffer.clone() for name, buffer in buffers.items() if name not in self._statistics
+        }
         self._initial_arrays = self._read_shared_weights()
-        stateful = {"optimizer": optimizer, "scheduler": scheduler} | {f"extras.{name}": each for name, each in (extras or {}).items()}
+        stateful = {"optimizer": optimizer, "scheduler": scheduler} | {
+            f"extras.{name}": each for name, each in (extras or {}).items()
+        }
         self._stateful = {name: each for name, each in stateful.items() if each is not None}
         self._initial_optimizer_state = copy.deepcopy(self._collect_state_dicts())
 
@@ -129,13 +133,17 @@ class TorchLearner(Learner):
         if self.__loss is not None:
             return loop.train_epoch(self.model, loader, self.__loss, self.optimizer, self.scheduler, self.__mechanism)
         if self._train is None:
-            raise NotImplementedError(f"{type(self).__name__} cannot train: pass train=FUNCTION, or write the method train_model")
+            raise NotImplementedError(
+                f"{type(self).__name__} cannot train: pass train=FUNCTION, or write the method train_model"
+            )
         return self._train(self.model, loader, *(each for each in (self.optimizer, self.scheduler) if each is not None))
 
     def evaluate_model(self, loader: Any) -> Mapping[str, Any]:
         """Return metrics of `self.model` on `loader`: means over the examples, or `Count`s."""
         if self._evaluate is None:
-            raise NotImplementedError(f"{type(self).__name__} cannot evaluate: pass evaluate=FUNCTION, or write the method evaluate_model")
+            raise NotImplementedError(
+                f"{type(self).__name__} cannot evaluate: pass evaluate=FUNCTION, or write the method evaluate_model"
+            )
         return self._evaluate(self.model, loader)
 
     def count_examples(self, loader: Any) -> int:
@@ -146,7 +154,9 @@ class TorchLearner(Learner):
         """
         if (count := loaders.count_examples(loader)) is None:
             raise TypeError(
-                public(f"cannot count the examples of a {type(loader).__name__}: give its data set a __len__, or write the method count_examples")
+                public(
+                    f"cannot count the examples of a {type(loader).__name__}: give its data set a __len__, or write the method count_examples"
+                )
             )
         return count
 
@@ -168,7 +178,9 @@ class TorchLearner(Learner):
             return self._train_on(self.train_loader, weights, round)
         try:
             if self.__mechanism is None and (batches := self._count_batches(self.train_loader)) > DRY_RUN_BATCHES:
-                with contextlib.suppress(Exception):  # the code may need a whole pass, so only an error with the real loader counts
+                with contextlib.suppress(
+                    Exception
+                ):  # the code may need a whole pass, so only an error with the real loader counts
                     loader = TruncatedLoader(self.train_loader, batches, self.num_examples())
                     with checks.record_input_shapes(self.model) as shapes:
                         trained, metrics = self._train_on(loader, weights, round)
@@ -186,7 +198,9 @@ class TorchLearner(Learner):
         started_at = perf_counter()
         self._write_shared_weights(weights)
         self._load_state_dicts(
-            _unpack_state(round.state) if self._keep_state and STATE_STRUCTURE_KEY in round.state else copy.deepcopy(self._initial_optimizer_state)
+            _unpack_state(round.state)
+            if self._keep_state and STATE_STRUCTURE_KEY in round.state
+            else copy.deepcopy(self._initial_optimizer_state)
         )
         self.model.zero_grad(set_to_none=True)
         self.model.train()
@@ -203,11 +217,15 @@ class TorchLearner(Learner):
         trained = self._read_shared_weights()
         if self.uses_our_loop or not round.trial:  # the user's loop may step a second optimiser only every few batches
             self._report_untrained(trained, weights)
-        return trained, _tensors_to_scalars({} if returned is None else returned if isinstance(returned, Mapping) else {"loss": returned})
+        return trained, _tensors_to_scalars(
+            {} if returned is None else returned if isinstance(returned, Mapping) else {"loss": returned}
+        )
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
         if self.test_loader is None:
-            raise NotImplementedError(f"{type(self).__name__} has no test_loader; pass one, or set `evaluation: {{where: none}}`")
+            raise NotImplementedError(
+                f"{type(self).__name__} has no test_loader; pass one, or set `evaluation: {{where: none}}`"
+            )
         if not (examples := self.count_examples(self.test_loader)):
             return 0, {}
         self._write_shared_weights(weights)
@@ -215,14 +233,18 @@ class TorchLearner(Learner):
         with torch.no_grad():
             metrics = self.evaluate_model(reseed_loader(self.test_loader))
         if not isinstance(metrics, Mapping):
-            raise TypeError(f"the evaluation function returned a {type(metrics).__name__}; return a dict such as {{'accuracy': 0.9}}")
+            raise TypeError(
+                f"the evaluation function returned a {type(metrics).__name__}; return a dict such as {{'accuracy': 0.9}}"
+            )
         return examples, _tensors_to_scalars(metrics)
 
     def buffers(self) -> Collection[str]:
         return self._statistics
 
     def base_digest(self) -> str:
-        frozen = {name: parameter for name, parameter in self.model.named_parameters() if name not in self._initial_arrays} | self._constant_buffers
+        frozen = {
+            name: parameter for name, parameter in self.model.named_parameters() if name not in self._initial_arrays
+        } | self._constant_buffers
         digest = hashlib.sha256()
         for name, tensor in sorted(frozen.items()):
             digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())
@@ -257,14 +279,19 @@ class TorchLearner(Learner):
     @property
     def uses_our_loop(self) -> bool:
         """Whether it was given `loss`, and overrides neither `train` nor `train_model`."""
-        is_overridden = (getattr(getattr(self, name), "__func__", None) is not getattr(TorchLearner, name) for name in ("train", "train_model"))
+        is_overridden = (
+            getattr(getattr(self, name), "__func__", None) is not getattr(TorchLearner, name)
+            for name in ("train", "train_model")
+        )
         return self.__loss is not None and not any(is_overridden)
 
     def poisson_schedule(self) -> tuple[float, int]:
         """Return the probability with which DP-SGD takes a row into a batch, and its steps in a round. The node calls this."""
         return loop.poisson_schedule(self.model.train(), self.train_loader, self.optimizer)
 
-    def train_privately(self, mechanism: Sequence[Any], weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
+    def train_privately(
+        self, mechanism: Sequence[Any], weights: Arrays, round: Round
+    ) -> tuple[Arrays, dict[str, float]]:
         """Train with DP-SGD. The node calls this in place of `train`, once its ledger has the entry, and for the trial, which it discards."""
         self.__mechanism = mechanism
         try:
@@ -296,7 +323,9 @@ class TorchLearner(Learner):
         with torch.no_grad():
             for name, tensor in shared.items():
                 if weights[name].shape != tuple(tensor.shape):  # copy_ would broadcast
-                    raise ValueError(f"these weights are of another model: {name} has shape {weights[name].shape}, not {tuple(tensor.shape)}")
+                    raise ValueError(
+                        f"these weights are of another model: {name} has shape {weights[name].shape}, not {tuple(tensor.shape)}"
+                    )
                 tensor.copy_(torch.from_numpy(np.require(weights[name], requirements=["C", "W"])))
 
     def _collect_state_dicts(self) -> dict[str, Any]:
@@ -310,10 +339,14 @@ class TorchLearner(Learner):
         """A tensor that changes and is not shared would be missing from the result, and lost in a crash."""
         for name, parameter in self.model.named_parameters():
             if parameter.requires_grad and name not in self._initial_arrays:
-                raise ValueError(f"the parameter {name} was frozen when the TorchLearner was built, but is not now; unfreeze it before that")
+                raise ValueError(
+                    f"the parameter {name} was frozen when the TorchLearner was built, but is not now; unfreeze it before that"
+                )
         buffers = dict(self.model.named_buffers())
         for name, original in self._constant_buffers.items():
-            if original.shape != buffers[name].shape or not torch.allclose(original, buffers[name].to(original), rtol=0, atol=0, equal_nan=True):
+            if original.shape != buffers[name].shape or not torch.allclose(
+                original, buffers[name].to(original), rtol=0, atol=0, equal_nan=True
+            ):
                 raise ValueError(
                     f"training changed the buffer {name}, which is not shared; list it in TorchLearner(statistics=[...]), "
                     "or register it with persistent=False if it is a cache"
@@ -325,8 +358,12 @@ class TorchLearner(Learner):
         remedy = "add them to it, or freeze them with requires_grad_(False), which also saves their traffic"
         if unchanged and self.optimizer is not None:
             warn(public(f"the optimiser lacks {format_list(unchanged, 4)}, so they are not trained; {remedy}"))
-        elif len(unchanged) < len(self._trainable) and (unchanged_with_gradients := checks.names_with_gradients(self.model, unchanged)):
-            warn(f"{format_list(unchanged_with_gradients, 4)} got gradients but did not change, so your optimiser probably lacks them; {remedy}")
+        elif len(unchanged) < len(self._trainable) and (
+            unchanged_with_gradients := checks.names_with_gradients(self.model, unchanged)
+        ):
+            warn(
+                f"{format_list(unchanged_with_gradients, 4)} got gradients but did not change, so your optimiser probably lacks them; {remedy}"
+            )
 
     def _count_batches(self, loader: Any) -> float:
         """0 if unknown."""
@@ -340,13 +377,21 @@ def _persistent_buffers(model: torch.nn.Module) -> dict[str, torch.Tensor]:
     return {name: buffer for name, buffer in model.named_buffers() if name in stored}
 
 
-def _select_statistics(model: torch.nn.Module, buffers: Collection[str], patterns: Collection[str] | None) -> tuple[str, ...]:
+def _select_statistics(
+    model: torch.nn.Module, buffers: Collection[str], patterns: Collection[str] | None
+) -> tuple[str, ...]:
     if patterns is None:
-        return tuple(name for name in buffers if getattr(model.get_submodule(name.rpartition(".")[0]), "track_running_stats", False))
+        return tuple(
+            name
+            for name in buffers
+            if getattr(model.get_submodule(name.rpartition(".")[0]), "track_running_stats", False)
+        )
     patterns = [patterns] if isinstance(patterns, str) else patterns
     for pattern in patterns:
         if not any(fnmatchcase(name, pattern) for name in buffers):
-            raise ValueError(f"statistics: {pattern!r} matches no buffer; the model has {', '.join(islice(buffers, 10)) or 'none'}")
+            raise ValueError(
+                f"statistics: {pattern!r} matches no buffer; the model has {', '.join(islice(buffers, 10)) or 'none'}"
+            )
     return tuple(name for name in buffers if any(fnmatchcase(name, pattern) for pattern in patterns))
 
 
@@ -357,7 +402,10 @@ def _to_numpy(tensor: torch.Tensor) -> np.ndarray[Any, Any]:
 
 
 def _tensors_to_scalars(metrics: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value.item() if isinstance(value, torch.Tensor) and value.numel() == 1 else value for name, value in metrics.items()}
+    return {
+        name: value.item() if isinstance(value, torch.Tensor) and value.numel() == 1 else value
+        for name, value in metrics.items()
+    }
 
 
 # -- state dicts as arrays, without pickle -------------------------------------------------
@@ -385,7 +433,9 @@ def _pack_state(states: Mapping[str, Any]) -> Arrays:
             return ["counter" if isinstance(value, Counter) else "dict", items]
         if isinstance(value, list | tuple):
             return ["list" if isinstance(value, list) else "tuple", [describe(each, path) for each in value]]
-        raise TypeError(f"keep_state cannot keep {path}, a {type(value).__name__}; it keeps tensors, numbers, text, and lists and dicts of these")
+        raise TypeError(
+            f"keep_state cannot keep {path}, a {type(value).__name__}; it keeps tensors, numbers, text, and lists and dicts of these"
+        )
 
     text = json.dumps({name: describe(state, name) for name, state in states.items()})
     return arrays | {STATE_STRUCTURE_KEY: np.frombuffer(text.encode(), np.uint8).copy()}

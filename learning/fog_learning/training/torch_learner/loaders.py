@@ -35,7 +35,9 @@ def count_examples(loader: Any) -> int | None:
 def _count_indices(batches: Any) -> int | None:
     if type(batches).__iter__ is BatchSampler.__iter__ and (count := length_or_none(batches.sampler)) is not None:
         return count
-    if hasattr(batches, "sample_rate") and hasattr(batches, "num_samples"):  # Opacus draws batches of random sizes from so many rows
+    if hasattr(batches, "sample_rate") and hasattr(
+        batches, "num_samples"
+    ):  # Opacus draws batches of random sizes from so many rows
         return int(batches.num_samples)
     if isinstance(batches, Iterator):  # counting would use it up
         return None
@@ -47,16 +49,27 @@ def refuse_dropped_examples(loader: Any, examples: int) -> None:
     """Raise ConfigError if a loader without a batch has examples."""
     if examples:
         size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
-        cause = f", since it drops the last batch if that has fewer than {size}; set drop_last=False, or lower batch_size" if size else ""
+        cause = (
+            f", since it drops the last batch if that has fewer than {size}; set drop_last=False, or lower batch_size"
+            if size
+            else ""
+        )
         raise ConfigError(public(f"train_loader gives no batch of its {examples} examples{cause}"))
 
 
 def check_count(loader: Any, examples: int, first_batch: Any) -> None:
     """Warn if the loader's batches hold far more or fewer examples than were counted, going by the first."""
-    batches, sizes = length_or_none(loader), {len(each) if getattr(each, "ndim", 0) else 0 for each in _batch_parts(first_batch)}
+    batches, sizes = (
+        length_or_none(loader),
+        {len(each) if getattr(each, "ndim", 0) else 0 for each in _batch_parts(first_batch)},
+    )
     if isinstance(loader, DataLoader) and loader.batch_size:  # its collate function may return anything
         sizes = {loader.batch_size}
-    elif isinstance(loader, list | tuple) or getattr(loader, "batch_sampler", None) is not None or len(_batch_parts(first_batch)) < 2:
+    elif (
+        isinstance(loader, list | tuple)
+        or getattr(loader, "batch_sampler", None) is not None
+        or len(_batch_parts(first_batch)) < 2
+    ):
         return  # its batches may differ in size, or a single tensor's first axis may be any
     if not batches or len(sizes) != 1 or not (size := sizes.pop()):
         return
@@ -73,7 +86,9 @@ def _batch_parts(batch: Any) -> list[Any]:
 
 def _count_rows(batch: Any) -> int:
     targets = _batch_parts(batch)[-1]
-    if isinstance(targets, list | tuple) and targets and isinstance(targets[0], Mapping):  # a detector's, with a dict for each image
+    if (
+        isinstance(targets, list | tuple) and targets and isinstance(targets[0], Mapping)
+    ):  # a detector's, with a dict for each image
         return len(targets)
     while isinstance(batch, Mapping | list | tuple):
         batch = _batch_parts(batch)[0]
@@ -118,7 +133,11 @@ def length_or_none(sized: Any) -> int | None:
 
 def reseed_loader(loader: Any) -> Any:
     """Make the random numbers that a DataLoader carries from pass to pass follow from this call's seed."""
-    for owner in (loader, getattr(loader, "sampler", None), getattr(getattr(loader, "batch_sampler", None), "sampler", None)):
+    for owner in (
+        loader,
+        getattr(loader, "sampler", None),
+        getattr(getattr(loader, "batch_sampler", None), "sampler", None),
+    ):
         if isinstance(generator := getattr(owner, "generator", None), torch.Generator):
             generator.manual_seed(torch.initial_seed())
     if getattr(loader, "persistent_workers", False):

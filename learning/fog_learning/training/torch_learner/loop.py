@@ -21,7 +21,9 @@ from fog_learning.training.torch_learner.checks import required_arguments
 Loss = Callable[[Any, Any], Any]
 
 
-def train_epoch(model: nn.Module, loader: Any, loss: Loss, optimizer: Any, scheduler: Any, mechanism: Sequence[Any] | None) -> float | None:
+def train_epoch(
+    model: nn.Module, loader: Any, loss: Loss, optimizer: Any, scheduler: Any, mechanism: Sequence[Any] | None
+) -> float | None:
     """Train, and return the mean loss of the batches; None with a mechanism, under which it stays private."""
     losses = []
     if mechanism is None:
@@ -77,7 +79,11 @@ def poisson_schedule(model: nn.Module, loader: Any, optimizer: Any) -> tuple[flo
 
 def reads_each_row_once(loader: Any) -> bool:
     """Return whether the node may take the rows from the loader's data set instead of its batches."""
-    is_plain_loader = isinstance(loader, DataLoader) and loader.batch_size and type(loader.sampler) in (RandomSampler, SequentialSampler)
+    is_plain_loader = (
+        isinstance(loader, DataLoader)
+        and loader.batch_size
+        and type(loader.sampler) in (RandomSampler, SequentialSampler)
+    )
     return bool(is_plain_loader) and len(loader.sampler) == len(loader.dataset)
 
 
@@ -96,12 +102,17 @@ def _run_dp_sgd_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, 
     def losses(rows: Array) -> Tensor:
         items.update({row: loader.dataset[row] for row in rows.tolist() if row not in items})
         outputs, targets = forward(model, loader.collate_fn([items[row] for row in rows.tolist()]))
-        if len(rows) == 1 or type(loss) in (nn.CrossEntropyLoss, nn.NLLLoss):  # others may broadcast one row's target over the batch
+        if len(rows) == 1 or type(loss) in (
+            nn.CrossEntropyLoss,
+            nn.NLLLoss,
+        ):  # others may broadcast one row's target over the batch
             return loss(outputs, targets).reshape(len(rows), -1).mean(1)
         return torch.stack([loss(*pair).mean() for pair in zip(outputs.split(1), targets.split(1), strict=True)])
 
     parameters = [each for each in model.parameters() if each.requires_grad]
-    for gradients in noisy_gradients(model, losses, len(loader.dataset), DpSgdMechanism(*mechanism), separable=separable, loss=loss):
+    for gradients in noisy_gradients(
+        model, losses, len(loader.dataset), DpSgdMechanism(*mechanism), separable=separable, loss=loss
+    ):
         for parameter, gradient in zip(parameters, gradients, strict=True):
             parameter.grad = gradient
         optimizer.step()
@@ -112,11 +123,21 @@ def _run_dp_sgd_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, 
 def forward(model: nn.Module, batch: Any) -> tuple[Any, Tensor]:
     """Return (outputs, targets)."""
     if not isinstance(batch, tuple | list) or len(batch) != 2:
-        raise TypeError(public("with loss=, each batch must be a pair (inputs, targets); change the loader's collate_fn, or pass train=FUNCTION"))
+        raise TypeError(
+            public(
+                "with loss=, each batch must be a pair (inputs, targets); change the loader's collate_fn, or pass train=FUNCTION"
+            )
+        )
     (inputs, targets), device = batch, next(model.parameters()).device
     if not (hasattr(inputs, "to") or isinstance(inputs, Mapping)) or not hasattr(targets, "to"):
         raise TypeError(
-            public("with loss=, the inputs must be a tensor or a dict of tensors, and the targets a tensor; otherwise pass train=FUNCTION")
+            public(
+                "with loss=, the inputs must be a tensor or a dict of tensors, and the targets a tensor; otherwise pass train=FUNCTION"
+            )
         )
-    outputs = model(**{name: each.to(device) for name, each in inputs.items()}) if isinstance(inputs, Mapping) else model(inputs.to(device))
+    outputs = (
+        model(**{name: each.to(device) for name, each in inputs.items()})
+        if isinstance(inputs, Mapping)
+        else model(inputs.to(device))
+    )
     return outputs, targets.to(device)

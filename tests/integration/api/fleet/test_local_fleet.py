@@ -46,10 +46,13 @@ def test_an_abort_is_named_by_its_signal(fleet: LocalFleet) -> None:
     )
 
 
-def test_a_full_disk_is_told_of_a_process_that_could_not_write_why_it_ended(fleet: LocalFleet, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_is_told_of_a_process_that_could_not_write_why_it_ended(
+    fleet: LocalFleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(local_fleet, "MIN_FREE_BYTES", 1 << 80)
     assert (
-        ended(fleet, "coordinator", "raise SystemExit(1)") == f"coordinator ended: exit code 1; there is no room left on the disk of {fleet.folder}"
+        ended(fleet, "coordinator", "raise SystemExit(1)")
+        == f"coordinator ended: exit code 1; there is no room left on the disk of {fleet.folder}"
     )
 
 

@@ -14,7 +14,9 @@ FOGCTL = f"{sys.executable} -c 'from fogctl.app import main; main()'"
 
 
 def typed(line: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(["bash", "-c", line], capture_output=True, text=True, check=False, timeout=60, env={**os.environ, **environment})
+    return subprocess.run(
+        ["bash", "-c", line], capture_output=True, text=True, check=False, timeout=60, env={**os.environ, **environment}
+    )
 
 
 @pytest.mark.parametrize("closed", tiered_cases([">&-", "<&- >&- 2>&-", "<&-", "2>&-"], 2, 2))
@@ -35,7 +37,9 @@ def test_a_command_goes_on_without_a_reader_of_its_notes():
     reader, writer = os.pipe()
     os.close(reader)
     try:
-        ended = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, stderr=writer, text=True, check=False, timeout=60)
+        ended = subprocess.run(
+            [sys.executable, "-c", program], stdout=subprocess.PIPE, stderr=writer, text=True, check=False, timeout=60
+        )
     finally:
         os.close(writer)
     assert (ended.returncode, ended.stdout) == (0, "done\n")

@@ -25,7 +25,8 @@ def scrape(world: RolloutWorld) -> Samples:
     world.core.persist_counters()
     monitor = MonitorState(DriftState("steady"), CaptureState(judged=1, accuracy=1.0))  # only live workers have one
     with mock.patch(
-        "fog_coordinator.api.prometheus.serving_state", lambda *given: (state := serving_state(*given)) and replace(state, monitor=monitor)
+        "fog_coordinator.api.prometheus.serving_state",
+        lambda *given: (state := serving_state(*given)) and replace(state, monitor=monitor),
     ):
         return MetricsExporter(world.core).collect(world.kernel.now, connected=True, rejected={})
 
@@ -46,8 +47,12 @@ def test_the_figures_are_those_of_the_clients(scraped: tuple[RolloutWorld, Sampl
     answered, shown = world.replies.total(), {name: dict(series) for name, series in samples.items()}
     assert all(shown[part.name] for metric in SERVING_METRICS for part in series_specs(metric))
     assert shown["fog_serving_requests_total"] == {("s", "node-1"): answered, ("s", "node-2"): 1, ("s", "node-3"): 0}
-    assert {labels: count for labels, count in shown["fog_serving_errors_total"].items() if count} == {("s", "bad_input"): 1}
-    assert [shown["fog_serving_latency_seconds_bucket"]["s", stage, "+Inf"] for stage in ("queue", "compute")] == [answered] * 2
+    assert {labels: count for labels, count in shown["fog_serving_errors_total"].items() if count} == {
+        ("s", "bad_input"): 1
+    }
+    assert [shown["fog_serving_latency_seconds_bucket"]["s", stage, "+Inf"] for stage in ("queue", "compute")] == [
+        answered
+    ] * 2
     assert shown["fog_serving_version"] == {("s", node, "m"): 2 for node in NODES}
     assert (shown["fog_rollout_state"], shown["fog_rollout_agreement_ratio"]) == ({("s", "2", "done"): 1}, {("s",): 1})
     joules, computed_j = shown["fog_serving_request_joules"], sum(node.op_joules for node in world.nodes.values())
@@ -61,17 +66,34 @@ def test_no_counter_falls_with_a_restart(scraped: tuple[RolloutWorld, Samples, S
     world.inject_fault("kill_worker", "node-1")
     world.inject_fault("kill_coordinator")
     after = scrape(world)
-    assert all(after[part.name] == before[part.name] for metric in SERVING_METRICS if metric.kind != "gauge" for part in series_specs(metric))
+    assert all(
+        after[part.name] == before[part.name]
+        for metric in SERVING_METRICS
+        if metric.kind != "gauge"
+        for part in series_specs(metric)
+    )
 
 
 def test_every_panel_has_data_and_no_alert_fires(scraped: tuple[RolloutWorld, Samples, Samples], tmp_path: Path):
-    first, last = (dict(line.rsplit(" ", 1) for line in render(each).decode().splitlines() if line[0] != "#") for each in scraped[1:])
+    first, last = (
+        dict(line.rsplit(" ", 1) for line in render(each).decode().splitlines() if line[0] != "#")
+        for each in scraped[1:]
+    )
     ticking = {"fog_coordinator_clock_timestamp_seconds": "0+10x201"}
-    series = [{"series": name, "values": ticking.get(name, f"{first.get(name, '_')} {value}x200")} for name, value in last.items()]
+    series = [
+        {"series": name, "values": ticking.get(name, f"{first.get(name, '_')} {value}x200")}
+        for name, value in last.items()
+    ]
     one = [{"labels": "{}", "value": 1}]
-    panels = [{"expr": f"sgn(count(({asked.expression}) >= 0))", "eval_time": "10s"} for asked in queries() if asked.dashboard == "serving"]
+    panels = [
+        {"expr": f"sgn(count(({asked.expression}) >= 0))", "eval_time": "10s"}
+        for asked in queries()
+        if asked.dashboard == "serving"
+    ]
     cases = [{**case, "exp_samples": one} for case in (*panels, {"expr": "absent(ALERTS)", "eval_time": "30m"})]
     tests = [{"interval": "10s", "input_series": series, "promql_expr_test": cases}]
-    (file := tmp_path / "test.yml").write_text(yaml.safe_dump({"rule_files": [str(DEPLOY / "prometheus" / "alerts.yml")], "tests": tests}))
+    (file := tmp_path / "test.yml").write_text(
+        yaml.safe_dump({"rule_files": [str(DEPLOY / "prometheus" / "alerts.yml")], "tests": tests})
+    )
     checked = promtool("test", "rules", str(file))
     assert panels and checked.returncode == 0, (checked.stdout + checked.stderr).decode()

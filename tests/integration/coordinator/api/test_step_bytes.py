@@ -29,10 +29,22 @@ HEADER_BYTES = 250
 def job(method: dict[str, Any]) -> JobFile:
     rest = {"privacy": {"share_samples": method["name"] == "centralized"}, "evaluation": {"where": "none"}}
     model = {"name": "mlp", "hidden": [64]}
-    return job_from({"name": "count", "method": method, "model": model, "data": {"name": "mnist"}, "train": {"batch_size": 100}, **rest}, "test")
+    return job_from(
+        {
+            "name": "count",
+            "method": method,
+            "model": model,
+            "data": {"name": "mnist"},
+            "train": {"batch_size": 100},
+            **rest,
+        },
+        "test",
+    )
 
 
-def counted(method: dict[str, Any], records: list[RoundRecord], stored: int | None = 1) -> traffic.TrafficEstimate | None:
+def counted(
+    method: dict[str, Any], records: list[RoundRecord], stored: int | None = 1
+) -> traffic.TrafficEstimate | None:
     file = job(method)
     chosen, plan = resolve_method(file)
     return chosen.traffic(file, plan, SPEC, records, stored) if chosen.traffic is not None and records else None
@@ -82,7 +94,13 @@ def test_what_is_not_known_is_absent() -> None:
 
 def status_of(method: dict[str, Any], train: dict[str, Any], data: str = "digits", **more: Any) -> JobStatus:
     world = Simulation(3, PRESETS["lan"], torch_backend, seed=1)
-    spec = {"name": "count", "method": method, "model": {"name": "mlp", "hidden": [32, 32]}, "data": {"name": data}, **more}
+    spec = {
+        "name": "count",
+        "method": method,
+        "model": {"name": "mlp", "hidden": [32, 32]},
+        "data": {"name": data},
+        **more,
+    }
     name = world.submit({**spec, "train": {"lr": 0.05, "batch_size": 32, **train}})
     world.run(name, 600.0)
     status = world.coordinator.ask(ReadJob(name))
@@ -106,11 +124,15 @@ def status_of(method: dict[str, Any], train: dict[str, Any], data: str = "digits
         3,
     ),
 )
-def test_tensors_alone_are_the_formula_and_what_else_was_sent_is_shown(method: dict[str, Any], rounds: int, more: dict[str, Any]) -> None:
+def test_tensors_alone_are_the_formula_and_what_else_was_sent_is_shown(
+    method: dict[str, Any], rounds: int, more: dict[str, Any]
+) -> None:
     status = status_of(method, {"rounds": rounds}, **more)
     step = status.step_bytes
     assert step is not None and step.measured is not None and step.tensors is not None
-    headers = 3 * 6 * HEADER_BYTES if method["name"] == "fcddt" else 0.05 * step.formula  # at most five messages a front, and a cast
+    headers = (
+        3 * 6 * HEADER_BYTES if method["name"] == "fcddt" else 0.05 * step.formula
+    )  # at most five messages a front, and a cast
     assert step.formula <= step.tensors <= step.formula + headers
     assert step.measured > step.tensors
     assert step.measured == pytest.approx(status.bytes.total / step.steps)

@@ -83,9 +83,12 @@ def checked(world: Simulation, name: str, rounds: int, slots: int = 9) -> dict[s
 
 
 @pytest.mark.parametrize(
-    ("fleet", "mode"), tiered_cases([(OWN_UPLINKS, "vertical"), (BRIDGED, "d2d"), (OWN_UPLINKS, "d2d"), (BRIDGED, "vertical")], 2, 2)
+    ("fleet", "mode"),
+    tiered_cases([(OWN_UPLINKS, "vertical"), (BRIDGED, "d2d"), (OWN_UPLINKS, "d2d"), (BRIDGED, "vertical")], 2, 2),
 )
-def test_a_tree_over_sites_is_federated_averaging_and_their_own_traffic_stays_there(fleet: Fleet, mode: str, monkeypatch: pytest.MonkeyPatch):
+def test_a_tree_over_sites_is_federated_averaging_and_their_own_traffic_stays_there(
+    fleet: Fleet, mode: str, monkeypatch: pytest.MonkeyPatch
+):
     world = world_of(fleet)
     routes: list[Any] = []
     route = world.broker._route
@@ -111,7 +114,11 @@ def test_heads_that_have_data_too_are_pointed_out(nodes: dict[str, Any]):
     world, spec = world_of(), job(nodes=nodes, topology={"layers": [{"on": "edge"}]})
     status = world.coordinator.ask(ReadJob(world.submit(spec)))
     said = "the heads of tier edge also have data and train (6 of 15 nodes); `nodes: {select: {tier: [thing]}}` leaves them out"
-    assert world.coordinator.ask(PlanJob(spec)).heads_with_data == dict(watch.summary_rows(status)).get("note", "") == ("" if nodes else said)
+    assert (
+        world.coordinator.ask(PlanJob(spec)).heads_with_data
+        == dict(watch.summary_rows(status)).get("note", "")
+        == ("" if nodes else said)
+    )
 
 
 @pytest.mark.slow
@@ -356,7 +363,10 @@ def test_a_tree_in_the_terminal():
     assert sum("thing-" in line for line in lines) == 9
     assert any(line.startswith("│  │  ├─ thing-1  ") for line in lines)
     first, last = entries()[0], entries()[-1]
-    many = [replace(first, id="root"), *(replace(last, id=f"n{i}", node=f"n{i}", slot=i, parent="root") for i in range(40))]
+    many = [
+        replace(first, id="root"),
+        *(replace(last, id=f"n{i}", node=f"n{i}", slot=i, parent="root") for i in range(40)),
+    ]
     assert len(draw.render_text(many)) == 2
     assert "40 nodes: n0 … n39" in draw.render_text(many)[1]
 
@@ -367,8 +377,15 @@ def test_a_picture_of_every_node_that_overlaps_nothing():
     boxes = [element for element in root.iter("{http://www.w3.org/2000/svg}rect") if element.get("fill") != "none"]
     assert len(boxes) == len(found)
     corners = [(float(box.get("x", 0)), float(box.get("y", 0))) for box in boxes]
-    assert all(abs(a[0] - b[0]) >= draw.BOX_WIDTH or abs(a[1] - b[1]) >= draw.BOX_HEIGHT for i, a in enumerate(corners) for b in corners[:i])
-    assert all(x + draw.BOX_WIDTH <= float(root.get("width", 0)) and y + draw.BOX_HEIGHT <= float(root.get("height", 0)) for x, y in corners)
+    assert all(
+        abs(a[0] - b[0]) >= draw.BOX_WIDTH or abs(a[1] - b[1]) >= draw.BOX_HEIGHT
+        for i, a in enumerate(corners)
+        for b in corners[:i]
+    )
+    assert all(
+        x + draw.BOX_WIDTH <= float(root.get("width", 0)) and y + draw.BOX_HEIGHT <= float(root.get("height", 0))
+        for x, y in corners
+    )
 
 
 def test_graphviz_text_has_an_edge_to_every_parent():

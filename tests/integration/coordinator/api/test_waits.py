@@ -39,4 +39,8 @@ def test_an_ended_task_is_in_the_last_round_in_which_it_counted():
     status = world.run(name, 300.0)
     both = max(entry["round"] for entry in status["history"] if entry["updates"] == 2)
     assert both < status["rounds"]
-    assert {task["node"]: task["round"] for task in status["tasks"]} == {"cloud-1": status["rounds"], "node-1": status["rounds"], "node-2": both}
+    assert {task["node"]: task["round"] for task in status["tasks"]} == {
+        "cloud-1": status["rounds"],
+        "node-1": status["rounds"],
+        "node-2": both,
+    }

@@ -26,7 +26,9 @@ def trained(slowed: str, method: dict[str, Any], placement: dict[str, Any] | Non
         "train": {"rounds": 2, "batch_size": 32},
         "evaluation": {"where": "none"},
     }
-    status = world.run(world.submit({**spec, "method": {"name": "fcddt", "round_steps": 8, **method}, "placement": placement}), 600.0)
+    status = world.run(
+        world.submit({**spec, "method": {"name": "fcddt", "round_steps": 8, **method}, "placement": placement}), 600.0
+    )
     assert status["state"] == "finished", status["why"]
     return status["plan"]
 

@@ -46,7 +46,9 @@ def test_a_result_becomes_a_version_with_the_end_of_its_job_and_outlives_the_job
 
     def commit(rows: tuple[JournalRow, ...]) -> None:
         write(rows)
-        finished = [body for body in tables.get("jobs", {}).values() if msgspec.msgpack.decode(body)["state"] == "finished"]
+        finished = [
+            body for body in tables.get("jobs", {}).values() if msgspec.msgpack.decode(body)["state"] == "finished"
+        ]
         assert len(finished) == len(tables.get("versions", {}))
 
     monkeypatch.setattr(world.coordinator, "_write_rows", commit)
@@ -56,7 +58,13 @@ def test_a_result_becomes_a_version_with_the_end_of_its_job_and_outlives_the_job
     world.request("job.rm", job="a-2", discard=second["digest"])
     world.inject_fault("kill_coordinator")
     version = world.coordinator.ask(ReadModel("a")).version
-    assert (version.job, version.method, version.data, version.rounds, version.created_at) == ("a-2", "fedavg", "digits", 2, second["ended_at"])
+    assert (version.job, version.method, version.data, version.rounds, version.created_at) == (
+        "a-2",
+        "fedavg",
+        "digits",
+        2,
+        second["ended_at"],
+    )
     assert (version.source.digest, version.metrics["accuracy"]) == (second["digest"], second["metrics"]["accuracy"])
     assert world.coordinator.core.files.has(version.source)
     for _ in range(2):
@@ -75,7 +83,9 @@ def test_the_newest_five_stay_and_whatever_is_tagged_or_deployed():
     assert world.request("audit")["entries"][-1]["what"] == "m:3 keep=5"
     assert "is tagged stable" in world.expect_refusal("model.rm", model="m:1")
     assert "is deployed by job s" in world.expect_refusal("model.rm", model="m:2")
-    assert world.request("model.show", model="m:2")["uses"] == [{"job": "s", "model": "", "purpose": "deployed", "nodes": ["node-1"]}]
+    assert world.request("model.show", model="m:2")["uses"] == [
+        {"job": "s", "model": "", "purpose": "deployed", "nodes": ["node-1"]}
+    ]
     world.request("job.pause", job="s")
     world.expect_refusal("model.rm", model="m:2")
     world.request("job.cancel", job="s")
@@ -132,17 +142,23 @@ def test_an_operator_can_neither_remove_nor_untag_nor_push_out_the_version_of_an
     assert "m:2 belongs to ada" in world.expect_refusal("model.tag", model="m:4", tag="stable")
     world.request("model.rm", model="m:4")
     world.coordinator.core.operators = Operators({"operator": "read"})
-    assert all("needs the role submit" in world.expect_refusal(f"model.{verb}", model="m:5") for verb in ("rm", "tag", "push"))
+    assert all(
+        "needs the role submit" in world.expect_refusal(f"model.{verb}", model="m:5") for verb in ("rm", "tag", "push")
+    )
     world.coordinator.core.operators = Operators({"operator": "admin"})
     world.request("model.rm", model="m:1")
 
 
-@pytest.mark.parametrize("name", ["../m", "m/1", "m:../1", "m.1", "m\n", "m:0", "m:1:1", "m:" + "9" * 5000, "x" * 33, ""], ids=range(10))
+@pytest.mark.parametrize(
+    "name", ["../m", "m/1", "m:../1", "m.1", "m\n", "m:0", "m:1:1", "m:" + "9" * 5000, "x" * 33, ""], ids=range(10)
+)
 def test_no_verb_takes_a_malformed_name(name: str):
     world = OperatedFleet(0)
     file = msgspec.to_builtins(world.coordinator.add_model("m").source)
     asked: dict[str, Any] = {"show": {}, "rm": {}, "tag": {"tag": "t"}, "push": {"file": file}}
-    assert {world.coordinator.request(f"model.{verb}", model=name, **more).exit_code for verb, more in asked.items()} == {2}
+    assert {
+        world.coordinator.request(f"model.{verb}", model=name, **more).exit_code for verb, more in asked.items()
+    } == {2}
     assert world.coordinator.request("model.tag", model="m", tag=name).exit_code == 2
 
 
@@ -158,12 +174,16 @@ def test_pushes_are_checked_one_at_a_time_and_once_also_over_a_restart():
     assert (listed(world), world.coordinator.rows["checks"]) == (["m:2", "m:1"], {})
 
 
-def test_float32_is_written_when_it_is_wanted_and_tried_again_after_a_failure_of_the_machine(monkeypatch: pytest.MonkeyPatch):
+def test_float32_is_written_when_it_is_wanted_and_tried_again_after_a_failure_of_the_machine(
+    monkeypatch: pytest.MonkeyPatch,
+):
     world = ServingWorld(1)
     add(world, 1, exports={})
     world.wait(3.0)
     assert not world.coordinator.ask(ReadModel("m")).version.exports
-    monkeypatch.setattr("fog_sim.coordinator.run_check", lambda check, _: CheckOutcome(check, "unknown", reason="no onnx"))
+    monkeypatch.setattr(
+        "fog_sim.coordinator.run_check", lambda check, _: CheckOutcome(check, "unknown", reason="no onnx")
+    )
     assert "m:1 cannot be exported: no onnx" in world.run(world.submit(serving_job()), 60.0)["why"]
     monkeypatch.undo()
     world.wait(RETRY_S + 1)
@@ -178,13 +198,22 @@ def handed_in(exports: Sequence[Any], *files: bytes) -> ResultFiles:
     named = {"exports": msgspec.json.encode(exports), **{f"file-{at}": file for at, file in enumerate(files)}}
     refs = {name: Blob(stored_file(content).digest, len(content)) for name, content in named.items()}
     method = msgspec.structs.replace(METHODS["fedavg"], gives_exports=True)
-    return result_files(method, Result("x", "t", {}, refs), "", {refs[name].digest: memoryview(content) for name, content in named.items()})
+    return result_files(
+        method,
+        Result("x", "t", {}, refs),
+        "",
+        {refs[name].digest: memoryview(content) for name, content in named.items()},
+    )
 
 
 def test_a_node_can_name_only_files_that_it_hands_in():
     export = Export("int8", stored_file(b"file"), SIGNATURE)
     assert handed_in([export], b"file", b"ballast").digests == [export.whole.digest]
-    for exports, reason in (([export], "did not come"), ([export, export], "two exports"), ([{"precision": "int4"}], "cannot be read")):
+    for exports, reason in (
+        ([export], "did not come"),
+        ([export, export], "two exports"),
+        ([{"precision": "int4"}], "cannot be read"),
+    ):
         with pytest.raises(WireError, match=reason):
             handed_in(exports)
     with pytest.raises(WireError, match="no digest"):
@@ -197,8 +226,15 @@ def test_an_export_of_a_node_counts_only_after_its_check_and_never_as_float32_of
     core = world.coordinator.core
     entry = core.job_table[world.submit(serving_job())]
     own = core.models.resolve("m").exports["float32"]
-    claimed: Any = {"float32": small_export(1), "float16": small_export(2), "int8": small_export(classes=("c", "b", "a"))}
-    exports = tuple(Export(precision, core.files.store.put(files.full_model_bytes), SIGNATURE) for precision, files in claimed.items())
+    claimed: Any = {
+        "float32": small_export(1),
+        "float16": small_export(2),
+        "int8": small_export(classes=("c", "b", "a")),
+    }
+    exports = tuple(
+        Export(precision, core.files.store.put(files.full_model_bytes), SIGNATURE)
+        for precision, files in claimed.items()
+    )
     core.registrar.on_result(world.kernel.now, entry, ResultFiles(exports=exports))
     details = world.coordinator.ask(ReadModel("m"))
     assert (details.version.exports, details.pending) == ({"float32": own}, ("float16", "int8"))

@@ -29,7 +29,10 @@ def test_drift_starts_nothing_and_labels_start_one_cycle(world):
     world.report("node-2", drift=DriftState("drifting", 9, 0.4, "heat"))
     world.start_loop(trigger={"labels": 300, "accuracy_below": 0.9, "rest_s": 0})
     world.wait(15)
-    assert world.loop.line == "waits for labels: 0 of 300 new ones; drift on node-2" and "drift on node-2" in world.status("s")["line"]
+    assert (
+        world.loop.line == "waits for labels: 0 of 300 new ones; drift on node-2"
+        and "drift on node-2" in world.status("s")["line"]
+    )
     world.report_labels(100, accuracy=0.95)
     world.wait(15)
     assert "0.950 is not below 0.9" in world.loop.line and not world.loop.cycles
@@ -42,7 +45,10 @@ def test_drift_starts_nothing_and_labels_start_one_cycle(world):
     world.wait(30)
     assert (len(world.loop.cycles), world.loop.new_labels) == (1, 0)
     samples = MetricsExporter(world.coordinator.core).collect(world.kernel.now, connected=True, rejected={})
-    assert samples["fog_serving_drifting"] == [(("s", "node-2"), 1.0)] and (("s", "node-3"), 0.7) in samples["fog_serving_accuracy_ratio"]
+    assert (
+        samples["fog_serving_drifting"] == [(("s", "node-2"), 1.0)]
+        and (("s", "node-3"), 0.7) in samples["fog_serving_accuracy_ratio"]
+    )
 
 
 def test_the_schedule_the_rest_and_an_erased_store(world):
@@ -76,7 +82,12 @@ def test_a_version_that_is_no_better_is_rejected_whatever_impossible_counts_say(
 
 def test_the_gate_waits_for_enough_labels_and_for_a_slow_node(world):
     world.report(compared=LabelCounts(10, 0, 0, 10))
-    world.request("rollout.start", job="s", model=world.add_model(b"second"), policy={"canary": 1.0, "labels": {"promote": "auto"}})
+    world.request(
+        "rollout.start",
+        job="s",
+        model=world.add_model(b"second"),
+        policy={"canary": 1.0, "labels": {"promote": "auto"}},
+    )
     world.wait(50)
     assert "only 30 held-out labels" in world.request("rollout.status")["line"]
     world.report("node-3", compared=LabelCounts(40, 40, 0, 0, pending=100))
@@ -101,9 +112,9 @@ def test_no_cycle_is_lost_or_doubled_by_kills_at_any_time(world, seed):
     world.wait(30)
     cycles = world.loop.cycles
     assert [each.phase for each in cycles if "ended 2 times" not in each.outcome] == ["promoted"] * 3, cycles
-    assert [each.version for each in cycles] == [each.round_number + 1 for each in cycles] and len(world.request("job.list")["jobs"]) == len(
-        cycles
-    ) + 1
+    assert [each.version for each in cycles] == [each.round_number + 1 for each in cycles] and len(
+        world.request("job.list")["jobs"]
+    ) == len(cycles) + 1
 
 
 @pytest.mark.parametrize("phase", ["training", "gating"])
@@ -144,7 +155,9 @@ def test_a_loop_that_cannot_work_is_refused_at_once(world):
     assert "fogctl serve idle" in world.expect_refusal("loop.start", model="idle", spec=LOOP)
     assert (
         "this job trains lenet5"
-        in world.coordinator.request("loop.start", model="m", spec=LOOP | {"job": LOOP["job"] | {"model": {"name": "lenet5"}}}).error
+        in world.coordinator.request(
+            "loop.start", model="m", spec=LOOP | {"job": LOOP["job"] | {"model": {"name": "lenet5"}}}
+        ).error
     )
     world.serve(world.add_model(name="r", signature=replace(SIGNATURE, classes=())), "serve-r")
     assert "need a classifier" in world.expect_refusal("loop.start", model="r", spec=LOOP)
@@ -162,7 +175,9 @@ def test_a_loop_that_cannot_work_is_refused_at_once(world):
     ],
 )
 def test_a_wrong_loop_file_names_its_line(tmp_path, capsys, line, said):
-    (file := tmp_path / "loop.yaml").write_text(f"model: m\njob:\n  method: {{name: fedavg}}\n  model: {{name: mlp}}\n{line}\n")
+    (file := tmp_path / "loop.yaml").write_text(
+        f"model: m\njob:\n  method: {{name: fedavg}}\n  model: {{name: mlp}}\n{line}\n"
+    )
     code, _, err = run(capsys, "loop", "start", str(file))
     assert code == 2 and "loop.yaml:5" in err and said in " ".join(err.split())
 

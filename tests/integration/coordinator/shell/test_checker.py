@@ -40,7 +40,10 @@ def test_without_the_extra_it_says_what_to_install_and_where(tmp_path: Path, mon
     (tmp_path / "onnx.py").write_text("raise ImportError(name='onnx')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     outcome = ModelChecker(tmp_path, print).run(pushed(tmp_path))
-    assert (outcome.verdict, outcome.reason) == ("unknown", "on the coordinator, the export needs the package onnx: pip install 'foglearn[export]'")
+    assert (outcome.verdict, outcome.reason) == (
+        "unknown",
+        "on the coordinator, the export needs the package onnx: pip install 'foglearn[export]'",
+    )
 
 
 @pytest.mark.parametrize(

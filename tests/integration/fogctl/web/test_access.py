@@ -48,13 +48,21 @@ def test_a_stranger_reaches_no_operation_by_any_method(api, headers, expected):
         for name in OPERATIONS.keys() - {"login"}:
             for method in ("GET", "POST", "DELETE", "OPTIONS"):
                 status, answer = api.send(method, name, **headers)
-                assert status == expected and api.server.access.token not in str(answer) and "access-control-allow-origin" not in api.headers
+                assert (
+                    status == expected
+                    and api.server.access.token not in str(answer)
+                    and "access-control-allow-origin" not in api.headers
+                )
     assert not asked.called
 
 
 def test_without_write_no_change_reaches_the_coordinator():
     with WebServer(gateway := mock.Mock(), About("main", "operator")) as server:
-        refused = {name for name in OPERATIONS if OPERATIONS[name].writes and WebApiClient(server).send("POST", name, {})[0] == 403}
+        refused = {
+            name
+            for name in OPERATIONS
+            if OPERATIONS[name].writes and WebApiClient(server).send("POST", name, {})[0] == 403
+        }
     changing = {name for name, each in OPERATIONS.items() if getattr(each.arguments, "required_role", "read") != "read"}
     assert refused >= changing | {"serve", "jobfile.submit", "file.store"} and not gateway.mock_calls
 
@@ -104,11 +112,21 @@ def test_with_tls_it_answers_under_the_names_of_its_certificate(tmp_path):
     (token := tmp_path / "token").write_text(TOKEN)
     with pytest.raises(ConfigError, match="--tls-key"):
         WebServer(None, ABOUT, ListenOptions(tls_cert=Path(files.certificate), tls_key=token))
-    with WebServer(None, ABOUT, ListenOptions(token_file=token, tls_cert=Path(files.certificate), tls_key=Path(files.key))) as server:
+    with WebServer(
+        None, ABOUT, ListenOptions(token_file=token, tls_cert=Path(files.certificate), tls_key=Path(files.key))
+    ) as server:
         assert server.link == f"https://127.0.0.1:{server.port}/" and not server.access.redeem_code("")
         for host, status in (("fleet.invalid", 200), ("other.invalid", 403)):
-            with closing(http.client.HTTPSConnection("127.0.0.1", server.port, context=ssl.create_default_context(cafile=files.ca))) as connection:
-                connection.request("GET", "/api/v1/about", headers={"Host": host, "Origin": f"https://{host}", "Authorization": f"Bearer {TOKEN}"})
+            with closing(
+                http.client.HTTPSConnection(
+                    "127.0.0.1", server.port, context=ssl.create_default_context(cafile=files.ca)
+                )
+            ) as connection:
+                connection.request(
+                    "GET",
+                    "/api/v1/about",
+                    headers={"Host": host, "Origin": f"https://{host}", "Authorization": f"Bearer {TOKEN}"},
+                )
                 assert connection.getresponse().status == status
         with pytest.raises(ConfigError, match="another --port"):
             WebServer(None, ABOUT, ListenOptions(port=server.port))

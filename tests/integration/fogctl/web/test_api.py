@@ -58,17 +58,25 @@ def test_a_body_is_what_the_command_prints_with_json(api, path, command, capsys,
 def test_the_flattened_replies_fit_the_document(api):
     assert api.send("GET", "openapi.json")[1] == json.loads(json.dumps(openapi_document()))
     for path in ("top", "job.status?job=a", "job.result?job=a"):
-        validator(openapi_document()["paths"][API_PREFIX + path.partition("?")[0]]["get"]["responses"]["200"]).validate(api.send("GET", path)[1])
+        validator(openapi_document()["paths"][API_PREFIX + path.partition("?")[0]]["get"]["responses"]["200"]).validate(
+            api.send("GET", path)[1]
+        )
 
 
 def test_the_nodes_bytes_add_up_to_those_of_the_job(api):
     usage, sent = api.data("topology", {"job": "a"})["usage"].values(), api.data("job.status", {"job": "a"})["bytes"]
-    assert sum(node["sent_bytes"] for node in usage) == sent["total"] and sum(node["up_bytes"] for node in usage) == sent["up"] > 0
+    assert (
+        sum(node["sent_bytes"] for node in usage) == sent["total"]
+        and sum(node["up_bytes"] for node in usage) == sent["up"] > 0
+    )
 
 
 def test_an_idempotency_key_submits_once_and_the_change_shows_at_once(api):
     before = len(api.send("GET", "job.list")[1]["data"]["jobs"])
-    assert [api.data("jobfile.submit", {"text": JOB}, Idempotency_Key="k")["repeated"] for _ in range(2)] == [False, True]
+    assert [api.data("jobfile.submit", {"text": JOB}, Idempotency_Key="k")["repeated"] for _ in range(2)] == [
+        False,
+        True,
+    ]
     assert len(api.send("GET", "job.list")[1]["data"]["jobs"]) == before + 1
 
 
@@ -81,8 +89,16 @@ def test_a_job_files_mistake_has_its_line(api):
 def test_a_job_file_cannot_ship_the_servers_folders(api, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine.py").write_text("class Mine: ...")
-    for section in ('learner: {import: "mine:Mine"}', 'learner: {import: "x:Y", project: .}', "model: {name: pretrained, source: ./}"):
-        status, answer = api.send("POST", "jobfile.submit", {"text": "name: x\nmethod: {name: fedavg}\nevaluation: {where: federated}\n" + section})
+    for section in (
+        'learner: {import: "mine:Mine"}',
+        'learner: {import: "x:Y", project: .}',
+        "model: {name: pretrained, source: ./}",
+    ):
+        status, answer = api.send(
+            "POST",
+            "jobfile.submit",
+            {"text": "name: x\nmethod: {name: fedavg}\nevaluation: {where: federated}\n" + section},
+        )
         assert status == 400 and "use `fogctl submit`" in answer["error"]["message"]
 
 
@@ -99,7 +115,12 @@ def test_a_large_request_is_refused_before_its_body_comes(api):
     for name, operation in OPERATIONS.items():
         if "POST" in operation.methods:
             query = "?model=m&name=x.csv" if name == "infer" else ""
-            assert api.send("POST", name + query, Content_Length=str((operation.max_upload_bytes or MAX_JSON_BYTES) + 1))[0] == 413
+            assert (
+                api.send("POST", name + query, Content_Length=str((operation.max_upload_bytes or MAX_JSON_BYTES) + 1))[
+                    0
+                ]
+                == 413
+            )
     assert api.send("POST", "ping", iter([b" " * MAX_JSON_BYTES, b"{}"]))[0] == 413
 
 
@@ -119,8 +140,38 @@ def test_tabs_share_one_answer_in_each_period():
     assert asked == [0.0, POLL_PERIOD_S]
 
 
-ODD = (None, True, -1, 0, 2**63, 10**30, 1.5, 1e308, "", "²", "\0", "<b>", "../x", "\ud800", "9" * 5000, [], [[]], [None], {}, {"name": {}})
-BROKEN = (b"{", b"[]", b"null", b"\xff\xfe", b'{"job": NaN}', b'{"job": "\xff"}', b'{"spec":' * 5000, b'{"spec":' * 300 + b"1" + b"}" * 300)
+ODD = (
+    None,
+    True,
+    -1,
+    0,
+    2**63,
+    10**30,
+    1.5,
+    1e308,
+    "",
+    "²",
+    "\0",
+    "<b>",
+    "../x",
+    "\ud800",
+    "9" * 5000,
+    [],
+    [[]],
+    [None],
+    {},
+    {"name": {}},
+)
+BROKEN = (
+    b"{",
+    b"[]",
+    b"null",
+    b"\xff\xfe",
+    b'{"job": NaN}',
+    b'{"job": "\xff"}',
+    b'{"spec":' * 5000,
+    b'{"spec":' * 300 + b"1" + b"}" * 300,
+)
 KNOWN = {
     "job": ["a", "s"],
     "node": ["node-1"],
@@ -143,10 +194,15 @@ def generated(rng, schema, key=""):
     schema = COMPONENTS["schemas"][schema["$ref"].rpartition("/")[2]] if "$ref" in schema else schema
     if "properties" in schema:
         names = [name for name in schema["properties"] if rng.random() < (0.9 if name in schema["required"] else 0.4)]
-        return {name: generated(rng, schema["properties"][name], name) for name in names} | ({"other": 1} if rng.random() < 0.1 else {})
+        return {name: generated(rng, schema["properties"][name], name) for name in names} | (
+            {"other": 1} if rng.random() < 0.1 else {}
+        )
     if schema.get("type") == "array":
         return [generated(rng, schema.get("items") or {}, "item")]
-    return rng.choice(schema.get("enum") or {"string": ["edge", "x"], "integer": [1, 7], "boolean": [True, False]}.get(schema.get("type"), ODD))
+    return rng.choice(
+        schema.get("enum")
+        or {"string": ["edge", "x"], "integer": [1, 7], "boolean": [True, False]}.get(schema.get("type"), ODD)
+    )
 
 
 @pytest.mark.parametrize("seed", range(12 if few.tier == "chaos" else 1))
@@ -162,17 +218,28 @@ def test_generated_requests_get_a_documented_answer_or_a_4xx(seed):
         for path, method, operation in rng.sample(routes * 12, len(routes) * 12):
             parameters = [each for each in operation.get("parameters", ()) if each["in"] == "query"]
             required = [each["name"] for each in parameters if each["required"]]
-            query = generated(rng, {"properties": {each["name"]: each["schema"] for each in parameters}, "required": required})
-            body, malformed = rng.choice(BROKEN) if method == "POST" else None, "other" in query or not query.keys() >= {*required}
+            query = generated(
+                rng, {"properties": {each["name"]: each["schema"] for each in parameters}, "required": required}
+            )
+            body, malformed = (
+                rng.choice(BROKEN) if method == "POST" else None,
+                "other" in query or not query.keys() >= {*required},
+            )
             if content := operation.get("requestBody", {}).get("content", {}).get("application/json"):
                 body = body if rng.random() < 0.15 else generated(rng, content["schema"])
                 malformed |= not validator(operation["requestBody"]).is_valid(body)
             if path.endswith("job.download") and query.get("job") == "a":
                 continue  # stand-in weights are no safetensors
             status, answer = api.send(method, f"{path}?{urlencode(query, errors='surrogatepass')}", body)
-            answers = (200, 504) if path.endswith("infer") else (200,)  # earlier requests may have left its node without the model
-            assert 400 <= status < 500 or (status in answers and not malformed), f"{answer} for {method} {path} {query!r:.300} {body!r:.300}"
-            validator(operation["responses"]["200"] if status == 200 else COMPONENTS["responses"]["Error"]).validate(answer)
+            answers = (
+                (200, 504) if path.endswith("infer") else (200,)
+            )  # earlier requests may have left its node without the model
+            assert 400 <= status < 500 or (status in answers and not malformed), (
+                f"{answer} for {method} {path} {query!r:.300} {body!r:.300}"
+            )
+            validator(operation["responses"]["200"] if status == 200 else COMPONENTS["responses"]["Error"]).validate(
+                answer
+            )
             statuses[status] += 1
         assert api.world.coordinator.core.validate_state() == []
     assert statuses[200] > 100 and statuses[400] > 100

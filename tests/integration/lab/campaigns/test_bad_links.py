@@ -22,7 +22,18 @@ BLOB = random.Random(0).randbytes(400_000)
 
 @pytest.mark.parametrize(
     ("name", "seed"),
-    tiered_cases([("link-star", 2), ("link-tree", 100), ("link-replicas", 5), ("link-root", 0), ("link-tree-head", 4), ("link-compressed", 3)], 1, 3),
+    tiered_cases(
+        [
+            ("link-star", 2),
+            ("link-tree", 100),
+            ("link-replicas", 5),
+            ("link-root", 0),
+            ("link-tree-head", 4),
+            ("link-compressed", 3),
+        ],
+        1,
+        3,
+    ),
 )
 def test_a_job_ends_in_time_and_sends_nothing_twice(name: str, seed: int):
     (played,) = chaos.link_campaign(seed, 1, name)
@@ -38,7 +49,10 @@ def violations_with(monkeypatch: pytest.MonkeyPatch, scenario: str, copies: int)
             publish(self, topic, payload, qos, retain)
 
     monkeypatch.setattr(Connection, "publish", faulty)
-    return [text.split(" B")[0].rstrip("0123456789 ") for text in bad_links.run_scenario(0, bad_links.SCENARIOS[scenario], STEADY).violations]
+    return [
+        text.split(" B")[0].rstrip("0123456789 ")
+        for text in bad_links.run_scenario(0, bad_links.SCENARIOS[scenario], STEADY).violations
+    ]
 
 
 def test_a_sound_transport_has_no_violation(monkeypatch: pytest.MonkeyPatch):
@@ -52,7 +66,10 @@ def test_a_job_whose_chunks_never_arrive_makes_no_progress(monkeypatch: pytest.M
 
 @pytest.mark.parametrize("scenario", ["link-star", "link-compressed"])
 def test_chunks_that_are_sent_twice_are_found_in_both_directions(monkeypatch: pytest.MonkeyPatch, scenario: str):
-    assert violations_with(monkeypatch, scenario, copies=2) == ["bytes twice: node-1 sent", "bytes twice: node-1 received"]
+    assert violations_with(monkeypatch, scenario, copies=2) == [
+        "bytes twice: node-1 sent",
+        "bytes twice: node-1 received",
+    ]
 
 
 def test_a_value_that_nobody_wrote_is_found():
@@ -84,4 +101,6 @@ def test_only_the_time_in_which_the_link_is_usable_counts_towards_a_deadline():
     assert transfer_deadline(LinkSchedule(LINK), 5.0, 1e6, 1e6) == 5.0 + needed_s
     flapping = LinkSchedule(LINK, (OnOffCycle(needed_s - 10, 3600.0), OnOffCycle(1.0, 100.0)))
     third_window = needed_s - 10 + 3600.0 + 1.0 + 100.0
-    assert transfer_deadline(flapping, 0.0, 1e6, 1e6) == pytest.approx(third_window + flapping.handshake_s + REJOIN_S + 10)
+    assert transfer_deadline(flapping, 0.0, 1e6, 1e6) == pytest.approx(
+        third_window + flapping.handshake_s + REJOIN_S + 10
+    )

@@ -36,7 +36,10 @@ def test_the_weights_that_must_come_out_are_those_that_do():
     _, weights = chaos.play(1, Schedule(), SHORT)
     members = [(number, (0, 1, 2)) for number in range(1, 5)]
     assert truth.expected_digest(members) == blake3(weights).hexdigest()
-    status = {"history": history(*((number, 33.0, 3) for number in range(1, 5))), "digest": truth.expected_digest(members)}
+    status = {
+        "history": history(*((number, 33.0, 3) for number in range(1, 5))),
+        "digest": truth.expected_digest(members),
+    }
     assert truth.star_violations(status, 4, SLOTS) == []
     assert truth.has_all_updates(status, SLOTS)
 
@@ -46,7 +49,9 @@ def test_a_round_without_one_slot_gives_other_weights_and_is_no_violation():
     status = {"history": history((1, 33.0, 3), (2, 22.0, 2)), "digest": truth.expected_digest(members)}
     assert truth.star_violations(status, 2, SLOTS) == []
     assert not truth.has_all_updates(status, SLOTS)
-    assert truth.star_violations({**status, "digest": truth.expected_digest([(1, (0, 1, 2)), (2, (0, 1, 2))])}, 2, SLOTS)
+    assert truth.star_violations(
+        {**status, "digest": truth.expected_digest([(1, (0, 1, 2)), (2, (0, 1, 2))])}, 2, SLOTS
+    )
 
 
 def test_the_mean_of_a_tree_is_taken_cluster_by_cluster():
@@ -69,7 +74,9 @@ def test_what_no_honest_round_could_say_is_a_violation(record: tuple[int, float,
 def test_a_recovery_is_the_longest_time_without_a_round_minus_a_usual_one():
     before = [ClosedRound(float(number), number, "cloud-1") for number in range(1, 5)]
     measured = recovery_metrics(
-        [*before, ClosedRound(4.9, 5, "cloud-1"), ClosedRound(12.0, 6, "agent-1"), ClosedRound(13.0, 7, "agent-1")], 4.5, 20.0
+        [*before, ClosedRound(4.9, 5, "cloud-1"), ClosedRound(12.0, 6, "agent-1"), ClosedRound(13.0, 7, "agent-1")],
+        4.5,
+        20.0,
     )
     assert measured is not None
     assert (measured.recover_s, measured.repeated_rounds, measured.round_s) == (pytest.approx(6.1), 0, 1.0)
@@ -82,7 +89,12 @@ def test_a_recovery_is_the_longest_time_without_a_round_minus_a_usual_one():
 def test_a_copy_of_a_save_is_no_round(tmp_path: Path):
     folders = {node: tmp_path / node for node in ("cloud-1", "agent-1")}
     with CheckpointWatcher(folders) as watch:
-        for node, label, content in (("cloud-1", 1, b"one"), ("agent-1", 1, b"one"), ("agent-1", 2, b"two"), ("agent-1", 3, b"")):
+        for node, label, content in (
+            ("cloud-1", 1, b"one"),
+            ("agent-1", 1, b"one"),
+            ("agent-1", 2, b"two"),
+            ("agent-1", 3, b""),
+        ):
             folders[node].mkdir(exist_ok=True)
             write_durably(folders[node] / f"{label}.{'save' if content else 'replica'}", content)
     assert sorted((closing.round, closing.node) for closing in watch.closed_rounds) in (
@@ -142,7 +154,9 @@ class Star:
     def close(self, number: int, updates: list[tuple[int, Any]], said: int | None = None) -> None:
         total = None
         for slot, update in updates:
-            total = self.book.run("accumulate", "server", {"sum": total, "add": update}, {"n": examples(slot)})[0]["sum"]
+            total = self.book.run("accumulate", "server", {"sum": total, "add": update}, {"n": examples(slot)})[0][
+                "sum"
+            ]
         self.weights = self.book.run("mean", "server", {"sum": total}, {})[0]["weights"]
         n = float(sum(examples(slot) for slot, _ in updates))
         self.history.append({"round": number, "updates": len(updates) if said is None else said, "examples": n})
@@ -183,7 +197,13 @@ def test_the_book_of_a_tree_sees_a_slot_counted_twice(slots: list[int], twice: i
     book = TreeOracle(job_from(SHORT.job), {}, 3)
     members = slots if twice is None else [*slots, twice]
     n = [shares_ops.examples(slot) for slot in members]
-    weights = [0.0, *(sum(k for slot, k in zip(members, n, strict=True) if slot == other) / sum(n) for other in range(shares_ops.SLOTS))]
+    weights = [
+        0.0,
+        *(
+            sum(k for slot, k in zip(members, n, strict=True) if slot == other) / sum(n)
+            for other in range(shares_ops.SLOTS)
+        ),
+    ]
     book.run("train", "trainer-0", {"weights": weights}, {"slot": 0, "round": 2})
     assert bool(book.violations) == (twice is not None)
 

@@ -17,15 +17,25 @@ from fog_learning.core.arrays import PAYLOAD_TENSOR, Arrays
 from fog_sim.faults import Fault, Schedule
 from support.few import tiered_cases
 
-LOSSES = Schedule([Fault(6.0, "lose_disk", "node-1", 1.0), Fault(9.0, "kill_worker", "node-2"), Fault(12.0, "lose_disk", "cloud-1", 1.0)])
+LOSSES = Schedule(
+    [
+        Fault(6.0, "lose_disk", "node-1", 1.0),
+        Fault(9.0, "kill_worker", "node-2"),
+        Fault(12.0, "lose_disk", "cloud-1", 1.0),
+    ]
+)
 
 
 def violations(scenario: chaos.Scenario = chaos.CODED, schedule: Schedule = Schedule(), rounds: int = 6) -> str:
-    return "; ".join(chaos.play(1, schedule, replace(scenario, job={**scenario.job, "train": {"rounds": rounds}}))[0].violations)
+    return "; ".join(
+        chaos.play(1, schedule, replace(scenario, job={**scenario.job, "train": {"rounds": rounds}}))[0].violations
+    )
 
 
 @pytest.mark.parametrize(
-    "scenario", tiered_cases([chaos.CODED_LATE, chaos.CODED_AUTO, chaos.CODED, chaos.CODED_SAMPLED], 2, 2), ids=lambda scenario: scenario.name
+    "scenario",
+    tiered_cases([chaos.CODED_LATE, chaos.CODED_AUTO, chaos.CODED, chaos.CODED_SAMPLED], 2, 2),
+    ids=lambda scenario: scenario.name,
 )
 def test_the_books_balance_with_lost_disks(scenario: chaos.Scenario):
     assert not violations(scenario, LOSSES, 12)
@@ -33,10 +43,17 @@ def test_the_books_balance_with_lost_disks(scenario: chaos.Scenario):
 
 @pytest.mark.slow
 def test_updates_that_cannot_return_after_the_loss_of_all_saves_of_the_root_are_named():
-    assert not violations(schedule=Schedule([Fault(17.0, "lose_disk", "cloud-2", 10.0), Fault(25.0, "lose_disk", "cloud-1", 4.0)]), rounds=20)
+    assert not violations(
+        schedule=Schedule([Fault(17.0, "lose_disk", "cloud-2", 10.0), Fault(25.0, "lose_disk", "cloud-1", 4.0)]),
+        rounds=20,
+    )
 
 
-BOTH_DISKS = [Fault(4.48, "stop", "node-1", 23.4), Fault(18.226, "lose_disk", "node-2", 18.363), Fault(23.631, "lose_disk", "cloud-1", 4.764)]
+BOTH_DISKS = [
+    Fault(4.48, "stop", "node-1", 23.4),
+    Fault(18.226, "lose_disk", "node-2", 18.363),
+    Fault(23.631, "lose_disk", "cloud-1", 4.764),
+]
 
 
 @pytest.mark.parametrize("more", tiered_cases([[], [Fault(38.0, "kill_coordinator", "", 25.0)]], 1, 2), ids=len)
@@ -91,7 +108,9 @@ def test_a_trainer_with_another_model_is_found(monkeypatch: pytest.MonkeyPatch):
         return follow(form, vector * 1.001 if "digest" in numbers else vector, known, changes, numbers)
 
     monkeypatch.setattr(ops, "_apply_changes", careless)
-    monkeypatch.setattr(ops, "digest_of", lambda *values: 1 + int(1e6 * abs(float(values[0].get("a.running_mean", [0])[0]))))
+    monkeypatch.setattr(
+        ops, "digest_of", lambda *values: 1 + int(1e6 * abs(float(values[0].get("a.running_mean", [0])[0])))
+    )
     assert "from a model that the root has not made" in violations()
 
 

@@ -25,16 +25,23 @@ def violations(name: str, *faults: Fault, reference: bytes | None = None, **keys
     return " ".join(chaos.play(0, Schedule(list(faults)), scenario, reference)[0].violations)
 
 
-@pytest.mark.parametrize("name", tiered_cases(["learner-coded", "learner-buffered", "learner-blocks", "learner-ring-coded", *REST], 0, 4))
+@pytest.mark.parametrize(
+    "name", tiered_cases(["learner-coded", "learner-buffered", "learner-blocks", "learner-ring-coded", *REST], 0, 4)
+)
 @pytest.mark.slow
 def test_restarts_of_the_root_and_of_a_trainer_break_no_rule(name: str):
     node = BY_NAME[name].nodes[0].name
-    assert not violations(name, Fault(9.0, "kill_worker", "cloud-1"), Fault(15.0, "kill_worker", node), train={"rounds": 8})
+    assert not violations(
+        name, Fault(9.0, "kill_worker", "cloud-1"), Fault(15.0, "kill_worker", node), train={"rounds": 8}
+    )
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(30, 60), 0, 0))
 def test_random_faults_break_no_rule(seed: int):
-    assert [outcome.violations for outcome in chaos.campaign(seed, 1, scenarios=(chaos.LEARNERS[seed % len(chaos.LEARNERS)],))] == [()]
+    assert [
+        outcome.violations
+        for outcome in chaos.campaign(seed, 1, scenarios=(chaos.LEARNERS[seed % len(chaos.LEARNERS)],))
+    ] == [()]
 
 
 def test_the_weights_are_the_same_whenever_a_worker_is_killed_at_the_start():
@@ -52,8 +59,12 @@ def test_a_state_that_takes_a_round_twice_is_found(monkeypatch: pytest.MonkeyPat
 
 def test_a_state_that_forgets_a_counted_round_is_found(monkeypatch: pytest.MonkeyPatch):
     commit = LearnerState.commit
-    monkeypatch.setattr(LearnerState, "commit", lambda self: self.drop() if self.result and self.result[0].round == 2 else commit(self))
-    assert "counts in round 3 with a state that lacks its training of round 2" in violations("learner-tree", train={"rounds": 3})
+    monkeypatch.setattr(
+        LearnerState, "commit", lambda self: self.drop() if self.result and self.result[0].round == 2 else commit(self)
+    )
+    assert "counts in round 3 with a state that lacks its training of round 2" in violations(
+        "learner-tree", train={"rounds": 3}
+    )
 
 
 def test_a_root_that_needs_the_learner_is_found(monkeypatch: pytest.MonkeyPatch):
@@ -66,4 +77,6 @@ def test_a_root_that_draws_its_first_model_again_on_another_node_is_found(monkey
     lost = Fault(14.0, "power_loss", "cloud-1", 60.0)
     assert not violations("learner-tree-coded", lost, train={"rounds": 6})
     monkeypatch.setattr(channel, "is_first_model_seeded", lambda job: True)
-    assert "server needs the Learner for the op follow_changes" in violations("learner-tree-coded", lost, train={"rounds": 6})
+    assert "server needs the Learner for the op follow_changes" in violations(
+        "learner-tree-coded", lost, train={"rounds": 6}
+    )

@@ -28,7 +28,9 @@ def test_a_state_that_takes_a_round_twice_is_found(monkeypatch: pytest.MonkeyPat
 
 def test_a_state_that_forgets_a_counted_round_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     grow: Any = Trainer._commit_local_state
-    monkeypatch.setattr(Trainer, "_commit_local_state", lambda self, number, *rest: number == 5 or grow(self, number, *rest))
+    monkeypatch.setattr(
+        Trainer, "_commit_local_state", lambda self, number, *rest: number == 5 or grow(self, number, *rest)
+    )
     assert "lacks the trainings that count in the rounds [5]" in violations(MODELS)
 
 

@@ -58,13 +58,25 @@ CASES: dict[str, tuple[int, list[Fault]]] = {
     ),
     "an entry lacks its fallback while the coordinator is dead": (
         2000018,
-        [Fault(3.039, "kill_coordinator", "", 11.321), Fault(6.561, "cut_site", "hub", 11.52), Fault(12.416, "kill_coordinator", "", 24.936)],
+        [
+            Fault(3.039, "kill_coordinator", "", 11.321),
+            Fault(6.561, "cut_site", "hub", 11.52),
+            Fault(12.416, "kill_coordinator", "", 24.936),
+        ],
     ),
     "the same in a storm": (
         110,
         [
-            *(Fault(0.1, "kill_worker", "thing-4"), Fault(1.229, "kill_coordinator", "", 22.393), Fault(3.915, "cut_site", "hub", 14.181)),
-            *(Fault(5.898, "power_loss", "fog-1", 9.292), Fault(7.209, "restart_broker", "", 17.685), Fault(11.868, "kill_worker", "cloud-1")),
+            *(
+                Fault(0.1, "kill_worker", "thing-4"),
+                Fault(1.229, "kill_coordinator", "", 22.393),
+                Fault(3.915, "cut_site", "hub", 14.181),
+            ),
+            *(
+                Fault(5.898, "power_loss", "fog-1", 9.292),
+                Fault(7.209, "restart_broker", "", 17.685),
+                Fault(11.868, "kill_worker", "cloud-1"),
+            ),
         ],
     ),
 }

@@ -11,7 +11,9 @@ from fog_lab.papers.wireless.factors import EXPECTED_EFFECTS, FactorStudy, class
 
 
 def test_noise_costs_accuracy_and_the_air_saves_channel_uses():
-    study = aircomp.AirStudy(data="digits", hidden=128, rounds=3, lr=0.3, nodes=3, snrs_db=(-30.0, 30.0), sizes=(3,), cutoffs=())
+    study = aircomp.AirStudy(
+        data="digits", hidden=128, rounds=3, lr=0.3, nodes=3, snrs_db=(-30.0, 30.0), sizes=(3,), cutoffs=()
+    )
     outcome = aircomp.run(ExperimentSettings(seeds=1), study)
     verdicts = [line.startswith("holds") for line in outcome.findings[1:]]
     assert verdicts == [True, False, True, True], outcome.findings
@@ -23,11 +25,24 @@ def test_the_ticks_of_each_row_are_as_many_as_on_the_slide():
 
 
 @pytest.mark.parametrize(
-    ("factors", "shown"), [((1.2, 1.21, 1.19), "moves"), ((0.8, 0.81, 0.8), "moves"), ((1.02, 1.021, 1.02), "flat"), ((0.9, 1.3, 1.2), "open")]
+    ("factors", "shown"),
+    [
+        ((1.2, 1.21, 1.19), "moves"),
+        ((0.8, 0.81, 0.8), "moves"),
+        ((1.02, 1.021, 1.02), "flat"),
+        ((0.9, 1.3, 1.2), "open"),
+    ],
 )
 def test_an_effect_needs_its_whole_interval(factors: tuple[float, ...], shown: str):
     base = [{"T_T": 7.0, "E_T": 2.0 + seed / 100} for seed in range(3)]
-    assert classify_effect("T_T, E_T", [{**each, "E_T": each["E_T"] * factor} for each, factor in zip(base, factors, strict=True)], base) == shown
+    assert (
+        classify_effect(
+            "T_T, E_T",
+            [{**each, "E_T": each["E_T"] * factor} for each, factor in zip(base, factors, strict=True)],
+            base,
+        )
+        == shown
+    )
 
 
 def test_each_factor_moves_its_own_figure():
@@ -40,7 +55,12 @@ def test_each_factor_moves_its_own_figure():
 
     assert (ratio("spectrum", "T_T"), ratio("spectrum", "T_C")) == pytest.approx((4.0, 1.0), rel=0.01)
     assert (ratio("computation", "T_T"), ratio("computation", "T_C")) == pytest.approx((1.0, 4.0), rel=0.01)
-    assert ratio("transmit power", "E_T") < 1 < ratio("transmit power", "T_T") == pytest.approx(ratio("channel", "T_T"), rel=0.01)
+    assert (
+        ratio("transmit power", "E_T")
+        < 1
+        < ratio("transmit power", "T_T")
+        == pytest.approx(ratio("channel", "T_T"), rel=0.01)
+    )
     assert ratio("devices", "E_C") == pytest.approx(0.25, rel=0.01)
     assert max(ratio("parameters trained", "T_C"), ratio("parameters sent", "T_T")) < 0.35
     assert outcome.assumptions[0].startswith("RECONSTRUCTED")

@@ -8,8 +8,23 @@ from fog_lab.papers.compression.distill_runs import DistillationSetup
 
 
 def test_public_rows_teach_the_missing_labels_and_the_bytes_are_those_of_the_outputs() -> None:
-    models = {"model": {"name": "mlp", "hidden": [32]}, "other_model": {"name": "mlp", "hidden": []}, "other_slots": (0,)}
-    room = DistillationSetup(data="digits", nodes=5, rows=100, public_rows=200, few_public_rows=100, batch=25, lr=0.3, rounds=3, every=3, **models)
+    models = {
+        "model": {"name": "mlp", "hidden": [32]},
+        "other_model": {"name": "mlp", "hidden": []},
+        "other_slots": (0,),
+    }
+    room = DistillationSetup(
+        data="digits",
+        nodes=5,
+        rows=100,
+        public_rows=200,
+        few_public_rows=100,
+        batch=25,
+        lr=0.3,
+        rounds=3,
+        every=3,
+        **models,
+    )
     outcome = distill.run(ExperimentSettings(seeds=1), room)
     accuracy = {(row.row, row.column): row.ours or 0.0 for row in outcome.rows}
     for part in (distill.LABELS_MISSING, distill.MIXED_MODELS):

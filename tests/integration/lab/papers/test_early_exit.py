@@ -31,6 +31,10 @@ def test_the_report_has_every_baseline_and_judges_both_bars():
     assert [each[4] for (place, _), each in cells.items() if place == "none"] == [256, 64, 192, 96, 56]
     device, edge, _, lost, sent, enveloped, onward = cells["both", "activations int8"]
     left = 1 - device / 100
-    assert device > 60 and lost <= 4 and (sent, enveloped, onward) == pytest.approx((56 * left, 629 * left, 32 * (left - edge / 100)), abs=1)
+    assert (
+        device > 60
+        and lost <= 4
+        and (sent, enveloped, onward) == pytest.approx((56 * left, 629 * left, 32 * (left - edge / 100)), abs=1)
+    )
     assert outcome.findings[0].startswith("holds")
     assert outcome.findings[1].startswith("holds") == (cells["device", "activations int8"][5] < 64)

@@ -33,7 +33,10 @@ def test_values_per_step_are_those_of_the_worked_example():
 
 
 def test_the_traffic_model_counts_as_the_method_does():
-    spec, one = resolve_model({"name": "mlp", "hidden": [64]}, (1, 28, 28), 10), LearningTraffic(batch=100, hidden=64, sync_every=2)
+    spec, one = (
+        resolve_model({"name": "mlp", "hidden": [64]}, (1, 28, 28), 10),
+        LearningTraffic(batch=100, hidden=64, sync_every=2),
+    )
     built = fcddt_traffic.traffic_per_step(spec, Plan(cut=1, sync_every=2), [100])
     labels = 100
     assert built.total - labels == 4 * one.values_per_step("FCDDT")
@@ -69,7 +72,11 @@ def test_all_syncs_that_table_4_simulates_are_counted_evenly():
     for quick in (True, False):
         for nodes in table4.PAPER:
             for sync in table4.SYNC_INTERVALS:
-                assert table4.hyperperiod_count(ExperimentSettings(quick=quick, env={}), nodes) % LearningTraffic(sync_every=sync).sync_cycle == 0
+                assert (
+                    table4.hyperperiod_count(ExperimentSettings(quick=quick, env={}), nodes)
+                    % LearningTraffic(sync_every=sync).sync_cycle
+                    == 0
+                )
 
 
 def test_the_region_is_where_its_bounds_say():
@@ -77,7 +84,9 @@ def test_the_region_is_where_its_bounds_say():
         for hidden in (16, 64, 256):
             low, high = table4.batch_size_bounds(hidden, sync)
             for batch in range(5, 800, 35):
-                assert LearningTraffic(batch=batch, hidden=hidden, sync_every=sync).has_paper_order() == (low < batch < high)
+                assert LearningTraffic(batch=batch, hidden=hidden, sync_every=sync).has_paper_order() == (
+                    low < batch < high
+                )
 
 
 # -- table 4 -------------------------------------------------------------------------------
@@ -85,7 +94,9 @@ def test_the_region_is_where_its_bounds_say():
 
 def test_a_lone_message_takes_the_time_of_its_bits():
     network = Network(switch_s=0.0, overhead_bytes=0)
-    quiet = simulate(1, "none", network=network, samples=1)  # one FN, no neighbours: requests of 1400 B, answers of 5000 B
+    quiet = simulate(
+        1, "none", network=network, samples=1
+    )  # one FN, no neighbours: requests of 1400 B, answers of 5000 B
     request = 1400 * 8 * (1e-9 + 1e-10)
     answer = 1500 * 8 * 1e-10 + 5000 * 8 * 1e-9  # the access link is the bottleneck: the first frame, then all bits
     assert quiet.delay_us == pytest.approx(1e6 * (request + answer) / 2)
@@ -94,7 +105,10 @@ def test_a_lone_message_takes_the_time_of_its_bits():
 
 @pytest.mark.slow
 def test_the_order_holds_at_the_stated_setting():
-    fcddt, fl, cc = (simulate(4, method, LearningTraffic(batch=200, hidden=64, sync_every=2), samples=270) for method in ("FCDDT", "FL", "CC"))
+    fcddt, fl, cc = (
+        simulate(4, method, LearningTraffic(batch=200, hidden=64, sync_every=2), samples=270)
+        for method in ("FCDDT", "FL", "CC")
+    )
     assert fcddt.delay_us < fl.delay_us < cc.delay_us
     assert fcddt.load < fl.load < cc.load
 
@@ -114,7 +128,9 @@ def test_the_table_is_also_shown_at_the_papers_base_load():
 
     assert mean("whole tensors: none") == pytest.approx(20, abs=1)
     assert mean("scaled tensors: CC") == pytest.approx(fmean(paper["CC"][1] for paper in table4.PAPER.values()), abs=1)
-    assert all((row.note == "overloaded") == ("whole" in row.column and "none" not in row.column) for row in outcome.rows)
+    assert all(
+        (row.note == "overloaded") == ("whole" in row.column and "none" not in row.column) for row in outcome.rows
+    )
     assert [len(table.rows) for table in outcome.tables if "access 1.12 Mbit/s" in table.title] == [6, 6]
 
 
@@ -155,7 +171,9 @@ def test_bytes_measured_are_those_of_the_formula_and_headers():
     for column in ("FL", "FCDDT"):
         found = bytes_per_step(wide, column, wide.run(column, 0), rows=1437)
         assert found.formula < found.measured < 1.1 * found.formula
-        assert found.tensors == pytest.approx(found.formula, rel=0.2 if column != "CC" else 0.001)  # of 6 steps the first weights are a lot
+        assert found.tensors == pytest.approx(
+            found.formula, rel=0.2 if column != "CC" else 0.001
+        )  # of 6 steps the first weights are a lot
         assert found.tensors < found.measured
 
 
@@ -163,7 +181,9 @@ def test_tensors_grow_by_the_formula_with_every_step():
     """What comes but once (the first weights) cancels out."""
     import msgspec
 
-    short = TrainingSetup(data="digits", model={"name": "mlp", "hidden": [512]}, steps=2, batch=50, nodes=2, sync_every=2)
+    short = TrainingSetup(
+        data="digits", model={"name": "mlp", "hidden": [512]}, steps=2, batch=50, nodes=2, sync_every=2
+    )
     long = msgspec.structs.replace(short, steps=6)
     for column in ("FL", "FCDDT"):
         first, second = (bytes_per_step(each, column, each.run(column, 0), rows=1437) for each in (short, long))
@@ -178,7 +198,12 @@ def test_all_columns_are_rated_at_the_same_steps():
     assert setup.spec("CC", 0)["evaluation"]["every"] == 1 and setup.spec("FL", 0)["evaluation"]["every"] == 50
     short = msgspec.structs.replace(TINY, evaluations=2)
     curves = {column: short.accuracy_curve(column, short.run(column, 0)) for column in ("CC", "FL", "FCDDT")}
-    assert [step for step, _ in curves["CC"]] == [step for step, _ in curves["FL"]] == [step for step, _ in curves["FCDDT"]] == [20.0]
+    assert (
+        [step for step, _ in curves["CC"]]
+        == [step for step, _ in curves["FL"]]
+        == [step for step, _ in curves["FCDDT"]]
+        == [20.0]
+    )
 
 
 def test_a_formula_that_is_off_is_said():
@@ -215,7 +240,9 @@ def test_table_2_gives_a_row_for_each_model_and_column():
     outcome = table2.run(ONE_SEED, data="digits", steps=10, models=("MLP",))
     assert [(row.row, row.column) for row in outcome.rows] == [("MLP", "CC"), ("MLP", "FL"), ("MLP", "FCDDT")]
     for row in outcome.rows:
-        assert {"row", "column", "paper", "ours", "std", "unit", "bytes_measured", "bytes_formula"} <= set(row.as_json())
+        assert {"row", "column", "paper", "ours", "std", "unit", "bytes_measured", "bytes_formula"} <= set(
+            row.as_json()
+        )
         assert row.paper in (0.9, 0.89)
         assert row.ours is not None
     assert len(outcome.findings) == 3
@@ -230,8 +257,18 @@ def test_figures_7_and_8_give_a_point_for_each_batch_and_rate():
     assert [row.extra_json["batch"] for row in seven.rows] == [5, 20]
     import msgspec
 
-    eight = fig8.run(ONE_SEED, setup=msgspec.structs.replace(TINY, nodes=5, spread=0.5, redraw_s=0.01), batches=(10, 50), rates=(0.0, 0.8))
-    assert [(row.extra_json["batch"], row.extra_json["straggler_rate"]) for row in eight.rows] == [(10, 0.0), (10, 0.8), (50, 0.0), (50, 0.8)]
+    eight = fig8.run(
+        ONE_SEED,
+        setup=msgspec.structs.replace(TINY, nodes=5, spread=0.5, redraw_s=0.01),
+        batches=(10, 50),
+        rates=(0.0, 0.8),
+    )
+    assert [(row.extra_json["batch"], row.extra_json["straggler_rate"]) for row in eight.rows] == [
+        (10, 0.0),
+        (10, 0.8),
+        (50, 0.0),
+        (50, 0.8),
+    ]
     assert all(row.extra_json["p"] == 5 for row in eight.rows)
     for outcome in (seven, eight):
         assert all(row.extra_json["bytes_measured"] > row.extra_json["bytes_formula"] > 0 for row in outcome.rows)

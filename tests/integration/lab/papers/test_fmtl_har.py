@@ -26,8 +26,13 @@ def test_features_of_a_known_window() -> None:
 @pytest.mark.parametrize("name", SPLITS)
 def test_no_window_of_one_part_touches_one_of_another(name: str) -> None:
     windows = Windows(np.zeros(480), np.arange(480) // 40 % 6, np.arange(480) // 240)
-    for (trained, tested), (fitted, validated) in zip(SPLITS[name].split_rows(windows, False), SPLITS[name].split_rows(windows, True), strict=True):
-        assert len(tested) == 240 * SPLITS[name].test_share and len(set(windows.person[[*trained, *tested, *validated]])) == 1
+    for (trained, tested), (fitted, validated) in zip(
+        SPLITS[name].split_rows(windows, False), SPLITS[name].split_rows(windows, True), strict=True
+    ):
+        assert (
+            len(tested) == 240 * SPLITS[name].test_share
+            and len(set(windows.person[[*trained, *tested, *validated]])) == 1
+        )
         for one, other in ((trained, tested), (fitted, validated), (fitted, tested), (validated, tested)):
             same = windows.activity[one][:, None] == windows.activity[other]
             assert np.abs(one[:, None] - other)[same].min() > 1
@@ -58,5 +63,7 @@ def test_the_quick_run_on_persons_whose_activities_look_different(tmp_path: Path
     outcome = experiment.run(settings)
     errors = {row.column: row.ours for row in outcome.rows}
     assert errors["MOCHA"] < 10 and errors[GLOBAL] > 30 and outcome.findings[0].startswith("holds")
-    files, reason = report.write_report(tmp_path, experiment, outcome, {"command": "c", "date": "d", "took_s": 1.0, "quick": True})
+    files, reason = report.write_report(
+        tmp_path, experiment, outcome, {"command": "c", "date": "d", "took_s": 1.0, "quick": True}
+    )
     assert reason or files[-1].name == "fmtl-har-omega.png"

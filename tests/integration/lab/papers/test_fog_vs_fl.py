@@ -33,7 +33,11 @@ def test_joules_per_byte_follow_from_the_cited_power_models():
 
 def test_the_grid_has_every_combination():
     schedules = [ClusterSchedule(*each) for each in product((5, 10, 25), (1, 3), (1, 2, 5))]
-    assert set(grid_points(quick=True)) < set(grid_points(quick=False)) == {GridPoint(*each) for each in product(TREE_WIRINGS, schedules)}
+    assert (
+        set(grid_points(quick=True))
+        < set(grid_points(quick=False))
+        == {GridPoint(*each) for each in product(TREE_WIRINGS, schedules)}
+    )
     assert {wiring.link for wiring in TREE_WIRINGS} == {"wifi", "lan", "lte"}
 
 
@@ -57,7 +61,11 @@ def test_accuracy_without_messages_is_that_of_a_run_over_nodes(point: GridPoint)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("point", tiered_cases([ON_SITE, FOG.baseline, replace(FOG, schedule=ClusterSchedule(3, 1, 2)), ALL_LTE], 2, 2), ids=str)
+@pytest.mark.parametrize(
+    "point",
+    tiered_cases([ON_SITE, FOG.baseline, replace(FOG, schedule=ClusterSchedule(3, 1, 2)), ALL_LTE], 2, 2),
+    ids=str,
+)
 def test_one_round_gives_the_costs_of_a_whole_run(point: GridPoint):
     cost, stage = simulate_round_cost(TINY, point), build_fleet(TINY, point, 5)
     run, totals = stage.run(), cost.totals(5)
@@ -65,7 +73,9 @@ def test_one_round_gives_the_costs_of_a_whole_run(point: GridPoint):
     work_j = sum(run.op_joules[name] + run.far[name].transfer_j + run.near[name].transfer_j for name in devices)
     tail_j = sum(stage.nodes[name].port.tail_j(stage.kernel.now + LTE.tail_s) for name in devices)
     assert 5 * cost.seconds == pytest.approx(run.history[-1].closed_at, rel=0.02)
-    assert totals["all_traffic"] == pytest.approx(sum(moved.received for moved in (*run.far.values(), *run.near.values())), rel=0.01)
+    assert totals["all_traffic"] == pytest.approx(
+        sum(moved.received for moved in (*run.far.values(), *run.near.values())), rel=0.01
+    )
     assert totals["energy_per_byte"] == pytest.approx(work_j, rel=0.01)
     assert totals["energy"] == pytest.approx(work_j + tail_j, rel=0.01)
 
@@ -75,10 +85,16 @@ def test_one_round_gives_the_costs_of_a_whole_run(point: GridPoint):
     [(FOG, 2, 4, 3, 16), (ALL_LTE, 2, 4, 3, 16), (ON_SITE, 4, 4, 0, 16), (FOG.baseline, 12, 0, 0, 0)],
     ids=str,
 )
-def test_every_model_that_travels_is_in_its_columns(point: GridPoint, cloud: int, device_edge: int, edge_edge: int, device_device: int):
+def test_every_model_that_travels_is_in_its_columns(
+    point: GridPoint, cloud: int, device_edge: int, edge_edge: int, device_device: int
+):
     """Inside a cluster of n, the model is passed on n - 1 times, and a turn takes n (n - 1)."""
     cost, above = simulate_round_cost(TINY, point), cloud + device_edge + edge_edge
-    for counted, models in ((cost.cloud_bytes, cloud), (cost.above_device_bytes, above), (cost.all_bytes, above + device_device)):
+    for counted, models in (
+        (cost.cloud_bytes, cloud),
+        (cost.above_device_bytes, above),
+        (cost.all_bytes, above + device_device),
+    ):
         assert models < counted / MODEL_BYTES < models + 0.7  # headers and small messages
 
 
@@ -91,22 +107,42 @@ def test_an_lte_radio_pays_for_the_length_of_a_round():
 
 
 def test_savings_count_until_the_target_and_the_goal_needs_both():
-    star = RoundCost(seconds=1, cloud_bytes=100, above_device_bytes=100, all_bytes=100, work_j=10, lone_tail_j=10, next_tail_j=0, idle_j=0)
+    star = RoundCost(
+        seconds=1,
+        cloud_bytes=100,
+        above_device_bytes=100,
+        all_bytes=100,
+        work_j=10,
+        lone_tail_j=10,
+        next_tail_j=0,
+        idle_j=0,
+    )
     costs = {FOG.baseline: star, FOG: replace(star, cloud_bytes=1, above_device_bytes=5, work_j=1, next_tail_j=3)}
     results = GridResults(0.9, {FOG.baseline.schedule: [[0.9]], FOG.schedule: [[0.5, 0.9]]}, costs)
     saved = results.mean_savings(FOG)
-    assert [saved[key] for key in TRAFFIC_HEADINGS | ENERGY_HEADINGS] == pytest.approx([0.98, 0.9, -1, 0.8, 0.25, -0.1, 0.25])
+    assert [saved[key] for key in TRAFFIC_HEADINGS | ENERGY_HEADINGS] == pytest.approx(
+        [0.98, 0.9, -1, 0.8, 0.25, -0.1, 0.25]
+    )
     assert meets_goal(saved, "energy_per_byte_saved") and not meets_goal(saved)
     assert not meets_goal(saved | {"above_device_saved": 0.79}, "energy_per_byte_saved")
 
 
 @pytest.mark.parametrize("reached", [True, False])
 def test_the_report_has_every_point_also_if_it_misses_the_target(reached: bool):
-    outcome = compare_with_stars(ONE_SEED, TINY if reached else replace(TINY, target=1.0, most_trainings=1), [FOG, ON_SITE])
+    outcome = compare_with_stars(
+        ONE_SEED, TINY if reached else replace(TINY, target=1.0, most_trainings=1), [FOG, ON_SITE]
+    )
     assert {row.row for row in outcome.rows} == {str(FOG), str(ON_SITE)}
-    assert all((row.ours is not None) == reached == ({*TRAFFIC_HEADINGS, *ENERGY_HEADINGS} <= row.extra_json.keys()) for row in outcome.rows)
+    assert all(
+        (row.ours is not None) == reached == ({*TRAFFIC_HEADINGS, *ENERGY_HEADINGS} <= row.extra_json.keys())
+        for row in outcome.rows
+    )
     assert [len(table.rows) for table in outcome.tables] == [1] * 8  # traffic and energy of two trees and two stars
-    assert [finding.split(":")[0] for finding in outcome.findings] == ["DOES NOT HOLD", "DOES NOT HOLD", "Where the advantage ends"]
+    assert [finding.split(":")[0] for finding in outcome.findings] == [
+        "DOES NOT HOLD",
+        "DOES NOT HOLD",
+        "Where the advantage ends",
+    ]
 
 
 @pytest.mark.slow

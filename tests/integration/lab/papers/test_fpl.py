@@ -14,7 +14,13 @@ from fog_lab.papers import find_experiment
 from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, paired_difference, verdict_above
 from fog_lab.papers.fixed_fleet import CLOUD_NODE
 from fog_lab.papers.fpl import fig5, fig6, noisy, table1
-from fog_lab.papers.fpl.costs import break_even_examples, count_parameters, epoch_bytes, image_bytes, simulate_training_cost
+from fog_lab.papers.fpl.costs import (
+    break_even_examples,
+    count_parameters,
+    epoch_bytes,
+    image_bytes,
+    simulate_training_cost,
+)
 from fog_lab.papers.fpl.learning import ARMS, FiveSourceSetup, LearningCurve, ViewEvaluation, train_with_early_stopping
 from fog_lab.papers.fpl.runs import train_all_arms
 from fogctl.app import run as fogctl
@@ -60,8 +66,12 @@ def test_simulated_bytes_are_those_of_the_formula_and_headers(arm: str):
 def test_joining_the_sources_costs_energy():
     """The junction layer, and the widened block of split learning, are a part of the ops' FLOPs."""
     joules = {arm: simulate_training_cost(TINY, arm, 0).epoch.computing_j for arm in ("FPL J→F1", "SL")}
-    forward = 2 * (5 * 16 + 1) * 16 - 2 * 4 * 16 * 16  # of the junction layer, less the four further parts of the widened block
-    assert joules["FPL J→F1"] - joules["SL"] == pytest.approx(BOARDS["server"].core_w / CLOUD_NODE.flops * 3 * 320 * forward, rel=0.01)
+    forward = (
+        2 * (5 * 16 + 1) * 16 - 2 * 4 * 16 * 16
+    )  # of the junction layer, less the four further parts of the widened block
+    assert joules["FPL J→F1"] - joules["SL"] == pytest.approx(
+        BOARDS["server"].core_w / CLOUD_NODE.flops * 3 * 320 * forward, rel=0.01
+    )
 
 
 def test_training_stops_once_the_minimum_is_passed():
@@ -84,7 +94,9 @@ def test_a_curve_ends_at_its_lowest_loss():
 
 
 def test_an_interval_that_holds_the_bar_does_not_hold():
-    assert paired_difference([3.0, 5.0, 7.0], [1.0, 2.0, 3.0]) == pytest.approx((3.0, 3 - 4.303 / 3**0.5, 3 + 4.303 / 3**0.5))
+    assert paired_difference([3.0, 5.0, 7.0], [1.0, 2.0, 3.0]) == pytest.approx(
+        (3.0, 3 - 4.303 / 3**0.5, 3 + 4.303 / 3**0.5)
+    )
     assert verdict_above("more", [3.0, 5.0, 7.0], [1.0, 2.0, 3.0]).startswith("holds")
     assert verdict_above("more", [3.0, 5.0, 7.0], [1.0, 2.0, 3.0], margin=1.0).startswith("DOES NOT HOLD")
     assert verdict_above("more", [1.0], [2.0]) == "DOES NOT HOLD: more (-1, one seed)"
@@ -92,7 +104,12 @@ def test_an_interval_that_holds_the_bar_does_not_hold():
 
 def test_reports_put_the_same_runs_in_different_tables():
     loss, figure, table = (module.run(TWO_SEEDS, BRIEF) for module in (fig5, fig6, table1))
-    assert {row.row for row in loss.rows} == {row.row for row in figure.rows} == {row.row for row in table.rows} == set(ARMS)
+    assert (
+        {row.row for row in loss.rows}
+        == {row.row for row in figure.rows}
+        == {row.row for row in table.rows}
+        == set(ARMS)
+    )
     assert [len(line.points) for line in loss.plots[0].lines] == [2] * len(ARMS)
     energy = {row.row: row for row in table.rows if row.column == "energy"}
     assert energy["SL"].paper == pytest.approx(396_000)
@@ -106,7 +123,10 @@ def test_a_source_of_noise_loses_its_share():
     outcome = noisy.run(ExperimentSettings(seeds=1, env={}), replace(TINY, examples=640), phase_epochs=4)
     shares = {(row.row, row.column): row.ours or 0.0 for row in outcome.rows}
     for arm in ("FPL J→F2", "FPL J→F1"):
-        assert shares[arm, "share of the junction, after, with noise"] < shares[arm, "share of the junction, after, without"]
+        assert (
+            shares[arm, "share of the junction, after, with noise"]
+            < shares[arm, "share of the junction, after, without"]
+        )
 
 
 def test_an_epoch_of_the_published_width_is_timed(monkeypatch: pytest.MonkeyPatch):
@@ -117,7 +137,9 @@ def test_an_epoch_of_the_published_width_is_timed(monkeypatch: pytest.MonkeyPatc
     assert all((row.ours or 0) > 0 for row in timed)
 
 
-def test_fogctl_runs_several_experiments(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
+def test_fogctl_runs_several_experiments(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+):
     (tmp_path / "emnist-byclass-subset").mkdir()
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
@@ -125,7 +147,10 @@ def test_fogctl_runs_several_experiments(capsys: pytest.CaptureFixture[str], mon
         monkeypatch.setattr(module, "run", lambda settings: ExperimentOutcome(setting={"seeds": settings.seeds}))
     assert fogctl(["paper", "run", "fpl-fig5", "fpl-table1", "--seeds", "3", "--json"]) == 0
     reports = json.loads(capsys.readouterr().out)["data"]["reports"]
-    assert [(report["experiment"], report["setting"]) for report in reports] == [("fpl-fig5", {"seeds": 3}), ("fpl-table1", {"seeds": 3})]
+    assert [(report["experiment"], report["setting"]) for report in reports] == [
+        ("fpl-fig5", {"seeds": 3}),
+        ("fpl-table1", {"seeds": 3}),
+    ]
     assert fogctl(["paper", "run", "fpl-fig5", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["data"]["experiment"] == "fpl-fig5"
     assert fogctl(["paper", "run", "fpl-fig5", "fpl-table", "--json"]) == 2

@@ -14,6 +14,8 @@ def test_a_sturdy_rule_keeps_what_the_mean_loses() -> None:
 
 
 def test_the_report_has_a_row_for_each_partition_attack_and_rule() -> None:
-    outcome = hostile.run(ExperimentSettings(seeds=1), hostile.HostileFleet(nodes=4, hostile=1, rounds=1, steps=1), ("mean", "median"))
+    outcome = hostile.run(
+        ExperimentSettings(seeds=1), hostile.HostileFleet(nodes=4, hostile=1, rounds=1, steps=1), ("mean", "median")
+    )
     assert len(outcome.rows) == 2 * (1 + 3 * 2)
     assert any("median loses at most 0.03" in line for line in outcome.findings)

@@ -13,7 +13,9 @@ from fog_learning.research.marl.plan import team_plan
 from fog_sim.local import LocalRun, run_local
 
 
-def test_the_trained_starts_have_equal_updates_and_layouts_and_all_are_rated_on_another(monkeypatch: pytest.MonkeyPatch):
+def test_the_trained_starts_have_equal_updates_and_layouts_and_all_are_rated_on_another(
+    monkeypatch: pytest.MonkeyPatch,
+):
     jobs: list[tuple[int, set[int], int]] = []
 
     def noted(job: JobFile, **options: Any) -> LocalRun:

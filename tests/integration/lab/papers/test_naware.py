@@ -10,7 +10,15 @@ from msgspec.structs import replace
 
 from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.network_aware import fig5, fig6, fig7, fig8, scale, table2, table3, theorems
-from fog_lab.papers.network_aware.fleet import SETTINGS, OffloadingFleet, PointCosts, Setting, hierarchy, random_graph, small_world
+from fog_lab.papers.network_aware.fleet import (
+    SETTINGS,
+    OffloadingFleet,
+    PointCosts,
+    Setting,
+    hierarchy,
+    random_graph,
+    small_world,
+)
 from fog_lab.papers.network_aware.learning import PlannedTraining, train_and_evaluate
 from fog_lab.papers.network_aware.solvers import run_in_subprocess
 from fog_learning.protocols.offload.movement.problem import fits_capacities
@@ -35,7 +43,10 @@ def test_estimates_foretell_costs_that_last():
     fleet = OffloadingFleet(rows=6000, nodes=6, intervals=40)
     for lasting in (False, True):
         moving = replace(fleet, static_costs=lasting)
-        a, b, c = (fmean(PointCosts.from_plan(moving.make_plan(setting, seed)[1]).unit for seed in range(10)) for setting in ("A", "B", "C"))
+        a, b, c = (
+            fmean(PointCosts.from_plan(moving.make_plan(setting, seed)[1]).unit for seed in range(10))
+            for setting in ("A", "B", "C")
+        )
         assert b < min(a, c)
         assert (c < 0.7 * a) == lasting
 
@@ -43,7 +54,9 @@ def test_estimates_foretell_costs_that_last():
 def test_the_same_arrivals_and_costs_with_capacities():
     free, limited = (TINY.draw_problem(3, with_capacities=limited) for limited in (False, True))
     assert (free.arrivals == limited.arrivals).all() and (free.compute_cost == limited.compute_cost).all()
-    assert (free.transfer_cost == limited.transfer_cost).all() and limited.compute_capacity.max() <= 4 * free.arrivals.max()
+    assert (
+        free.transfer_cost == limited.transfer_cost
+    ).all() and limited.compute_capacity.max() <= 4 * free.arrivals.max()
 
 
 def test_nothing_is_sent_in_the_last_interval_of_a_closed_period():
@@ -86,7 +99,9 @@ def test_one_node_that_processes_everything_learns_most():
     problem, plan = TINY.make_plan("A", 0)
     gathered = table2.centralised_plan(problem)
     assert gathered.processed[:, 1:].sum() == 0 and gathered.processed.sum() == problem.arrivals.sum()
-    assert train_and_evaluate(TINY, "MLP", 0, problem, gathered) > train_and_evaluate(TINY, "MLP", 0, problem, plan) + 0.02
+    assert (
+        train_and_evaluate(TINY, "MLP", 0, problem, gathered) > train_and_evaluate(TINY, "MLP", 0, problem, plan) + 0.02
+    )
 
 
 def test_reports():
@@ -109,6 +124,10 @@ def test_theorems_hold():
 @pytest.mark.slow
 def test_solvers_agree_and_one_that_is_too_slow_says_so():
     outcome = scale.run(QUICK, nodes=(4,), intervals=(5,), limit_s=60)
-    costs = [row.extra_json["cost"] for row in outcome.rows if row.row.startswith("4") and row.column.endswith("linear")]
+    costs = [
+        row.extra_json["cost"] for row in outcome.rows if row.row.startswith("4") and row.column.endswith("linear")
+    ]
     assert len(costs) == 3 and max(costs) - min(costs) < 1e-6 * max(costs)
-    assert "more than 1 s" in str(run_in_subprocess("planned", "sqrt", 60, 100, 0, "highs", limit_s=1))  # needs over 15 s
+    assert "more than 1 s" in str(
+        run_in_subprocess("planned", "sqrt", 60, 100, 0, "highs", limit_s=1)
+    )  # needs over 15 s

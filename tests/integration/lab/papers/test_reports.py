@@ -10,7 +10,16 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_lab.papers import EXPERIMENTS, find_experiment, report
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, ResultTable, TableRow, find_dataset, mean_std
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    Plot,
+    PlotLine,
+    ResultTable,
+    TableRow,
+    find_dataset,
+    mean_std,
+)
 from fogctl.app import run as fogctl
 
 ONE_SEED = ExperimentSettings(quick=True, seeds=1, env={})
@@ -21,13 +30,25 @@ ONE_SEED = ExperimentSettings(quick=True, seeds=1, env={})
 def _outcome() -> ExperimentOutcome:
     return ExperimentOutcome(
         rows=[
-            TableRow(row="MLP", column="CC", paper=0.9, ours=0.91, std=0.01, unit="accuracy", extra_json={"values": [0.9, 0.92]}),
+            TableRow(
+                row="MLP",
+                column="CC",
+                paper=0.9,
+                ours=0.91,
+                std=0.01,
+                unit="accuracy",
+                extra_json={"values": [0.9, 0.92]},
+            ),
             TableRow(row="VGG16", column="CC", paper=0.93, note="not run: needs a GPU"),
         ],
         tables=[ResultTable("Bytes", ("a", "b"), [["1", "2 | 3"]])],
         plots=[
             Plot(
-                name="line", title="t", x="x", y="y", lines=[PlotLine("ours", [(1.0, 2.0), (2.0, 3.0)]), PlotLine("paper", [(1.0, 2.0)], dashed=True)]
+                name="line",
+                title="t",
+                x="x",
+                y="y",
+                lines=[PlotLine("ours", [(1.0, 2.0), (2.0, 3.0)]), PlotLine("paper", [(1.0, 2.0)], dashed=True)],
             )
         ],
         setting={"nodes": 4},
@@ -39,7 +60,9 @@ def _outcome() -> ExperimentOutcome:
 
 def test_a_report_is_markdown_json_and_plots(tmp_path: Path):
     one, outcome = EXPERIMENTS["fcddt-table2"], _outcome()
-    data = report.as_json(one, outcome, quick=True, took_s=1.0, command="fogctl paper run fcddt-table2", date="2026-01-01")
+    data = report.as_json(
+        one, outcome, quick=True, took_s=1.0, command="fogctl paper run fcddt-table2", date="2026-01-01"
+    )
     files, reason = report.write_report(tmp_path / "new", one, outcome, data)
     written = json.loads((tmp_path / "new" / "fcddt-table2.json").read_text())
     assert written["rows"][0] == {

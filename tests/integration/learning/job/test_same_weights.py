@@ -21,25 +21,35 @@ def models(case: IneffectiveKeysCase, *more: str) -> list[bytes]:
     return [bytes(done.backend.encode(model)) for model in (done.weights, *done.own.values()) if model is not None]
 
 
-@pytest.mark.parametrize("case", [*TRAINING[:2], *(pytest.param(case, marks=pytest.mark.slow) for case in TRAINING[2:])], ids=lambda case: case.title)
+@pytest.mark.parametrize(
+    "case",
+    [*TRAINING[:2], *(pytest.param(case, marks=pytest.mark.slow) for case in TRAINING[2:])],
+    ids=lambda case: case.title,
+)
 def test_the_weights_are_the_same(case: IneffectiveKeysCase):
     assert models(case, *case.ineffective) == models(case) != []
 
 
 def test_the_simulator_knows_that_its_own_fleet_is_a_star(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    (file := tmp_path / "job.yaml").write_text("name: idle\nmethod: {name: fog, period: 2, local_steps: 1}\nmodel: {name: mlp}\ntrain: {rounds: 1}\n")
+    (file := tmp_path / "job.yaml").write_text(
+        "name: idle\nmethod: {name: fog, period: 2, local_steps: 1}\nmodel: {name: mlp}\ntrain: {rounds: 1}\n"
+    )
     assert run(["sim", str(file), "--local", "--nodes", "2"]) == 0
     assert f"warning: {file}:2: method.period: this key has no effect" in capsys.readouterr().err
     with pytest.warns(UserWarning, match="method.period: this key has no effect") as caught:
         status = foglearn.simulate(file, nodes=2, local=True).status
     assert caught[0].filename == __file__
-    assert status.round == 1 and [problem.partition(":")[0] for problem in status.problems] == ["method.period"], "the coordinator knows too"
+    assert status.round == 1 and [problem.partition(":")[0] for problem in status.problems] == ["method.period"], (
+        "the coordinator knows too"
+    )
 
 
 @pytest.mark.slow
 def test_a_way_that_cannot_plan_moves_nothing_and_is_named():
     case = IneffectiveKeysCase(
-        "network_aware", (*MOVING, "data.arrive.intervals=8", "train.rounds=4", "method.movement={error_cost: sqrt, discard: 0.01}"), ()
+        "network_aware",
+        (*MOVING, "data.arrive.intervals=8", "train.rounds=4", "method.movement={error_cost: sqrt, discard: 0.01}"),
+        (),
     )
     document = case.document("method.movement.way=theorem3")
     assert "method.movement.way: this key has no effect" in collect_warnings(document, job_from_document(document))[0]

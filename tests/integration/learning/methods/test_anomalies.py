@@ -60,8 +60,13 @@ def test_a_kept_round_has_its_own_threshold(trained: foglearn.Run):
     assert trained.result(2).load().threshold == trained.history[1]["threshold"] != trained.metrics["threshold"]
 
 
-def test_predict_and_the_export_answer_as_the_loaded_model(trained: foglearn.Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    file, rows = trained.result().save(tmp_path), np.concatenate([pump_readings(20, seed=1), pump_readings(5, seed=2, broken=True)])
+def test_predict_and_the_export_answer_as_the_loaded_model(
+    trained: foglearn.Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
+    file, rows = (
+        trained.result().save(tmp_path),
+        np.concatenate([pump_readings(20, seed=1), pump_readings(5, seed=2, broken=True)]),
+    )
     write_pumps(tmp_path / "new.csv", rows)
     model = foglearn.load(file)
     scores = model(torch.from_numpy(rows)).detach()
@@ -79,7 +84,9 @@ def test_predict_and_the_export_answer_as_the_loaded_model(trained: foglearn.Run
 @pytest.mark.parametrize("shape", [(5,), (3, 4), (2, 3, 4)])
 def test_the_score_is_the_error_of_the_worst_column_of_any_example(tmp_path: Path, shape: tuple[int, ...]):
 
-    content = small_result(shape=shape, classes=(), model={"name": "autoencoder"}, loss="reconstruction", threshold=Threshold(0.5, 0.01, 1))
+    content = small_result(
+        shape=shape, classes=(), model={"name": "autoencoder"}, loss="reconstruction", threshold=Threshold(0.5, 0.01, 1)
+    )
     (tmp_path / "r").write_bytes(content)
     model, rows = foglearn.load(tmp_path / "r"), np.random.default_rng(0).normal(size=(6, *shape)).astype("f4")
     with torch.no_grad():
@@ -91,7 +98,9 @@ def test_the_score_is_the_error_of_the_worst_column_of_any_example(tmp_path: Pat
 
 
 def test_a_result_without_a_threshold_gives_no_answers(tmp_path: Path):
-    (tmp_path / "r").write_bytes(content := small_result(classes=(), model={"name": "autoencoder"}, loss="reconstruction"))
+    (tmp_path / "r").write_bytes(
+        content := small_result(classes=(), model={"name": "autoencoder"}, loss="reconstruction")
+    )
     for use in (lambda: foglearn.load(tmp_path / "r"), lambda: export_source(content)):
         with pytest.raises(ConfigError, match="has no threshold"):
             use()
@@ -100,7 +109,9 @@ def test_a_result_without_a_threshold_gives_no_answers(tmp_path: Path):
 @pytest.mark.parametrize("precision", ["float16", "int8"])
 def test_smaller_weights_would_move_the_scores_and_are_refused(trained: foglearn.Run, tmp_path: Path, precision: str):
     content, files = trained.result().save(tmp_path).read_bytes(), FolderFileStore(tmp_path / "files")
-    backend: Any = SimpleNamespace(card=read_card("", content)[0], precision=precision, job=None, source=files.put(content))
+    backend: Any = SimpleNamespace(
+        card=read_card("", content)[0], precision=precision, job=None, source=files.put(content)
+    )
     with pytest.raises(ConfigError, match="use float32"):
         convert_model(backend, "", {"files": files}, {})
 
@@ -115,13 +126,23 @@ def test_labels_that_the_files_have_are_not_read(tmp_path: Path):
     assert sets["t"].features == ("a", "b") and "column Label is left out" in " ".join(sets["t"].notes)
 
 
-def test_a_word_that_does_not_go_with_the_numbers_is_an_anomaly(data: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_a_word_that_does_not_go_with_the_numbers_is_an_anomaly(
+    data: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     rows = pump_readings(400, seed=0)
     (data / "modes").mkdir()
-    lines = [f"{current},{flow},{'high' if flow > 100 else 'low'}" for current, flow, *_ in rows if abs(flow - 100) > 15]
+    lines = [
+        f"{current},{flow},{'high' if flow > 100 else 'low'}" for current, flow, *_ in rows if abs(flow - 100) > 15
+    ]
     (data / "modes" / "t.csv").write_text("\n".join(["current,flow,mode", *lines]))
-    file = foglearn.simulate(JOB, 2, changes={"data.name": "modes", "model.bottleneck": 1}, local=True).result().save(tmp_path)
-    (tmp_path / "new.csv").write_text("mode,flow,current,label\nhigh,122.5,11.5,?\nlow,122.5,11.5,\nunheard,122.5,11.5,fine\n")
+    file = (
+        foglearn.simulate(JOB, 2, changes={"data.name": "modes", "model.bottleneck": 1}, local=True)
+        .result()
+        .save(tmp_path)
+    )
+    (tmp_path / "new.csv").write_text(
+        "mode,flow,current,label\nhigh,122.5,11.5,?\nlow,122.5,11.5,\nunheard,122.5,11.5,fine\n"
+    )
     found = data_of(run(capsys, "predict", str(file), str(tmp_path / "new.csv"), "--json")[1])
     assert [each["answer"] for each in found["answers"]] == ["normal", "anomaly", "anomaly"]
     columns = {"input": [[11.5, 122.5]] * 3, "words": [["high"], ["low"], ["unheard"]]}
@@ -145,8 +166,13 @@ def test_a_window_with_an_unusual_course_is_an_anomaly(data: Path, tmp_path: Pat
 
 @pytest.mark.slow
 def test_the_example_finds_unknown_activities_at_least_as_well_as_an_isolation_forest():
-    command, env = [sys.executable, ROOT / "examples/anomalies/activities.py"], {"FOGLEARN_DATA": str(real_data("uci-har").parent)}
-    *each, mean = (line.split() for line in subprocess.check_output(command, env=os.environ | env, text=True).splitlines()[1:])
+    command, env = (
+        [sys.executable, ROOT / "examples/anomalies/activities.py"],
+        {"FOGLEARN_DATA": str(real_data("uci-har").parent)},
+    )
+    *each, mean = (
+        line.split() for line in subprocess.check_output(command, env=os.environ | env, text=True).splitlines()[1:]
+    )
     assert len(each) == 6 and float(mean[1]) >= float(mean[2]) > 0.5
 
 
@@ -161,7 +187,11 @@ def test_the_example_finds_unknown_activities_at_least_as_well_as_an_isolation_f
         {"evaluation.where": "central", "rounds": {"mode": "async", "buffer": 2}},
         {"evaluation.where": "central", "method.name": "fog", "topology": {"layers": []}},
         {"method.name": "gossip"},
-        {"evaluation": {"false_alarms": 0.1}, "method": {"name": "centralized", "round_steps": 30}, "privacy.share_samples": True},
+        {
+            "evaluation": {"false_alarms": 0.1},
+            "method": {"name": "centralized", "round_steps": 30},
+            "privacy.share_samples": True,
+        },
     ],
     ids=["central", "data-node", "local", "compressed", "asynchronous", "fog", "gossip", "centralized"],
 )

@@ -51,7 +51,9 @@ class Towards(foglearn.Learner):
 
 
 @pytest.mark.parametrize("compression", [None, {"up": {"topk": 1.0}, "down": "none"}])
-def test_it_gets_damped_updates_and_a_stale_node_has_the_config_and_extras_of_its_model(tmp_path: Path, compression: dict[str, Any] | None):
+def test_it_gets_damped_updates_and_a_stale_node_has_the_config_and_extras_of_its_model(
+    tmp_path: Path, compression: dict[str, Any] | None
+):
     (project := tmp_path / "project").mkdir()
     (project / "mine.py").write_text(CODE)
     job = {
@@ -80,4 +82,6 @@ def test_it_gets_damped_updates_and_a_stale_node_has_the_config_and_extras_of_it
     assert list(result) == ["w"]
     np.testing.assert_allclose(result["w"], models[8], atol=1e-3 if compression else 1e-12)  # topk rounds its values
     for number in (4, 8):
-        assert run.history[number - 1]["gap"] == pytest.approx(models[number].mean() - np.average(range(5), weights=range(1, 6)), abs=1e-3)
+        assert run.history[number - 1]["gap"] == pytest.approx(
+            models[number].mean() - np.average(range(5), weights=range(1, 6)), abs=1e-3
+        )

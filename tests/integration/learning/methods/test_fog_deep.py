@@ -15,7 +15,9 @@ from fog_sim.world import Simulation
 def simulated(**method: Any) -> tuple[float, dict[str, int], bytes]:
     """(accuracy, bytes by plane, the model) of 12 rounds on digits: 6 things at 2 sites, an edge node each, the cloud."""
     shape = nodes_of_groups([Group("thing", 2, 3), Group("edge", 2)])
-    world = Simulation(shape, Fleet(link=LinkModel(up_bytes_s=1e5, down_bytes_s=1e5, latency_s=0.1)), torch_backend, seed=2)
+    world = Simulation(
+        shape, Fleet(link=LinkModel(up_bytes_s=1e5, down_bytes_s=1e5, latency_s=0.1)), torch_backend, seed=2
+    )
     spec = {
         "name": "deep",
         "method": {"name": "fog", "mode": "vertical", "local_steps": 20, **method},

@@ -29,7 +29,9 @@ def test_500_nodes_in_4_layers_take_minutes(tmp_path: Path, capsys: pytest.Captu
     (tmp_path / "fleet.yaml").write_text(SHAPE)
     (tmp_path / "job.yaml").write_text(JOB)
     began = time.process_time()
-    code = fogctl(["sim", str(tmp_path / "job.yaml"), "--topology", str(tmp_path / "fleet.yaml"), "--links", "fog", "--json"])
+    code = fogctl(
+        ["sim", str(tmp_path / "job.yaml"), "--topology", str(tmp_path / "fleet.yaml"), "--links", "fog", "--json"]
+    )
     took_s = time.process_time() - began
     data = json.loads(capsys.readouterr().out)["data"]
     assert code == 0

@@ -31,7 +31,9 @@ class Spied(TorchBackend):
 
     def run(self, op: str, task: str, inputs: Any, params: Any) -> Any:
         if op == "evaluate":
-            self.last = np.concatenate([inputs["weights"][name].reshape(-1).numpy() for name in sorted(inputs["weights"])])
+            self.last = np.concatenate(
+                [inputs["weights"][name].reshape(-1).numpy() for name in sorted(inputs["weights"])]
+            )
         return super().run(op, task, inputs, params)
 
 
@@ -55,7 +57,9 @@ def played(method: dict[str, Any], **sections: Any) -> tuple[list[dict[str, floa
         **sections,
     }
 
-    done = FixedFleet(job, TREE if method["name"] == "fog" else star_tasks(job, 4), backend=_backend(spies), seed=1).run()
+    done = FixedFleet(
+        job, TREE if method["name"] == "fog" else star_tasks(job, 4), backend=_backend(spies), seed=1
+    ).run()
     return [record.numbers for record in done.history], spies[0].last
 
 
@@ -102,7 +106,10 @@ def test_auto_gives_the_site_behind_a_slow_uplink_a_leaner_codec():
     rates = {"a": 2e3, "b": 1e8}
     tasks = [
         TREE[0],
-        *(FixedTask(name, "aggregator", parent="server", site=name, link=NodeLink(bandwidth_bytes_s=rate)) for name, rate in rates.items()),
+        *(
+            FixedTask(name, "aggregator", parent="server", site=name, link=NodeLink(bandwidth_bytes_s=rate))
+            for name, rate in rates.items()
+        ),
         *TREE[4:],
     ]
 
@@ -111,9 +118,18 @@ def test_auto_gives_the_site_behind_a_slow_uplink_a_leaner_codec():
         return LinkModel(up_bytes_s=rate, down_bytes_s=rate, latency_s=0.001), None
 
     def run(up: str) -> FixedFleetResult:
-        job = {"name": "auto", "method": {"name": "fog"}, "model": {"name": "mlp", "hidden": [128]}, "data": {"name": "digits"}}
+        job = {
+            "name": "auto",
+            "method": {"name": "fog"},
+            "model": {"name": "mlp", "hidden": [128]},
+            "data": {"name": "digits"},
+        }
         return FixedFleet(
-            {**job, "train": {"rounds": 6, "lr": 0.2}, "compression": {"up": up}}, tasks, backend=_backend([]), links=links, seed=1
+            {**job, "train": {"rounds": 6, "lr": 0.2}, "compression": {"up": up}},
+            tasks,
+            backend=_backend([]),
+            links=links,
+            seed=1,
         ).run()
 
     auto, dense = run("auto"), run("none")

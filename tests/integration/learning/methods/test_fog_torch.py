@@ -67,12 +67,17 @@ def played(
         spies.append(kind(job, slots, roster_size, device="cpu", threads=1, evaluates=True))
         return spies[0], model_costs(job, spies[0].models.spec, 1, roster_size)
 
-    done = FixedFleet({**spec(method), **sections}, tasks or star_tasks(spec(method), TRAINERS), backend=backend, seed=1).run()
+    done = FixedFleet(
+        {**spec(method), **sections}, tasks or star_tasks(spec(method), TRAINERS), backend=backend, seed=1
+    ).run()
     return spies[0], [record.numbers.get("consensus_error", 0.0) for record in done.history]
 
 
 def trainers(*parents: str, site: str = "") -> list[FixedTask]:
-    return [FixedTask(f"trainer-{slot}", "trainer", slot, parent, "thing", site or f"site-{parent}") for slot, parent in enumerate(parents)]
+    return [
+        FixedTask(f"trainer-{slot}", "trainer", slot, parent, "thing", site or f"site-{parent}")
+        for slot, parent in enumerate(parents)
+    ]
 
 
 ROOT = FixedTask("server", "server", tier="cloud", site="cloud")
@@ -85,7 +90,10 @@ THREE = [
     ROOT,
     FixedTask("g", "aggregator", parent="server", tier="fog", site="hub"),
     FixedTask("h", "aggregator", parent="server", tier="fog", site="hub"),
-    *(FixedTask(name, "aggregator", parent=parent, tier="edge", site=f"site-{name}") for name, parent in (("a", "g"), ("b", "g"), ("c", "h"))),
+    *(
+        FixedTask(name, "aggregator", parent=parent, tier="edge", site=f"site-{name}")
+        for name, parent in (("a", "g"), ("b", "g"), ("c", "h"))
+    ),
     *trainers("a", "a", "b", "c", "c", "c"),
 ]
 
@@ -116,7 +124,10 @@ def test_client_sampling_equals_a_plain_loop(method: dict[str, Any], tasks: list
     first, vector = spy.models.initial_weights(), torch.nn.utils.parameters_to_vector
     weights = vector(first.values())
     for number in range(1, ROUNDS + 1):
-        lots = sorted((blake2b(f"participation/3/{number}/{slot}".encode(), digest_size=8).digest(), slot) for slot in range(TRAINERS))
+        lots = sorted(
+            (blake2b(f"participation/3/{number}/{slot}".encode(), digest_size=8).digest(), slot)
+            for slot in range(TRAINERS)
+        )
         updates = []
         for _, slot in lots[:3]:
             torch.nn.utils.vector_to_parameters(weights.clone(), model.parameters())
@@ -128,14 +139,18 @@ def test_client_sampling_equals_a_plain_loop(method: dict[str, Any], tasks: list
 
 
 def test_a_chosen_node_that_missed_the_last_whole_round_gets_the_deep_blocks():
-    spy, _ = played({"name": "fog", "deep": ["fc1"], "deep_every": 3}, THREE, participation={"count": 1}, train={"rounds": 7})
+    spy, _ = played(
+        {"name": "fog", "deep": ["fc1"], "deep_every": 3}, THREE, participation={"count": 1}, train={"rounds": 7}
+    )
     assert len(spy.rated) == 7
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("turns", tiered_cases([1, 3], 1))
 @pytest.mark.parametrize("kind", [SpiedExact, Spied], ids=["simulated", "live"])
-def test_the_reported_error_is_the_true_one_and_with_the_ops_of_a_live_worker_a_bound_within_twice_it(kind: type[Spied], turns: int):
+def test_the_reported_error_is_the_true_one_and_with_the_ops_of_a_live_worker_a_bound_within_twice_it(
+    kind: type[Spied], turns: int
+):
     """The true one from the members' inputs alone: y = W^turns (n w), m = W^turns n."""
     method = {"name": "fog", "mode": "d2d", "consensus": {"graph": "ring", "turns": turns}}
     spy, reported = played(method, [ROOT, *trainers(*["server"] * TRAINERS, site="here")], kind)

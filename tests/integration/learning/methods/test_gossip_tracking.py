@@ -14,11 +14,19 @@ from fog_sim.world import Simulation
 def test_with_torch_tracking_doubles_what_an_exchange_carries():
     def simulated(tracking: bool) -> tuple[float, dict[str, int]]:
         world = Simulation(
-            nodes_of_groups([Group("thing", 1, 4)]), Fleet(link=LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.01)), torch_backend, seed=2
+            nodes_of_groups([Group("thing", 1, 4)]),
+            Fleet(link=LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.01)),
+            torch_backend,
+            seed=2,
         )
         spec = {
             "name": "tracking",
-            "method": {"name": "gossip", "local_steps": 10, "tracking": tracking, "consensus": {"graph": "full", "turns": 1}},
+            "method": {
+                "name": "gossip",
+                "local_steps": 10,
+                "tracking": tracking,
+                "consensus": {"graph": "full", "turns": 1},
+            },
             "model": {"name": "mlp", "hidden": [64]},
             "data": {"name": "digits", "partition": {"kind": "shards", "shards_per_node": 3}},
             "train": {"rounds": 30, "lr": 0.1},

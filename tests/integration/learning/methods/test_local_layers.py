@@ -13,10 +13,16 @@ from support.few import tiered_cases
 
 @pytest.mark.parametrize("kind", ["kill_worker", "drain"])
 @pytest.mark.parametrize("at", tiered_cases([3.2, 4.8], 1, 1))
-def test_blocks_that_stay_on_the_nodes_take_every_round_once_whatever_happens_to_the_server(kind: str, at: float) -> None:
+def test_blocks_that_stay_on_the_nodes_take_every_round_once_whatever_happens_to_the_server(
+    kind: str, at: float
+) -> None:
     def result(*faults: Fault) -> bytes:
         world = Simulation(3, chaos.SLOW, torch_backend, seed=1)
-        spec = {**chaos.JOB, "method": {"name": "fedavg", "local_steps": 5, "layers": ["fc1"]}, "model": {"name": "mlp", "hidden": [8]}}
+        spec = {
+            **chaos.JOB,
+            "method": {"name": "fedavg", "local_steps": 5, "layers": ["fc1"]},
+            "model": {"name": "mlp", "hidden": [8]},
+        }
         name = world.submit({**spec, "train": {"rounds": 6}, "evaluation": {"where": "federated"}})
         world.inject(Schedule(list(faults)))
         assert world.run(name, 400.0)["state"] == "finished"

@@ -34,11 +34,20 @@ def sureness(outputs: Tensor, targets: Tensor) -> dict[str, float]:
     ],
     ids=["fedavg", "federated", "fog", "gossip", "fcddt", "centralized"],
 )
-def test_a_job_with_another_metric_runs_and_shows_it(monkeypatch: pytest.MonkeyPatch, method: dict[str, Any], changes: dict[str, Any]) -> None:
+def test_a_job_with_another_metric_runs_and_shows_it(
+    monkeypatch: pytest.MonkeyPatch, method: dict[str, Any], changes: dict[str, Any]
+) -> None:
     monkeypatch.setitem(LOSSES, "cross_entropy", replace(LOSSES["cross_entropy"], compute_metrics=sureness))
     monkeypatch.setitem(METRICS_BY_LOSS, "cross_entropy", (SURENESS,))
     world = Simulation(2, PRESETS["lan"], torch_backend, seed=1)
-    spec = {"name": "sure", "method": method, "model": {"name": "mlp", "hidden": [4]}, "data": {"name": "digits"}, "train": {"rounds": 2}, **changes}
+    spec = {
+        "name": "sure",
+        "method": method,
+        "model": {"name": "mlp", "hidden": [4]},
+        "data": {"name": "digits"},
+        "train": {"rounds": 2},
+        **changes,
+    }
     status = world.run(world.submit(spec), 600.0)
     assert status["state"] == "finished", status["line"]
     assert [figure["name"] for figure in status["headline"]] == ["sureness", "loss"]

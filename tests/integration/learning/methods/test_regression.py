@@ -38,7 +38,10 @@ EXAMPLE = Path(__file__).parents[4] / "examples" / "regression.yaml"
         {"method": {"name": "fog", "local_steps": 10}, "topology": {"layers": []}},
         {"method": {"name": "gossip", "local_steps": 10}},
         {"method": {"name": "fcddt", "cut": 1, "round_steps": 10}},
-        {"method": {"name": "fcddt", "cut": 1, "round_steps": 10, "u_shaped": True}, "model": {"name": "mlp", "hidden": [16, 8]}},
+        {
+            "method": {"name": "fcddt", "cut": 1, "round_steps": 10, "u_shaped": True},
+            "model": {"name": "mlp", "hidden": [16, 8]},
+        },
         {"method": {"name": "centralized", "round_steps": 10}, "privacy": {"share_samples": True}},
     ],
     ids=["fedavg", "federated", "fog", "gossip", "fcddt", "u-shaped", "centralized"],
@@ -58,7 +61,9 @@ def test_the_result_answers_in_the_unit_of_the_target(tmp_path: Path):
     name = world.submit(job_spec(load_job(EXAMPLE)))
     status = world.run(name, 3600.0)
     text = msgspec.json.encode(build_model_card(world.coordinator.core.job_table[name])).decode()
-    (tmp_path / "r.safetensors").write_bytes(b"".join(tensors.replace_metadata(world.coordinator.results[name], {MODEL_CARD_KEY: text})))
+    (tmp_path / "r.safetensors").write_bytes(
+        b"".join(tensors.replace_metadata(world.coordinator.results[name], {MODEL_CARD_KEY: text}))
+    )
     rows = load_dataset("diabetes", {}, {}, LoadOptions(regression=True))
     with torch.no_grad():
         said = fog_learning.load(tmp_path / "r.safetensors")(torch.from_numpy(rows.test_x)).numpy()[:, 0]
@@ -67,7 +72,9 @@ def test_the_result_answers_in_the_unit_of_the_target(tmp_path: Path):
 
 
 def backend_for(job: JobFile, slots: int = 3, **more: Any) -> TorchBackend:
-    return TorchBackend(job, {f"t{slot}": slot for slot in range(slots)}, slots, env={}, device="cpu", threads=1, evaluates=True, **more)
+    return TorchBackend(
+        job, {f"t{slot}": slot for slot in range(slots)}, slots, env={}, device="cpu", threads=1, evaluates=True, **more
+    )
 
 
 def answers(backend: TorchBackend, weights: Any, *parts: Any) -> tuple[Any, Any]:
@@ -87,7 +94,9 @@ def test_the_rating_is_that_of_scikit_learn_over_one_node_and_over_several():
     backend = backend_for(
         replace(job, data=replace(job.data, partition=replace(job.data.partition, kind="shards")))
     )  # each node has targets of its own
-    weights = backend.run("train", "t0", {"weights": backend.models.initial_weights()}, {"steps": 50, "slot": 0})[0]["weights"]
+    weights = backend.run("train", "t0", {"weights": backend.models.initial_weights()}, {"steps": 50, "slot": 0})[0][
+        "weights"
+    ]
     parts = [backend.run("evaluate_local", f"t{slot}", {"weights": weights}, {"slot": slot})[1] for slot in range(3)]
     for numbers, rows in (
         (evaluation_metrics(pool_partial_results(parts)), [backend.rows.held_out(slot) for slot in range(3)]),
@@ -104,8 +113,16 @@ def with_two_targets(folder: Path, dtype: str, **changes: Any) -> TorchBackend:
     x = rng.normal(size=(300, 4))
     y = np.column_stack([1e6 + x[:, 0], 1e-3 * (x[:, 1] - x[:, 2])])
     np.savez(folder / "two.npz", x_train=x[:240], y_train=y[:240], x_test=x[240:], y_test=y[240:])
-    spec = {"name": "two", "method": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [], "classes": 2}, "data": {"name": "two"}, "loss": "mse"}
-    return backend_for(job_from({**spec, "train": {"lr": 0.1, "dtype": dtype}, **changes}), paths={"two": str(folder / "two.npz")})
+    spec = {
+        "name": "two",
+        "method": {"name": "fedavg"},
+        "model": {"name": "mlp", "hidden": [], "classes": 2},
+        "data": {"name": "two"},
+        "loss": "mse",
+    }
+    return backend_for(
+        job_from({**spec, "train": {"lr": 0.1, "dtype": dtype}, **changes}), paths={"two": str(folder / "two.npz")}
+    )
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
@@ -113,13 +130,17 @@ def test_several_targets_are_learned_in_units_of_their_own(tmp_path: Path, dtype
     backend = with_two_targets(tmp_path, dtype)
     assert backend.preflight() == []
     assert backend.batches.batch_at(0, 0)[1].dtype == getattr(torch, dtype)
-    weights = backend.run("train", "t0", {"weights": backend.models.initial_weights()}, {"steps": 300, "slot": 0})[0]["weights"]
+    weights = backend.run("train", "t0", {"weights": backend.models.initial_weights()}, {"steps": 300, "slot": 0})[0][
+        "weights"
+    ]
     assert evaluation_metrics(backend.run("evaluate", "s", {"weights": weights}, {})[1])["r2"] > 0.99
 
 
 def test_a_model_needs_as_many_outputs_as_there_are_targets(tmp_path: Path):
     backend = with_two_targets(tmp_path, "float32", model={"name": "mlp", "classes": 1})
-    assert backend.preflight() == ["data set two has 2 numbers to learn per row, the model gives 1; set model.classes: 2"]
+    assert backend.preflight() == [
+        "data set two has 2 numbers to learn per row, the model gives 1; set model.classes: 2"
+    ]
 
 
 @pytest.mark.parametrize(
@@ -137,5 +158,7 @@ def test_classes_and_numbers_are_told_apart(tmp_path: Path, changes: dict[str, A
 
 def test_numbers_are_not_divided_by_class():
     job = load_job(EXAMPLE)
-    (problem,) = backend_for(replace(job, data=replace(job.data, partition=replace(job.data.partition, kind="dirichlet")))).preflight()
+    (problem,) = backend_for(
+        replace(job, data=replace(job.data, partition=replace(job.data.partition, kind="dirichlet")))
+    ).preflight()
     assert "dirichlet needs classes" in problem

@@ -29,7 +29,11 @@ KEYS: dict[str, dict[str, Any]] = {
 
 
 def spec(variant: str = "fd", **more: Any) -> dict[str, Any]:
-    data = {"partition": {"kind": "labels", "labels_per_node": 5}, "train_limit": 150, **({} if variant == "fd" else {"public": {"rows": PUBLIC}})}
+    data = {
+        "partition": {"kind": "labels", "labels_per_node": 5},
+        "train_limit": 150,
+        **({} if variant == "fd" else {"public": {"rows": PUBLIC}}),
+    }
     return {
         "name": "taught",
         "method": {"name": "distill", "variant": variant, "local_steps": STEPS, **KEYS[variant]},
@@ -68,15 +72,21 @@ def played(job: dict[str, Any], liar: int = -1, lie: float = 0.0) -> tuple[Watch
     return backend, stage, stage.run().history
 
 
-def written_out(variant: str, backend: Watched, groups: list[str], counted: range = range(NODES)) -> list[torch.nn.Module]:
+def written_out(
+    variant: str, backend: Watched, groups: list[str], counted: range = range(NODES)
+) -> list[torch.nn.Module]:
     """The nodes' models after all rounds. The backend gives only first weights, own rows and their batches."""
     models = [backend.for_group(group).models.build_module() for group in groups]
     stored = load_dataset("digits", {}, {}).train_x
-    public = (torch.from_numpy(stored[stream("train_limit", SEED).permutation(len(stored))[-PUBLIC:]]).double() - 4.88) / 6.02
+    public = (
+        torch.from_numpy(stored[stream("train_limit", SEED).permutation(len(stored))[-PUBLIC:]]).double() - 4.88
+    ) / 6.02
     means: dict[int, dict[int, torch.Tensor]] = {}
 
     def step(model: torch.nn.Module, loss: torch.Tensor) -> None:
-        for parameter, gradient in zip(model.parameters(), torch.autograd.grad(loss, list(model.parameters())), strict=True):
+        for parameter, gradient in zip(
+            model.parameters(), torch.autograd.grad(loss, list(model.parameters())), strict=True
+        ):
             parameter.data -= LR * gradient
 
     for number in range(1, ROUNDS + 1):
@@ -91,20 +101,28 @@ def written_out(variant: str, backend: Watched, groups: list[str], counted: rang
         if variant == "fd":
             for slot in counted:
                 x, y = backend.rows.train(slot).take(slice(None))
-                means[slot] = {label: models[slot](x[y == label]).softmax(1).mean(0).detach() for label in y.unique().tolist()}
+                means[slot] = {
+                    label: models[slot](x[y == label]).softmax(1).mean(0).detach() for label in y.unique().tolist()
+                }
             continue
         x = public[stream("public rows", SEED, number).permutation(PUBLIC)[:PER_ROUND]]
         target = sum(models[slot](x).softmax(1).detach() for slot in counted) / len(counted)
         target = (target / TEMPERATURE).softmax(1) if variant == "dsfl" else target
         for slot, model in enumerate(models):
             rng = stream("digest", SEED, slot, number)
-            for rows in np.concatenate([rng.permutation(PER_ROUND), rng.permutation(PER_ROUND)]).reshape(DISTILL_STEPS, BATCH):
+            for rows in np.concatenate([rng.permutation(PER_ROUND), rng.permutation(PER_ROUND)]).reshape(
+                DISTILL_STEPS, BATCH
+            ):
                 step(model, -(target[rows] * model(x[rows]).log_softmax(1)).sum() / BATCH)
     return models
 
 
 def distance(backend: Watched, models: list[torch.nn.Module], slots: range = range(NODES)) -> float:
-    return max(float((backend.digested[slot][name] - tensor).abs().max()) for slot in slots for name, tensor in models[slot].state_dict().items())
+    return max(
+        float((backend.digested[slot][name] - tensor).abs().max())
+        for slot in slots
+        for name, tensor in models[slot].state_dict().items()
+    )
 
 
 @pytest.mark.parametrize("variant", KEYS)
@@ -124,14 +142,21 @@ def test_refused_outputs_leave_no_trace_in_the_other_models(variant: str, lie: f
     backend, stage, history = played(spec(variant, evaluation={"where": "federated"}), liar=2, lie=lie)
     assert distance(backend, written_out(variant, backend, [""] * NODES, counted=range(2)), range(2)) < 1e-9
     assert [record.updates for record in history] == [2, 2]
-    assert stage.workers["server"].core.host._host_state.tasks["server"].machine.status_note().startswith("trainer-2 sent an update that was refused")
+    assert (
+        stage.workers["server"]
+        .core.host._host_state.tasks["server"]
+        .machine.status_note()
+        .startswith("trainer-2 sent an update that was refused")
+    )
 
 
 @pytest.mark.parametrize("rule", ["mean", "median"])
 def test_a_regression_learns_from_the_rule_over_the_predictions_on_public_rows(rule: str) -> None:
     """A linear model, so that numpy can follow it. Slot 2 predicts -50 for every row."""
     data = {"name": "diabetes", "public": {"rows": PUBLIC}}
-    backend, _, history = played(spec("fedmd", loss="mse", model={"name": "mlp", "hidden": []}, data=data, aggregation=rule), liar=2, lie=-50.0)
+    backend, _, history = played(
+        spec("fedmd", loss="mse", model={"name": "mlp", "hidden": []}, data=data, aggregation=rule), liar=2, lie=-50.0
+    )
     public = backend.rows.public().scaled_batch(slice(None))[0].numpy()
 
     def flat(weights: Any) -> Any:
@@ -149,10 +174,14 @@ def test_a_regression_learns_from_the_rule_over_the_predictions_on_public_rows(r
             for at in range((number - 1) * STEPS, number * STEPS):
                 step(w, *(part.numpy() for part in backend.batches.batch_at(slot, at)))
         x = public[stream("public rows", SEED, number).permutation(PUBLIC)[:PER_ROUND]]
-        target = getattr(np, rule)([with_ones(x) @ models[0], with_ones(x) @ models[1], np.full(PER_ROUND, -50.0)], axis=0)
+        target = getattr(np, rule)(
+            [with_ones(x) @ models[0], with_ones(x) @ models[1], np.full(PER_ROUND, -50.0)], axis=0
+        )
         for slot, w in enumerate(models):
             rng = stream("digest", SEED, slot, number)
-            for rows in np.concatenate([rng.permutation(PER_ROUND), rng.permutation(PER_ROUND)]).reshape(DISTILL_STEPS, BATCH):
+            for rows in np.concatenate([rng.permutation(PER_ROUND), rng.permutation(PER_ROUND)]).reshape(
+                DISTILL_STEPS, BATCH
+            ):
                 step(w, x[rows], target[rows])
     for slot, w in enumerate(models):
         assert flat(backend.digested[slot]) == pytest.approx(w, rel=1e-8)
@@ -162,9 +191,14 @@ def test_a_regression_learns_from_the_rule_over_the_predictions_on_public_rows(r
 def test_a_median_of_distributions_is_normalised_and_leaves_out_what_is_none() -> None:
     each = np.random.default_rng(0).dirichlet(np.ones(10), (3, 4))
     each[:, 3] = np.eye(10)[:3]  # the nodes disagree so much that every median is 0
-    inputs = {"before": Arrays({"turn": np.array(0)}), **{f"add{i}": Arrays({"outputs": one}) for i, one in enumerate([*each, 9 * each[0]])}}
+    inputs = {
+        "before": Arrays({"turn": np.array(0)}),
+        **{f"add{i}": Arrays({"outputs": one}) for i, one in enumerate([*each, 9 * each[0]])},
+    }
     numbers = {"rows": 4, "temperature": 0.0, "rule": "median", "byzantine": 0, "updates": 4}
-    made = PlainBackend(job_from(spec("fedmd")), {}, NODES).run("next_consensus", "server", inputs, numbers)[0]["weights"]["outputs"]
+    made = PlainBackend(job_from(spec("fedmd")), {}, NODES).run("next_consensus", "server", inputs, numbers)[0][
+        "weights"
+    ]["outputs"]
     median = np.median(each[:, :3], axis=0)
     assert made == pytest.approx(np.r_[median / median.sum(1, keepdims=True), np.full((1, 10), 0.1)])
 
@@ -185,7 +219,9 @@ EVEN = np.full((4, 10), 0.1)
         ({"outputs": EVEN * np.array([[1], [1], [1], [0]])}, "does not add up to 1"),
     ],
 )
-def test_a_light_server_refuses_outputs_that_are_not_distributions_and_keeps_its_sum(update: dict[str, Any], why: str) -> None:
+def test_a_light_server_refuses_outputs_that_are_not_distributions_and_keeps_its_sum(
+    update: dict[str, Any], why: str
+) -> None:
     job = job_from(spec("fedmd"))
     assert resolve_method(job)[0].light_roles(job) == ["server"]
     server = PlainBackend(job, {}, NODES)
@@ -197,16 +233,21 @@ def test_a_light_server_refuses_outputs_that_are_not_distributions_and_keeps_its
 
 
 @pytest.mark.parametrize(
-    "consensus", [{}, {"turn": torch.tensor(1)}, {"turn": torch.tensor(1), "outputs": torch.full((PER_ROUND, 10), -1.0).double()}]
+    "consensus",
+    [{}, {"turn": torch.tensor(1)}, {"turn": torch.tensor(1), "outputs": torch.full((PER_ROUND, 10), -1.0).double()}],
 )
 def test_a_node_refuses_a_broken_consensus(consensus: dict[str, torch.Tensor]) -> None:
     with pytest.raises(OpError, match="consensus"):
-        ExactBackend(job_from(spec("dsfl")), {"t": 0}, NODES).run("digest", "t", {"weights": consensus}, {"rows": PER_ROUND, "digest_steps": 1})
+        ExactBackend(job_from(spec("dsfl")), {"t": 0}, NODES).run(
+            "digest", "t", {"weights": consensus}, {"rows": PER_ROUND, "digest_steps": 1}
+        )
 
 
 def test_a_node_takes_its_update_out_of_the_sum_only_if_it_is_in_it() -> None:
     mine, other = np.array([[0.9, 0.1], [0.3, 0.7]]), np.array([[0.6, 0.4], [0.0, 0.0]])
-    assert mean_of_other_nodes({"outputs": mine + other, "slots": np.array([1, 2], np.uint8)}, 9, mine) == pytest.approx(other)
+    assert mean_of_other_nodes(
+        {"outputs": mine + other, "slots": np.array([1, 2], np.uint8)}, 9, mine
+    ) == pytest.approx(other)
     assert mean_of_other_nodes({"outputs": other, "slots": np.array([1], np.uint8)}, 9, mine) == pytest.approx(other)
 
 
@@ -217,7 +258,11 @@ def test_a_node_takes_its_update_out_of_the_sum_only_if_it_is_in_it() -> None:
         ("fd", {"data": {"public": {"rows": 9}}}, "data.public: only method.variant: fedmd or dsfl"),
         ("dsfl", {"method": {"name": "fedavg"}}, "data.public: method fedavg does not read this key"),
         ("dsfl", {"data": {"local": True, "public": {"rows": 9}}}, "data.public.name: nodes that own their data"),
-        ("dsfl", {"data": {"local": True, "public": {"rows": 9, "name": "digits"}}}, "digits holds the nodes' own rows"),
+        (
+            "dsfl",
+            {"data": {"local": True, "public": {"rows": 9, "name": "digits"}}},
+            "digits holds the nodes' own rows",
+        ),
         ("fd", {"data": {"local": True}}, "evaluation.where: .* no common test part"),
         ("fd", {"method": {"name": "distill", "temperature": 2}}, "method.temperature: only variant: dsfl"),
         ("fd", {"loss": "mse", "data": {"name": "diabetes"}}, "method.variant: fd averages outputs for each class"),

@@ -20,7 +20,11 @@ JOB = {
     "method": {"name": "network_aware", "local_steps": 1, "movement": "none"},
     "model": {"name": "mlp", "hidden": []},
     "loss": "mse",
-    "data": {"name": "diabetes", "train_limit": 90, "arrive": {"intervals": ROUNDS - 1}},  # nothing arrives in the last round
+    "data": {
+        "name": "diabetes",
+        "train_limit": 90,
+        "arrive": {"intervals": ROUNDS - 1},
+    },  # nothing arrives in the last round
     "train": {"rounds": ROUNDS, "batch_size": 1000, "lr": LR, "dtype": "float64"},
     "evaluation": {"where": "none"},
 }
@@ -33,7 +37,9 @@ def matrix(weights: Any) -> Any:
 
 
 @pytest.mark.parametrize("keys", [TOP, TWO, TOP | TWO], ids="-".join)
-def test_each_chosen_node_steps_once_on_the_rows_since_its_last_turn_and_sends_the_largest_changes(keys: dict[str, Any]) -> None:
+def test_each_chosen_node_steps_once_on_the_rows_since_its_last_turn_and_sends_the_largest_changes(
+    keys: dict[str, Any],
+) -> None:
     job = job_from(JOB | keys)
     assert job.data.arrive is not None
     backend = ExactBackend(job, {f"trainer-{slot}": slot for slot in range(NODES)}, NODES)
@@ -43,13 +49,20 @@ def test_each_chosen_node_steps_once_on_the_rows_since_its_last_turn_and_sends_t
         changes, examples, count = [], [], 2 if job.participation and number < ROUNDS else NODES
         for slot in sorted(range(NODES), key=lambda slot: random_draw(job.seed, number, slot))[:count]:
             rows = backend.rows.train(slot)
-            waiting, turns[slot] = arriving_rows(len(rows), job.data.arrive, job.seed, slot, turns[slot] + 1, number)[0], number
+            waiting, turns[slot] = (
+                arriving_rows(len(rows), job.data.arrive, job.seed, slot, turns[slot] + 1, number)[0],
+                number,
+            )
             if not len(waiting):
                 continue
             x, y = (part.numpy() for part in rows.scaled_batch(waiting))
             x = np.c_[x.reshape(len(x), -1), np.ones(len(x))]
             change = residuals[slot] - LR * 2 * (x @ model.T - y.reshape(-1, 1)).T @ x / len(x)
-            sent = np.where(abs(change) >= np.sort(abs(change), axis=None)[-KEPT], change.astype(np.float16), 0.0) if job.compression else change
+            sent = (
+                np.where(abs(change) >= np.sort(abs(change), axis=None)[-KEPT], change.astype(np.float16), 0.0)
+                if job.compression
+                else change
+            )
             residuals[slot] = change - sent
             changes.append(sent)
             examples.append(len(x))

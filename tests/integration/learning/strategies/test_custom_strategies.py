@@ -14,23 +14,44 @@ from fog_common.errors import ConfigError, JobFailed
 from support.learner_jobs import PROJECT
 from support.pages import blocks
 from support.paths import ROOT
-from support.strategies import PACKAGE, as_matrix, derived_learner, install, reference_fedadagrad, reference_scaffold, weights_of
+from support.strategies import (
+    PACKAGE,
+    as_matrix,
+    derived_learner,
+    install,
+    reference_fedadagrad,
+    reference_scaffold,
+    weights_of,
+)
 
 SCAFFOLD, FEDADAGRAD = PACKAGE / "scaffold.yaml", PACKAGE / "fedadagrad.yaml"
 
 
 def faulty(how: str, since: int = 1, **keys: Any) -> dict[str, Any]:
-    return {"strategy": {"import": "faulty_strategy:Faulty", "project": str(PROJECT), "arguments": {"how": how, "since": since}, **keys}}
+    return {
+        "strategy": {
+            "import": "faulty_strategy:Faulty",
+            "project": str(PROJECT),
+            "arguments": {"how": how, "since": since},
+            **keys,
+        }
+    }
 
 
 def test_scaffold_equals_plain_numpy(tmp_path: Path):
     run = foglearn.simulate(SCAFFOLD, 3, changes={"train.rounds": 4, "strategy.arguments.lr": 0.8})
-    np.testing.assert_allclose(as_matrix(weights_of(run.result(), tmp_path)), reference_scaffold(3, [range(3)] * 4, 0.8), atol=1e-5)
+    np.testing.assert_allclose(
+        as_matrix(weights_of(run.result(), tmp_path)), reference_scaffold(3, [range(3)] * 4, 0.8), atol=1e-5
+    )
 
 
 @pytest.mark.slow
 def test_scaffold_with_sampling_equals_plain_numpy(tmp_path: Path):
-    run = foglearn.simulate(SCAFFOLD, 4, changes={"train.rounds": 5, "participation.count": 2, "learner": derived_learner(tmp_path, "Telling")})
+    run = foglearn.simulate(
+        SCAFFOLD,
+        4,
+        changes={"train.rounds": 5, "participation.count": 2, "learner": derived_learner(tmp_path, "Telling")},
+    )
     chosen = [[slot for slot in range(4) if f"train_slot{slot}" in record.numbers] for record in run.status.history]
     assert {len(slots) for slots in chosen} == {2} and len({tuple(slots) for slots in chosen}) > 1
     np.testing.assert_allclose(as_matrix(weights_of(run.result(), tmp_path)), reference_scaffold(4, chosen), atol=1e-5)
@@ -40,22 +61,33 @@ def test_scaffold_with_sampling_equals_plain_numpy(tmp_path: Path):
 def test_the_installed_fedadagrad_equals_plain_numpy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     install(tmp_path / "site", monkeypatch)
     arguments = {"lr": 0.2, "beta1": 0.5, "tau": 0.01}
-    changes = {"train.rounds": 4, "learner": derived_learner(tmp_path, "Sgd"), "strategy": {"name": "fedadagrad", "arguments": arguments}}
+    changes = {
+        "train.rounds": 4,
+        "learner": derived_learner(tmp_path, "Sgd"),
+        "strategy": {"name": "fedadagrad", "arguments": arguments},
+    }
     run = foglearn.simulate(SCAFFOLD, 3, changes=changes, local=True, allow_models=["fedadagrad"])
-    np.testing.assert_allclose(as_matrix(weights_of(run.result(), tmp_path)), reference_fedadagrad(3, 4, **arguments), atol=1e-5)
+    np.testing.assert_allclose(
+        as_matrix(weights_of(run.result(), tmp_path)), reference_fedadagrad(3, 4, **arguments), atol=1e-5
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("compression", [None, {"up": {"quantize": 4}}], ids=["plain", "compressed"])
 @pytest.mark.parametrize("job", [SCAFFOLD, FEDADAGRAD], ids=lambda job: job.stem)
-def test_a_killed_server_changes_nothing_and_the_result_loads(tmp_path: Path, job: Path, compression: dict[str, Any] | None):
+def test_a_killed_server_changes_nothing_and_the_result_loads(
+    tmp_path: Path, job: Path, compression: dict[str, Any] | None
+):
     changes = {"train.rounds": 30, "compression": compression}
     calm = foglearn.simulate(job, 3, changes=changes, links="lte")
     at = calm.status.ended_at - calm.status.submitted_at - 0.5 * (calm.status.ended_at - calm.status.started_at)
     (faults := tmp_path / "faults.yaml").write_text(f"faults: [{{at: {at}, kind: kill_worker, node: cloud-1}}]")
     killed = foglearn.simulate(job, 3, changes=changes, links="lte", faults=faults)
     assert killed.status.ended_at > calm.status.ended_at + 0.5
-    assert weights_of(killed.result(), tmp_path / "killed").encode() == weights_of(calm.result(), tmp_path / "calm").encode()
+    assert (
+        weights_of(killed.result(), tmp_path / "killed").encode()
+        == weights_of(calm.result(), tmp_path / "calm").encode()
+    )
     assert killed.metrics["accuracy"] > 0.75 and list(killed.result().load().parameters())
 
 
@@ -64,7 +96,9 @@ def test_a_strategy_reads_each_update_only_if_the_job_keeps_them(tmp_path: Path)
     changes = {"train.rounds": 1, "strategy": {"import": "faulty_strategy:LastSlot", "project": str(PROJECT)}}
     with pytest.raises(ConfigError, match="set `aggregation: each`"):
         foglearn.simulate(SCAFFOLD, 3, changes=changes)
-    run = foglearn.simulate(SCAFFOLD, 3, changes={**changes, "aggregation": "each", "learner": derived_learner(tmp_path, "Sgd")})
+    run = foglearn.simulate(
+        SCAFFOLD, 3, changes={**changes, "aggregation": "each", "learner": derived_learner(tmp_path, "Sgd")}
+    )
     np.testing.assert_allclose(as_matrix(weights_of(run.result(), tmp_path)), reference_scaffold(3, [[2]]), atol=1e-5)
 
 
@@ -72,7 +106,10 @@ def test_a_strategy_reads_each_update_only_if_the_job_keeps_them(tmp_path: Path)
 @pytest.mark.parametrize(
     ("changes", "why"),
     [
-        (faulty("raise"), r"strategy faulty_strategy:Faulty: aggregate raised ValueError: no luck \(faulty_strategy.py:\d+"),
+        (
+            faulty("raise"),
+            r"strategy faulty_strategy:Faulty: aggregate raised ValueError: no luck \(faulty_strategy.py:\d+",
+        ),
         (faulty("name"), "aggregate returned arrays in which .*other"),
         (faulty("shape"), "aggregate returned arrays in which .*bias.*99"),
         (faulty("none"), "aggregate gave a NoneType as weights"),
@@ -89,7 +126,9 @@ def test_a_strategy_reads_each_update_only_if_the_job_keeps_them(tmp_path: Path)
         ({"strategy": {"name": "fedadam"}}, "with strategy.import, or a built-in one with method.server_optimizer"),
     ],
 )
-def test_the_preflight_names_what_is_wrong(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changes: dict[str, Any], why: str):
+def test_the_preflight_names_what_is_wrong(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changes: dict[str, Any], why: str
+):
     install(tmp_path, monkeypatch)
     with pytest.raises(ConfigError, match=why):
         foglearn.simulate(SCAFFOLD, 2, changes=changes, allow_models=["random"])
@@ -101,19 +140,34 @@ def test_the_preflight_names_what_is_wrong(tmp_path: Path, monkeypatch: pytest.M
         ("nan", "aggregate returned arrays in which .*NaN"),
         pytest.param("raise", "aggregate raised ValueError: no luck", marks=pytest.mark.slow),
         pytest.param("exit", "the Strategy's process exited with code 3 in aggregate", marks=pytest.mark.slow),
-        pytest.param("hang", r"aggregate did not return within 10 s \(faulty_strategy.py:\d+\); raise strategy.timeout_s", marks=pytest.mark.slow),
+        pytest.param(
+            "hang",
+            r"aggregate did not return within 10 s \(faulty_strategy.py:\d+\); raise strategy.timeout_s",
+            marks=pytest.mark.slow,
+        ),
     ],
 )
-def test_a_strategy_that_goes_wrong_later_ends_the_job(tmp_path: Path, capsys: pytest.CaptureFixture[str], how: str, why: str):
+def test_a_strategy_that_goes_wrong_later_ends_the_job(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], how: str, why: str
+):
     with pytest.raises(JobFailed, match=why):
         foglearn.simulate(
-            SCAFFOLD, 2, changes={**faulty(how, since=2, timeout_s=10 if how == "hang" else 600), "learner": derived_learner(tmp_path, "Sgd")}
+            SCAFFOLD,
+            2,
+            changes={
+                **faulty(how, since=2, timeout_s=10 if how == "hang" else 600),
+                "learner": derived_learner(tmp_path, "Sgd"),
+            },
         )
     assert ("strategy: Traceback" in capsys.readouterr().err) == (how == "raise")
 
 
 def test_the_package_imports_only_foglearn_numpy_and_torch():
-    imported = {name for file in PACKAGE.glob("*.py") for name in re.findall(r"^\s*(?:import|from) ([\w.]+)", file.read_text(), re.MULTILINE)}
+    imported = {
+        name
+        for file in PACKAGE.glob("*.py")
+        for name in re.findall(r"^\s*(?:import|from) ([\w.]+)", file.read_text(), re.MULTILINE)
+    }
     assert imported == {"foglearn", "numpy", "torch"}
 
 
@@ -133,4 +187,6 @@ def test_the_guide_runs(tmp_path: Path):
 @pytest.mark.parametrize("topology", [{"layers": []}, {"layers": [{"size": 2}]}], ids=["flat", "clusters"])
 def test_scaffold_in_a_tree_equals_plain_numpy(tmp_path: Path, topology: dict[str, Any]):
     run = foglearn.simulate(SCAFFOLD, 4, changes={"train.rounds": 4, "method.name": "fog", "topology": topology})
-    np.testing.assert_allclose(as_matrix(weights_of(run.result(), tmp_path)), reference_scaffold(4, [range(4)] * 4), atol=1e-5)
+    np.testing.assert_allclose(
+        as_matrix(weights_of(run.result(), tmp_path)), reference_scaffold(4, [range(4)] * 4), atol=1e-5
+    )

@@ -34,16 +34,29 @@ CASES: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
     "fedavg-async": ({"rounds": {"mode": "async", "buffer": 2}}, ("schedule",)),
     "fedavg-shared": ({**SHARING, "data": {"train_limit": 120, "shared": {"part": 0.2}}}, ()),
     "fog": ({}, ()),
-    "fog-moving": ({**ARRIVING, "method": {"name": "fog", "movement": "none"}}, ("schedule", "local_epochs", "class_weights")),
+    "fog-moving": (
+        {**ARRIVING, "method": {"name": "fog", "movement": "none"}},
+        ("schedule", "local_epochs", "class_weights"),
+    ),
     "gossip": ({}, ()),
     "fedper": (OWN, ()),
     "per_fedavg": (OWN, ()),
     "ditto": (OWN, ("local_epochs",)),
     "centralized": (SHARING, ("local_epochs",)),
     "network_aware": (ARRIVING, ("schedule", "local_epochs", "class_weights")),
-    "distill": ({"method": {"name": "distill", "variant": "fd"}}, ("schedule", "local_epochs", "class_weights", "label_smoothing")),
+    "distill": (
+        {"method": {"name": "distill", "variant": "fd"}},
+        ("schedule", "local_epochs", "class_weights", "label_smoothing"),
+    ),
     "fcddt": ({"method": {"name": "fcddt", "cut": 1, "round_steps": 3}}, NONE),
-    "split": ({"method": {"name": "split", "round_steps": 3}, "data": {"train_limit": 120, "views": {"a": "horizontal_flip"}}, "nodes": {}}, NONE),
+    "split": (
+        {
+            "method": {"name": "split", "round_steps": 3},
+            "data": {"train_limit": 120, "views": {"a": "horizontal_flip"}},
+            "nodes": {},
+        },
+        NONE,
+    ),
     "fpl": (
         {
             "method": {"name": "fpl", "junction": {"before": "head"}, "round_steps": 3},
@@ -58,9 +71,19 @@ CASES: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
 
 
 def spec(case: str, **keys: Any) -> dict[str, Any]:
-    base = {"name": "a", "method": {"name": case.partition("-")[0]}, "model": {"name": "mlp", "hidden": [8]}, "data": {"train_limit": 120}}
+    base = {
+        "name": "a",
+        "method": {"name": case.partition("-")[0]},
+        "model": {"name": "mlp", "hidden": [8]},
+        "data": {"train_limit": 120},
+    }
     default = {} if case == "fmtl" else {"optimizer": "adam", "lr": 0.01, "weight_decay": 0.1}
-    return {**base, "nodes": {"count": 2}, **CASES[case][0], "train": {"rounds": 4 if case == "marl" else 2, "batch_size": 8, **default, **keys}}
+    return {
+        **base,
+        "nodes": {"count": 2},
+        **CASES[case][0],
+        "train": {"rounds": 4 if case == "marl" else 2, "batch_size": 8, **default, **keys},
+    }
 
 
 def losses(case: str, **keys: Any) -> list[float | None]:
@@ -69,10 +92,15 @@ def losses(case: str, **keys: Any) -> list[float | None]:
 
 def test_the_cases_cover_all_keys_and_all_methods_that_train():
     assert set(KEYS) == {*OPTIONAL_TRAIN_KEYS, "optimizer"}
-    assert {case.partition("-")[0] for case in CASES} >= {name for name, method in METHODS.items() if "train" in method.sections}
+    assert {case.partition("-")[0] for case in CASES} >= {
+        name for name, method in METHODS.items() if "train" in method.sections
+    }
 
 
-@pytest.mark.parametrize("case", [pytest.param(case, marks=[pytest.mark.slow] * (case in ("marl", "fog-moving", "fedper"))) for case in CASES])
+@pytest.mark.parametrize(
+    "case",
+    [pytest.param(case, marks=[pytest.mark.slow] * (case in ("marl", "fog-moving", "fedper"))) for case in CASES],
+)
 def test_a_key_changes_the_training_or_is_refused(case: str):
     refused = CASES[case][1]
     for key in refused:

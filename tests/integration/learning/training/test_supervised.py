@@ -19,26 +19,45 @@ from foglearn import Context, Round, SupervisedLearner
 
 MLP = {"name": "mlp", "hidden": [16]}
 DATA = {"name": "digits", "partition": {"kind": "dirichlet"}}
-RECIPE = {"optimizer": "adamw", "lr": 0.01, "weight_decay": 0.1, "schedule": "cosine", "local_epochs": 1, "class_weights": "balanced"}
+RECIPE = {
+    "optimizer": "adamw",
+    "lr": 0.01,
+    "weight_decay": 0.1,
+    "schedule": "cosine",
+    "local_epochs": 1,
+    "class_weights": "balanced",
+}
 
 
 def run(**sections: Any) -> LocalRun:
-    return run_local(job_from({"name": "a", "method": {"name": "fedavg"}, "train": {"rounds": 3}, "seed": 5, **sections}), 3)
+    return run_local(
+        job_from({"name": "a", "method": {"name": "fedavg"}, "train": {"rounds": 3}, "seed": 5, **sections}), 3
+    )
 
 
 @pytest.mark.parametrize(
     ("method", "train", "where"),
-    [({"local_steps": 7, "prox_mu": 0.1}, {"momentum": 0.9}, "central"), pytest.param({}, RECIPE, "federated", marks=pytest.mark.slow)],
+    [
+        ({"local_steps": 7, "prox_mu": 0.1}, {"momentum": 0.9}, "central"),
+        pytest.param({}, RECIPE, "federated", marks=pytest.mark.slow),
+    ],
 )
-def test_a_job_with_it_ends_with_the_bits_of_the_job_with_a_model(method: dict[str, Any], train: dict[str, Any], where: str):
+def test_a_job_with_it_ends_with_the_bits_of_the_job_with_a_model(
+    method: dict[str, Any], train: dict[str, Any], where: str
+):
     shared = {"model": MLP, "data": DATA, "evaluation": {"where": where}}
     default = run(method={"name": "fedavg", **method}, train={"rounds": 3, **train}, **shared)
-    learned = run(learner={"import": "foglearn:SupervisedLearner", "arguments": {**shared, **method, "train": train}}, evaluation={"where": where})
+    learned = run(
+        learner={"import": "foglearn:SupervisedLearner", "arguments": {**shared, **method, "train": train}},
+        evaluation={"where": where},
+    )
     assert {name: array.tobytes() for name, array in learned.weights.items()} == {
         name: each.numpy().tobytes() for name, each in default.weights.items()
     }
     for name in ("loss", "rated_loss", "accuracy"):
-        assert [record.numbers[name] for record in learned.history] == pytest.approx([record.numbers[name] for record in default.history], rel=1e-12)
+        assert [record.numbers[name] for record in learned.history] == pytest.approx(
+            [record.numbers[name] for record in default.history], rel=1e-12
+        )
 
 
 class Doubled(SupervisedLearner):
@@ -51,8 +70,13 @@ class Doubled(SupervisedLearner):
 
 @pytest.mark.parametrize("keys", [{}, {"label_smoothing": 0.1}])
 def test_a_subclass_replaces_the_loss(keys: dict[str, Any]):
-    doubled, default = Doubled(Context(), MLP, train={"lr": 0.05, **keys}), SupervisedLearner(Context(), MLP, train={"lr": 0.1, **keys})
-    (ours, metrics), (theirs, half) = (learner.train(learner.initial_weights(), Round()) for learner in (doubled, default))
+    doubled, default = (
+        Doubled(Context(), MLP, train={"lr": 0.05, **keys}),
+        SupervisedLearner(Context(), MLP, train={"lr": 0.1, **keys}),
+    )
+    (ours, metrics), (theirs, half) = (
+        learner.train(learner.initial_weights(), Round()) for learner in (doubled, default)
+    )
     assert all(np.array_equal(ours[name], theirs[name]) for name in theirs)
     assert metrics["loss"] == 2 * half["loss"]
 
@@ -66,7 +90,9 @@ def test_a_subclass_replaces_the_metrics():
 
 @pytest.mark.parametrize(("data", "loss"), [("digits", "cross_entropy"), ("diabetes", "mse")])
 def test_its_module_takes_rows_as_stored_and_gives_what_was_evaluated(data: str, loss: str):
-    node, server = (SupervisedLearner(Context(central=central), MLP, {"name": data}, loss=loss) for central in (False, True))
+    node, server = (
+        SupervisedLearner(Context(central=central), MLP, {"name": data}, loss=loss) for central in (False, True)
+    )
     weights = node.train(node.initial_weights(), Round())[0]
     metrics, rows = to_op_metrics(server.evaluate(weights)[1], training=False), server._reference_rows
     with torch.no_grad():
@@ -88,8 +114,13 @@ def test_a_trial_takes_few_steps_and_tells_their_share():
 def test_it_reads_the_nodes_own_files(tmp_path: Path):
     digits = load_dataset("digits", {}, {})
     np.savez(tmp_path / "own.npz", x=digits.train_x[:50], y=digits.train_y[:50])
-    context, data = Context(datasets={"own": str(tmp_path / "own.npz")}), {"name": "own", "local": True, "scale": "per_node"}
-    learner = SupervisedLearner(context, {**MLP, "input_shape": [1, 8, 8], "classes": 10}, data, evaluation={"where": "federated"})
+    context, data = (
+        Context(datasets={"own": str(tmp_path / "own.npz")}),
+        {"name": "own", "local": True, "scale": "per_node"},
+    )
+    learner = SupervisedLearner(
+        context, {**MLP, "input_shape": [1, 8, 8], "classes": 10}, data, evaluation={"where": "federated"}
+    )
     assert 0 < learner.evaluate(learner.initial_weights())[0] < learner.num_examples() <= 40
     with pytest.raises(ConfigError, match="the model expects"):
         SupervisedLearner(context, {**MLP, "input_shape": [7], "classes": 10}, data).num_examples()

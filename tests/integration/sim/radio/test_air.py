@@ -52,7 +52,9 @@ def applicants(*distances_m: float) -> list[GrantCandidate]:
     ]
 
 
-def played(job: dict[str, Any], cell: CellModel, nodes: int = 4, backend: Any = torch_backend, seed: int = 0) -> tuple[Simulation, str]:
+def played(
+    job: dict[str, Any], cell: CellModel, nodes: int = 4, backend: Any = torch_backend, seed: int = 0
+) -> tuple[Simulation, str]:
     world = Simulation(nodes, Fleet(cell=cell), backend, seed=seed)
     name = world.submit(job)
     assert world.run(name, 600.0)["state"] == "finished"
@@ -91,7 +93,9 @@ def test_the_mean_error_over_fading_and_noise_is_that_of_the_closed_form(dbm: fl
 def test_a_node_is_silent_as_often_as_rayleigh_fading_says():
     channel = AirChannel(replace(CELL, air=AirModel(cutoff=0.8)), 2)
     sent = [grant.slot for number in range(1500) for grant in channel.grants(number, applicants(250.0, 500.0))]
-    assert [sent.count(slot) / 1500 for slot in (0, 1)] == pytest.approx([math.exp(-0.8 / 4), math.exp(-0.8)], abs=0.035)
+    assert [sent.count(slot) / 1500 for slot in (0, 1)] == pytest.approx(
+        [math.exp(-0.8 / 4), math.exp(-0.8)], abs=0.035
+    )
     assert sum(map(len, channel.silent.values())) == 3000 - len(sent)
 
 
@@ -99,7 +103,9 @@ def test_no_node_is_above_the_power_limit_and_one_is_at_it():
     channel, rng = AirChannel(replace(CELL, air=AirModel(cutoff=0.0)), 3), np.random.default_rng(0)
     for number in range(50):
         channel.grants(number, applicants(*rng.uniform(1, 500, 5)))
-        _, sent = channel.superpose(number, {slot: (float(rng.integers(1, 999)), rng.normal(0, 10.0**slot, 31)) for slot in range(5)})
+        _, sent = channel.superpose(
+            number, {slot: (float(rng.integers(1, 999)), rng.normal(0, 10.0**slot, 31)) for slot in range(5)}
+        )
         assert sent.seconds == 16 / 20e6
         assert max(sent.radiated_j.values()) / sent.seconds == pytest.approx(100 * 0.01, rel=1e-12)
 
@@ -123,7 +129,9 @@ def test_a_round_is_the_written_out_rule():
         if task["slot"] >= 0:
             h = draws.coefficient(1, task["node"], abs(world.nodes[task["node"]].port.terminal.position(0.0)))
             if abs(h) ** 2 >= 0.7 / 500**2:
-                trained, numbers = backend.run("train", "", {"weights": first}, {"slot": task["slot"], "round": 1, "steps": 3})
+                trained, numbers = backend.run(
+                    "train", "", {"weights": first}, {"slot": task["slot"], "round": 1, "steps": 3}
+                )
                 way = np.append(numbers["examples"] * (vector(as_arrays(trained["weights"])) - start), 0.0)
                 senders.append((h, way[0::2] + 1j * way[1::2], numbers["examples"]))
     eta = min(math.sqrt(0.01) * abs(h) / math.sqrt(np.mean(abs(s) ** 2)) for h, s, _ in senders)
@@ -132,14 +140,19 @@ def test_a_round_is_the_written_out_rule():
     assert 2 <= len(senders) < 5
     assert np.abs(result(world, name) - (start + step)).max() < 1e-9
     (air,) = [each.air for each in world.radio_report(name).rounds]
-    assert (air.silent, air.symbols) == (5 - len(senders), symbols) and air.error == pytest.approx(air.formula, rel=0.25)
+    assert (air.silent, air.symbols) == (5 - len(senders), symbols) and air.error == pytest.approx(
+        air.formula, rel=0.25
+    )
 
 
 @pytest.mark.parametrize(
     ("keys", "method"),
     [
         ({}, {"server_optimizer": "momentum"}),
-        ({"participation": {"count": 2, "by": "importance"}, "evaluation": {"where": "federated"}}, {"layers": ["fc1"]}),
+        (
+            {"participation": {"count": 2, "by": "importance"}, "evaluation": {"where": "federated"}},
+            {"layers": ["fc1"]},
+        ),
         *(({"evaluation": {"where": "federated"}}, {"name": name}) for name in ("per_fedavg", "ditto", "fedper")),
     ],
 )
@@ -162,7 +175,16 @@ def test_bytes_seconds_and_joules_are_those_of_the_air():
         assert (sent.seconds, len(sent.radiated_j)) == (seconds, nodes)
     wide = {**JOB, "model": {"name": "mlp", "hidden": [400]}}
     world, name = played(
-        wide, CellModel(bandwidth_hz=1e4, up_dbm=20.0, up_interference_w=0.0, down_dbm=100.0, down_interference_w=0.0, air=AirModel(cutoff=0.0)), 1
+        wide,
+        CellModel(
+            bandwidth_hz=1e4,
+            up_dbm=20.0,
+            up_interference_w=0.0,
+            down_dbm=100.0,
+            down_interference_w=0.0,
+            air=AirModel(cutoff=0.0),
+        ),
+        1,
     )
     (sent,), status = world.station.air.log, world.coordinator.ask(ReadJob(name))
     assert sent.seconds == 15_005 / 1e4
@@ -190,11 +212,16 @@ def test_the_root_waits_for_the_transmission(monkeypatch: pytest.MonkeyPatch):
 def test_a_report_without_a_finite_signal_is_refused():
     backend, channel = VectorOracle(job_from(chaos.OVER_AIR.job), {}, 1), AirChannel(CELL, 0)
     ops, first = AirOps(backend, "train", channel), backend.initial_arrays()
-    reports = [ops.run("train", "", {"weights": first}, {"slot": 0, "round": number})[0]["weights"] for number in range(MAX_KEPT_SIGNALS + 1)]
+    reports = [
+        ops.run("train", "", {"weights": first}, {"slot": 0, "round": number})[0]["weights"]
+        for number in range(MAX_KEPT_SIGNALS + 1)
+    ]
     assert len(ops.run("accumulate", "", {"add": reports[1], "like": first}, {"n": 1})[0]["sum"].parts) == 1
     with pytest.raises(OpError, match="no longer has its update"):
         ops.run("accumulate", "", {"add": reports[0], "like": first}, {"n": 1})
-    broken = ops.run("train", "", {"weights": Arrays({name: each * np.nan for name, each in first.items()})}, {"slot": 0, "round": 9})[0]["weights"]
+    broken = ops.run(
+        "train", "", {"weights": Arrays({name: each * np.nan for name, each in first.items()})}, {"slot": 0, "round": 9}
+    )[0]["weights"]
     with pytest.raises(OpError, match="not finite"):
         ops.run("accumulate", "", {"add": broken, "like": first}, {"n": 1})
 

@@ -32,8 +32,12 @@ DIGITS: dict[str, Any] = {
 LOSSY = SchedulerModel(blocks=3, time_s=0.6, energy_j=0.002, waterfall_db=5.0)
 
 
-def played(spec: dict[str, Any], rules: SchedulerModel, backend: OpenBackend = standin_backend) -> tuple[Simulation, BaseStation, dict[str, Any]]:
-    world = Simulation(5, Fleet(cell=CellModel(speed_m_s=30.0, scheduler=rules), node=NodeModel(core_w=0.1)), backend, seed=3)
+def played(
+    spec: dict[str, Any], rules: SchedulerModel, backend: OpenBackend = standin_backend
+) -> tuple[Simulation, BaseStation, dict[str, Any]]:
+    world = Simulation(
+        5, Fleet(cell=CellModel(speed_m_s=30.0, scheduler=rules), node=NodeModel(core_w=0.1)), backend, seed=3
+    )
     status = world.run(world.submit(spec), 300.0)
     assert world.station is not None
     return world, world.station, status
@@ -48,7 +52,10 @@ def test_each_round_is_the_mean_by_rows_of_the_granted_updates_without_an_error(
     world, station, _ = digits
     backend = TorchBackend(job_from(DIGITS), {}, 5, device="cpu", threads=1)
     weights = backend.run("init", "server", {}, {})[0]["weights"]
-    arrived = [[use.grant.slot for use in station.log if use.round == number and not use.grant.garbled] for number in range(1, 9)]
+    arrived = [
+        [use.grant.slot for use in station.log if use.round == number and not use.grant.garbled]
+        for number in range(1, 9)
+    ]
     assert [] in arrived and max(map(len, arrived)) > 1 and any(use.grant.garbled for use in station.log)
     for slots in filter(None, arrived):
         step, rows = dict.fromkeys(weights, 0.0), {slot: backend.rows.train(slot) for slot in slots}
@@ -65,8 +72,13 @@ def test_each_round_is_the_mean_by_rows_of_the_granted_updates_without_an_error(
 
 def test_updates_take_their_blocks_time_within_the_budgets_and_the_report_has_the_four_metrics(digits):
     world, station, status = digits
-    assert budget_violations(station.log, LOSSY) == [] and budget_violations(station.log, replace(LOSSY, energy_j=0.001))
-    assert all(8 * 610 < use.allowance.carried_bytes < use.grant.bytes and 0 < use.train_j <= use.candidate.train_j for use in station.log)
+    assert budget_violations(station.log, LOSSY) == [] and budget_violations(
+        station.log, replace(LOSSY, energy_j=0.001)
+    )
+    assert all(
+        8 * 610 < use.allowance.carried_bytes < use.grant.bytes and 0 < use.train_j <= use.candidate.train_j
+        for use in station.log
+    )
     assert len({use.candidate.rows for use in station.log}) > 1
     report = world.radio_report("j")
     assert report is not None
@@ -88,27 +100,46 @@ def test_a_compressed_update_needs_a_shorter_grant(digits):
 
 def test_rounds_in_which_no_node_meets_the_budgets_take_their_time_and_close():
     world, station, status = played(chaos.JOB, SchedulerModel(time_s=0.5, energy_j=1e-9))
-    assert (status["state"], station.log, [record["updates"] for record in status["history"]]) == ("finished", [], [0] * 8)
+    assert (status["state"], station.log, [record["updates"] for record in status["history"]]) == (
+        "finished",
+        [],
+        [0] * 8,
+    )
     assert (report := world.radio_report("chaos")) is not None and 4.0 < report.seconds < 4.5
 
 
 def test_the_cell_gives_its_blocks_to_the_nodes_that_the_job_has_chosen_until_the_time_is_up():
-    spec = {**chaos.JOB, "train": {"rounds": 1000}, "participation": {"count": 2, "by": "importance"}, "budgets": {"time_s": 3}}
+    spec = {
+        **chaos.JOB,
+        "train": {"rounds": 1000},
+        "participation": {"count": 2, "by": "importance"},
+        "budgets": {"time_s": 3},
+    }
     _, station, status = played(spec, SchedulerModel(by="fastest", waterfall_db=None))
     assert status["state"] == "finished" and 5 < status["round"] < 1000
-    assert {record["updates"] for record in status["history"]} == {2} and len({use.grant.slot for use in station.log}) == 5
+    assert {record["updates"] for record in status["history"]} == {2} and len(
+        {use.grant.slot for use in station.log}
+    ) == 5
 
 
 def test_a_node_outside_the_cell_always_sends():
-    fleet = Fleet(cell=CellModel(scheduler=SchedulerModel(blocks=1, waterfall_db=None)), tiers={"fog": TierModel(link=chaos.SLOW.link)})
+    fleet = Fleet(
+        cell=CellModel(scheduler=SchedulerModel(blocks=1, waterfall_db=None)),
+        tiers={"fog": TierModel(link=chaos.SLOW.link)},
+    )
     world = Simulation(4, fleet, standin_backend, tiers=lambda index: ("edge" if index else "fog", "home"))
-    status = world.run(world.submit({**chaos.JOB, "train": {"rounds": 2}, "nodes": {"count": 4, "select": {"tier": ["edge", "fog"]}}}), 100.0)
+    status = world.run(
+        world.submit({**chaos.JOB, "train": {"rounds": 2}, "nodes": {"count": 4, "select": {"tier": ["edge", "fog"]}}}),
+        100.0,
+    )
     assert [record["updates"] for record in status["history"]] == [2, 2]
 
 
 def test_a_link_without_radio_control_grants_all_and_other_jobs_do_not_have_the_key():
     world = Simulation(2, Fleet(link=chaos.SLOW.link), torch_backend)
-    status = world.run(world.submit({**DIGITS, "train": {"rounds": 1}, "participation": {"fraction": 1.0, "grants": True}}), 100.0)
+    status = world.run(
+        world.submit({**DIGITS, "train": {"rounds": 1}, "participation": {"fraction": 1.0, "grants": True}}), 100.0
+    )
     assert [record["updates"] for record in status["history"]] == [2]
     assert "grants" not in job_spec(job_from({**DIGITS, "participation": {"count": 1}}))["participation"]
 
@@ -128,13 +159,17 @@ def test_a_job_that_cannot_ask_is_refused(keys: dict[str, Any], said: str):
 
 def test_the_books_find_a_garbled_update_that_counts(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("fog_learning.protocols.star.participants.TrainerPool.garbles", lambda *arguments: False)
-    violations = chaos.play(0, Schedule(), replace(chaos.SCHEDULED, job={**chaos.JOB, "train": {"rounds": 6}}))[0].violations
+    violations = chaos.play(0, Schedule(), replace(chaos.SCHEDULED, job={**chaos.JOB, "train": {"rounds": 6}}))[
+        0
+    ].violations
     assert violations and all("was garbled" in text for text in violations)
 
 
 def test_the_experiment_compares_with_the_published_figures(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(scheduling, "SPEEDS", {"moving": 15.0})
-    study = scheduling.CellStudy(data="digits", nodes=4, rows=200, hidden=16, blocks=2, rounds=2, time_s=0.06, total_s=0.3)
+    study = scheduling.CellStudy(
+        data="digits", nodes=4, rows=200, hidden=16, blocks=2, rounds=2, time_s=0.06, total_s=0.3
+    )
     outcome = scheduling.run(ExperimentSettings(seeds=1), study)
     assert [row.paper for row in outcome.rows if row.paper] == [10.0, 16.0, 10.0, 16.0, 56.0, 3.0]
     assert len(outcome.findings) == len(outcome.rows) and [len(table.rows) for table in outcome.tables] == [10, 4]

@@ -86,7 +86,9 @@ def test_results_of_other_commands_stay_until_they_are_old(home: Path):
     assert not kept.folder.exists()
 
 
-@pytest.mark.parametrize("call", [partial(lambda: 1), partial(process_id, np.zeros(9999)), partial(process_id, object())])
+@pytest.mark.parametrize(
+    "call", [partial(lambda: 1), partial(process_id, np.zeros(9999)), partial(process_id, object())]
+)
 def test_a_call_that_cannot_be_told_from_others_is_refused(call: partial[int]):
     with pytest.raises(TypeError):
         call_identity(call)

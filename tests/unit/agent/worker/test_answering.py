@@ -55,10 +55,14 @@ def test_replies_to_devices_do_not_pile_up_behind_a_slow_broker(monkeypatch: pyt
     assert 1000 < worker._bus.queued_bytes < 1300
 
 
-def test_a_load_that_hangs_stalls_no_answer_and_a_run_that_hangs_loses_no_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_load_that_hangs_stalls_no_answer_and_a_run_that_hangs_loses_no_request(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     daemon, own = socket.socketpair()
     daemon.settimeout(LIMIT_S)
-    worker = threads.Worker(own, WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), str(tmp_path), "digits", 1))
+    worker = threads.Worker(
+        own, WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), str(tmp_path), "digits", 1)
+    )
     over, trimmed, thread = threading.Event(), threading.Event(), threading.Thread(target=worker.run, daemon=True)
     monkeypatch.setattr(worker, "_connect", lambda filters: setattr(worker, "_bus", QueueingBus()))
     monkeypatch.setattr(worker, "_read_pipe", lambda: None)  # it would end this process
@@ -67,7 +71,9 @@ def test_a_load_that_hangs_stalls_no_answer_and_a_run_that_hangs_loses_no_reques
 
     def deploy(version: int, until: str) -> None:
         export = Export("float32", FolderFileStore.in_state_dir(tmp_path).put(b"v%d" % version), SIGNATURE)
-        worker.handle(Assign(desired_job(Deployment("digits", Release(version, export, is_stored=True)), deadline_s=LIMIT_S)))
+        worker.handle(
+            Assign(desired_job(Deployment("digits", Release(version, export, is_stored=True)), deadline_s=LIMIT_S))
+        )
         while not any(getattr(task.serving, until) == version for task in pipe.receive(daemon).state.tasks):
             pass
 

@@ -14,7 +14,13 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent.worker.checkpoint_queue import RETRY_S, CheckpointQueue
-from fog_agent.worker.checkpoint_store import CheckpointInvalid, CheckpointStore, CheckpointThread, CheckpointWriteFailed, CheckpointWritten
+from fog_agent.worker.checkpoint_store import (
+    CheckpointInvalid,
+    CheckpointStore,
+    CheckpointThread,
+    CheckpointWriteFailed,
+    CheckpointWritten,
+)
 from fog_common.compat.formats import FormatError
 from fog_common.errors import WireError
 from fog_common.files.spill_to_disk import RESERVED_BYTES
@@ -38,11 +44,21 @@ def content(name: str) -> bytes:
     return f"the weights of {name}".encode() * 7
 
 
-def record(task: str, label: int, names: tuple[str, ...], covered: int | None = None) -> tuple[CheckpointRecord, dict[str, memoryview]]:
+def record(
+    task: str, label: int, names: tuple[str, ...], covered: int | None = None
+) -> tuple[CheckpointRecord, dict[str, memoryview]]:
     held = {blake3.blake3(content(name)).hexdigest(): memoryview(content(name)) for name in names}
     blobs = tuple(Blob(digest, len(view)) for digest, view in sorted(held.items()))
     return CheckpointRecord(
-        task, task.split("-", maxsplit=1)[0], label, abs(float(label)), b"machine", b"rest", b"kept", blobs, root_safe_label=covered
+        task,
+        task.split("-", maxsplit=1)[0],
+        label,
+        abs(float(label)),
+        b"machine",
+        b"rest",
+        b"kept",
+        blobs,
+        root_safe_label=covered,
     ), held
 
 
@@ -60,8 +76,12 @@ def test_the_last_two_labels_stay_and_what_is_above_the_written_one_goes():
 
 
 def test_in_lockstep_the_labels_since_the_one_that_the_root_has_safe_stay_and_no_more_than_16():
-    assert labels_to_keep([2, 3, 4, 5, 6], 7, root_safe_label=4) == (3, 4, 5, 6, 7), "the root at 4 takes all back to 3 if a task may lack Save 4"
-    assert labels_to_keep([2, 5, 6], 7, root_safe_label=4) == (2, 5, 6, 7), "the root at 4 takes a task without a Save 4 back to 2"
+    assert labels_to_keep([2, 3, 4, 5, 6], 7, root_safe_label=4) == (3, 4, 5, 6, 7), (
+        "the root at 4 takes all back to 3 if a task may lack Save 4"
+    )
+    assert labels_to_keep([2, 5, 6], 7, root_safe_label=4) == (2, 5, 6, 7), (
+        "the root at 4 takes a task without a Save 4 back to 2"
+    )
     assert labels_to_keep([5, 6], 7, root_safe_label=7) == (6, 7), "never less than of other tasks"
     assert labels_to_keep([5, 6], 7, root_safe_label=-1) == (5, 6, 7)
     assert labels_to_keep(range(30), 30, root_safe_label=3) == (2, 3, *range(17, 31))
@@ -184,7 +204,11 @@ def test_copies_do_not_fill_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 def test_a_copy_does_not_overtake_an_older_own_save_of_its_task():
     """The task has moved away while the disk stood still; the older Save would remove the copy."""
-    waiting = [Persist(record("trainer-0", 1, ())[0]), Persist(record("server", 1, ())[0]), Persist(record("server", 2, ())[0], replica=True)]
+    waiting = [
+        Persist(record("trainer-0", 1, ())[0]),
+        Persist(record("server", 1, ())[0]),
+        Persist(record("server", 2, ())[0], replica=True),
+    ]
     saving = CheckpointQueue()
     for persist in waiting:
         saving.add(persist)
@@ -199,7 +223,11 @@ def files_of(store: CheckpointStore) -> dict[Path, bytes]:
 
 @pytest.mark.parametrize(
     ("change", "said"),
-    [({"format": 5}, "has format version 5"), ({"format": "x", "task": 1}, "has format version 'x'"), ({"blobs": {}}, "format version is unknown")],
+    [
+        ({"format": 5}, "has format version 5"),
+        ({"format": "x", "task": 1}, "has format version 'x'"),
+        ({"blobs": {}}, "format version is unknown"),
+    ],
 )
 def test_a_checkpoint_of_an_unknown_version_is_refused_and_nothing_is_deleted(tmp_path: Path, change: dict, said: str):
     store = CheckpointStore(tmp_path, "digits")

@@ -40,7 +40,11 @@ def table(view: int = 1) -> DesiredJob:
         Peer("server", "server", -1, "cloud-1", "cloud", "cloud", 1, 1),
         Peer("trainer-0", "trainer", 0, "node-1", "home", "edge", 1, 1, "server"),
     )
-    return DesiredJob("j", {}, Placement("j", view, "server", tasks, places={"cloud-1": ("cloud", "cloud"), "node-1": ("home", "edge")}))
+    return DesiredJob(
+        "j",
+        {},
+        Placement("j", view, "server", tasks, places={"cloud-1": ("cloud", "cloud"), "node-1": ("home", "edge")}),
+    )
 
 
 def placed(live: bool) -> DesiredJob:
@@ -138,7 +142,10 @@ def test_a_worker_says_why_it_does_not_reach_the_broker():
     assert report(core, 2.0).problems == ()
     core.on_bus(3.0, Disconnected("127.0.0.1:1883 refuses 'pi-1-j-1': Server busy"))
     state = report(core, 3.0)
-    assert (state.phase, state.problems) == ("connecting", ("no connection to the broker: 127.0.0.1:1883 refuses 'pi-1-j-1': Server busy",))
+    assert (state.phase, state.problems) == (
+        "connecting",
+        ("no connection to the broker: 127.0.0.1:1883 refuses 'pi-1-j-1': Server busy",),
+    )
     core.on_bus(4.0, Connected())
     assert report(core, 4.0).problems == ()
 
@@ -186,7 +193,12 @@ def test_a_save_of_another_version_is_refused_and_does_not_end_the_worker():
     core = worker()
     core.on_assign(0.0, table())
     backend, shelf = StandinBackend(JOB, {}, 1), CheckpointIndex()
-    shelf.add(CheckpointRecord("server", "server", 5, 1.0, msgspec.msgpack.encode({"lived": "elsewhere"}), b"\x90", b"\x90", ()), replica=False)
+    shelf.add(
+        CheckpointRecord(
+            "server", "server", 5, 1.0, msgspec.msgpack.encode({"lived": "elsewhere"}), b"\x90", b"\x90", ()
+        ),
+        replica=False,
+    )
     core.on_prepared(0.0, PreparedJob(JOB, backend, disk=JobDisk({}, []), checkpoint_index=shelf))
     assert core.phase == "refused"
     assert "the checkpoint of server on this node comes from another version of foglearn" in core.problems[0]
@@ -249,7 +261,9 @@ def test_a_full_disk_is_asked_again_until_it_takes_the_save():
     report(core, 0.0)
     core.on_checkpoint_write_failed(1.0, "No space left on device")
     state = report(core, 1.0)
-    assert state.problems == ("cannot write a checkpoint: No space left on device; free some space, and the job will continue",)
+    assert state.problems == (
+        "cannot write a checkpoint: No space left on device; free some space, and the job will continue",
+    )
     assert (state.waited_s, state.retry_s) == (0.0, RETRY_S)
     core.on_timer(1.0 + RETRY_S)
     assert some(core.take(), Persist) == [save]
@@ -283,7 +297,9 @@ def test_a_denied_subscription_is_a_problem_until_a_connection_has_it():
     said = some(core.take(), Subscribe)
     assert any("j~trainer" in filter_ for subscription in said for filter_ in subscription.filters)
     core.on_bus(1.0, SubscriptionDenied((TRAINER,)))
-    assert report(core, 1.0).problems == (f"the broker refuses user 'node-1' the subscription {TRAINER}; correct its access list",)
+    assert report(core, 1.0).problems == (
+        f"the broker refuses user 'node-1' the subscription {TRAINER}; correct its access list",
+    )
     core.on_bus(2.0, Disconnected("the broker is gone"))
     core.on_bus(3.0, Connected())
     assert report(core, 3.0).problems == ()
@@ -340,15 +356,25 @@ def test_the_log_names_a_node_whose_frames_are_refused():
     core = ready()
     core.take()
     for _ in range(16):
-        core.on_bus(2.0, Received(topics.CROSS_SITE.format(fleet="main", site="cloud", node="cloud-1", sender="eve", kind="bulk~j"), b"nonsense"))
+        core.on_bus(
+            2.0,
+            Received(
+                topics.CROSS_SITE.format(fleet="main", site="cloud", node="cloud-1", sender="eve", kind="bulk~j"),
+                b"nonsense",
+            ),
+        )
     told = [note.text for note in some(core.take(), LogMessage)]
     assert told == [f"frames are refused node=eve last=malformed so_far={count}" for count in (8, 16)]
 
 
 @pytest.mark.parametrize(("withhold", "told"), [((), {0: (3, 4)}), (("class_counts",), {})])
-def test_class_counts_of_its_own_slots_leave_the_node_unless_they_are_withheld(withhold: tuple[str, ...], told: dict[int, Any]):
+def test_class_counts_of_its_own_slots_leave_the_node_unless_they_are_withheld(
+    withhold: tuple[str, ...], told: dict[int, Any]
+):
     class Counting(StandinBackend):
-        examples = ExampleSummary((2,), class_counts={1: (5, 6)}, other_datasets=(ExampleSummary((3,), class_counts={0: (3, 4)}),))
+        examples = ExampleSummary(
+            (2,), class_counts={1: (5, 6)}, other_datasets=(ExampleSummary((3,), class_counts={0: (3, 4)}),)
+        )
 
     core = worker("node-1", withhold=withhold)
     core.on_assign(0.0, placed(live=False))

@@ -18,7 +18,11 @@ from fog_common.runtime.machine import Blob
 def save(store: CheckpointStore, label: int) -> str:
     content = bytes([label]) * (1000 - label)
     blob = Blob(blake3(content).hexdigest(), len(content))
-    store.write(CheckpointRecord("server", "server", label, 0.0, bytes(50 - label), b"", b"", (blob,)), False, lambda _: memoryview(content))
+    store.write(
+        CheckpointRecord("server", "server", label, 0.0, bytes(50 - label), b"", b"", (blob,)),
+        False,
+        lambda _: memoryview(content),
+    )
     return blob.digest
 
 

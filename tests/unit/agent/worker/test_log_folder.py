@@ -30,7 +30,10 @@ def no_space(*_: Any) -> int:
 @pytest.fixture(params=["live", "simulated"])
 def disk(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
     if request.param == "live":
-        return Disk(lambda job, task: CheckpointStore(tmp_path, job).log(task), lambda: monkeypatch.setattr(os, "fdatasync", no_space))
+        return Disk(
+            lambda job, task: CheckpointStore(tmp_path, job).log(task),
+            lambda: monkeypatch.setattr(os, "fdatasync", no_space),
+        )
     simulated = SimDisk()
     return Disk(simulated.log, lambda: setattr(simulated, "full", True))
 
@@ -65,7 +68,12 @@ def test_a_damaged_torn_or_misnamed_file_is_no_entry(tmp_path: Path):
     (folder / "1.entry").write_bytes(b"")
     (folder / "2.entry").write_bytes((folder / "3.entry").read_bytes())
     (folder / "4.entry.part").write_bytes(b"torn")
-    assert entries(CheckpointStore(tmp_path, "uav").log("agent-0")) == [(0, None), (1, None), (2, None), (3, b"content")]
+    assert entries(CheckpointStore(tmp_path, "uav").log("agent-0")) == [
+        (0, None),
+        (1, None),
+        (2, None),
+        (3, b"content"),
+    ]
     assert not (folder / "4.entry.part").exists()
     with pytest.raises(WireError):
         store.log("../saves")

@@ -21,9 +21,13 @@ def wires() -> Iterator[tuple[socket.socket, socket.socket]]:
         yield ours, its
 
 
-def test_a_subscription_that_the_broker_refuses_is_a_problem(wires: tuple[socket.socket, socket.socket], tmp_path: Path) -> None:
+def test_a_subscription_that_the_broker_refuses_is_a_problem(
+    wires: tuple[socket.socket, socket.socket], tmp_path: Path
+) -> None:
     ours, its = wires
-    worker = Worker(its, WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(username="pi-1"), str(tmp_path), "digits", 1))
+    worker = Worker(
+        its, WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(username="pi-1"), str(tmp_path), "digits", 1)
+    )
     worker.handle(SubscriptionDenied(("fog/v1/main/cast/all/digits~trainer/+/+",)))
     frame = pipe.receive(ours)
     assert isinstance(frame, StateReport)

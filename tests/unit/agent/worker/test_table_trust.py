@@ -26,18 +26,31 @@ COORDINATOR, PI, OTHER = keyring(CA, "coordinator", "coordinator"), keyring(CA, 
 FILE, FORGED = StoredFile("a" * 64, 1), StoredFile("b" * 64, 1)
 ROW = Peer(task="t", role="r", slot=0, node="pi", site="home", tier="edge", incarnation=1, since=1)
 RELEASE = Release(1, Export("float32", FILE, SIGNATURE, flops=5))
-TABLE = DesiredJob("j", {"name": "j"}, Placement("j", 2, "t", (ROW,)), files=(FILE,), deployment=Deployment("m", RELEASE))
+TABLE = DesiredJob(
+    "j", {"name": "j"}, Placement("j", 2, "t", (ROW,)), files=(FILE,), deployment=Deployment("m", RELEASE)
+)
 
 
-def granted(table: DesiredJob = TABLE, by: Keyring = COORDINATOR, to: Keyring = PI, secret: bytes = bytes(32), challenge: str = "") -> DesiredJob:
+def granted(
+    table: DesiredJob = TABLE,
+    by: Keyring = COORDINATOR,
+    to: Keyring = PI,
+    secret: bytes = bytes(32),
+    challenge: str = "",
+) -> DesiredJob:
     """As it arrives."""
     grant = KeyGrant("aes-gcm", by.wrap(secret, to.local_holder, JOB_KEY_CONTEXT), by.certificate, challenge)
-    grant = replace(grant, signature=by.sign(grant_bytes_to_sign(fields_digest(signed_fields(table)), table, to.local_holder.name, grant)))
+    grant = replace(
+        grant,
+        signature=by.sign(grant_bytes_to_sign(fields_digest(signed_fields(table)), table, to.local_holder.name, grant)),
+    )
     return msgspec.msgpack.decode(msgspec.msgpack.encode(replace(table, grant=grant)), type=DesiredJob)
 
 
 def table_trust(keys: Keyring | None = PI, insecure: bool = False) -> DesiredJobVerifier:
-    return DesiredJobVerifier(WorkerSetup("pi", "home", "edge", "main", BrokerConfig(insecure=insecure), "", "j", 1), keys and (lambda: keys))
+    return DesiredJobVerifier(
+        WorkerSetup("pi", "home", "edge", "main", BrokerConfig(insecure=insecure), "", "j", 1), keys and (lambda: keys)
+    )
 
 
 GOOD = granted()
@@ -68,9 +81,14 @@ def test_a_forged_table_is_refused_with_a_sentence_and_changes_nothing(name: str
 
 
 def test_the_agents_marks_and_a_newer_versions_defaults_do_not_count() -> None:
-    assert table_trust().accept(0.0, replace(GOOD, deployment=Deployment("m", RELEASE.mark_stored_files(lambda file: True))))
+    assert table_trust().accept(
+        0.0, replace(GOOD, deployment=Deployment("m", RELEASE.mark_stored_files(lambda file: True)))
+    )
     newer: Any = msgspec.defstruct("Newer", [("further", int, 0)], bases=(Placement,), frozen=True)
-    digests = [fields_digest(signed_fields(replace(TABLE, placement=newer("j", 2, "t", (ROW,), further=value)))) for value in (0, 1)]
+    digests = [
+        fields_digest(signed_fields(replace(TABLE, placement=newer("j", 2, "t", (ROW,), further=value))))
+        for value in (0, 1)
+    ]
     assert digests[0] == fields_digest(signed_fields(TABLE)) != digests[1]
 
 
@@ -87,9 +105,16 @@ def test_a_replayed_table_does_not_bring_its_key_back() -> None:
 
 def test_a_new_worker_takes_no_key_of_a_table_for_an_earlier_one() -> None:
     earlier, worker = table_trust(), table_trust()
-    assert earlier.accept(0.0, GOOD) and earlier.accept(0.0, table := granted(challenge=earlier.challenge)) and earlier.sealer.has_key
+    assert (
+        earlier.accept(0.0, GOOD)
+        and earlier.accept(0.0, table := granted(challenge=earlier.challenge))
+        and earlier.sealer.has_key
+    )
     assert worker.accept(0.0, table) and not worker.sealer.has_key
-    assert not worker.accept(0.0, replace(table, grant=replace(table.grant, challenge=worker.challenge))) and not worker.sealer.has_key
+    assert (
+        not worker.accept(0.0, replace(table, grant=replace(table.grant, challenge=worker.challenge)))
+        and not worker.sealer.has_key
+    )
 
 
 def test_only_an_insecure_node_takes_a_job_that_is_not_sealed_and_it_stays_so() -> None:

@@ -25,7 +25,9 @@ WAITS_S: Final = 0.05
 def test_on_a_machine_of_several_agents_an_op_is_not_busy_while_it_waits(shares: bool, monkeypatch: pytest.MonkeyPatch):
     one, other = socket.socketpair()
     with one, other:
-        worker = Worker(one, WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), "", "digits", 1, shares_machine=shares))
+        worker = Worker(
+            one, WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), "", "digits", 1, shares_machine=shares)
+        )
 
         def waits(*arguments: Any, **options: Any) -> tuple[dict[str, Any], dict[str, float]]:
             time.sleep(WAITS_S)

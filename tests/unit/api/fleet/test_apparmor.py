@@ -14,7 +14,9 @@ from foglearn.fleet.local_fleet import LocalFleet
 from support.cli import run
 
 Capture = pytest.CaptureFixture[str]
-PROFILE = "profile mosquitto /usr/sbin/mosquitto {\n  file /etc/mosquitto/* r,\n  include if exists <local/mosquitto>\n}\n"
+PROFILE = (
+    "profile mosquitto /usr/sbin/mosquitto {\n  file /etc/mosquitto/* r,\n  include if exists <local/mosquitto>\n}\n"
+)
 INSTALL = ("broker", "init", "--listen", "127.0.0.1", "--install")
 
 
@@ -63,7 +65,9 @@ def test_the_demo_takes_the_embedded_broker_and_says_why(root: Path, capsys: Cap
     monkeypatch.setattr(LocalFleet, "client_without_timeout", enough)
     _, out, error = run(capsys, "demo")
     said = " ".join((out + error).split())
-    assert "using the embedded broker, because mosquitto on port" in said and said.count("Unable to open config file") == 1
+    assert (
+        "using the embedded broker, because mosquitto on port" in said and said.count("Unable to open config file") == 1
+    )
     assert "AppArmor confines mosquitto" in said and "broker embedded on 127.0.0.1" in said
 
 
@@ -80,12 +84,17 @@ def test_who_needs_mosquitto_itself_is_told_what_to_do(root: Path, monkeypatch: 
         Broker.start()
 
 
-@pytest.mark.parametrize(("file", "text"), [("sys/module/apparmor/parameters/enabled", "N\n"), ("etc/apparmor.d/disable/mosquitto", "")])
+@pytest.mark.parametrize(
+    ("file", "text"), [("sys/module/apparmor/parameters/enabled", "N\n"), ("etc/apparmor.d/disable/mosquitto", "")]
+)
 def test_a_profile_that_is_not_in_force_is_left_alone(file: str, text: str, server: Path, capsys: Capture):
     put(server / file, text)
     code, out, _ = run(capsys, *INSTALL)
     assert code == 0 and "AppArmor" not in out and "apparmor_parser" not in (server / "calls").read_text()
-    assert not (server / "etc/apparmor.d/local").exists() and not (server / "etc/systemd/system/fog-broker.service.d").exists()
+    assert (
+        not (server / "etc/apparmor.d/local").exists()
+        and not (server / "etc/systemd/system/fog-broker.service.d").exists()
+    )
 
 
 def test_install_opens_the_brokers_files_before_it_starts_and_keeps_the_admins_rules(server: Path, capsys: Capture):
@@ -93,14 +102,19 @@ def test_install_opens_the_brokers_files_before_it_starts_and_keeps_the_admins_r
     code, out, _ = run(capsys, *INSTALL)
     assert code == 0 and f"{local} lets it use its files" in out
     calls = (server / "calls").read_text().splitlines()
-    assert calls[0] == f"apparmor_parser -r -T -W {server}/etc/apparmor.d/mosquitto" and "systemctl restart fog-broker.service" in calls
+    assert (
+        calls[0] == f"apparmor_parser -r -T -W {server}/etc/apparmor.d/mosquitto"
+        and "systemctl restart fog-broker.service" in calls
+    )
     assert "Type=exec" in (server / "etc/systemd/system/fog-broker.service.d/apparmor.conf").read_text()
     text = local.read_text()
     assert text.startswith("/srv/own r,\n") and "ca.key" not in text
     for word in (folder / "mosquitto.conf").read_text().split():
         if word.startswith(f"{folder}/"):
             name = word.removeprefix(f"{folder}/")
-            assert name in apparmor.READABLE_FILES or (name.startswith("mosquitto/") and f'"{folder}/mosquitto/{{,*}}" rwk,' in text), name
+            assert name in apparmor.READABLE_FILES or (
+                name.startswith("mosquitto/") and f'"{folder}/mosquitto/{{,*}}" rwk,' in text
+            ), name
         elif word.endswith(".so"):
             assert f'"{word}" mr,' in text
     assert run(capsys, *INSTALL)[0] == 0 and local.read_text() == text
@@ -110,7 +124,12 @@ def test_rules_that_cannot_be_loaded_are_taken_back_and_nothing_starts(server: P
     local = put(server / "etc/apparmor.d/local/mosquitto", "nonsense\n")
     program(server, "apparmor_parser", "echo 'syntax error at line 1' >&2; exit 1")
     code, _, error = run(capsys, *INSTALL)
-    assert code == 4 and "syntax error at line 1" in error and local.read_text() == "nonsense\n" and not (server / "calls").exists()
+    assert (
+        code == 4
+        and "syntax error at line 1" in error
+        and local.read_text() == "nonsense\n"
+        and not (server / "calls").exists()
+    )
 
 
 def test_a_profile_without_local_rules_is_not_edited(root: Path):

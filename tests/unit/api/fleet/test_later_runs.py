@@ -23,7 +23,9 @@ def init(capsys: Capture, folder: Path, *more: str) -> tuple[int, str, str]:
 
 def remove(folder: Path, name: str) -> None:
     file = folder / "coordinator.yaml"
-    file.write_text("".join(line for line in file.read_text().splitlines(keepends=True) if not line.startswith(f"  {name}:")))
+    file.write_text(
+        "".join(line for line in file.read_text().splitlines(keepends=True) if not line.startswith(f"  {name}:"))
+    )
 
 
 def files(folder: Path) -> dict[Path, bytes]:
@@ -62,7 +64,10 @@ def test_an_operator_for_whom_the_file_has_no_place_may_reach_the_coordinator(tm
     init(capsys, tmp_path, "--operator", "ada")
     file = tmp_path / "coordinator.yaml"
     file.write_text(file.read_text().replace("operators:\n  ada: admin", "operators: {ada: admin}"))
-    assert "ben: read" in init(capsys, tmp_path, "--operator", "ben:read")[1] and "ctl/ben/" in (tmp_path / "acl").read_text()
+    assert (
+        "ben: read" in init(capsys, tmp_path, "--operator", "ben:read")[1]
+        and "ctl/ben/" in (tmp_path / "acl").read_text()
+    )
 
 
 def test_the_fleet_keeps_its_name(tmp_path: Path, capsys: Capture):
@@ -75,7 +80,9 @@ def test_the_fleet_keeps_its_name(tmp_path: Path, capsys: Capture):
     assert code == 2 and "belongs to the fleet 007" in error and files(tmp_path) == before
 
 
-def test_a_lost_file_of_the_coordinator_is_written_again_with_the_fleet_and_its_members(tmp_path: Path, capsys: Capture):
+def test_a_lost_file_of_the_coordinator_is_written_again_with_the_fleet_and_its_members(
+    tmp_path: Path, capsys: Capture
+):
     init(capsys, tmp_path, "--fleet", "plant", "--operator", "ada")
     (tmp_path / "coordinator.yaml").unlink()
     assert init(capsys, tmp_path)[0] == 0

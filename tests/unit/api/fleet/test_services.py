@@ -17,17 +17,25 @@ def operator_file(folder: Path) -> Path:
     return folder / "fogctl-ada.yaml"
 
 
-def test_install_elsewhere_and_no_folder_are_refused_before_a_file_is_written(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_install_elsewhere_and_no_folder_are_refused_before_a_file_is_written(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run(["broker", "init", "--listen", "127.0.0.1", "--install", "--out", str(tmp_path / "lan")]) == 2
     assert "leave it out" in capsys.readouterr().err and not (tmp_path / "lan").exists()
     assert run(["broker", "init", "--listen", "127.0.0.1"]) == 2 and "--out DIR" in capsys.readouterr().err
 
 
-def test_the_caller_gets_an_operators_files_and_keeps_them_against_another_fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_caller_gets_an_operators_files_and_keeps_them_against_another_fleet(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("SUDO_UID", raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "home"))
     assert "is set up" in install_operator_files(operator_file(tmp_path / "ours"))
     identity = load_settings().identity
-    assert identity is not None and Path(identity.key).parent == tmp_path / "home/foglearn" and not Path(identity.key).stat().st_mode & 0o077
+    assert (
+        identity is not None
+        and Path(identity.key).parent == tmp_path / "home/foglearn"
+        and not Path(identity.key).stat().st_mode & 0o077
+    )
     assert "was kept" in install_operator_files(operator_file(tmp_path / "other"))
     assert Path(identity.ca).read_text() == (tmp_path / "ours/ca.crt").read_text()

@@ -59,12 +59,16 @@ def test_a_broker_with_tls_needs_a_file() -> None:
         ("my host", "expected a name or an address, such as"),
     ],
 )
-def test_a_host_that_is_more_than_a_host_is_refused_when_the_file_is_read(tmp_path: Path, kind: type[Struct], host: str, hint: str) -> None:
+def test_a_host_that_is_more_than_a_host_is_refused_when_the_file_is_read(
+    tmp_path: Path, kind: type[Struct], host: str, hint: str
+) -> None:
     file = tmp_path / "some.yaml"
     file.write_text(f"{'node: pi-1' if kind is AgentConfig else 'fleet: lab'}\nbroker:\n  host: {host}\n")
     with pytest.raises(ConfigError) as refused:
         load(file, kind)
-    assert str(refused.value).startswith(f"{file}:3: broker.host: expected a name or an address") and hint in str(refused.value)
+    assert str(refused.value).startswith(f"{file}:3: broker.host: expected a name or an address") and hint in str(
+        refused.value
+    )
 
 
 @pytest.mark.parametrize("host", ["10.0.0.5", "broker_1.lan", "localhost", '"::1"', '"fe80::1%eth0"', "bücher.example"])

@@ -70,14 +70,22 @@ def test_a_connection_that_fails_while_it_is_busy_says_nothing_about_a_nat():
 def test_heartbeats_measure_no_rate():
     meter = LinkMeter()
     for now in range(1, 2000):
-        meter.sample(now, TcpInfo(acked_bytes=100 * now, received_bytes=20 * now, busy_s=0.08 * now, min_rtt_s=0.08), receiving=False)
+        meter.sample(
+            now,
+            TcpInfo(acked_bytes=100 * now, received_bytes=20 * now, busy_s=0.08 * now, min_rtt_s=0.08),
+            receiving=False,
+        )
     assert (meter.stats.up_bytes_per_s, meter.stats.down_bytes_per_s, meter.stats.rtt_s) == (None, None, 0.08)
 
 
 def test_a_backlog_measures_the_uplink_and_an_arriving_message_the_downlink():
     meter = LinkMeter()
     for now in range(1, 10):
-        meter.sample(now, TcpInfo(acked_bytes=8000 * now, received_bytes=250_000 * now, unsent_bytes=1, busy_s=now), receiving=True)
+        meter.sample(
+            now,
+            TcpInfo(acked_bytes=8000 * now, received_bytes=250_000 * now, unsent_bytes=1, busy_s=now),
+            receiving=True,
+        )
     assert meter.stats.up_bytes_per_s == pytest.approx(8000)
     assert meter.stats.down_bytes_per_s == pytest.approx(250_000)
 

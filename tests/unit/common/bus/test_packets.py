@@ -54,7 +54,11 @@ def test_packets_of_paho_keep_their_place_and_never_cut_into_a_message(wired: Wi
     assert client.want_write()
     client._send_pingreq()
     client.publish_qos0("b", b"", False)
-    assert PacketReader(client.protocol == paho.MQTTv5).feed(written(*wired)) == [Received("a", long), b"\xc0\0", Received("b", b"")]
+    assert PacketReader(client.protocol == paho.MQTTv5).feed(written(*wired)) == [
+        Received("a", long),
+        b"\xc0\0",
+        Received("b", b""),
+    ]
 
 
 def test_one_read_takes_many_messages(wired: Wired):
@@ -74,7 +78,13 @@ def test_an_endless_length_ends_the_connection(wired: Wired):
 
 @pytest.mark.parametrize("step", [1, 2, 3, 7, 1000])
 def test_all_but_plain_messages_are_left_whole_wherever_the_stream_is_cut(step: int):
-    qos_1, properties, not_utf8, long_topic, no_topic = b"2\6\0\1a\0\1\0", b"0\6\0\1a\2\1\1", b"0\4\0\1\xff\0", b"0\3\0\5a", b"0\3\0\0\0"
+    qos_1, properties, not_utf8, long_topic, no_topic = (
+        b"2\6\0\1a\0\1\0",
+        b"0\6\0\1a\2\1\1",
+        b"0\4\0\1\xff\0",
+        b"0\3\0\5a",
+        b"0\3\0\0\0",
+    )
     others = [qos_1, properties, not_utf8, long_topic, no_topic, b"0\0", b"\xd0\0"]
     data = publish_header("a/b", 200, True, True) + bytes(200) + b"".join(others) + publish_header("c", 0, False, True)
     reader = PacketReader(v5=True)

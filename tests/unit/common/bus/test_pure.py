@@ -52,7 +52,11 @@ def test_what_was_not_acknowledged_goes_first_again_until_it_was_tried_too_often
     queue = SendQueue()
     queue.put(QueuedMessage("c", b"waits", 1), connected=False)
     given_up = queue.requeue(
-        [QueuedMessage("c", b"one", 1), QueuedMessage("c", b"poison", 1, attempts=MAX_ATTEMPTS - 1), QueuedMessage("c", b"two", 1)]
+        [
+            QueuedMessage("c", b"one", 1),
+            QueuedMessage("c", b"poison", 1, attempts=MAX_ATTEMPTS - 1),
+            QueuedMessage("c", b"two", 1),
+        ]
     )
     assert [message.payload for message in given_up] == [b"poison"]
     assert (queue.dropped, letters(queue)) == (1, [b"one", b"two", b"waits"])

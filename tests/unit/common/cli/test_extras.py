@@ -10,7 +10,12 @@ from fog_common.cli.extras import EXTRA_BY_LIBRARY, missing_extra_error, require
 from fog_common.errors import ConfigError
 from newest.run import with_included
 
-DISTRIBUTIONS = {"PIL": "pillow", "sklearn": "scikit-learn", "mlflow": "mlflow-skinny", "python_calamine": "python-calamine"}
+DISTRIBUTIONS = {
+    "PIL": "pillow",
+    "sklearn": "scikit-learn",
+    "mlflow": "mlflow-skinny",
+    "python_calamine": "python-calamine",
+}
 """Libraries that pip knows by another name."""
 
 
@@ -29,12 +34,21 @@ def test_a_missing_library_is_named_with_its_extra(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "error", [ModuleNotFoundError(name="numpy.gone"), ModuleNotFoundError(name="mine"), ModuleNotFoundError(), KeyError("torch")]
+    "error",
+    [
+        ModuleNotFoundError(name="numpy.gone"),
+        ModuleNotFoundError(name="mine"),
+        ModuleNotFoundError(),
+        KeyError("torch"),
+    ],
 )
 def test_no_extra_is_named_where_it_would_not_help(error):
     assert missing_extra_error(error) is None
 
 
 def test_only_the_missing_libraries_are_listed():
-    with pytest.raises(ConfigError, match=r"^the demo needs absent_a, absent_b, which are not installed: pip install 'foglearn\[demo\]'$"):
+    with pytest.raises(
+        ConfigError,
+        match=r"^the demo needs absent_a, absent_b, which are not installed: pip install 'foglearn\[demo\]'$",
+    ):
         require_extra("demo", "absent_a", "numpy", "absent_b", purpose="the demo")

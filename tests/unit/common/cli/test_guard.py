@@ -31,7 +31,9 @@ def test_a_fault_of_the_program_says_where_and_shows_its_way_on_request(capsys: 
     short = capsys.readouterr().err
     assert error_exit.report_error(caught.value, ["run", "--debug"], "fog-coordinator", "error") == 1
     long = capsys.readouterr().err
-    assert short.startswith("error: ZeroDivisionError: a gauge of nothing (internal error in fog-coordinator in test_guard.py:")
+    assert short.startswith(
+        "error: ZeroDivisionError: a gauge of nothing (internal error in fog-coordinator in test_guard.py:"
+    )
     assert "Traceback" in long and "Traceback" not in short
 
 

@@ -11,7 +11,9 @@ NEXT = "1.2.0.dev0"
 
 def git(folder, *arguments):
     settings = ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
-    return subprocess.run(["git", "-C", folder, *settings, *arguments], capture_output=True, text=True, check=True).stdout.strip()
+    return subprocess.run(
+        ["git", "-C", folder, *settings, *arguments], capture_output=True, text=True, check=True
+    ).stdout.strip()
 
 
 def commit(folder):

@@ -26,12 +26,18 @@ def uses_of(config: EnergyConfig, *totals) -> list[float]:
 
 
 def test_the_model_is_idle_plus_cores_plus_the_states_of_the_radio():
-    radio = Radio(send_j=1e-6, connected_w=2.0, tail_w=0.5, tail_s=4.0, promotion_j=0.25, send_bytes_s=1e6, receive_bytes_s=4e6)
-    assert uses_of(EnergyConfig(idle_w=2.0, core_w=1.5, link=radio), 4.0, 1e6, 2e6) == pytest.approx([20.0, 6.0, 1.0 + 2.0, 1.0, 2.25])
+    radio = Radio(
+        send_j=1e-6, connected_w=2.0, tail_w=0.5, tail_s=4.0, promotion_j=0.25, send_bytes_s=1e6, receive_bytes_s=4e6
+    )
+    assert uses_of(EnergyConfig(idle_w=2.0, core_w=1.5, link=radio), 4.0, 1e6, 2e6) == pytest.approx(
+        [20.0, 6.0, 1.0 + 2.0, 1.0, 2.25]
+    )
 
 
 def test_the_work_of_the_agent_itself_counts_as_idle():
-    assert uses_of(EnergyConfig(idle_w=2.0, core_w=1.5), 0.0, 0.0, 0.0, (2.0, 1e8, 0.0)) == pytest.approx([20.0 + 3.0 + 1.0, 0, 0, 0, 0])
+    assert uses_of(EnergyConfig(idle_w=2.0, core_w=1.5), 0.0, 0.0, 0.0, (2.0, 1e8, 0.0)) == pytest.approx(
+        [20.0 + 3.0 + 1.0, 0, 0, 0, 0]
+    )
 
 
 def test_without_an_idle_power_nothing_is_modelled():
@@ -114,13 +120,17 @@ def test_graphics_cards_alone_are_added_to_the_model_of_the_board():
     assert meter.sample(10.0, 0.0) == {"measured": 500.0, "modelled": pytest.approx(20.0)}
 
 
-@pytest.mark.parametrize(("measured", "divided"), [(92.0, [20.0, 48.0, 24.0, 0.0, 0.0]), (15.0, [15.0, 0.0, 0.0, 0.0, 0.0])])
+@pytest.mark.parametrize(
+    ("measured", "divided"), [(92.0, [20.0, 48.0, 24.0, 0.0, 0.0]), (15.0, [15.0, 0.0, 0.0, 0.0, 0.0])]
+)
 def test_measured_joules_above_the_idle_power_are_work_in_the_proportions_of_the_model(measured, divided):
     config = EnergyConfig(reader="model", idle_w=2.0, core_w=1.0, link=Radio(send_j=1e-6))
     meter = EnergyMeter(config, readers=[Given("ina3221", [0.0, measured])])
     meter.sample(0.0, 0.0)
     meter.sample(10.0, cpu_seconds=2.0, sent_bytes=1e6)
-    uses = [meter.joules_by_use.get(joules_counter("measured", use), 0.0) for use in ENERGY_USES]  # the model says 20 + 2 + 1 + 0
+    uses = [
+        meter.joules_by_use.get(joules_counter("measured", use), 0.0) for use in ENERGY_USES
+    ]  # the model says 20 + 2 + 1 + 0
     assert uses == pytest.approx(divided)
 
 
@@ -128,16 +138,22 @@ def test_what_a_graphics_card_used_is_computing():
     meter = EnergyMeter(MODEL, readers=[Given("nvml", [0.0, 500.0], covers="cards")])
     meter.sample(0.0, 0.0)
     meter.sample(10.0, cpu_seconds=5.0)
-    assert meter.joules_by_use[joules_counter("measured", "compute")] == 500.0 and joules_counter("measured", "idle") not in meter.joules_by_use
-    assert (meter.joules_by_use[joules_counter("modelled", "idle")], meter.joules_by_use[joules_counter("modelled", "compute")]) == pytest.approx(
-        (20.0, 5.0)
+    assert (
+        meter.joules_by_use[joules_counter("measured", "compute")] == 500.0
+        and joules_counter("measured", "idle") not in meter.joules_by_use
     )
+    assert (
+        meter.joules_by_use[joules_counter("modelled", "idle")],
+        meter.joules_by_use[joules_counter("modelled", "compute")],
+    ) == pytest.approx((20.0, 5.0))
 
 
 def test_without_a_model_measured_joules_are_not_divided():
     meter = EnergyMeter(EnergyConfig(idle_w=None), readers=[Given("ina3221", [0.0, 50.0])])
     meter.sample(0.0, 0.0)
-    assert meter.sample(10.0, 5.0) == {"measured": 50.0} and meter.joules_by_use == {joules_counter("measured", "unknown"): 50.0}
+    assert meter.sample(10.0, 5.0) == {"measured": 50.0} and meter.joules_by_use == {
+        joules_counter("measured", "unknown"): 50.0
+    }
 
 
 def test_a_battery_gauge_that_stands_still_holds_the_interval_open(tmp_path):

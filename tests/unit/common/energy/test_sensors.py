@@ -129,7 +129,10 @@ def test_only_a_pi_5_misses_its_pmic(tmp_path):
         raise OSError("Can't open device file: /dev/vcio_gencmd")
 
     compatible = "sys/firmware/devicetree/base/compatible"
-    assert Pmic.detect(CONFIG, write_tree(tmp_path, **{compatible: "raspberrypi,4-model-b\0brcm,bcm2711\0"}), run=closed) is None
+    assert (
+        Pmic.detect(CONFIG, write_tree(tmp_path, **{compatible: "raspberrypi,4-model-b\0brcm,bcm2711\0"}), run=closed)
+        is None
+    )
     with pytest.raises(NoReading, match="vcgencmd fails: Can't open device file: /dev/vcio_gencmd"):
         Pmic.detect(CONFIG, write_tree(tmp_path, **{compatible: "raspberrypi,5-model-b\0brcm,bcm2712\0"}), run=closed)
 
@@ -143,7 +146,9 @@ def test_a_battery_counts_what_it_gave_while_discharging(tmp_path):
 
 
 def test_a_battery_that_only_knows_its_charge(tmp_path):
-    battery = Battery.detect(CONFIG, battery_tree(tmp_path, "Discharging", charge_now="2000000", voltage_now="12000000"))
+    battery = Battery.detect(
+        CONFIG, battery_tree(tmp_path, "Discharging", charge_now="2000000", voltage_now="12000000")
+    )
     battery_tree(tmp_path, "Discharging", charge_now="1900000", voltage_now="12000000")
     assert battery.read_joules(60.0) == pytest.approx(0.1 * 12 * 3600)
 
@@ -154,7 +159,10 @@ def test_the_noise_of_a_battery_gauge_is_not_energy(tmp_path, noise_v, noise_ah)
     draw, charge_ah, volts = Random(1), 5.0, 4.1
 
     def shown() -> Path:
-        charge, voltage = (round(1e6 * (true + draw.uniform(-noise, noise))) for true, noise in ((charge_ah, noise_ah), (volts, noise_v)))
+        charge, voltage = (
+            round(1e6 * (true + draw.uniform(-noise, noise)))
+            for true, noise in ((charge_ah, noise_ah), (volts, noise_v))
+        )
         return battery_tree(tmp_path, "Discharging", charge_now=str(charge), voltage_now=str(voltage))
 
     battery = Battery.detect(CONFIG, shown())
@@ -168,7 +176,10 @@ def test_the_noise_of_a_battery_gauge_is_not_energy(tmp_path, noise_v, noise_ah)
 def test_a_battery_on_mains_is_modelled_without_a_warning_until_it_discharges(tmp_path):
     config = load_config(agent_yaml(tmp_path, "battery"))
     gauges, _ = take_first_sample(config, battery_tree(tmp_path, "Full", energy_now="50000000"))
-    assert check_energy_source(config, gauges) == "modelled, while the battery is not discharging" and not gauges.meter.warning
+    assert (
+        check_energy_source(config, gauges) == "modelled, while the battery is not discharging"
+        and not gauges.meter.warning
+    )
     for step in (1, 2):
         battery_tree(tmp_path, "Discharging", energy_now=str(50_000_000 - step * 100))
         gauges.meter.sample(1e9 + step, 0.0)
@@ -178,7 +189,11 @@ def test_a_battery_on_mains_is_modelled_without_a_warning_until_it_discharges(tm
 def test_the_battery_of_a_mouse_is_not_the_nodes(tmp_path):
     write_tree(
         tmp_path,
-        **{"sys/class/power_supply/hid/type": "Battery", "sys/class/power_supply/hid/scope": "Device", "sys/class/power_supply/hid/energy_now": "5"},
+        **{
+            "sys/class/power_supply/hid/type": "Battery",
+            "sys/class/power_supply/hid/scope": "Device",
+            "sys/class/power_supply/hid/energy_now": "5",
+        },
     )
     assert Battery.detect(CONFIG, tmp_path) is None and hardware_probes.battery_level(tmp_path) is None
 
@@ -290,7 +305,10 @@ def test_an_unknown_sensor_is_refused_with_file_line_key_and_what_is_allowed(tmp
     file = agent_yaml(tmp_path, "toy")
     with pytest.raises(ConfigError) as refused:
         load_config(file)
-    assert str(refused.value) == f"{file}:5: energy.reader: expected one of auto, model, none, {', '.join(SENSORS)}, got 'toy'"
+    assert (
+        str(refused.value)
+        == f"{file}:5: energy.reader: expected one of auto, model, none, {', '.join(SENSORS)}, got 'toy'"
+    )
     assert refused.value.exit_code == 2
     with pytest.raises(ConfigError, match=r"energy\.reader: expected one of auto"):
         EnergyMeter(EnergyConfig(reader="toy"), tmp_path)

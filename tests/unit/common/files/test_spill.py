@@ -52,7 +52,10 @@ def received(space, purpose="store", content=MODEL):
 @pytest.mark.parametrize("purpose", ["use", "wait"])
 @pytest.mark.parametrize("seed", range(4))
 def test_a_blob_arrives_whole_over_a_bad_link_and_no_piece_is_written_twice(tmp_path, purpose, seed):
-    net, space = FaultyNetwork(seed, NetworkFaults(loss=0.2, repeat=0.2, corrupt=0.05, reorder=True)), SpillFolder(tmp_path)
+    net, space = (
+        FaultyNetwork(seed, NetworkFaults(loss=0.2, repeat=0.2, corrupt=0.05, reorder=True)),
+        SpillFolder(tmp_path),
+    )
     ada = send(net, "ada", bob := receiver(net, space, purpose))
     net.run()
     (content,) = bob.blobs.values()
@@ -87,20 +90,31 @@ def test_without_disk_and_memory_an_update_waits_at_its_sender_until_the_one_bef
     assert eve.acked and not bob.endpoint.problems
 
 
-@pytest.mark.parametrize(("spare", "purpose", "in_file"), [(10**9, "wait", False), (100_000, "wait", True), (10**9, "store", True)])
+@pytest.mark.parametrize(
+    ("spare", "purpose", "in_file"), [(10**9, "wait", False), (100_000, "wait", True), (10**9, "store", True)]
+)
 def test_on_an_sd_card_updates_wait_in_memory_while_there_is_plenty(tmp_path, spare, purpose, in_file):
-    assert isinstance(received(SpillFolder(tmp_path, lambda: spare, prefer_memory=True), purpose).obj, MappedFile) == in_file
+    assert (
+        isinstance(received(SpillFolder(tmp_path, lambda: spare, prefer_memory=True), purpose).obj, MappedFile)
+        == in_file
+    )
 
 
 @pytest.mark.parametrize("links", [True, False])
-def test_a_received_file_becomes_a_replica_without_a_second_write_and_is_never_overwritten(tmp_path, monkeypatch, links):
+def test_a_received_file_becomes_a_replica_without_a_second_write_and_is_never_overwritten(
+    tmp_path, monkeypatch, links
+):
     if not links:
         monkeypatch.setattr(os, "O_TMPFILE", os.O_DIRECTORY)  # as on a file system without it
     store, contents = CheckpointStore(tmp_path, JOB), []
     for label in range(6):
-        contents.append(received(SpillFolder(store.folder), content=MODEL[label:]) if label < 3 else memoryview(MODEL[label:]))
+        contents.append(
+            received(SpillFolder(store.folder), content=MODEL[label:]) if label < 3 else memoryview(MODEL[label:])
+        )
         blob = Blob(content_digest(contents[-1]), len(contents[-1]))
-        store.write(CheckpointRecord("server", "server", label, 0.0, b"", b"", b"", (blob,)), True, lambda _: contents[-1])
+        store.write(
+            CheckpointRecord("server", "server", label, 0.0, b"", b"", b"", (blob,)), True, lambda _: contents[-1]
+        )
         assert (store.folder / "blobs" / blob.digest).read_bytes() == MODEL[label:]
     assert round(store.written_bytes / len(MODEL)) == (3 if links else 6)
     assert contents == [MODEL[label:] for label in range(6)]
@@ -116,5 +130,7 @@ def test_a_mapped_file_does_not_stay_resident_when_it_is_read_in_pieces(tmp_path
     (path := tmp_path / "model").write_bytes(bytes(32 << 20))
     with path.open("rb") as file:
         content_digest(content := map_file(file))
-    resident_kib = int(re.search(rf"{re.escape(str(path))}.*?Rss: +(\d+)", Path("/proc/self/smaps").read_text(), re.DOTALL)[1])
+    resident_kib = int(
+        re.search(rf"{re.escape(str(path))}.*?Rss: +(\d+)", Path("/proc/self/smaps").read_text(), re.DOTALL)[1]
+    )
     assert resident_kib << 10 <= len(content) // 8

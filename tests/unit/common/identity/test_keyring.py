@@ -23,22 +23,35 @@ def flips(content: bytes) -> list[bytes]:
 def test_a_certificate_names_its_holder_and_is_valid_since_2000() -> None:
     holder = TWO.verify_certificate(ONE.certificate)
     assert (holder.name, holder.kind, holder.expires_at) == ("pi-1", "node", FAR_FUTURE)
-    assert x509.load_der_x509_certificate(ONE.certificate).not_valid_before_utc.isoformat() == "2000-01-01T00:00:00+00:00"
+    assert (
+        x509.load_der_x509_certificate(ONE.certificate).not_valid_before_utc.isoformat() == "2000-01-01T00:00:00+00:00"
+    )
 
 
 def test_foreign_and_altered_certificates_are_refused() -> None:
-    for certificate in (keyring(CertificateAuthority.new("main"), "pi-1").certificate, CA.certificate, b"", *flips(ONE.certificate)):
+    for certificate in (
+        keyring(CertificateAuthority.new("main"), "pi-1").certificate,
+        CA.certificate,
+        b"",
+        *flips(ONE.certificate),
+    ):
         try:
             holder = TWO.verify_certificate(certificate)
         except WireError:
             continue
-        assert holder == ONE.local_holder and certificate[4:-80] == ONE.certificate[4:-80]  # only the encoding of the signature has room
+        assert (
+            holder == ONE.local_holder and certificate[4:-80] == ONE.certificate[4:-80]
+        )  # only the encoding of the signature has room
 
 
 def test_a_wrapped_secret_opens_for_its_holder_and_context_only() -> None:
     wrapped = ONE.wrap(b"k" * 32, TWO.local_holder, b"job")
     assert TWO.unwrap(wrapped, b"job") == b"k" * 32 and len(wrapped) == 32 + 49
-    for keys, content, context in ((ONE, wrapped, b"job"), (TWO, wrapped, b"other"), *((TWO, bad, b"job") for bad in (b"", *flips(wrapped)))):
+    for keys, content, context in (
+        (ONE, wrapped, b"job"),
+        (TWO, wrapped, b"other"),
+        *((TWO, bad, b"job") for bad in (b"", *flips(wrapped))),
+    ):
         with pytest.raises(WireError):
             keys.unwrap(content, context)
 

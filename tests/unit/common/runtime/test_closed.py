@@ -47,7 +47,10 @@ def test_a_round_is_reported_once_it_is_safe_until_it_is_acknowledged():
 def test_pages_keep_the_pairs_of_a_round():
     log, records = (
         ClosedRounds(BlobTable()),
-        [RoundRecord(number, 1.0, pairs=b"abc" * (number == 2)) for number in range(1, 2 * ROUNDS_PER_PAGE + MAX_ACK_LAG_ROUNDS)],
+        [
+            RoundRecord(number, 1.0, pairs=b"abc" * (number == 2))
+            for number in range(1, 2 * ROUNDS_PER_PAGE + MAX_ACK_LAG_ROUNDS)
+        ],
     )
     for each in records:
         log.add(each)
@@ -61,7 +64,9 @@ def test_a_report_is_bounded_and_says_that_there_is_more():
     assert len(records) <= MAX_REPORT_ROUNDS
     log = ClosedRounds(BlobTable())
     for number in range(1, 9):
-        log.add(RoundRecord(number, 1.0, 1, 1, {f"a number with quite a long name {index}": 1.0 for index in range(200)}))
+        log.add(
+            RoundRecord(number, 1.0, 1, 1, {f"a number with quite a long name {index}": 1.0 for index in range(200)})
+        )
     records, more = log.next_report(8)
     assert 1 <= len(records) <= max(1, MAX_REPORT_BYTES // 8000) and more
 
@@ -84,7 +89,10 @@ def test_pages_go_once_their_last_round_is_acknowledged():
     assert len(log.pages) == 3
     log.acknowledge(2 * ROUNDS_PER_PAGE - 1)
     assert len(log.pages) == 2
-    assert [each.round for each in log.next_report(9 * ROUNDS_PER_PAGE)[0]][:2] == [2 * ROUNDS_PER_PAGE, 2 * ROUNDS_PER_PAGE + 1]
+    assert [each.round for each in log.next_report(9 * ROUNDS_PER_PAGE)[0]][:2] == [
+        2 * ROUNDS_PER_PAGE,
+        2 * ROUNDS_PER_PAGE + 1,
+    ]
 
 
 def test_a_page_that_cannot_be_read_holds_up_what_comes_behind_it():
@@ -103,7 +111,9 @@ def test_a_torn_log_is_an_error_of_the_wire():
 
 
 STEPS = st.lists(
-    st.sampled_from(["close", "close", "close", "save", "persist", "report", "lose", "repeat", "kill", "move"]), min_size=1, max_size=400
+    st.sampled_from(["close", "close", "close", "save", "persist", "report", "lose", "repeat", "kill", "move"]),
+    min_size=1,
+    max_size=400,
 )
 
 

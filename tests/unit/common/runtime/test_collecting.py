@@ -37,7 +37,9 @@ from fog_common.runtime.personalised_models import (
     PersonalisedModelRequest,
 )
 
-TERMS = CollectionPolicy("trainer", derived_from_shared=False, overlays_shared=True, stays_on_node=False, wait_s=100.0, max_total_bytes=100)
+TERMS = CollectionPolicy(
+    "trainer", derived_from_shared=False, overlays_shared=True, stays_on_node=False, wait_s=100.0, max_total_bytes=100
+)
 PEERS = [Peer(f"t{slot}", "trainer", slot, f"n{slot}", "home", "edge", 1) for slot in range(3)]
 
 
@@ -56,7 +58,11 @@ def begun(terms: CollectionPolicy = TERMS, peers: list[Peer] = PEERS) -> ModelCo
 
 
 def test_the_shared_weights_travel_only_to_nodes_that_need_them():
-    for terms, shared in ((TERMS, None), (replace(TERMS, derived_from_shared=True), SHARED), (replace(TERMS, stays_on_node=True), SHARED)):
+    for terms, shared in (
+        (TERMS, None),
+        (replace(TERMS, derived_from_shared=True), SHARED),
+        (replace(TERMS, stays_on_node=True), SHARED),
+    ):
         assert ModelCollector.of(terms, FINISH, PEERS, 0.0).step(Started(), 0.0) == [
             Broadcast("trainer", PersonalisedModelRequest(shared)),
             SetTimer(100.0),
@@ -66,7 +72,11 @@ def test_the_shared_weights_travel_only_to_nodes_that_need_them():
 @given(st.lists(st.sampled_from([0, 1, 2, 7])).flatmap(lambda more: st.permutations([0, 1, 2, *more])))
 def test_in_any_order_the_largest_model_is_left_out_and_the_job_finishes_once(order: list[int]):
     collector, sizes = begun(), {0: 40, 1: 70, 2: 50, 7: 1}
-    commands = [command for slot in order for command in collector.step(Delivered(f"t{slot}", PersonalisedModelReply(blob(sizes[slot], slot))), 1.0)]
+    commands = [
+        command
+        for slot in order
+        for command in collector.step(Delivered(f"t{slot}", PersonalisedModelReply(blob(sizes[slot], slot))), 1.0)
+    ]
     assert commands == [FINISH]
     assert collector.models == {0: blob(40, 0), 1: "too_large", 2: blob(50, 2)}
 
@@ -76,7 +86,10 @@ def test_a_silent_node_is_waited_for_until_the_deadline_and_one_that_is_away_for
     collector.step(Delivered("t0", PersonalisedModelReply("untrained")), 1.0)
     assert collector.step(Left(PEERS[1]), 2.0) == []
     assert collector.step(Left(PEERS[2]), 3.0) == [SetTimer(3.0 + RESTART_GRACE_S)]
-    assert collector.step(Joined(PEERS[2]), 4.0) == [Send("t2", PersonalisedModelRequest(), latest=True), SetTimer(100.0)]
+    assert collector.step(Joined(PEERS[2]), 4.0) == [
+        Send("t2", PersonalisedModelRequest(), latest=True),
+        SetTimer(100.0),
+    ]
     assert collector.waiting(5.0).who == ("t1", "t2")
     assert collector.step(TimerFired(), 100.0) == [FINISH]
     assert collector.models == {0: "untrained", 1: "away", 2: "silent"}

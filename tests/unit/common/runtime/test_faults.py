@@ -35,4 +35,7 @@ def test_a_reason_of_pages_is_one_short_line():
     faults = OpFailureTracker()
     faults.record_failure("train", 1, "train: no such kernel\n" + "  at some place\n" * 1000)
     assert faults.worst_failure is not None
-    assert faults.worst_failure.reason.startswith("train: no such kernel at some place at") and len(faults.worst_failure.reason) == MAX_REASON_LENGTH
+    assert (
+        faults.worst_failure.reason.startswith("train: no such kernel at some place at")
+        and len(faults.worst_failure.reason) == MAX_REASON_LENGTH
+    )

@@ -21,7 +21,13 @@ NOBODY = NodeAllowList()
 SEND, CAST = Send("leaf-0", RowsMessage("a secret row")), Broadcast("leaf", RowsMessage("a secret row"))
 
 
-def sent(command: Command, sender: RowPolicy = RowPolicy(), receiver: RowPolicy = RowPolicy(), sharing: Any = True, **table: Any) -> ScriptedHosts:
+def sent(
+    command: Command,
+    sender: RowPolicy = RowPolicy(),
+    receiver: RowPolicy = RowPolicy(),
+    sharing: Any = True,
+    **table: Any,
+) -> ScriptedHosts:
     """Both hosts after the root, on n, has sent rows to m."""
     gates = {"n": RowConsentGate("n", sharing, sender), "m": RowConsentGate("m", True, receiver)}
     puppets = ScriptedHosts({"root": {"Started": [command]}, "leaf-0": {}}, ROOT, LEAF, gates=gates)
@@ -32,7 +38,10 @@ def sent(command: Command, sender: RowPolicy = RowPolicy(), receiver: RowPolicy 
 @pytest.mark.parametrize("command", [SEND, CAST])
 def test_rows_arrive_with_the_consent_of_all(command: Command):
     everybody = RowPolicy(NodeAllowList(nodes=("m",)), NodeAllowList(sites=("s",)))
-    assert sent(command, everybody, everybody, terms={"m": everybody.to_terms(True)}).received_by("leaf-0") == ["Started", "word a secret row"]
+    assert sent(command, everybody, everybody, terms={"m": everybody.to_terms(True)}).received_by("leaf-0") == [
+        "Started",
+        "word a secret row",
+    ]
 
 
 @pytest.mark.parametrize("command", [SEND, CAST])
@@ -64,7 +73,11 @@ def test_the_receivers_host_drops_rows_that_its_node_refuses_although_the_table_
 def test_rows_that_a_task_sends_while_it_counts_as_gone_arrive_when_it_is_back():
     near = peer("near", "n")
     puppets = ScriptedHosts(
-        {"root": {"Left near": [SEND]}, "leaf-0": {}, "near": {}}, ROOT, LEAF, near, gates={name: RowConsentGate(name, True) for name in "nm"}
+        {"root": {"Left near": [SEND]}, "leaf-0": {}, "near": {}},
+        ROOT,
+        LEAF,
+        near,
+        gates={name: RowConsentGate(name, True) for name in "nm"},
     )
     puppets.publish_placement()
     puppets.publish_placement(gone_peer(ROOT), LEAF, gone_peer(near))
@@ -74,7 +87,9 @@ def test_rows_that_a_task_sends_while_it_counts_as_gone_arrive_when_it_is_back()
 
 
 def test_a_cast_of_rows_is_not_published_to_all():
-    puppets = ScriptedHosts({"root": {"Started": [CAST]}, "leaf-0": {}}, ROOT, LEAF, gates={"n": RowConsentGate("n", True)})
+    puppets = ScriptedHosts(
+        {"root": {"Started": [CAST]}, "leaf-0": {}}, ROOT, LEAF, gates={"n": RowConsentGate("n", True)}
+    )
     puppets.frames_in_flight = []
     puppets.publish_placement()
     routes: list[Route] = [route for route, payload in puppets.frames_in_flight if b"a secret row" in payload]
@@ -83,7 +98,10 @@ def test_a_cast_of_rows_is_not_published_to_all():
 
 def test_no_rows_go_to_one_who_has_no_task():
     asker = ExternalSender("gate")
-    orders: dict[str, dict[str, list[Command]]] = {"root": {"word hello": [Send("gate", RowsMessage("a secret row"))]}, "leaf-0": {}}
+    orders: dict[str, dict[str, list[Command]]] = {
+        "root": {"word hello": [Send("gate", RowsMessage("a secret row"))]},
+        "leaf-0": {},
+    }
     puppets = ScriptedHosts(orders, ROOT, LEAF, gates={"n": RowConsentGate("n", True)})
     puppets.external_senders = {"gate": asker}
     puppets.publish_placement(ingress={"gate": ("root",)})
@@ -102,7 +120,9 @@ ONLY_N = RowTerms(rows_to=NodeAllowList(nodes=("n",)))
 def passing(gates: Mapping[str, RowConsentGate] = {}) -> ScriptedHosts:
     """The root, on n, passes rows of m and o to m as soon as it has a table."""
     gates = {**{name: RowConsentGate(name, True) for name in "nmo"}, **gates}
-    return ScriptedHosts({"root": {"Started": [PASSED]}, "leaf-0": {}, "leaf-1": {}}, ROOT, *OWNERS, nodes=("n", "m", "o"), gates=gates)
+    return ScriptedHosts(
+        {"root": {"Started": [PASSED]}, "leaf-0": {}, "leaf-1": {}}, ROOT, *OWNERS, nodes=("n", "m", "o"), gates=gates
+    )
 
 
 class Open(RowConsentGate):
@@ -121,7 +141,9 @@ def test_rows_that_are_passed_on_need_the_consent_of_their_owners_to_the_receive
     assert puppets.received_by("leaf-0") == ["Started"] and puppets.hosts["n"].counters["withheld_rows_total"] == 1
     puppets = passing({"n": Open()})
     puppets.publish_placement(terms={"o": ONLY_N})
-    assert puppets.received_by("leaf-0") == ["Started"] and puppets.hosts["m"].counters["rejected_no_consent_total"] == 1
+    assert (
+        puppets.received_by("leaf-0") == ["Started"] and puppets.hosts["m"].counters["rejected_no_consent_total"] == 1
+    )
 
 
 def test_rows_on_their_way_stay_if_an_owner_withdraws_its_consent():
@@ -141,10 +163,16 @@ def test_nodes_on_the_same_terms_are_looked_at_once(monkeypatch: pytest.MonkeyPa
         return row_refusal(*pair)
 
     monkeypatch.setattr(consent_gate, "row_refusal", refusal)
-    terms = {1: RowTerms(rows_to=NodeAllowList(sites=("s1",))), 2: RowTerms(rows_from=NodeAllowList(nodes=("n0",))), 3: RowTerms(sees=False)}
+    terms = {
+        1: RowTerms(rows_to=NodeAllowList(sites=("s1",))),
+        2: RowTerms(rows_from=NodeAllowList(nodes=("n0",))),
+        3: RowTerms(sees=False),
+    }
     sharers = {slot: SharingNode(f"n{slot}", f"s{slot % 2}", terms.get(slot % 5, RowTerms())) for slot in range(60)}
     for sharing in (True, "site", ("n0", "n7")):
         may_move = consent_gate.RowPermissions(sharing, sharers)
         pairs = {(owner, receiver): may_move(owner, receiver) for owner in sharers for receiver in sharers}
-        assert pairs == {(owner, receiver): not row_refusal(sharing, sharers[owner], sharers[receiver]) for owner, receiver in pairs}
+        assert pairs == {
+            (owner, receiver): not row_refusal(sharing, sharers[owner], sharers[receiver]) for owner, receiver in pairs
+        }
     assert len(asked) < 600 < len(pairs)

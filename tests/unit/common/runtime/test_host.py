@@ -3,14 +3,27 @@
 from __future__ import annotations
 
 from fog_common.runtime.effects import Persist
-from fog_common.runtime.machine import Blob, Broadcast, Command, Delivered, Finish, Handle, RunOp, SaveCheckpoint, Send, SetTimer
+from fog_common.runtime.machine import (
+    Blob,
+    Broadcast,
+    Command,
+    Delivered,
+    Finish,
+    Handle,
+    RunOp,
+    SaveCheckpoint,
+    Send,
+    SetTimer,
+)
 from fog_common.transfer.messages import TransferLimits
 from support.scripted_hosts import ScriptedHosts, TextMessage, gone_peer, moved_peer, peer
 
 ROOT, LEAF, NEAR = peer("root", "n"), peer("leaf", "m"), peer("near", "n")
 
 
-def puppets(root: dict[str, list[Command]] | None = None, leaf: dict[str, list[Command]] | None = None, **nodes: tuple[str, ...]) -> ScriptedHosts:
+def puppets(
+    root: dict[str, list[Command]] | None = None, leaf: dict[str, list[Command]] | None = None, **nodes: tuple[str, ...]
+) -> ScriptedHosts:
     return ScriptedHosts({"root": root or {}, "leaf": leaf or {}, "near": {}}, ROOT, LEAF, NEAR, **nodes)
 
 
@@ -78,7 +91,9 @@ def test_kept_messages_go_again_to_a_new_instance_until_the_root_has_saved():
     net.finish_writes()
     net.boot("n", incarnation=3)
     net.publish_placement(moved_peer(ROOT, "n", 3, 3), LEAF, moved_peer(NEAR, "n", 3, 3))
-    assert net.received_by("root") == ["Started", "word one", "Rewound 1"], "the root has it in its Save: it is not sent again"
+    assert net.received_by("root") == ["Started", "word one", "Rewound 1"], (
+        "the root has it in its Save: it is not sent again"
+    )
 
 
 def test_the_job_ends_from_the_newest_save_if_the_table_says_stop():
@@ -112,7 +127,16 @@ def test_what_stands_behind_a_save_leaves_once_it_is_durable_and_not_before():
 
 
 def test_two_saves_hold_back_each_what_stands_behind_it_in_order():
-    net = puppets(root={"Started": [SaveCheckpoint(1), Send("near", TextMessage("one")), SaveCheckpoint(2), Send("near", TextMessage("two"))]})
+    net = puppets(
+        root={
+            "Started": [
+                SaveCheckpoint(1),
+                Send("near", TextMessage("one")),
+                SaveCheckpoint(2),
+                Send("near", TextMessage("two")),
+            ]
+        }
+    )
     net.publish_placement()
     persist = net.persists.pop(0)[1]
     net.hosts["n"].on_persisted(0.0, persist.record, False)
@@ -127,14 +151,21 @@ def test_a_save_holds_the_state_after_the_step_and_the_commands_behind_it():
     net = puppets(
         root={
             "Started": orders,
-            "Ran make": [SaveCheckpoint(1), Send("near", TextMessage("behind")), SetTimer(9.0), RunOp("use", {"x": value}, ("use",))],
+            "Ran make": [
+                SaveCheckpoint(1),
+                Send("near", TextMessage("behind")),
+                SetTimer(9.0),
+                RunOp("use", {"x": value}, ("use",)),
+            ],
         }
     )
     net.publish_placement()
     net.finish_op(42)
     ((_, persist),) = net.persists
     assert isinstance(persist, Persist) and [type(blob) for blob in persist.record.blobs] == [Blob]
-    net.disks["n"].write(persist.record, False, net.hosts["n"].refs.blobs.get)  # on the disk, and the process dies before it hears so
+    net.disks["n"].write(
+        persist.record, False, net.hosts["n"].refs.blobs.get
+    )  # on the disk, and the process dies before it hears so
     net.boot("n", incarnation=2)
     net.publish_placement(moved_peer(ROOT, "n", 2, 2), LEAF, moved_peer(NEAR, "n", 2, 2))
     assert net.received_by("root") == ["Started", "Ran make", "Rewound 1"]
@@ -178,7 +209,11 @@ def test_letters_that_cannot_be_sent_are_told_once_and_the_rest_goes_on():
     orders = [SaveCheckpoint(5), Finish({"weights": large})]
     net = puppets(
         root={
-            "Started": [Send("leaf", TextMessage("x" * 3000)), Send("leaf", TextMessage("y" * 3000)), Send("leaf", TextMessage("short"))],
+            "Started": [
+                Send("leaf", TextMessage("x" * 3000)),
+                Send("leaf", TextMessage("y" * 3000)),
+                Send("leaf", TextMessage("short")),
+            ],
             "word go": orders,
         }
     )
@@ -226,7 +261,9 @@ def test_a_letter_of_an_older_view_is_refused():
 
 def test_a_letter_from_a_task_that_is_elsewhere_by_now_is_refused():
     other = peer("other", "m")
-    net = ScriptedHosts({"root": {}, "leaf": {"word go": [Send("root", TextMessage("stray"))]}, "other": {}}, ROOT, LEAF, other)
+    net = ScriptedHosts(
+        {"root": {}, "leaf": {"word go": [Send("root", TextMessage("stray"))]}, "other": {}}, ROOT, LEAF, other
+    )
     net.publish_placement()
     net.publish_placement(ROOT, moved_peer(LEAF, "o", 2), other, only=("n",))
     net.view = 1
@@ -240,7 +277,9 @@ def test_a_letter_from_a_task_that_is_elsewhere_by_now_is_refused():
 
 
 def test_a_neighbours_word_waits_until_the_task_has_its_save():
-    net = ScriptedHosts({"root": {}, "near": {"Joined root": [Send("root", TextMessage("early"))]}}, peer("root", "m"), NEAR)
+    net = ScriptedHosts(
+        {"root": {}, "near": {"Joined root": [Send("root", TextMessage("early"))]}}, peer("root", "m"), NEAR
+    )
     net.publish_placement()
     net.partitioned.add("m")  # who has the Save does not answer yet
     net.publish_placement(moved_peer(peer("root", "m"), "n", 2), NEAR, fetch={"root": "m"}, places={"m": ("s", "edge")})

@@ -35,9 +35,16 @@ def test_a_message_is_one_letter_and_one_acknowledgement(size_bytes: int, chunks
 def test_a_buddy_keeps_the_newest_bytes_of_a_task_for_the_copy_of_its_save(buddy: bool):
     ping, pong = _open_probe_host("ping"), _open_probe_host("pong")
     for host in (ping, pong):
-        host.on_placement(0.0, DesiredJob("rally", {}, replace(host.table.placement, view=2, buddies={"ping": "pong"} if buddy else {})))
-    ping.on_op_completed(0.0, next(effect for effect in ping.take_effects() if isinstance(effect, Compute)), {"blob": b"model"}, {})
+        host.on_placement(
+            0.0,
+            DesiredJob("rally", {}, replace(host.table.placement, view=2, buddies={"ping": "pong"} if buddy else {})),
+        )
+    ping.on_op_completed(
+        0.0, next(effect for effect in ping.take_effects() if isinstance(effect, Compute)), {"blob": b"model"}, {}
+    )
     carry(ping, pong)
-    pong.on_op_completed(0.0, next(effect for effect in pong.take_effects() if isinstance(effect, Compute)), {"blob": b"update"}, {})
+    pong.on_op_completed(
+        0.0, next(effect for effect in pong.take_effects() if isinstance(effect, Compute)), {"blob": b"update"}, {}
+    )
     collect_garbage(pong._host_state)
     assert (blake3(b"model").hexdigest() in pong.refs.blobs) == buddy

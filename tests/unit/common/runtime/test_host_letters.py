@@ -34,13 +34,27 @@ SITES = {"cloud-1": "cloud", "cloud-2": "cloud", "node-1": "home", "node-2": "ho
 
 def peer(task: str, node: str, incarnation: int = 1, since: int = 1) -> Peer:
     slot = int(task[-1]) if task[-1].isdigit() else -1
-    return Peer(task, task.split("-", maxsplit=1)[0], slot, node, SITES[node], "edge", incarnation, since, "" if task == "server" else "server")
+    return Peer(
+        task,
+        task.split("-", maxsplit=1)[0],
+        slot,
+        node,
+        SITES[node],
+        "edge",
+        incarnation,
+        since,
+        "" if task == "server" else "server",
+    )
 
 
-def table(view: int, server: str, *, replica_holder: str = "node-1", since: int = 1, incarnation: int = 1, **more: Any) -> DesiredJob:
+def table(
+    view: int, server: str, *, replica_holder: str = "node-1", since: int = 1, incarnation: int = 1, **more: Any
+) -> DesiredJob:
     tasks = (peer("server", server, incarnation, since), peer("trainer-0", "node-1"), peer("trainer-1", "node-2"))
     places = {node: (site, "edge") for node, site in SITES.items()}
-    placement = Placement("j", view, "server", tasks, buddies={"server": replica_holder} if replica_holder else {}, places=places, **more)
+    placement = Placement(
+        "j", view, "server", tasks, buddies={"server": replica_holder} if replica_holder else {}, places=places, **more
+    )
     return DesiredJob("j", {}, placement)
 
 
@@ -61,8 +75,12 @@ class Net:
         bench = StandinBackend(JOB, {"trainer-0": 0, "trainer-1": 1}, 2)
         first = table(1, "cloud-1")
         disk = self.disks[node]
-        setup = WorkerSetup(node, SITES[node], "edge", "main", BrokerConfig(), "", first.job, incarnation, chunk_bytes=4096)
-        host = self.hosts[node] = hosting.open_host(setup, first, hosting.PreparedJob(JOB, bench, disk, disk.load()), None)
+        setup = WorkerSetup(
+            node, SITES[node], "edge", "main", BrokerConfig(), "", first.job, incarnation, chunk_bytes=4096
+        )
+        host = self.hosts[node] = hosting.open_host(
+            setup, first, hosting.PreparedJob(JOB, bench, disk, disk.load()), None
+        )
         return host
 
     def place(self, desired: DesiredJob, *nodes: str) -> None:
@@ -131,7 +149,9 @@ def record_of(net: Net, node: str, label: int, rest: tuple[Command, ...] = ()) -
     weights = machine.weights = Blob(blake3.blake3(content).hexdigest(), len(content))
     host.refs.blobs.put(weights.digest, content)
     commands = [Finish({"weights": weights}) if isinstance(command, Finish) else command for command in rest]
-    return host._host_state.codec.encode_record("server", "server", label, float(label), machine, commands, [], None, rounds.to_checkpoint())
+    return host._host_state.codec.encode_record(
+        "server", "server", label, float(label), machine, commands, [], None, rounds.to_checkpoint()
+    )
 
 
 def saved(net: Net, node: str, label: int, rest: tuple[Command, ...] = ()) -> CheckpointRecord:
@@ -222,7 +242,9 @@ def test_copies_of_one_node_have_a_limit_and_the_job_goes_on(monkeypatch: pytest
     saved(net, "cloud-1", 8, (Finish(),))
     net.place(table(1, "cloud-1"))
     assert net.write() == [] and refusals(net, "node-1", "copies_full") == 1
-    assert net.hosts["cloud-1"].problems == ("node-1 holds no replicas of server's checkpoints: holds at most 0 MB of checkpoints for one node",)
+    assert net.hosts["cloud-1"].problems == (
+        "node-1 holds no replicas of server's checkpoints: holds at most 0 MB of checkpoints for one node",
+    )
     assert net.results[:1] == ["cloud-1"]
 
 
@@ -231,9 +253,13 @@ def test_the_answer_to_a_fetch_counts_also_if_a_newer_table_came_meanwhile():
     saved(net, "node-1", 4)
     net.place(table(2, "cloud-2", since=2, replica_holder="", fetch={"server": "node-1"}), "node-1")
     net.deaf.add("cloud-2")
-    net.place(table(2, "cloud-2", since=2, replica_holder="", fetch={"server": "node-1"}), "cloud-2")  # the answer is on its way
+    net.place(
+        table(2, "cloud-2", since=2, replica_holder="", fetch={"server": "node-1"}), "cloud-2"
+    )  # the answer is on its way
     net.deaf.clear()
-    net.hosts["cloud-2"].on_placement(net.now, table(3, "cloud-2", since=2, replica_holder="", fetch={"server": "node-1"}))
+    net.hosts["cloud-2"].on_placement(
+        net.now, table(3, "cloud-2", since=2, replica_holder="", fetch={"server": "node-1"})
+    )
     net.later(30.0)
     assert ("cloud-2", "server", 4, True) in net.write()
     assert [state.task for state in net.hosts["cloud-2"].task_states(net.now) if state.since_view] == ["server"]
@@ -293,7 +319,9 @@ def test_a_job_that_is_stopped_before_its_first_save_fails_and_says_so():
 def test_the_save_of_a_job_of_many_rounds_is_copied_and_its_result_handed_in():
     net = Net("cloud-1", "node-1", "node-2")
     record = saved(net, "cloud-1", 20_000, (Finish(),))
-    assert len(record.machine) < 2_000 and len(record.rounds) < 5_000 and sum(blob.size for blob in record.blobs) > 300_000
+    assert (
+        len(record.machine) < 2_000 and len(record.rounds) < 5_000 and sum(blob.size for blob in record.blobs) > 300_000
+    )
     net.place(table(1, "cloud-1"))
     assert net.write() == [("node-1", "server", 20_000, True)]
     assert net.results[:1] == ["cloud-1"]

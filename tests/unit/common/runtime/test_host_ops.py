@@ -82,7 +82,9 @@ class Shell:
             shelf=CheckpointIndex(),
         )
         self.ops = OpQueue()
-        self.peers = tuple(Peer(role, role, slot, "n", "s", "edge", incarnation=1, since=1) for slot, role in enumerate(machines))
+        self.peers = tuple(
+            Peer(role, role, slot, "n", "s", "edge", incarnation=1, since=1) for slot, role in enumerate(machines)
+        )
         self.place(1)
 
     def place(self, view: int) -> None:
@@ -128,7 +130,8 @@ def test_an_op_that_is_cancelled_while_it_runs_ends_without_its_event():
 def test_the_same_tag_counts_again_after_a_cancel(begun: bool):
     """The result of the second Run is heard, that of the first is not."""
     shell = Shell(
-        [RunOp("blocker", {}, ("x",)), RunOp("train", {}, ("a", 1), {"try": 1})], [Cancel(("a", 1)), RunOp("train", {}, ("a", 1), {"try": 2})]
+        [RunOp("blocker", {}, ("x",)), RunOp("train", {}, ("a", 1), {"try": 1})],
+        [Cancel(("a", 1)), RunOp("train", {}, ("a", 1), {"try": 2})],
     )
     blocker = shell.begin()
     old = shell.begin() if begun else None
@@ -138,7 +141,10 @@ def test_the_same_tag_counts_again_after_a_cancel(begun: bool):
     new = shell.begin()
     assert new.params == {"try": 2}
     shell.ran(new, loss=0.5)
-    assert [(event.tag, event.numbers) for event in shell.puppet.heard if isinstance(event, OpCompleted)] == [(("x",), {}), (("a", 1), {"loss": 0.5})]
+    assert [(event.tag, event.numbers) for event in shell.puppet.heard if isinstance(event, OpCompleted)] == [
+        (("x",), {}),
+        (("a", 1), {"loss": 0.5}),
+    ]
     assert len(shell.ops) == 0
 
 
@@ -154,12 +160,18 @@ def test_a_trainer_whose_evaluation_failed_trains_when_it_is_asked_again():
     evaluation = shell.begin()
     shell.host.on_op_failed(0.0, evaluation, "no memory")
     shell.perform()
-    assert [event.message.why for event in shell.puppet.heard if isinstance(event, Delivered)] == ["evaluation failed: no memory"]
+    assert [event.message.why for event in shell.puppet.heard if isinstance(event, Delivered)] == [
+        "evaluation failed: no memory"
+    ]
     again, training = shell.begin(), shell.begin()
     assert (again.op, training.op, len(shell.ops)) == ("evaluate_local", "train", 0)
     shell.ran(again, accuracy=0.5, loss=1.0, examples=4.0)
     shell.ran(training, examples=8.0, loss=0.25)
-    updates = [event.message for event in shell.puppet.heard if isinstance(event, Delivered) and isinstance(event.message, Update)]
+    updates = [
+        event.message
+        for event in shell.puppet.heard
+        if isinstance(event, Delivered) and isinstance(event.message, Update)
+    ]
     assert [(update.round, update.examples) for update in updates] == [(1, 8)]
 
 
@@ -190,6 +202,11 @@ def test_a_failed_op_that_was_cancelled_is_no_event():
 
 def test_a_measure_with_a_reason_adds_up_and_one_without_replaces_the_last():
     shell = Shell(
-        [ReportMetric("thoughts", 2, "late"), ReportMetric("thoughts", 3, "late"), ReportMetric("thoughts", 2), ReportMetric("thoughts", 3)]
+        [
+            ReportMetric("thoughts", 2, "late"),
+            ReportMetric("thoughts", 3, "late"),
+            ReportMetric("thoughts", 2),
+            ReportMetric("thoughts", 3),
+        ]
     )
     assert (shell.host.counters[refused_counter("late", "thoughts")], shell.host.reported_metrics["thoughts"]) == (5, 3)

@@ -29,7 +29,14 @@ def job(*askers: ExternalSender, orders: dict[str, Any] = ORDERS, **placement: A
     return puppets
 
 
-def ask(puppets: ScriptedHosts, asker: ExternalSender, to: str = "server", text: str = "ask", node: str = "n", sender: str = "") -> None:
+def ask(
+    puppets: ScriptedHosts,
+    asker: ExternalSender,
+    to: str = "server",
+    text: str = "ask",
+    node: str = "n",
+    sender: str = "",
+) -> None:
     asker.send(puppets.now, to, text, node, sender)
     puppets.settle()
 
@@ -48,7 +55,10 @@ def test_all_tasks_of_the_role_may_be_asked_by_name_and_by_role():
     ask(puppets, gateway, to="server-1", text="one", node="m")
     ask(puppets, gateway, to="server", text="all", node="m")
     ask(puppets, gateway, to="server", text="mine", node="n")
-    assert puppets.received_by("server-1") == ["Started", "word one"] and puppets.received_by("server") == ["Started", "word mine"]
+    assert puppets.received_by("server-1") == ["Started", "word one"] and puppets.received_by("server") == [
+        "Started",
+        "word mine",
+    ]
     assert gateway.refused == ["no_such_task"], "`server` is the name of a task of another node"
 
 
@@ -118,7 +128,9 @@ def test_an_answer_that_a_save_held_back_over_a_restart_finds_the_place_that_the
     puppets = job(gateway, orders=orders, ingress=MAY, places={"gateway": ("out", "cloud")})
     ask(puppets, gateway)
     assert gateway.received == []
-    puppets.disks["n"].write(puppets.persists[0][1].record, False, puppets.hosts["n"].refs.blobs.get)  # and the process is gone before it leaves
+    puppets.disks["n"].write(
+        puppets.persists[0][1].record, False, puppets.hosts["n"].refs.blobs.get
+    )  # and the process is gone before it leaves
     puppets.boot("n", 2)
     puppets.publish_placement(peer("server", "n", 2, 2), peer("head-0", "n", 2, 2), OTHER, ingress=MAY, places=PLACES)
     assert gateway.received == ["server: 42"]
@@ -148,7 +160,10 @@ def test_what_it_says_of_saves_frees_no_spool():
 @pytest.mark.thorough
 @settings(max_examples=example_count(400))
 @given(
-    ingress=st.dictionaries(st.sampled_from(["gateway", "portal", "server"]), st.lists(st.sampled_from(["server", "head"]), max_size=2).map(tuple)),
+    ingress=st.dictionaries(
+        st.sampled_from(["gateway", "portal", "server"]),
+        st.lists(st.sampled_from(["server", "head"]), max_size=2).map(tuple),
+    ),
     name=st.sampled_from(["gateway", "portal", "mallory", "m"]),
     claimed=st.sampled_from(["", "gateway", "portal", "server-1", "server"]),
     to=st.sampled_from(["server", "head-0", "head", "server-1", "@host", "nobody"]),
@@ -162,7 +177,11 @@ def test_only_a_declared_peer_reaches_only_the_roles_named_for_it(
     sender = claimed or name
     roles = {"server": "server", "head-0": "head", "head": "head"}
     allowed = sender == name and sender in ingress and sender not in ORDERS and roles.get(to) in ingress[sender]
-    impostor = (sender, name, view) == ("server-1", "m", 1) and not absent  # as good as the task's own host, whose credential it has
+    impostor = (sender, name, view) == (
+        "server-1",
+        "m",
+        1,
+    ) and not absent  # as good as the task's own host, whose credential it has
     outcomes = []
     for table in (ingress, {}):
         asker = ExternalSender(name, view=view, root_saved=view, incarnation=incarnation)

@@ -8,7 +8,19 @@ from typing import Any
 import pytest
 
 from fog_common.runtime.host.garbage_collection import collect_garbage
-from fog_common.runtime.machine import CloseRound, Command, Delivered, Finish, Handle, Ref, RollBack, RoundRecord, RunOp, SaveCheckpoint, Send
+from fog_common.runtime.machine import (
+    CloseRound,
+    Command,
+    Delivered,
+    Finish,
+    Handle,
+    Ref,
+    RollBack,
+    RoundRecord,
+    RunOp,
+    SaveCheckpoint,
+    Send,
+)
 from support.few import tiered_cases
 from support.scripted_hosts import ScriptedHosts, ScriptedMachine, TextMessage, gone_peer, moved_peer, peer
 
@@ -24,8 +36,12 @@ class Holder(ScriptedMachine):
 Orders = dict[str, list[Command]]
 
 
-def puppets(root: Orders | None = None, leaf: Orders | None = None, near: Orders | None = None, lockstep: bool = False) -> ScriptedHosts:
-    return ScriptedHosts({"root": root or {}, "leaf": leaf or {}, "near": near or {}}, ROOT, LEAF, NEAR, lockstep=lockstep)
+def puppets(
+    root: Orders | None = None, leaf: Orders | None = None, near: Orders | None = None, lockstep: bool = False
+) -> ScriptedHosts:
+    return ScriptedHosts(
+        {"root": root or {}, "leaf": leaf or {}, "near": near or {}}, ROOT, LEAF, NEAR, lockstep=lockstep
+    )
 
 
 def say(net: ScriptedHosts, task: str, *words: str) -> None:
@@ -53,7 +69,9 @@ def restart(net: ScriptedHosts, node: str, **table: Any) -> None:
     """The process on that node dies and is there again."""
     view = net.view + 1
     net.boot(node, incarnation=view)
-    net.publish_placement(*(moved_peer(task, node, view, view) if task.node == node else task for task in net.peers), **table)
+    net.publish_placement(
+        *(moved_peer(task, node, view, view) if task.node == node else task for task in net.peers), **table
+    )
 
 
 # -- one task ------------------------------------------------------------------------------
@@ -66,7 +84,10 @@ def test_a_task_goes_back_to_its_newest_save_at_or_below_the_label_and_hears_why
         say(net, "leaf", word)
         net.finish_writes()
     assert labels(net, "n", "leaf") == ((1, 4), (1, 4))
-    net.machine_of("leaf").scripts["leaf"]["word back 3"] = [RollBack(3, "near lost steps"), Send("near", TextMessage("behind it"))]
+    net.machine_of("leaf").scripts["leaf"]["word back 3"] = [
+        RollBack(3, "near lost steps"),
+        Send("near", TextMessage("behind it")),
+    ]
     say(net, "leaf", "back 3")
     assert net.received_by("leaf") == ["Started", "word 1", "Rewound 1 near lost steps"]
     assert net.finish_writes() == ["m leaf 1", "n leaf 1 copy"]
@@ -108,7 +129,9 @@ def test_what_the_old_instance_computed_and_had_in_hand_does_nothing():
     say(net, "root", "1")
     net.finish_writes()
     net.partitioned.add("m")
-    net.hosts["n"]._outbound.perform(0.0, net.hosts["n"]._host_state.tasks["root"], Send("leaf", TextMessage("on its way")))
+    net.hosts["n"]._outbound.perform(
+        0.0, net.hosts["n"]._host_state.tasks["root"], Send("leaf", TextMessage("on its way"))
+    )
     say(net, "root", "on", "back 1")
     net.finish_op()
     net.finish_op()
@@ -166,7 +189,12 @@ def test_an_unfinished_save_above_the_label_does_not_come_back(begun: bool):
 def test_a_save_that_a_newer_one_has_just_replaced_on_the_disk_is_gone():
     keep: list[Command] = [SaveCheckpoint(1), Send("near", TextMessage("saved"))]
     net = puppets(
-        leaf={**saves(2, 3), "word make": [RunOp("make", {}, ("make",), into={"out": Handle("x")})], "Ran make": keep, "word back": [RollBack(1)]}
+        leaf={
+            **saves(2, 3),
+            "word make": [RunOp("make", {}, ("make",), into={"out": Handle("x")})],
+            "Ran make": keep,
+            "word back": [RollBack(1)],
+        }
     )
     net.machine_type = Holder
     net.boot("m")
@@ -232,12 +260,16 @@ def test_a_rewind_behind_a_save_is_performed_again_after_a_crash_if_it_leads_els
     persist = net.persists[0][1]
     net.disks["m"].write(persist.record, False, net.hosts["m"].refs.blobs.get)
     restart(net, "m")
-    assert net.received_by("leaf")[1:] == (["word 1", "Rewound 1 why"] if label == 1 else ["word 1", "word 2", "Rewound 2"])
+    assert net.received_by("leaf")[1:] == (
+        ["word 1", "Rewound 1 why"] if label == 1 else ["word 1", "word 2", "Rewound 2"]
+    )
 
 
 @pytest.mark.parametrize("lockstep", [False, True])
 @pytest.mark.parametrize("seed", tiered_cases(range(40), 5, 20))
-def test_in_any_order_of_saves_rewinds_writes_and_crashes_a_task_is_where_its_disk_and_its_buddy_say(seed: int, lockstep: bool):
+def test_in_any_order_of_saves_rewinds_writes_and_crashes_a_task_is_where_its_disk_and_its_buddy_say(
+    seed: int, lockstep: bool
+):
     """The words that a task has heard are its state; those before a label are always the same, so the state says where it stands."""
     rng = random.Random(seed)
     net = puppets(leaf=saves(*range(30)), lockstep=lockstep)
@@ -353,7 +385,9 @@ def test_rounds_that_are_closed_again_are_reported_again():
 
 
 def test_a_root_that_is_done_or_stops_does_not_go_back():
-    net = puppets(root={**saves(1), "word end": [Finish(why="done"), RollBack(1)], "stop": [RollBack(1), Finish(why="enough")]})
+    net = puppets(
+        root={**saves(1), "word end": [Finish(why="done"), RollBack(1)], "stop": [RollBack(1), Finish(why="enough")]}
+    )
     net.publish_placement()
     say(net, "root", "1")
     net.finish_writes()
@@ -378,7 +412,9 @@ def test_tasks_in_lockstep_keep_their_saves_since_the_one_before_that_at_which_t
         net.finish_writes("n")
         if step <= 3:
             net.finish_writes()  # later ones wait for the disk of m, the buddy of the root
-            net.hosts["n"]._outbound.perform(0.0, net.hosts["n"]._host_state.tasks["near"], Send("leaf", TextMessage("hello")))
+            net.hosts["n"]._outbound.perform(
+                0.0, net.hosts["n"]._host_state.tasks["near"], Send("leaf", TextMessage("hello"))
+            )
             net.settle()
     assert net.hosts["n"].root_safe_label == 3
     assert labels(net, "n", "near") == ((2, 3, 4, 5, 6, 7, 8), (2, 3, 4, 5, 6, 7, 8))
@@ -412,7 +448,9 @@ def test_copies_in_lockstep_skip_no_label_however_late_they_are(lockstep: bool):
 
 
 def test_a_task_that_moved_can_go_back_to_saves_that_it_made_elsewhere():
-    net = ScriptedHosts({"root": {}, "leaf": saves(*range(1, 9)), "near": {}}, ROOT, LEAF, NEAR, nodes=("n", "m", "k"), lockstep=True)
+    net = ScriptedHosts(
+        {"root": {}, "leaf": saves(*range(1, 9)), "near": {}}, ROOT, LEAF, NEAR, nodes=("n", "m", "k"), lockstep=True
+    )
     net.publish_placement(buddies={"leaf": "n"})
     for step in range(1, 6):
         say(net, "leaf", str(step))

@@ -25,12 +25,18 @@ def job() -> ScriptedHosts:
     return puppets
 
 
-def answered(puppets: ScriptedHosts, user: str, session: int, call: int = 1, claims: str = "", text: str = "ask") -> list[str]:
+def answered(
+    puppets: ScriptedHosts, user: str, session: int, call: int = 1, claims: str = "", text: str = "ask"
+) -> list[str]:
     """Inboxes to which the answer goes; it is never acknowledged. session: -1 for frames without one."""
     asker, host, name = ExternalSender(user, incarnation=call), puppets.hosts["n"], f"{session:012x}"
     asker.send(puppets.now, "server", text, "n", claims or f"{user}~{name}")
     for topic, frame in asker.take(puppets.now):
-        host.on_frame(puppets.now, topics.parse(topic), ingress_sessions.add_session_header(name, call, frame) if session >= 0 else frame)
+        host.on_frame(
+            puppets.now,
+            topics.parse(topic),
+            ingress_sessions.add_session_header(name, call, frame) if session >= 0 else frame,
+        )
     routes = [
         topics.parse(each.topic)
         for each in host.take_effects()
@@ -41,7 +47,12 @@ def answered(puppets: ScriptedHosts, user: str, session: int, call: int = 1, cla
 
 def test_each_session_hears_its_own_answers_once():
     puppets = job()
-    assert [answered(puppets, *who) for who in (("ada", 1, 5), ("ada", 2), ("bob", 1), ("ada", 1, 6))] == [["ada 1"], ["ada 2"], ["bob 1"], ["ada 1"]]
+    assert [answered(puppets, *who) for who in (("ada", 1, 5), ("ada", 2), ("bob", 1), ("ada", 1, 6))] == [
+        ["ada 1"],
+        ["ada 2"],
+        ["bob 1"],
+        ["ada 1"],
+    ]
     assert answered(puppets, "ada", 1, 5) == answered(puppets, "ada", 1, 6) == []
     assert len(unacked_messages(puppets.hosts["n"].endpoint)) == 3
 
@@ -60,7 +71,10 @@ def test_sessions_are_bounded_in_number_and_bytes_and_leave_nothing(monkeypatch)
     puppets = job()
     host = puppets.hosts["n"]
     assert all(answered(puppets, "ada", session) for session in range(20)) and len(unacked_messages(host.endpoint)) == 4
-    assert all(answered(puppets, "ada", session, text="a" * 10_000) for session in range(4)) and len(unacked_messages(host.endpoint)) == 2
+    assert (
+        all(answered(puppets, "ada", session, text="a" * 10_000) for session in range(4))
+        and len(unacked_messages(host.endpoint)) == 2
+    )
     puppets.advance(ingress_sessions.IDLE_TIMEOUT_S)
     kept = (
         host.endpoint._sender.outbox._streams,

@@ -34,22 +34,30 @@ def filled(count: int) -> Spool:
 
 def test_old_messages_fade_or_go() -> None:
     spool = filled(10)
-    assert [(send.message.round, send.message.ref is not None) for send in spool] == [(number, number > 7) for number in range(1, 11)]
+    assert [(send.message.round, send.message.ref is not None) for send in spool] == [
+        (number, number > 7) for number in range(1, 11)
+    ]
     for number in range(20):
         spool.add(Send("root", Work(number), keep=number))
-    assert [send.message.round for send in spool if isinstance(send.message, Work)] == list(range(20 - MAX_SPOOLED_PER_TYPE, 20))
+    assert [send.message.round for send in spool if isinstance(send.message, Work)] == list(
+        range(20 - MAX_SPOOLED_PER_TYPE, 20)
+    )
     assert len(list(spool)) == 10 + MAX_SPOOLED_PER_TYPE
 
 
 def test_a_save_names_old_messages_by_pages_that_do_not_change() -> None:
     spool = filled(10 * MESSAGES_PER_PAGE)
     recent, pages = spool.to_checkpoint()
-    assert len(recent) < 2 * MESSAGES_PER_PAGE and len(pages) * MESSAGES_PER_PAGE + len(recent) == 10 * MESSAGES_PER_PAGE
+    assert (
+        len(recent) < 2 * MESSAGES_PER_PAGE and len(pages) * MESSAGES_PER_PAGE + len(recent) == 10 * MESSAGES_PER_PAGE
+    )
     spool.add(fact(10 * MESSAGES_PER_PAGE + 1))
     assert spool.to_checkpoint()[1][: len(pages)] == pages
     spool.drop_up_to(MESSAGES_PER_PAGE + MESSAGES_PER_PAGE // 2)
     assert spool.pages == pages[1:], "a page stays as it is while it has one message that is needed"
-    assert [send.keep for send in spool] == list(range(MESSAGES_PER_PAGE + MESSAGES_PER_PAGE // 2 + 1, 10 * MESSAGES_PER_PAGE + 2))
+    assert [send.keep for send in spool] == list(
+        range(MESSAGES_PER_PAGE + MESSAGES_PER_PAGE // 2 + 1, 10 * MESSAGES_PER_PAGE + 2)
+    )
     spool.drop_up_to(10 * MESSAGES_PER_PAGE + 1)
     assert list(spool) == [] and spool.pages == ()
 

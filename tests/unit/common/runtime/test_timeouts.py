@@ -8,7 +8,11 @@ from support.endpoints import unacked_messages
 from support.scripted_hosts import ScriptedHosts, moved_peer, peer
 
 ROOT, LEAF, NEAR = peer("root", "n"), peer("leaf-0", "m"), peer("near", "k")
-SAVES = {"Started": [SaveCheckpoint(1), RunOp("op", {}, ("a",))], "Ran a": [SaveCheckpoint(2), RunOp("op", {}, ("b",))], "Ran b": [SaveCheckpoint(3)]}
+SAVES = {
+    "Started": [SaveCheckpoint(1), RunOp("op", {}, ("a",))],
+    "Ran a": [SaveCheckpoint(2), RunOp("op", {}, ("b",))],
+    "Ran b": [SaveCheckpoint(3)],
+}
 
 
 def fleet() -> ScriptedHosts:

@@ -10,7 +10,19 @@ from msgspec.structs import replace
 from fog_common.errors import WireError
 from fog_common.runtime.checkpoints.record import MethodCodec, Program
 from fog_common.runtime.host.garbage_collection import collect_garbage
-from fog_common.runtime.machine import Broadcast, Command, Delivered, Finish, Handle, Ref, RollBack, RunOp, RunOpOnMessage, SaveCheckpoint, Send
+from fog_common.runtime.machine import (
+    Broadcast,
+    Command,
+    Delivered,
+    Finish,
+    Handle,
+    Ref,
+    RollBack,
+    RunOp,
+    RunOpOnMessage,
+    SaveCheckpoint,
+    Send,
+)
 from support.scripted_hosts import ExternalSender, ScriptedHosts, ScriptedMachine, TextMessage, moved_peer, peer
 
 ROOT, LEAF = peer("root", "n"), peer("leaf", "m")
@@ -24,7 +36,12 @@ class Caching(ScriptedMachine):
 
 def begun(*commands: Command, kind: type[ScriptedMachine] = Caching, tolerant: bool = False) -> ScriptedHosts:
     """The root has filled its cache with 7, and then returned these commands."""
-    orders: dict[str, list[Command]] = {"Started": [FILL], "Ran fill": list(commands), "word back": [RollBack(1)], "word fill": [FILL]}
+    orders: dict[str, list[Command]] = {
+        "Started": [FILL],
+        "Ran fill": list(commands),
+        "word back": [RollBack(1)],
+        "word fill": [FILL],
+    }
     orders["word on"] = [RunOpOnMessage("on", {}, ("on",), argument=b"raw")]
     net = ScriptedHosts({"root": orders, "leaf": {}}, ROOT, LEAF, machine_type=kind, lockstep=True)
     net.records_errors = tolerant

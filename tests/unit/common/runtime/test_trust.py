@@ -22,7 +22,9 @@ ROOT, LEAF, NEAR = peer("root", "n"), peer("leaf-0", "m"), peer("near", "n")
 FAR = 1 << 40
 
 
-def fleet(*askers: ExternalSender, root: dict[str, Any] | None = None, leaf: dict[str, Any] | None = None, **placement: Any) -> ScriptedHosts:
+def fleet(
+    *askers: ExternalSender, root: dict[str, Any] | None = None, leaf: dict[str, Any] | None = None, **placement: Any
+) -> ScriptedHosts:
     puppets = ScriptedHosts({"root": root or {}, "leaf-0": leaf or {}, "near": {}}, ROOT, LEAF, NEAR)
     puppets.external_senders = {asker.name: asker for asker in askers}
     puppets.publish_placement(places={asker.name: ("out", "cloud") for asker in askers}, **placement)
@@ -39,7 +41,9 @@ def test_who_is_not_the_root_frees_no_spool_and_stops_nothing_however_new_its_vi
     for view in (1, FAR):
         stranger = ExternalSender("mallory", view=view, root_saved=FAR)
         puppets = fleet(
-            stranger, leaf={"word go": [Send("root", TextMessage("update"), keep=3)]}, root={"Started": [Send("leaf-0", TextMessage("go"))]}
+            stranger,
+            leaf={"word go": [Send("root", TextMessage("update"), keep=3)]},
+            root={"Started": [Send("leaf-0", TextMessage("go"))]},
         )
         said(puppets, stranger, "leaf-0", "hello", "m")
         said(puppets, stranger, "root", "hello", "n")
@@ -63,12 +67,18 @@ def test_the_word_of_the_roots_node_counts_and_that_of_another_member_does_not()
 
 def test_a_node_that_has_no_other_letters_is_told_of_the_roots_saves():
     orders = {
-        "root": {"Started": [SaveCheckpoint(0)], **{f"Ran {label}": [SaveCheckpoint(label)] for label in range(1, NOTICE_INTERVAL_CHECKPOINTS + 2)}},
+        "root": {
+            "Started": [SaveCheckpoint(0)],
+            **{f"Ran {label}": [SaveCheckpoint(label)] for label in range(1, NOTICE_INTERVAL_CHECKPOINTS + 2)},
+        },
         "leaf-0": {},
     }
     puppets = ScriptedHosts(orders, ROOT, LEAF)
     for label in range(1, NOTICE_INTERVAL_CHECKPOINTS + 2):
-        orders["root"]["Started" if label == 1 else f"Ran {label - 1}"] = [SaveCheckpoint(label), RunOp("op", {}, (label,))]
+        orders["root"]["Started" if label == 1 else f"Ran {label - 1}"] = [
+            SaveCheckpoint(label),
+            RunOp("op", {}, (label,)),
+        ]
     puppets.publish_placement()
     for _ in range(NOTICE_INTERVAL_CHECKPOINTS):
         puppets.finish_writes()
@@ -118,7 +128,10 @@ class Fragile(ScriptedMachine):
 
 def fragile(**orders: dict[str, list[Command]]) -> ScriptedHosts:
     puppets = ScriptedHosts(
-        {"root": {}, "leaf-0": {}, **{name.replace("_", "-"): each for name, each in orders.items()}}, ROOT, LEAF, machine_type=Fragile
+        {"root": {}, "leaf-0": {}, **{name.replace("_", "-"): each for name, each in orders.items()}},
+        ROOT,
+        LEAF,
+        machine_type=Fragile,
     )
     puppets.records_errors = True
     puppets.publish_placement()
@@ -127,14 +140,22 @@ def fragile(**orders: dict[str, list[Command]]) -> ScriptedHosts:
 
 def test_a_message_that_raises_an_error_leaves_no_trace_in_the_task_and_its_node_is_not_heard_for_ever():
     words = ["one", *(f"bad {number}" for number in range(MAX_FAULTS_PER_NODE)), "two"]
-    puppets = fragile(leaf_0={"Started": [Send("root", TextMessage(word)) for word in words[:-1]], "Joined near": [Send("root", TextMessage("two"))]})
+    puppets = fragile(
+        leaf_0={
+            "Started": [Send("root", TextMessage(word)) for word in words[:-1]],
+            "Joined near": [Send("root", TextMessage("two"))],
+        }
+    )
     root = puppets.machine_of("root")
     assert isinstance(root, Fragile)
     assert (root.received, root.count) == (["Started", "word one"], 2)
     puppets.publish_placement(ROOT, LEAF, NEAR)
     assert "word two" not in puppets.received_by("root")
     (problem,) = puppets.hosts["n"].problems
-    assert problem == f"root dropped {MAX_FAULTS_PER_NODE} messages of leaf-0 on m, the last one because of KeyError: 'no such round'"
+    assert (
+        problem
+        == f"root dropped {MAX_FAULTS_PER_NODE} messages of leaf-0 on m, the last one because of KeyError: 'no such round'"
+    )
 
 
 def test_the_result_of_an_op_that_raises_an_error_counts_as_a_failed_op():
@@ -170,7 +191,10 @@ def test_tables_in_any_order_and_letters_lost_doubled_or_late_lose_no_update(dat
         for leaf in leaves
     }
     puppets = ScriptedHosts({"root": {}, **orders}, ROOT, *leaves, nodes=("n", "m", "a", "b", "c"))
-    tables = [Placement("j", view, "root", (peer("root", node, 1, view), *leaves)) for view, node in ((1, "n"), (2, "m"), (3, "n"))]
+    tables = [
+        Placement("j", view, "root", (peer("root", node, 1, view), *leaves))
+        for view, node in ((1, "n"), (2, "m"), (3, "n"))
+    ]
     untold = {node: list(tables) for node in puppets.hosts}
     stranger = ExternalSender("mallory", view=FAR, root_saved=FAR)
     for node in puppets.hosts:
@@ -190,7 +214,9 @@ def test_tables_in_any_order_and_letters_lost_doubled_or_late_lose_no_update(dat
     puppets.frames_in_flight = None
     for _ in range(10 if loses else 0):
         puppets.advance(10.0)
-    assert {f"word {which} of {leaf.task}" for which in ("first", "next") for leaf in leaves} <= set(puppets.received_by("root"))
+    assert {f"word {which} of {leaf.task}" for which in ("first", "next") for leaf in leaves} <= set(
+        puppets.received_by("root")
+    )
     assert all(host.root_safe_label == -1 for host in puppets.hosts.values())
 
 

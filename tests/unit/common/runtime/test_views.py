@@ -8,11 +8,18 @@ from fog_common.runtime.machine import Broadcast, Send
 from support.scripted_hosts import ScriptedHosts, TextMessage, gone_peer, peer
 
 ROOT, LEAF, NEAR = peer("root", "n"), peer("leaf-0", "m"), peer("near", "n")
-PINGS = pytest.mark.parametrize("ping", [Send("leaf-0", TextMessage("ping")), Broadcast("leaf", TextMessage("ping"))], ids=["send", "cast"])
+PINGS = pytest.mark.parametrize(
+    "ping", [Send("leaf-0", TextMessage("ping")), Broadcast("leaf", TextMessage("ping"))], ids=["send", "cast"]
+)
 
 
 def puppets(ping: Send | Broadcast) -> ScriptedHosts:
-    return ScriptedHosts({"root": {"Left near": [ping]}, "leaf-0": {"word ping": [Send("root", TextMessage("pong"))]}, "near": {}}, ROOT, LEAF, NEAR)
+    return ScriptedHosts(
+        {"root": {"Left near": [ping]}, "leaf-0": {"word ping": [Send("root", TextMessage("pong"))]}, "near": {}},
+        ROOT,
+        LEAF,
+        NEAR,
+    )
 
 
 @PINGS

@@ -14,7 +14,11 @@ from fog_common.wire.types import CipherName
 
 @pytest.mark.parametrize("name", get_args(CipherName))
 def test_a_cipher_opens_only_its_own_bytes(name: CipherName) -> None:
-    cipher, nonce, sealed = PRIMITIVES.cipher(name, PRIMITIVES.random_bytes(KEY_BYTES)), bytes(NONCE_BYTES), bytearray(7 + TAG_BYTES)
+    cipher, nonce, sealed = (
+        PRIMITIVES.cipher(name, PRIMITIVES.random_bytes(KEY_BYTES)),
+        bytes(NONCE_BYTES),
+        bytearray(7 + TAG_BYTES),
+    )
     cipher.seal_into(nonce, b"weights", b"head", sealed)
     assert b"weights" not in sealed and cipher.open(nonce, sealed, b"head") == b"weights"
     for altered, associated in ((sealed, b"other"), (sealed[1:], b"head"), (b"", b"head")):

@@ -70,13 +70,29 @@ def test_the_key_of_a_user_opens_only_its_own_session() -> None:
     def session(user: str, name: str = "a1") -> Sealer:
         return new_sealer(user_key(PRIMITIVES, KEY, user), f"{user}~{name}", kind=f"bulk~{name}")
 
-    bob, up, down = new_sealer(KEY, "bob"), TOPIC.replace("/ada/", "/ann/"), topics.inbox("main", "cloud", "ann", "bob", "hall", "bulk~a1")
+    bob, up, down = (
+        new_sealer(KEY, "bob"),
+        TOPIC.replace("/ada/", "/ann/"),
+        topics.inbox("main", "cloud", "ann", "bob", "hall", "bulk~a1"),
+    )
     request, answer, route = session("ann").seal(up, b"rows", 0), bob.seal(down, b"scores", 1), topics.parse(up)
     assert bob.open(0.0, route._replace(sender="ann~a1"), request) == b"rows"
     assert session("ann").open(0.0, topics.parse(down), answer) == b"scores"
-    assert {refusal(bob, route._replace(sender=sender), request) for sender in ("ann", "ann~b2", "eve~a1")} == {"wrong_seal"}
-    assert refusal(new_sealer(user_key(PRIMITIVES, KEY, "eve"), "ann~a1", kind="bulk~a1"), topics.parse(down), answer) == "wrong_seal"
-    assert refusal(new_sealer(user_key(PRIMITIVES, KEY, "ann"), "bob"), ROUTE, new_sealer(KEY, "ada").seal(TOPIC, b"weights", 1)) == "wrong_seal"
+    assert {refusal(bob, route._replace(sender=sender), request) for sender in ("ann", "ann~b2", "eve~a1")} == {
+        "wrong_seal"
+    }
+    assert (
+        refusal(new_sealer(user_key(PRIMITIVES, KEY, "eve"), "ann~a1", kind="bulk~a1"), topics.parse(down), answer)
+        == "wrong_seal"
+    )
+    assert (
+        refusal(
+            new_sealer(user_key(PRIMITIVES, KEY, "ann"), "bob"),
+            ROUTE,
+            new_sealer(KEY, "ada").seal(TOPIC, b"weights", 1),
+        )
+        == "wrong_seal"
+    )
 
 
 class Recorder:
@@ -101,7 +117,18 @@ class Recorder:
         return Noting()
 
 
-STEPS = ("send", "cast", "answer", "silence", "reconnect", "crash", "crash as the same", "other key", "other cipher", "smaller chunks")
+STEPS = (
+    "send",
+    "cast",
+    "answer",
+    "silence",
+    "reconnect",
+    "crash",
+    "crash as the same",
+    "other key",
+    "other cipher",
+    "smaller chunks",
+)
 
 
 @given(st.lists(st.sampled_from(STEPS), max_size=40))
@@ -113,7 +140,9 @@ def test_no_nonce_comes_twice_under_one_subkey(steps: list[str]) -> None:
     def boot() -> tuple[Sealer, Endpoint]:
         own = Sealer(recorder, "ada", TOPIC_KIND, incarnation)
         own.set_key(keys[-1], "aes-gcm")
-        return own, Endpoint(ada, "main", "digits", incarnation, MemoryBlobs(), TransferLimits(chunk_bytes=4096), sealer=own)
+        return own, Endpoint(
+            ada, "main", "digits", incarnation, MemoryBlobs(), TransferLimits(chunk_bytes=4096), sealer=own
+        )
 
     own, endpoint = boot()
     with pytest.MonkeyPatch.context() as patch:

@@ -19,14 +19,22 @@ NODE, COORDINATOR, JOB = SimKeys("pi-1", "node", 0), SimKeys("coordinator", "coo
 
 
 def told(*columns: NodeColumn) -> ExampleSummary:
-    return seal_example_vocabulary(NODE, COORDINATOR.local_holder, JOB, ExampleSummary((len(columns),), columns=columns))
+    return seal_example_vocabulary(
+        NODE, COORDINATOR.local_holder, JOB, ExampleSummary((len(columns),), columns=columns)
+    )
 
 
 def test_words_count_only_from_their_node_for_their_job_and_sealed() -> None:
     column = NodeColumn("word", words=("attic",))
     examples = told(column)
-    assert open_example_vocabulary(COORDINATOR, "pi-1", JOB, examples) == (("attic",),) and examples.columns == (NodeColumn("word"),)
-    for node, job, given in (("pi-2", JOB, examples), ("pi-1", ("a", 2.5), examples), ("pi-1", JOB, ExampleSummary((1,), columns=(column,)))):
+    assert open_example_vocabulary(COORDINATOR, "pi-1", JOB, examples) == (("attic",),) and examples.columns == (
+        NodeColumn("word"),
+    )
+    for node, job, given in (
+        ("pi-2", JOB, examples),
+        ("pi-1", ("a", 2.5), examples),
+        ("pi-1", JOB, ExampleSummary((1,), columns=(column,))),
+    ):
         with pytest.raises(WireError):
             open_example_vocabulary(COORDINATOR, node, job, given)
 
@@ -46,7 +54,11 @@ def test_unfit_words_are_refused(column: NodeColumn, copies: int, said: str) -> 
 
 
 def test_the_vocabulary_in_a_table_opens_only_with_the_key_of_its_job() -> None:
-    inputs, key, primitives = Inputs((1,), columns=(InputColumn("w", "word", ("attic",)),)), vocabulary_key(COORDINATOR, JOB), NODE.primitives
+    inputs, key, primitives = (
+        Inputs((1,), columns=(InputColumn("w", "word", ("attic",)),)),
+        vocabulary_key(COORDINATOR, JOB),
+        NODE.primitives,
+    )
     sealed = seal_input_vocabulary(primitives, key, inputs)
     assert "attic" not in repr(sealed) and open_input_vocabulary(primitives, key, sealed) == inputs
     for other in (vocabulary_key(COORDINATOR, ("a", 2.5)), b""):

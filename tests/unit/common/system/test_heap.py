@@ -38,7 +38,9 @@ def test_a_buffer_returns_with_its_last_view(kind):
     assert allocate_recycled(SIZE + 100)[0] == 1
 
 
-@pytest.mark.parametrize("other", [release_spare_buffer, lambda: allocate_recycled(SIZE // 2), lambda: allocate_recycled(SIZE * 2)])
+@pytest.mark.parametrize(
+    "other", [release_spare_buffer, lambda: allocate_recycled(SIZE // 2), lambda: allocate_recycled(SIZE * 2)]
+)
 def test_the_spare_gives_way_to_other_memory(other):
     filled(1)
     other()

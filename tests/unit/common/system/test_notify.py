@@ -36,9 +36,18 @@ def test_without_a_listener_nothing_happens(address: str, monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize(
     ("limit", "pid", "seconds"),
-    [("30000000", "", 10.0), ("30000000", "mine", 10.0), ("30000000", "1", None), ("", "", None), ("0", "", None), ("soon", "", None)],
+    [
+        ("30000000", "", 10.0),
+        ("30000000", "mine", 10.0),
+        ("30000000", "1", None),
+        ("", "", None),
+        ("0", "", None),
+        ("soon", "", None),
+    ],
 )
-def test_the_watchdog_is_fed_at_a_third_of_its_limit(limit: str, pid: str, seconds: float | None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_watchdog_is_fed_at_a_third_of_its_limit(
+    limit: str, pid: str, seconds: float | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("WATCHDOG_USEC", limit)
     monkeypatch.setenv("WATCHDOG_PID", str(os.getpid()) if pid == "mine" else pid)
     assert watchdog_interval_s() == seconds

@@ -48,20 +48,27 @@ def test_each_service_gets_its_own_keys_and_only_root_reads_them(tmp_path: Path)
     assert coordinator(folder / "c.yaml", root) == 0 and agent.install(folder / "a.yaml", root) == 0
     assert loaded(root, "fog-agent") == {"ca.crt", "node-a.crt", "node-a.key"}
     assert loaded(root, "fog-coordinator") == {"ca.crt", "ca.key", "coordinator.crt", "coordinator.key"}
-    assert {path.suffix for path in (root / systemd_units.CONFIG_DIR).iterdir() if path.stat().st_mode & 0o077} <= {".crt"}
+    assert {path.suffix for path in (root / systemd_units.CONFIG_DIR).iterdir() if path.stat().st_mode & 0o077} <= {
+        ".crt"
+    }
     assert (
         agent.install(root / systemd_units.CONFIG_DIR / "agent.yaml", root) == 0
         and (root / systemd_units.CONFIG_DIR / "agent.yaml").read_text() == AGENT
     )
 
 
-def test_the_files_of_another_fleet_replace_neither_the_ca_nor_a_neighbours(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_files_of_another_fleet_replace_neither_the_ca_nor_a_neighbours(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     ours, other, root = fleet(tmp_path / "ours"), fleet(tmp_path / "other"), tmp_path / "root"
     coordinator(ours / "c.yaml", root)
     assert coordinator(other / "c.yaml", root) == 2 and "the key of another CA" in capsys.readouterr().err
     with pytest.raises(ConfigError, match=r"fog-coordinator.service has another /etc/foglearn/ca.crt"):
         agent.install(other / "a.yaml", root)
-    assert all((root / systemd_units.CONFIG_DIR / name).read_text() == (ours / name).read_text() for name in ("ca.key", "ca.crt"))
+    assert all(
+        (root / systemd_units.CONFIG_DIR / name).read_text() == (ours / name).read_text()
+        for name in ("ca.key", "ca.crt")
+    )
 
 
 def test_print_shows_no_key_and_writes_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -90,7 +97,9 @@ def test_a_drop_in_that_install_has_not_written_is_not_lost(tmp_path: Path, caps
     for _ in range(2):
         agent.install(config, tmp_path)
     assert sorted(os.listdir(drop_ins)) == ["own.conf", "rapl.conf", "rapl.conf.old"]
-    assert (drop_ins / "rapl.conf.old").read_text() == "[Service]\nNice=5\n" and capsys.readouterr().out.count("rapl.conf.old") == 1
+    assert (drop_ins / "rapl.conf.old").read_text() == "[Service]\nNice=5\n" and capsys.readouterr().out.count(
+        "rapl.conf.old"
+    ) == 1
 
 
 def test_the_unit_of_a_package_is_not_hidden_by_a_copy(tmp_path: Path) -> None:
@@ -113,7 +122,10 @@ def test_only_a_certificate_in_the_services_sight_may_lie_elsewhere(tmp_path: Pa
     config = tmp_path / "a.yaml"
     config.write_text(f"node: a\nbroker: {section}\n")
     if usable:
-        assert [path.name for path in agent.plan_files(load_config(config), config, tmp_path)] == ["fog-agent.service", "agent.yaml"]
+        assert [path.name for path in agent.plan_files(load_config(config), config, tmp_path)] == [
+            "fog-agent.service",
+            "agent.yaml",
+        ]
     else:
         with pytest.raises(ConfigError, match="write the bare name"):
             agent.plan_files(load_config(config), config, tmp_path)

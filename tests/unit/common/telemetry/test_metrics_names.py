@@ -47,7 +47,17 @@ LABELS = {
     "unit",
     "holder",
 }
-UNITS = ("_seconds", "_bytes", "_joules", "_grams", "_watts", "_celsius", "_ratio", "_bytes_per_second", "_timestamp_seconds")
+UNITS = (
+    "_seconds",
+    "_bytes",
+    "_joules",
+    "_grams",
+    "_watts",
+    "_celsius",
+    "_ratio",
+    "_bytes_per_second",
+    "_timestamp_seconds",
+)
 
 
 def test_the_names_are_those_of_the_golden_list():
@@ -83,8 +93,16 @@ def test_rendered_text_is_read_back_as_it_was():
     assert up == {("pi-1", "home"): 1.0, ("pi-2", 'a"b\\c d'): 0.0}
     assert math.isnan(families["fog_node_cpu_ratio"].samples[1].value)
     assert families["fog_job_bytes"].type == "counter" and families["fog_job_bytes"].samples[0].value == 2.0**53
-    buckets = {sample.labels.get("le", sample.name): sample.value for sample in families["fog_ack_round_trip_seconds"].samples}
-    assert buckets == {"0.1": 2, "1": 3, "+Inf": 4, "fog_ack_round_trip_seconds_sum": 7.5, "fog_ack_round_trip_seconds_count": 4}
+    buckets = {
+        sample.labels.get("le", sample.name): sample.value for sample in families["fog_ack_round_trip_seconds"].samples
+    }
+    assert buckets == {
+        "0.1": 2,
+        "1": 3,
+        "+Inf": 4,
+        "fog_ack_round_trip_seconds_sum": 7.5,
+        "fog_ack_round_trip_seconds_count": 4,
+    }
 
 
 def test_what_is_not_in_the_table_is_refused():
@@ -118,7 +136,10 @@ def test_readers_within_a_second_get_the_same_text_and_the_owner_is_asked_once()
 
 def test_counters_have_no_created_series():
     text = render({"fog_job_ideal_bytes_total": [(("digits",), 7.0)]}).decode()
-    assert text.splitlines()[1:] == ["# TYPE fog_job_ideal_bytes_total counter", 'fog_job_ideal_bytes_total{job="digits"} 7.0']
+    assert text.splitlines()[1:] == [
+        "# TYPE fog_job_ideal_bytes_total counter",
+        'fog_job_ideal_bytes_total{job="digits"} 7.0',
+    ]
 
 
 def test_a_failed_look_is_not_kept():

@@ -32,7 +32,9 @@ PART = ManifestEntry(DIGEST, len(MODEL), 1, 4000)
 
 
 def offer(**changes: Any) -> Offer:
-    plain = Offer(1, view=0, root_safe_label=-1, stream="", seq=1, base=1, sender="s", to="t", body=b"", manifest=(PART,))
+    plain = Offer(
+        1, view=0, root_safe_label=-1, stream="", seq=1, base=1, sender="s", to="t", body=b"", manifest=(PART,)
+    )
     return msgspec.structs.replace(plain, **changes)
 
 
@@ -180,7 +182,13 @@ def test_chunks_that_do_not_fit_change_nothing(payload: bytes, reason: str) -> N
 
 def test_a_promise_of_much_allocates_nothing() -> None:
     site = bob()
-    feed(site, *(frames.encode(offer(seq=i, base=0, parts=(ManifestEntry(f"~ada-1-{i}", 1_000_000, i, 4000),))) for i in range(1, 300)))
+    feed(
+        site,
+        *(
+            frames.encode(offer(seq=i, base=0, parts=(ManifestEntry(f"~ada-1-{i}", 1_000_000, i, 4000),)))
+            for i in range(1, 300)
+        ),
+    )
     assert site.endpoint.rejected == {"full": 299 - 256}
     (source,) = site.endpoint._receiver._sources.values()
     assert not any(assembly.buffer for assembly in source.assemblies.values())
@@ -235,7 +243,11 @@ messages = st.one_of(
         st.binary(max_size=5),
         st.lists(
             st.builds(
-                ManifestEntry, st.sampled_from([DIGEST, "~ada-1-1", "~~2", "bad"]), st.integers(0, 9999), st.integers(0, 3), st.integers(0, 5000)
+                ManifestEntry,
+                st.sampled_from([DIGEST, "~ada-1-1", "~~2", "bad"]),
+                st.integers(0, 9999),
+                st.integers(0, 3),
+                st.integers(0, 5000),
             ),
             max_size=3,
         ).map(tuple),
@@ -272,14 +284,23 @@ messages = st.one_of(
             ),
             max_size=4,
         ).map(tuple),
-        st.lists(st.builds(BlobState, st.integers(0, 4), st.integers(0, 4), st.integers(0, 40), st.binary(max_size=6)), max_size=4).map(tuple),
+        st.lists(
+            st.builds(BlobState, st.integers(0, 4), st.integers(0, 4), st.integers(0, 40), st.binary(max_size=6)),
+            max_size=4,
+        ).map(tuple),
     ),
 )
 chunks = st.builds(
     lambda place, changes, body: chunk(place, body, **changes),
     st.integers(0, 3),
     st.fixed_dictionaries(
-        {}, optional={"total": st.integers(0, 4), "number": st.integers(0, 3), "window": st.integers(0, 9), "incarnation": st.integers(0, 2)}
+        {},
+        optional={
+            "total": st.integers(0, 4),
+            "number": st.integers(0, 3),
+            "window": st.integers(0, 9),
+            "incarnation": st.integers(0, 2),
+        },
     ),
     st.one_of(st.none(), st.binary(max_size=4001)),
 )
@@ -287,14 +308,25 @@ chunks = st.builds(
 
 @pytest.mark.thorough
 @settings(max_examples=example_count(300))
-@given(st.lists(st.one_of(messages.map(lambda message: bytes(frames.encode(message))), chunks, st.binary(max_size=60)), max_size=20), st.data())
+@given(
+    st.lists(
+        st.one_of(messages.map(lambda message: bytes(frames.encode(message))), chunks, st.binary(max_size=60)),
+        max_size=20,
+    ),
+    st.data(),
+)
 @example([b""], None)
 def test_nothing_that_a_peer_sends_raises(payloads: list[bytes], data: Any) -> None:
     """Well-formed nonsense, in both directions, with a sender that has letters and casts on the way."""
     net = FaultyNetwork()
-    site, peer = net.add_host("bob", roles=["t"], limits=TransferLimits(chunk_bytes=1024, inline_bytes=10)), net.add_host("ada", roles=["t"])
+    site, peer = (
+        net.add_host("bob", roles=["t"], limits=TransferLimits(chunk_bytes=1024, inline_bytes=10)),
+        net.add_host("ada", roles=["t"]),
+    )
     site.endpoint.send(0.0, peer.address, content("s", "t", b"", site.add(MODEL)), "k1")
-    site.endpoint.broadcast(0.0, "hall", "t", [peer.address], content("s", "t", b"", site.add(MODEL[1:]), site.add(MODEL)), "k2")
+    site.endpoint.broadcast(
+        0.0, "hall", "t", [peer.address], content("s", "t", b"", site.add(MODEL[1:]), site.add(MODEL)), "k2"
+    )
     site.endpoint.take()
     routes = [ROUTE, topics.Route("cast", "hall", f"{JOB}~t", "ada", TOPIC_KIND)]
     now = 0.0
@@ -329,7 +361,9 @@ def test_ranges_are_a_set(numbers: list[int], base: int) -> None:
 def test_bitmaps_go_through(first: int, beyond: set[int], room: int) -> None:
     indexes = {first + index for index in beyond}
     bitmap, whole = encode_bitmap(first, indexes, room)
-    assert set(set_bits(mask_of(first, bitmap))) == set(range(first)) | {index for index in indexes if index < first + 8 * room}
+    assert set(set_bits(mask_of(first, bitmap))) == set(range(first)) | {
+        index for index in indexes if index < first + 8 * room
+    }
     assert len(bitmap) <= room and whole == all(index < first + 8 * room for index in indexes)
 
 

@@ -39,7 +39,9 @@ def site_now(site: EndpointHost) -> float:
     return site.endpoint._now
 
 
-def offer(number: int, *parts: ManifestEntry, view: int = 0, stream: str = "", inline: tuple[memoryview, ...] = ()) -> bytearray:
+def offer(
+    number: int, *parts: ManifestEntry, view: int = 0, stream: str = "", inline: tuple[memoryview, ...] = ()
+) -> bytearray:
     return frames.encode(Offer(1, view, -1, stream, number, 0, "s", "t", b"", parts, inline))
 
 
@@ -63,7 +65,11 @@ def test_memory_is_in_proportion_to_what_came():
             sent = 0
             for number in range(1, 257):
                 part = ManifestEntry(blake3(bytes([place, number % 256])).hexdigest(), 60 << 20, number, 1 << 20)
-                payloads = [offer(number, part), chunk(number, place, part.chunk_count, bytes(1 << 20))] if number < 4 else [offer(number, part)]
+                payloads = (
+                    [offer(number, part), chunk(number, place, part.chunk_count, bytes(1 << 20))]
+                    if number < 4
+                    else [offer(number, part)]
+                )
                 sent += sum(map(len, payloads))
                 feed(site, *payloads)
                 site.endpoint.take()
@@ -110,7 +116,10 @@ def test_a_small_blob_does_not_keep_its_frame():
     try:
         for number in range(1, 30):
             small, large = b"%d" % number, bytes(200_000)
-            parts = (ManifestEntry(blake3(small).hexdigest(), len(small)), ManifestEntry(f"~eve-1-{number}", len(large)))
+            parts = (
+                ManifestEntry(blake3(small).hexdigest(), len(small)),
+                ManifestEntry(f"~eve-1-{number}", len(large)),
+            )
             feed(site, offer(number, *parts, inline=(memoryview(small), memoryview(large))))
             net.pump(site)
             del site.blobs[f"~eve-1-{number}"]
@@ -233,7 +242,12 @@ def test_a_stranger_gets_no_answer_and_has_no_effect():
     site = net.add_host("bob")
     site.endpoint.address_of = {"ada": PLACES["ada"]}.get
     blob = ManifestEntry(blake3(b"x").hexdigest(), 1)
-    feed(site, offer(1, blob, inline=(memoryview(b"x"),)), chunk(1, 0, 1, b"x"), frames.encode(StateProbe(9, 0, 1, (), (("", 1),), ())))
+    feed(
+        site,
+        offer(1, blob, inline=(memoryview(b"x"),)),
+        chunk(1, 0, 1, b"x"),
+        frames.encode(StateProbe(9, 0, 1, (), (("", 1),), ())),
+    )
     feed(site, offer(1, blob, view=1 << 53, inline=(memoryview(b"x"),)))
     assert site.endpoint.take() == [] and not site.blobs and site.endpoint.next_timer() is None
     assert (site.endpoint.rejected, site.endpoint.rejected_by_node) == ({"stranger": 3}, {"eve": 3})
@@ -246,7 +260,9 @@ def test_strangers_fill_their_own_room_only():
     site.endpoint.on_frame(0.0, route("ada"), offer(1, view=1))
     for number in range(200):
         for sender in range(20):
-            site.endpoint.on_frame(0.0, route(f"eve-{sender}"), offer(number, view=1 << 53, inline=(), stream="x" * 100))
+            site.endpoint.on_frame(
+                0.0, route(f"eve-{sender}"), offer(number, view=1 << 53, inline=(), stream="x" * 100)
+            )
     assert site.endpoint._unknown_senders.size_bytes <= 400_000
     site.endpoint.address_of = PLACES.get
     site.endpoint.set_header(1.0, 1, -1)
@@ -276,7 +292,9 @@ def test_tables_reach_members_in_any_order(seed: int, views: int, size: int):
                 if other != name:
                     blob = sites[name].add(random_bytes(size, hash((name, other)) % 1000)) if size else None
                     to = sites[other].address
-                    sites[name].endpoint.send(net.now, to, content(name, other, b"x", *([blob] if blob else [])), (name, other))
+                    sites[name].endpoint.send(
+                        net.now, to, content(name, other, b"x", *([blob] if blob else [])), (name, other)
+                    )
         net.pump(sites[name])
 
     last = 0.0
@@ -304,12 +322,22 @@ def test_mutated_frames_of_a_member_and_a_stranger_disturb_nobody(seed: int):
     """Frames of a real sender, with fields changed and a right crc, while an honest node sends."""
     rng = random.Random(seed)
     net = FaultyNetwork()
-    ada, site, eve = net.add_host("ada", limits=SMALL_LIMITS), net.add_host("bob", limits=SMALL_LIMITS), net.add_host("eve", limits=SMALL_LIMITS)
+    ada, site, eve = (
+        net.add_host("ada", limits=SMALL_LIMITS),
+        net.add_host("bob", limits=SMALL_LIMITS),
+        net.add_host("eve", limits=SMALL_LIMITS),
+    )
     site.endpoint.address_of = {name: PLACES[name] for name in ("ada", "eve")}.get
     for number in range(5):
-        ada.endpoint.send(0.0, site.address, content("s", "t", random_bytes(100), ada.add(random_bytes(20_000, number))), number)
-        eve.endpoint.send(0.0, site.address, content("s", "t", random_bytes(100), eve.add(random_bytes(20_000, 10 + number))), number)
-        site.endpoint.send(0.0, eve.address, content("s", "t", random_bytes(100), site.add(random_bytes(20_000, 20 + number))), number)
+        ada.endpoint.send(
+            0.0, site.address, content("s", "t", random_bytes(100), ada.add(random_bytes(20_000, number))), number
+        )
+        eve.endpoint.send(
+            0.0, site.address, content("s", "t", random_bytes(100), eve.add(random_bytes(20_000, 10 + number))), number
+        )
+        site.endpoint.send(
+            0.0, eve.address, content("s", "t", random_bytes(100), site.add(random_bytes(20_000, 20 + number))), number
+        )
     seen: list[bytes] = []
     inner = site.endpoint.on_frame
 
@@ -325,12 +353,39 @@ def test_mutated_frames_of_a_member_and_a_stranger_disturb_nobody(seed: int):
     net.run(600.0)
     assert "internal" not in site.endpoint.rejected
     assert sorted(key for key, _ in ada.acked) == [0, 1, 2, 3, 4]
-    honest = {bytes(site.blobs[blob.digest]) for message in site.arrived if message.node == "ada" for blob in message.content.blobs}
+    honest = {
+        bytes(site.blobs[blob.digest])
+        for message in site.arrived
+        if message.node == "ada"
+        for blob in message.content.blobs
+    }
     assert honest == {random_bytes(20_000, number) for number in range(5)}
-    assert all(len(output.payload) <= SMALL_LIMITS.chunk_bytes for output in site.endpoint.take() if isinstance(output, PublishFrame))
+    assert all(
+        len(output.payload) <= SMALL_LIMITS.chunk_bytes
+        for output in site.endpoint.take()
+        if isinstance(output, PublishFrame)
+    )
 
 
-VALUES = [0, 1, 2, 255, 1 << 16, (1 << 32) - 1, 1 << 53, (1 << 64) - 1, -1, float("nan"), float("inf"), "", "x" * 300, b"", None, [], [[]]]
+VALUES = [
+    0,
+    1,
+    2,
+    255,
+    1 << 16,
+    (1 << 32) - 1,
+    1 << 53,
+    (1 << 64) - 1,
+    -1,
+    float("nan"),
+    float("inf"),
+    "",
+    "x" * 300,
+    b"",
+    None,
+    [],
+    [[]],
+]
 
 
 def mutated(rng: random.Random, payload: bytes) -> bytes:

@@ -23,10 +23,17 @@ def round_of(nodes: int) -> Counter[str]:
     members = [net.add_host(f"n{index}", roles=["trainer"], limits=LIMITS) for index in range(nodes)]
     with lines_by_file("fog_common/transfer") as lines:
         root.endpoint.broadcast(
-            0.0, "hall", "trainer", [each.address for each in members], content("s", "trainer", b"", root.add(bytes(20_000))), "cast"
+            0.0,
+            "hall",
+            "trainer",
+            [each.address for each in members],
+            content("s", "trainer", b"", root.add(bytes(20_000))),
+            "cast",
         )
         for index, member in enumerate(members, 1):
-            member.endpoint.send(0.0, root.address, content("t", "s", b"", member.add(bytes([index]) * 20_000)), "update")
+            member.endpoint.send(
+                0.0, root.address, content("t", "s", b"", member.add(bytes([index]) * 20_000)), "update"
+            )
         net.run()
         for index, member in enumerate(members):
             root.endpoint.send(net.now + index / 1000, member.address, content("s", "t", b""), index)
@@ -43,10 +50,14 @@ def test_the_work_per_member_does_not_grow_with_the_group():
 
 
 @given(st.lists(st.tuples(st.sampled_from("abcdef"), st.none() | st.integers(0, 3), st.sampled_from([2, 2, 2, 3]))))
-def test_a_pace_that_hears_of_every_change_answers_as_if_it_looked_at_all_peers(changes: list[tuple[str, int | None, int]]):
+def test_a_pace_that_hears_of_every_change_answers_as_if_it_looked_at_all_peers(
+    changes: list[tuple[str, int | None, int]],
+):
     pace, lags = QuorumPacer(), dict[str, int | None]()
     for peer, lag, window in changes:
         lags[peer] = lag
         pace.recheck([peer], lags.get)
         behind = sorted(each for each in lags.values() if each is not None)
-        assert pace.allows(lags, lags.get, window) == (bool(behind) and behind[max(1, int(QUORUM_FRACTION * len(behind))) - 1] < window)
+        assert pace.allows(lags, lags.get, window) == (
+            bool(behind) and behind[max(1, int(QUORUM_FRACTION * len(behind))) - 1] < window
+        )

@@ -25,19 +25,28 @@ def pair(net: FaultyNetwork) -> tuple[EndpointHost, EndpointHost]:
 def send(net: FaultyNetwork, ada: EndpointHost, bob: EndpointHost) -> None:
     """A letter and a cast. The first has a blob without a hash, which only the seal protects."""
     ada.endpoint.send(net.now, bob.address, content("s", "x", b"a secret body", ada.add(BLOB, "~ada-1-1")), 1)
-    ada.endpoint.broadcast(net.now, "hall", "t", [bob.address], content("s", "t", b"a secret body", ada.add(BLOB[::-1])), 2)
+    ada.endpoint.broadcast(
+        net.now, "hall", "t", [bob.address], content("s", "t", b"a secret body", ada.add(BLOB[::-1])), 2
+    )
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_altered_frames_change_nothing_and_replays_deliver_nothing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (frames, outgoing):
         monkeypatch.delattr(module, "crc32")
-    net, seen = FaultyNetwork(seed, NetworkFaults(loss=0.1, repeat=0.1, corrupt=0.3, reorder=True), key=new_key()), list[PublishFrame]()
+    net, seen = (
+        FaultyNetwork(seed, NetworkFaults(loss=0.1, repeat=0.1, corrupt=0.3, reorder=True), key=new_key()),
+        list[PublishFrame](),
+    )
     net.should_drop = lambda frame, receiver: bool(seen.append(frame))
     ada, bob = pair(net)
     send(net, ada, bob)
     net.run()
-    assert len(ada.acked) == len(bob.arrived) == 2 and bob.blobs.get("~ada-1-1") == BLOB and bob.endpoint.rejected["wrong_seal"]
+    assert (
+        len(ada.acked) == len(bob.arrived) == 2
+        and bob.blobs.get("~ada-1-1") == BLOB
+        and bob.endpoint.rejected["wrong_seal"]
+    )
     assert 4000 < max(len(frame.payload) for frame in seen) <= LIMITS.chunk_bytes
     secrets = (b"a secret body", BLOB[100:116], ada.add(BLOB[::-1]).digest.encode())
     assert not any(secret in frame.payload for frame in seen for secret in secrets)
@@ -74,7 +83,10 @@ def test_frames_that_come_before_their_key_count_when_it_comes() -> None:
     assert len(ada.acked) == 2 and not ada.endpoint.counters and not bob.endpoint.rejected
 
 
-@pytest.mark.parametrize(("reason", "words"), [("unknown_key", "a key that this node lacks"), ("old_key", "an old key"), ("unsealed", "not sealed")])
+@pytest.mark.parametrize(
+    ("reason", "words"),
+    [("unknown_key", "a key that this node lacks"), ("old_key", "an old key"), ("unsealed", "not sealed")],
+)
 def test_a_lasting_failure_is_a_problem_until_it_ends(reason: str, words: str) -> None:
     net, second = FaultyNetwork(key=new_key()), new_key()
     ada, bob = pair(net)
@@ -88,7 +100,9 @@ def test_a_lasting_failure_is_a_problem_until_it_ends(reason: str, words: str) -
     assert bob.endpoint.problems == []
     net.run(2 * endpoint.MAX_KEY_WAIT_S)
     (problem,) = bob.endpoint.problems
-    assert "frames of ada" in problem and words in problem and list(bob.endpoint.rejected) == [reason] and not bob.arrived
+    assert (
+        "frames of ada" in problem and words in problem and list(bob.endpoint.rejected) == [reason] and not bob.arrived
+    )
     if reason != "unsealed":
         for site in (ada, bob):
             site.sealer.set_key(second, "aes-gcm")

@@ -42,7 +42,19 @@ limits = st.builds(
     inline_bytes=st.sampled_from([0, 500, 5000]),
     window_chunks=st.sampled_from([2, 4, 16]),
 )
-BLIPS = ["cut", "freeze", "restart", "cut sender", "restart sender", "smaller chunks", "sweep", "stale", "uplink", "downlink", "give up"]
+BLIPS = [
+    "cut",
+    "freeze",
+    "restart",
+    "cut sender",
+    "restart sender",
+    "smaller chunks",
+    "sweep",
+    "stale",
+    "uplink",
+    "downlink",
+    "give up",
+]
 
 
 @dataclass
@@ -60,11 +72,21 @@ class Story:
 
     def send(self, key: int, pool: list[bytes], casts: bool) -> None:
         ada = self.net.hosts["ada"]
-        blobs = list({blob.digest: blob for blob in (ada.add(part) for part in self.random.sample(pool, self.random.randint(0, 2)))}.values())
+        blobs = list(
+            {
+                blob.digest: blob
+                for blob in (ada.add(part) for part in self.random.sample(pool, self.random.randint(0, 2)))
+            }.values()
+        )
         body = self.random.randbytes(self.random.choice([3, 200, 6000]))
         if casts and self.random.random() < 0.5:
             ada.endpoint.broadcast(
-                self.net.now, "hall", "t", [self.net.hosts[node].address for node in self.nodes], content("s", "t", body, *blobs), key
+                self.net.now,
+                "hall",
+                "t",
+                [self.net.hosts[node].address for node in self.nodes],
+                content("s", "t", body, *blobs),
+                key,
             )
             self.want |= {(key, node): (body, blobs) for node in self.nodes}
         else:
@@ -131,10 +153,21 @@ class Story:
         self.net.pump(new)
 
 
-def play(seed: int, weather: NetworkFaults, limits: TransferLimits, nodes: int, messages: int, mishaps: list[str], casts: bool) -> Story:
+def play(
+    seed: int,
+    weather: NetworkFaults,
+    limits: TransferLimits,
+    nodes: int,
+    messages: int,
+    mishaps: list[str],
+    casts: bool,
+) -> Story:
     chance = random.Random(seed)
     net = FaultyNetwork(seed, weather, delay_s=chance.choice([0.001, 0.05]))
-    sites = [net.add_host("ada", limits=limits), *(net.add_host(f"n{i}", roles=["t"], limits=limits) for i in range(nodes))]
+    sites = [
+        net.add_host("ada", limits=limits),
+        *(net.add_host(f"n{i}", roles=["t"], limits=limits) for i in range(nodes)),
+    ]
     story = Story(seed, net, [f"n{i}" for i in range(nodes)], chance, sites)
     net.decide = lambda site, message: "stale_view" if message.view < story.stale_below else "accept"
     pool = [chance.randbytes(chance.choice([0, 1, 300, 5000, 40_000])) for _ in range(3)]
@@ -156,9 +189,17 @@ def all_is_well(story: Story) -> None:
     assert {(node, body) for (_, node), (body, _) in story.want.items()} <= bodies
     # nothing is left behind
     outbox = ada.endpoint._sender.outbox
-    assert not (outbox.blobs or outbox.messages_by_key or outbox.broadcasts or outbox.ready_connections or outbox.ready_broadcasts)
+    assert not (
+        outbox.blobs
+        or outbox.messages_by_key
+        or outbox.broadcasts
+        or outbox.ready_connections
+        or outbox.ready_broadcasts
+    )
     for line in outbox.connections.values():
-        assert not (line.messages or line.pending_offers or line.unanswered_offers or line.flows or line.flows_by_number)
+        assert not (
+            line.messages or line.pending_offers or line.unanswered_offers or line.flows or line.flows_by_number
+        )
         assert line.in_flight == 0
     for node in story.nodes:
         for source in net.hosts[node].endpoint._receiver._sources.values():
@@ -186,7 +227,9 @@ def test_every_letter_arrives_once_and_nothing_is_left(
 
 @settings(max_examples=example_count(60))
 @given(st.integers(0, 10**9), weathers, limits, st.lists(st.sampled_from(BLIPS), max_size=2, unique=True))
-def test_windows_hold_in_any_weather(seed: int, weather: NetworkFaults, limits: TransferLimits, mishaps: list[str]) -> None:
+def test_windows_hold_in_any_weather(
+    seed: int, weather: NetworkFaults, limits: TransferLimits, mishaps: list[str]
+) -> None:
     story = play(seed, weather, limits, nodes=2, messages=10, mishaps=mishaps, casts=False)
 
     def watch(net: FaultyNetwork) -> None:
@@ -200,7 +243,9 @@ def test_windows_hold_in_any_weather(seed: int, weather: NetworkFaults, limits: 
 
 @settings(max_examples=example_count(60))
 @given(st.integers(0, 10**9), weathers, limits, st.booleans())
-def test_peers_that_send_the_same_blobs_to_each_other(seed: int, weather: NetworkFaults, limits: TransferLimits, restart: bool) -> None:
+def test_peers_that_send_the_same_blobs_to_each_other(
+    seed: int, weather: NetworkFaults, limits: TransferLimits, restart: bool
+) -> None:
     """Every node is sender and receiver, and one blob may come from several sides at once."""
     chance = random.Random(seed)
     net = FaultyNetwork(seed, weather)
@@ -249,7 +294,9 @@ def test_loss_costs_what_was_lost(seed: int, loss: float) -> None:
     ada.endpoint.send(0.0, bob.address, content("s", "t", b"", ada.add(model)), "k")
     net.run(until=600.0)
     assert bytes(next(iter(bob.blobs.values()))) == model
-    assert net.payload_bytes["d2d"] < len(model) * (1.02 + 4 * loss) + (8 + small.window_chunks // 2) * small.chunk_bytes
+    assert (
+        net.payload_bytes["d2d"] < len(model) * (1.02 + 4 * loss) + (8 + small.window_chunks // 2) * small.chunk_bytes
+    )
 
 
 def test_the_network_of_these_tests_does_what_it_says() -> None:

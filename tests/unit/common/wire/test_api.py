@@ -130,7 +130,11 @@ def world() -> CoordinatorWorld:
 
 
 def test_every_verb_is_asked_here() -> None:
-    with_a_ca = {"node.enroll", "node.revoke", "broker.crl"}  # tests/unit/coordinator/fleet/test_enrolment.py asks them over the wire
+    with_a_ca = {
+        "node.enroll",
+        "node.revoke",
+        "broker.crl",
+    }  # tests/unit/coordinator/fleet/test_enrolment.py asks them over the wire
     assert {request.command for request in (*ASKED, *ROLLOUTS, *LOOPS)} == set(API_REQUESTS) - with_a_ca
 
 
@@ -164,7 +168,9 @@ def over_the_wire(world: CoordinatorWorld, request: ApiRequest[Any]) -> None:
             world.run(1.0)
         assert world.status()["state"] in ENDED_STATES
     assert world.core is not None
-    request_dispatch.handle_request(world.core, world.now, "operator", "s", messages.Request("r", request.command, msgspec.to_builtins(request)))
+    request_dispatch.handle_request(
+        world.core, world.now, "operator", "s", messages.Request("r", request.command, msgspec.to_builtins(request))
+    )
     world.perform_effects()
     reply = next(effect.reply for effect in reversed(world.effects) if isinstance(effect, SendReply))
     assert not reply.exit_code, f"{request.command}: {reply.error}"

@@ -18,7 +18,9 @@ def test_a_node_that_follows_the_changes_has_the_table():
         else:
             sites[user] = rng.choice(["hall", "yard"])
         known = known.apply_update((table := DeviceTable.of(sites)).delta_since(known))
-        assert known == table and all(known.site_of(f"d{number}") == sites.get(f"d{number}", "") for number in range(12))
+        assert known == table and all(
+            known.site_of(f"d{number}") == sites.get(f"d{number}", "") for number in range(12)
+        )
     assert known.apply_update(DeviceTable().delta_since(known)) == DeviceTable() != known
 
 

@@ -50,7 +50,11 @@ def test_no_delta_refers_to_a_heartbeat_that_went_in_parts():
     assert isinstance(writer.compress(full_heartbeat("pi-1", 20.0)), Heartbeat)
 
 
-@pytest.mark.parametrize("content", [bytes(10 * MAX_KEYFRAME_BYTES), encode(Goodbye("pi-1", "n1")), b"nonsense"], ids=["long", "other", "nonsense"])
+@pytest.mark.parametrize(
+    "content",
+    [bytes(10 * MAX_KEYFRAME_BYTES), encode(Goodbye("pi-1", "n1")), b"nonsense"],
+    ids=["long", "other", "nonsense"],
+)
 def test_a_delta_that_holds_no_heartbeat_is_refused(content: bytes):
     with pytest.raises(WireError):
         expand_heartbeat(HeartbeatDelta(zlib.compress(content)), keyed()[1])

@@ -14,7 +14,17 @@ from fog_common.errors import TooLarge, WireError
 from fog_common.wire import topics
 from fog_common.wire.control import messages
 from fog_common.wire.control.logs import LogChunk, LogQuery
-from fog_common.wire.control.messages import Announce, Desired, Goodbye, Heartbeat, Identify, Presence, Profile, Reply, Request
+from fog_common.wire.control.messages import (
+    Announce,
+    Desired,
+    Goodbye,
+    Heartbeat,
+    Identify,
+    Presence,
+    Profile,
+    Reply,
+    Request,
+)
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery, StatsRequest
 from support.few import example_count
 
@@ -51,7 +61,9 @@ def test_messages_go_through(message: Any) -> None:
 
 
 def test_fields_of_a_later_version_are_ignored_and_missing_ones_have_their_default() -> None:
-    assert messages.decode(packed({"type": "Goodbye", "node": "pi-1", "nonce": "n", "mood": "sad"})) == Goodbye("pi-1", "n")
+    assert messages.decode(packed({"type": "Goodbye", "node": "pi-1", "nonce": "n", "mood": "sad"})) == Goodbye(
+        "pi-1", "n"
+    )
     assert messages.decode(packed({"type": "Heartbeat", "node": "pi-1", "nonce": "n"})) == Heartbeat("pi-1", "n")
 
 
@@ -96,7 +108,9 @@ def test_deep_nesting_is_refused(opening: bytes) -> None:
         st.binary(max_size=200),
         st.recursive(
             st.none() | st.integers(-5, 5) | st.text(max_size=5),
-            lambda inner: st.dictionaries(st.sampled_from(["type", "node", "nonce", "arguments"]), inner | st.just("Request")),
+            lambda inner: st.dictionaries(
+                st.sampled_from(["type", "node", "nonce", "arguments"]), inner | st.just("Request")
+            ),
             max_leaves=8,
         ).map(packed),
     )
@@ -121,18 +135,27 @@ def test_an_inbox_is_read_as_it_was_written(fleet: str, site: str, node: str, se
     far = topics.inbox(fleet, site, node, sender, site + "x", kind)
     assert topics.parse(far) == topics.Route("to", site, node, sender, kind)
     assert max(near.count("/"), far.count("/")) <= 7
-    cast = topics.BROADCAST.format(fleet=fleet, scope=topics.ALL_SITES, group=topics.broadcast_group(job, "trainer"), sender=sender, kind=kind)
+    cast = topics.BROADCAST.format(
+        fleet=fleet, scope=topics.ALL_SITES, group=topics.broadcast_group(job, "trainer"), sender=sender, kind=kind
+    )
     assert topics.parse(cast) == topics.Route("cast", "all", f"{job}~trainer", sender, kind)
 
 
 def test_the_coordinators_inbox_is_always_bridged() -> None:
-    assert topics.inbox("main", "cloud", "coordinator", "cloud-1", "cloud", "ctl") == "fog/v1/main/to/cloud/coordinator/cloud-1/ctl"
+    assert (
+        topics.inbox("main", "cloud", "coordinator", "cloud-1", "cloud", "ctl")
+        == "fog/v1/main/to/cloud/coordinator/cloud-1/ctl"
+    )
     assert topics.to_coordinator("main", "pi-1") == "fog/v1/main/to/cloud/coordinator/pi-1/ctl"
-    assert topics.parse(topics.from_coordinator("main", "hall", "pi-1")) == topics.Route("to", "hall", "pi-1", "coordinator", "ctl")
+    assert topics.parse(topics.from_coordinator("main", "hall", "pi-1")) == topics.Route(
+        "to", "hall", "pi-1", "coordinator", "ctl"
+    )
 
 
 def test_other_topics_are_read_as_they_were_written() -> None:
-    assert topics.parse(topics.PRESENCE.format(fleet="main", node="pi-1")) == topics.Route("node", "", "pi-1", "pi-1", "presence")
+    assert topics.parse(topics.PRESENCE.format(fleet="main", node="pi-1")) == topics.Route(
+        "node", "", "pi-1", "pi-1", "presence"
+    )
     assert topics.parse(topics.REQUEST.format(fleet="main", sender="ann", kind="request~s1")) == topics.Route(
         "ctl", "", "coordinator", "ann", "request~s1"
     )

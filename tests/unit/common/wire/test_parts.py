@@ -14,8 +14,23 @@ from fog_common.errors import TooLarge, WireError
 from fog_common.ids import COORDINATOR
 from fog_common.runtime.machine import Peer
 from fog_common.wire.control import fragments, messages
-from fog_common.wire.control.fragments import MAX_MESSAGE_BYTES, MAX_PENDING_BYTES, MAX_SENDERS, PART_BYTES, ControlCodec
-from fog_common.wire.control.messages import ControlMessage, Desired, DesiredJob, Goodbye, MessagePart, Placement, Probe, Request
+from fog_common.wire.control.fragments import (
+    MAX_MESSAGE_BYTES,
+    MAX_PENDING_BYTES,
+    MAX_SENDERS,
+    PART_BYTES,
+    ControlCodec,
+)
+from fog_common.wire.control.messages import (
+    ControlMessage,
+    Desired,
+    DesiredJob,
+    Goodbye,
+    MessagePart,
+    Placement,
+    Probe,
+    Request,
+)
 from support.few import example_count
 
 
@@ -115,7 +130,9 @@ def test_numbers_that_no_sender_writes_are_refused(part: MessagePart) -> None:
     assert receiver.pending_bytes == 0
 
 
-@pytest.mark.parametrize("other", [MessagePart("a", 0, 2, b"y" * 2000), MessagePart("a", 1, 3, bytes(2000))], ids=["data", "count"])
+@pytest.mark.parametrize(
+    "other", [MessagePart("a", 0, 2, b"y" * 2000), MessagePart("a", 1, 3, bytes(2000))], ids=["data", "count"]
+)
 def test_parts_that_contradict_each_other_are_dropped_together(other: MessagePart) -> None:
     receiver = ControlCodec("n")
     receiver.decode("mallory", "ctl", messages.encode(MessagePart("a", 0, 2, b"x" * 2000)))
@@ -158,7 +175,13 @@ def test_what_is_remembered_of_finished_messages_is_bounded(monkeypatch: pytest.
 
 @given(
     st.lists(
-        st.builds(MessagePart, st.sampled_from("ab"), st.integers(-1, 4), st.integers(-1, 4), st.sampled_from([b"", b"x" * 10, b"y" * 1500])),
+        st.builds(
+            MessagePart,
+            st.sampled_from("ab"),
+            st.integers(-1, 4),
+            st.integers(-1, 4),
+            st.sampled_from([b"", b"x" * 10, b"y" * 1500]),
+        ),
         max_size=30,
     )
 )

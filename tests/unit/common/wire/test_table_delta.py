@@ -25,7 +25,9 @@ def row(slot: int, incarnation: int = 1) -> Peer:
 
 
 def told(old: Placement | None, new: Placement) -> DesiredJob:
-    return DesiredJob("j", {}, delta_header(new, ()), mac=NEW, delta=encode_delta(old, new), base_mac=OLD if old else "")
+    return DesiredJob(
+        "j", {}, delta_header(new, ()), mac=NEW, delta=encode_delta(old, new), base_mac=OLD if old else ""
+    )
 
 
 TABLE = Placement("j", 1, "", (row(0), row(1)))

@@ -17,12 +17,22 @@ from fog_common.errors import TooLarge, WireError
 from fog_common.wire import tensors
 from support.few import example_count
 
-DTYPES: dict[str, Any] = {"F64": np.float64, "F32": np.float32, "F16": np.float16, "I64": np.int64, "I32": np.int32, "I16": np.int16, "I8": np.int8}
+DTYPES: dict[str, Any] = {
+    "F64": np.float64,
+    "F32": np.float32,
+    "F16": np.float16,
+    "I64": np.int64,
+    "I32": np.int32,
+    "I16": np.int16,
+    "I8": np.int8,
+}
 DTYPES |= {"U8": np.uint8, "BOOL": np.bool_}
 
 shapes = st.lists(st.integers(0, 5), max_size=4).map(tuple)
 tables = st.dictionaries(
-    st.text(min_size=1, max_size=12).filter(lambda name: name != tensors.METADATA_KEY), st.tuples(st.sampled_from(sorted(DTYPES)), shapes), max_size=6
+    st.text(min_size=1, max_size=12).filter(lambda name: name != tensors.METADATA_KEY),
+    st.tuples(st.sampled_from(sorted(DTYPES)), shapes),
+    max_size=6,
 )
 
 
@@ -63,7 +73,9 @@ def test_we_read_what_the_safetensors_package_writes(table: dict[str, tuple[str,
 
 
 def test_other_metadata_leave_the_tensors_as_they_are() -> None:
-    packed = tensors.pack([("b", "F32", (2,), struct.pack("<2f", 1.0, 2.0)), ("a", "I8", (3,), b"abc")], {"made_by": "test"})
+    packed = tensors.pack(
+        [("b", "F32", (2,), struct.pack("<2f", 1.0, 2.0)), ("a", "I8", (3,), b"abc")], {"made_by": "test"}
+    )
     changed = b"".join(tensors.replace_metadata(packed, {"job": "gait ⚙"}))
     assert tensors.metadata(changed) == {"job": "gait ⚙"}
     assert load(changed)["b"].tolist() == [1.0, 2.0]
@@ -73,9 +85,19 @@ def test_other_metadata_leave_the_tensors_as_they_are() -> None:
 
 
 def test_views_lie_in_the_blob_and_keep_the_order() -> None:
-    packed = tensors.pack([("b", "F32", (2,), struct.pack("<2f", 1.0, 2.0)), ("a", "BF16", (1, 1), b"\x80\x3f"), ("none", "I8", (0, 3), b"")])
+    packed = tensors.pack(
+        [
+            ("b", "F32", (2,), struct.pack("<2f", 1.0, 2.0)),
+            ("a", "BF16", (1, 1), b"\x80\x3f"),
+            ("none", "I8", (0, 3), b""),
+        ]
+    )
     found = tensors.unpack(packed)
-    assert [(name, dtype, shape) for name, dtype, shape, _ in found] == [("b", "F32", (2,)), ("a", "BF16", (1, 1)), ("none", "I8", (0, 3))]
+    assert [(name, dtype, shape) for name, dtype, shape, _ in found] == [
+        ("b", "F32", (2,)),
+        ("a", "BF16", (1, 1)),
+        ("none", "I8", (0, 3)),
+    ]
     packed[-2:] = b"\x00\x40"
     assert bytes(found[1].buffer) == b"\x00\x40"
     assert (len(packed) - 10) % 8 == 0  # the buffers begin on a multiple of 8
@@ -131,7 +153,10 @@ def test_pack_refuses_what_does_not_fit(entries: Any) -> None:
         (blob({"w": entry()}, b"12345"), "gap"),
         (blob({"w": entry(shape=[1] * 17)}, b"1234"), "too_large"),
         (blob({"__metadata__": {"a": 1}}, b""), "malformed"),
-        (blob(b'{"w":' + json.dumps(entry()).encode() + b',"w":' + json.dumps(entry()).encode() + b"}", b"1234"), "duplicate_name"),
+        (
+            blob(b'{"w":' + json.dumps(entry()).encode() + b',"w":' + json.dumps(entry()).encode() + b"}", b"1234"),
+            "duplicate_name",
+        ),
     ],
 )
 def test_what_is_not_right_is_refused_with_its_reason(content: bytes, reason: str) -> None:
@@ -164,7 +189,9 @@ def test_a_changed_byte_is_refused_or_read_as_the_safetensors_package_reads_it(a
         theirs = load(bytes(packed))
     except (SafetensorError, KeyError, UnicodeDecodeError):
         return  # e.g. a header that does not begin with '{', or a dtype that numpy has not
-    assert {entry.name: bytes(entry.buffer) for entry in found} == {name: value.tobytes() for name, value in theirs.items()}
+    assert {entry.name: bytes(entry.buffer) for entry in found} == {
+        name: value.tobytes() for name, value in theirs.items()
+    }
 
 
 @pytest.mark.parametrize("limit", ["MAX_BLOB_BYTES", "MAX_HEADER_BYTES", "MAX_TENSORS"])

@@ -27,7 +27,11 @@ from support.stand_ins import CoordinatorWorld
 
 PRIVACY = [metric.name for metric in METRICS if "_epsilon_" in metric.name]
 """test_private_jobs.py has a job and a node with these."""
-NODE_METRICS = [metric.name for metric in METRICS if metric.labels[:2] == ("node", "site") and metric.name not in ("fog_node_stopped", *PRIVACY)]
+NODE_METRICS = [
+    metric.name
+    for metric in METRICS
+    if metric.labels[:2] == ("node", "site") and metric.name not in ("fog_node_stopped", *PRIVACY)
+]
 
 
 def collected(exporter: MetricsExporter, now: float, **options: Any) -> dict[str, dict[tuple[str, ...], float]]:
@@ -43,7 +47,12 @@ def alone(now: float = 1000.0, nodes: int = 1, tables: Any = None) -> Core:
     core.on_connected(now)
     for number in range(nodes):
         core.on_announce(now, Announce(f"n{number}", "n1", profile()))
-        core.on_heartbeat(now, full_heartbeat(f"n{number}", 10.0, energy_j={"measured": 1.0, "modelled": 0.5} if nodes > 1 else {"measured": 33.75}))
+        core.on_heartbeat(
+            now,
+            full_heartbeat(
+                f"n{number}", 10.0, energy_j={"measured": 1.0, "modelled": 0.5} if nodes > 1 else {"measured": 33.75}
+            ),
+        )
     core.take_effects()
     return core
 
@@ -82,13 +91,22 @@ def test_every_metric_of_the_table_is_exported():
     for name in ("stopped", "crashed"):
         world.core.on_announce(world.now, Announce(name, "n1", profile("fog")))
         world.core.on_presence(world.now, Presence(name, "n1", online=False, stopped=name == "stopped"))
-    samples = collected(MetricsExporter(world.core), world.now, rejected={"malformed": 3}, traffic={"sent": 5, "received": 7})
+    samples = collected(
+        MetricsExporter(world.core), world.now, rejected={"malformed": 3}, traffic={"sent": 5, "received": 7}
+    )
     assert samples["fog_node_stopped"] == {("stopped", "home"): 1.0}
     added = {("digits", name): 12.5 for name in ("examples_s", "return", "served")}
     assert samples["fog_job_headline"] == {("digits", "accuracy"): 0.03, ("digits", "loss"): 1 / 3, **added}
     assert {name for metric in METRICS for name in samples if name.startswith(metric.name)} == samples.keys()
-    missing = [metric.name for metric in METRICS if not samples.get(metric.name) and not samples.get(f"{metric.name}_bucket")]
-    assert missing == ["fog_certificate_end_timestamp_seconds", "fog_clock_lead_seconds", *PRIVACY, *(metric.name for metric in SERVING_METRICS)]
+    missing = [
+        metric.name for metric in METRICS if not samples.get(metric.name) and not samples.get(f"{metric.name}_bucket")
+    ]
+    assert missing == [
+        "fog_certificate_end_timestamp_seconds",
+        "fog_clock_lead_seconds",
+        *PRIVACY,
+        *(metric.name for metric in SERVING_METRICS),
+    ]
     assert samples["fog_job_stragglers"] == {("digits",): 1.0}
     assert samples["fog_job_staleness_rounds"] == {("digits",): 1.0}  # as the root measured it
     assert samples["fog_job_codec_nodes"] == {("digits", "ternary 0.01", "time"): 2.0}
@@ -97,9 +115,15 @@ def test_every_metric_of_the_table_is_exported():
     assert samples["fog_job_state"] == {("digits", "running"): 1.0}
     assert samples["fog_job_accuracy"] == {("digits",): 0.03}
     assert samples["fog_link_bandwidth_bytes_per_second"]["pi-1", "home"] == 2.5e6
-    assert samples["fog_job_op_seconds_total"].keys() == {("digits", op) for op in ("train", "average", "evaluate", "other")}
+    assert samples["fog_job_op_seconds_total"].keys() == {
+        ("digits", op) for op in ("train", "average", "evaluate", "other")
+    }
     rounds = samples["fog_round_duration_seconds_bucket"]
-    assert rounds["+Inf",] == samples["fog_round_duration_seconds_count"][()] == 3 and rounds["1",] == 3 and rounds["0.5",] == 0
+    assert (
+        rounds["+Inf",] == samples["fog_round_duration_seconds_count"][()] == 3
+        and rounds["1",] == 3
+        and rounds["0.5",] == 0
+    )
 
 
 def test_an_idle_agent_has_at_most_26_series():
@@ -229,9 +253,12 @@ def test_a_kill_of_the_coordinator_takes_nothing_from_what_was_shown():
     pi.counted_from = world.now
     world.run(7.0)
     before = values(shown(world))
-    assert {"fog_job_energy_joules_total", "fog_job_bytes_total", "fog_job_op_seconds_total", "fog_site_carbon_grams_total"} <= {
-        key[0] for key in before
-    }
+    assert {
+        "fog_job_energy_joules_total",
+        "fog_job_bytes_total",
+        "fog_job_op_seconds_total",
+        "fog_site_carbon_grams_total",
+    } <= {key[0] for key in before}
     world.kill_core()
     world.nodes["pi-2"].restart_worker(world.now, "digits")  # and its last report was heard by nobody
     world.run(10.0)
@@ -293,14 +320,26 @@ def test_a_finished_job_is_shown_for_a_while_and_its_acknowledgements_for_ever()
     assert not [name for name in later if name.startswith(("fog_job_", "fog_task", "fog_worker"))]
     assert later["fog_ack_round_trip_seconds_count"] == ended["fog_ack_round_trip_seconds_count"]
     world.core.job_table.remove("digits")
-    assert collected(exporter, world.now)["fog_ack_round_trip_seconds_count"] == ended["fog_ack_round_trip_seconds_count"]
+    assert (
+        collected(exporter, world.now)["fog_ack_round_trip_seconds_count"] == ended["fog_ack_round_trip_seconds_count"]
+    )
 
 
 def test_nonsense_of_a_peer_does_not_break_the_page():
     core = alone()
-    silly = {"joules/measured/idle": -5.0, "ctl_sent_bytes": float("nan"), "ctl_received_bytes": float("inf"), **{f"c{n}": 1.0 for n in range(1000)}}
+    silly = {
+        "joules/measured/idle": -5.0,
+        "ctl_sent_bytes": float("nan"),
+        "ctl_received_bytes": float("inf"),
+        **{f"c{n}": 1.0 for n in range(1000)},
+    }
     silly["joules/magic/idle"] = 3.0
-    core.on_heartbeat(1001.0, full_heartbeat("n0", 11.0, counters=silly, gauges={"cpu_ratio": float("nan"), "mood": 1.0}, energy_j={"magic": 3.0}))
+    core.on_heartbeat(
+        1001.0,
+        full_heartbeat(
+            "n0", 11.0, counters=silly, gauges={"cpu_ratio": float("nan"), "mood": 1.0}, energy_j={"magic": 3.0}
+        ),
+    )
     samples = collected(MetricsExporter(core), 1001.0)
     assert samples["fog_node_bytes_total"]["n0", "home", "ctl", "sent"] == 1000.0
     node = core.node_table.get("n0")
@@ -339,10 +378,14 @@ def formatted(lines: int) -> float:
 def test_a_scrape_of_a_thousand_nodes_costs_what_its_lines_cost():
     few, many = Scrapes(125), Scrapes(1000)
     turns = [(few.once(), many.once(), formatted(many.text.count(b"\n"))) for _ in range(6)]
-    to_lines, to_few = (min(turn[1] / turn[column] for turn in turns) for column in (2, 0))  # within a turn the machine is equally fast
+    to_lines, to_few = (
+        min(turn[1] / turn[column] for turn in turns) for column in (2, 0)
+    )  # within a turn the machine is equally fast
     assert sum(len(series) for name, series in many.samples.items() if name in METRICS_BY_NAME) >= 20 * 1000
     assert to_lines <= 20, f"a page takes {to_lines:.0f} times as long as its lines alone"
-    assert to_few <= 2.5 * 8, f"1000 nodes take {to_few:.0f} times as long as 125: the cost of a node grows with the fleet"
+    assert to_few <= 2.5 * 8, (
+        f"1000 nodes take {to_few:.0f} times as long as 125: the cost of a node grows with the fleet"
+    )
     assert len(many.text) < 3_000_000
 
 
@@ -370,7 +413,9 @@ def test_gauges_are_those_that_agents_have():
 def test_counters_of_a_job_are_shown_as_the_journal_has_them():
     def counters(core: Core) -> dict[str, Any]:
         samples = MetricsExporter(core).collect(world.now, connected=True, rejected={})
-        return {name: series for name, series in samples.items() if name.startswith("fog_job") and name.endswith("_total")}
+        return {
+            name: series for name, series in samples.items() if name.startswith("fog_job") and name.endswith("_total")
+        }
 
     world = measured_world()
     assert world.core is not None
@@ -388,6 +433,8 @@ def test_a_wrong_clock_an_overdue_certificate_and_a_failing_journal_show():
     samples = collected(MetricsExporter(core), 1000.0)
     assert samples["fog_clock_lead_seconds"] == {("n1",): -400.0}
     assert samples["fog_certificate_end_timestamp_seconds"] == {("n1",): 20 * 86_400.0}
-    assert samples["fog_coordinator_clock_timestamp_seconds"] == {(): 1000.0} and samples["fog_coordinator_storage_up"] == {(): 1.0}
+    assert samples["fog_coordinator_clock_timestamp_seconds"] == {(): 1000.0} and samples[
+        "fog_coordinator_storage_up"
+    ] == {(): 1.0}
     core.disk_status = DiskStatus("the disk is full", writable=False)
     assert collected(MetricsExporter(core), 1000.0)["fog_coordinator_storage_up"] == {(): 0.0}

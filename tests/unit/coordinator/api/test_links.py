@@ -44,9 +44,15 @@ def status_of(world: CoordinatorWorld) -> JobStatus:
 
 
 def test_a_transfer_and_the_link_are_shown_for_the_job_and_for_the_node():
-    link = replace(LINK, absence="the machine rebooted", transfers=(TransferState("digits", "cloud-1", True, 1 << 20, 4 << 20, 75.0),))
+    link = replace(
+        LINK,
+        absence="the machine rebooted",
+        transfers=(TransferState("digits", "cloud-1", True, 1 << 20, 4 << 20, 75.0),),
+    )
     world = running(Linked("pi-1", link=link), FakeNode("pi-2"))
-    assert ("transfer", "pi-1 sends to cloud-1: 1.0 MiB of 4.0 MiB, about 1 min 15 s left") in summary_rows(status_of(world))
+    assert ("transfer", "pi-1 sends to cloud-1: 1.0 MiB of 4.0 MiB, about 1 min 15 s left") in summary_rows(
+        status_of(world)
+    )
     lines = node_detail_lines(node_details(world.core, world.now, world.core.node_table.get("pi-1")))
     first = lines.index("  link: round trip 80 ms, up 256 kbit/s, down 2.0 Mbit/s, 3 reconnections")
     assert lines[first + 1 : first + 4] == [
@@ -59,7 +65,12 @@ def test_a_transfer_and_the_link_are_shown_for_the_job_and_for_the_node():
 def test_bytes_that_nodes_do_not_report_are_not_shown_as_zero():
     assert status_of(running(FakeNode("pi-1"), FakeNode("pi-2"))).link_bytes is UNSET
     counts = status_of(running(Linked("pi-1"), FakeNode("pi-2"))).link_bytes
-    assert isinstance(counts, LinkBytes) and counts.sent > counts.received > 0 and counts.downloaded == 5000 and counts.nodes_unreported >= 1
+    assert (
+        isinstance(counts, LinkBytes)
+        and counts.sent > counts.received > 0
+        and counts.downloaded == 5000
+        and counts.nodes_unreported >= 1
+    )
 
 
 def wait_after_outage(world: CoordinatorWorld, link: LinkReport) -> float:
@@ -98,7 +109,9 @@ def test_a_link_that_keeps_returning_without_progress_loses_its_long_wait():
 
 
 def test_a_node_at_its_monthly_limit_gets_no_new_job():
-    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), FakeNode("pi-1"), Linked("pi-2", link=replace(LINK, month_bytes=1 << 40)))
+    world = CoordinatorWorld(
+        FakeNode("cloud-1", "cloud", "cloud"), FakeNode("pi-1"), Linked("pi-2", link=replace(LINK, month_bytes=1 << 40))
+    )
     world.run(1.0)
     world.submit()
     world.run(2.0)

@@ -17,10 +17,14 @@ from support.stand_ins import CoordinatorWorld
 
 
 def ask(world: CoordinatorWorld, user: str = "operator", **arguments: Any) -> tuple[Reply, list[LogQuery]]:
-    request_dispatch.handle_request(world.core, world.now, user, "s", Request("r", "job.worker_log", {"job": "digits", "node": "pi-1", **arguments}))
+    request_dispatch.handle_request(
+        world.core, world.now, user, "s", Request("r", "job.worker_log", {"job": "digits", "node": "pi-1", **arguments})
+    )
     effects = world.core.take_effects()
     (reply,) = (effect.reply for effect in effects if isinstance(effect, SendReply))
-    return reply, [effect.message for effect in effects if isinstance(effect, SendToNode) and isinstance(effect.message, LogQuery)]
+    return reply, [
+        effect.message for effect in effects if isinstance(effect, SendToNode) and isinstance(effect.message, LogQuery)
+    ]
 
 
 def test_only_the_first_answer_of_the_asked_node_counts_and_it_is_printable():
@@ -81,4 +85,8 @@ def test_events_go_on_after_a_number():
     before = world.query(ReadLog("digits"))
     world.ask("job.cancel", job="digits")
     after = world.query(ReadLog("digits", after=before.events[-1].number))
-    assert (before.ended, after.ended, [event.text for event in after.events]) == (False, True, ["cancelled: cancelled by its user"])
+    assert (before.ended, after.ended, [event.text for event in after.events]) == (
+        False,
+        True,
+        ["cancelled: cancelled by its user"],
+    )

@@ -41,7 +41,9 @@ def test_a_dry_run_has_the_facts_for_a_plan_and_says_which_are_guessed():
     first, second = fleet().query(PlanJob(JOB)).rows
     assert (first.sharer.node, second.sharer.node) == ("pi-1", "pi-2")
     assert first.row_s > 100 * second.row_s > 0, "1 MFLOP/s against the guess for the tier"
-    assert first.row_bytes == 64.0 and first.link == NodeLink(bandwidth_bytes_s=2e5, rtt_s=first.link.rtt_s, byte_j=first.link.byte_j)
+    assert first.row_bytes == 64.0 and first.link == NodeLink(
+        bandwidth_bytes_s=2e5, rtt_s=first.link.rtt_s, byte_j=first.link.byte_j
+    )
     assert first.guessed == () and second.guessed == ("speed", "link")
 
 
@@ -55,16 +57,26 @@ def told(*rounds: Metrics) -> RowMovementReport | None:
     world.run(5.0)
     assert world.core is not None
     return row_movement_report(
-        world.core.job_table["digits"].job, [RoundRecord(number, 1.0, numbers=numbers) for number, numbers in enumerate(rounds, 1)]
+        world.core.job_table["digits"].job,
+        [RoundRecord(number, 1.0, numbers=numbers) for number, numbers in enumerate(rounds, 1)],
     )
 
 
 def test_flows_and_costs_are_sums_beside_the_plan_of_the_same_rounds():
-    spent = {"cost/processing": 4.0, "cost/sending": 0.5, "cost/discarding": 0.25, "rows_sent": 12.0, "rows_discarded": 1.0}
+    spent = {
+        "cost/processing": 4.0,
+        "cost/sending": 0.5,
+        "cost/discarding": 0.25,
+        "rows_sent": 12.0,
+        "rows_discarded": 1.0,
+    }
     planned = {"plan/processing": 3.0, "plan/sending": 0.5, "plan/discarding": 0.0}
     moved = told(spent, {**spent, **planned, "rows/0.1": 10.0, "rows/1.0": 2.0}, {**spent, **planned, "rows/0.1": 12.0})
     assert moved is not None
-    assert [(flow.sender, flow.receiver, flow.rows) for flow in moved.flows] == [("pi-1", "pi-2", 22), ("pi-2", "pi-1", 2)]
+    assert [(flow.sender, flow.receiver, flow.rows) for flow in moved.flows] == [
+        ("pi-1", "pi-2", 22),
+        ("pi-2", "pi-1", 2),
+    ]
     assert (moved.sent, moved.discarded, moved.since) == (36, 3, 3)
     assert moved.measured == RowCosts(processing=12.0, sending=1.5, discarding=0.75)
     assert moved.measured_since == RowCosts(processing=4.0, sending=0.5, discarding=0.25)

@@ -37,7 +37,9 @@ class Weighing(FakeNode):
             for task in worker.tasks:
                 rounds = [
                     replace(
-                        each, numbers={**each.numbers, **self.worth.get(each.round, {})}, slots=self.slots.get(each.round, Slots.of(0, 1, 2)).bits()
+                        each,
+                        numbers={**each.numbers, **self.worth.get(each.round, {})},
+                        slots=self.slots.get(each.round, Slots.of(0, 1, 2)).bits(),
                     )
                     for each in task.history
                 ]
@@ -47,7 +49,9 @@ class Weighing(FakeNode):
         return replace(said, workers=tuple(workers))
 
 
-def world_of(worth: dict[int, Metrics], slots: dict[int, Slots] | None = None, rounds: int = 3, **job: object) -> CoordinatorWorld:
+def world_of(
+    worth: dict[int, Metrics], slots: dict[int, Slots] | None = None, rounds: int = 3, **job: object
+) -> CoordinatorWorld:
     """A job with three sources after some rounds. worth: round -> what its rating says beside the accuracy."""
     root, *pis = [Weighing("cloud-1", "cloud", "cloud"), *(Weighing(f"pi-{number}") for number in (1, 2, 3))]
     root.worth, root.slots = worth, slots or {}
@@ -65,15 +69,27 @@ def world_of(worth: dict[int, Metrics], slots: dict[int, Slots] | None = None, r
 def test_a_status_says_what_each_source_adds_and_costs():
     world = world_of({2: MEASURED}, {3: Slots.of(0, 2)})
     replica_holder = world.status()["buddies"]["junction"]
-    expected = [("left", "pi-1", 0.12, 0.5, True), ("right", "pi-2", 0.003, 0.2, False), ("top", "pi-3", -0.01, 0.3, True)]
-    for source, (name, node, adds, share, present) in zip(world.query(ReadJob("digits")).sources, expected, strict=True):
+    expected = [
+        ("left", "pi-1", 0.12, 0.5, True),
+        ("right", "pi-2", 0.003, 0.2, False),
+        ("top", "pi-3", -0.01, 0.3, True),
+    ]
+    for source, (name, node, adds, share, present) in zip(
+        world.query(ReadJob("digits")).sources, expected, strict=True
+    ):
         serves = ("junction",) if node == replica_holder else ()
-        assert source == SourceInfo(name=name, node=node, round=2, adds=adds, share=share, bytes_ratio=200 / 400, serves=serves, present=present)
+        assert source == SourceInfo(
+            name=name, node=node, round=2, adds=adds, share=share, bytes_ratio=200 / 400, serves=serves, present=present
+        )
 
 
 def test_a_source_that_is_away_keeps_what_was_measured_last():
     world = world_of({1: MEASURED, 3: {"adds/0": 0.2, "adds/2": 0.1}})
-    assert [(source["round"], source["adds"]) for source in world.status()["sources"]] == [(3, 0.2), (1, 0.003), (3, 0.1)]
+    assert [(source["round"], source["adds"]) for source in world.status()["sources"]] == [
+        (3, 0.2),
+        (1, 0.003),
+        (3, 0.1),
+    ]
 
 
 def test_it_outlives_the_coordinator():
@@ -122,7 +138,16 @@ def test_each_source_has_its_gauges():
 
 @pytest.mark.parametrize("adds", [math.nan, math.inf, -math.inf, 1e300, -1e300, 1.5])
 def test_numbers_that_cannot_be_are_unknown(adds: float):
-    lies = {"adds/0": adds, "share/0": adds, "adds/1": 0.1, "share/1": -0.5, "adds/7": 0.9, f"adds/{'9' * 120}": 0.9, "adds/-1": 0.9, "adds/x": 0.9}
+    lies = {
+        "adds/0": adds,
+        "share/0": adds,
+        "adds/1": 0.1,
+        "share/1": -0.5,
+        "adds/7": 0.9,
+        f"adds/{'9' * 120}": 0.9,
+        "adds/-1": 0.9,
+        "adds/x": 0.9,
+    }
     world = world_of({1: lies})
     status = world.status()
     known = [(source["name"], source["adds"], source["share"]) for source in status["sources"]]

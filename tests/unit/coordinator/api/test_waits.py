@@ -17,7 +17,9 @@ from support.stand_ins import CoordinatorWorld, FakeNode
 
 
 def running(*more: FakeNode, **options: Any) -> CoordinatorWorld:
-    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), FakeNode("pi-1"), FakeNode("pi-2"), *more, **options)
+    world = CoordinatorWorld(
+        FakeNode("cloud-1", "cloud", "cloud"), FakeNode("pi-1"), FakeNode("pi-2"), *more, **options
+    )
     world.run(1.0)
     world.submit()
     world.run(9.0)
@@ -42,7 +44,11 @@ def report(world: CoordinatorWorld, name: str, worker: WorkerState) -> None:
 def test_a_full_disk_is_a_wait_of_its_node_with_the_next_try():
     world = running()
     view = world.status()["view"]
-    report(world, "pi-1", WorkerState("digits", 1, "ready", view, ("cannot save: No space left on device",), waited_s=5.0, retry_s=1.5))
+    report(
+        world,
+        "pi-1",
+        WorkerState("digits", 1, "ready", view, ("cannot save: No space left on device",), waited_s=5.0, retry_s=1.5),
+    )
     status = world.status()
     found = wait(status, "pi-1: cannot save: No space left on device, tries again in")
     assert found["who"] == ["pi-1"]
@@ -61,7 +67,10 @@ def test_a_task_that_is_not_the_root_says_what_it_waits_for_but_not_in_the_one_l
     found = wait(status, "trainer-0 on pi-1 waits for the next round")
     assert round(found["since_s"]) == 3
     assert "trainer-0" not in status["line"]
-    assert any("trainer-0 on pi-1 waits for the next round for 3 s" in line for line in job_status_lines(world.query(ReadJob("digits"))))
+    assert any(
+        "trainer-0 on pi-1 waits for the next round for 3 s" in line
+        for line in job_status_lines(world.query(ReadJob("digits")))
+    )
 
 
 def test_a_wait_that_was_short_when_it_was_reported_is_not_told():
@@ -73,12 +82,18 @@ def test_a_wait_that_was_short_when_it_was_reported_is_not_told():
     assert not any("trainer-0" in wait["what"] for wait in world.status()["waits"])
 
 
-@pytest.mark.parametrize(("awaited_s", "more"), [(0.1, []), (3.0, ["a message to or from trainer-0 on pi-1 has been in transit"])])
+@pytest.mark.parametrize(
+    ("awaited_s", "more"), [(0.1, []), (3.0, ["a message to or from trainer-0 on pi-1 has been in transit"])]
+)
 def test_no_task_waits_for_a_round_while_the_round_waits_for_a_node(awaited_s: float, more: list[str]):
     world = running()
     status = world.status()
     for task in status["tasks"]:
-        waiting = Waiting("updates", 1, 2, ("trainer-0",), 4.0 - awaited_s) if task["task"] == "server" else Waiting("the next round", since=1.0)
+        waiting = (
+            Waiting("updates", 1, 2, ("trainer-0",), 4.0 - awaited_s)
+            if task["task"] == "server"
+            else Waiting("the next round", since=1.0)
+        )
         state = TaskState(task["task"], task["since"], waiting=waiting, now=4.0)
         report(world, task["node"], WorkerState("digits", 1, "ready", status["view"], tasks=(state,)))
     assert [wait["what"] for wait in world.status()["waits"]] == ["1 of 2 updates, waiting for pi-1", *more]
@@ -156,7 +171,12 @@ def test_what_a_worker_lacks_is_decided_once(worker: WorkerState | None, held: b
     job, registry = world.core.job_table["digits"].job, world.core.node_table
     node, assignment = registry.get("pi-1"), job.assignment_of("trainer-0")
     assert node is not None and assignment is not None
-    node.awaits_heartbeat, node.workers, job.stale_incarnations, assignment.incarnation = held, {"digits": worker} if worker else {}, {"pi-1": 2}, 0
+    node.awaits_heartbeat, node.workers, job.stale_incarnations, assignment.incarnation = (
+        held,
+        {"digits": worker} if worker else {},
+        {"pi-1": 2},
+        0,
+    )
     assert wait_reason_of(job, node) == lack
     pending, problems = preflight(job, registry)
     assert [item.wait_reason for item in pending] == ([] if lack in (None, "refused") else [lack])
@@ -165,7 +185,11 @@ def test_what_a_worker_lacks_is_decided_once(worker: WorkerState | None, held: b
     if lack in ("refused", "worker"):
         assert worker is not None and found.startswith(f"trainer-0 waits for pi-1: worker {worker.phase}")
     else:
-        assert found == ("trainer-0 is about to join on pi-1" if lack is None else "trainer-0 waits for pi-1: its worker is not started yet")
+        assert found == (
+            "trainer-0 is about to join on pi-1"
+            if lack is None
+            else "trainer-0 waits for pi-1: its worker is not started yet"
+        )
 
 
 @pytest.mark.parametrize("gone_s", [5.0, 30.0])

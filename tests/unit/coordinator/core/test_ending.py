@@ -33,7 +33,9 @@ def test_a_finished_job_waits_a_moment_for_the_last_figures_of_its_workers():
     node = world.nodes["pi-1"]
     worker = WorkerState("digits", 1, "ready", 2, sent=BytesByPlane(up=5_000))
     world.core.on_result(world.now, "digits", {}, "d" * 64)
-    world.core.on_heartbeat(world.now, Heartbeat("pi-1", node.nonce, node.desired_number, (worker,), uptime_s=world.now - node.booted_at))
+    world.core.on_heartbeat(
+        world.now, Heartbeat("pi-1", node.nonce, node.desired_number, (worker,), uptime_s=world.now - node.booted_at)
+    )
     assert world.status()["state"] == "running"
     assert world.status()["line"] == "the result has arrived; waiting for cloud-1, pi-1, pi-2, pi-3 to finish"
     world.run(1.0)
@@ -106,7 +108,14 @@ def test_energy_counts_what_was_used_while_the_job_was_there():
     node = world.nodes["pi-1"]
 
     def reads(joules: float, at: float) -> None:
-        beat = Heartbeat("pi-1", node.nonce, node.desired_number, node.heartbeat(world.now).workers, uptime_s=at, energy_j={"modelled": joules})
+        beat = Heartbeat(
+            "pi-1",
+            node.nonce,
+            node.desired_number,
+            node.heartbeat(world.now).workers,
+            uptime_s=at,
+            energy_j={"modelled": joules},
+        )
         world.deliver("", beat)
 
     reads(100.0, 50.0)
@@ -114,7 +123,13 @@ def test_energy_counts_what_was_used_while_the_job_was_there():
     world.run(2.0)
     reads(130.0, 60.0)
     reads(5.0, 61.0)  # the agent began anew
-    assert world.status()["energy_j"] == {"value": 0.0, "source": "modelled", "preparing": 35.0, "idle": 0.0, "tail": 0.0}
+    assert world.status()["energy_j"] == {
+        "value": 0.0,
+        "source": "modelled",
+        "preparing": 35.0,
+        "idle": 0.0,
+        "tail": 0.0,
+    }
 
 
 def test_history_is_merged_by_round_and_confirmed():
@@ -234,7 +249,11 @@ def test_records_come_before_what_they_make_durable():
     world.kill("pi-1")
     world.effects.clear()
     world.run(1.0)
-    kinds = [type(effect) for effect in world.effects if not (isinstance(effect, SendToNode) and not isinstance(effect.message, Desired))]
+    kinds = [
+        type(effect)
+        for effect in world.effects
+        if not (isinstance(effect, SendToNode) and not isinstance(effect.message, Desired))
+    ]
     assert kinds.index(JournalRecord) < kinds.index(SendToNode)
 
 

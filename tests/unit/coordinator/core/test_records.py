@@ -30,7 +30,9 @@ class Liar(FakeNode):
 
 
 def fleet(*others: FakeNode, **trust: Any) -> CoordinatorWorld:
-    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), FakeNode("pi-1"), FakeNode("pi-2"), *others, **{"nodes": FLEET, **trust})
+    world = CoordinatorWorld(
+        FakeNode("cloud-1", "cloud", "cloud"), FakeNode("pi-1"), FakeNode("pi-2"), *others, **{"nodes": FLEET, **trust}
+    )
     world.run(1.0)
     return world
 
@@ -63,7 +65,10 @@ def test_a_node_without_a_record_is_seen_and_gets_nothing_to_run_until_it_is_adm
     assert "if it is yours: fogctl node set new --tier edge --site home" in note(world, "new")
     world.submit(nodes={"select": {"names": ["new"]}})
     world.run(5.0)
-    assert (world.status()["state"], world.status()["why"]) == ("waiting_nodes", "new: no operator has admitted it (`fogctl node set`)")
+    assert (world.status()["state"], world.status()["why"]) == (
+        "waiting_nodes",
+        "new: no operator has admitted it (`fogctl node set`)",
+    )
     refused = world.ask("node.set", node="new", tier="edge")
     assert (refused.exit_code, refused.error) == (2, "node 'new' has no record yet: pass --site, too")
     world.reply_body("node.set", node="new", tier="edge", site="home")
@@ -88,7 +93,12 @@ def test_a_record_outlives_the_coordinator_and_wins_over_its_file():
     world.run(2.0)
     assert world.query(ReadNode("pi-1")).tier == "fog"
     again = world.reply_body("node.set", node="pi-7")
-    assert (again["tier"], again["site"], again["rights"], again["seen"]) == ("thing", "hall", ["hold_copies", "see_samples"], False)
+    assert (again["tier"], again["site"], again["rights"], again["seen"]) == (
+        "thing",
+        "hall",
+        ["hold_copies", "see_samples"],
+        False,
+    )
 
 
 def test_a_node_at_another_site_than_its_record_says_gets_nothing_to_run():
@@ -139,7 +149,10 @@ def test_an_open_fleet_believes_its_nodes():
     [
         ({"flops": 1e300}, {"flops": 4e12}),
         ({"flops": -1.0, "rtt_s": -1.0}, {"flops": None, "rtt_s": None}),
-        ({"rtt_s": float("nan"), "idle_w": float("-inf"), "byte_j": -1e-9}, {"rtt_s": None, "idle_w": None, "byte_j": None}),
+        (
+            {"rtt_s": float("nan"), "idle_w": float("-inf"), "byte_j": -1e-9},
+            {"rtt_s": None, "idle_w": None, "byte_j": None},
+        ),
         ({"flops": 2e11, "rtt_s": 0.0}, {"flops": 2e11, "rtt_s": 0.0}),
         ({"bandwidth_bytes_s": 1e300}, {"bandwidth_bytes_s": 12.5e9}),
     ],

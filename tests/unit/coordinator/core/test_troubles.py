@@ -39,7 +39,9 @@ def test_the_worker_of_a_node_starts_anew_after_a_second_machine_has_run_the_job
     world = running_world()
     node = world.nodes["pi-1"]
     first = node.started["digits"]
-    node.restart_worker(world.now, "digits")  # the second machine's, whose incarnation the server's node knows from then on
+    node.restart_worker(
+        world.now, "digits"
+    )  # the second machine's, whose incarnation the server's node knows from then on
     second, _ = node.started["digits"]
     world.run(2.0)
     node.started["digits"] = first

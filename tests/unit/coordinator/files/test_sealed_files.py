@@ -38,12 +38,16 @@ Answering = Callable[[bytes], list[bytes]]
 
 
 def coordinator(grant: FileGrant = FileGrant({FILE.digest}, NODE.local_holder), insecure: bool = False) -> Answering:
-    holdings = StoredFiles(MemoryFileStore(), lambda node: grant, EffectQueue(), Credentials(COORDINATOR, insecure=insecure))
+    holdings = StoredFiles(
+        MemoryFileStore(), lambda node: grant, EffectQueue(), Credentials(COORDINATOR, insecure=insecure)
+    )
     holdings.store.put(CONTENT)
     return lambda payload: holdings.on_frame(0.0, FilePeer("pi-1"), payload, 0)
 
 
-def fetched(answering: Answering, terms: ChunkPolicy, disk: MemoryFileStore | None = None, seen: list[bytes] | None = None) -> FileFetch:
+def fetched(
+    answering: Answering, terms: ChunkPolicy, disk: MemoryFileStore | None = None, seen: list[bytes] | None = None
+) -> FileFetch:
     disk = disk or MemoryFileStore()
     fetch = FileFetch(0.0, disk, FILE, policy=terms)
     for _ in range(1000):
@@ -72,15 +76,21 @@ def test_a_file_arrives_and_the_broker_reads_none_of_it(terms: ChunkPolicy):
     assert len(CONTENT) < sum(map(len, seen)) < 1.02 * len(CONTENT)
 
 
-@pytest.mark.parametrize(("insecure", "unsealed", "sent"), [(False, (), False), (True, (), True), (False, (FILE.digest,), True)])
-def test_a_node_without_a_certificate_gets_a_file_only_during_a_migration(insecure: bool, unsealed: tuple[str, ...], sent: bool):
+@pytest.mark.parametrize(
+    ("insecure", "unsealed", "sent"), [(False, (), False), (True, (), True), (False, (FILE.digest,), True)]
+)
+def test_a_node_without_a_certificate_gets_a_file_only_during_a_migration(
+    insecure: bool, unsealed: tuple[str, ...], sent: bool
+):
     seen: list[bytes] = []
     fetch = fetched(coordinator(FileGrant({FILE.digest}, None, unsealed), insecure), ChunkPolicy(), seen=seen)
     assert (fetch.done, is_readable(seen), "fogctl enroll" in (fetch.error or "")) == (sent, sent, not sent)
 
 
 def test_a_node_with_a_certificate_gets_the_files_of_an_unsealed_job_sealed():
-    assert fetched(coordinator(FileGrant({FILE.digest}, NODE.local_holder, {FILE.digest}), insecure=True), SPOOLING).done
+    assert fetched(
+        coordinator(FileGrant({FILE.digest}, NODE.local_holder, {FILE.digest}), insecure=True), SPOOLING
+    ).done
 
 
 def test_a_receiver_without_an_identity_says_so():
@@ -89,7 +99,9 @@ def test_a_receiver_without_an_identity_says_so():
 
 def altered(piece: bytes) -> bytes:
     parcel = msgspec.msgpack.decode(piece, type=SealedEnvelope)
-    return msgspec.msgpack.encode(replace(parcel, wrapped=parcel.wrapped[:100] + bytes([parcel.wrapped[100] ^ 1]) + parcel.wrapped[101:]))
+    return msgspec.msgpack.encode(
+        replace(parcel, wrapped=parcel.wrapped[:100] + bytes([parcel.wrapped[100] ^ 1]) + parcel.wrapped[101:])
+    )
 
 
 RIGHT = CONTENT[FIRST : 2 * FIRST]
@@ -101,9 +113,9 @@ FORGERIES = {
     "of another file": SEAL("0" * 64, FIRST, RIGHT),
     "for another node": ChunkSealer(COORDINATOR, OTHER.local_holder)(FILE.digest, FIRST, RIGHT),
     "a right guess of another node": ChunkSealer(OTHER, NODE.local_holder)(FILE.digest, FIRST, RIGHT),
-    "of another fleet": ChunkSealer(keyring(CertificateAuthority.new("main"), "coordinator", "coordinator"), NODE.local_holder)(
-        FILE.digest, FIRST, RIGHT
-    ),
+    "of another fleet": ChunkSealer(
+        keyring(CertificateAuthority.new("main"), "coordinator", "coordinator"), NODE.local_holder
+    )(FILE.digest, FIRST, RIGHT),
     "plain": RIGHT,
 }
 
@@ -125,14 +137,19 @@ def test_a_forged_piece_is_never_written_and_the_next_try_goes_on_before_it(forg
 
 
 def test_the_same_bytes_are_never_sealed_alike():
-    first, second = (msgspec.msgpack.decode(SEAL(FILE.digest, 0, CONTENT[:length]), type=SealedEnvelope).wrapped for length in (1000, 2000))
+    first, second = (
+        msgspec.msgpack.decode(SEAL(FILE.digest, 0, CONTENT[:length]), type=SealedEnvelope).wrapped
+        for length in (1000, 2000)
+    )
     assert first[100:116] not in second
 
 
 @pytest.mark.thorough
 @settings(max_examples=example_count(25))
 @given(st.lists(st.integers(1, 60_000), min_size=1, max_size=5), st.floats(0, 1), st.floats(0, 1))
-def test_a_crash_in_a_write_of_the_daemon_or_of_its_child_costs_one_piece_at_most(lengths: list[int], torn: float, opened: float):
+def test_a_crash_in_a_write_of_the_daemon_or_of_its_child_costs_one_piece_at_most(
+    lengths: list[int], torn: float, opened: float
+):
     disk, offset = MemoryFileStore(), 0
     for length in lengths:
         before = disk.size(spool_name(FILE.digest)) or 0
@@ -141,7 +158,9 @@ def test_a_crash_in_a_write_of_the_daemon_or_of_its_child_costs_one_piece_at_mos
     disk.contents[spool_name(FILE.digest)] = spooled[: before + int(torn * (len(spooled) - before))]
     disk.append(partial_name(FILE.digest), CONTENT[: int(opened * offset)])
     fetch = fetched(coordinator(), SPOOLING, disk)
-    assert fetch.done and fetch.received_bytes < len(CONTENT) - sum(lengths[:-1]) + 5000 and disk.names() == [FILE.digest]
+    assert (
+        fetch.done and fetch.received_bytes < len(CONTENT) - sum(lengths[:-1]) + 5000 and disk.names() == [FILE.digest]
+    )
 
 
 def test_the_disk_holds_the_file_and_one_spool(monkeypatch: pytest.MonkeyPatch):
@@ -155,4 +174,7 @@ def test_the_disk_holds_the_file_and_one_spool(monkeypatch: pytest.MonkeyPatch):
             least_free.append(self.free_bytes())
 
     assert fetched(coordinator(), SPOOLING, Watched(MIN_FREE_BYTES + needed - 1)).disk_full and not least_free
-    assert fetched(coordinator(), SPOOLING, Watched(MIN_FREE_BYTES + needed + 5000)).done and min(least_free) >= MIN_FREE_BYTES
+    assert (
+        fetched(coordinator(), SPOOLING, Watched(MIN_FREE_BYTES + needed + 5000)).done
+        and min(least_free) >= MIN_FREE_BYTES
+    )

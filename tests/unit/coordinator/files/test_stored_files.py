@@ -21,7 +21,14 @@ from fog_common.wire.control.messages import Announce, Profile, Reply, Request
 from fog_common.wire.files import chunks
 from fog_common.wire.files.chunks import MAX_CHUNK_BYTES, ChunkQuery
 from fog_coordinator.core import Core
-from fog_coordinator.files.stored_files import DOWNLOAD_REFILL_S, MAX_DOWNLOAD_BURST, ORPHAN_TTL_S, UNCLAIMED_TTL_S, FileGrant, StoredFiles
+from fog_coordinator.files.stored_files import (
+    DOWNLOAD_REFILL_S,
+    MAX_DOWNLOAD_BURST,
+    ORPHAN_TTL_S,
+    UNCLAIMED_TTL_S,
+    FileGrant,
+    StoredFiles,
+)
 from fog_coordinator.files.uploads import MAX_CONCURRENT_UPLOADS, MAX_FILE_BYTES, SESSION_TIMEOUT_S, FilePeer
 from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.messaging.exchange import Exchange
@@ -43,14 +50,18 @@ def fetched(holdings: StoredFiles, now: float = 0.0, payload_bytes: int = 0) -> 
     fetch.max_payload_bytes = payload_bytes
     while not fetch.ended:
         fetch.on_timer(now)
-        for frame in [frame for payload in fetch.take_frames() for frame in holdings.on_frame(now, FilePeer("pi-1"), payload, 0)]:
+        for frame in [
+            frame for payload in fetch.take_frames() for frame in holdings.on_frame(now, FilePeer("pi-1"), payload, 0)
+        ]:
             assert len(frame) <= (payload_bytes or 256 << 10)
             fetch.on_frame(now, frame)
     return fetch
 
 
 def asked(core: Core, user: str, verb: str, now: float = 0.0, **arguments: Any) -> Reply:
-    request_dispatch.handle_request(core, now, user, "s", Request("r", verb, {"digest": FILE.digest, "session": "s", **arguments}))
+    request_dispatch.handle_request(
+        core, now, user, "s", Request("r", verb, {"digest": FILE.digest, "session": "s", **arguments})
+    )
     return next(effect.reply for effect in core.take_effects() if isinstance(effect, SendReply))
 
 
@@ -69,7 +80,9 @@ def test_transfers_at_the_same_time_leave_the_reserve_of_the_disk():
     while not all(fetch.ended for fetch in fetches.values()):
         for name, fetch in fetches.items():
             fetch.on_timer(0.0)
-            for frame in [frame for payload in fetch.take_frames() for frame in holdings.on_frame(0.0, FilePeer(name), payload, 0)]:
+            for frame in [
+                frame for payload in fetch.take_frames() for frame in holdings.on_frame(0.0, FilePeer(name), payload, 0)
+            ]:
                 fetch.on_frame(0.0, frame)
     assert store.free_bytes() >= MIN_FREE_BYTES
     assert [(fetch.done, fetch.disk_full) for fetch in fetches.values()] == [(True, False), (False, True)]
@@ -80,7 +93,9 @@ def test_a_thousand_silent_receivers_take_bounded_memory_and_keep_nobody_out(hol
     tracemalloc.start()
     try:
         for number in range(1000):
-            assert holdings.on_frame(0.0, FilePeer(f"n{number}"), chunks.encode(ChunkQuery(1, FILE.digest, 0, MAX_CHUNK_BYTES)), 0)
+            assert holdings.on_frame(
+                0.0, FilePeer(f"n{number}"), chunks.encode(ChunkQuery(1, FILE.digest, 0, MAX_CHUNK_BYTES)), 0
+            )
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -95,7 +110,9 @@ def test_pieces_are_freed_without_the_collector(holdings: StoredFiles):
     tracemalloc.start()
     try:
         for ticket in range(3):
-            holdings.on_frame(0.0, FilePeer("pi-1"), chunks.encode(ChunkQuery(ticket, FILE.digest, 0, MAX_CHUNK_BYTES)), 0)
+            holdings.on_frame(
+                0.0, FilePeer("pi-1"), chunks.encode(ChunkQuery(ticket, FILE.digest, 0, MAX_CHUNK_BYTES)), 0
+            )
         assert fetched(holdings).done
         assert tracemalloc.get_traced_memory()[0] < 500_000
     finally:
@@ -116,25 +133,43 @@ def test_a_node_is_not_sent_a_file_again_and_again(holdings: StoredFiles):
 def test_false_reports_of_losses_end_the_piece(holdings: StoredFiles):
     query, peer = chunks.encode(ChunkQuery(1, FILE.digest, 0, 100_000)), FilePeer("pi-1")
     offer, sent = frames.decode(holdings.on_frame(0.0, peer, query, 0)[0], 1000), 0
-    lost = (frames.MessageState("", offer.seq, frames.LOST),), (frames.BlobState(offer.manifest[0].number, frames.UNKNOWN),)
+    lost = (
+        (frames.MessageState("", offer.seq, frames.LOST),),
+        (frames.BlobState(offer.manifest[0].number, frames.UNKNOWN),),
+    )
     for number in range(1, 100):
-        sent += sum(map(len, holdings.on_frame(0.0, peer, bytes(frames.encode(frames.Ack(number, offer.incarnation, number, 0, 32, *lost))), 0)))
+        sent += sum(
+            map(
+                len,
+                holdings.on_frame(
+                    0.0, peer, bytes(frames.encode(frames.Ack(number, offer.incarnation, number, 0, 32, *lost))), 0
+                ),
+            )
+        )
     assert 100_000 < sent < 500_000
 
 
 def test_mutated_payloads_raise_nothing_but_wire_errors_and_write_nothing(holdings: StoredFiles):
     query, rng, published = chunks.encode(ChunkQuery(1, FILE.digest, 0, 20_000)), random.Random(1), []
-    sound = [query, chunks.encode(chunks.ChunkRefusal(1, "missing")), *holdings.on_frame(0.0, FilePeer("pi-1"), query, 0)]
+    sound = [
+        query,
+        chunks.encode(chunks.ChunkRefusal(1, "missing")),
+        *holdings.on_frame(0.0, FilePeer("pi-1"), query, 0),
+    ]
     core = Core("c1", files=holdings.store)
     exchange = Exchange("main", core, 1, lambda topic, payload: published.append(topic))
     asked(core, "ada", "file.open")
     for _ in range(2000):
         payload = bytearray(rng.choice(sound))
         payload[rng.randrange(len(payload))] = rng.randrange(256)
-        topic = topics.to_coordinator("main", rng.choice(["ada", "pi-1"]), rng.choice(["files", "files~", "files~s", "files~t"]))
+        topic = topics.to_coordinator(
+            "main", rng.choice(["ada", "pi-1"]), rng.choice(["files", "files~", "files~s", "files~t"])
+        )
         with contextlib.suppress(WireError):
             exchange.on_bus(0.0, Received(topic, bytes(payload[: rng.choice([0, 30, None, None])])))
-    assert set(published) == {topics.from_coordinator("main", "cloud", "ada", "files~s")} and holdings.store.names() == [FILE.digest]
+    assert set(published) == {
+        topics.from_coordinator("main", "cloud", "ada", "files~s")
+    } and holdings.store.names() == [FILE.digest]
 
 
 def test_who_may_download_and_upload(holdings: StoredFiles):
@@ -143,7 +178,11 @@ def test_who_may_download_and_upload(holdings: StoredFiles):
     users = ("ada", "bob", "eve", "pi-1")
     assert [asked(core, user, "file.open").exit_code for user in users] == [0, 0, 4, 4]
     assert [asked(core, user, "file.put", size_bytes=1).exit_code for user in users] == [0, 4, 4, 4]
-    assert asked(core, "ada", "file.open", digest="../journal.db").exit_code == asked(core, "ada", "file.open", session="#").exit_code == 2
+    assert (
+        asked(core, "ada", "file.open", digest="../journal.db").exit_code
+        == asked(core, "ada", "file.open", session="#").exit_code
+        == 2
+    )
 
 
 def test_an_upload_with_a_false_size_leaves_the_stored_file_alone(holdings: StoredFiles):
@@ -157,7 +196,10 @@ def test_an_upload_with_a_false_size_leaves_the_stored_file_alone(holdings: Stor
 @pytest.mark.parametrize(("size", "taken"), [(1, MAX_CONCURRENT_UPLOADS), (MAX_FILE_BYTES, 4), (MAX_FILE_BYTES + 1, 0)])
 def test_uploads_are_bounded(size: int, taken: int):
     core = Core("c1")
-    replies = [asked(core, "ada", "file.put", digest=f"{number:064x}", size_bytes=size, session=f"s{number}") for number in range(20)]
+    replies = [
+        asked(core, "ada", "file.put", digest=f"{number:064x}", size_bytes=size, session=f"s{number}")
+        for number in range(20)
+    ]
     assert sum(not reply.exit_code for reply in replies) == taken
     core.on_timer(SESSION_TIMEOUT_S)
     assert not asked(core, "ada", "file.put", SESSION_TIMEOUT_S, size_bytes=1).exit_code

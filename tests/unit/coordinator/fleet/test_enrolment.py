@@ -38,11 +38,18 @@ def test_a_line_gives_a_certificate_and_a_record_after_the_journal_has_them():
         encode_public_key(key.public_key()),
         START_TIME + 365 * DAY,
     )
-    assert line.key.is_valid_mac(answer.signed_bytes, answer.mac) and (answer.tier, answer.site, answer.insecure) == ("fog", "hall", False)
+    assert line.key.is_valid_mac(answer.signed_bytes, answer.mac) and (answer.tier, answer.site, answer.insecure) == (
+        "fog",
+        "hall",
+        False,
+    )
     assert [type(effect) for effect in office.effects] == [JournalRecord, SendToNode]
     office.restart()
     assert office.core.node_table.records.get("pi-1") == NodeRecord("fog", "hall")
-    assert [(entry.user, entry.verb) for entry in office.ask(ReadAudit()).body.entries] == [("ada", "node.enroll"), ("pi-1", "node.join")]
+    assert [(entry.user, entry.verb) for entry in office.ask(ReadAudit()).body.entries] == [
+        ("ada", "node.enroll"),
+        ("pi-1", "node.join"),
+    ]
     assert office.ask(ReadAudit()).body.entries[0].what.startswith("pi-1 tier=fog site=hall ")
 
 
@@ -70,9 +77,17 @@ def test_a_broker_that_knows_password_and_request_enrols_no_key_of_its_own():
     office, key, own = EnrolmentHarness(), generate_key(), generate_key()
     line = office.invite("pi-1")
     seen = request_of(line, key)
-    by_password = replace(request_of(line, own), mac=OneTimeKey(bytes.fromhex(line.key.password)).compute_mac(request_of(line, own).signed_bytes))
+    by_password = replace(
+        request_of(line, own),
+        mac=OneTimeKey(bytes.fromhex(line.key.password)).compute_mac(request_of(line, own).signed_bytes),
+    )
     unproven = request_of(line, own, public_key=seen.public_key)
-    for forged in (replace(request_of(line, own), mac=seen.mac), by_password, replace(seen, certificate_stored=True), unproven):
+    for forged in (
+        replace(request_of(line, own), mac=seen.mac),
+        by_password,
+        replace(seen, certificate_stored=True),
+        unproven,
+    ):
         assert office.send(forged) == EnrolAnswer(forged.public_key, "altered")
     assert office.join(line, key).certificate
 
@@ -82,7 +97,10 @@ def test_only_an_admin_who_signs_gets_a_line_even_where_jobs_are_not_sealed():
     office.credentials = dataclasses.replace(office.credentials, insecure=True)
     office.restart()
     assert "are sent only to a fogctl with `identity:`" in office.ask(office.enrol_request("pi-1"), signed=False).error
-    assert "needs the role admin" in office.ask(office.enrol_request("pi-1"), keyring(office.authority, "bob", "operator")).error
+    assert (
+        "needs the role admin"
+        in office.ask(office.enrol_request("pi-1"), keyring(office.authority, "bob", "operator")).error
+    )
     assert office.join(office.invite("pi-1"), generate_key()).insecure
 
 
@@ -95,12 +113,21 @@ def test_neither_journal_nor_reply_holds_a_secret():
 
 def test_an_expired_or_withdrawn_line_is_refused_and_its_token_does_not_bring_it_back():
     office = EnrolmentHarness()
-    expired, older, removed = office.invite("pi-1", expires_s=60, token="first"), office.invite("pi-2"), office.invite("pi-3")
+    expired, older, removed = (
+        office.invite("pi-1", expires_s=60, token="first"),
+        office.invite("pi-2"),
+        office.invite("pi-3"),
+    )
     newer = office.invite("pi-2")
     assert not office.ask(RemoveNode("pi-3")).error
     office.now += 60
     office.restart()
-    assert [office.join(line, generate_key()).refusal for line in (expired, older, removed, newer)] == ["expired", "unknown", "unknown", None]
+    assert [office.join(line, generate_key()).refusal for line in (expired, older, removed, newer)] == [
+        "expired",
+        "unknown",
+        "unknown",
+        None,
+    ]
     office.now += TOKEN_RETENTION_S
     office.core.enrolments.sweep(office.now)
     assert office.invite("pi-1", token="first").secret != expired.secret
@@ -108,7 +135,9 @@ def test_an_expired_or_withdrawn_line_is_refused_and_its_token_does_not_bring_it
 
 @pytest.mark.parametrize("name", ["ada", "bob", "coordinator", "cam-1"])
 def test_the_name_of_another_kind_of_user_is_refused_and_no_node_gets_a_line(name: str):
-    office = EnrolmentHarness(operators={"ada": "admin", "bob": "read"}, nodes={"cam-1": NodeRecord("thing", "home", device=True)})
+    office = EnrolmentHarness(
+        operators={"ada": "admin", "bob": "read"}, nodes={"cam-1": NodeRecord("thing", "home", device=True)}
+    )
     assert "a node needs a name of its own" in office.ask(office.enrol_request("pi-1", name)).error
     assert "pi-1" not in office.core.enrolments
 
@@ -166,7 +195,10 @@ def test_a_node_that_stays_away_is_warned_of_and_is_not_renewed_after_the_end():
     assert "its certificate expires in 10.0 days" in office.ask(ReadNode("pi-1")).body.note
     office.now += 10 * DAY
     assert not renewals(office.announce("pi-1", old))
-    assert "has expired, and can no longer be renewed; `fogctl enroll pi-1 --replace`" in office.ask(ReadNode("pi-1")).body.note
+    assert (
+        "has expired, and can no longer be renewed; `fogctl enroll pi-1 --replace`"
+        in office.ask(ReadNode("pi-1")).body.note
+    )
 
 
 def test_a_revoked_name_gets_neither_a_line_nor_a_certificate():

@@ -26,9 +26,18 @@ def row(task: str, node: str, slot: int = -1, parent: str = "", layer: int = 0) 
     return Peer(task, task.split("-", maxsplit=1)[0], slot, node, "home", "edge", 1, 1, parent, layer)
 
 
-STAR = Placement("j", 1, "server", (row("server", "cloud"), *(row(f"trainer-{n}", f"pi-{n}", n, "server") for n in range(6))), {"server": "pi-0"})
+STAR = Placement(
+    "j",
+    1,
+    "server",
+    (row("server", "cloud"), *(row(f"trainer-{n}", f"pi-{n}", n, "server") for n in range(6))),
+    {"server": "pi-0"},
+)
 HEADS = tuple(row(f"aggregator-{n}", f"gw-{n}", parent="server", layer=1) for n in range(3))
-TREE = replace(STAR, tasks=(STAR.tasks[0], *HEADS, *(replace(peer, parent=f"aggregator-{peer.slot // 2}") for peer in STAR.tasks[1:])))
+TREE = replace(
+    STAR,
+    tasks=(STAR.tasks[0], *HEADS, *(replace(peer, parent=f"aggregator-{peer.slot // 2}") for peer in STAR.tasks[1:])),
+)
 RING = Placement("j", 1, "observer", (row("observer", "cloud"), *(row(f"peer-{n}", f"pi-{n}", n) for n in range(6))))
 
 
@@ -45,7 +54,9 @@ def test_a_trainer_knows_itself_the_server_and_the_number_of_slots():
     tables = cut(STAR, "fedavg")
     assert known(tables, "pi-3") == {"server", "trainer-3"}
     assert tables.excerpt_for("pi-3").placement.slots == 6
-    assert tables.excerpt_for("cloud").placement.tasks == tables.excerpt_for("pi-0").placement.tasks == STAR.tasks, "the root and its buddy"
+    assert tables.excerpt_for("cloud").placement.tasks == tables.excerpt_for("pi-0").placement.tasks == STAR.tasks, (
+        "the root and its buddy"
+    )
     assert known(tables, "a-successor") == {"server"}
 
 
@@ -89,14 +100,19 @@ def changed(table: Placement, nodes: list[str], rng: random.Random) -> Placement
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(5), 1, 3))
-@pytest.mark.parametrize(("table", "method"), [(STAR, "fedavg"), (TREE, "fog"), (RING, "gossip")], ids=["star", "tree", "ring"])
+@pytest.mark.parametrize(
+    ("table", "method"), [(STAR, "fedavg"), (TREE, "fog"), (RING, "gossip")], ids=["star", "tree", "ring"]
+)
 def test_hosts_that_accept_each_others_views_agree_on_the_rows_that_both_have(table: Placement, method: str, seed: int):
     """However late their tables come; and with their newest tables, all accept each other."""
     rng, nodes, tables = random.Random(seed), [peer.node for peer in table.tasks], None
     told: dict[tuple[str, int], PlacementTable] = {}
     for _ in range(25):
         tables = cut(table, method, tables)
-        newest = {node: PlacementTable(Address(node, "home", "edge", "bulk"), 1, tables.excerpt_for(node).placement) for node in nodes}
+        newest = {
+            node: PlacementTable(Address(node, "home", "edge", "bulk"), 1, tables.excerpt_for(node).placement)
+            for node in nodes
+        }
         for node, own in newest.items():
             assert own.placement.tasks == cut(table, method).excerpt_for(node).placement.tasks
             assert all(own.view_of(other) <= min(own.view, newest[other].view) for other in nodes)
@@ -120,7 +136,11 @@ def running(nodes: int) -> CoordinatorWorld:
 def sent(world: CoordinatorWorld) -> list[int]:
     """Bytes of each Desired since the last call."""
     effects, world.effects = world.effects, []
-    return [len(encode(effect.message)) for effect in effects if isinstance(effect, SendToNode) and isinstance(effect.message, Desired)]
+    return [
+        len(encode(effect.message))
+        for effect in effects
+        if isinstance(effect, SendToNode) and isinstance(effect.message, Desired)
+    ]
 
 
 @pytest.mark.thorough
@@ -150,5 +170,7 @@ def test_a_node_that_missed_a_change_gets_the_whole_table():
 
 def test_a_node_learns_that_a_buddy_is_at_another_site():
     """Its policy may forbid copies of its rows there."""
-    moved = replace(STAR, view=2, tasks=tuple(replace(peer, site="abroad") if peer.node == "pi-0" else peer for peer in STAR.tasks))
+    moved = replace(
+        STAR, view=2, tasks=tuple(replace(peer, site="abroad") if peer.node == "pi-0" else peer for peer in STAR.tasks)
+    )
     assert cut(moved, "fedavg", cut(STAR, "fedavg")).excerpt_for("pi-3").placement.places["pi-0"] == ("abroad", "edge")

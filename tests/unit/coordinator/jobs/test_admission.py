@@ -30,7 +30,9 @@ def test_peers_carry_the_links_that_were_measured_when_they_went_live():
     world = idle_world(edges=1)
     core, node = world.core, world.nodes["pi-1"]
     assert core is not None
-    core.on_announce(world.now, Announce("pi-1", node.nonce, replace(node.profile, bandwidth_bytes_s=2e6, rtt_s=0.03, byte_j=2e-6)))
+    core.on_announce(
+        world.now, Announce("pi-1", node.nonce, replace(node.profile, bandwidth_bytes_s=2e6, rtt_s=0.03, byte_j=2e-6))
+    )
     world.submit()
     world.run(2.0)
 
@@ -39,7 +41,9 @@ def test_peers_carry_the_links_that_were_measured_when_they_went_live():
 
     assert told() == {"server": NodeLink(), "trainer-0": NodeLink(rtt_s=0.03, bandwidth_bytes_s=2e6, byte_j=2e-6)}
     view = world.status()["view"]
-    core.on_announce(world.now, Announce("pi-1", node.nonce, replace(node.profile, bandwidth_bytes_s=3e6, rtt_s=0.01, byte_j=2e-6)))
+    core.on_announce(
+        world.now, Announce("pi-1", node.nonce, replace(node.profile, bandwidth_bytes_s=3e6, rtt_s=0.01, byte_j=2e-6))
+    )
     world.run(2.0)
     assert world.status()["view"] == view  # a new figure is no new placement
 

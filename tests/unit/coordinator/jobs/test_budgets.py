@@ -31,7 +31,16 @@ def use(world: CoordinatorWorld, seconds: float, watts: dict[str, float]) -> Non
         full = full_heartbeat(name, seconds, nonce=said.nonce)
         joules = {"measured": power * seconds}
         world.core.on_heartbeat(
-            world.now, Heartbeat(name, said.nonce, said.desired_number, said.workers, uptime_s=said.uptime_s, energy_j=joules, counters=full.counters)
+            world.now,
+            Heartbeat(
+                name,
+                said.nonce,
+                said.desired_number,
+                said.workers,
+                uptime_s=said.uptime_s,
+                energy_j=joules,
+                counters=full.counters,
+            ),
         )
     world.perform_effects()
 
@@ -81,7 +90,9 @@ def test_bytes_of_all_nodes_count():
         world.train()
         world.run(2.0)
         seen.append((world.status()["bytes"]["total"], bool(stops(world))))
-    assert seen[0] == (200, False) and seen[-1][1]  # each round 100 B from the root's node, and 100 from that with the copy
+    assert (
+        seen[0] == (200, False) and seen[-1][1]
+    )  # each round 100 B from the root's node, and 100 from that with the copy
     assert all(stopped == (sent >= 500) for sent, stopped in seen)
 
 
@@ -98,7 +109,9 @@ def test_joules_are_those_since_the_job_began():
 
 
 def test_the_only_node_that_knows_its_energy_is_believed():
-    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *(FakeNode(f"pi-{number}") for number in range(1, 5)))
+    world = CoordinatorWorld(
+        FakeNode("cloud-1", "cloud", "cloud"), *(FakeNode(f"pi-{number}") for number in range(1, 5))
+    )
     world.run(1.0)
     world.submit(budgets={"joules": 100})
     world.run(2.0)
@@ -174,7 +187,9 @@ def test_the_metric_shows_what_is_used():
     world = world_with(time_s=20, joules=50)
     world.run(8.0)
     assert world.core is not None
-    ratios = dict(MetricsExporter(world.core).collect(world.now, connected=True, rejected={})["fog_job_budget_used_ratio"])
+    ratios = dict(
+        MetricsExporter(world.core).collect(world.now, connected=True, rejected={})["fog_job_budget_used_ratio"]
+    )
     assert ratios.keys() == {("digits", "time")}  # nothing is known of joules yet: absent, not 0
     assert 0.3 < ratios["digits", "time"] < 0.6
 
@@ -248,7 +263,10 @@ def test_an_observer_asks_all_peers_for_their_models():
     observer.round_log.round = 3
     for number in (1, 2, 3):
         observer.round_log.close(RoundRecord(number, float(number), numbers={"accuracy": 0.1}))
-    assert [command.to for command in observer.stop("stopped", peers, 4.0) if isinstance(command, Send)] == ["peer-0", "peer-1"]
+    assert [command.to for command in observer.stop("stopped", peers, 4.0) if isinstance(command, Send)] == [
+        "peer-0",
+        "peer-1",
+    ]
     weights = Blob("a" * 64, 10)
     for peer in peers:
         observer.step(Delivered(peer.task, ModelReply(3, Blob("b" * 64, 10), 3)), 5.0)

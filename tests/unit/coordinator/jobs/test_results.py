@@ -58,7 +58,10 @@ def test_a_method_may_give_something_else_than_the_model(entry: JobEntry):
         ({"models": {0: None}}, "the model is missing"),
         ({"models": {0: b"weights" * 9}}, "the model cannot be read"),
         ({"models": {0: pack([("fc.weight", "F32", (1,), bytes(4))])}}, "the model has different tensors"),
-        ({"models": {0: pack([("fc.weight", "F64", (2, 2), bytes(32)), ("fc.bias", "F64", (2,), bytes(16))])}}, "the model has different tensors"),
+        (
+            {"models": {0: pack([("fc.weight", "F64", (2, 2), bytes(32)), ("fc.bias", "F64", (2,), bytes(16))])}},
+            "the model has different tensors",
+        ),
         ({"models": {0: MODEL, 3: MODEL[:-1]}}, "the model of round 3 cannot be read"),
         ({"rounds": ()}, "it ends after round 0 of 6"),
         ({"rounds": ROUNDS[:5]}, "it ends after round 5 of 6"),

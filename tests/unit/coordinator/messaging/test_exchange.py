@@ -57,13 +57,18 @@ def heard(sender: str, message: ControlMessage, kind: str = topics.CONTROL) -> R
 
 
 def request(verb: str, **arguments: Any) -> Received:
-    return Received(topics.REQUEST.format(fleet="main", sender="ada", kind="request~s1"), messages.encode(Request("r1", verb, arguments)))
+    return Received(
+        topics.REQUEST.format(fleet="main", sender="ada", kind="request~s1"),
+        messages.encode(Request("r1", verb, arguments)),
+    )
 
 
 class Sender:
     """The endpoint of a node's worker (or of an operator's session), joined to an exchange."""
 
-    def __init__(self, exchange: Exchange, frames: list[tuple[str, bytes]], node: str = "cloud-1", kind: str = "digits") -> None:
+    def __init__(
+        self, exchange: Exchange, frames: list[tuple[str, bytes]], node: str = "cloud-1", kind: str = "digits"
+    ) -> None:
         self.exchange, self.frames, self.blobs = exchange, frames, MemoryBlobs()
         self.blobs.put(DIGEST, CONTENT)
         me, coordinator = (Address(name, "cloud", "cloud", f"bulk~{kind}") for name in (node, "coordinator"))
@@ -74,7 +79,9 @@ class Sender:
     def send(self, task: str = "server", rounds: int = 6, **changes: Any) -> None:
         history = tuple(RoundRecord(number, number / 10) for number in range(1, rounds + 1))
         result = Result("digits", task, {"accuracy": 0.9}, {"weights": Blob(DIGEST, len(CONTENT))}, history)
-        content = MessageContent(task, RESULT_ADDRESSEE, msgpack.encode(replace(result, **changes)), (BlobMeta(DIGEST, len(CONTENT)),))
+        content = MessageContent(
+            task, RESULT_ADDRESSEE, msgpack.encode(replace(result, **changes)), (BlobMeta(DIGEST, len(CONTENT)),)
+        )
         self.endpoint.send(0.0, Address("coordinator", "cloud", "cloud", self.endpoint.me.kind), content, "result")
 
     def pump(self, now: float = 0.0) -> list[Any]:
@@ -213,7 +220,9 @@ def test_a_table_that_no_message_holds_is_named_by_the_job_and_not_taken_for_a_s
     assert core is not None
     exchange = Exchange("main", core, 1, lambda topic, payload: None)
     placement = core.placement(core.job_table["digits"].job)
-    tell = SendToNode("pi-1", "home", Desired(9, "c1", (DesiredJob("digits", {"ballast": "x" * MAX_MESSAGE_BYTES}, placement),)))
+    tell = SendToNode(
+        "pi-1", "home", Desired(9, "c1", (DesiredJob("digits", {"ballast": "x" * MAX_MESSAGE_BYTES}, placement),))
+    )
     assert exchange.encode_frames(running.now, tell) == []
     (unsent,) = [effect for effect in exchange.take_effects() if isinstance(effect, DesiredTooLarge)]
     assert (unsent.node, f"more than the {MAX_MESSAGE_BYTES} B of a message" in unsent.reason) == ("pi-1", True)
@@ -240,10 +249,15 @@ def test_a_result_is_stored_then_recorded_then_accepted(running: CoordinatorWorl
     assert any(isinstance(effect, JournalRecord) for effect in effects)
     assert sender.answered(effects) == [MessageAcked]
     assert running.core is not None
-    assert (running.core.job_table["digits"].job.state, running.core.job_table["digits"].job.digest) == ("finished", DIGEST)
+    assert (running.core.job_table["digits"].job.state, running.core.job_table["digits"].job.digest) == (
+        "finished",
+        DIGEST,
+    )
 
 
-def test_a_result_that_could_not_be_stored_is_offered_again_and_one_that_is_known_is_accepted(running: CoordinatorWorld):
+def test_a_result_that_could_not_be_stored_is_offered_again_and_one_that_is_known_is_accepted(
+    running: CoordinatorWorld,
+):
     exchange, sender = joined(running)
     sender.send()
     sender.pump()
@@ -292,7 +306,12 @@ def test_a_download_is_in_frames_that_the_brokers_pass_on(running: CoordinatorWo
     exchange = Exchange("main", sender.exchange._core, 1, lambda topic, payload: frames.append((topic, payload)))
     exchange.on_bus(0.0, heard("pi-1", Announce("pi-1", "n", Profile("edge", "home", payload_bytes=4096))))
     exchange._core.files.open(FilePeer("ada", "s1"), exchange._core.files.store.put(CONTENT).digest, None)
-    exchange.on_bus(0.0, Received(topics.to_coordinator("main", "ada", "files~s1"), chunks.encode(chunks.ChunkQuery(1, DIGEST, 0, 1 << 20))))
+    exchange.on_bus(
+        0.0,
+        Received(
+            topics.to_coordinator("main", "ada", "files~s1"), chunks.encode(chunks.ChunkQuery(1, DIGEST, 0, 1 << 20))
+        ),
+    )
     assert frames and max(len(payload) for _, payload in frames) <= 4096 < len(CONTENT)
 
 

@@ -7,7 +7,10 @@ from typing import Any
 from support.running_jobs import idle_world
 from support.stand_ins import CoordinatorWorld, FakeNode
 
-TEAM: dict[str, Any] = {"method": {"name": "marl", "agents": 2, "environment": {"name": "uav"}}, "model": {"name": "mlp", "hidden": [4]}}
+TEAM: dict[str, Any] = {
+    "method": {"name": "marl", "agents": 2, "environment": {"name": "uav"}},
+    "model": {"name": "mlp", "hidden": [4]},
+}
 
 
 def team(edges: int, **changes: Any) -> CoordinatorWorld:
@@ -100,7 +103,9 @@ def test_without_a_node_that_the_job_selects_it_says_what_to_do_and_goes_on_late
         world.kill(node)
     world.run(70.0)
     said = " ".join(wait["what"] for wait in world.status()["waits"])
-    assert "cloud-1: not of tier thing or edge (nodes.select)" in said and "bring pi-1 back, or start another node" in said
+    assert (
+        "cloud-1: not of tier thing or edge (nodes.select)" in said and "bring pi-1 back, or start another node" in said
+    )
     for node in ("pi-1", "pi-2"):
         world.boot(node)
     world.run(4.0)

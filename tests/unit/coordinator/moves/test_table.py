@@ -30,7 +30,11 @@ def test_an_agent_that_only_reconnects_changes_nothing():
     world = running_world()
     view = world.status()["view"]
     node = world.nodes["pi-2"]
-    for message in (Presence("pi-2", node.nonce, True), Announce("pi-2", node.nonce, node.profile), node.heartbeat(world.now)):
+    for message in (
+        Presence("pi-2", node.nonce, True),
+        Announce("pi-2", node.nonce, node.profile),
+        node.heartbeat(world.now),
+    ):
         world.send("", message)
     world.run(2.0)
     assert world.status()["view"] == view
@@ -63,8 +67,12 @@ def test_a_worker_that_ended_is_waited_for_and_its_next_life_joins_at_once():
     status = world.status()
     assert (status["view"], "trainer-1" in world.live_tasks()) == (view, True)
     wait = next(wait for wait in status["waits"] if wait["who"] == ["pi-2"])
-    assert wait["what"] == "trainer-1 waits for pi-2: worker exited: killed by SIGKILL; the round continues without it in"
-    world.deliver("", Heartbeat("pi-2", node.nonce, 99, (WorkerState("digits", 2, "ready", view=view),), uptime_s=world.now + 2.0))
+    assert (
+        wait["what"] == "trainer-1 waits for pi-2: worker exited: killed by SIGKILL; the round continues without it in"
+    )
+    world.deliver(
+        "", Heartbeat("pi-2", node.nonce, 99, (WorkerState("digits", 2, "ready", view=view),), uptime_s=world.now + 2.0)
+    )
     world.core.on_timer(world.now + 0.4)
     placement = world.core.placement(world.core.job_table["digits"].job)
     assert placement.view == view + 1
@@ -129,7 +137,9 @@ def test_a_node_with_data_that_drains_finishes_its_round_first(sigterm: bool):
     world.run(6.0)
     assert "trainer-1" in world.live_tasks() and not world.nodes["pi-2"].released
     shown = next(wait for wait in world.status()["waits"] if "trainer-1 finishes its round on pi-2" in wait["what"])
-    assert shown["since_s"] == pytest.approx(6.0, abs=0.1) and shown["until_s"] == pytest.approx(world.rules.finish_s - 6.0, abs=0.1)
+    assert shown["since_s"] == pytest.approx(6.0, abs=0.1) and shown["until_s"] == pytest.approx(
+        world.rules.finish_s - 6.0, abs=0.1
+    )
     assert world.reply_body("node.show", node="pi-2")["note"] == "draining: trainer-1 of digits to finish the round"
     world.nodes["pi-2"].busy = False  # trained, and delivered
     world.run(5.6)
@@ -182,7 +192,11 @@ def test_a_short_loss_of_the_connection_keeps_the_instance():
     world.deliver("", Presence("pi-2", node.nonce, False))
     world.run(0.25)
     assert "trainer-1" not in world.live_tasks()
-    for message in (Presence("pi-2", node.nonce, True), Announce("pi-2", node.nonce, node.profile), node.heartbeat(world.now)):
+    for message in (
+        Presence("pi-2", node.nonce, True),
+        Announce("pi-2", node.nonce, node.profile),
+        node.heartbeat(world.now),
+    ):
         world.send("", message)
     world.run(1.0)
     task = next(task for task in world.status()["tasks"] if task["task"] == "trainer-1")
@@ -240,7 +254,9 @@ def test_desired_is_repeated_until_it_is_applied_but_not_in_a_hurry():
     node = world.nodes["pi-1"]
     world.effects.clear()
     for n in range(10):  # the node did not hear its Desired
-        world.core.on_heartbeat(world.now + n * 0.01, Heartbeat("pi-1", node.nonce, 0, (), uptime_s=world.now + n * 0.01))
+        world.core.on_heartbeat(
+            world.now + n * 0.01, Heartbeat("pi-1", node.nonce, 0, (), uptime_s=world.now + n * 0.01)
+        )
     world.perform_effects()
     assert sum(isinstance(effect, SendToNode) and effect.node == "pi-1" for effect in world.effects) <= 1
 

@@ -33,7 +33,9 @@ class Owner(FakeNode):
 
 
 def fleet(rows: RowPolicies = RowPolicies()) -> CoordinatorWorld:
-    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), Owner("pi-1", rows=rows), FakeNode("pi-2"), FakeNode("pi-3"))
+    world = CoordinatorWorld(
+        FakeNode("cloud-1", "cloud", "cloud"), Owner("pi-1", rows=rows), FakeNode("pi-2"), FakeNode("pi-3")
+    )
     world.run(1.0)
     return world
 
@@ -49,7 +51,11 @@ def stays(body: DryRun) -> list[tuple[str, tuple[str, ...], int]]:
 
 def test_a_policy_for_the_jobs_data_set_is_in_the_plan_the_table_and_the_status():
     closed = NodeAllowList(nodes=("pi-2",))
-    world = fleet(RowPolicies(rows_to=closed, datasets={"digits": RowPolicy(rows_from=closed), "gait": RowPolicy(rows_to=NodeAllowList())}))
+    world = fleet(
+        RowPolicies(
+            rows_to=closed, datasets={"digits": RowPolicy(rows_from=closed), "gait": RowPolicy(rows_to=NodeAllowList())}
+        )
+    )
     planned = world.query(PlanJob(JOB))
     assert stays(planned) == [("pi-1", ("pi-3",), 1), ("pi-3", ("pi-1",), 1)]
     assert ["rows_to" in entry.why for entry in planned.rows_stay] == [True, False]
@@ -69,7 +75,10 @@ def test_a_right_that_is_withdrawn_reaches_the_nodes_of_a_running_job():
     world.reply_body("node.set", node="pi-2", tier="edge", site="home", rights=["hold_copies"])
     world.run(5.0)
     assert terms(world) == {"pi-2": RowTerms(sees=False)} and world.status()["view"] == view + 1
-    assert [(entry["sender"], entry["receivers"]) for entry in world.status()["rows_stay"]] == [("pi-1", ["pi-2"]), ("pi-3", ["pi-2"])]
+    assert [(entry["sender"], entry["receivers"]) for entry in world.status()["rows_stay"]] == [
+        ("pi-1", ["pi-2"]),
+        ("pi-3", ["pi-2"]),
+    ]
     assert world.live_tasks() == live, "a refused pair moves no task"
 
 

@@ -27,7 +27,13 @@ class Board(FakeNode):
 
     @property
     def profile(self):
-        return replace(super().profile, disk_free_bytes=self.room, sd_card=self.sd_card, memory_bytes=1 << 32, memory_free_bytes=1 << 32)
+        return replace(
+            super().profile,
+            disk_free_bytes=self.room,
+            sd_card=self.sd_card,
+            memory_bytes=1 << 32,
+            memory_free_bytes=1 << 32,
+        )
 
 
 def placed(*nodes):
@@ -39,25 +45,40 @@ def placed(*nodes):
 
 
 def test_the_server_goes_where_its_checkpoints_have_room():
-    assert placed(Board("cloud-1", "cloud", "cloud", room=10**8), Board("cloud-2", "cloud", "cloud"), Board("pi-1")).live()["server"] == "cloud-2"
+    assert (
+        placed(
+            Board("cloud-1", "cloud", "cloud", room=10**8), Board("cloud-2", "cloud", "cloud"), Board("pi-1")
+        ).live()["server"]
+        == "cloud-2"
+    )
 
 
 def test_a_job_without_room_waits_with_the_numbers():
-    assert "300 MB of disk needed, 100 MB free" in placed(Board("cloud-1", "cloud", "cloud", room=10**8), Board("pi-1", room=10**8)).status()["line"]
+    assert (
+        "300 MB of disk needed, 100 MB free"
+        in placed(Board("cloud-1", "cloud", "cloud", room=10**8), Board("pi-1", room=10**8)).status()["line"]
+    )
 
 
-@pytest.mark.parametrize(("second", "holder"), [({}, "pi-2"), ({"site": "far"}, "pi-2"), ({"sd_card": True}, "pi-1"), ({"room": 10**8}, "pi-1")])
+@pytest.mark.parametrize(
+    ("second", "holder"),
+    [({}, "pi-2"), ({"site": "far"}, "pi-2"), ({"sd_card": True}, "pi-1"), ({"room": 10**8}, "pi-1")],
+)
 def test_replicas_avoid_an_sd_card_if_another_disk_has_room(second, holder):
     world = placed(Board("cloud-1", "cloud", "hall"), Board("pi-1", site="hall", sd_card=True), Board("pi-2", **second))
     assert world.status()["buddies"] == {"server": holder}
 
 
 def test_a_server_without_torch_shares_only_its_small_interpreter_with_a_trainer():
-    needs = planner.requirement_options(job_from({"name": "a", "method": {"name": "fedavg"}, **LARGE}), 2)[0].memory.values()
+    needs = planner.requirement_options(job_from({"name": "a", "method": {"name": "fedavg"}, **LARGE}), 2)[
+        0
+    ].memory.values()
     assert worker_bytes(needs) == sum(needs) - TORCH_FREE_WORKER_BYTES
 
 
-@pytest.mark.parametrize(("device", "below", "wears"), [("mmcblk0p2", "", True), ("nvme0n1p1", "", False), ("dm-0", "mmcblk0p2", True)])
+@pytest.mark.parametrize(
+    ("device", "below", "wears"), [("mmcblk0p2", "", True), ("nvme0n1p1", "", False), ("dm-0", "mmcblk0p2", True)]
+)
 def test_an_sd_card_is_detected_unless_the_configuration_tells(tmp_path, device, below, wears):
     (tmp_path / device / "slaves" / below).mkdir(parents=True)
     (links := tmp_path / "sys/dev/block").mkdir(parents=True)

@@ -11,7 +11,14 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.states import OFFLINE, ONLINE, RUNNING, UNKNOWN
 from fog_common.wire.control.messages import Announce, Profile, WorkerState
-from fog_coordinator.placement.eligible import TaskNeeds, absence_refusal, is_available, needs_of_task, occupied_nodes, refusals
+from fog_coordinator.placement.eligible import (
+    TaskNeeds,
+    absence_refusal,
+    is_available,
+    needs_of_task,
+    occupied_nodes,
+    refusals,
+)
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
@@ -56,9 +63,15 @@ def test_every_reason_is_named_with_its_numbers():
     unknown = absence_refusal(None)
     assert unknown is not None and unknown.kind == "unseen"
     tight = node(memory_bytes=1 << 30, memory_free_bytes=300_000_000)
-    found = refusals(tight, TaskNeeds("server", "free", 900_000_000, PlacementSection(tier=["cloud"])), JOB, {"n": "other"})
+    found = refusals(
+        tight, TaskNeeds("server", "free", 900_000_000, PlacementSection(tier=["cloud"])), JOB, {"n": "other"}
+    )
     assert [reason.kind for reason in found] == ["busy", "constraint", "memory"]
-    assert [reason.text for reason in found] == ["busy with other", "not of tier cloud (placement)", "900 MB needed, 300 MB free"]
+    assert [reason.text for reason in found] == [
+        "busy with other",
+        "not of tier cloud (placement)",
+        "900 MB needed, 300 MB free",
+    ]
 
 
 def test_a_worker_that_refuses_is_a_refusal_in_its_own_words():
@@ -71,12 +84,18 @@ def test_a_node_of_the_job_needs_room_for_the_task_beside_those_on_their_way_the
     """A worker that runs has its interpreter (250 MB), and what its live tasks need, already."""
     live = Assignment("server", "server", -1, "n", "hall", "fog", incarnation=1)
     coming = Assignment("judge", "judge", -1, "n", "hall", "fog")
-    job = replace(JOB, state=RUNNING, assignments=[live, coming], memory_needs={"server": 400_000_000, "judge": 300_000_000})
+    job = replace(
+        JOB, state=RUNNING, assignments=[live, coming], memory_needs={"server": 400_000_000, "judge": 300_000_000}
+    )
 
     def short_of(free: int, task: TaskNeeds, runs: bool) -> int:
         found = node(memory_bytes=1 << 30, memory_free_bytes=free)
         found.workers = {"j": WorkerState("j", 1, "ready")} if runs else {}
-        return sum(int(reason.text.partition(" MB needed")[0]) * 1_000_000 for reason in refusals(found, task, job, {}) if reason.kind == "memory")
+        return sum(
+            int(reason.text.partition(" MB needed")[0]) * 1_000_000
+            for reason in refusals(found, task, job, {})
+            if reason.kind == "memory"
+        )
 
     third = TaskNeeds("third", "free", 350_000_000, task="third")
     assert (short_of(149_000_000, third, True), short_of(150_000_000, third, True)) == (150_000_000, 0)
@@ -107,15 +126,26 @@ def check_every_move(world: CoordinatorWorld, job: str, before: dict[str, str]) 
     after = {assignment.task: assignment.successor or assignment.node for assignment in now.assignments}
     for assignment in now.assignments:
         if assignment.movable and after[assignment.task] != before.get(assignment.task):
-            found = [reason.kind for reason in refusals(core.node_table.get(after[assignment.task]), needs_of_task(now, assignment), now, busy)]
-            assert not {"constraint", "memory", "busy", "refused"} & set(found), (assignment.task, after[assignment.task], found)
+            found = [
+                reason.kind
+                for reason in refusals(
+                    core.node_table.get(after[assignment.task]), needs_of_task(now, assignment), now, busy
+                )
+            ]
+            assert not {"constraint", "memory", "busy", "refused"} & set(found), (
+                assignment.task,
+                after[assignment.task],
+                found,
+            )
     return after
 
 
 @pytest.mark.parametrize("method", ["fedavg", "fog"], ids=["with prices", "without"])
 def test_a_cloud_node_without_room_is_passed_over(method: str):
     things = [FakeNode(f"pi-{i}", "thing") for i in (1, 2)]
-    world = CoordinatorWorld(Small("cloud-1", "cloud", "cloud", free=300_000_000), Small("fog-1", "fog", "hall", free=1 << 30), *things)
+    world = CoordinatorWorld(
+        Small("cloud-1", "cloud", "cloud", free=300_000_000), Small("fog-1", "fog", "hall", free=1 << 30), *things
+    )
     world.run(1.0)
     world.submit(method={"name": method}, resources={"memory_mb": 400}, nodes={"select": {"tier": ["thing"]}})
     world.run(3.0)
@@ -124,9 +154,16 @@ def test_a_cloud_node_without_room_is_passed_over(method: str):
 
 def test_the_plan_and_the_tree_of_a_job_file_show_the_same_nodes():
     """pi-1 comes first by its name and has too little memory."""
-    world = CoordinatorWorld(Small("pi-1", "thing", free=100_000_000), FakeNode("pi-2", "thing"), FakeNode("cloud-1", "cloud", "cloud"))
+    world = CoordinatorWorld(
+        Small("pi-1", "thing", free=100_000_000), FakeNode("pi-2", "thing"), FakeNode("cloud-1", "cloud", "cloud")
+    )
     world.run(1.0)
-    spec = {"name": "digits", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "nodes": {"count": 1, "select": {"tier": ["thing"]}}}
+    spec = {
+        "name": "digits",
+        "method": {"name": "fedavg"},
+        "model": {"name": "mlp"},
+        "nodes": {"count": 1, "select": {"tier": ["thing"]}},
+    }
     planned = {task["task"]: task["node"] for task in world.reply_body("job.plan", spec=spec)["tasks"]}
     shown = {entry["id"]: entry["node"] for entry in world.reply_body("topology", spec=spec)["nodes"]}
     assert planned == shown == {"server": "cloud-1", "trainer-0": "pi-2"}
@@ -144,7 +181,9 @@ CENTRAL: Any = {
 @pytest.mark.parametrize("others", [[], ["fog-1"]], ids=["data alone", "fog, too"])
 def test_a_node_with_data_has_no_more_room_for_a_free_task_than_another(others: list[str], changed: dict[str, Any]):
     """The method says nothing of its data role's memory: its worker counts as an interpreter, which the center shares."""
-    world = CoordinatorWorld(Small("pi-1", "thing", free=30_000_000), *(Small(name, "fog", free=30_000_000) for name in others))
+    world = CoordinatorWorld(
+        Small("pi-1", "thing", free=30_000_000), *(Small(name, "fog", free=30_000_000) for name in others)
+    )
     world.run(1.0)
     world.submit(**CENTRAL, **changed)
     world.run(3.0)
@@ -169,7 +208,16 @@ def test_admission_drain_and_recovery_never_pick_a_node_with_a_refusal(seed: int
         tier = rng.choice(["edge", "fog", "cloud"])
         problems = {"digits": ("torch is missing",)} if rng.random() < 0.2 else {}
         labels = {"gpu": "yes"} if rng.random() < 0.5 else {}
-        nodes.append(Small(f"{tier}-{number}x", tier, rng.choice(["hall-1", "hall-2"]), problems, free=rng.choice([1 << 28, 1 << 30]), labels=labels))
+        nodes.append(
+            Small(
+                f"{tier}-{number}x",
+                tier,
+                rng.choice(["hall-1", "hall-2"]),
+                problems,
+                free=rng.choice([1 << 28, 1 << 30]),
+                labels=labels,
+            )
+        )
     things = [FakeNode(f"pi-{i}", "thing", f"hall-{i % 2 + 1}") for i in range(4)]
     world = CoordinatorWorld(*nodes, *things)
     world.run(1.0)
@@ -255,7 +303,10 @@ def test_a_node_that_still_refuses_is_asked_once_per_connection():
 
 def test_the_same_problem_of_many_nodes_is_said_once():
     names = [f"pi-{i:02}" for i in range(1, 13)]
-    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *(FakeNode(name, problems={"digits": ("torch is missing",)}) for name in names))
+    world = CoordinatorWorld(
+        FakeNode("cloud-1", "cloud", "cloud"),
+        *(FakeNode(name, problems={"digits": ("torch is missing",)}) for name in names),
+    )
     world.run(1.0)
     world.submit()
     world.run(3.0)

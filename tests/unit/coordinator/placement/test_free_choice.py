@@ -55,7 +55,9 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
             Phase("server", 1e7, to="source", bytes=1e4, cast=True),
         )
         memory = {role: size * MB for role, size in plan.memory.items()}
-        return Requirements(title=way, settings={"way": way}, cycle=cycle, memory={**memory, "junction": memory["junction"] - less})
+        return Requirements(
+            title=way, settings={"way": way}, cycle=cycle, memory={**memory, "junction": memory["junction"] - less}
+        )
 
     return one("quick", 1e8, 0), one("slow", 1e9, 40 * MB)
 
@@ -108,15 +110,21 @@ def job(count: int, memory: Mapping[str, int], objective: str = "latency") -> Jo
     )
 
 
-def planned(file: JobFile, roster: Sequence[NodeProfile], candidates: Sequence[NodeProfile], only: Mapping[str, frozenset[str]]) -> PlanningResult:
+def planned(
+    file: JobFile, roster: Sequence[NodeProfile], candidates: Sequence[NodeProfile], only: Mapping[str, frozenset[str]]
+) -> PlanningResult:
     return best_plans(file, METHODS["many"], roster, candidates, allowed_nodes=only)
 
 
 # -- with prices ---------------------------------------------------------------------------
 
 ROOMS = st.none() | st.sampled_from([200, 300, 350, 400, 450, 500, 600, 800]).map(lambda size: size * MB)
-MEMORY = st.fixed_dictionaries({"source": st.sampled_from([260, 300]), "junction": st.integers(290, 420), "server": st.integers(260, 420)})
-figures = st.fixed_dictionaries({"flops": st.floats(1e8, 1e11), "rtt_s": st.floats(1e-4, 0.1), "bytes_s": st.floats(1e5, 1e9)})
+MEMORY = st.fixed_dictionaries(
+    {"source": st.sampled_from([260, 300]), "junction": st.integers(290, 420), "server": st.integers(260, 420)}
+)
+figures = st.fixed_dictionaries(
+    {"flops": st.floats(1e8, 1e11), "rtt_s": st.floats(1e-4, 0.1), "bytes_s": st.floats(1e5, 1e9)}
+)
 
 
 @st.composite
@@ -132,18 +140,27 @@ def fleets(draw: st.DrawFn) -> tuple[list[NodeProfile], list[NodeProfile], int, 
     return owners, candidates, count, only
 
 
-def within_memory(where: Mapping[str, str], needs: Mapping[str, int], owned: Mapping[str, int], free: Mapping[str, int | None]) -> bool:
+def within_memory(
+    where: Mapping[str, str], needs: Mapping[str, int], owned: Mapping[str, int], free: Mapping[str, int | None]
+) -> bool:
     """Whether no node has more tasks than its memory allows; a worker's interpreter counts once. where: task -> node; needs: task -> bytes,
     0 = unknown: beside known ones an interpreter."""
     for node, room in free.items():
         there = [needs[task] for task, place in where.items() if place == node]
         each = [*there, *([owned[node]] if node in owned else [])]
-        if there and any(each) and room is not None and sum(need or WORKER_BYTES for need in each) - WORKER_BYTES * (len(each) - 1) > room:
+        if (
+            there
+            and any(each)
+            and room is not None
+            and sum(need or WORKER_BYTES for need in each) - WORKER_BYTES * (len(each) - 1) > room
+        ):
             return False
     return True
 
 
-def fits(option: Requirements, where: Mapping[str, str], owners: Sequence[NodeProfile], candidates: Sequence[NodeProfile]) -> bool:
+def fits(
+    option: Requirements, where: Mapping[str, str], owners: Sequence[NodeProfile], candidates: Sequence[NodeProfile]
+) -> bool:
     """Also every data task alone."""
     needs = {task: option.memory[task.partition("-")[0]] for task in where}
     source = option.memory["source"]
@@ -153,13 +170,19 @@ def fits(option: Requirements, where: Mapping[str, str], owners: Sequence[NodePr
 
 
 def everything(
-    file: JobFile, tasks: Sequence[FreeTask], owners: Sequence[NodeProfile], candidates: Sequence[NodeProfile], only: Mapping[str, frozenset[str]]
+    file: JobFile,
+    tasks: Sequence[FreeTask],
+    owners: Sequence[NodeProfile],
+    candidates: Sequence[NodeProfile],
+    only: Mapping[str, frozenset[str]],
 ) -> list[float]:
     """What every possible assignment costs, the least first."""
     names = [task.task for task in tasks]
     found = []
     for option in requirement_options(file, len(owners)):
-        for chosen in product(*([place for place in candidates if place.node in only.get(name, {place.node})] for name in names)):
+        for chosen in product(
+            *([place for place in candidates if place.node in only.get(name, {place.node})] for name in names)
+        ):
             places = dict(zip(names, chosen, strict=True))
             if fits(option, {name: place.node for name, place in places.items()}, owners, candidates):
                 where: dict[str, Sequence[NodeProfile]] = {"source": owners, "server": [places["server"]]}
@@ -169,7 +192,11 @@ def everything(
 
 
 def check_allowed(
-    file: JobFile, plan: PlacementPlan, owners: Sequence[NodeProfile], candidates: Sequence[NodeProfile], only: Mapping[str, frozenset[str]]
+    file: JobFile,
+    plan: PlacementPlan,
+    owners: Sequence[NodeProfile],
+    candidates: Sequence[NodeProfile],
+    only: Mapping[str, frozenset[str]],
 ) -> None:
     """A plan respects memory and the nodes that each task may be on."""
     option = next(option for option in requirement_options(file, len(owners)) if option.settings == plan.settings)
@@ -181,7 +208,9 @@ def check_allowed(
 @settings(max_examples=example_count(150))
 @given(fleet=fleets(), memory=MEMORY, objective=st.sampled_from(["latency", "energy", "bytes"]))
 def test_the_choice_of_few_assignments_is_the_best_of_all(
-    fleet: tuple[list[NodeProfile], list[NodeProfile], int, dict[str, frozenset[str]]], memory: dict[str, int], objective: str
+    fleet: tuple[list[NodeProfile], list[NodeProfile], int, dict[str, frozenset[str]]],
+    memory: dict[str, int],
+    objective: str,
 ) -> None:
     owners, candidates, count, only = fleet
     file = job(count, memory, objective)
@@ -201,7 +230,9 @@ ROOMY = place_with("d0", memory_bytes=None)
 
 def test_of_many_assignments_a_plan_respects_memory_even_where_the_greedy_one_finds_no_room():
     """Six tasks on six nodes that take one each: the fast node is the only one that the server may use, and the junctions are placed first."""
-    nodes = [place_with(f"c{i}", flops=1e9, memory_bytes=400 * MB) for i in range(5)] + [place_with("fast", flops=1e11, memory_bytes=400 * MB)]
+    nodes = [place_with(f"c{i}", flops=1e9, memory_bytes=400 * MB) for i in range(5)] + [
+        place_with("fast", flops=1e11, memory_bytes=400 * MB)
+    ]
     file = job(5, {"source": 260, "junction": 400, "server": 400})
     only = {"server": frozenset({"fast"})}
     tight = [altered_profile(place, memory_bytes=390 * MB) for place in nodes]
@@ -224,14 +255,19 @@ def test_the_choice_of_many_assignments_is_possible_and_no_worse_than_the_greedy
     def price(places: Mapping[str, NodeProfile]) -> float | None:
         if not fits(option, {task: place.node for task, place in places.items()}, [ROOMY], candidates):
             return None
-        where: dict[str, Sequence[NodeProfile]] = {"source": [ROOMY], "server": [place for task, place in places.items() if task == "server"]}
+        where: dict[str, Sequence[NodeProfile]] = {
+            "source": [ROOMY],
+            "server": [place for task, place in places.items() if task == "server"],
+        }
         where["junction"] = [place for task, place in places.items() if task != "server"]
         return objective_value(step_cost(option, where), PlacementSection())
 
     names = [task.task for task in free_tasks(file, METHODS["many"])]
     assert len(candidates) ** len(names) > MAX_EXACT_ASSIGNMENTS
     possible = everything(file, free_tasks(file, METHODS["many"]), [ROOMY], candidates, {})
-    one = assign_greedily([(name, 10.0 if name != "server" else 1.0) for name in names], dict.fromkeys(names, candidates), price)
+    one = assign_greedily(
+        [(name, 10.0 if name != "server" else 1.0) for name in names], dict.fromkeys(names, candidates), price
+    )
     found = planned(file, [ROOMY], candidates, {})
     assert bool(found.plans) == bool(possible), "few enough partial assignments to look at all of them"
     if found.plans:
@@ -254,9 +290,15 @@ def tasks_of(**counts: int) -> list[FreeTask]:
 
 @settings(max_examples=example_count(150))
 @given(
-    rooms=st.lists(st.tuples(st.sampled_from([0, 240, 300, 350, 400, 450, 500]), st.sampled_from(["edge", "cloud"])), min_size=1, max_size=4),
+    rooms=st.lists(
+        st.tuples(st.sampled_from([0, 240, 300, 350, 400, 450, 500]), st.sampled_from(["edge", "cloud"])),
+        min_size=1,
+        max_size=4,
+    ),
     counts=st.fixed_dictionaries({"a": st.integers(1, 2), "b": st.integers(1, 2), "c": st.just(1)}),
-    needs=st.fixed_dictionaries({"a": st.sampled_from([0, 260, 300]), "b": st.integers(260, 450), "c": st.integers(260, 450)}),
+    needs=st.fixed_dictionaries(
+        {"a": st.sampled_from([0, 260, 300]), "b": st.integers(260, 450), "c": st.integers(260, 450)}
+    ),
     data=st.sampled_from([0, 260, 300]),
     choices=st.data(),
 )
@@ -265,7 +307,10 @@ def test_tasks_are_spread_wherever_an_assignment_has_room(
 ) -> None:
     nodes = [node(f"n{i}", free, tier) for i, (free, tier) in enumerate(rooms)]
     tasks = tasks_of(**counts)
-    open_to = {task.task: choices.draw(st.lists(st.sampled_from(nodes), min_size=1, unique_by=lambda each: each.node)) for task in tasks}
+    open_to = {
+        task.task: choices.draw(st.lists(st.sampled_from(nodes), min_size=1, unique_by=lambda each: each.node))
+        for task in tasks
+    }
     roster = [nodes[0].node] if choices.draw(st.booleans()) else []
     sizes = {role: size * MB for role, size in needs.items()}
     found, reason = place_by_rank(tasks, open_to, roster, sizes, data * MB)
@@ -288,24 +333,34 @@ def test_a_task_without_room_makes_the_others_move():
     small, large = node("small", 300), node("large", 400)
     open_to = {"a": [small, large], "b": [small, large]}
     needs = {"a": 300 * MB, "b": 400 * MB}
-    assert min(open_to["a"], key=lambda each: node_sort_key(each, ())) is large, "what is placed first takes the larger one"
+    assert min(open_to["a"], key=lambda each: node_sort_key(each, ())) is large, (
+        "what is placed first takes the larger one"
+    )
     found, reason = place_by_rank(tasks_of(a=1, b=1), open_to, (), needs, 0)
     assert not reason and {name: each.node for name, each in found.items()} == {"a": "small", "b": "large"}
 
 
 def test_a_task_without_room_anywhere_is_named_with_what_it_needs_there():
     nodes = [node("n0", 300), node("n1", 390)]
-    found, reason = place_by_rank(tasks_of(a=1, b=1, c=1), dict.fromkeys("abc", nodes), (), dict.fromkeys("abc", 300 * MB), 0)
+    found, reason = place_by_rank(
+        tasks_of(a=1, b=1, c=1), dict.fromkeys("abc", nodes), (), dict.fromkeys("abc", 300 * MB), 0
+    )
     assert (found, reason) != ({}, None), "300 MB on n0, 350 MB on n1"
-    found, reason = place_by_rank(tasks_of(a=1, b=1, c=1), dict.fromkeys("abc", nodes), ["n1"], dict.fromkeys("abc", 300 * MB), 300 * MB)
+    found, reason = place_by_rank(
+        tasks_of(a=1, b=1, c=1), dict.fromkeys("abc", nodes), ["n1"], dict.fromkeys("abc", 300 * MB), 300 * MB
+    )
     assert found == {} and reason == "c needs 400 MB, largest free is 390 MB on n1"
 
 
 @settings(max_examples=example_count(200))
-@given(sizes=st.lists(st.integers(1, 6), min_size=1, max_size=5), rooms=st.lists(st.integers(0, 9), min_size=1, max_size=4))
+@given(
+    sizes=st.lists(st.integers(1, 6), min_size=1, max_size=5), rooms=st.lists(st.integers(0, 9), min_size=1, max_size=4)
+)
 def test_the_search_for_room_is_exact_where_there_are_few_assignments(sizes: list[int], rooms: list[int]) -> None:
     def fit(chosen: Mapping[int, int]) -> bool:
-        return all(sum(sizes[task] for task, place in chosen.items() if place == at) <= room for at, room in enumerate(rooms))
+        return all(
+            sum(sizes[task] for task, place in chosen.items() if place == at) <= room for at, room in enumerate(rooms)
+        )
 
     tasks = range(len(sizes))
     found = find_feasible_assignment(tasks, dict.fromkeys(tasks, range(len(rooms))), fit, 2 * MAX_EXACT_ASSIGNMENTS)

@@ -41,7 +41,10 @@ NAMES = [each.node for each in THINGS]
 def campus(*more: FakeNode, **options: Any) -> CoordinatorWorld:
     nodes = [FakeNode("cloud-1", "cloud", "cloud"), FakeNode("fog-1", "fog", "campus")]
     for hall in (1, 2):
-        nodes += [FakeNode(f"gate-{hall}", "edge", f"hall-{hall}"), *(FakeNode(f"pi-{hall}{i}", "thing", f"hall-{hall}") for i in (1, 2, 3))]
+        nodes += [
+            FakeNode(f"gate-{hall}", "edge", f"hall-{hall}"),
+            *(FakeNode(f"pi-{hall}{i}", "thing", f"hall-{hall}") for i in (1, 2, 3)),
+        ]
     world = CoordinatorWorld(*nodes, *more, **options)
     world.run(1.0)
     return world
@@ -78,7 +81,9 @@ def test_the_head_of_a_cluster_is_replaced_by_its_neighbour_and_the_children_sta
     world = campus(FakeNode("gate-1b", "edge", "hall-1"))
     world.submit(**FOG, topology={"layers": [{"on": "edge", "size": 5}, {"on": "fog"}]})
     world.run(2.0)
-    head = next(task for task, place in places(world).items() if task.startswith("aggregator-1") and place.startswith("gate-1"))
+    head = next(
+        task for task, place in places(world).items() if task.startswith("aggregator-1") and place.startswith("gate-1")
+    )
     first, before = places(world)[head], parents(world)
     world.kill(first)
     world.run(world.rules.move_after_s + 2.0)
@@ -160,7 +165,9 @@ def test_the_topology_of_fleet_job_and_file_agree():
     world.submit(**FOG)
     world.run(2.0)
     running = world.reply_body("topology", job="digits")["nodes"]
-    assert [(each["id"], each["parent"], each["node"]) for each in planned] == [(each["id"], each["parent"], each["node"]) for each in running]
+    assert [(each["id"], each["parent"], each["node"]) for each in planned] == [
+        (each["id"], each["parent"], each["node"]) for each in running
+    ]
     assert all(each["live"] for each in running)
     assert world.ask("topology", job="nothing").exit_code == 2
 
@@ -189,7 +196,9 @@ def test_the_root_is_placed_where_the_parents_end():
 
 def heads(world: CoordinatorWorld) -> set[str]:
     assert world.core is not None
-    return {assignment.node for assignment in world.core.job_table["digits"].job.assignments if assignment.binding == "tree"}
+    return {
+        assignment.node for assignment in world.core.job_table["digits"].job.assignments if assignment.binding == "tree"
+    }
 
 
 @pytest.mark.parametrize(
@@ -285,7 +294,10 @@ NAMED = {"parents": {"pi-11": "gate-1", "pi-12": "gate-1", "gate-1": "cloud-1"}}
         ({"placement": {"tier": ["fog", "cloud"]}}, "gate-1: not of tier fog or cloud (placement)"),
         ({"resources": {"memory_mb": 500}}, "gate-1: 500 MB needed, 300 MB free"),
         ({"topology": {"parents": {"pi-11": "gate-9", "pi-12": "gate-9"}}}, "gate-9: never seen"),
-        ({"topology": {"parents": {"pi-11": "gate-9", "gate-9": "gate-8", "gate-8": "cloud-1"}}}, "gate-9, gate-8: never seen"),
+        (
+            {"topology": {"parents": {"pi-11": "gate-9", "gate-9": "gate-8", "gate-8": "cloud-1"}}},
+            "gate-9, gate-8: never seen",
+        ),
         ({"placement": {"tier": ["edge"]}}, "cloud-1: not of tier edge (placement)"),
     ],
 )
@@ -326,8 +338,14 @@ def test_a_named_head_that_owns_data_needs_room_for_both():
 @pytest.mark.parametrize(
     ("layers", "why"),
     [
-        ([{"on": "cloud"}], "waiting for nodes: topology.layers[0]: 0 nodes of tier cloud may head its clusters, 1 is needed"),
-        ([{"on": "edge", "size": 6}, {"on": "fog"}, {"on": "fog"}], "waiting for nodes: topology.layers[2]: 1 member, 2 are needed for a cluster"),
+        (
+            [{"on": "cloud"}],
+            "waiting for nodes: topology.layers[0]: 0 nodes of tier cloud may head its clusters, 1 is needed",
+        ),
+        (
+            [{"on": "edge", "size": 6}, {"on": "fog"}, {"on": "fog"}],
+            "waiting for nodes: topology.layers[2]: 1 member, 2 are needed for a cluster",
+        ),
     ],
 )
 def test_layers_that_the_fleet_cannot_satisfy_are_a_reason_to_wait(layers: list[dict[str, Any]], why: str):

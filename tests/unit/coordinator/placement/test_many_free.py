@@ -91,7 +91,9 @@ def test_a_free_task_whose_node_is_gone_recovers_and_the_others_stay(task: str):
     world.run(world.rules.orphan_after_s + world.rules.offline_after_s + 5.0)
     after = world.live_tasks()
     assert after[task] != before[task]
-    assert {name: node for name, node in after.items() if name != task} == {name: node for name, node in before.items() if name != task}
+    assert {name: node for name, node in after.items() if name != task} == {
+        name: node for name, node in before.items() if name != task
+    }
 
 
 def test_a_job_without_data_tasks_is_placed_on_free_nodes_alone():
@@ -127,7 +129,11 @@ def test_tasks_of_one_node_add_up_their_memory():
     world.boot("cloud-3")
     world.run(3.0)
     assert world.status()["state"] == "running"
-    assert sorted(world.live_tasks()[task] for task in ("server", "junction-0", "junction-1")) == ["cloud-1", "cloud-2", "cloud-3"]
+    assert sorted(world.live_tasks()[task] for task in ("server", "junction-0", "junction-1")) == [
+        "cloud-1",
+        "cloud-2",
+        "cloud-3",
+    ]
 
 
 def test_each_role_has_constraints_of_its_own():

@@ -27,11 +27,19 @@ FAST = node_profile("fast", flops=1e10, op_s=0.001, rtt_s=0.002, bytes_s=1e8, id
 
 
 def job(**changes: Any) -> Any:
-    spec = {"name": "p", "method": {"name": "fcddt", "cut": "auto"}, "model": {"name": "cnn"}, "data": {"name": "mnist"}, **changes}
+    spec = {
+        "name": "p",
+        "method": {"name": "fcddt", "cut": "auto"},
+        "model": {"name": "cnn"},
+        "data": {"name": "mnist"},
+        **changes,
+    }
     return job_from(spec)
 
 
-def planned(file: Any, roster: list[NodeProfile], candidates: list[NodeProfile], keep: int = 2) -> list[planner.PlacementPlan]:
+def planned(
+    file: Any, roster: list[NodeProfile], candidates: list[NodeProfile], keep: int = 2
+) -> list[planner.PlacementPlan]:
     found = best_plans(file, METHODS[file.method["name"]], roster, candidates, keep)
     assert found.plans, found.reason
     return list(found.plans)
@@ -53,8 +61,17 @@ class Measured(FakeNode):
 
     @property
     def profile(self) -> Profile:
-        known = {"flops": self.flops, "op_s": 1e-3, "rtt_s": 1e-3, "bandwidth_bytes_s": self.bytes_s, "labels": self.labels, **self.watts}
-        return replace(super().profile, memory_bytes=1 << 32, memory_free_bytes=self.memory_free, message_s=8e-4, **known)
+        known = {
+            "flops": self.flops,
+            "op_s": 1e-3,
+            "rtt_s": 1e-3,
+            "bandwidth_bytes_s": self.bytes_s,
+            "labels": self.labels,
+            **self.watts,
+        }
+        return replace(
+            super().profile, memory_bytes=1 << 32, memory_free_bytes=self.memory_free, message_s=8e-4, **known
+        )
 
     def _worker(self, name: str, incarnation: int) -> WorkerState:
         state, flops = super()._worker(name, incarnation), self.worker_flops or self.flops
@@ -62,7 +79,11 @@ class Measured(FakeNode):
         return replace(state, gauges={"flops_per_second": flops}) if flops else state
 
 
-CUT_JOB: dict[str, Any] = {"method": {"name": "fcddt", "cut": "auto"}, "model": {"name": "cnn"}, "data": {"name": "mnist"}}
+CUT_JOB: dict[str, Any] = {
+    "method": {"name": "fcddt", "cut": "auto"},
+    "model": {"name": "cnn"},
+    "data": {"name": "mnist"},
+}
 
 
 def fleet(*nodes: Measured) -> CoordinatorWorld:
@@ -76,7 +97,9 @@ def edge(number: int, **options: Any) -> Measured:
 
 
 def test_cut_and_trunk_are_chosen_and_workers_are_told_a_whole_job_file():
-    world = fleet(Measured("cloud-1", "cloud", "cloud", flops=1e8), Measured("fog-1", "fog", flops=5e10), edge(1), edge(2))
+    world = fleet(
+        Measured("cloud-1", "cloud", "cloud", flops=1e8), Measured("fog-1", "fog", flops=5e10), edge(1), edge(2)
+    )
     world.submit(**CUT_JOB, placement={})
     world.run(2.0)
     assert world.live_tasks()["trunk"] == "fog-1"
@@ -97,7 +120,12 @@ def test_without_a_placement_section_the_trunk_is_in_the_cloud_and_only_the_cut_
 
 @pytest.mark.parametrize(
     ("rules", "node"),
-    [({"tier": ["cloud"]}, "cloud-1"), ({"names": ["pi-2"]}, "pi-2"), ({"labels": {"gpu": "yes"}}, "cloud-1"), ({"site": ["home"]}, "fog-1")],
+    [
+        ({"tier": ["cloud"]}, "cloud-1"),
+        ({"names": ["pi-2"]}, "pi-2"),
+        ({"labels": {"gpu": "yes"}}, "cloud-1"),
+        ({"site": ["home"]}, "fog-1"),
+    ],
 )
 def test_constraints_are_kept(rules: dict[str, Any], node: str):
     cloud = Measured("cloud-1", "cloud", "cloud", flops=1e8, labels={"gpu": "yes"})
@@ -109,7 +137,10 @@ def test_constraints_are_kept(rules: dict[str, Any], node: str):
 
 def test_constraints_hold_for_a_task_that_has_to_move():
     world = fleet(
-        Measured("cloud-1", "cloud", "cloud", flops=1e8), Measured("fog-1", "fog", flops=5e10), Measured("fog-2", "fog", flops=1e9), edge(1)
+        Measured("cloud-1", "cloud", "cloud", flops=1e8),
+        Measured("fog-1", "fog", flops=5e10),
+        Measured("fog-2", "fog", flops=1e9),
+        edge(1),
     )
     world.submit(**CUT_JOB, placement={"tier": ["fog"]})
     world.run(2.0)
@@ -126,7 +157,11 @@ def test_a_constraint_that_nobody_meets_is_said():
 
 
 def test_too_little_memory_is_said_with_its_numbers_and_waited_for():
-    world = fleet(edge(1, memory_free=512_000_000), edge(2, memory_free=300_000_000), Measured("cloud-1", "cloud", "cloud", flops=1e10))
+    world = fleet(
+        edge(1, memory_free=512_000_000),
+        edge(2, memory_free=300_000_000),
+        Measured("cloud-1", "cloud", "cloud", flops=1e10),
+    )
     world.submit(model={"name": "mlp"}, resources={"memory_mb": 900})
     world.run(1.0)
     assert world.status()["line"] == "waiting for nodes: trainer needs 900 MB, largest free is 512 MB on pi-1"
@@ -151,7 +186,9 @@ def test_what_the_workers_measure_changes_the_plan_before_training_begins():
     assert status["plan"]["predicted"]["settings"] != before
     settings = status["plan"]["predicted"]["settings"]
     assert {world.nodes[f"pi-{n}"].jobs["digits"].spec["method"]["cut"] for n in (1, 2)} == {settings["cut"]}
-    assert all(world.nodes[name].incarnations["digits"] == 2 for name in ("pi-1", "pi-2"))  # the first workers had the old cut
+    assert all(
+        world.nodes[name].incarnations["digits"] == 2 for name in ("pi-1", "pi-2")
+    )  # the first workers had the old cut
     assert not world.nodes["cloud-1"].jobs
     texts = [event["text"] for event in world.reply_body("job.logs", job="digits")["events"]]
     assert any(text.startswith("measured: a step takes") for text in texts)
@@ -161,7 +198,9 @@ def test_watts_that_nobody_has_configured_are_said_to_be_assumed():
     """An agent without an `energy:` section announces the defaults of the energy model; an old one announces nothing."""
     own = {"idle_w": 7.0, "core_w": 4.0, "byte_j": 3e-7}
     world = fleet(
-        Measured("cloud-1", "cloud", "cloud", flops=1e10, watts=own), edge(1, watts={"idle_w": 3.0, "core_w": 2.0, "byte_j": 1e-8}), edge(2)
+        Measured("cloud-1", "cloud", "cloud", flops=1e10, watts=own),
+        edge(1, watts={"idle_w": 3.0, "core_w": 2.0, "byte_j": 1e-8}),
+        edge(2),
     )
     world.submit(**CUT_JOB, placement={"objective": "energy", "names": ["cloud-1"]})
     assert world.status()["plan"]["predicted"]["assumed"] == [
@@ -185,7 +224,14 @@ OWN_BLOCKS = (
 
 @pytest.mark.parametrize("objective", ["latency", "energy"])
 def test_a_module_of_ones_own_is_planned_when_a_worker_has_described_it(objective: str):
-    cloud = Measured("cloud-1", "cloud", "cloud", flops=1e8, watts={"idle_w": 90.0, "core_w": 60.0, "byte_j": 1e-8}, blocks=OWN_BLOCKS)
+    cloud = Measured(
+        "cloud-1",
+        "cloud",
+        "cloud",
+        flops=1e8,
+        watts={"idle_w": 90.0, "core_w": 60.0, "byte_j": 1e-8},
+        blocks=OWN_BLOCKS,
+    )
     world = fleet(cloud, Measured("fog-1", "fog", flops=5e10, blocks=OWN_BLOCKS), edge(1), edge(2))
     world.submit(**CUT_OWN, placement={"objective": objective, "tier": ["cloud", "fog"]})
     assert world.status()["plan"] is None
@@ -196,7 +242,9 @@ def test_a_module_of_ones_own_is_planned_when_a_worker_has_described_it(objectiv
     assert status["plan"]["predicted"]["title"] == "cut after stem, trunk on fog-1"
     assert status["plan"]["runner_up"]["title"] == "cut after stem, trunk on cloud-1"
     assert status["plan"]["runner_up"]["step_s"] > status["plan"]["predicted"]["step_s"] > 0
-    assert {world.nodes[f"pi-{n}"].incarnations["digits"] for n in (1, 2)} == {1}  # the cut is the job's own: nobody starts anew
+    assert {world.nodes[f"pi-{n}"].incarnations["digits"] for n in (1, 2)} == {
+        1
+    }  # the cut is the job's own: nobody starts anew
 
 
 def test_without_a_description_a_module_of_ones_own_is_placed_by_tier():
@@ -209,7 +257,9 @@ def test_without_a_description_a_module_of_ones_own_is_placed_by_tier():
 
 
 def test_the_plan_of_a_module_of_ones_own_counts_its_blocks():
-    file = job(method={"name": "fcddt", "cut": "stem", "round_steps": 10}, model=CUT_OWN["model"], evaluation={"where": "none"})
+    file = job(
+        method={"name": "fcddt", "cut": "stem", "round_steps": 10}, model=CUT_OWN["model"], evaluation={"where": "none"}
+    )
     (way,) = planner.requirement_options(file, 2, OWN_BLOCKS)
     forward, trunk = way.cycle[:2]
     assert forward.flops == 500_000 * file.train.batch_size
@@ -238,20 +288,31 @@ def test_a_better_node_that_holds_takes_the_trunk_over_in_order():
 
 def test_a_better_node_that_refuses_takes_nothing_over():
     """Nor does a worse one in its place."""
-    world = fleet(Measured("cloud-1", "cloud", "cloud", flops=2e9), Measured("cloud-3", "cloud", "cloud", flops=1e8), edge(1), edge(2))
+    world = fleet(
+        Measured("cloud-1", "cloud", "cloud", flops=2e9),
+        Measured("cloud-3", "cloud", "cloud", flops=1e8),
+        edge(1),
+        edge(2),
+    )
     world.submit(**CUT_JOB, placement={"hold_s": 20.0, "tier": ["cloud"]})
     world.run(2.0)
     world.train()
-    world.nodes["cloud-2"] = Measured("cloud-2", "cloud", "cloud", flops=1e11, problems={"digits": ("memory_mb: too little",)})
+    world.nodes["cloud-2"] = Measured(
+        "cloud-2", "cloud", "cloud", flops=1e11, problems={"digits": ("memory_mb: too little",)}
+    )
     world.boot("cloud-2")
     world.run(120.0)
     assert world.live_tasks()["trunk"] == "cloud-1"
-    moves = [event["text"] for event in world.reply_body("job.logs", job="digits")["events"] if "better off" in event["text"]]
+    moves = [
+        event["text"] for event in world.reply_body("job.logs", job="digits")["events"] if "better off" in event["text"]
+    ]
     assert len(moves) == 1, "it was asked once"
 
 
 def test_a_plan_survives_the_coordinator():
-    world = fleet(Measured("cloud-1", "cloud", "cloud", flops=1e8), Measured("fog-1", "fog", flops=5e10), edge(1), edge(2))
+    world = fleet(
+        Measured("cloud-1", "cloud", "cloud", flops=1e8), Measured("fog-1", "fog", flops=5e10), edge(1), edge(2)
+    )
     world.submit(**CUT_JOB, placement={})
     world.run(2.0)
     before = world.status()["plan"], world.live_tasks()
@@ -262,7 +323,9 @@ def test_a_plan_survives_the_coordinator():
 
 
 def test_job_plan_changes_nothing_and_names_the_runner_up():
-    world = fleet(Measured("cloud-1", "cloud", "cloud", flops=1e8), Measured("fog-1", "fog", flops=5e10), edge(1), edge(2))
+    world = fleet(
+        Measured("cloud-1", "cloud", "cloud", flops=1e8), Measured("fog-1", "fog", flops=5e10), edge(1), edge(2)
+    )
     spec = {"name": "digits", **CUT_JOB, "placement": {}}
     body = world.reply_body("job.plan", spec=spec)
     assert world.reply_body("job.list")["jobs"] == []
@@ -278,7 +341,9 @@ def test_job_plan_changes_nothing_and_names_the_runner_up():
 
 def test_job_plan_names_nodes_that_nobody_has_heard_of():
     world = fleet(Measured("cloud-1", "cloud", "cloud", flops=1e10), edge(1), edge(2))
-    body = world.reply_body("job.plan", spec={"name": "digits", **CUT_JOB, "nodes": {"select": {"names": ["pi-1", "pi-99"]}}})
+    body = world.reply_body(
+        "job.plan", spec={"name": "digits", **CUT_JOB, "nodes": {"select": {"names": ["pi-1", "pi-99"]}}}
+    )
     assert body["unknown"] == ["pi-99"]
 
 
@@ -296,7 +361,9 @@ def test_weights_make_the_objective():
 
 
 def test_a_busy_cloud_is_not_waited_for_by_a_job_that_may_run_elsewhere():
-    world = fleet(Measured("cloud-1", "cloud", "cloud", flops=1e10), Measured("fog-1", "fog", flops=5e9), edge(1), edge(2))
+    world = fleet(
+        Measured("cloud-1", "cloud", "cloud", flops=1e10), Measured("fog-1", "fog", flops=5e9), edge(1), edge(2)
+    )
     world.submit(nodes={"select": {"names": ["pi-1"]}})
     world.run(2.0)
     world.submit(name="second", **CUT_JOB, nodes={"select": {"names": ["pi-2"]}}, placement={})

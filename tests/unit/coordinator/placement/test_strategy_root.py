@@ -29,4 +29,6 @@ def test_the_job_fails_if_none_may_and_the_root_does_not_go_to_the_data():
 
 
 def test_a_mistake_in_the_code_is_not_tried_elsewhere():
-    assert submitted("aggregate raised KeyError", "cloud-1").status()["problems"] == ["cloud-1: aggregate raised KeyError"]
+    assert submitted("aggregate raised KeyError", "cloud-1").status()["problems"] == [
+        "cloud-1: aggregate raised KeyError"
+    ]

@@ -58,7 +58,9 @@ def test_every_tier_above_the_data_is_a_layer():
 
 
 def test_a_member_alone_needs_no_head():
-    found = planned(Topology(), ["t0", "t1", "t2"], CLOUD, *THINGS, node("e1", "edge", "hall-1"), node("e2", "edge", "hall-2"))
+    found = planned(
+        Topology(), ["t0", "t1", "t2"], CLOUD, *THINGS, node("e1", "edge", "hall-1"), node("e2", "edge", "hall-2")
+    )
     assert found == {"t0": "e1/1", "t2": "e1/1", "t1": "", "e1/1": ""}
 
 
@@ -82,7 +84,12 @@ def test_heads_of_a_site_share_its_members():
 def test_layers_with_a_size():
     things = [node(f"t{i}", "edge", "home", memory_bytes=i) for i in range(6)]
     found = planned(Topology(layers=[Layer(size=3)]), [each.node for each in things], CLOUD, *things)
-    assert found == {**dict.fromkeys(("t0", "t1", "t2"), "t2/1"), **dict.fromkeys(("t3", "t4", "t5"), "t5/1"), "t2/1": "", "t5/1": ""}
+    assert found == {
+        **dict.fromkeys(("t0", "t1", "t2"), "t2/1"),
+        **dict.fromkeys(("t3", "t4", "t5"), "t5/1"),
+        "t2/1": "",
+        "t5/1": "",
+    }
 
 
 def limited(topology: Topology, **limits: int) -> tree.Tree:
@@ -103,7 +110,10 @@ def test_a_layer_that_is_asked_for_needs_room_for_all_of_its_heads():
     asked = Topology(layers=[Layer(on="edge", size=2)])
     assert limited(asked, e1=2).shortage is None
     lacking = limited(asked, e1=1).shortage
-    assert lacking is not None and (lacking.head_tier, lacking.text) == ("edge", "layers[0]: 1 of 2 clusters have a head that has room")
+    assert lacking is not None and (lacking.head_tier, lacking.text) == (
+        "edge",
+        "layers[0]: 1 of 2 clusters have a head that has room",
+    )
 
 
 def test_no_layers_is_a_star_whatever_the_nodes_announce():
@@ -113,9 +123,13 @@ def test_no_layers_is_a_star_whatever_the_nodes_announce():
 
 def test_named_parents_to_any_depth():
     parents = {"t0": "e1", "t1": "e1", "e1": "f1", "t2": "f1", "f1": "cloud-1", "spare": "unused"}
-    found = planned(Topology(parents=parents), NAMES, CLOUD, *THINGS, node("e1", "edge", "hall-1"), node("f1", "fog", "campus"))
+    found = planned(
+        Topology(parents=parents), NAMES, CLOUD, *THINGS, node("e1", "edge", "hall-1"), node("f1", "fog", "campus")
+    )
     assert found == {"t0": "e1/1", "t1": "e1/1", "t2": "f1/2", "t3": "", "e1/1": "f1/2", "f1/2": ""}
-    assert tree.named_root(Topology(parents=parents), {"cloud-1": CLOUD, "f1": THINGS[0]}) == ""  # two tops: it is not said
+    assert (
+        tree.named_root(Topology(parents=parents), {"cloud-1": CLOUD, "f1": THINGS[0]}) == ""
+    )  # two tops: it is not said
     assert tree.named_root(Topology(parents={"t0": "cloud-1"}), {"cloud-1": CLOUD}) == "cloud-1"
 
 

@@ -29,7 +29,17 @@ def job(method: dict[str, Any], model: dict[str, Any], objective: str, **more: A
     if OBJECTIVES[objective].uses_weights:
         placement["weights"] = {"latency": 1.0, "energy": 0.3, "bytes": 0.1}
     privacy = {"privacy": {"share_samples": True}} if method["name"] == "centralized" else {}
-    return job_from({"name": "p", "method": method, "model": model, "data": {"name": "mnist"}, "placement": placement, **privacy, **more})
+    return job_from(
+        {
+            "name": "p",
+            "method": method,
+            "model": model,
+            "data": {"name": "mnist"},
+            "placement": placement,
+            **privacy,
+            **more,
+        }
+    )
 
 
 figures = st.fixed_dictionaries(
@@ -49,17 +59,28 @@ figures = st.fixed_dictionaries(
 @st.composite
 def fleets(draw: st.DrawFn) -> tuple[list[NodeProfile], list[NodeProfile]]:
     """(data nodes, candidates): up to 60 candidates, data nodes among them or not."""
-    owners = [node_profile(f"d{i}", **{**draw(figures), "memory_bytes": draw(st.none() | st.just(1 << 33))}) for i in range(draw(st.integers(1, 6)))]
+    owners = [
+        node_profile(f"d{i}", **{**draw(figures), "memory_bytes": draw(st.none() | st.just(1 << 33))})
+        for i in range(draw(st.integers(1, 6)))
+    ]
     kinds = draw(st.lists(figures, min_size=1, max_size=8))
     count = draw(st.integers(0, 60))
     others = [node_profile(f"c{i}", **kinds[i % len(kinds)]) for i in range(count)]
-    others = [altered_profile(place, flops=place.flops * (1 + i / 97), bytes_s=place.bytes_s * (1 + i % 7)) for i, place in enumerate(others)]
+    others = [
+        altered_profile(place, flops=place.flops * (1 + i / 97), bytes_s=place.bytes_s * (1 + i % 7))
+        for i, place in enumerate(others)
+    ]
     return owners, draw(st.permutations([*others, *(owners if draw(st.booleans()) or not others else [])]))
 
 
-def everything(file: Any, owners: list[NodeProfile], candidates: list[NodeProfile]) -> list[tuple[float, dict[str, Any], str]]:
+def everything(
+    file: Any, owners: list[NodeProfile], candidates: list[NodeProfile]
+) -> list[tuple[float, dict[str, Any], str]]:
     """All that is possible, the best first."""
-    data, task = (next(role.name for role in METHODS[file.method["name"]].roles if role.bound == bound) for bound in ("slot", "free"))
+    data, task = (
+        next(role.name for role in METHODS[file.method["name"]].roles if role.bound == bound)
+        for bound in ("slot", "free")
+    )
     names = {place.node for place in owners}
 
     def fits(option: Requirements, place: NodeProfile) -> bool:
@@ -70,7 +91,11 @@ def everything(file: Any, owners: list[NodeProfile], candidates: list[NodeProfil
         )
 
     found = [
-        (objective_value(step_cost(option, {data: owners, task: [place]}), file.placement or PlacementSection()), dict(option.settings), place.node)
+        (
+            objective_value(step_cost(option, {data: owners, task: [place]}), file.placement or PlacementSection()),
+            dict(option.settings),
+            place.node,
+        )
         for option in planner.requirement_options(file, len(owners))
         for place in candidates
         if fits(option, place)
@@ -108,17 +133,29 @@ def test_the_choice_is_what_trying_everything_finds(
     best = found.plans[0]
     assert best.objective_value == pytest.approx(possible[0][0], rel=1e-12)
     (node,) = best.node_by_task.values()
-    assert next(price for price, settings, where in possible if (settings, where) == (best.settings, node)) == pytest.approx(
-        best.objective_value, rel=1e-12
-    )
+    assert next(
+        price for price, settings, where in possible if (settings, where) == (best.settings, node)
+    ) == pytest.approx(best.objective_value, rel=1e-12)
     if len(found.plans) > 1 and method["name"] == "fcddt":
         assert found.plans[1].objective_value == pytest.approx(possible[1][0], rel=1e-12)
 
 
 # -- what pruning by speed alone did not see -------------------------------------------------
 
-FAST = node_profile("fast", flops=1e11, op_s=1e-4, rtt_s=1e-3, bytes_s=1e8, idle_w=50.0, core_w=40.0, byte_j=1e-8, memory_bytes=100_000_000)
-OWNER = node_profile("pi", flops=1e9, op_s=1e-3, rtt_s=1e-2, bytes_s=1e6, idle_w=2.0, core_w=1.0, byte_j=1e-8, memory_bytes=1 << 33)
+FAST = node_profile(
+    "fast",
+    flops=1e11,
+    op_s=1e-4,
+    rtt_s=1e-3,
+    bytes_s=1e8,
+    idle_w=50.0,
+    core_w=40.0,
+    byte_j=1e-8,
+    memory_bytes=100_000_000,
+)
+OWNER = node_profile(
+    "pi", flops=1e9, op_s=1e-3, rtt_s=1e-2, bytes_s=1e6, idle_w=2.0, core_w=1.0, byte_j=1e-8, memory_bytes=1 << 33
+)
 
 
 def many(count: int, **changes: Any) -> list[NodeProfile]:
@@ -136,14 +173,18 @@ def test_of_many_fast_nodes_bytes_still_choose_the_data_node(count: int):
 def test_of_many_fast_nodes_energy_still_chooses_the_frugal_one(count: int):
     frugal = altered_profile(FAST, node="frugal", flops=5e10, idle_w=0.5, core_w=0.5, memory_bytes=None)
     file = job({"name": "fcddt", "cut": "auto"}, {"name": "cnn"}, "energy")
-    assert best_plans(file, METHODS["fcddt"], [OWNER], [*many(count, memory_bytes=None), frugal]).plans[0].node_by_task == {"trunk": "frugal"}
+    assert best_plans(file, METHODS["fcddt"], [OWNER], [*many(count, memory_bytes=None), frugal]).plans[
+        0
+    ].node_by_task == {"trunk": "frugal"}
 
 
 @pytest.mark.parametrize("count", [40, 2000])
 def test_of_many_fast_nodes_the_one_with_room_is_found(count: int):
     roomy = altered_profile(FAST, node="roomy", flops=1e9, memory_bytes=10_000_000_000)
     file = job({"name": "fcddt", "cut": "auto"}, {"name": "cnn"}, "latency")
-    assert best_plans(file, METHODS["fcddt"], [OWNER], [*many(count), roomy]).plans[0].node_by_task == {"trunk": "roomy"}
+    assert best_plans(file, METHODS["fcddt"], [OWNER], [*many(count), roomy]).plans[0].node_by_task == {
+        "trunk": "roomy"
+    }
 
 
 def test_a_refusal_names_the_largest_of_all_nodes():

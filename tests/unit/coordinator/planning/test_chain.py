@@ -27,7 +27,9 @@ class Instance:
         work = self.blocks[segment.start : segment.stop]
         if sum(size for _, size, _ in work) > self.room[segment.location]:
             return None
-        seconds = max(flops for flops, _, _ in work) + sum(flops for flops, _, _ in work) / self.speed[segment.location]  # not additive over blocks
+        seconds = (
+            max(flops for flops, _, _ in work) + sum(flops for flops, _, _ in work) / self.speed[segment.location]
+        )  # not additive over blocks
         if before is not None:
             seconds += self.blocks[segment.start - 1][2] * self.link[before.location, segment.location]
         return seconds
@@ -90,7 +92,11 @@ def test_an_impossible_chain_has_no_plan():
 
 
 @settings(max_examples=example_count(200))
-@given(st.lists(st.integers(1, 9), min_size=1, max_size=4), st.lists(st.integers(1, 9), min_size=1, max_size=4), st.integers(5, 30))
+@given(
+    st.lists(st.integers(1, 9), min_size=1, max_size=4),
+    st.lists(st.integers(1, 9), min_size=1, max_size=4),
+    st.integers(5, 30),
+)
 def test_greedy_gives_what_fits_and_for_one_task_the_best(needs: list[int], costs: list[int], room: int):
     places = list(range(len(costs)))
 
@@ -98,8 +104,13 @@ def test_greedy_gives_what_fits_and_for_one_task_the_best(needs: list[int], cost
         load = [sum(needs[task] for task, at in chosen.items() if at == place) for place in places]
         return None if max(load) > room else float(sum(needs[task] * costs[at] for task, at in chosen.items()))
 
-    found = assign_greedily([(task, float(need)) for task, need in enumerate(needs)], dict.fromkeys(range(len(needs)), places), price)
-    best = min((cost for at in product(places, repeat=len(needs)) if (cost := price(dict(enumerate(at)))) is not None), default=None)
+    found = assign_greedily(
+        [(task, float(need)) for task, need in enumerate(needs)], dict.fromkeys(range(len(needs)), places), price
+    )
+    best = min(
+        (cost for at in product(places, repeat=len(needs)) if (cost := price(dict(enumerate(at)))) is not None),
+        default=None,
+    )
     if found is None:
         assert best is None or len(needs) > 1
     else:

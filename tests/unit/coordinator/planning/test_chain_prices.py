@@ -18,8 +18,13 @@ from fog_learning.serving.inference.split_settings import CutKeys
 
 
 def model(draw: random.Random, blocks: int) -> Export:
-    cut_points = {f"b{at}": CutPoint(TensorSpec(f"b{at}", "FP32", (-1, draw.choice((4, 100, 5000)))), draw.uniform(1e5, 1e8)) for at in range(blocks)}
-    signature = Signature((TensorSpec("x", "FP32", (-1, 1000)),), (cut_points[f"b{blocks - 1}"].tensor,), own_scale=draw.random() < 0.2)
+    cut_points = {
+        f"b{at}": CutPoint(TensorSpec(f"b{at}", "FP32", (-1, draw.choice((4, 100, 5000)))), draw.uniform(1e5, 1e8))
+        for at in range(blocks)
+    }
+    signature = Signature(
+        (TensorSpec("x", "FP32", (-1, 1000)),), (cut_points[f"b{blocks - 1}"].tensor,), own_scale=draw.random() < 0.2
+    )
     files = {name: StoredFile("0" * 64, draw.choice((10, 30))) for name in cut_points}
     return Export("float32", StoredFile("0" * 64, 100), signature, blocks=files, borders=cut_points)
 
@@ -33,7 +38,9 @@ def tasks_of(draw: random.Random, count: int, blocks: int, near: bool) -> list[S
             draw.choice((160, 500, 10**6, 10**6)),
             {block: draw.uniform(0.001, 0.1) for block in range(blocks) if near or draw.random() < 0.8},
             {
-                f"t{other}": LinkMeasurement(0.0, 1e12) if near else LinkMeasurement(draw.uniform(0, 0.05), draw.uniform(1e4, 1e8))
+                f"t{other}": LinkMeasurement(0.0, 1e12)
+                if near
+                else LinkMeasurement(draw.uniform(0, 0.05), draw.uniform(1e4, 1e8))
                 for other in range(count)
             },
             draw.choice((None, 0.9, 0.9, 0.1)),
@@ -47,15 +54,24 @@ def tasks_of(draw: random.Random, count: int, blocks: int, near: bool) -> list[S
 
 def allowed(export: Export, tasks: list[ServingTask], plan: CutKeys) -> Iterator[SegmentChain]:
     blocks = len(export.borders)
-    cuts = [plan.segment_starts(export)] if plan.cuts else [cut for hops in range(MAX_HOPS + 1) for cut in combinations(range(blocks), hops)]
+    cuts = (
+        [plan.segment_starts(export)]
+        if plan.cuts
+        else [cut for hops in range(MAX_HOPS + 1) for cut in combinations(range(blocks), hops)]
+    )
     for cut in cuts:
         for helpers in combinations(tasks[1:], len(cut)):
-            chain = SegmentChain("t0", 1, tuple(Hop(each.task, first) for each, first in zip(helpers, cut, strict=True)))
+            chain = SegmentChain(
+                "t0", 1, tuple(Hop(each.task, first) for each, first in zip(helpers, cut, strict=True))
+            )
             sees = (
                 each.may_see_activations if first else each.may_see_inputs and not export.signature.own_scale
                 for each, first in zip(helpers, cut, strict=True)
             )
-            if all(sees) and all(blocks_fit(export, chain.blocks_of(each.task, blocks), each.capacity_bytes) for each in (tasks[0], *helpers)):
+            if all(sees) and all(
+                blocks_fit(export, chain.blocks_of(each.task, blocks), each.capacity_bytes)
+                for each in (tasks[0], *helpers)
+            ):
                 yield chain
 
 
@@ -68,9 +84,14 @@ def test_no_allowed_chain_is_cheaper_than_the_chosen_one(near: bool) -> None:
         export, tasks = model(draw, blocks), tasks_of(draw, count, blocks, near)
         named = sorted(draw.sample(range(blocks - 1), draw.randint(0, min(blocks - 1, 3)))) if seed % 3 == 0 else []
         plan = CutKeys(cut=tuple(f"b{at}" for at in named) or "auto", activations=draw.choice(("float32", "int8")))
-        rules = replace(PlacementSection(), objective="latency" if near else draw.choice(("latency", "energy", "bytes")))
+        rules = replace(
+            PlacementSection(), objective="latency" if near else draw.choice(("latency", "energy", "bytes"))
+        )
         exits = [EarlyExit("b0", 0.9, 0.6)] if blocks > 1 and seed % 2 else []
-        prices, chains = ChainCostModel(1, export, exits, tasks, plan=plan, placement=rules, byte_inputs=False), list(allowed(export, tasks, plan))
+        prices, chains = (
+            ChainCostModel(1, export, exits, tasks, plan=plan, placement=rules, byte_inputs=False),
+            list(allowed(export, tasks, plan)),
+        )
         if (best := prices.best_chain()) is None:
             assert not chains, seed
         else:

@@ -5,7 +5,14 @@ from __future__ import annotations
 import pytest
 
 from fog_common.wire.facts import Link
-from fog_coordinator.planning.training_cost import CHUNK_BYTES, finish_times, links_of, messaging_s, step_cost, transfer_s
+from fog_coordinator.planning.training_cost import (
+    CHUNK_BYTES,
+    finish_times,
+    links_of,
+    messaging_s,
+    step_cost,
+    transfer_s,
+)
 from fog_learning.core.costs.demands import Phase, Requirements
 from fog_learning.job.node_profile import DEFAULT_MESSAGE_S, NodeProfile
 from support.node_profiles import altered_profile, node_profile
@@ -27,7 +34,11 @@ def near(old: NodeProfile, *others: str) -> NodeProfile:
 def test_a_transfer_over_the_broker_is_paced_by_the_slower_link_and_one_chunk_by_the_faster():
     matrix = links_of([SLOW, FAST])
     expected = DEFAULT_MESSAGE_S + 0.006 + SIZE / 1e6 + CHUNK_BYTES / 1e8
-    assert transfer_s(SIZE, SLOW, FAST, matrix) == transfer_s(SIZE, FAST, SLOW, matrix) == pytest.approx(expected, rel=1e-15)
+    assert (
+        transfer_s(SIZE, SLOW, FAST, matrix)
+        == transfer_s(SIZE, FAST, SLOW, matrix)
+        == pytest.approx(expected, rel=1e-15)
+    )
     assert transfer_s(SIZE, FAST, FAST, matrix) == DEFAULT_MESSAGE_S
 
 
@@ -41,8 +52,13 @@ def test_a_transfer_between_nodes_that_name_a_link_takes_its_latency_and_rate():
 def test_links_are_those_of_the_places_unless_the_caller_has_them():
     one = near(SLOW, "fast")
     where = {"front": [one], "trunk": [FAST]}
-    assert step_cost(demands("front", "trunk"), where) == step_cost(demands("front", "trunk"), where, links_of([one, FAST]))
-    assert step_cost(demands("front", "trunk"), where).seconds < step_cost(demands("front", "trunk"), where, links_of([SLOW, FAST])).seconds
+    assert step_cost(demands("front", "trunk"), where) == step_cost(
+        demands("front", "trunk"), where, links_of([one, FAST])
+    )
+    assert (
+        step_cost(demands("front", "trunk"), where).seconds
+        < step_cost(demands("front", "trunk"), where, links_of([SLOW, FAST])).seconds
+    )
 
 
 def test_many_bytes_for_one_receiver_pass_its_link_to_the_broker_only_where_no_other_way_is_named():
@@ -64,14 +80,20 @@ def test_a_cast_passes_the_broker_once_and_every_other_way_once():
 
 def test_a_node_that_was_never_seen_is_a_guess_and_says_so():
     unseen = NodeProfile("pi-7")
-    assert unseen.unmeasured_fields == ("everything",) and unseen.assumed_energy_fields == ("idle_w", "core_w", "byte_j")
+    assert unseen.unmeasured_fields == ("everything",) and unseen.assumed_energy_fields == (
+        "idle_w",
+        "core_w",
+        "byte_j",
+    )
     assert (unseen.flops, unseen.memory_bytes) == (node_profile("x").flops, None)
     assert node_profile("x", flops=1e9, rtt_s=0.1).unmeasured_fields == ("op_s", "bytes_s", "message_s")
 
 
 def test_two_chosen_of_eight_equal_nodes_cost_as_two_nodes_and_the_idle_power_of_the_others():
     cycle = (Phase("trainer", 1e8, to="server", bytes=SIZE), Phase("server", 1e6, to="trainer", bytes=SIZE))
-    nodes = [node_profile(f"n{index}", flops=1e9, op_s=0.001, rtt_s=0.01, bytes_s=1e8, byte_j=1e-6) for index in range(8)]
+    nodes = [
+        node_profile(f"n{index}", flops=1e9, op_s=0.001, rtt_s=0.01, bytes_s=1e8, byte_j=1e-6) for index in range(8)
+    ]
     two = step_cost(Requirements(title="", cycle=cycle), {"trainer": nodes[:2], "server": [SLOW]})
     chosen = step_cost(Requirements(title="", cycle=cycle, chosen=2), {"trainer": nodes, "server": [SLOW]})
     assert (chosen.seconds, chosen.bytes) == pytest.approx((two.seconds, 4 * SIZE))
@@ -88,15 +110,24 @@ def test_the_measured_cost_of_a_message_counts_half_at_each_end():
 
 def test_nodes_of_one_machine_share_its_cores():
     crowded = [node_profile(f"pi-{n}", machine="one", cores=2) for n in range(4)]
-    work = [*zip(crowded, (5.0, 1.0, 1.0, 1.0), strict=True), (node_profile("apart"), 3.0), (node_profile("other", machine="two"), 3.0)]
+    work = [
+        *zip(crowded, (5.0, 1.0, 1.0, 1.0), strict=True),
+        (node_profile("apart"), 3.0),
+        (node_profile("other", machine="two"), 3.0),
+    ]
     assert finish_times(work) == [6.0, 2.0, 2.0, 2.0, 3.0, 3.0]
 
 
 def test_a_step_waits_for_saves_and_for_an_evaluation_that_outlasts_the_training():
-    where = {"trainer": [altered_profile(SLOW, save_s=0.25, message_s=0.25)], "server": [altered_profile(FAST, forward_flops=1e9)]}
+    where = {
+        "trainer": [altered_profile(SLOW, save_s=0.25, message_s=0.25)],
+        "server": [altered_profile(FAST, forward_flops=1e9)],
+    }
 
     def parts(rating_flops: float) -> dict[str, float]:
-        step = Requirements(title="", cycle=(Phase("trainer", 1e9, 0, saves=1),), beside=(Phase("server", rating_flops, 0, rates=True),))
+        step = Requirements(
+            title="", cycle=(Phase("trainer", 1e9, 0, saves=1),), beside=(Phase("server", rating_flops, 0, rates=True),)
+        )
         assert messaging_s(step, where) == 0
         return dict(step_cost(step, where).phase_seconds)
 
@@ -108,16 +139,26 @@ def test_work_beside_a_cycle_may_begin_in_the_cycle_before():
     where = {"front": [node_profile("pi")], "trunk": [node_profile("cloud")]}
     second = Phase("front", where["front"][0].flops, 0)
     update = Phase("trunk", 3 * where["trunk"][0].flops, 0)
-    ways = [Requirements(title="", cycle=(second, second), beside=(update,), head_start=early) for early in ((), (second,))]
+    ways = [
+        Requirements(title="", cycle=(second, second), beside=(update,), head_start=early) for early in ((), (second,))
+    ]
     assert [step_cost(way, where).seconds for way in ways] == pytest.approx([4.0, 3.0])
 
 
 def test_a_task_that_computes_in_parts_sends_meanwhile():
-    where = {"trunk": [SLOW], "front": [altered_profile(node_profile(f"pi-{n}"), bandwidth_bytes_s=1e8) for n in range(4)]}
-    ways = [Requirements(title="", cycle=(Phase("trunk", SLOW.flops, 0, to="front", bytes=1e6, parts=parts),)) for parts in (1, 4)]
+    where = {
+        "trunk": [SLOW],
+        "front": [altered_profile(node_profile(f"pi-{n}"), bandwidth_bytes_s=1e8) for n in range(4)],
+    }
+    ways = [
+        Requirements(title="", cycle=(Phase("trunk", SLOW.flops, 0, to="front", bytes=1e6, parts=parts),))
+        for parts in (1, 4)
+    ]
     assert [step_cost(way, where).seconds for way in ways] == pytest.approx([5.0, 4.25], abs=0.05)
 
 
 def test_nodes_of_one_machine_save_in_turn_at_the_pace_of_their_least_disturbed_measurement():
     crowded = [node_profile(f"pi-{n}", machine="one", cores=2, save_s=float(n), message_s=0.0) for n in (4, 1, 3, 2)]
-    assert step_cost(Requirements(title="", cycle=(Phase("trainer", 0, 0, saves=1),)), {"trainer": crowded}).seconds == 2.0
+    assert (
+        step_cost(Requirements(title="", cycle=(Phase("trainer", 0, 0, saves=1),)), {"trainer": crowded}).seconds == 2.0
+    )

@@ -19,7 +19,9 @@ from support.node_profiles import altered_profile, node_profile
 PI = node_profile("pi-1", flops=1e9, op_s=0.001, rtt_s=0.01, bytes_s=1e6)
 FAST = node_profile("fast", flops=1e11, op_s=0.001, rtt_s=0.002, bytes_s=1e8)
 SLOW = altered_profile(FAST, node="slow", flops=1e8)
-CALM = Objective("calm", "steps a second", lambda cost, _: 1.0 / cost.seconds, shortlist_keys=(lambda place: place.flops,))
+CALM = Objective(
+    "calm", "steps a second", lambda cost, _: 1.0 / cost.seconds, shortlist_keys=(lambda place: place.flops,)
+)
 
 
 @pytest.fixture
@@ -28,7 +30,13 @@ def calm(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def job(**placement: Any) -> dict[str, Any]:
-    return {"name": "p", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "data": {"name": "digits"}, "placement": placement}
+    return {
+        "name": "p",
+        "method": {"name": "fedavg"},
+        "model": {"name": "mlp"},
+        "data": {"name": "digits"},
+        "placement": placement,
+    }
 
 
 def chosen(**placement: Any) -> PlacementPlan:
@@ -47,20 +55,28 @@ def test_a_row_is_all_that_a_new_objective_needs() -> None:
 
 @pytest.mark.usefixtures("calm")
 def test_an_objective_that_does_not_weigh_refuses_weights() -> None:
-    with pytest.raises(ConfigError, match=r"placement\.weights: objective calm does not use weights; set objective: weighted, or remove the weights"):
+    with pytest.raises(
+        ConfigError,
+        match=r"placement\.weights: objective calm does not use weights; set objective: weighted, or remove the weights",
+    ):
         job_from(job(objective="calm", weights={"energy": 1.0}))
 
 
 def test_an_unknown_objective_is_refused_with_file_line_key_and_what_is_allowed(tmp_path: Path) -> None:
     file = tmp_path / "job.yaml"
-    file.write_text("name: p\nmethod: {name: fedavg}\nmodel: {name: mlp}\nplacement:\n  margin: 0.1\n  objective: calm\n")
+    file.write_text(
+        "name: p\nmethod: {name: fedavg}\nmodel: {name: mlp}\nplacement:\n  margin: 0.1\n  objective: calm\n"
+    )
     with pytest.raises(ConfigError) as refused:
         load_job(file)
     assert str(refused.value) == f"{file}:6: placement.objective: expected one of {', '.join(OBJECTIVES)}, got 'calm'"
     assert refused.value.exit_code == 2
 
 
-@pytest.mark.parametrize(("objective", "price"), [("latency", 2.0), ("energy", 30.0), ("bytes", 5.0), ("weighted", 2.0 + 0.5 * 30.0 + 0.1 * 5.0)])
+@pytest.mark.parametrize(
+    ("objective", "price"),
+    [("latency", 2.0), ("energy", 30.0), ("bytes", 5.0), ("weighted", 2.0 + 0.5 * 30.0 + 0.1 * 5.0)],
+)
 def test_the_price_of_each_objective_is_in_its_own_unit(objective: str, price: float) -> None:
     rules = (
         PlacementSection(objective=objective, weights=Prices(1.0, 0.5, 0.1))
@@ -72,5 +88,7 @@ def test_the_price_of_each_objective_is_in_its_own_unit(objective: str, price: f
 
 @pytest.mark.parametrize("objective", ["energy", "bytes"])
 def test_the_seconds_tell_plans_of_equal_price_apart(objective: str) -> None:
-    quick, slow = (objective_value(Cost(seconds, 30.0, 5e6), PlacementSection(objective=objective)) for seconds in (1.0, 2.0))
+    quick, slow = (
+        objective_value(Cost(seconds, 30.0, 5e6), PlacementSection(objective=objective)) for seconds in (1.0, 2.0)
+    )
     assert quick < slow

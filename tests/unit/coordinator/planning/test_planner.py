@@ -22,11 +22,19 @@ FAST = node_profile("fast", flops=1e10, op_s=0.001, rtt_s=0.002, bytes_s=1e8, id
 
 
 def job(**changes: Any) -> Any:
-    spec = {"name": "p", "method": {"name": "fcddt", "cut": "auto"}, "model": {"name": "cnn"}, "data": {"name": "mnist"}, **changes}
+    spec = {
+        "name": "p",
+        "method": {"name": "fcddt", "cut": "auto"},
+        "model": {"name": "cnn"},
+        "data": {"name": "mnist"},
+        **changes,
+    }
     return job_from(spec)
 
 
-def planned(file: Any, roster: list[NodeProfile], candidates: list[NodeProfile], keep: int = 2) -> list[planner.PlacementPlan]:
+def planned(
+    file: Any, roster: list[NodeProfile], candidates: list[NodeProfile], keep: int = 2
+) -> list[planner.PlacementPlan]:
     found = best_plans(file, METHODS[file.method["name"]], roster, candidates, keep)
     assert found.plans, found.reason
     return list(found.plans)
@@ -67,7 +75,9 @@ def test_a_cast_is_sent_once_and_unicasts_as_often_as_there_are_receivers():
 def test_stragglers_that_are_not_waited_for_cost_nothing():
     slow = [FAST, altered_profile(FAST, node="b"), SLOW]
     cycle = (Phase("front", 1e9),)
-    assert step_cost(Requirements(title="", cycle=cycle, waits_for=0.66), {"front": slow}).seconds == pytest.approx(0.101)
+    assert step_cost(Requirements(title="", cycle=cycle, waits_for=0.66), {"front": slow}).seconds == pytest.approx(
+        0.101
+    )
     assert step_cost(Requirements(title="", cycle=cycle), {"front": slow}).seconds == pytest.approx(1.001)
 
 
@@ -90,10 +100,16 @@ def test_the_choice_is_the_cheapest_of_all_cuts_and_nodes():
     roster = [altered_profile(SLOW, node=f"pi-{n}", flops=(2 + n) * 1e9, bytes_s=1e6 * (1 + n)) for n in range(3)]
     candidates = [FAST, altered_profile(FAST, node="near", flops=3e9, rtt_s=0.0005, bytes_s=5e7), *roster]
     for objective in OBJECTIVES:
-        weights = {"weights": {"latency": 1.0, "energy": 0.3, "bytes": 0.1}} if OBJECTIVES[objective].uses_weights else {}
+        weights = (
+            {"weights": {"latency": 1.0, "energy": 0.3, "bytes": 0.1}} if OBJECTIVES[objective].uses_weights else {}
+        )
         file = job(placement={"objective": objective, **weights})
         everything = sorted(
-            (objective_value(step_cost(option, {"front": roster, "trunk": [place]}), file.placement), option.settings["cut"], place.node)
+            (
+                objective_value(step_cost(option, {"front": roster, "trunk": [place]}), file.placement),
+                option.settings["cut"],
+                place.node,
+            )
             for option in planner.requirement_options(file, 3)
             for place in candidates
         )
@@ -115,18 +131,24 @@ def test_a_fixed_cut_is_kept():
 
 
 def test_of_u_shaped_models_the_tail_stays_on_the_nodes():
-    found = planned(job(method={"name": "fcddt", "cut": "auto", "u_shaped": True}, placement={}), [SLOW], [FAST], keep=9)
+    found = planned(
+        job(method={"name": "fcddt", "cut": "auto", "u_shaped": True}, placement={}), [SLOW], [FAST], keep=9
+    )
     assert sorted(plan.settings["cut"] for plan in found) == [1, 2]
 
 
 def test_memory_is_a_constraint_and_named_with_its_numbers():
     file = job(placement={}, resources={"memory_mb": 900})
     tight = altered_profile(FAST, node="pi-1", memory_bytes=512_000_000)
-    assert best_plans(file, METHODS["fcddt"], [SLOW], [tight, altered_profile(tight, node="pi-2", memory_bytes=300_000_000)]).reason == (
-        "trunk needs 900 MB, largest free is 512 MB on pi-1"
+    assert best_plans(
+        file, METHODS["fcddt"], [SLOW], [tight, altered_profile(tight, node="pi-2", memory_bytes=300_000_000)]
+    ).reason == ("trunk needs 900 MB, largest free is 512 MB on pi-1")
+    assert planned(file, [SLOW], [tight, altered_profile(SLOW, node="roomy", memory_bytes=1_000_000_000)])[
+        0
+    ].node_by_task == {"trunk": "roomy"}
+    assert best_plans(file, METHODS["fcddt"], [altered_profile(SLOW, memory_bytes=1)], [FAST]).reason.startswith(
+        "front needs 900 MB"
     )
-    assert planned(file, [SLOW], [tight, altered_profile(SLOW, node="roomy", memory_bytes=1_000_000_000)])[0].node_by_task == {"trunk": "roomy"}
-    assert best_plans(file, METHODS["fcddt"], [altered_profile(SLOW, memory_bytes=1)], [FAST]).reason.startswith("front needs 900 MB")
 
 
 def test_one_worker_holds_both_tasks_of_a_node():
@@ -147,7 +169,10 @@ def test_fedavg_has_a_prediction_too():
     [
         ({"placement": {"objective": "speed"}}, "objective"),
         ({"placement": {"weights": {"latency": 2}}}, "does not use weights"),
-        ({"method": {"name": "fcddt", "cut": "auto"}, "model": {"import": "m:F"}, "placement": {}}, "method.cut: auto needs a built-in model"),
+        (
+            {"method": {"name": "fcddt", "cut": "auto"}, "model": {"import": "m:F"}, "placement": {}},
+            "method.cut: auto needs a built-in model",
+        ),
         ({"method": {"name": "fcddt", "cut": "auto"}, "model": {"name": "mlp", "hidden": []}}, "method.cut"),
     ],
 )
@@ -161,4 +186,6 @@ def test_an_unknown_shape_cannot_be_cut_automatically():
 
     with pytest.raises(ConfigError, match=r"set model\.input_shape and model\.classes"):
         planner.check_plannable(job(data={"name": "machines"}), METHODS["fcddt"])
-    planner.check_plannable(job(data={"name": "machines"}, model={"name": "cnn", "input_shape": [1, 8, 8], "classes": 3}), METHODS["fcddt"])
+    planner.check_plannable(
+        job(data={"name": "machines"}, model={"name": "cnn", "input_shape": [1, 8, 8], "classes": 3}), METHODS["fcddt"]
+    )

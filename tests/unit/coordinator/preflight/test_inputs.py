@@ -80,11 +80,17 @@ def test_every_task_hears_how_many_rows_a_slot_had_when_the_job_began():
     world.run(10.0)
     placement = nodes[1].jobs["digits"].placement
     assert placement is not None
-    assert {peer.slot: peer.examples for peer in placement.tasks if peer.slot >= 0} == rows, "what a node says later changes nothing"
+    assert {peer.slot: peer.examples for peer in placement.tasks if peer.slot >= 0} == rows, (
+        "what a node says later changes nothing"
+    )
 
 
 def test_a_column_whose_differences_the_common_scale_loses_on_a_node_is_said():
-    world = begun(Owner("pi-1", examples=examples(30, 0.0)), Owner("pi-2", examples=examples(30, 1e9)), Owner("pi-3", examples=examples(30, 1e5)))
+    world = begun(
+        Owner("pi-1", examples=examples(30, 0.0)),
+        Owner("pi-2", examples=examples(30, 1e9)),
+        Owner("pi-3", examples=examples(30, 1e5)),
+    )
     texts = [event["text"] for event in world.reply_body("job.logs", job="digits")["events"]]
     said = [text for text in texts if "after scaling, all its samples have nearly the same a, b" in text]
     assert [text.split(":")[0] for text in said] == ["pi-1", "pi-2", "pi-3"]
@@ -127,8 +133,14 @@ def test_without_a_node_that_may_tell_its_means_the_job_says_what_to_do():
 
 
 def test_one_node_with_bytes_and_one_with_other_values_of_a_known_set_are_refused():
-    default, other = ExampleSummary((2,), shift=(33.0,), divide=(78.0,)), ExampleSummary((2,), moments=Moments(30, 30, (0.1, 0.1), (1.0, 1.0)))
-    assert "pi-1 has bytes; pi-2 has other values" in begun(Owner("pi-1", examples=default), Owner("pi-2", examples=other)).status()["line"]
+    default, other = (
+        ExampleSummary((2,), shift=(33.0,), divide=(78.0,)),
+        ExampleSummary((2,), moments=Moments(30, 30, (0.1, 0.1), (1.0, 1.0))),
+    )
+    assert (
+        "pi-1 has bytes; pi-2 has other values"
+        in begun(Owner("pi-1", examples=default), Owner("pi-2", examples=other)).status()["line"]
+    )
 
 
 def test_per_node_the_job_notes_each_nodes_numbers_also_of_late_joiners():
@@ -141,7 +153,10 @@ def test_per_node_the_job_notes_each_nodes_numbers_also_of_late_joiners():
         world.run(0.5)
     card = world.reply_body("job.result", job="digits")["model"]
     assert (card["scale"], card["inputs"]["shift"], card["inputs"]["features"]) == ("per_node", [], ["a", "b"])
-    assert {name: scale["shift"] for name, scale in card["scales"].items()} == {"pi-1": [1.0, -1.0], "pi-3": [7.0, -7.0]}
+    assert {name: scale["shift"] for name, scale in card["scales"].items()} == {
+        "pi-1": [1.0, -1.0],
+        "pi-3": [7.0, -7.0],
+    }
 
 
 KINDS: dict[str, Any] = {
@@ -149,10 +164,15 @@ KINDS: dict[str, Any] = {
     "data": {
         "name": "pets",
         "local": True,
-        "views": {"north": {"node": "pi-2"}, "floor": {"node": "pi-1", "data": "steps", "model": {"name": "mlp", "input_shape": [3]}}},
+        "views": {
+            "north": {"node": "pi-2"},
+            "floor": {"node": "pi-1", "data": "steps", "model": {"name": "mlp", "input_shape": [3]}},
+        },
     },
 }
-STEPS = ExampleSummary((3,), ("x", "y", "z"), ("cat", "dog"), moments=Moments(30, 30, (1.0, 2.0, 3.0), (30.0,) * 3), data="steps")
+STEPS = ExampleSummary(
+    (3,), ("x", "y", "z"), ("cat", "dog"), moments=Moments(30, 30, (1.0, 2.0, 3.0), (30.0,) * 3), data="steps"
+)
 
 
 def test_data_of_another_kind_has_a_scale_and_columns_of_its_own():
@@ -164,10 +184,14 @@ def test_data_of_another_kind_has_a_scale_and_columns_of_its_own():
     inputs = told(nodes[0])
     assert inputs is not None and told(nodes[1]) == inputs
     assert (inputs.features, inputs.shift) == (("a", "b"), (4.0, -4.0))
-    assert {name: (each.features, each.shift) for name, each in inputs.others.items()} == {"steps": (("x", "y", "z"), (1.0, 2.0, 3.0))}
+    assert {name: (each.features, each.shift) for name, each in inputs.others.items()} == {
+        "steps": (("x", "y", "z"), (1.0, 2.0, 3.0))
+    }
     placement = nodes[0].jobs["digits"].placement
     assert placement is not None
-    assert {peer.slot: peer.node for peer in placement.tasks if peer.slot >= 0} == {0: "pi-2", 1: "pi-1"}, "the views name the nodes"
+    assert {peer.slot: peer.node for peer in placement.tasks if peer.slot >= 0} == {0: "pi-2", 1: "pi-1"}, (
+        "the views name the nodes"
+    )
 
 
 def test_a_node_that_claims_data_of_no_view_takes_no_part():

@@ -27,6 +27,11 @@ from fog_coordinator.state.jobs.job_table import JobEntry
     ],
 )
 def test_the_inputs_are_those_that_the_first_view_has(views: dict[str, Any], inputs: Inputs, shown: Inputs | None):
-    spec = {"name": "sides", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "data": {"name": "mine", "views": views}}
+    spec = {
+        "name": "sides",
+        "method": {"name": "fedavg"},
+        "model": {"name": "mlp"},
+        "data": {"name": "mine", "views": views},
+    }
     job = Job("sides-1", "sides", "", "", spec, "fedavg", "server", False, 3, 0.0, 0, inputs=inputs)
     assert build_model_card(JobEntry(job, parse_job_spec)).inputs == (shown or inputs)

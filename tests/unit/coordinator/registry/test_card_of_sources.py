@@ -26,8 +26,18 @@ WHOLE = Inputs((3,), (1.0, 2.0, 3.0), (4.0, 5.0, 6.0), features=("a", "b", "c"))
         ),
     ],
 )
-def test_the_inputs_are_whole_examples_and_each_source_says_what_it_sees(data: dict[str, Any], sources: dict[str, SourceInputs]):
-    spec = {"name": "sides", "method": {"name": "fpl"}, "model": {"name": "mlp"}, "data": {"name": "mine", **data}, "evaluation": {"where": "none"}}
-    job = Job("sides-1", "sides", "", "", spec, "fpl", "junction", True, 3, 0.0, 0, inputs=WHOLE, roster=["pi-2", "pi-1"])
+def test_the_inputs_are_whole_examples_and_each_source_says_what_it_sees(
+    data: dict[str, Any], sources: dict[str, SourceInputs]
+):
+    spec = {
+        "name": "sides",
+        "method": {"name": "fpl"},
+        "model": {"name": "mlp"},
+        "data": {"name": "mine", **data},
+        "evaluation": {"where": "none"},
+    }
+    job = Job(
+        "sides-1", "sides", "", "", spec, "fpl", "junction", True, 3, 0.0, 0, inputs=WHOLE, roster=["pi-2", "pi-1"]
+    )
     found = build_model_card(JobEntry(job, parse_job_spec))
     assert (found.inputs, found.sources, list(found.sources)) == (WHOLE, sources, list(sources))

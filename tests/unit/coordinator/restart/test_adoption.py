@@ -82,7 +82,12 @@ def test_a_table_that_this_coordinator_did_not_make_is_left_alone_and_shown():
     assert workers(world) == running
     text = "runs digits, which this coordinator does not know: its table was not made by this coordinator"
     assert world.reply_body("node.show", node="pi-1")["note"].startswith(text)
-    assert [line.partition(" ")[0] for line in world.reply_body("ping")["unknown"]] == ["cloud-1", "pi-1", "pi-2", "pi-3"]
+    assert [line.partition(" ")[0] for line in world.reply_body("ping")["unknown"]] == [
+        "cloud-1",
+        "pi-1",
+        "pi-2",
+        "pi-3",
+    ]
 
 
 def test_a_job_that_ended_long_ago_is_not_taken_over():
@@ -128,7 +133,10 @@ def test_an_earlier_job_of_the_same_name_gives_no_table():
     assert world.status()["view"] < old
     away.up = True
     world.run(5.0)
-    assert any("still ran an earlier job of this name" in event["text"] for event in world.reply_body("job.logs", job="digits")["events"])
+    assert any(
+        "still ran an earlier job of this name" in event["text"]
+        for event in world.reply_body("job.logs", job="digits")["events"]
+    )
     assert world.status()["submitted_at"] > 30.0 and world.status()["view"] > old
     assert world.core is not None and not world.core.validate_state()
     assert all(task["live"] for task in world.status()["tasks"])
@@ -146,7 +154,9 @@ def test_a_job_that_is_ended_while_its_newer_table_is_on_the_way_ends(verb: str,
 
 def crowd() -> CoordinatorWorld:
     """A job of which pi-3 and pi-4 know only their own rows."""
-    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *(FakeNode(f"pi-{n}") for n in range(1, 5)), rules=Rules(inline_rows=1))
+    world = CoordinatorWorld(
+        FakeNode("cloud-1", "cloud", "cloud"), *(FakeNode(f"pi-{n}") for n in range(1, 5)), rules=Rules(inline_rows=1)
+    )
     world.run(1.0)
     world.submit()
     world.run(3.0)
@@ -195,9 +205,13 @@ def test_a_part_that_would_leave_a_slot_without_its_task_does_not_count():
     world.nodes["pi-4"].restart_worker(world.now, "digits")
     world.run(2.0)
     told = world.nodes["pi-4"].jobs["digits"]
-    joined_later = tuple(replace(peer, task="trainer-40", slot=40) if peer.node == "pi-4" else peer for peer in told.placement.tasks)
+    joined_later = tuple(
+        replace(peer, task="trainer-40", slot=40) if peer.node == "pi-4" else peer for peer in told.placement.tasks
+    )
     part = replace(told.placement, tasks=joined_later, slots=41)
-    world.nodes["pi-4"].jobs["digits"] = replace(told, placement=part, mac=TableMac("").compute(replace(told, placement=part)))
+    world.nodes["pi-4"].jobs["digits"] = replace(
+        told, placement=part, mac=TableMac("").compute(replace(told, placement=part))
+    )
     restore_without_keepers(world, rows)
     assert world.core is not None and not world.core.validate_state()
 

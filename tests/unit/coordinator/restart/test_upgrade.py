@@ -24,7 +24,9 @@ def restarted(world: CoordinatorWorld) -> CoordinatorWorld:
 def test_a_job_of_an_earlier_version_goes_on():
     world = trained_world()
     row = msgspec.msgpack.decode(world.journal_rows["jobs"]["digits",])
-    world.journal_rows["jobs"]["digits",] = msgspec.msgpack.encode({key: value for key, value in row.items() if key not in NEW} | {"top": 1})
+    world.journal_rows["jobs"]["digits",] = msgspec.msgpack.encode(
+        {key: value for key, value in row.items() if key not in NEW} | {"top": 1}
+    )
     world.kill("pi-2")
     world.nodes["pi-2"].incarnations.clear()  # its disk is new
     world.run(1.0)
@@ -32,7 +34,9 @@ def test_a_job_of_an_earlier_version_goes_on():
     assert world.core is not None and world.core.unreadable_rows == ()
     world.boot("pi-2")
     world.run(3.0)
-    assert world.nodes["pi-2"].incarnations["digits"] > 1, "a worker without the Saves of the last one must not pass for it"
+    assert world.nodes["pi-2"].incarnations["digits"] > 1, (
+        "a worker without the Saves of the last one must not pass for it"
+    )
     assert len(world.live_tasks()) == 4
 
 
@@ -47,5 +51,8 @@ def test_a_job_that_this_version_cannot_read_holds_up_no_other():
     world.submit(name="next")
     world.check = check
     restarted(world).run(30.0)
-    assert world.status("digits")["state"] == "failed" and "this version cannot run it: no such method" in world.status("digits")["line"]
+    assert (
+        world.status("digits")["state"] == "failed"
+        and "this version cannot run it: no such method" in world.status("digits")["line"]
+    )
     assert world.status("next")["state"] == "running"

@@ -19,7 +19,12 @@ from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import EffectQueue, JournalRecord, SendToBroker
 
 USERS = st.sampled_from(["a", "b", "c"])
-STEPS = st.tuples(st.sampled_from(["invite", "invite anew", "block", "remove", "turn", "lose batch", "lose answer", "broker forgets"]), USERS)
+STEPS = st.tuples(
+    st.sampled_from(
+        ["invite", "invite anew", "block", "remove", "turn", "lose batch", "lose answer", "broker forgets"]
+    ),
+    USERS,
+)
 
 
 def performed(clients: dict[str, Any], batch: SendToBroker) -> bytes:

@@ -22,13 +22,19 @@ from support.identities import keyring
 
 CA = CertificateAuthority.new("main")
 COORDINATOR, PI = keyring(CA, "coordinator", "coordinator"), keyring(CA, "pi")
-JOB = DesiredJob("ward", {}, Placement("ward", 1, "", ()), submitted_at=5.0, grant=KeyGrant("aes-gcm", b"", COORDINATOR.certificate))
+JOB = DesiredJob(
+    "ward", {}, Placement("ward", 1, "", ()), submitted_at=5.0, grant=KeyGrant("aes-gcm", b"", COORDINATOR.certificate)
+)
 
 
 def report(*cells: str) -> WorkerState:
     error_filter = ErrorFilter(WorkerSetup("pi", "home", "edge", "main", BrokerConfig(), "", "ward", 1))
-    problems = tuple(error_filter.redact(Problem(f"{cell} is no number", "a value is no number"), JOB, PI) for cell in cells)
-    return WorkerState("ward", 1, "refused", problems=problems, submitted_at=5.0, error_details=error_filter.sealed_envelope)
+    problems = tuple(
+        error_filter.redact(Problem(f"{cell} is no number", "a value is no number"), JOB, PI) for cell in cells
+    )
+    return WorkerState(
+        "ward", 1, "refused", problems=problems, submitted_at=5.0, error_details=error_filter.sealed_envelope
+    )
 
 
 def test_each_short_text_becomes_its_own_full_text_wherever_a_reply_has_it() -> None:
@@ -56,7 +62,12 @@ STATE = report("kestrel")
     [
         ("other", STATE),
         ("pi", replace(STATE, submitted_at=6.0)),
-        ("pi", replace(STATE, error_details=seal_error_details(PI, COORDINATOR.local_holder, ("ward", 5.0), {"number": "lie"}))),
+        (
+            "pi",
+            replace(
+                STATE, error_details=seal_error_details(PI, COORDINATOR.local_holder, ("ward", 5.0), {"number": "lie"})
+            ),
+        ),
     ],
     ids=["another node", "another job", "no reference"],
 )

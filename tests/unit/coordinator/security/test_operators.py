@@ -26,7 +26,9 @@ def world() -> CoordinatorWorld:
 
 def ask(world: CoordinatorWorld, user: str, verb: str, id: str = "", **arguments: Any) -> Reply:
     assert world.core is not None
-    request_dispatch.handle_request(world.core, world.now, user, "s1", Request(id or f"{user}-{verb}-{len(world.replies)}", verb, arguments))
+    request_dispatch.handle_request(
+        world.core, world.now, user, "s1", Request(id or f"{user}-{verb}-{len(world.replies)}", verb, arguments)
+    )
     world.perform_effects()
     return world.replies[-1]
 
@@ -40,7 +42,12 @@ def test_each_role_may_do_its_own(world: CoordinatorWorld):
     assert ask(world, "ben", "job.submit", spec=SPEC).exit_code == 0
     assert ask(world, "eve", "job.status", job="digits").exit_code == 0
     for user, verb, arguments, said in (
-        ("eve", "job.submit", {"spec": {**SPEC, "name": "two"}}, "job.submit needs the role submit; operator 'eve' has read"),
+        (
+            "eve",
+            "job.submit",
+            {"spec": {**SPEC, "name": "two"}},
+            "job.submit needs the role submit; operator 'eve' has read",
+        ),
         ("ben", "node.drain", {"node": "pi-1"}, "node.drain needs the role admin; operator 'ben' has submit"),
         ("mallory", "ping", {}, "user 'mallory' is not an operator of this fleet"),
         ("pi-1", "job.list", {}, "'pi-1' is a node, and nodes may not send requests to the coordinator"),
@@ -59,7 +66,9 @@ def test_only_its_owner_or_an_admin_pauses_resumes_and_removes_a_job(world: Coor
     for verb in ("job.pause", "job.resume", "job.cancel", "job.rm"):
         assert "needs the role submit" in ask(world, "eve", verb, job="digits").error
         assert "its own jobs only" in ask(world, "ben", verb, job="digits").error
-        assert [ask(world, "ada", verb, id=verb, job="digits").exit_code for _ in range(2)] == [0, 0], "fogctl may repeat a request"
+        assert [ask(world, "ada", verb, id=verb, job="digits").exit_code for _ in range(2)] == [0, 0], (
+            "fogctl may repeat a request"
+        )
         assert log(world)[-3:] == [(user, verb, "digits", 1) for user in ("eve", "ben", "ada")]
     assert ask(world, "ada", "job.rm", job="digits").exit_code == 2
 

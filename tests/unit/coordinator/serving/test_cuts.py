@@ -52,7 +52,9 @@ def split(entries: int = 1, placement: dict[str, Any] | None = None, **keys: Any
     world.run(1.0)
     world.core.models.add(replace(standin_version(BLOCKS.full_model), exports={"float32": BLOCKS.export}))
     sections = {"method": {"name": "serve", "cut": "b2", **keys}, "nodes": {"select": {"tier": ["thing"]}}}
-    world.reply_body("job.submit", spec=serving_job(**sections, **({} if placement is None else {"placement": placement})))
+    world.reply_body(
+        "job.submit", spec=serving_job(**sections, **({} if placement is None else {"placement": placement}))
+    )
     world.run(4.0 + entries / 100)
     assert all(chains(world, node.name) for node in things)
     return world
@@ -71,7 +73,9 @@ def test_a_helper_that_forgets_its_failure_is_not_tried_again_at_once():
     world, tried = split(), []
     for _ in range(int(RETRY_S) + 10):
         for name in ("edge-0", "cloud-1"):
-            world.nodes[name].state = ServingState(failed_versions={1: "it is not a model"} if chains(world, name) else {})
+            world.nodes[name].state = ServingState(
+                failed_versions={1: "it is not a model"} if chains(world, name) else {}
+            )
         tried += [helper(world)] if [helper(world)] != tried[-1:] else []
         world.run(1.0, 0.25)
     assert tried[:4] == ["cloud-1", "edge-0", "", "cloud-1"] and len(tried) <= 6
@@ -83,7 +87,11 @@ def test_an_entry_keeps_few_chains_whatever_it_says():
     for _ in range(25):
         seen |= {chain.key for chain in chains(world)}
         for node in world.nodes.values():
-            node.state = ServingState(split=SplitState({1: {block: draw.random() ** 8 for block in range(4)}}, links, draining_chains=tuple(seen)))
+            node.state = ServingState(
+                split=SplitState(
+                    {1: {block: draw.random() ** 8 for block in range(4)}}, links, draining_chains=tuple(seen)
+                )
+            )
         world.run(2.0, 0.25)
         assert world.core.validate_state() == []
     assert len(seen) > 2 * MAX_OLDER_CHAINS
@@ -96,7 +104,8 @@ def test_absurd_figures_raise_nowhere(objective: str):
     for _ in range(25):
         for node in world.nodes.values():
             block_s = {
-                version: {block: draw.choice(amounts) for block in (0, 1, 2, 3, 1000) if draw.random() < 0.9} for version in (1, MAX_SAFE_INTEGER)
+                version: {block: draw.choice(amounts) for block in (0, 1, 2, 3, 1000) if draw.random() < 0.9}
+                for version in (1, MAX_SAFE_INTEGER)
             }
             links = {
                 task: LinkMeasurement(draw.choice(amounts), draw.choice((1.0, 1e12)))
@@ -104,15 +113,24 @@ def test_absurd_figures_raise_nowhere(objective: str):
             }
             keys = (*(chain.key for chain in chains(world)), MAX_SAFE_INTEGER)
             said = SplitState(
-                block_s, links, keys[:: draw.choice((1, -1))], keys, draw.random() < 0.5, draw.choice(counts), draw.choice(counts), "\x1b[2J" * 999
+                block_s,
+                links,
+                keys[:: draw.choice((1, -1))],
+                keys,
+                draw.random() < 0.5,
+                draw.choice(counts),
+                draw.choice(counts),
+                "\x1b[2J" * 999,
             )
-            node.state = msgspec.convert(msgspec.to_builtins(ServingState(draw.choice((1, 1, MAX_SAFE_INTEGER)), (1,), split=said)), ServingState)
+            node.state = msgspec.convert(
+                msgspec.to_builtins(ServingState(draw.choice((1, 1, MAX_SAFE_INTEGER)), (1,), split=said)), ServingState
+            )
         world.run(1.0, 0.25)
         shown = world.query(ReadJob("s")).serving
         assert "\x1b" not in "".join(server_lines(shown)) and world.core.validate_state() == []
-        assert decode_job(world.journal_rows["jobs"]["s",]).serving.split_state.entries and MetricsExporter(world.core).collect(
-            world.now, connected=True, rejected={}
-        )
+        assert decode_job(world.journal_rows["jobs"]["s",]).serving.split_state.entries and MetricsExporter(
+            world.core
+        ).collect(world.now, connected=True, rejected={})
 
 
 def test_a_helper_that_is_selected_becomes_an_entry():
@@ -143,7 +161,11 @@ def test_a_lost_journal_takes_neither_chain_nor_fallback_from_an_entry(late_s: f
     world.run(late_s)
     world.nodes["cloud-1"] = cloud
     world.run(30.0, 0.25)
-    told = [each.message for each in world.effects if isinstance(each, SendToNode) and each.node == "pi-0" and isinstance(each.message, Desired)]
+    told = [
+        each.message
+        for each in world.effects
+        if isinstance(each, SendToNode) and each.node == "pi-0" and isinstance(each.message, Desired)
+    ]
     assert len(before) == 2 and {job.deployment.active.split.chains for each in told for job in each.jobs} == {before}
 
 
@@ -152,7 +174,11 @@ def test_after_a_lost_journal_a_helper_is_told_of_all_its_entries_at_once():
     before, world.journal_rows, world.effects = world.nodes["cloud-1"].jobs["s"].placement.tasks, {}, []
     world.start_core()
     world.run(15.0, 0.25)
-    told = [each.message for each in world.effects if isinstance(each, SendToNode) and each.node == "cloud-1" and isinstance(each.message, Desired)]
+    told = [
+        each.message
+        for each in world.effects
+        if isinstance(each, SendToNode) and each.node == "cloud-1" and isinstance(each.message, Desired)
+    ]
     assert {len(job.placement.tasks) for each in told for job in each.jobs} == {len(before)}
 
 
@@ -167,11 +193,17 @@ def costs(entries: int) -> tuple[float, float, float]:
     with cProfile.Profile() as rest:
         world.run(5.0)
     told = sum(len(encode(effect.message)) for effect in world.effects if isinstance(effect, SendToNode))
-    return sum(each.callcount for each in start.getstats()) / entries, told / entries, sum(each.callcount for each in rest.getstats()) / entries
+    return (
+        sum(each.callcount for each in start.getstats()) / entries,
+        told / entries,
+        sum(each.callcount for each in rest.getstats()) / entries,
+    )
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("many", [pytest.param(100, marks=pytest.mark.thorough), pytest.param(1000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "many", [pytest.param(100, marks=pytest.mark.thorough), pytest.param(1000, marks=pytest.mark.slow)]
+)
 def test_work_and_tables_are_linear_in_the_entries(many: int):
     split()  # imports
     start, *others = (each / few for few, each in zip(costs(20), costs(many), strict=True))

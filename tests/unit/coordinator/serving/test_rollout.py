@@ -13,7 +13,14 @@ from msgspec.structs import replace
 from fog_common.wire.api.rollouts import RolloutPolicy
 from fog_common.wire.serving.deployment import ServingState, ShadowCounts
 from fog_common.wire.types import MAX_SAFE_INTEGER
-from fog_coordinator.state.serving.rollout import CANARY_IDLE_AFTER_S, CANARY_LOST_AFTER_S, FORWARD_PHASES, NodeReport, Rollout, VersionAssignment
+from fog_coordinator.state.serving.rollout import (
+    CANARY_IDLE_AFTER_S,
+    CANARY_LOST_AFTER_S,
+    FORWARD_PHASES,
+    NodeReport,
+    Rollout,
+    VersionAssignment,
+)
 from fog_coordinator.state.serving.rollout_gates import failed_gates, sum_shadow_counts
 from support.few import example_count
 
@@ -39,9 +46,14 @@ class Nodes:
     def run(self, seconds: float = 5) -> str:
         for _ in range(int(seconds)):
             self.now += 1.0
-            reports = {node: NodeReport(node not in self.away, state, self.traffic.get(node, 0.0)) for node, state in self.states.items()}
+            reports = {
+                node: NodeReport(node not in self.away, state, self.traffic.get(node, 0.0))
+                for node, state in self.states.items()
+            }
             self.hung += self.rollout.step(self.now, 1.0, reports)
-            self.rollout = msgspec.msgpack.decode(msgspec.msgpack.encode(self.rollout), type=Rollout)  # as after a restart
+            self.rollout = msgspec.msgpack.decode(
+                msgspec.msgpack.encode(self.rollout), type=Rollout
+            )  # as after a restart
             for node in self.states.keys() - self.away - self.deaf:
                 self._obey(node, self.rollout.versions_for(node))
         return self.rollout.phase
@@ -77,11 +89,15 @@ def test_each_gate_holds_at_its_limit_and_fails_beyond(changes: dict[str, Any], 
 
 
 def test_canaries_count_by_their_requests():
-    counts = sum_shadow_counts([ShadowCounts(150, 150, 0, 1, 1.0, 1.0), ShadowCounts(50, 40, 2, 0, 1.0, 3.0, 7), ShadowCounts()])
+    counts = sum_shadow_counts(
+        [ShadowCounts(150, 150, 0, 1, 1.0, 1.0), ShadowCounts(50, 40, 2, 0, 1.0, 3.0, 7), ShadowCounts()]
+    )
     assert counts == ShadowCounts(200, 190, 2, 1, 1.0, 1.5, 7)
 
 
-@pytest.mark.parametrize(("count", "share", "canaries"), [(1, 0.1, 1), (4, 1e-9, 1), (30, 0.1, 3), (31, 0.1, 4), (100, 0.07, 7), (3, 1.0, 3)])
+@pytest.mark.parametrize(
+    ("count", "share", "canaries"), [(1, 0.1, 1), (4, 1e-9, 1), (30, 0.1, 3), (31, 0.1, 4), (100, 0.07, 7), (3, 1.0, 3)]
+)
 def test_the_share_of_canaries_is_rounded_up(count: int, share: float, canaries: int):
     nodes = Nodes(count, canary=share)
     nodes.run(2)
@@ -126,7 +142,10 @@ def test_the_busiest_node_is_the_canary_and_one_that_is_lost_or_idle_is_replaced
 )
 def test_only_possible_counts_of_a_canary_in_this_attempt_count(liar: str, attempt: int, counts: ShadowCounts):
     nodes = Nodes()
-    nodes.deaf, nodes.states[liar] = {liar}, ServingState(3, (3, 4), {} if (liar, attempt) == ("n0", 1) else {4: "lie"}, attempt, counts)
+    nodes.deaf, nodes.states[liar] = (
+        {liar},
+        ServingState(3, (3, 4), {} if (liar, attempt) == ("n0", 1) else {4: "lie"}, attempt, counts),
+    )
     assert (nodes.run(), nodes.rollout.shadow_counts.requests) == ("canary", 0)
 
 
@@ -149,7 +168,9 @@ def test_one_crash_is_chance_and_two_are_not():
     assert (nodes.run(), nodes.rollout.reason) == ("rolled_back", "n0: its worker ended 2 times: killed by SIGSEGV")
 
 
-@pytest.mark.parametrize(("loading", "hung", "cause"), [(0, [], "the file has not arrived"), (4, ["n0"], "loading does not finish")])
+@pytest.mark.parametrize(
+    ("loading", "hung", "cause"), [(0, [], "the file has not arrived"), (4, ["n0"], "loading does not finish")]
+)
 def test_a_worker_is_replaced_if_its_load_hangs_but_not_for_a_slow_download(loading: int, hung: list[str], cause: str):
     nodes = Nodes(load_timeout_s=10.0)
     nodes.deaf, nodes.states["n0"] = {"n0"}, ServingState(3, (3,), attempt=1, loading_version=loading)
@@ -162,19 +183,27 @@ def test_a_late_node_that_fails_keeps_its_version_and_the_others_theirs():
     nodes.away, nodes.broken = {"n2", "n3"}, {"n3"}
     assert (nodes.run(300), nodes.rollout.versions_for("n3")) == ("done", VersionAssignment(4, 3, falls_back=True))
     nodes.away.clear()
-    assert (nodes.run(), nodes.answering, nodes.rollout.versions_for("n3")) == ("done", [4, 4, 4, 3], VersionAssignment(3))
+    assert (nodes.run(), nodes.answering, nodes.rollout.versions_for("n3")) == (
+        "done",
+        [4, 4, 4, 3],
+        VersionAssignment(3),
+    )
     nodes.broken.clear()
     nodes.rollout.retry(9.0)
     assert (nodes.run(), nodes.answering, nodes.rollout.lagging) == ("done", [4] * 4, {})
 
 
 NAMES = st.sampled_from(["n0", "n1", "n2"])
-EVENTS = st.tuples(st.sampled_from([*["wait"] * 4, "away", "away", "deaf", "crash", "good", "good", "bad", "promote", "back"]), NAMES)
+EVENTS = st.tuples(
+    st.sampled_from([*["wait"] * 4, "away", "away", "deaf", "crash", "good", "good", "bad", "promote", "back"]), NAMES
+)
 
 
 @settings(max_examples=example_count(150))
 @given(st.sets(NAMES, max_size=1), st.lists(EVENTS, min_size=8, max_size=30))
-def test_whatever_happens_no_node_switches_unchecked_and_the_fleet_settles(broken: set[str], events: list[tuple[str, str]]):
+def test_whatever_happens_no_node_switches_unchecked_and_the_fleet_settles(
+    broken: set[str], events: list[tuple[str, str]]
+):
     nodes, cleared = Nodes(3, load_timeout_s=4.0), False
     nodes.broken = broken
     for event, node in events:
@@ -197,8 +226,12 @@ def test_whatever_happens_no_node_switches_unchecked_and_the_fleet_settles(broke
             assert all(4 in states[name].loaded_versions for name in states.keys() - nodes.away)
         for name in states:
             told = nodes.rollout.versions_for(name)
-            assert {told.active, told.standby} - {None} <= nodes.rollout.needed_versions() and told.active != told.standby
-            assert name not in broken or told.active == 3 or told.falls_back, "a new worker would have nothing to answer with"
+            assert {told.active, told.standby} - {
+                None
+            } <= nodes.rollout.needed_versions() and told.active != told.standby
+            assert name not in broken or told.active == 3 or told.falls_back, (
+                "a new worker would have nothing to answer with"
+            )
     nodes.away, nodes.deaf, nodes.shadow = set(), set(), GOOD
     nodes.run(10)
     assert nodes.rollout.settled

@@ -89,7 +89,9 @@ def test_a_job_waits_for_its_export(fails: bool, monkeypatch: pytest.MonkeyPatch
     if fails:
         monkeypatch.setattr(world.core.models, "export", lambda *_: MissingExport("its weights are not finite"))
     world.run(3.0)
-    assert (world.status("s")["state"], world.status("s")["why"]) == (("failed", "its weights are not finite") if fails else ("running", ""))
+    assert (world.status("s")["state"], world.status("s")["why"]) == (
+        ("failed", "its weights are not finite") if fails else ("running", "")
+    )
 
 
 def test_a_job_that_all_nodes_refuse_waits_for_one_that_does_not():
@@ -111,7 +113,9 @@ def test_a_task_that_fails_gets_a_new_worker():
     assert world.status("s")["tasks"][0]["incarnation"] == before + 1 and world.status("s")["state"] == "running"
 
 
-@pytest.mark.parametrize(("url", "shown"), [("http://[::1]:8000", True), ("http://a:1;reboot", False), ("-o/etc/passwd", False)])
+@pytest.mark.parametrize(
+    ("url", "shown"), [("http://[::1]:8000", True), ("http://a:1;reboot", False), ("-o/etc/passwd", False)]
+)
 def test_only_a_url_is_shown_as_one(url: str, shown: bool):
     world = serving(1)
     report(world, "pi-1", serving=ServingState(active_version=1, url=url))
@@ -126,9 +130,11 @@ def test_no_single_node_decides_what_is_served_after_the_journal_is_lost(claim: 
     job.serving = ServingJobState("m", ServedVersion(2, second))
     world.core._fleet_state.raise_view(world.now, job, "as after a rollout")
     world.run(2.0)
-    liar.jobs["s"] = {"forged": replace(liar.jobs["s"], deployment=table.deployment), "earlier": table, "another's": world.nodes["pi-2"].jobs["s"]}[
-        claim
-    ]
+    liar.jobs["s"] = {
+        "forged": replace(liar.jobs["s"], deployment=table.deployment),
+        "earlier": table,
+        "another's": world.nodes["pi-2"].jobs["s"],
+    }[claim]
     others = [world.nodes["pi-2"], world.nodes["pi-3"]]
     for node in others:
         node.up = False

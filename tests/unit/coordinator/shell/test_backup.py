@@ -46,7 +46,9 @@ def run(capsys):
 
 
 def restored_files():
-    return {str(path.relative_to("new")) for path in Path("new").rglob("*") if path.is_file()} - {"state/coordinator.lock"}
+    return {str(path.relative_to("new")) for path in Path("new").rglob("*") if path.is_file()} - {
+        "state/coordinator.lock"
+    }
 
 
 def restored_tables():
@@ -58,8 +60,17 @@ def test_the_state_and_the_named_files_come_back(run, journal):
     run(BACKUP)
     run(RESTORE)
     assert Path("fleet.tgz").stat().st_mode & 0o777 == 0o600
-    assert restored_files() == {"etc/coordinator.yaml", "etc/secret", "state/journal.sqlite", f"state/files/{DIGEST}", "state/results/a.safetensors"}
-    assert Path("new/state/results/a.safetensors").samefile(f"new/state/files/{DIGEST}") and restored_tables() == journal.load()
+    assert restored_files() == {
+        "etc/coordinator.yaml",
+        "etc/secret",
+        "state/journal.sqlite",
+        f"state/files/{DIGEST}",
+        "state/results/a.safetensors",
+    }
+    assert (
+        Path("new/state/results/a.safetensors").samefile(f"new/state/files/{DIGEST}")
+        and restored_tables() == journal.load()
+    )
 
 
 def test_the_services_folders_are_the_default_and_keep_their_links(run, monkeypatch):
@@ -129,7 +140,9 @@ def test_a_damaged_file_restores_nothing(run):
         assert "nothing was restored" in run(RESTORE, 2) and restored_files() == set()
 
 
-@pytest.mark.parametrize(("name", "link"), [("state/../../x", ""), ("x", ""), ("config/up", ".."), ("config/up", "../..")])
+@pytest.mark.parametrize(
+    ("name", "link"), [("state/../../x", ""), ("x", ""), ("config/up", ".."), ("config/up", "../..")]
+)
 def test_no_member_leaves_its_folder(run, name, link):
     run(BACKUP)
     member = tarfile.TarInfo(name)

@@ -104,7 +104,9 @@ def broken(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, when: Callab
     monkeypatch.setattr(owner, name, half)
 
 
-def test_a_job_that_cannot_be_handled_fails_and_the_others_go_on(office: Office, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture):
+def test_a_job_that_cannot_be_handled_fails_and_the_others_go_on(
+    office: Office, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+):
     assert not office.ask("job.submit", spec={"name": "bad", **SPEC}).exit_code
     assert not office.ask("job.submit", spec={"name": "good", **SPEC}).exit_code
     broken(monkeypatch, Reconciler, "reconcile", lambda now, job, *_: job.id == "bad")
@@ -112,7 +114,10 @@ def test_a_job_that_cannot_be_handled_fails_and_the_others_go_on(office: Office,
         office.wait(2.0)
         office.greet()
     bad = office.core.job_table["bad"].job
-    assert (bad.state, bad.reason.startswith("internal error in the coordinator: ZeroDivisionError")) == ("failed", True), bad.reason
+    assert (bad.state, bad.reason.startswith("internal error in the coordinator: ZeroDivisionError")) == (
+        "failed",
+        True,
+    ), bad.reason
     assert bad.view < 1000, "nothing is left of the half change"
     assert office.core.job_table["good"].job.state == "preparing" and office.core.validate_state() == []
     assert max(len(record.getMessage().splitlines()) for record in caplog.records) <= MAX_TRACEBACK_LINES + 1
@@ -133,7 +138,9 @@ def test_who_sends_what_hits_faults_is_not_heard_for_a_while(office: Office, mon
     assert {node.node for node in office.core.node_table if node.online} == {"cloud-1", "pi-1"}
 
 
-def test_a_job_that_fails_under_the_messages_of_several_nodes_ends_and_they_are_heard(office: Office, monkeypatch: pytest.MonkeyPatch):
+def test_a_job_that_fails_under_the_messages_of_several_nodes_ends_and_they_are_heard(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+):
     assert not office.ask("job.submit", spec={"name": "bad", **SPEC}).exit_code
     office.wait(2.0)
     whole = Core.on_heartbeat
@@ -156,7 +163,10 @@ def test_a_question_that_hits_a_fault_is_answered_with_it(office: Office, monkey
     broken(monkeypatch, Core, "add_job", lambda *_: True)
     for _ in range(2 * QUARANTINE_AFTER_FAULTS):
         reply = office.ask("job.submit", spec={"name": "digits", **SPEC})
-        assert (reply.exit_code, reply.error.startswith("internal error in the coordinator: ZeroDivisionError")) == (1, True)
+        assert (reply.exit_code, reply.error.startswith("internal error in the coordinator: ZeroDivisionError")) == (
+            1,
+            True,
+        )
     monkeypatch.undo()
     assert not office.ask("job.submit", spec={"name": "digits", **SPEC}).exit_code
 
@@ -164,11 +174,20 @@ def test_a_question_that_hits_a_fault_is_answered_with_it(office: Office, monkey
 def test_rows_that_cannot_be_read_are_left_out_kept_and_shown(tmp_path: Path):
     first = Office(tmp_path)
     first.ask("job.submit", spec={"name": "good", **SPEC})
-    bad = (("jobs", ("bad",)), ("rounds", ("good", 3)), ("log", ("good", 400)), ("counts", ("good",)), ("nodes", ("pi-9",)))
+    bad = (
+        ("jobs", ("bad",)),
+        ("rounds", ("good", 3)),
+        ("log", ("good", 400)),
+        ("counts", ("good",)),
+        ("nodes", ("pi-9",)),
+    )
     first.journal.write(tuple(JournalRow(table, key, b"\x93\x01\x02") for table, key in bad), first.now)
     first.journal.close()
     again = Office(tmp_path)
-    assert again.core.job_table.names == {"good"} and {node.node for node in again.core.node_table} == {"cloud-1", "pi-1"}
+    assert again.core.job_table.names == {"good"} and {node.node for node in again.core.node_table} == {
+        "cloud-1",
+        "pi-1",
+    }
     assert len([line for line in again.ask("ping").body["troubles"] if "cannot be read" in line]) == len(bad)
     assert (("bad",), b"\x93\x01\x02") in again.journal.load()["jobs"]
     again.journal.close()

@@ -11,7 +11,17 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_common.identity.keys import generate_key
-from fog_common.wire.api.requests import DrainNode, ListJobs, ListModels, ListNodes, Ping, ReadAudit, ReadJob, ReadTop, SubmitJob
+from fog_common.wire.api.requests import (
+    DrainNode,
+    ListJobs,
+    ListModels,
+    ListNodes,
+    Ping,
+    ReadAudit,
+    ReadJob,
+    ReadTop,
+    SubmitJob,
+)
 from fog_common.wire.control.messages import Desired, Identify, Reply
 from fog_coordinator.shell import journal
 from fog_coordinator.shell.service import RETRY_S
@@ -69,7 +79,9 @@ def test_a_line_is_not_spent_while_that_cannot_be_recorded(machine: CoordinatorH
     assert machine.join(line, generate_key()).refusal is None
 
 
-def test_a_journal_that_cannot_even_be_read_is_not_shown_as_an_empty_one(machine: CoordinatorHost, monkeypatch: pytest.MonkeyPatch):
+def test_a_journal_that_cannot_even_be_read_is_not_shown_as_an_empty_one(
+    machine: CoordinatorHost, monkeypatch: pytest.MonkeyPatch
+):
     machine.start()
     machine.ask(job("first"))
     machine.fill_disk()
@@ -82,7 +94,9 @@ def test_a_journal_that_cannot_even_be_read_is_not_shown_as_an_empty_one(machine
     assert jobs(machine) == ["first"]
 
 
-def test_a_result_without_room_is_named_and_holds_nothing_else_back(machine: CoordinatorHost, monkeypatch: pytest.MonkeyPatch):
+def test_a_result_without_room_is_named_and_holds_nothing_else_back(
+    machine: CoordinatorHost, monkeypatch: pytest.MonkeyPatch
+):
     def refuse(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -100,7 +114,9 @@ def test_a_result_without_room_is_named_and_holds_nothing_else_back(machine: Coo
 
 
 @pytest.mark.parametrize("name", ["ca.crt", "ca.key", "coordinator.crt", "coordinator.key"])
-def test_an_emptied_key_or_certificate_of_the_coordinator_is_named_and_never_replaced(machine: CoordinatorHost, name: str):
+def test_an_emptied_key_or_certificate_of_the_coordinator_is_named_and_never_replaced(
+    machine: CoordinatorHost, name: str
+):
     path: Path = machine.identities.folder / name
     path.write_text("")
     with pytest.raises(ConfigError, match=name):

@@ -37,7 +37,9 @@ def test_rows_are_there_after_a_restart(tmp_path: Path):
 
 def test_a_key_prefix_removes_all_rows_under_it(tmp_path: Path):
     journal = Journal.in_folder(tmp_path)
-    journal.write((JournalRow("log", ("a", 1), b"x"), JournalRow("log", ("a", 2), b"x"), JournalRow("log", ("ab", 1), b"x")), 1.0)
+    journal.write(
+        (JournalRow("log", ("a", 1), b"x"), JournalRow("log", ("a", 2), b"x"), JournalRow("log", ("ab", 1), b"x")), 1.0
+    )
     journal.write((JournalRow("log", ("a",), None),), 1.0)
     assert journal.load()["log"] == [(("ab", 1), b"x")]
     journal.close()
@@ -91,7 +93,9 @@ def test_a_journal_of_an_unknown_version_is_refused_and_left_as_it_is(tmp_path: 
     with closing(sqlite3.connect(tmp_path / "journal.sqlite")) as connection:
         connection.executescript(f"UPDATE meta SET value = '{mark}' WHERE name = 'format'; DROP TABLE usage;")
         before = list(connection.iterdump())
-        with pytest.raises(FormatError, match=f"journal.sqlite has format version '?{mark}'?, and this foglearn reads versions 1 to 3"):
+        with pytest.raises(
+            FormatError, match=f"journal.sqlite has format version '?{mark}'?, and this foglearn reads versions 1 to 3"
+        ):
             Journal.in_folder(tmp_path)
         assert list(connection.iterdump()) == before
 

@@ -79,7 +79,11 @@ def test_damage_spreads_in_neither_direction_and_a_new_upload_repairs_it(leader,
     store.write(there.digest, leader.path(here.digest))
     leader.path(there.digest).unlink()
     sync(leader)
-    assert (leader.damaged, leader.names(), list(store.sizes())) == ({here.digest, there.digest}, [here.digest], [there.digest])
+    assert (leader.damaged, leader.names(), list(store.sizes())) == (
+        {here.digest, there.digest},
+        [here.digest],
+        [there.digest],
+    )
     leader.put(b"there")
     sync(leader)
     assert store.read(there.digest, 0, 5) == b"there"
@@ -89,4 +93,7 @@ def test_a_result_that_lies_only_among_the_stored_files_stays_there_without_a_st
     results, last, kept = ResultFolder(tmp_path / "a" / "results"), leader.put(b"last"), leader.put(b"kept")
     results.save("job", b"last", {}, last.digest)
     book = SimpleNamespace(jobs=[SimpleNamespace(id="job", digest=last.digest, kept={3: kept.digest})])
-    assert [list(results.claimed_digests(book, shared)) for shared in (False, True)] == [[kept.digest], [last.digest, kept.digest]]
+    assert [list(results.claimed_digests(book, shared)) for shared in (False, True)] == [
+        [kept.digest],
+        [last.digest, kept.digest],
+    ]

@@ -34,7 +34,11 @@ from fog_coordinator.state.effects import JournalTables
 
 
 def test_nodes_take_a_coordinator_without_its_state_for_the_newer_one():
-    assert incarnation(now=1_000_000.0, start_count=7) < incarnation(now=1_000_000.0, start_count=8) < incarnation(now=1_000_060.0, start_count=1)
+    assert (
+        incarnation(now=1_000_000.0, start_count=7)
+        < incarnation(now=1_000_000.0, start_count=8)
+        < incarnation(now=1_000_060.0, start_count=1)
+    )
 
 
 def test_the_clock_never_goes_back_over_restarts():
@@ -54,7 +58,10 @@ def test_results_are_files(tmp_path: Path):
     assert load_file(FolderFileStore.in_state_dir(tmp_path), stored_file(b"weights")) == b"weights"
     with pytest.raises(FileNotFoundError):
         results.link_into_store("b", 0, "b" * 64)
-    assert msgspec.json.decode((tmp_path / "results" / "a.json").read_bytes()) == {"format": 3, "numbers": {"accuracy": 0.5}}
+    assert msgspec.json.decode((tmp_path / "results" / "a.json").read_bytes()) == {
+        "format": 3,
+        "numbers": {"accuracy": 0.5},
+    }
     results.delete("a")
     assert sorted(path.name for path in results.folder.iterdir()) == ["b.json"]
 
@@ -67,7 +74,9 @@ def test_configuration_is_strict(tmp_path: Path):
     file.write_text("fleet: main\nmove_after_s: 2\n")
     assert load_config(file).rules.move_after_s == 2.0
     file.write_text("fleet: main\nmove_afer_s: 2\n")
-    with pytest.raises(ConfigError, match=r"coordinator\.yaml:2: move_afer_s: unknown key, did you mean 'move_after_s'"):
+    with pytest.raises(
+        ConfigError, match=r"coordinator\.yaml:2: move_afer_s: unknown key, did you mean 'move_after_s'"
+    ):
         load_config(file)
     file.write_text("jobs_per_node: 0\n")
     with pytest.raises(ConfigError, match="jobs_per_node"):
@@ -105,7 +114,12 @@ def test_check_says_what_it_would_use(command: Callable[..., Done], tmp_path: Pa
     assert (done.exit_code, done.err) == (0, "")
     assert "fleet lab, broker 127.0.0.5:1884" in done.out
     envelope = json.loads(command(*given, "--json").out)
-    assert (envelope["schema_version"], envelope["status"], envelope["data"]["fleet"], envelope["data"]["jobs"]) == (1, "ok", "lab", 0)
+    assert (envelope["schema_version"], envelope["status"], envelope["data"]["fleet"], envelope["data"]["jobs"]) == (
+        1,
+        "ok",
+        "lab",
+        0,
+    )
 
 
 @pytest.mark.parametrize(
@@ -134,7 +148,9 @@ def test_a_wrong_command_line_is_one_line_and_exit_2(command: Callable[..., Done
     assert "--help" in done.err
 
 
-def test_a_fault_of_ours_is_one_line_without_debug(command: Callable[..., Done], monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
+def test_a_fault_of_ours_is_one_line_without_debug(
+    command: Callable[..., Done], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+):
     monkeypatch.setattr("fog_coordinator.shell.leadership.open_journal", lambda *_: {}["nothing"])
     done = command("check", "--state-dir", str(tmp_path))
     assert (done.exit_code, len(done.err.strip().splitlines())) == (1, 1)
@@ -221,7 +237,9 @@ def commits(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]
     """(its rows, messages sent before it) of each commit from now on."""
     made, write = [], desk.journal.write
     desk.wire.sent.clear()
-    monkeypatch.setattr(desk.journal, "write", lambda rows, now: (made.append((len(rows), len(desk.wire.sent))), write(rows, now)))
+    monkeypatch.setattr(
+        desk.journal, "write", lambda rows, now: (made.append((len(rows), len(desk.wire.sent))), write(rows, now))
+    )
     return made
 
 
@@ -229,11 +247,16 @@ def greetings(nodes: int, nonce: str = "n", sent_bytes: float = 0.0) -> list[Inb
     return [
         Received(topics.to_coordinator("main", name), messages.encode(message))
         for name in (f"n{number}" for number in range(nodes))
-        for message in (Announce(name, nonce, Profile("edge", "home")), Heartbeat(name, nonce, counters={"ctl_sent_bytes": sent_bytes}))
+        for message in (
+            Announce(name, nonce, Profile("edge", "home")),
+            Heartbeat(name, nonce, counters={"ctl_sent_bytes": sent_bytes}),
+        )
     ]
 
 
-def test_messages_that_wait_share_a_commit_which_precedes_their_answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_messages_that_wait_share_a_commit_which_precedes_their_answers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     desk = Desk(tmp_path)
     made = commits(desk, monkeypatch)
     desk.turn(*greetings(50))
@@ -242,7 +265,9 @@ def test_messages_that_wait_share_a_commit_which_precedes_their_answers(tmp_path
 
 
 @pytest.mark.thorough
-def test_a_scrape_writes_nothing_and_shows_no_count_that_a_kill_would_lose(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_scrape_writes_nothing_and_shows_no_count_that_a_kill_would_lose(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     def shown() -> float:
         lines = MetricsPages(desk.turn).metrics().body.splitlines()
         return sum(float(line.split()[-1]) for line in lines if line.startswith(b"fog_node_bytes_total"))
@@ -313,7 +338,9 @@ def test_who_looks_while_the_disk_is_full_is_answered_and_nothing_piles_up(tmp_p
     desk.journal.close()
 
 
-def test_metrics_that_cannot_be_collected_are_an_answer_and_the_coordinator_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_metrics_that_cannot_be_collected_are_an_answer_and_the_coordinator_goes_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     desk = Desk(tmp_path)
     scrapes = MetricsPages(desk.turn)
     assert scrapes.metrics().status == 200
@@ -323,7 +350,9 @@ def test_metrics_that_cannot_be_collected_are_an_answer_and_the_coordinator_goes
 
     monkeypatch.setattr(desk.service._exporter, "collect", broken)
     page = MetricsPages(desk.turn).metrics()
-    assert page.status == 500 and page.body == b"the metrics cannot be collected: ZeroDivisionError: a gauge of nothing\n"
+    assert (
+        page.status == 500 and page.body == b"the metrics cannot be collected: ZeroDivisionError: a gauge of nothing\n"
+    )
     monkeypatch.setattr(desk.service._exporter, "collect", lambda *_, **__: {"fog_mood": [((), 1.0)]})
     page = MetricsPages(desk.turn).metrics()
     assert page.status == 500 and b"fog_mood" in page.body

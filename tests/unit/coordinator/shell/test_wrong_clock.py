@@ -36,17 +36,24 @@ def test_nothing_stays_of_a_start_with_a_wrong_clock(machine: CoordinatorHost, w
     assert machine.ask(Ping()).body.now == near(machine.now)
     line = machine.invite("pi-2")
     assert line.expires_at == near(machine.now + 3600)
-    assert machine.signer.keys.verify_certificate(machine.join(line, generate_key()).certificate).expires_at == near(machine.now + YEAR_S)
+    assert machine.signer.keys.verify_certificate(machine.join(line, generate_key()).certificate).expires_at == near(
+        machine.now + YEAR_S
+    )
     assert not any(isinstance(message, Renewal) for message in machine.announce("pi-1", valid_s=300 * DAY_S))
     assert machine.ask(ReadNode("pi-1")).body.note == ""
     (renewal,) = [message for message in machine.announce("pi-1", valid_s=100 * DAY_S) if isinstance(message, Renewal)]
     assert machine.signer.keys.verify_certificate(renewal.certificate).expires_at == near(machine.now + YEAR_S)
     machine.ask(SubmitJob(SPEC))
     status = machine.ask(ReadJob("digits")).body
-    assert (status.submitted_at, machine.ask(ReadLog("digits")).body.events[0].at) == (near(machine.now), near(machine.now))
+    assert (status.submitted_at, machine.ask(ReadLog("digits")).body.events[0].at) == (
+        near(machine.now),
+        near(machine.now),
+    )
     samples = machine.service._look(machine.service._clock(), True).samples
     assert [holder for holder, _ in samples.pop("fog_certificate_end_timestamp_seconds")] == [("coordinator",)]
-    assert [value for name, rows in samples.items() if "timestamp" in name for _, value in rows] == [near(machine.now)] * 4
+    assert [value for name, rows in samples.items() if "timestamp" in name for _, value in rows] == [
+        near(machine.now)
+    ] * 4
 
 
 def test_events_keep_their_dates_through_a_wrong_start_and_later_restarts(machine: CoordinatorHost):
@@ -78,7 +85,12 @@ def test_a_line_lasts_its_hour_whatever_the_clock_does(machine: CoordinatorHost)
 
 def test_a_clock_that_was_never_set_gives_an_expired_certificate_and_no_fault(machine: CoordinatorHost):
     machine.start(100.0 - machine.now)
-    assert machine.signer.keys.verify_certificate(machine.join(machine.invite("pi-1"), generate_key()).certificate).expires_at < machine.now
+    assert (
+        machine.signer.keys.verify_certificate(
+            machine.join(machine.invite("pi-1"), generate_key()).certificate
+        ).expires_at
+        < machine.now
+    )
     assert not machine.service.rejected
 
 

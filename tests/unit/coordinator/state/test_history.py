@@ -22,7 +22,12 @@ def test_rounds_that_the_root_has_lost_leave_the_history_and_the_journal():
     history = RoundHistory("j")
     history.add(1.0, (RoundRecord(1, 1.0, numbers={"loss": 1.0}), RoundRecord(2, 2.0, numbers={"accuracy": 0.5})))
     assert history.truncate_after(1) == [JournalRow("rounds", ("j", 2), None)]
-    assert (list(history.rounds), history.newest_round, history.last_reported_round, history.metric_names) == ([1], 1, 1, {"loss"})
+    assert (list(history.rounds), history.newest_round, history.last_reported_round, history.metric_names) == (
+        [1],
+        1,
+        1,
+        {"loss"},
+    )
 
 
 def test_a_root_that_resumes_from_an_older_checkpoint_takes_its_later_rounds_back_and_the_log_says_so():

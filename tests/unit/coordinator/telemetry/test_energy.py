@@ -16,12 +16,18 @@ from fog_coordinator.telemetry.energy import forget_readings, share_energy
 
 def job(name: str, *roles: str) -> Job:
     assignments = [Assignment(f"{role}-1", role, 0, "pi-1", "home", "edge") for role in roles]
-    return Job(name, name, "ada", "", {}, "fedavg", "server", False, 5, 0.0, 1, state="running", assignments=assignments)
+    return Job(
+        name, name, "ada", "", {}, "fedavg", "server", False, 5, 0.0, 1, state="running", assignments=assignments
+    )
 
 
-def worker(name: str, cpu: float, sent: int = 0, received: int = 0, incarnation: int = 1, **roles: float) -> WorkerState:
+def worker(
+    name: str, cpu: float, sent: int = 0, received: int = 0, incarnation: int = 1, **roles: float
+) -> WorkerState:
     counters = {"cpu_seconds": cpu, **{f"role_{role}_seconds": seconds for role, seconds in roles.items()}}
-    return WorkerState(name, incarnation, "ready", sent=BytesByPlane(up=sent), received=BytesByPlane(cast=received), counters=counters)
+    return WorkerState(
+        name, incarnation, "ready", sent=BytesByPlane(up=sent), received=BytesByPlane(cast=received), counters=counters
+    )
 
 
 def beat(*workers: WorkerState, nonce: str = "n1", source: str = "modelled", **uses: float) -> Heartbeat:
@@ -32,12 +38,33 @@ def beat(*workers: WorkerState, nonce: str = "n1", source: str = "modelled", **u
 def test_two_jobs_share_by_cpu_seconds_and_bytes_and_idle_equally():
     a, b = job("a", "trainer"), job("b", "trainer")
     share_energy(1.0, [a, b], beat(worker("a", 1.0), worker("b", 1.0), idle=10.0))
-    share_energy(1.0, [a, b], beat(worker("a", 4.0, sent=100), worker("b", 2.0, sent=300, received=7), idle=20.0, compute=8.0, send=4.0, receive=1.0))
+    share_energy(
+        1.0,
+        [a, b],
+        beat(
+            worker("a", 4.0, sent=100),
+            worker("b", 2.0, sent=300, received=7),
+            idle=20.0,
+            compute=8.0,
+            send=4.0,
+            receive=1.0,
+        ),
+    )
     assert a.energy_breakdown == pytest.approx(
-        {"trainer/modelled/idle": 5.0, "trainer/modelled/compute": 6.0, "trainer/modelled/send": 1.0, "trainer/modelled/receive": 0.0}
+        {
+            "trainer/modelled/idle": 5.0,
+            "trainer/modelled/compute": 6.0,
+            "trainer/modelled/send": 1.0,
+            "trainer/modelled/receive": 0.0,
+        }
     )
     assert b.energy_breakdown == pytest.approx(
-        {"trainer/modelled/idle": 5.0, "trainer/modelled/compute": 2.0, "trainer/modelled/send": 3.0, "trainer/modelled/receive": 1.0}
+        {
+            "trainer/modelled/idle": 5.0,
+            "trainer/modelled/compute": 2.0,
+            "trainer/modelled/send": 3.0,
+            "trainer/modelled/receive": 1.0,
+        }
     )
     assert (a.node_joules["pi-1"], b.node_joules["pi-1"]) == pytest.approx((12.0, 11.0))
 
@@ -47,7 +74,12 @@ def test_roles_of_one_worker_share_by_the_time_that_each_computed():
     share_energy(1.0, [both], beat(worker("a", 1.0, trainer=1.0), idle=1.0))
     share_energy(1.0, [both], beat(worker("a", 5.0, trainer=4.0, server=1.0), idle=3.0, compute=8.0))
     assert both.energy_breakdown == pytest.approx(
-        {"server/modelled/idle": 1.0, "trainer/modelled/idle": 1.0, "server/modelled/compute": 2.0, "trainer/modelled/compute": 6.0}
+        {
+            "server/modelled/idle": 1.0,
+            "trainer/modelled/idle": 1.0,
+            "server/modelled/compute": 2.0,
+            "trainer/modelled/compute": 6.0,
+        }
     )
 
 
@@ -73,7 +105,14 @@ def test_nonsense_of_a_peer_is_not_counted():
     one = job("a", "trainer")
     for _ in range(2):
         share_energy(
-            1.0, [one], Heartbeat("pi-1", "n1", workers=(worker("a", 1.0),), energy_j={"magic": 5.0, "measured": float("nan"), "fitted": -1.0})
+            1.0,
+            [one],
+            Heartbeat(
+                "pi-1",
+                "n1",
+                workers=(worker("a", 1.0),),
+                energy_j={"magic": 5.0, "measured": float("nan"), "fitted": -1.0},
+            ),
         )
     assert one.energy_j == {} and one.energy_breakdown == {}
 
@@ -81,7 +120,9 @@ def test_nonsense_of_a_peer_is_not_counted():
 amount = st.floats(0, 1e6, allow_nan=False)
 
 
-@given(st.lists(st.tuples(amount, amount, amount, amount, amount, st.sampled_from(ENERGY_SOURCES)), min_size=2, max_size=8))
+@given(
+    st.lists(st.tuples(amount, amount, amount, amount, amount, st.sampled_from(ENERGY_SOURCES)), min_size=2, max_size=8)
+)
 def test_all_that_a_node_used_is_shared_and_never_twice(steps):
     """Whatever the workers did: the shares add up to the node's joules, by source and by use."""
     jobs, total, cpu = (
@@ -97,12 +138,23 @@ def test_all_that_a_node_used_is_shared_and_never_twice(steps):
                 total[joules_counter(source, use)] += by
             cpu = [seconds + by for seconds, by in zip(cpu, grown, strict=False)]
         first = False
-        by_source = {source: sum(total[joules_counter(source, use)] for use in ENERGY_USES) for source in ENERGY_SOURCES}
-        workers = tuple(worker(each.id, cpu[number], sent=int(cpu[number]), trainer=cpu[number]) for number, each in enumerate(jobs))
+        by_source = {
+            source: sum(total[joules_counter(source, use)] for use in ENERGY_USES) for source in ENERGY_SOURCES
+        }
+        workers = tuple(
+            worker(each.id, cpu[number], sent=int(cpu[number]), trainer=cpu[number]) for number, each in enumerate(jobs)
+        )
         share_energy(1.0, jobs, Heartbeat("pi-1", "n1", workers=workers, counters=total, energy_j=by_source))
     for source in ENERGY_SOURCES:
         for use in ENERGY_USES:
-            mine = sum(value for each in jobs for key, value in each.energy_breakdown.items() if key.endswith(f"/{source}/{use}"))
+            mine = sum(
+                value
+                for each in jobs
+                for key, value in each.energy_breakdown.items()
+                if key.endswith(f"/{source}/{use}")
+            )
             ours = total[joules_counter(source, use)] - (1.0 if (source, use) == ("measured", "idle") else 0.0)
             assert mine == pytest.approx(ours, rel=1e-6, abs=1e-3)
-    assert sum(sum(each.energy_j.values()) for each in jobs) == pytest.approx(sum(total.values()) - 1.0, rel=1e-6, abs=1e-3)
+    assert sum(sum(each.energy_j.values()) for each in jobs) == pytest.approx(
+        sum(total.values()) - 1.0, rel=1e-6, abs=1e-3
+    )

@@ -23,7 +23,12 @@ class Diverging(FakeNode):
         workers = []
         for worker in said.workers:
             tasks = tuple(
-                replace(task, history=tuple(replace(record, numbers={"accuracy": 0.1, "rated_loss": self.value}) for record in task.history))
+                replace(
+                    task,
+                    history=tuple(
+                        replace(record, numbers={"accuracy": 0.1, "rated_loss": self.value}) for record in task.history
+                    ),
+                )
                 for task in worker.tasks
             )
             workers.append(replace(worker, tasks=tasks))
@@ -53,8 +58,12 @@ def test_a_rating_that_is_not_a_number_is_a_problem_of_the_job_and_stands_once_i
     status = world.status()
     (problem,) = status["problems"]
     assert problem.startswith("rated_loss is not a number")
-    assert len([event for event in world.reply_body("job.logs", job="digits")["events"] if problem in event["text"]]) == 1
+    assert (
+        len([event for event in world.reply_body("job.logs", job="digits")["events"] if problem in event["text"]]) == 1
+    )
     assert [entry["accuracy"] for entry in status["history"]] == [0.1] * 3
     assert all("rated_loss" not in entry for entry in strict(json.dumps(status))["history"])
-    assert world.core is not None and world.core.on_result(world.now, "digits", {"accuracy": 0.1, "rated_loss": value}, "d" * 64)
+    assert world.core is not None and world.core.on_result(
+        world.now, "digits", {"accuracy": 0.1, "rated_loss": value}, "d" * 64
+    )
     assert strict(json.dumps(world.reply_body("job.result", job="digits")))["numbers"] == {"accuracy": 0.1}

@@ -36,7 +36,9 @@ def test_bits_tell_the_slots(slots: set[int]):
         ([], {}),
     ],
 )
-def test_a_slot_is_silent_if_the_newer_half_of_all_rounds_lacks_it(rounds: list[tuple[int, ...]], silent: dict[int, int]):
+def test_a_slot_is_silent_if_the_newer_half_of_all_rounds_lacks_it(
+    rounds: list[tuple[int, ...]], silent: dict[int, int]
+):
     assert history(*rounds).silent_slots([0, 1]) == silent
 
 
@@ -48,4 +50,6 @@ def test_a_round_that_is_closed_again_without_a_slot_lacks_it():
 
 @given(st.lists(st.sets(st.integers(0, 40))), st.sets(st.integers(0, 30)))
 def test_sets_are_counted_by_slot(sets: list[set[int]], slots: set[int]):
-    assert count_slot_occurrences([Slots.of(*each).bits() for each in sets], slots) == {slot: sum(slot in each for each in sets) for slot in slots}
+    assert count_slot_occurrences([Slots.of(*each).bits() for each in sets], slots) == {
+        slot: sum(slot in each for each in sets) for slot in slots
+    }

@@ -13,11 +13,19 @@ from support.stand_ins import CoordinatorWorld
 
 def ask(world: CoordinatorWorld, user: str = "operator") -> tuple[Reply, list[StatsQuery]]:
     request_dispatch.handle_request(
-        world.core, world.now, user, "s", Request("r", "data.stats", {"node": "pi-1", "ask": {"ticket": "t1", "data": "machines"}})
+        world.core,
+        world.now,
+        user,
+        "s",
+        Request("r", "data.stats", {"node": "pi-1", "ask": {"ticket": "t1", "data": "machines"}}),
     )
     effects = world.core.take_effects()
     (reply,) = (effect.reply for effect in effects if isinstance(effect, SendReply))
-    return reply, [effect.message for effect in effects if isinstance(effect, SendToNode) and isinstance(effect.message, StatsQuery)]
+    return reply, [
+        effect.message
+        for effect in effects
+        if isinstance(effect, SendToNode) and isinstance(effect.message, StatsQuery)
+    ]
 
 
 def test_only_the_first_answer_of_the_asked_node_counts():

@@ -15,7 +15,9 @@ from fog_common.wire.control.usage import Usage, UsageSnapshot
 from fog_common.wire.types import MAX_ITEMS, MAX_SAFE_INTEGER
 from fog_coordinator.state.jobs.usage import MAX_EXTRA_SPANS, RoundUsage
 
-STEPS = st.lists(st.tuples(st.integers(1, 6), st.integers(1, 1000), st.sampled_from(["", "report", "heartbeat"])), max_size=30)
+STEPS = st.lists(
+    st.tuples(st.integers(1, 6), st.integers(1, 1000), st.sampled_from(["", "report", "heartbeat"])), max_size=30
+)
 """(round, bytes sent in it, what follows)"""
 
 
@@ -71,15 +73,30 @@ def test_receiving_counts_for_the_round_that_computes_with_it():
     joules.compute, joules.receive = 8.0, 2.0
     usage_counter.enter_round(2)
     usage_counter.on_op()
-    assert usage_counter.report() == Usage((UsageSnapshot(1, 0, 1.0), UsageSnapshot(2, 0, 3.0)), preparing_j=7.0, training_j=3.0)
+    assert usage_counter.report() == Usage(
+        (UsageSnapshot(1, 0, 1.0), UsageSnapshot(2, 0, 3.0)), preparing_j=7.0, training_j=3.0
+    )
 
 
 def test_made_up_marks_fill_no_memory_and_leave_the_journal_readable():
     def made_up(incarnation: int, first: int, sent: int) -> WorkerState:
         marks = tuple(
-            UsageSnapshot(MAX_SAFE_INTEGER - MAX_ITEMS * incarnation - number, sent, float(MAX_SAFE_INTEGER)) for number in range(MAX_ITEMS)
+            UsageSnapshot(MAX_SAFE_INTEGER - MAX_ITEMS * incarnation - number, sent, float(MAX_SAFE_INTEGER))
+            for number in range(MAX_ITEMS)
         )
-        return WorkerState("j", incarnation, "ready", sent=BytesByPlane(up=1), usage=Usage(marks, first, training_j=float(MAX_SAFE_INTEGER)))
+        return WorkerState(
+            "j",
+            incarnation,
+            "ready",
+            sent=BytesByPlane(up=1),
+            usage=Usage(marks, first, training_j=float(MAX_SAFE_INTEGER)),
+        )
 
-    spans = counted([made_up(1, MAX_SAFE_INTEGER, 1), made_up(2, 0, MAX_SAFE_INTEGER), *(made_up(incarnation, 0, 0) for incarnation in range(3, 15))])
+    spans = counted(
+        [
+            made_up(1, MAX_SAFE_INTEGER, 1),
+            made_up(2, 0, MAX_SAFE_INTEGER),
+            *(made_up(incarnation, 0, 0) for incarnation in range(3, 15)),
+        ]
+    )
     assert len(spans) == MAX_EXTRA_SPANS and spans.total() == 1

@@ -13,7 +13,9 @@ from fogctl.show.output import align_columns
 from support.cli import run
 
 SENTENCES = st.lists(st.text("abc-/", min_size=1, max_size=20), max_size=12).map(" ".join)
-TABLES = st.integers(1, 6).flatmap(lambda count: st.lists(st.lists(SENTENCES, min_size=count, max_size=count), min_size=2, max_size=4))
+TABLES = st.integers(1, 6).flatmap(
+    lambda count: st.lists(st.lists(SENTENCES, min_size=count, max_size=count), min_size=2, max_size=4)
+)
 
 
 @given(TABLES, st.integers(40, 120))
@@ -43,7 +45,9 @@ def test_a_number_keeps_its_unit_and_a_command_its_line():
 
 
 @pytest.mark.parametrize("noun", ["methods", "models", "paper"])
-def test_a_terminal_gets_one_line_per_row_and_a_pipe_everything(noun: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
+def test_a_terminal_gets_one_line_per_row_and_a_pipe_everything(
+    noun: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setenv("COLUMNS", "80")
     piped = run(capsys, noun, "list")[1].splitlines()
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)

@@ -17,8 +17,14 @@ from support.stand_ins import CoordinatorWorld, FakeNode
 class Owner(FakeNode):
     @property
     def profile(self) -> Profile:
-        pets = DatasetContents("pets", 16, 4, (12,), 30, {"ant": 1, "bee": 19}, ("a", "b"), notes=("the last column is a guess",))
-        return replace(super().profile, datasets=("maps", "new", "pets"), contents=(DatasetContents("maps", problem="it is a folder of PDFs"), pets))
+        pets = DatasetContents(
+            "pets", 16, 4, (12,), 30, {"ant": 1, "bee": 19}, ("a", "b"), notes=("the last column is a guess",)
+        )
+        return replace(
+            super().profile,
+            datasets=("maps", "new", "pets"),
+            contents=(DatasetContents("maps", problem="it is a folder of PDFs"), pets),
+        )
 
 
 def test_a_nodes_data_sets_are_shown_with_contents_or_first_error():

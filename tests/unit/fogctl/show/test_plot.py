@@ -12,11 +12,20 @@ from support.statuses import PRIMARY_METRICS, status_of
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     ("most", "values", "limits"),
-    [(1.0, (0.9, 0.95), (0.0, 1.0)), (1.0, (-2.0, 0.5), (-2.0, 1.0)), (100.0, (0.5, 0.9), (0.0, 100.0)), (None, (0.0, 1.0), (-0.05, 1.05))],
+    [
+        (1.0, (0.9, 0.95), (0.0, 1.0)),
+        (1.0, (-2.0, 0.5), (-2.0, 1.0)),
+        (100.0, (0.5, 0.9), (0.0, 100.0)),
+        (None, (0.0, 1.0), (-0.05, 1.05)),
+    ],
 )
-def test_the_axis_of_a_number_ends_where_the_method_says(most: float | None, values: tuple[float, ...], limits: tuple[float, float]) -> None:
+def test_the_axis_of_a_number_ends_where_the_method_says(
+    most: float | None, values: tuple[float, ...], limits: tuple[float, float]
+) -> None:
     pytest.importorskip("matplotlib")
     status = status_of("running", len(values), headline=(replace(PRIMARY_METRICS[0], most=most),))
-    history = tuple(replace(entry, numbers={"accuracy": value}) for entry, value in zip(status.history, values, strict=True))
+    history = tuple(
+        replace(entry, numbers={"accuracy": value}) for entry, value in zip(status.history, values, strict=True)
+    )
     drawn = build_figure(replace(status, history=history)).axes[0].get_ylim()
     assert drawn == pytest.approx(limits)

@@ -30,7 +30,9 @@ def test_plain_lines_come_every_few_seconds_even_without_news(capsys: pytest.Cap
 
 
 @pytest.mark.parametrize("terminal", ["xterm", "dumb"])
-def test_a_terminal_gets_a_bar_if_it_can_draw_one(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, terminal: str):
+def test_a_terminal_gets_a_bar_if_it_can_draw_one(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, terminal: str
+):
     monkeypatch.setenv("TERM", terminal)
     monkeypatch.setattr("sys.stderr.isatty", lambda: True)
     clock = [0.0]

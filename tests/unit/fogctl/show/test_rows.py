@@ -24,16 +24,34 @@ SPEC: Final[dict[str, Any]] = {
 PLANNER: Final = PlannedTask(task="planner", role="planner", node="cloud-1", tier="cloud", site="cloud")
 
 
-def lines(*row_s: float, terms: RowTerms = RowTerms(), tasks: tuple[PlannedTask, ...] = (PLANNER,), guessed: tuple[str, ...] = ()) -> list[str]:
+def lines(
+    *row_s: float,
+    terms: RowTerms = RowTerms(),
+    tasks: tuple[PlannedTask, ...] = (PLANNER,),
+    guessed: tuple[str, ...] = (),
+) -> list[str]:
     """Of nodes that need so long for a row; terms: of the first."""
     rows = tuple(
         RowNodeProfile(
-            sharer=SharingNode(f"pi-{slot}", "home", RowTerms() if slot else terms), row_s=each, row_bytes=64.0, link=NodeLink(), guessed=guessed
+            sharer=SharingNode(f"pi-{slot}", "home", RowTerms() if slot else terms),
+            row_s=each,
+            row_bytes=64.0,
+            link=NodeLink(),
+            guessed=guessed,
         )
         for slot, each in enumerate(row_s)
     )
     body = DryRun(
-        **{"now": 0.0, "name": "digits", "method": "", "objective": "", "automatic": False, "rounds": 10, "choice": None, "runner_up": None},
+        **{
+            "now": 0.0,
+            "name": "digits",
+            "method": "",
+            "objective": "",
+            "automatic": False,
+            "rounds": 10,
+            "choice": None,
+            "runner_up": None,
+        },
         **{"waits_for": (), "unknown": (), "note": ""},
         tasks=tasks,
         rows=rows,
@@ -43,7 +61,9 @@ def lines(*row_s: float, terms: RowTerms = RowTerms(), tasks: tuple[PlannedTask,
 
 def test_the_plan_says_who_sends_what_and_what_it_saves():
     first, *flows, speeds, guesses = lines(0.04, 0.01, 0.01, guessed=("speed",))
-    assert first == "moving the samples saves 50% of their cost; modelled, with the same number of samples on each node:"
+    assert (
+        first == "moving the samples saves 50% of their cost; modelled, with the same number of samples on each node:"
+    )
     assert flows and all(line.startswith("  pi-0 sends ") for line in flows)
     assert speeds.startswith("  1000 samples take 40") and "s on pi-0, 10" in speeds
     assert guesses == "  not measured yet, guessed by tier: pi-0 (speed); pi-1 (speed); pi-2 (speed)"
@@ -69,7 +89,9 @@ def test_without_a_solver_the_plan_ignores_room_and_says_so(monkeypatch: pytest.
 def test_measured_costs_stand_beside_the_planned_ones():
     costs = RowCosts(processing=3.0, sending=0.5, discarding=0.0)
     flow = RowFlow(sender="pi-1", receiver="pi-2", rows=1200)
-    moved = RowMovementReport(flows=(flow,), sent=1200, discarded=3, measured=costs, since=3, planned=costs, measured_since=costs)
+    moved = RowMovementReport(
+        flows=(flow,), sent=1200, discarded=3, measured=costs, since=3, planned=costs, measured_since=costs
+    )
     text = "3.5 (processing 3, sending 0.5, discarding 0)"
     assert movement_summary_rows(moved) == [
         ("samples", "1,200 sent (pi-1 -> pi-2 1,200), 3 discarded"),

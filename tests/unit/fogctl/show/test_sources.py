@@ -16,7 +16,16 @@ RMSE = MetricInfo(name="rmse", title="rmse (root mean squared error) on held-out
 DELAY = MetricInfo(name="delay", title="delay of an answer", unit="s", better="less")
 CAMERAS = (
     SourceInfo(name="camera-4", node="pi-4", round=20, adds=0.0031, share=0.08, bytes_ratio=0.21, present=True),
-    SourceInfo(name="camera-1", node="pi-1", round=20, adds=0.123, share=0.5, bytes_ratio=0.42, serves=("junction",), present=True),
+    SourceInfo(
+        name="camera-1",
+        node="pi-1",
+        round=20,
+        adds=0.123,
+        share=0.5,
+        bytes_ratio=0.42,
+        serves=("junction",),
+        present=True,
+    ),
     SourceInfo(name="camera-2", node="pi-2", bytes_ratio=0.2, present=False),
 )
 
@@ -56,7 +65,10 @@ def test_of_many_sources_the_best_and_the_worst_are_shown():
 
 
 def test_top_names_the_best_and_the_worst_source_in_the_line_of_the_job():
-    summary = {name: getattr(status_of("running", 2), name) for name in ("job", "name", "method", "state", "round", "rounds", "nodes", "why")}
+    summary = {
+        name: getattr(status_of("running", 2), name)
+        for name in ("job", "name", "method", "state", "round", "rounds", "nodes", "why")
+    }
     times = {"submitted_at": 0.0, "started_at": 1.0, "ended_at": None}
     job = OverviewJob(
         **summary,

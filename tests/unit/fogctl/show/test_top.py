@@ -63,7 +63,12 @@ def test_the_screen_shows_nodes_jobs_and_bytes_per_second():
     ]
     job, note = [line for line in text if line.startswith("digits")]
     assert (
-        "running" in job and "4/6" in job and "0.0300" in job and "▁▄█" in job.replace("▅", "▄") and "% of time" in job and "waiting for pi-2" in note
+        "running" in job
+        and "4/6" in job
+        and "0.0300" in job
+        and "▁▄█" in job.replace("▅", "▄")
+        and "% of time" in job
+        and "waiting for pi-2" in note
     )
 
 
@@ -79,7 +84,9 @@ def test_an_offline_node_keeps_its_row_and_loses_its_figures():
     fleet = world()
     fleet.kill("pi-2")
     fleet.run(2.0)
-    (row,) = [line for line in plain_lines(snapshot_with_rates(fleet.query(ReadTop()), None)) if line.startswith("pi-2")]
+    (row,) = [
+        line for line in plain_lines(snapshot_with_rates(fleet.query(ReadTop()), None)) if line.startswith("pi-2")
+    ]
     assert row.split()[:2] == ["pi-2", "offline"] and "%" not in row
 
 
@@ -93,7 +100,9 @@ def test_the_moving_picture_can_be_drawn():
     from rich.console import Console
 
     console = Console(file=io.StringIO(), width=160)
-    console.print(render(snapshot_with_rates(world().query(ReadTop()), None), "the coordinator does not answer; trying again"))
+    console.print(
+        render(snapshot_with_rates(world().query(ReadTop()), None), "the coordinator does not answer; trying again")
+    )
     assert isinstance(console.file, io.StringIO)
     shown = console.file.getvalue()
     assert "pi-1" in shown and "digits" in shown and "trying again" in shown
@@ -140,7 +149,9 @@ def test_figures_of_a_round_are_those_of_the_round_itself():
     assert found["accuracy"] == [0.1, None, 0.5, 0.6]
 
 
-@pytest.mark.parametrize(("name", "begins"), tiered_cases([("x.svg", b"<?xml"), ("x.png", b"\x89PNG"), ("x.pdf", b"%PDF")], 0, 2))
+@pytest.mark.parametrize(
+    ("name", "begins"), tiered_cases([("x.svg", b"<?xml"), ("x.png", b"\x89PNG"), ("x.pdf", b"%PDF")], 0, 2)
+)
 def test_a_picture_is_written(tmp_path: Path, name: str, begins: bytes):
     pytest.importorskip("matplotlib")
     save_plot(world().query(ReadJob("digits")), tmp_path / name)
@@ -159,7 +170,11 @@ def test_a_picture_that_cannot_be_written_is_refused_first(tmp_path: Path, out: 
 
 
 def test_the_whole_history_is_asked_for():
-    whole = status_of("running", 0, history=tuple(replace(status_of("running", 1).history[0], round=number) for number in range(1, 11)))
+    whole = status_of(
+        "running",
+        0,
+        history=tuple(replace(status_of("running", 1).history[0], round=number) for number in range(1, 11)),
+    )
 
     class Answers:
         def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody:

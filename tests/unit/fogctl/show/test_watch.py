@@ -71,14 +71,25 @@ def test_who_ends_a_job_is_not_told_its_rounds_again(capsys: pytest.CaptureFixtu
 
 def test_a_status_says_nothing_twice() -> None:
     waits = [wait_status("1 of 2 updates, waiting for pi-2", 0.0)]
-    lines = list(job_status_lines(status_of("running", 2, waits=waits, line="round 3: 1 of 2 updates, waiting for pi-2")))
+    lines = list(
+        job_status_lines(status_of("running", 2, waits=waits, line="round 3: 1 of 2 updates, waiting for pi-2"))
+    )
     assert lines[:2] == ["digits-1 (fedavg): running, round 2", "  1 of 2 updates, waiting for pi-2"]
     lines = list(
         job_status_lines(
-            status_of("failed", 0, problems=["pi-1: no data", "pi-2: no file"], line="failed after 0 of 3 rounds: pi-1: no data; pi-2: no file")
+            status_of(
+                "failed",
+                0,
+                problems=["pi-1: no data", "pi-2: no file"],
+                line="failed after 0 of 3 rounds: pi-1: no data; pi-2: no file",
+            )
         )
     )
-    assert lines[:3] == ["digits-1 (fedavg): failed after 0 of 3 rounds", "  problem: pi-1: no data", "  problem: pi-2: no file"]
+    assert lines[:3] == [
+        "digits-1 (fedavg): failed after 0 of 3 rounds",
+        "  problem: pi-1: no data",
+        "  problem: pi-2: no file",
+    ]
 
 
 def test_the_line_of_a_round_waits_for_its_bytes(capsys: pytest.CaptureFixture[str]) -> None:
@@ -91,19 +102,34 @@ def test_the_line_of_a_round_waits_for_its_bytes(capsys: pytest.CaptureFixture[s
 def test_many_waits_are_counted(capsys: pytest.CaptureFixture[str]) -> None:
     waits = [wait_status(f"waiting for pi-{n}", 9.0) for n in range(1, 6)]
     watched(status_of("waiting_nodes", 0, waits=waits), status_of("finished", 3, line="finished"))
-    assert capsys.readouterr().out.splitlines()[1] == "waiting for pi-1 for 9 s; waiting for pi-2 for 9 s; waiting for pi-3 for 9 s; and 2 more"
+    assert (
+        capsys.readouterr().out.splitlines()[1]
+        == "waiting for pi-1 for 9 s; waiting for pi-2 for 9 s; waiting for pi-3 for 9 s; and 2 more"
+    )
 
 
 def test_the_moving_view_shows_rounds_waits_and_problems() -> None:
     from rich.console import Console
 
     view = JobProgressView(Output(json=True))
-    status = status_of("running", 2, waits=[wait_status("1 of 4 updates, closes in", 8.0, 12.0)] * 9, problems=["pi-2: disk full [red]"])
+    status = status_of(
+        "running",
+        2,
+        waits=[wait_status("1 of 4 updates, closes in", 8.0, 12.0)] * 9,
+        problems=["pi-2: disk full [red]"],
+    )
     view.show(status)
     console = Console(width=120, record=True, file=io.StringIO())
     console.print(view.render(status))
     text = console.export_text()
-    for part in ("digits-1 fedavg", "round 2/3", "0.9000", "closes in 12 s at the latest", "and 3 more", "pi-2: disk full [red]"):
+    for part in (
+        "digits-1 fedavg",
+        "round 2/3",
+        "0.9000",
+        "closes in 12 s at the latest",
+        "and 3 more",
+        "pi-2: disk full [red]",
+    ):
         assert part in text
 
 
@@ -113,7 +139,9 @@ def test_json_says_nothing_on_the_way(capsys: pytest.CaptureFixture[str]) -> Non
 
 
 def test_a_restarting_coordinator_is_waited_for_but_not_for_ever() -> None:
-    assert watched(status_of("running", 1), Unreachable("gone"), Unreachable("gone"), status_of("finished", 3)).round == 3
+    assert (
+        watched(status_of("running", 1), Unreachable("gone"), Unreachable("gone"), status_of("finished", 3)).round == 3
+    )
     times = iter(range(0, 1000, 40))
     with pytest.raises(Unreachable):
         watched(*[Unreachable("gone")] * 5, clock=lambda: float(next(times)))
@@ -140,7 +168,11 @@ def test_how_a_job_ended_is_the_exit_code() -> None:
 
 
 def test_a_status_says_what_is_waited_for_and_labels_its_figures() -> None:
-    lines = list(job_status_lines(status_of("running", 2, waits=[wait_status("3 of 4 updates, waiting for pi-3, closes in", 8.0, 12.0)])))
+    lines = list(
+        job_status_lines(
+            status_of("running", 2, waits=[wait_status("3 of 4 updates, waiting for pi-3, closes in", 8.0, 12.0)])
+        )
+    )
     assert lines[1] == "  3 of 4 updates, waiting for pi-3, closes in 12 s at the latest (for 8 s so far)"
     assert any(line.endswith("12.0 J (modelled)") for line in lines)
     unknown = summary_lines(status_of("finished", 3, energy_j=Energy(), metrics={}))
@@ -165,10 +197,14 @@ PREDICTED = PlanInfo(
 
 
 @pytest.mark.parametrize(("measured_s", "error"), [(0.012, "+0 %"), (0.048, "-75 %")])
-def test_messaging_hides_the_percentage_by_its_predicted_share_and_never_by_the_miss(measured_s: float, error: str) -> None:
+def test_messaging_hides_the_percentage_by_its_predicted_share_and_never_by_the_miss(
+    measured_s: float, error: str
+) -> None:
     def line(messaging_s: float) -> str:
         predicted, measured = replace(PREDICTED, messaging_s=messaging_s), MeasuredStepCosts(step_s=measured_s, steps=9)
-        return prediction_rows(PlanReport(predicted=predicted, runner_up=None, measured=measured, error=0.012 / measured_s - 1))[-1][1]
+        return prediction_rows(
+            PlanReport(predicted=predicted, runner_up=None, measured=measured, error=0.012 / measured_s - 1)
+        )[-1][1]
 
     assert line(0.005).endswith(f"measured, 12.0 ms predicted ({error})")
     assert line(0.007).endswith("measured, 12.0 ms predicted, dominated by messaging")
@@ -185,6 +221,8 @@ def test_the_closing_table_names_its_numbers_and_keeps_predictions_for_who_asks(
 
 def test_a_headline_number_that_is_no_accuracy_is_shown_with_its_unit() -> None:
     figures = (MetricInfo(name="delay_s", title="delay of an answer", unit="s", better="less"),)
-    history = (RoundInfo(round=1, wall_s=1.5, updates=4, examples=4, bytes=2048, numbers={"delay_s": 75.0, "other": 1.0}),)
+    history = (
+        RoundInfo(round=1, wall_s=1.5, updates=4, examples=4, bytes=2048, numbers={"delay_s": 75.0, "other": 1.0}),
+    )
     status = status_of("running", 1, headline=figures, metrics={"delay_s": 75.0}, history=history)
     assert any(line.split() == ["delay", "of", "an", "answer", "1", "min", "15", "s"] for line in summary_lines(status))

@@ -20,7 +20,9 @@ CHANGE = Blob("~d2", 10)
 
 
 def job(method: str = "fedavg", **more: Any) -> JobFile:
-    return job_from({"name": "j", "method": {"name": method}, "model": {"name": "mlp"}, "data": {"name": "digits"}, **more})
+    return job_from(
+        {"name": "j", "method": {"name": method}, "model": {"name": "mlp"}, "data": {"name": "digits"}, **more}
+    )
 
 
 def begun() -> CompressedServerChannel:
@@ -33,7 +35,10 @@ def begun() -> CompressedServerChannel:
 def publish(server: CompressedServerChannel) -> list[Ref | None]:
     """Publish round 1, and return what `on_op_completed` says after each op."""
     runs = [run for run in server.publish(Handle("true"), 1) if isinstance(run, RunOp)]
-    outputs = [({"reference": Handle(f"w{at}"), "coded": CHANGE}, {"digest": at, "bytes": 10, "left": 0.5}) for at in range(2, 2 + len(runs))]
+    outputs = [
+        ({"reference": Handle(f"w{at}"), "coded": CHANGE}, {"digest": at, "bytes": 10, "left": 0.5})
+        for at in range(2, 2 + len(runs))
+    ]
     return [server.on_op_completed(OpCompleted(run.tag, *output)) for run, output in zip(runs, outputs, strict=True)]
 
 
@@ -41,7 +46,10 @@ def test_a_round_closes_when_every_down_codec_has_its_change_and_a_broadcast_nee
     server = begun()
     server.assign_schemes({7: (Scheme("float16"), Scheme("float16"))})
     assert publish(server) == [None, Handle("true")]
-    assert (server.delivery_for(0), server.delivery_for(7)) == (ModelDelivery(2, ((1, CHANGE),)), ModelDelivery(3, ((1, CHANGE),)))
+    assert (server.delivery_for(0), server.delivery_for(7)) == (
+        ModelDelivery(2, ((1, CHANGE),)),
+        ModelDelivery(3, ((1, CHANGE),)),
+    )
     assert (server.up_scheme_for(0), server.up_scheme_for(7)) == (None, Scheme("float16"))
     assert server.broadcast_delivery([0, 7]) is None
     assert server.broadcast_delivery([0, 1]) == ModelDelivery(2, ((1, CHANGE),))
@@ -95,5 +103,7 @@ def test_a_client_draws_the_first_model_follows_changes_asks_if_they_fail_and_gi
         ("fedavg", {**TERNARY, "rounds": {"mode": "async", "buffer": 2}}, 4),
     ],
 )
-def test_only_jobs_whose_stored_state_has_changed_write_the_newer_format(method: str, more: dict[str, Any], version: int):
+def test_only_jobs_whose_stored_state_has_changed_write_the_newer_format(
+    method: str, more: dict[str, Any], version: int
+):
     assert program_of(job(method, **more)).format == version

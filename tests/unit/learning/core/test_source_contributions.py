@@ -5,7 +5,13 @@ from __future__ import annotations
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Heartbeat, TaskState, WorkerState
-from fog_learning.core.source_contributions import ADDED_VALUE_PREFIX, SHARE_PREFIX, contribution_metrics, metrics_by_slot, without_breakdowns
+from fog_learning.core.source_contributions import (
+    ADDED_VALUE_PREFIX,
+    SHARE_PREFIX,
+    contribution_metrics,
+    metrics_by_slot,
+    without_breakdowns,
+)
 
 RATED = {"accuracy": 0.9, "adds/0": 0.1, "adds/10": 0.2, "share/0": 0.5, "adds/x": 1.0}
 
@@ -19,7 +25,9 @@ def test_the_worth_of_sources_is_told_from_the_other_numbers():
 def test_the_root_of_any_number_of_sources_is_heard():
     told = {
         "accuracy": 0.9,
-        **contribution_metrics({f"{prefix}{slot}": 0.1 for prefix in (ADDED_VALUE_PREFIX, SHARE_PREFIX) for slot in range(10_000)}),
+        **contribution_metrics(
+            {f"{prefix}{slot}": 0.1 for prefix in (ADDED_VALUE_PREFIX, SHARE_PREFIX) for slot in range(10_000)}
+        ),
     }
     root = TaskState("junction", 1, (), round=2, history=(RoundRecord(1, 1.0, numbers=told),))
     beat = Heartbeat("n0", "n1", 1, (WorkerState("j", 1, "ready", 1, (), (root,)),))

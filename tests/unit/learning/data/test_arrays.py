@@ -32,17 +32,41 @@ def test_every_kind_of_number_reaches_torch_with_its_value(tmp_path: Path, dtype
 @pytest.mark.parametrize(
     ("values", "said"),
     [
-        ({"x": np.array([["a", "b"]] * 40), "y": Y}, r"data\.npz, array x holds words \(dtype <U1\); accepted: whole numbers and floats"),
+        (
+            {"x": np.array([["a", "b"]] * 40), "y": Y},
+            r"data\.npz, array x holds words \(dtype <U1\); accepted: whole numbers and floats",
+        ),
         ({"x": np.ones((40, 2), dtype="c8"), "y": Y}, "array x holds complex numbers"),
-        ({"x": np.full((40, 2), 2**64 - 1, dtype="u8"), "y": Y}, "array x holds 18446744073709551615; the largest whole number accepted"),
-        ({"x": np.where(np.arange(80).reshape(40, 2) == 7, 1e300, 0.0), "y": Y}, r"data\.npz: x\[3, 1\] is 1e[+]300, beyond 3.4e[+]38"),
-        ({"x": np.where(np.arange(80).reshape(40, 2) == 7, np.nan, 0.0), "y": Y}, r"x\[3, 1\] is nan, not a finite number"),
-        ({"x": np.ones((40, 2)), "y": np.ones((40, 3))}, r"array y has shape \(40, 3\), but not one 1 and otherwise 0 in each row"),
-        ({"x": np.ones((40, 2)), "y": np.where(np.arange(40) == 5, np.nan, 1.0)}, "array y: the label of row 5 is missing"),
+        (
+            {"x": np.full((40, 2), 2**64 - 1, dtype="u8"), "y": Y},
+            "array x holds 18446744073709551615; the largest whole number accepted",
+        ),
+        (
+            {"x": np.where(np.arange(80).reshape(40, 2) == 7, 1e300, 0.0), "y": Y},
+            r"data\.npz: x\[3, 1\] is 1e[+]300, beyond 3.4e[+]38",
+        ),
+        (
+            {"x": np.where(np.arange(80).reshape(40, 2) == 7, np.nan, 0.0), "y": Y},
+            r"x\[3, 1\] is nan, not a finite number",
+        ),
+        (
+            {"x": np.ones((40, 2)), "y": np.ones((40, 3))},
+            r"array y has shape \(40, 3\), but not one 1 and otherwise 0 in each row",
+        ),
+        (
+            {"x": np.ones((40, 2)), "y": np.where(np.arange(40) == 5, np.nan, 1.0)},
+            "array y: the label of row 5 is missing",
+        ),
         ({"x": np.ones((40, 2)), "y": Y / 3}, "labels such as .0.333.* are measurements"),
-        ({"x": np.ones((40, 2)), "y": Y[:-1]}, r"x has shape \(40, 2\) and y \(39,\); they need the same number of rows"),
+        (
+            {"x": np.ones((40, 2)), "y": Y[:-1]},
+            r"x has shape \(40, 2\) and y \(39,\); they need the same number of rows",
+        ),
         ({"x": np.ones((40, 0)), "y": Y}, r"rows of shape \(0,\), which hold no features"),
-        ({"images": np.ones((40, 2)), "labels": Y}, "needs the arrays x and y, or x_train and y_train; it has images, labels"),
+        (
+            {"images": np.ones((40, 2)), "labels": Y},
+            "needs the arrays x and y, or x_train and y_train; it has images, labels",
+        ),
     ],
 )
 def test_other_arrays_are_refused_with_name_and_content(tmp_path: Path, values: dict[str, Any], said: str):
@@ -54,7 +78,11 @@ def test_labels_may_be_one_hot_words_or_a_column(tmp_path: Path):
     x = np.arange(40.0)
     assert read(tmp_path, x=x, y=np.eye(5)[Y]).classes == 5, "a class without rows keeps its output"
     words = np.array(["run", "sit", "walk", "lie"])[Y]
-    for y, names in ((words, ("lie", "run", "sit", "walk")), (words.astype("S"), ("lie", "run", "sit", "walk")), (Y[:, None] + 20_000, None)):
+    for y, names in (
+        (words, ("lie", "run", "sit", "walk")),
+        (words.astype("S"), ("lie", "run", "sit", "walk")),
+        (Y[:, None] + 20_000, None),
+    ):
         dataset = read(tmp_path, X=x, y=y)
         assert dataset.class_names == (names or ("20000", "20001", "20002", "20003"))
         assert dataset.input_shape == (1,)

@@ -25,11 +25,15 @@ def test_each_row_arrives_once(rate: str, rows: int, intervals: int):
 def test_the_rate_says_how_many():
     assert arrival_counts(1000, Arrivals(10, "steady"), 0, 0).tolist() == [100] * 10
     assert arrival_counts(1000, Arrivals(10, "steady", part=0.5), 0, 0).tolist() == [50] * 10
-    uniform = np.concatenate([arrival_counts(10**6, Arrivals(1000, "uniform", part=0.5), 1, slot)[:900] for slot in range(5)])
+    uniform = np.concatenate(
+        [arrival_counts(10**6, Arrivals(1000, "uniform", part=0.5), 1, slot)[:900] for slot in range(5)]
+    )
     assert uniform.min() >= 0 and uniform.max() <= 1000
     assert abs(uniform.mean() - 500) < 4 * uniform.std() / len(uniform) ** 0.5
     assert abs(uniform.std() - 1000 / 12**0.5) < 15
-    poisson = np.concatenate([arrival_counts(10**6, Arrivals(1000, "poisson", part=0.5), 1, slot)[:900] for slot in range(5)])
+    poisson = np.concatenate(
+        [arrival_counts(10**6, Arrivals(1000, "poisson", part=0.5), 1, slot)[:900] for slot in range(5)]
+    )
     assert abs(poisson.mean() - 500) < 4 * poisson.std() / len(poisson) ** 0.5
     assert abs(poisson.std() - 500**0.5) < 1
 

@@ -25,7 +25,9 @@ ROOM: int = 4_000_000
 
 
 def idx(array: np.ndarray) -> bytes:
-    return bytes((0, 0, 8, array.ndim)) + struct.pack(f">{array.ndim}I", *array.shape) + array.astype(np.uint8).tobytes()
+    return (
+        bytes((0, 0, 8, array.ndim)) + struct.pack(f">{array.ndim}I", *array.shape) + array.astype(np.uint8).tobytes()
+    )
 
 
 def npz(**values: Any) -> bytes:
@@ -50,8 +52,15 @@ FOLDERS: list[dict[str, bytes]] = [
     {"data.npz": npz(x=X, y=Y, subject=np.arange(20) // 5)},
     {"data.npz": npz(x_train=X, y_train=np.eye(2)[Y], x_test=X, y_test=np.eye(2)[Y])},
     {"train-images-idx3-ubyte": idx(np.zeros((6, 2, 3))), "train-labels-idx1-ubyte": idx(np.arange(6) % 3)},
-    {"train-images-idx3-ubyte.gz": gzip.compress(idx(np.zeros((6, 2, 3)))), "train-labels-idx1-ubyte.gz": gzip.compress(idx(np.arange(6) % 3))},
-    {f"{label}/{row}.{kind}": image(kind) for label in "ab" for row, kind in enumerate(("png", "jpeg", "bmp", "tiff", "webp"))},
+    {
+        "train-images-idx3-ubyte.gz": gzip.compress(idx(np.zeros((6, 2, 3)))),
+        "train-labels-idx1-ubyte.gz": gzip.compress(idx(np.arange(6) % 3)),
+    },
+    {
+        f"{label}/{row}.{kind}": image(kind)
+        for label in "ab"
+        for row, kind in enumerate(("png", "jpeg", "bmp", "tiff", "webp"))
+    },
 ]
 PIECES = [
     b"",
@@ -71,10 +80,18 @@ PIECES = [
 Edit = tuple[int, int, int, bytes]
 """(file, place, bytes that go, bytes that come)."""
 edits = st.lists(
-    st.tuples(st.integers(0, 9), st.integers(0, 1 << 20), st.integers(0, 9), st.sampled_from(PIECES) | st.binary(max_size=9)), min_size=1, max_size=4
+    st.tuples(
+        st.integers(0, 9), st.integers(0, 1 << 20), st.integers(0, 9), st.sampled_from(PIECES) | st.binary(max_size=9)
+    ),
+    min_size=1,
+    max_size=4,
 )
 columns = st.builds(
-    LoadOptions, st.none() | st.sampled_from("aby"), st.sampled_from([(), ("a",), ("b", "a")]), st.sampled_from([(), ("a",)]), st.booleans()
+    LoadOptions,
+    st.none() | st.sampled_from("aby"),
+    st.sampled_from([(), ("a",), ("b", "a")]),
+    st.sampled_from([(), ("a",)]),
+    st.booleans(),
 )
 
 
@@ -105,7 +122,9 @@ def edited(files: dict[str, bytes], changes: list[Edit]) -> dict[str, bytes]:
 @pytest.mark.filterwarnings("ignore")
 @settings(max_examples=example_count(400))
 @given(files=st.sampled_from(FOLDERS), changes=edits, wanted=columns)
-def test_a_damaged_file_is_read_or_refused_in_a_sentence(files: dict[str, bytes], changes: list[Edit], wanted: LoadOptions):
+def test_a_damaged_file_is_read_or_refused_in_a_sentence(
+    files: dict[str, bytes], changes: list[Edit], wanted: LoadOptions
+):
     try:
         dataset = read(edited(files, changes), wanted)
     except DataError:
@@ -117,7 +136,26 @@ def test_a_damaged_file_is_read_or_refused_in_a_sentence(files: dict[str, bytes]
 
 
 dtypes = st.sampled_from(
-    ["<f2", ">f4", "<f8", "g", "<u2", ">u4", "<u8", "i1", ">i8", "?", "<c8", "<U3", "S2", "<M8[s]", "<m8[s]", "i4,f4", "O", "V3"]
+    [
+        "<f2",
+        ">f4",
+        "<f8",
+        "g",
+        "<u2",
+        ">u4",
+        "<u8",
+        "i1",
+        ">i8",
+        "?",
+        "<c8",
+        "<U3",
+        "S2",
+        "<M8[s]",
+        "<m8[s]",
+        "i4,f4",
+        "O",
+        "V3",
+    ]
 )
 shapes = st.lists(st.integers(0, 4), max_size=4).map(tuple)
 
@@ -125,7 +163,9 @@ shapes = st.lists(st.integers(0, 4), max_size=4).map(tuple)
 @pytest.mark.thorough
 @settings(max_examples=example_count(300))
 @given(x=dtypes, x_shape=shapes, y=dtypes, y_shape=shapes, fill=st.integers(0, 255), numbers=st.booleans())
-def test_arrays_of_any_kind_are_read_or_refused_in_a_sentence(x: str, x_shape: Any, y: str, y_shape: Any, fill: int, numbers: bool):
+def test_arrays_of_any_kind_are_read_or_refused_in_a_sentence(
+    x: str, x_shape: Any, y: str, y_shape: Any, fill: int, numbers: bool
+):
     def array(kind: str, shape: tuple[int, ...]) -> np.ndarray:
         if kind == "O":
             return np.full(shape, None, dtype=object)
@@ -158,7 +198,10 @@ def bombs() -> dict[str, dict[str, bytes]]:
     large = image("png", (9000, 9000))
     return {
         "idx": {"train-images-idx3-ubyte.gz": gzip.compress(header + bytes(40_000_000)), **labels},
-        "idx that goes on": {"train-images-idx3-ubyte.gz": gzip.compress(idx(np.zeros((6, 2, 3))) + bytes(40_000_000)), **labels},
+        "idx that goes on": {
+            "train-images-idx3-ubyte.gz": gzip.compress(idx(np.zeros((6, 2, 3))) + bytes(40_000_000)),
+            **labels,
+        },
         "npz": {"data.npz": array.getvalue()},
         "npz that lies": {"data.npz": lying.getvalue()},
         "image": {"a/1.png": large},
@@ -173,11 +216,15 @@ def _npy(shape: tuple[int, ...], content: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("kind", ["idx", "idx that goes on", "npz", "npz that lies", "image", "second image"])
-def test_nothing_is_unpacked_beyond_the_memory(kind: str, bombs: dict[str, dict[str, bytes]], monkeypatch: pytest.MonkeyPatch):
+def test_nothing_is_unpacked_beyond_the_memory(
+    kind: str, bombs: dict[str, dict[str, bytes]], monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr(arrays, "memory_bytes", lambda: ROOM)
     tracemalloc.start()
     try:
-        with pytest.raises(DataError, match=r"unpacks to .* GB, this machine has|declares shape .* but holds|has 9000 x 9000 pixels"):
+        with pytest.raises(
+            DataError, match=r"unpacks to .* GB, this machine has|declares shape .* but holds|has 9000 x 9000 pixels"
+        ):
             read(bombs[kind], LoadOptions(image=ImageSection(broken="refuse")))
         assert tracemalloc.get_traced_memory()[1] < 2 * ROOM
     finally:

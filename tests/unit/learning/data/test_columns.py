@@ -49,8 +49,15 @@ def test_the_vocabulary_joins_the_words_of_ten_rows_of_one_node(tmp_path: Path) 
     one = read(tmp_path / "1", "w,y" + " b,0" * 10 + " rare,1" * 9 + " a,1", "w,y c,0 b,1 new,0")
     other = read(tmp_path / "2", "w,y" + " c,0" * 10 + " a,1" * 10 + " rare,1" * 9)
     inputs = agreed([one, other])
-    assert inputs.columns == (InputColumn("w", "word", ("a", "b", "c")),) and (inputs.shape, inputs.features) == ((3,), ("w",))
-    assert encode_raw_rows(inputs.columns, one.columns, one.train_x)[[0, 10, 19]].tolist() == [[0, 1, 0], [0, 0, 0], [1, 0, 0]]
+    assert inputs.columns == (InputColumn("w", "word", ("a", "b", "c")),) and (inputs.shape, inputs.features) == (
+        (3,),
+        ("w",),
+    )
+    assert encode_raw_rows(inputs.columns, one.columns, one.train_x)[[0, 10, 19]].tolist() == [
+        [0, 1, 0],
+        [0, 0, 0],
+        [1, 0, 0],
+    ]
     assert encode_raw_rows(inputs.columns, one.columns, one.test_x).tolist() == [[0, 0, 1], [0, 1, 0], [0, 0, 0]]
 
 
@@ -67,7 +74,9 @@ def test_a_table_of_numbers_has_no_columns(tmp_path: Path) -> None:
 def test_the_mean_is_that_of_the_values_that_the_nodes_have(tmp_path: Path) -> None:
     tables = ("a,y 1,0 3,1" + " ,0" * 8, "a,y 5,0 7,1 14,0", "a,y 1000,0 ,1 ,0")
     datasets = [read(tmp_path / str(node), rows, missing="mean") for node, rows in enumerate(tables)]
-    inputs = agreed(datasets, missing="mean", local=True, min_rows=2)  # so the single value of the last node stays there
+    inputs = agreed(
+        datasets, missing="mean", local=True, min_rows=2
+    )  # so the single value of the last node stays there
     assert (inputs.columns[0].fill, *inputs.shift, *inputs.divide) == pytest.approx((6, 6, np.std([1, 3, 5, 7, 14])))
     assert agreed(datasets[:2], missing="mean", scale="none").columns[0].fill == pytest.approx(6)
     with pytest.raises(ConfigError, match="column a has no mean"):
@@ -84,7 +93,10 @@ def test_a_given_number_fills_gaps_and_counts_for_the_scale(tmp_path: Path) -> N
 def test_words_and_times_are_not_scaled(tmp_path: Path) -> None:
     dataset = read(tmp_path, "a,b,c,y" + " 21600,7,10,0 0,8,30,1" * 10, kinds={"a": "time", "b": "word"})
     inputs = agreed([dataset], scale={"shift": [9, 9, 20], "divide": [10]})
-    assert (inputs.shift, inputs.divide) == ((0,) * 6 + (20,), (1,) * 6 + (10,)) and inputs.columns[1].words == ("7", "8")
+    assert (inputs.shift, inputs.divide) == ((0,) * 6 + (20,), (1,) * 6 + (10,)) and inputs.columns[1].words == (
+        "7",
+        "8",
+    )
 
 
 @pytest.mark.parametrize(
@@ -100,7 +112,9 @@ def test_words_and_times_are_not_scaled(tmp_path: Path) -> None:
         ("a,y 1,0 2,1", {"kinds": {"b": "word"}}, "no feature b, which data.kinds names"),
     ],
 )
-def test_what_cannot_be_learned_from_is_refused_with_its_place(tmp_path: Path, rows: str, data: dict[str, Any], said: str) -> None:
+def test_what_cannot_be_learned_from_is_refused_with_its_place(
+    tmp_path: Path, rows: str, data: dict[str, Any], said: str
+) -> None:
     with pytest.raises(DataError, match=said):
         read(tmp_path, rows, **data)
 
@@ -109,7 +123,10 @@ def test_what_cannot_be_learned_from_is_refused_with_its_place(tmp_path: Path, r
     ("told", "said"),
     [
         ([[], []], "column w holds words, but none of them stands in 10 training rows"),
-        ([[f"{node}-{word}" for word in range(501)] for node in "ab"], "1002 words, and a job takes at most 1000; .* such as w"),
+        (
+            [[f"{node}-{word}" for word in range(501)] for node in "ab"],
+            "1002 words, and a job takes at most 1000; .* such as w",
+        ),
         ([["x" * 129]], "a word of 129 characters"),
         ([[f"{word:0100}" for word in range(321)]], "32100 bytes"),
     ],
@@ -135,14 +152,21 @@ def test_columns_that_do_not_fit_the_features_are_not_believed() -> None:
         ("method", {"name": "split"}, "method split"),
     ],
 )
-def test_keys_that_cannot_work_with_such_columns_are_named(tmp_path: Path, section: str, keys: dict[str, Any], said: str) -> None:
+def test_keys_that_cannot_work_with_such_columns_are_named(
+    tmp_path: Path, section: str, keys: dict[str, Any], said: str
+) -> None:
     job = msgspec.convert(LOCAL_JOB | {section: LOCAL_JOB[section] | keys}, JobFile)
     dataset = full_dataset(job, load_dataset, {"rooms": str(write_rooms(tmp_path / "rooms.csv"))}, {}, job.data)
     (problem,) = column_problems(job, dataset, describe_examples(dataset, job.data))
     assert problem.startswith(f"{said} does not work with column at of data set rooms, which holds times")
 
 
-COLUMNS = (InputColumn("t", "time"), InputColumn("b", "boolean"), InputColumn("w", "word", ("7", "x")), InputColumn("n", fill=2.0))
+COLUMNS = (
+    InputColumn("t", "time"),
+    InputColumn("b", "boolean"),
+    InputColumn("w", "word", ("7", "x")),
+    InputColumn("n", fill=2.0),
+)
 GIVEN = {"t": [21600, 21600], "b": [1, 0], "w": ["7", "other"], "n": [1, 2]}
 
 
@@ -158,7 +182,9 @@ GIVEN = {"t": [21600, 21600], "b": [1, 0], "w": ["7", "other"], "n": [1, 2]}
 )
 def test_a_program_gives_columns_in_the_types_that_it_has(given: dict[str, Any]) -> None:
     when = [1, 0, np.sin(np.pi / 14), np.cos(np.pi / 14)]
-    np.testing.assert_allclose(encode_dataframe(COLUMNS, GIVEN | given), [[*when, 1, 1, 0, 1], [*when, 0, 0, 0, 2]], atol=1e-12)
+    np.testing.assert_allclose(
+        encode_dataframe(COLUMNS, GIVEN | given), [[*when, 1, 1, 0, 1], [*when, 0, 0, 0, 2]], atol=1e-12
+    )
 
 
 @pytest.mark.parametrize(
@@ -189,7 +215,11 @@ def test_nodes_need_the_same_kinds_of_columns_also_when_they_join_late(tmp_path:
     tables = {"pi-1": "a,y" + " x,0 z,1" * 10, "pi-2": "a,y 1,0 2,1", "pi-3": "a,y other,0 words,1"}
     datasets = {node: read(tmp_path / node, rows) for node, rows in tables.items()}
     told = {node: describe_examples(dataset, Data()) for node, dataset in datasets.items()}
-    assert "column a is not of one kind on all nodes: pi-1, pi-3 have words; pi-2 has numbers" in _shape_mismatch("rooms", told)
+    assert "column a is not of one kind on all nodes: pi-1, pi-3 have words; pi-2 has numbers" in _shape_mismatch(
+        "rooms", told
+    )
     inputs = agreed([datasets["pi-1"]])
-    assert _late_examples_problem(told["pi-2"], inputs).startswith("its column a holds numbers, but that of the job holds words")
+    assert _late_examples_problem(told["pi-2"], inputs).startswith(
+        "its column a holds numbers, but that of the job holds words"
+    )
     assert not _late_examples_problem(told["pi-3"], inputs)

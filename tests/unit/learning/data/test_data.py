@@ -30,7 +30,12 @@ HOW = st.one_of(
 
 
 @settings(max_examples=example_count(150))
-@given(labels=st.lists(st.integers(0, 9), min_size=1, max_size=200), slots=st.integers(1, 40), how=HOW, seed=st.integers(0, 2**31 - 1))
+@given(
+    labels=st.lists(st.integers(0, 9), min_size=1, max_size=200),
+    slots=st.integers(1, 40),
+    how=HOW,
+    seed=st.integers(0, 2**31 - 1),
+)
 def test_parts_are_disjoint_complete_and_never_empty(labels: list[int], slots: int, how: Partition, seed: int):
     pieces = slots * how.shards_per_node if how.kind == "shards" else slots
     if pieces > len(labels):
@@ -69,7 +74,14 @@ def test_more_slots_than_examples_is_said_with_the_numbers():
         partition(np.zeros(3, dtype=int), 5, Partition(), 0)
 
 
-@pytest.mark.parametrize("how", [Partition("dirichlet", alpha=0), Partition("dirichlet", alpha=float("nan")), Partition("shards", shards_per_node=0)])
+@pytest.mark.parametrize(
+    "how",
+    [
+        Partition("dirichlet", alpha=0),
+        Partition("dirichlet", alpha=float("nan")),
+        Partition("shards", shards_per_node=0),
+    ],
+)
 def test_impossible_partition_values(how: Partition):
     with pytest.raises(ConfigError, match=r"data\.partition\."):
         partition(np.zeros(30, dtype=int), 3, how, 0)
@@ -85,7 +97,9 @@ def test_streams_are_pinned():
 
 
 def write_idx(path: Path, array: np.ndarray) -> None:
-    content = bytes((0, 0, 8, array.ndim)) + struct.pack(f">{array.ndim}I", *array.shape) + array.astype(np.uint8).tobytes()
+    content = (
+        bytes((0, 0, 8, array.ndim)) + struct.pack(f">{array.ndim}I", *array.shape) + array.astype(np.uint8).tobytes()
+    )
     path.write_bytes(gzip.compress(content) if path.suffix == ".gz" else content)
 
 
@@ -115,7 +129,9 @@ def test_digits_come_along_and_are_always_split_alike():
     assert sorted(map(bytes, everything)) == sorted(bytes(row) for row in load_digits().data.astype(np.uint8))
 
 
-@pytest.mark.parametrize(("prefix", "test", "suffix"), [("", "t10k", ".gz"), ("letters-", "test", ""), ("", "test", ".gz")])
+@pytest.mark.parametrize(
+    ("prefix", "test", "suffix"), [("", "t10k", ".gz"), ("letters-", "test", ""), ("", "test", ".gz")]
+)
 def test_idx_files_by_folder_and_by_name(tmp_path: Path, prefix: str, test: str, suffix: str):
     images = idx_folder(tmp_path / "things", prefix, test, suffix)
     by_env = load_dataset("things", {}, {"FOGLEARN_DATA": str(tmp_path)})
@@ -146,7 +162,9 @@ def test_broken_idx_files_are_named(tmp_path: Path):
     folder = tmp_path / "things"
     idx_folder(folder)
     (folder / "train-images-idx3-ubyte").write_bytes(b"PK\3\4 no idx")
-    with pytest.raises(DataError, match=r"train-images-idx3-ubyte is not an idx file of bytes with 3 axes; it begins with 50 4b 03 04"):
+    with pytest.raises(
+        DataError, match=r"train-images-idx3-ubyte is not an idx file of bytes with 3 axes; it begins with 50 4b 03 04"
+    ):
         load_dataset("things", {"things": str(folder)}, {})
     write_idx(folder / "train-images-idx3-ubyte", np.zeros((9, 3, 4)))
     whole = (folder / "train-images-idx3-ubyte").read_bytes()
@@ -195,7 +213,9 @@ def test_csv_labels_by_word_and_by_number(tmp_path: Path):
     assert (pets.input_shape, pets.classes, pets.class_names, len(pets.test_y)) == ((2,), 2, ("ant", "cat"), 4)
     (tmp_path / "sensors").mkdir()
     for part, first in (("train", 0), ("test", 7)):
-        (tmp_path / "sensors" / f"{part}.csv").write_text("y,a\n" + "".join(f"{(first + i) % 8},{i}\n" for i in range(6)))
+        (tmp_path / "sensors" / f"{part}.csv").write_text(
+            "y,a\n" + "".join(f"{(first + i) % 8},{i}\n" for i in range(6))
+        )
     sensors = load_dataset("sensors", {}, {"FOGLEARN_DATA": str(tmp_path)})
     assert (sensors.classes, sensors.train_y.tolist()) == (8, [0, 1, 2, 3, 4, 5])
 
@@ -203,7 +223,10 @@ def test_csv_labels_by_word_and_by_number(tmp_path: Path):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("a,b\n1,2\n", r"has no label column; set data.label in the job file, or name one of its columns label, class, target, y \(found: a, b\)"),
+        (
+            "a,b\n1,2\n",
+            r"has no label column; set data.label in the job file, or name one of its columns label, class, target, y \(found: a, b\)",
+        ),
         ("a,label\n1,0\n1\n", "line 3: 1 fields, the header has 2"),
         ("a,label\n1,0\n2,0\nx,0\n", "line 4, column a: 'x' is not a number"),
         ("a,label\n", "has no rows"),
@@ -224,7 +247,12 @@ def test_folders_of_images(tmp_path: Path):
         for i in range(5):
             Image.new("RGB", (6, 4), (i, 200, 7)).save(tmp_path / "signs" / label / f"{i}.png")
     signs = load_dataset("signs", {}, {"FOGLEARN_DATA": str(tmp_path)})
-    assert (signs.input_shape, signs.class_names, len(signs.train_y), len(signs.test_y)) == ((3, 4, 6), ("left", "right"), 8, 2)
+    assert (signs.input_shape, signs.class_names, len(signs.train_y), len(signs.test_y)) == (
+        (3, 4, 6),
+        ("left", "right"),
+        8,
+        2,
+    )
     Image.new("RGB", (5, 4)).save(tmp_path / "signs" / "left" / "9.png")
     assert load_dataset("signs", {}, {"FOGLEARN_DATA": str(tmp_path)}).input_shape == (3, 224, 224)
 
@@ -244,7 +272,10 @@ def test_folders_named_by_numbers_keep_their_value(tmp_path: Path):
 
 
 def test_missing_data_says_where_was_looked(tmp_path: Path):
-    with pytest.raises(DataError, match=r"data set maps not found in .*/maps; put its files there, or use a built-in one \(digits, diabetes\)"):
+    with pytest.raises(
+        DataError,
+        match=r"data set maps not found in .*/maps; put its files there, or use a built-in one \(digits, diabetes\)",
+    ):
         load_dataset("maps", {}, {"FOGLEARN_DATA": str(tmp_path)})
     with pytest.raises(DataError, match=r"not found in /nowhere/maps;"):
         load_dataset("maps", {"maps": "/nowhere/maps"}, {"FOGLEARN_DATA": str(tmp_path)})

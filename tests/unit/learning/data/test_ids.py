@@ -33,7 +33,13 @@ def arrays(folder: Path, **more: Any) -> Path:
 
 
 def test_whole_numbers_stay_and_texts_are_the_same_everywhere():
-    assert parse_ids("", ["7", " 8 ", "-9", "10.0", "1700000000000000000"]).tolist() == [7, 8, -9, 10, 1700000000000000000]
+    assert parse_ids("", ["7", " 8 ", "-9", "10.0", "1700000000000000000"]).tolist() == [
+        7,
+        8,
+        -9,
+        10,
+        1700000000000000000,
+    ]
     texts = parse_ids("", ["scan-a", "scan-b", "1.5", "9" * 30])
     assert texts[0] == 7978230623541855081 and len(set(texts.tolist())) == 4 and (texts >= 0).all()
     assert parse_ids("", ["3", "scan-b"])[1] == texts[1], "whatever stands beside it"
@@ -59,16 +65,24 @@ def test_what_is_no_id_is_refused(values: Any, said: str):
 def test_a_column_with_ids_goes_with_its_rows_and_is_no_feature(tmp_path: Path):
     dataset = read(table(tmp_path, range(100, 140)))
     assert dataset.features == ("number", "rest") and dataset.ids is not None and dataset.test_ids is not None
-    assert np.array_equal(dataset.ids, dataset.train_x[:, 0] + 100) and np.array_equal(dataset.test_ids, dataset.test_x[:, 0] + 100)
+    assert np.array_equal(dataset.ids, dataset.train_x[:, 0] + 100) and np.array_equal(
+        dataset.test_ids, dataset.test_x[:, 0] + 100
+    )
     assert "column id is taken as the ids of the rows" in dataset.notes[0]
     some = dataset.limit_rows(10, 3, seed=1)
     assert some.ids is not None and np.array_equal(some.ids, some.train_x[:, 0] + 100)
-    assert some.test_ids is not None and np.array_equal(some.test_ids, some.test_x[:, 0] + 100) and len(some.test_ids) == 3
+    assert (
+        some.test_ids is not None and np.array_equal(some.test_ids, some.test_x[:, 0] + 100) and len(some.test_ids) == 3
+    )
 
 
 def test_the_job_names_the_column(tmp_path: Path):
     place = table(tmp_path, range(100, 140), name="scan")
-    assert read(place).ids is None and "has no column id; set data.id" in read(place).no_ids_reason and len(read(place).features) == 3
+    assert (
+        read(place).ids is None
+        and "has no column id; set data.id" in read(place).no_ids_reason
+        and len(read(place).features) == 3
+    )
     named = read(place, LoadOptions(id="scan"))
     assert named.features == ("number", "rest") and named.ids is not None and named.ids.min() >= 100 and not named.notes
     for columns, said in (
@@ -98,7 +112,14 @@ def test_arrays_have_an_array_of_ids(tmp_path: Path):
     assert dataset.ids is not None and np.array_equal(dataset.ids, dataset.train_x[:, 0] / 2 + 5)
     words = np.array([f"scan-{row}" for row in range(40)])
     assert np.isin(read(arrays(tmp_path, scan=words), LoadOptions(id="scan")).ids, parse_ids("", words)).all()
-    parts = {"x_train": X, "y_train": Y, "x_test": X[:5], "y_test": Y[:5], "id_train": np.arange(40), "id_test": np.arange(50, 55)}
+    parts = {
+        "x_train": X,
+        "y_train": Y,
+        "x_test": X[:5],
+        "y_test": Y[:5],
+        "id_train": np.arange(40),
+        "id_test": np.arange(50, 55),
+    }
     np.savez(tmp_path / "data.npz", **parts)
     divided = read(tmp_path)
     assert np.array_equal(divided.ids, np.arange(40)) and np.array_equal(divided.test_ids, np.arange(50, 55))
@@ -127,7 +148,9 @@ def test_the_name_of_an_image_is_its_id(tmp_path: Path):
         place.parent.mkdir(parents=True, exist_ok=True)
         Image.new("L", (6, 4), number).save(place)
     dataset = read(tmp_path / "cameras")
-    assert np.array_equal(dataset.ids, dataset.train_x[:, 0, 0, 0]) and np.array_equal(dataset.test_ids, dataset.test_x[:, 0, 0, 0])
+    assert np.array_equal(dataset.ids, dataset.train_x[:, 0, 0, 0]) and np.array_equal(
+        dataset.test_ids, dataset.test_x[:, 0, 0, 0]
+    )
     Image.new("L", (6, 4)).save(tmp_path / "cameras" / "b" / "0.png")
     again = read(tmp_path / "cameras")
     assert again.ids is None and "names of the images: id 0000 appears twice, once as 0" in again.no_ids_reason

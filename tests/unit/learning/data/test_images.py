@@ -44,12 +44,18 @@ def test_hidden_files_and_folders_are_no_classes_and_an_empty_one_is(tmp_path: P
 def test_sixteen_bits_keep_their_range(tmp_path: Path):
     for number in range(10):
         (tmp_path / "ab"[number % 2]).mkdir(exist_ok=True)
-        Image.fromarray(np.full((4, 6), 6000 * number, dtype=np.uint16)).save(tmp_path / "ab"[number % 2] / f"{number}.png")
+        Image.fromarray(np.full((4, 6), 6000 * number, dtype=np.uint16)).save(
+            tmp_path / "ab"[number % 2] / f"{number}.png"
+        )
     dataset = read(tmp_path)
-    assert {*dataset.train_x.ravel().tolist(), *dataset.test_x.ravel().tolist()} == {6000 * number for number in range(10)}
+    assert {*dataset.train_x.ravel().tolist(), *dataset.test_x.ravel().tolist()} == {
+        6000 * number for number in range(10)
+    }
     picture(tmp_path / "a" / "8bit.png")
     mixed = read(tmp_path)
-    assert max(mixed.train_x.max(), mixed.test_x.max()) == 54_000 >> 8 and "read with their upper 8" in " ".join(mixed.notes)
+    assert max(mixed.train_x.max(), mixed.test_x.max()) == 54_000 >> 8 and "read with their upper 8" in " ".join(
+        mixed.notes
+    )
 
 
 def test_pictures_are_turned_as_the_camera_was_held(tmp_path: Path):
@@ -74,7 +80,11 @@ def test_train_and_test_folders_are_found_in_the_folders_of_an_archive(tmp_path:
     if test:
         pictures(tmp_path / inside / test, "cat", count=3)
     dataset = read(tmp_path)
-    assert (dataset.class_names, len(dataset.train_y), dataset.test_y.tolist()) == (("ant", "cat"), 10 if test else 8, [1, 1, 1] if test else [0, 1])
+    assert (dataset.class_names, len(dataset.train_y), dataset.test_y.tolist()) == (
+        ("ant", "cat"),
+        10 if test else 8,
+        [1, 1, 1] if test else [0, 1],
+    )
 
 
 def test_a_class_may_be_called_train(tmp_path: Path):
@@ -98,7 +108,10 @@ def test_a_name_that_is_no_text_is_refused_in_text(tmp_path: Path):
 
 def test_of_other_files_the_message_says_what_is_there(tmp_path: Path):
     (tmp_path / "rows.hdf5").write_bytes(b"HDF")
-    with pytest.raises(DataError, match=r"holds no idx or npz file, no table and no folder of images per class, png, .* \(found: rows\.hdf5\)"):
+    with pytest.raises(
+        DataError,
+        match=r"holds no idx or npz file, no table and no folder of images per class, png, .* \(found: rows\.hdf5\)",
+    ):
         read(tmp_path)
     with pytest.raises(DataError, match=r"rows\.hdf5 holds no .* \(it is another kind of file\)"):
         read(tmp_path / "rows.hdf5")
@@ -109,7 +122,9 @@ def test_of_other_files_the_message_says_what_is_there(tmp_path: Path):
         read(tmp_path)
 
 
-def test_more_colours_than_the_memory_holds_are_refused_before_they_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_more_colours_than_the_memory_holds_are_refused_before_they_are_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     for number in range(10):
         picture(tmp_path / "ab"[number % 2] / f"{number}.png", size=(10, 10), mode="RGB")
     monkeypatch.setattr(arrays, "memory_bytes", lambda: 2000)
@@ -128,7 +143,10 @@ def test_jfif_files_and_subfolders_are_read_and_what_is_left_out_is_counted(tmp_
         (tmp_path / "cat" / name).write_bytes(b"?")
     dataset = read(tmp_path)
     assert (dataset.class_names, np.bincount([*dataset.train_y, *dataset.test_y]).tolist()) == (("ant", "bee"), [5, 5])
-    assert [note.rpartition(": ")[2] for note in dataset.notes] == ["2 files (cat/0.cr2, cat/1.cr2)", "1 file (stray.png)"]
+    assert [note.rpartition(": ")[2] for note in dataset.notes] == [
+        "2 files (cat/0.cr2, cat/1.cr2)",
+        "1 file (stray.png)",
+    ]
 
 
 def test_two_levels_that_could_both_be_the_classes_are_refused(tmp_path: Path):
@@ -138,7 +156,9 @@ def test_two_levels_that_could_both_be_the_classes_are_refused(tmp_path: Path):
         read(tmp_path)
 
 
-@pytest.mark.parametrize(("train", "test"), [("Training", "Testing"), ("seg_train", "seg_test"), ("train set", "Validation")])
+@pytest.mark.parametrize(
+    ("train", "test"), [("Training", "Testing"), ("seg_train", "seg_test"), ("train set", "Validation")]
+)
 def test_the_usual_names_of_the_two_parts(tmp_path: Path, train: str, test: str):
     pictures(tmp_path / train, "ant", "bee")
     pictures(tmp_path / test, "ant", "bee", count=4)
@@ -153,10 +173,15 @@ def test_a_grey_image_among_coloured_ones_gets_three_channels(tmp_path: Path, gr
             picture(tmp_path / name / f"{number}.png", 200, mode="RGB")
     picture(tmp_path / grey, 9)
     dataset = read(tmp_path)
-    assert sorted(np.concatenate([dataset.train_x, dataset.test_x])[:, :, 0, 0].tolist()) == [[9, 9, 9], *[[200, 0, 0]] * 9]
+    assert sorted(np.concatenate([dataset.train_x, dataset.test_x])[:, :, 0, 0].tolist()) == [
+        [9, 9, 9],
+        *[[200, 0, 0]] * 9,
+    ]
 
 
-@pytest.mark.parametrize(("mode", "stroke", "ground"), [("RGBA", 0, 255), ("LA", 0, 255), ("P", 0, 255), ("RGBA", 255, 0)])
+@pytest.mark.parametrize(
+    ("mode", "stroke", "ground"), [("RGBA", 0, 255), ("LA", 0, 255), ("P", 0, 255), ("RGBA", 255, 0)]
+)
 def test_strokes_on_a_transparent_ground_stay_visible(tmp_path: Path, mode: str, stroke: int, ground: int):
     image = Image.new("RGBA", (2, 1), (stroke, stroke, stroke, 0))
     image.putpixel((0, 0), (stroke, stroke, stroke, 255))

@@ -29,20 +29,26 @@ def read(folder, reading="lazy", **image):
 
 def backend(folder, **image):
     data = {"name": "set"} | ({"image": image} if image else {})
-    job = job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "data": data, "train": {"batch_size": 4}})
+    job = job_from(
+        {"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "data": data, "train": {"batch_size": 4}}
+    )
     made = TorchBackend(job, {"t": 0}, 1, {"set": str(folder)})
     assert made.preflight() == []
     return made
 
 
-@pytest.mark.parametrize(("fit", "rows"), [("crop", [[20, 30], [20, 30]]), ("stretch", [[15, 35], [15, 35]]), ("pad", [[15, 35], [0, 0]])])
+@pytest.mark.parametrize(
+    ("fit", "rows"), [("crop", [[20, 30], [20, 30]]), ("stretch", [[15, 35], [15, 35]]), ("pad", [[15, 35], [0, 0]])]
+)
 def test_a_wide_image_is_fitted_after_it_is_turned_upright(fit, rows):
     (exif := Image.Exif())[0x0112] = 6
     stored = Image.fromarray(np.rot90(np.array([[10, 20, 30, 40]] * 2, np.uint8)))
     assert decode_image(encode_image(stored, "PNG", exif=exif), ImageInput((2, 2), 1, fit, "box")).tolist() == [rows]
 
 
-@pytest.mark.parametrize(("mode", "kind"), [("L", "JPEG"), ("CMYK", "JPEG"), ("P", "PNG"), ("LA", "PNG"), ("RGBA", "PNG"), ("I;16", "PNG")])
+@pytest.mark.parametrize(
+    ("mode", "kind"), [("L", "JPEG"), ("CMYK", "JPEG"), ("P", "PNG"), ("LA", "PNG"), ("RGBA", "PNG"), ("I;16", "PNG")]
+)
 def test_every_mode_gives_the_same_grey(mode, kind):
     image = Image.new(mode, (9, 7), 102 * 257) if mode == "I;16" else Image.new("RGB", (9, 7), (102,) * 3).convert(mode)
     assert np.array_equal(decode_image(encode_image(image, kind), ImageInput((4, 4))), np.full((3, 4, 4), 102))
@@ -55,7 +61,9 @@ def test_odd_exif_data_cost_no_photo(tmp_path, suffix, start, size):
     exif = struct.pack("<6s4sIH HHI4s HHI4s 4x", b"Exif", start, 8, 2, *turned, *resolution_as_text)
     for name in "ab":
         (tmp_path / name).mkdir()
-        Image.fromarray(np.array([[0] * 4 + [255] * 4] * 4, np.uint8)).save(tmp_path / name / f"1.{suffix}", exif=exif, dpi=(72, 72))
+        Image.fromarray(np.array([[0] * 4 + [255] * 4] * 4, np.uint8)).save(
+            tmp_path / name / f"1.{suffix}", exif=exif, dpi=(72, 72)
+        )
     pixels = read(tmp_path, broken="refuse").train_x[0, 0]
     assert pixels.shape == size and (pixels[-1, 0] > 128) == (size == (8, 4))
 
@@ -101,14 +109,20 @@ def test_augmentation_follows_from_the_step_and_spares_the_evaluation(tmp_path, 
     plain = backend(write_photos(tmp_path, 4), size=8)
     one, resumed = (backend(tmp_path, size=8, augment=[kind]) for _ in range(2))
     batches = [x for x, _ in one.batches.iter_batches(0, range(4), 192)]
-    assert torch.equal(batches[3], resumed.batches.batch_at(0, 3)[0]) and not torch.equal(batches[3], plain.batches.batch_at(0, 3)[0])
+    assert torch.equal(batches[3], resumed.batches.batch_at(0, 3)[0]) and not torch.equal(
+        batches[3], plain.batches.batch_at(0, 3)[0]
+    )
     assert torch.equal(one.rows.test().take(slice(None))[0], plain.rows.test().take(slice(None))[0])
 
 
 @pytest.mark.parametrize("save", [np.savez, np.savez_compressed])
-@pytest.mark.parametrize(("shape", "dtype"), [((5,), ">f8"), ((4, 5, 3), "u1"), ((4, 5), "u1"), ((2, 6), "u2"), ((), "f2")])
+@pytest.mark.parametrize(
+    ("shape", "dtype"), [((5,), ">f8"), ((4, 5, 3), "u1"), ((4, 5), "u1"), ((2, 6), "u2"), ((), "f2")]
+)
 def test_an_array_on_disk_gives_the_batches_of_one_in_memory(tmp_path, monkeypatch, save, shape, dtype):
-    save(tmp_path / "a.npz", y=np.arange(30) % 3, x=np.random.RandomState(0).uniform(0, 200, (30, *shape)).astype(dtype))
+    save(
+        tmp_path / "a.npz", y=np.arange(30) % 3, x=np.random.RandomState(0).uniform(0, 200, (30, *shape)).astype(dtype)
+    )
     whole = backend(tmp_path)
     monkeypatch.setattr(npz, "LARGE_BYTES", 0)
     lazy = backend(tmp_path)

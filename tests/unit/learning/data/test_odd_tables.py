@@ -45,7 +45,9 @@ def test_a_class_that_looks_like_a_missing_value_is_kept_by_the_key_that_is_name
 
 def test_a_word_that_the_model_knows_is_not_missing(file: Path):
     file.write_text("region\nNA\nEU\n")
-    asked = load_prediction_inputs(file, LoadOptions(features=("region",)), (2,), [InputColumn("region", "word", ("EU", "NA"))])
+    asked = load_prediction_inputs(
+        file, LoadOptions(features=("region",)), (2,), [InputColumn("region", "word", ("EU", "NA"))]
+    )
     assert (asked.x.tolist(), asked.notes) == ([[0, 1], [1, 0]], ())
 
 
@@ -56,7 +58,9 @@ def test_an_empty_label_stays_missing(file: Path):
 
 def test_a_row_that_begins_with_a_hash_among_numbers_is_no_comment(file: Path):
     rows = [f"{row},{each}" for row, each in enumerate(ROWS)]
-    dataset = read(file, "lot,heat,label", *rows, "#21,7,a", "# 22,8,a", "#see,the,log", columns=LoadOptions(ignore=("lot",)))
+    dataset = read(
+        file, "lot,heat,label", *rows, "#21,7,a", "# 22,8,a", "#see,the,log", columns=LoadOptions(ignore=("lot",))
+    )
     assert values(dataset)[:2] == [7, 100.5]
     with pytest.raises(DataError, match="line 22, column lot: '####' is not a number"):
         read(file, "lot,heat,label", *rows, "####,7,a")
@@ -70,7 +74,10 @@ def test_an_error_of_a_spreadsheet_in_another_language_is_no_class(file: Path):
 def test_a_comma_in_a_column_that_is_not_read_as_numbers_changes_no_value(file: Path):
     lines = ("heat,valves,label", *(f'{row}.125,"1,2",a' for row in range(1, 9)))
     assert values(read(file, *lines, columns=LoadOptions(ignore=("valves",))))[0] == 1.125
-    assert values(read(file, *lines, columns=LoadOptions(label="valves", ignore=("label",)), end="\n9.125,x,a\n"))[0] == 1.125
+    assert (
+        values(read(file, *lines, columns=LoadOptions(label="valves", ignore=("label",)), end="\n9.125,x,a\n"))[0]
+        == 1.125
+    )
     assert values(read(file, *lines))[0] == 1125
 
 

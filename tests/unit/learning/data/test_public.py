@@ -23,7 +23,9 @@ def test_rows_that_are_set_aside_are_on_no_node_and_do_not_depend_on_labels(limi
     dataset = set_aside_public_rows(ROWS, 30, limit, seed=1)
     assert dataset.public_x is not None and len({*dataset.public_x[:, 0], *dataset.train_x[:, 0]}) == 30 + left
     assert np.array_equal(dataset.train_x, ROWS.limit_rows(left, None, seed=1).train_x)
-    assert np.array_equal(set_aside_public_rows(replace(ROWS, train_y=Y[::-1]), 30, limit, seed=1).public_x, dataset.public_x)
+    assert np.array_equal(
+        set_aside_public_rows(replace(ROWS, train_y=Y[::-1]), 30, limit, seed=1).public_x, dataset.public_x
+    )
 
 
 def test_files_without_labels_give_the_same_rows_in_any_format(tmp_path: Path) -> None:
@@ -31,7 +33,10 @@ def test_files_without_labels_give_the_same_rows_in_any_format(tmp_path: Path) -
     (tmp_path / "table" / "rows.csv").write_text("b,a\n" + "".join(f"{b},{a}\n" for a, b in X))
     np.save(tmp_path / "array.npy", X.astype(np.float32))
     np.save(tmp_path / "other.npy", X[::-1])
-    sets = [with_public_dataset(ROWS, "open", 20, {"open": str(tmp_path / place)}, {}, seed=1) for place in ("table", "array.npy", "other.npy")]
+    sets = [
+        with_public_dataset(ROWS, "open", 20, {"open": str(tmp_path / place)}, {}, seed=1)
+        for place in ("table", "array.npy", "other.npy")
+    ]
     table, array, other = (public_digest(dataset.public_x) for dataset in sets)
     assert table == array != other and sets[0].train_x is X
 

@@ -54,13 +54,19 @@ def test_targets_of_a_regression_are_scaled_over_all_nodes():
 
 
 def test_a_node_that_tells_nothing_takes_the_scale_of_the_others():
-    told, silent = ExampleSummary((2,), moments=compute_moments(np.array([[0.0, 4.0], [2.0, 8.0]]), CLASSES[:2])), ExampleSummary((2,))
+    told, silent = (
+        ExampleSummary((2,), moments=compute_moments(np.array([[0.0, 4.0], [2.0, 8.0]]), CLASSES[:2])),
+        ExampleSummary((2,)),
+    )
     inputs = derive_model_inputs(Data(), [silent, told])
     assert (inputs.shift, inputs.divide) == ((1.0, 6.0), (1.0, 2.0))
 
 
 def test_if_no_node_may_tell_its_means_the_job_says_what_it_needs():
-    with pytest.raises(ConfigError, match=r"no node has the 20 training examples \(data\.min_rows\).*lower data\.min_rows, or set scale: none"):
+    with pytest.raises(
+        ConfigError,
+        match=r"no node has the 20 training examples \(data\.min_rows\).*lower data\.min_rows, or set scale: none",
+    ):
         derive_model_inputs(Data(local=True), [ExampleSummary((2,)), ExampleSummary((2,))])
 
 

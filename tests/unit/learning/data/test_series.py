@@ -22,12 +22,19 @@ def asked(folder: Path, rows: list[str], how: Windowing = Windowing(4, 1, "t", "
 
 def local(change: datetime, minutes: int, jitter_s: int = 0, unit: str = "a") -> list[str]:
     """Twenty rows whose values count up. The clock is put back before the eleventh."""
-    return [f"{change + timedelta(minutes=minutes * (at - 10) - 60 * (at >= 10), seconds=at * jitter_s)},{unit},{at}" for at in range(20)]
+    return [
+        f"{change + timedelta(minutes=minutes * (at - 10) - 60 * (at >= 10), seconds=at * jitter_s)},{unit},{at}"
+        for at in range(20)
+    ]
 
 
-@pytest.mark.parametrize("change", [AUTUMN, datetime(2026, 11, 1, 2), datetime(2026, 4, 5, 3)], ids=["Berlin", "New York", "Sydney"])
+@pytest.mark.parametrize(
+    "change", [AUTUMN, datetime(2026, 11, 1, 2), datetime(2026, 4, 5, 3)], ids=["Berlin", "New York", "Sydney"]
+)
 @pytest.mark.parametrize(("minutes", "jitter_s"), [(15, 0), (15, 1), (60, 0), (60, 1), (1, 0)])
-def test_the_hour_that_comes_twice_in_local_time_keeps_its_order(tmp_path: Path, change: datetime, minutes: int, jitter_s: int):
+def test_the_hour_that_comes_twice_in_local_time_keeps_its_order(
+    tmp_path: Path, change: datetime, minutes: int, jitter_s: int
+):
     pairs = zip(local(change, minutes, jitter_s), local(change, minutes, jitter_s, "b"), strict=True)
     rows = asked(tmp_path, [row for pair in pairs for row in pair])
     assert rows.x[:, 0].tolist() == [list(range(first, first + 4)) for first in range(17)] * 2
@@ -43,12 +50,20 @@ def test_the_newest_row_may_come_first(tmp_path: Path):
     assert asked(tmp_path, local(AUTUMN, 15, 1)[::-1]).x.tolist() == asked(tmp_path, local(AUTUMN, 15, 1)).x.tolist()
 
 
-@pytest.mark.parametrize("rows", [local(AUTUMN + timedelta(days=2), 15), local(AUTUMN, 15)[5:] + local(AUTUMN, 15)[:5]], ids=["Tuesday", "unsorted"])
+@pytest.mark.parametrize(
+    "rows",
+    [local(AUTUMN + timedelta(days=2), 15), local(AUTUMN, 15)[5:] + local(AUTUMN, 15)[:5]],
+    ids=["Tuesday", "unsorted"],
+)
 def test_other_rows_with_the_same_time_are_refused(tmp_path: Path, rows: list[str]):
     with pytest.raises(DataError, match=r"but the values differ; .*if the clock was put back"):
         asked(tmp_path, rows)
 
 
 def test_without_a_time_a_row_that_lacks_its_group_leaves_a_gap(tmp_path: Path):
-    rows = asked(tmp_path, [f"0,{'' if at == 4 else 'a'},{at}" for at in range(9)], Windowing(4, 1, group="unit", skips_missing=True))
+    rows = asked(
+        tmp_path,
+        [f"0,{'' if at == 4 else 'a'},{at}" for at in range(9)],
+        Windowing(4, 1, group="unit", skips_missing=True),
+    )
     assert rows.x[:, 0].tolist() == [[0, 1, 2, 3], [5, 6, 7, 8]]

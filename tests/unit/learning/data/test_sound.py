@@ -20,7 +20,9 @@ INNER = slice(100, -100)
 
 
 @pytest.mark.parametrize("extensible", [False, True])
-@pytest.mark.parametrize(("bits", "floats"), [(8, False), (16, False), (24, False), (32, False), (32, True), (64, True)])
+@pytest.mark.parametrize(
+    ("bits", "floats"), [(8, False), (16, False), (24, False), (32, False), (32, True), (64, True)]
+)
 def test_every_sample_format_gives_the_same_tone(bits, floats, extensible):
     samples = decode_sound(wav(TONE, bits=bits, floats=floats, extensible=extensible), WANTED)
     assert samples.dtype == np.float32

@@ -21,7 +21,10 @@ from fog_learning.validation.job_reader import job_from
 
 NAMES = ("temperature", "pressure", "speed", "label")
 CLASSES = ("idle", "running", "worn bearing")
-ROWS = [(17.25 + 16 * (row % 3) + row / 8, 1034.5 + 190 * (row % 3) + row, 1296 + 230 * (row % 3) + row, CLASSES[row % 3]) for row in range(60)]
+ROWS = [
+    (17.25 + 16 * (row % 3) + row / 8, 1034.5 + 190 * (row % 3) + row, 1296 + 230 * (row % 3) + row, CLASSES[row % 3])
+    for row in range(60)
+]
 LINES = [",".join(map(str, row)) for row in (NAMES, *ROWS)]
 
 
@@ -45,7 +48,10 @@ def read(folder: Path, files: dict[str, str | bytes], columns: LoadOptions = Loa
 
 def rows_of(dataset: Dataset) -> list[tuple[object, ...]]:
     x, y = np.concatenate([dataset.train_x, dataset.test_x]).tolist(), np.concatenate([dataset.train_y, dataset.test_y])
-    return sorted((temperature, pressure, speed, dataset.class_names[at]) for (pressure, speed, temperature), at in zip(x, y, strict=True))
+    return sorted(
+        (temperature, pressure, speed, dataset.class_names[at])
+        for (pressure, speed, temperature), at in zip(x, y, strict=True)
+    )
 
 
 def said(folder: Path, content: str | bytes) -> str:
@@ -62,7 +68,11 @@ def part(first: int, end: int) -> str:
 
 # -- dialects ------------------------------------------------------------------------------
 
-INFLUX = ["#group,false,false,false,false,false,false", "#datatype,string,long,double,double,long,string", "#default,_result,,,,,"]
+INFLUX = [
+    "#group,false,false,false,false,false,false",
+    "#datatype,string,long,double,double,long,string",
+    "#default,_result,,,,,",
+]
 DIALECTS: dict[str, str | bytes] = {
     "semicolons and decimal commas": PUMP.replace(",", ";").replace(".", ","),
     "Windows-1252": PUMP.replace("temperature", "temperature °C").encode("cp1252"),
@@ -91,12 +101,19 @@ def test_true_and_false_are_1_and_0(tmp_path: Path):
 
 
 def test_a_quote_that_is_never_closed_is_refused_with_its_line(tmp_path: Path):
-    lines = [LINES[0] + ",note", *(line + (',"5 inch pipe' if number == 11 else ",fine") for number, line in enumerate(LINES[1:], 2))]
+    lines = [
+        LINES[0] + ",note",
+        *(line + (',"5 inch pipe' if number == 11 else ",fine") for number, line in enumerate(LINES[1:], 2)),
+    ]
     with pytest.raises(DataError, match=r"line 11\b.*quot"):
         read(tmp_path, {"data.csv": text(lines)}, LoadOptions(ignore=("note",)))
 
 
-@pytest.mark.parametrize("content", [PUMP[:-7], text(["{3},{0},{1},{2}".format(*row) for row in (NAMES, *ROWS)])[:-3]], ids=["label", "number"])
+@pytest.mark.parametrize(
+    "content",
+    [PUMP[:-7], text(["{3},{0},{1},{2}".format(*row) for row in (NAMES, *ROWS)])[:-3]],
+    ids=["label", "number"],
+)
 def test_a_last_line_that_is_cut_is_named(tmp_path: Path, content: str):
     assert "line 61" in said(tmp_path, content)
 
@@ -110,7 +127,10 @@ def write_sheet(file: Path) -> None:
     relation = '<Relationships><Relationship Id="a" Type="' + kinds + '/{}" Target="{}"/></Relationships>'
     with zipfile.ZipFile(file, "w") as book:
         book.writestr("_rels/.rels", relation.format("officeDocument", "xl/workbook.xml"))
-        book.writestr("xl/workbook.xml", f'<workbook xmlns:r="{kinds}"><sheets><sheet name="pump" sheetId="1" r:id="a"/></sheets></workbook>')
+        book.writestr(
+            "xl/workbook.xml",
+            f'<workbook xmlns:r="{kinds}"><sheets><sheet name="pump" sheetId="1" r:id="a"/></sheets></workbook>',
+        )
         book.writestr("xl/_rels/workbook.xml.rels", relation.format("worksheet", "worksheets/sheet1.xml"))
         book.writestr("xl/worksheets/sheet1.xml", f"<worksheet><sheetData>{rows}</sheetData></worksheet>")
 
@@ -143,13 +163,20 @@ def test_a_mark_for_a_missing_value_is_no_class(tmp_path: Path, mark: str):
 def test_labels_that_differ_only_in_case_are_named(tmp_path: Path):
     notes = said(tmp_path, PUMP.replace("idle", "Idle", 5).replace("running", "RUNNING", 1))
     assert "are separate classes (Idle and idle, RUNNING and running)" in notes
-    assert "(idle and idle., worn bearing and worn_bearing)" in said(tmp_path, PUMP.replace("idle", "idle.", 1).replace("n b", "n_b", 1))
+    assert "(idle and idle., worn bearing and worn_bearing)" in said(
+        tmp_path, PUMP.replace("idle", "idle.", 1).replace("n b", "n_b", 1)
+    )
     assert not said(tmp_path, PUMP)
 
 
 def test_a_job_with_too_few_classes_is_told_of_the_labels_that_are_alike(tmp_path: Path):
     saved(tmp_path, {"data.csv": PUMP.replace("idle", "Idle", 5)})
-    job = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp", "input_shape": [3], "classes": 3}, "data": {"name": "pump"}}
+    job = {
+        "name": "j",
+        "method": {"name": "fedavg"},
+        "model": {"name": "mlp", "input_shape": [3], "classes": 3},
+        "data": {"name": "pump"},
+    }
     (problem,) = TorchBackend(job_from(job), {"trainer-0": 0}, 1, env={}, paths={"pump": str(tmp_path)}).preflight()
     assert "(Idle and idle)" in problem
 
@@ -200,7 +227,11 @@ def test_a_copy_in_another_format_is_not_read_again(tmp_path: Path):
 
 
 def test_packed_files_count_once_among_the_others(tmp_path: Path):
-    files = {"1.csv.gz": gzip.compress(part(0, 30).encode()), "2.csv": part(30, 60), "2.csv.gz": gzip.compress(part(30, 60).encode())}
+    files = {
+        "1.csv.gz": gzip.compress(part(0, 30).encode()),
+        "2.csv": part(30, 60),
+        "2.csv.gz": gzip.compress(part(30, 60).encode()),
+    }
     assert rows_of(read(tmp_path, files)) == sorted(ROWS)
     assert len(load_prediction_inputs(tmp_path / "1.csv.gz", LoadOptions(features=NAMES[:3]), (3,)).x) == 30
 
@@ -214,7 +245,12 @@ def draw(folder: Path, *classes: str) -> None:
 
 @pytest.mark.parametrize(
     "beside",
-    [{"metadata.csv": "n,label\n1,a\n"}, {"README.txt": "Two kinds\n"}, {"train.csv": "file,label\na/0.png,a\n"}, {"sizes.csv": "w,h\n2,2\n"}],
+    [
+        {"metadata.csv": "n,label\n1,a\n"},
+        {"README.txt": "Two kinds\n"},
+        {"train.csv": "file,label\na/0.png,a\n"},
+        {"sizes.csv": "w,h\n2,2\n"},
+    ],
 )
 def test_a_table_about_images_or_arrays_is_not_the_data_set(tmp_path: Path, beside: dict[str, str | bytes]):
     draw(tmp_path / "images", "a", "b")
@@ -233,7 +269,10 @@ def test_plots_beside_a_table_are_not_the_data_set(tmp_path: Path):
 
 @pytest.mark.parametrize("label", ["label", "state"])
 def test_check_names_the_kinds_of_columns_and_what_was_inferred(tmp_path: Path, label: str):
-    lines = [f"date;site;flow;{label}", *(f"2026-03-{day:02};{'north' if day % 2 else 'south'};{day},5;{CLASSES[day % 3]}" for day in range(1, 31))]
+    lines = [
+        f"date;site;flow;{label}",
+        *(f"2026-03-{day:02};{'north' if day % 2 else 'south'};{day},5;{CLASSES[day % 3]}" for day in range(1, 31)),
+    ]
     found = describe_dataset("pump", str(saved(tmp_path, {"data.csv": text(lines)})))
     assert found.open or not found.problem
     assert re.search(r"date \(times?\), site \(words?\)", found.text) and "the decimal mark is a comma" in found.text

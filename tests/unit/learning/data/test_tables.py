@@ -28,9 +28,15 @@ def table(header: str, *rows: object, repeat: int = 10) -> str:
 
 def test_columns_are_matched_by_name_between_nodes_and_between_train_and_test(tmp_path: Path):
     one = read(tmp_path / "one", data=table("t10,t2,label", "10,2,0", "11,3,1"))
-    other = read(tmp_path / "other", train=table("label,t2,t10", "0,2,10", "1,3,11"), test=table("t10,label,t2", "10,0,2"))
+    other = read(
+        tmp_path / "other", train=table("label,t2,t10", "0,2,10", "1,3,11"), test=table("t10,label,t2", "10,0,2")
+    )
     assert one.features == other.features == ("t2", "t10")
-    assert {tuple(row) for row in one.train_x.tolist()} == {tuple(row) for row in other.train_x.tolist()} == {(2, 10), (3, 11)}
+    assert (
+        {tuple(row) for row in one.train_x.tolist()}
+        == {tuple(row) for row in other.train_x.tolist()}
+        == {(2, 10), (3, 11)}
+    )
     assert {tuple(row) for row in other.test_x.tolist()} == {(2, 10)}
 
 
@@ -44,7 +50,10 @@ def test_other_columns_in_the_test_part_are_refused_by_name(tmp_path: Path):
 @pytest.mark.parametrize(
     ("header", "said"),
     [
-        ("x,y,z,activity", r"y may be the label, or a coordinate beside x; set data.label \(columns: x, y, z, activity\)"),
+        (
+            "x,y,z,activity",
+            r"y may be the label, or a coordinate beside x; set data.label \(columns: x, y, z, activity\)",
+        ),
         ("X,Y,speed", "Y may be the label, or a coordinate beside x"),
         ("a,label,target,b", "the label may be label or target; set data.label"),
         ("a,b,c,d", r"has no label column; set data.label.*found: a, b, c, d"),
@@ -63,7 +72,9 @@ def test_the_job_chooses_label_and_features(tmp_path: Path):
     assert any("has no column elsewhere to ignore" in note for note in chosen.notes)
     ordered = read(tmp_path, LoadOptions(label="activity", features=("z", "x")), data=text)
     assert (ordered.features, ordered.train_x[ordered.train_y == 1][0].tolist()) == (("z", "x"), [3, 1])
-    assert read(tmp_path, LoadOptions(features=("x", "z")), data=table("x,y,z", "1,0,2", "2,1,3")).classes == 2, "y is no feature, so it is the label"
+    assert read(tmp_path, LoadOptions(features=("x", "z")), data=table("x,y,z", "1,0,2", "2,1,3")).classes == 2, (
+        "y is no feature, so it is the label"
+    )
     assert read(tmp_path, data=table("x,y", "1,0", "2,1")).features == ("x",), "with x alone, y is what is learned"
     for columns, said in (
         (LoadOptions(label="walking"), r"no column walking, which data.label names \(found: x, y, z, id, activity\)"),
@@ -77,7 +88,9 @@ def test_the_job_chooses_label_and_features(tmp_path: Path):
 def test_the_index_of_pandas_is_no_feature_and_that_is_said(tmp_path: Path):
     dataset = read(tmp_path, data=table(",a,Unnamed: 0.1,label", "0,5,0,0", "1,6,1,1"))
     assert dataset.features == ("a",)
-    assert dataset.notes == (f"{tmp_path}/data.csv: no name for column 1, 3, which is ignored (an index, as pandas writes it)",)
+    assert dataset.notes == (
+        f"{tmp_path}/data.csv: no name for column 1, 3, which is ignored (an index, as pandas writes it)",
+    )
     with pytest.raises(DataError, match="no feature columns beside the label"):
         read(tmp_path, data=table(",label", "0,0", "1,1"))
 
@@ -96,12 +109,16 @@ def test_the_index_of_pandas_is_no_feature_and_that_is_said(tmp_path: Path):
         ("cat 3", ("3", "cat"), 2),
     ],
 )
-def test_small_whole_numbers_are_classes_all_others_names(tmp_path: Path, labels: str, names: tuple[str, ...], classes: int):
+def test_small_whole_numbers_are_classes_all_others_names(
+    tmp_path: Path, labels: str, names: tuple[str, ...], classes: int
+):
     dataset = read(tmp_path, data=table("a,label", *(f"{at},{label}" for at, label in enumerate(labels.split()))))
     assert (dataset.class_names, dataset.classes, dataset.has_class_names) == (names, classes, bool(names))
     if names:
         written = dict(enumerate(word.removesuffix(".0") for word in labels.split()))
-        assert all(names[label] == written[int(x)] for (x,), label in zip(dataset.train_x, dataset.train_y, strict=True))
+        assert all(
+            names[label] == written[int(x)] for (x,), label in zip(dataset.train_x, dataset.train_y, strict=True)
+        )
 
 
 @pytest.mark.parametrize("missing", ["", "  ", "nan"])
@@ -127,7 +144,11 @@ def test_measured_labels_are_learned_as_numbers_or_refused(tmp_path: Path):
 def test_timestamps_keep_their_differences_and_ordinary_numbers_their_memory(tmp_path: Path):
     text = table("a,label", *(f"{1_700_000_000_000 + row},{row % 2}" for row in range(10)))
     assert len(np.unique(read(tmp_path / "a", data=text).train_x)) == 10
-    offset = read(tmp_path / "b", train=table("a,label", "100000000,0", "100000001,1"), test=table("a,label", "100000001,1", repeat=1))
+    offset = read(
+        tmp_path / "b",
+        train=table("a,label", "100000000,0", "100000001,1"),
+        test=table("a,label", "100000001,1", repeat=1),
+    )
     assert (len(np.unique(offset.train_x)), offset.test_x.tolist()) == (2, [[100000001]])
     assert read(tmp_path / "c", data=table("a,label", "293.15,0", "294.25,1")).train_x.dtype == np.float32
 

@@ -50,7 +50,9 @@ def test_a_blur_is_a_gaussian_of_five_pixels():
     blurred = apply_view(point, IDS[:1], View("gaussian_blur"), "v")[0, 0]
     assert np.allclose(blurred[2:7, 2:7], np.outer(kernel, kernel)) and np.isclose(blurred.sum(), 1)
     flat = np.full((1, 1, 3, 3), 200, np.uint8)
-    assert np.array_equal(apply_view(flat, IDS[:1], View("gaussian_blur"), "v"), flat), "mirrored at the edges, which stay as bright"
+    assert np.array_equal(apply_view(flat, IDS[:1], View("gaussian_blur"), "v"), flat), (
+        "mirrored at the edges, which stay as bright"
+    )
 
 
 def test_an_erasure_is_one_rectangle_of_2_to_33_percent():
@@ -67,7 +69,9 @@ def test_a_crop_is_four_fifths_of_each_side_stretched():
     row, column = np.mgrid[0:20.0, 0:20.0]
     x = np.repeat(np.stack([row, column])[None], 500, 0)
     cropped = apply_view(x, np.arange(500), View("random_crop"), "v")
-    assert np.allclose(np.diff(cropped[:, 0, 1:-1], axis=1), 0.8) and np.allclose(np.diff(cropped[:, 1, :, 1:-1], axis=2), 0.8)
+    assert np.allclose(np.diff(cropped[:, 0, 1:-1], axis=1), 0.8) and np.allclose(
+        np.diff(cropped[:, 1, :, 1:-1], axis=2), 0.8
+    )
     firsts = cropped[:, 0, 0, 0]
     assert set(firsts.tolist()) == {0, 1, 2, 3, 4} and np.allclose(cropped[:, 0, -1, 0] - firsts, 15)
 
@@ -80,7 +84,10 @@ def test_channels_are_taken_in_their_order():
 
 
 def test_what_examples_do_not_have_is_refused():
-    with pytest.raises(DataError, match=r"no view with channel 4, but its examples have shape \[4\], so the last channel or column is 3"):
+    with pytest.raises(
+        DataError,
+        match=r"no view with channel 4, but its examples have shape \[4\], so the last channel or column is 3",
+    ):
         apply_view(np.zeros((2, 4)), IDS[:2], View(channels=[4]), "v")
     with pytest.raises(DataError, match="no view with random_crop, which needs images"):
         apply_view(np.zeros((2, 9, 128)), IDS[:2], View("random_crop"), "v")

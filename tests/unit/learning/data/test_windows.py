@@ -29,7 +29,9 @@ from support.serving import SIGNATURE
 HOW = Windowing(4, 2, "t", "unit")
 
 
-def table(folder: Path, rows: Iterable[Iterable[object]], header: str = "t,unit,v,label", name: str = "log.csv") -> Path:
+def table(
+    folder: Path, rows: Iterable[Iterable[object]], header: str = "t,unit,v,label", name: str = "log.csv"
+) -> Path:
     (folder / name).write_text("\n".join([header, *(",".join(map(str, row)) for row in rows)]) + "\n")
     return folder / name
 
@@ -51,7 +53,9 @@ def test_windows_cross_neither_a_gap_nor_a_group(tmp_path: Path):
     rows = asked(table(tmp_path, log([0, 1, 2, 3, 4, 5, 7, 8, 9, 10, 20, 21]) + log(range(22, 27), "b", 100)))
     assert rows.x[:, 0].tolist() == [[0, 1, 2, 3], [2, 3, 4, 5], [7, 8, 9, 10], [122, 123, 124, 125]]
     assert rows.names == ("a 3", "a 5", "a 10", "b 25")
-    assert "4 windows from 17 rows in 2 series with 2 gaps, at a period of 1; 2 rows are in no stretch" in rows.notes[-1]
+    assert (
+        "4 windows from 17 rows in 2 series with 2 gaps, at a period of 1; 2 rows are in no stretch" in rows.notes[-1]
+    )
 
 
 def test_shuffled_interleaved_and_repeated_rows_give_the_same_windows(tmp_path: Path):
@@ -60,7 +64,9 @@ def test_shuffled_interleaved_and_repeated_rows_give_the_same_windows(tmp_path: 
     random.Random(0).shuffle(mixed)
     again = loaded(table(tmp_path, mixed))
     assert np.array_equal(again.train_x, clean.train_x) and np.array_equal(again.test_x, clean.test_x)
-    assert "is out of order; the rows are sorted by t" in str(again.notes) and "4 of 84 rows repeat another row" in str(again.notes)
+    assert "is out of order; the rows are sorted by t" in str(again.notes) and "4 of 84 rows repeat another row" in str(
+        again.notes
+    )
     assert clean.input_shape == (1, 4) and clean.features == ("v",) and "order" not in str(clean.notes)
     assert clean.windows == Windowing(4, 2, "t", "unit", label="label", period=1.0)
 
@@ -81,7 +87,9 @@ def test_without_a_time_rows_follow_each_other_as_in_the_file(tmp_path: Path):
 
 def test_a_window_has_its_most_frequent_class_and_the_latest_of_equals(tmp_path: Path):
     labels = ["on", "on", "on", "off", "off", "off", "07", "7.0"]
-    rows = asked(table(tmp_path, [[at, "a", at, label] for at, label in enumerate(labels)]), Windowing(4, 2, "t", label="label"))
+    rows = asked(
+        table(tmp_path, [[at, "a", at, label] for at, label in enumerate(labels)]), Windowing(4, 2, "t", label="label")
+    )
     assert rows.labels == ("on", "off", "7")
 
 
@@ -114,16 +122,34 @@ def test_a_missing_value_is_refused_or_leaves_a_gap(tmp_path: Path):
 @pytest.mark.parametrize(
     ("rows", "how", "message"),
     [
-        (log(range(9)) + log(range(9), "b", 100), Windowing(4, 2, "t"), r"line 11: t is 0 as in .*line 2, but the values differ; .*windows.group"),
-        (log(range(40)) + log(np.arange(12) / 4, "b"), HOW, "line 42: from here on there is a row every 0.25, but usually one every 1"),
+        (
+            log(range(9)) + log(range(9), "b", 100),
+            Windowing(4, 2, "t"),
+            r"line 11: t is 0 as in .*line 2, but the values differ; .*windows.group",
+        ),
+        (
+            log(range(40)) + log(np.arange(12) / 4, "b"),
+            HOW,
+            "line 42: from here on there is a row every 0.25, but usually one every 1",
+        ),
         (log(range(9)), Windowing(4, 2, "when"), r"has no column when, which the job needs \(data.windows.time\)"),
-        (log(range(9)), Windowing(4, 2, "unit"), "column unit: it holds words, but data.windows.time needs timestamps or numbers"),
+        (
+            log(range(9)),
+            Windowing(4, 2, "unit"),
+            "column unit: it holds words, but data.windows.time needs timestamps or numbers",
+        ),
         (log(range(5)), Windowing(4, 1, "t"), "gives 2 windows, which all overlap"),
-        ([[at, "a", "low", "up"] for at in range(9)], HOW, "column v: windows hold numbers and booleans, not words; leave it out"),
+        (
+            [[at, "a", "low", "up"] for at in range(9)],
+            HOW,
+            "column v: windows hold numbers and booleans, not words; leave it out",
+        ),
         ([[at, "a", 1e39, "up"] for at in range(9)], HOW, r"line 2, column v: 1e\+39 is"),
     ],
 )
-def test_a_table_that_gives_no_sound_windows_is_refused(tmp_path: Path, rows: list[list[object]], how: Windowing, message: str):
+def test_a_table_that_gives_no_sound_windows_is_refused(
+    tmp_path: Path, rows: list[list[object]], how: Windowing, message: str
+):
     with pytest.raises(DataError, match=message):
         loaded(table(tmp_path, rows), how, features=("v",))
 
@@ -142,14 +168,22 @@ def test_a_model_takes_names_in_any_letter_case_and_names_a_group_that_gives_no_
 
 
 def test_timestamps_name_the_windows_in_utc(tmp_path: Path):
-    rows = asked(table(tmp_path, [[f"2026-03-01 10:00:00.{20 * at:03}+02:00", "a", at, "up"] for at in (0, 1, 2, 3, 5, 6, 7, 8)]))
+    rows = asked(
+        table(tmp_path, [[f"2026-03-01 10:00:00.{20 * at:03}+02:00", "a", at, "up"] for at in (0, 1, 2, 3, 5, 6, 7, 8)])
+    )
     assert rows.names == ("a 2026-03-01T08:00:00.060Z", "a 2026-03-01T08:00:00.160Z")
 
 
 def test_a_rollout_keeps_the_rate_and_the_forecast_column():
     old = replace(SIGNATURE, windows=Windowing(4, 2, "t", forecast=1, label="v", period=1.0))
     for keys, breaks in (({"step": 1, "period": 1.1}, False), ({"period": 2.0}, True), ({"label": "w"}, True)):
-        assert any("its windows have" in text for text in _breaking_changes(old, replace(old, windows=replace(old.windows, **keys)))) == breaks
+        assert (
+            any(
+                "its windows have" in text
+                for text in _breaking_changes(old, replace(old, windows=replace(old.windows, **keys)))
+            )
+            == breaks
+        )
 
 
 def test_a_model_refuses_rows_at_another_rate(tmp_path: Path):
@@ -171,7 +205,9 @@ def test_a_test_file_is_the_test_part(tmp_path: Path):
 
 
 def test_the_latest_windows_of_each_class_and_group_are_held_out(tmp_path: Path):
-    rows = [[at, unit, base + at, "up" if at < 50 else "down"] for unit, base in (("a", 0), ("b", 100)) for at in range(100)]
+    rows = [
+        [at, unit, base + at, "up" if at < 50 else "down"] for unit, base in (("a", 0), ("b", 100)) for at in range(100)
+    ]
     found = loaded(table(tmp_path, rows))
     assert not set(found.train_x.flat) & set(found.test_x.flat)
     assert set(found.test_x.flat) == {base + at for base in (0, 100) for at in (*range(38, 50), *range(88, 100))}
@@ -205,16 +241,28 @@ def job(cut: dict[str, Any], data: dict[str, Any], **keys: Any) -> Any:
 
 def test_nodes_whose_rows_come_at_different_rates_do_not_train_together(tmp_path: Path):
     data = job({}, {}).data
-    one, near, slow = (describe_examples(loaded(table(tmp_path, log(np.arange(40) * period))), data) for period in (1, 1.1, 2))
+    one, near, slow = (
+        describe_examples(loaded(table(tmp_path, log(np.arange(40) * period))), data) for period in (1, 1.1, 2)
+    )
     inputs = derive_model_inputs(data, [one, near])
-    assert inputs.windows == one.windows and not _shape_mismatch("log", {"a": one, "b": near}) and not _late_examples_problem(near, inputs)
-    assert "b has 4 rows, step 2, time t (period 2), group unit; resample" in _shape_mismatch("log", {"a": one, "b": slow, "c": near})
+    assert (
+        inputs.windows == one.windows
+        and not _shape_mismatch("log", {"a": one, "b": near})
+        and not _late_examples_problem(near, inputs)
+    )
+    assert "b has 4 rows, step 2, time t (period 2), group unit; resample" in _shape_mismatch(
+        "log", {"a": one, "b": slow, "c": near}
+    )
     assert "give it rows at the same rate" in _late_examples_problem(slow, inputs)
 
 
 def test_a_forecast_gives_the_model_its_outputs_and_slides_by_one_row():
     found = job({"forecast": 3}, {"label": "v"}, loss="mse")
-    assert found.model["classes"] == 3 and found.data.windows.windowing.step == 1 and job({}, {}).data.windows.windowing.step == 4
+    assert (
+        found.model["classes"] == 3
+        and found.data.windows.windowing.step == 1
+        and job({}, {}).data.windows.windowing.step == 4
+    )
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,9 @@ def can_be_written(setting: str) -> bool:
 
 
 def test_every_setting_in_the_table_can_be_written_in_a_job() -> None:
-    settings = {feature.key for feature in FEATURES} | {conflict.setting for feature in FEATURES for conflict in feature.conflicts}
+    settings = {feature.key for feature in FEATURES} | {
+        conflict.setting for feature in FEATURES for conflict in feature.conflicts
+    }
     assert [setting for setting in sorted(settings) if not can_be_written(setting)] == []
     assert not any(map(can_be_written, ("stragglers.late: keep", "privacy.dp.units", "method.steps")))
 
@@ -73,13 +75,31 @@ def test_support_is_inferred_from_the_descriptor(flag: str, names: str) -> None:
 
 def test_a_plug_in_with_the_ops_of_fedavg_supports_only_what_it_says() -> None:
     ours = METHODS["fedavg"]
-    theirs = Method("theirs", "", "", ours.plan, ours.roles, ours.messages, ours.ops, ours.root, ours.build, headline=ours.headline, side_heads=True)
+    theirs = Method(
+        "theirs",
+        "",
+        "",
+        ours.plan,
+        ours.roles,
+        ours.messages,
+        ours.ops,
+        ours.root,
+        ours.build,
+        headline=ours.headline,
+        side_heads=True,
+    )
     assert (theirs.learners, theirs.strategies, theirs.autoencoders, theirs.side_heads) == (False, False, False, True)
 
 
-@pytest.mark.parametrize(("family", "others"), [(None, []), ("one", ["stragglers.late: this does not go with seed, because second"])])
+@pytest.mark.parametrize(
+    ("family", "others"), [(None, []), ("one", ["stragglers.late: this does not go with seed, because second"])]
+)
 def test_only_a_family_reports_all_its_conflicts(family: str | None, others: list[str]) -> None:
-    rules = (Conflict("rounds", "absent"), Conflict("method.name", "of $method"), Conflict("stragglers.late: accept", "second"))
+    rules = (
+        Conflict("rounds", "absent"),
+        Conflict("method.name", "of $method"),
+        Conflict("stragglers.late: accept", "second"),
+    )
     step = (Feature("seed", "Seeds", rules, error_group=family),)
     job = replace(DEFAULT_JOB, method={"name": "mine"}, stragglers=Stragglers(late="accept"))
     assert run_validation_step(job, step) is job

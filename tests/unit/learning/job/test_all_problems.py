@@ -27,13 +27,18 @@ checkpoint: {every_s: 60}
 
 def error_of(document: config.Document | str) -> ConfigError:
     with pytest.raises(ConfigError) as caught:
-        job_from_document(config.compose(document, "job.yaml") if isinstance(document, str) else document, require_startable=True)
+        job_from_document(
+            config.compose(document, "job.yaml") if isinstance(document, str) else document, require_startable=True
+        )
     return caught.value
 
 
 def places(document: config.Document | str) -> list[str]:
     """'LINE KEY' of each problem."""
-    return [" ".join(line.removeprefix("job.yaml:").replace(":", "").split()[:2]) for line in str(error_of(document)).splitlines()]
+    return [
+        " ".join(line.removeprefix("job.yaml:").replace(":", "").split()[:2])
+        for line in str(error_of(document)).splitlines()
+    ]
 
 
 @pytest.mark.parametrize(
@@ -50,7 +55,8 @@ def places(document: config.Document | str) -> list[str]:
             ["2 method.local_stepz", "2 method.mu", "3 model.hiden", "4 train.lr"],
         ),
         (  # the file lacks data.scale, so that key cannot be taken out
-            BUILT_IN + "data: {name: iris, local: true}\nprivacy: {dp: {epsilon: 3}}\nnodes: {count: 5, select: {names: [a, b]}}\n",
+            BUILT_IN
+            + "data: {name: iris, local: true}\nprivacy: {dp: {epsilon: 3}}\nnodes: {count: 5, select: {names: [a, b]}}\n",
             ["3 model", "4 data.scale", "6 nodes.count"],
         ),
     ],

@@ -28,7 +28,10 @@ SPEC = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "autoencode
         ({"evaluation": {"false_alarms": 5}}, "false_alarms"),
         ({"data": {"label": "state"}}, "data.ignore"),
         ({"data": {"partition": {"kind": "shards"}}}, "shards needs labels"),
-        ({"loss": "mse", "model": {"name": "mlp"}, "evaluation": {"false_alarms": 0.1}}, "only a job with `loss: reconstruction`"),
+        (
+            {"loss": "mse", "model": {"name": "mlp"}, "evaluation": {"false_alarms": 0.1}},
+            "only a job with `loss: reconstruction`",
+        ),
     ],
 )
 def test_a_job_that_would_have_no_threshold_is_refused(changes: dict[str, Any], text: str):
@@ -40,7 +43,10 @@ def test_a_job_that_would_have_no_threshold_is_refused(changes: dict[str, Any], 
 def test_the_refusal_names_the_methods_that_work():
     with pytest.raises(ConfigError) as error:
         job_from(SPEC | {"method": {"name": "ditto"}})
-    assert all((name in str(error.value).partition("; use ")[2].replace("fogctl", "")) == METHODS[name].autoencoders for name in METHODS)
+    assert all(
+        (name in str(error.value).partition("; use ")[2].replace("fogctl", "")) == METHODS[name].autoencoders
+        for name in METHODS
+    )
 
 
 def test_other_jobs_have_no_key_that_older_nodes_would_refuse():

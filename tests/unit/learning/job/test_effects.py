@@ -29,7 +29,10 @@ PERIOD = IneffectiveKeysCase("fog", ("method.period=2",), ())
 
 
 def warned(document: config.Document, flat: bool = False) -> set[str]:
-    return {line.split(": ")[1] for line in collect_warnings(document, job_from_document(document, require_startable=True), flat)}
+    return {
+        line.split(": ")[1]
+        for line in collect_warnings(document, job_from_document(document, require_startable=True), flat)
+    }
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.title)
@@ -53,7 +56,9 @@ def test_a_period_has_no_effect_once_the_fleet_is_known_to_give_a_star():
     assert flat_tree_warnings(job, {"server", "aggregator", "trainer"}) == flat_tree_warnings(job, set()) == []
 
 
-@pytest.mark.parametrize(("nodes", "keys"), [(flat_fleet(4), ["method.period"]), (chaos.CAMPUS, [])], ids=["star", "tree"])
+@pytest.mark.parametrize(
+    ("nodes", "keys"), [(flat_fleet(4), ["method.period"]), (chaos.CAMPUS, [])], ids=["star", "tree"]
+)
 def test_submit_warns_of_a_period_if_the_fleet_gives_a_star(nodes: Any, keys: list[str]):
     world, said = Simulation(nodes, chaos.SLOW, standin_backend), []
     world.kernel.run(START_S)
@@ -62,7 +67,10 @@ def test_submit_warns_of_a_period_if_the_fleet_gives_a_star(nodes: Any, keys: li
 
 
 def test_a_plug_in_names_its_own_keys(monkeypatch: pytest.MonkeyPatch):
-    method = replace(METHODS["centralized"], idle=lambda job, plan: [IneffectiveKeys("method", ("round_steps",), "it is a test", "do otherwise")])
+    method = replace(
+        METHODS["centralized"],
+        idle=lambda job, plan: [IneffectiveKeys("method", ("round_steps",), "it is a test", "do otherwise")],
+    )
     monkeypatch.setitem(METHODS._loaded, "centralized", method)
     document = IneffectiveKeysCase("centralized", ("privacy.share_samples=true", "method.round_steps=3"), ()).document()
     assert collect_warnings(document, job_from_document(document)) == [
@@ -81,7 +89,9 @@ def test_validate_says_which_key_why_and_what_to_do_and_passes(tmp_path: Path, c
     ]
     assert run(["validate", str(file), "--json"]) == 0
     out, err = capsys.readouterr()
-    assert json.loads(out)["data"]["warnings"] == expected and err.splitlines() == [f"warning: {line}" for line in expected]
+    assert json.loads(out)["data"]["warnings"] == expected and err.splitlines() == [
+        f"warning: {line}" for line in expected
+    ]
 
 
 def test_submit_warns_before_it_connects(tmp_path: Path, capsys: pytest.CaptureFixture[str]):

@@ -46,7 +46,8 @@ def test_only_a_job_with_a_learner_has_the_section_in_its_spec():
 
 
 @pytest.mark.parametrize(
-    ("file", "key", "project"), [("mine.py", "", "."), ("mine/a.py", "", "."), ("src/mine.py", ", project: src", "src"), ("b.py", "", "")]
+    ("file", "key", "project"),
+    [("mine.py", "", "."), ("mine/a.py", "", "."), ("src/mine.py", ", project: src", "src"), ("b.py", "", "")],
 )
 def test_the_project_is_the_job_files_folder_if_the_module_is_there(tmp_path, file, key, project):
     (tmp_path / file).parent.mkdir(exist_ok=True)
@@ -63,6 +64,8 @@ def test_a_module_that_is_named_by_its_file_is_refused(tmp_path):
 
 
 def test_a_project_that_is_no_folder_is_refused_with_its_line(tmp_path):
-    (tmp_path / "job.yaml").write_text("name: a\nmethod: {name: fedavg}\nlearner:\n  import: 'mine:Mine'\n  project: nowhere\n")
+    (tmp_path / "job.yaml").write_text(
+        "name: a\nmethod: {name: fedavg}\nlearner:\n  import: 'mine:Mine'\n  project: nowhere\n"
+    )
     with pytest.raises(ConfigError, match=r"job.yaml:5: learner.project: .*nowhere is not a folder"):
         load_job(tmp_path / "job.yaml")

@@ -42,23 +42,46 @@ def test_there_are_examples() -> None:
 
 def test_defaults_are_filled_in(tmp_path: Path) -> None:
     job = load_job(job_file(tmp_path, data="data: {partition: {kind: dirichlet, alpha: 0.5}}", seed="seed: 7"))
-    assert (job.train.rounds, job.data.name, job.data.partition, job.seed) == (30, "digits", Partition("dirichlet", 0.5), 7)
+    assert (job.train.rounds, job.data.name, job.data.partition, job.seed) == (
+        30,
+        "digits",
+        Partition("dirichlet", 0.5),
+        7,
+    )
 
 
 def test_each_view_has_a_slot(tmp_path: Path) -> None:
-    job = load_job(job_file(tmp_path, data="data: {views: {right: none, left: horizontal_flip, up: {channels: [0]}}}"), fit=True)
+    job = load_job(
+        job_file(tmp_path, data="data: {views: {right: none, left: horizontal_flip, up: {channels: [0]}}}"), fit=True
+    )
     assert job.nodes.count == 3 and list(job.data.resolved_views) == ["right", "left", "up"]
-    assert list(job_from(msgspec.json.decode(msgspec.json.encode(job_spec(job)))).data.resolved_views) == ["right", "left", "up"]
-    named = load_job(job_file(tmp_path, data="data: {views: {a: none, b: none}}", nodes="nodes: {select: {names: [x, y]}}"))
+    assert list(job_from(msgspec.json.decode(msgspec.json.encode(job_spec(job)))).data.resolved_views) == [
+        "right",
+        "left",
+        "up",
+    ]
+    named = load_job(
+        job_file(tmp_path, data="data: {views: {a: none, b: none}}", nodes="nodes: {select: {names: [x, y]}}")
+    )
     assert named.nodes.count is None, "the job waits for nodes that it names, known or not"
 
 
 @pytest.mark.parametrize(
-    ("said", "kept"), [("true", True), ("fleet", True), ("false", False), ("none", False), ("site", "site"), ("[pi-1, pi-2]", ("pi-1", "pi-2"))]
+    ("said", "kept"),
+    [
+        ("true", True),
+        ("fleet", True),
+        ("false", False),
+        ("none", False),
+        ("site", "site"),
+        ("[pi-1, pi-2]", ("pi-1", "pi-2")),
+    ],
 )
 def test_samples_are_shared_with_some_all_or_none(tmp_path: Path, said: str, kept: Any) -> None:
     job = load_job(job_file(tmp_path, privacy=f"privacy: {{share_samples: {said}}}"))
-    assert job.privacy.share_samples == kept and job_from(msgspec.json.decode(msgspec.json.encode(job_spec(job)))) == job
+    assert (
+        job.privacy.share_samples == kept and job_from(msgspec.json.decode(msgspec.json.encode(job_spec(job)))) == job
+    )
 
 
 def test_a_job_survives_the_wire(tmp_path: Path) -> None:
@@ -167,7 +190,10 @@ def test_a_bad_job_is_told_in_one_line(tmp_path: Path, sections: dict[str, str |
     [
         ({"train": {"rounds": -1}}, "job digits-7: train.rounds: expected an integer ≥ 1, got -1"),
         ({"train": {"lr": float("nan")}}, "job digits-7: train.lr: expected a number > 0, got nan"),
-        ({"method": {"name": "fedavg", "local_steps": float("inf")}}, "job digits-7: method.local_steps: expected a finite number, got inf"),
+        (
+            {"method": {"name": "fedavg", "local_steps": float("inf")}},
+            "job digits-7: method.local_steps: expected a finite number, got inf",
+        ),
         ({"model": {"name": "nosuch"}}, "job digits-7: model.name"),
         ({"model": 3}, "job digits-7: model: expected a mapping (key: value), got 3"),
         ({"extra": 1}, "job digits-7: extra: unknown key"),
@@ -188,7 +214,11 @@ def test_a_bad_job_from_the_wire_is_told_the_same_way(tmp_path: Path, change: di
             3,
             "model.classes: 3 outputs, but digits has 10 classes; set it to 10 or more, or remove the key",
         ),
-        ({"model": "model: {name: mlp, input_shape: [64], classes: 10}"}, 3, "model.input_shape: [64], but examples of digits have shape [1, 8, 8]"),
+        (
+            {"model": "model: {name: mlp, input_shape: [64], classes: 10}"},
+            3,
+            "model.input_shape: [64], but examples of digits have shape [1, 8, 8]",
+        ),
         ({"model": "model: {name: lenet5}"}, 3, "model: model lenet5, block c2: a 5x5 convolution does not fit"),
         (
             {"model": "model: {name: cnn}", "data": "data: {name: diabetes}\nloss: mse"},
@@ -231,7 +261,11 @@ def test_the_types_name_a_range_for_every_number() -> None:
             for option in options:
                 if isinstance(option, msgspec.inspect.StructType):
                     visit(option.cls, f"{path}{field.name}.")
-                elif isinstance(option, msgspec.inspect.IntType | msgspec.inspect.FloatType) and option.ge is None and option.gt is None:
+                elif (
+                    isinstance(option, msgspec.inspect.IntType | msgspec.inspect.FloatType)
+                    and option.ge is None
+                    and option.gt is None
+                ):
                     loose.append(f"{path}{field.name}")
 
     visit(JobFile, "")

@@ -23,7 +23,10 @@ MINE = {"import": "mine:Mine"}
         ({"strategy": {"import": "mine"}}, "module:Name"),
         ({"strategy": {"name": "mine", "project": "."}}, "no folder is sent"),
         ({"strategy": MINE, "method": {"name": "gossip"}}, "strategy: method gossip"),
-        ({"strategy": MINE, "method": {"name": "fedavg", "server_optimizer": "adam"}}, "method.server_optimizer: the section `strategy`"),
+        (
+            {"strategy": MINE, "method": {"name": "fedavg", "server_optimizer": "adam"}},
+            "method.server_optimizer: the section `strategy`",
+        ),
     ],
 )
 def test_a_wrong_section_is_refused(keys: dict[str, Any], why: str):

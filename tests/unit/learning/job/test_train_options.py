@@ -24,7 +24,11 @@ def job(train: dict[str, Any], **sections: Any) -> JobFile:
     ("train", "sections", "error"),
     [
         ({"optimizer": "adamw", "momentum": 0.9}, {}, "train.momentum: adamw"),
-        ({"local_epochs": 1}, {"method": {"name": "fedavg", "local_steps": 10}}, "train.local_epochs: method.local_steps"),
+        (
+            {"local_epochs": 1},
+            {"method": {"name": "fedavg", "local_steps": 10}},
+            "train.local_epochs: method.local_steps",
+        ),
         ({"local_epochs": 0}, {}, "train.local_epochs"),
         ({"precision": "bfloat16", "dtype": "float64"}, {}, "train.precision"),
         ({"label_smoothing": 0.1}, {"loss": "mse"}, "train.label_smoothing: `loss: mse`"),
@@ -73,4 +77,6 @@ def test_placement_expects_the_steps_of_the_epochs_where_it_knows_the_rows(secti
 
 
 def test_a_job_with_epochs_costs_what_one_with_as_many_steps_does():
-    assert requirement_options(job({"local_epochs": 2}), 4) == requirement_options(job({}, method={"name": "fedavg", "local_steps": 23}), 4)
+    assert requirement_options(job({"local_epochs": 2}), 4) == requirement_options(
+        job({}, method={"name": "fedavg", "local_steps": 23}), 4
+    )

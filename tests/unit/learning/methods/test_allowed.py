@@ -18,7 +18,11 @@ from foglearn.settings import load_settings as fogctl_config
 from support.dice import install_dice
 from support.stand_ins import CoordinatorWorld
 
-SPEC = {"name": "luck", "method": {"name": "dice", "turns": 7}, "model": {"name": "mlp", "input_shape": [1], "classes": 2}}
+SPEC = {
+    "name": "luck",
+    "method": {"name": "dice", "turns": 7},
+    "model": {"name": "mlp", "input_shape": [1], "classes": 2},
+}
 CONFIGS: dict[str, tuple[str, Callable[[str], Any]]] = {
     "agent": ("node: pi-1\n", agent_config),
     "coordinator": ("fleet: main\n", coordinator_config),

@@ -43,11 +43,19 @@ def test_descriptors_of_this_program_hold_together(name: str) -> None:
     method = METHODS[name]
     roles = {role.name for role in method.roles}
     assert method.root in roles
-    assert all((role.talks_to or method.serves or method.registered) and set(role.talks_to) <= roles for role in method.roles)
+    assert all(
+        (role.talks_to or method.serves or method.registered) and set(role.talks_to) <= roles for role in method.roles
+    )
     for loss in METRICS_BY_LOSS:
         names = [headline.name for headline in method.judged_by(loss)]
-        assert (names or method.serves or method.registered) and len({*names}) == len(names) and not RESERVED_METRIC_NAMES & {*names}
-    assert all(METRICS_BY_NAME[headline.metric].labels == ("job",) for headline in method.judged_by() if headline.metric)
+        assert (
+            (names or method.serves or method.registered)
+            and len({*names}) == len(names)
+            and not RESERVED_METRIC_NAMES & {*names}
+        )
+    assert all(
+        METRICS_BY_NAME[headline.metric].labels == ("job",) for headline in method.judged_by() if headline.metric
+    )
     assert method.ops and len({row.name for row in method.ops}) == len(method.ops)
 
 

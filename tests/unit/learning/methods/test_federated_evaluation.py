@@ -61,14 +61,20 @@ def check_classifier(numbers: Metrics, backend: TorchBackend, predict: Any) -> N
     assert len({len(y) for _, y in held}) > 1, "equal parts would hide a mean that ignores their sizes"
     outputs, y = np.concatenate([predict(x) for x, _ in held]), np.concatenate([y for _, y in held])
     assert numbers["accuracy"] == pytest.approx(np.mean(outputs.argmax(1) == y), abs=1e-12)
-    assert numbers["rated_loss"] == pytest.approx(np.mean(np.log(np.exp(outputs).sum(1)) - outputs[np.arange(len(y)), y]), abs=1e-12)
+    assert numbers["rated_loss"] == pytest.approx(
+        np.mean(np.log(np.exp(outputs).sum(1)) - outputs[np.arange(len(y)), y]), abs=1e-12
+    )
     for slot, (x, labels) in enumerate(held):
         assert numbers[f"own/{slot}"] == pytest.approx(np.mean(predict(x).argmax(1) == labels.numpy()), abs=1e-12)
 
 
-@pytest.mark.parametrize("keys", [{}, {"u_shaped": True}, {"wire": "int8", "sync_every": 2}, {"backward": "frozen_front"}], ids=str)
+@pytest.mark.parametrize(
+    "keys", [{}, {"u_shaped": True}, {"wire": "int8", "sync_every": 2}, {"backward": "frozen_front"}], ids=str
+)
 def test_the_fronts_find_the_metrics_of_the_joined_model(tmp_path: Path, keys: dict[str, Any]) -> None:
-    numbers, inline, backend = finished(job_of({"name": "fcddt", "round_steps": 2, **keys}), uncut.write_toy_data(tmp_path))
+    numbers, inline, backend = finished(
+        job_of({"name": "fcddt", "round_steps": 2, **keys}), uncut.write_toy_data(tmp_path)
+    )
     check_classifier(numbers, backend, lambda x: outputs_of(inline.weights(), x))
     assert all("accuracy" in inline.closed_rounds[number].numbers for number in (1, 2))
 
@@ -76,10 +82,14 @@ def test_the_fronts_find_the_metrics_of_the_joined_model(tmp_path: Path, keys: d
 def test_a_simulated_fleet_evaluates_on_its_fronts_in_several_batches() -> None:
     keys = {"model": {"name": "mlp", "hidden": [8, 8]}, "data": {"name": "digits", "train_limit": 90}}
     run = run_local(job_of({"name": "fcddt", "round_steps": 2, "u_shaped": True}, **keys), NODES)
-    assert [sorted(name for name in record.numbers if name.startswith("own/")) for record in run.history] == [["own/0", "own/1", "own/2"]] * 2
+    assert [sorted(name for name in record.numbers if name.startswith("own/")) for record in run.history] == [
+        ["own/0", "own/1", "own/2"]
+    ] * 2
 
 
-def test_no_label_leaves_a_u_shaped_front_and_no_weight_of_the_trunk_reaches_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_label_leaves_a_u_shaped_front_and_no_weight_of_the_trunk_reaches_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     sent: dict[str, set[str]] = {}
     post = InlineRun._send
 
@@ -97,7 +107,9 @@ def test_no_label_leaves_a_u_shaped_front_and_no_weight_of_the_trunk_reaches_it(
 
 def test_the_best_round_is_kept_with_the_weights_that_were_evaluated(tmp_path: Path) -> None:
     job = job_of({"name": "fcddt", "round_steps": 2})
-    _, inline, backend = finished(replace(job, evaluation=replace(job.evaluation, keep_every=1)), uncut.write_toy_data(tmp_path))
+    _, inline, backend = finished(
+        replace(job, evaluation=replace(job.evaluation, keep_every=1)), uncut.write_toy_data(tmp_path)
+    )
     kept = inline._value("trunk", inline.machines["trunk"].ledger.kept[1])  # type: ignore[attr-defined]
     check_classifier(inline.closed_rounds[1].numbers, backend, lambda x: outputs_of(kept, x))
 
@@ -112,7 +124,9 @@ def test_the_fronts_evaluate_a_regression_in_the_unit_of_its_targets(tmp_path: P
     errors = []
     for rows in map(backend.rows.held_out, range(NODES)):
         assert rows.target_scale is not None
-        outputs = outputs_of(inline.weights(), rows.take(slice(None))[0]) * float(rows.target_scale[1]) + float(rows.target_scale[0])
+        outputs = outputs_of(inline.weights(), rows.take(slice(None))[0]) * float(rows.target_scale[1]) + float(
+            rows.target_scale[0]
+        )
         errors += list(outputs.flatten() - rows.y.numpy().flatten())
     assert numbers["rmse"] == pytest.approx(np.sqrt(np.mean(np.square(errors))), rel=1e-9)
 
@@ -120,7 +134,9 @@ def test_the_fronts_evaluate_a_regression_in_the_unit_of_its_targets(tmp_path: P
 @pytest.mark.slow
 def test_a_custom_module_is_evaluated_without_its_dropout(tmp_path: Path) -> None:
     model = {"import": "support.modules:Dropping", "input_shape": [1, 12, 12], "classes": 4}
-    numbers, inline, backend = finished(job_of({"name": "fcddt", "round_steps": 2}, model=model), uncut.write_toy_data(tmp_path))
+    numbers, inline, backend = finished(
+        job_of({"name": "fcddt", "round_steps": 2}, model=model), uncut.write_toy_data(tmp_path)
+    )
     module = build_module(backend.models.spec, dtype=torch.float64).eval().requires_grad_(False)
     module.load_state_dict(inline.weights())
     check_classifier(numbers, backend, lambda x: module(x).numpy())
@@ -128,7 +144,9 @@ def test_a_custom_module_is_evaluated_without_its_dropout(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("sections", [{}, {"compression": {"up": {"topk": 0.2}}}], ids=str)
 def test_the_peers_of_gossip_find_the_metrics_of_the_result(tmp_path: Path, sections: dict[str, Any]) -> None:
-    numbers, inline, backend = finished(job_of({"name": "gossip", "local_steps": 2}, **sections), uncut.write_toy_data(tmp_path))
+    numbers, inline, backend = finished(
+        job_of({"name": "gossip", "local_steps": 2}, **sections), uncut.write_toy_data(tmp_path)
+    )
     check_classifier(numbers, backend, lambda x: outputs_of(inline.weights(), x))
     assert "accuracy" in inline.closed_rounds[1].numbers
 
@@ -155,7 +173,12 @@ def test_a_regression_over_several_sources_is_evaluated_in_the_unit_of_its_targe
     module = build_joint_network(vertical_model_of(backend).spec, torch.float64).requires_grad_(False)
     module.load_state_dict(inline.weights())
     outputs = module(
-        {slot: backend.rows.train(slot).take(torch.from_numpy(backend.rows.find_by_ids(slot, ids.numpy())[0]))[0] for slot in range(NODES)}
+        {
+            slot: backend.rows.train(slot).take(torch.from_numpy(backend.rows.find_by_ids(slot, ids.numpy())[0]))[0]
+            for slot in range(NODES)
+        }
     )
     assert len(ids) == 12
-    assert numbers["rmse"] == pytest.approx(np.sqrt(np.mean((outputs.numpy() * y.std(0) + y.mean(0) - y[ids]) ** 2)), rel=1e-9)
+    assert numbers["rmse"] == pytest.approx(
+        np.sqrt(np.mean((outputs.numpy() * y.std(0) + y.mean(0) - y[ids]) ** 2)), rel=1e-9
+    )

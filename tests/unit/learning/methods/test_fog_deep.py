@@ -36,14 +36,24 @@ def each(op: str) -> Any:
     """A plain op, block by block."""
 
     def run(task: str, inputs: Any, numbers: Any) -> Any:
-        first = inputs.get("add") or inputs.get("value") or inputs.get("sum") or inputs.get("sketch0") or inputs.get("weights")
+        first = (
+            inputs.get("add")
+            or inputs.get("value")
+            or inputs.get("sum")
+            or inputs.get("sketch0")
+            or inputs.get("weights")
+        )
         outputs: dict[str, Any] = {}
         gives: dict[str, float] = {}
         for block in sorted(first):
             for name, value in inputs.items():
                 if value is not None and name not in ("base", "like") and sorted(value) != sorted(first):
                     raise OpError(f"{op} of different blocks: {sorted(value)}, {sorted(first)}")
-            part = {name: value[block] for name, value in inputs.items() if value is not None and name not in ("base", "like")}
+            part = {
+                name: value[block]
+                for name, value in inputs.items()
+                if value is not None and name not in ("base", "like")
+            }
             some, given = shares_ops.OPS[op](task, part, numbers)
             for name, value in some.items():
                 outputs.setdefault(name, {})[block] = value
@@ -67,7 +77,9 @@ def settle(task: str, inputs: Any, numbers: Any) -> Any:
 
 def vet(task: str, inputs: Any, numbers: Any) -> Any:
     like = {block: len(value) for block, value in inputs["like"].items() if block != numbers["without"]}
-    assert {block: len(value) for block, value in inputs["add"].items()} == like, "an honest result has the blocks of its round"
+    assert {block: len(value) for block, value in inputs["add"].items()} == like, (
+        "an honest result has the blocks of its round"
+    )
     return {}, {}
 
 
@@ -79,7 +91,9 @@ def join(task: str, inputs: Any, numbers: Any) -> Any:
 
 
 def step(slot: int, shallow: float, deep: float) -> tuple[float, float]:
-    return 0.5 * shallow + 0.25 * deep + training_increment(slot), 0.5 * deep - 0.125 * shallow + 0.5 * training_increment(slot + 3)
+    return 0.5 * shallow + 0.25 * deep + training_increment(
+        slot
+    ), 0.5 * deep - 0.125 * shallow + 0.5 * training_increment(slot + 3)
 
 
 def train(task: str, inputs: Any, numbers: Any, period: int = 1) -> Any:
@@ -93,7 +107,11 @@ def train(task: str, inputs: Any, numbers: Any, period: int = 1) -> Any:
     mine = [1.0 if slot == other else 0.0 for other in range(SLOTS)]
     mark = newest if numbers["without"] else root
     after = {"shallow": [shallow, *mine], "fc1": [deep, *mine, float(mark)]}
-    outputs = {"weights": {"shallow": after["shallow"]}, "own": {"fc1": after["fc1"]}} if numbers["without"] else {"weights": after}
+    outputs = (
+        {"weights": {"shallow": after["shallow"]}, "own": {"fc1": after["fc1"]}}
+        if numbers["without"]
+        else {"weights": after}
+    )
     return outputs, {"examples": examples(slot), "loss": 1.0}
 
 
@@ -104,7 +122,10 @@ def evaluate(task: str, inputs: Any, numbers: Any) -> Any:
 
 OPS: dict[str, Any] = {
     **{op: each(op) for op in ("accumulate", "mean", "pair", "mix", "spread")},
-    "init": lambda task, inputs, numbers: ({"weights": {"shallow": [0.0] * (1 + SLOTS), "fc1": [0.0] * (2 + SLOTS)}}, {}),
+    "init": lambda task, inputs, numbers: (
+        {"weights": {"shallow": [0.0] * (1 + SLOTS), "fc1": [0.0] * (2 + SLOTS)}},
+        {},
+    ),
     "sketch": lambda task, inputs, numbers: ({"sketch": inputs["value"]}, {"exact": 1.0}),
     "train": train,
     "settle": settle,
@@ -150,7 +171,11 @@ class Watch:
                 if isinstance(message, Call) and message.base is not None:
                     self.sizes.append(("base", root, 2))
             if isinstance(command, SaveCheckpoint) and assignment.peer.task == "root" and command.label:
-                self.check(command.label, schedule.contents[schedule._blob(assignment, assignment.machine.weights).digest], assignment.machine)  # type: ignore[union-attr]
+                self.check(
+                    command.label,
+                    schedule.contents[schedule._blob(assignment, assignment.machine.weights).digest],
+                    assignment.machine,
+                )  # type: ignore[union-attr]
 
     def check(self, number: int, weights: dict[str, list[float]], root: Any) -> None:
         self.rounds[number] = weights
@@ -179,7 +204,9 @@ def model_of(schedule: RandomSchedule, finish: Finish) -> dict[str, list[float]]
     return found
 
 
-TREES = pytest.mark.parametrize("peers", [star(5), tree(2, 3), tree(2, 1, 2, between=2)], ids=["star", "two layers", "three layers"])
+TREES = pytest.mark.parametrize(
+    "peers", [star(5), tree(2, 3), tree(2, 1, 2, between=2)], ids=["star", "two layers", "three layers"]
+)
 
 
 @TREES
@@ -219,7 +246,9 @@ def test_with_a_period_of_one_nothing_is_left_out():
         assert "own" not in inputs
         return train(task, inputs, numbers)
 
-    schedule = RandomSchedule(job(deep_every=1, mode="vertical"), 0, {**OPS, "train": trained}, 0, FaultRates(), peers=tree(2, 3))
+    schedule = RandomSchedule(
+        job(deep_every=1, mode="vertical"), 0, {**OPS, "train": trained}, 0, FaultRates(), peers=tree(2, 3)
+    )
     model = model_of(schedule, schedule.run())
     shallow, deep = by_hand(5, tuple(range(1, ROUNDS + 1)))
     assert (model["shallow"][0], model["fc1"][0]) == pytest.approx((shallow, deep), rel=1e-9)
@@ -263,7 +292,13 @@ def test_in_block_rounds_average_what_the_round_of_the_root_does(seed: int):
         if number in WHOLE:
             deep = [sum(examples(slot) * deep[slot] for slot in range(5)) / sum(n for _, n in ends)] * 5
     schedule = RandomSchedule(
-        job(mode="vertical", period=2), 0, {**OPS, "train": in_blocks_of_two}, seed, FaultRates(duplicate=0.2), Watch(), tree(2, 3)
+        job(mode="vertical", period=2),
+        0,
+        {**OPS, "train": in_blocks_of_two},
+        seed,
+        FaultRates(duplicate=0.2),
+        Watch(),
+        tree(2, 3),
     )
     model = model_of(schedule, schedule.run())
     assert (model["shallow"][0], model["fc1"][0]) == pytest.approx((shallow, deep[0]), rel=1e-9)
@@ -274,8 +309,12 @@ def test_in_block_rounds_average_what_the_round_of_the_root_does(seed: int):
 def test_in_block_rounds_with_deep_blocks_survive_crashes(seed: int):
     faults = FaultRates(duplicate=0.2, lost_timer=0.1, crashes=8)
     mode = ["vertical", "d2d"][seed % 2]
-    spec = job(mode=mode, period=[2], uplink="diversity", consensus={"graph": "ring", "shrink": 1e-12, "stall_s": 500.0})
-    schedule = RandomSchedule(spec, 0, {**OPS, "train": in_blocks_of_two}, seed, faults, peers=[tree(3, 2), tree(1, 2, 2)][seed // 2 % 2])
+    spec = job(
+        mode=mode, period=[2], uplink="diversity", consensus={"graph": "ring", "shrink": 1e-12, "stall_s": 500.0}
+    )
+    schedule = RandomSchedule(
+        spec, 0, {**OPS, "train": in_blocks_of_two}, seed, faults, peers=[tree(3, 2), tree(1, 2, 2)][seed // 2 % 2]
+    )
     model = model_of(schedule, schedule.run())
     assert sum(model["shallow"][1:]) == pytest.approx(1.0, abs=1e-6)
     assert sum(model["fc1"][1:-1]) == pytest.approx(1.0, abs=1e-6)
@@ -284,7 +323,13 @@ def test_in_block_rounds_with_deep_blocks_survive_crashes(seed: int):
 
 @pytest.mark.parametrize(("seed", "downlink"), [(78, "direct"), (96, "direct"), (26, "direct"), (20, "relay")])
 def test_a_head_that_falls_back_within_a_round_of_the_root_is_answered(seed: int, downlink: str):
-    spec = job(mode="vertical", downlink=downlink, period=[2], uplink="diversity", consensus={"graph": "ring", "shrink": 1e-12, "stall_s": 500.0})
+    spec = job(
+        mode="vertical",
+        downlink=downlink,
+        period=[2],
+        uplink="diversity",
+        consensus={"graph": "ring", "shrink": 1e-12, "stall_s": 500.0},
+    )
     faults = FaultRates(duplicate=0.2, lost_timer=0.1, crashes=8)
     peers = [tree(3, 2), tree(1, 2, 2), tree(2, 2, 2, between=2)][seed // 2 % 3]
     schedule = RandomSchedule(spec, 0, {**OPS, "train": in_blocks_of_two}, seed, faults, peers=peers)
@@ -305,7 +350,9 @@ def test_a_newcomer_in_the_middle_gets_a_whole_model_once():
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", tiered_cases(range(20), 0, 8))
 def test_clusters_that_were_not_chosen_get_what_they_missed(seed: int):
-    schedule, finish, watch = run(tree(2, 2, 2), job(mode="vertical", clusters=0.5), seed, FaultRates(duplicate=0.2, crashes=seed % 4))
+    schedule, finish, watch = run(
+        tree(2, 2, 2), job(mode="vertical", clusters=0.5), seed, FaultRates(duplicate=0.2, crashes=seed % 4)
+    )
     assert model_of(schedule, finish) == watch.rounds[ROUNDS]
     assert schedule.sent["Lacking"] > 0
 
@@ -322,7 +369,9 @@ def test_a_job_that_is_stopped_between_whole_rounds_hands_out_a_whole_model():
                 for each in stopped:
                     assert isinstance(each, RunOp)
                     inputs = {
-                        name: schedule.contents[schedule._blob(assignment, ref).digest] if name in ("add", "base") else values.get("whole")
+                        name: schedule.contents[schedule._blob(assignment, ref).digest]
+                        if name in ("add", "base")
+                        else values.get("whole")
                         for name, ref in each.refs.items()
                     }
                     outputs, _ = OPS[each.op](assignment.peer.task, inputs, each.numbers)

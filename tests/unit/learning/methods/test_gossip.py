@@ -41,7 +41,9 @@ from support.schedules import FaultRates, RandomSchedule, TaskHost
 
 
 def job(rounds: int = 3, evaluation: Evaluation = Evaluation(), **method: Any) -> JobFile:
-    return JobFile("test", {"name": "gossip", **method}, {"name": "mlp"}, train=Train(rounds=rounds), evaluation=evaluation)
+    return JobFile(
+        "test", {"name": "gossip", **method}, {"name": "mlp"}, train=Train(rounds=rounds), evaluation=evaluation
+    )
 
 
 def _first(task: str, inputs: Any, numbers: Any) -> Any:
@@ -72,7 +74,10 @@ class Book:
                 assert isinstance(assignment.machine, GossipPeer)
                 n, old = examples(assignment.peer.slot), value(command.refs["before"])
                 y = n / float(command.numbers["gain"])
-                self.before.setdefault(command.tag[1:], {})[assignment.peer.task] = (y, y * old + n * (value(command.refs["weights"]) - old))
+                self.before.setdefault(command.tag[1:], {})[assignment.peer.task] = (
+                    y,
+                    y * old + n * (value(command.refs["weights"]) - old),
+                )
                 self.crews[command.tag[1:]] = [peer.slot for peer in assignment.machine.peers.values()]
         if isinstance(event, OpCompleted) and event.tag[0] == "settled":
             self.after.setdefault(event.tag[1:], {})[assignment.peer.task] = value(event.refs["weights"])
@@ -84,10 +89,14 @@ class Book:
         for each in whole:
             before, after = self.before[each], self.after[each]
             assert sum(y for y, _ in before.values()) == pytest.approx(sum(examples(slot) for slot in self.crews[each]))
-            assert sum(y * after[name] for name, (y, _) in before.items()) == pytest.approx(sum(x for _, x in before.values()), abs=1e-9)
+            assert sum(y * after[name] for name, (y, _) in before.items()) == pytest.approx(
+                sum(x for _, x in before.values()), abs=1e-9
+            )
 
 
-def run(peers: int, spec: JobFile, seed: int = 0, faults: FaultRates = FaultRates(), watch: Any = lambda *_: None) -> tuple[RandomSchedule, Finish]:
+def run(
+    peers: int, spec: JobFile, seed: int = 0, faults: FaultRates = FaultRates(), watch: Any = lambda *_: None
+) -> tuple[RandomSchedule, Finish]:
     schedule = RandomSchedule(spec, peers, SHARES, seed, faults, watch)
     return schedule, schedule.run()
 
@@ -128,7 +137,9 @@ def test_on_a_ring_a_few_turns_leave_a_disagreement_that_is_measured(seed: int):
 
 @pytest.mark.parametrize("seed", tiered_cases(range(80), 6, 20))
 def test_it_ends_whatever_crashes_and_every_model_is_a_mean(seed: int):
-    faults = FaultRates(duplicate=0.2, lost_timer=0.1, crashes=6, leaves=seed % 3, absent=("peer-3",) if seed % 2 else ())
+    faults = FaultRates(
+        duplicate=0.2, lost_timer=0.1, crashes=6, leaves=seed % 3, absent=("peer-3",) if seed % 2 else ()
+    )
     graph = ["ring", "full", "small_world"][seed % 3]
     book = Book()
     schedule, finish = run(5, job(consensus={"graph": graph, "turns": 2}), seed, faults, book.watch)
@@ -143,12 +154,18 @@ def test_a_newcomer_takes_the_model_of_one_who_is_there():
 
     def watch(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
         if assignment.peer.task == "peer-3":
-            started.extend((command, assignment.machine) for command in commands if isinstance(command, RunOp) and command.op == "train")
+            started.extend(
+                (command, assignment.machine)
+                for command in commands
+                if isinstance(command, RunOp) and command.op == "train"
+            )
 
     late = 0
     for seed in range(12):
         started.clear()
-        schedule, finish = run(4, job(rounds=12, consensus={"graph": "full"}), seed, FaultRates(absent=("peer-3",)), watch)
+        schedule, finish = run(
+            4, job(rounds=12, consensus={"graph": "full"}), seed, FaultRates(absent=("peer-3",)), watch
+        )
         assert sum(weights_of(schedule, finish)[1:]) == pytest.approx(1.0)
         if started and started[0][0].numbers["round"] > 1:
             late += 1
@@ -193,7 +210,9 @@ def test_reports_that_come_in_any_order_after_an_outage_each_count_in_their_roun
     assert observer.round == 0
     reports = [RoundReport(number, 10, Slots.of(1), {"loss": 1.0}) for number in (4, 1, 3, 2)]
     commands = [command for report in reports for command in observer.step(Delivered("peer-1", report), 2.0)]
-    assert [(command.record.round, command.record.updates) for command in commands if isinstance(command, CloseRound)] == [(1, 2), (2, 2), (3, 2)]
+    assert [
+        (command.record.round, command.record.updates) for command in commands if isinstance(command, CloseRound)
+    ] == [(1, 2), (2, 2), (3, 2)]
     observer.step(Left(peers[1]), 3.0)
     observer.step(Joined(peers[1]), 3.0)  # its fourth round is known already, and will not be told again
     observer.step(Delivered("peer-0", RoundReport(6, 0, Slots(), {}, first_skipped_round=4)), 4.0)
@@ -216,7 +235,9 @@ def test_a_long_outage_does_not_fill_the_observers_state():
     closed = [command.record for command in rounds if isinstance(command, CloseRound)]
     assert observer.round == 300 and all(record.updates == 2 for record in closed)
     measured = [command for command in rounds if isinstance(command, RunOp)]
-    assert len(measured) == 65 and all(len(command.refs) == 2 for command in measured)  # never the distance between some of the peers
+    assert len(measured) == 65 and all(
+        len(command.refs) == 2 for command in measured
+    )  # never the distance between some of the peers
 
 
 def test_a_peer_that_was_thought_to_be_gone_meets_the_others_again():
@@ -228,7 +249,9 @@ def test_a_peer_that_was_thought_to_be_gone_meets_the_others_again():
     peer.step(Started(peers), 0.0)
     peer.step(OpCompleted(("init",), {"weights": Handle("w")}, {"examples": 1.0}), 0.0)
     peer.step(Delivered("peer-1", SyncAnnouncement(peer.membership_id, 1, True, 1)), 0.0)
-    peer.step(OpCompleted(("trained", peer.training_count), {"weights": Handle("x")}, {"examples": 1.0, "loss": 1.0}), 1.0)
+    peer.step(
+        OpCompleted(("trained", peer.training_count), {"weights": Handle("x")}, {"examples": 1.0, "loss": 1.0}), 1.0
+    )
     assert peer.phase == "mixing"
     assert peer.step(Delivered("peer-1", SyncAnnouncement(peer.membership_id, 1, True, 1)), 1.0) == []  # a copy
     said = peer.step(Delivered("peer-1", SyncAnnouncement(peer.membership_id, 1, False, 2)), 2.0)
@@ -254,7 +277,9 @@ def test_peers_follow_the_latest_meeting_and_call_none_of_their_own():
 
 
 def test_a_peer_weighs_no_more_than_its_rows_whatever_it_claims():
-    peers = tuple(Peer(f"peer-{i}", "peer", i, f"n{i}", "s", "edge", incarnation=1, since=1, examples=10) for i in range(2))
+    peers = tuple(
+        Peer(f"peer-{i}", "peer", i, f"n{i}", "s", "edge", incarnation=1, since=1, examples=10) for i in range(2)
+    )
     method, plan = resolve_method(job())
 
     def gain(claimed: int) -> float:
@@ -263,11 +288,18 @@ def test_a_peer_weighs_no_more_than_its_rows_whatever_it_claims():
         peer.step(Started(peers), 0.0)
         peer.step(OpCompleted(("init",), {"weights": Handle("w")}, {"examples": 10.0}), 0.0)
         peer.step(Delivered("peer-1", SyncAnnouncement(peer.membership_id, 1, True, 1, examples=claimed)), 0.0)
-        said = peer.step(OpCompleted(("trained", peer.training_count), {"weights": Handle("x")}, {"examples": 10.0, "loss": 1.0}), 1.0)
+        said = peer.step(
+            OpCompleted(("trained", peer.training_count), {"weights": Handle("x")}, {"examples": 10.0, "loss": 1.0}),
+            1.0,
+        )
         (pair,) = [command for command in said if isinstance(command, RunOp) and command.op == "pair"]
         peer.step(OpCompleted(pair.tag, {"value": Handle("y"), "sent": Handle("s")}), 1.0)
-        assert peer.step(Delivered("peer-1", ConsensusShare(peer.consensus.epoch, 0, Blob("c" * 64, 8), 2.0)), 1.0) == [], "all begin with 1"
-        assert peer.step(Delivered("peer-1", ConsensusShare(peer.consensus.epoch, 0, Blob("c" * 64, 8), 1.0)), 1.0) != []
+        assert (
+            peer.step(Delivered("peer-1", ConsensusShare(peer.consensus.epoch, 0, Blob("c" * 64, 8), 2.0)), 1.0) == []
+        ), "all begin with 1"
+        assert (
+            peer.step(Delivered("peer-1", ConsensusShare(peer.consensus.epoch, 0, Blob("c" * 64, 8), 1.0)), 1.0) != []
+        )
         return float(pair.numbers["gain"])
 
     assert gain(10**9) == gain(10) == 1.0
@@ -279,7 +311,9 @@ def test_a_peer_that_is_asked_for_its_model_before_it_has_one_answers_later():
     peer = method.build(job(), plan, peers[0])
     peer.step(Started(peers), 0.0)
     assert peer.step(Delivered("observer", ModelRequest(1)), 0.0) == []
-    assert Send("observer", ModelReply(1, Handle("w"), 0, 1)) in peer.step(OpCompleted(("init",), {"weights": Handle("w")}, {"examples": 1.0}), 1.0)
+    assert Send("observer", ModelReply(1, Handle("w"), 0, 1)) in peer.step(
+        OpCompleted(("init",), {"weights": Handle("w")}, {"examples": 1.0}), 1.0
+    )
 
 
 # -- links that carry nothing ----------------------------------------------------------------
@@ -295,14 +329,18 @@ def severed(schedule: RandomSchedule, *pairs: set[str]) -> Finish:
         schedule.take_action()
         schedule.action_count += 1
         assert schedule.action_count < 100_000, schedule.describe()
-        schedule.messages = [x for x in schedule.messages if not (isinstance(x.message, ConsensusShare) and {x.sender, x.to} in pairs)]
+        schedule.messages = [
+            x for x in schedule.messages if not (isinstance(x.message, ConsensusShare) and {x.sender, x.to} in pairs)
+        ]
     return finish
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(15), 4, 5))
 @pytest.mark.parametrize("graph", ["ring", "full"])
 def test_a_link_that_carries_nothing_is_left_out_and_the_round_begins_again(graph: str, seed: int):
-    spec = job(rounds=4, consensus={"graph": graph, "turns": 2, "stall_s": 100.0})  # longer than any letter of a schedule takes
+    spec = job(
+        rounds=4, consensus={"graph": graph, "turns": 2, "stall_s": 100.0}
+    )  # longer than any letter of a schedule takes
     schedule = RandomSchedule(spec, 5, SHARES, seed, FaultRates(duplicate=0.2, lost_timer=0.1))
     finish = severed(schedule, {"peer-1", "peer-2"})
     assert sum(weights_of(schedule, finish)[1:]) == pytest.approx(1.0)
@@ -318,14 +356,18 @@ def test_a_link_that_carries_nothing_is_left_out_and_the_round_begins_again(grap
 def test_dead_links_and_crashes_together_come_to_an_end(seed: int):
     spec = job(rounds=4, consensus={"graph": ["ring", "full"][seed % 2], "turns": 2, "stall_s": 5.0})
     book = Book()
-    schedule = RandomSchedule(spec, 5, SHARES, seed, FaultRates(duplicate=0.2, lost_timer=0.1, crashes=4, leaves=seed % 2), book.watch)
+    schedule = RandomSchedule(
+        spec, 5, SHARES, seed, FaultRates(duplicate=0.2, lost_timer=0.1, crashes=4, leaves=seed % 2), book.watch
+    )
     finish = severed(schedule, {"peer-0", "peer-1"}, {"peer-2", "peer-3"})
     assert sum(weights_of(schedule, finish)[1:]) == pytest.approx(1.0)
     book.check()
 
 
 def test_two_peers_with_a_dead_link_go_on_alone_and_the_disagreement_says_so():
-    schedule = RandomSchedule(job(rounds=3, consensus={"graph": "full", "turns": 1, "stall_s": 5.0}), 2, OPS, 0, FaultRates(duplicate=0.0))
+    schedule = RandomSchedule(
+        job(rounds=3, consensus={"graph": "full", "turns": 1, "stall_s": 5.0}), 2, OPS, 0, FaultRates(duplicate=0.0)
+    )
     severed(schedule, {"peer-0", "peer-1"})
     history = schedule.hosts["observer"].history
     assert [record.round for record in history] == [1, 2, 3]
@@ -333,7 +375,9 @@ def test_two_peers_with_a_dead_link_go_on_alone_and_the_disagreement_says_so():
 
 
 def test_a_neighbour_that_trains_for_long_is_no_dead_link():
-    schedule = RandomSchedule(job(rounds=2, consensus={"graph": "ring", "turns": 2, "stall_s": 5.0}), 4, SHARES, 3, FaultRates(duplicate=0.0))
+    schedule = RandomSchedule(
+        job(rounds=2, consensus={"graph": "ring", "turns": 2, "stall_s": 5.0}), 4, SHARES, 3, FaultRates(duplicate=0.0)
+    )
     slow = schedule.hosts["peer-2"]
     while schedule.now < 100.0:
         held = [each for each in slow.ops if each.op == "train"]
@@ -364,16 +408,24 @@ def test_a_link_of_a_peer_that_begins_anew_is_tried_again():
 
 
 def test_a_peer_says_how_long_it_waits():
-    schedule = RandomSchedule(job(consensus={"graph": "ring", "turns": 2, "stall_s": 5.0}), 4, OPS, 3, FaultRates(duplicate=0.0))
+    schedule = RandomSchedule(
+        job(consensus={"graph": "ring", "turns": 2, "stall_s": 5.0}), 4, OPS, 3, FaultRates(duplicate=0.0)
+    )
     while not any(peer.phase == "mixing" and peer.consensus.missing_neighbours() for peer in gossipers(schedule)):
         schedule.take_action()
-    waiting = next(peer.waiting(0.0) for peer in gossipers(schedule) if peer.phase == "mixing" and peer.consensus.missing_neighbours())
+    waiting = next(
+        peer.waiting(0.0)
+        for peer in gossipers(schedule)
+        if peer.phase == "mixing" and peer.consensus.missing_neighbours()
+    )
     assert waiting is not None
     assert waiting.what == "neighbours (turn 1 of 2)"
     assert waiting.until is not None
 
 
-@pytest.mark.parametrize(("n", "cut", "left"), [(4, {(0, 1)}, {(1, 2), (2, 3), (0, 3)}), (3, {(0, 1), (0, 2)}, {(1, 2)})])
+@pytest.mark.parametrize(
+    ("n", "cut", "left"), [(4, {(0, 1)}, {(1, 2), (2, 3), (0, 3)}), (3, {(0, 1), (0, 2)}, {(1, 2)})]
+)
 def test_a_graph_without_cut_links(n: int, cut: set[tuple[int, int]], left: set[tuple[int, int]]):
     assert edges_of(remove_edges(ring_graph(n), cut)) == left
 
@@ -386,7 +438,9 @@ def test_parts_that_fall_off_are_linked_again_where_that_is_possible():
 
 def test_keys_that_gossip_does_not_use_are_refused():
     for key, value in (("shrink", 0.5), ("max_error", 1.0), ("max_turns", 5)):
-        with pytest.raises(ConfigError, match=rf"method\.consensus\.{key}: gossip exchanges for a fixed number of turns"):
+        with pytest.raises(
+            ConfigError, match=rf"method\.consensus\.{key}: gossip exchanges for a fixed number of turns"
+        ):
             resolve_method(job(consensus={"turns": 1, key: value}))
 
 
@@ -398,7 +452,9 @@ def test_a_round_is_not_rated_by_a_much_newer_model_and_later_rounds_do_not_wait
     for number in range(1, 401):
         commands += observer.step(Delivered("peer-0", RoundReport(number, 10, Slots.of(0), {"loss": 1.0})), 1.0)
         assert len(observer.round_log.rated) <= MAX_EVALUATION_LAG
-    assert [command.message for command in commands if isinstance(command, Send)] == [ModelRequest(number) for number in (100, 200, 300, 400)]
+    assert [command.message for command in commands if isinstance(command, Send)] == [
+        ModelRequest(number) for number in (100, 200, 300, 400)
+    ]
     assert [command.record.round for command in commands if isinstance(command, CloseRound)] == [*range(1, 400)]
     assert not observer.step(Delivered("peer-0", ModelReply(300, Blob("late", 1), 300)), 2.0)  # it has been given up
     (closed,) = observer.step(Delivered("peer-0", ModelReply(400, Blob("new", 1), 1500)), 2.0)

@@ -28,8 +28,19 @@ MASSES = (ROWS + ROWS.mean()) / 2
 
 
 def job(up: Any, rounds: int, turns: int = 1, **more: Any) -> JobFile:
-    method = {"name": "gossip", "consensus": {"graph": "ring", "turns": turns}, "sketch_every": 1000, **more.pop("method", {})}
-    spec = {"name": "t", "method": method, "model": {"name": "mlp"}, "train": {"rounds": rounds, "dtype": "float64"}, "evaluation": {"where": "none"}}
+    method = {
+        "name": "gossip",
+        "consensus": {"graph": "ring", "turns": turns},
+        "sketch_every": 1000,
+        **more.pop("method", {}),
+    }
+    spec = {
+        "name": "t",
+        "method": method,
+        "model": {"name": "mlp"},
+        "train": {"rounds": rounds, "dtype": "float64"},
+        "evaluation": {"where": "none"},
+    }
     return job_from({**spec, "compression": {"up": up, **more.pop("compression", {})}, **more})
 
 
@@ -53,12 +64,16 @@ class Models(CodedGossipOracle):
         return np.stack([self.form.flatten(self.newest[task]) for task in sorted(self.newest)])
 
 
-@pytest.mark.parametrize(("up", "scheme", "step", "turns"), [({"topk": 0.1}, "topk 0.1", 0.2, 1), ({"quantize": 2}, "quantize 2", 0.5, 3)])
+@pytest.mark.parametrize(
+    ("up", "scheme", "step", "turns"), [({"topk": 0.1}, "topk 0.1", 0.2, 1), ({"quantize": 2}, "quantize 2", 0.5, 3)]
+)
 def test_the_models_are_those_of_choco_sgd_with_masses(up: Any, scheme: str, step: float, turns: int):
     book = Models(spec := job(up, 6, turns))
     InlineRun(spec, book, PEERS).run()
     form = book.form
-    mixing = np.array([[row.get(j, 0.0) for j in range(PEERS)] for row in metropolis_weights(ring_graph(PEERS), MASSES.tolist())])
+    mixing = np.array(
+        [[row.get(j, 0.0) for j in range(PEERS)] for row in metropolis_weights(ring_graph(PEERS), MASSES.tolist())]
+    )
     models = np.tile(form.flatten(form.template), (PEERS, 1))
     copies, buffers = models.copy(), np.tile(form.template[BUFFER_NAME], (PEERS, 1))
     for number in range(1, 7):
@@ -67,10 +82,15 @@ def test_the_models_are_those_of_choco_sgd_with_masses(up: Any, scheme: str, ste
             models[slot] += ROWS[slot] / MASSES[slot] * (form.flatten(trained) - models[slot])
             buffers[slot] += min(1.0, ROWS[slot] / MASSES[slot]) * (trained[BUFFER_NAME] - buffers[slot])
         for _ in range(turns):
-            copies += [decode(encode(gap, form.shapes, Scheme.parse(scheme)), form.shapes, np.dtype(float)) for gap in models - copies]
+            copies += [
+                decode(encode(gap, form.shapes, Scheme.parse(scheme)), form.shapes, np.dtype(float))
+                for gap in models - copies
+            ]
             models, buffers = models + step * (mixing @ copies - copies), mixing @ buffers
     assert book.matrix() == pytest.approx(models, abs=1e-12)
-    assert np.stack([book.newest[task][BUFFER_NAME] for task in sorted(book.newest)]) == pytest.approx(buffers, abs=1e-12)
+    assert np.stack([book.newest[task][BUFFER_NAME] for task in sorted(book.newest)]) == pytest.approx(
+        buffers, abs=1e-12
+    )
     assert set(book.schemes) == {scheme}, "equal initial weights need no uncompressed turn"
 
 

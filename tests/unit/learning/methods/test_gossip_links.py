@@ -5,7 +5,19 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Broadcast, Command, Delivered, Handle, Joined, Left, OpCompleted, Peer, RunOp, Started, TimerFired
+from fog_common.runtime.machine import (
+    Broadcast,
+    Command,
+    Delivered,
+    Handle,
+    Joined,
+    Left,
+    OpCompleted,
+    Peer,
+    RunOp,
+    Started,
+    TimerFired,
+)
 from fog_common.wire.facts import NodeLink
 from fog_learning.job.sections import JobFile, Train
 from fog_learning.methods.gossip.messages import SilentNeighbours, SyncAnnouncement
@@ -40,14 +52,21 @@ def training(bob: Peer = BOB) -> GossipPeer:
 def test_a_training_outlasts_a_peer_that_leaves_and_returns(ends_in_meeting: bool):
     ada = training()
     assert ops([*ada.step(Left(BOB), 10.0), *ada.step(Joined(BOB), 50.0)]) == []
-    commands = [*ada.step(TRAINED, 60.0), *meet(ada, 61.0)] if ends_in_meeting else [*meet(ada, 60.0), *ada.step(TRAINED, 61.0)]
+    commands = (
+        [*ada.step(TRAINED, 60.0), *meet(ada, 61.0)]
+        if ends_in_meeting
+        else [*meet(ada, 60.0), *ada.step(TRAINED, 61.0)]
+    )
     assert ops(commands) == ["pair"]
 
 
 @pytest.mark.parametrize(("bytes_per_s", "complains"), [(None, True), (20_000.0, False)])
 def test_a_share_on_a_slow_link_is_no_silence(bytes_per_s: float | None, complains: bool):
     def is_silent(at: float) -> bool:
-        return any(isinstance(command, Broadcast) and isinstance(command.message, SilentNeighbours) for command in ada.step(TimerFired(), at))
+        return any(
+            isinstance(command, Broadcast) and isinstance(command.message, SilentNeighbours)
+            for command in ada.step(TimerFired(), at)
+        )
 
     ada = training(replace(BOB, link=NodeLink(bandwidth_bytes_s=bytes_per_s)))
     (pair,) = [command for command in ada.step(TRAINED, 1.0) if isinstance(command, RunOp)]

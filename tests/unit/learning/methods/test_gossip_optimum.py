@@ -58,8 +58,13 @@ class Quadratic(TorchBackend):
         parts = [self.rows.train(slot).take(slice(None)) for slot in range(self.roster_size)]
         x, y = torch.cat([part[0] for part in parts]), one_hot(torch.cat([part[1] for part in parts]), CLASSES).double()
         x = torch.cat([x, torch.ones(len(x), 1)], 1).double()
-        best = torch.linalg.solve(x.T @ x / len(x) + DECAY * torch.eye(FEATURES + 1, dtype=torch.float64), x.T @ y / len(x)).T
-        models = [torch.cat([each["head.linear.weight"], each["head.linear.bias"][:, None]], 1) for each in self.newest.values()]
+        best = torch.linalg.solve(
+            x.T @ x / len(x) + DECAY * torch.eye(FEATURES + 1, dtype=torch.float64), x.T @ y / len(x)
+        ).T
+        models = [
+            torch.cat([each["head.linear.weight"], each["head.linear.bias"][:, None]], 1)
+            for each in self.newest.values()
+        ]
         return (torch.stack(models) - best).flatten(1).numpy()
 
 
@@ -67,7 +72,13 @@ def trained(graph: dict[str, Any], sites: str, turns: int, rate: float, rounds: 
     """The ops after a run of one peer per letter of `sites`."""
     spec = {
         "name": "quadratic",
-        "method": {"name": "gossip", "local_steps": 1, "sketch_every": rounds, "consensus": {"turns": turns, **graph}, **method},
+        "method": {
+            "name": "gossip",
+            "local_steps": 1,
+            "sketch_every": rounds,
+            "consensus": {"turns": turns, **graph},
+            **method,
+        },
         "model": {"name": "mlp", "hidden": []},
         "data": {"name": "rows", "partition": {"kind": "dirichlet", "alpha": 0.3}},
         "train": {"rounds": rounds, "batch_size": len(LABELS), "lr": rate, "weight_decay": DECAY, "dtype": "float64"},
@@ -100,7 +111,10 @@ def test_with_tracking_one_step_a_round_leads_all_peers_to_the_weighted_optimum(
 @pytest.mark.parametrize("name", tiered_cases(list(GRAPHS), 0, 1))
 def test_without_tracking_the_error_falls_in_proportion_to_the_rate(name: str):
     graph, sites, turns = GRAPHS[name]
-    errors = [np.abs(trained(graph, sites, 3 * turns, rate, rounds=round(8 / rate)).errors()).max() for rate in (0.32, 0.16, 0.08)]
+    errors = [
+        np.abs(trained(graph, sites, 3 * turns, rate, rounds=round(8 / rate)).errors()).max()
+        for rate in (0.32, 0.16, 0.08)
+    ]
     assert errors[0] / errors[1] == pytest.approx(2.0, rel=0.1)
     assert errors[1] / errors[2] == pytest.approx(2.0, rel=0.1)
 
@@ -128,7 +142,9 @@ STEPS, RATE = 4, 0.05
 
 
 def job(rounds: int, **method: Any) -> JobFile:
-    return JobFile("test", {"name": "gossip", **method}, {"name": "mlp"}, train=Train(rounds=rounds), evaluation=Evaluation())
+    return JobFile(
+        "test", {"name": "gossip", **method}, {"name": "mlp"}, train=Train(rounds=rounds), evaluation=Evaluation()
+    )
 
 
 def slope(slot: int, x: Any) -> Any:
@@ -153,8 +169,14 @@ def descended(inputs: Any, numbers: Any, gradient: Callable[[Any], Any]) -> Any:
 
 
 def _track(task: str, inputs: Any, numbers: Any) -> Any:
-    (weights, settled), (_, trained) = np.split(np.array(inputs["settled"]), 2), np.split(np.array(inputs["trained"]), 2)
-    return {"weights": [*weights], "correction": [*(np.array(inputs.get("correction") or 0.0) - trained + settled / numbers["gain"])]}, {}
+    (weights, settled), (_, trained) = (
+        np.split(np.array(inputs["settled"]), 2),
+        np.split(np.array(inputs["trained"]), 2),
+    )
+    return {
+        "weights": [*weights],
+        "correction": [*(np.array(inputs.get("correction") or 0.0) - trained + settled / numbers["gain"])],
+    }, {}
 
 
 QUADRATIC = {
@@ -230,7 +252,10 @@ def test_four_peers_on_a_ring_that_pull_with_equal_force_meet_in_the_middle():
         return {"weights": [1.0, 0.0, 0.0, 0.0]}, {"examples": examples(numbers.get("slot", 0))}
 
     schedule = RandomSchedule(
-        job(rounds=150, tracking=True, consensus={"graph": "ring", "turns": 1}), 4, {**QUADRATIC, "init": init, "train": train}, 0
+        job(rounds=150, tracking=True, consensus={"graph": "ring", "turns": 1}),
+        4,
+        {**QUADRATIC, "init": init, "train": train},
+        0,
     )
     finish = schedule.run()
     assert not finish.why
@@ -240,11 +265,15 @@ def test_four_peers_on_a_ring_that_pull_with_equal_force_meet_in_the_middle():
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", tiered_cases(range(40), 4, 12))
 def test_the_corrections_cancel_out_whatever_crashes(seed: int):
-    faults = FaultRates(duplicate=0.2, lost_timer=0.1, crashes=5, absent=("peer-3",) if seed % 2 else (), never_killed=("observer",))
+    faults = FaultRates(
+        duplicate=0.2, lost_timer=0.1, crashes=5, absent=("peer-3",) if seed % 2 else (), never_killed=("observer",)
+    )
     spec = job(rounds=8, tracking=True, consensus={"graph": "ring", "turns": 2})
     schedule = RandomSchedule(spec, 5, QUADRATIC, seed, faults)
     assert not schedule.run().why
-    machines = [assignment.machine for assignment in schedule.hosts.values() if isinstance(assignment.machine, GossipPeer)]
+    machines = [
+        assignment.machine for assignment in schedule.hosts.values() if isinstance(assignment.machine, GossipPeer)
+    ]
     if len(machines) == 5 and len({(peer.membership_id, peer.rounds_done, peer.phase) for peer in machines}) == 1:
         weights, corrections = models(schedule)
         assert sum(examples(slot) * c for slot, c in enumerate(corrections)) == pytest.approx(0.0, abs=1e-8)

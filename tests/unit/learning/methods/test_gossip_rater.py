@@ -2,7 +2,19 @@
 
 from __future__ import annotations
 
-from fog_common.runtime.machine import Blob, Delivered, Finish, Handle, OpCompleted, Peer, Restored, Send, SetTimer, Started, TimerFired
+from fog_common.runtime.machine import (
+    Blob,
+    Delivered,
+    Finish,
+    Handle,
+    OpCompleted,
+    Peer,
+    Restored,
+    Send,
+    SetTimer,
+    Started,
+    TimerFired,
+)
 from fog_common.wire.control.slots import Slots
 from fog_learning.core.round_log import RoundLog
 from fog_learning.job.sections import Evaluation
@@ -15,7 +27,11 @@ ROSTER = (Peer("peer-0", "peer", 0, "a", "s", "edge", 1, 1), Peer(EVALUATOR, EVA
 
 def told(rounds: int, *numbers: int) -> Observer:
     """Two rounds are closed, and the peer has answered for these."""
-    observer = Observer(round_log=RoundLog(rounds, Evaluation(by="data_node", wait_s=30.0)), seed=0, remote_evaluation=RemoteEvaluation("observer"))
+    observer = Observer(
+        round_log=RoundLog(rounds, Evaluation(by="data_node", wait_s=30.0)),
+        seed=0,
+        remote_evaluation=RemoteEvaluation("observer"),
+    )
     observer.step(Started(ROSTER), 0.0)
     for message in (
         *(RoundReport(number, 10, Slots.of(0), {"loss": 1.0}) for number in (1, 2)),
@@ -35,7 +51,9 @@ def test_the_wait_for_the_rating_of_the_result_ends_after_an_older_one_has_come(
     average(observer)
     assert SetTimer(32.0) in observer.step(Delivered(EVALUATOR, EvaluationResult((0, 1), {"accuracy": 0.5})), 2.0)
     finish = observer.step(TimerFired(), 32.0)[-1]
-    assert isinstance(finish, Finish) and finish.refs == {"weights": Handle("mean")} and "accuracy" not in finish.numbers
+    assert (
+        isinstance(finish, Finish) and finish.refs == {"weights": Handle("mean")} and "accuracy" not in finish.numbers
+    )
 
 
 def test_the_rating_of_one_peer_does_not_pass_for_that_of_a_stopped_jobs_result():
@@ -48,4 +66,6 @@ def test_the_rating_of_one_peer_does_not_pass_for_that_of_a_stopped_jobs_result(
 
 
 def test_a_restored_observer_asks_no_peer_for_a_model_that_is_being_rated():
-    assert {command.to for command in told(3, 2, 1).step(Restored(2, ROSTER), 2.0) if isinstance(command, Send)} == {EVALUATOR}
+    assert {command.to for command in told(3, 2, 1).step(Restored(2, ROSTER), 2.0) if isinstance(command, Send)} == {
+        EVALUATOR
+    }

@@ -61,7 +61,12 @@ class Ending:
         self.said: list[Command] = []
         self.step(Started(self.roster))
         for slot in range(peers):
-            self.step(Delivered(f"peer-{slot}", RoundReport(ROUNDS, 10 * (slot + 1), Slots.of(slot), {"loss": 1.0}, first_skipped_round=1)))
+            self.step(
+                Delivered(
+                    f"peer-{slot}",
+                    RoundReport(ROUNDS, 10 * (slot + 1), Slots.of(slot), {"loss": 1.0}, first_skipped_round=1),
+                )
+            )
             if slot in leaves:
                 self.step(Left(peer(slot)))
 
@@ -72,7 +77,9 @@ class Ending:
             inputs = {name: self.values[ref] for name, ref in run.refs.items()}
             try:
                 outputs, numbers = (
-                    ({}, fingerprint_metrics(inputs["weights"])) if run.op == "evaluate" else self.backend.run(run.op, "", inputs, run.numbers)
+                    ({}, fingerprint_metrics(inputs["weights"]))
+                    if run.op == "evaluate"
+                    else self.backend.run(run.op, "", inputs, run.numbers)
                 )
             except OpError as error:
                 self.step(OpFailed(run.tag, str(error)), now)
@@ -81,14 +88,25 @@ class Ending:
             self.values |= {refs[name]: value for name, value in outputs.items()}
             self.step(OpCompleted(run.tag, dict(refs), numbers), now)
 
-    def tell(self, *slots: int, model: Any = None, at: int = ROUNDS, examples: int | None = None, now: float = 0.0) -> None:
+    def tell(
+        self, *slots: int, model: Any = None, at: int = ROUNDS, examples: int | None = None, now: float = 0.0
+    ) -> None:
         for slot in slots:
             self.values[blob := Blob(f"b{len(self.values)}", 1)] = model or self.models[slot]
-            self.step(Delivered(f"peer-{slot}", ModelReply(ROUNDS, blob, at, 10 * (slot + 1) if examples is None else examples)), now)
+            self.step(
+                Delivered(
+                    f"peer-{slot}", ModelReply(ROUNDS, blob, at, 10 * (slot + 1) if examples is None else examples)
+                ),
+                now,
+            )
 
     @property
     def asked(self) -> list[str]:
-        return [command.to for command in self.said if isinstance(command, Send) and isinstance(command.message, ModelRequest)]
+        return [
+            command.to
+            for command in self.said
+            if isinstance(command, Send) and isinstance(command.message, ModelRequest)
+        ]
 
     @property
     def finish(self) -> Finish | None:
@@ -99,7 +117,9 @@ class Ending:
         assert self.finish is not None and not self.finish.why
         assert decode_peer_parts(self.finish.numbers, range(len(parts))) == dict(enumerate(parts))
         slots = [slot for slot, part in enumerate(parts) if part == "averaged"]
-        mean = np.average([flatten(self.models[slot]) for slot in slots], axis=0, weights=examples or [slot + 1 for slot in slots])
+        mean = np.average(
+            [flatten(self.models[slot]) for slot in slots], axis=0, weights=examples or [slot + 1 for slot in slots]
+        )
         result = self.values[self.finish.refs["weights"]]
         assert flatten(result) == pytest.approx(mean, abs=1e-7)
         return result
@@ -120,7 +140,13 @@ def test_few_models_travel_at_once_and_the_order_of_their_arrival_changes_no_bit
         assert len(end.asked) == MAX_MODELS_IN_FLIGHT + (order[0] == 0)
         end.tell(*order[1:])
         end.holds(*["averaged"] * 6)
-        orders.append([end.values[run.refs["add"]]["a.bias"].tobytes() for run in end.said if isinstance(run, RunOp) and run.op == "accumulate"])
+        orders.append(
+            [
+                end.values[run.refs["add"]]["a.bias"].tobytes()
+                for run in end.said
+                if isinstance(run, RunOp) and run.op == "accumulate"
+            ]
+        )
     assert orders[0] == orders[1]
 
 
@@ -160,7 +186,11 @@ def test_a_silent_peer_is_given_up_and_a_job_without_any_model_waits_for_one():
 
 
 @pytest.mark.parametrize("bad", [0, 2])
-@pytest.mark.parametrize("change", [{"a.bias": np.full(12, np.nan, np.float32)}, {"a.bias": np.zeros(3, np.float32)}, {"#n": np.array(1e9)}], ids=str)
+@pytest.mark.parametrize(
+    "change",
+    [{"a.bias": np.full(12, np.nan, np.float32)}, {"a.bias": np.zeros(3, np.float32)}, {"#n": np.array(1e9)}],
+    ids=str,
+)
 def test_a_model_that_does_not_fit_is_left_out(change: dict[str, Any], bad: int):
     end = Ending()
     end.tell(bad, model=Arrays({**end.models[bad], **change}))
@@ -189,7 +219,13 @@ def test_a_peer_weighs_no_more_than_its_rows_and_one_of_an_earlier_release_weigh
 def test_a_restored_observer_collects_again_also_from_a_checkpoint_that_had_asked_one_peer():
     end = Ending()
     old = end.observer
-    end.observer = Observer(round_log=old.ledger, seed=0, live_peer_progress=old.peers, progress_by_peer=old.told, model_requests={ROUNDS: "peer-1"})
+    end.observer = Observer(
+        round_log=old.ledger,
+        seed=0,
+        live_peer_progress=old.peers,
+        progress_by_peer=old.told,
+        model_requests={ROUNDS: "peer-1"},
+    )
     end.said.clear()
     end.step(Restored(ROUNDS, end.roster))
     assert end.asked == ["peer-0", "peer-1", "peer-2"]
@@ -203,7 +239,11 @@ def test_a_federated_evaluation_pools_the_answers_for_the_result_and_waits_for_n
     (request,) = [command.message for command in end.said if isinstance(command, Broadcast)]
     end.step(Delivered("peer-0", EvaluationResult((7, 7), {"accuracy": 0.0, "examples": 99.0})))
     for slot, accuracy, examples in ((0, 0.2, 1.0), (0, 0.0, 50.0), (1, 0.6, 3.0)):
-        end.step(Delivered(f"peer-{slot}", EvaluationResult(request.request_id, {"accuracy": accuracy, "examples": examples})))
+        end.step(
+            Delivered(
+                f"peer-{slot}", EvaluationResult(request.request_id, {"accuracy": accuracy, "examples": examples})
+            )
+        )
     end.step(Left(peer(2)))
     assert end.finish is None and end.observer.waiting(0.0).who == ("peer-3", "peer-2")
     end.step(Joined(peer(2)))
@@ -225,10 +265,14 @@ def test_a_peer_that_skips_to_the_end_tells_when_it_last_trained(trained: bool, 
         me.step(OpCompleted(("trained", me.begun), {"weights": Handle("x")}, {"examples": 7.0}), 1.0)
     me.step(Delivered("peer-1", SyncAnnouncement(me.membership_id, 6, False, 2)), 2.0)
     assert me.done == 5
-    assert me.step(Delivered("observer", ModelRequest(5)), 3.0) == [Send("observer", ModelReply(5, Handle("x" if trained else "w"), at, 7))]
+    assert me.step(Delivered("observer", ModelRequest(5)), 3.0) == [
+        Send("observer", ModelReply(5, Handle("x" if trained else "w"), at, 7))
+    ]
 
 
 def test_the_numbers_of_a_result_name_any_slots_and_false_ones_name_none():
     parts = {slot: ("averaged", "silent", "refused", "away")[slot % 4] for slot in range(200)}
     assert decode_peer_parts(encode_peer_parts(parts), range(201)) == {**parts, 200: "away"}
-    assert [decode_peer_parts({"averaged/0": bits}, range(3)) for bits in (float("nan"), float("inf"), -1.0)] == [{}] * 3
+    assert [decode_peer_parts({"averaged/0": bits}, range(3)) for bits in (float("nan"), float("inf"), -1.0)] == [
+        {}
+    ] * 3

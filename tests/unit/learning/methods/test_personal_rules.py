@@ -32,7 +32,9 @@ def moved(model: Model, factor: float, way: Model) -> Model:
 class Played:
     """A job whose slot 0 is held out, and the parts of which the rules are made."""
 
-    def __init__(self, method: dict[str, Any], model: dict[str, Any] = MLP, asynchronous: bool = False, **adaptation: Any) -> None:
+    def __init__(
+        self, method: dict[str, Any], model: dict[str, Any] = MLP, asynchronous: bool = False, **adaptation: Any
+    ) -> None:
         spec = {
             "name": "rules",
             "method": {"local_steps": STEPS, **method},
@@ -43,7 +45,10 @@ class Played:
             "adaptation": {"held_out": 1, "steps": [0, 3], **adaptation},
         }
         if asynchronous:
-            spec |= {"rounds": {"mode": "async", "buffer": 1, "server_lr": 0.7}, "train": {**spec["train"], "rounds": 6}}  # type: ignore[dict-item]
+            spec |= {
+                "rounds": {"mode": "async", "buffer": 1, "server_lr": 0.7},
+                "train": {**spec["train"], "rounds": 6},
+            }  # type: ignore[dict-item]
         self.job = job = job_from(spec)
         self.backend = TorchBackend(job, {}, SLOTS, allow_models=["support.odd_modules", "support.own_models"])
         self.adapted: dict[tuple[int, int], Model] = {}
@@ -61,7 +66,9 @@ class Played:
 
     def run(self, op: str, task: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> Any:
         if op == "evaluate_adapted":
-            self.adapted[numbers["slot"], numbers["adapt_steps"]] = adapt(self.backend, task, inputs, numbers)[0]["weights"]
+            self.adapted[numbers["slot"], numbers["adapt_steps"]] = adapt(self.backend, task, inputs, numbers)[0][
+                "weights"
+            ]
         return self.backend.run(op, task, inputs, numbers)
 
     def gradient(self, model: Model, slot: int, step: int, lane: str = "") -> Model:
@@ -78,7 +85,10 @@ class Played:
     def mean(self, models: dict[int, Model]) -> Model:
         rows = {slot: len(self.backend.rows.train(slot)) for slot in models}
         assert len(set(rows.values())) > 1
-        return {name: sum(rows[slot] * model[name] for slot, model in models.items()) / sum(rows.values()) for name in models[1]}  # type: ignore[misc]
+        return {
+            name: sum(rows[slot] * model[name] for slot, model in models.items()) / sum(rows.values())
+            for name in models[1]
+        }  # type: ignore[misc]
 
     def accuracy(self, model: Model, slot: int) -> float:
         x, y = self.backend.rows.held_out(slot).take(slice(None))
@@ -106,7 +116,9 @@ def rounds() -> list[range]:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    "model", [MLP, pytest.param(CNN, marks=pytest.mark.slow), {"import": "support.odd_modules:Plain"}], ids=["dense", "cnn", "own"]
+    "model",
+    [MLP, pytest.param(CNN, marks=pytest.mark.slow), {"import": "support.odd_modules:Plain"}],
+    ids=["dense", "cnn", "own"],
 )
 @pytest.mark.parametrize("form", ["first_order", "hessian_free"])
 def test_per_fedavg_follows_its_rule(form: str, model: dict[str, Any]) -> None:
@@ -131,14 +143,27 @@ def test_per_fedavg_follows_its_rule(form: str, model: dict[str, Any]) -> None:
         for step in range(3):
             path.append(moved(path[-1], -alpha, job.gradient(path[-1], slot, step, "adapting")))
         job.assert_adapted(slot, shared, path[3])
-        assert job.numbers.get(f"own/{slot}") == (pytest.approx(job.accuracy(path[1], slot)) if slot in TRAINING else None)
+        assert job.numbers.get(f"own/{slot}") == (
+            pytest.approx(job.accuracy(path[1], slot)) if slot in TRAINING else None
+        )
 
 
 def test_the_hessian_free_form_descends_the_loss_after_a_step() -> None:
     """Autograd differentiates through the step; all batches are the slot's whole set, and the model is smooth."""
-    spec = {"name": "a", "model": {"name": "mlp", "hidden": []}, "data": {"train_limit": 30}, "evaluation": {"where": "none"}}
-    backend = TorchBackend(job_from({**spec, "method": {"name": "per_fedavg"}, "train": {"dtype": "float64", "lr": 1.0}}), {}, 1)
-    (x, y), module, first = backend.batches.batch_at(0, 0), backend.models.build_module(), backend.models.initial_weights()
+    spec = {
+        "name": "a",
+        "model": {"name": "mlp", "hidden": []},
+        "data": {"train_limit": 30},
+        "evaluation": {"where": "none"},
+    }
+    backend = TorchBackend(
+        job_from({**spec, "method": {"name": "per_fedavg"}, "train": {"dtype": "float64", "lr": 1.0}}), {}, 1
+    )
+    (x, y), module, first = (
+        backend.batches.batch_at(0, 0),
+        backend.models.build_module(),
+        backend.models.initial_weights(),
+    )
     w = {name: tensor.clone().requires_grad_() for name, tensor in first.items()}
     inner = torch.autograd.grad(cross_entropy(functional_call(module, w, (x,)), y), list(w.values()), create_graph=True)
     after = cross_entropy(functional_call(module, moved(w, -0.5, dict(zip(w, inner, strict=True))), (x,)), y)
@@ -153,9 +178,14 @@ def test_the_hessian_free_form_descends_the_loss_after_a_step() -> None:
 
 
 def test_the_three_batches_of_a_step_are_drawn_independently() -> None:
-    backend = TorchBackend(job_from({"name": "a", "method": {"name": "fedavg"}, "model": MLP, "data": {"train_limit": 128}}), {}, 1)
+    backend = TorchBackend(
+        job_from({"name": "a", "method": {"name": "fedavg"}, "model": MLP, "data": {"train_limit": 128}}), {}, 1
+    )
     rows = {
-        lane: [{row.numpy().tobytes() for row in backend.batches.batch_at(0, step, stream_name=lane)[0]} for step in range(40)]
+        lane: [
+            {row.numpy().tobytes() for row in backend.batches.batch_at(0, step, stream_name=lane)[0]}
+            for step in range(40)
+        ]
         for lane in ("", "outer", "curved")
     }
     for one, other in (("", "outer"), ("", "curved"), ("outer", "curved")):
@@ -175,7 +205,10 @@ def test_ditto_follows_its_rule(model: dict[str, Any]) -> None:
 
     shared, own = job.first, dict.fromkeys(TRAINING, job.first)
     for number, steps in enumerate(rounds()):
-        own = {slot: pulled(v, shared, slot, range(number * own_steps, (number + 1) * own_steps), LR, "own") for slot, v in own.items()}
+        own = {
+            slot: pulled(v, shared, slot, range(number * own_steps, (number + 1) * own_steps), LR, "own")
+            for slot, v in own.items()
+        }
         shared = job.mean({slot: job.sgd(shared, slot, steps) for slot in TRAINING})
     assert_equal(job.inline.weights(), shared)
     for slot in TRAINING:
@@ -216,7 +249,9 @@ def test_fedper_follows_its_rule(method: dict[str, Any], heads: set[str]) -> Non
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("method", [{"name": "per_fedavg", "adapt_lr": 0.07}, {"name": "ditto", "pull": 0.7}, {"name": "fedper"}], ids=str)
+@pytest.mark.parametrize(
+    "method", [{"name": "per_fedavg", "adapt_lr": 0.07}, {"name": "ditto", "pull": 0.7}, {"name": "fedper"}], ids=str
+)
 def test_asynchronous_rounds_follow_the_rule_through_restarts(method: dict[str, Any]) -> None:
     job, kind = Played(method, asynchronous=True), method["name"]
     orders = [job.inline.closed_rounds[number].order for number in range(1, 7)]
@@ -236,11 +271,16 @@ def test_asynchronous_rounds_follow_the_rule_through_restarts(method: dict[str, 
             w = moved(w, -LR, job.gradient(moved(w, -0.07, job.gradient(w, slot, step)), slot, step, "outer"))
         return w, {}
 
-    shared, own = [{name: tensor for name, tensor in job.first.items() if name not in kept}], {slot: Model() for slot in range(SLOTS)}
+    shared, own = (
+        [{name: tensor for name, tensor in job.first.items() if name not in kept}],
+        {slot: Model() for slot in range(SLOTS)},
+    )
     for version, ((slot, turn, base),) in enumerate(orders):
         trained, own[slot] = turn_of(slot, turn, shared[base], own[slot])
         shared.append(moved(shared[-1], 0.7 / (1 + version - base) ** 0.5, moved(trained, -1, shared[base])))
-    assert {slot for ((slot, _, _),) in orders} == set(TRAINING) and any(base < version for version, ((_, _, base),) in enumerate(orders))
+    assert {slot for ((slot, _, _),) in orders} == set(TRAINING) and any(
+        base < version for version, ((_, _, base),) in enumerate(orders)
+    )
     assert_equal(job.inline.weights(), shared[-1])
     assert_equal(replay(job.job, job.backend, orders), shared[-1])
     assert_equal(job.adapted[0, 0], job.first | shared[-1])
@@ -251,14 +291,21 @@ def test_asynchronous_rounds_follow_the_rule_through_restarts(method: dict[str, 
         if isinstance(given, RunOp):
             assert kind == "per_fedavg"
             own[slot] = moved(shared[-1], -0.07, job.gradient(shared[-1], slot, 0, "adapting"))
-            assert_equal(job.backend.run(given.op, task, {"weights": job.inline.weights()}, given.numbers)[0]["weights"], own[slot])
+            assert_equal(
+                job.backend.run(given.op, task, {"weights": job.inline.weights()}, given.numbers)[0]["weights"],
+                own[slot],
+            )
         else:
-            if trainer.update.local_round > sum(order[0][0] == slot for order in orders):  # its last update came too late for a round
+            if trainer.update.local_round > sum(
+                order[0][0] == slot for order in orders
+            ):  # its last update came too late for a round
                 own[slot] = turn_of(slot, trainer.update.local_round, shared[trainer.update.base.version], own[slot])[1]
             assert_equal(dict(job.inline._value(task, given)), own[slot])
             assert_equal(job.adapted[slot, 0], shared[-1] | own[slot])
         assert job.numbers[f"own/{slot}"] == pytest.approx(job.accuracy(shared[-1] | own[slot], slot))
-    assert "own/0" not in job.numbers and job.numbers["adapted/3/0"] == pytest.approx(job.accuracy(job.adapted[0, 3], 0))
+    assert "own/0" not in job.numbers and job.numbers["adapted/3/0"] == pytest.approx(
+        job.accuracy(job.adapted[0, 3], 0)
+    )
 
 
 def test_fedavg_is_fine_tuned_and_its_rating_is_that_of_the_nodes_that_trained() -> None:
@@ -268,7 +315,9 @@ def test_fedavg_is_fine_tuned_and_its_rating_is_that_of_the_nodes_that_trained()
         shared = job.mean({slot: job.sgd(shared, slot, steps) for slot in TRAINING})
     assert_equal(job.inline.weights(), shared)
     rows = {slot: len(job.backend.rows.held_out(slot)) for slot in TRAINING}
-    assert job.numbers["accuracy"] == pytest.approx(sum(n * job.accuracy(shared, slot) for slot, n in rows.items()) / sum(rows.values()))
+    assert job.numbers["accuracy"] == pytest.approx(
+        sum(n * job.accuracy(shared, slot) for slot, n in rows.items()) / sum(rows.values())
+    )
     tuned = shared
     for step in range(3):
         tuned = moved(tuned, -0.05, job.gradient(tuned, 0, step, "adapting"))
@@ -276,7 +325,11 @@ def test_fedavg_is_fine_tuned_and_its_rating_is_that_of_the_nodes_that_trained()
 
 
 @pytest.mark.parametrize(
-    "method", tiered_cases([{"name": "per_fedavg", "form": "hessian_free"}, {"name": "ditto"}, {"name": "fedper", "head": ["norm"]}], 0), ids=str
+    "method",
+    tiered_cases(
+        [{"name": "per_fedavg", "form": "hessian_free"}, {"name": "ditto"}, {"name": "fedper", "head": ["norm"]}], 0
+    ),
+    ids=str,
 )
 def test_a_module_with_dropout_and_running_statistics_gives_the_same_bits_again(method: dict[str, Any]) -> None:
     one, other = (Played(method, {"import": "support.own_models:Skipping"}) for _ in range(2))

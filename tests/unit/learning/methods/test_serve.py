@@ -57,7 +57,11 @@ def test_only_equal_trailing_shapes_join():
     worker.deploy(worker.release(1, signature=replace(SIGNATURE, inputs=(TensorSpec("x", "FP32", (-1, -1)),))))
     for width in (1, 2, 3, 2):
         worker.send_request(request([[0] * width]))
-    assert [[each[0].shape[1] for each in compute.argument] for compute in iter(worker.run_op, None)] == [[1], [2, 2], [3]]
+    assert [[each[0].shape[1] for each in compute.argument] for compute in iter(worker.run_op, None)] == [
+        [1],
+        [2, 2],
+        [3],
+    ]
 
 
 @pytest.mark.parametrize(
@@ -82,7 +86,10 @@ def test_a_bad_request_is_refused_and_its_batch_mates_are_answered(bad: InferReq
     assert refusal.reason == reason and text in refusal.detail
     assert right(before, request()) and right(after, request([[4, 5, 6]]))
     worker.wait(2.0)
-    assert [worker.report.counters[name] for name in ("requests", f"errors/{reason}", "queue_le_0.0001", "compute_le_0.0001")] == [4, 1, 3, 3]
+    assert [
+        worker.report.counters[name]
+        for name in ("requests", f"errors/{reason}", "queue_le_0.0001", "compute_le_0.0001")
+    ] == [4, 1, 3, 3]
 
 
 @pytest.mark.parametrize(("plan", "rows"), [({"queue_requests": 2}, 1), ({"queue_mb": 1}, 40_000)])
@@ -106,7 +113,11 @@ def test_the_old_version_answers_until_the_new_one_is_loaded_and_is_then_freed()
     worker.deploy(replace(worker.release(2), is_stored=False))
     assert worker.reply_to(request(version=2)).reason == "not_ready"
     worker.deploy(worker.release(2), load=False)
-    assert worker.pending_ops[0].concurrent and worker.state.loading_version == 2 and worker.reply_to(request()).version == 1
+    assert (
+        worker.pending_ops[0].concurrent
+        and worker.state.loading_version == 2
+        and worker.reply_to(request()).version == 1
+    )
     before = [worker.send_request(request()) for _ in range(2)]
     worker.run_op("load")
     assert worker.reply_to(request()).version == 2 and [worker.replies[ticket].version for ticket in before] == [1, 1]
@@ -178,7 +189,9 @@ def test_a_task_that_comes_back_loads_again_and_its_counters_go_on():
     assert worker.reply_to(request()) is None and not worker.host.served_versions.default_version
     worker.core.on_assign(0.0, desired_job(Deployment("digits", worker.release(1)), 3))
     worker.perform_effects()
-    assert worker.run_op("load") and right(worker.reply_to(request()), request()) and worker.host.counters["requests"] == 2
+    assert (
+        worker.run_op("load") and right(worker.reply_to(request()), request()) and worker.host.counters["requests"] == 2
+    )
 
 
 def test_answers_go_on_without_the_broker_and_after_an_error_of_the_machine():
@@ -191,7 +204,12 @@ def test_answers_go_on_without_the_broker_and_after_an_error_of_the_machine():
 
 @pytest.mark.parametrize(
     ("content", "agreed", "errors", "standby_s"),
-    [(b"v2", 5, 0, 0.001), (b"standin:contrary", 0, 0, 0.001), (b"standin:slow", 5, 0, 0.002), (b"standin:failing", 0, 5, 0.0)],
+    [
+        (b"v2", 5, 0, 0.001),
+        (b"standin:contrary", 0, 0, 0.001),
+        (b"standin:slow", 5, 0, 0.002),
+        (b"standin:failing", 0, 5, 0.0),
+    ],
 )
 def test_shadowing_compares_after_the_answer(content: bytes, agreed: int, errors: int, standby_s: float):
     worker = serving()
@@ -200,7 +218,12 @@ def test_shadowing_compares_after_the_answer(content: bytes, agreed: int, errors
     assert {each.version for each in worker.replies_to([request([[n, 0, 0]]) for n in range(5)])} == {1}
     assert all(compute.concurrent for compute in iter(lambda: worker.run_op("shadow"), None))
     counts = worker.state.shadow
-    assert (counts.requests, counts.agreed, counts.standby_errors, counts.standby_p95_s) == (5, agreed, errors, standby_s)
+    assert (counts.requests, counts.agreed, counts.standby_errors, counts.standby_p95_s) == (
+        5,
+        agreed,
+        errors,
+        standby_s,
+    )
     worker.reply_to(request())
     worker.deploy(*versions, shadow=True, attempt=2)
     assert worker.run_op("shadow") and worker.state.shadow.requests == 0
@@ -219,23 +242,34 @@ def test_shadowing_keeps_to_its_budget():
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(5))
 def test_in_any_order_each_request_has_one_reply_and_no_answer_is_wrong(seed: int):
-    worker, draw, asked = serving(queue_requests=6, max_batch=4, batch_wait_s=0.1 * (seed % 2), deadline_s=1), random.Random(seed), {}
+    worker, draw, asked = (
+        serving(queue_requests=6, max_batch=4, batch_wait_s=0.1 * (seed % 2), deadline_s=1),
+        random.Random(seed),
+        {},
+    )
     for _ in range(600):
         match draw.choice(["ask"] * 4 + ["infer", "load", "shadow", "wait", "deploy"]):
             case "ask":
-                each = request([[draw.randrange(4), 0, 0]] * draw.randint(1, 3), id=draw.choice(["", "a", "b"]), version=draw.choice([0, 0, 2]))
+                each = request(
+                    [[draw.randrange(4), 0, 0]] * draw.randint(1, 3),
+                    id=draw.choice(["", "a", "b"]),
+                    version=draw.choice([0, 0, 2]),
+                )
                 asked[worker.send_request(each)] = each
             case "wait":
                 worker.wait(draw.random() / 2)
             case "deploy":
-                worker.deploy(*map(worker.release, draw.sample([1, 2, 3], 2)), load=False, shadow=True, attempt=draw.randrange(2))
+                worker.deploy(
+                    *map(worker.release, draw.sample([1, 2, 3], 2)), load=False, shadow=True, attempt=draw.randrange(2)
+                )
             case op:
                 worker.run_op(op, 0.01)
         assert worker.state.active_version
     worker.wait(1.0)
     assert worker.replies.keys() == asked.keys()
     assert all(
-        right(reply, asked[ticket]) if isinstance(reply, InferAnswer) else reply.reason != "failed" for ticket, reply in worker.replies.items()
+        right(reply, asked[ticket]) if isinstance(reply, InferAnswer) else reply.reason != "failed"
+        for ticket, reply in worker.replies.items()
     )
 
 
@@ -275,7 +309,9 @@ def test_an_answer_is_not_repeated_after_its_time_or_under_other_classes():
 
 def test_the_repeat_of_a_request_that_is_being_computed_gets_its_answer():
     worker = serving()
-    first, other, repeat = (worker.send_request(each) for each in (request(id="same"), request([[4, 5, 6]], id="same"), request(id="same")))
+    first, other, repeat = (
+        worker.send_request(each) for each in (request(id="same"), request([[4, 5, 6]], id="same"), request(id="same"))
+    )
     worker.run_op()
     assert worker.replies[first].outputs == worker.replies[repeat].outputs and other not in worker.replies
 

@@ -56,7 +56,10 @@ class Chains:
 
     def _advance(self, first: int, end: int, rows: PackedRows) -> AdvanceResult:
         if (first, end, rows) not in self._known:
-            inputs, numbers = {"session": self._session(first, end), "argument": [[rows]]}, {"batch": 1, "activations": self._activations}
+            inputs, numbers = (
+                {"session": self._session(first, end), "argument": [[rows]]},
+                {"batch": 1, "activations": self._activations},
+            )
             (self._known[first, end, rows],) = self._backend.run("advance", "t", inputs, numbers)[0]["result"]
         return self._known[first, end, rows]
 
@@ -79,7 +82,10 @@ def assert_equal_at_every_cut(files: ExportFiles, rows: Any) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name == "vgg16")) for name in MODELS if name != "autoencoder"])
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=[pytest.mark.slow] * (name == "vgg16")) for name in MODELS if name != "autoencoder"],
+)
 def test_every_cut_into_up_to_four_segments_equals_the_whole_model(name: str):
     shape = SHAPES.get(name, (1, 28, 28))
     assert_equal_at_every_cut(small_export(shape=shape, model={"name": name}), drawn(shape))
@@ -89,12 +95,19 @@ def test_every_cut_into_up_to_four_segments_equals_the_whole_model(name: str):
 def test_so_it_does_with_smaller_weights(precision: Any):
     model, rows = build_result_model(small_result(shape=(1, 12, 12), model={"name": "cnn"})), drawn((1, 12, 12), 20)
     assert_equal_at_every_cut(
-        build_export_files(with_int8(model, [{"input": rows}]) if precision == "int8" else with_float16(model), precision), rows
+        build_export_files(
+            with_int8(model, [{"input": rows}]) if precision == "int8" else with_float16(model), precision
+        ),
+        rows,
     )
 
 
-@pytest.mark.parametrize(("activations", "value_bytes", "error"), [("float32", 4, 0.0), ("float16", 2, 1e-4), ("int8", 1, 1e-3)])
-def test_smaller_activations_save_their_bytes_and_pictures_travel_as_bytes_without_loss(activations: str, value_bytes: int, error: float):
+@pytest.mark.parametrize(
+    ("activations", "value_bytes", "error"), [("float32", 4, 0.0), ("float16", 2, 1e-4), ("int8", 1, 1e-3)]
+)
+def test_smaller_activations_save_their_bytes_and_pictures_travel_as_bytes_without_loss(
+    activations: str, value_bytes: int, error: float
+):
     files = small_export(shape=(1, 12, 12), model={"name": "cnn"})
     chains, rows = Chains(files, activations=activations), drawn((1, 12, 12), 3)
     whole = chains.answer(rows, ())[1]
@@ -113,7 +126,9 @@ def test_a_row_ends_at_its_first_sure_side_head_wherever_the_model_is_cut():
         block = ProbeSession(files.contents[file.digest])
         value = block.run({block.inputs[0].name: value})[0]
         if name in export.exits:
-            heads[name] = ProbeSession(files.contents[export.exits[name].file.digest]).run({block.outputs[0].name: value})[0]
+            heads[name] = ProbeSession(files.contents[export.exits[name].file.digest]).run(
+                {block.outputs[0].name: value}
+            )[0]
     exits = [EarlyExit(name, float(np.quantile(confidence(scores), 0.6))) for name, scores in heads.items()]
     first, second = (confidence(heads[each.block]) >= each.threshold for each in exits)
     assert first.any() and (second & ~first).any() and not (first | second).all()
@@ -121,6 +136,9 @@ def test_a_row_ends_at_its_first_sure_side_head_wherever_the_model_is_cut():
     chains = Chains(files, exits)
     for cut in chains.cuts():
         ends, scores = chains.answer(rows, cut)
-        assert list(ends) == np.where(first | second, ROW_EXITED_EARLY, ROW_COMPLETED).tolist() and np.abs(scores - expected).max() <= 1e-6, cut
+        assert (
+            list(ends) == np.where(first | second, ROW_EXITED_EARLY, ROW_COMPLETED).tolist()
+            and np.abs(scores - expected).max() <= 1e-6
+        ), cut
     chains.answer(rows, (1,))
     assert chains.sent_bytes == (~first).sum() * 16 * 6 * 6 * 4

@@ -44,7 +44,13 @@ def on_its_way(**plan: Any) -> tuple[ManualChain, int, ForwardedRows]:
 @pytest.mark.parametrize("sender", [SPARE, OPERATOR, "entry-other"])
 def test_only_the_segments_of_its_chain_end_a_flight(sender: str) -> None:
     chain, ticket, onward = on_its_way()
-    for message in (ChainResult(onward.batch_id, ZEROS), BatchDeclined(onward.batch_id, "no"), LinkPong(0, 10**9), LinkPing(1), onward):
+    for message in (
+        ChainResult(onward.batch_id, ZEROS),
+        BatchDeclined(onward.batch_id, "no"),
+        LinkPong(0, 10**9),
+        LinkPing(1),
+        onward,
+    ):
         assert chain.step(ENTRY, Delivered(sender, message)) == []
     assert not chain.replies
     chain.deliver_all()
@@ -113,7 +119,9 @@ FORGERIES: dict[str, Callable[[ForwardedRows], tuple[str, ForwardedRows]]] = {
 def test_a_segment_declines_rows_that_do_not_fit(forgery: str) -> None:
     chain, _, onward = on_its_way()
     sender, forged = FORGERIES[forgery](onward)
-    assert [type(each) for each in chain.step(FIRST, Delivered(sender, forged))] == [BatchDeclined] and chain.sent[-1].to == sender
+    assert [type(each) for each in chain.step(FIRST, Delivered(sender, forged))] == [BatchDeclined] and chain.sent[
+        -1
+    ].to == sender
 
 
 def test_a_flood_of_flights_fills_no_segment() -> None:
@@ -145,12 +153,20 @@ def test_each_letter_to_a_silent_task_is_bounded() -> None:
     chain.step(FIRST, Delivered(SPARE, onward), Delivered(SPARE, LinkPing(1)))
     chain.send_requests(*map(rows_request, range(100)))
     chain.wait(30.0, dropped_types=ChainResult)
-    assert {type(send.message) for send in chain.sent} == {ForwardedRows, ChainResult, BatchDeclined, LinkPing, LinkPong}
+    assert {type(send.message) for send in chain.sent} == {
+        ForwardedRows,
+        ChainResult,
+        BatchDeclined,
+        LinkPing,
+        LinkPong,
+    }
     assert all(0 < send.newest <= 2 * MAX_BATCHES_IN_FLIGHT for send in chain.sent)
 
 
 def test_nan_and_infinity_cost_only_their_own_request() -> None:
-    requests = [rows_request(seed, 2, first) for seed, first in enumerate((None, None, float("nan"), 3e38, float("inf"), None))]
+    requests = [
+        rows_request(seed, 2, first) for seed, first in enumerate((None, None, float("nan"), 3e38, float("inf"), None))
+    ]
     replies = ManualChain(fallback=False).replies_to(requests)
     assert [is_correct_answer(*pair) or pair[1].reason for pair in zip(requests, replies, strict=True)] == [
         True,
@@ -195,7 +211,9 @@ def test_a_queue_full_of_such_requests_is_refused_one_by_one() -> None:
 
 
 SMALL = st.integers(0, 3)
-ENDS = st.builds(lambda ends, scores: RowOutcomes(bytes(ends), bytes(12 * scores)), st.lists(st.integers(0, 5), max_size=3), SMALL)
+ENDS = st.builds(
+    lambda ends, scores: RowOutcomes(bytes(ends), bytes(12 * scores)), st.lists(st.integers(0, 5), max_size=3), SMALL
+)
 ROWS = st.builds(
     lambda count, coding, each: PackedRows(count, coding, b"\xff" * count * each),
     SMALL,
@@ -213,10 +231,18 @@ MESSAGES = st.one_of(
 
 @settings(max_examples=example_count(40))
 @given(st.booleans(), st.lists(st.tuples(st.permutations([ENTRY, FIRST, LAST, SPARE]), MESSAGES), max_size=12))
-def test_no_message_of_a_task_makes_another_raise_or_leaves_a_request_without_its_end(fallback: bool, letters: list[Any]) -> None:
+def test_no_message_of_a_task_makes_another_raise_or_leaves_a_request_without_its_end(
+    fallback: bool, letters: list[Any]
+) -> None:
     chain, ticket, onward = on_its_way(fallback=fallback)
     for (sender, to, *_), message in letters:
-        chain.step(to, Delivered(sender, replace(message, flight=onward.batch_id + message.flight) if hasattr(message, "flight") else message))
+        chain.step(
+            to,
+            Delivered(
+                sender,
+                replace(message, flight=onward.batch_id + message.flight) if hasattr(message, "flight") else message,
+            ),
+        )
     chain.wait(10.0)
     assert ticket in chain.replies
 

@@ -14,8 +14,15 @@ from fog_learning.serving.inference.segments import pack_rows, unpack_rows
 from fog_learning.serving.inference.split_messages import ROW_NOT_FINITE, ROW_PENDING, RowOutcomes
 
 Row = tuple[int, bytes]
-ROW = st.just((ROW_PENDING, b"")) | st.tuples(st.integers(ROW_PENDING + 1, ROW_NOT_FINITE), st.binary(min_size=2, max_size=2))
-VALUES = st.floats(width=32) | st.integers(-1, 256).map(float) | st.floats(-8, 8, width=32) | st.floats(2.0**127, width=32, allow_infinity=False)
+ROW = st.just((ROW_PENDING, b"")) | st.tuples(
+    st.integers(ROW_PENDING + 1, ROW_NOT_FINITE), st.binary(min_size=2, max_size=2)
+)
+VALUES = (
+    st.floats(width=32)
+    | st.integers(-1, 256).map(float)
+    | st.floats(-8, 8, width=32)
+    | st.floats(2.0**127, width=32, allow_infinity=False)
+)
 TABLES = arrays(np.float32, st.tuples(st.integers(1, 3), st.integers(1, 4)), elements=VALUES)
 
 
@@ -38,7 +45,9 @@ def test_each_row_keeps_its_first_end(pairs: list[tuple[Row, Row]]) -> None:
 
 @given(st.lists(st.lists(ROW, max_size=3), max_size=5))
 def test_each_request_gets_its_own_rows(requests: list[list[Row]]) -> None:
-    assert ends_of([row for rows in requests for row in rows]).split(map(len, requests), 2) == list(map(ends_of, requests))
+    assert ends_of([row for rows in requests for row in rows]).split(map(len, requests), 2) == list(
+        map(ends_of, requests)
+    )
 
 
 @settings(deadline=None)
@@ -56,4 +65,7 @@ def test_activations_are_rounded_by_half_a_step_and_finite_ones_stay_so(rows: An
     elif activations == "float16":
         assert np.allclose(came, exact, 2**-11, 2**-25)
     else:
-        assert (abs(came - exact) <= np.ptp(exact, axis=1, keepdims=True) / 509 + 1e-6 * abs(exact).max(axis=1, keepdims=True) + 1e-37).all()
+        assert (
+            abs(came - exact)
+            <= np.ptp(exact, axis=1, keepdims=True) / 509 + 1e-6 * abs(exact).max(axis=1, keepdims=True) + 1e-37
+        ).all()

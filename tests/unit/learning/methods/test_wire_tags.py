@@ -31,7 +31,9 @@ def test_the_messages_of_a_method_keep_their_tags(name: str) -> None:
 
 
 def test_the_messages_of_asynchronous_rounds_keep_their_tags() -> None:
-    job = job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "rounds": {"mode": "async", "buffer": 2}})
+    job = job_from(
+        {"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "rounds": {"mode": "async", "buffer": 2}}
+    )
     assert [kind.__struct_config__.tag for kind in method_of(job).messages][:5] == [
         "TurnCall",
         "TurnUpdate",

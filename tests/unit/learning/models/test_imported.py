@@ -55,12 +55,18 @@ def test_the_parts_of_every_cut_are_the_whole(kind: type[torch.nn.Module]):
         parts = trunk(front(x))
         torch.manual_seed(1)
         assert torch.allclose(parts, whole.train()(x), atol=1e-6)
-        assert {name for part in (front, trunk) for name, _ in part.named_parameters()} == {name for name, _ in whole.named_parameters()}
+        assert {name for part in (front, trunk) for name, _ in part.named_parameters()} == {
+            name for name, _ in whole.named_parameters()
+        }
 
 
 def test_a_middle_segment_is_cut_on_both_sides():
     whole = made(modules.Residual)
-    parts = [extract_segment(whole, SHAPE, 0, 1), extract_segment(whole, SHAPE, 1, 3), extract_segment(whole, SHAPE, 3, None)]
+    parts = [
+        extract_segment(whole, SHAPE, 0, 1),
+        extract_segment(whole, SHAPE, 1, 3),
+        extract_segment(whole, SHAPE, 3, None),
+    ]
     x = value = torch.randn(4, *SHAPE)
     for part in parts:
         value = part(value)
@@ -141,11 +147,26 @@ def test_facts_agree_with_those_of_our_own_models():
 def job_for(cut: int | str, **method: Any) -> JobFile:
     model = {"import": "support.modules:Residual", "arguments": {"width": 4}}
     train = Train(rounds=2, batch_size=16, lr=0.05, momentum=0.9, dtype="float64")
-    return JobFile("own", {"name": "fcddt", "cut": cut, "round_steps": 10, **method}, model, train=train, evaluation=Evaluation("none"), seed=3)
+    return JobFile(
+        "own",
+        {"name": "fcddt", "cut": cut, "round_steps": 10, **method},
+        model,
+        train=train,
+        evaluation=Evaluation("none"),
+        seed=3,
+    )
 
 
 def backend_for(job: JobFile, slots: int, *, allow: tuple[str, ...] = ("support.modules",)) -> TorchBackend:
-    return TorchBackend(job, {f"front-{slot}": slot for slot in range(slots)}, slots, device="cpu", threads=1, evaluates=True, allow_models=allow)
+    return TorchBackend(
+        job,
+        {f"front-{slot}": slot for slot in range(slots)},
+        slots,
+        device="cpu",
+        threads=1,
+        evaluates=True,
+        allow_models=allow,
+    )
 
 
 def whole_losses(job: JobFile, slots: int) -> list[float]:
@@ -164,7 +185,9 @@ def whole_losses(job: JobFile, slots: int) -> list[float]:
     return losses
 
 
-@pytest.mark.parametrize(("cut", "method"), tiered_cases([("deep", {}), (1, {"u_shaped": True}), (1, {}), ("body", {})], 0, 2))
+@pytest.mark.parametrize(
+    ("cut", "method"), tiered_cases([("deep", {}), (1, {"u_shaped": True}), (1, {}), ("body", {})], 0, 2)
+)
 def test_training_the_cut_module_is_training_the_whole_one(cut: int | str, method: dict[str, Any]):
     job = job_for(cut, **method)
     run = InlineRun(job, backend_for(job, 2), 2)
@@ -193,7 +216,10 @@ def dropping(method: dict[str, Any], global_seed: int, restarts: bool = False) -
     return run.measured["loss"]
 
 
-@pytest.mark.parametrize("method", tiered_cases([{"cut": 1}, {"cut": 2}, {"cut": 1, "u_shaped": True}, {"cut": 2, "backward": "frozen_front"}], 0, 1))
+@pytest.mark.parametrize(
+    "method",
+    tiered_cases([{"cut": 1}, {"cut": 2}, {"cut": 1, "u_shaped": True}, {"cut": 2, "backward": "frozen_front"}], 0, 1),
+)
 def test_dropout_is_a_function_of_seed_slot_and_step(method: dict[str, Any]):
     fcddt = {"name": "fcddt", "round_steps": 10, **method}
     once, again = dropping(fcddt, 1), dropping(fcddt, 2, restarts=True)
@@ -208,8 +234,16 @@ def test_dropout_of_centralized_training_too():
 
 def test_preflight_names_what_is_wrong_with_the_cut_of_a_module():
     job = job_for("tail")
-    assert backend_for(job, 1).preflight() == ["method.cut: the model has no block 'tail'; it has stem, deep, body, head"]
-    other = JobFile("own", job.method | {"cut": "first"}, {"import": "support.modules:Branching"}, train=job.train, evaluation=Evaluation("none"))
+    assert backend_for(job, 1).preflight() == [
+        "method.cut: the model has no block 'tail'; it has stem, deep, body, head"
+    ]
+    other = JobFile(
+        "own",
+        job.method | {"cut": "first"},
+        {"import": "support.modules:Branching"},
+        train=job.train,
+        evaluation=Evaluation("none"),
+    )
     (problem,) = backend_for(other, 1).preflight()
     assert "its control flow depends on data" in problem
 
@@ -230,8 +264,17 @@ def test_a_worker_without_data_describes_the_blocks_to_the_coordinator():
         (block.name, block.output_shape, block.parameters, block.flops) for block in expected
     ]
     averaged = TorchBackend(
-        JobFile("own", {"name": "fedavg"}, job.model, evaluation=job.evaluation), {}, 2, device="cpu", threads=1, allow_models=("support.modules",)
+        JobFile("own", {"name": "fedavg"}, job.model, evaluation=job.evaluation),
+        {},
+        2,
+        device="cpu",
+        threads=1,
+        allow_models=("support.modules",),
     )
     assert averaged.preflight() == []
     (all_,) = averaged.blocks
-    assert (all_.parameters, all_.flops, all_.output_shape) == (sum(b.parameters for b in expected), sum(b.flops for b in expected), (4,))
+    assert (all_.parameters, all_.flops, all_.output_shape) == (
+        sum(b.parameters for b in expected),
+        sum(b.flops for b in expected),
+        (4,),
+    )

@@ -24,7 +24,13 @@ MLP: dict[str, Any] = {"name": "mlp", "hidden": [4]}
 
 
 def written(
-    folder: Path, inputs: Inputs, outputs: int = 2, without: str = "none", made: dict[str, Any] = MLP, model: dict[str, Any] = MLP, **card: Any
+    folder: Path,
+    inputs: Inputs,
+    outputs: int = 2,
+    without: str = "none",
+    made: dict[str, Any] = MLP,
+    model: dict[str, Any] = MLP,
+    **card: Any,
 ) -> tuple[Path, torch.nn.Module]:
     """(result of a job, its model without the scale). without: a block that is left out. made: the model whose weights it has."""
     module = build_module(resolve_model(made, inputs.shape, outputs), seed=1)
@@ -56,7 +62,9 @@ def test_a_regression_by_a_module_that_gives_one_number_per_row(tmp_path: Path):
     inputs, model = Inputs((2,), (0.0,), (1.0,), (1e5,), (50.0,)), {"import": "support.own_models:Level"}
     file, module = written(tmp_path, inputs, 1, made=model, model=model, loss="mse")
     rows = torch.rand(5, 2)
-    assert torch.allclose(fog_learning.load(file, allow_models=["support.own_models"])(rows), module(rows).double()[:, None] * 50 + 1e5)
+    assert torch.allclose(
+        fog_learning.load(file, allow_models=["support.own_models"])(rows), module(rows).double()[:, None] * 50 + 1e5
+    )
 
 
 def test_with_a_scale_per_node_one_says_whose_rows_they_are(tmp_path: Path):
@@ -87,7 +95,10 @@ def test_a_file_runs_no_code_that_the_user_did_not_allow(tmp_path: Path, monkeyp
 
 def test_a_file_takes_no_memory_for_a_model_that_it_does_not_hold(tmp_path: Path):
     file, _ = written(tmp_path, Inputs((2,), (0.0,), (1.0,)), model={"name": "mlp", "hidden": [10**12]})
-    with pytest.raises(ConfigError, match=r"its weights do not fit model mlp here: fc1\.linear\.bias is \(4,\), the model has \(1000000000000,\)"):
+    with pytest.raises(
+        ConfigError,
+        match=r"its weights do not fit model mlp here: fc1\.linear\.bias is \(4,\), the model has \(1000000000000,\)",
+    ):
         fog_learning.load(file)
 
 
@@ -111,7 +122,9 @@ def test_other_files_are_refused_in_a_sentence(tmp_path: Path):
 
 def test_an_allowed_module_admits_its_models_and_not_what_it_imports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """`our:system` would run a command; so would any other callable that the module happens to know."""
-    (tmp_path / "our.py").write_text("from os import system\nfrom subprocess import Popen, run\nfrom functools import partial\n")
+    (tmp_path / "our.py").write_text(
+        "from os import system\nfrom subprocess import Popen, run\nfrom functools import partial\n"
+    )
     monkeypatch.syspath_prepend(tmp_path)
     ran = tmp_path / "ran"
     for name, arguments in {
@@ -120,7 +133,9 @@ def test_an_allowed_module_admits_its_models_and_not_what_it_imports(tmp_path: P
         "Popen": {"args": ["touch", str(ran)]},
     }.items():
         spec = ModelSpec(f"our:{name}", (2,), 2, factory=f"our:{name}", arguments=arguments)
-        with pytest.raises(ConfigError, match=r"neither a torch\.nn\.Module nor a function of that module's own package"):
+        with pytest.raises(
+            ConfigError, match=r"neither a torch\.nn\.Module nor a function of that module's own package"
+        ):
             build_module(spec)
     assert not ran.exists()
 
@@ -141,13 +156,23 @@ def test_a_module_may_be_allowed_by_the_digest_of_its_file(tmp_path: Path, monke
 
 def test_a_shipped_module_runs_only_if_its_very_file_is_allowed(tmp_path: Path):
     source, module = module_file(tmp_path)
-    weights = Weights({"first.1.weight": torch.zeros(16, 64), "first.1.bias": torch.zeros(16), "last.weight": torch.zeros(2, 16)})
+    weights = Weights(
+        {"first.1.weight": torch.zeros(16, 64), "first.1.bias": torch.zeros(16), "last.weight": torch.zeros(2, 16)}
+    )
     weights["last.bias"] = torch.tensor([1.0, 2.0])
-    card = ModelCard(job="j", model={"module": msgspec.to_builtins(module)}, outputs=2, inputs=Inputs((64,), (0.0,), (1.0,)))
+    card = ModelCard(
+        job="j", model={"module": msgspec.to_builtins(module)}, outputs=2, inputs=Inputs((64,), (0.0,), (1.0,))
+    )
     file, other = tmp_path / "j.safetensors", tmp_path / "other.py"
-    file.write_bytes(b"".join(tensors.replace_metadata(encode(weights), {MODEL_CARD_KEY: msgspec.json.encode(card).decode()})))
+    file.write_bytes(
+        b"".join(tensors.replace_metadata(encode(weights), {MODEL_CARD_KEY: msgspec.json.encode(card).decode()}))
+    )
     other.write_bytes(source.read_bytes() + b"\n")
-    for allowed, reason in (([], "model pull gait:1"), (["gait", "gait:1", "gait:Net"], "--allow-model FILE.py"), ([str(other)], "altered")):
+    for allowed, reason in (
+        ([], "model pull gait:1"),
+        (["gait", "gait:1", "gait:Net"], "--allow-model FILE.py"),
+        ([str(other)], "altered"),
+    ):
         with pytest.raises(Refused, match=reason):
             fog_learning.load(file, allow_models=allowed)
     assert not importing_pids(tmp_path)

@@ -28,7 +28,11 @@ def test_every_source_sees_its_channels_of_the_rows(tmp_path: Path, junction: bo
     seen = {0: scaled[:, [2, 0]], 1: scaled, 2: scaled[:, [1]]}
     assert torch.allclose(model(rows), module(seen), atol=1e-6)
     assert torch.equal(model(rows), model({"front": rows[:, [2, 0]], "back": rows[:, [1]], "type": rows}))
-    assert {name: each.features for name, each in model.sources.items()} == {"front": ("c", "a"), "type": ("a", "b", "c"), "back": ("b",)}
+    assert {name: each.features for name, each in model.sources.items()} == {
+        "front": ("c", "a"),
+        "type": ("a", "b", "c"),
+        "back": ("b",),
+    }
 
 
 @pytest.mark.parametrize("junction", [True, False])
@@ -65,21 +69,31 @@ def test_each_source_has_the_scale_of_its_node(tmp_path: Path):
     file, module = write_result(tmp_path, Inputs((2,)), sources, scale="per_node", scales=scales)
     rows = torch.rand(5, 2)
     assert torch.allclose(fog_learning.load(file)(rows), module({0: rows - 7, 1: (rows - 5) / 2}), atol=1e-5)
-    assert torch.allclose(fog_learning.load(file, node="pi-1")(rows), module({0: (rows - 5) / 2, 1: (rows - 5) / 2}), atol=1e-5)
+    assert torch.allclose(
+        fog_learning.load(file, node="pi-1")(rows), module({0: (rows - 5) / 2, 1: (rows - 5) / 2}), atol=1e-5
+    )
 
 
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"model": {"name": "mlp", "hidden": [10**12, 3]}}, r"do not fit model mlp here: branches\.0\.fc1\.linear\.bias is \(4,\), the model has"),
+        (
+            {"model": {"name": "mlp", "hidden": [10**12, 3]}},
+            r"do not fit model mlp here: branches\.0\.fc1\.linear\.bias is \(4,\), the model has",
+        ),
         ({"without": "branches.1"}, "lacks blocks of model mlp: branches"),
         ({"without": "junction"}, "do not fit model mlp here"),
         ({"without": "head"}, "lacks blocks of model mlp: head"),
         ({"without": ("fc2", "head")}, "lacks blocks of model mlp: fc2, head"),
-        ({"inputs": Inputs((3,), (1.0, 2.0), (1.0,))}, r"its scale or its columns are not those of examples of shape \(3,\)"),
+        (
+            {"inputs": Inputs((3,), (1.0, 2.0), (1.0,))},
+            r"its scale or its columns are not those of examples of shape \(3,\)",
+        ),
     ],
 )
-def test_a_file_that_does_not_hold_its_model_is_refused_before_memory_is_taken(tmp_path: Path, changes: dict[str, Any], said: str):
+def test_a_file_that_does_not_hold_its_model_is_refused_before_memory_is_taken(
+    tmp_path: Path, changes: dict[str, Any], said: str
+):
     file, _ = write_result(tmp_path, **{"inputs": INPUTS, "sources": SOURCES, **changes})
     with pytest.raises(ConfigError, match=said):
         fog_learning.load(file)
@@ -90,7 +104,9 @@ def test_a_source_of_another_kind_has_inputs_and_blocks_of_its_own(tmp_path: Pat
     sources = {"floor": SourceInputs(data="steps", model={"name": "mlp", "hidden": [6]}), "type": SourceInputs()}
     file, module = write_result(tmp_path, replace(INPUTS, others={"steps": steps}), sources)
     model, floor, rows = fog_learning.load(file), torch.rand(5, 2), torch.rand(5, 3)
-    assert torch.allclose(model({"floor": floor, "type": rows}), module({0: (floor - 5) / 2, 1: (rows - SHIFT) / DIVIDE}), atol=1e-6)
+    assert torch.allclose(
+        model({"floor": floor, "type": rows}), module({0: (floor - 5) / 2, 1: (rows - SHIFT) / DIVIDE}), atol=1e-6
+    )
     assert [each.features for each in model.sources.values()] == [("x", "y"), ("a", "b", "c")]
     with pytest.raises(ValueError, match="different kinds of data, so give each its own input: floor, type"):
         model(rows)
@@ -100,7 +116,12 @@ def test_a_source_of_another_kind_has_inputs_and_blocks_of_its_own(tmp_path: Pat
 
 
 def test_a_result_whose_sources_all_have_a_model_of_their_own_is_refused(tmp_path: Path):
-    file, _ = write_result(tmp_path, INPUTS, {"type": SourceInputs()}, sources_told={"type": SourceInputs(model={"name": "mlp", "hidden": [6]})})
+    file, _ = write_result(
+        tmp_path,
+        INPUTS,
+        {"type": SourceInputs()},
+        sources_told={"type": SourceInputs(model={"name": "mlp", "hidden": [6]})},
+    )
     with pytest.raises(ConfigError, match="each of its sources has a separate model"):
         fog_learning.load(file)
 

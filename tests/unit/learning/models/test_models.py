@@ -91,7 +91,10 @@ def test_first_weights_spread_as_pytorchs_do():
         ({"name": "mlp", "input_shape": [0]}, "model.input_shape must be 1 to 3 whole numbers"),
         ({"name": "cnn", "kernel": 2}, "model.kernel must be odd"),
         ({"name": "vgg16", "norm": "batch"}, "model.norm: Invalid enum value 'batch'"),
-        ({"name": "lenet5"}, r"model lenet5, block c2: a 5x5 convolution does not fit into 4x4 pixels \(the data has shape \(1, 8, 8\)\)"),
+        (
+            {"name": "lenet5"},
+            r"model lenet5, block c2: a 5x5 convolution does not fit into 4x4 pixels \(the data has shape \(1, 8, 8\)\)",
+        ),
         ({"import": "os"}, 'model.import must look like "package.module:Factory"'),
         ({"import": "pkg.mod:Factory", "hidden": 3}, "model.hidden is unknown beside model.import"),
     ],
@@ -103,7 +106,8 @@ def test_wrong_model_section(model: dict[str, object], message: str):
 
 def test_images_are_needed_where_they_are():
     with pytest.raises(
-        ConfigError, match=r"block c1: a 3x3 convolution needs images \(channels, height, width\) or signals \(channels, length\), not shape \(9,\)"
+        ConfigError,
+        match=r"block c1: a 3x3 convolution needs images \(channels, height, width\) or signals \(channels, length\), not shape \(9,\)",
     ):
         resolve_model({"name": "cnn"}, (9,), 6)
 

@@ -22,7 +22,13 @@ ENTRY = LedgerEntry("job@1", 1, "row", 1.0, 0.1, 50)
 
 
 @pytest.mark.parametrize(
-    ("charge", "expected"), [((1.1, 256 / 60_000, 14_063), 2.5971), ((1.287, 0.05, 200), 3.3403), ((1.0, 0.1, 100), 7.9729), ((5.0, 1, 30), 5.2527)]
+    ("charge", "expected"),
+    [
+        ((1.1, 256 / 60_000, 14_063), 2.5971),
+        ((1.287, 0.05, 200), 3.3403),
+        ((1.0, 0.1, 100), 7.9729),
+        ((5.0, 1, 30), 5.2527),
+    ],
 )
 def test_epsilon_is_that_of_dp_accounting(charge, expected):
     assert compute_epsilon([Charge(*charge)], 1e-5) == pytest.approx(expected, abs=1e-4)
@@ -60,14 +66,18 @@ class Node(PrivacyOracle):
         super().__init__(job_from(spec | {"privacy": {"dp": {"epsilon": 3, "unit": unit, "clip": 2.0}}}), {}, 4)
         self.ledgers, self.logs, self.seen = FolderLedgerStore(folder), defaultdict(MemoryLog), []
         budgets = budget and {"digits": PrivacyBudget(budget)}
-        self.guard = PrivacyGuard(self.job, self, 4, NodeSecrets(name, os.urandom), self.logs.__getitem__, self.ledgers, budgets)
+        self.guard = PrivacyGuard(
+            self.job, self, 4, NodeSecrets(name, os.urandom), self.logs.__getitem__, self.ledgers, budgets
+        )
 
     def run(self, op, task, inputs, params):
         self.seen.append((len(self.ledgers.read("digits") or ()), inputs.get("mechanism")))
         return super().run(op, task, inputs, params)
 
     def train(self, number, weights=None):
-        outputs, numbers = self.guard.run("train", "trainer-0", {"weights": weights or self.initial_arrays()}, {"slot": 0, "round": number})
+        outputs, numbers = self.guard.run(
+            "train", "trainer-0", {"weights": weights or self.initial_arrays()}, {"slot": 0, "round": number}
+        )
         return outputs["weights"], numbers
 
 
@@ -110,7 +120,11 @@ def test_per_node_the_server_clips_weighs_alike_and_adds_noise_of_sigma(tmp_path
         node = Node(tmp_path, unit="node")
         guard = PrivacyGuard(node.job, node, 4, NodeSecrets("job", bytes), node.logs.__getitem__, node.ledgers)
         inputs = {"like": like, "add0": like, "add1": Arrays({"w": length * np.eye(1, 100_000)[0]})}
-        means.append(guard.run("combine", "server", inputs, {"updates": 2, "n0": 1, "n1": 999, "rule": "clipped", "byzantine": 0})[0]["weights"]["w"])
+        means.append(
+            guard.run(
+                "combine", "server", inputs, {"updates": 2, "n0": 1, "n1": 999, "rule": "clipped", "byzantine": 0}
+            )[0]["weights"]["w"]
+        )
     assert means[0].std() == pytest.approx(noise_multiplier(3, 1e-5, 1, 2) * 2.0 / 4, rel=0.01)
     assert np.linalg.norm(means[1] - means[0]) == pytest.approx(2.0 / 4)
 

@@ -50,7 +50,9 @@ class Node:
         self.restart()
 
     def restart(self):
-        self.guard = PrivacyGuard(self.job, self, 4, NodeSecrets("job", self.rng.randbytes), self.logs.__getitem__, self.ledgers, self.budgets)
+        self.guard = PrivacyGuard(
+            self.job, self, 4, NodeSecrets("job", self.rng.randbytes), self.logs.__getitem__, self.ledgers, self.budgets
+        )
 
     @property
     def entries(self):
@@ -73,7 +75,9 @@ class Node:
 
     def evaluate(self, model, final=False):
         numbers = {"slot": 0, FINAL_PARAM: 1} if final else {"slot": 0}
-        return self.guard.run("evaluate_local", "trainer-0", {"weights": Arrays({"w": np.array([float(model)])})}, numbers)[1]
+        return self.guard.run(
+            "evaluate_local", "trainer-0", {"weights": Arrays({"w": np.array([float(model)])})}, numbers
+        )[1]
 
     def train(self, number):
         return self.guard.run("train", "trainer-0", {}, {"slot": 0, "round": number})[1]
@@ -192,7 +196,9 @@ def test_the_error_bar_covers_the_true_accuracy_in_95_percent_of_the_draws():
         draws.append(federated_metrics(parts))
     covered = sum(abs(each["accuracy"] - 0.8) <= each["accuracy_error_bar"] for each in draws) / len(draws)
     assert 0.92 <= covered <= 0.98
-    assert np.std([each["accuracy"] for each in draws]) == pytest.approx(node.entries[0].sigma * math.sqrt(3) / 300, rel=0.1)
+    assert np.std([each["accuracy"] for each in draws]) == pytest.approx(
+        node.entries[0].sigma * math.sqrt(3) / 300, rel=0.1
+    )
 
 
 @pytest.mark.parametrize("metrics", [UNSET, JobMetrics({}, has_learner=True)])
@@ -200,11 +206,16 @@ def test_only_the_pooled_accuracy_is_clamped(metrics):
     above, below = noisy_partial_result(10, 10, 4.0, 1.0), noisy_partial_result(24, 30, 4.0, -1.0)
     assert federated_metrics({0: above}, metrics)["accuracy"] == 1.0
     error_bar = 1.96 * math.sqrt(2 * (16 + 1 / 12)) / 40
-    assert federated_metrics({0: above, 1: below}, metrics) == pytest.approx({"accuracy": 34 / 40, "accuracy_error_bar": error_bar}, rel=1e-4)
+    assert federated_metrics({0: above, 1: below}, metrics) == pytest.approx(
+        {"accuracy": 34 / 40, "accuracy_error_bar": error_bar}, rel=1e-4
+    )
 
 
 @pytest.mark.parametrize("metrics", [UNSET, JobMetrics({}, has_learner=True)])
-@pytest.mark.parametrize("wrong", [{ACCURACY: 50.0}, {ACCURACY: math.nan}, {VARIANCE: -1.0}, {VARIANCE: math.inf}, {"examples": 0.0}, {"loss": 1.0}])
+@pytest.mark.parametrize(
+    "wrong",
+    [{ACCURACY: 50.0}, {ACCURACY: math.nan}, {VARIANCE: -1.0}, {VARIANCE: math.inf}, {"examples": 0.0}, {"loss": 1.0}],
+)
 def test_a_part_that_cannot_be_true_is_left_out(metrics, wrong):
     honest = noisy_partial_result(8, 10, 4.0, 0.0)
     assert federated_metrics({0: honest | wrong, 1: honest}, metrics) == federated_metrics({1: honest}, metrics)
@@ -230,7 +241,16 @@ def loader_of(x, y):
 
 
 def backend_on(x, y, model=None, names=()):
-    dataset = Dataset("gait", np.array(x, np.float32).reshape(-1, 1), np.array(y), np.empty((0, 1), np.float32), np.empty(0, int), 2, None, names)
+    dataset = Dataset(
+        "gait",
+        np.array(x, np.float32).reshape(-1, 1),
+        np.array(y),
+        np.empty((0, 1), np.float32),
+        np.empty(0, int),
+        2,
+        None,
+        names,
+    )
     model = (model or {"name": "mlp"}) | {"input_shape": [1], "classes": 2}
     privacy = {"dp": {"epsilon": 3, "classes": names}}
     job = job_from(JOB | {"model": model, "data": {"name": "gait", "local": True, "scale": "none"}, "privacy": privacy})
@@ -268,7 +288,8 @@ def test_a_binary_classifier_is_counted_at_the_threshold_of_its_loss(loss, corre
 
 
 @pytest.mark.parametrize(
-    ("loader", "error"), [(None, "test_loader must be a DataLoader"), (loader_of([1.0], [0.5]), "counts a classifier's right answers")]
+    ("loader", "error"),
+    [(None, "test_loader must be a DataLoader"), (loader_of([1.0], [0.5]), "counts a classifier's right answers")],
 )
 def test_a_learner_that_cannot_be_counted_is_refused(loader, error):
     with pytest.raises(ConfigError, match=error):

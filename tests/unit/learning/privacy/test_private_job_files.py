@@ -12,7 +12,11 @@ from fog_learning.job.sections import job_spec
 from fog_learning.validation.job_reader import job_from
 
 JOB = {"name": "job", "method": {"name": "fedavg"}, "model": {"name": "mlp"}}
-SECURE, ROW, NODE = ("privacy: {secure_aggregation: true}", "privacy: {dp: {epsilon: 3}}", "privacy: {dp: {epsilon: 3, unit: node}}")
+SECURE, ROW, NODE = (
+    "privacy: {secure_aggregation: true}",
+    "privacy: {dp: {epsilon: 3}}",
+    "privacy: {dp: {epsilon: 3, unit: node}}",
+)
 OWN = "data: {name: gait, local: true}"
 
 
@@ -24,7 +28,10 @@ def spec(*parts):
     ("privacy", "other", "key"),
     [
         (SECURE, "checkpoint: {every_s: 60}", "checkpoint.every_s"),
-        *((SECURE, f"aggregation: {rule}", "aggregation") for rule in ("median", "trimmed_mean", "krum", "clipped", "each")),
+        *(
+            (SECURE, f"aggregation: {rule}", "aggregation")
+            for rule in ("median", "trimmed_mean", "krum", "clipped", "each")
+        ),
         (SECURE, "compression: {up: float16}", "compression.up"),
         (SECURE, "rounds: {mode: async, buffer: 3}", "rounds"),
         (SECURE, "stragglers: {late: accept}", "stragglers.late"),
@@ -60,7 +67,10 @@ def test_a_job_without_the_defences_has_no_key_that_an_older_agent_would_refuse(
 
 
 def refusal(policy, node, *parts):
-    peers = (Peer("trainer-0", "trainer", 0, "pi", "home", "edge"), Peer("server", "server", -1, "cloud", "cloud", "cloud"))
+    peers = (
+        Peer("trainer-0", "trainer", 0, "pi", "home", "edge"),
+        Peer("server", "server", -1, "cloud", "cloud", "cloud"),
+    )
     return policy.refusal(node, DesiredJob("job", spec(*parts), Placement("job", 1, "server", peers)))
 
 
@@ -86,5 +96,9 @@ def test_a_data_set_with_a_budget_serves_only_private_training():
         ["data: {views: {a: {data: gait}}}"],
         [OWN, "model: {registry: m}"],
     )
-    for reason in (*(refusal(policy, "pi", *parts) for parts in ways), refusal(policy, "cloud", OWN, ROW), policy.stats_refusal("ada", "gait")):
+    for reason in (
+        *(refusal(policy, "pi", *parts) for parts in ways),
+        refusal(policy, "cloud", OWN, ROW),
+        policy.stats_refusal("ada", "gait"),
+    ):
         assert "gait has a privacy budget" in reason

@@ -8,7 +8,19 @@ import pytest
 import torch
 
 from fog_common.errors import ConfigError, Refused
-from fog_common.runtime.machine import Blob, Command, Delivered, Event, Finish, Joined, Peer, RunOp, SaveCheckpoint, Send, Started
+from fog_common.runtime.machine import (
+    Blob,
+    Command,
+    Delivered,
+    Event,
+    Finish,
+    Joined,
+    Peer,
+    RunOp,
+    SaveCheckpoint,
+    Send,
+    Started,
+)
 from fog_learning.job.sections import Data, Evaluation, JobFile, Partition, Privacy, Stragglers, Train
 from fog_learning.research.centralized.center import Center, SampleSource
 from fog_learning.research.centralized.messages import Samples, SamplesRequest, SamplesUnavailable
@@ -24,7 +36,15 @@ CONSENT = Privacy(share_samples=True)
 
 def job(privacy: Privacy = CONSENT, rounds: int = 3, evaluation: Evaluation = Evaluation(), **more: Any) -> JobFile:
     method = more.pop("method", {"name": "centralized", "round_steps": 4})
-    return JobFile("test", method, {"name": "mlp", "hidden": [16]}, train=Train(rounds=rounds), evaluation=evaluation, privacy=privacy, **more)
+    return JobFile(
+        "test",
+        method,
+        {"name": "mlp", "hidden": [16]},
+        train=Train(rounds=rounds),
+        evaluation=evaluation,
+        privacy=privacy,
+        **more,
+    )
 
 
 def peer(task: str, slot: int = -1) -> Peer:
@@ -90,7 +110,10 @@ def _train(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, f
     slots = sorted(inputs[name]["slot"] for name in inputs if name.startswith("samples"))
     assert weights["round"] == numbers["round"] - 1
     assert inputs.get("opt", 0) == weights["round"]
-    return {"weights": {"round": numbers["round"], "slots": slots}, "opt": numbers["round"]}, {"loss": 1.0, "examples": 8.0}
+    return {"weights": {"round": numbers["round"], "slots": slots}, "opt": numbers["round"]}, {
+        "loss": 1.0,
+        "examples": 8.0,
+    }
 
 
 OPS: dict[str, Op] = {
@@ -107,7 +130,13 @@ def watch(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands
 
 
 @pytest.mark.parametrize(
-    "faults", [FaultRates(), FaultRates(duplicate=0.3, early_timer=0.1), FaultRates(crashes=6), FaultRates(crashes=3, leaves=2, absent=("source-1",))]
+    "faults",
+    [
+        FaultRates(),
+        FaultRates(duplicate=0.3, early_timer=0.1),
+        FaultRates(crashes=6),
+        FaultRates(crashes=3, leaves=2, absent=("source-1",)),
+    ],
 )
 def test_any_schedule_trains_every_round_once(faults: FaultRates) -> None:
     for seed in range(30):
@@ -146,7 +175,9 @@ def losses(
     return inline.measured["loss"], inline
 
 
-@pytest.mark.parametrize("optimizer", tiered_cases([{"lr": 0.1, "momentum": 0.9}, {"optimizer": "adam", "lr": 0.01}], 1))
+@pytest.mark.parametrize(
+    "optimizer", tiered_cases([{"lr": 0.1, "momentum": 0.9}, {"optimizer": "adam", "lr": 0.01}], 1)
+)
 def test_centralized_and_fcddt_are_the_same_training(optimizer: dict[str, Any]) -> None:
     torch.set_num_threads(1)
     central, one = losses({"name": "centralized", "round_steps": 1}, optimizer, "source")

@@ -36,7 +36,9 @@ class Watch:
         assert len(trunk.activations_by_step) <= 2
         if any(isinstance(command, SaveCheckpoint) for command in commands):
             assert trunk.phase in ("rows", "idle", "evaluating", "ending")
-            assert not any(trunk.activations_by_step.values()), "activations in a Save: they are sent once and never stored"
+            assert not any(trunk.activations_by_step.values()), (
+                "activations in a Save: they are sent once and never stored"
+            )
 
 
 KINDS: dict[str, dict[str, Any]] = {
@@ -101,14 +103,18 @@ def test_a_federated_evaluation_is_of_its_own_rounds_weights_in_any_schedule(kin
     method = KINDS[kind]
     table = symbolic_ops(local_fronts=method.get("sync_every", 1) > 1, frozen="backward" in method)
     for seed in range(4):
-        schedule = RandomSchedule(job(evaluation=Evaluation("federated", keep_best=True), **method), 4, table, seed, FAULTS[faults], Watch())
+        schedule = RandomSchedule(
+            job(evaluation=Evaluation("federated", keep_best=True), **method), 4, table, seed, FAULTS[faults], Watch()
+        )
         finish = schedule.run()
         assert finish.why == "", f"seed {seed}: {finish.why}"
         result = finish.refs["weights"]
         assert isinstance(result, Blob)
         assert [step for step, _ in schedule.contents[result.digest]["log"]] == list(range(1, 13)), f"seed {seed}"
         history = schedule.hosts["trunk"].history
-        assert [record.numbers.get("accuracy") for record in history] == pytest.approx([0.04, 0.08, 0.12]), f"seed {seed}"
+        assert [record.numbers.get("accuracy") for record in history] == pytest.approx([0.04, 0.08, 0.12]), (
+            f"seed {seed}"
+        )
         if faults in ("calm", "noisy"):
             answers = {sum(name.startswith("own/") for name in record.numbers) for record in history}
             assert answers == {2 if "stragglers" in kind else 4}
@@ -121,7 +127,9 @@ def test_with_sampling_the_steps_of_a_round_are_those_of_the_drawn_fronts(kind: 
     method = KINDS[kind]
     table = symbolic_ops(local_fronts=method.get("sync_every", 1) > 1, frozen="backward" in method)
     for seed in range(3):
-        sampled = replace(job(evaluation=Evaluation("federated", every=2), **method), participation=Participation(count=2), seed=seed)
+        sampled = replace(
+            job(evaluation=Evaluation("federated", every=2), **method), participation=Participation(count=2), seed=seed
+        )
         schedule = RandomSchedule(sampled, 4, table, seed, FAULTS[faults], Watch())
         finish = schedule.run()
         assert finish.why == "", f"seed {seed}: {finish.why}"
@@ -142,7 +150,9 @@ def test_a_failed_evaluation_costs_a_fronts_part_and_ends_the_job_only_if_it_cos
                 raise OpError("out of memory")
             return symbolic_ops()[op](task, inputs, numbers)
 
-        return RandomSchedule(job(1, Evaluation("federated")), 2, {**symbolic_ops(), op: flawed}, 0, FAULTS["calm"]).run()
+        return RandomSchedule(
+            job(1, Evaluation("federated")), 2, {**symbolic_ops(), op: flawed}, 0, FAULTS["calm"]
+        ).run()
 
     assert [name for name in run(range(1)).numbers if name.startswith("own/")] == ["own/1"]
     assert run(range(2)).why == "no front can evaluate round 1: slot 0: out of memory"

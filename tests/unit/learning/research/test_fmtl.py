@@ -47,10 +47,19 @@ class Planted(InlineRun):
         self.job, rng = job_from(job), np.random.default_rng(1)
         truths = rng.normal(size=(max(groups) + 1, FEATURES, CLASSES))
         xs = [rng.normal(size=(rows + slot + 50, FEATURES)) for slot in range(len(groups))]
-        scores = np.concatenate([x @ truths[group] + 0.2 * rng.normal(size=(len(x), CLASSES)) for x, group in zip(xs, groups, strict=True)])
+        scores = np.concatenate(
+            [x @ truths[group] + 0.2 * rng.normal(size=(len(x), CLASSES)) for x, group in zip(xs, groups, strict=True)]
+        )
         x, y = np.concatenate(xs), scores if self.job.regression else scores.argmax(1)
-        backend = TorchBackend(self.job, {}, len(groups), read=lambda *_: Dataset("planted", x, y, x[:1], y[:1], CLASSES, Scale((0.0,), (1.0,))))
-        backend.rows.main.custom_split = [(own[:-50], own[-50:]) for own in np.split(np.arange(len(x)), np.cumsum([len(each) for each in xs])[:-1])]
+        backend = TorchBackend(
+            self.job,
+            {},
+            len(groups),
+            read=lambda *_: Dataset("planted", x, y, x[:1], y[:1], CLASSES, Scale((0.0,), (1.0,))),
+        )
+        backend.rows.main.custom_split = [
+            (own[:-50], own[-50:]) for own in np.split(np.arange(len(x)), np.cumsum([len(each) for each in xs])[:-1])
+        ]
         super().__init__(self.job, backend, len(groups))
         self.rows, self.slots, self.failures = backend.rows, range(len(groups)), (OpError,)
         self.forge: Callable[[Update], Update] = lambda update: update
@@ -74,10 +83,14 @@ class Planted(InlineRun):
         name = f"trainer-{slot}"
         run = self.machines[name].personalised_model(None)
         assert isinstance(run, RunOp)
-        return self.backend.run(run.op, name, {key: self._value(name, ref) for key, ref in run.refs.items()}, {})[0]["own"]
+        return self.backend.run(run.op, name, {key: self._value(name, ref) for key, ref in run.refs.items()}, {})[0][
+            "own"
+        ]
 
     def models(self) -> Any:
-        return np.array([np.column_stack([own["head.linear.weight"], own["head.linear.bias"]]) for own in map(self.own, self.slots)])
+        return np.array(
+            [np.column_stack([own["head.linear.weight"], own["head.linear.bias"]]) for own in map(self.own, self.slots)]
+        )
 
 
 @pytest.mark.parametrize("loss", ["cross_entropy", "mse"])
@@ -123,7 +136,8 @@ def test_rounds_equal_the_rule_written_out(loss: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("loss", "sections"), tiered_cases([("cross_entropy", {}), ("mse", {}), ("cross_entropy", {"participation": {"count": 2}})], 0, 2)
+    ("loss", "sections"),
+    tiered_cases([("cross_entropy", {}), ("mse", {}), ("cross_entropy", {"participation": {"count": 2}})], 0, 2),
 )
 def test_the_objective_reaches_the_optimum_of_another_solver(loss: str, sections: dict[str, Any]) -> None:
     """Ω has a closed form at the optimum, which leaves the squared nuclear norm of the models."""
@@ -134,7 +148,11 @@ def test_the_objective_reaches_the_optimum_of_another_solver(loss: str, sections
     def objective(models: torch.Tensor) -> torch.Tensor:
         outputs = [(x @ w.T, y) for w, (x, y) in zip(models, data, strict=True)]
         fit = sum(((z - y) ** 2).mean(1).sum() if loss == "mse" else -(z.log_softmax(1) * y).sum() for z, y in outputs)
-        return fit + 0.3 * (torch.linalg.svdvals(models.flatten(1)) ** 2 + EPSILON).sqrt().sum() ** 2 + 0.05 * (models**2).sum()
+        return (
+            fit
+            + 0.3 * (torch.linalg.svdvals(models.flatten(1)) ** 2 + EPSILON).sqrt().sum() ** 2
+            + 0.05 * (models**2).sum()
+        )
 
     from scipy.optimize import minimize
 
@@ -143,7 +161,9 @@ def test_the_objective_reaches_the_optimum_of_another_solver(loss: str, sections
         value = objective(models)
         return value.item(), torch.autograd.grad(value, models)[0].numpy().ravel()
 
-    best = minimize(with_gradient, np.random.default_rng(0).normal(size=run.models().size), jac=True, method="L-BFGS-B", tol=1e-14)
+    best = minimize(
+        with_gradient, np.random.default_rng(0).normal(size=run.models().size), jac=True, method="L-BFGS-B", tol=1e-14
+    )
     assert objective(torch.from_numpy(run.models())).item() == pytest.approx(best.fun, rel=1e-5)
     assert np.abs(run.models().ravel() - best.x).max() < 5e-3
     assert run.closed_rounds[100].numbers["gap"] < 1e-6 < run.closed_rounds[5].numbers["gap"]
@@ -154,7 +174,9 @@ def test_the_experiment_tunes_on_the_same_optimum() -> None:
     run = Planted(spec(60, {"local_steps": 9, "ridge": 0}))
     run.run()
     xs, ys = zip(*map(run.data, run.slots), strict=True)
-    best = fit_with_lbfgs(np.concatenate(xs), np.concatenate(ys).argmax(1), np.split(np.arange(63), [20, 41]), MOCHA, 0.3)
+    best = fit_with_lbfgs(
+        np.concatenate(xs), np.concatenate(ys).argmax(1), np.split(np.arange(63), [20, 41]), MOCHA, 0.3
+    )
     assert np.abs(run.models() - best.transpose(0, 2, 1)).max() < 0.02 * np.abs(best).max()
 
 
@@ -167,7 +189,20 @@ def test_omega_recovers_planted_groups() -> None:
     assert alike[same].min() > np.abs(alike[~same]).max() + 0.2
     covariance = np.linalg.inv(run.weights()["omega"].numpy())
     assert np.abs(alike - covariance / np.sqrt(np.outer(*[covariance.diagonal()] * 2))).max() <= 0.005
-    assert [number for number, record in run.closed_rounds.items() if record.pairs] == [2, 4, 6, 8, 10, 12, 14, 16, 20, 24, 28, 30]
+    assert [number for number, record in run.closed_rounds.items() if record.pairs] == [
+        2,
+        4,
+        6,
+        8,
+        10,
+        12,
+        14,
+        16,
+        20,
+        24,
+        28,
+        30,
+    ]
 
 
 def test_what_a_node_gets_and_sends_does_not_grow_with_the_nodes() -> None:
@@ -180,12 +215,16 @@ def test_what_a_node_gets_and_sends_does_not_grow_with_the_nodes() -> None:
 
 
 def test_only_the_last_layer_learns_and_each_node_rates_its_own_model() -> None:
-    run = Planted(spec(10, model={"name": "mlp", "hidden": [30]}, evaluation={"where": "federated", "every": 10}), rows=60)
+    run = Planted(
+        spec(10, model={"name": "mlp", "hidden": [30]}, evaluation={"where": "federated", "every": 10}), rows=60
+    )
     numbers, first = run.run().numbers, run.backend.models.initial_weights()
     for slot in run.slots:
         own, (x, y) = run.own(slot), run.rows.held_out(slot).take(slice(None))
         assert torch.equal(own["fc1.linear.weight"], first["fc1.linear.weight"])
-        scores = (x @ own["fc1.linear.weight"].T + own["fc1.linear.bias"]).relu() @ own["head.linear.weight"].T + own["head.linear.bias"]
+        scores = (x @ own["fc1.linear.weight"].T + own["fc1.linear.bias"]).relu() @ own["head.linear.weight"].T + own[
+            "head.linear.bias"
+        ]
         assert numbers[f"own/{slot}"] == (scores.argmax(1) == y).double().mean().item() > 0.7
 
 
@@ -224,7 +263,12 @@ def test_duals_of_other_rows_are_dropped() -> None:
     fresh = run.backend.run("ascend_duals", "", inputs, numbers)[0]["weights"]["sum"]
     for task, same in (("trainer-0", False), ("trainer-1", True)):
         own = run._value(task, run.machines[task].grown)
-        assert torch.equal(run.backend.run("ascend_duals", "", {**inputs, "own": own}, numbers)[0]["weights"]["sum"], fresh) is same
+        assert (
+            torch.equal(
+                run.backend.run("ascend_duals", "", {**inputs, "own": own}, numbers)[0]["weights"]["sum"], fresh
+            )
+            is same
+        )
 
 
 def test_a_slow_node_makes_fewer_steps_and_more_again() -> None:
@@ -233,7 +277,15 @@ def test_a_slow_node_makes_fewer_steps_and_more_again() -> None:
     for number, step_s in enumerate((0.25, 8.0, 0.125, 0.001, 0.001), 1):
         (ascent,) = node.step(Delivered("server", RoundCall(number, call)), 0.0)
         steps.append(ascent.numbers["steps"])
-        node.step(OpCompleted(ascent.tag, {"weights": call, "own": call}, {"examples": 1, "loss": 1, "steps": steps[-1]}, step_s * steps[-1]), 0.0)
+        node.step(
+            OpCompleted(
+                ascent.tag,
+                {"weights": call, "own": call},
+                {"examples": 1, "loss": 1, "steps": steps[-1]},
+                step_s * steps[-1],
+            ),
+            0.0,
+        )
     assert steps == [20, 4, 1, 8, 20]
 
 
@@ -258,7 +310,9 @@ def test_a_hostile_update_changes_nothing(arrays: dict[str, Any], examples: int,
     run.forge = lambda update: replace(update, weights=run.blob(**arrays), examples=examples)
     idle.forge = lambda update: replace(update, weights=idle.blob(sum=0 * GOOD))
     run.run(), idle.run()
-    assert np.array_equal(run.models()[:2], idle.models()[:2]) and torch.equal(run.weights()["omega"], idle.weights()["omega"])
+    assert np.array_equal(run.models()[:2], idle.models()[:2]) and torch.equal(
+        run.weights()["omega"], idle.weights()["omega"]
+    )
     assert "is out of the job" in run.machines["server"].status_note() and why in run.machines["server"].status_note()
 
 
@@ -267,9 +321,13 @@ def test_clipping_bounds_the_harm_of_a_large_sum() -> None:
     def honest_loss(rule: str, size: float) -> float:
         run = Planted(spec(15, aggregation=rule), (0,) * 5)
         if size:
-            run.forge = lambda update: replace(update, weights=run.blob(sum=size * np.random.default_rng(0).normal(size=GOOD.shape)))
+            run.forge = lambda update: replace(
+                update, weights=run.blob(sum=size * np.random.default_rng(0).normal(size=GOOD.shape))
+            )
         run.run()
-        held = [(torch.from_numpy(w), *run.rows.held_out(slot).take(slice(None))) for slot, w in enumerate(run.models()[:4])]
+        held = [
+            (torch.from_numpy(w), *run.rows.held_out(slot).take(slice(None))) for slot, w in enumerate(run.models()[:4])
+        ]
         return np.mean([torch.nn.functional.cross_entropy(x @ w[:, :-1].T + w[:, -1], y).item() for w, x, y in held])
 
     calm = honest_loss("mean", 0)

@@ -14,7 +14,12 @@ def of(slot: int, numbers: Metrics) -> ReceivedUpdate:
 
 
 def test_a_trainer_tells_the_flows_of_its_own_rows_only():
-    sums = sum_trainer_metrics([of(0, {"loss": 1.0, "cost": 2.0, "rows/1": 5.0}), of(1, {"cost": 3.0, "rows/0.2": 7.0, "rows/2": float("nan")})])
+    sums = sum_trainer_metrics(
+        [
+            of(0, {"loss": 1.0, "cost": 2.0, "rows/1": 5.0}),
+            of(1, {"cost": 3.0, "rows/0.2": 7.0, "rows/2": float("nan")}),
+        ]
+    )
     assert sums == {"cost": 5.0, "rows/0.1": 5.0}
 
 

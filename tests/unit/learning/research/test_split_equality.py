@@ -29,7 +29,17 @@ from fog_learning.validation.job_reader import resolve_method
 from support import uncut
 from support.few import tiered_cases
 from support.inline import InlineRun
-from support.uncut import MODELS, OPTIMIZERS, STEPS, TOLERANCES, backend_of, batch_sizes, job_for, max_relative_error, uncut_losses
+from support.uncut import (
+    MODELS,
+    OPTIMIZERS,
+    STEPS,
+    TOLERANCES,
+    backend_of,
+    batch_sizes,
+    job_for,
+    max_relative_error,
+    uncut_losses,
+)
 
 pytestmark = pytest.mark.thorough
 
@@ -47,7 +57,9 @@ def toy(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return uncut.write_toy_data(tmp_path_factory.mktemp("toy"))
 
 
-def losses_of(job: JobFile, toy: Path, nodes: int, backend: TorchBackend | None = None) -> tuple[list[float], InlineRun]:
+def losses_of(
+    job: JobFile, toy: Path, nodes: int, backend: TorchBackend | None = None
+) -> tuple[list[float], InlineRun]:
     inline = InlineRun(job, backend or backend_of(job, toy, nodes), nodes)
     inline.run()
     return inline.measured["loss"], inline
@@ -67,11 +79,17 @@ def distance(toy: Path, model: str, cut: int, shaped: bool, optimizer: str, node
 
 
 CUTS = [
-    (model, cut, shaped) for model, (_, blocks) in MODELS.items() for cut in range(1, blocks) for shaped in (False, True) if cut < blocks - shaped
+    (model, cut, shaped)
+    for model, (_, blocks) in MODELS.items()
+    for cut in range(1, blocks)
+    for shaped in (False, True)
+    if cut < blocks - shaped
 ]
 NAMES = list(OPTIMIZERS)
 # every cut twice; optimisers and numbers of nodes take turns, so that each meets each other and every model
-CASES = [(*cut, NAMES[(i // 2 + 2 * turn) % 3], 1 + (i + 2 * turn) % 5) for i, cut in enumerate(CUTS) for turn in range(2)]
+CASES = [
+    (*cut, NAMES[(i // 2 + 2 * turn) % 3], 1 + (i + 2 * turn) % 5) for i, cut in enumerate(CUTS) for turn in range(2)
+]
 SOME = [case for case in CASES[::2] if case[0] == "mlp" or case[1] == 2]
 """Every cut of the cheapest model, and both shapes of one cut of the others."""
 CASES64 = [(*cut, NAMES[i % 3], 3 - i // 3 % 3) for i, cut in enumerate(CUTS) if cut[1] == 2]
@@ -79,9 +97,12 @@ ALL = [(*cut, optimizer, nodes) for cut in CUTS for optimizer in OPTIMIZERS for 
 
 
 @pytest.mark.parametrize(
-    ("model", "cut", "shaped", "optimizer", "nodes"), tiered_cases([*SOME, *(case for case in CASES if case not in SOME)], 0, len(SOME))
+    ("model", "cut", "shaped", "optimizer", "nodes"),
+    tiered_cases([*SOME, *(case for case in CASES if case not in SOME)], 0, len(SOME)),
 )
-def test_the_first_50_losses_are_those_of_the_uncut_model(toy: Path, model: str, cut: int, shaped: bool, optimizer: str, nodes: int) -> None:
+def test_the_first_50_losses_are_those_of_the_uncut_model(
+    toy: Path, model: str, cut: int, shaped: bool, optimizer: str, nodes: int
+) -> None:
     assert distance(toy, model, cut, shaped, optimizer, nodes, "float32") < TOLERANCES["float32"]
 
 
@@ -117,14 +138,18 @@ def test_with_sampling_a_step_is_that_of_the_uncut_model_on_the_drawn_nodes(toy:
         optimizer.step()
         expected.append(float(loss.detach()))
     assert max_relative_error(losses, expected) < 1e-12
-    count = fcddt_traffic.traffic(job, resolve_method(job)[1], backend.models.spec, list(inline.closed_rounds.values()), None)
+    count = fcddt_traffic.traffic(
+        job, resolve_method(job)[1], backend.models.spec, list(inline.closed_rounds.values()), None
+    )
     assert count is not None and count.formula_bytes == pytest.approx(sum(inline.sent_bytes.values()), rel=0.03)
 
 
 def test_the_cases_hold_every_pair_that_matters() -> None:
     assert {case[:3] for case in CASES} == set(CUTS)
     assert {(case[0], case[4]) for case in CASES} == {(model, nodes) for model in MODELS for nodes in range(1, 6)}
-    assert {(case[0], case[2], case[3]) for case in CASES} == {(model, shaped, optimizer) for model, _, shaped in CUTS for optimizer in OPTIMIZERS}
+    assert {(case[0], case[2], case[3]) for case in CASES} == {
+        (model, shaped, optimizer) for model, _, shaped in CUTS for optimizer in OPTIMIZERS
+    }
     assert {case[3:] for case in CASES} == {(optimizer, nodes) for optimizer in OPTIMIZERS for nodes in range(1, 6)}
     assert {(case[0], case[2]) for case in CASES64} == {(model, shaped) for model, _, shaped in CUTS}
 
@@ -169,7 +194,9 @@ def no_momentum_on_the_nodes(op: str, inputs: dict[str, Any], numbers: dict[str,
 def a_mean_in_the_place_of_the_sum(op: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> None:
     if op == "split_apply":
         for slot in range(3):
-            inputs[f"gradient{slot}"] = Weights({name: gradient / 3 for name, gradient in inputs[f"gradient{slot}"].items()})
+            inputs[f"gradient{slot}"] = Weights(
+                {name: gradient / 3 for name, gradient in inputs[f"gradient{slot}"].items()}
+            )
 
 
 def a_node_is_one_step_behind(op: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> None:
@@ -177,7 +204,13 @@ def a_node_is_one_step_behind(op: str, inputs: dict[str, Any], numbers: dict[str
         numbers["step"] = max(1, numbers["step"] - 1)
 
 
-SPOILS = [a_front_forgotten, gradients_of_each_nodes_own_mean, no_momentum_on_the_nodes, a_mean_in_the_place_of_the_sum, a_node_is_one_step_behind]
+SPOILS = [
+    a_front_forgotten,
+    gradients_of_each_nodes_own_mean,
+    no_momentum_on_the_nodes,
+    a_mean_in_the_place_of_the_sum,
+    a_node_is_one_step_behind,
+]
 
 
 @pytest.mark.parametrize("spoil", SPOILS)
@@ -194,7 +227,9 @@ def test_what_is_wrong_would_be_seen(toy: Path, model: str, spoil: Any) -> None:
 
 
 @pytest.mark.parametrize(("optimizer", "nodes", "dtype"), [("adam", 5, "float64"), ("momentum", 4, "float32")])
-def test_micro_batches_are_exact_in_any_order_of_arrival(toy: Path, optimizer: str, nodes: int, dtype: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_micro_batches_are_exact_in_any_order_of_arrival(
+    toy: Path, optimizer: str, nodes: int, dtype: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("fog_learning.research.fcddt.messages.MIN_MICRO_BATCH_BYTES", 1)
     job = job_for("cnn", optimizer, nodes, dtype, steps=20)
     losses, inline = losses_of(job, toy, nodes)
@@ -232,7 +267,9 @@ def test_a_frozen_front_is_the_whole_model_with_its_front_fixed(toy: Path) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", tiered_cases([{}, {"sync_every": 5}, {"u_shaped": True}, {"backward": "frozen_front"}], 0, 2))
+@pytest.mark.parametrize(
+    "method", tiered_cases([{}, {"sync_every": 5}, {"u_shaped": True}, {"backward": "frozen_front"}], 0, 2)
+)
 def test_a_trunk_that_restarts_continues_with_the_same_losses(toy: Path, method: dict[str, Any]) -> None:
     job = job_for("cnn", "adam", 3, steps=40, cut=1, **method)
     undisturbed, one = losses_of(job, toy, 3)
@@ -315,7 +352,9 @@ def rows_of(backend: TorchBackend, **changed: Any) -> tuple[dict[str, Any], dict
     """Inputs of a trunk_step, with labels of slot 1 as given (None: missing)."""
     first = backend.run("split_init", "trunk", {}, {})[0]
     rows = {
-        f"rows{slot}": backend.run("front_forward", f"front-{slot}", {"local": first["local"]}, {"slot": slot, "step": 1})[0]["rows"]
+        f"rows{slot}": backend.run(
+            "front_forward", f"front-{slot}", {"local": first["local"]}, {"slot": slot, "step": 1}
+        )[0]["rows"]
         for slot in (0, 1)
     }
     for name, value in changed.items():
@@ -369,7 +408,9 @@ def test_bytes_sent_are_those_of_the_formula(toy: Path, method: dict[str, Any]) 
     headers = 300 * 2 * nodes
     assert expected.up <= up <= 1.01 * expected.up + headers
     assert expected.down <= down <= 1.01 * expected.down + headers
-    assert sent["StepCall"] / steps == pytest.approx(expected.broadcast, rel=0.05, abs=2000 / steps * (2 if plan.is_front_frozen else 0) + 600)
+    assert sent["StepCall"] / steps == pytest.approx(
+        expected.broadcast, rel=0.05, abs=2000 / steps * (2 if plan.is_front_frozen else 0) + 600
+    )
 
 
 def test_the_papers_counts() -> None:

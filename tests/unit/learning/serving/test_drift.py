@@ -29,10 +29,15 @@ def window(random, **changed):
 
 def test_unchanged_windows_do_not_differ():
     random, detector = np.random.default_rng(0), DriftDetector(500, 4)
-    assert sum(sum(detector.add(window(random))) for _ in range(204)) <= 2 and detector.record.drift_state.state == "steady"
+    assert (
+        sum(sum(detector.add(window(random))) for _ in range(204)) <= 2
+        and detector.record.drift_state.state == "steady"
+    )
 
 
-@pytest.mark.parametrize(("name", "value"), [("noise", np.nan), ("constant", 0.0), ("constant", 2.0), ("flag", 1.0), ("class", 1200)])
+@pytest.mark.parametrize(
+    ("name", "value"), [("noise", np.nan), ("constant", 0.0), ("constant", 2.0), ("flag", 1.0), ("class", 1200)]
+)
 def test_three_windows_in_a_row_begin_an_alarm_and_end_it(name, value):
     random, detector, states = np.random.default_rng(0), DriftDetector(500, 4), ""
     for mark in "....xx.xxx.x...":
@@ -45,6 +50,10 @@ def test_three_windows_in_a_row_begin_an_alarm_and_end_it(name, value):
 def test_a_table_counts_by_its_columns_without_times():
     columns = (ServedColumn("heat"), ServedColumn("tool", "word"), ServedColumn("at", "time"))
     inputs = (TensorSpec("numbers", "FP64", (-1, 2)), TensorSpec("words", "BYTES", (-1, 1)))
-    signature = Signature(inputs, (TensorSpec("score", "FP64", (-1,)),), features=("heat", "tool", "at"), columns=columns)
-    found = features_of(signature, {"numbers": np.array([[1.0, 9], [2, 9]]), "words": np.array([["a"], ["b"]], object)}, np.zeros(2))
+    signature = Signature(
+        inputs, (TensorSpec("score", "FP64", (-1,)),), features=("heat", "tool", "at"), columns=columns
+    )
+    found = features_of(
+        signature, {"numbers": np.array([[1.0, 9], [2, 9]]), "words": np.array([["a"], ["b"]], object)}, np.zeros(2)
+    )
     assert [*found] == ["score", "heat", "tool"] and found["heat"].tolist() == [1, 2] and len(set(found["tool"])) == 2

@@ -26,7 +26,10 @@ from support.pretrained import bad_images, encode_image
 
 GREY = encode_image(Image.new("RGB", (40, 30), (90,) * 3))
 IMAGE = {"image": {"size": [1, 2], "channels": 1}}
-TOKENIZER = {"pre_tokenizer": {"type": "Whitespace"}, "model": {"type": "WordLevel", "vocab": {"?": 0, "pump": 1, "läuft": 2}, "unk_token": "?"}}
+TOKENIZER = {
+    "pre_tokenizer": {"type": "Whitespace"},
+    "model": {"type": "WordLevel", "vocab": {"?": 0, "pump": 1, "läuft": 2}, "unk_token": "?"},
+}
 
 
 def echo(shape, depth=1, **metadata):
@@ -54,9 +57,14 @@ def values(reply):
 def test_each_bad_image_gets_its_sentence_and_the_others_of_its_batch_their_answers():
     worker, request = serving(echo((1, 1, 2), **IMAGE))
     bad = [*bad_images().values(), (encode_image(Image.new("L", (2, 2)), "TIFF"), "is not a JPEG or PNG")]
-    first, second, *refused, last = worker.replies_to([*map(request, [GREY, GREY, *dict(bad), struct.pack("<BBHI", 1, 2, 0, 7) + GREY])])
+    first, second, *refused, last = worker.replies_to(
+        [*map(request, [GREY, GREY, *dict(bad), struct.pack("<BBHI", 1, 2, 0, 7) + GREY])]
+    )
     assert values(first) == values(second) == values(last) == [90, 90] and last.id == "7"
-    assert all(reply.reason == "bad_input" and reply.why.startswith(f"the image {reason}") for reply, (_, reason) in zip(refused, bad, strict=True))
+    assert all(
+        reply.reason == "bad_input" and reply.why.startswith(f"the image {reason}")
+        for reply, (_, reason) in zip(refused, bad, strict=True)
+    )
 
 
 def test_a_canary_compares_its_versions_on_an_image():
@@ -69,7 +77,10 @@ def test_a_canary_compares_its_versions_on_an_image():
 
 def test_a_lowered_batch_cuts_a_request_and_too_many_images_are_refused():
     worker, _ = serving(echo((1, 1, 2), **IMAGE), max_batch=3)
-    some, many = (worker.reply_to(InferRequest((InferTensor("any", "BYTES", (count,), pack_bytes([GREY] * count)),))) for count in (7, 257))
+    some, many = (
+        worker.reply_to(InferRequest((InferTensor("any", "BYTES", (count,), pack_bytes([GREY] * count)),)))
+        for count in (7, 257)
+    )
     assert values(some) == [90] * 14 and worker.backend.most_rows == 3 and "the limit for this model is 256" in many.why
 
 
@@ -78,7 +89,11 @@ def test_a_text_is_tokenised_and_cut():
     short, long, empty, latin = worker.replies_to(
         [*map(request, ["pump la\u0308uft laut".encode(), b"pump " * 999, b" ", "läuft".encode("latin-1")])]
     )
-    assert (values(short), values(long), empty.why) == ([1, 2, 0, -1], [1] * 4, "text 1 is empty") and "not UTF-8" in latin.why
+    assert (values(short), values(long), empty.why) == (
+        [1, 2, 0, -1],
+        [1] * 4,
+        "text 1 is empty",
+    ) and "not UTF-8" in latin.why
 
 
 def test_a_json_list_is_not_taken_for_one_text():

@@ -18,7 +18,9 @@ from fog_learning.training.process import pipe
 from fog_learning.training.process.strategy_child import StrategyHost
 from fog_learning.validation.job_reader import job_from
 
-JOB = job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "strategy": {"import": "mine:Mine"}})
+JOB = job_from(
+    {"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "strategy": {"import": "mine:Mine"}}
+)
 BACKEND = SimpleNamespace(untrained=custom.UntrainedNames({"seen"}))
 
 
@@ -28,7 +30,11 @@ def model(*values: float) -> Arrays:
 
 def strategy_of(aggregate=lambda weights, updates, state: updates.mean(), **methods) -> foglearn.Strategy:
     """Both ends of a Strategy's pipe, in this process."""
-    mine = type("Mine", (foglearn.Strategy,), {name: staticmethod(each) for name, each in {"aggregate": aggregate, **methods}.items()})
+    mine = type(
+        "Mine",
+        (foglearn.Strategy,),
+        {name: staticmethod(each) for name, each in {"aggregate": aggregate, **methods}.items()},
+    )
     with patch("sys.argv"):
         code = StrategyHost({"project": "", "reference": "mine:Mine", "arguments": {}, "seed": 0})
     code._import_reference = lambda reference: mine
@@ -50,12 +56,20 @@ def strategy_of(aggregate=lambda weights, updates, state: updates.mean(), **meth
 
 def run(strategy: foglearn.Strategy, numbers=None, **inputs) -> dict[str, Arrays]:
     inputs = {"strategy": strategy, "weights": model(1, 2), "mean": model(3, 6), **inputs}
-    return custom.aggregate(BACKEND, "server", inputs, {"round": 2, "count": 3, "examples": 30.0, "slots": 5, **(numbers or {})})[0]
+    return custom.aggregate(
+        BACKEND, "server", inputs, {"round": 2, "count": 3, "examples": 30.0, "slots": 5, **(numbers or {})}
+    )[0]
 
 
 def test_a_strategy_sees_the_round_and_changes_only_a_copy_of_its_state():
     def aggregate(weights, updates, state):
-        assert (updates.round, len(updates), updates.examples, updates.slots, set(updates.buffers)) == (2, 3, 30.0, 5, {"seen"})
+        assert (updates.round, len(updates), updates.examples, updates.slots, set(updates.buffers)) == (
+            2,
+            3,
+            30.0,
+            5,
+            {"seen"},
+        )
         state["calls"] += 1
         return {name: (weights[name].astype(float) + mean) / 2 for name, mean in updates.mean().items()}
 
@@ -67,7 +81,11 @@ def test_a_strategy_sees_the_round_and_changes_only_a_copy_of_its_state():
 
 def test_each_update_comes_with_its_slot_and_one_that_does_not_fit_is_left_out():
     seen = []
-    strategy = strategy_of(lambda weights, updates, state: seen.extend((one.slot, one.examples, one.weights["w"][0]) for one in updates) or weights)
+    strategy = strategy_of(
+        lambda weights, updates, state: (
+            seen.extend((one.slot, one.examples, one.weights["w"][0]) for one in updates) or weights
+        )
+    )
     numbers = {"updates": 3, "n0": 5, "n1": 6, "n2": 7, "slot0": 1, "slot1": 3, "slot2": 4}
     run(strategy, numbers, add0=model(8, 0), add1=model(np.nan, 0), add2=model(9, 0))
     assert seen == [(1, 5, 8), (4, 7, 9)]
@@ -85,10 +103,16 @@ def test_config_and_extras_go_out_beside_the_model_and_extras_come_back():
     }
     strategy = strategy_of(aggregate, **methods)
     beside = custom.build_sidecar(strategy, model(1, 2), Arrays(), 1)
-    assert custom.config_of(beside) == {"lr": 1.0, "phase": "warm"} and all(name in BACKEND.untrained_tensors for name in beside)
+    assert custom.config_of(beside) == {"lr": 1.0, "phase": "warm"} and all(
+        name in BACKEND.untrained_tensors for name in beside
+    )
     back = custom.build_returned_sidecar(beside, {"c": np.array(7.0)})
     sent = run(strategy, {"round": 3}, weights=Arrays(model(1, 2) | beside), mean=Arrays(model(3, 6) | back))["weights"]
-    assert (custom.config_of(sent)["lr"], custom.extras_of(sent), set(custom.model_of(sent))) == (0.25, {"c": 8.0}, {"w", "seen"})
+    assert (custom.config_of(sent)["lr"], custom.extras_of(sent), set(custom.model_of(sent))) == (
+        0.25,
+        {"c": 8.0},
+        {"w", "seen"},
+    )
     with pytest.raises(OpError, match=r"round\.extras in which 'c' is float64 \(2,\)"):
         custom.build_returned_sidecar(beside, {"c": np.zeros(2)})
 
@@ -103,7 +127,10 @@ def test_config_and_extras_go_out_beside_the_model_and_extras_come_back():
         ({"aggregate": lambda weights, updates, state: weights["w"].fill(0)}, "read-only"),
         ({"aggregate": lambda weights, updates, state: list(updates)}, "set `aggregation: each`"),
         ({"aggregate": lambda weights, updates, state: state.update(a="text") or weights}, "gave str as 'a' in state"),
-        ({"configure": lambda round, state: {"lr": 0.1}}, "configure returned values .* only a Learner reads them.* section `learner`"),
+        (
+            {"configure": lambda round, state: {"lr": 0.1}},
+            "configure returned values .* only a Learner reads them.* section `learner`",
+        ),
         ({"extras": lambda weights, state: {"c": np.zeros(2)}}, "extras returned values that cannot reach the nodes"),
         ({"configure": lambda round, state: {"a": np.zeros(2)}}, "configure gave a ndarray as 'a'"),
         ({"configure": lambda round, state: {"a": np.nan}}, "only finite numbers"),
@@ -122,9 +149,13 @@ def test_a_wrapper_passes_the_median_on_to_a_server_optimiser():
         needs_each_update = True
 
         def aggregate(self, weights, updates, state):
-            return self.inner.aggregate(weights, updates.with_mean(foglearn.Median().aggregate(weights, updates, state)), state)
+            return self.inner.aggregate(
+                weights, updates.with_mean(foglearn.Median().aggregate(weights, updates, state)), state
+            )
 
-    updates = foglearn.Updates([foglearn.Update(model(value), n) for value, n in ((1, 1), (3, 1), (100, 2))], buffers={"seen"})
+    updates = foglearn.Updates(
+        [foglearn.Update(model(value), n) for value, n in ((1, 1), (3, 1), (100, 2))], buffers={"seen"}
+    )
     strategy, state = MedianFirst(foglearn.FedAvgM(lr=0.5, beta1=0.5)), {}
     assert strategy.needs_each_update and updates.mean()["w"] == 51
     assert [float(strategy.aggregate(model(0), updates, state)["w"][0]) for _ in range(2)] == [1.5, 2.25]

@@ -22,7 +22,12 @@ from support.few import example_count
 def models(count: int, size: int, seed: int = 0, dtype: torch.dtype = torch.float32) -> list[Weights]:
     random = np.random.RandomState(seed)
     return [
-        Weights({"a": torch.from_numpy(random.normal(0, 10.0 ** random.randint(-6, 3, size), size)).to(dtype), "b": torch.ones(2, 3, dtype=dtype)})
+        Weights(
+            {
+                "a": torch.from_numpy(random.normal(0, 10.0 ** random.randint(-6, 3, size), size)).to(dtype),
+                "b": torch.ones(2, 3, dtype=dtype),
+            }
+        )
         for _ in range(count)
     ]
 
@@ -63,7 +68,10 @@ def test_the_mean_is_the_exact_one_to_the_grid():
 )
 def test_sums_add_alike_in_any_order_and_grouping(values: list[float], ns: list[float], data: st.DataObject):
     backend = SHARED
-    updates = [(gridded(Weights({"a": torch.tensor([value, -value / 3])})), float(n)) for value, n in zip(values, ns, strict=False)]
+    updates = [
+        (gridded(Weights({"a": torch.tensor([value, -value / 3])})), float(n))
+        for value, n in zip(values, ns, strict=False)
+    ]
     flat = summed(backend, updates)
     shuffled = data.draw(st.permutations(updates))
     cut = data.draw(st.integers(0, len(updates) - 1))

@@ -34,9 +34,17 @@ def test_without_a_private_name_numpy_adds_in_two_passes(missing: str, monkeypat
     x, y = np.random.default_rng(0).normal(size=(2, 5000))
     expected = y + 3.0 * x
     if missing in ("module", "library"):
-        monkeypatch.setitem(sys.modules, "numpy._core._multiarray_umath", None if missing == "module" else SimpleNamespace(__file__=__file__))
+        monkeypatch.setitem(
+            sys.modules,
+            "numpy._core._multiarray_umath",
+            None if missing == "module" else SimpleNamespace(__file__=__file__),
+        )
     else:
-        symbols = {name: lambda *_: 1 for name in ("scipy_cblas_daxpy64_", "scipy_openblas_get_num_threads64_") if name != missing}
+        symbols = {
+            name: lambda *_: 1
+            for name in ("scipy_cblas_daxpy64_", "scipy_openblas_get_num_threads64_")
+            if name != missing
+        }
         monkeypatch.setattr(ctypes, "CDLL", lambda path: SimpleNamespace(**symbols))
     monkeypatch.setattr(fedavg, "_daxpy", fedavg._daxpy.__wrapped__)  # without its cache
     fedavg.axpy(3.0, x, y)

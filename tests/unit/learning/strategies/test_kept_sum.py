@@ -8,7 +8,9 @@ from fog_learning.strategies.fedavg import accumulate
 
 
 def sum_of(value):
-    update = Arrays({"a": np.full((3, 5), value, np.float32), "count": np.array(value), "none": np.zeros(0, np.float32)})
+    update = Arrays(
+        {"a": np.full((3, 5), value, np.float32), "count": np.array(value), "none": np.zeros(0, np.float32)}
+    )
     return accumulate(None, "", {"add": update}, {"n": 2})[0]["sum"]
 
 
@@ -19,4 +21,9 @@ def test_a_sum_is_reused_only_after_its_last_view_is_gone(monkeypatch):
     assert (row == 2).all()
     del row
     third = sum_of(7)
-    assert third["a"].ctypes.data == place and (third["a"] == 14).all() and third["count"] == 14 and (second["a"] == 10).all()
+    assert (
+        third["a"].ctypes.data == place
+        and (third["a"] == 14).all()
+        and third["count"] == 14
+        and (second["a"] == 10).all()
+    )

@@ -23,7 +23,10 @@ PEERS = backend_for(replace(JOB, method={"name": "gossip"}))
 def updates(count: int, hostile: int = 0) -> tuple[Weights, list[Weights]]:
     """(the round's weights, updates near them; the last `hostile` ones are far away)."""
     like, rng = initial_weights_of(SHARED), torch.Generator().manual_seed(5)
-    near = [Weights({name: each + 0.01 * torch.randn(each.shape, generator=rng) for name, each in like.items()}) for _ in range(count - hostile)]
+    near = [
+        Weights({name: each + 0.01 * torch.randn(each.shape, generator=rng) for name, each in like.items()})
+        for _ in range(count - hostile)
+    ]
     far = [Weights({name: each - 50.0 - i for name, each in like.items()}) for i in range(hostile)]
     return like, [gridded(each) for each in (*near, *far)]
 
@@ -33,7 +36,9 @@ def combined(
 ) -> tuple[Weights, float]:
     numbers: dict[str, Any] = {"rule": rule, "byzantine": byzantine, "clip": clip, "updates": len(given)}
     numbers |= {f"n{i}": (n or [10] * len(given))[i] for i in range(len(given))}
-    outputs, measured = SHARED.run("combine", "s", {"like": like, **{f"add{i}": each for i, each in enumerate(given)}}, numbers)
+    outputs, measured = SHARED.run(
+        "combine", "s", {"like": like, **{f"add{i}": each for i, each in enumerate(given)}}, numbers
+    )
     return outputs["weights"], measured["median"]
 
 
@@ -59,7 +64,9 @@ def test_every_rule_is_its_formula_whatever_the_size_of_a_block(span: int, monke
         "clipped": base + factors @ (rows - base),
     }
     for rule, model in wanted.items():
-        found, few = combined(rule, like, given, byzantine=2 if rule in ("trimmed_mean", "krum", "multi_krum") else 0, n=n.tolist())
+        found, few = combined(
+            rule, like, given, byzantine=2 if rule in ("trimmed_mean", "krum", "multi_krum") else 0, n=n.tolist()
+        )
         assert np.abs(flat(found) - model).max() < 1e-6, rule
         assert not few
 
@@ -94,12 +101,19 @@ def test_an_update_that_does_not_fit_the_rounds_weights_is_refused_and_changes_n
             with pytest.raises(OpError, match=reason):
                 SHARED.run(op, "s", {"sum": total, "add": bad, "like": like}, numbers)
         assert weights_equal(total, before)
-        assert weights_equal(combined("median", like, [*given, bad])[0], combined("median", like, given)[0]), "left out at the end, too"
+        assert weights_equal(combined("median", like, [*given, bad])[0], combined("median", like, given)[0]), (
+            "left out at the end, too"
+        )
 
 
 def test_large_values_are_finite() -> None:
     like = initial_weights_of(SHARED)
-    SHARED.run("vet", "s", {"add": Weights({name: torch.full_like(each, 3e38) for name, each in like.items()}), "like": like}, {})
+    SHARED.run(
+        "vet",
+        "s",
+        {"add": Weights({name: torch.full_like(each, 3e38) for name, each in like.items()}), "like": like},
+        {},
+    )
 
 
 def mixed(backend: TorchBackend, other: Weights, mine: Weights, **numbers: float) -> tuple[Weights, dict[str, float]]:
@@ -112,6 +126,8 @@ def test_a_neighbours_share_that_is_not_finite_changes_nothing_and_a_far_one_lit
     like, (near, far) = updates(2, hostile=1)
     value, measured = mixed(PEERS, Weights({name: each * torch.nan for name, each in like.items()}), near)
     assert measured == {"bad": 1.0} and np.array_equal(flat(value), flat(near))
-    moved = [np.linalg.norm(flat(mixed(PEERS, far, near, clip=clip, m=1, m0=1)[0]) - flat(near)) for clip in (0.5, 1.0, 1e9)]
+    moved = [
+        np.linalg.norm(flat(mixed(PEERS, far, near, clip=clip, m=1, m0=1)[0]) - flat(near)) for clip in (0.5, 1.0, 1e9)
+    ]
     assert moved[:2] == [pytest.approx(0.25, rel=1e-5), pytest.approx(0.5, rel=1e-5)]
     assert all(a < b for a, b in pairwise(moved))

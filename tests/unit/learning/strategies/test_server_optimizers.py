@@ -35,7 +35,9 @@ def test_server_optimisers_follow_the_paper(kind: str):
     weights = Weights({"a": torch.tensor([1.0], dtype=torch.float64)})
     for average in (0.4, 0.7, 0.1):
         inputs = {"weights": weights, "mean": Weights({"a": torch.tensor([average], dtype=torch.float64)}), **state}
-        outputs, _ = backend.run("server_opt", "s", inputs, {"kind": kind, "lr": lr, "beta1": beta1, "beta2": beta2, "eps": eps, "round": 1})
+        outputs, _ = backend.run(
+            "server_opt", "s", inputs, {"kind": kind, "lr": lr, "beta1": beta1, "beta2": beta2, "eps": eps, "round": 1}
+        )
         delta = average - hand.w
         if kind == "momentum":
             hand.m = beta1 * hand.m + delta
@@ -52,7 +54,10 @@ def test_server_optimisers_follow_the_paper(kind: str):
 
 @pytest.mark.parametrize("kind", ["momentum", "adam", "yogi"])
 def test_server_optimisers_leave_running_statistics_to_the_mean(kind: str):
-    backend = backend_for(msgspec.structs.replace(JOB, model={"import": "support.odd_modules:BatchNormed"}), allow_models=["support.odd_modules"])
+    backend = backend_for(
+        msgspec.structs.replace(JOB, model={"import": "support.odd_modules:BatchNormed"}),
+        allow_models=["support.odd_modules"],
+    )
     weights = initial_weights_of(backend)
     mean = Weights({name: (tensor.double() * 0.1 + 2).to(tensor.dtype) for name, tensor in weights.items()})
     numbers = {"kind": kind, "lr": 5.0, "beta1": 0.9, "beta2": 0.99, "eps": 1e-3, "round": 1}

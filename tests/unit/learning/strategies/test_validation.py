@@ -39,7 +39,9 @@ def test_a_value_that_is_not_finite_is_found_at_every_place(dtype: torch.dtype):
     value=st.sampled_from(NOT_FINITE),
     data=st.data(),
 )
-def test_a_refused_update_leaves_every_bit_of_the_sum(sizes: list[int], scale: float, n: float, value: float, data: st.DataObject):
+def test_a_refused_update_leaves_every_bit_of_the_sum(
+    sizes: list[int], scale: float, n: float, value: float, data: st.DataObject
+):
     """Also of a sum that is off the grid, where subtracting the update again would not."""
     like = Weights({f"t{i}": torch.zeros(size) for i, size in enumerate(sizes)})
     first, second = (Weights({name: torch.randn(each.shape) * scale for name, each in like.items()}) for _ in range(2))

@@ -50,7 +50,9 @@ def evaluated(backend: TorchBackend) -> tuple[list[int], dict[str, float]]:
         ({"name": "cnn", "input_shape": [3, 224, 224]}, 1, 1),
     ],
 )
-def test_the_batch_follows_the_models_activations_and_the_workers_memory(model: dict[str, Any], memory_mb: int | None, rows: int):
+def test_the_batch_follows_the_models_activations_and_the_workers_memory(
+    model: dict[str, Any], memory_mb: int | None, rows: int
+):
     job = replace(JOB, model={**model, "classes": 10, "input_shape": model.get("input_shape", [64])}, data=Data("own"))
     assert evaluation_batch_size(backend_for(replace(job, resources=Resources(memory_mb)))) == rows
 
@@ -63,7 +65,10 @@ def test_a_users_module_is_measured(monkeypatch: pytest.MonkeyPatch):
 
 
 def test_the_key_sets_the_batch_and_changes_only_rounding():
-    (whole, numbers), (parts, same) = evaluated(backend_for()), evaluated(backend_for(replace(JOB, evaluation=Evaluation(batch_size=100))))
+    (whole, numbers), (parts, same) = (
+        evaluated(backend_for()),
+        evaluated(backend_for(replace(JOB, evaluation=Evaluation(batch_size=100)))),
+    )
     assert (whole, parts) == ([359], [100, 100, 100, 59])
     assert same == pytest.approx(numbers, rel=1e-6)
 
@@ -75,5 +80,9 @@ def test_rows_stay_in_host_memory_and_batches_move(monkeypatch: pytest.MonkeyPat
     for rows in (backend.rows.train(0), backend.rows.held_out(0), backend.rows.test(), sent.train(0)):
         assert all(each.is_cpu for each in (rows.x, rows.y, rows.shift, rows.divide))
         assert [(each.device, len(each)) for each in rows.take(slice(0, 5))] == [(META, 5)] * 2
-    batches = [backend.batches.batch_at(0, 0), backend.batches.batch_at(0, 0, sent), *backend.batches.iter_batches(0, range(40), 64)]
+    batches = [
+        backend.batches.batch_at(0, 0),
+        backend.batches.batch_at(0, 0, sent),
+        *backend.batches.iter_batches(0, range(40), 64),
+    ]
     assert {(each.device, len(each)) for batch in batches for each in batch} == {(META, 32)}

@@ -21,7 +21,10 @@ def photos(folder: Path, *parts: str) -> Path:
 def test_a_slot_beyond_the_subfolders_is_told_which_one_is_missing(tmp_path: Path):
     place = photos(tmp_path, "central", *(f"slot-{slot}" for slot in range(11)))
     assert Context(10, 12, data_folder=str(tmp_path)).data("photos") == place / "slot-10"
-    with pytest.raises(ConfigError, match=r"no subfolder slot-11 for slot 11: .* holds only slot-0, slot-1, …, slot-10; a job on 12 node"):
+    with pytest.raises(
+        ConfigError,
+        match=r"no subfolder slot-11 for slot 11: .* holds only slot-0, slot-1, …, slot-10; a job on 12 node",
+    ):
         Context(11, 12, data_folder=str(tmp_path)).data("photos")
 
 

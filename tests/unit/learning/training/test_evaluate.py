@@ -16,7 +16,9 @@ def test_evaluation_is_that_of_the_held_out_digits():
     _, numbers = backend.run("evaluate", "server", {"weights": initial_weights_of(backend)}, {"round": 1})
     assert numbers["examples"] == 359
     assert numbers["loss"] == pytest.approx(np.log(10), abs=0.2)
-    trained = backend.run("train", "t0", {"weights": initial_weights_of(backend)}, {"round": 1, "steps": 60})[0]["weights"]
+    trained = backend.run("train", "t0", {"weights": initial_weights_of(backend)}, {"round": 1, "steps": 60})[0][
+        "weights"
+    ]
     assert backend.run("evaluate", "server", {"weights": trained}, {})[1]["accuracy"] > numbers["accuracy"] + 0.2
 
 
@@ -29,5 +31,7 @@ def test_federated_evaluation_holds_rows_out():
         assert len(held) == round(0.25 * (len(train) + len(held)))
         rows = [bytes(x.numpy()) for x in torch.cat([train.x, held.x])]
         assert sorted(rows) == sorted(bytes(x.numpy()) for x in all_rows.rows.train(slot).x)
-    _, numbers = backend.run("evaluate_local", "t1", {"weights": initial_weights_of(backend)}, {"slot": 1, "layers": ""})
+    _, numbers = backend.run(
+        "evaluate_local", "t1", {"weights": initial_weights_of(backend)}, {"slot": 1, "layers": ""}
+    )
     assert numbers["examples"] == len(backend.rows.held_out(1))

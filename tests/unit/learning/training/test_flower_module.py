@@ -30,7 +30,9 @@ def example():
 def named(tmp_path, monkeypatch):
     (tmp_path / "flower_task.py").write_text(SOURCE)
     monkeypatch.syspath_prepend(tmp_path)
-    yield lambda name, example=(1, 2): FlowerModule({"module": f"flower_task:{name}", "example_input": example}, str(tmp_path))
+    yield lambda name, example=(1, 2): FlowerModule(
+        {"module": f"flower_task:{name}", "example_input": example}, str(tmp_path)
+    )
     sys.modules.pop("flower_task", None)
 
 

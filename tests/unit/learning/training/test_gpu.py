@@ -37,7 +37,9 @@ def test_a_gpu_that_computes_is_used(wanted):
 def test_a_gpu_without_kernels_is_not_used_and_the_cause_is_named(wanted):
     broken = torch_with_gpu(NO_KERNEL)
     assert not gpu.uses_gpu(broken, wanted)
-    assert f"torch 2.9.0 finds a GPU on which its first operation fails ({NO_KERNEL});" in gpu.gpu_problem(broken, wanted)
+    assert f"torch 2.9.0 finds a GPU on which its first operation fails ({NO_KERNEL});" in gpu.gpu_problem(
+        broken, wanted
+    )
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")

@@ -30,7 +30,9 @@ def backend_with(dtype: str = "float64", data: Data = JOB.data, **keys: Any) -> 
 
 
 def trained(backend: TorchBackend, slot: int = SLOT, number: int = 2) -> tuple[Any, dict[str, float]]:
-    outputs, numbers = backend.run("train", f"t{slot}", {"weights": initial_weights_of(backend)}, {"round": number, "steps": STEPS})
+    outputs, numbers = backend.run(
+        "train", f"t{slot}", {"weights": initial_weights_of(backend)}, {"round": number, "steps": STEPS}
+    )
     return outputs["weights"], numbers
 
 
@@ -81,15 +83,23 @@ def warmup(optimizer: Any) -> Any:
     ("schedule", "make"),
     [
         ("cosine", lambda o: lr_scheduler.CosineAnnealingLR(o, 30)),
-        (Schedule("cosine", 1.5, 0.01), lambda o: lr_scheduler.SequentialLR(o, [warmup(o), lr_scheduler.CosineAnnealingLR(o, 21, 0.01)], [9])),
+        (
+            Schedule("cosine", 1.5, 0.01),
+            lambda o: lr_scheduler.SequentialLR(o, [warmup(o), lr_scheduler.CosineAnnealingLR(o, 21, 0.01)], [9]),
+        ),
         (Schedule("step", every=2), lambda o: lr_scheduler.StepLR(o, 12)),
-        (Schedule("step", 1.5, every=1, factor=0.5), lambda o: lr_scheduler.ChainedScheduler([warmup(o), lr_scheduler.StepLR(o, 6, 0.5)])),
+        (
+            Schedule("step", 1.5, every=1, factor=0.5),
+            lambda o: lr_scheduler.ChainedScheduler([warmup(o), lr_scheduler.StepLR(o, 6, 0.5)]),
+        ),
         (Schedule("constant", 1.5), warmup),
     ],
 )
 def test_a_schedule_runs_over_the_whole_job_as_torchs_does(schedule: Any, make: Callable[[Any], Any]):
     backend, rates = backend_with(schedule=schedule), torch_rates(make)
-    assert [backend.job.train.lr_schedule.lr_at(0.1, step, STEPS, ROUNDS) for step in range(30)] == pytest.approx(rates, rel=1e-12)
+    assert [backend.job.train.lr_schedule.lr_at(0.1, step, STEPS, ROUNDS) for step in range(30)] == pytest.approx(
+        rates, rel=1e-12
+    )
     assert_same(trained(backend, number=4)[0], plain(backend, range(18, 24), rates=rates))
 
 
@@ -100,13 +110,22 @@ def test_a_cosine_stays_at_its_end():
 @pytest.mark.parametrize(
     ("keys", "theirs"),
     [
-        ({"optimizer": "adamw", "lr": 0.01, "weight_decay": 0.3}, {"optimizer": lambda p: torch.optim.AdamW(p, lr=0.01, weight_decay=0.3)}),
+        (
+            {"optimizer": "adamw", "lr": 0.01, "weight_decay": 0.3},
+            {"optimizer": lambda p: torch.optim.AdamW(p, lr=0.01, weight_decay=0.3)},
+        ),
         ({"clip_norm": 0.05}, {"clip": 0.05}),
         ({"clip_norm": 1e3}, {}),
-        ({"clip_norm": 0.05, "weight_decay": 0.1}, {"clip": 0.05, "optimizer": lambda p: torch.optim.SGD(p, lr=0.1, weight_decay=0.1)}),
+        (
+            {"clip_norm": 0.05, "weight_decay": 0.1},
+            {"clip": 0.05, "optimizer": lambda p: torch.optim.SGD(p, lr=0.1, weight_decay=0.1)},
+        ),
         ({"label_smoothing": 0.2}, {"label_smoothing": 0.2}),
         ({"class_weights": WEIGHTS}, {"weight": torch.tensor(WEIGHTS).double()}),
-        ({"class_weights": WEIGHTS, "label_smoothing": 0.2}, {"weight": torch.tensor(WEIGHTS).double(), "label_smoothing": 0.2}),
+        (
+            {"class_weights": WEIGHTS, "label_smoothing": 0.2},
+            {"weight": torch.tensor(WEIGHTS).double(), "label_smoothing": 0.2},
+        ),
     ],
 )
 def test_a_key_does_what_torch_does(keys: dict[str, Any], theirs: dict[str, Any]):
@@ -163,6 +182,11 @@ def test_clipping_scales_a_gradient_that_two_parameters_share_once():
 
 
 def test_the_evaluation_is_not_weighted_smoothed_or_in_bfloat16():
-    backends = backend_with("float32"), backend_with("float32", class_weights=WEIGHTS, label_smoothing=0.2, precision="bfloat16")
-    one, other = (backend.run("evaluate", "server", {"weights": initial_weights_of(backend)}, {})[1] for backend in backends)
+    backends = (
+        backend_with("float32"),
+        backend_with("float32", class_weights=WEIGHTS, label_smoothing=0.2, precision="bfloat16"),
+    )
+    one, other = (
+        backend.run("evaluate", "server", {"weights": initial_weights_of(backend)}, {})[1] for backend in backends
+    )
     assert one == other

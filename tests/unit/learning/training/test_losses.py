@@ -50,7 +50,10 @@ def test_a_rating_has_the_metrics_of_the_loss(name: str, kind: str):
     backend = backend_for(job) if kind == "torch" else StandinBackend(job, {}, 4)
     weights = backend.run("init", "server", {}, {})[0]["weights"]
     numbers = backend.run("evaluate", "server", {"weights": weights}, {"round": 1})[1]
-    assert set(with_threshold(evaluation_metrics(numbers), 0.01)) == {*(metric.name for metric in METRICS_BY_LOSS[name]), "rated_loss"}
+    assert set(with_threshold(evaluation_metrics(numbers), 0.01)) == {
+        *(metric.name for metric in METRICS_BY_LOSS[name]),
+        "rated_loss",
+    }
 
 
 def test_a_loss_that_does_not_exist_is_refused_with_the_key():

@@ -21,9 +21,16 @@ from fogctl.show.history import COST_COLUMNS, REMARK_COLUMNS
 from support.learner_jobs import learner_spec
 
 
-@pytest.mark.parametrize("kind", [list, np.array, torch.tensor, lambda values: np.array(values, "f4"), lambda values: np.reshape(values, (2, 2))])
+@pytest.mark.parametrize(
+    "kind",
+    [list, np.array, torch.tensor, lambda values: np.array(values, "f4"), lambda values: np.reshape(values, (2, 2))],
+)
 def test_class_counts_takes_lists_arrays_and_tensors(kind):
-    assert class_counts(kind([0, 2, 2, 2]), kind([0, 0, 2, 2])) == {"confusion/0/0": 1, "confusion/2/0": 1, "confusion/2/2": 2}
+    assert class_counts(kind([0, 2, 2, 2]), kind([0, 0, 2, 2])) == {
+        "confusion/0/0": 1,
+        "confusion/2/0": 1,
+        "confusion/2/2": 2,
+    }
 
 
 def test_class_counts_takes_booleans_small_integers_and_nothing():
@@ -54,7 +61,9 @@ def test_class_counts_names_what_is_no_class(labels, predictions, text):
 @pytest.mark.parametrize("classes", [MAX_MATRIX_CLASSES, MAX_MATRIX_CLASSES + 1, MAX_CLASSES])
 def test_the_largest_evaluation_fits_into_a_message(classes):
     labels, predictions = np.divmod(np.arange(classes**2), classes)
-    numbers = to_op_metrics({**class_counts(labels, predictions), **{f"m{k}": 0.5 for k in range(MAX_METRICS_PER_CALL)}}, training=False)
+    numbers = to_op_metrics(
+        {**class_counts(labels, predictions), **{f"m{k}": 0.5 for k in range(MAX_METRICS_PER_CALL)}}, training=False
+    )
     assert len(numbers) < MAX_ITEMS and ("count/confusion/0/0" in numbers) == (classes == MAX_MATRIX_CLASSES)
 
 
@@ -67,9 +76,17 @@ def test_counts_of_batches_add_up_although_their_forms_differ():
 
 
 def test_metrics_are_named_for_the_protocols():
-    values = {"loss": torch.tensor(0.5, requires_grad=True), "acc": np.float32(0.25), "train_lr": np.array(2), "ok": True}
+    values = {
+        "loss": torch.tensor(0.5, requires_grad=True),
+        "acc": np.float32(0.25),
+        "train_lr": np.array(2),
+        "ok": True,
+    }
     assert to_op_metrics(values, training=True) == {"loss": 0.5, "train_acc": 0.25, "train_lr": 2.0, "train_ok": 1.0}
-    assert to_op_metrics({"loss": 1, "tp": 1 + Count(torch.tensor(2))}, training=False) == {"loss": 1.0, "count/tp": 3.0}
+    assert to_op_metrics({"loss": 1, "tp": 1 + Count(torch.tensor(2))}, training=False) == {
+        "loss": 1.0,
+        "count/tp": 3.0,
+    }
 
 
 @pytest.mark.parametrize(
@@ -106,7 +123,12 @@ def test_what_is_no_metric_is_refused(metrics, training, text):
 
 
 def test_signs_in_a_name_become_underscores():
-    assert [*to_op_metrics({"val/acc": 1, "mAP@0.5": 1, "top-1 (%)": 1, "a__b_": 1}, False)] == ["val_acc", "mAP_0_5", "top_1", "a__b_"]
+    assert [*to_op_metrics({"val/acc": 1, "mAP@0.5": 1, "top-1 (%)": 1, "a__b_": 1}, False)] == [
+        "val_acc",
+        "mAP_0_5",
+        "top_1",
+        "a__b_",
+    ]
 
 
 @pytest.mark.parametrize("value", [None, float("inf"), np.float32("nan"), torch.tensor(0) / 0], ids=repr)
@@ -122,6 +144,8 @@ def test_a_column_that_is_younger_than_a_learners_metric_gives_way_to_it():
     assert to_op_metrics({"evaluated_peer": 0.5}, False) == {"evaluated_peer": 0.5}
     spec = learner_spec()
     job_from({**spec, "learner": {**spec["learner"], "metrics": {"evaluated_peer": "max"}}})
-    entry = RoundInfo(round=1, wall_s=1.0, updates=1, examples=1, bytes=1, evaluated_peer=EvaluatedPeer(slot=0, node="pi-1", round=1))
+    entry = RoundInfo(
+        round=1, wall_s=1.0, updates=1, examples=1, bytes=1, evaluated_peer=EvaluatedPeer(slot=0, node="pi-1", round=1)
+    )
     assert round_to_json(entry)["evaluated_peer"]["node"] == "pi-1"
     assert round_to_json(replace(entry, numbers={"evaluated_peer": 0.5}))["evaluated_peer"] == 0.5

@@ -95,7 +95,9 @@ def test_a_head_that_the_loops_own_optimiser_lacks_is_named():
 
 def test_a_trained_extra_without_kept_state_is_named():
     model, loss = network(), CentreLoss()
-    trained(learner(model, loss=loss, optimizer=SGD([*model.parameters(), *loss.parameters()], 0.1), extras={"loss": loss}))
+    trained(
+        learner(model, loss=loss, optimizer=SGD([*model.parameters(), *loss.parameters()], 0.1), extras={"loss": loss})
+    )
     assert [text.partition(",")[0] for text in take_warnings()] == ["extras.loss is reset in every round"]
 
 
@@ -121,7 +123,11 @@ class Buckets:
         return iter([range(7), range(7, 30)])
 
 
-@pytest.mark.parametrize("batches", [BatchSampler(SubsetRandomSampler(range(30)), 20, False), Buckets(), [range(10), range(10, 30)]], ids=type)
+@pytest.mark.parametrize(
+    "batches",
+    [BatchSampler(SubsetRandomSampler(range(30)), 20, False), Buckets(), [range(10), range(10, 30)]],
+    ids=type,
+)
 def test_the_rows_that_a_batch_sampler_chooses_are_counted(batches):
     assert learner(loader=DataLoader(ROWS, batch_sampler=batches)).num_examples() == 30
 
@@ -180,7 +186,9 @@ def every_tenth(model, loader, optimizer):
 
 
 def accumulating(model, loader, optimizer):
-    return torch.tensor([step(model, optimizer, batch) for at, batch in enumerate(loader, 1) if at % 4 == 0 or at == len(loader)]).mean()
+    return torch.tensor(
+        [step(model, optimizer, batch) for at, batch in enumerate(loader, 1) if at % 4 == 0 or at == len(loader)]
+    ).mean()
 
 
 @pytest.mark.parametrize("train", [accumulating, progress_line, by_index, by_next, shuffled, every_tenth])
@@ -215,14 +223,18 @@ def scheduled(make, **options):
 
 def test_the_loop_gives_a_plateau_scheduler_the_mean_loss():
     one, state = scheduled(lambda optimizer: lr_scheduler.ReduceLROnPlateau(optimizer, patience=0), keep_state=True), {}
-    losses = [trained(one, Round(number, 2, state=state))[1]["loss"] for number in (1, 2)]  # from the same weights, so no better
+    losses = [
+        trained(one, Round(number, 2, state=state))[1]["loss"] for number in (1, 2)
+    ]  # from the same weights, so no better
     assert one.scheduler.best == losses[0]
     assert one.optimizer.param_groups[0]["lr"] == pytest.approx(0.01)
     assert take_warnings() == []
 
 
 def test_the_loop_gives_an_optimiser_its_closure():
-    one = learner(model := network(), DataLoader(ROWS, 100), optimizer=torch.optim.LBFGS(model.parameters(), 0.5, max_iter=5))
+    one = learner(
+        model := network(), DataLoader(ROWS, 100), optimizer=torch.optim.LBFGS(model.parameters(), 0.5, max_iter=5)
+    )
     weights, first = trained(one)
     assert one.train(weights, Round())[1]["loss"] < first["loss"] / 2
 
@@ -239,7 +251,11 @@ def test_a_scheduler_that_the_loop_cannot_step_is_refused():
     [
         (lambda optimizer: lr_scheduler.StepLR(optimizer, 1), False, "pass keep_state=True"),
         (lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=60), True, "made for 60 steps"),
-        (lambda optimizer: lr_scheduler.StepLR(SGD(network().parameters(), 0.1), 1), True, "has no parameter of the model"),
+        (
+            lambda optimizer: lr_scheduler.StepLR(SGD(network().parameters(), 0.1), 1),
+            True,
+            "has no parameter of the model",
+        ),
     ],
 )
 @pytest.mark.filterwarnings("ignore:Detected call of")

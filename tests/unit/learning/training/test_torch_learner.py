@@ -44,7 +44,9 @@ def train(model: nn.Module, loader: Any, optimizer: Any, scheduler: Any = None) 
     return loss
 
 
-def learner(schedule: Any = None, dtype: torch.dtype = torch.float32, loader: Any = None, **options: Any) -> TorchLearner:
+def learner(
+    schedule: Any = None, dtype: torch.dtype = torch.float32, loader: Any = None, **options: Any
+) -> TorchLearner:
     torch.manual_seed(0)
     model = Net().to(dtype)
     optimizer = torch.optim.AdamW(model.parameters(), 0.05)
@@ -66,7 +68,9 @@ def test_trainable_tensors_and_running_statistics_are_shared_once() -> None:
     statistics = {"norm.running_mean", "norm.running_var", "norm.num_batches_tracked"}
     before = bits(one.initial_weights())
     weights, metrics = one.train(one.initial_weights(), Round())
-    assert set(one.buffers()) == statistics and set(weights) == {"norm.weight", "norm.bias", "first.weight"} | statistics
+    assert (
+        set(one.buffers()) == statistics and set(weights) == {"norm.weight", "norm.bias", "first.weight"} | statistics
+    )
     assert all(bits(weights)[name] != before[name] for name in weights) and bits(one.initial_weights()) == before
     assert type(metrics["loss"]) is float and one.num_examples() == 40
     module = learner().module(weights)
@@ -81,7 +85,9 @@ def test_the_digest_covers_what_stays_on_the_node() -> None:
     scaled = learner().model
     scaled.scale += 1
     assert trained.base_digest() == learner().base_digest()
-    assert len({trained.base_digest(), other_base.base_digest(), TorchLearner(Context(), scaled, []).base_digest()}) == 3
+    assert (
+        len({trained.base_digest(), other_base.base_digest(), TorchLearner(Context(), scaled, []).base_digest()}) == 3
+    )
     assert TorchLearner(Context(), nn.Linear(1, 1), []).base_digest() == ""
 
 
@@ -96,7 +102,9 @@ SCHEDULES = {
 }
 
 
-@pytest.mark.parametrize(("name", "dtype"), [*((name, torch.float32) for name in SCHEDULES), ("cosine", torch.bfloat16)], ids=str)
+@pytest.mark.parametrize(
+    ("name", "dtype"), [*((name, torch.float32) for name in SCHEDULES), ("cosine", torch.bfloat16)], ids=str
+)
 def test_kept_state_continues_in_a_new_learner_as_in_a_plain_loop(name: str, dtype: torch.dtype) -> None:
     plain = learner(SCHEDULES[name], dtype)
     weights, state = plain.initial_weights(), {"mine": np.ones(1)}
@@ -104,13 +112,21 @@ def test_kept_state_continues_in_a_new_learner_as_in_a_plain_loop(name: str, dty
         weights = run(learner(SCHEDULES[name], dtype, keep_state=True), weights, Round(number, state=state))
         torch.manual_seed(number)
         train(plain.model, plain.train_loader, plain.optimizer, plain.scheduler)
-    assert weights["first.weight"].dtype == np.float32 and "mine" in state and not any(array.dtype.hasobject for array in state.values())
+    assert (
+        weights["first.weight"].dtype == np.float32
+        and "mine" in state
+        and not any(array.dtype.hasobject for array in state.values())
+    )
     assert np.array_equal(weights["first.weight"], plain.model.first.weight.detach().float().numpy())
 
 
 @pytest.mark.parametrize("keep_state", [False, True])
 def test_a_repeated_round_gives_the_same_bits(keep_state: bool) -> None:
-    one = learner(SCHEDULES["cosine"], keep_state=keep_state, loader=DataLoader(ROWS, 8, shuffle=True, generator=torch.Generator()))
+    one = learner(
+        SCHEDULES["cosine"],
+        keep_state=keep_state,
+        loader=DataLoader(ROWS, 8, shuffle=True, generator=torch.Generator()),
+    )
     first = Round(1)
     weights = run(one, one.initial_weights(), first)
     inputs = bits(weights), bits(first.state)
@@ -120,7 +136,9 @@ def test_a_repeated_round_gives_the_same_bits(keep_state: bool) -> None:
     one.model.first.weight.grad = torch.ones(4, 4)
     assert bits(run(one, weights, Round(2, state=dict(first.state)))) == bits(once)
     assert (bits(weights), bits(first.state)) == inputs and bool(first.state) == keep_state
-    assert (bits(run(learner(SCHEDULES["cosine"], loader=one.train_loader), weights, Round(2))) == bits(once)) != keep_state
+    assert (
+        bits(run(learner(SCHEDULES["cosine"], loader=one.train_loader), weights, Round(2))) == bits(once)
+    ) != keep_state
 
 
 def test_extras_are_kept_like_the_optimiser() -> None:
@@ -130,7 +148,12 @@ def test_extras_are_kept_like_the_optimiser() -> None:
 
     counter, round = nn.BatchNorm1d(1), Round()
     one = learner(train=count, extras={"counter": counter}, keep_state=True)
-    assert [one.train(one.initial_weights(), each)[1]["calls"] for each in (round, round, Round(), round)] == [1, 2, 1, 3]
+    assert [one.train(one.initial_weights(), each)[1]["calls"] for each in (round, round, Round(), round)] == [
+        1,
+        2,
+        1,
+        3,
+    ]
 
 
 class Stream(IterableDataset):
@@ -150,7 +173,9 @@ def test_a_trial_trains_on_two_batches_and_counts_the_warm_up_once(monkeypatch: 
     for one in (learner(), Streaming(Context(), Net(), DataLoader(Stream(), 8))):
         # on this clock the first of the five batches takes 6 seconds, and each other takes 1
         for module in (torch_learner, loaders):
-            monkeypatch.setattr(module, "perf_counter", lambda model=one.model: model.cache.item() + 5 * (model.cache.item() > 0))
+            monkeypatch.setattr(
+                module, "perf_counter", lambda model=one.model: model.cache.item() + 5 * (model.cache.item() > 0)
+            )
         round = Round(trial=True)
         assert run(one, one.initial_weights(), round)["norm.num_batches_tracked"] == 2 and round.fraction == 7 / 10
 

@@ -17,7 +17,9 @@ from fog_learning.training.backends.torch import TorchBackend
 from support.backends import JOB, backend_for, initial_weights_of, weights_equal
 
 
-def torch_training(backend: TorchBackend, steps: range, optimizer: Any, prox_mu: float = 0.0) -> dict[str, torch.Tensor]:
+def torch_training(
+    backend: TorchBackend, steps: range, optimizer: Any, prox_mu: float = 0.0
+) -> dict[str, torch.Tensor]:
     from fog_learning.models.build import build_module
 
     module = build_module(backend.models.spec, seed=backend.job.seed, dtype=backend.dtype)
@@ -37,7 +39,11 @@ def torch_training(backend: TorchBackend, steps: range, optimizer: Any, prox_mu:
     ("train", "optimizer", "prox_mu"),
     [
         (Train(lr=0.1), lambda p: torch.optim.SGD(p, lr=0.1), 0.0),
-        (Train(lr=0.1, momentum=0.9, weight_decay=0.01), lambda p: torch.optim.SGD(p, lr=0.1, momentum=0.9, weight_decay=0.01), 0.0),
+        (
+            Train(lr=0.1, momentum=0.9, weight_decay=0.01),
+            lambda p: torch.optim.SGD(p, lr=0.1, momentum=0.9, weight_decay=0.01),
+            0.0,
+        ),
         (Train(lr=0.01, optimizer="adam"), lambda p: torch.optim.Adam(p, lr=0.01), 0.0),
         (Train(lr=0.1), lambda p: torch.optim.SGD(p, lr=0.1), 0.5),
     ],
@@ -45,7 +51,9 @@ def torch_training(backend: TorchBackend, steps: range, optimizer: Any, prox_mu:
 @pytest.mark.thorough
 def test_training_is_what_torch_optim_does(train: Train, optimizer: Any, prox_mu: float):
     backend = backend_for(msgspec.structs.replace(JOB, train=msgspec.structs.replace(train, dtype="float64")))
-    outputs, numbers = backend.run("train", "t2", {"weights": initial_weights_of(backend)}, {"round": 2, "steps": 10, "prox_mu": prox_mu})
+    outputs, numbers = backend.run(
+        "train", "t2", {"weights": initial_weights_of(backend)}, {"round": 2, "steps": 10, "prox_mu": prox_mu}
+    )
     theirs = torch_training(backend, range(10, 20), optimizer, prox_mu)
     for name, tensor in outputs["weights"].items():
         assert torch.allclose(tensor, theirs[name], rtol=1e-12, atol=1e-14), name
@@ -59,7 +67,9 @@ def test_training_is_reproducible_bit_for_bit_and_leaves_its_input_alone():
     runs = [backend.run("train", "t0", {"weights": start}, {"round": 1, "steps": 15}) for _ in range(2)]
     runs.append(backend_for().run("train", "t0", {"weights": start}, {"round": 1, "steps": 15}))
     assert weights_equal(start, before)
-    assert all(weights_equal(runs[0][0]["weights"], other[0]["weights"]) and runs[0][1] == other[1] for other in runs[1:])
+    assert all(
+        weights_equal(runs[0][0]["weights"], other[0]["weights"]) and runs[0][1] == other[1] for other in runs[1:]
+    )
 
 
 def test_no_steps_changes_nothing():
@@ -81,7 +91,9 @@ def test_named_layers_are_shared_and_the_others_stay():
     reference = backend.run("train", "t0", {"weights": whole}, {"round": 1, "steps": 5})[0]["weights"]
     assert weights_equal(Weights({**one["weights"], **one["own"]}), reference)
     two = backend.run("train", "t0", {"weights": shared, "own": one["own"]}, {**numbers, "round": 2})[0]
-    reference = backend.run("train", "t0", {"weights": Weights({**shared, **one["own"]})}, {"round": 2, "steps": 5})[0]["weights"]
+    reference = backend.run("train", "t0", {"weights": Weights({**shared, **one["own"]})}, {"round": 2, "steps": 5})[0][
+        "weights"
+    ]
     assert weights_equal(Weights({**two["weights"], **two["own"]}), reference)
 
 
@@ -94,23 +106,33 @@ def test_blocks_that_an_update_is_without_come_back_as_own():
     assert {name.split(".")[0] for name in parts["own"]} == {"fc1"}
     assert weights_equal({**parts["own"], **parts["weights"]}, whole)
     again, _ = backend.run("train", "t1", {"weights": parts["weights"], "own": parts["own"]}, {**numbers, "round": 2})
-    assert weights_equal(again["weights"], backend.run("train", "t1", {"weights": whole}, {**numbers, "round": 2})[0]["weights"])
+    assert weights_equal(
+        again["weights"], backend.run("train", "t1", {"weights": whole}, {**numbers, "round": 2})[0]["weights"]
+    )
     assert backend.run("evaluate", "t1", parts, {})[1] == backend.run("evaluate", "t1", {"weights": whole}, {})[1]
 
 
 def test_gradient_tracking_corrects_every_step_and_tells_the_mean_of_the_steps():
-    backend = backend_for(JobFile("digits", {"name": "gossip"}, {"name": "mlp", "hidden": [16]}, train=Train(lr=0.1, dtype="float64")))
+    backend = backend_for(
+        JobFile("digits", {"name": "gossip"}, {"name": "mlp", "hidden": [16]}, train=Train(lr=0.1, dtype="float64"))
+    )
     weights, numbers = initial_weights_of(backend), {"round": 1, "slot": 1, "steps": 1, "tracking": 1}
     plain = backend.run("train", "t1", {"weights": weights}, numbers)[0]["weights"]
-    pull = {name: torch.full_like(tensor, 0.01 * i, dtype=torch.float64) for i, (name, tensor) in enumerate(weights.items())}
+    pull = {
+        name: torch.full_like(tensor, 0.01 * i, dtype=torch.float64) for i, (name, tensor) in enumerate(weights.items())
+    }
     pulled = backend.run("train", "t1", {"weights": weights, "correction": Weights(pull)}, numbers)[0]["weights"]
     for name, c in pull.items():
         assert torch.allclose(pulled[name], plain[name] - 0.1 * c, rtol=0, atol=1e-12)
         assert torch.allclose(plain[f"z/{name}"], (weights[name] - plain[name]) / 0.1, rtol=0, atol=1e-12)
         assert torch.allclose(pulled[f"z/{name}"], plain[f"z/{name}"] + c, rtol=0, atol=1e-9)
-    tracked, _ = backend.run("track", "t1", {"settled": plain, "trained": pulled, "correction": Weights(pull)}, {"gain": 1.0})
+    tracked, _ = backend.run(
+        "track", "t1", {"settled": plain, "trained": pulled, "correction": Weights(pull)}, {"gain": 1.0}
+    )
     assert list(tracked["weights"]) == list(weights)
-    assert all(torch.allclose(c, torch.zeros_like(c), atol=1e-9) for c in tracked["correction"].values())  # c - (z + c) + z
+    assert all(
+        torch.allclose(c, torch.zeros_like(c), atol=1e-9) for c in tracked["correction"].values()
+    )  # c - (z + c) + z
 
 
 def test_divergence_is_said():
@@ -133,7 +155,10 @@ def test_dropout_of_a_users_module_is_a_function_of_seed_slot_and_step(tmp_path:
     )
     monkeypatch.syspath_prepend(str(tmp_path))
     backend = backend_for(msgspec.structs.replace(JOB, model={"import": "dropping:Net"}), allow_models=["dropping"])
-    one, two = (backend.run("train", "t0", {"weights": initial_weights_of(backend)}, {"round": 1, "steps": 3})[0]["weights"] for _ in range(2))
+    one, two = (
+        backend.run("train", "t0", {"weights": initial_weights_of(backend)}, {"round": 1, "steps": 3})[0]["weights"]
+        for _ in range(2)
+    )
     assert weights_equal(one, two)
 
 
@@ -141,7 +166,9 @@ def test_an_update_lies_on_the_grid_whatever_the_memory_format_of_the_module():
     """Only then do sums not depend on the order in which updates arrive."""
     backend = backend_for(msgspec.structs.replace(JOB, model={"name": "cnn"}))
     backend.models.module().to(memory_format=torch.channels_last)  # type: ignore[call-overload]
-    weights = backend.run("train", "t2", {"weights": initial_weights_of(backend)}, {"round": 1, "steps": 1})[0]["weights"]
+    weights = backend.run("train", "t2", {"weights": initial_weights_of(backend)}, {"round": 1, "steps": 1})[0][
+        "weights"
+    ]
     assert any(tensor.dim() == 4 for tensor in weights.values())
     for tensor in weights.values():
         assert torch.equal(tensor, (tensor * WEIGHT_GRID).round() / WEIGHT_GRID)

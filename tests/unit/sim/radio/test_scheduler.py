@@ -29,21 +29,33 @@ def applicant(slot: int, distance_m: float, **facts: Any) -> GrantCandidate:
 def instance(seed: int, by: BlockRule) -> tuple[SchedulerModel, list[GrantCandidate]]:
     draw = Random(seed).uniform
     noise = tuple(draw(1e-8, 1.2e-7) for _ in range(1 + seed % 4))
-    rules = SchedulerModel(by=by, blocks=len(noise), interference_w=noise, time_s=draw(0.2, 1.0), energy_j=draw(0.001, 0.005))
+    rules = SchedulerModel(
+        by=by, blocks=len(noise), interference_w=noise, time_s=draw(0.2, 1.0), energy_j=draw(0.001, 0.005)
+    )
     facts = [
-        {"rows": int(draw(10, 600)), "bytes": int(draw(5e3, 2e4)), "train_s": draw(0, 0.1), "train_j": draw(0, 0.002), "down_s": draw(0, 0.01)}
+        {
+            "rows": int(draw(10, 600)),
+            "bytes": int(draw(5e3, 2e4)),
+            "train_s": draw(0, 0.1),
+            "train_j": draw(0, 0.002),
+            "down_s": draw(0, 0.01),
+        }
         for _ in range(2 + seed // 4 % 4)
     ]
     return rules, [applicant(slot, draw(20, 500), **each) for slot, each in enumerate(facts)]
 
 
-def written_out(rules: SchedulerModel, nodes: list[GrantCandidate], node: int, block: int, power_w: Any) -> tuple[Any, Any, Any]:
+def written_out(
+    rules: SchedulerModel, nodes: list[GrantCandidate], node: int, block: int, power_w: Any
+) -> tuple[Any, Any, Any]:
     """(chance of success, seconds, whether both budgets hold) by the paper's formulas."""
     each = nodes[node]
     sinr = power_w / each.distance_m**2 / (rules.interference_w[block] + NOISE_W)
     send_s = 8 * each.bytes / (2e5 * np.log2(1 + sinr))
     seconds = each.down_s * min(rules.blocks, len(nodes)) + each.train_s + send_s
-    within = (seconds <= (rules.time_s or 0) + 1e-12) & (each.train_j + power_w * send_s <= (rules.energy_j or 0) + 1e-15)
+    within = (seconds <= (rules.time_s or 0) + 1e-12) & (
+        each.train_j + power_w * send_s <= (rules.energy_j or 0) + 1e-15
+    )
     return np.exp(-(10**0.0023) / sinr), seconds, within
 
 
@@ -65,9 +77,15 @@ def test_joint_is_as_good_as_any_choice_of_nodes_blocks_and_powers():
         total = sum(each.rows for each in nodes)
         least = min(total - sum(best[pair] for pair in pairs) for pairs in assignments(len(nodes), rules.blocks))
         grants = BlockScheduler(CellModel(scheduler=rules), seed).grants(1, nodes)
-        bound = total - sum(nodes[each.slot].rows * written_out(rules, nodes, each.slot, each.block, each.power_w)[0] for each in grants)
+        bound = total - sum(
+            nodes[each.slot].rows * written_out(rules, nodes, each.slot, each.block, each.power_w)[0] for each in grants
+        )
         assert least - 0.005 * total <= bound <= least + 1e-9, seed  # the powers of the brute force lie on a grid
-        kinds.update(held_down=any(each.power_w < 0.0099 for each in grants), short=len(grants) < min(len(nodes), rules.blocks), some=bool(grants))
+        kinds.update(
+            held_down=any(each.power_w < 0.0099 for each in grants),
+            short=len(grants) < min(len(nodes), rules.blocks),
+            some=bool(grants),
+        )
     assert min(kinds.values()) > 50, kinds
 
 
@@ -90,9 +108,14 @@ def test_fastest_fills_most_blocks_with_the_soonest_end():
         rules, nodes = instance(seed, "fastest")
         scheduler = BlockScheduler(CellModel(scheduler=rules), seed)
         seconds = scheduler.estimate_blocks(nodes).seconds
-        ends = [(-len(pairs), max((seconds[pair] for pair in pairs), default=0)) for pairs in assignments(len(nodes), rules.blocks)]
+        ends = [
+            (-len(pairs), max((seconds[pair] for pair in pairs), default=0))
+            for pairs in assignments(len(nodes), rules.blocks)
+        ]
         grants = scheduler.grants(1, nodes)
-        assert (-len(grants), max((seconds[each.slot, each.block] for each in grants), default=0)) == min(end for end in ends if end[1] < math.inf)
+        assert (-len(grants), max((seconds[each.slot, each.block] for each in grants), default=0)) == min(
+            end for end in ends if end[1] < math.inf
+        )
 
 
 def turns(by: BlockRule, rounds: int = 120) -> list[list[tuple[int, int]]]:
@@ -136,7 +159,9 @@ def test_updates_are_garbled_as_often_as_the_formula_says():
 def test_a_block_has_its_share_of_the_rate_of_the_whole_cell():
     model = CellModel()
     channel = Channel(model)
-    assert 100 * channel.bytes_s(channel.sinr(channel.max_power_w, 354.0, model.up_interference_w)) == pytest.approx(model.link(354.0).up_bytes_s)
+    assert 100 * channel.bytes_s(channel.sinr(channel.max_power_w, 354.0, model.up_interference_w)) == pytest.approx(
+        model.link(354.0).up_bytes_s
+    )
 
 
 def test_figures_that_do_not_fit_are_refused():

@@ -15,7 +15,9 @@ from fog_learning.data.tables.reader.source import ArrowArray
 if TYPE_CHECKING:
     from fog_learning.data.tables.reader.table import Array
 
-ARROW_NULL_VALUES: Final = sorted({spelt for marker in NUMERIC_MISSING_MARKERS for spelt in (marker, marker.upper(), marker.title())})
+ARROW_NULL_VALUES: Final = sorted(
+    {spelt for marker in NUMERIC_MISSING_MARKERS for spelt in (marker, marker.upper(), marker.title())}
+)
 """Arrow compares the marks of missing values letter by letter."""
 
 

@@ -22,7 +22,13 @@ from fog_learning.data.errors import DataError, Unclear
 from fog_learning.data.tables.reader import source
 from fog_learning.data.tables.reader.arrays import ARROW_NULL_VALUES, to_arrow_strings
 from fog_learning.data.tables.reader.field_values import is_missing, is_number, is_typed_value
-from fog_learning.data.tables.reader.header_detection import Row, find_layout, is_comment, most_common_width, non_empty_rows
+from fog_learning.data.tables.reader.header_detection import (
+    Row,
+    find_layout,
+    is_comment,
+    most_common_width,
+    non_empty_rows,
+)
 from fog_learning.data.tables.reader.source import Batch, ReadReport, TableSource
 from fog_learning.data.tables.reader.text import read_text_blocks
 from fog_learning.job.table_format import TableFormat
@@ -94,17 +100,34 @@ def find_separator(lines: list[str], expected_names: Collection[str]) -> str:
         rows = non_empty_rows(sample_rows(lines, 1, separator))
         width = most_common_width(rows)
         if width < 2:
-            if any(len(row.fields) > 1 for row in rows[:1]) and separator == "," and not is_comment(rows[0].fields[0]) and len(rows) < 4:
+            if (
+                any(len(row.fields) > 1 for row in rows[:1])
+                and separator == ","
+                and not is_comment(rows[0].fields[0])
+                and len(rows) < 4
+            ):
                 scores[separator] = (0, 0, 0)
             continue
         matching_rows = [row.fields for row in rows if len(row.fields) == width or (len(row.fields) == width - 1 > 1)]
         values = sum(map(is_typed_value, islice(chain.from_iterable(matching_rows[-5:]), 500)))
-        expected_name_count = max(len(set(expected_names).intersection(row.fields)) for row in rows) if expected_names else 0
+        expected_name_count = (
+            max(len(set(expected_names).intersection(row.fields)) for row in rows) if expected_names else 0
+        )
         if separator == SPACE:
-            has_several_values = all(sum(map(is_number, fields)) > 1 for fields in matching_rows[-1:]) or (values and len(matching_rows) == len(rows))
-            if not has_several_values or is_typed_value(" ".join(matching_rows[-1])) or any(line.strip() in expected_names for line in lines[:1]):
+            has_several_values = all(sum(map(is_number, fields)) > 1 for fields in matching_rows[-1:]) or (
+                values and len(matching_rows) == len(rows)
+            )
+            if (
+                not has_several_values
+                or is_typed_value(" ".join(matching_rows[-1]))
+                or any(line.strip() in expected_names for line in lines[:1])
+            ):
                 continue
-        elif separator == "," and len(rows[0].fields) == 1 and all(_COMMA_NUMBER.fullmatch(",".join(row.fields)) for row in rows[1:]):
+        elif (
+            separator == ","
+            and len(rows[0].fields) == 1
+            and all(_COMMA_NUMBER.fullmatch(",".join(row.fields)) for row in rows[1:])
+        ):
             return ";"  # one column with decimal commas
         scores[separator] = (expected_name_count, len(matching_rows), values)
     return max(scores, key=scores.__getitem__, default=",")
@@ -127,11 +150,15 @@ class DelimitedSource(TableSource):
         if sep_directive := _SEP_LINE.fullmatch(lines[0]) if lines else None:
             separator, lines[0] = separator or sep_directive[1], ""
         self._separator = separator or find_separator(lines, expected_names)
-        self._layout = layout = find_layout(self.location, sample_rows(lines, skip_rows + 1, self._separator), format, expected_names)
+        self._layout = layout = find_layout(
+            self.location, sample_rows(lines, skip_rows + 1, self._separator), format, expected_names
+        )
         self.names, self.has_header, self.names_certain = layout.names, bool(layout.header), layout.names_certain
         if separator is None and self._separator != "," and len(self.names) > 1:
             notes.append(f"the fields are separated by {SEPARATORS.get(self._separator, 'spaces')}")
-        if layout.header and (quoted := next((name for name in layout.header if name.startswith('"') and name.count('"') == 1), None)):
+        if layout.header and (
+            quoted := next((name for name in layout.header if name.startswith('"') and name.count('"') == 1), None)
+        ):
             raise DataError(
                 f"{file}, line {layout.first_data_line - 1}: the quote before {quoted[1:41]!r} is never closed; close or remove it",
                 _OPEN_QUOTE_MESSAGE,
@@ -146,11 +173,18 @@ class DelimitedSource(TableSource):
         # Where commas separate the fields, a point is a decimal point unless a number shows otherwise. Beside semicolons it may group thousands.
         self.default_decimal = self.decimal or ("," if self._separator == ";" else ".")
         decimal_is_certain = self.decimal is not None or self._separator != ";"
-        self.numeric_positions = layout.numeric_positions if decimal_is_certain else layout.numeric_positions - layout.punctuated_positions
+        self.numeric_positions = (
+            layout.numeric_positions if decimal_is_certain else layout.numeric_positions - layout.punctuated_positions
+        )
 
     def for_value_columns(self, positions: Collection[int]) -> TableSource:
         """See Source. Between commas, a text such as "1,2" in another column must not turn 12.345 into 12345."""
-        if self._separator != "," or self.decimal != "," or self._decimal_configured or self._layout.comma_positions.intersection(positions):
+        if (
+            self._separator != ","
+            or self.decimal != ","
+            or self._decimal_configured
+            or self._layout.comma_positions.intersection(positions)
+        ):
             return self
         with_decimal_point = copy(self)
         with_decimal_point.decimal, with_decimal_point.default_decimal = None, "."
@@ -165,7 +199,9 @@ class DelimitedSource(TableSource):
                     break
         return lines[skip_rows:]
 
-    def batches(self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport) -> Iterator[Batch]:
+    def batches(
+        self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
+    ) -> Iterator[Batch]:
         """See Source."""
         start, open_line, open_text = self._layout.first_data_line, 0, ""
         for block in read_text_blocks(self.file, self._encoding, BLOCK_CHARS, report.notes):
@@ -185,31 +221,54 @@ class DelimitedSource(TableSource):
             report.lacks_final_newline = not text.endswith(("\n", '"')) and len(batch.lines) > 0
             yield batch
         if open_text:
-            raise DataError(f'{self.file}, line {open_line}: a quote (") is opened and never closed; close or remove it', _OPEN_QUOTE_MESSAGE)
+            raise DataError(
+                f'{self.file}, line {open_line}: a quote (") is opened and never closed; close or remove it',
+                _OPEN_QUOTE_MESSAGE,
+            )
 
-    def _parse_with_arrow(self, line: int, text: str, positions: Sequence[int], numeric_positions: Collection[int]) -> Batch | None:
+    def _parse_with_arrow(
+        self, line: int, text: str, positions: Sequence[int], numeric_positions: Collection[int]
+    ) -> Batch | None:
         """The rows of a block in which each line is empty or a plain row of values; None for another block."""
         layout, separator = self._layout, self._separator
-        if separator == SPACE or not separator.isascii() or not positions or "\0" in text or "\x1a" in text or text.startswith("\ufeff"):
+        if (
+            separator == SPACE
+            or not separator.isascii()
+            or not positions
+            or "\0" in text
+            or "\x1a" in text
+            or text.startswith("\ufeff")
+        ):
             return None
         if any(prefix[0] in text and (text.startswith(prefix) or "\n" + prefix in text) for prefix in ("#", "//")):
             return None
         header_fails_to_parse = any(
-            position in numeric_positions and not is_number(self.names[position]) and not is_missing(self.names[position]) for position in positions
+            position in numeric_positions
+            and not is_number(self.names[position])
+            and not is_missing(self.names[position])
+            for position in positions
         )  # over a repeated header
         if layout.header and not header_fails_to_parse and all(name in text for name in layout.header):
             return None
         if '"' in text:
             field = rf'(?:"(?:[^"\n]|"")*"|[^"\n\x{ord(separator):02x}]*)'
-            if compute.match_substring_regex(to_arrow_strings([text]), rf"\A{field}(?:[\n\x{ord(separator):02x}]{field})*\z").false_count:
+            if compute.match_substring_regex(
+                to_arrow_strings([text]), rf"\A{field}(?:[\n\x{ord(separator):02x}]{field})*\z"
+            ).false_count:
                 return None
-        types = {str(position): pa.float64() if position in numeric_positions else pa.string() for position in positions}
+        types = {
+            str(position): pa.float64() if position in numeric_positions else pa.string() for position in positions
+        }
         types |= {str(position): pa.null() for position in range(len(self.names), layout.width)}
         data = text.encode()
         try:
             table = arrow_csv.read_csv(
                 pa.BufferReader(data),
-                arrow_csv.ReadOptions(use_threads=False, block_size=len(data) + 1, column_names=[str(position) for position in range(layout.width)]),
+                arrow_csv.ReadOptions(
+                    use_threads=False,
+                    block_size=len(data) + 1,
+                    column_names=[str(position) for position in range(layout.width)],
+                ),
                 arrow_csv.ParseOptions(delimiter=separator),
                 arrow_csv.ConvertOptions(
                     column_types=types,
@@ -221,16 +280,28 @@ class DelimitedSource(TableSource):
             )
         except pa.ArrowInvalid:
             return None
-        columns = [column.chunk(0) if column.num_chunks == 1 else column.combine_chunks() for column in table.columns[: len(positions)]]
+        columns = [
+            column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
+            for column in table.columns[: len(positions)]
+        ]
         may_be_empty = all(column.null_count for column in columns if column.type != pa.string())
-        if may_be_empty and compute.match_substring_regex(to_arrow_strings([text]), rf'(?m)^[ \t"\x{ord(separator):02x}]+$').true_count:
+        if (
+            may_be_empty
+            and compute.match_substring_regex(
+                to_arrow_strings([text]), rf'(?m)^[ \t"\x{ord(separator):02x}]+$'
+            ).true_count
+        ):
             return None
         lines: Sequence[int] = range(line, line + table.num_rows)
-        if np.count_nonzero(np.frombuffer(data, np.uint8)[:-1] == ord("\n")) + 1 != table.num_rows:  # there are empty lines
+        if (
+            np.count_nonzero(np.frombuffer(data, np.uint8)[:-1] == ord("\n")) + 1 != table.num_rows
+        ):  # there are empty lines
             lines = array("q", [number for number, each in enumerate(text.split("\n"), line) if each])
         return Batch(lines, columns)
 
-    def _parse_line_by_line(self, line: int, text: str, positions: Sequence[int], report: ReadReport) -> tuple[Batch, int, str]:
+    def _parse_line_by_line(
+        self, line: int, text: str, positions: Sequence[int], report: ReadReport
+    ) -> tuple[Batch, int, str]:
         """(the rows of a block, and the line and the text of a row at its end whose quote is still open)."""
         lines = text.removesuffix("\n").split("\n")
         if "\0" in text or "\x1a" in text:
@@ -264,7 +335,11 @@ class DelimitedSource(TableSource):
         cells: set[tuple[int, str]] = set()
         with suppress(OpenQuote):
             for row, _ in split_rows(lines, 1, self._separator):
-                cells.update((position, text) for position, field in enumerate(row.fields) if "\n" not in field and (text := field.strip()))
+                cells.update(
+                    (position, text)
+                    for position, field in enumerate(row.fields)
+                    if "\n" not in field and (text := field.strip())
+                )
         return cells
 
     def _check_quotes(self, row: Row, lines: list[str], cells: Callable[[], set[tuple[int, str]]]) -> None:
@@ -275,19 +350,25 @@ class DelimitedSource(TableSource):
         layout = self._layout
 
         def has_numbers(fields: list[str]) -> bool:
-            has_row_width = len(fields) >= len(self.names) and (len(fields) <= layout.width or len(layout.numeric_positions) > 1)
+            has_row_width = len(fields) >= len(self.names) and (
+                len(fields) <= layout.width or len(layout.numeric_positions) > 1
+            )
             texts = [fields[position] for position in layout.numeric_positions] if has_row_width else []
             return any(map(is_number, texts)) and all(is_number(text) or is_missing(text) for text in texts)
 
         split_fields = [self._split_ignoring_quotes(line) for line in lines if line.strip()]
         if layout.numeric_positions:
             line_has_numbers = list(map(has_numbers, split_fields))
-            swallows_rows = 2 * sum(line_has_numbers) > len(split_fields) or (len(layout.numeric_positions) > 1 and any(line_has_numbers[1:-1]))
+            swallows_rows = 2 * sum(line_has_numbers) > len(split_fields) or (
+                len(layout.numeric_positions) > 1 and any(line_has_numbers[1:-1])
+            )
         else:
             quoted = next(position for position, field in enumerate(row.fields) if "\n" in field)
             first, *middle, last = ([*enumerate(fields)] for fields in split_fields)
             enclosed = chain(first[quoted:], *middle, last[: quoted + 1])
-            all_rows = len(split_fields) == len(lines) and all(len(fields) == layout.width for fields in split_fields[1:])
+            all_rows = len(split_fields) == len(lines) and all(
+                len(fields) == layout.width for fields in split_fields[1:]
+            )
             swallows_rows = len(self.names) > 1 and all_rows and not cells().isdisjoint(enclosed)
         if swallows_rows and len(split_fields[0]) >= len(self.names):
             raise Unclear(

@@ -9,7 +9,18 @@ from typing import Final
 from fog_learning.data.tables.reader.times import is_time
 
 _SHEET_ERRORS: Final = ("#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!", "#spill!", "#calc!", "#error!")
-_LOCALISED_SHEET_ERRORS: Final = ("#wert!", "#bezug!", "#zahl!", "#valeur!", "#nombre!", "#valore!", "#valor!", "#¡valor!", "#¡div/0!", "#n/d")
+_LOCALISED_SHEET_ERRORS: Final = (
+    "#wert!",
+    "#bezug!",
+    "#zahl!",
+    "#valeur!",
+    "#nombre!",
+    "#valore!",
+    "#valor!",
+    "#¡valor!",
+    "#¡div/0!",
+    "#n/d",
+)
 MISSING_MARKERS: Final = frozenset(
     ["", "#n/a", "#na", "#nv", "n/a", "na", "<na>", "nan", "-nan", "nat", "null", "(null)", "?", "\\n", "unavailable"]
 ).union(_SHEET_ERRORS, _LOCALISED_SHEET_ERRORS)
@@ -37,7 +48,9 @@ _GROUPED_NUMBER: Final = {
     ".": re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{2,3})*,\d{3}(?:\.\d*)?"),
     ",": re.compile(r"[+-]?[1-9]\d{0,2}(?:\.\d{3})+(?:,\d*)?"),
 }
-_WITH_UNIT: Final = re.compile(r"[+-]?(?:[$€£¥] ?-?\d[\d.,]*|\d[\d.,]*\s?(?:[%$€£¥]|°.?)|\d+[.,]\d+\s?[^\W\d][\w/]{0,5})")
+_WITH_UNIT: Final = re.compile(
+    r"[+-]?(?:[$€£¥] ?-?\d[\d.,]*|\d[\d.,]*\s?(?:[%$€£¥]|°.?)|\d+[.,]\d+\s?[^\W\d][\w/]{0,5})"
+)
 
 
 def is_missing_word(text: str) -> bool:
@@ -85,6 +98,11 @@ def detect_decimal_marks(texts: Iterable[str]) -> set[str]:
     decimal_marks: set[str] = set()
     for text in texts:
         for mark, other in (".,", ",."):
-            if mark not in decimal_marks and mark in text and parse_number(text, mark) is not None and parse_number(text, other) is None:
+            if (
+                mark not in decimal_marks
+                and mark in text
+                and parse_number(text, mark) is not None
+                and parse_number(text, other) is None
+            ):
                 decimal_marks.add(mark)
     return decimal_marks

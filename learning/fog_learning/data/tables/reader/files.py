@@ -16,7 +16,17 @@ from fog_learning.data.tables.reader.table import Table
 from fog_learning.job.table_format import TableFormat
 
 _JSON_LINES_SUFFIXES: Final = (".jsonl", ".ndjson", ".jsonl.gz", ".ndjson.gz")
-TABLE_SUFFIXES: Final = (".csv", ".tsv", ".txt", ".csv.gz", ".tsv.gz", ".txt.gz", ".parquet", ".xlsx", *_JSON_LINES_SUFFIXES)
+TABLE_SUFFIXES: Final = (
+    ".csv",
+    ".tsv",
+    ".txt",
+    ".csv.gz",
+    ".tsv.gz",
+    ".txt.gz",
+    ".parquet",
+    ".xlsx",
+    *_JSON_LINES_SUFFIXES,
+)
 """Of the files that `open_table` reads. Some have two parts, so compare them with the end of a name in lower case."""
 
 
@@ -48,7 +58,9 @@ class TableFiles:
         return read_table(self._sources, kinds, self._format, self._notes)
 
 
-def open_table(files: Sequence[Path], format: TableFormat = TableFormat(), expected_names: Collection[str] = ()) -> TableFiles:
+def open_table(
+    files: Sequence[Path], format: TableFormat = TableFormat(), expected_names: Collection[str] = ()
+) -> TableFiles:
     """Find the columns of files that hold one table.
 
     Args:
@@ -63,7 +75,9 @@ def open_table(files: Sequence[Path], format: TableFormat = TableFormat(), expec
         size = sum(file.stat().st_size for file in files)
     except OSError as error:
         raise DataError(f"{error.filename} cannot be read: {error.strerror}", UNREADABLE_MESSAGE) from None
-    source.check_limit(files[0] if len(files) == 1 else f"the table in {files[0].parent}", size, source.MAX_TABLE_BYTES, "bytes")
+    source.check_limit(
+        files[0] if len(files) == 1 else f"the table in {files[0].parent}", size, source.MAX_TABLE_BYTES, "bytes"
+    )
     sources, notes = list[TableSource](), list[str]()
     for file in files:
         try:
@@ -79,7 +93,9 @@ def open_table(files: Sequence[Path], format: TableFormat = TableFormat(), expec
             ) from None
     first = sources[0]
     sources_with_positions = tuple((each, _match_column_positions(first, each)) for each in sources)
-    return TableFiles(tuple(files), first.names, first.has_header, first.names_certain, sources_with_positions, format, tuple(notes))
+    return TableFiles(
+        tuple(files), first.names, first.has_header, first.names_certain, sources_with_positions, format, tuple(notes)
+    )
 
 
 def _open_source(file: Path, format: TableFormat, expected_names: Collection[str]) -> TableSource:
@@ -91,7 +107,11 @@ def _open_source(file: Path, format: TableFormat, expected_names: Collection[str
         return ParquetSource(file)
     if name.endswith(".xlsx"):
         return WorkbookSource(file, format, expected_names)
-    return JsonLinesSource(file, format) if name.endswith(_JSON_LINES_SUFFIXES) else DelimitedSource(file, format, expected_names)
+    return (
+        JsonLinesSource(file, format)
+        if name.endswith(_JSON_LINES_SUFFIXES)
+        else DelimitedSource(file, format, expected_names)
+    )
 
 
 def _match_column_positions(first: TableSource, other: TableSource) -> Sequence[int]:

@@ -91,7 +91,11 @@ class Layout:
         texts = [fields[index].strip() for index in self.numeric_positions]
         if 0 in self.numeric_positions:  # a spreadsheet writes #### for a number that is too wide
             return not re.fullmatch(r"#\d+|##+", fields[0].strip())
-        return bool(texts) and fields[0].startswith("# ") and not any(is_number(text) or is_missing(text) for text in texts)
+        return (
+            bool(texts)
+            and fields[0].startswith("# ")
+            and not any(is_number(text) or is_missing(text) for text in texts)
+        )
 
 
 def is_comment(first_field: str) -> bool:
@@ -111,16 +115,22 @@ def non_empty_rows(rows: Sequence[Row]) -> list[Row]:
     return [row for row in stripped if any(row.fields)]
 
 
-def find_layout(location: str, first_rows: Sequence[Row], format: TableFormat, expected_names: Collection[str]) -> Layout:
+def find_layout(
+    location: str, first_rows: Sequence[Row], format: TableFormat, expected_names: Collection[str]
+) -> Layout:
     """The layout that the first rows below `skip_rows` show. DataError if there are none."""
     rows = [row for row in non_empty_rows(first_rows) if not _ANNOTATION.match(row.fields[0])]
     if not rows:
         raise Empty(f"{location} is empty; its first line must be the names of the columns", "a file is empty")
-    source.check_limit(location, max(len(row.fields) for row in rows), source.MAX_COLUMNS, "columns", "put the rows into an npz file")
+    source.check_limit(
+        location, max(len(row.fields) for row in rows), source.MAX_COLUMNS, "columns", "put the rows into an npz file"
+    )
     width = most_common_width(rows)
     known_names = {*expected_names, *_COMMON_LABEL_NAMES}
     for position, (line, fields) in enumerate(rows):
-        if fields[0] == "#" and len(fields) == width + 1 and known_names.intersection(fields):  # as numpy writes a header between spaces
+        if (
+            fields[0] == "#" and len(fields) == width + 1 and known_names.intersection(fields)
+        ):  # as numpy writes a header between spaces
             rows[position] = Row(line, fields[1:])
     full_rows = [row for row in rows if len(row.fields) == width]
     column_samples = [[row.fields[index] for row in full_rows[len(full_rows) // 2 :][-9:]] for index in range(width)]
@@ -129,12 +139,20 @@ def find_layout(location: str, first_rows: Sequence[Row], format: TableFormat, e
         for index, texts in enumerate(column_samples)
         if _holds_for_most(is_typed_value, texts)
     }
-    first_data_row = next((index for index, row in enumerate(rows) if _is_data_row(row.fields, width, typed_columns)), len(rows))
+    first_data_row = next(
+        (index for index, row in enumerate(rows) if _is_data_row(row.fields, width, typed_columns)), len(rows)
+    )
     notes: list[str] = []
     if format.header is False:
         index = None
     elif format.skip_rows is not None:
-        index = 0 if format.header or first_data_row > 0 or _find_header_row(rows, first_data_row, width, expected_names, notes) == 0 else None
+        index = (
+            0
+            if format.header
+            or first_data_row > 0
+            or _find_header_row(rows, first_data_row, width, expected_names, notes) == 0
+            else None
+        )
     else:
         index = _find_header_row(rows, first_data_row, width, expected_names, notes)
         index = first_data_row if index is None and format.header else index
@@ -145,7 +163,10 @@ def find_layout(location: str, first_rows: Sequence[Row], format: TableFormat, e
         body_start = (
             0
             if format.skip_rows is not None
-            else next((index for index, row in enumerate(rows[:first_data_row]) if _may_be_row(row.fields, width)), first_data_row)
+            else next(
+                (index for index, row in enumerate(rows[:first_data_row]) if _may_be_row(row.fields, width)),
+                first_data_row,
+            )
         )
         body = rows[body_start if body_start < len(rows) else 0 :]
         top_line = start = body[0].line
@@ -165,12 +186,19 @@ def find_layout(location: str, first_rows: Sequence[Row], format: TableFormat, e
     ):
         names.pop()
     if format.skip_rows is None and any(row.line < top_line for row in non_empty_rows(first_rows)):
-        notes.insert(0, f"the table begins in line {top_line}, and what stands above is left out (data.format.skip_rows overrides this)")
+        notes.insert(
+            0,
+            f"the table begins in line {top_line}, and what stands above is left out (data.format.skip_rows overrides this)",
+        )
 
     body = [row for row in body if len(row.fields) >= len(names) and row.fields != header]
     columns = [[row.fields[index] for row in body] for index in range(len(names))]
-    numeric_positions = frozenset(index for index, texts in enumerate(columns) if _holds_for_most(is_number, texts[:20]))
-    punctuated_positions = frozenset(index for index in numeric_positions if any("." in text or "," in text for text in columns[index]))
+    numeric_positions = frozenset(
+        index for index, texts in enumerate(columns) if _holds_for_most(is_number, texts[:20])
+    )
+    punctuated_positions = frozenset(
+        index for index in numeric_positions if any("." in text or "," in text for text in columns[index])
+    )
     comma_positions = frozenset(index for index in punctuated_positions if any("," in text for text in columns[index]))
     decimal_marks = frozenset(detect_decimal_marks(text for index in punctuated_positions for text in columns[index]))
     certain = _names_certain(names, columns, expected_names, at_top=not format.skip_rows)
@@ -218,22 +246,39 @@ def _holds_for_most(predicate: Callable[[str], bool], texts: list[str]) -> bool:
 def _may_be_row(fields: list[str], width: int) -> bool:
     if len(fields) > 1 and all(map(is_number, fields)):
         return True
-    return len(fields) == width and not is_comment(fields[0]) and (2 * sum(map(bool, fields)) > width or any(map(is_number, fields)))
+    return (
+        len(fields) == width
+        and not is_comment(fields[0])
+        and (2 * sum(map(bool, fields)) > width or any(map(is_number, fields)))
+    )
 
 
 def _is_data_row(fields: list[str], width: int, typed_columns: Mapping[int, Callable[[str], bool]]) -> bool:
     if not typed_columns or len(fields) != width:
         return False
-    if 2 * sum(map(bool, fields)) <= width and not any(map(is_number, fields[:1])):  # a title that a spreadsheet has padded
+    if 2 * sum(map(bool, fields)) <= width and not any(
+        map(is_number, fields[:1])
+    ):  # a title that a spreadsheet has padded
         return False
-    return all(matches_type(fields[index]) or is_missing(fields[index]) for index, matches_type in typed_columns.items())
+    return all(
+        matches_type(fields[index]) or is_missing(fields[index]) for index, matches_type in typed_columns.items()
+    )
 
 
-def _is_units_row(fields: list[str], below: list[Row], width: int, typed_columns: Collection[int], min_units: int) -> bool:
-    if len(fields) != width or is_comment(fields[0]) or any(re.match(r"[+-]?\d(?!/)", field) or is_typed_value(field) for field in fields):
+def _is_units_row(
+    fields: list[str], below: list[Row], width: int, typed_columns: Collection[int], min_units: int
+) -> bool:
+    if (
+        len(fields) != width
+        or is_comment(fields[0])
+        or any(re.match(r"[+-]?\d(?!/)", field) or is_typed_value(field) for field in fields)
+    ):
         return False
     repeats_below = any(
-        not is_missing(field) and field == row.fields[index] for row in below if len(row.fields) == width for index, field in enumerate(fields)
+        not is_missing(field) and field == row.fields[index]
+        for row in below
+        if len(row.fields) == width
+        for index, field in enumerate(fields)
     )
     unit_fields = [fields[index] for index in typed_columns if not is_missing(fields[index])]
     bracketed = all(field[0] + field[-1] in ("[]", "()") for field in unit_fields)
@@ -241,7 +286,9 @@ def _is_units_row(fields: list[str], below: list[Row], width: int, typed_columns
     return dashes or (not repeats_below and len(unit_fields) >= (1 if bracketed else min_units))
 
 
-def _find_header_row(rows: list[Row], first_data_row: int, width: int, expected_names: Collection[str], notes: list[str]) -> int | None:
+def _find_header_row(
+    rows: list[Row], first_data_row: int, width: int, expected_names: Collection[str], notes: list[str]
+) -> int | None:
     """Which of the rows is the header. `first` is the first one that looks like values, as a header of numbers does too."""
     expected_set = set(expected_names)
 
@@ -250,22 +297,39 @@ def _find_header_row(rows: list[Row], first_data_row: int, width: int, expected_
         names = _normalise_names(fields, expected_set)
         if expected_set and expected_set <= set(names) and row_index == 0:
             return len(expected_set)
-        others = [row.fields for row in rows[row_index + 1 :] if row.fields != fields and len(row.fields) == len(fields)]
+        others = [
+            row.fields for row in rows[row_index + 1 :] if row.fields != fields and len(row.fields) == len(fields)
+        ]
         found = [
-            position for position, name in enumerate(names) if (name in expected_set and not is_number(name)) or name.lower() in _COMMON_LABEL_NAMES
+            position
+            for position, name in enumerate(names)
+            if (name in expected_set and not is_number(name)) or name.lower() in _COMMON_LABEL_NAMES
         ]
         return sum(
-            len(names[position]) > 1 or all(other[position] != fields[position] for other in others) for position in found
+            len(names[position]) > 1 or all(other[position] != fields[position] for other in others)
+            for position in found
         )  # y may stand for yes
 
     def header_score(row_index: int) -> tuple[bool, int, bool, int, bool, int]:
         fields = rows[row_index].fields
-        has_row_width = len(fields) == width or (len(fields) > width and not any(fields[width:])) or (len(fields) == width - 1 and last_column_empty)
+        has_row_width = (
+            len(fields) == width
+            or (len(fields) > width and not any(fields[width:]))
+            or (len(fields) == width - 1 and last_column_empty)
+        )
         word_count = sum(bool(field) and not is_typed_value(field) for field in fields)
         has_gap_below = any(
-            rows[below + 1].line > rows[below].line + 1 for below in range(row_index, min(first_data_row, len(rows) - 1))
+            rows[below + 1].line > rows[below].line + 1
+            for below in range(row_index, min(first_data_row, len(rows) - 1))
         ) and first_data_row < len(rows)
-        return has_row_width, count_known_names(row_index), not is_comment(fields[0]), word_count, not has_gap_below, -row_index
+        return (
+            has_row_width,
+            count_known_names(row_index),
+            not is_comment(fields[0]),
+            word_count,
+            not has_gap_below,
+            -row_index,
+        )
 
     last_column_empty = not any(row.fields[-1] for row in rows[first_data_row:] if len(row.fields) == width)
     scores_above = [header_score(row_index) for row_index in range(first_data_row) if header_score(row_index)[0]]
@@ -300,9 +364,13 @@ def _find_header_row(rows: list[Row], first_data_row: int, width: int, expected_
     if len(non_empty_fields) > 1 and non_empty_fields == [str(position) for position in range(len(non_empty_fields))]:
         below = [field for row in rows[first_data_row + 1 :] for field in row.fields]
         if not all(field.isdigit() for field in below) or len(non_empty_fields) > 2:
-            notes.append(f"line {rows[first_data_row].line} is taken as a header that numbers the columns (data.format.header overrides this)")
+            notes.append(
+                f"line {rows[first_data_row].line} is taken as a header that numbers the columns (data.format.header overrides this)"
+            )
             return first_data_row
-        notes.append(f"line {rows[first_data_row].line} is taken as values, though it may be a header that numbers the columns (data.format.header)")
+        notes.append(
+            f"line {rows[first_data_row].line} is taken as values, though it may be a header that numbers the columns (data.format.header)"
+        )
     return None
 
 

@@ -25,14 +25,22 @@ class _FileColumns:
     """The wanted columns of one file, by their places in the table: as numbers where they are plain ones, otherwise as text."""
 
     def __init__(
-        self, source: TableSource, positions: Sequence[int], selected_positions: Collection[int], numeric_candidates: Collection[int]
+        self,
+        source: TableSource,
+        positions: Sequence[int],
+        selected_positions: Collection[int],
+        numeric_candidates: Collection[int],
     ) -> None:
         self.source, self.positions, self.report = source, positions, ReadReport()
         self.lines: list[Sequence[int]] = []
         self.texts: dict[int, list[ArrowArray]] = {}
-        self.numbers = {position: bytearray() for position in numeric_candidates if positions[position] in source.numeric_positions}
+        self.numbers = {
+            position: bytearray() for position in numeric_candidates if positions[position] in source.numeric_positions
+        }
         numeric_positions, positions_to_reread = {positions[position] for position in self.numbers}, []
-        for batch in source.batches([positions[position] for position in selected_positions], numeric_positions, self.report):
+        for batch in source.batches(
+            [positions[position] for position in selected_positions], numeric_positions, self.report
+        ):
             for position, array in zip(selected_positions, batch.columns, strict=True):
                 if position in self.numbers:
                     if (values := parse_plain_numbers(array, source.default_decimal)) is not None:
@@ -48,10 +56,17 @@ class _FileColumns:
             self._read_texts(positions_to_reread)
 
     def _read_texts(self, selected_positions: list[int]) -> None:
-        batches = list(self.source.batches([self.positions[position] for position in selected_positions], (), ReadReport()))
+        batches = list(
+            self.source.batches([self.positions[position] for position in selected_positions], (), ReadReport())
+        )
         if sum(len(batch.lines) for batch in batches) != self.rows:
-            raise DataError(f"{self.source.location} changed while it was read; try again", "a file changed while it was read; try again")
-        self.texts.update({position: [batch.columns[index] for batch in batches] for index, position in enumerate(selected_positions)})
+            raise DataError(
+                f"{self.source.location} changed while it was read; try again",
+                "a file changed while it was read; try again",
+            )
+        self.texts.update(
+            {position: [batch.columns[index] for batch in batches] for index, position in enumerate(selected_positions)}
+        )
 
     def text(self, position: int) -> list[ArrowArray]:
         """A column as text, for which the file is read again if it was taken as numbers."""
@@ -64,7 +79,9 @@ class _RowLocator:
     """Row -> its file and line. It holds on to no values."""
 
     def __init__(self, parts: Sequence[_FileColumns]) -> None:
-        self._batches = [(f"{part.source.location}, {part.source.row_unit}", lines) for part in parts for lines in part.lines]
+        self._batches = [
+            (f"{part.source.location}, {part.source.row_unit}", lines) for part in parts for lines in part.lines
+        ]
         self._starts = [0, *accumulate(len(lines) for _, lines in self._batches)]
 
     def __call__(self, row: int) -> str:
@@ -74,20 +91,37 @@ class _RowLocator:
 
 
 def read_table(
-    files: Sequence[tuple[TableSource, Sequence[int]]], kinds: Mapping[int, ColumnKind | None], format: TableFormat, notes: Sequence[str]
+    files: Sequence[tuple[TableSource, Sequence[int]]],
+    kinds: Mapping[int, ColumnKind | None],
+    format: TableFormat,
+    notes: Sequence[str],
 ) -> Table:
     """See TableFiles.read. Each file comes with the place in it of each of the table's columns."""
-    numeric_candidates = [position for position, kind in kinds.items() if kind == "number" or (kind is None and format.time_format is None)]
+    numeric_candidates = [
+        position
+        for position, kind in kinds.items()
+        if kind == "number" or (kind is None and format.time_format is None)
+    ]
     non_word_positions = [position for position, kind in kinds.items() if kind != "word"]
     parts = [
-        _FileColumns(source.for_value_columns([positions[position] for position in non_word_positions]), positions, list(kinds), numeric_candidates)
+        _FileColumns(
+            source.for_value_columns([positions[position] for position in non_word_positions]),
+            positions,
+            list(kinds),
+            numeric_candidates,
+        )
         for source, positions in files
     ]
     locate_row, columns = _RowLocator(parts), {}
     files_by_note: dict[str, dict[str, None]] = {}
     for part in parts:
-        skipped_notes = [f"{count} {what}{'s are' if count > 1 else ' is'} left out" for what, count in part.report.skipped_counts.items()]
-        comma_notes = [typed.DECIMAL_COMMA_NOTE] if part.numbers and part.source.decimal == "," and not format.decimal else []
+        skipped_notes = [
+            f"{count} {what}{'s are' if count > 1 else ' is'} left out"
+            for what, count in part.report.skipped_counts.items()
+        ]
+        comma_notes = (
+            [typed.DECIMAL_COMMA_NOTE] if part.numbers and part.source.decimal == "," and not format.decimal else []
+        )
         for note in (*part.source.notes, *part.report.notes, *comma_notes, *skipped_notes):
             files_by_note.setdefault(note, {})[part.source.location] = None
     for position, kind in kinds.items():
@@ -100,12 +134,17 @@ def read_table(
                 f"{locate_row(error.row)}, column {name}: {error.reason}", f"in column {name}, {error.public_message}"
             ) from None
         for part, note in column_notes:
-            files_by_note.setdefault(note if note == typed.DECIMAL_COMMA_NOTE else f"in column {name}, {note}", {})[part.source.location] = None
+            files_by_note.setdefault(note if note == typed.DECIMAL_COMMA_NOTE else f"in column {name}, {note}", {})[
+                part.source.location
+            ] = None
         for part in parts:
             part.texts.pop(position, None)
             part.numbers.pop(position, None)
     _check_no_totals_row(parts, columns, locate_row)
-    sentences = [f"{next(iter(each))}{f' and {len(each) - 1} more' if len(each) > 1 else ''}: {note}" for note, each in files_by_note.items()]
+    sentences = [
+        f"{next(iter(each))}{f' and {len(each) - 1} more' if len(each) > 1 else ''}: {note}"
+        for note, each in files_by_note.items()
+    ]
     if len(sentences) > 12:
         sentences[11:] = [f"{len(sentences) - 11} more notes on these files are not shown"]
     return Table(sum(part.rows for part in parts), columns, locate_row, (*notes, *sentences))
@@ -118,7 +157,10 @@ def _build_column(
     if kind is None:
         numeric_chunks = [np.frombuffer(part.numbers[position]) for part in parts if position in part.numbers]
         rows = sum(part.rows for part in parts)
-        if len(numeric_chunks) == len(parts) or 2 * sum(np.count_nonzero(~np.isnan(each)) for each in numeric_chunks) > rows:
+        if (
+            len(numeric_chunks) == len(parts)
+            or 2 * sum(np.count_nonzero(~np.isnan(each)) for each in numeric_chunks) > rows
+        ):
             kind = "number"
         else:
             kind = typed.infer_kind([chunk for part in parts for chunk in part.text(position)], format)
@@ -128,13 +170,16 @@ def _build_column(
     if kind == "word":
         column = typed.parse_words(chunks, format)
         return column, [
-            (parts[0], f"{marker!r} is taken as a missing value (data.format.not_missing overrides this)") for marker in column.missing_markers[:1]
+            (parts[0], f"{marker!r} is taken as a missing value (data.format.not_missing overrides this)")
+            for marker in column.missing_markers[:1]
         ]
     values, note = typed.parse_times(chunks, format) if kind == "time" else (typed.parse_booleans(chunks), "")
     return Column(kind, values), [(parts[0], note)] if note else []
 
 
-def _build_numeric_column(parts: Sequence[_FileColumns], position: int, format: TableFormat) -> tuple[Column, list[tuple[_FileColumns, str]]]:
+def _build_numeric_column(
+    parts: Sequence[_FileColumns], position: int, format: TableFormat
+) -> tuple[Column, list[tuple[_FileColumns, str]]]:
     """Each file has its own decimal mark."""
     chunks: list[Array] = []
     notes = []
@@ -144,7 +189,9 @@ def _build_numeric_column(parts: Sequence[_FileColumns], position: int, format: 
             continue
         source = part.source
         try:
-            values, note = typed.parse_numbers(part.text(position), format.decimal, source.decimal, source.default_decimal)
+            values, note = typed.parse_numbers(
+                part.text(position), format.decimal, source.decimal, source.default_decimal
+            )
         except typed.Wrong as error:
             error.row += sum(map(len, chunks))
             raise
@@ -170,7 +217,9 @@ def _truncation_evidence(column: Column, row: int) -> str | None:
     value = column.values[row]
     if column.kind == "word" and value >= 0:
         counts, word = np.bincount(column.values[column.values >= 0]), column.words[value]
-        longer = (other for other, count in zip(column.words, counts, strict=True) if count > 1 and other.startswith(word))
+        longer = (
+            other for other, count in zip(column.words, counts, strict=True) if count > 1 and other.startswith(word)
+        )
         # A rare class 1 beside a class 10 is likelier than a cut.
         if counts[value] == 1 and not word.isdigit() and (full_word := next(longer, None)):
             return f"{word[:40]!r} stands nowhere else and is the beginning of {full_word[:40]!r}"
@@ -191,7 +240,12 @@ def _check_no_totals_row(parts: Sequence[_FileColumns], columns: Mapping[int, Co
         total_columns = 0
         for values in numbers[:20]:
             last, above = values[end - 1], values[end - part.rows : end - 1]
-            if np.isfinite(last) and abs(last) > 2 * abs(above[-1]) and np.isfinite(above).all() and np.count_nonzero(above) >= 7:
+            if (
+                np.isfinite(last)
+                and abs(last) > 2 * abs(above[-1])
+                and np.isfinite(above).all()
+                and np.count_nonzero(above) >= 7
+            ):
                 total_columns += bool(
                     abs(last) > 2 * np.abs(above).max() and abs(above.sum() - last) <= 1e-3 * abs(last)
                 )  # a sheet saves rounded numbers

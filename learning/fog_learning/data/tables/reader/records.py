@@ -42,10 +42,17 @@ class ParquetSource(TableSource):
         self._stored_names = schema.names
         if len(set(self._stored_names)) < len(schema):
             raise DataError(
-                f"{file} has several columns of one name; give each a unique name", "two columns have the same name; give each a unique name"
+                f"{file} has several columns of one name; give each a unique name",
+                "two columns have the same name; give each a unique name",
             )
-        self.names = tuple("" if name.startswith("__index_level_") else " ".join(name.split()) for name in self._stored_names)
-        self.numeric_positions = {position for position, each in enumerate(schema.types) if pa.types.is_integer(each) or pa.types.is_floating(each)}
+        self.names = tuple(
+            "" if name.startswith("__index_level_") else " ".join(name.split()) for name in self._stored_names
+        )
+        self.numeric_positions = {
+            position
+            for position, each in enumerate(schema.types)
+            if pa.types.is_integer(each) or pa.types.is_floating(each)
+        }
 
     @contextmanager
     def _open_file(self) -> Iterator[Any]:
@@ -55,19 +62,27 @@ class ParquetSource(TableSource):
             with parquet.ParquetFile(self.file) as parquet_file:
                 yield parquet_file
         except (OSError, pa.ArrowException, UnicodeError) as error:
-            raise DataError(f"{self.file} cannot be read as Parquet: {str(error)[:200]}", "a file cannot be read as Parquet") from None
+            raise DataError(
+                f"{self.file} cannot be read as Parquet: {str(error)[:200]}", "a file cannot be read as Parquet"
+            ) from None
 
-    def batches(self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport) -> Iterator[Batch]:
+    def batches(
+        self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
+    ) -> Iterator[Batch]:
         """See Source."""
         if not positions:
             yield Batch(range(1, self._row_count + 1), [])
             return
         row = 1
         with self._open_file() as parquet:
-            for batch in parquet.iter_batches(columns=[self._stored_names[position] for position in positions], use_threads=False):
+            for batch in parquet.iter_batches(
+                columns=[self._stored_names[position] for position in positions], use_threads=False
+            ):
                 columns = [batch.column(self._stored_names[position]) for position in positions]
                 typed = [
-                    each.cast(pa.float64(), safe=False) if position in numeric_positions else self._cast_to_text(position, each)
+                    each.cast(pa.float64(), safe=False)
+                    if position in numeric_positions
+                    else self._cast_to_text(position, each)
                     for position, each in zip(positions, columns, strict=True)
                 ]
                 yield Batch(range(row, row + batch.num_rows), typed)
@@ -78,7 +93,10 @@ class ParquetSource(TableSource):
             column = column.cast(pa.timestamp(column.type.unit))  # in UTC
         elif pa.types.is_duration(column.type):
             per_second = 1000 ** ("s", "ms", "us", "ns").index(column.type.unit)
-            column = compute.divide(column.cast(pa.int64()).cast(pa.float64(), safe=False), to_arrow_strings([str(per_second)]).cast(pa.float64())[0])
+            column = compute.divide(
+                column.cast(pa.int64()).cast(pa.float64(), safe=False),
+                to_arrow_strings([str(per_second)]).cast(pa.float64())[0],
+            )
         try:
             return compute.coalesce(column.cast(pa.string()), to_arrow_strings([""])[0])
         except (pa.ArrowNotImplementedError, pa.ArrowInvalid):
@@ -106,7 +124,9 @@ class JsonLinesSource(TableSource):
         self.names, self.numeric_positions = tuple(names), range(len(names))
 
     def _parse_records(self, first: int, text: str) -> Iterator[tuple[int, dict[str, str]]]:
-        decode = json.JSONDecoder(parse_float=lambda raw_text: raw_text.replace(".", self.default_decimal), parse_int=str, parse_constant=str).decode
+        decode = json.JSONDecoder(
+            parse_float=lambda raw_text: raw_text.replace(".", self.default_decimal), parse_int=str, parse_constant=str
+        ).decode
         for line, raw_text in enumerate(text.split("\n"), first):
             if raw_text := raw_text.strip(" \t\0\ufeff"):
                 try:
@@ -124,7 +144,9 @@ class JsonLinesSource(TableSource):
                     )
                 yield line, fields
 
-    def batches(self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport) -> Iterator[Batch]:
+    def batches(
+        self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
+    ) -> Iterator[Batch]:
         """See Source."""
         known_keys = set(self.names)
         for first, text in read_text_blocks(self.file, self._encoding, _BLOCK_CHARS, report.notes):
@@ -133,9 +155,15 @@ class JsonLinesSource(TableSource):
                 if new_keys := record.keys() - known_keys:
                     known_keys |= new_keys
                     if len(report.notes) < 5:
-                        report.notes.append(f"the key {min(new_keys)[:40]!r} first stands in line {line}, too late to be a column, and is left out")
+                        report.notes.append(
+                            f"the key {min(new_keys)[:40]!r} first stands in line {line}, too late to be a column, and is left out"
+                        )
             yield Batch(
-                [line for line, _ in rows], [to_arrow_strings([record.get(self.names[position], "") for _, record in rows]) for position in positions]
+                [line for line, _ in rows],
+                [
+                    to_arrow_strings([record.get(self.names[position], "") for _, record in rows])
+                    for position in positions
+                ],
             )
 
 
@@ -158,20 +186,33 @@ class WorkbookSource(TableSource):
     def __init__(self, file: Path, format: TableFormat, expected_names: Collection[str]) -> None:
         sheet, cells, skipped_sheets = _read_sheet(file, format.sheet)
         # Numbers may also be stored as text. Cells that hold real ones are written with the same decimal mark.
-        decimal_marks = detect_decimal_marks(cell.strip() for row in cells[:300] for cell in row if isinstance(cell, str))
+        decimal_marks = detect_decimal_marks(
+            cell.strip() for row in cells[:300] for cell in row if isinstance(cell, str)
+        )
         self.decimal = format.decimal or (decimal_marks.pop() if len(decimal_marks) == 1 else None)
         self.default_decimal = self.decimal or "."
         self.location = f"{file}, sheet {sheet}"
         self._cells = cells
         rows = [row for row in self._read_rows((format.skip_rows or 0) + 1, 300) if any(row.fields)]
         self._layout = layout = find_layout(self.location, rows, format, expected_names)
-        self.names, self.has_header, self.notes, self.numeric_positions = layout.names, bool(layout.header), layout.notes, layout.numeric_positions
+        self.names, self.has_header, self.notes, self.numeric_positions = (
+            layout.names,
+            bool(layout.header),
+            layout.notes,
+            layout.numeric_positions,
+        )
         self.names_certain = layout.names_certain
         if skipped_sheets:
-            self.notes = (f"the sheet {skipped_sheets[0]} holds no table, and is left out (data.format.sheet overrides this)", *self.notes)
+            self.notes = (
+                f"the sheet {skipped_sheets[0]} holds no table, and is left out (data.format.sheet overrides this)",
+                *self.notes,
+            )
 
     def _read_rows(self, first: int, count: int) -> list[Row]:
-        return [Row(line, [self._cell_text(cell) for cell in cells]) for line, cells in enumerate(self._cells[first - 1 : first - 1 + count], first)]
+        return [
+            Row(line, [self._cell_text(cell) for cell in cells])
+            for line, cells in enumerate(self._cells[first - 1 : first - 1 + count], first)
+        ]
 
     def _cell_text(self, cell: object) -> str:
         if isinstance(cell, timedelta):
@@ -180,11 +221,20 @@ class WorkbookSource(TableSource):
             return repr(cell).removesuffix(".0").replace(".", self.default_decimal)
         return str(cell)
 
-    def batches(self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport) -> Iterator[Batch]:
+    def batches(
+        self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
+    ) -> Iterator[Batch]:
         """See Source."""
         for first in range(self._layout.first_data_line, len(self._cells) + 1, 10_000):
-            rows = [row for row in self._read_rows(first, 10_000) if not self._layout.should_skip_row(self.location, row, report.skipped_counts)]
-            yield Batch([row.line for row in rows], [to_arrow_strings([row.fields[position] for row in rows]) for position in positions])
+            rows = [
+                row
+                for row in self._read_rows(first, 10_000)
+                if not self._layout.should_skip_row(self.location, row, report.skipped_counts)
+            ]
+            yield Batch(
+                [row.line for row in rows],
+                [to_arrow_strings([row.fields[position] for row in rows]) for position in positions],
+            )
 
 
 def _read_sheet(file: Path, sheet_name: str | None) -> tuple[str, list[list[Any]], list[str]]:
@@ -200,7 +250,11 @@ def _read_sheet(file: Path, sheet_name: str | None) -> tuple[str, list[list[Any]
                 f"{file} has no sheet {sheet_name}, which data.format.sheet names (found: {', '.join(workbook.sheet_names)})",
                 f"the workbook has no sheet {sheet_name}, which data.format.sheet names",
             )
-        names = [sheet_name] if sheet_name else [each.name for each in workbook.sheets_metadata if each.visible == SheetVisibleEnum.Visible]
+        names = (
+            [sheet_name]
+            if sheet_name
+            else [each.name for each in workbook.sheets_metadata if each.visible == SheetVisibleEnum.Visible]
+        )
         non_empty_sheets = [sheet for sheet in map(workbook.get_sheet_by_name, names) if sheet.height]
         sheets = [sheet for sheet in non_empty_sheets if sheet.height > 1 and sheet.width > 1] or non_empty_sheets
         if len(sheets) > 1:
@@ -211,8 +265,20 @@ def _read_sheet(file: Path, sheet_name: str | None) -> tuple[str, list[list[Any]
         if not sheets:
             raise Empty(f"{file} is empty; its first row must be the names of the columns", "a file is empty")
         top = (sheets[0].start or (0, 0))[0]
-        return sheets[0].name, [[]] * top + sheets[0].to_python(), [sheet.name for sheet in non_empty_sheets if sheet is not sheets[0]]
-    except (OSError, EOFError, zipfile.BadZipFile, zlib.error, NotImplementedError, RuntimeError, CalamineError) as error:
+        return (
+            sheets[0].name,
+            [[]] * top + sheets[0].to_python(),
+            [sheet.name for sheet in non_empty_sheets if sheet is not sheets[0]],
+        )
+    except (
+        OSError,
+        EOFError,
+        zipfile.BadZipFile,
+        zlib.error,
+        NotImplementedError,
+        RuntimeError,
+        CalamineError,
+    ) as error:
         raise DataError(
             f"{file} cannot be read as a workbook ({str(error)[:200]}); save it as xlsx without a password, or as CSV",
             "a file cannot be read as a workbook; save it as xlsx without a password, or as CSV",
@@ -223,12 +289,26 @@ def _check_workbook_size(file: Path) -> None:
     """DataError for a workbook that would fill the memory: a sheet is loaded as a rectangle, however few of its cells are used."""
     with zipfile.ZipFile(file) as archive:
         unpacked_bytes = sum(entry.file_size for entry in archive.infolist())
-        source.check_limit(file, unpacked_bytes, source.MAX_WORKBOOK_BYTES, "bytes when it is unpacked", "save the sheet as CSV")
+        source.check_limit(
+            file, unpacked_bytes, source.MAX_WORKBOOK_BYTES, "bytes when it is unpacked", "save the sheet as CSV"
+        )
         for name in archive.namelist():
             if "worksheets/" in name and name.endswith(".xml"):
                 rows, column_letters = 0, set()
                 for cell in _XLSX_CELL_PATTERN.finditer(archive.read(name)):
                     rows = max(rows, int(cell[2]))
                     column_letters.add(cell[1])
-                width = max((sum((letter - 64) * 26**power for power, letter in enumerate(each[::-1])) for each in column_letters), default=0)
-                source.check_limit(file, rows * width, source.MAX_SHEET_CELLS, "cells in a sheet", "delete stray cells, or save the sheet as CSV")
+                width = max(
+                    (
+                        sum((letter - 64) * 26**power for power, letter in enumerate(each[::-1]))
+                        for each in column_letters
+                    ),
+                    default=0,
+                )
+                source.check_limit(
+                    file,
+                    rows * width,
+                    source.MAX_SHEET_CELLS,
+                    "cells in a sheet",
+                    "delete stray cells, or save the sheet as CSV",
+                )

@@ -76,6 +76,8 @@ class TableSource:
         """The file as it is read if only the columns at these places may hold numbers."""
         return self
 
-    def batches(self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport) -> Iterator[Batch]:
+    def batches(
+        self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
+    ) -> Iterator[Batch]:
         """The columns at these places. Those that are in `numeric_positions` when a batch is made may come as float64."""
         raise NotImplementedError

@@ -22,13 +22,21 @@ _BOMS: Final = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-_CP1252_BY_SURROGATE: Final = {0xDC00 + byte: bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(128, 256)}
+_CP1252_BY_SURROGATE: Final = {
+    0xDC00 + byte: bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(128, 256)
+}
 """From what `surrogateescape` makes of a byte that is not UTF-8."""
-_OTHER_FORMATS: Final = {b"PK\x03\x04": "a workbook or a zip archive", b"PAR1\x15": "a Parquet file", b"\xd0\xcf\x11\xe0": "an old Excel workbook"}
+_OTHER_FORMATS: Final = {
+    b"PK\x03\x04": "a workbook or a zip archive",
+    b"PAR1\x15": "a Parquet file",
+    b"\xd0\xcf\x11\xe0": "an old Excel workbook",
+}
 _NULS: Final = re.compile("\0+")
 
 
-def read_text_blocks(file: Path, encoding: str | None, size: int, notes: list[str]) -> Generator[tuple[int, str], None, None]:
+def read_text_blocks(
+    file: Path, encoding: str | None, size: int, notes: list[str]
+) -> Generator[tuple[int, str], None, None]:
     """(number of the first line, about `size` characters). Lines end in \\n, except perhaps the last. A run of NUL comes as one."""
     line, rest, total = 1, "", 0
     try:
@@ -45,7 +53,11 @@ def read_text_blocks(file: Path, encoding: str | None, size: int, notes: list[st
                     text = _NULS.sub("\0", text)
                 end = text.rfind("\n") + 1
                 source.check_limit(
-                    f"{file}, line {line}", text.find("\n") if end else len(text), source.MAX_LINE_CHARS, "characters", "correct the line"
+                    f"{file}, line {line}",
+                    text.find("\n") if end else len(text),
+                    source.MAX_LINE_CHARS,
+                    "characters",
+                    "correct the line",
                 )
                 text, rest = text[:end], text[end:]
                 if text:
@@ -60,7 +72,9 @@ def read_text_blocks(file: Path, encoding: str | None, size: int, notes: list[st
             "a file has another encoding than expected; set data.format.encoding, or save it as UTF-8",
         ) from None
     except (OSError, EOFError, zlib.error) as error:
-        raise DataError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}", UNREADABLE_MESSAGE) from None
+        raise DataError(
+            f"{file} cannot be read: {getattr(error, 'strerror', None) or error}", UNREADABLE_MESSAGE
+        ) from None
 
 
 def open_maybe_gzip(file: Path) -> IO[bytes]:
@@ -82,13 +96,23 @@ def _detect_encoding(file: Path, head: bytes, encoding: str | None, notes: list[
         try:
             "".encode(encoding)
         except (LookupError, ValueError):
-            raise DataError(public(f"data.format.encoding: {encoding!r} is not known; usual ones are utf-8, utf-16 and windows-1252")) from None
+            raise DataError(
+                public(
+                    f"data.format.encoding: {encoding!r} is not known; usual ones are utf-8, utf-16 and windows-1252"
+                )
+            ) from None
         if codecs.lookup(encoding).name != "utf-16":
             return encoding
     if codec is None:
         head = head.rstrip(b"\0")
         even, odd = head[::2].count(0), head[1::2].count(0)
-        codec = "utf-8" if max(even, odd) <= len(head) / 4 or min(even, odd) > len(head) / 16 else "utf-16-be" if even > odd else "utf-16-le"
+        codec = (
+            "utf-8"
+            if max(even, odd) <= len(head) / 4 or min(even, odd) > len(head) / 16
+            else "utf-16-be"
+            if even > odd
+            else "utf-16-le"
+        )
     if not codec.startswith("utf-8"):
         notes.append(f"the text is read as {codec[:6].upper()}")
     return codec

@@ -7,8 +7,32 @@ from datetime import datetime, timezone
 from functools import lru_cache
 from typing import Final
 
-_MONTHS: Final = ("january", "february", "march", "april", "may", "june", "july", "august", "september", "october", "november", "december")
-_ZONE_OFFSETS_H: Final = {"z": 0, "utc": 0, "gmt": 0, "wet": 0, "west": 1, "cet": 1, "cest": 2, "eet": 2, "eest": 3, "jst": 9}
+_MONTHS: Final = (
+    "january",
+    "february",
+    "march",
+    "april",
+    "may",
+    "june",
+    "july",
+    "august",
+    "september",
+    "october",
+    "november",
+    "december",
+)
+_ZONE_OFFSETS_H: Final = {
+    "z": 0,
+    "utc": 0,
+    "gmt": 0,
+    "wet": 0,
+    "west": 1,
+    "cet": 1,
+    "cest": 2,
+    "eet": 2,
+    "eest": 3,
+    "jst": 9,
+}
 _ZONE_OFFSETS_H.update({"est": -5, "edt": -4, "mst": -7, "mdt": -6, "pst": -8, "pdt": -7})
 _ZONE: Final = rf"\s?(?P<zone>{'|'.join(_ZONE_OFFSETS_H)})?\s?(?:(?P<sign>[+-])(?P<zone_h>[01]?\d)(?::?(?P<zone_m>[0-5]\d))?)?(?: utc)?"
 _CLOCK: Final = re.compile(
@@ -19,7 +43,9 @@ _COMPACT: Final = re.compile(r"^(\d{4})(\d\d)(\d\d)[t_ ](\d\d):?(\d\d):?(\d\d)")
 _WEEKDAY: Final = re.compile(r"^(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,?\s+")
 _YEAR_FIRST: Final = re.compile(r"(\d{4})([-/.])(\d\d?)\2(\d\d?)")
 _YEAR_LAST: Final = re.compile(r"(\d\d?)([-/.])(\d\d?)\2(\d{4}|\d\d)")
-_DAY_NAME: Final = re.compile(r"(?P<day>\d\d?)(?:st|nd|rd|th|\.)?[-/ ]?(?P<month>[a-z]{3,9})\.?,?[-/ ]?(?P<year>\d{4}|\d\d)")
+_DAY_NAME: Final = re.compile(
+    r"(?P<day>\d\d?)(?:st|nd|rd|th|\.)?[-/ ]?(?P<month>[a-z]{3,9})\.?,?[-/ ]?(?P<year>\d{4}|\d\d)"
+)
 _NAME_DAY: Final = re.compile(r"(?P<month>[a-z]{3,9})\.?[- ]+(?P<day>\d\d?)(?:st|nd|rd|th)?,?[- ](?P<year>\d{4})")
 
 
@@ -71,7 +97,9 @@ def _parse_date(date: str, day_first: bool) -> float | None:
             month, day = day, month
     elif match := _DAY_NAME.fullmatch(date) or _NAME_DAY.fullmatch(date):
         year, day = match["year"], int(match["day"])
-        month = next((month_number for month_number, name in enumerate(_MONTHS, 1) if name.startswith(match["month"])), 0)
+        month = next(
+            (month_number for month_number, name in enumerate(_MONTHS, 1) if name.startswith(match["month"])), 0
+        )
     else:
         return None
     century = 0 if len(year) == 4 else 1900 if int(year) >= 69 else 2000

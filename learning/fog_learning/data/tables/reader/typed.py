@@ -89,7 +89,9 @@ def infer_kind(chunks: Sequence[ArrowArray], format: TableFormat) -> ColumnKind:
         present = [text for text in DistinctTexts.from_chunks(chunks).distinct if not is_missing(text)][:_SAMPLE_ROWS]
     if not present:
         return "word" if any(not is_missing_word(text) and text.isalpha() for text in sample) else "number"
-    if format.time_format and 2 * sum(parse_timestamp_as(text, format.time_format) is not None for text in present) > len(present):
+    if format.time_format and 2 * sum(
+        parse_timestamp_as(text, format.time_format) is not None for text in present
+    ) > len(present):
         return "time"
     if any(text.lower() in BOOLEANS for text in present) and all(
         _parse_boolean(text) is not None or is_missing(text) for text in DistinctTexts.from_chunks(chunks).distinct
@@ -104,14 +106,23 @@ def parse_words(chunks: Sequence[ArrowArray], format: TableFormat) -> Column:
     """The texts as they are written, with an accent and its letter as one character."""
     texts, code_by_word = DistinctTexts.from_chunks(chunks), dict[str, int]()
     not_missing = {text.lower() for text in format.not_missing if text}
-    missing_markers = dict.fromkeys(text for text in texts.distinct if is_missing_word(text) and text.lower() not in not_missing)
-    codes = [-1 if text in missing_markers else code_by_word.setdefault(normalize("NFC", text), len(code_by_word)) for text in texts.distinct]
-    return Column("word", np.array(codes, np.int32)[texts.codes], tuple(code_by_word), tuple(filter(None, missing_markers)))
+    missing_markers = dict.fromkeys(
+        text for text in texts.distinct if is_missing_word(text) and text.lower() not in not_missing
+    )
+    codes = [
+        -1 if text in missing_markers else code_by_word.setdefault(normalize("NFC", text), len(code_by_word))
+        for text in texts.distinct
+    ]
+    return Column(
+        "word", np.array(codes, np.int32)[texts.codes], tuple(code_by_word), tuple(filter(None, missing_markers))
+    )
 
 
 def parse_booleans(chunks: Sequence[ArrowArray]) -> Array:
     """0 and 1."""
-    return DistinctTexts.from_chunks(chunks).parse_all(_parse_boolean, f"is not true or false (or yes/no, on/off, 1/0); {_REMEDY}")
+    return DistinctTexts.from_chunks(chunks).parse_all(
+        _parse_boolean, f"is not true or false (or yes/no, on/off, 1/0); {_REMEDY}"
+    )
 
 
 def _parse_boolean(text: str) -> float | None:
@@ -119,7 +130,9 @@ def _parse_boolean(text: str) -> float | None:
     return value if value in (0, 1) else None
 
 
-def parse_numbers(chunks: Sequence[ArrowArray], configured_decimal: str | None, file_decimal: str | None, default_decimal: str) -> tuple[Array, str]:
+def parse_numbers(
+    chunks: Sequence[ArrowArray], configured_decimal: str | None, file_decimal: str | None, default_decimal: str
+) -> tuple[Array, str]:
     """(values, a note or '') of a column of one file.
 
     Args:
@@ -139,18 +152,30 @@ def parse_numbers(chunks: Sequence[ArrowArray], configured_decimal: str | None, 
         decimal_marks = {
             max(
                 ".,",
-                key=lambda mark: sum(int(count) for text, count in zip(texts.distinct, counts, strict=True) if parse_number(text, mark) is not None),
+                key=lambda mark: sum(
+                    int(count)
+                    for text, count in zip(texts.distinct, counts, strict=True)
+                    if parse_number(text, mark) is not None
+                ),
             )
         }
     decimal = next(iter(decimal_marks), file_decimal)
     if decimal is None:
-        candidates = ((text, parse_number(text, "."), parse_number(text, ",")) for text in texts.distinct if "," in text or "." in text)
+        candidates = (
+            (text, parse_number(text, "."), parse_number(text, ","))
+            for text in texts.distinct
+            if "," in text or "." in text
+        )
         readings = [(text, point, comma) for text, point, comma in candidates if point is not None or comma is not None]
         decimal = next(("." if comma is None else "," for _, point, comma in readings if None in (point, comma)), None)
-        if decimal is None and (ambiguous_value := next((each for each in readings if "," in each[0] or default_decimal == ","), None)):
+        if decimal is None and (
+            ambiguous_value := next((each for each in readings if "," in each[0] or default_decimal == ","), None)
+        ):
             remedy = "set data.format.decimal to '.' or ','"
             reason = f"{ambiguous_value[0][:40]!r} may be {ambiguous_value[1]:g} or {ambiguous_value[2]:g}; {remedy}"
-            raise Wrong(texts.first_row(ambiguous_value[0]), reason, f"the decimal mark is unclear; {remedy}", ambiguous=True)
+            raise Wrong(
+                texts.first_row(ambiguous_value[0]), reason, f"the decimal mark is unclear; {remedy}", ambiguous=True
+            )
     mark = decimal or "."
     values = texts.parse_all(lambda text: parse_number(text, mark), f"is not a number; {_REMEDY}")
     thousands_mark = "," if mark == "." else "."
@@ -172,8 +197,13 @@ def parse_times(chunks: Sequence[ArrowArray], format: TableFormat) -> tuple[Arra
     if time_format and any(parse_timestamp_as(text, time_format) is not None for text in present[:_SAMPLE_ROWS]):
         return texts.parse_all(lambda text: parse_timestamp_as(text, time_format), reason), ""
     if 2 * sum(map(is_number, present[:_SAMPLE_ROWS])) > len(present[:_SAMPLE_ROWS]):
-        if all(len(text) == 8 and text[:2] in ("19", "20") and parse_timestamp_as(text, "%Y%m%d") is not None for text in present):
-            return texts.parse_all(lambda text: parse_timestamp_as(text, "%Y%m%d"), reason), "eight digits are read as year, month and day"
+        if all(
+            len(text) == 8 and text[:2] in ("19", "20") and parse_timestamp_as(text, "%Y%m%d") is not None
+            for text in present
+        ):
+            return texts.parse_all(
+                lambda text: parse_timestamp_as(text, "%Y%m%d"), reason
+            ), "eight digits are read as year, month and day"
         decimal = format.decimal or ("," if "," in detect_decimal_marks(present[:_SAMPLE_ROWS]) else ".")
         return to_epoch_seconds(texts.parse_all(lambda text: parse_number(text, decimal), reason))
     day_first, note = (format.day_first, "") if format.day_first is not None else _infer_day_first(texts, present)
@@ -193,9 +223,13 @@ def to_epoch_seconds(values: Array) -> tuple[Array, str]:
 def _infer_day_first(texts: DistinctTexts, present: list[str]) -> tuple[bool, str]:
     short_dates = [match for text in present if (match := _SHORT_DATE.match(text))]
     first_fields, last_fields = ({match[index] for match in short_dates} for index in (1, 2))
-    if len(first_fields) <= 2 and len(first_fields) < len(last_fields):  # the years would change more often than the days
+    if len(first_fields) <= 2 and len(first_fields) < len(
+        last_fields
+    ):  # the years would change more often than the days
         raise texts.error_for(
-            short_dates[0].string, "may begin with the year; set data.format.time_format, or day_first if it does not", ambiguous=True
+            short_dates[0].string,
+            "may begin with the year; set data.format.time_format, or day_first if it does not",
+            ambiguous=True,
         )
     ambiguous_value = None
     for text in present:
@@ -208,7 +242,11 @@ def _infer_day_first(texts: DistinctTexts, present: list[str]) -> tuple[bool, st
         return True, ""
     if "." in ambiguous_value[:3]:  # nobody writes the month first with points
         return True, "dates with points are read with the day first (data.format.day_first overrides this)"
-    raise texts.error_for(ambiguous_value, "may begin with the day or with the month; set data.format.day_first to true or false", ambiguous=True)
+    raise texts.error_for(
+        ambiguous_value,
+        "may begin with the day or with the month; set data.format.day_first to true or false",
+        ambiguous=True,
+    )
 
 
 def _parse_iso_8601(chunks: Sequence[ArrowArray]) -> Array | None:

@@ -33,7 +33,11 @@ from fog_learning.protocols.buffered.messages import SERVER
 from fog_learning.protocols.tree.subtrees import SubtreeIndex
 
 ASYNC_MODE_PHRASE: Final = "with `rounds: {mode: async}`"
-MACHINES: Final[dict[str, type[Machine]]] = {SERVER: AsyncRoot, "aggregator": AsyncAggregator, "trainer": AsyncLeafTrainer}
+MACHINES: Final[dict[str, type[Machine]]] = {
+    SERVER: AsyncRoot,
+    "aggregator": AsyncAggregator,
+    "trainer": AsyncLeafTrainer,
+}
 
 
 def asynchronous_variant(method: Method) -> Method:
@@ -63,7 +67,9 @@ def build(synchronous: Method, job: JobFile, plan: Plan, peer: Peer) -> Machine:
         return AsyncAggregator(**asdict(machine), root_bridge=RootBridge.from_job(job, peer))
     if isinstance(machine, LeafTrainer):
         return AsyncLeafTrainer(
-            **asdict(machine), root_bridge=RootBridge.from_job(job, peer), evaluations=TrainerEvaluations.from_job(job, peer.slot)
+            **asdict(machine),
+            root_bridge=RootBridge.from_job(job, peer),
+            evaluations=TrainerEvaluations.from_job(job, peer.slot),
         )
     return machine
 
@@ -71,7 +77,10 @@ def build(synchronous: Method, job: JobFile, plan: Plan, peer: Peer) -> Machine:
 def check(synchronous: Method, job: JobFile, plan: Plan) -> None:
     """Raise ConfigError for keys that need a round in which all clusters take part."""
     refuse_ineffective_keys(
-        plan, "method", ("clusters",), f"{ASYNC_MODE_PHRASE} the clusters that answer first make a round, and rounds.buffer sets their number"
+        plan,
+        "method",
+        ("clusters",),
+        f"{ASYNC_MODE_PHRASE} the clusters that answer first make a round, and rounds.buffer sets their number",
     )
     refuse_ineffective_keys(
         plan,
@@ -80,7 +89,10 @@ def check(synchronous: Method, job: JobFile, plan: Plan) -> None:
         f"{ASYNC_MODE_PHRASE} the clusters begin from different rounds, so no round has the deep blocks of all",
     )
     refuse_ineffective_keys(
-        plan, "method", ("movement",), f"{ASYNC_MODE_PHRASE} a cluster skips rounds of the root, by which examples arrive and their moves are planned"
+        plan,
+        "method",
+        ("movement",),
+        f"{ASYNC_MODE_PHRASE} a cluster skips rounds of the root, by which examples arrive and their moves are planned",
     )
     if job.participation is not None:
         raise ConfigError(

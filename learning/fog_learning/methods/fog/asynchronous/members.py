@@ -33,7 +33,13 @@ from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, Cluster
 from fog_learning.methods.fog.trainer import LeafTrainer
 from fog_learning.protocols.buffered.channel import CompressedBufferTrainerChannel
 from fog_learning.protocols.buffered.evaluation import MAX_OPEN_EVALUATIONS, TrainerEvaluations
-from fog_learning.protocols.buffered.messages import SERVER, CodedLocalRoundCall, EvaluationCall, LocalRoundCall, LocalRoundUpdate
+from fog_learning.protocols.buffered.messages import (
+    SERVER,
+    CodedLocalRoundCall,
+    EvaluationCall,
+    LocalRoundCall,
+    LocalRoundUpdate,
+)
 from fog_learning.protocols.buffered.trainer import BufferTrainer
 from fog_learning.protocols.tree.messages import CONSENSUS_BOUND, Call, Lineage, MemberUpdate, NoUpdate
 
@@ -70,14 +76,18 @@ class RootBridge(Struct):
         """The trainer's slot only seeds its codec, and its steps are never taken."""
         slot = peer.slot if peer.slot >= 0 else zlib.crc32(peer.task.encode())
         if (channel := CompressedBufferTrainerChannel.from_job(job, slot)) and peer.slot < 0:
-            channel.first_model_done = job.learner is not UNSET  # a head cannot run the Learner, so it asks the root for the first model
+            channel.first_model_done = (
+                job.learner is not UNSET
+            )  # a head cannot run the Learner, so it asks the root for the first model
         return cls(peer.task, BufferTrainer(slot, 0, compressed=channel))
 
     def wrap_step(self, task_step: StepFunction, event: Event, now: float) -> list[Command]:
         """Run one step of the task."""
         commands = self._route_event(task_step, event, now)
         for index, command in enumerate(commands):
-            if isinstance(command, Send) and command.keep is not None:  # the root's checkpoints would free it while its cluster still waits
+            if (
+                isinstance(command, Send) and command.keep is not None
+            ):  # the root's checkpoints would free it while its cluster still waits
                 commands[index] = replace(command, keep=None, latest=True)
             elif isinstance(command, SaveCheckpoint):  # the task and the trainer each count their own checkpoints
                 self.checkpoint_label = max(self.checkpoint_label + 1, command.label)
@@ -87,13 +97,26 @@ class RootBridge(Struct):
     def _route_event(self, task_step: StepFunction, event: Event, now: float) -> list[Command]:
         match event:
             case Started(roster) | Restored(_, roster):
-                self.lineage = next(((peer.since, peer.incarnation, self.lineage[2]) for peer in roster if peer.task == self.task_id), self.lineage)
+                self.lineage = next(
+                    ((peer.since, peer.incarnation, self.lineage[2]) for peer in roster if peer.task == self.task_id),
+                    self.lineage,
+                )
                 self._abandon_training(now)
-                return [*self._step_buffer_trainer(task_step, event, now), *self._step_cluster_task(task_step, event, now)]
+                return [
+                    *self._step_buffer_trainer(task_step, event, now),
+                    *self._step_cluster_task(task_step, event, now),
+                ]
             case Joined():
-                return [*self._step_buffer_trainer(task_step, event, now), *self._step_cluster_task(task_step, event, now)]
+                return [
+                    *self._step_buffer_trainer(task_step, event, now),
+                    *self._step_cluster_task(task_step, event, now),
+                ]
             case Delivered(sender, LocalRoundCall() | CodedLocalRoundCall() as call):
-                if self.is_cluster_empty and sender == SERVER and (call.local_round, call.bases[-1].version) >= self.trainer.newest_call:
+                if (
+                    self.is_cluster_empty
+                    and sender == SERVER
+                    and (call.local_round, call.bases[-1].version) >= self.trainer.newest_call
+                ):
                     self._abandon_training(now)  # nobody has begun to train, so the newest model is the one to take
                 return self._step_buffer_trainer(task_step, event, now)
             case OpCompleted(tag) | OpFailed(tag) if tag in self.other_op_tags:
@@ -113,10 +136,18 @@ class RootBridge(Struct):
         for command in self.trainer.step(event, now):
             match command:
                 case RunOp("train"):
-                    self.training_tag, self.is_cluster_empty, self.lineage = command.tag, False, (*self.lineage[:2], self.lineage[2] + 1)
+                    self.training_tag, self.is_cluster_empty, self.lineage = (
+                        command.tag,
+                        False,
+                        (*self.lineage[:2], self.lineage[2] + 1),
+                    )
                     round_number = self.trainer.base.version + 1
                     commands += self._step_cluster_task(
-                        task_step, Delivered(SERVER, Call(round_number, round_number, command.refs["weights"], SERVER, self.lineage)), now
+                        task_step,
+                        Delivered(
+                            SERVER, Call(round_number, round_number, command.refs["weights"], SERVER, self.lineage)
+                        ),
+                        now,
                     )
                 case Cancel(tag) if tag == self.training_tag:
                     self.training_tag, self.is_cluster_empty = (), False
@@ -134,7 +165,11 @@ class RootBridge(Struct):
         """Run one step of the task as a member of a synchronous cluster."""
         commands: list[Command] = []
         for command in task_step(event, now):
-            if not (isinstance(command, Send) and command.to == SERVER and isinstance(command.message, MemberUpdate | NoUpdate)):
+            if not (
+                isinstance(command, Send)
+                and command.to == SERVER
+                and isinstance(command.message, MemberUpdate | NoUpdate)
+            ):
                 commands.append(command)
             elif self.training_tag and command.message.lineage == self.lineage:
                 commands += self._on_cluster_answer(task_step, command.message, now)
@@ -146,19 +181,32 @@ class RootBridge(Struct):
             return [Send(SERVER, ClusterEmpty(self.trainer.local_round, self.trainer.newest_call[1]), latest=True)]
         tag, self.training_tag, self.is_cluster_empty = self.training_tag, (), False
         if isinstance(answer, NoUpdate):
-            return self._step_buffer_trainer(task_step, OpFailed(tag, answer.reason.removeprefix("training failed: ")), now)
-        update_info = (self.trainer.local_round, self.trainer.base.branch, answer.slots, answer.metrics.get("consensus_error"))
+            return self._step_buffer_trainer(
+                task_step, OpFailed(tag, answer.reason.removeprefix("training failed: ")), now
+            )
+        update_info = (
+            self.trainer.local_round,
+            self.trainer.base.branch,
+            answer.slots,
+            answer.metrics.get("consensus_error"),
+        )
         self.recent_updates = [*self.recent_updates, update_info][-MAX_REMEMBERED_UPDATES:]
         if self.consensus_bounds or CONSENSUS_BOUND in answer.metrics:
-            self.consensus_bounds = [*(self.consensus_bounds or ()), answer.metrics.get(CONSENSUS_BOUND)][-MAX_REMEMBERED_UPDATES:]
+            self.consensus_bounds = [*(self.consensus_bounds or ()), answer.metrics.get(CONSENSUS_BOUND)][
+                -MAX_REMEMBERED_UPDATES:
+            ]
         return self._step_buffer_trainer(
-            task_step, OpCompleted(tag, {"weights": answer.weights}, {**answer.metrics, "examples": float(answer.examples)}), now
+            task_step,
+            OpCompleted(tag, {"weights": answer.weights}, {**answer.metrics, "examples": float(answer.examples)}),
+            now,
         )
 
     def _to_cluster_update(self, update: LocalRoundUpdate) -> ClusterUpdate:
         """An update that only empties a full residual has the slots of the last training, as it has its examples."""
         newest_first = list(zip_longest(self.recent_updates[::-1], (self.consensus_bounds or [])[::-1]))
-        (*_, slots, error), bound = next((each for each in newest_first if each[0][:2] == (update.local_round, update.base.branch)), newest_first[0])
+        (*_, slots, error), bound = next(
+            (each for each in newest_first if each[0][:2] == (update.local_round, update.base.branch)), newest_first[0]
+        )
         return ClusterUpdate(update, slots, error, bound)
 
 
@@ -169,7 +217,11 @@ class AsyncAggregator(Aggregator, kw_only=True):
 
     def step(self, event: Event, now: float) -> list[Command]:
         if isinstance(event, Delivered) and isinstance(call := event.message, EvaluationCall):
-            return [Send(name, call, newest=MAX_OPEN_EVALUATIONS) for name in self.head.children if self.member.accepts_from(event.sender, call)]
+            return [
+                Send(name, call, newest=MAX_OPEN_EVALUATIONS)
+                for name in self.head.children
+                if self.member.accepts_from(event.sender, call)
+            ]
         return self.root_bridge.wrap_step(super().step, event, now)
 
 
@@ -186,7 +238,10 @@ class AsyncLeafTrainer(LeafTrainer, kw_only=True):
         if isinstance(event, Delivered) and isinstance(call := event.message, EvaluationCall):
             sender = SERVER if self.member.accepts_from(event.sender, call) else event.sender
             return self.evaluations.step(Delivered(sender, call), state) if self.evaluations else []
-        return [*(self.evaluations.step(event, state) if self.evaluations else ()), *self.root_bridge.wrap_step(super().step, event, now)]
+        return [
+            *(self.evaluations.step(event, state) if self.evaluations else ()),
+            *self.root_bridge.wrap_step(super().step, event, now),
+        ]
 
     def _on_call(self, call: Call) -> list[Command]:
         """Sit out the turn of a new cluster whose model is no newer than one that this trainer has worked on, since the root would refuse it.
@@ -196,7 +251,9 @@ class AsyncLeafTrainer(LeafTrainer, kw_only=True):
         member, call_key = self.member, (call.head, call.lineage[:3])
         if call.head != member.input_sent_to and call.root_round <= member.root_round:
             if self.last_declined[0] != call.head or call_key <= self.last_declined:
-                self.last_declined = max(call_key, self.last_declined) if self.last_declined[0] == call.head else call_key
+                self.last_declined = (
+                    max(call_key, self.last_declined) if self.last_declined[0] == call.head else call_key
+                )
                 return member.decline_duplicate(call)
             member.root_round = -1
         self.last_declined = ("", ())

@@ -7,7 +7,20 @@ from collections.abc import Iterable
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, Peer, ReportMetric, Restored, RoundRecord, RunOp, Send, Started
+from fog_common.runtime.machine import (
+    Command,
+    Delivered,
+    Event,
+    Joined,
+    Left,
+    Peer,
+    ReportMetric,
+    Restored,
+    RoundRecord,
+    RunOp,
+    Send,
+    Started,
+)
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.core.evaluation_sums import is_plausible, weighted_mean
@@ -63,7 +76,9 @@ class AsyncRoot(BufferServer, kw_only=True):
                 self._remove_member(peer.task)
             case Left():
                 pass
-            case Delivered(sender, ClusterUpdate() as message) if sender in self.member_indices and not self.strikes.is_excluded(sender):
+            case Delivered(sender, ClusterUpdate() as message) if (
+                sender in self.member_indices and not self.strikes.is_excluded(sender)
+            ):
                 commands = self._receive_cluster_update(sender, message, now)
             case Delivered(sender, ClusterEmpty(local_round, version)) if sender in self.member_indices:
                 self._on_cluster_empty(self.member_indices[sender], local_round, version)
@@ -85,7 +100,14 @@ class AsyncRoot(BufferServer, kw_only=True):
         if peer.slot >= 0:
             self.live_trainers[peer.slot] = peer.task
         return (
-            replace(peer, role="trainer", slot=self.member_indices.setdefault(peer.task, len(self.member_indices)), examples=0) if is_member else None
+            replace(
+                peer,
+                role="trainer",
+                slot=self.member_indices.setdefault(peer.task, len(self.member_indices)),
+                examples=0,
+            )
+            if is_member
+            else None
         )
 
     def _remove_member(self, task: str) -> None:
@@ -102,19 +124,27 @@ class AsyncRoot(BufferServer, kw_only=True):
         if self._is_open and self.local_rounds.expects(member, update):
             has_foreign_slot = self.subtrees.has_foreign_slot(sender, message.slots)
             self.subtrees.former_members = {
-                slot: rest for slot, names in self.subtrees.former_members.items() if (rest := tuple(n for n in names if n != sender))
+                slot: rest
+                for slot, names in self.subtrees.former_members.items()
+                if (rest := tuple(n for n in names if n != sender))
             }
             if update.examples > (max_examples := self.subtrees.max_examples(message.slots)):
                 self.local_rounds.finish(member)
-                return self._refuse_update(member, f"it claims {update.examples} examples, its nodes have {max_examples}")
+                return self._refuse_update(
+                    member, f"it claims {update.examples} examples, its nodes have {max_examples}"
+                )
             if has_foreign_slot or self._may_repeat_training(
                 message.slots, version
             ):  # no strike: an honest head may know less of a slot's moves than the root
                 self.local_rounds.finish(member)
                 self.parked_members[member] = version
-                self.channel.count_update(member, update)  # otherwise its sender may offer it again with the next update
+                self.channel.count_update(
+                    member, update
+                )  # otherwise its sender may offer it again with the next update
                 return [ReportMetric("updates", 1, "repeated")]
-            error, bound = (each if is_plausible(each, 0.0) else None for each in (message.consensus_error, message.consensus_bound))
+            error, bound = (
+                each if is_plausible(each, 0.0) else None for each in (message.consensus_error, message.consensus_bound)
+            )
             self.update_infos[member] = UpdateInfo(message.slots, version, error, bound or error or 0.0)
         return super()._handle_event(Delivered(sender, update), now)
 
@@ -127,7 +157,10 @@ class AsyncRoot(BufferServer, kw_only=True):
 
     def _on_cluster_empty(self, member: int, local_round_number: int, version: int) -> None:
         local_round = self.local_rounds.by_slot[member]
-        if member in self.local_rounds.training and (local_round_number, version) == (local_round.number, local_round.bases[-1].version):
+        if member in self.local_rounds.training and (local_round_number, version) == (
+            local_round.number,
+            local_round.bases[-1].version,
+        ):
             del self.local_rounds.training[member]
             self.parked_members[member] = version
 
@@ -137,7 +170,9 @@ class AsyncRoot(BufferServer, kw_only=True):
             return []
         busy = {*self.local_rounds.training, *self.buffer, *self.unchecked}
         self.parked_members = {
-            member: version for member, version in self.parked_members.items() if member in self.local_rounds.live and member not in busy
+            member: version
+            for member, version in self.parked_members.items()
+            if member in self.local_rounds.live and member not in busy
         }
         newest_version = self.base.version
         to_invite = [
@@ -147,7 +182,9 @@ class AsyncRoot(BufferServer, kw_only=True):
         ]
         members_with_trainers = {self._member_of(slot) for slot in self.live_trainers} if to_invite else set()
         to_invite = [member for member in to_invite if member in members_with_trainers]
-        self.retried_versions |= {member: newest_version for member in to_invite if self.parked_members[member] == newest_version}
+        self.retried_versions |= {
+            member: newest_version for member in to_invite if self.parked_members[member] == newest_version
+        }
         return self._invite_slots(to_invite)
 
     def _member_of(self, slot: int) -> int:
@@ -160,9 +197,13 @@ class AsyncRoot(BufferServer, kw_only=True):
         """Tell the job's strategy of slots, not of members, as the synchronous root does. A cluster's update has no slot."""
         if not isinstance(command, RunOp) or command.op != "aggregate":
             return command
-        slots_per_update = [self.update_infos[member].slots for member in sorted(arrival.slot for arrival in self._aggregating_updates)]
+        slots_per_update = [
+            self.update_infos[member].slots for member in sorted(arrival.slot for arrival in self._aggregating_updates)
+        ]
         slot_params = {
-            f"slot{i}": each.members[0] if len(each) == 1 else -1 for i, each in enumerate(slots_per_update) if f"slot{i}" in command.numbers
+            f"slot{i}": each.members[0] if len(each) == 1 else -1
+            for i, each in enumerate(slots_per_update)
+            if f"slot{i}" in command.numbers
         }
         return replace(command, numbers={**command.numbers, **slot_params, "count": sum(map(len, slots_per_update))})
 
@@ -170,7 +211,9 @@ class AsyncRoot(BufferServer, kw_only=True):
         """Count the slots of the round's updates, and name them in its record. If the order has no room for all, it names one of each update."""
         record, infos = super()._round_record(arrivals, now), [self.update_infos[arrival.slot] for arrival in arrivals]
         for each in infos:
-            self.last_counted_version |= {slot: max(each.version, self.last_counted_version.get(slot, 0)) for slot in each.slots}
+            self.last_counted_version |= {
+                slot: max(each.version, self.last_counted_version.get(slot, 0)) for slot in each.slots
+            }
         slots, busy_member_bits = {slot for each in infos for slot in each.slots}, record.unchosen
         pending_slots = [
             slot
@@ -178,12 +221,21 @@ class AsyncRoot(BufferServer, kw_only=True):
             if slot not in slots and (member := self._member_of(slot)) >= 0 and Slots.in_bits(member, busy_member_bits)
         ]
         errors = [each.consensus_error for each in infos if each.consensus_error is not None]
-        bound = self.settings.server_lr * weighted_mean((each.update.examples, self.update_infos[each.slot].consensus_bound) for each in arrivals)
-        order = [[(slot, local_round, version) for slot in self.update_infos[member].slots] for member, local_round, version in record.order]
+        bound = self.settings.server_lr * weighted_mean(
+            (each.update.examples, self.update_infos[each.slot].consensus_bound) for each in arrivals
+        )
+        order = [
+            [(slot, local_round, version) for slot in self.update_infos[member].slots]
+            for member, local_round, version in record.order
+        ]
         max_entries_per_update = MAX_ITEMS if sum(map(len, order)) <= MAX_ITEMS else 1
         return replace(
             record,
-            numbers={**record.numbers, "slots": float(len(slots)), **({"consensus_error": max(errors), CONSENSUS_BOUND: bound} if errors else {})},
+            numbers={
+                **record.numbers,
+                "slots": float(len(slots)),
+                **({"consensus_error": max(errors), CONSENSUS_BOUND: bound} if errors else {}),
+            },
             slots=Slots.of(*slots).bits(),
             unchosen=Slots.of(*pending_slots).bits(),
             order=tuple(entry for entries in order for entry in entries[:max_entries_per_update]),
@@ -198,10 +250,16 @@ class AsyncRoot(BufferServer, kw_only=True):
     def _start_evaluation(self, round_number: int, now: float) -> list[Command]:
         """Send the model to each live member once, in place of the trainers below it."""
         live = self.local_rounds.live_tasks(self.local_rounds.live)
-        member_by_trainer = {task: live.get(self._member_of(slot), task) for slot, task in self.live_trainers.items()} if self.evaluations else {}
+        member_by_trainer = (
+            {task: live.get(self._member_of(slot), task) for slot, task in self.live_trainers.items()}
+            if self.evaluations
+            else {}
+        )
         commands = super()._start_evaluation(round_number, now)
         calls = {
-            member_by_trainer[command.to]: replace(command, to=member_by_trainer[command.to]) for command in commands if isinstance(command, Send)
+            member_by_trainer[command.to]: replace(command, to=member_by_trainer[command.to])
+            for command in commands
+            if isinstance(command, Send)
         }
         return [*(command for command in commands if not isinstance(command, Send)), *calls.values()]
 
@@ -209,7 +267,9 @@ class AsyncRoot(BufferServer, kw_only=True):
         if not self.evaluations:
             return []
         members = set(slots)
-        return self.evaluations.ask_again({slot: task for slot, task in self.live_trainers.items() if self._member_of(slot) in members})
+        return self.evaluations.ask_again(
+            {slot: task for slot, task in self.live_trainers.items() if self._member_of(slot) in members}
+        )
 
     def _repeat_calls_for_peer(self, peer: Peer) -> list[Command]:
         """Repeat the calls that may have been lost with the former instance of a task that is no member."""

@@ -24,7 +24,9 @@ MAX_REPORTED_FLOWS: Final = 64
 def flow_metrics_of(slot: int, metrics: Metrics) -> Metrics:
     """The flows of a trainer's rows as the round's record names them. A trainer speaks for its own slot only."""
     sent = {name.removeprefix(FLOW_PREFIX): rows for name, rows in metrics.items() if name.startswith(FLOW_PREFIX)}
-    return {f"{FLOW_PREFIX}{slot}.{receiver}": rows for receiver, rows in sent.items() if receiver.isdecimal() and rows > 0}
+    return {
+        f"{FLOW_PREFIX}{slot}.{receiver}": rows for receiver, rows in sent.items() if receiver.isdecimal() and rows > 0
+    }
 
 
 def largest_flows(flows: Iterable[tuple[str, float]]) -> Metrics:

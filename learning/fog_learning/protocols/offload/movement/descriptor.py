@@ -50,12 +50,22 @@ class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     def ineffective_keys(self) -> Iterator[IneffectiveKeys]:
         if self.way == "none":
-            yield IneffectiveKeys("method.movement", ("error_cost", "discard", "load", "window"), "way: none makes no plan", "set way: optimal")
+            yield IneffectiveKeys(
+                "method.movement",
+                ("error_cost", "discard", "load", "window"),
+                "way: none makes no plan",
+                "set way: optimal",
+            )
         if self.way == "theorem3":
-            yield IneffectiveKeys("method.movement", ("load",), "way: theorem3 ignores the capacities of nodes", "set way: optimal")
+            yield IneffectiveKeys(
+                "method.movement", ("load",), "way: theorem3 ignores the capacities of nodes", "set way: optimal"
+            )
             if self.error_cost != "linear":
                 yield IneffectiveKeys(
-                    "method.movement", ("way",), "theorem3 finds no plan with this error_cost, so no example moves", "set error_cost: linear"
+                    "method.movement",
+                    ("way",),
+                    "theorem3 finds no plan with this error_cost, so no example moves",
+                    "set error_cost: linear",
                 )
 
     def build_planner(self, intervals: int) -> FlowPlanner:
@@ -69,13 +79,21 @@ class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 def check_movement(job: JobFile, plan: Movement) -> None:
     """ConfigError for a job whose rows cannot move."""
     if job.stragglers.late == "accept":
-        raise ConfigError("stragglers.late: moved examples count in the round in which they are processed; expected drop, got accept")
+        raise ConfigError(
+            "stragglers.late: moved examples count in the round in which they are processed; expected drop, got accept"
+        )
     if job.data.arrive is None:
-        raise ConfigError("data.arrive: set the number of intervals over which the examples arrive, e.g. {intervals: 100}")
+        raise ConfigError(
+            "data.arrive: set the number of intervals over which the examples arrive, e.g. {intervals: 100}"
+        )
     if job.data.arrive.rate == "live" and not (job.data.local and job.data.train_limit is None):
-        raise ConfigError("data.arrive.rate: live needs nodes with their own files (data.local: true), without data.train_limit")
+        raise ConfigError(
+            "data.arrive.rate: live needs nodes with their own files (data.local: true), without data.train_limit"
+        )
     if plan.way != "none" and not job.privacy.share_samples:
-        raise ConfigError("privacy.share_samples: examples move only with consent; set it to true, or set method.movement: none")
+        raise ConfigError(
+            "privacy.share_samples: examples move only with consent; set it to true, or set method.movement: none"
+        )
 
 
 def example_limit(job: JobFile) -> Literal["all", "any"]:

@@ -30,7 +30,9 @@ def capacity_prices(problem: MovementProblem, plan: MovementPlan) -> CapacityPri
     network = build_network(problem, breakpoints_around(problem.free_capacity(), load, 1))
     flows = network.flows_from_plan(problem, plan)
     source_savings = -residual_distances(network, flows)[: load.size - problem.nodes].reshape(problem.arrivals.shape)
-    marginal_node_cost = residual_distances(network, flows, to_sink=True)[problem.arrivals.size : -1].reshape(load.shape)
+    marginal_node_cost = residual_distances(network, flows, to_sink=True)[problem.arrivals.size : -1].reshape(
+        load.shape
+    )
     # a point that leaves its source for one more place at a node: from the node's own source, or over a link with capacity left
     best_gain = np.full(load.shape, -np.inf)
     best_gain[:-1] = source_savings
@@ -39,11 +41,21 @@ def capacity_prices(problem: MovementProblem, plan: MovementPlan) -> CapacityPri
     for row, gains in enumerate(gain_by_link):
         np.maximum.at(best_gain[row + 1], problem.receivers, gains)
     next_point_cost = point_cost(problem, load[..., None], load[..., None] + 1)[..., 0]
-    is_full = (load == problem.free_capacity()) & (problem.compute_capacity >= problem.carried_over()) & np.isfinite(problem.compute_cost)
+    is_full = (
+        (load == problem.free_capacity())
+        & (problem.compute_capacity >= problem.carried_over())
+        & np.isfinite(problem.compute_cost)
+    )
     compute = np.where(is_full, np.maximum(0, best_gain - next_point_cost), 0)
-    is_not_binding = has_spare_capacity | np.isinf(problem.transfer_cost) | (plan.moved == problem.arrivals[:, problem.senders])
+    is_not_binding = (
+        has_spare_capacity | np.isinf(problem.transfer_cost) | (plan.moved == problem.arrivals[:, problem.senders])
+    )
     transfer = np.where(
-        is_not_binding, 0, np.maximum(0, source_savings[:, problem.senders] - problem.transfer_cost - marginal_node_cost[1:, problem.receivers])
+        is_not_binding,
+        0,
+        np.maximum(
+            0, source_savings[:, problem.senders] - problem.transfer_cost - marginal_node_cost[1:, problem.receivers]
+        ),
     )
     return CapacityPrices(compute, transfer)
 
@@ -56,7 +68,9 @@ def residual_distances(network: FlowNetwork, flows: Integers, to_sink: bool = Fa
     return relax_distances(distance, network, flows, network.costs, to_sink)
 
 
-def relax_distances(distance: Floats, network: FlowNetwork, flows: Integers, costs: Floats, to_sink: bool = False) -> Floats:
+def relax_distances(
+    distance: Floats, network: FlowNetwork, flows: Integers, costs: Floats, to_sink: bool = False
+) -> Floats:
     """The distances that are left when no residual arc gives a shorter one (Bellman-Ford)."""
     has_capacity, has_flow = flows < network.capacities, flows > 0
     tails = np.concatenate([network.tails[has_capacity], network.heads[has_flow]])
@@ -77,7 +91,9 @@ def relax_distances(distance: Floats, network: FlowNetwork, flows: Integers, cos
     return distance
 
 
-def lagrangian_relaxation(problem: MovementProblem, network: FlowNetwork, flows: Integers, max_loads: Integers) -> tuple[Integers, float]:
+def lagrangian_relaxation(
+    problem: MovementProblem, network: FlowNetwork, flows: Integers, max_loads: Integers
+) -> tuple[Integers, float]:
     """(G, bound) for error: sqrt. bound: no plan costs less; G: [T+1, n] loads, less what was carried over, that are best if each point in them is
     paid for at the network's dual prices (Lagrangian relaxation: any prices give a bound). most: [T+1, n] of the loads."""
     carried = problem.carried_over()
@@ -94,8 +110,12 @@ def lagrangian_relaxation(problem: MovementProblem, network: FlowNetwork, flows:
     best_loads = np.where(node_costs[0] <= node_costs[1], loads[0], loads[1]).astype(np.int64)
     tails, heads = network.tails[: network.first_process_arc], network.heads[: network.first_process_arc]
     costs = np.zeros(len(tails))
-    costs[network.first_move_arc : network.first_discard_arc] = problem.transfer_cost[network.moves]  # those of the network are rounded
+    costs[network.first_move_arc : network.first_discard_arc] = problem.transfer_cost[
+        network.moves
+    ]  # those of the network are rounded
     route_costs = network.capacities[: len(tails)] * np.minimum(0, costs - prices[tails] + prices[heads])
     sources, has_carried = network.supplies > 0, problem.carried > 0
-    fixed_cost = (problem.compute_cost[0, has_carried] * problem.carried[has_carried]).sum() + (network.supplies[sources] * prices[sources]).sum()
+    fixed_cost = (problem.compute_cost[0, has_carried] * problem.carried[has_carried]).sum() + (
+        network.supplies[sources] * prices[sources]
+    ).sum()
     return best_loads, float(node_costs.min(axis=0).sum() + route_costs.sum() + fixed_cost)

@@ -34,14 +34,18 @@ class LostTrainers(Struct):
             min(self.used_portions[slot], default=round_number) if slot in self.used_portions else 0
         )  # parcels may have waited long for the slot's turn
         self.lost_by_slot[slot] = LostTrainer(
-            previous.generation + 1 if previous else 1, max(0, min(known_from, round_number - HISTORY_ROUNDS + 1)), tuple(portions)
+            previous.generation + 1 if previous else 1,
+            max(0, min(known_from, round_number - HISTORY_ROUNDS + 1)),
+            tuple(portions),
         )
         self.lost_in_round[slot] = round_number
 
     def record_update(self, slot: int, round_number: int, portions: RowPortions) -> None:
         """The slot's update counts in this round."""
         recent = {
-            other: portions for other, portions in self.used_portions.get(slot, {}).items() if round_number - HISTORY_ROUNDS < other < round_number
+            other: portions
+            for other, portions in self.used_portions.get(slot, {}).items()
+            if round_number - HISTORY_ROUNDS < other < round_number
         }
         self.used_portions[slot] = {**recent, round_number: portions}
 
@@ -49,8 +53,12 @@ class LostTrainers(Struct):
         """Forget what the trainers of all these slots have been told: an update of a later round comes from one that knows. One that is away may come
         back with parcels that lost trainers had."""
         last_update_round = {slot: max(self.used_portions.get(slot, ()), default=0) for slot in slots}
-        for slot in [slot for slot, lost_round in self.lost_in_round.items() if lost_round < round_number - HISTORY_ROUNDS]:
-            if any(last_update_round[other] <= self.lost_in_round[slot] for other in last_update_round if other != slot):
+        for slot in [
+            slot for slot, lost_round in self.lost_in_round.items() if lost_round < round_number - HISTORY_ROUNDS
+        ]:
+            if any(
+                last_update_round[other] <= self.lost_in_round[slot] for other in last_update_round if other != slot
+            ):
                 continue
             del self.lost_in_round[slot]
             self.lost_by_slot[slot] = replace(self.lost_by_slot[slot], known_from_round=round_number, used_portions=())

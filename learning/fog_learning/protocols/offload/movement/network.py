@@ -15,7 +15,15 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.protocols.offload.movement.problem import Booleans, Floats, Indices, Integers, MovementPlan, MovementProblem, build_plan
+from fog_learning.protocols.offload.movement.problem import (
+    Booleans,
+    Floats,
+    Indices,
+    Integers,
+    MovementPlan,
+    MovementProblem,
+    build_plan,
+)
 
 EXACT_COST_RESOLUTION: Final = 2.0**-46
 """Rounding of costs that cannot be told from none, as a fraction of the largest one: 1e-14, or 1e-12 for 20 000 nodes and intervals."""
@@ -67,7 +75,13 @@ class FlowNetwork:
 
     def subnetwork(self, arcs: Booleans) -> FlowNetwork:
         """The same with some of the arcs, whose groups are no longer known."""
-        return replace(self, tails=self.tails[arcs], heads=self.heads[arcs], capacities=self.capacities[arcs], costs=self.costs[arcs])
+        return replace(
+            self,
+            tails=self.tails[arcs],
+            heads=self.heads[arcs],
+            capacities=self.capacities[arcs],
+            costs=self.costs[arcs],
+        )
 
     def plan_from_flows(self, problem: MovementProblem, flows: Integers) -> MovementPlan:
         """The plan that the flows of all arcs stand for."""
@@ -78,9 +92,18 @@ class FlowNetwork:
 
     def flows_from_plan(self, problem: MovementProblem, plan: MovementPlan) -> Integers:
         """The flows of all arcs that stand for the plan."""
-        load = (plan.processed - problem.carried_over()).ravel()[self.tails[self.first_process_arc :] - problem.arrivals.size]
+        load = (plan.processed - problem.carried_over()).ravel()[
+            self.tails[self.first_process_arc :] - problem.arrivals.size
+        ]
         process = np.clip(load - self.segment_starts, 0, self.capacities[self.first_process_arc :])
-        return np.concatenate([plan.kept.ravel()[self.tails[: self.first_move_arc]], plan.moved[self.moves], plan.discarded[self.discards], process])
+        return np.concatenate(
+            [
+                plan.kept.ravel()[self.tails[: self.first_move_arc]],
+                plan.moved[self.moves],
+                plan.discarded[self.discards],
+                process,
+            ]
+        )
 
 
 def max_processable(problem: MovementProblem) -> Integers:
@@ -129,10 +152,14 @@ def build_network(problem: MovementProblem, breakpoints: Integers, rough: bool =
     discard_cost = problem.error_cost[:-1] if problem.error == "linear" else np.zeros(arrivals.shape)
     discard_cost = np.where(arrivals > 0, discard_cost, -np.inf)
     zero_load = np.zeros((*problem.compute_cost.shape, 1), dtype=np.int64)
-    first_point_cost = np.where(problem.free_capacity() > 0, point_cost(problem, zero_load, zero_load + 1)[..., 0], np.inf)
+    first_point_cost = np.where(
+        problem.free_capacity() > 0, point_cost(problem, zero_load, zero_load + 1)[..., 0], np.inf
+    )
     # a way that costs as much as discarding from its first point on is never needed
     keeps = np.nonzero(first_point_cost[:-1] < discard_cost)
-    move_costs = np.where(problem.transfer_capacity > 0, problem.transfer_cost, np.inf) + first_point_cost[1:, problem.receivers]
+    move_costs = (
+        np.where(problem.transfer_capacity > 0, problem.transfer_cost, np.inf) + first_point_cost[1:, problem.receivers]
+    )
     moves = np.nonzero(move_costs < discard_cost[:, problem.senders])
     discards = np.nonzero(np.isfinite(discard_cost))
     is_worth_processing = first_point_cost < discard_cost.max()
@@ -147,7 +174,12 @@ def build_network(problem: MovementProblem, breakpoints: Integers, rough: bool =
     arrived = arrivals.ravel()
     groups = (
         (keep_sources, source_count + keep_sources, arrived[keep_sources], np.zeros(len(keep_sources))),
-        (move_sources, source_count + receivers, np.minimum(problem.transfer_capacity[moves], arrived[move_sources]), problem.transfer_cost[moves]),
+        (
+            move_sources,
+            source_count + receivers,
+            np.minimum(problem.transfer_capacity[moves], arrived[move_sources]),
+            problem.transfer_cost[moves],
+        ),
         (discard_sources, np.full(len(discard_sources), sink), arrived[discard_sources], discard_cost[discards]),
         (source_count + processors, np.full(len(processors), sink), widths, slopes),
     )

@@ -63,12 +63,19 @@ class FlowPlanner(Machine):
                 return self._plan_if_ready()
             case OpCompleted(("planned", round_number), refs, metrics):
                 self.saved_fraction = metrics["saving"]
-                self.largest_flows = {name.removeprefix("part"): part for name, part in metrics.items() if name.startswith("part")}
+                self.largest_flows = {
+                    name.removeprefix("part"): part for name, part in metrics.items() if name.startswith("part")
+                }
                 slots = {name: int(name.removeprefix("flows")) for name in sorted(refs)}
                 return [
                     Send(
                         self.trainers[slot].task,
-                        FlowPlan(int(round_number), refs[name], metrics["discard"], tuple(metrics[part] for part in COST_COMPONENTS)),
+                        FlowPlan(
+                            int(round_number),
+                            refs[name],
+                            metrics["discard"],
+                            tuple(metrics[part] for part in COST_COMPONENTS),
+                        ),
                         latest=True,
                     )
                     for name, slot in slots.items()
@@ -89,7 +96,10 @@ class FlowPlanner(Machine):
         return "; ".join([f"the plan for the rows saves {self.saved_fraction:.0%} of their cost", *flows])
 
     def _flows_by_pair(self) -> list[tuple[tuple[int, int], float]]:
-        return [((int(name.partition(".")[0]), int(name.partition(".")[2])), fraction) for name, fraction in self.largest_flows.items()]
+        return [
+            ((int(name.partition(".")[0]), int(name.partition(".")[2])), fraction)
+            for name, fraction in self.largest_flows.items()
+        ]
 
     def _node_name(self, slot: int) -> str:
         return self.trainers[slot].node if slot in self.trainers else f"slot {slot}"

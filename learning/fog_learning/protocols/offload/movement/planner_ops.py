@@ -44,7 +44,9 @@ def plan_rows(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
     from fog_learning.core.arrays import Arrays
 
     nodes = msgspec.json.decode(str(params["nodes"]), type=list[RowNode])
-    links, sent_fractions, discarded_fractions, metrics = solve_row_plan(nodes, params, inputs.get("may_move", lambda sender, receiver: True))
+    links, sent_fractions, discarded_fractions, metrics = solve_row_plan(
+        nodes, params, inputs.get("may_move", lambda sender, receiver: True)
+    )
     outputs = {}
     for node_index, node in enumerate(nodes):
         outgoing = [
@@ -61,7 +63,9 @@ def plan_rows(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
         )
     largest_flows = sorted(zip(sent_fractions, links, strict=True), reverse=True)[:MAX_SHOWN_FLOWS]
     flows = {
-        f"part{nodes[sender].report.slot}.{nodes[receiver].report.slot}": fraction for fraction, (sender, receiver) in largest_flows if fraction > 0
+        f"part{nodes[sender].report.slot}.{nodes[receiver].report.slot}": fraction
+        for fraction, (sender, receiver) in largest_flows
+        if fraction > 0
     }
     return outputs, {**metrics, **flows}
 
@@ -81,13 +85,18 @@ def solve_row_plan(
     rows = np.array([round(node.report.rows_per_interval) for node in nodes])
     row_s = [max(node.report.row_s * IDLE_TIME_DECAY**node.report.rounds_since_timed, 1e-9) for node in nodes]
     speed = 1.0 / np.array(row_s)
-    compute_cost = np.array([processing_price(seconds, node.link, prices) for seconds, node in zip(row_s, nodes, strict=True)])
+    compute_cost = np.array(
+        [processing_price(seconds, node.link, prices) for seconds, node in zip(row_s, nodes, strict=True)]
+    )
     links = [
         (sender, receiver)
         for sender, receiver in _candidate_links(nodes, compute_cost)
         if may_move(nodes[sender].report.slot, nodes[receiver].report.slot)
     ]
-    transfer_cost = [sending_price(nodes[sender].report.row_bytes, nodes[sender].link, nodes[receiver].link, prices) for sender, receiver in links]
+    transfer_cost = [
+        sending_price(nodes[sender].report.row_bytes, nodes[sender].link, nodes[receiver].link, prices)
+        for sender, receiver in links
+    ]
     capacity = np.maximum(np.ceil(float(params["load"]) * rows.sum() * speed / speed.sum()), 1)
     mean_compute_cost = float((compute_cost * rows).sum() / max(1, rows.sum()))
     problem = movement_problem(
@@ -100,14 +109,23 @@ def solve_row_plan(
         error="sqrt" if params["error"] == "sqrt" else "linear",
     )
     no_movement_plan = build_plan(problem, np.zeros_like(problem.transfer_capacity), np.zeros_like(problem.arrivals))
-    penalised_problem = replace(problem, transfer_cost=problem.transfer_cost + MIN_SAVING_FRACTION * problem.compute_cost[:-1, problem.senders])
-    plan = cheapest_uncapacitated_plan(penalised_problem) if params["how"] == "theorem3" else cheapest_plan(penalised_problem, within=1e-4)
+    penalised_problem = replace(
+        problem, transfer_cost=problem.transfer_cost + MIN_SAVING_FRACTION * problem.compute_cost[:-1, problem.senders]
+    )
+    plan = (
+        cheapest_uncapacitated_plan(penalised_problem)
+        if params["how"] == "theorem3"
+        else cheapest_plan(penalised_problem, within=1e-4)
+    )
     plan = build_plan(problem, plan.moved, plan.discarded)
     total_arrivals = np.maximum(problem.arrivals.sum(axis=0), 1)
     sent_fractions = [float(part) for part in plan.moved.sum(axis=0) / total_arrivals[problem.senders]] if links else []
     costs = (plan.process_cost, plan.transfer_cost, plan.error_cost)
     metrics = {"saving": 1.0 - plan.cost / no_movement_plan.cost if no_movement_plan.cost else 0.0}
-    metrics |= {part: float(cost) / max(1, int(problem.arrivals.sum())) for part, cost in zip(COST_COMPONENTS, costs, strict=True)}
+    metrics |= {
+        part: float(cost) / max(1, int(problem.arrivals.sum()))
+        for part, cost in zip(COST_COMPONENTS, costs, strict=True)
+    }
     return (
         links,
         sent_fractions,
@@ -121,7 +139,9 @@ def _candidate_links(nodes: list[RowNode], compute_cost: Array) -> list[tuple[in
     for sender, node in enumerate(nodes):
         reachable_slots = node.report.reachable_slots
         candidates = (
-            cheapest if reachable_slots is UNSET else [receiver for receiver in cheapest if nodes[receiver].report.slot in reachable_slots.members]
+            cheapest
+            if reachable_slots is UNSET
+            else [receiver for receiver in cheapest if nodes[receiver].report.slot in reachable_slots.members]
         )
         links += [(sender, receiver) for receiver in candidates[: MAX_RECEIVERS + 1] if receiver != sender]
     return links

@@ -9,8 +9,19 @@ from typing import Final
 import numpy as np
 
 from fog_learning.protocols.offload.movement.duals import lagrangian_relaxation
-from fog_learning.protocols.offload.movement.network import breakpoints_around, build_network, initial_breakpoints, max_processable
-from fog_learning.protocols.offload.movement.problem import Integers, MovementPlan, MovementProblem, build_plan, fits_capacities
+from fog_learning.protocols.offload.movement.network import (
+    breakpoints_around,
+    build_network,
+    initial_breakpoints,
+    max_processable,
+)
+from fog_learning.protocols.offload.movement.problem import (
+    Integers,
+    MovementPlan,
+    MovementProblem,
+    build_plan,
+    fits_capacities,
+)
 from fog_learning.protocols.offload.movement.solvers import FlowSolver, flow_solver
 from fog_learning.protocols.offload.movement.theory import cheapest_uncapacitated_plan
 
@@ -78,5 +89,7 @@ def _subsample_links(problem: MovementProblem) -> MovementProblem:
 def _is_exact(problem: MovementProblem, plan: MovementPlan, breakpoints: Integers, max_loads: Integers) -> bool:
     """Whether the network had the exact costs of one point more and of one less at each node."""
     processed = plan.processed - problem.carried_over()
-    has_load, has_one_more, has_one_less = ((breakpoints == (processed + step)[..., None]).any(axis=-1) for step in (0, 1, -1))
+    has_load, has_one_more, has_one_less = (
+        (breakpoints == (processed + step)[..., None]).any(axis=-1) for step in (0, 1, -1)
+    )
     return bool((has_load & (has_one_more | (processed == max_loads)) & (has_one_less | (processed == 0))).all())

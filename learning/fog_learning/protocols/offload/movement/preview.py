@@ -51,7 +51,9 @@ def preview_movement(job: JobFile, dry_run: DryRun) -> MovementPreview | None:
         return replace(_plan_preview(planner, job.privacy.share_samples, dry_run.rows), ignores_capacity=True)
 
 
-def _plan_preview(planner: FlowPlanner, sharing: SharingScope, node_profiles: Sequence[RowNodeProfile]) -> MovementPreview:
+def _plan_preview(
+    planner: FlowPlanner, sharing: SharingScope, node_profiles: Sequence[RowNodeProfile]
+) -> MovementPreview:
     from fog_learning.protocols.offload.movement.planner_ops import solve_row_plan
 
     def may_move(sender: int, receiver: int) -> bool:
@@ -64,7 +66,12 @@ def _plan_preview(planner: FlowPlanner, sharing: SharingScope, node_profiles: Se
     links, sent, discarded, metrics = solve_row_plan(nodes, planner.planning_params(nodes), may_move)
     names = [profile.sharer.node for profile in node_profiles]
     flows = sorted(
-        ((fraction, names[sender], names[receiver]) for fraction, (sender, receiver) in zip(sent, links, strict=True) if fraction > 0), reverse=True
+        (
+            (fraction, names[sender], names[receiver])
+            for fraction, (sender, receiver) in zip(sent, links, strict=True)
+            if fraction > 0
+        ),
+        reverse=True,
     )
     discarding_nodes = tuple((fraction, name) for fraction, name in zip(discarded, names, strict=True) if fraction > 0)
     return MovementPreview(metrics["saving"], tuple(flows), discarding_nodes)

@@ -117,8 +117,16 @@ def movement_problem(
     none is sent in the last one. ConfigError for anything that cannot be planned with.
     """
     counts = _non_negative_floats("arrivals", arrivals)
-    if counts.ndim != 2 or not counts.size or not np.isfinite(counts).all() or (counts != np.floor(counts)).any() or counts.sum() > MAX_POINTS:
-        raise ConfigError(f"arrivals: expected whole numbers [intervals, nodes] with a sum of at most {MAX_POINTS}, got shape {counts.shape}")
+    if (
+        counts.ndim != 2
+        or not counts.size
+        or not np.isfinite(counts).all()
+        or (counts != np.floor(counts)).any()
+        or counts.sum() > MAX_POINTS
+    ):
+        raise ConfigError(
+            f"arrivals: expected whole numbers [intervals, nodes] with a sum of at most {MAX_POINTS}, got shape {counts.shape}"
+        )
     if error not in ("linear", "sqrt"):
         raise ConfigError(f"error: {error!r} is unknown; allowed: linear, sqrt")
     intervals, nodes = counts.shape
@@ -171,7 +179,9 @@ def build_plan(problem: MovementProblem, moved: Integers, discarded: Integers) -
     process = _total_cost(problem.compute_cost, processed)
     transfer = _total_cost(problem.transfer_cost, moved)
     error = (
-        _total_cost(problem.error_cost[:-1], discarded) if problem.error == "linear" else float((problem.error_cost / np.sqrt(processed + 1.0)).sum())
+        _total_cost(problem.error_cost[:-1], discarded)
+        if problem.error == "linear"
+        else float((problem.error_cost / np.sqrt(processed + 1.0)).sum())
     )
     return MovementPlan(kept, moved, discarded, processed, process, transfer, error)
 
@@ -184,7 +194,10 @@ def _total_cost(costs: Floats, points: Integers) -> float:
 
 def fits_capacities(problem: MovementProblem, plan: MovementPlan) -> bool:
     """Whether the plan keeps to all capacities."""
-    return bool((plan.moved <= problem.transfer_capacity).all() and (plan.processed - problem.carried_over() <= problem.free_capacity()).all())
+    return bool(
+        (plan.moved <= problem.transfer_capacity).all()
+        and (plan.processed - problem.carried_over() <= problem.free_capacity()).all()
+    )
 
 
 def _non_negative_floats(name: str, values: ArrayLike) -> Floats:
@@ -206,7 +219,9 @@ def _broadcast(name: str, values: ArrayLike, rows: int, columns: int, repeat_las
     try:
         return np.broadcast_to(floats, (rows, columns)).copy()
     except ValueError:
-        raise ConfigError(f"{name}: expected an array that fits [{rows}, {columns}], got shape {floats.shape}") from None
+        raise ConfigError(
+            f"{name}: expected an array that fits [{rows}, {columns}], got shape {floats.shape}"
+        ) from None
 
 
 def _floor_capacity(capacity: Floats) -> Integers:

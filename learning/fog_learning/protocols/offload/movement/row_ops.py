@@ -58,13 +58,31 @@ def receive_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], para
         if "reach" in params:
             reachable_slots = str(params["reach"]).split(",")
             destinations[
-                np.isin(destinations, [destination for destination, receiver in enumerate(receivers, 1) if str(receiver) not in reachable_slots])
+                np.isin(
+                    destinations,
+                    [
+                        destination
+                        for destination, receiver in enumerate(receivers, 1)
+                        if str(receiver) not in reachable_slots
+                    ],
+                )
             ] = 0
         if "may_move" in inputs:
             destinations[
-                np.isin(destinations, [destination for destination, receiver in enumerate(receivers, 1) if not inputs["may_move"](slot, receiver)])
+                np.isin(
+                    destinations,
+                    [
+                        destination
+                        for destination, receiver in enumerate(receivers, 1)
+                        if not inputs["may_move"](slot, receiver)
+                    ],
+                )
             ] = 0
-    outputs = {"kept": Weights({"row": torch.from_numpy(row[destinations == 0]), "interval": torch.from_numpy(interval[destinations == 0])})}
+    outputs = {
+        "kept": Weights(
+            {"row": torch.from_numpy(row[destinations == 0]), "interval": torch.from_numpy(interval[destinations == 0])}
+        )
+    }
     for destination, receiver in enumerate(receivers, 1):
         if (is_sent_there := destinations == destination).any():
             transfer = outputs[f"to{receiver}"] = pack_rows(backend, slot, torch.from_numpy(row[is_sent_there]))
@@ -95,7 +113,9 @@ def check_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     interval = transfer.get("interval")
     if interval is None or interval.dtype != torch.int64 or interval.shape != (len(transfer["x"]),):
         raise OpError("rows were received without their intervals")
-    if len(interval) and not (int(params["first"]) <= int(interval.min()) and int(interval.max()) <= int(params["last"])):
+    if len(interval) and not (
+        int(params["first"]) <= int(interval.min()) and int(interval.max()) <= int(params["last"])
+    ):
         raise OpError("rows were received from other intervals than the message declares")
     return {}, {"rows": float(len(interval))}
 
@@ -121,13 +141,21 @@ def train_interval(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
     x, y = (torch.cat(each) for each in zip(*parts, strict=True))
     previous_examples, loss = int(params.get("examples", 0)), float(params.get("loss", 0.0))
     if not len(y):
-        return {name: inputs[name] for name in ("weights", "opt") if name in inputs}, {"examples": float(previous_examples), "loss": loss}
+        return {name: inputs[name] for name in ("weights", "opt") if name in inputs}, {
+            "examples": float(previous_examples),
+            "loss": loss,
+        }
     order = torch.from_numpy(stream("interval", backend.job.seed, slot, interval).permutation(len(y)))
     module, opt = backend.models.module().train(), prepare_optimizer_state(inputs.get("opt"), backend.device)
     backend.models.load(module, inputs["weights"])
     backend.models.seed_module_rng("interval", slot, interval)
-    batches = ((x[part].to(backend.device), y[part].to(backend.device)) for part in order.split(backend.job.train.batch_size))
-    mean_loss, examples = run_optimizer_steps(backend, module, batches, backend.job.train.lr, opt), previous_examples + len(y)
+    batches = (
+        (x[part].to(backend.device), y[part].to(backend.device)) for part in order.split(backend.job.train.batch_size)
+    )
+    mean_loss, examples = (
+        run_optimizer_steps(backend, module, batches, backend.job.train.lr, opt),
+        previous_examples + len(y),
+    )
     return {"weights": backend.models.weights_of(module), "opt": opt}, {
         "examples": float(examples),
         "loss": (previous_examples * loss + len(y) * mean_loss) / examples,

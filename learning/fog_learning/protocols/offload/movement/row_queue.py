@@ -54,7 +54,15 @@ from fog_learning.protocols.offload.movement.costs import (
     processing_price,
     sending_price,
 )
-from fog_learning.protocols.offload.movement.messages import FlowPlan, LostTrainer, RowPortion, RowPortions, RowReport, RowsUsed, RowTransfer
+from fog_learning.protocols.offload.movement.messages import (
+    FlowPlan,
+    LostTrainer,
+    RowPortion,
+    RowPortions,
+    RowReport,
+    RowsUsed,
+    RowTransfer,
+)
 
 MAX_IDLE_ROUNDS: Final = 3
 """Rounds without rows after which a node keeps those of one interval, by which its speed is measured again."""
@@ -179,20 +187,26 @@ class RowQueue(Struct):
                 return self.receive_message(sender, message)
             case OpCompleted(("received", training_count), refs, metrics) if training_count == self.training_count:
                 self.arrival_rate_and_size = (
-                    metrics["arrived"] / max(self.intervals, self.round_number * self.intervals - self.last_routed_interval),
+                    metrics["arrived"]
+                    / max(self.intervals, self.round_number * self.intervals - self.last_routed_interval),
                     metrics["row_bytes"],
                 )
                 self.known_rows = metrics["known"]
                 self._record_routing_costs(metrics)
                 return self._on_rows_routed(refs, metrics, checkpoint_label)
-            case OpCompleted(("interval", training_count, interval), refs, metrics, seconds) if (training_count, interval) == (
+            case OpCompleted(("interval", training_count, interval), refs, metrics, seconds) if (
+                training_count,
+                interval,
+            ) == (
                 self.training_count,
                 self.interval,
             ):
                 self.busy_s += seconds
                 self.weights, self.opt = refs["weights"], refs.get("opt")
                 return [self._next_interval_op(metrics)]
-            case OpCompleted(tag, _, _, seconds) if tag == self.final_op_tag:  # the last of the training, with which the trainer goes on
+            case OpCompleted(tag, _, _, seconds) if (
+                tag == self.final_op_tag
+            ):  # the last of the training, with which the trainer goes on
                 self.busy_s += seconds
             case OpCompleted(("checked", name)) if name in self.unchecked_transfers:
                 return self._accept_transfer(self.unchecked_transfers.pop(str(name)))
@@ -228,13 +242,22 @@ class RowQueue(Struct):
         """What the server's call for this round says of lost trainers."""
         previous_generation, self.lost_trainers = self.generation, dict(lost_trainers)
         if self.generation > previous_generation:
-            self._drop_portions([key for key, held in self.held_rows.items() if key[0].owner != self.slot and held.generation < self.generation])
+            self._drop_portions(
+                [
+                    key
+                    for key, held in self.held_rows.items()
+                    if key[0].owner != self.slot and held.generation < self.generation
+                ]
+            )
         still_open = []
         for sent in self.sent_transfers:
             lost_receiver = self.lost_trainers.get(sent.receiver)
             if lost_receiver is not None and sent.transfer.generation < lost_receiver.generation:
                 self._reclaim_unused(sent, lost_receiver)
-            elif len(sent.used_in_round) < len(portions_of(sent.transfer)) or max(sent.used_in_round.values()) > round_number - MAX_SPOOLED_PER_TYPE:
+            elif (
+                len(sent.used_in_round) < len(portions_of(sent.transfer))
+                or max(sent.used_in_round.values()) > round_number - MAX_SPOOLED_PER_TYPE
+            ):
                 still_open.append(sent)
         self.sent_transfers = still_open
 
@@ -248,19 +271,33 @@ class RowQueue(Struct):
                 name = f"{slot}.{message.round}"
                 self.unchecked_transfers[name] = message
                 return [
-                    RunOp("check_rows", {"rows": message.rows}, ("checked", name), {"first": message.first_interval, "last": message.last_interval})
+                    RunOp(
+                        "check_rows",
+                        {"rows": message.rows},
+                        ("checked", name),
+                        {"first": message.first_interval, "last": message.last_interval},
+                    )
                 ]
             case RowsUsed(slot, portions, used_in_round) if self.trainers.get(slot) == sender:
                 round_by_portion = dict.fromkeys(portions, used_in_round)
                 for index, sent in enumerate(self.sent_transfers):
                     if sent.receiver == slot and (
-                        used := {portion: round_by_portion[portion] for portion in portions_of(sent.transfer) if portion in round_by_portion}
+                        used := {
+                            portion: round_by_portion[portion]
+                            for portion in portions_of(sent.transfer)
+                            if portion in round_by_portion
+                        }
                     ):
                         self.sent_transfers[index] = replace(sent, used_in_round=used | sent.used_in_round)
                 return []
             case FlowPlan(round_number, flows, discard_price, planned_costs):
                 if round_number > self.plan_round:
-                    self.plan_round, self.flows, self.discard_price, self.planned_costs = round_number, flows, discard_price, planned_costs
+                    self.plan_round, self.flows, self.discard_price, self.planned_costs = (
+                        round_number,
+                        flows,
+                        discard_price,
+                        planned_costs,
+                    )
                 return []
         return [ReportMetric("updates", 1, "bad")]
 
@@ -274,7 +311,13 @@ class RowQueue(Struct):
             key = (portion, self.slot)
             if key not in self.held_rows:
                 self.held_rows[key], self.next_intervals[key] = (
-                    HeldRows(transfer.rows, first, last, transfer.rows_per_interval, max(transfer.generation, self.generation)),
+                    HeldRows(
+                        transfer.rows,
+                        first,
+                        last,
+                        transfer.rows_per_interval,
+                        max(transfer.generation, self.generation),
+                    ),
                     first,
                 )
             elif self.next_intervals[key] > last:
@@ -297,17 +340,25 @@ class RowQueue(Struct):
 
     # -- a round -----------------------------------------------------------------------
 
-    def train(self, round_number: int, weights: Ref, lost_trainers: Mapping[int, LostTrainer], tag: Tag) -> list[Command]:
+    def train(
+        self, round_number: int, weights: Ref, lost_trainers: Mapping[int, LostTrainer], tag: Tag
+    ) -> list[Command]:
         """Begin the training of a round. tag: of its last op."""
         self.training_count, self.final_op_tag = self.training_count + 1, tag
         self._apply_lost_trainers(round_number, lost_trainers)
         self.busy_s = 0.0
         self.round_number, self.weights, self.opt = round_number, weights, None
         self.interval = (round_number - 1) * self.intervals
-        self.rows_by_round |= {other: replace(each, next_intervals=None) for other, each in self.rows_by_round.items() if other > round_number}
+        self.rows_by_round |= {
+            other: replace(each, next_intervals=None)
+            for other, each in self.rows_by_round.items()
+            if other > round_number
+        }
         if (round_rows := self.rows_by_round.get(round_number)) is not None:
             if round_rows.next_intervals is not None:
-                self.next_intervals = {key: round_rows.next_intervals.get(key, held.first_interval) for key, held in self.held_rows.items()}
+                self.next_intervals = {
+                    key: round_rows.next_intervals.get(key, held.first_interval) for key, held in self.held_rows.items()
+                }
             self.rows_by_round[round_number] = replace(round_rows, next_intervals=dict(self.next_intervals))
             return [self._next_interval_op()]
         flows = {} if self.flows is None or round_number >= self.rounds else {"flows": self.flows}
@@ -315,9 +366,16 @@ class RowQueue(Struct):
         reach_params = {}
         if self.nearby:  # the parcels of a whole round must get through
             sending_s = (
-                self.intervals * self.arrival_rate_and_size[0] * self.arrival_rate_and_size[1] / (self.nearby.link.bandwidth_bytes_s or math.inf)
+                self.intervals
+                * self.arrival_rate_and_size[0]
+                * self.arrival_rate_and_size[1]
+                / (self.nearby.link.bandwidth_bytes_s or math.inf)
             )
-            reach_params = {"reach": ",".join(map(str, self._reachable_slots(self.nearby, (self.nearby.link.rtt_s or 0.0) + sending_s)))}
+            reach_params = {
+                "reach": ",".join(
+                    map(str, self._reachable_slots(self.nearby, (self.nearby.link.rtt_s or 0.0) + sending_s))
+                )
+            }
         return [
             RunOp(
                 "receive_rows",
@@ -345,7 +403,9 @@ class RowQueue(Struct):
             for round_number, round_rows in self.rows_by_round.items()
             if round_number > self.round_number - MAX_SPOOLED_PER_TYPE
         }
-        self.rows_by_round[self.round_number] = RoundRows(refs["kept"], metrics["kept"] / max(1, last + 1 - first), first, dict(self.next_intervals))
+        self.rows_by_round[self.round_number] = RoundRows(
+            refs["kept"], metrics["kept"] / max(1, last + 1 - first), first, dict(self.next_intervals)
+        )
         self.last_routed_interval = last
         sends: list[Command] = []
         for name in sorted(name for name in refs if name.startswith("to")):
@@ -354,7 +414,17 @@ class RowQueue(Struct):
             generation = self.lost_trainers[slot].generation if slot in self.lost_trainers else 0
             rate = metrics.get(f"rows{slot}", 0.0) / (last + 1 - first)
             sent = SentTransfer(
-                slot, RowTransfer(self.slot, self.round_number, first, last, refs[name], generation, rate, min([*open_rounds, self.round_number]))
+                slot,
+                RowTransfer(
+                    self.slot,
+                    self.round_number,
+                    first,
+                    last,
+                    refs[name],
+                    generation,
+                    rate,
+                    min([*open_rounds, self.round_number]),
+                ),
             )
             if slot in self.trainers:
                 self.sent_transfers.append(sent)
@@ -369,7 +439,11 @@ class RowQueue(Struct):
         flows = {int(name.removeprefix("rows")): rows for name, rows in metrics.items() if name.startswith("rows")}
         for receiver, rows in flows.items():
             rows_sent += rows
-            link_pair = (self.nearby.link, self.nearby.link) if self.nearby else (own_link, self.links.get(receiver, NodeLink()))
+            link_pair = (
+                (self.nearby.link, self.nearby.link)
+                if self.nearby
+                else (own_link, self.links.get(receiver, NodeLink()))
+            )
             cost += rows * sending_price(metrics["row_bytes"], *link_pair, self.prices)
         costs = (0.0, cost, self.discard_price * metrics["discarded"])
         planned_costs = self.planned_costs if self.round_number < self.rounds else ()
@@ -377,7 +451,10 @@ class RowQueue(Struct):
             "rows_sent": rows_sent,
             "rows_discarded": metrics["discarded"],
             **{MEASURED_COST_PREFIX + component: each for component, each in zip(COST_COMPONENTS, costs, strict=True)},
-            **{PLANNED_COST_PREFIX + component: each * metrics["arrived"] for component, each in zip(COST_COMPONENTS, planned_costs, strict=False)},
+            **{
+                PLANNED_COST_PREFIX + component: each * metrics["arrived"]
+                for component, each in zip(COST_COMPONENTS, planned_costs, strict=False)
+            },
             **{f"{FLOW_PREFIX}{receiver}": rows for receiver, rows in flows.items()},
         }
 
@@ -398,10 +475,17 @@ class RowQueue(Struct):
         refs = {"weights": self.weights, "kept": self.rows_by_round[self.round_number].kept_rows}
         rows = self.rows_by_round[self.round_number].rows_per_interval * (self.interval + 1 - first)
         rows += sum(
-            self.held_rows[key].rows_per_interval * (min(self.held_rows[key].last_interval, self.interval - 1) + 1 - first_due)
+            self.held_rows[key].rows_per_interval
+            * (min(self.held_rows[key].last_interval, self.interval - 1) + 1 - first_due)
             for key, first_due in due_portions.items()
         )
-        params: dict[str, float | int | str] = {"slot": self.slot, "first": first, "interval": self.interval, "rows": rows, **(metrics or {})}
+        params: dict[str, float | int | str] = {
+            "slot": self.slot,
+            "first": first,
+            "interval": self.interval,
+            "rows": rows,
+            **(metrics or {}),
+        }
         for key, first_due in due_portions.items():
             portion, receiver = key
             name = f"{portion.owner}.{portion.round}.{portion.part_index}.{receiver}"
@@ -413,14 +497,21 @@ class RowQueue(Struct):
             self.next_intervals[key] = self.interval
         if self.opt is not None:
             refs["opt"] = self.opt
-        return RunOp("train_interval", refs, self.final_op_tag if is_last_interval else ("interval", self.training_count, self.interval), params)
+        return RunOp(
+            "train_interval",
+            refs,
+            self.final_op_tag if is_last_interval else ("interval", self.training_count, self.interval),
+            params,
+        )
 
     def finish_training(self, examples: int) -> tuple[RowPortions, list[Command]]:
         """(portions of others in the finished training, messages about them and for the planner)."""
         self.cost_metrics[MEASURED_COST_PREFIX + COST_COMPONENTS[0]] = processing_price(
             self.busy_s, self.links.get(self.slot, NodeLink()), self.prices
         )
-        self.cost_metrics["cost"] = sum(self.cost_metrics.get(MEASURED_COST_PREFIX + component, 0.0) for component in COST_COMPONENTS)
+        self.cost_metrics["cost"] = sum(
+            self.cost_metrics.get(MEASURED_COST_PREFIX + component, 0.0) for component in COST_COMPONENTS
+        )
         previous_round_end = (self.round_number - 1) * self.intervals
         used = sorted(
             key[0]
@@ -429,7 +520,9 @@ class RowQueue(Struct):
         )
         expired_interval = (self.round_number - MAX_SPOOLED_PER_TYPE) * self.intervals
         still_open = {
-            key for key, held in self.held_rows.items() if key[0].owner != self.slot and key[0].round >= self.oldest_open_rounds[key[0].owner]
+            key
+            for key, held in self.held_rows.items()
+            if key[0].owner != self.slot and key[0].round >= self.oldest_open_rounds[key[0].owner]
         }
         self._drop_portions(
             [
@@ -438,7 +531,10 @@ class RowQueue(Struct):
                 if held.last_interval < self.next_intervals[key] <= expired_interval and key not in still_open
             ]
         )
-        portions_by_owner = {owner: tuple(portion for portion in used if portion.owner == owner) for owner in {portion.owner for portion in used}}
+        portions_by_owner = {
+            owner: tuple(portion for portion in used if portion.owner == owner)
+            for owner in {portion.owner for portion in used}
+        }
         sends = [
             Send(self.trainers[owner], RowsUsed(self.slot, portions, self.round_number))
             for owner, portions in sorted(portions_by_owner.items())
@@ -461,11 +557,20 @@ class RowQueue(Struct):
         ):
             return []
         arrived, row_bytes = self.arrival_rate_and_size
-        report = RowReport(self.slot, self.round_number, arrived, self.row_s, row_bytes, max(0, self.round_number - self.last_timed_round))
+        report = RowReport(
+            self.slot,
+            self.round_number,
+            arrived,
+            self.row_s,
+            row_bytes,
+            max(0, self.round_number - self.last_timed_round),
+        )
         if self.nearby:
             report = replace(
                 report,
-                reachable_slots=self._reachable_slots(self.nearby, max(0.0, self.nearby.at - (self.reported_at or 0.0))),
+                reachable_slots=self._reachable_slots(
+                    self.nearby, max(0.0, self.nearby.at - (self.reported_at or 0.0))
+                ),
                 link=self.nearby.link,
             )
             self.reported_at = self.nearby.at
@@ -474,7 +579,12 @@ class RowQueue(Struct):
 
 def portions_of(transfer: RowTransfer) -> dict[RowPortion, tuple[int, int]]:
     """Portion -> its first and last interval."""
-    intervals = ((transfer.first_interval, transfer.last_interval - 1), (transfer.last_interval, transfer.last_interval))
+    intervals = (
+        (transfer.first_interval, transfer.last_interval - 1),
+        (transfer.last_interval, transfer.last_interval),
+    )
     return {
-        RowPortion(transfer.slot, transfer.round, part_index): (first, last) for part_index, (first, last) in enumerate(intervals) if first <= last
+        RowPortion(transfer.slot, transfer.round, part_index): (first, last)
+        for part_index, (first, last) in enumerate(intervals)
+        if first <= last
     }

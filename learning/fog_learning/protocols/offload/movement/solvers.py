@@ -26,7 +26,9 @@ def flow_solver() -> FlowSolver:
     for package, solver in (("ortools", solve_with_ortools), ("scipy", solve_with_highs)):
         if find_spec(package) is not None:
             return solver
-    raise ConfigError("planning which node processes which datapoint needs OR-tools or scipy: pip install 'foglearn[planner]'")
+    raise ConfigError(
+        "planning which node processes which datapoint needs OR-tools or scipy: pip install 'foglearn[planner]'"
+    )
 
 
 def solve_with_ortools(network: FlowNetwork) -> Integers:
@@ -40,8 +42,15 @@ def solve_with_ortools(network: FlowNetwork) -> Integers:
     potentials[np.isinf(potentials)] = 0
     reduced_costs = network.costs + potentials[network.tails] - potentials[network.heads]
     tied = np.abs(reduced_costs) <= TIE_MARGIN_UNITS * rough.cost_unit
-    tied_network, node_count, fixed_arcs = network.subnetwork(tied), len(potentials), np.flatnonzero(~tied & (flows > 0))
-    outflow, inflow = (np.bincount(ends[fixed_arcs], flows[fixed_arcs], node_count).astype(np.int64) for ends in (network.tails, network.heads))
+    tied_network, node_count, fixed_arcs = (
+        network.subnetwork(tied),
+        len(potentials),
+        np.flatnonzero(~tied & (flows > 0)),
+    )
+    outflow, inflow = (
+        np.bincount(ends[fixed_arcs], flows[fixed_arcs], node_count).astype(np.int64)
+        for ends in (network.tails, network.heads)
+    )
     flows[tied] = _push_relabel(tied_network, reduced_costs[tied], network.supplies - outflow + inflow)
     # prices at which all arcs agree with their flows prove that nothing is cheaper
     shift = relax_distances(np.zeros(node_count), tied_network, flows[tied], reduced_costs[tied])
@@ -74,12 +83,19 @@ def solve_with_highs(network: FlowNetwork) -> Integers:
 
     arcs = np.arange(len(network.tails))
     ends, ones = np.concatenate([network.tails, network.heads]), np.ones(len(arcs))
-    balance = csr_array((np.concatenate([ones, -ones]), (ends, np.concatenate([arcs, arcs]))), shape=(len(network.supplies), len(arcs)))
+    balance = csr_array(
+        (np.concatenate([ones, -ones]), (ends, np.concatenate([arcs, arcs]))), shape=(len(network.supplies), len(arcs))
+    )
     bounds = np.stack([np.zeros(len(arcs)), network.capacities], axis=1)
     options = {"dual_feasibility_tolerance": HIGHS_TOLERANCE, "primal_feasibility_tolerance": HIGHS_TOLERANCE}
     # one unit of cost is as small as the tolerance allows
     solution = linprog(
-        network.costs / network.cost_unit * HIGHS_TOLERANCE, A_eq=balance, b_eq=network.supplies, bounds=bounds, method="highs-ds", options=options
+        network.costs / network.cost_unit * HIGHS_TOLERANCE,
+        A_eq=balance,
+        b_eq=network.supplies,
+        bounds=bounds,
+        method="highs-ds",
+        options=options,
     )
     if solution.status == 2:
         raise _infeasible_error(network)
@@ -89,4 +105,6 @@ def solve_with_highs(network: FlowNetwork) -> Integers:
 
 
 def _infeasible_error(network: FlowNetwork) -> ConfigError:
-    return ConfigError(f"no plan for {-network.supplies[-1]} datapoints: capacities are too small, and some points may not be discarded")
+    return ConfigError(
+        f"no plan for {-network.supplies[-1]} datapoints: capacities are too small, and some points may not be discarded"
+    )

@@ -59,7 +59,9 @@ def fractions_with_server(
     kept = (error_cost / (2 * device_cost)) ** (2 / 3) / arrivals
     sent = (error_cost / (2 * (server_cost + transfer_cost))) ** (2 / 3) / (devices * arrivals)
     if kept + sent > 1:
-        raise ConfigError(f"arrivals: {arrivals:g} points are too few, {(kept + sent) * arrivals:g} are worth their cost")
+        raise ConfigError(
+            f"arrivals: {arrivals:g} points are too few, {(kept + sent) * arrivals:g} are worth their cost"
+        )
     return sent, 1 - kept - sent
 
 
@@ -73,7 +75,9 @@ def offloading_value(degrees: ArrayLike, largest_cost: float) -> float:
     return float(np.mean(largest_cost * k / (2 * (k + 2))))
 
 
-def expected_overloads(nodes: int, links: Sequence[tuple[int, int]] | NDArray[np.int64], arrivals: float, capacities: ArrayLike) -> float:
+def expected_overloads(
+    nodes: int, links: Sequence[tuple[int, int]] | NDArray[np.int64], arrivals: float, capacities: ArrayLike
+) -> float:
     """Theorem 6: number of nodes that get more points than their capacity if all points go their cheapest way.
 
     An approximation: it compares capacities with the *expected* load of the nodes with as many neighbours. links: both directions of each; arrivals:

@@ -33,6 +33,10 @@ def build_sharer(job: JobFile, slot: int) -> SampleSharer | None:
 def check_sharing(job: JobFile) -> None:
     """ConfigError for a job whose rows cannot be shared."""
     if job.data.shared is not None and not job.privacy.share_samples:
-        raise ConfigError("data.shared: examples leave their nodes only with consent; set privacy: {share_samples: true}")
+        raise ConfigError(
+            "data.shared: examples leave their nodes only with consent; set privacy: {share_samples: true}"
+        )
     if job.data.shared is not None and job.data.arrive is not None:
-        raise ConfigError("data.shared: examples that arrive during the job (data.arrive) are moved by the method; remove one of the two")
+        raise ConfigError(
+            "data.shared: examples that arrive during the job (data.arrive) are moved by the method; remove one of the two"
+        )

@@ -73,7 +73,14 @@ class RowKeeper(Machine):
                 if slot in self.samples or slot in self.unchecked_samples:
                     return []
                 self.unchecked_samples[slot] = message
-                return [RunOp("check_samples", {"rows": rows, "labels": labels}, ("checked", slot), {"owners": Slots.of(slot).bits().hex()})]
+                return [
+                    RunOp(
+                        "check_samples",
+                        {"rows": rows, "labels": labels},
+                        ("checked", slot),
+                        {"owners": Slots.of(slot).bits().hex()},
+                    )
+                ]
             case OpCompleted(("checked", slot)) if slot in self.unchecked_samples:
                 sample = self.unchecked_samples.pop(int(slot))
                 self.samples[sample.slot] = StoredSample(sample.rows, sample.labels)
@@ -89,7 +96,14 @@ class RowKeeper(Machine):
         missing = tuple(task for slot, task in sorted(self.trainers.items()) if slot not in self.samples)
         if not missing:
             return Waiting("more trainers")
-        return Waiting("rows to share", len(self.samples), len(self.trainers), missing, until=self.deadline_at, then="passes on those that it has")
+        return Waiting(
+            "rows to share",
+            len(self.samples),
+            len(self.trainers),
+            missing,
+            until=self.deadline_at,
+            then="passes on those that it has",
+        )
 
     def _make_set_if_ready(self, now: float) -> list[Command]:
         """A new set, once all live trainers have given their rows, or some have not for too long."""

@@ -28,7 +28,10 @@ class SharedRowSet(ForwardedRowMessage, frozen=True, tag="Shared"):
 
 
 def plan_shared_sets(
-    receiver_slots: Slots, sample_slots: Collection[int], may_move: RowPermissions, missing_classes_of: Callable[[int], bytes] = lambda slot: b""
+    receiver_slots: Slots,
+    sample_slots: Collection[int],
+    may_move: RowPermissions,
+    missing_classes_of: Callable[[int], bytes] = lambda slot: b"",
 ) -> dict[str, tuple[Slots, bytes]]:
     """Sets for these slots of the samples that the slots `sample_slots` gave: name -> (owners, the answer of `missing_classes_of` for its receivers). Each receiver gets
     rows of the owners that consent to it; those that get the same have one set."""
@@ -36,7 +39,8 @@ def plan_shared_sets(
     for receiver in receiver_slots:
         groups.setdefault((may_move.allowed_owners(receiver), missing_classes_of(receiver)), []).append(receiver)
     candidate_sets = [
-        (receivers, [slot for slot in sample_slots if slot in allowed], missing_classes) for (allowed, missing_classes), receivers in groups.items()
+        (receivers, [slot for slot in sample_slots if slot in allowed], missing_classes)
+        for (allowed, missing_classes), receivers in groups.items()
     ]
     return {
         set_name(Slots.of(*receivers), Slots.of(*owners)): (Slots.of(*owners), missing_classes)

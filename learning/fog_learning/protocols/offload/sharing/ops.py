@@ -30,7 +30,10 @@ def sample_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], param
     slot = backend.slot_of(task, params)
     rows = backend.rows.train(slot)
     order = stream("shared rows", backend.job.seed, slot).permutation(len(rows))
-    sample_size = min(ceil(_sharing_settings(backend).part * len(rows) - 1e-9), _max_shared_rows(backend, rows.unscaled_inputs(slice(1))))
+    sample_size = min(
+        ceil(_sharing_settings(backend).part * len(rows) - 1e-9),
+        _max_shared_rows(backend, rows.unscaled_inputs(slice(1))),
+    )
     counts = torch.zeros(backend.models.spec.classes, dtype=torch.int64)
     if not rows.y.is_floating_point():  # one row of each class in turn
         counts = rows.y.bincount(minlength=len(counts))
@@ -41,7 +44,10 @@ def sample_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], param
         order = order[np.lexsort((y, rank_in_class))]
     value = pack_rows(backend, slot, torch.from_numpy(np.sort(order[:sample_size])))
     sample = Weights({f"{slot}.{name}": tensor for name, tensor in value.items()})
-    return {"rows": sample, "labels": Weights({"counts": counts})}, {"rows": float(sample_size), "bytes": float(sample.size_bytes)}
+    return {"rows": sample, "labels": Weights({"counts": counts})}, {
+        "rows": float(sample_size),
+        "bytes": float(sample.size_bytes),
+    }
 
 
 def check_samples(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -63,7 +69,9 @@ def check_samples(backend: TensorBackend, task: str, inputs: dict[str, Any], par
 def share_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Sets of the samples `slot…` for the slots `to` (the digits of Slots.bits): each gets rows of the owners that consent to it. Slots that get the same
     have one set, whose name `slots_of_set` reads. Where the job shares only what nodes lack, these are the classes of which `labels…` has fewer than the mean."""
-    samples = {int(name.removeprefix("slot")): value for name, value in sorted(inputs.items()) if name.startswith("slot")}
+    samples = {
+        int(name.removeprefix("slot")): value for name, value in sorted(inputs.items()) if name.startswith("slot")
+    }
 
     def missing_classes_of(slot: int) -> bytes:
         """A byte for each class, 1 for those of which the slot has few; b"": it gets all."""
@@ -73,8 +81,12 @@ def share_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], params
         counts = labels["counts"].double()
         return (counts < counts.mean()).numpy().tobytes()
 
-    sets = plan_shared_sets(Slots.from_bits(bytes.fromhex(str(params["to"]))), samples, inputs["may_move"], missing_classes_of)
-    return {name: _merge_samples(samples, owners, missing_classes) for name, (owners, missing_classes) in sets.items()}, {}
+    sets = plan_shared_sets(
+        Slots.from_bits(bytes.fromhex(str(params["to"]))), samples, inputs["may_move"], missing_classes_of
+    )
+    return {
+        name: _merge_samples(samples, owners, missing_classes) for name, (owners, missing_classes) in sets.items()
+    }, {}
 
 
 def _sharing_settings(backend: TensorBackend) -> Any:

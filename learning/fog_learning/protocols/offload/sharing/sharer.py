@@ -52,8 +52,14 @@ class SampleSharer(Struct):
                 return [Send(str(keeper), self.own_sample)]
             case Delivered(sender, SharedRowSet() as message):
                 return self._check_set(message) if sender == self.keeper else [ReportMetric("updates", 1, "bad")]
-            case OpCompleted(("looked at", name)) if self.unchecked_set is not None and name == self._set_id(self.unchecked_set):
-                self.set_number, self.shared_rows, self.unchecked_set = self.unchecked_set.set_number, self.unchecked_set.rows, None
+            case OpCompleted(("looked at", name)) if self.unchecked_set is not None and name == self._set_id(
+                self.unchecked_set
+            ):
+                self.set_number, self.shared_rows, self.unchecked_set = (
+                    self.unchecked_set.set_number,
+                    self.unchecked_set.rows,
+                    None,
+                )
             case OpFailed(("looked at", name)):
                 if self.unchecked_set is not None and name == self._set_id(self.unchecked_set):
                     self.unchecked_set = None
@@ -68,7 +74,14 @@ class SampleSharer(Struct):
         if message.set_number <= (self.set_number if self.unchecked_set is None else self.unchecked_set.set_number):
             return []
         self.unchecked_set = message
-        return [RunOp("check_samples", {"rows": message.rows}, ("looked at", self._set_id(message)), {"owners": message.owners.bits().hex()})]
+        return [
+            RunOp(
+                "check_samples",
+                {"rows": message.rows},
+                ("looked at", self._set_id(message)),
+                {"owners": message.owners.bits().hex()},
+            )
+        ]
 
     def _track_keeper(self, peer: Peer) -> list[Command]:
         """A keeper that begins anew needs the rows again, and counts its sets from 1."""

@@ -32,7 +32,11 @@ SUM_BITS, COUNT_BITS, SUM_UNIT = 352, 48, 2**96
 ROWS_PREFIX, MEMBERS = "n:", "members"
 """The prefix of the digits for the rows behind a sum, and the digit that counts the members."""
 COUNT_TABLES: Final = {
-    "confusion": [f"{COUNT_PREFIX}confusion/{true}/{predicted}" for true in range(MAX_MATRIX_CLASSES) for predicted in range(MAX_MATRIX_CLASSES)],
+    "confusion": [
+        f"{COUNT_PREFIX}confusion/{true}/{predicted}"
+        for true in range(MAX_MATRIX_CLASSES)
+        for predicted in range(MAX_MATRIX_CLASSES)
+    ],
     "classes": [f"{COUNT_PREFIX}{kind}/{number}" for kind in ClassTotals._fields for number in range(MAX_CLASSES)],
     "scores": [f"{SCORES_PREFIX}{number}" for number in range(LOWEST_BIN, HIGHEST_BIN + 1)],
 }
@@ -42,42 +46,71 @@ _TABLE_OF: Final = {name: table for table, names in COUNT_TABLES.items() for nam
 
 def metric_names(update: LocalUpdate) -> tuple[str, ...]:
     """Return what a member announces: exactly the metrics to which it adds a value."""
-    return tuple(sorted({_TABLE_OF.get(digit, digit) for digit in _metric_digits(update) if not digit.startswith(ROWS_PREFIX)}))
+    return tuple(
+        sorted({_TABLE_OF.get(digit, digit) for digit in _metric_digits(update) if not digit.startswith(ROWS_PREFIX)})
+    )
 
 
 def add_to_big_int(big_int_bytes: Array, addend: int) -> None:
     """Add to the long number in these bytes, in place."""
     big_int_bytes[:] = np.frombuffer(
-        ((int.from_bytes(big_int_bytes.tobytes()) + addend) & ((1 << 8 * len(big_int_bytes)) - 1)).to_bytes(len(big_int_bytes)), np.uint8
+        ((int.from_bytes(big_int_bytes.tobytes()) + addend) & ((1 << 8 * len(big_int_bytes)) - 1)).to_bytes(
+            len(big_int_bytes)
+        ),
+        np.uint8,
     )
 
 
 class FixedPointEncoding:
     """like: the weights with which the round began; empty if it only evaluates. untrained: the names of their buffers."""
 
-    def __init__(self, template: Mapping[str, Array], untrained: Container[str], scale: EncodingScale, bound: float = 1.0) -> None:
+    def __init__(
+        self, template: Mapping[str, Array], untrained: Container[str], scale: EncodingScale, bound: float = 1.0
+    ) -> None:
         self._template, self._scale = template, scale
-        self._vector_by_tensor = {name: BUFFERS if name in untrained or template[name].dtype.kind != "f" else VALUES for name in sorted(template)}
+        self._vector_by_tensor = {
+            name: BUFFERS if name in untrained or template[name].dtype.kind != "f" else VALUES
+            for name in sorted(template)
+        }
         self._bound = {VALUES: bound, BUFFERS: BUFFER_BOUND}
         self._step_size = {VALUES: bound / (2**31 - 1 - scale.members), BUFFERS: BUFFER_STEP}
         self._digit_bits = {MEMBERS: 128, CLIPPED_COUNT_METRIC: COUNT_BITS}
         for name in scale.metrics:
             self._digit_bits |= (
-                dict.fromkeys(COUNT_TABLES[name], COUNT_BITS) if name in COUNT_TABLES else {name: SUM_BITS, ROWS_PREFIX + name: COUNT_BITS}
+                dict.fromkeys(COUNT_TABLES[name], COUNT_BITS)
+                if name in COUNT_TABLES
+                else {name: SUM_BITS, ROWS_PREFIX + name: COUNT_BITS}
             )
 
     def zeros(self) -> Arrays:
         values, buffers = (
-            sum(self._template[name].size for name, tensor_vector in self._vector_by_tensor.items() if tensor_vector == vector) for vector in VECTORS
+            sum(
+                self._template[name].size
+                for name, tensor_vector in self._vector_by_tensor.items()
+                if tensor_vector == vector
+            )
+            for vector in VECTORS
         )
-        sizes = {VALUES: ("<i4", values), BUFFERS: ("<i8", buffers), METRICS: ("u1", sum(self._digit_bits.values()) // 8)}
+        sizes = {
+            VALUES: ("<i4", values),
+            BUFFERS: ("<i8", buffers),
+            METRICS: ("u1", sum(self._digit_bits.values()) // 8),
+        }
         return Arrays.packed({name: (np.dtype(kind), (size,)) for name, (kind, size) in sizes.items()})
 
     def encode(self, weights: Mapping[str, Array], update: LocalUpdate, rng: np.random.Generator) -> Arrays:
         """Rounds at random, so that the sum has no bias."""
-        encoded, clipped_count, dither = self.zeros(), 0, rng.random(min(BLOCK_VALUES, sum(each.size for each in weights.values())))
+        encoded, clipped_count, dither = (
+            self.zeros(),
+            0,
+            rng.random(min(BLOCK_VALUES, sum(each.size for each in weights.values()))),
+        )
         for name, vector, span, block in self._blocks(encoded):
-            new, old, bound = weights[name].reshape(-1)[span], self._template[name].reshape(-1)[span], self._bound[vector]
+            new, old, bound = (
+                weights[name].reshape(-1)[span],
+                self._template[name].reshape(-1)[span],
+                self._bound[vector],
+            )
             change = np.subtract(new, old, dtype=np.float64) if vector == VALUES else to_float64(new) - to_float64(old)
             if not -bound <= change.min() <= change.max() <= bound:
                 change[new == old] = 0.0  # a buffer may hold infinity
@@ -98,7 +131,9 @@ class FixedPointEncoding:
         for name, vector, span, block in self._blocks(total):
             if block.any():
                 values = weights[name].reshape(-1)[span]
-                values[:] = cast_to(block * (self._step_size[vector] * self._scale.examples / examples) + values, values.dtype)
+                values[:] = cast_to(
+                    block * (self._step_size[vector] * self._scale.examples / examples) + values, values.dtype
+                )
         return weights
 
     def decode_metrics(self, total: Arrays, members: int) -> SummedMetrics:
@@ -109,7 +144,9 @@ class FixedPointEncoding:
             digits[name] = ((packed + half) & (2 * half - 1)) - half
             packed = (packed - digits[name]) >> bits
         if digits[MEMBERS] != members:
-            raise OpError("the masks do not cancel: a node has sent a wrong update or share, and secure aggregation hides which one")
+            raise OpError(
+                "the masks do not cancel: a node has sent a wrong update or share, and secure aggregation hides which one"
+            )
         return _metrics_from_digits(digits)
 
     def _blocks(self, encoded: Arrays) -> Iterator[tuple[str, str, slice, Array]]:
@@ -139,7 +176,11 @@ def _metric_digits(update: LocalUpdate) -> dict[str, int]:
             if name in _TABLE_OF:
                 digits[name] = round(value)
                 continue
-            square = exact.get(name.replace(VARIANCE_PREFIX, TARGET_PREFIX), 0) ** 2 if name.startswith(VARIANCE_PREFIX) else 0
+            square = (
+                exact.get(name.replace(VARIANCE_PREFIX, TARGET_PREFIX), 0) ** 2
+                if name.startswith(VARIANCE_PREFIX)
+                else 0
+            )
             digits[prefix + name] = round((value + square) * (rows if _is_mean(prefix + name) else 1) * SUM_UNIT)
             digits[ROWS_PREFIX + prefix + name] = rows
     return digits
@@ -160,5 +201,7 @@ def _metrics_from_digits(digits: Mapping[str, int]) -> SummedMetrics:
     )
     counts = {name: float(count) for name, count in digits.items() if count and name in _TABLE_OF}
     return SummedMetrics(
-        training | ({CLIPPED_COUNT_METRIC: float(digits[CLIPPED_COUNT_METRIC])} if digits[CLIPPED_COUNT_METRIC] else {}), evaluation | counts
+        training
+        | ({CLIPPED_COUNT_METRIC: float(digits[CLIPPED_COUNT_METRIC])} if digits[CLIPPED_COUNT_METRIC] else {}),
+        evaluation | counts,
     )

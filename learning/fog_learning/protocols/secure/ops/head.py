@@ -18,7 +18,8 @@ from fog_learning.strategies.fedavg import round_to_grid
 def add_masked(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """sum += add, in place; sum None: a new one. argument: the Scale. OpError unless `masked_update` has the form of a masked update of `like`."""
     total, masked_update = (
-        inputs["sum"] or FixedPointEncoding(inputs.get("like", {}), backend.untrained_tensors, inputs["argument"]).zeros(),
+        inputs["sum"]
+        or FixedPointEncoding(inputs.get("like", {}), backend.untrained_tensors, inputs["argument"]).zeros(),
         inputs["add"],
     )
     if {name: (array.dtype, array.shape) for name, array in masked_update.items()} != {
@@ -40,10 +41,16 @@ def unmask(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
         keys, masks = GroupKeys(inputs["secrets"].job, attempt, str(params["model"]), group.keys), []
         for owner in group.sharing_slots:
             secret = shamir.combine({holder: shares[owner] for holder, shares in group.revealed_shares.items()})
-            masks += [keys.self_mask(secret, -1)] if owner in group.counted_slots else keys.pairwise_masks(owner, secret, group.counted_slots)
+            masks += (
+                [keys.self_mask(secret, -1)]
+                if owner in group.counted_slots
+                else keys.pairwise_masks(owner, secret, group.counted_slots)
+            )
         keys.apply_masks(masks, total)
     encoding = FixedPointEncoding(inputs.get("like", {}), backend.untrained_tensors, scale, float(params["bound"]))
-    outputs: dict[str, Any] = {"result": encoding.decode_metrics(total, sum(len(group.counted_slots) for group in groups))}
+    outputs: dict[str, Any] = {
+        "result": encoding.decode_metrics(total, sum(len(group.counted_slots) for group in groups))
+    }
     if "like" in inputs:
         outputs["weights"] = round_to_grid(encoding.decode_mean(total, int(params["examples"])))
     return outputs, {}

@@ -35,7 +35,9 @@ class GroupKeys:
         self._members = {member.slot: member for member in members}
         self._aes = all(member.aes for member in members)
         self._context = sha256(
-            msgspec.msgpack.encode((job, attempt, model_digest, [(member.slot, member.mask_key, member.share_key) for member in members]))
+            msgspec.msgpack.encode(
+                (job, attempt, model_digest, [(member.slot, member.mask_key, member.share_key) for member in members])
+            )
         ).digest()
 
     def self_mask(self, seed: bytes, sign: int) -> Mask:
@@ -45,13 +47,18 @@ class GroupKeys:
         """Return the masks of a member with these others, each of which adds the same one with the opposite sign."""
         key = X25519PrivateKey.from_private_bytes(secret)
         return [
-            Mask(self._agree_key(key, self._members[other].mask_key, "pair mask"), 1 if slot < other else -1) for other in others if other != slot
+            Mask(self._agree_key(key, self._members[other].mask_key, "pair mask"), 1 if slot < other else -1)
+            for other in others
+            if other != slot
         ]
 
     def share_keys(self, slot: int, secret: bytes, sending: bool) -> dict[int, bytes]:
         """Return the keys of the shares that a member sends to each member, or gets from each. A key encrypts one message."""
         key = X25519PrivateKey.from_private_bytes(secret)
-        return {other: self._agree_key(key, member.share_key, f"shares of {slot if sending else other}") for other, member in self._members.items()}
+        return {
+            other: self._agree_key(key, member.share_key, f"shares of {slot if sending else other}")
+            for other, member in self._members.items()
+        }
 
     def apply_masks(self, masks: Sequence[Mask], encoded: Arrays) -> None:
         """Add the masks to an encoded update, in place."""
@@ -64,7 +71,10 @@ class GroupKeys:
                 for stream, sign in streams:
                     stream.update_into(zeros, buffer)
                     (np.add if sign > 0 else np.subtract)(block, mask, out=block)
-        add_to_big_int(encoded[METRICS], sum(sign * int.from_bytes(stream.update(bytes(len(encoded[METRICS])))) for stream, sign in streams))
+        add_to_big_int(
+            encoded[METRICS],
+            sum(sign * int.from_bytes(stream.update(bytes(len(encoded[METRICS])))) for stream, sign in streams),
+        )
 
     def _agree_key(self, key: X25519PrivateKey, public: bytes, purpose: str) -> bytes:
         return self._derive_key(key.exchange(X25519PublicKey.from_public_bytes(public)), purpose)

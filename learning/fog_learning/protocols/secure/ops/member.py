@@ -97,7 +97,11 @@ def answer_head(backend: MemberBackend, task: str, inputs: dict[str, Any], param
         case KeyRequest():
             if (head, request.attempt) != (state.head, state.attempt):
                 state = _with_keys(
-                    MemberState(head, request.attempt, state.last_revealed_round), int(params["slot"]), update, backend.examples, secrets
+                    MemberState(head, request.attempt, state.last_revealed_round),
+                    int(params["slot"]),
+                    update,
+                    backend.examples,
+                    secrets,
                 )
             outputs = {"result": state.offer}
         case ShareRequest():
@@ -122,7 +126,11 @@ def answer_head(backend: MemberBackend, task: str, inputs: dict[str, Any], param
                 raise OpError("it has answered for another set of nodes, and a second answer would reveal an update")
             outputs = {"result": state.revealed_shares}
     if state is not previous_state and not store_state(log, state, outputs.get("masked")):
-        return {"result": Declined(request.attempt, "busy", "it cannot write to its disk; free some space, and the job will continue")}, {}
+        return {
+            "result": Declined(
+                request.attempt, "busy", "it cannot write to its disk; free some space, and the job will continue"
+            )
+        }, {}
     return outputs, {}
 
 
@@ -138,7 +146,9 @@ def load_masked_update(log: TaskLog) -> bytes | None:
 
 def store_state(log: TaskLog, state: MemberState, masked: Arrays | None) -> bool:
     entry_number = _newest_entry(log) + 2
-    if stored := (masked is None or log.append(entry_number - 1, masked.encode())) and log.append(entry_number, msgspec.msgpack.encode(state)):
+    if stored := (masked is None or log.append(entry_number - 1, masked.encode())) and log.append(
+        entry_number, msgspec.msgpack.encode(state)
+    ):
         log.erase(entry_number if masked is None else entry_number - 1)
     return stored
 
@@ -155,7 +165,11 @@ def _refusal(state: MemberState, head: str, request: Request, update: LocalUpdat
         if state.offer is None:  # it has revealed its shares, so any other request is a late copy
             return None if isinstance(request, UnmaskRequest) else Declined(attempt, "busy", "it is past this step")
         # after a crash, the update may be another one than that whose metrics the head has counted
-        matches_offer = has_update and update is not None and (update.model, metric_names(update)) == (state.offer.model, state.offer.metrics)
+        matches_offer = (
+            has_update
+            and update is not None
+            and (update.model, metric_names(update)) == (state.offer.model, state.offer.metrics)
+        )
         return lost if isinstance(request, MaskRequest) and not (state.held_shares or matches_offer) else None
     if not isinstance(request, KeyRequest):
         return lost
@@ -167,16 +181,26 @@ def _refusal(state: MemberState, head: str, request: Request, update: LocalUpdat
 
 
 def _bytes_to_sign(job: str, attempt: Attempt, keys: MemberKeys) -> bytes:
-    return b"foglearn keys for secure aggregation: " + msgspec.msgpack.encode((job, attempt, keys.slot, keys.mask_key, keys.share_key, keys.aes))
+    return b"foglearn keys for secure aggregation: " + msgspec.msgpack.encode(
+        (job, attempt, keys.slot, keys.mask_key, keys.share_key, keys.aes)
+    )
 
 
-def _with_keys(state: MemberState, slot: int, update: LocalUpdate, examples: ExampleSummary | None, secrets: NodeSecrets) -> MemberState:
+def _with_keys(
+    state: MemberState, slot: int, update: LocalUpdate, examples: ExampleSummary | None, secrets: NodeSecrets
+) -> MemberState:
     mask_secret, share_secret, seed = (shamir.new_secret(secrets.random_bytes) for _ in range(3))
     keys = MemberKeys(slot, public_key(mask_secret), public_key(share_secret), secrets.has_aes_instructions)
     if secrets.keys is not None:
-        keys = replace(keys, certificate=secrets.keys.certificate, signature=secrets.keys.sign(_bytes_to_sign(secrets.job, state.attempt, keys)))
+        keys = replace(
+            keys,
+            certificate=secrets.keys.certificate,
+            signature=secrets.keys.sign(_bytes_to_sign(secrets.job, state.attempt, keys)),
+        )
     metrics = metric_names(update)
-    class_counts = examples.class_counts.get(slot, ()) if examples is not None and CLASS_TABLES.intersection(metrics) else ()
+    class_counts = (
+        examples.class_counts.get(slot, ()) if examples is not None and CLASS_TABLES.intersection(metrics) else ()
+    )
     classes = tuple(label for label, count in enumerate(class_counts[:MAX_CLASSES]) if count)
     offer = KeyOffer(state.attempt, keys, metrics, update.model, classes)
     return replace(state, offer=offer, mask_secret=mask_secret, share_secret=share_secret, seed=seed)
@@ -194,7 +218,9 @@ def _check_group(own_keys: MemberKeys, request: ShareRequest, secrets: NodeSecre
         if (
             holder.kind != "node"
             or holder.name in nodes
-            or not identity.is_valid_signature(_bytes_to_sign(secrets.job, request.attempt, keys), keys.signature, holder)
+            or not identity.is_valid_signature(
+                _bytes_to_sign(secrets.job, request.attempt, keys), keys.signature, holder
+            )
         ):
             raise OpError(f"the keys of slot {keys.slot} are not signed by a node of its own")
         nodes.add(holder.name)
@@ -203,11 +229,17 @@ def _check_group(own_keys: MemberKeys, request: ShareRequest, secrets: NodeSecre
 def _with_shares(state: MemberState, request: ShareRequest, secrets: NodeSecrets) -> MemberState:
     assert state.offer is not None
     _check_group(state.offer.keys, request, secrets)
-    keys = GroupKeys(secrets.job, state.attempt, state.offer.model, request.group).share_keys(state.offer.keys.slot, state.share_secret, sending=True)
-    key_shares, seed_shares = (
-        shamir.split(secret, keys, share_threshold(len(keys)), secrets.random_bytes) for secret in (state.mask_secret, state.seed)
+    keys = GroupKeys(secrets.job, state.attempt, state.offer.model, request.group).share_keys(
+        state.offer.keys.slot, state.share_secret, sending=True
     )
-    sealed = {holder: ChaCha20Poly1305(key).encrypt(ZERO_NONCE, key_shares[holder] + seed_shares[holder], None) for holder, key in keys.items()}
+    key_shares, seed_shares = (
+        shamir.split(secret, keys, share_threshold(len(keys)), secrets.random_bytes)
+        for secret in (state.mask_secret, state.seed)
+    )
+    sealed = {
+        holder: ChaCha20Poly1305(key).encrypt(ZERO_NONCE, key_shares[holder] + seed_shares[holder], None)
+        for holder, key in keys.items()
+    }
     return replace(state, group=request.group, sealed_shares=SealedShares(state.attempt, sealed))
 
 
@@ -225,28 +257,42 @@ def _check_row_share(state: MemberState, request: MaskRequest, examples: int, li
 
 def _with_masked(state: MemberState, request: MaskRequest, encoded: Arrays, secrets: NodeSecrets) -> MemberState:
     assert state.offer is not None
-    slot, keys, held_shares = state.offer.keys.slot, GroupKeys(secrets.job, state.attempt, state.offer.model, state.group), {}
+    slot, keys, held_shares = (
+        state.offer.keys.slot,
+        GroupKeys(secrets.job, state.attempt, state.offer.model, state.group),
+        {},
+    )
     share_keys = keys.share_keys(slot, state.share_secret, sending=False)
-    if not {slot} <= request.shares.keys() <= share_keys.keys() or len(request.shares) < share_threshold(len(state.group)):
+    if not {slot} <= request.shares.keys() <= share_keys.keys() or len(request.shares) < share_threshold(
+        len(state.group)
+    ):
         raise OpError("too few members of its group are left to hide its update")
     for owner, sealed in request.shares.items():
         try:
             held_shares[owner] = ChaCha20Poly1305(share_keys[owner]).decrypt(ZERO_NONCE, sealed, None)
         except InvalidTag:
             raise OpError(f"the shares of slot {owner} were altered") from None
-    keys.apply_masks([keys.self_mask(state.seed, 1), *keys.pairwise_masks(slot, state.mask_secret, held_shares)], encoded)
+    keys.apply_masks(
+        [keys.self_mask(state.seed, 1), *keys.pairwise_masks(slot, state.mask_secret, held_shares)], encoded
+    )
     return replace(state, held_shares=held_shares, mask_secret=b"", share_secret=b"", seed=b"")
 
 
 def _with_revealed(state: MemberState, request: UnmaskRequest) -> MemberState:
     assert state.offer is not None
     counted = set(request.counted_slots)
-    if not {state.offer.keys.slot} <= counted <= state.held_shares.keys() or len(counted) < share_threshold(len(state.group)):
+    if not {state.offer.keys.slot} <= counted <= state.held_shares.keys() or len(counted) < share_threshold(
+        len(state.group)
+    ):
         raise OpError("the sum has too few members of its group to hide their updates")
     shares = {
         owner: share_pair[shamir.SECRET_BYTES :] if owner in counted else share_pair[: shamir.SECRET_BYTES]
         for owner, share_pair in state.held_shares.items()
     }
     return MemberState(
-        state.head, state.attempt, state.attempt[0], counted_slots=request.counted_slots, revealed_shares=RevealedShares(state.attempt, shares)
+        state.head,
+        state.attempt,
+        state.attempt[0],
+        counted_slots=request.counted_slots,
+        revealed_shares=RevealedShares(state.attempt, shares),
     )

@@ -15,7 +15,9 @@ def new_secret(random_bytes: Callable[[int], bytes]) -> bytes:
     return (int.from_bytes(random_bytes(SECRET_BYTES)) % PRIME).to_bytes(SECRET_BYTES)
 
 
-def split(secret: bytes, holders: Iterable[int], threshold: int, random_bytes: Callable[[int], bytes]) -> dict[int, bytes]:
+def split(
+    secret: bytes, holders: Iterable[int], threshold: int, random_bytes: Callable[[int], bytes]
+) -> dict[int, bytes]:
     """Return a share for each holder. Any `threshold` of them give the secret, and fewer say nothing about it."""
     coefficients = [*(int.from_bytes(new_secret(random_bytes)) for _ in range(threshold - 1)), int.from_bytes(secret)]
     shares = {}
@@ -29,12 +31,18 @@ def split(secret: bytes, holders: Iterable[int], threshold: int, random_bytes: C
 
 def combine(shares: Mapping[int, bytes]) -> bytes:
     """Return the secret of at least `threshold` shares, by holder."""
-    terms = (weight * int.from_bytes(share) for weight, share in zip(_lagrange_weights(tuple(shares)), shares.values(), strict=True))
+    terms = (
+        weight * int.from_bytes(share)
+        for weight, share in zip(_lagrange_weights(tuple(shares)), shares.values(), strict=True)
+    )
     return (sum(terms) % PRIME).to_bytes(SECRET_BYTES)
 
 
 @lru_cache(maxsize=1)
 def _lagrange_weights(holders: tuple[int, ...]) -> list[int]:
     return [
-        prod(x + 1 for x in holders if x != holder) * pow(prod(x - holder for x in holders if x != holder), -1, PRIME) % PRIME for holder in holders
+        prod(x + 1 for x in holders if x != holder)
+        * pow(prod(x - holder for x in holders if x != holder), -1, PRIME)
+        % PRIME
+        for holder in holders
     ]

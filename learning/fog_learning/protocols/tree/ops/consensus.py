@@ -34,7 +34,11 @@ def pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argum
     n = float(params["n"])
     if not 0 < n < 2**53:
         raise OpError(f"weights of {n:g} examples cannot be averaged")
-    weights = apply_gain(backend, inputs["weights"], inputs["before"], float(params["gain"])) if "before" in inputs else inputs["weights"]
+    weights = (
+        apply_gain(backend, inputs["weights"], inputs["before"], float(params["gain"]))
+        if "before" in inputs
+        else inputs["weights"]
+    )
     value = Arrays({name: np.asarray(np.multiply(tensor, n, dtype=np.float64)) for name, tensor in weights.items()})
     return {"value": value, "sent": _to_wire_dtype(backend, value)}, {}
 
@@ -46,7 +50,10 @@ def mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argume
     kept{i} < 1 is the part that counts.
     """
     value, sent = inputs["value"], inputs["sent"]
-    weighted_shares = [(float(params[f"w{i}"]), inputs[f"from{i}"]) for i in range(sum(1 for name in inputs if name.startswith("from")))]
+    weighted_shares = [
+        (float(params[f"w{i}"]), inputs[f"from{i}"])
+        for i in range(sum(1 for name in inputs if name.startswith("from")))
+    ]
     for i, (_, other) in enumerate(weighted_shares):
         try:
             require_matching_tensors(other, sent)
@@ -73,10 +80,17 @@ def mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argume
     return {"value": value, "sent": _to_wire_dtype(backend, value)}, {"change": sqrt(squared_change), **clip_factors}
 
 
-def _clip_factor(backend: ArrayBackend, other: Arrays, other_mass: float, own_sent: Arrays, own_mass: float, clip: float) -> float:
+def _clip_factor(
+    backend: ArrayBackend, other: Arrays, other_mass: float, own_sent: Arrays, own_mass: float, clip: float
+) -> float:
     """min(1, clip / |other/m - mine/n|), over the tensors that are trained: the same at both ends of a link."""
     names = [name for name in sorted(own_sent) if name not in backend.untrained_tensors]
-    length = sqrt(sum(_squared_norm(to_float64(other[name]) / other_mass - to_float64(own_sent[name]) / own_mass) for name in names))
+    length = sqrt(
+        sum(
+            _squared_norm(to_float64(other[name]) / other_mass - to_float64(own_sent[name]) / own_mass)
+            for name in names
+        )
+    )
     return min(1.0, clip / length) if length else 1.0
 
 
@@ -85,7 +99,9 @@ def settle(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     m, slice_index, slice_count = float(params["m"]), int(params.get("part", 0)), int(params.get("of", 1))
     value: Arrays = inputs["value"]
     if slice_count == 1:
-        return {"weights": Arrays({name: cast_to(tensor / m, backend.dtype_of(name)) for name, tensor in value.items()})}, {}
+        return {
+            "weights": Arrays({name: cast_to(tensor / m, backend.dtype_of(name)) for name, tensor in value.items()})
+        }, {}
     flat = _flatten(value)
     slice_values = flat[slice_index * len(flat) // slice_count : (slice_index + 1) * len(flat) // slice_count]
     return {"weights": Arrays({"slice": cast_to(slice_values / m, backend.dtype_of(""))})}, {}
@@ -97,7 +113,9 @@ def join(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argum
     template = inputs["like"].only(parse_block_names(params.get("without")), inside=False)
     flat = np.concatenate([inputs[f"slice{i}"]["slice"] for i in range(len(inputs) - 1)])
     if len(flat) != sum(tensor.size for tensor in template.values()):
-        raise OpError(f"the slices hold {len(flat)} values, the model {sum(tensor.size for tensor in template.values())}")
+        raise OpError(
+            f"the slices hold {len(flat)} values, the model {sum(tensor.size for tensor in template.values())}"
+        )
     weights, offset = Arrays(dict.fromkeys(template, flat)), 0
     for name in sorted(template):
         tensor = template[name]
@@ -115,16 +133,29 @@ def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     where y is zero but for a few values. seed, a number or a text, draws places and signs: the same for all whose sketches are compared.
     """
     size = int(params["size"])
-    untrained, value = backend.untrained_tensors, inputs["value"].only(parse_block_names(params.get("without")), inside=False)
-    flat = _flatten({name: tensor for name, tensor in value.items() if name not in untrained and not name.startswith(TRACKING_PREFIX)})
+    untrained, value = (
+        backend.untrained_tensors,
+        inputs["value"].only(parse_block_names(params.get("without")), inside=False),
+    )
+    flat = _flatten(
+        {
+            name: tensor
+            for name, tensor in value.items()
+            if name not in untrained and not name.startswith(TRACKING_PREFIX)
+        }
+    )
     if len(flat) <= size:
         return {"sketch": Arrays({"sketch": flat})}, {"exact": 1.0}
     y, block_width = flat, size // SKETCH_BLOCKS
-    rng = np.random.default_rng(int.from_bytes(blake2b(str(params.get("seed", 0)).encode(), digest_size=16).digest(), "big"))
+    rng = np.random.default_rng(
+        int.from_bytes(blake2b(str(params.get("seed", 0)).encode(), digest_size=16).digest(), "big")
+    )
     sums = np.empty((SKETCH_BLOCKS, block_width))
     for block in sums:
         bucket_and_sign = rng.integers(0, 2 * block_width, len(y), dtype=np.int32)  # place and sign in one number
-        block[:] = np.bincount(bucket_and_sign >> 1, weights=np.where(bucket_and_sign & 1, y, -y), minlength=block_width)
+        block[:] = np.bincount(
+            bucket_and_sign >> 1, weights=np.where(bucket_and_sign & 1, y, -y), minlength=block_width
+        )
     return {"sketch": Arrays({"sketch": sums.reshape(-1) / sqrt(SKETCH_BLOCKS)})}, {"exact": 0.0}
 
 
@@ -135,7 +166,10 @@ def spread(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     also error0, error1 … of each member, and `step`, the distance of the mean from those weights.
     """
     names, base_count = [f"sketch{i}" for i in range(len(inputs))], int(params.get("base", 0))
-    sketches, masses = [to_float64(inputs[name]["sketch"]) for name in names], [float(params[f"m{i}"]) for i in range(len(inputs) - base_count)]
+    sketches, masses = (
+        [to_float64(inputs[name]["sketch"]) for name in names],
+        [float(params[f"m{i}"]) for i in range(len(inputs) - base_count)],
+    )
     if len({len(row) for row in sketches}) > 1:
         raise OpError("the members' sketches have different lengths; do the nodes have different models?")
 
@@ -143,11 +177,22 @@ def spread(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
         return np.asarray(np.stack([sketches[i] for i in members]).sum(0) / sum(masses[i] for i in members))
 
     components = [params.get(f"part{i}", 0) for i in range(len(masses))]
-    means = {component: mean([i for i, member_component in enumerate(components) if member_component == component]) for component in set(components)}
+    means = {
+        component: mean([i for i, member_component in enumerate(components) if member_component == component])
+        for component in set(components)
+    }
     overall_mean, margin = mean(range(len(masses))), 1.0 if int(params.get("exact", 0)) else sqrt(2)
-    errors = [sqrt(_squared_norm(sketches[i] / masses[i] - means[component])) * margin for i, component in enumerate(components)]
+    errors = [
+        sqrt(_squared_norm(sketches[i] / masses[i] - means[component])) * margin
+        for i, component in enumerate(components)
+    ]
     base_metrics = (
-        {"step": sqrt(_squared_norm(overall_mean - sketches[-1])), **{f"error{i}": error for i, error in enumerate(errors)}} if base_count else {}
+        {
+            "step": sqrt(_squared_norm(overall_mean - sketches[-1])),
+            **{f"error{i}": error for i, error in enumerate(errors)},
+        }
+        if base_count
+        else {}
     )
     return {}, {"error": max(errors), "norm": sqrt(_squared_norm(overall_mean)), **base_metrics}
 
@@ -159,8 +204,14 @@ def apply_gain(backend: ArrayBackend, weights: Arrays, weights_before: Arrays, g
         if name.startswith(TRACKING_PREFIX):
             result[name] = to_float64(tensor) * gain
         else:
-            old, new, tensor_gain = to_float64(weights_before[name]), to_float64(tensor), min(1.0, gain) if name in untrained else gain
-            result[name] = old + tensor_gain * (new - old) if tensor_gain < 0.5 else new + (tensor_gain - 1.0) * (new - old)  # exact at both ends
+            old, new, tensor_gain = (
+                to_float64(weights_before[name]),
+                to_float64(tensor),
+                min(1.0, gain) if name in untrained else gain,
+            )
+            result[name] = (
+                old + tensor_gain * (new - old) if tensor_gain < 0.5 else new + (tensor_gain - 1.0) * (new - old)
+            )  # exact at both ends
             if name in untrained:  # a mask may hold infinity, which differs from itself by NaN
                 result[name] = np.where(old == new, new, result[name])
     return result
@@ -179,4 +230,9 @@ def _to_wire_dtype(backend: ArrayBackend, value: Arrays) -> Arrays:
     """In the model's floating dtype; whole-number tensors (counters) are mixed as float64."""
     dtypes = {name: backend.dtype_of(name) for name in value}
     # a copy even where nothing is narrowed: value changes in place while the sent tensors are on their way
-    return Arrays({name: tensor.astype(dtypes[name] if dtypes[name].kind == "f" else tensor.dtype) for name, tensor in value.items()})
+    return Arrays(
+        {
+            name: tensor.astype(dtypes[name] if dtypes[name].kind == "f" else tensor.dtype)
+            for name, tensor in value.items()
+        }
+    )

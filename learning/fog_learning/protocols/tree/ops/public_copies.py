@@ -27,17 +27,30 @@ def public_pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], params
     """value: as of `pair` with n = 1; sent: its first change."""
     weights, before = inputs["weights"], inputs["before"]
     layout = VectorLayout(before, backend.untrained_tensors)
-    value = Arrays({name: np.asarray(tensor) for name, tensor in apply_gain(backend, weights, before, float(params["gain"])).items()})
+    value = Arrays(
+        {
+            name: np.asarray(tensor)
+            for name, tensor in apply_gain(backend, weights, before, float(params["gain"])).items()
+        }
+    )
     public = layout.flatten(inputs["public"]) if "public" in inputs else np.zeros_like(layout.flatten(before))
     changed_buffers = [name for name in layout.buffer_names if has_changed(weights[name], before[name])]
-    return {"value": value, **_encode_public_change(layout, value, public, changed_buffers, str(params["scheme"]), int(params["seed"]))}, {}
+    return {
+        "value": value,
+        **_encode_public_change(layout, value, public, changed_buffers, str(params["scheme"]), int(params["seed"])),
+    }, {}
 
 
 def public_mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """One turn, in place. bad = i + 1: from{i} is not a finite change of this model by `scheme`, and nothing has changed."""
-    layout, allowed_schemes = VectorLayout(inputs["public"], backend.untrained_tensors), [Scheme.parse(str(params["scheme"]))]
+    layout, allowed_schemes = (
+        VectorLayout(inputs["public"], backend.untrained_tensors),
+        [Scheme.parse(str(params["scheme"]))],
+    )
     own_change, own_buffers = layout.unpack(inputs["sent"])
-    disagreement = inputs["pull"][DISAGREEMENT_KEY].astype(np.float64) if "pull" in inputs else np.zeros(len(own_change))
+    disagreement = (
+        inputs["pull"][DISAGREEMENT_KEY].astype(np.float64) if "pull" in inputs else np.zeros(len(own_change))
+    )
     buffer_steps = {name: np.zeros(tensor.shape) for name, tensor in own_buffers.items()}
     for index in range(sum(name.startswith("from") for name in inputs)):
         try:
@@ -51,7 +64,9 @@ def public_mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
                 buffers[name] == own_buffers[name], 0.0, to_float64(buffers[name]) - to_float64(own_buffers[name])
             )
     value = inputs["value"].own()
-    weight_steps = VectorLayout({name: value[name] for name in layout.trained_names}, ()).unflatten(float(params["step"]) * disagreement, {})
+    weight_steps = VectorLayout({name: value[name] for name in layout.trained_names}, ()).unflatten(
+        float(params["step"]) * disagreement, {}
+    )
     for name, tensor in {**weight_steps, **buffer_steps}.items():
         value[name] += tensor
     outputs = {
@@ -61,11 +76,15 @@ def public_mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
         "pull": Arrays({DISAGREEMENT_KEY: disagreement.astype(layout.dtype)}),
     }
     if scheme := str(params["next"]):
-        outputs |= _encode_public_change(layout, value, layout.flatten(layout.template), buffer_steps, scheme, int(params["seed"]))
+        outputs |= _encode_public_change(
+            layout, value, layout.flatten(layout.template), buffer_steps, scheme, int(params["seed"])
+        )
     return outputs, {}
 
 
-def _encode_public_change(layout: VectorLayout, value: Arrays, public: Array, buffers: Iterable[str], scheme: str, seed: int) -> dict[str, Arrays]:
+def _encode_public_change(
+    layout: VectorLayout, value: Arrays, public: Array, buffers: Iterable[str], scheme: str, seed: int
+) -> dict[str, Arrays]:
     """The outputs sent and public. OpError if the value is not finite."""
     code = layout.pack(layout.flatten(value) - public, Scheme.parse(scheme), seed)
     sent = Arrays({**{name: cast_to(value[name], layout.template[name].dtype) for name in buffers}, **code})

@@ -44,7 +44,9 @@ def add_outputs(backend: OutputBackend, task: str, inputs: dict[str, Any], param
     """
     slot, outputs, total = int(params["slot"]), _read_update_outputs(backend, inputs["add"], params), inputs.get("sum")
     total = (
-        Arrays({OUTPUTS: np.zeros(outputs.shape), EXAMPLE_COUNT_KEY: np.zeros(()), SLOTS: np.zeros(0, np.uint8)}) if total is None else total.own()
+        Arrays({OUTPUTS: np.zeros(outputs.shape), EXAMPLE_COUNT_KEY: np.zeros(()), SLOTS: np.zeros(0, np.uint8)})
+        if total is None
+        else total.own()
     )
     add_multiple(total[OUTPUTS], outputs, 1.0)
     total[EXAMPLE_COUNT_KEY] += 1.0
@@ -57,8 +59,15 @@ def _read_update_outputs(backend: OutputBackend, update: Mapping[str, Array], pa
     rows, regression = int(params["rows"]), "regression" in params
     if set(update) != {OUTPUTS}:
         raise OpError(f"it holds other tensors than {OUTPUTS!r}")
-    outputs = validate_outputs(update[OUTPUTS], (rows or backend.outputs, backend.outputs), backend.dtype_of(OUTPUTS), regression)
-    if not regression and not ((abs((sums := to_float64(outputs).sum(1)) - 1.0) <= SUM_TOLERANCE) | ((sums == 0.0) & (not rows))).all():
+    outputs = validate_outputs(
+        update[OUTPUTS], (rows or backend.outputs, backend.outputs), backend.dtype_of(OUTPUTS), regression
+    )
+    if (
+        not regression
+        and not (
+            (abs((sums := to_float64(outputs).sum(1)) - 1.0) <= SUM_TOLERANCE) | ((sums == 0.0) & (not rows))
+        ).all()
+    ):
         raise OpError("a row of its outputs does not add up to 1")
     return outputs
 
@@ -82,16 +91,27 @@ def next_consensus(backend: OutputBackend, task: str, inputs: dict[str, Any], pa
     else:  # each node makes its own mean of the sum, by `mean_of_other_nodes`
         tensors = {OUTPUTS: total[OUTPUTS], SLOTS: total[SLOTS].copy()}
     consensus_round = np.array(int(inputs["before"][CONSENSUS_ROUND]) + 1, np.int64)
-    return {"weights": Arrays({CONSENSUS_ROUND: consensus_round, **tensors, OUTPUTS: tensors[OUTPUTS].astype(backend.dtype_of(OUTPUTS))})}, metrics
+    return {
+        "weights": Arrays(
+            {CONSENSUS_ROUND: consensus_round, **tensors, OUTPUTS: tensors[OUTPUTS].astype(backend.dtype_of(OUTPUTS))}
+        )
+    }, metrics
 
 
-def _combine_robustly(backend: OutputBackend, task: str, inputs: dict[str, Any], params: Arguments) -> tuple[Arrays, dict[str, float]]:
+def _combine_robustly(
+    backend: OutputBackend, task: str, inputs: dict[str, Any], params: Arguments
+) -> tuple[Arrays, dict[str, float]]:
     """(the rule's result as a sum of one update, the numbers of `combine`). A median of distributions is none, so its rows are normalised."""
     valid_updates = {}
     for name in inputs.keys() - {"before"}:
         with suppress(OpError):
             valid_updates[name] = Arrays({OUTPUTS: to_float64(_read_update_outputs(backend, inputs[name], params))})
-    combined, metrics = combine(backend, task, {"like": Arrays({OUTPUTS: np.zeros((int(params["rows"]), backend.outputs))}), **valid_updates}, params)
+    combined, metrics = combine(
+        backend,
+        task,
+        {"like": Arrays({OUTPUTS: np.zeros((int(params["rows"]), backend.outputs))}), **valid_updates},
+        params,
+    )
     outputs = combined["weights"][OUTPUTS]
     if "regression" not in params:
         outputs = np.where(outputs.any(1, keepdims=True), outputs, 1.0)
@@ -99,7 +119,9 @@ def _combine_robustly(backend: OutputBackend, task: str, inputs: dict[str, Any],
     return Arrays({OUTPUTS: outputs, EXAMPLE_COUNT_KEY: np.ones(())}), {"median": metrics["median"]}
 
 
-def validate_outputs(outputs: Array | None, shape: tuple[int, int], dtype: np.dtype[Any], regression: bool = False) -> Array:
+def validate_outputs(
+    outputs: Array | None, shape: tuple[int, int], dtype: np.dtype[Any], regression: bool = False
+) -> Array:
     """Another node's outputs. OpError unless they have this form, and are finite; probabilities must not be negative."""
     if outputs is None or outputs.shape != shape or outputs.dtype != dtype:
         actual_text = "missing" if outputs is None else f"{outputs.dtype} {outputs.shape}"
@@ -123,6 +145,9 @@ def mean_of_other_nodes(consensus: Mapping[str, Array], slot: int, local_update:
     consensus: per label, checked. told: the slot's update for it; None if the node has none, or has lost it.
     """
     is_counted = SLOTS in consensus and Slots.in_bits(slot, consensus[SLOTS].tobytes())
-    sum_of_others = np.maximum(to_float64(consensus[OUTPUTS]) - (to_float64(local_update) if is_counted and local_update is not None else 0.0), 0.0)
+    sum_of_others = np.maximum(
+        to_float64(consensus[OUTPUTS]) - (to_float64(local_update) if is_counted and local_update is not None else 0.0),
+        0.0,
+    )
     node_counts = sum_of_others.sum(1, keepdims=True)  # each distribution adds 1
     return np.where(node_counts > 0.5, sum_of_others / np.maximum(node_counts, 0.5), 0.0)

@@ -19,7 +19,13 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights, as_arrays
 from fog_learning.data.random_streams import stream
-from fog_learning.research.distill.ops.consensus import CONSENSUS_ROUND, OUTPUTS, consensus_round_of, mean_of_other_nodes, validate_outputs
+from fog_learning.research.distill.ops.consensus import (
+    CONSENSUS_ROUND,
+    OUTPUTS,
+    consensus_round_of,
+    mean_of_other_nodes,
+    validate_outputs,
+)
 from fog_learning.strategies.fedavg import round_to_grid
 from fog_learning.training.backends.row_sources import Examples
 from fog_learning.training.backends.tensors import TensorBackend
@@ -37,14 +43,23 @@ def digest(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Ar
     """
     slot, rows, consensus = backend.slot_of(task, params), int(params["rows"]), as_arrays(inputs["weights"])
     module, consensus_round = backend.models.training_module(), consensus_round_of(consensus)
-    backend.models.load(module, {name: tensor for name, tensor in (inputs.get("own") or {}).items() if name not in (LAST_UPDATE, LAST_UPDATE_ROUND)})
+    backend.models.load(
+        module,
+        {
+            name: tensor
+            for name, tensor in (inputs.get("own") or {}).items()
+            if name not in (LAST_UPDATE, LAST_UPDATE_ROUND)
+        },
+    )
     if rows and consensus_round:
         row_indices = public_row_indices(backend, consensus_round, rows)
         _check_consensus(backend, consensus, len(row_indices))
         x, targets = backend.rows.public().scaled_batch(row_indices)[0], inputs["weights"][OUTPUTS]
         batch_size, steps = min(backend.job.train.batch_size, len(x)), int(params["digest_steps"])
         rng = stream("digest", backend.job.seed, slot, consensus_round)
-        order = np.concatenate([rng.permutation(len(x)) for _ in range(-(-steps * batch_size // len(x)))])[: steps * batch_size]
+        order = np.concatenate([rng.permutation(len(x)) for _ in range(-(-steps * batch_size // len(x)))])[
+            : steps * batch_size
+        ]
         backend.models.seed_module_rng("digest", slot, consensus_round)
         batches = (
             (x[batch_indices].to(backend.device), targets[batch_indices].to(backend.device))
@@ -62,30 +77,46 @@ def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], params: A
     the state before, has the node's own part of the consensus.
     """
     slot, rows, steps = backend.slot_of(task, params), int(params["rows"]), int(params["steps"])
-    consensus, classes, batch_size = as_arrays(inputs["weights"]), backend.models.spec.classes, evaluation_batch_size(backend)
+    consensus, classes, batch_size = (
+        as_arrays(inputs["weights"]),
+        backend.models.spec.classes,
+        evaluation_batch_size(backend),
+    )
     module, consensus_round, targets = backend.models.training_module(), consensus_round_of(consensus), None
     backend.models.load(module, inputs["model"])
     if consensus_round and not rows and (gamma := float(params["gamma"])):
         _check_consensus(backend, consensus, classes)
         previous_state = as_arrays(inputs.get("own") or {})
         others_outputs = mean_of_other_nodes(
-            consensus, slot, previous_state[LAST_UPDATE] if previous_state.get(LAST_UPDATE_ROUND) == consensus_round else None
+            consensus,
+            slot,
+            previous_state[LAST_UPDATE] if previous_state.get(LAST_UPDATE_ROUND) == consensus_round else None,
         )
         targets = torch.from_numpy(np.eye(classes) + gamma * others_outputs).to(backend.device, backend.dtype)
     first_step = (int(params["round"]) - 1) * steps
     backend.models.seed_module_rng("module", slot, first_step)
-    batches = backend.batches.iter_batches(slot, range(first_step, first_step + steps), prod(backend.models.spec.input_shape))
-    loss = run_optimizer_steps(backend, module, ((x, y if targets is None else targets[y]) for x, y in batches), backend.job.train.lr)
+    batches = backend.batches.iter_batches(
+        slot, range(first_step, first_step + steps), prod(backend.models.spec.input_shape)
+    )
+    loss = run_optimizer_steps(
+        backend, module, ((x, y if targets is None else targets[y]) for x, y in batches), backend.job.train.lr
+    )
     state, examples = backend.models.weights_of(module), backend.rows.train(slot)
     if rows:
         predictions = _predict_in_batches(
-            module, backend.rows.public(), public_row_indices(backend, consensus_round + 1, rows), batch_size, backend.job.regression
+            module,
+            backend.rows.public(),
+            public_row_indices(backend, consensus_round + 1, rows),
+            batch_size,
+            backend.job.regression,
         )
         outputs = torch.cat([batch_outputs for batch_outputs, _ in predictions])
     else:
         outputs = _label_means(module, examples, classes, batch_size)
     if not bool(outputs.isfinite().all()):
-        raise OpError(f"training diverged: the outputs are not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})")
+        raise OpError(
+            f"training diverged: the outputs are not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})"
+        )
     update = Weights({OUTPUTS: outputs.to("cpu", backend.dtype)})
     round_to_grid(as_arrays(update))
     if not rows:
@@ -96,17 +127,28 @@ def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], params: A
 def try_revisit(backend: TensorBackend, slot: int) -> None:
     """One step, whose state must fit into a Save."""
     inputs = {"model": backend.models.initial_weights(), "weights": Weights({CONSENSUS_ROUND: torch.tensor(0)})}
-    backend.encode(revisit(backend, "", inputs, {"slot": slot, "round": 1, "steps": 1, "rows": 2 if backend.job.data.public else 0})[0]["own"])
+    backend.encode(
+        revisit(
+            backend, "", inputs, {"slot": slot, "round": 1, "steps": 1, "rows": 2 if backend.job.data.public else 0}
+        )[0]["own"]
+    )
 
 
 def public_row_indices(backend: TensorBackend, consensus_round: int, rows: int) -> Tensor:
     """int64: the public rows of a turn, the same on every node."""
-    return torch.from_numpy(stream("public rows", backend.job.seed, consensus_round).permutation(len(backend.rows.public()))[:rows])
+    return torch.from_numpy(
+        stream("public rows", backend.job.seed, consensus_round).permutation(len(backend.rows.public()))[:rows]
+    )
 
 
 def _check_consensus(backend: TensorBackend, consensus: dict[str, Any], rows: int) -> None:
     try:
-        validate_outputs(consensus.get(OUTPUTS), (rows, backend.models.spec.classes), np.dtype(backend.job.train.dtype), backend.job.regression)
+        validate_outputs(
+            consensus.get(OUTPUTS),
+            (rows, backend.models.spec.classes),
+            np.dtype(backend.job.train.dtype),
+            backend.job.regression,
+        )
     except OpError as error:
         raise OpError(f"the consensus of turn {int(consensus[CONSENSUS_ROUND])} was refused: {error}") from None
 
@@ -126,5 +168,8 @@ def _predict_in_batches(
 def _label_means(module: nn.Module, rows: Examples, classes: int, batch_size: int) -> Tensor:
     """float64 (labels, classes); zeros for a label without rows."""
     all_indices = torch.arange(len(rows))
-    sums = sum(one_hot(y, classes).double().t() @ outputs for outputs, y in _predict_in_batches(module, rows, all_indices, batch_size))
+    sums = sum(
+        one_hot(y, classes).double().t() @ outputs
+        for outputs, y in _predict_in_batches(module, rows, all_indices, batch_size)
+    )
     return sums / rows.y.bincount(minlength=classes).clamp(min=1)[:, None]

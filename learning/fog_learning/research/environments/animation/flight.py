@@ -34,16 +34,27 @@ class FlightRecord(Struct, frozen=True):
     """The first is the field before any step."""
 
 
-def record_flight(settings: UavSettings, agents: int, policy: ActingPolicy, seed: int, joint: bool = False) -> FlightRecord:
+def record_flight(
+    settings: UavSettings, agents: int, policy: ActingPolicy, seed: int, joint: bool = False
+) -> FlightRecord:
     """The episode of this seed. joint: the policy is that of one agent that acts for all."""
     field = UavField(settings, agents)
     field.reset([seed])
-    steps, charges = [FlightStep(_to_points(field.positions[0]), (True,) * agents, (False,) * len(field.centres))], field.charges[0]
+    steps, charges = (
+        [FlightStep(_to_points(field.positions[0]), (True,) * agents, (False,) * len(field.centres))],
+        field.charges[0],
+    )
     for step, _ in enumerate(iterate_steps(JointAgent(field) if joint else field, policy, [seed])):
-        requesting_users, served_users = (tuple(users.nonzero()[0].tolist()) for users in (field.requests[0], field.serving[0].any(0)))
+        requesting_users, served_users = (
+            tuple(users.nonzero()[0].tolist()) for users in (field.requests[0], field.serving[0].any(0))
+        )
         steps.append(
             FlightStep(
-                _to_points(field.positions[0]), tuple((charges > 0).tolist()), tuple(field.busy[step].tolist()), requesting_users, served_users
+                _to_points(field.positions[0]),
+                tuple((charges > 0).tolist()),
+                tuple(field.busy[step].tolist()),
+                requesting_users,
+                served_users,
             )
         )
         charges = field.charges[0]

@@ -35,7 +35,9 @@ def render_flight_gif(flight: FlightRecord, title: str) -> bytes:
     """The bytes of the file."""
     shapes, steps = build_scene(flight, title), len(flight.steps) - 1
     frames_per_step = max(1, min(4, TARGET_FRAME_COUNT // steps))
-    first_frame, *later_frames = (_draw_frame(shapes, frame / frames_per_step) for frame in range(steps * frames_per_step + 1))
+    first_frame, *later_frames = (
+        _draw_frame(shapes, frame / frames_per_step) for frame in range(steps * frames_per_step + 1)
+    )
     durations_ms = [round(1000 * STEP_S / frames_per_step)] * len(later_frames) + [round(1000 * STEP_S * PAUSE_STEPS)]
     content = BytesIO()
     first_frame.save(content, "GIF", save_all=True, append_images=later_frames, duration=durations_ms, loop=0)
@@ -52,13 +54,26 @@ def _draw_frame(shapes: Sequence[SceneShape], time_in_steps: float) -> Any:
                 x, y = _interpolate(shape.positions, time_in_steps)
                 for disc in shape.discs:
                     if (colour := _value_at(disc.colours, step)) != TRANSPARENT:
-                        box = [(x + disc.offset[0] + side, y + disc.offset[1] + side) for side in (-disc.radius, disc.radius)]
+                        box = [
+                            (x + disc.offset[0] + side, y + disc.offset[1] + side)
+                            for side in (-disc.radius, disc.radius)
+                        ]
                         draw.ellipse(_scale_up(box), (*ImageColor.getrgb(colour), round(255 * disc.opacity)))
             case Stroke():
-                points = [*shape.points[: int(time_in_steps) + 1], _interpolate(shape.points, time_in_steps)] if shape.grows else shape.points
+                points = (
+                    [*shape.points[: int(time_in_steps) + 1], _interpolate(shape.points, time_in_steps)]
+                    if shape.grows
+                    else shape.points
+                )
                 draw.line(_scale_up(points), shape.colour, round(shape.width * _SUPERSAMPLING))
             case Caption():
-                draw.text(_scale_up([shape.position])[0], _value_at(shape.texts, step), TEXT_COLOUR, _font(shape.size * _SUPERSAMPLING), anchor="ls")
+                draw.text(
+                    _scale_up([shape.position])[0],
+                    _value_at(shape.texts, step),
+                    TEXT_COLOUR,
+                    _font(shape.size * _SUPERSAMPLING),
+                    anchor="ls",
+                )
     return image.reduce(_SUPERSAMPLING).quantize(255, Image.Quantize.MAXCOVERAGE, dither=Image.Dither.NONE)
 
 
@@ -67,7 +82,9 @@ def _value_at(track: Sequence[str], step: int) -> str:
 
 
 def _interpolate(positions: Sequence[Point], time_in_steps: float) -> Point:
-    (x, y), (next_x, next_y) = (positions[min(int(time_in_steps) + step_offset, len(positions) - 1)] for step_offset in (0, 1))
+    (x, y), (next_x, next_y) = (
+        positions[min(int(time_in_steps) + step_offset, len(positions) - 1)] for step_offset in (0, 1)
+    )
     return x + (next_x - x) * (time_in_steps % 1), y + (next_y - y) * (time_in_steps % 1)
 
 

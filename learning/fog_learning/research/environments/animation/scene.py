@@ -93,24 +93,44 @@ def build_scene(flight: FlightRecord, title: str) -> list[SceneShape]:
     for uav in range(len(steps[0].uavs)):
         colour, path = _UAV_COLOURS[uav % len(_UAV_COLOURS)], tuple(to_pixels(step.uavs[uav]) for step in steps)
         coverage_colours, body_colours = (
-            tuple(colour if step.airborne[uav] else grounded_colour for step in steps) for grounded_colour in (TRANSPARENT, _IDLE_COLOUR)
+            tuple(colour if step.airborne[uav] else grounded_colour for step in steps)
+            for grounded_colour in (TRANSPARENT, _IDLE_COLOUR)
         )
-        shapes += [Sprite(path, (Disc(settings.radius * cell_pixels, coverage_colours, 0.14),)), Stroke(path, colour, 2, grows=True)]
+        shapes += [
+            Sprite(path, (Disc(settings.radius * cell_pixels, coverage_colours, 0.14),)),
+            Stroke(path, colour, 2, grows=True),
+        ]
         rotors = (Disc(4.5, body_colours, 0.6, (x, y)) for x in (-7, 7) for y in (-7, 7))
         uav_sprites.append(Sprite(path, (*rotors, Disc(6, body_colours), Disc(2, (BACKGROUND_COLOUR,)))))
     for user, position in enumerate(flight.users):
         user_colours = tuple(
-            _SERVED_COLOUR if user in step.served_users else _MISSED_COLOUR if user in step.requesting_users else _IDLE_COLOUR for step in steps
+            _SERVED_COLOUR
+            if user in step.served_users
+            else _MISSED_COLOUR
+            if user in step.requesting_users
+            else _IDLE_COLOUR
+            for step in steps
         )
         shapes.append(Sprite((to_pixels(position),), (Disc(3.5, user_colours),)))
-    return [*shapes, *uav_sprites, Caption((16, 24), (title,), 16), Caption((16, 44), _progress_captions(flight)), *_legend()]
+    return [
+        *shapes,
+        *uav_sprites,
+        Caption((16, 24), (title,), 16),
+        Caption((16, 44), _progress_captions(flight)),
+        *_legend(),
+    ]
 
 
 def _progress_captions(flight: FlightRecord) -> tuple[str, ...]:
     steps = flight.steps
-    running_totals = zip(accumulate(len(step.served_users) for step in steps), accumulate(len(step.requesting_users) for step in steps), strict=True)
+    running_totals = zip(
+        accumulate(len(step.served_users) for step in steps),
+        accumulate(len(step.requesting_users) for step in steps),
+        strict=True,
+    )
     return tuple(
-        f"step {step} of {len(steps) - 1}: {served} of {requested} requests served" + (f" ({served / requested:.0%})" if requested else "")
+        f"step {step} of {len(steps) - 1}: {served} of {requested} requests served"
+        + (f" ({served / requested:.0%})" if requested else "")
         for step, (served, requested) in enumerate(running_totals)
     )
 
@@ -124,5 +144,7 @@ def _legend() -> list[SceneShape]:
         (376, Disc(8, (_UAV_COLOURS[0],), 0.14), "coverage"),
     )
     return [
-        shape for x, disc, text in entries for shape in (Sprite(((x, HEIGHT - 16),), (disc,)), Caption((x + disc.radius + 5, HEIGHT - 12), (text,)))
+        shape
+        for x, disc, text in entries
+        for shape in (Sprite(((x, HEIGHT - 16),), (disc,)), Caption((x + disc.radius + 5, HEIGHT - 12), (text,)))
     ]

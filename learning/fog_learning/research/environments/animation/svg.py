@@ -26,9 +26,7 @@ from fog_learning.research.environments.animation.scene import (
 
 def render_flight_svg(flight: FlightRecord, title: str) -> str:
     """The text of the file."""
-    opening_tag = (
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" width="{WIDTH}" height="{HEIGHT}" font-family="sans-serif">'
-    )
+    opening_tag = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" width="{WIDTH}" height="{HEIGHT}" font-family="sans-serif">'
     background = f'<title>{escape(title)}</title><rect width="{WIDTH}" height="{HEIGHT}" fill="{BACKGROUND_COLOUR}"/>'
     return "\n".join([opening_tag, background, *map(_shape_element, build_scene(flight, title)), "</svg>\n"])
 
@@ -45,15 +43,21 @@ def _shape_element(shape: SceneShape) -> str:
             if not shape.grows:
                 return f"{line}/>"
             lengths = list(accumulate((dist(*pair) for pair in pairwise(shape.points)), initial=0.0))
-            dash_animation = _animation_element("stroke-dashoffset", [_format_number(lengths[-1] - length) for length in lengths], interpolate=True)
+            dash_animation = _animation_element(
+                "stroke-dashoffset", [_format_number(lengths[-1] - length) for length in lengths], interpolate=True
+            )
             return f'{line} stroke-dasharray="{_format_number(lengths[-1])} {_format_number(lengths[-1] + WIDTH)}">{dash_animation}</polyline>'
         case Caption():
             texts = []
             for text in dict.fromkeys(shape.texts):
                 opacities = ["1" if each == text else "0" for each in shape.texts]
-                texts.append(f'<text opacity="{opacities[-1]}">{escape(text)}{_animation_element("opacity", opacities)}</text>')
+                texts.append(
+                    f'<text opacity="{opacities[-1]}">{escape(text)}{_animation_element("opacity", opacities)}</text>'
+                )
             x, y = map(_format_number, shape.position)
-            return f'<g transform="translate({x},{y})" font-size="{shape.size}" fill="{TEXT_COLOUR}">{"".join(texts)}</g>'
+            return (
+                f'<g transform="translate({x},{y})" font-size="{shape.size}" fill="{TEXT_COLOUR}">{"".join(texts)}</g>'
+            )
 
 
 def _disc_element(disc: Disc) -> str:
@@ -72,7 +76,9 @@ def _animation_element(attribute: str, track: Sequence[str], interpolate: bool =
     else:
         changes = [step for step, value in enumerate(track) if not step or value != track[step - 1]]
         times = ";".join(f"{max(step - 0.5, 0) / steps:.4g}" for step in changes)
-        value_attributes = f'calcMode="discrete" values="{";".join(track[step] for step in changes)}" keyTimes="{times}"'
+        value_attributes = (
+            f'calcMode="discrete" values="{";".join(track[step] for step in changes)}" keyTimes="{times}"'
+        )
     element = 'animateTransform type="translate"' if attribute == "transform" else "animate"
     return f'<{element} attributeName="{attribute}" {value_attributes} dur="{steps * STEP_S:g}s" repeatCount="indefinite"/>'
 

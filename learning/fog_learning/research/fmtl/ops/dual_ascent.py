@@ -36,7 +36,9 @@ def row_fit(loss: str, outputs: Array, targets: Array, duals: Array) -> RowFit:
     if loss == "mse":
         half_outputs, errors = outputs.shape[1] / 2, targets - outputs
         direction = errors / half_outputs - duals
-        return RowFit(np.square(errors).mean(1), direction, half_outputs / 2 * np.square(direction).sum(1), half_outputs)
+        return RowFit(
+            np.square(errors).mean(1), direction, half_outputs / 2 * np.square(direction).sum(1), half_outputs
+        )
     log_probabilities = outputs - outputs.max(1, keepdims=True)
     log_probabilities -= np.log(np.exp(log_probabilities).sum(1, keepdims=True))
     dual_probabilities = np.maximum(targets - duals, EPSILON)
@@ -55,7 +57,9 @@ def batch_rows(order: Array, steps: int, batch_size: int) -> tuple[Array, list[s
     return rows, [batches[step % len(batches)] for step in range(steps)]
 
 
-def ascend(loss: str, call: Arrays, dual_state: Arrays, rows: Array, x: Array, targets: Array, batches: Sequence[slice]) -> dict[str, float]:
+def ascend(
+    loss: str, call: Arrays, dual_state: Arrays, rows: Array, x: Array, targets: Array, batches: Sequence[slice]
+) -> dict[str, float]:
     """One step for each batch; `dual_state` changes in place. Returns the means of loss and gap over the rows, for the call's model.
 
     call: model, sum (outputs, features), reach (). own: duals (all rows, outputs), sum, both float64. rows: distinct numbers; x (rows, features),
@@ -73,7 +77,9 @@ def ascend(loss: str, call: Arrays, dual_state: Arrays, rows: Array, x: Array, t
         direction *= step_sizes[:, None]
         change = direction.T @ x[batch]
         batch_step_size = min(
-            1.0, (step_sizes @ slopes) / (convexity * np.vdot(direction, direction) + proximal_weight * np.vdot(change, change) + EPSILON)
+            1.0,
+            (step_sizes @ slopes)
+            / (convexity * np.vdot(direction, direction) + proximal_weight * np.vdot(change, change) + EPSILON),
         )
         duals[batch] += batch_step_size * direction
         dual_sum += batch_step_size * change

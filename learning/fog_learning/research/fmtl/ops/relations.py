@@ -46,13 +46,18 @@ def take_sums(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
     than before. clip: longer sums are shortened to this; 0: to the median of all lengths; absent: none. OpError without a sum that fits.
     """
     template, slots = inputs["like"], int(params["slots"])
-    valid_slots = [slot for slot in inputs["argument"] if _is_valid_sum(inputs[f"add{slot}"], template, float(params[f"n{slot}"]))]
+    valid_slots = [
+        slot for slot in inputs["argument"] if _is_valid_sum(inputs[f"add{slot}"], template, float(params[f"n{slot}"]))
+    ]
     if not valid_slots:
         raise OpError("no update to take; the method should have kept the round open")
     old_sums, covariance = inputs["sums"]["sums"], inputs["relation"]["covariance"]
     sums = np.concatenate([old_sums, np.zeros((slots - len(old_sums), *old_sums.shape[1:]), old_sums.dtype)])
     if slots > len(old_sums):
-        covariance = np.pad(covariance * len(old_sums) / slots, (0, slots - len(old_sums))) + np.diag(np.arange(slots) >= len(old_sums)) / slots
+        covariance = (
+            np.pad(covariance * len(old_sums) / slots, (0, slots - len(old_sums)))
+            + np.diag(np.arange(slots) >= len(old_sums)) / slots
+        )
     sums[valid_slots] = [inputs[f"add{slot}"]["sum"] for slot in valid_slots]
     if "clip" in params:
         norms = np.linalg.norm(_flatten_to_rows(sums), axis=1)
@@ -75,8 +80,13 @@ def own_calls(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
     diag(reach) - M has no negative eigenvalue, so that the nodes' gains add up, whichever of them answer.
     """
     sums, mixing = inputs["sums"]["sums"], _mixing_matrix(inputs["relation"]["covariance"], params)
-    models, proximal_weights = (mixing @ _flatten_to_rows(sums)).reshape(sums.shape).astype(sums.dtype), np.abs(mixing).sum(1)
-    return {str(slot): _call_arrays(*parts) for slot, parts in enumerate(zip(models, sums, proximal_weights, strict=True))}, {}
+    models, proximal_weights = (
+        (mixing @ _flatten_to_rows(sums)).reshape(sums.shape).astype(sums.dtype),
+        np.abs(mixing).sum(1),
+    )
+    return {
+        str(slot): _call_arrays(*parts) for slot, parts in enumerate(zip(models, sums, proximal_weights, strict=True))
+    }, {}
 
 
 def called_model(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:

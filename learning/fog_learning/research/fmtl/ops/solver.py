@@ -33,7 +33,13 @@ def ascend_duals(backend: TensorBackend, task: str, inputs: dict[str, Any], para
     output_count, checksum = len(call["model"]), _rows_checksum(examples)
     dual_state = Arrays({name: array.copy() for name, array in as_arrays(inputs.get("own") or {}).items()})
     if dual_state.get("rows") != checksum:
-        dual_state = Arrays({"duals": np.zeros((len(examples), output_count)), "sum": np.zeros(call["sum"].shape), "rows": np.array(checksum)})
+        dual_state = Arrays(
+            {
+                "duals": np.zeros((len(examples), output_count)),
+                "sum": np.zeros(call["sum"].shape),
+                "rows": np.array(checksum),
+            }
+        )
     order = stream("duals", job.seed, slot, int(params["round"])).permutation(len(examples))
     rows, batches = batch_rows(order, steps, job.train.batch_size)
     x, y = _last_layer_inputs(backend, examples, rows)
@@ -43,7 +49,11 @@ def ascend_duals(backend: TensorBackend, task: str, inputs: dict[str, Any], para
     if not isfinite(dual_state["sum"].sum()):
         raise OpError("the sum of the duals is not finite: the model's inputs are too large; see data.scale")
     update = Arrays({"sum": dual_state["sum"].astype(call["sum"].dtype)})
-    return {"weights": as_weights(update), "own": as_weights(dual_state)}, {**metrics, "examples": float(len(examples)), "steps": float(steps)}
+    return {"weights": as_weights(update), "own": as_weights(dual_state)}, {
+        **metrics,
+        "examples": float(len(examples)),
+        "steps": float(steps),
+    }
 
 
 def try_ascend(backend: TensorBackend, slot: int) -> None:
@@ -58,7 +68,9 @@ def rate_last_layer(backend: TensorBackend, task: str, inputs: dict[str, Any], p
 
 def _rows_checksum(examples: Examples) -> int:
     """Tells the slot's rows from those that it had before, e.g. in a smaller roster."""
-    return crc32(examples.scaled_batch(slice(0, 1))[0].numpy(force=True).tobytes(), crc32(examples.y.numpy(force=True).tobytes()))
+    return crc32(
+        examples.scaled_batch(slice(0, 1))[0].numpy(force=True).tobytes(), crc32(examples.y.numpy(force=True).tobytes())
+    )
 
 
 def _last_layer_inputs(backend: TensorBackend, examples: Examples, rows: Array) -> tuple[Array, Array]:
@@ -68,5 +80,7 @@ def _last_layer_inputs(backend: TensorBackend, examples: Examples, rows: Array) 
         feature_extractor = backend.models.module(0, last_block).eval()
         backend.models.load(feature_extractor)
         with torch.no_grad():
-            x = torch.cat([feature_extractor(batch.to(backend.device)).cpu() for batch in x.split(evaluation_batch_size(backend))])
+            x = torch.cat(
+                [feature_extractor(batch.to(backend.device)).cpu() for batch in x.split(evaluation_batch_size(backend))]
+            )
     return np.column_stack([x.flatten(1).numpy(force=True), np.ones(len(x))]), y.numpy(force=True)

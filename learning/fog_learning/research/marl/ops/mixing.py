@@ -27,7 +27,13 @@ from fog_learning.training.backends.tensors import TensorBackend
 
 def initial_mixer_weights(seed: int, agents: int, state_size: int, width: int, dtype: torch.dtype) -> Weights:
     """The first weights of the hypernetworks, uniform within ±1/√inputs as those of torch's linear layers."""
-    layers = {"w1": (agents * width, state_size), "b1": (width, state_size), "w2": (width, state_size), "v1": (width, state_size), "v2": (1, width)}
+    layers = {
+        "w1": (agents * width, state_size),
+        "b1": (width, state_size),
+        "w2": (width, state_size),
+        "v1": (width, state_size),
+        "v2": (1, width),
+    }
     rng, weights = stream("mixer", seed), Weights()
     for name, (outputs, inputs) in layers.items():
         for part, shape in (("weight", (outputs, inputs)), ("bias", (outputs,))):
@@ -53,7 +59,8 @@ def mix(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Argum
     session: UpdateSession = inputs["practice"] if params["index"] else _begin_session(backend, inputs, params)
     train = session.train
     agent_values = [
-        unpack_array(content, train.dtype, (2, train.batch_size), f"the values of agent-{slot}") for slot, content in enumerate(inputs["argument"])
+        unpack_array(content, train.dtype, (2, train.batch_size), f"the values of agent-{slot}")
+        for slot, content in enumerate(inputs["argument"])
     ]
     chosen_q, max_next_q = torch.from_numpy(np.stack(agent_values, axis=2))
     state, next_state, _, rewards, discounts = session.next_batch()
@@ -61,7 +68,10 @@ def mix(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Argum
     loss = (td_target - team_value(session.trained_parameters, chosen_q.requires_grad_(), state)).square().mean()
     q_gradients, *gradients = torch.autograd.grad(loss, [chosen_q, *session.trained_parameters.values()])
     session.step(gradients)
-    return {**session.outputs, "result": tuple(agent_gradients.tobytes() for agent_gradients in q_gradients.numpy().T)}, {"loss": loss.item()}
+    return {
+        **session.outputs,
+        "result": tuple(agent_gradients.tobytes() for agent_gradients in q_gradients.numpy().T),
+    }, {"loss": loss.item()}
 
 
 def _begin_session(backend: TensorBackend, inputs: dict[str, Any], params: Arguments) -> UpdateSession:

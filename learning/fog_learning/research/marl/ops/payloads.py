@@ -17,7 +17,9 @@ def unpack_array(content: bytes, dtype: DTypeLike, shape: tuple[int, ...], descr
         raise OpError(f"{description} are {len(content)} bytes, expected {size} for {np.dtype(dtype)} {shape}")
     array = np.frombuffer(content, dtype).reshape(shape)
     if not np.isfinite(array).all():
-        raise OpError(f"{description} hold NaN or infinity; if the networks have diverged, lower train.lr or scale the rewards")
+        raise OpError(
+            f"{description} hold NaN or infinity; if the networks have diverged, lower train.lr or scale the rewards"
+        )
     return array
 
 

@@ -35,7 +35,10 @@ class WorldState:
 def episode_seeds(plan: TeamPlan, seed: int, round_number: int) -> list[int]:
     """Of the round with this number: the exploring episodes, then the rated ones."""
     exploration_rng, evaluation_rng = stream("episodes", seed, round_number), stream("rated episodes", seed)
-    return [*exploration_rng.randint(2**31, size=plan.episodes).tolist(), *evaluation_rng.randint(2**31, size=plan.rated_episodes).tolist()]
+    return [
+        *exploration_rng.randint(2**31, size=plan.episodes).tolist(),
+        *evaluation_rng.randint(2**31, size=plan.rated_episodes).tolist(),
+    ]
 
 
 def open_world(backend: JobBackend, round_number: int = 1) -> WorldState:
@@ -62,9 +65,14 @@ def try_world(backend: JobBackend, task: str, inputs: dict[str, Any], params: Ar
 def begin_episodes(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Begin the episodes of `round` in `world_state`, in place. result: each slot's observations, float32 (copies, …)."""
     world_state, round_number = inputs["playing"], int(params["round"])
-    if world_state is None or (world_state.plan.layouts > 1 and world_state.settings != world_state.plan.environment_for_round(round_number)):
+    if world_state is None or (
+        world_state.plan.layouts > 1 and world_state.settings != world_state.plan.environment_for_round(round_number)
+    ):
         world_state = open_world(backend, round_number)
-    world_state.first_observed, world_state.steps = world_state.environment.reset(episode_seeds(world_state.plan, backend.job.seed, round_number)), []
+    world_state.first_observed, world_state.steps = (
+        world_state.environment.reset(episode_seeds(world_state.plan, backend.job.seed, round_number)),
+        [],
+    )
     return {"playing": world_state, "result": _observations_by_slot(world_state.first_observed)}, {}
 
 
@@ -77,15 +85,20 @@ def step_episodes(backend: JobBackend, task: str, inputs: dict[str, Any], params
     world_state: WorldState = inputs["playing"]
     action_count, shape = world_state.environment.spaces.actions, (world_state.plan.parallel_episodes,)
     actions_by_slot = [
-        unpack_array(content, action_dtype(action_count), shape, f"the actions of agent-{slot}") for slot, content in enumerate(inputs["argument"])
+        unpack_array(content, action_dtype(action_count), shape, f"the actions of agent-{slot}")
+        for slot, content in enumerate(inputs["argument"])
     ]
     actions = np.stack(actions_by_slot, axis=1, dtype=np.int64)
     if actions.max() >= action_count:
-        raise OpError(f"agent-{actions.max(axis=0).argmax()} chose action {actions.max()}, the environment has 0 to {action_count - 1}")
+        raise OpError(
+            f"agent-{actions.max(axis=0).argmax()} chose action {actions.max()}, the environment has 0 to {action_count - 1}"
+        )
     world_state.steps.append(step := world_state.environment.step(actions))
     if not (step.terminated | step.truncated).all():
         return {"result": _observations_by_slot(step.observed)}, {}
-    lengths: Array = 1 + np.array([~(step_result.terminated | step_result.truncated) for step_result in world_state.steps], np.int64).sum(axis=0)
+    lengths: Array = 1 + np.array(
+        [~(step_result.terminated | step_result.truncated) for step_result in world_state.steps], np.int64
+    ).sum(axis=0)
     evaluation_sums = sum_episodes(world_state.steps, slice(world_state.plan.episodes, None))
     metrics = {"transitions": float(lengths[: world_state.plan.episodes].sum()), **evaluation_sums.to_metrics()}
     return {"result": _episode_reports(world_state, lengths)}, metrics
@@ -102,15 +115,22 @@ def _episode_reports(world_state: WorldState, lengths: Array) -> tuple[bytes, ..
     def encode_report(observations: list[Array], rewards: list[Array]) -> bytes:
         arrays = {"seen": np.stack(observations), "rewards": np.stack(rewards)}
         episode_ends = {"lengths": lengths[: plan.episodes], "terminal": last_step.terminated[: plan.episodes]}
-        return bytes(Arrays({**{name: array[:, : plan.episodes] for name, array in arrays.items()}, **episode_ends}).encode())
+        return bytes(
+            Arrays({**{name: array[:, : plan.episodes] for name, array in arrays.items()}, **episode_ends}).encode()
+        )
 
     team_rewards = [step.team for step in steps]
     agent_rewards = [getattr(step, plan.reward) for step in steps] if plan.mix == "independent" else []
     agent_reports = [
-        encode_report([last_step.observed.observations[:, slot]], [step_rewards[:, slot] for step_rewards in agent_rewards] or team_rewards)
+        encode_report(
+            [last_step.observed.observations[:, slot]],
+            [step_rewards[:, slot] for step_rewards in agent_rewards] or team_rewards,
+        )
         for slot in range(plan.slots)
     ]
     return (
         *agent_reports,
-        encode_report([world_state.first_observed.state, *(step.observed.state for step in steps)], team_rewards) if plan.mix == "qmix" else b"",
+        encode_report([world_state.first_observed.state, *(step.observed.state for step in steps)], team_rewards)
+        if plan.mix == "qmix"
+        else b"",
     )

@@ -24,20 +24,28 @@ class UpdateSession:
     OpError if the replay lacks these ids.
     """
 
-    def __init__(self, backend: TensorBackend, inputs: dict[str, Any], params: Arguments, untrained: frozenset[str] = frozenset()) -> None:
+    def __init__(
+        self, backend: TensorBackend, inputs: dict[str, Any], params: Arguments, untrained: frozenset[str] = frozenset()
+    ) -> None:
         self.plan, self.train = team_plan(backend.job), backend.job.train
         self._replay: ReplayBuffer = inputs["replay"]
         first_id, end_id = int(params["first"]), self._replay.end_id
         if not self._replay.first_id <= first_id < end_id:
-            raise OpError(f"the mixer draws transitions from {first_id} on, this replay has {self._replay.first_id} to {end_id - 1}")
-        self._batch_ids = sample_batch_ids(backend.job.seed, int(params["round"]), first_id, end_id, self.plan.updates, self.train.batch_size)
+            raise OpError(
+                f"the mixer draws transitions from {first_id} on, this replay has {self._replay.first_id} to {end_id - 1}"
+            )
+        self._batch_ids = sample_batch_ids(
+            backend.job.seed, int(params["round"]), first_id, end_id, self.plan.updates, self.train.batch_size
+        )
         self._earlier_updates = int(params["done"])
         self.update_index = 0
         """Finished updates of this round."""
         self.weights: Weights = inputs["weights"].own()
         self.target: Weights = (inputs.get("target") or Weights(self.weights, frozen=True)).own()
         self.opt = optimizers.prepare_optimizer_state(inputs.get("opt"))
-        self.trained_parameters = {name: tensor.detach().requires_grad_() for name, tensor in self.weights.items() if name not in untrained}
+        self.trained_parameters = {
+            name: tensor.detach().requires_grad_() for name, tensor in self.weights.items() if name not in untrained
+        }
         """In the memory of `weights`."""
 
     @property
@@ -67,7 +75,12 @@ class UpdateSession:
         """gradients: in the order of `trained_parameters`."""
         self.update_index += 1
         optimizers.optimizer_step(
-            self.trained_parameters.items(), gradients, self.opt, self.train, self.train.lr, int(self.opt[optimizers.STEP_COUNT_KEY].add_(1))
+            self.trained_parameters.items(),
+            gradients,
+            self.opt,
+            self.train,
+            self.train.lr,
+            int(self.opt[optimizers.STEP_COUNT_KEY].add_(1)),
         )
         if (self._earlier_updates + self.update_index) % self.plan.target_every == 0:
             for name, tensor in self.weights.items():

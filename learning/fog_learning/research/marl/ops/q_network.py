@@ -31,7 +31,9 @@ from fog_learning.training.backends.tensors import TensorBackend
 class QNetwork:
     """The job's model in the memory of `weights`. trained: those of them that get gradients, as leaves of a graph."""
 
-    def __init__(self, backend: TensorBackend, weights: Mapping[str, Tensor], trained_parameters: Mapping[str, Tensor] = {}) -> None:
+    def __init__(
+        self, backend: TensorBackend, weights: Mapping[str, Tensor], trained_parameters: Mapping[str, Tensor] = {}
+    ) -> None:
         self._backend, self._module = backend, backend.models.module().eval()
         self._tensors, self._trained_parameters = {**weights, **trained_parameters}, dict(trained_parameters)
         module_tensors = backend.models.tensors(self._module)
@@ -54,7 +56,11 @@ class QNetwork:
         output_gradient = torch.zeros_like(self._last_q_values).scatter_add_(1, actions, q_gradients)
         if self._dense is None:
             return [
-                *segments.backward(segments.ForwardGraph(self._last_q_values, self._trained_parameters), self._last_q_values, output_gradient)[1]
+                *segments.backward(
+                    segments.ForwardGraph(self._last_q_values, self._trained_parameters),
+                    self._last_q_values,
+                    output_gradient,
+                )[1]
                 .compute()
                 .values()
             ]
@@ -67,7 +73,10 @@ class AgentUpdateSession(UpdateSession):
 
     def __init__(self, backend: TensorBackend, inputs: dict[str, Any], params: Arguments) -> None:
         super().__init__(backend, inputs, params, backend.models.untrained)
-        self._network, self._target = QNetwork(backend, self.weights, self.trained_parameters), QNetwork(backend, self.target)
+        self._network, self._target = (
+            QNetwork(backend, self.weights, self.trained_parameters),
+            QNetwork(backend, self.target),
+        )
         self._adds_reward = not self.plan.updates_via_mixer or int(params["slot"]) == 0
         self._actions = torch.empty(0)
         """(B, 1), of the present batch."""
@@ -107,7 +116,9 @@ def estimate(backend: TensorBackend, task: str, inputs: dict[str, Any], params: 
 def learn(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Finish an update of `session`, in place, with the mixer's dloss/dq in `argument`. result: the values of the next one; b"" after the last."""
     session: AgentUpdateSession = inputs["practice"]
-    session.learn(unpack_array(inputs["argument"], session.train.dtype, (session.train.batch_size,), "the mixer's gradients"))
+    session.learn(
+        unpack_array(inputs["argument"], session.train.dtype, (session.train.batch_size,), "the mixer's gradients")
+    )
     return {**session.outputs, "result": b""} if session.is_finished else {"result": session.estimate().tobytes()}, {}
 
 
@@ -144,7 +155,12 @@ def act(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Argum
             epsilon=plan.epsilon(round_number, job.train.rounds),
             rng=stream("explore", job.seed, int(params["slot"]), round_number),
         )
-    observations = unpack_array(inputs["argument"], np.float32, (trajectory.plan.parallel_episodes, *spec.input_shape), "the world's observations")
+    observations = unpack_array(
+        inputs["argument"],
+        np.float32,
+        (trajectory.plan.parallel_episodes, *spec.input_shape),
+        "the world's observations",
+    )
     actions = trajectory.network.values(torch.from_numpy(observations).to(backend.dtype)).argmax(1).numpy()
     exploring_count = trajectory.plan.episodes
     is_random = trajectory.rng.rand(exploring_count) < trajectory.epsilon

@@ -92,7 +92,9 @@ class ReplayBuffer:
             raise OpError(
                 f"the episodes of round {cursor[_ROUND]} have {len(transitions.observations)} transitions, the world has reported {cursor[_END] - self.end_id}"
             )
-        self._columns = self._columns or [np.empty((self.capacity, *column.shape[1:]), column.dtype) for column in transitions]
+        self._columns = self._columns or [
+            np.empty((self.capacity, *column.shape[1:]), column.dtype) for column in transitions
+        ]
         positions = np.arange(self.end_id, cursor[_END])[-self.capacity :] % self.capacity
         for ring, column in zip(self._columns, transitions, strict=True):
             ring[positions] = column[-self.capacity :]
@@ -109,7 +111,10 @@ class ReplayBuffer:
     def from_log(cls, log: TaskLog, capacity: int, cursor: _Cursor) -> ReplayBuffer:
         """The entries that lead to the cursor without a gap. Those of a round that was played again have another cursor, and so do not count."""
         entries, expected_cursor = [], cursor
-        while cursor[_END] - expected_cursor[_END] < capacity and (content := log.read(expected_cursor[_ROUND])) is not None:
+        while (
+            cursor[_END] - expected_cursor[_END] < capacity
+            and (content := log.read(expected_cursor[_ROUND])) is not None
+        ):
             entry = Arrays.decode(content)
             cursor_before, cursor_after = _cursors_of(entry)
             if cursor_after != expected_cursor:
@@ -158,7 +163,11 @@ def _build_log_entry(report: Arrays, episodes: int, trajectory: Trajectory | Non
     if report.keys() != {"seen", "rewards", "lengths", "terminal"} or report["seen"].ndim < 3:
         raise OpError("the world's report of the episodes has other arrays than seen, rewards, lengths and terminal")
     steps = len(report["seen"]) - 1 if trajectory is None else len(trajectory.observations)
-    observations_shape = (steps + 1, episodes, *report["seen"].shape[2:]) if trajectory is None else (1, *trajectory.observations[0].shape)
+    observations_shape = (
+        (steps + 1, episodes, *report["seen"].shape[2:])
+        if trajectory is None
+        else (1, *trajectory.observations[0].shape)
+    )
     expected_layouts = {
         "seen": (observations_shape, "float32"),
         "rewards": ((steps, episodes), "float32"),
@@ -170,4 +179,10 @@ def _build_log_entry(report: Arrays, episodes: int, trajectory: Trajectory | Non
             raise OpError(f"`{name}` in the world's report of the episodes is not a finite {layout[1]} {layout[0]}")
     if trajectory is None:
         return Arrays(report)
-    return Arrays({**report, "seen": np.stack([*trajectory.observations, report["seen"][0]]), "actions": np.stack(trajectory.actions)})
+    return Arrays(
+        {
+            **report,
+            "seen": np.stack([*trajectory.observations, report["seen"][0]]),
+            "actions": np.stack(trajectory.actions),
+        }
+    )

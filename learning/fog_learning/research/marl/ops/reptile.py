@@ -21,4 +21,8 @@ def move_start(backend: JobBackend, task: str, inputs: dict[str, Any], params: A
     def interpolate(start: Array, end: Array) -> Array:
         return np.where(start == end, start, start + meta.step * (end - start)) if start.dtype.kind == "f" else start
 
-    return {"start": Arrays({name: interpolate(array, weights[name]) for name, array in inputs["start"].items()}, frozen=True)}, {}
+    return {
+        "start": Arrays(
+            {name: interpolate(array, weights[name]) for name, array in inputs["start"].items()}, frozen=True
+        )
+    }, {}

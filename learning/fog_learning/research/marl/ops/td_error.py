@@ -28,7 +28,8 @@ def add_errors(backend: JobBackend, task: str, inputs: dict[str, Any], params: A
     """argument: each slot's part of the error, (B,). result: dloss/dq for each slot, the same for all. loss: of the batch."""
     train = backend.job.train
     error_terms = [
-        unpack_array(content, train.dtype, (train.batch_size,), f"the values of agent-{slot}") for slot, content in enumerate(inputs["argument"])
+        unpack_array(content, train.dtype, (train.batch_size,), f"the values of agent-{slot}")
+        for slot, content in enumerate(inputs["argument"])
     ]
     loss, q_gradients = squared_td_error(error_terms)
     return {"result": (q_gradients.tobytes(),) * len(error_terms)}, {"loss": loss}

@@ -18,7 +18,13 @@ from fog_learning.core.op import Arguments
 from fog_learning.core.source_contributions import ADDED_VALUE_PREFIX, SHARE_PREFIX
 from fog_learning.core.torch_weights import Weights
 from fog_learning.research.segments import forward_in_eval_mode, suffix_numbers, unpack_activations
-from fog_learning.research.vertical.ops.training import COLUMNS_PREFIX, TARGET_SCALE, branch_of, segment_of, vertical_model_of
+from fog_learning.research.vertical.ops.training import (
+    COLUMNS_PREFIX,
+    TARGET_SCALE,
+    branch_of,
+    segment_of,
+    vertical_model_of,
+)
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch_size
 from fog_learning.training.local_loop import compute_metrics
@@ -33,19 +39,37 @@ def joint_rate(backend: TensorBackend, task: str, inputs: dict[str, Any], params
         for segment_number in suffix_numbers(inputs, "segment")
     ]
     with torch.no_grad():
-        batches = _batches_from_sources(backend, inputs, slots) if "rows" in inputs else _batches_from_test_set(backend, inputs, slots)
+        batches = (
+            _batches_from_sources(backend, inputs, slots)
+            if "rows" in inputs
+            else _batches_from_test_set(backend, inputs, slots)
+        )
         metrics = _evaluate_batches(backend, batches, segments)
         if not params.get("worth"):
             return {}, metrics
         added_values = {}
         for slot in slots if len(slots) > 1 else ():
-            features_without_slot = [{other: z for other, z in features.items() if other != slot} for features in batches.features]
+            features_without_slot = [
+                {other: z for other, z in features.items() if other != slot} for features in batches.features
+            ]
             added_values[f"{ADDED_VALUE_PREFIX}{slot}"] = _metric_improvement(
-                backend, metrics, _evaluate_batches(backend, _EvaluationBatches(features_without_slot, batches.targets, batches.score), segments)
+                backend,
+                metrics,
+                _evaluate_batches(
+                    backend, _EvaluationBatches(features_without_slot, batches.targets, batches.score), segments
+                ),
             )
-    norms = {slot: float(columns.norm()) for slot in slots if (columns := inputs["segment0"].get(f"{COLUMNS_PREFIX}{slot}")) is not None}
+    norms = {
+        slot: float(columns.norm())
+        for slot in slots
+        if (columns := inputs["segment0"].get(f"{COLUMNS_PREFIX}{slot}")) is not None
+    }
     total_norm = sum(norms.values())
-    return {}, {**metrics, **added_values, **{f"{SHARE_PREFIX}{slot}": norm / total_norm for slot, norm in norms.items() if total_norm}}
+    return {}, {
+        **metrics,
+        **added_values,
+        **{f"{SHARE_PREFIX}{slot}": norm / total_norm for slot, norm in norms.items() if total_norm},
+    }
 
 
 @dataclass(slots=True)
@@ -61,11 +85,18 @@ class _EvaluationBatches:
 
 def _batches_from_test_set(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]) -> _EvaluationBatches:
     """The test part as the sources see it."""
-    branches, rows = {slot: branch_of(backend, slot, training=False) for slot in slots}, {slot: backend.rows.held_out(slot) for slot in slots}
+    branches, rows = (
+        {slot: branch_of(backend, slot, training=False) for slot in slots},
+        {slot: backend.rows.held_out(slot) for slot in slots},
+    )
     first_slot_rows, batch_size = rows[slots[0]], evaluation_batch_size(backend)
     batches = [slice(start, start + batch_size) for start in range(0, len(first_slot_rows), batch_size)]
     features = [
-        {slot: forward_in_eval_mode(branches[slot], inputs[f"branch{slot}"], rows[slot].take(batch)[0]) for slot in slots} for batch in batches
+        {
+            slot: forward_in_eval_mode(branches[slot], inputs[f"branch{slot}"], rows[slot].take(batch)[0])
+            for slot in slots
+        }
+        for batch in batches
     ]
     return _EvaluationBatches(
         features,
@@ -77,7 +108,9 @@ def _batches_from_test_set(backend: TensorBackend, inputs: dict[str, Any], slots
 def _batches_from_sources(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]) -> _EvaluationBatches:
     """Examples whose features the sources sent. OpError unless there are as many as labels."""
     labels = inputs["rows"]["labels"].to(backend.device, backend.dtype if backend.job.regression else torch.int64)
-    held_out_features = {slot: unpack_activations("z", inputs[f"held{slot}"], backend, vertical_model_of(backend).wire) for slot in slots}
+    held_out_features = {
+        slot: unpack_activations("z", inputs[f"held{slot}"], backend, vertical_model_of(backend).wire) for slot in slots
+    }
     if mismatched_slots := [slot for slot, z in held_out_features.items() if len(z) != len(labels)]:
         raise OpError(
             f"slot {mismatched_slots[0]} sent features of {len(held_out_features[mismatched_slots[0]])} examples, the model is evaluated on {len(labels)}"
@@ -89,12 +122,18 @@ def _batches_from_sources(backend: TensorBackend, inputs: dict[str, Any], slots:
         if not backend.job.regression:
             return compute_metrics(backend, outputs, labels)
         shift, divisor = inputs["rows"][TARGET_SCALE]
-        return compute_metrics(backend, *(each.cpu().double().reshape(labels.shape) * divisor + shift for each in (outputs, labels)))
+        return compute_metrics(
+            backend, *(each.cpu().double().reshape(labels.shape) * divisor + shift for each in (outputs, labels))
+        )
 
-    return _EvaluationBatches([dict(zip(slots, each, strict=True)) for each in features], list(labels.split(batch_size)), score)
+    return _EvaluationBatches(
+        [dict(zip(slots, each, strict=True)) for each in features], list(labels.split(batch_size)), score
+    )
 
 
-def _evaluate_batches(backend: TensorBackend, batches: _EvaluationBatches, segments: list[tuple[nn.Module, Weights]]) -> Metrics:
+def _evaluate_batches(
+    backend: TensorBackend, batches: _EvaluationBatches, segments: list[tuple[nn.Module, Weights]]
+) -> Metrics:
     """A part in the sense of `core.evaluation_sums`."""
     loss, outputs = 0.0, []
     for features, targets in zip(batches.features, batches.targets, strict=True):

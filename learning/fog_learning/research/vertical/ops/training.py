@@ -92,7 +92,9 @@ def _build_vertical_model(backend: TensorBackend) -> VerticalModel:
     spec = _outline_custom_module(spec) if spec.factory else spec
     bounds = (*cut_points(plan, spec.block_names), len(spec.block_names))
     branches = tuple(backend.models.branch_spec(slot, bounds[0]) for slot in range(backend.roster_size))
-    joint = JointSpec(branches, spec, bounds[0], junction=bool(plan.junction_init)).with_branch_outlines(_outline_custom_module)
+    joint = JointSpec(branches, spec, bounds[0], junction=bool(plan.junction_init)).with_branch_outlines(
+        _outline_custom_module
+    )
     joint.check(plan.junction_init)
     return VerticalModel(plan.wire, bounds, plan.junction_init, joint)
 
@@ -111,8 +113,12 @@ def result_shapes(backend: TensorBackend) -> dict[str, Shape]:
 
 def _custom_tensors(backend: TensorBackend, joint: VerticalModel) -> dict[str, Tensor]:
     """All tensors of the model, buffers included, by their names in the result. Only those that are not trained have their true values."""
-    parts = [(f"branches.{slot}.", _cached_branch(backend, joint, slot, False)) for slot in range(len(joint.spec.branches))]
-    parts += [("", _cached_segment(backend, joint, segment_number, False)) for segment_number in range(len(joint.bounds) - 1)]
+    parts = [
+        (f"branches.{slot}.", _cached_branch(backend, joint, slot, False)) for slot in range(len(joint.spec.branches))
+    ]
+    parts += [
+        ("", _cached_segment(backend, joint, segment_number, False)) for segment_number in range(len(joint.bounds) - 1)
+    ]
     return {prefix + name: tensor for prefix, module in parts for name, tensor in module.state_dict().items()}
 
 
@@ -130,7 +136,9 @@ def _cached_branch(backend: TensorBackend, joint: VerticalModel, slot: int, trai
     spec = joint.spec.branches[slot]
     key = (spec.input_shape, spec.blocks, training or not spec.factory)
     if key not in joint.branches:
-        joint.branches[key] = build_branch_module(spec, backend.job.seed, backend.dtype, training).to(backend.device).train()
+        joint.branches[key] = (
+            build_branch_module(spec, backend.job.seed, backend.dtype, training).to(backend.device).train()
+        )
         load_untrained_tensors(backend, joint.branches[key])
     return joint.branches[key]
 
@@ -180,7 +188,11 @@ def _labelled_examples(backend: TensorBackend, slot: int) -> Weights:
     index, _ = backend.rows.find_by_ids(slot, ids.numpy())
     rows = backend.rows.train(slot)
     y = rows.scaled_batch(torch.from_numpy(index))[1]
-    scale = {TARGET_SCALE: torch.stack(rows.target_scale)} if rows.target_scale is not None and backend.job.evaluation.where == "federated" else {}
+    scale = (
+        {TARGET_SCALE: torch.stack(rows.target_scale)}
+        if rows.target_scale is not None and backend.job.evaluation.where == "federated"
+        else {}
+    )
     return Weights({"ids": ids, "labels": to_wire_targets(y, backend.models.spec.classes), **scale})
 
 
@@ -237,7 +249,11 @@ def align(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
     and `held_ids`."""
     slots = suffix_numbers(inputs, "rows")
     rows_by_slot = {slot: inputs[f"rows{slot}"] for slot in slots}
-    labelled_rows = [_labelled_examples(backend, 0)] if params.get("own") else [rows for rows in rows_by_slot.values() if "labels" in rows]
+    labelled_rows = (
+        [_labelled_examples(backend, 0)]
+        if params.get("own")
+        else [rows for rows in rows_by_slot.values() if "labels" in rows]
+    )
     ids, labels = (torch.cat([rows[name] for rows in labelled_rows]) for name in ("ids", "labels"))
     all_ids, inverse = torch.unique(ids, return_inverse=True)
     unique_labels = torch.empty(len(all_ids), *labels.shape[1:], dtype=labels.dtype)
@@ -245,12 +261,16 @@ def align(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
     conflicts = (unique_labels[inverse] != labels).reshape(len(labels), -1).any(1)
     if bool(conflicts.any()):
         first_conflict_id = int(ids[int(conflicts.nonzero()[0])])
-        raise OpError(f"{int(conflicts.sum())} examples have other labels on one source than on another; the first has id {first_conflict_id}")
+        raise OpError(
+            f"{int(conflicts.sum())} examples have other labels on one source than on another; the first has id {first_conflict_id}"
+        )
     presence_by_slot = {slot: torch.isin(all_ids, rows["ids"]) for slot, rows in rows_by_slot.items()}
     source_counts = torch.stack(list(presence_by_slot.values())).sum(0) + int(bool(params.get("own")))
     for slot, is_present in presence_by_slot.items():
         if not bool(is_present.any()) or (len(slots) > 1 and int(source_counts[is_present].max()) < 2):
-            raise OpError(f"the source of slot {slot} has no example in common with any other; are the ids those of the same events?")
+            raise OpError(
+                f"the source of slot {slot} has no example in common with any other; are the ids those of the same events?"
+            )
     holdout_fraction = float(params.get("holdout", 0.0))
     if not holdout_fraction:
         has_same_examples = {
@@ -287,7 +307,9 @@ def segment_loss(backend: TensorBackend, task: str, inputs: dict[str, Any], para
     """A step of the last segment: weights and opt, in place, and gradient{slot}: dl/dz (B, Z) of what came in. Gives l, the mean over the
     examples = B. With defer = 1 it gives grads in the place of weights and opt, and segment_update ends the step."""
     graph = _forward_segment(backend, inputs, params)
-    y = _batch_labels(backend, inputs, int(params["step"])).to(backend.device, backend.dtype if backend.job.regression else torch.int64)
+    y = _batch_labels(backend, inputs, int(params["step"])).to(
+        backend.device, backend.dtype if backend.job.regression else torch.int64
+    )
     loss = backend.loss.mean(graph.output, y)
     return _backward_and_update(backend, graph, loss, None, inputs, params), {
         "loss": require_finite_loss(float(loss.detach()), backend),
@@ -300,7 +322,9 @@ def segment_step(backend: TensorBackend, task: str, inputs: dict[str, Any], para
     graph: ForwardGraph = inputs["graph"]
     gradient = unpack_activations("z", inputs["gradient"], backend, vertical_model_of(backend).wire)
     if gradient.shape != graph.output.shape:
-        raise OpError(f"the gradient of the cut has shape {tuple(gradient.shape)}, the features had {tuple(graph.output.shape)}")
+        raise OpError(
+            f"the gradient of the cut has shape {tuple(gradient.shape)}, the features had {tuple(graph.output.shape)}"
+        )
     return _backward_and_update(backend, graph, graph.output, gradient, inputs, params), {}
 
 
@@ -334,10 +358,19 @@ def resize_junction(backend: TensorBackend, task: str, inputs: dict[str, Any], p
 def _forward_segment(backend: TensorBackend, inputs: dict[str, Any], params: Arguments) -> ForwardGraph:
     segment_number = int(params["segment"])
     module, slots = segment_of(backend, segment_number), suffix_numbers(inputs, "features")
-    z = {slot: unpack_activations("z", inputs[f"features{slot}"], backend, vertical_model_of(backend).wire).requires_grad_() for slot in slots}
+    z = {
+        slot: unpack_activations(
+            "z", inputs[f"features{slot}"], backend, vertical_model_of(backend).wire
+        ).requires_grad_()
+        for slot in slots
+    }
     if len({len(part) for part in z.values()}) > 1:
         raise OpError(f"the sources sent batches of {sorted({len(part) for part in z.values()})} rows for one step")
-    dropped = [name for name, _ in module.named_parameters() if name.startswith(COLUMNS_PREFIX) and name not in inputs["weights"]]
+    dropped = [
+        name
+        for name, _ in module.named_parameters()
+        if name.startswith(COLUMNS_PREFIX) and name not in inputs["weights"]
+    ]
     parameters = leaf_parameters(backend, module, inputs["weights"], skipped_names=dropped)
     backend.models.seed_module_rng("segment", segment_number, int(params["step"]))
     graph = forward(backend, module, parameters, z if segment_number == 0 else z[0])
@@ -346,15 +379,28 @@ def _forward_segment(backend: TensorBackend, inputs: dict[str, Any], params: Arg
 
 
 def _backward_and_update(
-    backend: TensorBackend, graph: ForwardGraph, output: Tensor, gradient: Tensor | None, inputs: dict[str, Any], params: Arguments
+    backend: TensorBackend,
+    graph: ForwardGraph,
+    output: Tensor,
+    gradient: Tensor | None,
+    inputs: dict[str, Any],
+    params: Arguments,
 ) -> dict[str, Any]:
     """Columns of absent sources have a gradient of 0, as if their features had been 0."""
     defer, wire = bool(params.get("defer")), vertical_model_of(backend).wire
     gradients, grads = (
-        backward(graph, output, gradient, defer_weight_gradients=defer) if output.requires_grad else ({}, WeightGradients())
+        backward(graph, output, gradient, defer_weight_gradients=defer)
+        if output.requires_grad
+        else ({}, WeightGradients())
     )  # a frozen branch
-    cut_gradients = {f"gradient{slot}": Weights(pack_activations("z", input_gradient, wire)) for slot, input_gradient in gradients.items()}
-    return {**cut_gradients, **({"grads": grads} if defer else segment_update(backend, "", {**inputs, "grads": grads}, {})[0])}
+    cut_gradients = {
+        f"gradient{slot}": Weights(pack_activations("z", input_gradient, wire))
+        for slot, input_gradient in gradients.items()
+    }
+    return {
+        **cut_gradients,
+        **({"grads": grads} if defer else segment_update(backend, "", {**inputs, "grads": grads}, {})[0]),
+    }
 
 
 def _batch_labels(backend: TensorBackend, inputs: dict[str, Any], step: int) -> Tensor:
@@ -373,7 +419,9 @@ def joint_whole(backend: TensorBackend, task: str, inputs: dict[str, Any], param
     """weights: the whole model, from branch{slot} and segment{number}. What is missing is 0: the branch of a source that has never taken part, the
     columns of one that was forgotten."""
     available_tensors = {
-        f"branches.{slot}.{name}": tensor for slot in suffix_numbers(inputs, "branch") for name, tensor in inputs[f"branch{slot}"].items()
+        f"branches.{slot}.{name}": tensor
+        for slot in suffix_numbers(inputs, "branch")
+        for name, tensor in inputs[f"branch{slot}"].items()
     }
     for segment_number in suffix_numbers(inputs, "segment"):
         available_tensors |= inputs[f"segment{segment_number}"]
@@ -381,19 +429,30 @@ def joint_whole(backend: TensorBackend, task: str, inputs: dict[str, Any], param
     joint = vertical_model_of(backend)
     if joint.spec.full_model.factory:  # what is not trained never travels
         tensors, untrained = _custom_tensors(backend, joint), backend.models.untrained
-        available_tensors |= {name: tensor.cpu() for name, tensor in tensors.items() if re.sub(r"^branches\.\d+\.", "", name) in untrained}
+        available_tensors |= {
+            name: tensor.cpu() for name, tensor in tensors.items() if re.sub(r"^branches\.\d+\.", "", name) in untrained
+        }
         shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
     else:
         shapes = joint.spec.parameter_shapes()
     return {
-        "weights": Weights({name: available_tensors[name].clone() if name in available_tensors else zeros(shape) for name, shape in shapes.items()})
+        "weights": Weights(
+            {
+                name: available_tensors[name].clone() if name in available_tensors else zeros(shape)
+                for name, shape in shapes.items()
+            }
+        )
     }, {}
 
 
 def _initial_parameters(backend: TensorBackend, module: nn.Module) -> Weights:
     """First values of a module's trained parameters: those of the job's model, where it has them in this shape."""
     initial_weights, module_parameters = backend.models.initial_weights(), trained_parameters(backend, module)
-    matching_names = {name for name, tensor in module_parameters.items() if name in initial_weights and initial_weights[name].shape == tensor.shape}
+    matching_names = {
+        name
+        for name, tensor in module_parameters.items()
+        if name in initial_weights and initial_weights[name].shape == tensor.shape
+    }
     return Weights(
         {
             name: (initial_weights[name] if name in matching_names else tensor).detach().to("cpu", copy=True)

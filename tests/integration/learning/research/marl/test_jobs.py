@@ -77,9 +77,20 @@ def test_networks_that_diverge_end_the_job_with_advice(mix: str):
         run_local(job_from(spec({"mix": mix}, train={"rounds": 30, "batch_size": 8, "lr": 1e6})))
 
 
-SUMMED, MIXED = (replace(scenario, job={**scenario.job, "train": {**scenario.job["train"], "rounds": 8}}) for scenario in chaos.MARL_TEAMS[:2])
+SUMMED, MIXED = (
+    replace(scenario, job={**scenario.job, "train": {**scenario.job["train"], "rounds": 8}})
+    for scenario in chaos.MARL_TEAMS[:2]
+)
 DISTURBED = [
-    (MIXED, [Fault(9.0, "kill_worker", "node-2"), Fault(15.0, "kill_worker", "cloud-1"), Fault(20.0, "kill_worker", "cloud-2")], True),
+    (
+        MIXED,
+        [
+            Fault(9.0, "kill_worker", "node-2"),
+            Fault(15.0, "kill_worker", "cloud-1"),
+            Fault(20.0, "kill_worker", "cloud-2"),
+        ],
+        True,
+    ),
     (SUMMED, [Fault(9.0, "drain", "node-2", 100.0)], False),
     (SUMMED, [Fault(7.0, "drain", "cloud-1", 5.0), Fault(14.0, "drain", "cloud-2", 100.0)], True),
     (MIXED, [Fault(9.0, "drain", "cloud-1", 5.0), Fault(16.0, "drain", "cloud-2", 100.0)], False),
@@ -87,7 +98,9 @@ DISTURBED = [
 
 
 @pytest.mark.parametrize(("scenario", "faults", "whole"), tiered_cases(DISTURBED, 2, 2))
-def test_the_bits_are_those_of_an_undisturbed_run_unless_a_task_with_a_replay_moves(scenario: chaos.Scenario, faults: list[Fault], whole: bool):
+def test_the_bits_are_those_of_an_undisturbed_run_unless_a_task_with_a_replay_moves(
+    scenario: chaos.Scenario, faults: list[Fault], whole: bool
+):
     played = chaos.play(1, Schedule(faults), scenario)[0]
     assert (played.violations, played.whole) == ((), whole)
 

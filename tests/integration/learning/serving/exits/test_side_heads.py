@@ -56,7 +56,10 @@ def fleet(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ExportFleet:
         ({"model": {"name": "mlp", "exit_weights": [1]}}, "has no side heads"),
         ({"model": {"import": "a.b:C", "exits": ["a"]}}, "only built-in models can have"),
         ({"method": {"name": "fcddt"}}, "method fcddt trains no side heads"),
-        ({"method": {"name": "fedavg", "layers": ["fc1"]}, "evaluation": {"where": "none"}}, "keeps some blocks to itself"),
+        (
+            {"method": {"name": "fedavg", "layers": ["fc1"]}, "evaluation": {"where": "none"}},
+            "keeps some blocks to itself",
+        ),
         ({"loss": "mse", "data": {"name": "diabetes"}}, "is for regression"),
     ],
 )
@@ -66,7 +69,9 @@ def test_a_job_that_cannot_train_side_heads_is_refused(sections: dict[str, Any],
 
 
 def test_a_step_follows_the_weighted_sum_of_the_losses_on_rows_that_are_not_held_out():
-    backend = TorchBackend(job_from(JOB | {"model": MLP | {"exit_weights": [0.25, 2]}}), {"t": 0}, 1, env={}, device="cpu", threads=1)
+    backend = TorchBackend(
+        job_from(JOB | {"model": MLP | {"exit_weights": [0.25, 2]}}), {"t": 0}, 1, env={}, device="cpu", threads=1
+    )
     first = backend.run("init", "t", {}, {})[0]["weights"]
     trained, numbers = backend.run("train", "t", {"weights": first}, {"steps": 1, "slot": 0})
     (x, y), own = backend.batches.batch_at(0, 0), {name: each.clone().requires_grad_() for name, each in first.items()}
@@ -75,12 +80,21 @@ def test_a_step_follows_the_weighted_sum_of_the_losses_on_rows_that_are_not_held
         return linear(value, own[f"{name}.linear.weight"], own[f"{name}.linear.bias"])
 
     two = block("fc2", one := block("fc1", x.flatten(1)).relu()).relu()
-    loss = cross_entropy(block("head", two), y) + 2 * cross_entropy(block("exit_fc1", one), y) + 0.25 * cross_entropy(block("exit_fc2", two), y)
+    loss = (
+        cross_entropy(block("head", two), y)
+        + 2 * cross_entropy(block("exit_fc1", one), y)
+        + 0.25 * cross_entropy(block("exit_fc2", two), y)
+    )
     loss.backward()
-    assert all(torch.allclose(trained["weights"][name], each - 0.1 * each.grad, atol=1e-6) for name, each in own.items())
+    assert all(
+        torch.allclose(trained["weights"][name], each - 0.1 * each.grad, atol=1e-6) for name, each in own.items()
+    )
     assert backend.models.spec.parameters == sum(each.numel() for each in first.values())
     rows = backend.rows.train(0).x.numpy()
-    assert not is_held_out(rows, 0.1).any() and len(rows) == numbers["examples"] == (~is_held_out(load_dataset("digits", {}, {}).train_x, 0.1)).sum()
+    assert (
+        not is_held_out(rows, 0.1).any()
+        and len(rows) == numbers["examples"] == (~is_held_out(load_dataset("digits", {}, {}).train_x, 0.1)).sum()
+    )
 
 
 @pytest.mark.parametrize(
@@ -103,14 +117,19 @@ def test_other_methods_train_the_heads_too(fleet: ExportFleet, sections: dict[st
 def test_one_command_gives_each_precision_a_table_of_the_rows_that_training_left_out(fleet: ExportFleet):
     fleet.train(model=MLP, data={"train_limit": 1000}, seed=3)
     fleet.run_command("model pull m --blocks")
-    assert Path("m.v1.exit-fc2.onnx").exists() and "`fogctl model export m:1 --precision float32` measures them" in fleet.run_command("model show m")
+    assert Path(
+        "m.v1.exit-fc2.onnx"
+    ).exists() and "`fogctl model export m:1 --precision float32` measures them" in fleet.run_command("model show m")
     fleet.run_command("model export m")
     digits = load_dataset("digits", {}, {})
     held = is_held_out(digits.train_x, 0.1)
     for precision in ("float32", "float16", "int8"):
         files = fleet.files(precision)
         heads, whole = exit_scores(files, RawRows({"input": digits.train_x[held]}, digits.train_y[held]))
-        assert files.export.exit_table == exit_table(heads, whole, digits.train_y[held]) and list(heads) == ["fc1", "fc2"]
+        assert files.export.exit_table == exit_table(heads, whole, digits.train_y[held]) and list(heads) == [
+            "fc1",
+            "fc2",
+        ]
         first, _ = choose_exits(files.export, None, 0.05)
         assert 0.2 < first.share == (confidence(heads["fc1"]) >= first.threshold).mean()
         assert {head.file for head in files.export.exits.values()} <= set(fleet.version.files)
@@ -120,7 +139,9 @@ def test_one_command_gives_each_precision_a_table_of_the_rows_that_training_left
     assert (loaded.argmax(1) == digits.test_y).mean() == pytest.approx(fleet.version.metrics["accuracy"])
 
 
-def test_no_table_comes_of_few_rows_or_from_a_node_that_withholds_ratings(fleet: ExportFleet, monkeypatch: pytest.MonkeyPatch):
+def test_no_table_comes_of_few_rows_or_from_a_node_that_withholds_ratings(
+    fleet: ExportFleet, monkeypatch: pytest.MonkeyPatch
+):
     fleet.train(model=MLP | {"exit_holdout": 0.02})
     assert "larger model.exit_holdout" in fleet.run_command("model export m", 1)
     fleet.train(model=MLP)
@@ -132,11 +153,19 @@ def test_no_table_comes_of_few_rows_or_from_a_node_that_withholds_ratings(fleet:
 
 
 def test_heads_take_the_borders_of_each_precision_and_no_other_file_holds_them():
-    model, plain = (build_result_model(small_result(shape=(1, 28, 28), model=CNN | {"exits": exits})) for exits in (CNN["exits"], []))
-    rows, full = RawRows({"input": np.random.default_rng(0).random((8, 1, 28, 28), "f4")}, np.zeros(8)), build_export_files(model)
+    model, plain = (
+        build_result_model(small_result(shape=(1, 28, 28), model=CNN | {"exits": exits}))
+        for exits in (CNN["exits"], [])
+    )
+    rows, full = (
+        RawRows({"input": np.random.default_rng(0).random((8, 1, 28, 28), "f4")}, np.zeros(8)),
+        build_export_files(model),
+    )
     assert replace(full.export, exits={}) == build_export_files(plain).export
     assert [head.flops for head in full.export.exits.values()] == [2 * 4 * 7 * 7 * 3, 2 * 8 * 3]
-    assert resolve_model(CNN, (1, 28, 28), 3).flops == full.export.flops + sum(head.flops for head in full.export.exits.values())
+    assert resolve_model(CNN, (1, 28, 28), 3).flops == full.export.flops + sum(
+        head.flops for head in full.export.exits.values()
+    )
     expected = exit_scores(full, rows)[0]
     for smaller, error in ((with_float16(model), 1e-3), (with_int8(model, [rows.inputs]), 1e-2)):
         heads = exit_scores(build_export_files(smaller), rows)[0]

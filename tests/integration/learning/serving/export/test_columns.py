@@ -64,9 +64,15 @@ TABLE: dict[str, list[Any]] = {
     "start": [None, "2026-03-01", "2026-03-01t00:00:01z"],
     "temp": [None, 19, 21.25],
 }
-OWN = tuple(replace(column, words=("unheard of", *column.words[::-1])) if column.words else column for column in COLUMNS)
+OWN = tuple(
+    replace(column, words=("unheard of", *column.words[::-1])) if column.words else column for column in COLUMNS
+)
 X = np.array(
-    [[1, 2, 1772353800, 1, np.nan, np.nan, 1.5], [np.nan, 1, -3600, np.nan, 1772323200, 19, -2], [0, 0, 1772353800.5, 1, 1772323201, 21.25, 3]]
+    [
+        [1, 2, 1772353800, 1, np.nan, np.nan, 1.5],
+        [np.nan, 1, -3600, np.nan, 1772323200, 19, -2],
+        [0, 0, 1772353800.5, 1, 1772323201, 21.25, 3],
+    ]
 )
 """TABLE, as a data set with the columns OWN holds it."""
 
@@ -74,7 +80,14 @@ X = np.array(
 def inputs_of(columns: tuple[InputColumn, ...]) -> Inputs:
     width = sum(column.width for column in columns)
     names = tuple(column.name for column in columns)
-    return Inputs((width,), tuple(np.linspace(0, 1, width).tolist()), (2.0,), classes=("a", "b", "c"), features=names, columns=columns)
+    return Inputs(
+        (width,),
+        tuple(np.linspace(0, 1, width).tolist()),
+        (2.0,),
+        classes=("a", "b", "c"),
+        features=names,
+        columns=columns,
+    )
 
 
 def result(columns: tuple[InputColumn, ...] = COLUMNS, **fields: Any) -> bytes:
@@ -86,7 +99,8 @@ def expected(places: tuple[int, ...] = tuple(range(len(COLUMNS)))) -> Any:
     columns = tuple(COLUMNS[at] for at in places)
     plain = Inputs(inputs_of(columns).shape, inputs_of(columns).shift, (2.0,))
     return run_export(
-        small_export(shape=plain.shape, inputs=plain), unmixed_weights=encode_raw_rows(columns, [OWN[at] for at in places], X[:, places])
+        small_export(shape=plain.shape, inputs=plain),
+        unmixed_weights=encode_raw_rows(columns, [OWN[at] for at in places], X[:, places]),
     )
 
 
@@ -98,12 +112,22 @@ def exported() -> ExportFiles:
 @cache
 def session() -> ModelSession:
     files = exported()
-    return ModelSession(OnnxBackend(job_from(serving_job()), {}, 1).open(files.full_model_bytes, files.export, 1 << 20), Release(1, files.export), 2)
+    return ModelSession(
+        OnnxBackend(job_from(serving_job()), {}, 1).open(files.full_model_bytes, files.export, 1 << 20),
+        Release(1, files.export),
+        2,
+    )
 
 
 def posted(**changes: Any) -> bytes:
     columns = {name: values for name, values in (TABLE | changes).items() if values is not None}
-    return json.dumps({"inputs": [{"name": name, "datatype": "BYTES", "shape": [len(x), 1], "data": x} for name, x in columns.items()]}).encode()
+    return json.dumps(
+        {
+            "inputs": [
+                {"name": name, "datatype": "BYTES", "shape": [len(x), 1], "data": x} for name, x in columns.items()
+            ]
+        }
+    ).encode()
 
 
 def tensors(**changes: Any) -> InferTensors:
@@ -116,19 +140,26 @@ def served(*requests: InferTensors) -> Any:
     return model_ops.infer(None, "", {"session": session(), "argument": requests}, {"batch": 1})[0]["result"]
 
 
-@pytest.mark.parametrize("places", [tuple(range(len(COLUMNS))), (1, 3), (2,), (0, 5, 6)], ids=["all", "words", "time", "numbers"])
+@pytest.mark.parametrize(
+    "places", [tuple(range(len(COLUMNS))), (1, 3), (2,), (0, 5, 6)], ids=["all", "words", "time", "numbers"]
+)
 def test_plain_onnxruntime_takes_raw_rows_and_computes_what_training_does(places: tuple[int, ...]):
     files = export_source(result(tuple(COLUMNS[at] for at in places)))
     signature = files.export.signature
     feed = {spec.name: x for spec, x in zip(signature.inputs, input_arrays(TABLE, signature), strict=True)}
-    np.testing.assert_allclose(onnxruntime.InferenceSession(files.full_model_bytes).run(None, feed)[0], expected(places), atol=1e-5)
+    np.testing.assert_allclose(
+        onnxruntime.InferenceSession(files.full_model_bytes).run(None, feed)[0], expected(places), atol=1e-5
+    )
     np.testing.assert_allclose(run_export(files, **feed), expected(places), atol=1e-5)
     assert signature.batches and bool(files.export.borders) != signature.has_strings
 
 
 def test_the_signature_has_no_vocabulary_and_survives_pull_and_push():
     signature = exported().export.signature
-    assert [(spec.name, spec.datatype, spec.shape) for spec in signature.inputs] == [("input", "FP64", (-1, 5)), ("words", "BYTES", (-1, 2))]
+    assert [(spec.name, spec.datatype, spec.shape) for spec in signature.inputs] == [
+        ("input", "FP64", (-1, 5)),
+        ("words", "BYTES", (-1, 2)),
+    ]
     assert signature.features == tuple(column.name for column in COLUMNS)
     assert signature.columns[1:3] == (ServedColumn("mode", "word", True), ServedColumn("seen", "time", False))
     assert "boost" not in repr(exported().export) and "20.5" not in repr(exported().export)
@@ -140,7 +171,9 @@ def test_a_node_s_own_scale_follows_the_filling():
     files = export_source(result(columns, scale="per_node", scales={"pi-1": scale}))
     assert files.export.signature.own_scale and files.export.signature.columns
     np.testing.assert_allclose(
-        run_export(export_source(embed_scale(files.full_model_bytes, scale)), unmixed_weights=X[:, (0, 5, 6)]), expected((0, 5, 6)), atol=1e-5
+        run_export(export_source(embed_scale(files.full_model_bytes, scale)), unmixed_weights=X[:, (0, 5, 6)]),
+        expected((0, 5, 6)),
+        atol=1e-5,
     )
 
 
@@ -149,9 +182,9 @@ def test_joined_requests_by_name_get_their_own_answers_and_a_bad_one_spoils_no_o
     for answers in (served(good, other), served(good, other, tensors(volt=[1, None, 3]))[:2]):
         np.testing.assert_allclose(tensor_array(answers[0][0]), expected(), atol=1e-5)
         np.testing.assert_allclose(tensor_array(answers[1][0]), expected()[1:], atol=1e-5)
-    shadowed = model_ops.shadow(None, "", {"argument": ShadowRequest(good, "auto", 0.0, 0.0), "active": session(), "standby": session()}, {})[0][
-        "result"
-    ]
+    shadowed = model_ops.shadow(
+        None, "", {"argument": ShadowRequest(good, "auto", 0.0, 0.0), "active": session(), "standby": session()}, {}
+    )[0]["result"]
     assert shadowed.agreed == 1.0
 
 
@@ -176,7 +209,12 @@ def test_a_data_frame_gives_the_same_inputs_as_a_request_by_name():
 
     seen = [datetime.fromtimestamp(seconds, UTC) for seconds in X[:, 2]]
     frame = pd.DataFrame(TABLE | {"seen": seen, "start": pd.to_datetime(X[:, 4], unit="s"), "label": ["a"] * 3})
-    for table in (frame, frame.convert_dtypes(), frame.astype({"mode": "category"}), {name: frame[name].to_numpy() for name in frame}):
+    for table in (
+        frame,
+        frame.convert_dtypes(),
+        frame.astype({"mode": "category"}),
+        {name: frame[name].to_numpy() for name in frame},
+    ):
         arrays = input_arrays(table, session().signature)
         assert tuple(map(array_tensor, session().signature.inputs, arrays)) == tensors()
 
@@ -184,8 +222,13 @@ def test_a_data_frame_gives_the_same_inputs_as_a_request_by_name():
 def test_a_device_sends_columns_as_json_and_is_told_the_order_of_values_without_names():
     signature = session().signature
     numbers = {"name": "input", "datatype": "FP64", "shape": [1, 5], "data": [1, X[0, 2], None, None, 1.5]}
-    unnamed = json.dumps({"inputs": [numbers, {"name": "words", "datatype": "BYTES", "shape": [1, 2], "data": [["eco", "north"]]}]}).encode()
-    for payload, order in ((posted(), None), (unnamed, {"column_order": "input: door, seen, start, temp, volt; words: mode, site"})):
+    unnamed = json.dumps(
+        {"inputs": [numbers, {"name": "words", "datatype": "BYTES", "shape": [1, 2], "data": [["eco", "north"]]}]}
+    ).encode()
+    for payload, order in (
+        (posted(), None),
+        (unnamed, {"column_order": "input: door, seen, start, temp, volt; words: mode, site"}),
+    ):
         form, request = detect_format(payload).parse(payload, signature, 1 << 20)
         reply = json.loads(form.encode_answer("m", signature, InferAnswer(served(request.inputs)[0], 1)))
         np.testing.assert_allclose(reply["outputs"][0]["data"][:3], expected()[0], atol=1e-5)
@@ -202,22 +245,38 @@ def test_smaller_weights_are_calibrated_and_evaluated_on_a_node_s_raw_rows(preci
     calibration, held = calibration_and_test_rows(dataset, *arguments)
     whole = ProbeSession(exported().full_model_bytes)
     files = build_export_files(
-        keep_exact_cut_points(with_int8(model, calibration.batches(whole)) if precision == "int8" else with_float16(model)), precision
+        keep_exact_cut_points(
+            with_int8(model, calibration.batches(whole)) if precision == "int8" else with_float16(model)
+        ),
+        precision,
     )
     assert files.export.signature == signature
     np.testing.assert_allclose(compute_outputs(whole, held), expected(), atol=1e-5)
     np.testing.assert_allclose(compute_outputs(ProbeSession(files.full_model_bytes), held), expected(), atol=0.1)
     with pytest.raises(ConfigError, match="words in the columns"):
-        calibration_and_test_rows(Dataset("t", np.ones((3, 7)), y, np.ones((3, 7)), y, 3, features=signature.features), *arguments)
+        calibration_and_test_rows(
+            Dataset("t", np.ones((3, 7)), y, np.ones((3, 7)), y, 3, features=signature.features), *arguments
+        )
 
 
 def test_a_pushed_model_takes_and_gives_strings_on_the_cpu():
     nodes = 'y = ai.onnx.ml.LabelEncoder<keys_strings=["a"], values_strings=["bär"], default_string="?">(x)'
-    text = f'<ir_version: 8, opset_import: ["": 18, "ai.onnx.ml": 2]> g (string[N,2] x) => (string[N,2] y) {{ {nodes} }}'
+    text = (
+        f'<ir_version: 8, opset_import: ["": 18, "ai.onnx.ml": 2]> g (string[N,2] x) => (string[N,2] y) {{ {nodes} }}'
+    )
     files = export_source(onnx.parser.parse_model(text).SerializeToString())
-    graph, signature = OnnxBackend(job_from(serving_job()), {}, 1).open(files.full_model_bytes, files.export, 1 << 20), files.export.signature
-    assert ProviderSelector(None, ["cuda"], pytest.fail).accelerate(graph, GraphSource(bytes, files.export, 2, {})) is graph
-    loaded, asked = ModelSession(graph, Release(1, files.export), 2), (array_tensor(signature.inputs[0], input_arrays([["a", "b"]], signature)[0]),)
+    graph, signature = (
+        OnnxBackend(job_from(serving_job()), {}, 1).open(files.full_model_bytes, files.export, 1 << 20),
+        files.export.signature,
+    )
+    assert (
+        ProviderSelector(None, ["cuda"], pytest.fail).accelerate(graph, GraphSource(bytes, files.export, 2, {}))
+        is graph
+    )
+    loaded, asked = (
+        ModelSession(graph, Release(1, files.export), 2),
+        (array_tensor(signature.inputs[0], input_arrays([["a", "b"]], signature)[0]),),
+    )
     answers = model_ops.infer(None, "", {"session": loaded, "argument": [asked, asked]}, {"batch": 1})[0]["result"]
     assert [tensor_array(output).tolist() for (output,) in answers] == [[["bär", "?"]]] * 2
     trial = {"argument": ShadowRequest(asked, "class", 0.0, 0.0), "active": loaded, "standby": loaded}

@@ -19,13 +19,19 @@ class Attention(torch.nn.Module):
 
     def __init__(self):
         super().__init__()
-        self.layer = RTDetrMultiscaleDeformableAttention(RTDetrConfig(d_model=8, num_feature_levels=1), num_heads=2, n_points=1)
+        self.layer = RTDetrMultiscaleDeformableAttention(
+            RTDetrConfig(d_model=8, num_feature_levels=1), num_heads=2, n_points=1
+        )
         self.register_buffer("shapes", torch.tensor([[2, 2]]))
 
     def forward(self, features):
         points = features[:, :, None, :2].sigmoid()
         return self.layer(
-            features, encoder_hidden_states=features, reference_points=points, spatial_shapes=self.shapes, spatial_shapes_list=[(2, 2)]
+            features,
+            encoder_hidden_states=features,
+            reference_points=points,
+            spatial_shapes=self.shapes,
+            spatial_shapes_list=[(2, 2)],
         )[0]
 
 

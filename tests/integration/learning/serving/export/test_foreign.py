@@ -46,29 +46,55 @@ def loop(count: int) -> str:
     return f"n = Constant<value = int64 {{{count}}}>() y = Loop{BODY}(n, , x)"
 
 
-DOUBLING = function("F0", "y = Sin(x)") + "".join(function(f"F{n + 1}", f"z = own.F{n}(x) y = own.F{n}(z)") for n in range(30))
+DOUBLING = function("F0", "y = Sin(x)") + "".join(
+    function(f"F{n + 1}", f"z = own.F{n}(x) y = own.F{n}(z)") for n in range(30)
+)
 BOXES = "(float[1,9,4] b, float[1,1,9] s) => (int64[K,3] y)"
 FIVE = "k = Constant<value = int64[1] {5}>()"
 HOSTILE = {
-    "boxes by request": (model("k = Cast<to=7>(s) y = NonMaxSuppression(b, s, k)", BOXES), "needs a constant max_output"),
-    "steps after boxes": (model(f"{FIVE} z = NonMaxSuppression(b, s, k) y = Neg(z)", BOXES), "what the steps after it cost"),
+    "boxes by request": (
+        model("k = Cast<to=7>(s) y = NonMaxSuppression(b, s, k)", BOXES),
+        "needs a constant max_output",
+    ),
+    "steps after boxes": (
+        model(f"{FIVE} z = NonMaxSuppression(b, s, k) y = Neg(z)", BOXES),
+        "what the steps after it cost",
+    ),
     "padding by request": (model(f"{FROM_VALUES} y = Pad(x, n)"), "operator Pad computes"),
     "custom domain": (model("y = com.microsoft.Gelu(x)"), "custom operator 'Gelu' of domain 'com.microsoft'"),
     "operator of the runtime": (model("y = SimplifiedLayerNormalization(x, x)"), "custom operator"),
     "custom in a branch": (model(f"y = {branches('u = own.Run(x)')}(c)"), "custom operator 'Run'"),
     "custom in a function": (model("y = own.F(x)", functions=function("F", "y = own.Run(x)")), "custom operator 'Run'"),
-    "hidden by a function": (model("y = com.microsoft.Gelu(x)", functions=function("Gelu", "y = Sin(x)", "com.microsoft")), "reserved domain"),
+    "hidden by a function": (
+        model("y = com.microsoft.Gelu(x)", functions=function("Gelu", "y = Sin(x)", "com.microsoft")),
+        "reserved domain",
+    ),
     "recursion": (model("y = own.F(x)", functions=function("F", "y = own.F(x)")), "more than 32 deep"),
     "doubling functions": (model("y = own.F30(x)", functions=DOUBLING), "more than 100000 operators"),
-    "huge input": (model("y = Sin(x)", "(float[N,100000,100000] x) => (float[N,A,B] y)"), r"'x' of the model has shape \[1, 100000, 100000\]"),
-    "constant bomb": (model("s = Constant<value = int64[2] {99999, 99999}>() z = ConstantOfShape(s) y = Sin(x)"), "'z' of the model has shape"),
+    "huge input": (
+        model("y = Sin(x)", "(float[N,100000,100000] x) => (float[N,A,B] y)"),
+        r"'x' of the model has shape \[1, 100000, 100000\]",
+    ),
+    "constant bomb": (
+        model("s = Constant<value = int64[2] {99999, 99999}>() z = ConstantOfShape(s) y = Sin(x)"),
+        "'z' of the model has shape",
+    ),
     "size by request": (model(f"{FROM_VALUES} z = Range(n, n, n) y = Sin(x)"), "operator Range computes"),
-    "size in a function": (model("y = own.F(x)", functions=function("F", f"{FROM_VALUES} y = Expand(x, n)")), "operator Expand computes"),
-    "branch by request": (model(f"{FROM_VALUES} c = Cast<to=9>(n) y = {branches('u = Sin(x)')}(c)"), "operator If computes"),
+    "size in a function": (
+        model("y = own.F(x)", functions=function("F", f"{FROM_VALUES} y = Expand(x, n)")),
+        "operator Expand computes",
+    ),
+    "branch by request": (
+        model(f"{FROM_VALUES} c = Cast<to=9>(n) y = {branches('u = Sin(x)')}(c)"),
+        "operator If computes",
+    ),
     "endless loop": (model(f'y = Loop{BODY}("", "", x)'), "loop without a constant bound"),
     "long loop": (model(loop(10**15)), "loop without a constant bound"),
     "loop by request": (model(f"{FROM_VALUES} y = Loop{BODY}(n, , x)"), "loop without a constant bound"),
-    "strings": (model("y = Concat<axis=0>(x, x)", "(string[N] x) => (string[M] y)"), "hands strings of a request to Concat"),
+    "strings": (
+        model("y = Concat<axis=0>(x, x)", "(string[N] x) => (string[M] y)"),
+        "hands strings of a request to Concat",
+    ),
     "sequence": (model("y = SequenceLength(x)", "(seq(float[N]) x) => (int64 y)"), "input 'x' of the model is a seq"),
     "random": (model("y = RandomUniformLike(x)"), "draws random numbers"),
     "no input": (model("y = Constant<value = float {1}>()", "() => (float y)"), "at least one input"),
@@ -134,23 +160,26 @@ def test_requests_are_joined_only_if_rows_do_not_mix(proto: ModelProto, batches:
 
 
 def test_a_sound_file_stays_as_it_is_and_its_signature_is_derived():
-    content = model("y = Cast<to=10>(x) z = Not(b)", "(int64[N,2] x, bool[N] b) => (float16[A,B] y, bool[N] z)").SerializeToString()
+    content = model(
+        "y = Cast<to=10>(x) z = Not(b)", "(int64[N,2] x, bool[N] b) => (float16[A,B] y, bool[N] z)"
+    ).SerializeToString()
     files = export_source(content)
     assert files.full_model_bytes == content and files.export.memory_bytes > len(content)
     assert files.export.signature.inputs == (TensorSpec("x", "INT64", (-1, 2)), TensorSpec("b", "BOOL", (-1,)))
     assert files.export.signature.outputs == (TensorSpec("y", "FP16", (-1, 2)), TensorSpec("z", "BOOL", (-1,)))
 
 
-GROWING = (
-    "s = Shape(x) k = Constant<value = int64[2] {40000, 10000}>() u = Mul(s, k) t = Abs(u) z = ConstantOfShape(t) m = ReduceSum(z) y = Add(x, m)"
-)
+GROWING = "s = Shape(x) k = Constant<value = int64[2] {40000, 10000}>() u = Mul(s, k) t = Abs(u) z = ConstantOfShape(t) m = ReduceSum(z) y = Add(x, m)"
 NESTED = loop(10_000).replace(
-    "w = Sin(v)", "w = Loop<body = k (int64 j, bool e, float[N,4] p) => (bool f, float[N,4] q) {f = Identity(e) q = Sin(p)}>(n, , v)"
+    "w = Sin(v)",
+    "w = Loop<body = k (int64 j, bool e, float[N,4] p) => (bool f, float[N,4] q) {f = Identity(e) q = Sin(p)}>(n, , v)",
 )
 
 
 @pytest.mark.parametrize(
-    ("nodes", "cpu_s", "said"), [(GROWING, 20, "needs more than 1024 MB"), (NESTED, 1, "takes more than 1 s of CPU")], ids=["memory", "time"]
+    ("nodes", "cpu_s", "said"),
+    [(GROWING, 20, "needs more than 1024 MB"), (NESTED, 1, "takes more than 1 s of CPU")],
+    ids=["memory", "time"],
 )
 def test_what_only_a_run_shows_ends_at_a_limit_with_one_sentence(tmp_path: Path, nodes: str, cpu_s: int, said: str):
     onnx.save(model(nodes), tmp_path / "m.onnx")
@@ -162,7 +191,9 @@ def test_what_only_a_run_shows_ends_at_a_limit_with_one_sentence(tmp_path: Path,
 def test_a_model_that_fails_on_a_row_does_not_quote_it():
     proto = model("t = Constant<value = float[2] {1, 2}>() i = Cast<to=7>(x) y = Gather(t, i)")
     with pytest.raises(ConfigError, match=r"^the model fails on rows of this node\D+$"):
-        evaluate_metrics(ProbeSession(proto.SerializeToString()), RawRows({"x": np.full((1, 4), 4711)}, np.zeros(1, int)))
+        evaluate_metrics(
+            ProbeSession(proto.SerializeToString()), RawRows({"x": np.full((1, 4), 4711)}, np.zeros(1, int))
+        )
 
 
 def test_the_export_of_a_node_is_checked_like_a_foreign_file():
@@ -170,23 +201,42 @@ def test_the_export_of_a_node_is_checked_like_a_foreign_file():
     store.contents.update(small_export().contents)
     boasting = replace(honest, memory_bytes=1, signature=replace(honest.signature, classes=("x",)))
     assert verify_node_export(boasting, store, small_result()) == honest
-    hostile, other = store.put(HOSTILE["custom domain"][0].SerializeToString()), store.put(small_export(classes=("c", "b", "a")).full_model_bytes)
-    for changes, said in (({"whole": hostile}, "custom"), ({"blocks": {"fc1": hostile}}, "custom"), ({"whole": other}, "other inputs")):
+    hostile, other = (
+        store.put(HOSTILE["custom domain"][0].SerializeToString()),
+        store.put(small_export(classes=("c", "b", "a")).full_model_bytes),
+    )
+    for changes, said in (
+        ({"whole": hostile}, "custom"),
+        ({"blocks": {"fc1": hostile}}, "custom"),
+        ({"whole": other}, "other inputs"),
+    ):
         with pytest.raises(ConfigError, match=said):
             verify_node_export(replace(honest, **changes), store, small_result())
 
 
 def test_claimed_blocks_and_losses_are_checked():
-    store, honest = MemoryFileStore(), replace(small_export().export, precision="int8", lost={"accuracy": 0.01}, held_out_rows=100)
+    store, honest = (
+        MemoryFileStore(),
+        replace(small_export().export, precision="int8", lost={"accuracy": 0.01}, held_out_rows=100),
+    )
     other, wider = small_export(1), small_export(shape=(9,))
     store.contents.update(small_export().contents | other.contents | wider.contents)
     assert verify_node_export(honest, store, small_result()) == honest
     for cut_points in ({}, dict.fromkeys(honest.borders, replace(honest.borders["head"], flops=1e12))):
         assert verify_node_export(replace(honest, borders=cut_points), store, small_result()) == honest
-    for blocks in (other.export.blocks, wider.export.blocks, honest.blocks | {"head": honest.whole}, {"head": honest.blocks["head"]}):
+    for blocks in (
+        other.export.blocks,
+        wider.export.blocks,
+        honest.blocks | {"head": honest.whole},
+        {"head": honest.blocks["head"]},
+    ):
         with pytest.raises(ConfigError, match="chain of the exported blocks"):
             verify_node_export(replace(honest, blocks=blocks), store, small_result())
-    for lost, rows, said in (({"accuracy": 0.5}, 100, "loses 50.00 points"), ({}, 100, "has used 0"), (honest.lost, 99, "has used 99")):
+    for lost, rows, said in (
+        ({"accuracy": 0.5}, 100, "loses 50.00 points"),
+        ({}, 100, "has used 0"),
+        (honest.lost, 99, "has used 99"),
+    ):
         with pytest.raises(ConfigError, match=said):
             verify_node_export(replace(honest, lost=lost, held_out_rows=rows), store, small_result())
 

@@ -41,7 +41,14 @@ def table(folder: Path, offset: float = 0.0, spread: float = 1.0) -> None:
     """Column a tells the label; b is noise."""
     a, b = np.random.default_rng(0).normal(size=(2, 500))
     folder.mkdir()
-    np.savetxt(folder / "data.csv", np.c_[a + offset, b * spread, a > 0], ("%.6f", "%.6f", "%d"), ",", header="a,b,label", comments="")
+    np.savetxt(
+        folder / "data.csv",
+        np.c_[a + offset, b * spread, a > 0],
+        ("%.6f", "%.6f", "%d"),
+        ",",
+        header="a,b,label",
+        comments="",
+    )
 
 
 def sign_of_a(**card: Any) -> bytes:
@@ -60,7 +67,9 @@ def test_each_precision_has_the_accuracy_that_it_loses_and_can_be_served(fleet: 
     for precision in ("float32", "float16", "int8"):
         files = fleet.files(precision)
         accuracy = (run_export(files, unmixed_weights=digits.test_x).argmax(1) == digits.test_y).mean()
-        assert trained - accuracy == pytest.approx(0 if precision == "float32" else files.export.lost["accuracy"], abs=1e-6)
+        assert trained - accuracy == pytest.approx(
+            0 if precision == "float32" else files.export.lost["accuracy"], abs=1e-6
+        )
 
 
 @pytest.mark.parametrize(
@@ -68,7 +77,13 @@ def test_each_precision_has_the_accuracy_that_it_loses_and_can_be_served(fleet: 
     [
         ({"data": {"name": "diabetes"}, "loss": "mse", "train": {"rounds": 1, "lr": 0.02}}, {"rmse", "r2"}),
         ({"data": {"views": {"a": "none", "b": "horizontal_flip"}}}, {"accuracy"}),
-        ({"data": {"views": {"a": "none", "b": "horizontal_flip"}}, "method": {"name": "fpl", "junction": {"before": "head"}}}, {"accuracy"}),
+        (
+            {
+                "data": {"views": {"a": "none", "b": "horizontal_flip"}},
+                "method": {"name": "fpl", "junction": {"before": "head"}},
+            },
+            {"accuracy"},
+        ),
     ],
     ids=["regression", "views", "sources"],
 )
@@ -92,7 +107,9 @@ def test_int8_that_loses_more_than_a_point_is_refused_with_the_figure(fleet: Exp
 def test_a_version_keeps_the_data_keys_of_its_removed_job(fleet: ExportFleet):
     table(Path("rows"))
     fleet.train(
-        data={"name": "rows", "local": True, "min_rows": 300, "test_limit": 70}, model={"name": "mlp", "input_shape": [2], "classes": 2}, seed=7
+        data={"name": "rows", "local": True, "min_rows": 300, "test_limit": 70},
+        model={"name": "mlp", "input_shape": [2], "classes": 2},
+        seed=7,
     )
     fleet.run_command("job rm m --yes")
     assert "points on 70 samples" in fleet.run_command("model export m --precision float16")
@@ -105,7 +122,10 @@ def test_the_ranges_of_int8_are_not_values_of_rows(fleet: ExportFleet):
     table(Path("rows"))
     fleet.push(sign_of_a())
     fleet.run_command("model export m --precision int8 --set data.name=rows")
-    numbers = {each.name: onnx.numpy_helper.to_array(each) for each in onnx.load_from_string(fleet.files("int8").full_model_bytes).graph.initializer}
+    numbers = {
+        each.name: onnx.numpy_helper.to_array(each)
+        for each in onnx.load_from_string(fleet.files("int8").full_model_bytes).graph.initializer
+    }
     assert 255 * numbers["input.scaled_scale"] == pytest.approx(8)  # from -4 to 4
 
 
@@ -128,7 +148,11 @@ def test_a_node_that_withholds_ratings_tells_none(fleet: ExportFleet, monkeypatc
 
 def test_a_node_calibrates_with_its_own_scale_and_is_told_no_other(fleet: ExportFleet):
     table(Path("rows"), offset=500.0)
-    fleet.push(sign_of_a(scale="per_node", scales={"node-2": Scale((500.0, 0.0), (1.0,)), "far": Scale((1234567.0, 0.0), (1.0,))}))
+    fleet.push(
+        sign_of_a(
+            scale="per_node", scales={"node-2": Scale((500.0, 0.0), (1.0,)), "far": Scale((1234567.0, 0.0), (1.0,))}
+        )
+    )
     fleet.run_command("model export m --precision int8 --set data.name=rows")
     assert fleet.version.exports["int8"].signature == fleet.version.exports["float32"].signature
     assert "1234567" not in str(fleet.world.status("m-v1-int8")["spec"])
@@ -154,7 +178,9 @@ def test_wrong_options_and_wrong_data_change_nothing(fleet: ExportFleet):
     assert fleet.version.exports.keys() == {"float32"}
 
 
-def test_a_worker_that_is_killed_after_each_op_hands_in_the_same_files(fleet: ExportFleet, monkeypatch: pytest.MonkeyPatch):
+def test_a_worker_that_is_killed_after_each_op_hands_in_the_same_files(
+    fleet: ExportFleet, monkeypatch: pytest.MonkeyPatch
+):
     table(Path("rows"))
     fleet.push(sign_of_a())
     fleet.run_command(command := "model export m --precision int8 --set data.name=rows")
@@ -175,7 +201,13 @@ def test_a_worker_that_is_killed_after_each_op_hands_in_the_same_files(fleet: Ex
 
 def own_result(factory: str, shape: tuple[int, ...]) -> bytes:
     card = ModelCard(job="j", model={"import": factory}, outputs=10, inputs=Inputs(shape, (4.0,), (6.0,)))
-    return with_card({name: tensor.numpy() for name, tensor in build_module(resolve_model(card.model, shape, 10)).state_dict().items()}, card)
+    return with_card(
+        {
+            name: tensor.numpy()
+            for name, tensor in build_module(resolve_model(card.model, shape, 10)).state_dict().items()
+        },
+        card,
+    )
 
 
 @pytest.mark.slow
@@ -183,28 +215,46 @@ def test_a_module_of_ones_own_is_exported_on_a_node_and_cut_where_that_is_exact(
     fleet.push(own_result("support.own_models:Skipping", (1, 8, 8)))
     fleet.run_command("serve m")
     files, rows = fleet.files("float32"), load_dataset("digits", {}, {}).test_x
-    expected = fog_learning.load("m.safetensors", allow_models=["support.own_models"])(torch.from_numpy(rows)).detach().numpy()
+    expected = (
+        fog_learning.load("m.safetensors", allow_models=["support.own_models"])(torch.from_numpy(rows)).detach().numpy()
+    )
     assert np.abs(run_export(files, unmixed_weights=rows) - expected).max() <= 1e-4
     assert list(files.export.blocks)[-3:] == ["first", "outer", "head"] and b"own_models" not in files.full_model_bytes
-    assert list(files.export.borders) == list(files.export.blocks) and sum(each.flops for each in files.export.borders.values()) == files.export.flops
+    assert (
+        list(files.export.borders) == list(files.export.blocks)
+        and sum(each.flops for each in files.export.borders.values()) == files.export.flops
+    )
     fleet.push(own_result("support.own_models:TwoFaced", (2,)))
     assert "differs from torch by 0.5" in fleet.run_command("model export m --precision float32", 1)
 
 
 def test_a_module_that_the_node_does_not_allow_does_not_run(fleet: ExportFleet):
-    fleet.push(with_card({}, ModelCard(job="j", model={"import": "os:abort"}, outputs=2, inputs=Inputs((2,), (0.0,), (1.0,)))))
+    fleet.push(
+        with_card({}, ModelCard(job="j", model={"import": "os:abort"}, outputs=2, inputs=Inputs((2,), (0.0,), (1.0,))))
+    )
     assert "os:abort may not be imported on this node" in fleet.run_command("model export m --precision float32", 1)
 
 
-@pytest.mark.parametrize(("scale", "offsets"), [("shared", (100.0, 101.0)), ("per_node", (-3.0, 5000.0)), ("per_node", (0.0, 1.7e9))])
-def test_accuracy_on_raw_rows_of_nodes_with_other_offsets_is_that_of_training(tmp_path: Path, scale: str, offsets: tuple[float, float]):
+@pytest.mark.parametrize(
+    ("scale", "offsets"), [("shared", (100.0, 101.0)), ("per_node", (-3.0, 5000.0)), ("per_node", (0.0, 1.7e9))]
+)
+def test_accuracy_on_raw_rows_of_nodes_with_other_offsets_is_that_of_training(
+    tmp_path: Path, scale: str, offsets: tuple[float, float]
+):
     model = {"name": "mlp", "input_shape": [2], "classes": 2}
     job, nodes = job_from(JOB | {"model": model, "data": {"name": "rows", "local": True, "scale": scale}}), {}
     for node, offset in zip("ab", offsets, strict=True):
         table(tmp_path / node, offset)
-        nodes[node] = TorchBackend(job, {"t": 0}, 1, paths={"rows": str(tmp_path / node)}, env={}, device="cpu", threads=1, evaluates=True)
+        nodes[node] = TorchBackend(
+            job, {"t": 0}, 1, paths={"rows": str(tmp_path / node)}, env={}, device="cpu", threads=1, evaluates=True
+        )
         assert nodes[node].preflight() == []
-    card = ModelCard(job="j", model=model, inputs=derive_model_inputs(job.data, [each.examples for each in nodes.values()]), scale=scale)
+    card = ModelCard(
+        job="j",
+        model=model,
+        inputs=derive_model_inputs(job.data, [each.examples for each in nodes.values()]),
+        scale=scale,
+    )
     if scale == "per_node":
         card = replace(card, scales={node: local_scale(each.examples) for node, each in nodes.items()})
     values = nodes["a"].run("init", "t", {}, {})[0]
@@ -213,6 +263,11 @@ def test_accuracy_on_raw_rows_of_nodes_with_other_offsets_is_that_of_training(tm
         values = {"weights": backend.run("train", "t", values, {"round": 1, "steps": 20, "slot": 0})[0]["weights"]}
     session = ProbeSession(export_source(bytes(backend.encode(values["weights"])), card).full_model_bytes)
     for node, backend in nodes.items():
-        rows, rated = load_dataset("rows", {"rows": str(tmp_path / node)}, {}), backend.run("evaluate", "t", values, {"round": 1})[1]["accuracy"]
-        assert evaluate_metrics(session, RawRows({"input": rows.test_x}, rows.test_y, card.scales.get(node))) == {"accuracy": pytest.approx(rated)}
+        rows, rated = (
+            load_dataset("rows", {"rows": str(tmp_path / node)}, {}),
+            backend.run("evaluate", "t", values, {"round": 1})[1]["accuracy"],
+        )
+        assert evaluate_metrics(session, RawRows({"input": rows.test_x}, rows.test_y, card.scales.get(node))) == {
+            "accuracy": pytest.approx(rated)
+        }
         assert rated > 0.6

@@ -28,7 +28,13 @@ def fleet(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ExportFleet:
 
 
 def train(fleet: ExportFleet, model: dict[str, Any], **sections: Any) -> None:
-    fleet.train(method={"name": "fedavg", "layers": ["head"], "local_steps": 2}, model=model, evaluation={"where": "none"}, seed=3, **sections)
+    fleet.train(
+        method={"name": "fedavg", "layers": ["head"], "local_steps": 2},
+        model=model,
+        evaluation={"where": "none"},
+        seed=3,
+        **sections,
+    )
     fleet.run_command("job result m")
 
 
@@ -59,11 +65,17 @@ def test_a_base_from_a_file_is_named_and_checked(fleet: ExportFleet):
         load(weights={"base": "other"})
 
 
-@pytest.mark.parametrize("model", [{"name": "mlp"}, {"import": f"{MODULE}:Net", "arguments": {"statistics": True}}], ids=["trained", "statistics"])
+@pytest.mark.parametrize(
+    "model",
+    [{"name": "mlp"}, {"import": f"{MODULE}:Net", "arguments": {"statistics": True}}],
+    ids=["trained", "statistics"],
+)
 def test_where_the_nodes_differ_the_error_says_where_their_models_are(fleet: ExportFleet, model: dict[str, Any]):
     train(fleet, model)
     for options in ({}, {"node": "node-1"}):
-        with pytest.raises(ConfigError, match=r"own_models: \{to: result\}.*models/JOB\.safetensors in its agent's state folder"):
+        with pytest.raises(
+            ConfigError, match=r"own_models: \{to: result\}.*models/JOB\.safetensors in its agent's state folder"
+        ):
             load(**options)
 
 
@@ -71,4 +83,6 @@ def test_where_the_nodes_differ_the_error_says_where_their_models_are(fleet: Exp
 def test_the_export_has_the_frozen_base(fleet: ExportFleet):
     train(fleet, {"import": f"{MODULE}:Net"})
     fleet.run_command("model export m --precision float32")
-    np.testing.assert_allclose(run_export(fleet.files("float32"), unmixed_weights=ROWS.numpy()), load()(ROWS).detach(), atol=1e-5)
+    np.testing.assert_allclose(
+        run_export(fleet.files("float32"), unmixed_weights=ROWS.numpy()), load()(ROWS).detach(), atol=1e-5
+    )

@@ -73,9 +73,16 @@ class Detector(nn.Module):
         cells = self.head(images).flatten(2).transpose(1, 2)
         (scores, labels), boxes = cells[..., :3].sigmoid().max(2), cells[..., 3:] + torch.arange(16.0)[:, None]
         if self.post == "threshold":
-            return [{"boxes": b[s > 0.6], "scores": s[s > 0.6], "labels": k[s > 0.6]} for b, s, k in zip(boxes, scores, labels, strict=True)]
+            return [
+                {"boxes": b[s > 0.6], "scores": s[s > 0.6], "labels": k[s > 0.6]}
+                for b, s, k in zip(boxes, scores, labels, strict=True)
+            ]
         scores, best = scores.topk(3, 1)
-        return {"boxes": boxes.gather(1, best[..., None].expand(-1, -1, 4)), "scores": scores, "labels": labels.gather(1, best)}
+        return {
+            "boxes": boxes.gather(1, best[..., None].expand(-1, -1, 4)),
+            "scores": scores,
+            "labels": labels.gather(1, best),
+        }
 
 
 # -- outputs -------------------------------------------------------------------------------
@@ -97,18 +104,30 @@ def test_nested_outputs_get_flat_names_and_the_rest_is_named():
         "more_steps_0",
     ]
     assert list(named_tensors(x.max(0))) == ["values", "indices"]
-    assert "'count' (int), 'words_0' (str)" in non_tensor_notes({"y": x, "loss": None, "count": 3, "words": ["a"]}, ())[0]
+    assert (
+        "'count' (int), 'words_0' (str)" in non_tensor_notes({"y": x, "loss": None, "count": 3, "words": ["a"]}, ())[0]
+    )
     with pytest.raises(ConfigError, match="two outputs of the module get the name 'a_0'"):
         named_tensors({"a": [x], "a_0": x})
 
 
 def test_only_a_list_that_grows_with_the_rows_has_an_entry_for_each():
-    results = {rows: {"found": [{"boxes": torch.ones(5, 4)}] * rows, "pair": [torch.ones(rows)] * 2} for rows in (1, 2, 3)}
+    results = {
+        rows: {"found": [{"boxes": torch.ones(5, 4)}] * rows, "pair": [torch.ones(rows)] * 2} for rows in (1, 2, 3)
+    }
     assert (lists := find_per_row_lists({rows: results[rows] for rows in (2, 3)})) == {("found",)}
-    assert {name: each.shape for name, each in named_tensors(results[1], lists).items()} == {"found_boxes": (1, 5, 4), "pair_0": (1,), "pair_1": (1,)}
+    assert {name: each.shape for name, each in named_tensors(results[1], lists).items()} == {
+        "found_boxes": (1, 5, 4),
+        "pair_0": (1,),
+        "pair_1": (1,),
+    }
 
 
-HEADS = (TensorSpec("position", "FP32", (-1, 2)), TensorSpec("fault", "FP32", (-1, 2)), TensorSpec("wear", "FP32", (-1, 3)))
+HEADS = (
+    TensorSpec("position", "FP32", (-1, 2)),
+    TensorSpec("fault", "FP32", (-1, 2)),
+    TensorSpec("wear", "FP32", (-1, 3)),
+)
 BOXES = (TensorSpec("scores", "FP32", (-1, 3)), TensorSpec("labels", "INT64", (-1, 3)))
 
 
@@ -118,18 +137,27 @@ def test_classes_go_to_the_only_output_that_fits_or_to_the_named_one():
 
 
 def test_logits_have_the_classes_whatever_else_fits():
-    assert assign_classes_to_output({"": ["a", "b", "c"]}, (*BOXES, TensorSpec("logits", "FP32", (-1, 3)))) == ({"logits": ["a", "b", "c"]}, [])
+    assert assign_classes_to_output({"": ["a", "b", "c"]}, (*BOXES, TensorSpec("logits", "FP32", (-1, 3)))) == (
+        {"logits": ["a", "b", "c"]},
+        [],
+    )
 
 
 def test_classes_that_fit_several_outputs_are_asked_about_with_the_line_to_write():
     with pytest.raises(ConfigError, match=r'classes=\{"fault": \["fine", "worn"\]\}') as raised:
         assign_classes_to_output({"": ["fine", "worn"]}, HEADS)
-    assert 'classes={"fault": NAMES}' in problem_of(raised.value).public and "worn" not in problem_of(raised.value).public
+    assert (
+        'classes={"fault": NAMES}' in problem_of(raised.value).public and "worn" not in problem_of(raised.value).public
+    )
 
 
 @pytest.mark.parametrize(
     ("classes", "text"),
-    [({"falt": ["a", "b"]}, "has only 'position', 'fault'"), ({"wear": ["a", "b"]}, "has 2 names"), ({"fault": ["a"], "wear": ["b"]}, "keep one")],
+    [
+        ({"falt": ["a", "b"]}, "has only 'position', 'fault'"),
+        ({"wear": ["a", "b"]}, "has 2 names"),
+        ({"fault": ["a"], "wear": ["b"]}, "keep one"),
+    ],
 )
 def test_classes_of_a_wrong_output_are_refused(classes: dict[str, list[str]], text: str):
     with pytest.raises(ConfigError, match=text):
@@ -164,7 +192,9 @@ def test_a_detector_with_an_example_of_zeros_gives_the_boxes_of_its_module(post:
     for image in torch.randn(3, 1, 1, 8, 8):
         expected, made = module(image), answers(files, unmixed_weights=image)
         for name in ("boxes", "scores", "labels"):
-            np.testing.assert_allclose(made[name][0], (expected[0][name] if post == "threshold" else expected[name][0]).detach(), atol=1e-5)
+            np.testing.assert_allclose(
+                made[name][0], (expected[0][name] if post == "threshold" else expected[name][0]).detach(), atol=1e-5
+            )
 
 
 @slow
@@ -182,9 +212,14 @@ def test_a_score_on_the_threshold_may_fall_on_either_side():
     def forward(layers: Any, x: Any) -> Any:
         return [row[row >= 0.5] if torch.compiler.is_exporting() else row[row > 0.5] for row in x]
 
-    assert answers(export(Net(forward), torch.tensor([[0.5, 0.9, 0.1]])), unmixed_weights=[[0.7, 0.2, 0.1]])["output"].shape == (1, 1)
+    assert answers(export(Net(forward), torch.tensor([[0.5, 0.9, 0.1]])), unmixed_weights=[[0.7, 0.2, 0.1]])[
+        "output"
+    ].shape == (1, 1)
     with pytest.raises(ConfigError, match="in its shape"):
-        export(Net(lambda layers, x: forward(layers, x + 0.3 * torch.compiler.is_exporting())), torch.tensor([[0.4, 0.9, 0.1]]))
+        export(
+            Net(lambda layers, x: forward(layers, x + 0.3 * torch.compiler.is_exporting())),
+            torch.tensor([[0.4, 0.9, 0.1]]),
+        )
 
 
 def test_a_private_dry_run_gives_the_module_no_value_of_its_example():
@@ -195,7 +230,9 @@ def test_a_private_dry_run_gives_the_module_no_value_of_its_example():
         raise ValueError(f"cannot take {x}")
 
     with pytest.raises(ConfigError) as raised:
-        write_and_check_export(partial(write, Given(Net(forward), torch.arange(6.0).reshape(2, 3) + 7), {}, initial=True, synthetic=True))
+        write_and_check_export(
+            partial(write, Given(Net(forward), torch.arange(6.0).reshape(2, 3) + 7), {}, initial=True, synthetic=True)
+        )
     assert seen and all(x.max() < 1 for x in seen) and "tensor(" not in problem_of(raised.value).public
 
 
@@ -212,7 +249,13 @@ class AnyKeyword(nn.Module):
         return signal.sum(1) + more["machine"]
 
 
-BATCH = {"fault": torch.arange(4), "signal": torch.rand(4, 3), "labels": torch.arange(4), "machine": torch.arange(4), "file": list("abcd")}
+BATCH = {
+    "fault": torch.arange(4),
+    "signal": torch.rand(4, 3),
+    "labels": torch.arange(4),
+    "machine": torch.arange(4),
+    "file": list("abcd"),
+}
 
 
 def test_the_example_is_the_part_of_a_batch_that_forward_needs():
@@ -243,7 +286,9 @@ class LastStep(nn.Module):
 
     def forward(self, x: Any, lengths: Any) -> Any:
         if self.packed:
-            return self.rnn(nn.utils.rnn.pack_padded_sequence(x, lengths, batch_first=True, enforce_sorted=False))[1][-1]
+            return self.rnn(nn.utils.rnn.pack_padded_sequence(x, lengths, batch_first=True, enforce_sorted=False))[1][
+                -1
+            ]
         return self.rnn(x)[0][torch.arange(x.shape[0]), lengths - 1]
 
 
@@ -259,15 +304,31 @@ class Translator(nn.Module):
 ROWS, STEPS = torch.rand(4, 3), torch.rand(4, 5, 3)
 EXPORTED = {
     "lstm": (lambda: nn.LSTM(3, 4, 2, batch_first=True), STEPS, ["output_0", "output_1_0", "output_1_1"]),
-    "last-step": (lambda: Net(lambda f, x: f[0](x)[0][:, -1], nn.LSTM(3, 4, batch_first=True, bidirectional=True)), STEPS, ["output"]),
+    "last-step": (
+        lambda: Net(lambda f, x: f[0](x)[0][:, -1], nn.LSTM(3, 4, batch_first=True, bidirectional=True)),
+        STEPS,
+        ["output"],
+    ),
     "lengths": (lambda: LastStep(packed=False), (STEPS, torch.tensor([5, 2, 3, 1])), ["output"]),
     "transformer": (Translator, (torch.rand(4, 5, 8), torch.rand(4, 3, 8)), ["output"]),
-    "autoencoder": (lambda: Net(lambda f, x: (f[1](f[0](x)), f[0](x)), nn.Linear(3, 2), nn.Linear(2, 3)), ROWS, ["output_0", "output_1"]),
+    "autoencoder": (
+        lambda: Net(lambda f, x: (f[1](f[0](x)), f[0](x)), nn.Linear(3, 2), nn.Linear(2, 3)),
+        ROWS,
+        ["output_0", "output_1"],
+    ),
     "float64": (lambda: nn.Linear(3, 2).double(), ROWS.double(), ["output"]),
     "squeeze": (lambda: Net(lambda f, x: f[0](x).squeeze(), nn.Linear(3, 1)), ROWS, ["output"]),
-    "inner-squeeze": (lambda: Net(lambda f, x: f[0](x.mean(1, keepdim=True).squeeze()), nn.Linear(3, 2)), STEPS, ["output"]),
+    "inner-squeeze": (
+        lambda: Net(lambda f, x: f[0](x.mean(1, keepdim=True).squeeze()), nn.Linear(3, 2)),
+        STEPS,
+        ["output"],
+    ),
     "item": (lambda: Net(lambda f, x: {"y": f[0](x), "norm": x.norm().item()}, nn.Linear(3, 1)), ROWS, ["y"]),
-    "loop-over-rows": (lambda: Net(lambda f, x: torch.stack([f[0](row) for row in x]), nn.Linear(3, 2)), ROWS, ["output"]),
+    "loop-over-rows": (
+        lambda: Net(lambda f, x: torch.stack([f[0](row) for row in x]), nn.Linear(3, 2)),
+        ROWS,
+        ["output"],
+    ),
     "one-row": (lambda: Net(lambda f, x: f[0](x.view(1, -1)), nn.Linear(3, 2)), ROWS[:1], ["output"]),
 }
 
@@ -294,12 +355,28 @@ REFUSED = {
     "unequal-rows": (Named(), (ROWS, torch.ones(1)), "the same number of rows"),
     "bfloat16": (nn.Identity(), ROWS.bfloat16(), "cannot be served"),
     "words-out": (Net(lambda _, x: ["yes"] * len(x)), ROWS, "returns a list of str, without a tensor"),
-    "sampling": (Net(lambda _, x: x * torch.randn_like(x)), torch.zeros(2, 3), "differs from call to call.*only `if self.training`"),
-    "wrong-dtype": (nn.Linear(3, 2), ROWS.double(), r"fails on its example input \(input float64 \[4, 3\]\).*give example_input="),
-    "fixed-rows": (Net(lambda _, x: x + torch.ones(4, 3) @ x.T @ x + x.view(4, 3)), ROWS, "another number of rows.*test_learner_modules.py"),
+    "sampling": (
+        Net(lambda _, x: x * torch.randn_like(x)),
+        torch.zeros(2, 3),
+        "differs from call to call.*only `if self.training`",
+    ),
+    "wrong-dtype": (
+        nn.Linear(3, 2),
+        ROWS.double(),
+        r"fails on its example input \(input float64 \[4, 3\]\).*give example_input=",
+    ),
+    "fixed-rows": (
+        Net(lambda _, x: x + torch.ones(4, 3) @ x.T @ x + x.view(4, 3)),
+        ROWS,
+        "another number of rows.*test_learner_modules.py",
+    ),
 }
 REFUSED_BY_THE_EXPORTER = {
-    "branch": (Net(lambda _, x: x if x.sum().item() > 0 else -x), ROWS, r"depends on data \(test_learner_modules.py:\d+.*torch.where"),
+    "branch": (
+        Net(lambda _, x: x if x.sum().item() > 0 else -x),
+        ROWS,
+        r"depends on data \(test_learner_modules.py:\d+.*torch.where",
+    ),
     "packed": (LastStep(packed=True), (STEPS, torch.tensor([5, 2, 3, 1])), "no packed sequences"),
     "float64-convolution": (nn.Conv1d(5, 2, 2).double(), STEPS.double(), r"convert module and example with .float\(\)"),
     "steps-first": (Net(lambda f, x: f[0](x)[0][-1], nn.LSTM(3, 4)), STEPS, "batch_first=True"),
@@ -317,7 +394,13 @@ def test_what_cannot_be_exported_is_named_with_its_remedy(case: str):
 @slow
 def test_a_model_of_transformers_takes_its_tokens_and_gives_its_logits():
     transformers = pytest.importorskip("transformers")
-    sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8, "vocab_size": 20}
+    sizes = {
+        "hidden_size": 8,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 2,
+        "intermediate_size": 8,
+        "vocab_size": 20,
+    }
     module = transformers.BertForSequenceClassification(transformers.BertConfig(**sizes, output_hidden_states=True))
     batch = {
         "idx": torch.arange(2),
@@ -328,7 +411,10 @@ def test_a_model_of_transformers_takes_its_tokens_and_gives_its_logits():
     learner = foglearn.TorchLearner(foglearn.Context(), module, [batch], train=print, classes={0: "bad", 1: "good"})
     signature = write_and_check_export(partial(write, learner, {}, initial=True)).export.signature
     assert names(signature.inputs) == ["input_ids", "attention_mask"]
-    assert names(signature.outputs) == ["logits", "hidden_states_0", "hidden_states_1"] and signature.classes == ("bad", "good")
+    assert names(signature.outputs) == ["logits", "hidden_states_0", "hidden_states_1"] and signature.classes == (
+        "bad",
+        "good",
+    )
 
 
 # -- other libraries -----------------------------------------------------------------------
@@ -356,7 +442,10 @@ def estimator(name: str) -> Any:
 
 
 @pytest.mark.parametrize("classes", [2, 3])
-@pytest.mark.parametrize("name", ["logistic", *(pytest.param(name, marks=slow) for name in ("sgd", "hinge", "svm", "linear-svm", "mlp", "forest"))])
+@pytest.mark.parametrize(
+    "name",
+    ["logistic", *(pytest.param(name, marks=slow) for name in ("sgd", "hinge", "svm", "linear-svm", "mlp", "forest"))],
+)
 def test_a_classifier_of_scikit_learn_answers_as_predict(name: str, classes: int):
     x, y = table()
     words = np.array(["ok", "worn", "leak"])[y % classes]
@@ -394,7 +483,8 @@ def test_a_pipeline_over_columns_takes_words_too():
     x, y = table()
     frame = pandas.DataFrame({"heat": x[:, 0], "count": y * 2, "shift": np.where(x[:, 1] > 1, "day", "night")})
     columns = compose.make_column_transformer(
-        (preprocessing.StandardScaler(), ["heat", "count"]), (preprocessing.OneHotEncoder(handle_unknown="ignore"), ["shift"])
+        (preprocessing.StandardScaler(), ["heat", "count"]),
+        (preprocessing.OneHotEncoder(handle_unknown="ignore"), ["shift"]),
     )
     model = pipeline.make_pipeline(columns, linear_model.LogisticRegression()).fit(frame, y)
     made = answers(export(model, frame), **{name: frame[[name]].to_numpy() for name in frame})
@@ -435,10 +525,16 @@ def test_an_option_in_the_example_is_a_constant_of_the_export():
 
 
 @slow
-@pytest.mark.parametrize(("batch", "noted"), [(torch.rand(2, 3, 4, 4) * 255, True), (torch.rand(2, 3, 5, 5) * 255, False)], ids=["scaled", "resized"])
+@pytest.mark.parametrize(
+    ("batch", "noted"),
+    [(torch.rand(2, 3, 4, 4) * 255, True), (torch.rand(2, 3, 5, 5) * 255, False)],
+    ids=["scaled", "resized"],
+)
 def test_a_loop_may_prepare_the_batches_of_a_declared_image_itself(batch: Any, noted: bool):
     module = nn.Sequential(nn.Flatten(), nn.Linear(48, 2))
-    files = export(module, torch.zeros(2, 3, 4, 4), image={"scale": (0, 1), "fit": "stretch"}, train_loader=[(batch, None)])
+    files = export(
+        module, torch.zeros(2, 3, 4, 4), image={"scale": (0, 1), "fit": "stretch"}, train_loader=[(batch, None)]
+    )
     assert ["unless your loop scales" in note for note in files.export.notes or ()] == [True] * noted
 
 
@@ -446,7 +542,9 @@ def test_a_count_of_classes_leaves_an_estimator_its_labels():
     from sklearn.linear_model import LogisticRegression
 
     rows = np.eye(3).repeat(5, 0)
-    assert export(LogisticRegression().fit(rows, np.repeat([1, 2, 3], 5)), rows, classes=3).export.signature.classes == ("1", "2", "3")
+    assert export(
+        LogisticRegression().fit(rows, np.repeat([1, 2, 3], 5)), rows, classes=3
+    ).export.signature.classes == ("1", "2", "3")
 
 
 def test_an_estimator_that_needs_more_digits_than_float32_has_is_refused():

@@ -56,7 +56,9 @@ def project(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Path]:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("FOGLEARN_DATA", raising=False)
     Path("code").mkdir()
-    Path("code/my_learners.py").write_text(Path(exported_learners.__file__).read_text() + "\nfrom shutil import copyfile\n")
+    Path("code/my_learners.py").write_text(
+        Path(exported_learners.__file__).read_text() + "\nfrom shutil import copyfile\n"
+    )
     yield tmp_path / "code"
     sys.modules.pop("my_learners", None)
 
@@ -71,7 +73,10 @@ def test_the_arrays_need_neither_torch_nor_the_code(project: Path):
     path = result("my_learners:Offset", project=str(project))
     assert str(project).encode() not in path.read_bytes()
     code = "import foglearn, sys; print(foglearn.load('m.safetensors')['w'], 'torch' in sys.modules, 'my_learners' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "[1. 2.] False False\n"
+    assert (
+        subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
+        == "[1. 2.] False False\n"
+    )
 
 
 def test_with_the_project_the_base_is_joined_and_the_caller_keeps_its_state(project: Path):
@@ -105,7 +110,9 @@ def test_data_and_weights_that_are_not_here_can_be_named(project: Path):
         ("my_learners:Offset", {"scale": "none"}, ConfigError, "leave out"),
     ],
 )
-def test_a_result_runs_only_code_that_the_caller_named(reference: str, options: dict[str, Any], error: type[Exception], text: str):
+def test_a_result_runs_only_code_that_the_caller_named(
+    reference: str, options: dict[str, Any], error: type[Exception], text: str
+):
     with pytest.raises(error, match=text):
         foglearn.load(result(reference), **options)
 
@@ -163,13 +170,18 @@ class Two(nn.Module):
     ids=["one-row", "tuples"],
 )
 def test_tensors_get_the_names_of_requests_and_answers(module: nn.Module, example: Any, names: list[str]):
-    signature = write_and_check_export(partial(write, exported_learners.Given(module, example), ARRAYS)).export.signature
+    signature = write_and_check_export(
+        partial(write, exported_learners.Given(module, example), ARRAYS)
+    ).export.signature
     assert [spec.name for spec in (*signature.inputs, *signature.outputs)] == names and signature.batches
 
 
 @pytest.mark.parametrize(
     ("option", "tolerances"),
-    [("--precision float32", {"float32": 1e-5}), pytest.param("", {"float32": 1e-5, "float16": 2e-2}, marks=pytest.mark.slow)],
+    [
+        ("--precision float32", {"float32": 1e-5}),
+        pytest.param("", {"float32": 1e-5, "float16": 2e-2}, marks=pytest.mark.slow),
+    ],
     ids=["float32", "all"],
 )
 def test_the_export_answers_as_the_module(fleet: ExportFleet, option: str, tolerances: dict[str, float]):

@@ -70,8 +70,12 @@ class TestDryRun:
     def test_nothing_is_said_without_a_fault(self, spec: dict[str, Any]):
         assert preflight_warnings(spec) == []
 
-    @pytest.mark.parametrize(("spec", "slot"), [(job("Mean"), 0), (job(fault="broken"), 1)], ids=["no-module", "other-slot"])
-    def test_no_process_starts_without_a_module_or_on_other_slots(self, spec: dict[str, Any], slot: int, monkeypatch: pytest.MonkeyPatch):
+    @pytest.mark.parametrize(
+        ("spec", "slot"), [(job("Mean"), 0), (job(fault="broken"), 1)], ids=["no-module", "other-slot"]
+    )
+    def test_no_process_starts_without_a_module_or_on_other_slots(
+        self, spec: dict[str, Any], slot: int, monkeypatch: pytest.MonkeyPatch
+    ):
         monkeypatch.setattr(export_dry_run, "COMMAND", ("false",))
         assert preflight_warnings(spec, slot) == []
 
@@ -80,8 +84,12 @@ class TestDryRun:
         (warning,) = preflight_warnings(job(fault="crash"))
         assert "was ended by signal 6" in warning
 
-    @pytest.mark.parametrize(("limit_s", "memory_bytes", "text"), [(0.2, 0, "takes more than 0.2 s"), (60, 1, "too little memory")])
-    def test_it_is_stopped_at_its_limits(self, limit_s: float, memory_bytes: int, text: str, monkeypatch: pytest.MonkeyPatch):
+    @pytest.mark.parametrize(
+        ("limit_s", "memory_bytes", "text"), [(0.2, 0, "takes more than 0.2 s"), (60, 1, "too little memory")]
+    )
+    def test_it_is_stopped_at_its_limits(
+        self, limit_s: float, memory_bytes: int, text: str, monkeypatch: pytest.MonkeyPatch
+    ):
         monkeypatch.setattr(export_dry_run, "TIME_LIMIT_S", limit_s)
         before = set(psutil.Process().children())
         (warning,) = preflight_warnings(job(fault="hang"), memory_bytes=memory_bytes)
@@ -112,11 +120,16 @@ def test_a_finished_version_is_exported_with_other_arguments_which_it_records(fl
     assert line(fleet.files("float32").full_model_bytes) == 12
     assert fleet.version.card.learner["arguments"] == {"fault": "broken"}
     fleet.run_command("model export m --precision float16")
-    assert {name: each["arguments"] for name, each in fleet.version.exported_with.items()} == {"float32": {"gain": 3}, "float16": {"gain": 3}}
+    assert {name: each["arguments"] for name, each in fleet.version.exported_with.items()} == {
+        "float32": {"gain": 3},
+        "float16": {"gain": 3},
+    }
 
 
 @pytest.mark.slow
-def test_the_project_of_an_export_must_be_trusted_and_outlives_its_job(fleet: ExportFleet, monkeypatch: pytest.MonkeyPatch):
+def test_the_project_of_an_export_must_be_trusted_and_outlives_its_job(
+    fleet: ExportFleet, monkeypatch: pytest.MonkeyPatch
+):
     Path("code/support").mkdir()
     Path("code/mended.py").rename("code/support/exported_learners.py")
     command = "model export m --project code --unsigned --set learner.arguments.fault=null"
@@ -126,7 +139,9 @@ def test_the_project_of_an_export_must_be_trusted_and_outlives_its_job(fleet: Ex
     fleet.run_command(command)
     shipped, core = pinned_project(fleet.version.exported_with["float32"]), fleet.world.coordinator.core
     fleet.run_command("job rm m-v1-float32")
-    assert shipped.entry == f"import {MODULE}:Line" and shipped.file.digest in project_digests(core.job_table, core.models)
+    assert shipped.entry == f"import {MODULE}:Line" and shipped.file.digest in project_digests(
+        core.job_table, core.models
+    )
 
 
 def test_a_result_file_is_exported_here_with_a_folder_or_a_job_file(fleet: ExportFleet):
@@ -138,6 +153,8 @@ def test_a_result_file_is_exported_here_with_a_folder_or_a_job_file(fleet: Expor
         "--project code --set learner.import=mended:Line": "ValueError: broken (mended.py:",
     }.items():
         assert text in " ".join(fleet.run_command(f"model export m.safetensors {options}", 2).split())
-    Path("code/job.yaml").write_text("{name: m, method: {name: fedavg}, learner: {import: 'mended:Line', arguments: {gain: 2}}}")
+    Path("code/job.yaml").write_text(
+        "{name: m, method: {name: fedavg}, learner: {import: 'mended:Line', arguments: {gain: 2}}}"
+    )
     assert "wrote m.onnx" in fleet.run_command("model export m.safetensors --project code/job.yaml")
     assert line(Path("m.onnx").read_bytes()) == 8

@@ -37,25 +37,35 @@ def by_torch(folder: Path, content: bytes, rows: Any, node: str = "") -> Any:
     return fog_learning.load(folder / "result", node)(torch.from_numpy(rows)).detach().numpy()
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name == "vgg16")) for name in MODELS if name != "autoencoder"])
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=[pytest.mark.slow] * (name == "vgg16")) for name in MODELS if name != "autoencoder"],
+)
 def test_every_model_of_the_zoo_answers_as_torch_does(tmp_path: Path, name: str):
     shape, random = (3, 32, 32), np.random.default_rng(0)
     model = {"name": name, **({"hidden": 64} if name == "leaf_cnn" else {})}
     content = small_result(shape=shape, model=model, inputs=Inputs(shape, (100.0, 120.0, 140.0), (30.0, 50.0, 70.0)))
     drawn = Arrays.decode(content)  # biases of 0 and norms of 1 would hide a mistake
-    weights = {key: each + random.normal(0, 0.1, each.shape).astype("f4") if each.ndim == 1 else each for key, each in drawn.items()}
+    weights = {
+        key: each + random.normal(0, 0.1, each.shape).astype("f4") if each.ndim == 1 else each
+        for key, each in drawn.items()
+    }
     content, rows = with_card(weights, read_card("", content)[0]), random.integers(0, 256, (3, *shape)).astype("f4")
     files, expected = export_source(content), by_torch(tmp_path, content, rows)
     assert np.abs(run_export(files, unmixed_weights=rows) - expected).max() <= 1e-4 < np.ptp(expected, 0).max()
     assert list(files.export.blocks) == list(dict.fromkeys(key.split(".")[0] for key in weights))
-    assert files.export.signature.inputs == (TensorSpec("input", "FP32", (-1, *shape)),) and files.export.signature.batches
+    assert (
+        files.export.signature.inputs == (TensorSpec("input", "FP32", (-1, *shape)),) and files.export.signature.batches
+    )
     facts = resolve_model(model, shape, 3).facts()
     assert [(key, each.tensor.shape, each.flops) for key, each in files.export.borders.items()] == [
         (each.name, (-1, *each.output_shape), each.flops) for each in facts
     ]
 
 
-@pytest.mark.parametrize(("offset", "datatype"), [(0.0, "FP32"), (30.3, "FP32"), (1000.3, "FP64"), (48.137 / 0.004, "FP64"), (1.7e9, "FP64")])
+@pytest.mark.parametrize(
+    ("offset", "datatype"), [(0.0, "FP32"), (30.3, "FP32"), (1000.3, "FP64"), (48.137 / 0.004, "FP64"), (1.7e9, "FP64")]
+)
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_large_offsets_of_rows_and_targets_cost_no_precision(tmp_path: Path, offset: float, datatype: str, dtype: str):
     inputs = Inputs((2,), (offset, 0.0), (1.0, 2.0), (1e7,), (50.0,), ("time", "level"))
@@ -75,7 +85,9 @@ def test_a_scale_per_node_is_fed_or_baked_and_in_no_shared_file(tmp_path: Path):
     for node, scale in scales.items():
         fed = run_export(files, unmixed_weights=rows, shift=scale.shift, divide=scale.divide)
         assert np.abs(fed - by_torch(tmp_path, content, rows, node)).max() <= 1e-4
-        assert np.array_equal(fed, run_export(export_source(embed_scale(files.full_model_bytes, scale)), unmixed_weights=rows))
+        assert np.array_equal(
+            fed, run_export(export_source(embed_scale(files.full_model_bytes, scale)), unmixed_weights=rows)
+        )
     with pytest.raises(ConfigError, match="not that of the model's 2 columns"):
         embed_scale(files.full_model_bytes, Scale((1.0, 2.0, 3.0), (1.0,)))
     with pytest.raises(ConfigError, match="pulled for one node"):
@@ -92,7 +104,9 @@ def test_a_model_over_sources_has_one_input_for_each(tmp_path: Path, junction: b
     assert np.abs(run_export(export_source(content), **seen) - expected).max() <= 1e-4
     assert not export_source(content).export.borders
     assert np.allclose(
-        run_export(build_export_files(with_int8(build_result_model(content), [seen])), **seen), expected, atol=0.02 * np.abs(expected).max()
+        run_export(build_export_files(with_int8(build_result_model(content), [seen])), **seen),
+        expected,
+        atol=0.02 * np.abs(expected).max(),
     )
 
 
@@ -103,8 +117,16 @@ def test_smaller_weights_keep_signature_and_blocks():
         files = build_export_files(smaller)
         assert len(files.full_model_bytes) < share * len(full.full_model_bytes)
         assert (files.export.signature, list(files.export.blocks)) == (full.export.signature, list(full.export.blocks))
-        assert 0 < np.abs(run_export(files, unmixed_weights=rows) - ProbeSession(full.full_model_bytes).run({"input": rows})[0]).max() < error
-        assert [each.tensor.datatype for each in files.export.borders.values()] == ["UINT8" if share < 0.5 else "FP32"] * 3 + ["FP32"]
+        assert (
+            0
+            < np.abs(
+                run_export(files, unmixed_weights=rows) - ProbeSession(full.full_model_bytes).run({"input": rows})[0]
+            ).max()
+            < error
+        )
+        assert [each.tensor.datatype for each in files.export.borders.values()] == [
+            "UINT8" if share < 0.5 else "FP32"
+        ] * 3 + ["FP32"]
         proto = onnx.load_from_string(files.full_model_bytes)
         assert (proto.ir_version, [each.version for each in proto.opset_import]) == (8, [18])
 
@@ -112,7 +134,9 @@ def test_smaller_weights_keep_signature_and_blocks():
 def test_a_process_without_torch_writes_the_same_bytes(tmp_path: Path):
     (tmp_path / "result").write_bytes(small_result())
     (tmp_path / "torch.py").write_text("raise SystemExit('torch is imported')")
-    out = subprocess.check_output([sys.executable, "-m", "fog_learning.serving.export", "result", "files"], cwd=tmp_path)
+    out = subprocess.check_output(
+        [sys.executable, "-m", "fog_learning.serving.export", "result", "files"], cwd=tmp_path
+    )
     assert msgspec.json.decode(out, type=Export) == small_export().export
     assert {file.name: file.read_bytes() for file in (tmp_path / "files").iterdir()} == small_export().contents
 

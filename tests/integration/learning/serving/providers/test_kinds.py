@@ -31,12 +31,18 @@ def test_a_provider_computes_every_graph(kind: str):
 
 
 def test_the_provider_of_azure_is_not_among_those_of_the_build(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(onnxruntime, "get_available_providers", lambda: ["AzureExecutionProvider", "CUDAExecutionProvider", "CPUExecutionProvider"])
+    monkeypatch.setattr(
+        onnxruntime,
+        "get_available_providers",
+        lambda: ["AzureExecutionProvider", "CUDAExecutionProvider", "CPUExecutionProvider"],
+    )
     assert built_providers() == ["cuda"]
 
 
 @pytest.mark.filterwarnings("ignore:Specified provider")
-def test_the_runtimes_own_fall_to_the_cpu_is_an_error(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]):
+def test_the_runtimes_own_fall_to_the_cpu_is_an_error(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+):
     """capfd restores standard error."""
     monkeypatch.setenv("NVIDIA_TF32_OVERRIDE", "1")
     with pytest.raises(OpError, match="could not start it"):

@@ -31,7 +31,11 @@ def opened(tmp_path):
     def open_backend(statement: str, module: str = "mine") -> LearnerBackend:
         (tmp_path / "linear.py").write_text((PROJECT / "linear.py").read_text())
         (tmp_path / f"{module}.py").write_text(CODE.format(statement=statement))
-        backends.append(LearnerBackend(job_from(learner_spec(f"{module}:Mine")), {"trainer-0": 0}, 2, project=tmp_path, roles={"trainer"}))
+        backends.append(
+            LearnerBackend(
+                job_from(learner_spec(f"{module}:Mine")), {"trainer-0": 0}, 2, project=tmp_path, roles={"trainer"}
+            )
+        )
         return backends[-1]
 
     yield open_backend
@@ -76,7 +80,9 @@ def test_the_time_at_the_prompt_neither_interrupts_the_preflight_nor_counts_as_t
 
 def test_the_timeout_ends_with_the_first_prompt_and_holds_again_in_the_next_call(opened, monkeypatch):
     type_in(monkeypatch, "time.sleep(1.2)", "c")
-    backend = opened("import pdb; round.trial or (time.sleep(60) if hasattr(self, 'stopped') else breakpoint()); self.stopped = 1")
+    backend = opened(
+        "import pdb; round.trial or (time.sleep(60) if hasattr(self, 'stopped') else breakpoint()); self.stopped = 1"
+    )
     assert backend.preflight() == []
     backend._process._timeout_s = 1.0
     assert "weights" in train(backend)[0]
@@ -92,7 +98,9 @@ def test_a_step_out_of_the_users_code_continues(opened, monkeypatch):
 
 def test_another_thread_gets_no_prompt(opened, monkeypatch):
     shown = type_in(monkeypatch)
-    (problem,) = opened("from concurrent.futures import ThreadPoolExecutor as Pool; Pool().submit(lambda: breakpoint()).result()").preflight()
+    (problem,) = opened(
+        "from concurrent.futures import ThreadPoolExecutor as Pool; Pool().submit(lambda: breakpoint()).result()"
+    ).preflight()
     assert "only in the main thread" in problem and not shown
 
 

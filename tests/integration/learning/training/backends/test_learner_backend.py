@@ -25,7 +25,9 @@ def opened(spec, slots=(0,), **options) -> LearnerBackend:
 
 
 def trained(backend, number=1, slot=0, **inputs):
-    return backend.run("train", f"trainer-{slot}", {"weights": backend.initial_arrays(), **inputs}, {"round": number, "slot": slot})
+    return backend.run(
+        "train", f"trainer-{slot}", {"weights": backend.initial_arrays(), **inputs}, {"round": number, "slot": slot}
+    )
 
 
 def written(folder, body, slots=(0,), **options) -> LearnerBackend:
@@ -68,7 +70,10 @@ def test_a_call_that_never_returns_is_ended_and_the_next_one_works(how, line, ca
     assert backend.preflight() == []
     processes = set(psutil.Process().children()) - before
     first = trained(backend)[0]["weights"]
-    backend._process._timeout_s, limit = 0.3, backend._process._timeout_s  # only now, since a busy machine may start slowly
+    backend._process._timeout_s, limit = (
+        0.3,
+        backend._process._timeout_s,
+    )  # only now, since a busy machine may start slowly
     with pytest.raises(OpError, match=rf"train did not return within 0.3 s \({line}.*raise learner.timeout_s"):
         trained(backend, 2)
     backend._process._timeout_s = limit
@@ -150,7 +155,10 @@ def test_a_server_without_the_code_checks_first_weights_and_averages():
     server.assign({}, 2, Inputs((), shared=trainer.examples.shared))
     first = trainer.initial_arrays()
     assert server.run("init", "server", {"first": first}, {})[0]["weights"].encode() == first.encode()
-    for wrong, words in ((np.zeros(3, np.float32), "other names, shapes"), (np.full(40, np.inf, np.float32), "NaN or infinity")):
+    for wrong, words in (
+        (np.zeros(3, np.float32), "other names, shapes"),
+        (np.full(40, np.inf, np.float32), "NaN or infinity"),
+    ):
         with pytest.raises(OpError, match=words):
             server.run("init", "server", {"first": Arrays({**first, "w": wrong})}, {})
     update = trained(trainer)[0]["weights"]

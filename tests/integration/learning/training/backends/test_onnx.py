@@ -12,4 +12,7 @@ from support.serving import REQUEST, ServingWorld
 def test_the_simulator_serves_with_the_real_runtime():
     files, world = small_export(), ServingWorld(1, torch_backend)
     world.serve(world.add_model(files.full_model_bytes, signature=files.export.signature))
-    assert world.infer("node-1").outputs[0].data == ProbeSession(files.full_model_bytes).run(feed_of(REQUEST.inputs))[0].tobytes()
+    assert (
+        world.infer("node-1").outputs[0].data
+        == ProbeSession(files.full_model_bytes).run(feed_of(REQUEST.inputs))[0].tobytes()
+    )

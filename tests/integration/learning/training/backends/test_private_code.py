@@ -50,7 +50,15 @@ class Central(foglearn.Strategy):
 
 
 def learner_job(reference, **sections):
-    return job_from({"name": "j", "method": {"name": "fedavg"}, "learner": {"import": reference}, "evaluation": {"where": "none"}, **sections})
+    return job_from(
+        {
+            "name": "j",
+            "method": {"name": "fedavg"},
+            "learner": {"import": reference},
+            "evaluation": {"where": "none"},
+            **sections,
+        }
+    )
 
 
 def test_the_momentum_of_a_trial_does_not_reach_the_private_rounds(tmp_path):
@@ -61,7 +69,9 @@ def test_the_momentum_of_a_trial_does_not_reach_the_private_rounds(tmp_path):
         first = backend.initial_arrays()
 
         def trained(slot, mechanism):
-            return backend.run("train", "", {"weights": first, "mechanism": mechanism}, {"round": 1, "slot": slot})[0]["weights"]["weight"]
+            return backend.run("train", "", {"weights": first, "mechanism": mechanism}, {"round": 1, "slot": slot})[0][
+                "weights"
+            ]["weight"]
 
         no_rows, with_rows = DpSgdMechanism(0.0, 0.0, 2, 1.0, "00" * 32), DpSgdMechanism(1.0, 0.5, 2, 1.0, "00" * 32)
         np.testing.assert_allclose(trained(0, no_rows), first["weight"], atol=1e-6)
@@ -81,11 +91,18 @@ class Remembering(torch.nn.Linear):
 
 
 def test_the_trial_of_the_built_in_loop_leaves_nothing_in_a_custom_module():
-    spec = {"name": "j", "method": {"name": "fedavg"}, "model": {"import": f"{__name__}:Remembering"}, "privacy": {"dp": {"epsilon": 3}}}
+    spec = {
+        "name": "j",
+        "method": {"name": "fedavg"},
+        "model": {"import": f"{__name__}:Remembering"},
+        "privacy": {"dp": {"epsilon": 3}},
+    }
     backend = TorchBackend(job_from(spec), {"t": 0}, 3, allow_models=[__name__])
     assert backend.preflight() == []
     assert backend.models.module().scale is None
-    torch.testing.assert_close(dict(backend.models.module().state_dict()), dict(backend.models.initial_weights()), rtol=0, atol=0)
+    torch.testing.assert_close(
+        dict(backend.models.module().state_dict()), dict(backend.models.initial_weights()), rtol=0, atol=0
+    )
 
 
 @pytest.fixture
@@ -110,7 +127,8 @@ def one_run(job, folder):
 
 
 @pytest.mark.parametrize(
-    ("code", "privacy"), [({"at_import": "import opacus"}, {}), ({"in_call": "import opacus"}, {}), ({}, {"secret_seeds": True})]
+    ("code", "privacy"),
+    [({"at_import": "import opacus"}, {}), ({"in_call": "import opacus"}, {}), ({}, {"secret_seeds": True})],
 )
 def test_noise_that_a_learner_adds_cannot_be_computed_from_the_jobs_seed(project, code, privacy):
     public = one_run(learner_job("mine:Mine"), project())

@@ -5,10 +5,26 @@ from __future__ import annotations
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule, run_state_machine_as_test
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 from fog_agent.daemon.core import AgentCore
-from fog_agent.daemon.effects import AssignWorker, Exit, KillWorker, PublishPresence, SaveIncarnation, SendControl, StartWorker, StopWorker
+from fog_agent.daemon.effects import (
+    AssignWorker,
+    Exit,
+    KillWorker,
+    PublishPresence,
+    SaveIncarnation,
+    SendControl,
+    StartWorker,
+    StopWorker,
+)
 from fog_agent.daemon.supervisor import AgentLimits
 from fog_common.wire.control.messages import WorkerState
 from support.agent_core import COORDINATOR, PROFILE, desired_job, desired_state
@@ -21,7 +37,11 @@ class Orders(RuleBasedStateMachine):
     """What may never happen, whatever comes in which order: two workers of a job, more workers than allowed, an incarnation
     that does not grow or is not saved first, silence with something left to do."""
 
-    @initialize(seed=st.integers(0, 99), workers=st.integers(1, 3), old=st.dictionaries(st.sampled_from(JOBS), st.integers(0, 5)))
+    @initialize(
+        seed=st.integers(0, 99),
+        workers=st.integers(1, 3),
+        old=st.dictionaries(st.sampled_from(JOBS), st.integers(0, 5)),
+    )
     def begin(self, seed: int, workers: int, old: dict[str, int]) -> None:
         self.limits = AgentLimits(max_workers=workers)
         self.core = AgentCore("pi-1", "n1", PROFILE, self.limits, old, seed=seed)
@@ -78,7 +98,13 @@ class Orders(RuleBasedStateMachine):
         self.core.on_disconnected()
         self.perform()
 
-    @rule(names=st.permutations(JOBS), count=st.integers(0, 3), back=st.integers(0, 2), floor=st.integers(0, 3), release=st.booleans())
+    @rule(
+        names=st.permutations(JOBS),
+        count=st.integers(0, 3),
+        back=st.integers(0, 2),
+        floor=st.integers(0, 3),
+        release=st.booleans(),
+    )
     def hear_desired(self, names: list[str], count: int, back: int, floor: int, release: bool) -> None:
         if back == 0:
             self.number += 1
@@ -100,7 +126,12 @@ class Orders(RuleBasedStateMachine):
         self.perform()
 
     @precondition(lambda self: self.alive)
-    @rule(pick=st.integers(0, 5), phase=st.sampled_from(["starting", "ready", "refused"]), stale=st.booleans(), urgent=st.booleans())
+    @rule(
+        pick=st.integers(0, 5),
+        phase=st.sampled_from(["starting", "ready", "refused"]),
+        stale=st.booleans(),
+        urgent=st.booleans(),
+    )
     def worker_reports(self, pick: int, phase: str, stale: bool, urgent: bool) -> None:
         job = sorted(self.alive)[pick % len(self.alive)]
         self.core.on_worker_state(job, WorkerState(job, self.alive[job] - stale, phase), urgent, self.now)

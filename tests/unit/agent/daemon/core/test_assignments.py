@@ -28,7 +28,8 @@ PAUSED = replace(desired_job("a", view=4), submitted_at=7.0, mac="5" * 64, pause
 
 def service(view: int = 5, segment: bool = False) -> DesiredJob:
     return replace(
-        desired_job("s", view=view), deployment=Deployment("m", Release(1, Export("float32", stored_file(b"m"), SIGNATURE)), is_helper=segment)
+        desired_job("s", view=view),
+        deployment=Deployment("m", Release(1, Export("float32", stored_file(b"m"), SIGNATURE)), is_helper=segment),
     )
 
 
@@ -47,9 +48,25 @@ def writes(core: AgentCore, message: Desired) -> list[Any]:
 def test_a_table_is_written_only_when_it_says_something_new():
     core, first = new_core(), replace(desired_job("a"), grant=KeyGrant("aes-256-gcm", b"key", b"certificate"))
     assert writes(core, desired_state(1, first)) == [StoreTable("a", first)]
-    again = replace(first, min_incarnation=9, age_s=60.0, stored_rounds=5, grant=replace(first.grant, challenge="c", signature=b"other"))
-    assert writes(core, desired_state(2, again)) == [] and writes(restarted(first), desired_state(1, again, nonce="c2")) == []
-    assert len(writes(core, desired_state(3, replace(again, grant=replace(again.grant, wrapped=b"for a new key of the node"))))) == 1
+    again = replace(
+        first,
+        min_incarnation=9,
+        age_s=60.0,
+        stored_rounds=5,
+        grant=replace(first.grant, challenge="c", signature=b"other"),
+    )
+    assert (
+        writes(core, desired_state(2, again)) == []
+        and writes(restarted(first), desired_state(1, again, nonce="c2")) == []
+    )
+    assert (
+        len(
+            writes(
+                core, desired_state(3, replace(again, grant=replace(again.grant, wrapped=b"for a new key of the node")))
+            )
+        )
+        == 1
+    )
 
 
 def test_only_a_node_that_takes_requests_starts_a_worker_without_the_coordinator():
@@ -59,14 +76,18 @@ def test_only_a_node_that_takes_requests_starts_a_worker_without_the_coordinator
 
 
 def test_a_paused_job_is_stored_reported_and_shown_and_its_files_stay_while_it_may_be_adopted():
-    assert writes(new_core(), Desired(1, "c1", paused_jobs=("a",), retained_jobs=(PAUSED,))) == [StoreTable("a", PAUSED)]
+    assert writes(new_core(), Desired(1, "c1", paused_jobs=("a",), retained_jobs=(PAUSED,))) == [
+        StoreTable("a", PAUSED)
+    ]
     core = restarted(PAUSED)
     assert next_heartbeat(core, 1.0).retained_jobs == (RetainedJob("a", 7.0, 4, False, PAUSED.mac),)
     core.on_message(Desired(1, "c2", untouched_jobs=("a",)), COORDINATOR, 10.0)
     core.on_message(Identify(("a",)), COORDINATOR, 10.0)
     core.on_timer(10.0 + 2 * UNASSIGNED_RETENTION_S)
     effects = core.take_effects()
-    assert [each.message.jobs for each in effects if isinstance(each, SendControl) and isinstance(each.message, Announce)] == [(PAUSED,)]
+    assert [
+        each.message.jobs for each in effects if isinstance(each, SendControl) and isinstance(each.message, Announce)
+    ] == [(PAUSED,)]
     assert not {"DeleteJobFiles", "StoreTable", "StartWorker"} & set(effect_names(effects))
     assert writes(core, Desired(2, "c2")) == [StoreTable("a", None)]
     core.on_timer(10.0 + 4 * UNASSIGNED_RETENTION_S)
@@ -78,7 +99,9 @@ def test_an_end_outweighs_the_table_and_the_newest_ends_are_kept():
     core, message = restarted(PAUSED, ends=older), Desired(1, "c1", untouched_jobs=("a",), ended_jobs=(end,))
     assert writes(core, message) == [StoreJobEnds((*older[1:], end)), StoreTable("a", None)]
     assert writes(core, message) == []
-    assert restarted(service(), ends=(JobEnd("s", 0.0),)).take_effects() == [StoreTable("s", None)]  # the power failed between the two writes
+    assert restarted(service(), ends=(JobEnd("s", 0.0),)).take_effects() == [
+        StoreTable("s", None)
+    ]  # the power failed between the two writes
 
 
 def test_a_coordinator_with_an_older_journal_sees_the_stored_view_and_can_overrule_it():
@@ -107,7 +130,9 @@ def test_a_node_serves_although_its_disk_does_not_take_the_incarnation():
         (Disconnected("expired", refused=True), False),
     ],
 )
-def test_a_node_that_the_broker_shuts_out_stops_serving_until_a_coordinator_tells_it_again(event: BusEvent, stops: bool):
+def test_a_node_that_the_broker_shuts_out_stops_serving_until_a_coordinator_tells_it_again(
+    event: BusEvent, stops: bool
+):
     core = restarted(service(), PAUSED)
     writes(core, Desired(1, "c1", (service(),), paused_jobs=("a",)))
     AgentMessaging("main", core).on_bus_event(3.0, event)

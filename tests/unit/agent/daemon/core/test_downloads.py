@@ -29,11 +29,15 @@ TODAY = Date(2027, 1, 31)
 
 
 class Download:
-    def __init__(self, size_bytes: int, bytes_per_s: float, rtt_s: float, policy: Policy = Policy(), sealed: bool = False) -> None:
+    def __init__(
+        self, size_bytes: int, bytes_per_s: float, rtt_s: float, policy: Policy = Policy(), sealed: bool = False
+    ) -> None:
         self.source, self.disk, self.sender = MemoryFileStore(), MemoryFileStore(), ChunkSender()
         authority = CertificateAuthority.new("main")
         self.keys = keyring(authority, "pi-1")
-        self.seal = ChunkSealer(keyring(authority, COORDINATOR, "coordinator"), self.keys.local_holder) if sealed else None
+        self.seal = (
+            ChunkSealer(keyring(authority, COORDINATOR, "coordinator"), self.keys.local_holder) if sealed else None
+        )
         profile = replace(PROFILE, certificate=self.keys.certificate) if sealed else PROFILE
         self.core = AgentCore("pi-1", "n1", profile, AgentLimits(policy=policy), files=lambda: self.disk)
         self.bytes_per_s, self.rtt_s = bytes_per_s, rtt_s
@@ -51,7 +55,9 @@ class Download:
         """Run until the worker starts, or for so long."""
         until = self.now + seconds
         while not self.done and self.now < until:
-            self.now = max(self.now, earliest([self.core.next_timer(), self.arriving[0][0] if self.arriving else None, until]))
+            self.now = max(
+                self.now, earliest([self.core.next_timer(), self.arriving[0][0] if self.arriving else None, until])
+            )
             while self.arriving and self.arriving[0][0] <= self.now:
                 if isinstance(arrived := heapq.heappop(self.arriving)[2], Presence):
                     self.core.on_message(arrived, "pi-1", self.now)
@@ -81,13 +87,17 @@ class Download:
             elif isinstance(effect, SendControl) and isinstance(effect.message, Heartbeat):
                 self.reported += effect.message.workers
             elif isinstance(effect, UnsealChunks):
-                self.core.on_unsealed(effect.digest, open_spool(self.disk, effect.digest, ChunkOpener(self.keys)), self.now)
+                self.core.on_unsealed(
+                    effect.digest, open_spool(self.disk, effect.digest, ChunkOpener(self.keys)), self.now
+                )
 
 
 @pytest.mark.parametrize(("size_bytes", "bytes_per_s"), [(4_000_000, 250_000), (2_000_000, 32_000)])
 def test_a_download_fills_a_link_with_a_long_round_trip(size_bytes: int, bytes_per_s: int):
     download = Download(size_bytes, bytes_per_s, rtt_s=0.6).run(1000.0)
-    assert download.done and size_bytes / download.now > 0.85 * bytes_per_s and download.carried_bytes < 1.02 * size_bytes
+    assert (
+        download.done and size_bytes / download.now > 0.85 * bytes_per_s and download.carried_bytes < 1.02 * size_bytes
+    )
 
 
 @pytest.mark.parametrize("sealed", [False, True])

@@ -49,7 +49,9 @@ class Serving:
     def wait(self, seconds: float) -> Serving:
         until = self.now + seconds
         while (effects := self.core.take_effects()) or self.now < until:
-            self.told += [effect.desired.deployment.active.is_stored for effect in effects if isinstance(effect, AssignWorker)]
+            self.told += [
+                effect.desired.deployment.active.is_stored for effect in effects if isinstance(effect, AssignWorker)
+            ]
             self.children += [effect.digest for effect in effects if isinstance(effect, UnsealChunks)]
             for payload in [effect.payload for effect in effects if isinstance(effect, SendFileFrame)]:
                 with contextlib.suppress(FileNotFoundError):
@@ -123,7 +125,9 @@ def test_a_sealed_file_counts_once_one_child_has_opened_it():
     node.seal = ChunkSealer(keyring(authority, "coordinator", "coordinator"), keys.local_holder)
     assert node.wait(10.0).children == [digest]
     node.core.on_unsealed(node.children.pop(), "killed", node.now)
-    assert not node.disk.names() and "killed" in node.core._supervisor.take_worker_states(node.now)[0].fetching[0].reason
+    assert (
+        not node.disk.names() and "killed" in node.core._supervisor.take_worker_states(node.now)[0].fetching[0].reason
+    )
     assert node.wait(10.0).deploy(2).deploy(1).children == [digest, node.files[2].digest] and not any(node.told)
     sent_bytes = node.sent_bytes
     open_spool(node.disk, digest, ChunkOpener(keys))

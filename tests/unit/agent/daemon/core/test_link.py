@@ -16,7 +16,9 @@ from support.agent_core import desired_job, desired_state, new_core
 CHUNK = 256 * 1024
 
 
-def connected(core: AgentCore, now: float, limit: int, bytes_s: float = 1e7, hangs_up: bool = False) -> tuple[list[int], float]:
+def connected(
+    core: AgentCore, now: float, limit: int, bytes_s: float = 1e7, hangs_up: bool = False
+) -> tuple[list[int], float]:
     """Echo the agent's probes as a broker with this limit does. Returns (lengths of all probes, the time)."""
     core.on_timer(now + 10.0)  # shows the presence, whose echo begins a measurement
     core.take_effects()
@@ -25,7 +27,9 @@ def connected(core: AgentCore, now: float, limit: int, bytes_s: float = 1e7, han
     return echoed(core, now, limit, bytes_s, hangs_up)
 
 
-def echoed(core: AgentCore, now: float, limit: int, bytes_s: float = 1e7, hangs_up: bool = False) -> tuple[list[int], float]:
+def echoed(
+    core: AgentCore, now: float, limit: int, bytes_s: float = 1e7, hangs_up: bool = False
+) -> tuple[list[int], float]:
     lengths = []
     while probes := [effect.probe for effect in core.take_effects() if isinstance(effect, ProbeLink)]:
         for probe in probes:
@@ -53,7 +57,10 @@ def test_one_message_has_exactly_the_length_of_a_workers_chunk(chunk: int):
     assert core.profile.payload_bytes == 0 and core.profile.bandwidth_bytes_s == pytest.approx(1e7, rel=0.1)
 
 
-@pytest.mark.parametrize(("limit", "passes"), [(CHUNK - 1, CHUNK // 2), (100_000, 64 * 1024), (50_000, 32 * 1024), (9000, 8192), (1000, 4096)])
+@pytest.mark.parametrize(
+    ("limit", "passes"),
+    [(CHUNK - 1, CHUNK // 2), (100_000, 64 * 1024), (50_000, 32 * 1024), (9000, 8192), (1000, 4096)],
+)
 def test_the_length_is_halved_until_a_message_comes_back(limit: int, passes: int):
     core = core_of()
     connected(core, 1.0, limit)

@@ -10,7 +10,16 @@ from fog_agent.daemon.core import AgentCore, NodeSample
 from fog_agent.daemon.effects import Log, ProbeLink, SendControl
 from fog_agent.daemon.heartbeat_timing import COALESCE_S, PRESENCE_REFRESH_S
 from fog_common.wire.control.messages import Announce, Heartbeat, Identify, Presence, Probe, WorkerState, encode
-from support.agent_core import COORDINATOR, PROFILE, desired_job, desired_state, effect_names, new_core, next_heartbeat, ready_worker
+from support.agent_core import (
+    COORDINATOR,
+    PROFILE,
+    desired_job,
+    desired_state,
+    effect_names,
+    new_core,
+    next_heartbeat,
+    ready_worker,
+)
 
 # -- saying who it is ------------------------------------------------------------------------
 
@@ -43,12 +52,18 @@ def test_heartbeats_go_on_with_jitter_and_carry_what_was_measured():
     for _ in range(20):
         now = core.next_timer()
         core.on_timer(now)
-        if any(isinstance(effect, SendControl) and isinstance(effect.message, Heartbeat) for effect in core.take_effects()):
+        if any(
+            isinstance(effect, SendControl) and isinstance(effect.message, Heartbeat) for effect in core.take_effects()
+        ):
             beats.append(now)
     gaps = [after - before for before, after in pairwise(beats)]
     assert all(4.5 <= gap <= 5.5 for gap in gaps) and len(set(gaps)) > 1
     message = next_heartbeat(core, now)
-    assert message.gauges["cpu_ratio"] == 0.5 and message.energy_j == {"modelled": 3.0} and message.counters == {"sent_bytes": 10.0}
+    assert (
+        message.gauges["cpu_ratio"] == 0.5
+        and message.energy_j == {"modelled": 3.0}
+        and message.counters == {"sent_bytes": 10.0}
+    )
 
 
 def test_its_own_offline_presence_makes_it_announce_again():
@@ -94,7 +109,13 @@ def test_only_the_coordinator_is_obeyed():
 
 def test_an_idle_heartbeat_is_small():
     core = new_core()
-    core.on_sample(NodeSample({f"some_gauge_{i}": 0.123456 for i in range(12)}, {f"some_counter_{i}": 123456.0 for i in range(6)}, {"modelled": 1.5}))
+    core.on_sample(
+        NodeSample(
+            {f"some_gauge_{i}": 0.123456 for i in range(12)},
+            {f"some_counter_{i}": 123456.0 for i in range(6)},
+            {"modelled": 1.5},
+        )
+    )
     assert len(encode(next_heartbeat(core, 2.0))) < 1000
 
 
@@ -129,7 +150,11 @@ def test_a_measured_speed_is_announced():
     core.take_effects()
     core.on_worker_state("a", ready_worker("a", 1, gauges={"flops_per_second": 1e9}), False, 3.0)
     core.on_timer(3.1)
-    announced = [effect.message for effect in core.take_effects() if isinstance(effect, SendControl) and isinstance(effect.message, Announce)]
+    announced = [
+        effect.message
+        for effect in core.take_effects()
+        if isinstance(effect, SendControl) and isinstance(effect.message, Announce)
+    ]
     assert announced[0].profile.flops == 1e9
 
 
@@ -159,7 +184,11 @@ def test_the_links_rate_is_what_many_bytes_take_beyond_an_empty_round_trip(bytes
     assert core.profile.bandwidth_bytes_s == pytest.approx(bytes_s, rel=0.05)
     assert sum(sizes) < 400 * 1024
     core.on_timer(now + COALESCE_S)
-    announced = [effect.message for effect in core.take_effects() if isinstance(effect, SendControl) and isinstance(effect.message, Announce)]
+    announced = [
+        effect.message
+        for effect in core.take_effects()
+        if isinstance(effect, SendControl) and isinstance(effect.message, Announce)
+    ]
     assert announced[-1].profile.bandwidth_bytes_s == core.profile.bandwidth_bytes_s
     assert announced[-1].profile.rtt_s == pytest.approx(0.01, rel=0.1)
 
@@ -191,5 +220,9 @@ def test_what_a_worker_measured_is_announced_once():
     for now in (2.0, 3.0):
         core.on_worker_state("digits", state, False, now)
         core.on_timer(now + COALESCE_S)
-    announced = [effect.message for effect in core.take_effects() if isinstance(effect, SendControl) and isinstance(effect.message, Announce)]
+    announced = [
+        effect.message
+        for effect in core.take_effects()
+        if isinstance(effect, SendControl) and isinstance(effect.message, Announce)
+    ]
     assert [(item.profile.flops, item.profile.op_s) for item in announced] == [(4e9, 1e-3)]

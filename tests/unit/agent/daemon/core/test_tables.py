@@ -9,7 +9,11 @@ from support.agent_core import COORDINATOR, desired_job, desired_state, new_core
 
 
 def test_a_change_of_an_unknown_table_is_not_confirmed_and_the_worker_goes_on():
-    core, first, second = new_core(), replace(desired_job("j"), mac="a" * 64), replace(desired_job("j", view=2), mac="b" * 64)
+    core, first, second = (
+        new_core(),
+        replace(desired_job("j"), mac="a" * 64),
+        replace(desired_job("j", view=2), mac="b" * 64),
+    )
     core.on_message(desired_state(1, first), COORDINATOR, 2.0)
     change = replace(second, delta=encode_delta(first.placement, second.placement))
     core.on_message(desired_state(2, replace(change, base_mac="c" * 64)), COORDINATOR, 3.0)

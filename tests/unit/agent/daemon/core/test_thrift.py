@@ -17,11 +17,21 @@ from fog_common.files.store import stored_file
 from fog_common.wire.control.link_report import LinkReport, TransferState
 from fog_common.wire.control.messages import DesiredJob, Heartbeat, HeartbeatDelta, Presence, TaskState
 from fog_common.wire.serving.deployment import Deployment, Export, Release, ServingState
-from support.agent_core import COORDINATOR, desired_job, desired_state, effect_names, new_core, next_heartbeat, ready_worker
+from support.agent_core import (
+    COORDINATOR,
+    desired_job,
+    desired_state,
+    effect_names,
+    new_core,
+    next_heartbeat,
+    ready_worker,
+)
 from support.serving import SIGNATURE
 
 TODAY = Date(2027, 1, 31)
-SERVED = replace(desired_job("s"), deployment=Deployment("m", Release(1, Export("float32", stored_file(b""), SIGNATURE))))
+SERVED = replace(
+    desired_job("s"), deployment=Deployment("m", Release(1, Export("float32", stored_file(b""), SIGNATURE)))
+)
 
 
 def told(core: AgentCore, now: float, *jobs: DesiredJob, link: Any = "normal") -> AgentCore:
@@ -34,7 +44,11 @@ def heartbeats(core: AgentCore, until: float) -> list[Heartbeat | HeartbeatDelta
     while (now := max(now, core.next_timer() or until)) < until:
         core.on_timer(now)
         effects += core.take_effects()
-    return [each.message for each in effects if isinstance(each, SendControl) and isinstance(each.message, Heartbeat | HeartbeatDelta)]
+    return [
+        each.message
+        for each in effects
+        if isinstance(each, SendControl) and isinstance(each.message, Heartbeat | HeartbeatDelta)
+    ]
 
 
 def report(core: AgentCore, now: float) -> LinkReport:
@@ -51,12 +65,23 @@ def test_an_idle_node_reports_a_change_twice_and_then_in_every_fourth_heartbeat(
 @pytest.mark.parametrize(("shadow", "expected"), [(False, [True, True, False, True, False, True]), (True, [True] * 6)])
 def test_a_serving_node_reports_in_every_other_heartbeat_unless_it_is_a_canary(shadow: bool, expected: list[bool]):
     assert SERVED.deployment is not None
-    core = told(new_core(), 2.0, replace(SERVED, deployment=replace(SERVED.deployment, standby=SERVED.deployment.active, shadow=shadow)))
-    core.on_worker_state("s", ready_worker("s", 1, tasks=(TaskState("entry-pi-1", 1, serving=ServingState(active_version=1)),)), True, 2.0)
+    core = told(
+        new_core(),
+        2.0,
+        replace(SERVED, deployment=replace(SERVED.deployment, standby=SERVED.deployment.active, shadow=shadow)),
+    )
+    core.on_worker_state(
+        "s",
+        ready_worker("s", 1, tasks=(TaskState("entry-pi-1", 1, serving=ServingState(active_version=1)),)),
+        True,
+        2.0,
+    )
     assert [isinstance(each, Heartbeat) for each in heartbeats(core, 60.0)][:6] == expected
 
 
-@pytest.mark.parametrize(("own", "link", "slow"), [(False, "normal", False), (False, "metered", True), (True, "normal", True)])
+@pytest.mark.parametrize(
+    ("own", "link", "slow"), [(False, "normal", False), (False, "metered", True), (True, "normal", True)]
+)
 def test_the_centre_can_make_a_node_metered_but_not_undo_its_own_setting(own: bool, link: str, slow: bool):
     core = told(new_core(metered=own), 2.0, SERVED, link=link)
     sent = heartbeats(core, 450.0)
@@ -79,9 +104,17 @@ def test_an_old_coordinator_gets_full_heartbeats_at_its_pace_and_a_warning():
 def test_a_metered_node_does_not_probe_and_learns_its_rate_from_transfers():
     core = new_core(metered=True, probe_bytes=65_536, chunk_bytes=65_536)
     core.on_message(Presence("pi-1", "n1", online=True), "pi-1", 1.1)
-    assert not any(isinstance(effect, ProbeLink) for effect in core.take_effects()) and core.profile.bandwidth_bytes_s is None
+    assert (
+        not any(isinstance(effect, ProbeLink) for effect in core.take_effects())
+        and core.profile.bandwidth_bytes_s is None
+    )
     rates = []
-    for now, up in ((2.0, 1000.0), (3.0, 9000.0), (2.0 + MIN_RATE_ANNOUNCE_INTERVAL_S, 1500.0), (3.0 + MIN_RATE_ANNOUNCE_INTERVAL_S, 9000.0)):
+    for now, up in (
+        (2.0, 1000.0),
+        (3.0, 9000.0),
+        (2.0 + MIN_RATE_ANNOUNCE_INTERVAL_S, 1500.0),
+        (3.0 + MIN_RATE_ANNOUNCE_INTERVAL_S, 9000.0),
+    ):
         core.on_worker_link_stats("a", LinkStats(up_bytes_per_s=up), (), now)
         rates.append(core.profile.bandwidth_bytes_s)
     assert rates == [1000.0, 1000.0, 1000.0, 9000.0]

@@ -20,9 +20,23 @@ from fog_agent.daemon.effects import (
     StoreTable,
 )
 from fog_agent.daemon.node.state_folder import StateDir
-from fog_agent.daemon.supervisor import BACKOFF_MAX_S, CONNECT_TIMEOUT_S, EXIT_CANNOT_START, LATE_TIMER_GRACE_S, MAX_FAILURES_KEEPING_PRIORITY
+from fog_agent.daemon.supervisor import (
+    BACKOFF_MAX_S,
+    CONNECT_TIMEOUT_S,
+    EXIT_CANNOT_START,
+    LATE_TIMER_GRACE_S,
+    MAX_FAILURES_KEEPING_PRIORITY,
+)
 from fog_common.wire.control.messages import DesiredJob, Placement, WorkerState
-from support.agent_core import COORDINATOR, desired_job, desired_state, effect_names, new_core, next_heartbeat, ready_worker
+from support.agent_core import (
+    COORDINATOR,
+    desired_job,
+    desired_state,
+    effect_names,
+    new_core,
+    next_heartbeat,
+    ready_worker,
+)
 
 # -- converging ------------------------------------------------------------------------------
 
@@ -59,7 +73,10 @@ def test_a_changed_placement_reaches_the_running_worker():
     core.on_message(desired_state(1, desired_job("a")), COORDINATOR, 2.0)
     core.take_effects()
     core.on_message(desired_state(2, desired_job("a", view=2)), COORDINATOR, 3.0)
-    assert core.take_effects() == [AssignWorker("a", desired_job("a", view=2)), StoreTable("a", desired_job("a", view=2))]
+    assert core.take_effects() == [
+        AssignWorker("a", desired_job("a", view=2)),
+        StoreTable("a", desired_job("a", view=2)),
+    ]
 
 
 def test_a_job_that_is_not_named_stops_and_is_forgotten():
@@ -127,7 +144,9 @@ def test_a_job_larger_than_the_limit_is_refused_with_the_numbers():
 
 def test_memory_that_others_use_makes_a_job_wait():
     core = new_core(memory_mb=1000, max_workers=2)
-    core.on_message(desired_state(1, desired_job("a", memory_mb=600), desired_job("b", memory_mb=600)), COORDINATOR, 2.0)
+    core.on_message(
+        desired_state(1, desired_job("a", memory_mb=600), desired_job("b", memory_mb=600)), COORDINATOR, 2.0
+    )
     assert [effect.job for effect in core.take_effects() if isinstance(effect, StartWorker)] == ["a"]
     core.on_message(desired_state(2, desired_job("b", memory_mb=600)), COORDINATOR, 3.0)
     core.on_worker_exited("a", 1, 0, 4.0)
@@ -234,7 +253,9 @@ def test_workers_go_on_and_are_restarted_while_the_broker_is_away():
     core.on_worker_exited("a", 1, 1, 4.0)
     core.on_timer(6.0)
     effects = core.take_effects()
-    assert StartWorker("a", 2) in effects and not any(isinstance(effect, SendControl | PublishPresence) for effect in effects)
+    assert StartWorker("a", 2) in effects and not any(
+        isinstance(effect, SendControl | PublishPresence) for effect in effects
+    )
 
 
 def test_nothing_is_due_while_idle_and_offline():
@@ -249,7 +270,10 @@ def test_a_job_that_was_planned_anew_gets_a_new_worker():
     core.take_effects()
     other = DesiredJob("digits", {"name": "digits", "method": {"cut": 2}}, Placement("digits", 2, "server", ()))
     core.on_message(desired_state(2, other), COORDINATOR, 2.0)
-    assert [type(effect) for effect in core.take_effects() if not isinstance(effect, SendControl | Log)] == [StopWorker, StoreTable]
+    assert [type(effect) for effect in core.take_effects() if not isinstance(effect, SendControl | Log)] == [
+        StopWorker,
+        StoreTable,
+    ]
     core.on_worker_exited("digits", 1, 0, 2.5)
     started = core.take_effects()
     assert StartWorker("digits", 2) in started and AssignWorker("digits", other) in started
@@ -308,7 +332,9 @@ def test_forgetting_a_job_removes_its_files_and_no_others(tmp_path: Path):
     state.delete_job_files("old")
     state.delete_job_files("never-was")
     state.close()
-    left = sorted(str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file() and path.name != "agent.lock")
+    left = sorted(
+        str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file() and path.name != "agent.lock"
+    )
     assert left == ["jobs/kept/blobs/x", "logs/kept.log"]
 
 
@@ -331,7 +357,9 @@ def test_a_worker_that_does_not_reach_the_broker_is_started_anew_and_the_reason_
     core.on_worker_exited("a", 1, -9, 71.0)
     (state,) = next_heartbeat(core, 71.0).workers
     assert state.phase == "exited"
-    assert state.problems == ("did not reach the broker within 60 s, although its agent did (no connection to the broker: reset)",)
+    assert state.problems == (
+        "did not reach the broker within 60 s, although its agent did (no connection to the broker: reset)",
+    )
     core.on_timer(73.0)
     assert StartWorker("a", 2) in core.take_effects()
 
@@ -387,7 +415,12 @@ def test_a_worker_that_fell_silent_while_it_connected_is_started_anew_too():
 def test_a_job_with_an_impossible_number_stops_neither_the_others_nor_the_agent():
     core = new_core()
     core.on_message(
-        desired_state(1, desired_job("a", floor=(1 << 64) - 1), replace(desired_job("b"), placement=desired_job("c").placement), desired_job("ok")),
+        desired_state(
+            1,
+            desired_job("a", floor=(1 << 64) - 1),
+            replace(desired_job("b"), placement=desired_job("c").placement),
+            desired_job("ok"),
+        ),
         COORDINATOR,
         2.0,
     )

@@ -32,7 +32,9 @@ def test_a_table_comes_back_as_it_was_signed(files: AssignmentFiles):
     assert repr(files.read()) == repr(StoredAssignments((TABLE,), ENDS))
 
 
-@pytest.mark.parametrize("damage", [lambda data: b"", lambda data: data[:-1], lambda data: data.replace(b"server", b"serves")])
+@pytest.mark.parametrize(
+    "damage", [lambda data: b"", lambda data: data[:-1], lambda data: data.replace(b"server", b"serves")]
+)
 def test_a_damaged_file_is_set_aside_and_the_others_count(files: AssignmentFiles, tmp_path: Path, damage):
     path = tmp_path / "assignments" / "a"
     path.write_bytes(damage(path.read_bytes()))
@@ -41,11 +43,15 @@ def test_a_damaged_file_is_set_aside_and_the_others_count(files: AssignmentFiles
 
 
 @pytest.mark.parametrize(("fleet", "node"), [("other", "pi-1"), ("main", "pi-2")])
-def test_the_files_of_a_former_name_or_fleet_do_not_count(files: AssignmentFiles, tmp_path: Path, fleet: str, node: str):
+def test_the_files_of_a_former_name_or_fleet_do_not_count(
+    files: AssignmentFiles, tmp_path: Path, fleet: str, node: str
+):
     assert AssignmentFiles(tmp_path, fleet, node).read() == StoredAssignments()
 
 
-def test_a_newer_format_is_refused_and_left_alone(files: AssignmentFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_newer_format_is_refused_and_left_alone(
+    files: AssignmentFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr(assignment_files, "FORMAT", FORMAT + 1)
     files.write_table("a", TABLE)
     with pytest.raises(FormatError, match=f"assignments/a has format version {FORMAT + 1}"):
@@ -53,7 +59,9 @@ def test_a_newer_format_is_refused_and_left_alone(files: AssignmentFiles, tmp_pa
     assert (tmp_path / "assignments" / "a").exists()
 
 
-def test_a_full_disk_keeps_the_old_table_and_leaves_no_draft(files: AssignmentFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_full_disk_keeps_the_old_table_and_leaves_no_draft(
+    files: AssignmentFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     def full(descriptor: int) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 

@@ -42,7 +42,11 @@ def board(root: Path) -> Path:
         **{f"sys/fs/cgroup/{name}": "max" for name in ("memory.max", "memory.current", "cpu.max")},
     }
     return battery_tree(
-        rapl_tree(jetson_tree(write_tree(root, **files)), 1), "Discharging", capacity="80", charge_now="5000000", voltage_now="4000000"
+        rapl_tree(jetson_tree(write_tree(root, **files)), 1),
+        "Discharging",
+        capacity="80",
+        charge_now="5000000",
+        voltage_now="4000000",
     )
 
 
@@ -87,8 +91,12 @@ def driver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Driver]:
 
 
 @pytest.mark.parametrize("reader", ["ina3221", "rapl", "battery"])
-@pytest.mark.parametrize("answer", [b"", b"nan", b"inf", b"-5", b"9" * 400, b"9" * 18, b"\xff\xfe", b"MemTotal: 99999999999999999 kB", None])
-def test_whatever_the_files_hold_the_coordinator_can_read_the_messages(tmp_path: Path, reader: str, answer: bytes | None) -> None:
+@pytest.mark.parametrize(
+    "answer", [b"", b"nan", b"inf", b"-5", b"9" * 400, b"9" * 18, b"\xff\xfe", b"MemTotal: 99999999999999999 kB", None]
+)
+def test_whatever_the_files_hold_the_coordinator_can_read_the_messages(
+    tmp_path: Path, reader: str, answer: bytes | None
+) -> None:
     """None: each is a FIFO that nobody writes."""
     config = AgentConfig(node="pi-1", energy=EnergyConfig(reader=reader, gco2_per_kwh=400.0))
     gauges = NodeSampler.from_config(config, tmp_path, PATIENCE_S, board(tmp_path))
@@ -100,14 +108,22 @@ def test_whatever_the_files_hold_the_coordinator_can_read_the_messages(tmp_path:
     assert set(sample.energy_j) <= {"modelled", "measured"} and sum(sample.energy_j.values()) < 100
     assert not {"temperature_celsius", "battery_ratio"} & set(sample.gauges) or answer == b"-5"
     profile = hardware_probes.measure_profile(config, tmp_path, (), gauges.meter.source, tmp_path, gauges.battery())
-    for message in (Announce("pi-1", "n", profile), Heartbeat("pi-1", "n", gauges=sample.gauges, counters=sample.counters, energy_j=sample.energy_j)):
+    for message in (
+        Announce("pi-1", "n", profile),
+        Heartbeat("pi-1", "n", gauges=sample.gauges, counters=sample.counters, energy_j=sample.energy_j),
+    ):
         assert decode(encode(message)) == message
     assert hardware_probes.cpu_quota(tmp_path) is None
 
 
 def test_a_zone_that_is_powered_off_is_left_out_without_a_word(tmp_path: Path, driver: Driver) -> None:
-    write_tree(board(tmp_path), **{"sys/class/thermal/thermal_zone1/temp": "90000", "sys/class/thermal/thermal_zone1/type": "soc0-thermal"})
-    driver.faults[tmp_path / "sys/class/thermal/thermal_zone1/temp"] = BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable")
+    write_tree(
+        board(tmp_path),
+        **{"sys/class/thermal/thermal_zone1/temp": "90000", "sys/class/thermal/thermal_zone1/type": "soc0-thermal"},
+    )
+    driver.faults[tmp_path / "sys/class/thermal/thermal_zone1/temp"] = BlockingIOError(
+        errno.EAGAIN, "Resource temporarily unavailable"
+    )
     gauges, measured = take_first_sample(AgentConfig(node="pi-1"), tmp_path)
     assert measured["temperature_celsius"] == 50.0 and not any(gauges.warnings.values())
 
@@ -115,8 +131,15 @@ def test_a_zone_that_is_powered_off_is_left_out_without_a_word(tmp_path: Path, d
 def test_an_exception_costs_only_the_figure_of_its_sensor(tmp_path: Path, driver: Driver) -> None:
     driver.faults[board(tmp_path) / ZONE] = TypeError("odd")
     gauges, measured = take_first_sample(AgentConfig(node="pi-1"), tmp_path)
-    assert "temperature_celsius" not in measured and measured["battery_ratio"] == 0.8 and gauges.meter.source == "measured ina3221"
-    assert gauges.warnings["temperature"] == "the temperature is not reported, because its sensor cannot be read (TypeError: odd)"
+    assert (
+        "temperature_celsius" not in measured
+        and measured["battery_ratio"] == 0.8
+        and gauges.meter.source == "measured ina3221"
+    )
+    assert (
+        gauges.warnings["temperature"]
+        == "the temperature is not reported, because its sensor cannot be read (TypeError: odd)"
+    )
 
 
 def test_a_fall_to_the_model_is_said_once_it_lasts_and_so_is_its_end(tmp_path: Path) -> None:
@@ -126,7 +149,10 @@ def test_a_fall_to_the_model_is_said_once_it_lasts_and_so_is_its_end(tmp_path: P
     assert meter.sample(1.0, 0.0) == {"modelled": 2.0} and (meter.source, meter.warning) == ("measured ina3221", None)
     meter.sample(20.0, 0.0)
     assert meter.source == "modelled"
-    assert meter.warning == "energy is modelled, because the sensor ina3221 cannot be read (its readings are implausible); see `fogctl docs energy`"
+    assert (
+        meter.warning
+        == "energy is modelled, because the sensor ina3221 cannot be read (its readings are implausible); see `fogctl docs energy`"
+    )
     jetson_tree(tmp_path)
     meter.sample(21.0, 0.0)
     assert meter.sample(22.0, 0.0) == {"modelled": 42.0, "measured": pytest.approx(10.0)}
@@ -144,7 +170,9 @@ def test_a_sensor_that_answers_every_other_time_measures_nothing_and_is_named(tm
 def test_a_sensor_without_a_reading_is_not_found_but_named_and_looked_for_again(tmp_path: Path) -> None:
     config = AgentConfig(node="pi-1")
     gauges, _ = take_first_sample(config, write_tree(jetson_tree(tmp_path), **{CURRENT: ""}))
-    assert check_energy_source(config, gauges).startswith("modelled, because the sensor ina3221 cannot be read (it gives no reading)")
+    assert check_energy_source(config, gauges).startswith(
+        "modelled, because the sensor ina3221 cannot be read (it gives no reading)"
+    )
     jetson_tree(tmp_path)
     gauges.meter.sample(1e9 + RETRY_INTERVAL_S, 0.0)
     assert check_energy_source(config, gauges) == "measured ina3221"
@@ -182,7 +210,9 @@ def test_a_sensor_that_blocks_is_modelled_in_one_thread_and_its_late_answer_is_n
     assert 0 < after["measured"] - stuck["measured"] <= 10.0 * 6 and meter.source == "measured ina3221"
 
 
-def test_a_sensor_that_is_slow_to_be_found_joins_later(tmp_path: Path, driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_sensor_that_is_slow_to_be_found_joins_later(
+    tmp_path: Path, driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(guarded_calls, "STUCK_TIMEOUT_S", 0.0)
     for path in (CURRENT, ZONE):
         driver.faults[board(tmp_path) / path] = threading.Event()
@@ -213,4 +243,6 @@ def test_a_reading_that_comes_late_counts_for_the_time_at_which_it_was_asked_for
         driver.mend()
         watts.append(meter.watts)
     assert watts[1:] == pytest.approx([10.0] * 8)
-    assert meter.joules == {"measured": pytest.approx(400.0)} and meter.joules_by_use[joules_counter("measured", "idle")] == pytest.approx(400.0)
+    assert meter.joules == {"measured": pytest.approx(400.0)} and meter.joules_by_use[
+        joules_counter("measured", "idle")
+    ] == pytest.approx(400.0)

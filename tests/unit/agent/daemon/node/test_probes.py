@@ -16,15 +16,27 @@ from support.boards import battery_tree, write_tree
 
 
 def test_memory_is_the_tighter_of_machine_and_control_group(tmp_path):
-    root = write_tree(tmp_path, **{"proc/meminfo": "MemTotal: 8000 kB\nMemFree: 1 kB\nMemAvailable: 6000 kB", "proc/self/cgroup": "0::/fog"})
+    root = write_tree(
+        tmp_path,
+        **{"proc/meminfo": "MemTotal: 8000 kB\nMemFree: 1 kB\nMemAvailable: 6000 kB", "proc/self/cgroup": "0::/fog"},
+    )
     assert hardware_probes.memory_bytes(root) == (8000 * 1024, 6000 * 1024)
-    write_tree(root, **{"sys/fs/cgroup/fog/memory.max": str(1000 * 1024), "sys/fs/cgroup/fog/memory.current": str(400 * 1024)})
+    write_tree(
+        root, **{"sys/fs/cgroup/fog/memory.max": str(1000 * 1024), "sys/fs/cgroup/fog/memory.current": str(400 * 1024)}
+    )
     assert hardware_probes.memory_bytes(root) == (1000 * 1024, 600 * 1024)
 
 
 def test_temperature_prefers_the_processors_zone_and_is_absent_without_one(tmp_path):
     assert hardware_probes.temperature_c(tmp_path) is None
-    zones = {"0/type": "acpitz", "0/temp": "90000", "1/type": "x86_pkg_temp", "1/temp": "61500", "2/type": "cpu-thermal", "2/temp": "-274000"}
+    zones = {
+        "0/type": "acpitz",
+        "0/temp": "90000",
+        "1/type": "x86_pkg_temp",
+        "1/temp": "61500",
+        "2/type": "cpu-thermal",
+        "2/temp": "-274000",
+    }
     write_tree(tmp_path, **{f"sys/class/thermal/thermal_zone{name}": value for name, value in zones.items()})
     assert hardware_probes.temperature_c(tmp_path) == 61.5
 
@@ -55,7 +67,9 @@ def test_declared_links_are_announced_with_the_facts(tmp_path: Path):
     assert msgspec.to_builtins(message.profile) == msgspec.to_builtins(profile)
 
 
-@pytest.mark.parametrize("link", ["{latency_s: 0.1}", "{latency_s: 0.1, bytes_per_s: 0}", "{latency_s: 0.1, bytes_per_s: 1, rate: 3}"])
+@pytest.mark.parametrize(
+    "link", ["{latency_s: 0.1}", "{latency_s: 0.1, bytes_per_s: 0}", "{latency_s: 0.1, bytes_per_s: 1, rate: 3}"]
+)
 def test_a_link_that_cannot_be_is_a_mistake_in_the_file(tmp_path: Path, link: str):
     with pytest.raises(ConfigError, match="links"):
         load_config(config(tmp_path, f"{{pi-2: {link}}}"))

@@ -30,7 +30,9 @@ def test_a_wrong_list_is_refused(tmp_path: Path, value: str, said: str):
 
 
 def test_check_fails_only_for_a_provider_that_the_file_names(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(provider_check, "run_module", lambda *_: (json.dumps({"tensorrt": "no libnvinfer", "cuda": ""}).encode(), None))
+    monkeypatch.setattr(
+        provider_check, "run_module", lambda *_: (json.dumps({"tensorrt": "no libnvinfer", "cuda": ""}).encode(), None)
+    )
     assert provider_check.check_providers(None) == "cuda, cpu; tensorrt does not work: no libnvinfer"
     with pytest.raises(ConfigError, match="providers: tensorrt does not work: no libnvinfer"):
         provider_check.check_providers(["tensorrt", "cuda"])

@@ -37,14 +37,22 @@ def test_state_files_name_their_version_and_a_job_may_have_any_name(tmp_path: Pa
         state.claim_job_folder("format", 1.5)
         state.port_for("format", 8000, ())
         hardware_probes.save_speed(tmp_path, NodeSpeed(flops=1e9))
-        assert (state.read_incarnations(), hardware_probes.saved_speed(tmp_path)) == ({"format": 8}, NodeSpeed(flops=1e9))
-    assert {path.name: json.loads(path.read_text())["format_version"] for path in tmp_path.glob("*.json")} == dict.fromkeys(FILES, 3)
+        assert (state.read_incarnations(), hardware_probes.saved_speed(tmp_path)) == (
+            {"format": 8},
+            NodeSpeed(flops=1e9),
+        )
+    assert {
+        path.name: json.loads(path.read_text())["format_version"] for path in tmp_path.glob("*.json")
+    } == dict.fromkeys(FILES, 3)
 
 
 @pytest.mark.parametrize("name", FILES)
 def test_a_state_file_of_a_newer_version_is_refused_and_left_as_it_is(tmp_path: Path, name: str):
     (tmp_path / name).write_text(newer := '{"format_version": 4, "jobs": []}')
-    with pytest.raises(FormatError, match=f"{name} has format version 4, and this foglearn reads versions 1 to 3"), closing(StateDir(tmp_path)):
+    with (
+        pytest.raises(FormatError, match=f"{name} has format version 4, and this foglearn reads versions 1 to 3"),
+        closing(StateDir(tmp_path)),
+    ):
         hardware_probes.save_speed(tmp_path, NodeSpeed(flops=1e9))
     assert (tmp_path / name).read_text() == newer
     (tmp_path / name).unlink()

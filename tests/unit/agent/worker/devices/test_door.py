@@ -23,7 +23,9 @@ SCORES = standin_outputs(b"v1", SIGNATURE, request().inputs)[0].data
 
 
 def as_json(id: Any = "a", data: Any = (1, 2, 3), **more: Any) -> bytes:
-    return json.dumps({"id": id, "inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 3], "data": data}], **more}).encode()
+    return json.dumps(
+        {"id": id, "inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 3], "data": data}], **more}
+    ).encode()
 
 
 def as_binary(values: bytes = struct.pack("<3f", 1, 2, 3), coding: int = 0, deadline_ms: int = 0) -> bytes:
@@ -127,7 +129,9 @@ def test_a_bad_request_gets_one_error_with_its_id(payload: bytes, id: str | int,
     worker = Asked(queue_mb=1)
     reply = worker.one(payload)
     if isinstance(reply, bytes):
-        reply = dict(zip(("status", "id", "error"), (*struct.unpack_from("<2xHI", reply), reply[12:].decode()), strict=True))
+        reply = dict(
+            zip(("status", "id", "error"), (*struct.unpack_from("<2xHI", reply), reply[12:].decode()), strict=True)
+        )
     assert (reply["id"], reply["status"]) == (id, status) and words in reply["error"]
     assert worker.counted("requests", "errors/bad_input" if status == 400 else "errors/too_large") == [1, 1]
 
@@ -155,7 +159,10 @@ def test_a_request_ends_at_its_deadline_before_the_load_and_with_the_worker():
     worker.perform_effects()
     first, *others = worker.ended()
     assert first.startswith(struct.pack("<BBHII", 1, 0, 504, 77, 0) + b"deadline: ")
-    assert [(each["id"], each["reason"]) for each in map(json.loads, others)] == [("late", "deadline"), ("open", "not_ready")]
+    assert [(each["id"], each["reason"]) for each in map(json.loads, others)] == [
+        ("late", "deadline"),
+        ("open", "not_ready"),
+    ]
 
 
 def test_repeats_are_remembered_for_each_device():
@@ -166,7 +173,10 @@ def test_repeats_are_remembered_for_each_device():
     worker.deploy(worker.release(2))
     worker.know(SITES)
     assert worker.one(as_json()) == first
-    assert [worker.one(as_json(), "far")["model_version"], worker.one(as_json(data=[3, 2, 1]))["model_version"]] == ["2", "2"]
+    assert [worker.one(as_json(), "far")["model_version"], worker.one(as_json(data=[3, 2, 1]))["model_version"]] == [
+        "2",
+        "2",
+    ]
 
 
 def test_a_flood_of_one_device_leaves_room_for_the_others():
@@ -175,17 +185,23 @@ def test_a_flood_of_one_device_leaves_room_for_the_others():
         worker.send(as_json(str(number)))
     worker.send(as_json("other"), "cam-2")
     replies = {each["id"]: each.get("reason") for each in map(json.loads, worker.ended())}
-    assert replies == {str(number): "queue_full" if number >= MAX_PENDING_PER_DEVICE else None for number in range(100)} | {"other": None}
+    assert replies == {
+        str(number): "queue_full" if number >= MAX_PENDING_PER_DEVICE else None for number in range(100)
+    } | {"other": None}
     assert "outputs" in worker.one(as_json())
 
 
 def test_mutated_requests_get_one_reply_each_and_hit_no_fault():
     worker, rng = Asked(), random.Random(1)
     for _ in range(1000):
-        payload = bytearray(rng.choice([as_json(parameters={"deadline_s": 1}, outputs=[{"name": "class"}]), as_binary()]))
+        payload = bytearray(
+            rng.choice([as_json(parameters={"deadline_s": 1}, outputs=[{"name": "class"}]), as_binary()])
+        )
         for _ in range(rng.randint(1, 3)):
             at = rng.randrange(1, len(payload) + 1)
-            payload[at : at + rng.randint(0, 4)] = rng.choice([rng.randbytes(1), b"", b"[", b'"', b"-", b"1e999", b"\\ud800"])
+            payload[at : at + rng.randint(0, 4)] = rng.choice(
+                [rng.randbytes(1), b"", b"[", b'"', b"-", b"1e999", b"\\ud800"]
+            )
         worker.one(bytes(payload))
     assert worker.errors == []
 

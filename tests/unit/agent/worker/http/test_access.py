@@ -26,7 +26,9 @@ from fog_common.wire.serving.deployment import ServingState
 from support.echo_server import INFER_PATH, EchoWorker, echo_server, fetch, request_body, send_raw
 
 TOKEN = "0123456789abcdef"
-REPORT = WorkerState("j", 1, "ready", tasks=(TaskState("entry-a", 1, serving=ServingState()),), counters={"requests": 5.0})
+REPORT = WorkerState(
+    "j", 1, "ready", tasks=(TaskState("entry-a", 1, serving=ServingState()),), counters={"requests": 5.0}
+)
 
 
 @pytest.fixture(autouse=True)
@@ -35,10 +37,14 @@ def credentials(tmp_path, monkeypatch):
     (tmp_path / "token").write_text(TOKEN + "\n")
     (tmp_path / "empty").write_text("\n")
     key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=localhost")
-    certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, datetime.datetime(2020, 1, 1), datetime.datetime(2120, 1, 1))
+    certificate = x509.CertificateBuilder(
+        name, name, key.public_key(), 1, datetime.datetime(2020, 1, 1), datetime.datetime(2120, 1, 1)
+    )
     pem = serialization.Encoding.PEM
     (tmp_path / "cert").write_bytes(certificate.sign(key, hashes.SHA256()).public_bytes(pem))
-    (tmp_path / "key").write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()))
+    (tmp_path / "key").write_bytes(
+        key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    )
 
 
 def agent(http: str) -> AgentConfig:
@@ -67,7 +73,12 @@ def test_all_but_health_needs_the_token():
     with echo_server(token_file="token") as served:
         for wrong in ("", "Bearer", f"Bearer {TOKEN[:-1]}", f"Bearer {TOKEN}é", f"Basic {TOKEN}"):
             assert fetch(served.url, INFER_PATH, request_body(), {"Authorization": wrong})[0] == 401
-        assert [fetch(served.url, path)[0] for path in ("/v2", "/v2/models/dogs", "/x", "/v2/health/ready")] == [401, 401, 401, 200]
+        assert [fetch(served.url, path)[0] for path in ("/v2", "/v2/models/dogs", "/x", "/v2/health/ready")] == [
+            401,
+            401,
+            401,
+            200,
+        ]
         assert fetch(served.url, INFER_PATH, request_body(), {"Authorization": f"bearer {TOKEN}"})[0] == 200
     assert served.counters["errors/unauthorized"] == 8
 
@@ -93,7 +104,8 @@ def test_a_service_gets_token_and_key_as_credentials(tmp_path, monkeypatch):
     files = install.plan_files(load_config(tmp_path / "agent.yaml"), tmp_path / "agent.yaml", tmp_path)
     loaded = files[systemd_units.UNIT_DIR / "fog-agent.service.d/credentials.conf"]
     assert all(
-        f"LoadCredential={name}:/etc/foglearn/{name}" in loaded and systemd_units.CONFIG_DIR / name in files for name in ("token", "cert", "key")
+        f"LoadCredential={name}:/etc/foglearn/{name}" in loaded and systemd_units.CONFIG_DIR / name in files
+        for name in ("token", "cert", "key")
     )
     with pytest.raises(ConfigError, match="below 1024"):
         install.plan_files(agent("port: 443"), tmp_path / "empty", tmp_path)
@@ -115,12 +127,18 @@ def test_a_port_in_use_is_named_and_taken_when_it_is_free():
     with closing(HttpFrontend(EchoWorker(), HttpConfig(port=port))) as frontend:
         with socket.create_server(("127.0.0.1", port)):
             frontend.open()
-            assert f"port {port} of 127.0.0.1 is in use" in frontend.add_to_report(REPORT, True).tasks[0].serving.no_url_reason
+            assert (
+                f"port {port} of 127.0.0.1 is in use"
+                in frontend.add_to_report(REPORT, True).tasks[0].serving.no_url_reason
+            )
             assert "the port is in use" in check._check_http(agent(f"port: {port}"))
         frontend.open()
         assert fetch(f"http://127.0.0.1:{port}", "/x")[0] == 404
         report = frontend.add_to_report(REPORT, True)
-        assert (report.tasks[0].serving, report.counters["requests"]) == (ServingState(url=f"http://127.0.0.1:{port}"), 6)
+        assert (report.tasks[0].serving, report.counters["requests"]) == (
+            ServingState(url=f"http://127.0.0.1:{port}"),
+            6,
+        )
 
 
 def test_a_node_without_starlette_says_so(monkeypatch):

@@ -34,16 +34,26 @@ def request(*inputs):
 
 def test_columns_by_name_are_put_in_the_model_s_order_and_other_answers_name_it():
     with echo_server(NAMED) as served:
-        content = request(column("label", ["u", "v"], datatype="BYTES"), column("b", [[3], [4]], [2, 1], "INT64"), column("a", [1.5, 2]))
+        content = request(
+            column("label", ["u", "v"], datatype="BYTES"),
+            column("b", [[3], [4]], [2, 1], "INT64"),
+            column("a", [1.5, 2]),
+        )
         status, answer = fetch(served.url, INFER_PATH, content)
         assert (status, answer["outputs"][0]["data"], "parameters" in answer) == (200, [1.5, 3, 2, 4], False)
-        assert fetch(served.url, INFER_PATH, request_body({"parameters": {"mine": 1}}))[1]["parameters"] == {"mine": 1, "column_order": "a, b"}
+        assert fetch(served.url, INFER_PATH, request_body({"parameters": {"mine": 1}}))[1]["parameters"] == {
+            "mine": 1,
+            "column_order": "a, b",
+        }
 
 
 def test_the_metadata_describes_raw_columns():
     with echo_server(RAW) as served:
         columns = json.loads(fetch(served.url, "/v2/models/pets")[1]["parameters"]["columns"])
-    assert columns == [{"name": "a", "kind": "word", "optional": True}, {"name": "b", "kind": "time", "optional": False}]
+    assert columns == [
+        {"name": "a", "kind": "word", "optional": True},
+        {"name": "b", "kind": "time", "optional": False},
+    ]
 
 
 @pytest.mark.parametrize("name", ["c", "c" * 90, "c" * 60_000], ids=len)
@@ -55,7 +65,9 @@ def test_the_order_of_a_wide_model_is_bounded(name):
 def test_each_column_of_a_window_has_its_length():
     windows = replace(NAMED, inputs=(TensorSpec("x", "FP32", (-1, 2, 3)),))
     content = request(column("b", [[4, 5, 6], [10, 11, 12]], [2, 3]), column("a", [1, 2, 3, 7, 8, 9], [2, 3]))
-    assert parse_request(content, signature=windows).inputs == (InferTensor("x", "FP32", (2, 2, 3), struct.pack("<12f", *range(1, 13))),)
+    assert parse_request(content, signature=windows).inputs == (
+        InferTensor("x", "FP32", (2, 2, 3), struct.pack("<12f", *range(1, 13))),
+    )
     with pytest.raises(HttpError, match=r"column 'a' has shape \[3\], the model takes \[-1, 3\]"):
         parse_request(request(column("a", [1, 2, 3]), column("b", [4, 5, 6])), signature=windows)
 
@@ -68,7 +80,8 @@ def test_an_accent_is_joined_to_its_letter_as_in_a_table():
 def test_columns_may_be_binary():
     words = pack_texts([" bär"])
     head = request(
-        column("b", None, [1], "INT32", parameters={"binary_data_size": 4}), column("a", None, [1], "BYTES", parameters={"binary_data_size": 9})
+        column("b", None, [1], "INT32", parameters={"binary_data_size": 4}),
+        column("a", None, [1], "BYTES", parameters={"binary_data_size": 9}),
     )
     inputs = parse_request(head + struct.pack("<i", 7) + words, str(len(head)).encode(), signature=RAW).inputs
     assert [tensor.data for tensor in inputs] == [struct.pack("<d", 7), pack_texts(["bär"])]
@@ -83,7 +96,10 @@ BAD = [
     (RAW, [A, column("b", [[]] * 2000, [1])], "has more values"),
     (RAW, [A, column("b", [[1], 2], [2, 1])], "nested as the shape"),
     (RAW, [A, column("b", [1], [200_000])], "may have 200000 values"),
-    *((RAW, [A, column("b", [value])], "column 'b', value 1: expected a time") for value in ("secret", "01/03/2026", "20260301", {}, [1], 10**400)),
+    *(
+        (RAW, [A, column("b", [value])], "column 'b', value 1: expected a time")
+        for value in ("secret", "01/03/2026", "20260301", {}, [1], 10**400)
+    ),
     (RAW, [column("a", [True]), column("b", [1])], "column 'a', value 1: expected a string"),
     (NAMED, [A, column("b", [1])], "column 'a', value 1: expected a number"),
     (NAMED, [column("a", [1]), column("b", [1, 2])], "column 'b' has shape [2], but 'a' has [1]"),
@@ -103,7 +119,9 @@ def test_bad_columns_are_named_without_their_values(signature, inputs, words):
 
 def test_strings_pass_as_json_and_as_binary_data():
     texts = ['a,"]\\', "", "bär", "["]
-    head = request_body(datatype="BYTES", shape=[2, 2], data=None, parameters={"binary_data_size": len(pack_texts(texts))})
+    head = request_body(
+        datatype="BYTES", shape=[2, 2], data=None, parameters={"binary_data_size": len(pack_texts(texts))}
+    )
     with echo_server(Signature((TEXTS,), (TEXTS,), classes=("u", "v"))) as served:
         for content, headers in (
             (request_body(datatype="BYTES", shape=[2, 2], data=texts), {}),
@@ -125,4 +143,6 @@ def test_strings_pass_as_json_and_as_binary_data():
     ],
 )
 def test_broken_strings_are_refused(rows, data, words):
-    assert words in request_problem(InferRequest((InferTensor("x", "BYTES", (rows, 2), data),)), Signature((TEXTS,), (TEXTS,)))
+    assert words in request_problem(
+        InferRequest((InferTensor("x", "BYTES", (rows, 2), data),)), Signature((TEXTS,), (TEXTS,))
+    )

@@ -50,12 +50,17 @@ def status_of(client: socket.socket) -> int:
 @pytest.mark.parametrize(
     ("module", "name"),
     [
-        *((httptools_impl, name) for name in ("HttpToolsProtocol", "pipeline", "send_400_response", "response_complete")),
+        *(
+            (httptools_impl, name)
+            for name in ("HttpToolsProtocol", "pipeline", "send_400_response", "response_complete")
+        ),
         (flow_control, "write_paused"),
     ],
     ids=lambda each: each if isinstance(each, str) else "",
 )
-def test_the_public_server_answers_and_frees_its_port(module: ModuleType, name: str, without: Without, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_public_server_answers_and_frees_its_port(
+    module: ModuleType, name: str, without: Without, caplog: pytest.LogCaptureFixture
+) -> None:
     without(module, name)
     with echo_server() as served:
         status, answer = fetch(served.url, INFER_PATH, request_body())
@@ -81,10 +86,14 @@ def test_the_public_server_bounds_heads_bodies_and_connections(without: Without)
 
 def test_the_public_server_speaks_tls(without: Without, tmp_path: Path) -> None:
     key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=localhost")
-    certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, datetime.datetime(2020, 1, 1), datetime.datetime(2120, 1, 1))
+    certificate = x509.CertificateBuilder(
+        name, name, key.public_key(), 1, datetime.datetime(2020, 1, 1), datetime.datetime(2120, 1, 1)
+    )
     pem = serialization.Encoding.PEM
     (tmp_path / "cert").write_bytes(certificate.sign(key, hashes.SHA256()).public_bytes(pem))
-    (tmp_path / "key").write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()))
+    (tmp_path / "key").write_bytes(
+        key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    )
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(tmp_path / "cert")
     without(httptools_impl, "pipeline")

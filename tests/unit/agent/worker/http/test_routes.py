@@ -28,7 +28,10 @@ def served():
 
 
 @pytest.mark.parametrize("data", [[1, 2.5, 4, 3], [[1, 2.5], [4, 3]]])
-@pytest.mark.parametrize("headers", [{}, {"Content-Type": "application/x-www-form-urlencoded"}, {"Content-Type": "Application/JSON; charset=utf-8"}])
+@pytest.mark.parametrize(
+    "headers",
+    [{}, {"Content-Type": "application/x-www-form-urlencoded"}, {"Content-Type": "Application/JSON; charset=utf-8"}],
+)
 def test_an_answer_echoes_the_request_and_names_the_classes(served, data, headers):
     echoed = {"id": "7", "parameters": {"deadline_s": 0.25, "mine": "yes"}}
     outputs = [
@@ -50,8 +53,16 @@ def test_an_id_of_any_length_is_echoed_and_tells_retries_from_other_requests(ser
 
 
 def test_the_class_alone_may_be_requested_of_a_version(served):
-    _, answer = fetch(served.url, "/v2/models/pets/versions/4/infer", request_body({"outputs": [{"name": "class"}], "parameters": {"timeout": 5000}}))
-    assert (answer["model_version"], [each["data"] for each in answer["outputs"]], served.last.deadline_s) == ("4", [["bär"]], 0.005)
+    _, answer = fetch(
+        served.url,
+        "/v2/models/pets/versions/4/infer",
+        request_body({"outputs": [{"name": "class"}], "parameters": {"timeout": 5000}}),
+    )
+    assert (answer["model_version"], [each["data"] for each in answer["outputs"]], served.last.deadline_s) == (
+        "4",
+        [["bär"]],
+        0.005,
+    )
     assert json.loads(fetch(served.url, "/v2/models/pets")[1]["parameters"]["classes"]) == ["cat", "bär"]
 
 
@@ -62,7 +73,10 @@ def test_long_arrays_pass_in_pieces(served):
 
 
 def test_an_output_that_is_not_finite_is_null(served):
-    assert fetch(served.url, INFER_PATH, BINARY + struct.pack("<2f", 1, np.inf), SPLIT)[1]["outputs"][0]["data"] == [1, None]
+    assert fetch(served.url, INFER_PATH, BINARY + struct.pack("<2f", 1, np.inf), SPLIT)[1]["outputs"][0]["data"] == [
+        1,
+        None,
+    ]
 
 
 BAD = [
@@ -95,7 +109,10 @@ BAD = [
     (BINARY + bytes(9), SPLIT, 400, "1 bytes more"),
     (BINARY.replace(b"8", b"4") + bytes(4), SPLIT, 400, "need 8"),
     (BINARY + bytes(8), {}, 400, "needs the header"),
-    *((BINARY + bytes(8), {JSON_LENGTH_HEADER: length}, 400, "must be the length") for length in (-1, 0, 9999, "x", "9" * 5000)),
+    *(
+        (BINARY + bytes(8), {JSON_LENGTH_HEADER: length}, 400, "must be the length")
+        for length in (-1, 0, 9999, "x", "9" * 5000)
+    ),
     (request_body(), {"Content-Encoding": "gzip"}, 400, "whole gzip"),
     (gzip.compress(request_body())[:-4], {"Content-Encoding": "gzip"}, 400, "whole gzip"),
     (zlib.compress(request_body()) + b"more", {"Content-Encoding": "deflate"}, 400, "whole deflate"),
@@ -119,7 +136,17 @@ def test_a_bad_request_is_told_why(served, caplog, content, headers, status, wor
 
 
 @pytest.mark.parametrize(
-    "name", ["dogs", "..", "../../etc/passwd", "..%2f..%2fpets", "%00%1b", "pets/versions/5", "pets/versions/0", "pets/versions/.."]
+    "name",
+    [
+        "dogs",
+        "..",
+        "../../etc/passwd",
+        "..%2f..%2fpets",
+        "%00%1b",
+        "pets/versions/5",
+        "pets/versions/0",
+        "pets/versions/..",
+    ],
 )
 def test_unknown_names_are_not_found(served, name):
     for end, content in (("", None), ("/ready", None), ("/infer", request_body())):
@@ -132,10 +159,15 @@ def test_errors_are_counted_unless_the_task_has_or_they_answer_a_probe():
         for content in (request_body(), request_body({"id": "refuse deadline"}), b"?", None):
             fetch(served.url, INFER_PATH, content)
         served.offering = ServedVersions()
-        assert [fetch(served.url, f"/v2/{path}")[0] for path in ("health/live", "health/ready", "models/pets/ready", "x")] == [200, 503, 503, 404]
+        assert [
+            fetch(served.url, f"/v2/{path}")[0] for path in ("health/live", "health/ready", "models/pets/ready", "x")
+        ] == [200, 503, 503, 404]
         assert fetch(served.url, INFER_PATH, request_body())[0] == 503
     errors = {f"errors/{reason}": 1 for reason in ("bad_input", "unsupported", "not_found", "not_ready")}
-    assert {name: count for name, count in served.counters.items() if "network" not in name} == {"requests": 4, **errors}
+    assert {name: count for name, count in served.counters.items() if "network" not in name} == {
+        "requests": 4,
+        **errors,
+    }
     assert sum(count for name, count in served.counters.items() if name.startswith("network_le")) == 1
 
 
@@ -147,7 +179,12 @@ def test_a_fault_is_logged_without_its_text(served, monkeypatch, caplog):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    "change", [{"data": [[]] * 200_000, "shape": [200_000, 1]}, {"shape": [300] * 200_000}, {"data": [0.5] * 200_000 + [None], "shape": [200_001]}]
+    "change",
+    [
+        {"data": [[]] * 200_000, "shape": [200_000, 1]},
+        {"shape": [300] * 200_000},
+        {"data": [0.5] * 200_000 + [None], "shape": [200_001]},
+    ],
 )
 def test_json_takes_a_few_times_its_length(change):
     content = request_body(**change)
@@ -162,12 +199,18 @@ def test_json_takes_a_few_times_its_length(change):
 
 @settings(max_examples=example_count(150))
 @given(
-    st.recursive(st.integers(0, 9) | st.text("[],1", max_size=2), lambda inner: st.lists(inner, max_size=3), max_leaves=6),
+    st.recursive(
+        st.integers(0, 9) | st.text("[],1", max_size=2), lambda inner: st.lists(inner, max_size=3), max_leaves=6
+    ),
     st.lists(st.integers(1, 3), max_size=3),
 )
 def test_values_are_taken_just_if_numpy_finds_them_flat_or_in_shape(data, shape):
     array = np.array(data, dtype=object)
-    good = array.ndim and array.shape in (tuple(shape), (np.prod(shape),)) and all(isinstance(value, int) for value in array.flat)
+    good = (
+        array.ndim
+        and array.shape in (tuple(shape), (np.prod(shape),))
+        and all(isinstance(value, int) for value in array.flat)
+    )
     try:
         values = parse_request(request_body(datatype="UINT8", shape=shape, data=data)).inputs[0].data
     except HttpError:

@@ -83,7 +83,9 @@ def test_a_flood_on_one_connection_ends_it():
 def test_slow_clients_are_dropped_and_a_slow_model_is_waited_for():
     with echo_server(client_timeout_s=0.5) as served:
         patient = posted(served.url, HOLD)
-        no_body, silent, dripping = (send_raw(served.url, content) for content in (request_head("Content-Length: 9"), b"", b"GET /"))
+        no_body, silent, dripping = (
+            send_raw(served.url, content) for content in (request_head("Content-Length: 9"), b"", b"GET /")
+        )
         with contextlib.suppress(ConnectionError):
             while not select.select([dripping], [], [], 0.01)[0]:
                 dripping.send(b"a")
@@ -106,7 +108,10 @@ def test_silent_connections_give_way_and_busy_ones_do_not():
 
 @pytest.mark.parametrize("chunked", [False, True])
 def test_an_offer_of_another_protocol_is_ignored(chunked):
-    offer, content = ("Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAMAAABkAAQCAAAAAAIAAAAA"), request_body()
+    offer, content = (
+        ("Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAMAAABkAAQCAAAAAAIAAAAA"),
+        request_body(),
+    )
     first = request_head(*offer, "Transfer-Encoding: chunked" if chunked else f"Content-Length: {len(content)}")
     rest = b"%x\r\n%b\r\n0\r\n\r\n" % (len(content), content) if chunked else content
     with echo_server() as served:
@@ -120,14 +125,19 @@ def test_an_offer_of_another_protocol_is_ignored(chunked):
 
 def test_a_body_may_begin_with_a_byte_order_mark():
     with echo_server() as served:
-        assert read_response(posted(served.url, b"\xef\xbb\xbf" + request_body())) == read_response(posted(served.url, request_body()))
+        assert read_response(posted(served.url, b"\xef\xbb\xbf" + request_body())) == read_response(
+            posted(served.url, request_body())
+        )
 
 
 def test_large_bodies_wait_for_the_budget_and_keep_no_small_one_out():
     with echo_server(max_body_mb=0.1, client_timeout_s=600) as served:
         busy = [(posted(served.url, HOLD.ljust(100_000)), served.held_replies.get(timeout=60)) for _ in range(2)]
         waiting = posted(served.url, request_body().ljust(100_000))
-        assert fetch(served.url, INFER_PATH, request_body().ljust(1000))[0] == 200 and not select.select([waiting], [], [], 0)[0]
+        assert (
+            fetch(served.url, INFER_PATH, request_body().ljust(1000))[0] == 200
+            and not select.select([waiting], [], [], 0)[0]
+        )
         for connection, reply in busy:
             reply()
             read_response(connection)
@@ -136,16 +146,23 @@ def test_large_bodies_wait_for_the_budget_and_keep_no_small_one_out():
 
 def test_sixteen_large_requests_at_once_are_all_answered():
     with echo_server(client_timeout_s=600) as served, ThreadPoolExecutor(16) as clients:
-        assert list(clients.map(lambda _: fetch(served.url, INFER_PATH, request_body().ljust(1_200_000))[0], range(32))) == [200] * 32
+        assert (
+            list(clients.map(lambda _: fetch(served.url, INFER_PATH, request_body().ljust(1_200_000))[0], range(32)))
+            == [200] * 32
+        )
 
 
 def test_an_unread_answer_counts_against_the_budget_until_its_connection_ends(monkeypatch):
-    monkeypatch.setattr("fog_agent.worker.http.routes.encode_answer", lambda *parts: (bytes(40_000_000) if parts[2].id else b"{}", []))
+    monkeypatch.setattr(
+        "fog_agent.worker.http.routes.encode_answer", lambda *parts: (bytes(40_000_000) if parts[2].id else b"{}", [])
+    )
     with echo_server(client_timeout_s=600) as served:
         with posted(served.url, request_body({"id": "long"})) as deaf:
             deaf.recv(1)
             waiting = posted(served.url, request_body().ljust(100_000))
-            assert fetch(served.url, INFER_PATH, request_body())[0] == 200 and not select.select([waiting], [], [], 0)[0]
+            assert (
+                fetch(served.url, INFER_PATH, request_body())[0] == 200 and not select.select([waiting], [], [], 0)[0]
+            )
         assert read_response(waiting)[0] == 200
 
 

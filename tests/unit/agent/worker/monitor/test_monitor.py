@@ -47,7 +47,9 @@ def label_all(node):
 
 
 def days_later(monkeypatch, days):
-    monkeypatch.setattr("fog_agent.shared.capture_store.time", SimpleNamespace(time=lambda: time.time() + days * 86_400))
+    monkeypatch.setattr(
+        "fog_agent.shared.capture_store.time", SimpleNamespace(time=lambda: time.time() + days * 86_400)
+    )
 
 
 def test_nothing_is_kept_without_consent(tmp_path):
@@ -63,7 +65,10 @@ def test_half_of_the_rows_are_the_least_sure_and_count_for_no_accuracy(tmp_path)
     unsure = [row.confidence for row in rows if row.use == "unsure"]
     assert (len(rows), len(unsure)) == (200, 100) and max(unsure) <= np.sort(softmax(ROWS[:, :3]).max(1))[199]
     stored = node.store.inputs(row.key for row in rows)
-    assert all(stored[row.key][0].data == ROWS[row.row].tobytes() and row.answer == "abc"[ROWS[row.row, :3].argmax()] for row in rows)
+    assert all(
+        stored[row.key][0].data == ROWS[row.row].tobytes() and row.answer == "abc"[ROWS[row.row, :3].argmax()]
+        for row in rows
+    )
     node.store.add_labels([Feedback(row.key, "a" if row.use == "unsure" else row.answer) for row in rows])
     assert (node.state().capture.judged, node.state().capture.accuracy) == (100, 1.0)
     node.version = 2
@@ -71,7 +76,9 @@ def test_half_of_the_rows_are_the_least_sure_and_count_for_no_accuracy(tmp_path)
 
 
 def test_each_kind_of_feedback_gets_its_status(node, monkeypatch):
-    threading.Thread(target=lambda: [task() for task in iter(node.monitor._tasks.get, None)], daemon=True).start()  # no tick races with `answer`
+    threading.Thread(
+        target=lambda: [task() for task in iter(node.monitor._tasks.get, None)], daemon=True
+    ).start()  # no tick races with `answer`
 
     def sent(**body):
         status, reply = node.monitor.submit_feedback(json.dumps({"id": 7, "label": "a"} | body).encode()).result(60)
@@ -80,13 +87,22 @@ def test_each_kind_of_feedback_gets_its_status(node, monkeypatch):
     with contextlib.closing(node.monitor):
         assert sent() == (404, "unknown_id")
         node.answer(ROWS[:1], "7", tick=False)
-        assert [sent(label="z"), sent(), sent(), sent(label="b")] == [(422, "unknown_class"), (200, "accepted"), (200, "repeated"), (409, "conflict")]
+        assert [sent(label="z"), sent(), sent(), sent(label="b")] == [
+            (422, "unknown_class"),
+            (200, "accepted"),
+            (200, "repeated"),
+            (409, "conflict"),
+        ]
         assert sent(label=" B", replace=True) == (200, "accepted") and node.store.rows()[0].label == "b"
         days_later(monkeypatch, 31)
         assert sent() == (410, "expired") and ROWS[0].tobytes() not in node.store.file.read_bytes()
 
 
-@pytest.mark.parametrize("body", [b"", b"\xff", b'{"id": "a"}', b'{"id": "a", "label": "a", "row": -1}', b"[" * 9999, b" " * 300_000], ids=len)
+@pytest.mark.parametrize(
+    "body",
+    [b"", b"\xff", b'{"id": "a"}', b'{"id": "a", "label": "a", "row": -1}', b"[" * 9999, b" " * 300_000],
+    ids=len,
+)
 def test_malformed_feedback_is_refused(node, body):
     with pytest.raises(HttpError, match=r"expected JSON|send fewer"):
         node.monitor.submit_feedback(body)
@@ -98,7 +114,10 @@ def test_a_label_reaches_no_other_row_with_the_same_id(tmp_path):
     node.answer(ROWS[1:2], "1", "cam-2")
     node.answer(ROWS[2:4], "x" * 100)
     node.answer(ROWS[4:5], "1", "cam-2")  # beyond the rate
-    assert results(node, Feedback("1", "a"), Feedback("1", "b", device="cam-1"), sender="cam-2") == ["unknown_id", "accepted"]
+    assert results(node, Feedback("1", "a"), Feedback("1", "b", device="cam-1"), sender="cam-2") == [
+        "unknown_id",
+        "accepted",
+    ]
     assert results(node, Feedback("x" * 100, "a"), Feedback("x" * 100, "c", row=1)) == ["unknown_id", "accepted"]
     assert [row.label for row in node.store.rows()] == ["c", None, None, "b"]
 
@@ -186,7 +205,11 @@ def test_a_job_gets_the_same_rows_again_and_none_that_is_held_out(node, monkeypa
     label_all(node)
     context = Context(datasets={CAPTURED_DATASET_NAME: str(file := training_snapshot_path(node.setup, "m"))})
     (x, y), held = context.captured(), [row.row for row in node.store.rows("held_out")]
-    assert 70 < len(held) < 130 and np.array_equal(x, np.delete(ROWS[:500], held, 0)) and np.array_equal(y, x[:, :3].argmax(1))
+    assert (
+        70 < len(held) < 130
+        and np.array_equal(x, np.delete(ROWS[:500], held, 0))
+        and np.array_equal(y, x[:, :3].argmax(1))
+    )
     node.answer(ROWS[500:600], "b")
     label_all(node)
     assert training_snapshot_path(node.setup, "m") == file and np.array_equal(context.captured()[0], x)
@@ -203,8 +226,12 @@ def test_both_versions_answer_the_held_out_rows_unless_that_is_withheld(tmp_path
     (node := MonitoredNode(tmp_path, withhold)).answer(ROWS[:100])
     label_all(node)
     for version, run in {1: lambda x: [np.array([[1, 0, 0]])], 2: lambda x: [x[:, :3]]}.items():
-        node.sessions[version] = SimpleNamespace(signature=SIGNATURE, feed=lambda inputs: tensor_array(inputs[0]), run=run)
-    node.deployment = Deployment("m", *(Release(version, standin_version(b"").exports["float32"]) for version in (1, 2)), compare_on_labels=True)
+        node.sessions[version] = SimpleNamespace(
+            signature=SIGNATURE, feed=lambda inputs: tensor_array(inputs[0]), run=run
+        )
+    node.deployment = Deployment(
+        "m", *(Release(version, standin_version(b"").exports["float32"]) for version in (1, 2)), compare_on_labels=True
+    )
     while (state := node.state()).compared.pending:
         pass
     labels = [] if withhold else [row.label for row in node.store.rows("held_out")]
@@ -220,12 +247,20 @@ def test_the_command_lists_labels_and_erases(tmp_path, capsys):
 
     def typed(*words, table=""):
         (file := tmp_path / "labels.csv").write_text(table, "cp1252")
-        code = app.main(["capture", "m", *words, *["--labels", str(file)] * bool(table), "--config", str(tmp_path / "agent.yaml")])
+        code = app.main(
+            ["capture", "m", *words, *["--labels", str(file)] * bool(table), "--config", str(tmp_path / "agent.yaml")]
+        )
         return f"{code} {''.join(capsys.readouterr())}"
 
     assert typed(table="ID;Label\n007;None\n7;größer\n8;3.0\n9;\n").endswith("2 accepted, 1 unknown id\n")
     assert re.match(r"2 .*line 2: .*'größer' already", typed(table="id,label\n7,3\n"))
     assert typed("--replace", table="id,row,label\n7,0e0,3e0\n") == "0 1 accepted\n"
     assert "expected one column `id`" in typed(table="name,label\n7,3\n")
-    assert [row.label for row in node.store.rows()] == [None, "3", "None"] and "007" in typed() and "\x1b" not in typed()
-    assert typed("--erase", "007").startswith("0 erased 1") and typed("--erase-all").startswith("0") and "there is none" in typed()
+    assert (
+        [row.label for row in node.store.rows()] == [None, "3", "None"] and "007" in typed() and "\x1b" not in typed()
+    )
+    assert (
+        typed("--erase", "007").startswith("0 erased 1")
+        and typed("--erase-all").startswith("0")
+        and "there is none" in typed()
+    )

@@ -147,7 +147,9 @@ def test_a_blob_is_cut_anew_when_the_link_changes_and_keeps_what_has_arrived(fir
     ada, bob = host_pair(net, TransferLimits(window_chunks=4))
     if streamed:
         monkeypatch.setattr(buffers, "LARGE_BYTES", 1000)
-        bob.endpoint = Endpoint(bob.address, "main", JOB, 1, bob.blobs, bob.limits, bob.address_of, space=SpillFolder(tmp_path))
+        bob.endpoint = Endpoint(
+            bob.address, "main", JOB, 1, bob.blobs, bob.limits, bob.address_of, space=SpillFolder(tmp_path)
+        )
     ada.endpoint.set_link(LinkRates(up=first))
     tap = Tap(net)
     send(net, ada, bob, ada.add(MODEL))
@@ -194,7 +196,14 @@ def test_a_broadcast_reaches_a_member_behind_a_thin_flapping_downlink():
         return receiver == "n0" and len(frame.payload) > 20 * THIN  # more than the link carries before it fails
 
     net.should_drop = lose
-    ada.endpoint.broadcast(net.now, "hall", "trainer", [member.address for member in members], content("s", "trainer", b"", ada.add(MODEL)), 1)
+    ada.endpoint.broadcast(
+        net.now,
+        "hall",
+        "trainer",
+        [member.address for member in members],
+        content("s", "trainer", b"", ada.add(MODEL)),
+        1,
+    )
     net.run()
     assert [only_blob(member) == MODEL for member in members] == [True] * 4
     assert sum(healthy_bytes) == len(MODEL)
@@ -204,7 +213,14 @@ def test_a_fast_and_a_thin_member_do_not_cut_a_blob_back_and_forth():
     net = FaultyNetwork()
     ada, members = host_group(net, 2, TransferLimits(window_chunks=4))
     members[0].endpoint.set_link(LinkRates(down=THIN))
-    ada.endpoint.broadcast(net.now, "hall", "trainer", [member.address for member in members], content("s", "trainer", b"", ada.add(MODEL)), 1)
+    ada.endpoint.broadcast(
+        net.now,
+        "hall",
+        "trainer",
+        [member.address for member in members],
+        content("s", "trainer", b"", ada.add(MODEL)),
+        1,
+    )
     net.run(20.0)
     assert [only_blob(member) == MODEL for member in members] == [True] * 2
 
@@ -250,7 +266,14 @@ def test_one_thin_member_costs_the_others_no_chunks_of_their_own():
     ada, members = host_group(net, 10, TransferLimits(window_chunks=4))
     members[0].endpoint.set_link(LinkRates(down=THIN))
     net.should_drop = lambda frame, receiver: receiver == "n0" and net.now > 0 and len(frame.payload) > 20 * THIN
-    ada.endpoint.broadcast(net.now, "hall", "trainer", [member.address for member in members], content("s", "trainer", b"", ada.add(MODEL)), 1)
+    ada.endpoint.broadcast(
+        net.now,
+        "hall",
+        "trainer",
+        [member.address for member in members],
+        content("s", "trainer", b"", ada.add(MODEL)),
+        1,
+    )
     net.run()
     assert len(ada.acked) == 10
     assert net.payload_bytes["d2d"] < 1.5 * len(MODEL)
@@ -281,7 +304,12 @@ def test_a_message_that_is_sent_anew_behind_its_own_chunks_repeats_none():
     net = FaultyNetwork(delay_s=1.0)
     ada, bob = host_pair(net, SMALL_LIMITS)
     tap, blob = Tap(net), ada.add(BLOB)
-    ada.endpoint.send(net.now, net.add_host("eve", limits=SMALL_LIMITS).address, content("s", "t", b"", blob), "keeps the blob's number")
+    ada.endpoint.send(
+        net.now,
+        net.add_host("eve", limits=SMALL_LIMITS).address,
+        content("s", "t", b"", blob),
+        "keeps the blob's number",
+    )
     send(net, ada, bob, blob)
     net.call_at(2.5, lambda: (ada.endpoint.cancel(1), send(net, ada, bob, blob, key=2), net.pump(ada)))
     net.call_at(0.5, lambda: (ada.endpoint.connected(net.now), net.pump(ada)))  # its answer is on the way at the cancel
@@ -306,7 +334,9 @@ def test_nodes_that_never_return_hold_only_so_much_memory(monkeypatch):
     for seed, sender in enumerate(senders):
         send(net, sender, bob, sender.add(random_bytes(len(BLOB), seed)))
     net.run(2 * SMALL_LIMITS.idle_s)
-    assert sum(source.resumable_blobs.small_bytes for source in bob.endpoint._receiver._sources.values()) == 2 * len(BLOB)
+    assert sum(source.resumable_blobs.small_bytes for source in bob.endpoint._receiver._sources.values()) == 2 * len(
+        BLOB
+    )
 
 
 def test_a_blob_that_another_node_is_to_bring_is_left_to_it_again_after_an_outage():
@@ -355,7 +385,9 @@ def test_both_ends_report_the_progress():
     net.run(1.0)
     (sent,) = ada.endpoint.transfers()
     assert (sent.node, sent.sending, sent.size_bytes) == ("bob", True, len(BLOB))
-    assert sum(tap.sizes[: -SMALL_LIMITS.window_chunks // 2]) <= sent.done_bytes <= sum(tap.sizes)  # what was acknowledged
+    assert (
+        sum(tap.sizes[: -SMALL_LIMITS.window_chunks // 2]) <= sent.done_bytes <= sum(tap.sizes)
+    )  # what was acknowledged
     assert bob.endpoint.transfers() == [TransferProgress("ada", False, sum(tap.sizes), len(BLOB))]
 
 
@@ -371,7 +403,9 @@ def test_an_earlier_release_reads_an_ack_that_tells_of_the_link():
         more: bool = False
 
     old = OldAck(1, 2, 3, 4, 5)
-    assert msgspec.msgpack.decode(frames.encode(frames.Ack(1, 2, 3, 4, 5, down_bytes_per_s=THIN))[8:], type=OldAck) == old
+    assert (
+        msgspec.msgpack.decode(frames.encode(frames.Ack(1, 2, 3, 4, 5, down_bytes_per_s=THIN))[8:], type=OldAck) == old
+    )
     assert frames.encode(frames.Ack(1, 2, 3, 4, 5))[8:] == msgspec.msgpack.encode(old)
 
 

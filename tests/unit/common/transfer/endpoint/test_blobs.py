@@ -6,7 +6,15 @@ import pytest
 
 from fog_common.errors import FogError, TooLarge
 from fog_common.transfer.messages import Address, BlobMeta, PublishFrame, TransferLimits
-from support.endpoints import SMALL_LIMITS, chunk_index, frames_in_flight, host_pair, only_blob, random_bytes, unacked_messages
+from support.endpoints import (
+    SMALL_LIMITS,
+    chunk_index,
+    frames_in_flight,
+    host_pair,
+    only_blob,
+    random_bytes,
+    unacked_messages,
+)
 from support.faulty_network import TOPIC_KIND, FaultyNetwork, NetworkFaults, content
 
 
@@ -70,7 +78,10 @@ def test_smaller_limits_cut_what_is_on_the_way_anew() -> None:
     net.call_at(1.0, lambda: net.pump(ada))
     net.run()
     assert sorted(ada.acked) == [("k1", "bob"), ("k2", "bob")]
-    assert {message.content.to: message.content.body for message in bob.arrived} == {"t": random_bytes(5000), "u": random_bytes(9000)}
+    assert {message.content.to: message.content.body for message in bob.arrived} == {
+        "t": random_bytes(5000),
+        "u": random_bytes(9000),
+    }
 
 
 def test_a_blob_that_is_there_is_not_sent_again() -> None:
@@ -217,7 +228,9 @@ def test_a_frozen_receiver_is_asked_ever_more_rarely_and_its_queue_stays_small()
     net = FaultyNetwork()
     ada, bob = host_pair(net, SMALL_LIMITS)
     for number in range(50):
-        ada.endpoint.send(0.0, bob.address, content("s", "t", random_bytes(500), ada.add(random_bytes(40_000, number))), number)
+        ada.endpoint.send(
+            0.0, bob.address, content("s", "t", random_bytes(500), ada.add(random_bytes(40_000, number))), number
+        )
     net.freeze("bob", until=300.0)
     net.run(until=299.0)
     assert len(bob.backlog) <= SMALL_LIMITS.window_chunks + 15
@@ -241,12 +254,19 @@ def test_windows_are_never_exceeded_and_used() -> None:
 
 def test_many_senders_together_keep_the_receivers_inbox_bounded() -> None:
     net = FaultyNetwork(delay_s=0.001)
-    root = net.add_host("root", limits=TransferLimits(chunk_bytes=1024, inline_bytes=0, window_chunks=32, inbox_messages=60))
-    senders = [net.add_host(f"n{i}", limits=TransferLimits(chunk_bytes=1024, inline_bytes=0, window_chunks=32)) for i in range(10)]
+    root = net.add_host(
+        "root", limits=TransferLimits(chunk_bytes=1024, inline_bytes=0, window_chunks=32, inbox_messages=60)
+    )
+    senders = [
+        net.add_host(f"n{i}", limits=TransferLimits(chunk_bytes=1024, inline_bytes=0, window_chunks=32))
+        for i in range(10)
+    ]
     for number, site in enumerate(senders):
         site.endpoint.send(0.0, root.address, content("s", "t", b"", site.add(random_bytes(300_000, number))), "k")
     most: list[int] = []
-    net.on_step = lambda net: most.append(sum(frames_in_flight(site.endpoint, "root") for site in senders) if net.now > 0.01 else 0)
+    net.on_step = lambda net: most.append(
+        sum(frames_in_flight(site.endpoint, "root") for site in senders) if net.now > 0.01 else 0
+    )
     net.run()
     assert len(root.arrived) == 10
     assert max(most) <= 60

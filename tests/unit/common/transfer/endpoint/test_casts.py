@@ -16,7 +16,14 @@ def test_a_cast_is_published_once() -> None:
     net = FaultyNetwork()
     ada, nodes = host_group(net, 8)
     model = random_bytes(4 << 20)
-    ada.endpoint.broadcast(0.0, "hall", "trainer", [node.address for node in nodes], content("server", "trainer", b"r1", ada.add(model)), "k")
+    ada.endpoint.broadcast(
+        0.0,
+        "hall",
+        "trainer",
+        [node.address for node in nodes],
+        content("server", "trainer", b"r1", ada.add(model)),
+        "k",
+    )
     net.run()
     assert all(only_blob(node) == model for node in nodes)
     assert net.payload_bytes["cast"] < 1.01 * len(model)
@@ -28,7 +35,12 @@ def test_a_small_cast_is_one_frame() -> None:
     net = FaultyNetwork()
     ada, nodes = host_group(net, 5)
     ada.endpoint.broadcast(
-        0.0, "all", "trainer", [node.address for node in nodes], content("server", "trainer", b"r1", ada.add(random_bytes(9000))), "k"
+        0.0,
+        "all",
+        "trainer",
+        [node.address for node in nodes],
+        content("server", "trainer", b"r1", ada.add(random_bytes(9000))),
+        "k",
     )
     net.run()
     assert len(ada.acked) == 5
@@ -47,8 +59,12 @@ def test_chunks_that_one_member_misses_go_to_it_alone() -> None:
     net = FaultyNetwork()
     ada, nodes = host_group(net, 4, SMALL_LIMITS)
     model = ada.add(random_bytes(400_000))
-    net.should_drop = lambda frame, receiver: frame.plane == "cast" and receiver == "n2" and (chunk_index(frame) or 0) % 10 == 1
-    ada.endpoint.broadcast(0.0, "hall", "trainer", [node.address for node in nodes], content("s", "trainer", b"", model), "k")
+    net.should_drop = lambda frame, receiver: (
+        frame.plane == "cast" and receiver == "n2" and (chunk_index(frame) or 0) % 10 == 1
+    )
+    ada.endpoint.broadcast(
+        0.0, "hall", "trainer", [node.address for node in nodes], content("s", "trainer", b"", model), "k"
+    )
     net.run()
     assert len(ada.acked) == 4
     assert "casts_repaired" not in ada.endpoint.counters
@@ -61,8 +77,12 @@ def test_chunks_that_many_miss_are_cast_again() -> None:
     ada, nodes = host_group(net, 4, SMALL_LIMITS)
     model = ada.add(random_bytes(400_000))
     lost = {(place, node) for place in (3, 50, 51) for node in ("n0", "n1", "n2")}
-    net.should_drop = lambda frame, receiver: (chunk_index(frame), receiver) in lost and not lost.discard((chunk_index(frame) or 0, receiver))
-    ada.endpoint.broadcast(0.0, "hall", "trainer", [node.address for node in nodes], content("s", "trainer", b"", model), "k")
+    net.should_drop = lambda frame, receiver: (
+        (chunk_index(frame), receiver) in lost and not lost.discard((chunk_index(frame) or 0, receiver))
+    )
+    ada.endpoint.broadcast(
+        0.0, "hall", "trainer", [node.address for node in nodes], content("s", "trainer", b"", model), "k"
+    )
     net.run()
     assert len(ada.acked) == 4
     assert ada.endpoint.counters["casts_repaired"] == 3
@@ -73,8 +93,12 @@ def test_a_member_far_behind_keeps_what_it_hears() -> None:
     net = FaultyNetwork()
     ada, nodes = host_group(net, 4, SMALL_LIMITS)
     model = ada.add(random_bytes(400_000))
-    net.should_drop = lambda frame, receiver: frame.plane == "cast" and receiver == "n2" and 0 < (chunk_index(frame) or 0) < 60
-    ada.endpoint.broadcast(0.0, "hall", "trainer", [node.address for node in nodes], content("s", "trainer", b"", model), "k")
+    net.should_drop = lambda frame, receiver: (
+        frame.plane == "cast" and receiver == "n2" and 0 < (chunk_index(frame) or 0) < 60
+    )
+    ada.endpoint.broadcast(
+        0.0, "hall", "trainer", [node.address for node in nodes], content("s", "trainer", b"", model), "k"
+    )
     net.run()
     assert len(ada.acked) == 4
     assert only_blob(nodes[2]) == random_bytes(400_000)
@@ -86,7 +110,9 @@ def test_a_frozen_member_does_not_stop_the_others() -> None:
     ada, nodes = host_group(net, 2, SMALL_LIMITS)
     model = ada.add(random_bytes(1_000_000))
     net.freeze("n1", until=200.0)
-    ada.endpoint.broadcast(0.0, "hall", "trainer", [node.address for node in nodes], content("s", "trainer", b"", model), "k")
+    ada.endpoint.broadcast(
+        0.0, "hall", "trainer", [node.address for node in nodes], content("s", "trainer", b"", model), "k"
+    )
     net.run(until=10.0)
     assert ada.acked == [("k", "n0")]
     net.run()
@@ -114,7 +140,12 @@ def test_a_cast_refused_as_stale_by_all_is_cast_again_under_the_newer_view() -> 
     ada, nodes = host_group(net, 4)
     net.decide = lambda site, message: "accept" if message.view >= 1 else "stale_view"
     ada.endpoint.broadcast(
-        0.0, "hall", "trainer", [node.address for node in nodes], content("s", "trainer", b"", ada.add(random_bytes(2_000_000))), "k"
+        0.0,
+        "hall",
+        "trainer",
+        [node.address for node in nodes],
+        content("s", "trainer", b"", ada.add(random_bytes(2_000_000))),
+        "k",
     )
     net.run()
     assert len(ada.refused) == 4
@@ -131,7 +162,12 @@ def test_a_forgotten_member_no_longer_counts() -> None:
     ada, nodes = host_group(net, 3, SMALL_LIMITS)
     net.freeze("n0", until=10_000.0)
     ada.endpoint.broadcast(
-        0.0, "hall", "trainer", [node.address for node in nodes], content("s", "trainer", b"", ada.add(random_bytes(200_000))), "k"
+        0.0,
+        "hall",
+        "trainer",
+        [node.address for node in nodes],
+        content("s", "trainer", b"", ada.add(random_bytes(200_000))),
+        "k",
     )
     net.run(until=5.0)
     assert [node for _, node, _ in unacked_messages(ada.endpoint)] == ["n0"]
@@ -148,7 +184,9 @@ def test_a_large_model_reaches_eight_nodes() -> None:
     named = ada.add(model)
     for node in nodes[:4]:
         ada.endpoint.send(0.0, node.address, content("s", "t", b"", named), "k")
-    ada.endpoint.broadcast(0.0, "hall", "trainer", [node.address for node in nodes[4:]], content("s", "trainer", b"", named), "c")
+    ada.endpoint.broadcast(
+        0.0, "hall", "trainer", [node.address for node in nodes[4:]], content("s", "trainer", b"", named), "c"
+    )
     net.run()
     assert all(bytes(node.blobs[named.digest]) == model for node in nodes)
 
@@ -161,7 +199,9 @@ def test_a_peer_that_was_given_up_and_is_back_says_what_it_has_as_soon_as_it_is_
     net.decide = lambda site, message: "park" if message.content.body == b"park" else "accept"
     ada.endpoint.send(net.now, bob.address, content("x", "y", b"park"), "parked")
     for each in range(probes):  # each reconnection asks once more
-        net.call_at(1.0 + each, lambda: (ada.endpoint.disconnected(net.now), ada.endpoint.connected(net.now), net.pump(ada)))
+        net.call_at(
+            1.0 + each, lambda: (ada.endpoint.disconnected(net.now), ada.endpoint.connected(net.now), net.pump(ada))
+        )
     net.run(until=probes + 5.0)
     ada.endpoint.forget_peer("bob")
     net.run(until=probes + 6.0)
@@ -170,7 +210,9 @@ def test_a_peer_that_was_given_up_and_is_back_says_what_it_has_as_soon_as_it_is_
     lost: list[bytes] = []
 
     def lose(frame: Any, receiver: str) -> bool:
-        chunk = frames.decode_chunk(frame.payload) if receiver == "bob" and frame.payload[0] == frames.CHUNK_MAGIC else None
+        chunk = (
+            frames.decode_chunk(frame.payload) if receiver == "bob" and frame.payload[0] == frames.CHUNK_MAGIC else None
+        )
         last = chunk is not None and chunk.chunk_index == chunk.chunk_count - 1
         if last:
             lost.append(frame.payload)
@@ -179,6 +221,8 @@ def test_a_peer_that_was_given_up_and_is_back_says_what_it_has_as_soon_as_it_is_
     net.should_drop = lose
     ada.endpoint.send(net.now, bob.address, content("x", "y", b"", model), "model")
     arrived: list[float] = []
-    net.on_step = lambda each: arrived.append(each.now) if not arrived and any(key == "model" for key, _ in ada.acked) else None
+    net.on_step = lambda each: (
+        arrived.append(each.now) if not arrived and any(key == "model" for key, _ in ada.acked) else None
+    )
     net.run(until=net.now + 1000.0)
     assert len(lost) == 2 and arrived[0] - (probes + 6.0) < 5.0

@@ -23,7 +23,9 @@ def test_a_blob_that_a_neighbour_brings_costs_its_sender_nothing(size: int, firs
         net.pump(neighbour)
 
     def say() -> None:
-        head.endpoint.send(net.now, member.address, content("head", "t2", b"word", head.add(model)), "word", defer_s=30.0)
+        head.endpoint.send(
+            net.now, member.address, content("head", "t2", b"word", head.add(model)), "word", defer_s=30.0
+        )
         net.pump(head)
 
     net.call_at(later, pass_on)
@@ -41,7 +43,9 @@ def test_without_the_blob_its_sender_brings_it_after_the_time(brought: str) -> N
     head, neighbour, member = (net.add_host(name) for name in ("head", "neighbour", "member"))
     model = random_bytes(100_000)
     if brought == "other bytes":
-        neighbour.endpoint.send(0.0, member.address, content("t1", "t2", b"bytes", neighbour.add(random_bytes(100_000, 1))), "bytes")
+        neighbour.endpoint.send(
+            0.0, member.address, content("t1", "t2", b"bytes", neighbour.add(random_bytes(100_000, 1))), "bytes"
+        )
     head.endpoint.send(0.0, member.address, content("head", "t2", b"word", head.add(model)), "word", defer_s=30.0)
     net.run(until=29.0)
     assert "word" not in {message.content.body.decode() for message in member.arrived}

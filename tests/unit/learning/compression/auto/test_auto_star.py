@@ -52,7 +52,13 @@ def test_the_books_balance_if_any_node_gets_any_scheme_in_any_round(seed: int, m
         mixes.add(frozenset(chosen.level for chosen in self.slots.values()))
 
     monkeypatch.setattr(SchemeChooser, "close_round", by_dice)
-    schedule = CodedSchedule(job(rounds=12, **JOBS[seed % 4]), 4, REAL_OPS, seed, FaultRates(crashes=seed // 4 % 4 * 3 + 2, leaves=seed % 5 == 4))
+    schedule = CodedSchedule(
+        job(rounds=12, **JOBS[seed % 4]),
+        4,
+        REAL_OPS,
+        seed,
+        FaultRates(crashes=seed // 4 % 4 * 3 + 2, leaves=seed % 5 == 4),
+    )
     assert schedule.run(10_000).why == ""
     assert [record.round for record in schedule.hosts["server"].history] == list(range(1, 13))
     assert max(schedule.imbalances().values(), default=0.0) <= 1e-6

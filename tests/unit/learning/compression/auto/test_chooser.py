@@ -21,7 +21,13 @@ from fog_learning.compression.auto.chooser import (
     LossTrend,
     SchemeChooser,
 )
-from fog_learning.compression.auto.cost_model import COST_TOLERANCE, ROUNDS_BY_SCHEME, CompressionLevel, CostModel, NodeCosts
+from fog_learning.compression.auto.cost_model import (
+    COST_TOLERANCE,
+    ROUNDS_BY_SCHEME,
+    CompressionLevel,
+    CostModel,
+    NodeCosts,
+)
 from fog_learning.core.costs.codec_sizes import payload_bytes
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.objectives import Prices
@@ -29,40 +35,66 @@ from fog_learning.validation.job_reader import job_from
 
 VALUES = 101_770
 SIZES = {scheme: payload_bytes(scheme, [(VALUES,)]) for scheme in ROUNDS_BY_SCHEME}
-RUNGS = [CompressionLevel(scheme, 2 * SIZES[scheme], rounds / ROUNDS_BY_SCHEME[Scheme()]) for scheme, rounds in ROUNDS_BY_SCHEME.items()]
+RUNGS = [
+    CompressionLevel(scheme, 2 * SIZES[scheme], rounds / ROUNDS_BY_SCHEME[Scheme()])
+    for scheme, rounds in ROUNDS_BY_SCHEME.items()
+]
 LAN, SLOW = 1e8, 1e5
 
 
 @pytest.mark.parametrize(
     ("bits_s", "expected"),
-    [(1e4, ["ternary 0.0025"]), (1e5, ["ternary 0.01"]), (1e6, ["ternary 0.05"]), (1e7, ["ternary 0.05", "quantize 4"]), (1e9, ["none"])],
+    [
+        (1e4, ["ternary 0.0025"]),
+        (1e5, ["ternary 0.01"]),
+        (1e6, ["ternary 0.05"]),
+        (1e7, ["ternary 0.05", "quantize 4"]),
+        (1e9, ["none"]),
+    ],
 )
 def test_equal_links_get_the_choice_of_the_prototype(bits_s: float, expected: list[str]):
     """Exactly so with the prototype's rounds. With ours, the two leanest rungs cost the same at 10 kbit/s, and the richer one is taken."""
     nodes = [NodeCosts(0.2 + 0.05, 8 / bits_s)] * 10
     theirs = [
-        CompressionLevel(rung.scheme, rung.size_bytes, rounds / 10.7) for rung, rounds in zip(RUNGS, (10.7, 10.7, 11, 14, 25.7, 55), strict=True)
+        CompressionLevel(rung.scheme, rung.size_bytes, rounds / 10.7)
+        for rung, rounds in zip(RUNGS, (10.7, 10.7, 11, 14, 25.7, 55), strict=True)
     ]
     (at,) = set(CostModel(theirs, nodes).best_choice())
     assert str(RUNGS[at].scheme) in expected
     ours = CostModel(RUNGS, nodes)
-    assert ours.best_choice() == [at] * 10 or (bits_s == 1e4 and ours.cost(ours.best_choice()) <= COST_TOLERANCE * ours.cost([at] * 10))
+    assert ours.best_choice() == [at] * 10 or (
+        bits_s == 1e4 and ours.cost(ours.best_choice()) <= COST_TOLERANCE * ours.cost([at] * 10)
+    )
 
 
 @pytest.mark.parametrize("prices", [Prices(), Prices(0.0, 1.0), Prices(1.0, 0.1, 0.5)], ids=str)
 @pytest.mark.parametrize("seed", range(15))
 def test_no_choice_of_three_nodes_is_much_cheaper(prices: Prices, seed: int):
     rng = Random(seed)
-    nodes = [NodeCosts(rng.uniform(0.05, 0.4), 10 ** rng.uniform(-8, -3), rng.randint(1, 5), 3.0, 0.3, rng.choice([1e-8, 3e-6])) for _ in range(3)]
+    nodes = [
+        NodeCosts(
+            rng.uniform(0.05, 0.4), 10 ** rng.uniform(-8, -3), rng.randint(1, 5), 3.0, 0.3, rng.choice([1e-8, 3e-6])
+        )
+        for _ in range(3)
+    ]
 
     def cost(choice: Any) -> float:
         own = [(node, RUNGS[at]) for node, at in zip(nodes, choice, strict=True)]
         seconds = max(node.fixed_s + node.byte_s * rung.size_bytes for node, rung in own)
         joules = sum(3.0 * seconds + 0.3 + node.byte_j * rung.size_bytes for node, rung in own)
         rounds = prod(rung.round_multiple**node.rows for node, rung in own) ** (1 / sum(node.rows for node in nodes))
-        return float(rounds * (prices.latency * seconds + prices.energy * joules + prices.bytes * sum(rung.size_bytes for _, rung in own) / 1e6))
+        return float(
+            rounds
+            * (
+                prices.latency * seconds
+                + prices.energy * joules
+                + prices.bytes * sum(rung.size_bytes for _, rung in own) / 1e6
+            )
+        )
 
-    assert cost(CostModel(RUNGS, nodes, prices).best_choice()) <= COST_TOLERANCE * min(map(cost, product(range(len(RUNGS)), repeat=3))) * (1 + 1e-9)
+    assert cost(CostModel(RUNGS, nodes, prices).best_choice()) <= COST_TOLERANCE * min(
+        map(cost, product(range(len(RUNGS)), repeat=3))
+    ) * (1 + 1e-9)
 
 
 class Played:
@@ -70,7 +102,14 @@ class Played:
 
     def __init__(self, announced: list[float | None], **sections: Any) -> None:
         job = job_from(
-            {"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "compression": {"up": "auto"}, "train": {"rounds": 200}, **sections}
+            {
+                "name": "a",
+                "method": {"name": "fedavg"},
+                "model": {"name": "mlp"},
+                "compression": {"up": "auto"},
+                "train": {"rounds": 200},
+                **sections,
+            }
         )
         chooser = SchemeChooser.from_job(job, 20)
         assert chooser is not None
@@ -114,7 +153,9 @@ def test_faster_nodes_send_the_richest_scheme_that_costs_no_time():
 def test_unknown_or_wrong_rates_end_in_about_the_choice_of_the_true_ones(announced: float | None, rates: list[float]):
     played, truth = Played([announced] * 3), CostModel(RUNGS, [NodeCosts(0.25, 1 / rate) for rate in rates])
     played.play(16, rates)
-    assert truth.cost([played.chooser.slots[slot].level for slot in played.live]) <= 1.1 * truth.cost(truth.best_choice())
+    assert truth.cost([played.chooser.slots[slot].level for slot in played.live]) <= 1.1 * truth.cost(
+        truth.best_choice()
+    )
 
 
 def test_a_long_round_trip_is_not_taken_for_a_slow_link():
@@ -166,7 +207,10 @@ def test_a_node_that_misses_rounds_goes_down_and_gives_the_others_no_time():
     for number, expected in enumerate(["none", "ternary 0.0025"], 1):
         played.chooser.close_round(number, nan, played.live, [0])
         assert played.ups == [expected, "none", "none"]
-    assert played.chooser.metric_commands(played.live) == [ReportMetric("codec/none/free", 2.0), ReportMetric("codec/ternary 0.0025/late", 1.0)]
+    assert played.chooser.metric_commands(played.live) == [
+        ReportMetric("codec/none/free", 2.0),
+        ReportMetric("codec/ternary 0.0025/late", 1.0),
+    ]
     assert played.play(12, [LAN] * 3) == ["none"] * 3
     assert ReportMetric("codec/ternary 0.0025/late", 0.0) in played.chooser.metric_commands(played.live)
 
@@ -177,7 +221,9 @@ def test_a_false_time_of_computation_leaves_the_others_alone(claim: float | None
     for number in range(1, 9):
         for slot in played.live:
             played.chooser.slots[slot].down_bytes = 0
-            played.chooser.record_arrival(slot, 0.26, 0.2 if slot else claim, SIZES[played.chooser.schemes_for(slot)[0]])
+            played.chooser.record_arrival(
+                slot, 0.26, 0.2 if slot else claim, SIZES[played.chooser.schemes_for(slot)[0]]
+            )
         played.chooser.close_round(number, nan, played.live, ())
     assert played.ups[1:] == ["none", "none"]
 

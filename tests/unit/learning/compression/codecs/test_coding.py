@@ -20,7 +20,18 @@ from support.few import example_count
 
 SHAPES = [(40, 3, 5, 5), (40,), (), (0, 3), (10, 130), (10,)]
 SIZE = total_values(SHAPES)
-NEAREST = ["float16", "quantize 8", "quantize 4", "quantize 2", "quantize 1", "topk 0.05", "ternary 0.05", "sign", "lowrank 2", "tcs 0.055"]
+NEAREST = [
+    "float16",
+    "quantize 8",
+    "quantize 4",
+    "quantize 2",
+    "quantize 1",
+    "topk 0.05",
+    "ternary 0.05",
+    "sign",
+    "lowrank 2",
+    "tcs 0.055",
+]
 ALL = ["none", "union", *NEAREST, "quantize 4 stochastic"]
 
 
@@ -89,7 +100,11 @@ def test_the_largest_are_those_of_a_stable_sort(count: int, kind: str) -> None:
     assert np.array_equal(largest_positions(values, count), np.sort(order[values[order] != 0]))
 
 
-TAILS = arrays(np.float32, 36, elements=st.just(0.0) | st.floats(-(2.0**20), 2.0**20, width=32).filter(lambda value: abs(value) > 1e-12))
+TAILS = arrays(
+    np.float32,
+    36,
+    elements=st.just(0.0) | st.floats(-(2.0**20), 2.0**20, width=32).filter(lambda value: abs(value) > 1e-12),
+)
 
 
 @settings(max_examples=example_count(40))
@@ -116,7 +131,9 @@ def test_stochastic_rounding_is_unbiased_and_nearest_rounding_is_not(bits: int) 
     values, draws = drawn(size=64), 2048
     step = np.abs(values).max() * (2 if bits == 1 else 1 / (2 ** (bits - 1) - 1))
     tiled, bound = np.tile(values, draws), 4.5 * step / 2 / draws**0.5
-    stochastic, nearest = (travelled(tiled, f"quantize {bits}{how}").reshape(draws, -1).mean(0, np.float64) for how in (" stochastic", ""))
+    stochastic, nearest = (
+        travelled(tiled, f"quantize {bits}{how}").reshape(draws, -1).mean(0, np.float64) for how in (" stochastic", "")
+    )
     assert np.abs(stochastic - values).max() < bound < np.abs(nearest - values).max()
 
 
@@ -163,7 +180,9 @@ def test_tcs_sends_the_global_mask_and_the_largest_outside_it() -> None:
 @pytest.mark.parametrize("name", ALL)
 def test_the_estimate_of_the_bytes_is_near(name: str) -> None:
     scheme = Scheme.parse(name)
-    assert len(encode(drawn(), SHAPES, scheme, last_change=drawn(1))) == pytest.approx(payload_bytes(scheme, SHAPES), rel=0.02)
+    assert len(encode(drawn(), SHAPES, scheme, last_change=drawn(1))) == pytest.approx(
+        payload_bytes(scheme, SHAPES), rel=0.02
+    )
 
 
 @pytest.mark.parametrize("name", ALL)
@@ -180,7 +199,9 @@ def test_values_of_a_diverged_training_are_not_coded(bad: float) -> None:
 
 
 def test_only_an_allowed_codec_with_its_parameter_is_decoded() -> None:
-    schemes = [Scheme.parse(name) for name in ("none", "quantize 4", "quantize 8", "topk 0.01", "topk 0.02", "ternary 0.01")]
+    schemes = [
+        Scheme.parse(name) for name in ("none", "quantize 4", "quantize 8", "topk 0.01", "topk 0.02", "ternary 0.01")
+    ]
     for scheme in schemes:
         content = encode(drawn(), SHAPES, scheme)
         assert scheme_of(content, SHAPES, schemes) == scheme

@@ -26,10 +26,20 @@ from support.serving import serving_job
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 
-NAMES = [*(f"quantize {bits}" for bits in (8, 4, 2, 1)), "topk 0.02", "topk 0.2", "topk 1", "ternary 0.1", "ternary 0.5"]
+NAMES = [
+    *(f"quantize {bits}" for bits in (8, 4, 2, 1)),
+    "topk 0.02",
+    "topk 0.2",
+    "topk 1",
+    "ternary 0.1",
+    "ternary 0.5",
+]
 BACKEND: Any = SimpleNamespace(device="cpu", dtype=torch.float32)
 SIGNED = np.random.default_rng(0).normal(size=(6, 301)).astype(np.float32)
-MIXED = np.where(np.arange(6)[:, None] % 2, SIGNED, np.maximum(SIGNED, 0)) * np.logspace(-9, 6, 6, dtype=np.float32)[:, None]
+MIXED = (
+    np.where(np.arange(6)[:, None] % 2, SIGNED, np.maximum(SIGNED, 0))
+    * np.logspace(-9, 6, 6, dtype=np.float32)[:, None]
+)
 
 
 def travelled(rows: Any, name: str) -> Any:
@@ -48,20 +58,28 @@ def test_no_row_depends_on_the_others(name: str) -> None:
     assert np.array_equal(travelled(MIXED, name), np.concatenate([travelled(row[None], name) for row in MIXED]))
 
 
-@pytest.mark.parametrize(("bits", "signed", "rectified"), [(8, 0.01, 0.004), (4, 0.2, 0.08), (2, 0.38, 0.25), (1, 0.64, 0.43)])
+@pytest.mark.parametrize(
+    ("bits", "signed", "rectified"), [(8, 0.01, 0.004), (4, 0.2, 0.08), (2, 0.38, 0.25), (1, 0.64, 0.43)]
+)
 def test_rows_without_a_negative_value_spend_no_bit_on_signs(bits: int, signed: float, rectified: float) -> None:
     error = errors(MIXED, f"quantize {bits}")
     assert error[::2].max() < rectified < error[1::2].min() and error.max() < signed
 
 
-TABLES = arrays(np.float32, st.tuples(st.integers(1, 3), st.integers(1, 40)), elements=st.just(0.0) | st.integers(-999, 999).map(float))
+TABLES = arrays(
+    np.float32,
+    st.tuples(st.integers(1, 3), st.integers(1, 40)),
+    elements=st.just(0.0) | st.integers(-999, 999).map(float),
+)
 
 
 @settings(max_examples=example_count(60))
 @given(TABLES, st.floats(0.01, 1))
 def test_topk_and_ternary_keep_the_largest_of_each_row(rows: Any, fraction: float) -> None:
     count = max(1, round(float(f"{fraction:.3f}") * rows.shape[1]))
-    for row, top, signs in zip(rows, travelled(rows, f"topk {fraction:.3f}"), travelled(rows, f"ternary {fraction:.3f}"), strict=True):
+    for row, top, signs in zip(
+        rows, travelled(rows, f"topk {fraction:.3f}"), travelled(rows, f"ternary {fraction:.3f}"), strict=True
+    ):
         sent = top != 0
         assert sorted(np.abs(row[sent])) == [value for value in sorted(np.abs(row))[-count:] if value]
         assert np.allclose(top, row * sent, rtol=1e-3)
@@ -75,7 +93,9 @@ def test_any_bytes_of_a_row_decode_and_leave_the_other_rows_alone(name: str, siz
     good = encode_rows(SIGNED[:1, :size], scheme)
     assert good is not None
     noise = random.integers(256, size=(300, good.shape[1]), dtype=np.uint8)
-    content = np.concatenate([noise, good ^ noise * (random.random(noise.shape) < 2 / good.size), good | 255, good & 0, good])
+    content = np.concatenate(
+        [noise, good ^ noise * (random.random(noise.shape) < 2 / good.size), good | 255, good & 0, good]
+    )
     content.flags.writeable = False
     rows = decode_rows(content, size, scheme)
     assert np.array_equal(rows[-1], decode_rows(good, size, scheme)[0])
@@ -83,7 +103,9 @@ def test_any_bytes_of_a_row_decode_and_leave_the_other_rows_alone(name: str, siz
         assert ((np.nan_to_num(rows) != 0).sum(1) <= max(1, round(scheme.amount * size))).all()
 
 
-@pytest.mark.parametrize("positions", ["000f", "f00c", "3303", "1303"], ids=["too many", "beyond", "twice", "descending"])
+@pytest.mark.parametrize(
+    "positions", ["000f", "f00c", "3303", "1303"], ids=["too many", "beyond", "twice", "descending"]
+)
 def test_a_row_with_impossible_positions_is_not_a_number(positions: str) -> None:
     """Two of 40 positions: four low bits each, then four bits for the high parts."""
     good, bad = (np.frombuffer(bytes.fromhex(f"0000803f {each} 00"), np.uint8) for each in ("3103", positions))
@@ -106,9 +128,12 @@ def test_training_and_serving_code_alike_and_send_what_no_codec_holds_as_it_is()
     for flat, expected in ((MIXED, travelled(MIXED, "quantize 2")), (MIXED + np.inf, MIXED + np.inf)):
         rows = flat.reshape(6, 7, 43)
         sent = segments.pack_rows(rows, "quantize 2")
-        assert sent.fits(tensor, codec) and np.array_equal(segments.unpack_rows(sent, tensor, "quantize 2"), expected.reshape(rows.shape))
+        assert sent.fits(tensor, codec) and np.array_equal(
+            segments.unpack_rows(sent, tensor, "quantize 2"), expected.reshape(rows.shape)
+        )
         assert np.array_equal(
-            unpack_activations("z", pack_activations("z", torch.from_numpy(rows), codec), BACKEND, codec), expected.reshape(rows.shape)
+            unpack_activations("z", pack_activations("z", torch.from_numpy(rows), codec), BACKEND, codec),
+            expected.reshape(rows.shape),
         )
 
 
@@ -121,7 +146,10 @@ def test_rows_of_another_codec_than_the_jobs_are_refused(other: Any) -> None:
 
 def test_few_bytes_cannot_announce_a_huge_tensor() -> None:
     codec, size = CodecChoice(ternary=1e-12), 1 << 40
-    sent = {"z": torch.empty(0, size), "z.coded": torch.zeros(1, coded_row_bytes(codec.scheme, size), dtype=torch.uint8)}
+    sent = {
+        "z": torch.empty(0, size),
+        "z.coded": torch.zeros(1, coded_row_bytes(codec.scheme, size), dtype=torch.uint8),
+    }
     with pytest.raises(OpError, match="do not fit"):
         unpack_activations("z", sent, BACKEND, codec)
 

@@ -32,7 +32,10 @@ NAMES = [
     "tcs 0.5",
     "union",
 ]
-CONTENTS = {name: encode(VALUES * (name != "union" or VALUES > 1), SHAPES, Scheme.parse(name), last_change=KNOWN) for name in NAMES}
+CONTENTS = {
+    name: encode(VALUES * (name != "union" or VALUES > 1), SHAPES, Scheme.parse(name), last_change=KNOWN)
+    for name in NAMES
+}
 
 
 def survives(content: bytes) -> None:
@@ -60,7 +63,11 @@ def test_every_byte_may_be_changed(name: str) -> None:
             survives(content[:place] + bytes([other]) + content[place + 1 :])
 
 
-EDITS = st.lists(st.tuples(st.integers(0, 12) | st.integers(0, 200), st.integers(0, 3), st.binary(max_size=4)), min_size=1, max_size=4)
+EDITS = st.lists(
+    st.tuples(st.integers(0, 12) | st.integers(0, 200), st.integers(0, 3), st.binary(max_size=4)),
+    min_size=1,
+    max_size=4,
+)
 
 
 def edited(name: str, edits: list[tuple[int, int, bytes]]) -> bytes:
@@ -91,7 +98,11 @@ def test_many_edited_and_random_contents(content: bytes) -> None:
 def test_a_short_content_that_announces_much_allocates_little(number: int) -> None:
     shapes, size = [(4096, 4096)], 1 << 24
     announced = [
-        write_varint(number) + write_varint(parameter) + write_varint(size - 1) + bytes([form]) + write_varint(size >> 3)
+        write_varint(number)
+        + write_varint(parameter)
+        + write_varint(size - 1)
+        + bytes([form])
+        + write_varint(size >> 3)
         for parameter in (0, 4, size)
         for form in range(4)
     ]
@@ -111,7 +122,9 @@ def test_a_count_of_all_positions_allocates_nothing_without_their_values() -> No
         for codec in ("topk", "ternary", "union"):
             with pytest.raises(WireError, match="count of positions"):
                 decode(
-                    write_varint(CODECS_BY_NUMBER.index(codec)) + write_varint(4 if codec == "union" else 1 << 24) + write_varint(1 << 24),
+                    write_varint(CODECS_BY_NUMBER.index(codec))
+                    + write_varint(4 if codec == "union" else 1 << 24)
+                    + write_varint(1 << 24),
                     [(1 << 24,)],
                 )
         assert tracemalloc.get_traced_memory()[1] < 1 << 20

@@ -23,7 +23,9 @@ from support.identities import keyring
 
 
 def fleet_of(folder: Path, *tables: dict[str, Any], **options: Any) -> DirectStatsClient:
-    return DirectStatsClient({f"pi-{at}": write_table(folder / f"{at}.csv", table) for at, table in enumerate(tables, 1)}, **options)
+    return DirectStatsClient(
+        {f"pi-{at}": write_table(folder / f"{at}.csv", table) for at, table in enumerate(tables, 1)}, **options
+    )
 
 
 def column(stats: Any, name: str) -> ColumnStats:
@@ -84,7 +86,9 @@ def test_odd_nodes_are_named(tmp_path: Path):
     ],
 )
 @pytest.mark.parametrize("nodes", [2, 4])
-def test_another_unit_is_told_from_another_place(tmp_path: Path, mean: float, factor: float, offset: float, finding: str, nodes: int):
+def test_another_unit_is_told_from_another_place(
+    tmp_path: Path, mean: float, factor: float, offset: float, finding: str, nodes: int
+):
     tables = [{"v": np.random.default_rng(seed).normal(mean, 3, 100)} for seed in range(nodes)]
     tables[-1]["v"] = tables[-1]["v"] * factor + offset
     assert said(fleet_of(tmp_path, *tables).stats()) == ([f"pi-{nodes}: v {finding}"] if finding else [])
@@ -116,7 +120,9 @@ def test_the_label_may_be_absent_named_whole_numbers_or_measurements(tmp_path: P
 
 def test_a_class_or_word_that_is_rare_everywhere_is_reported_without_its_name(tmp_path: Path):
     fleet = fleet_of(tmp_path, {"label": ["idle", "run"] * 20 + ["Idle"]})
-    assert said(fleet.stats()) == ["pi-1: some classes have fewer than 10 rows; they may be misspelt"] and "Idle" not in repr(fleet.messages)
+    assert said(fleet.stats()) == [
+        "pi-1: some classes have fewer than 10 rows; they may be misspelt"
+    ] and "Idle" not in repr(fleet.messages)
     fleet = fleet_of(tmp_path, {"mode": ["idle", "run"] * 20 + ["Idle"], "v": range(41)})
     assert said(fleet.stats()) == ["pi-1: mode has words in fewer than 10 rows; they may be misspelt"]
 
@@ -132,7 +138,9 @@ def test_daily_files_and_the_test_part_are_read_with_times_and_booleans(tmp_path
 
 def test_images_are_measured_per_channel(tmp_path: Path):
     images = [np.random.default_rng(seed).integers(0, 256, (60, 3, 8, 8)) for seed in range(4)]
-    for at, x in enumerate((images[0].astype(np.uint8), images[1].astype(np.uint8), images[2] / 255, images[3][:, :, :6].astype(np.uint8))):
+    for at, x in enumerate(
+        (images[0].astype(np.uint8), images[1].astype(np.uint8), images[2] / 255, images[3][:, :, :6].astype(np.uint8))
+    ):
         np.savez(tmp_path / f"{at}.npz", x=x, y=np.arange(60) % 2)
     fleet = DirectStatsClient({f"pi-{at + 1}": tmp_path / f"{at}.npz" for at in range(4)})
     stats = fleet.stats()
@@ -151,20 +159,31 @@ def test_small_counts_rare_words_and_extremes_stay_on_the_node(tmp_path: Path):
     table["pressure"][0] = 5000.5
     fleet = fleet_of(tmp_path, table)
     stats, columns = fleet.stats(), told(fleet).columns
-    assert (columns["name"].category_counts, columns["temperature"].missing, columns["rare"].moments) == ({"nobody": 391}, None, None)
+    assert (columns["name"].category_counts, columns["temperature"].missing, columns["rare"].moments) == (
+        {"nobody": 391},
+        None,
+        None,
+    )
     assert columns["pressure"].bin_runs[-1][1] < 34
     assert "pi-1: temperature is missing in fewer than 10 rows" in said(stats)
 
 
 def test_joined_bins_hold_ten_values_and_do_not_show_where_the_smallest_lies():
-    assert merge_small_bins([0, 0, 1, 4, 6, 3, 50, 10, 9, 0, 1, 2, 0], 10) == ((0, 5, 11), (6, 7, 50), (7, 8, 10), (8, 11, 10))
+    assert merge_small_bins([0, 0, 1, 4, 6, 3, 50, 10, 9, 0, 1, 2, 0], 10) == (
+        (0, 5, 11),
+        (6, 7, 50),
+        (7, 8, 10),
+        (8, 11, 10),
+    )
 
 
 def test_a_node_with_few_rows_tells_nothing_of_them(tmp_path: Path):
     assert Data(name="any").min_rows == MIN_ROWS
     fleet = fleet_of(tmp_path, sensor_columns(1, 19), sensor_columns(2, 9))
     stats = fleet.stats()
-    assert [(node.rows, node.columns) for node in stats.nodes] == [(19, ()), (None, ())] and told(fleet) == DatasetSummary()
+    assert [(node.rows, node.columns) for node in stats.nodes] == [(19, ()), (None, ())] and told(
+        fleet
+    ) == DatasetSummary()
     assert said(stats) == ["all nodes: fewer than 20 rows, which is too few to share statistics"]
     assert fleet.stats(min_rows=10).rows == 19
 
@@ -173,7 +192,9 @@ def test_a_node_with_few_rows_tells_nothing_of_them(tmp_path: Path):
 def test_withheld_class_counts_do_not_leave_under_another_label(tmp_path: Path, label: str):
     fleet = fleet_of(tmp_path, sensor_columns(1) | {"code": np.arange(400) % 3}, withholding=("pi-1",))
     fleet.stats(label=label)
-    described = {name for name, each in told(fleet).columns.items() if each.category_counts or each.moments or each.bin_runs}
+    described = {
+        name for name, each in told(fleet).columns.items() if each.category_counts or each.moments or each.bin_runs
+    }
     assert described == {"temperature", "pressure"} - {label}
 
 
@@ -181,7 +202,10 @@ def test_unreadable_files_are_a_finding_that_quotes_no_value(tmp_path: Path):
     fleet = fleet_of(tmp_path, sensor_columns(1), {"v": [*range(399), "secret"]})
     fleet.paths = {**fleet.paths, "pi-3": tmp_path / "gone"}
     stats = fleet.stats()
-    assert stats.rows == 400 and [(each.kind, each.nodes) for each in stats.findings] == [("unreadable", ("pi-2",)), ("unreadable", ("pi-3",))]
+    assert stats.rows == 400 and [(each.kind, each.nodes) for each in stats.findings] == [
+        ("unreadable", ("pi-2",)),
+        ("unreadable", ("pi-3",)),
+    ]
     assert "line 401" in stats.findings[0].text and "secret" not in repr(fleet.messages)
 
 
@@ -197,12 +221,17 @@ def test_a_row_does_not_leave_as_the_header(tmp_path: Path):
 def test_the_first_row_of_words_without_a_header_does_not_leave_as_names(tmp_path: Path):
     (file := tmp_path / "a.csv").write_text("".join(f"person-{at},{('flu', 'cold')[at % 2]}\n" for at in range(40)))
     fleet = DirectStatsClient({"pi-1": file})
-    assert [each.name for each in fleet.stats().columns] == ["column 1", "column 2"] and "person-" not in repr(fleet.messages)
+    assert [each.name for each in fleet.stats().columns] == ["column 1", "column 2"] and "person-" not in repr(
+        fleet.messages
+    )
 
 
 @pytest.mark.parametrize(
     ("rows", "kept", "value"),
-    [("x;7,654\n" * 30, "set data.format.decimal to '.' or ','", "654"), ("x;9876.5\n" * 30 + "x;765", "add a line end", "765")],
+    [
+        ("x;7,654\n" * 30, "set data.format.decimal to '.' or ','", "654"),
+        ("x;9876.5\n" * 30 + "x;765", "add a line end", "765"),
+    ],
     ids=["unclear", "cut"],
 )
 def test_a_problem_keeps_its_remedy_and_loses_its_value(tmp_path: Path, rows: str, kept: str, value: str):
@@ -216,11 +245,17 @@ def test_a_message_about_an_unclear_number_does_not_tell_it(tmp_path: Path):
     fleet = DirectStatsClient({"pi-1": file})
     fleet.stats()
     assert "654" not in "".join((told(fleet).problem, *told(fleet).notes)).replace(str(file), "")
-    assert _without_values("/d/2026 a.csv, line 12: '7,654' may be 7.654 or -7654; 3 fields") == "/d/2026 a.csv, line 12: '…' may be … or …; 3 fields"
+    assert (
+        _without_values("/d/2026 a.csv, line 12: '7,654' may be 7.654 or -7654; 3 fields")
+        == "/d/2026 a.csv, line 12: '…' may be … or …; 3 fields"
+    )
 
 
 def test_sealed_figures_are_the_same_and_cannot_be_read_on_their_way(tmp_path: Path, authority: CertificateAuthority):
-    plain, sealed = DirectStatsClient(write_skewed_tables(tmp_path)), DirectStatsClient(write_skewed_tables(tmp_path), authority)
+    plain, sealed = (
+        DirectStatsClient(write_skewed_tables(tmp_path)),
+        DirectStatsClient(write_skewed_tables(tmp_path), authority),
+    )
     assert sealed.stats() == plain.stats()
     assert [b"pressure" in msgspec.msgpack.encode(each) for each in plain.messages[-2:]] == [True, True]
     assert not any(b"pressure" in msgspec.msgpack.encode(each) for each in sealed.messages)
@@ -230,12 +265,26 @@ def test_what_is_changed_on_the_way_is_not_believed(tmp_path: Path, authority: C
     fleet = fleet_of(tmp_path, sensor_columns(1), authority=authority)
     other = keyring(authority, "pi-9").certificate
     for kind, change, text in [
-        (StatsAnswer, lambda answer: replace(answer, figures=msgspec.msgpack.encode(DatasetSummary(50))), "it is not sealed"),
+        (
+            StatsAnswer,
+            lambda answer: replace(answer, figures=msgspec.msgpack.encode(DatasetSummary(50))),
+            "it is not sealed",
+        ),
         (StatsQuery, lambda query: replace(query, request=replace(query.request, label="mode")), "altered on its way"),
-        (StatsQuery, lambda query: replace(query, request=replace(query.request, certificate=other)), "does not belong to operator ada"),
-        (StatsQuery, lambda query: replace(query, request=replace(query.request, limits=b"\x80")), "only one of query and answer would be sealed"),
+        (
+            StatsQuery,
+            lambda query: replace(query, request=replace(query.request, certificate=other)),
+            "does not belong to operator ada",
+        ),
+        (
+            StatsQuery,
+            lambda query: replace(query, request=replace(query.request, limits=b"\x80")),
+            "only one of query and answer would be sealed",
+        ),
     ]:
-        fleet.intercept = lambda message, kind=kind, change=change: change(message) if isinstance(message, kind) else message
+        fleet.intercept = lambda message, kind=kind, change=change: (
+            change(message) if isinstance(message, kind) else message
+        )
         stats = fleet.stats()
         assert stats.rows == 0 and text in stats.findings[0].text
 
@@ -257,7 +306,9 @@ def test_what_is_changed_on_the_way_is_not_believed(tmp_path: Path, authority: C
 def test_impossible_figures_cost_only_their_node(tmp_path: Path, wrong: dict[str, Any]):
     fleet = fleet_of(tmp_path, sensor_columns(1, 100), sensor_columns(2, 20))
     figures = msgspec.msgpack.encode({"rows": 50, "columns": {"pressure": {"kind": "number"} | wrong}})
-    fleet.intercept = lambda message: replace(message, figures=figures) if getattr(message, "node", "") == "pi-2" else message
+    fleet.intercept = lambda message: (
+        replace(message, figures=figures) if getattr(message, "node", "") == "pi-2" else message
+    )
     stats = fleet.stats()
     assert stats.rows == 100 and said(stats)[0].startswith("pi-2: the answer fails its check")
 
@@ -270,7 +321,11 @@ def test_names_and_words_stay_text(tmp_path: Path):
 
 @pytest.mark.parametrize(
     ("options", "text"),
-    [({"nodes": ["pi-7"]}, "not on pi-7, but on pi-1"), ({"min_rows": 9}, "at least 10"), ({"format": {"decimals": ","}}, "decimal")],
+    [
+        ({"nodes": ["pi-7"]}, "not on pi-7, but on pi-1"),
+        ({"min_rows": 9}, "at least 10"),
+        ({"format": {"decimals": ","}}, "decimal"),
+    ],
 )
 def test_wrong_arguments_are_refused_before_a_node_is_asked(tmp_path: Path, options: dict[str, Any], text: str):
     fleet = fleet_of(tmp_path, sensor_columns(1, 20))

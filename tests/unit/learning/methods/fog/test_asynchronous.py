@@ -9,7 +9,18 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, OpError
-from fog_common.runtime.machine import Command, Delivered, Handle, Joined, OpCompleted, Peer, ReportMetric, RunOp, Send, Started
+from fog_common.runtime.machine import (
+    Command,
+    Delivered,
+    Handle,
+    Joined,
+    OpCompleted,
+    Peer,
+    ReportMetric,
+    RunOp,
+    Send,
+    Started,
+)
 from fog_common.wire.control.slots import Slots
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, ClusterUpdate
@@ -29,17 +40,25 @@ def job(method: dict[str, Any] | None = None, **sections: Any) -> JobFile:
 def fleet(*clusters: int, between: int = 0) -> tuple[Peer, ...]:
     """A tree whose root has the name that a placement gives it."""
     names = {"root": "server"}
-    return tuple(replace(p, task=names.get(p.task, p.task), parent=names.get(p.parent, p.parent)) for p in tree(*clusters, between=between))
+    return tuple(
+        replace(p, task=names.get(p.task, p.task), parent=names.get(p.parent, p.parent))
+        for p in tree(*clusters, between=between)
+    )
 
 
 def _advance(task: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> Any:
     each = range(numbers["updates"])
-    change = sum(numbers[f"n{i}"] * numbers[f"factor{i}"] * np.array(inputs[f"add{i}"]) for i in each) / sum(numbers[f"n{i}"] for i in each)
+    change = sum(numbers[f"n{i}"] * numbers[f"factor{i}"] * np.array(inputs[f"add{i}"]) for i in each) / sum(
+        numbers[f"n{i}"] for i in each
+    )
     return {"weights": (inputs["weights"] + change).tolist()}, {}
 
 
 LIST_OPS = OPS | {
-    "difference": lambda task, inputs, numbers: ({"change": np.subtract(inputs["trained"], inputs["base"]).tolist()}, {}),
+    "difference": lambda task, inputs, numbers: (
+        {"change": np.subtract(inputs["trained"], inputs["base"]).tolist()},
+        {},
+    ),
     "advance": _advance,
 }
 
@@ -50,7 +69,10 @@ def checked_models(schedule: RandomSchedule) -> list[float]:
     assert not finish.why
     orders = [record.order for record in schedule.hosts["server"].history]
     for version, order in enumerate(orders):
-        changes = [examples(slot) * (training_increment(slot) - 0.5 * models[base]) / (1 + version - base) ** 0.5 for slot, _, base in order]
+        changes = [
+            examples(slot) * (training_increment(slot) - 0.5 * models[base]) / (1 + version - base) ** 0.5
+            for slot, _, base in order
+        ]
         models.append(models[-1] + sum(changes) / sum(examples(slot) for slot, _, _ in order))
     trainings = [(slot, base) for order in orders for slot, _, base in order]
     assert len(trainings) == len(set(trainings)) and len(orders) == schedule.job.train.rounds
@@ -78,7 +100,14 @@ def test_no_training_counts_twice_while_tasks_crash_and_trainers_change_their_cl
 @pytest.mark.parametrize("seed", tiered_cases(range(20), 0, 1))
 def test_each_evaluated_round_has_the_metrics_of_its_own_model(seed: int):
     spec = job({"mode": "vertical"}, evaluation={"where": "federated", "every": 2}, train={"rounds": 4})
-    schedule = RandomSchedule(spec, 0, LIST_OPS, seed, FaultRates(crashes=3) if seed else FaultRates(duplicate=0.0), peers=fleet(2, 1, 2, between=2))
+    schedule = RandomSchedule(
+        spec,
+        0,
+        LIST_OPS,
+        seed,
+        FaultRates(crashes=3) if seed else FaultRates(duplicate=0.0),
+        peers=fleet(2, 1, 2, between=2),
+    )
     models = checked_models(schedule)
     losses = {record.round: record.numbers.get("rated_loss") for record in schedule.hosts["server"].history}
     assert losses == pytest.approx({1: None, 2: models[2], 3: None, 4: models[4]})
@@ -89,7 +118,9 @@ def test_each_evaluated_round_has_the_metrics_of_its_own_model(seed: int):
 
 
 def test_an_empty_cluster_holds_up_nobody_and_is_not_called_again():
-    schedule = RandomSchedule(job(rounds={"mode": "async", "buffer": 3}), 0, LIST_OPS, 0, FaultRates(duplicate=0.0), peers=fleet(1, 0, 1))
+    schedule = RandomSchedule(
+        job(rounds={"mode": "async", "buffer": 3}), 0, LIST_OPS, 0, FaultRates(duplicate=0.0), peers=fleet(1, 0, 1)
+    )
     checked_models(schedule)
     assert {record.updates for record in schedule.hosts["server"].history} == {2}
     assert schedule.sent["ClusterEmpty"] == 1
@@ -112,7 +143,9 @@ class Rooted:
         self.root = method.build(spec, plan, self.peers["server"])
         self.root.step(Started(tuple(self.peers.values())), 0.0)
         self.calls = {
-            each.to: each.message for each in self.root.step(OpCompleted(("init",), {"weights": Handle("w")}), 0.0) if isinstance(each, Send)
+            each.to: each.message
+            for each in self.root.step(OpCompleted(("init",), {"weights": Handle("w")}), 0.0)
+            if isinstance(each, Send)
         }
 
     def update(self, head: str, *slots: int, rows: int = 10) -> list[Command]:
@@ -135,7 +168,9 @@ def test_a_strategy_learns_the_number_of_nodes():
     rooted = Rooted(job({"mode": "vertical"}, strategy={"import": "mine:Mine"}, aggregation="each"))
     rooted.update("a1", 2), rooted.update("a0", 0, 1)
     rooted.root.step(OpCompleted(("checked", 1, 1)), 2.0), rooted.root.step(OpCompleted(("checked", 0, 1)), 2.0)
-    (run,) = rooted.root.step(OpCompleted(("advanced", 1), {name: Handle(name) for name in ("weights", "add0", "add1")}), 3.0)
+    (run,) = rooted.root.step(
+        OpCompleted(("advanced", 1), {name: Handle(name) for name in ("weights", "add0", "add1")}), 3.0
+    )
     assert isinstance(run, RunOp) and [run.numbers[name] for name in ("count", "slot0", "slot1")] == [3, -1, 2]
 
 
@@ -163,7 +198,9 @@ def test_the_root_believes_neither_foreign_slots_nor_too_many_examples_nor_a_tra
         ({}, {"stragglers": {"late": "accept"}}, "stragglers.late"),
     ],
 )
-def test_what_needs_a_common_round_is_refused_with_its_reason(method: dict[str, Any], sections: dict[str, Any], reason: str):
+def test_what_needs_a_common_round_is_refused_with_its_reason(
+    method: dict[str, Any], sections: dict[str, Any], reason: str
+):
     with pytest.raises(ConfigError, match=reason):
         resolve_method(job(method, **sections))
 

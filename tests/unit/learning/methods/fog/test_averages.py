@@ -7,7 +7,17 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Blob, Delivered, Handle, OpCompleted, Peer, ReportMetric, Restored, RunOp, Started
+from fog_common.runtime.machine import (
+    Blob,
+    Delivered,
+    Handle,
+    OpCompleted,
+    Peer,
+    ReportMetric,
+    Restored,
+    RunOp,
+    Started,
+)
 from fog_learning.protocols.tree.messages import Call, RelayRequest, StartConsensus
 from fog_learning.validation.job_reader import resolve_method
 from fog_sim.standins.shares_ops import OPS, expected_fedavg_parameter, expected_shares
@@ -47,7 +57,9 @@ def test_a_cluster_whose_updates_are_all_refused_holds_up_nobody(mode: str, betw
         outputs, told = OPS["train"](task, inputs, numbers)
         return outputs, told | ({"examples": 2.0**33} if (numbers["slot"], numbers["round"]) == (0, 2) else {})
 
-    schedule = RandomSchedule(job(mode=mode), 0, OPS | {"train": train}, 0, FaultRates(duplicate=0.0), peers=tree(1, 2, between=between))
+    schedule = RandomSchedule(
+        job(mode=mode), 0, OPS | {"train": train}, 0, FaultRates(duplicate=0.0), peers=tree(1, 2, between=between)
+    )
     assert not schedule.run().why
     assert [record.numbers["slots"] for record in schedule.hosts["root"].history] == [3, 2, 3]
 
@@ -63,7 +75,9 @@ def test_a_slow_copy_of_a_call_takes_no_newer_ones_place():
     def call(number: int) -> Call:
         return Call(number, number, Blob(f"w{number}", 4), leaf.parent, (1, 1), d2d=True)
 
-    assert [command.op for command in trainer.step(Delivered(leaf.parent, call(4)), 1.0) if isinstance(command, RunOp)] == ["train"]
+    assert [
+        command.op for command in trainer.step(Delivered(leaf.parent, call(4)), 1.0) if isinstance(command, RunOp)
+    ] == ["train"]
     for number in (6, 5):
         assert trainer.step(Delivered(leaf.parent, call(number)), 1.5) == [], "one at a time"
     after = trainer.step(OpCompleted(("trained", 4, 1), {"weights": Handle("h")}, {"examples": 3.0, "loss": 1.0}), 2.0)
@@ -100,7 +114,9 @@ def test_only_its_head_tells_a_trainer_what_to_do():
 @pytest.mark.parametrize("uplink", ["sample", "diversity"])
 @pytest.mark.parametrize("graph", tiered_cases(["full", "ring", "geometric", "small_world", "measured"], 1, 3))
 @pytest.mark.parametrize(
-    "peers", [star(5), tree(2, 3), pytest.param(tree(3, 1, 1, between=2), marks=pytest.mark.slow)], ids=["star", "two layers", "three layers"]
+    "peers",
+    [star(5), tree(2, 3), pytest.param(tree(3, 1, 1, between=2), marks=pytest.mark.slow)],
+    ids=["star", "two layers", "three layers"],
 )
 def test_d2d_with_enough_turns_equals_the_flat_star(peers: tuple[Peer, ...], graph: str, uplink: str):
     spec = job(mode="d2d", uplink=uplink, consensus={"graph": graph, "shrink": 1e-10})
@@ -134,7 +150,9 @@ def test_members_that_leave_for_good_do_not_stop_the_round(seed: int):
 
 def test_few_turns_leave_an_error_and_it_is_reported():
     exact, _, _ = run(star(6), job(rounds=1, mode="vertical"))
-    schedule, finish, watch = run(star(6), job(rounds=1, mode="d2d", consensus={"graph": "ring", "turns": 2}), tolerance=0.0)
+    schedule, finish, watch = run(
+        star(6), job(rounds=1, mode="d2d", consensus={"graph": "ring", "turns": 2}), tolerance=0.0
+    )
     mean = weights_of(exact, exact.hosts["root"].finished)  # type: ignore[arg-type]
     away = math.dist(weights_of(schedule, finish), mean)
     assert 0 < away <= watch.errors[0] * (1 + 1e-9)
@@ -144,6 +162,8 @@ def test_few_turns_leave_an_error_and_it_is_reported():
 
 @pytest.mark.thorough
 def test_max_error_adds_turns_until_the_measured_error_is_below_it():
-    _, _, watch = run(star(6), job(rounds=2, mode="d2d", consensus={"graph": "ring", "turns": 1, "max_error": 1e-7}), tolerance=1e-6)
+    _, _, watch = run(
+        star(6), job(rounds=2, mode="d2d", consensus={"graph": "ring", "turns": 1, "max_error": 1e-7}), tolerance=1e-6
+    )
     assert len(watch.errors) == 2
     assert all(error <= 1e-7 for error in watch.errors)

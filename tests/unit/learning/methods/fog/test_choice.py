@@ -34,9 +34,15 @@ def test_auto_goes_sideways_where_that_is_cheaper_and_says_why():
 def test_the_weights_go_down_to_one_member_or_to_all_and_that_is_counted():
     relayed = compare_modes(full_graph(10), 1, 4_000_000, LinkCosts(), "uplink")
     direct = compare_modes(full_graph(10), 1, 4_000_000, LinkCosts(), "uplink", relay=False)
-    assert (relayed.d2d_up_bytes, direct.d2d_up_bytes, relayed.vertical_up_bytes) == (2 * 4_000_000, 11 * 4_000_000, 20 * 4_000_000)
+    assert (relayed.d2d_up_bytes, direct.d2d_up_bytes, relayed.vertical_up_bytes) == (
+        2 * 4_000_000,
+        11 * 4_000_000,
+        20 * 4_000_000,
+    )
     costs = LinkCosts(up_j_per_byte=1e-6, d2d_j_per_byte=0.0)
-    assert compare_modes(full_graph(10), 1, 4_000_000, costs, "energy", relay=False).d2d_j == pytest.approx(11 * 4e6 * 1e-6)
+    assert compare_modes(full_graph(10), 1, 4_000_000, costs, "energy", relay=False).d2d_j == pytest.approx(
+        11 * 4e6 * 1e-6
+    )
 
 
 @pytest.mark.parametrize(
@@ -44,19 +50,29 @@ def test_the_weights_go_down_to_one_member_or_to_all_and_that_is_counted():
     [
         (cluster_with_slow_link(1e6, 2e-6), {}, True),  # an uplink of 2 uJ/B against 0.36 among neighbours
         (cluster_with_slow_link(1e6, 1e-8), {}, False),  # a wired one: nothing to save
-        (cluster_with_slow_link(1e4, 1e-8), {"objective": "latency"}, False),  # one copy down and one up either way, and turns besides
+        (
+            cluster_with_slow_link(1e4, 1e-8),
+            {"objective": "latency"},
+            False,
+        ),  # one copy down and one up either way, and turns besides
         (cluster_with_slow_link(1e6, 1e-8), {"objective": "uplink"}, True),
         (cluster_with_slow_link(1e6, 2e-6), {"consensus": {"graph": "ring", "turns": 50}}, False),  # too many turns
         (star(4), {}, True),  # nothing is known of the links: the job's costs, LTE and WiFi
         (star(4), {"costs": {"up_j_per_byte": 1e-8}}, False),
     ],
 )
-def test_auto_decides_by_the_links_of_the_members_and_says_why(peers: tuple[Peer, ...], method: dict[str, Any], d2d: bool):
+def test_auto_decides_by_the_links_of_the_members_and_says_why(
+    peers: tuple[Peer, ...], method: dict[str, Any], d2d: bool
+):
     notes: set[str] = set()
     calls: set[bool] = set()
 
     def watch(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
-        calls.update(command.message.d2d for command in commands if isinstance(command, Send) and isinstance(command.message, Call))
+        calls.update(
+            command.message.d2d
+            for command in commands
+            if isinstance(command, Send) and isinstance(command.message, Call)
+        )
         if assignment.peer.role == "server" and assignment.machine.status_note():  # type: ignore[union-attr]
             notes.add(assignment.machine.status_note())  # type: ignore[union-attr]
 
@@ -84,7 +100,8 @@ def test_auto_knows_the_size_of_the_first_weights():
     server.step(Started(star(4)), 0.0)
     server.step(OpCompleted(("init",), {"weights": Handle("w")}, {"bytes": 4e6}), 0.0)
     assert (
-        server.status_note() == f"d2d: uplink: d2d {2 * 4e6:.3g} B over the uplink (1 turn on 6 links), vertical {2 * 4 * 4e6:.3g} B over the uplink"
+        server.status_note()
+        == f"d2d: uplink: d2d {2 * 4e6:.3g} B over the uplink (1 turn on 6 links), vertical {2 * 4 * 4e6:.3g} B over the uplink"
     )  # type: ignore[attr-defined]
 
 

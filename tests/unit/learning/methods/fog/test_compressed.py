@@ -33,7 +33,9 @@ QUORUM: Final = {"quorum": 0.5, "grace_s": 0.1}
 CALM: Final = FaultRates(duplicate=0.0)
 
 
-def job(compression: dict[str, Any] | None, rounds: int = 4, method: dict[str, Any] | None = None, **sections: Any) -> JobFile:
+def job(
+    compression: dict[str, Any] | None, rounds: int = 4, method: dict[str, Any] | None = None, **sections: Any
+) -> JobFile:
     return coded_schedules.job(compression, rounds, {"name": "fog", **(method or {})}, **sections)  # type: ignore[arg-type]
 
 
@@ -41,7 +43,12 @@ class Played:
     """One schedule. heard: (receiver, message) of all deliveries."""
 
     def __init__(
-        self, spec: JobFile, peers: tuple[Peer, ...], seed: int = 0, faults: FaultRates = CALM, book: type[VectorOracle] = CodedTreeOracle
+        self,
+        spec: JobFile,
+        peers: tuple[Peer, ...],
+        seed: int = 0,
+        faults: FaultRates = CALM,
+        book: type[VectorOracle] = CodedTreeOracle,
     ) -> None:
         self.book: Any = book(spec, {}, 0)
         self.heard: list[tuple[str, Any]] = []
@@ -52,7 +59,9 @@ class Played:
         self.root: Any = self.schedule.hosts["root"].machine
         self.weights = arrays_of(self.schedule.value(self.schedule.hosts["root"], finish.refs["weights"]))
 
-    def _run(self, op: str, task: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:
+    def _run(
+        self, op: str, task: str, inputs: dict[str, Any], numbers: dict[str, Any]
+    ) -> tuple[dict[str, Any], dict[str, float]]:
         outputs, gives = self.book.run(op, task, {name: arrays_of(value) for name, value in inputs.items()}, numbers)
         return {name: value_of(value) for name, value in outputs.items()}, gives
 
@@ -65,7 +74,9 @@ class Played:
 
 
 def test_the_weights_are_those_of_error_feedback_at_every_node():
-    played = Played(job({**SPARSE, "down": {"topk": 0.2}}, train={"rounds": 5, "dtype": "float64"}), tree(2, 1, 3, between=2))
+    played = Played(
+        job({**SPARSE, "down": {"topk": 0.2}}, train={"rounds": 5, "dtype": "float64"}), tree(2, 1, 3, between=2)
+    )
     book, rests = played.book, defaultdict[Any, Any](float)
 
     def coded(vector: Array, scheme: str) -> Array:
@@ -78,7 +89,10 @@ def test_the_weights_are_those_of_error_feedback_at_every_node():
 
     def sent(node: Any, number: int) -> tuple[Array, int]:
         if isinstance(node, int):
-            change, n = book.form.flatten(book.train_step(book.form.unflatten(reference, {}), node, number)) - reference, examples(node)
+            change, n = (
+                book.form.flatten(book.train_step(book.form.unflatten(reference, {}), node, number)) - reference,
+                examples(node),
+            )
         else:
             change, n = mean(node, number)
         update = coded(change + rests[node], "ternary 0.1")
@@ -115,7 +129,9 @@ def test_heads_pass_the_roots_changes_on_as_they_are_and_no_model_travels():
 @pytest.mark.parametrize(("compressed", "lean"), [("upper", {"g0", "a0", "a1"}), ("root", {"g0"})])
 def test_below_the_compressed_layers_clusters_average_as_the_job_says(compressed: str, lean: set[str]):
     method = {"mode": "d2d", "period": [2]}
-    exact = Played(job({"up": "none"}, 2, {**method, "compressed": compressed}), tree(2, 2, between=2), book=VectorOracle)
+    exact = Played(
+        job({"up": "none"}, 2, {**method, "compressed": compressed}), tree(2, 2, between=2), book=VectorOracle
+    )
     plain = Played(job(None, 2, method), tree(2, 2, between=2), book=VectorOracle)
     assert exact.receivers(CodedClusterCall) == lean and not exact.receivers(Call) & lean
     assert exact.schedule.sent["Share"] == plain.schedule.sent["Share"] > 0
@@ -146,14 +162,25 @@ def test_the_books_balance_through_crashes_lost_disks_and_fall_backs(seed: int):
 @pytest.mark.parametrize("seed", tiered_cases(range(40), 1, 1))
 def test_auto_keeps_the_books_while_codecs_differ_between_subtrees(seed: int):
     slow = {"a0": NodeLink(bandwidth_bytes_s=1.0), "g0": NodeLink(bandwidth_bytes_s=1.0)}
-    peers = tuple(replace(peer, link=slow.get(peer.task, NodeLink(bandwidth_bytes_s=1e9))) for peer in tree(2, 1, 2, between=seed % 2 * 2))
+    peers = tuple(
+        replace(peer, link=slow.get(peer.task, NodeLink(bandwidth_bytes_s=1e9)))
+        for peer in tree(2, 1, 2, between=seed % 2 * 2)
+    )
     spec = job({"up": "auto", "down": {"quantize": 8}}, 6, stragglers=QUORUM if seed % 3 else {})
     played = Played(spec, peers, seed, FaultRates(crashes=seed % 4 * 3))
     assert played.book.balance(played.book.encode(played.weights)).error <= TOLERANCE
-    asked = {(task, message.round_number): message.up_scheme for task, message in played.heard if isinstance(message, CodedClusterCall)}
+    asked = {
+        (task, message.round_number): message.up_scheme
+        for task, message in played.heard
+        if isinstance(message, CodedClusterCall)
+    }
     assert None not in asked.values()
     if not seed:
-        assert all(asked[trainer, number] == asked[head, number] for trainer, head in (("t1", "a0"), ("t4", "a2")) for number in range(1, 7))
+        assert all(
+            asked[trainer, number] == asked[head, number]
+            for trainer, head in (("t1", "a0"), ("t4", "a2"))
+            for number in range(1, 7)
+        )
 
 
 def test_updates_in_an_aggregate_that_came_late_reach_the_model_later():
@@ -178,7 +205,10 @@ class Spoiling(VectorOracle):
 
 def test_a_trainer_whose_updates_keep_returning_stops_adding_to_its_residual():
     played = Played(job({"up": {"quantize": 8}}, 5, aggregation={"strikes": 100}), tree(2), book=Spoiling)
-    assert {slot: sorted(number for each, number in played.book.trainings if each == slot) for slot in (0, 1)} == {0: [1, 2], 1: [1, 2, 3, 4, 5]}
+    assert {slot: sorted(number for each, number in played.book.trainings if each == slot) for slot in (0, 1)} == {
+        0: [1, 2],
+        1: [1, 2, 3, 4, 5],
+    }
 
 
 @pytest.mark.parametrize("rule", ["mean", "median"])
@@ -198,7 +228,9 @@ def test_a_member_with_other_first_weights_gets_the_whole_model():
             return outputs, gives
 
     played = Played(job(SPARSE), tree(2, 1), book=Unlike)
-    assert [task for task, message in played.heard if isinstance(message, ModelCatchUpReply) and message.is_catch_up] == ["t1"]
+    assert [
+        task for task, message in played.heard if isinstance(message, ModelCatchUpReply) and message.is_catch_up
+    ] == ["t1"]
     assert played.book.encode(played.weights) == played.book.encode(Played(job(SPARSE), tree(2, 1)).weights)
 
 
@@ -216,6 +248,8 @@ def test_a_member_with_other_first_weights_gets_the_whole_model():
         (SPARSE, {"movement": "optimal"}, "method.movement: moved examples"),
     ],
 )
-def test_keys_that_do_not_work_with_compression_are_refused_by_name(compression: Any, method: dict[str, Any], said: str):
+def test_keys_that_do_not_work_with_compression_are_refused_by_name(
+    compression: Any, method: dict[str, Any], said: str
+):
     with pytest.raises(ConfigError, match=said):
         resolve_method(job(compression, method=method))

@@ -35,14 +35,20 @@ def federated(every: int = 1, **method: Any) -> JobFile:
     [(star(5), {"mode": "vertical"}), (tree(2, 1, 2, between=2), {"mode": "vertical"}), (tree(2, 3), CLOSELY)],
     ids=["star", "three layers", "d2d"],
 )
-def test_each_round_has_the_evaluation_of_its_own_weights_by_all_trainers(peers: tuple[Peer, ...], method: dict[str, Any]):
+def test_each_round_has_the_evaluation_of_its_own_weights_by_all_trainers(
+    peers: tuple[Peer, ...], method: dict[str, Any]
+):
     schedule, finish, _ = run(peers, federated(**method), tolerance=1e-6)
     history = schedule.hosts["root"].history
     assert [record.numbers["rated_loss"] for record in history] == pytest.approx(
         [expected_fedavg_parameter(number, 5) for number in (1, 2, 3)], abs=1e-6
     )
-    assert [record.numbers["accuracy"] for record in history] == pytest.approx([expected_accuracy(range(5))] * 3, abs=1e-12)
-    assert metrics_by_slot(finish.numbers, PER_SLOT_PREFIX) == {slot: abs(training_increment(slot)) for slot in range(5)}
+    assert [record.numbers["accuracy"] for record in history] == pytest.approx(
+        [expected_accuracy(range(5))] * 3, abs=1e-12
+    )
+    assert metrics_by_slot(finish.numbers, PER_SLOT_PREFIX) == {
+        slot: abs(training_increment(slot)) for slot in range(5)
+    }
 
 
 def test_rounds_within_a_cluster_evaluate_only_the_weights_of_the_root():
@@ -53,17 +59,27 @@ def test_rounds_within_a_cluster_evaluate_only_the_weights_of_the_root():
 
 def test_the_result_is_evaluated_also_by_clusters_that_did_not_train():
     schedule, _, _ = run(tree(1, 1, 1, 1, between=2), federated(clusters=0.5))
-    assert [len(metrics_by_slot(record.numbers, PER_SLOT_PREFIX)) for record in schedule.hosts["root"].history] == [1, 1, 4]
+    assert [len(metrics_by_slot(record.numbers, PER_SLOT_PREFIX)) for record in schedule.hosts["root"].history] == [
+        1,
+        1,
+        4,
+    ]
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(200), 4, 20))
 def test_no_evaluation_counts_twice_or_for_other_weights_whatever_crashes(seed: int):
-    spec = federated(**[{"mode": "vertical"}, CLOSELY, {"mode": "vertical", "period": 2}, {**CLOSELY, "period": [2]}][seed % 4])
-    schedule, finish, watch = run(tree(2, 1, 2, between=seed % 3), spec, seed, FaultRates(duplicate=0.2, lost_timer=0.1, crashes=8), tolerance=0.0)
+    spec = federated(
+        **[{"mode": "vertical"}, CLOSELY, {"mode": "vertical", "period": 2}, {**CLOSELY, "period": [2]}][seed % 4]
+    )
+    schedule, finish, watch = run(
+        tree(2, 1, 2, between=seed % 3), spec, seed, FaultRates(duplicate=0.2, lost_timer=0.1, crashes=8), tolerance=0.0
+    )
     assert finish.numbers["rated_loss"] == pytest.approx(weights_of(schedule, finish)[0])
     for record in schedule.hosts["root"].history:
         assert record.numbers["rated_loss"] == pytest.approx(watch.rounds[record.round][0])
-        assert record.numbers["accuracy"] == pytest.approx(expected_accuracy(metrics_by_slot(record.numbers, PER_SLOT_PREFIX)))
+        assert record.numbers["accuracy"] == pytest.approx(
+            expected_accuracy(metrics_by_slot(record.numbers, PER_SLOT_PREFIX))
+        )
 
 
 def test_a_trainer_whose_evaluation_fails_costs_only_its_own_part():
@@ -72,7 +88,9 @@ def test_a_trainer_whose_evaluation_fails_costs_only_its_own_part():
             raise OpError("no rows")
         return OPS["evaluate_local"](task, inputs, numbers)
 
-    finish = RandomSchedule(federated(mode="vertical"), 0, {**OPS, "evaluate_local": evaluate}, 0, FaultRates(), lambda *_: None, tree(2, 2)).run()
+    finish = RandomSchedule(
+        federated(mode="vertical"), 0, {**OPS, "evaluate_local": evaluate}, 0, FaultRates(), lambda *_: None, tree(2, 2)
+    ).run()
     assert finish.numbers["accuracy"] == pytest.approx(expected_accuracy([0, 2, 3]))
 
 
@@ -81,12 +99,32 @@ def confusion(hits: float, misses: float) -> Metrics:
 
 
 PARTS: Final[dict[str, tuple[Any, list[Metrics]]]] = {
-    "regression": (UNSET, [{"examples": 3.0 + i, "loss": 1.0, **regression_partial_result([i / 4], [i * i], [1.0 + i])} for i in range(4)]),
-    "anomalies": (UNSET, [{"examples": 1.0 + i, "loss": 1.0, **scores_partial_result([0.1 * k + 0.1 for k in range(1 + i)])} for i in range(4)]),
-    "classes": (JobMetrics({"macro_f1": ""}, False), [confusion(5, 1), {"examples": 4.0, "loss": 0.5}, confusion(2, 7), confusion(1, 1)]),
+    "regression": (
+        UNSET,
+        [
+            {"examples": 3.0 + i, "loss": 1.0, **regression_partial_result([i / 4], [i * i], [1.0 + i])}
+            for i in range(4)
+        ],
+    ),
+    "anomalies": (
+        UNSET,
+        [
+            {"examples": 1.0 + i, "loss": 1.0, **scores_partial_result([0.1 * k + 0.1 for k in range(1 + i)])}
+            for i in range(4)
+        ],
+    ),
+    "classes": (
+        JobMetrics({"macro_f1": ""}, False),
+        [confusion(5, 1), {"examples": 4.0, "loss": 0.5}, confusion(2, 7), confusion(1, 1)],
+    ),
     "learner": (
         JobMetrics({}, True),
-        [{"examples": 2.0, "loss": 3.0}, {"examples": 9.0, "accuracy": 0.1, "loss": 1.0}, {"examples": 5.0, "accuracy": 0.9, "count/n": 2.0}, {}],
+        [
+            {"examples": 2.0, "loss": 3.0},
+            {"examples": 9.0, "accuracy": 0.1, "loss": 1.0},
+            {"examples": 5.0, "accuracy": 0.9, "count/n": 2.0},
+            {},
+        ],
     ),
 }
 

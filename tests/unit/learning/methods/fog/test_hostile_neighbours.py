@@ -25,7 +25,9 @@ def test_a_neighbour_that_passes_on_poison_or_nothing_costs_one_wait(lie: str):
         watch(schedule, assignment, event, commands)
         sends = [command for command in commands if isinstance(command, Send)]
         first.extend(send.to for send in sends if isinstance(send.message, Call) and send.message.relay_to)
-        reported.extend((assignment.peer.task, send.message.round_number) for send in sends if isinstance(send.message, RelayMissed))
+        reported.extend(
+            (assignment.peer.task, send.message.round_number) for send in sends if isinstance(send.message, RelayMissed)
+        )
 
     schedule = RandomSchedule(spec, 0, OPS, 1, FaultRates(duplicate=0.0), saw, star(4))
     while schedule.hosts["root"].finished is None:
@@ -51,7 +53,10 @@ def test_a_member_takes_weights_of_neighbours_as_bytes_only_and_says_who_was_not
     trainer.step(Started(peers), 0.0)
 
     def called(number: int) -> list[Command]:
-        return trainer.step(Delivered("root", Call(number, number, Blob(f"w{number}", 4), "root", (1, 1), d2d=True, is_relayed=True)), 1.0)
+        return trainer.step(
+            Delivered("root", Call(number, number, Blob(f"w{number}", 4), "root", (1, 1), d2d=True, is_relayed=True)),
+            1.0,
+        )
 
     for name in range(MAX_RELAYED_MODELS + 3):
         assert trainer.step(Delivered("t1", RelayedWeights(Blob(f"poison{name}", 4))), 0.5) == []
@@ -71,9 +76,19 @@ def test_a_head_relies_on_a_neighbour_again_when_it_is_a_new_instance():
 
     def opened(number: int) -> tuple[str, tuple[str, ...], set[str]]:
         """(first member, those that it serves, those that get the weights from the head)"""
-        calls = {send.to: send for send in head.open_round(number, number, (), Blob("w", 4), 0.0) if isinstance(send, Send)}
-        (first,) = (name for name, send in calls.items() if send.message.relay_to) if any(s.message.relay_to for s in calls.values()) else ("",)
-        return first, calls[first].message.relay_to if first else (), {name for name, send in calls.items() if not send.defer_s}
+        calls = {
+            send.to: send for send in head.open_round(number, number, (), Blob("w", 4), 0.0) if isinstance(send, Send)
+        }
+        (first,) = (
+            (name for name, send in calls.items() if send.message.relay_to)
+            if any(s.message.relay_to for s in calls.values())
+            else ("",)
+        )
+        return (
+            first,
+            calls[first].message.relay_to if first else (),
+            {name for name, send in calls.items() if not send.defer_s},
+        )
 
     first, served, direct = opened(1)
     assert direct == {first} and {first, *served} == {"t0", "t1", "t2"}
@@ -97,7 +112,9 @@ def test_a_pass_on_brings_bytes_only():
     trainer = method.build(spec, plan, peers[1])
     trainer.step(Started(peers), 0.0)
     trainer.step(Delivered("root", Call(1, 1, Blob("w1", 4), "root", (1, 1))), 1.0)
-    assert trainer.step(Delivered("root", RelayRequest(1, (1, 1), ("t2",))), 1.0) == [Send("t2", RelayedWeights(Blob("w1", 4)), latest=True)]
+    assert trainer.step(Delivered("root", RelayRequest(1, (1, 1), ("t2",))), 1.0) == [
+        Send("t2", RelayedWeights(Blob("w1", 4)), latest=True)
+    ]
     assert not any(isinstance(each, Send) for each in trainer.step(Joined(peers[2]), 1.0))
 
 

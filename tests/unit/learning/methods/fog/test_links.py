@@ -20,7 +20,11 @@ def test_a_link_that_is_silent_is_left_out_and_the_consensus_begins_again():
     schedule = RandomSchedule(spec, 0, OPS, 1, FaultRates(duplicate=0.0), RoundChecker(1e-6), star(5))
 
     def cut() -> None:
-        schedule.messages = [x for x in schedule.messages if not (type(x.message).__name__ == "Share" and {x.sender, x.to} == {"t0", "t1"})]
+        schedule.messages = [
+            x
+            for x in schedule.messages
+            if not (type(x.message).__name__ == "Share" and {x.sender, x.to} == {"t0", "t1"})
+        ]
 
     while schedule.hosts["root"].finished is None:
         schedule.take_action()
@@ -44,13 +48,19 @@ def test_a_link_that_was_silent_is_left_out_of_later_rounds_until_one_of_its_end
         watch(schedule, assignment, event, commands)
         for command in commands:
             if isinstance(command, Send) and isinstance(command.message, StartConsensus):
-                linked.setdefault(command.message.epoch[-1], []).extend({command.to, name} for name in command.message.link_weights)
+                linked.setdefault(command.message.epoch[-1], []).extend(
+                    {command.to, name} for name in command.message.link_weights
+                )
 
     schedule.on_step = saw
     again = False
     while schedule.hosts["root"].finished is None:
         schedule.take_action()
-        schedule.messages = [x for x in schedule.messages if not (type(x.message).__name__ == "Share" and {x.sender, x.to} == {"t0", "t1"})]
+        schedule.messages = [
+            x
+            for x in schedule.messages
+            if not (type(x.message).__name__ == "Share" and {x.sender, x.to} == {"t0", "t1"})
+        ]
         if not again and schedule.root_saved == 3:
             again = True
             old = schedule._kill("t1", publish=False)
@@ -90,10 +100,18 @@ def test_the_head_calls_each_member_and_sends_the_weights_to_one_who_passes_them
 
     def watch(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
         sends = [command for command in commands if isinstance(command, Send)]
-        calls.update({send.to: send.defer_s > 0.0 for send in sends if isinstance(send.message, Call) and assignment.peer.task == "root"})
+        calls.update(
+            {
+                send.to: send.defer_s > 0.0
+                for send in sends
+                if isinstance(send.message, Call) and assignment.peer.task == "root"
+            }
+        )
         passed.extend((assignment.peer.task, send.to) for send in sends if isinstance(send.message, RelayedWeights))
 
-    schedule = RandomSchedule(job(rounds=1, mode="d2d", consensus={"turns": 1}), 0, OPS, 0, FaultRates(duplicate=0.0), watch, star(4))
+    schedule = RandomSchedule(
+        job(rounds=1, mode="d2d", consensus={"turns": 1}), 0, OPS, 0, FaultRates(duplicate=0.0), watch, star(4)
+    )
     schedule.run()
     (first,) = (name for name, deferred in calls.items() if not deferred)
     assert sorted(passed) == sorted((first, name) for name in calls if name != first)

@@ -7,7 +7,20 @@ from typing import Any
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Blob, Command, Delivered, Event, Joined, Left, OpCompleted, Peer, Restored, RunOp, Send, Started
+from fog_common.runtime.machine import (
+    Blob,
+    Command,
+    Delivered,
+    Event,
+    Joined,
+    Left,
+    OpCompleted,
+    Peer,
+    Restored,
+    RunOp,
+    Send,
+    Started,
+)
 from fog_learning.job.sections import JobFile, Layer, Stragglers, Topology
 from fog_learning.protocols.tree.messages import Call, MemberUpdate, MissingBlocksRequest, Ready
 from fog_learning.validation.job_reader import resolve_method
@@ -35,20 +48,26 @@ def test_clusters_are_sampled_beside_trainers_of_the_root_that_always_take_part(
 @pytest.mark.parametrize("seed", tiered_cases(range(20), 4, 8))
 def test_sampled_clusters_are_counted_once_whatever_crashes(seed: int):
     peers = (*tree(2, 2, 1), Peer("t5", "trainer", 5, "n5", "s5", "thing", parent="root"))
-    schedule, finish, watch = run(peers, job(rounds=4, mode="vertical", clusters=0.6), seed, FaultRates(duplicate=0.2, crashes=6))
+    schedule, finish, watch = run(
+        peers, job(rounds=4, mode="vertical", clusters=0.6), seed, FaultRates(duplicate=0.2, crashes=6)
+    )
     assert weights_of(schedule, finish) == watch.rounds[4]
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_in_block_rounds_happen_between_two_updates_to_the_parent(seed: int):
-    schedule, finish, _ = run(tree(2, 3), job(rounds=2, mode="vertical", period=3), seed, FaultRates(duplicate=0.2), tolerance=0.0)
+    schedule, finish, _ = run(
+        tree(2, 3), job(rounds=2, mode="vertical", period=3), seed, FaultRates(duplicate=0.2), tolerance=0.0
+    )
     groups, w = [[0, 1], [2, 3, 4]], 0.0
     for _ in range(2):
         ends = []
         for group in groups:
             own = w
             for _ in range(3):
-                own = sum(examples(slot) * (0.5 * own + training_increment(slot)) for slot in group) / sum(examples(slot) for slot in group)
+                own = sum(examples(slot) * (0.5 * own + training_increment(slot)) for slot in group) / sum(
+                    examples(slot) for slot in group
+                )
             ends.append((own, sum(examples(slot) for slot in group)))
         w = sum(n * own for own, n in ends) / sum(n for _, n in ends)
     assert weights_of(schedule, finish)[0] == pytest.approx(w, rel=1e-12)
@@ -78,7 +97,9 @@ def test_each_layer_has_a_period_of_its_own():
 
 
 def test_periods_of_layers_that_do_not_exist_are_refused():
-    spec = JobFile("x", {"name": "fog", "period": [2, 2]}, {"name": "mlp"}, topology=Topology(layers=[Layer(on="edge")]))
+    spec = JobFile(
+        "x", {"name": "fog", "period": [2, 2]}, {"name": "mlp"}, topology=Topology(layers=[Layer(on="edge")])
+    )
     with pytest.raises(ConfigError, match=r"method\.period names 2 layers of inner nodes, topology\.layers 1"):
         resolve_method(spec)
 
@@ -92,16 +113,28 @@ class BlockWatch(RoundChecker):
 
     def __call__(self, schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
         for command in commands:
-            if isinstance(command, Send) and isinstance(command.message, Ready | MemberUpdate) and not getattr(command.message, "epoch", ()):
+            if (
+                isinstance(command, Send)
+                and isinstance(command.message, Ready | MemberUpdate)
+                and not getattr(command.message, "epoch", ())
+            ):
                 said = command.message
                 assert said.examples == sum(examples(slot) for slot in said.slots)
         if host.peer.task == "root":
             if isinstance(event, Restored):
                 self.given.clear()
-            if isinstance(event, Joined | Left):  # the part of a lost instance in a consensus is lost, what it gave upwards is not
+            if isinstance(
+                event, Joined | Left
+            ):  # the part of a lost instance in a consensus is lost, what it gave upwards is not
                 lost = event.peer.task
-                self.given = {key: said for key, said in self.given.items() if key[1] != lost or isinstance(said, MemberUpdate)}
-            if isinstance(event, Delivered) and isinstance(event.message, Ready | MemberUpdate) and not getattr(event.message, "epoch", ()):
+                self.given = {
+                    key: said for key, said in self.given.items() if key[1] != lost or isinstance(said, MemberUpdate)
+                }
+            if (
+                isinstance(event, Delivered)
+                and isinstance(event.message, Ready | MemberUpdate)
+                and not getattr(event.message, "epoch", ())
+            ):
                 self.given.setdefault((event.message.round_number, event.sender), event.message)
         super().__call__(schedule, host, event, commands)
 
@@ -125,7 +158,15 @@ def test_in_block_rounds_survive_crashes(seed: int):
     spec = job(rounds=2, mode=mode, period=period, consensus={"shrink": 1e-10, "stall_s": 500.0})
     watch = BlockWatch()
     leaves = FaultRates(duplicate=0.2, crashes=6, leaves=seed % 3, never_killed=("root",))
-    schedule = RandomSchedule(spec, 0, OPS, seed, leaves if seed % 4 < 2 else FaultRates(duplicate=0.2, crashes=6), watch, tree(2, 1, 2, between=2))
+    schedule = RandomSchedule(
+        spec,
+        0,
+        OPS,
+        seed,
+        leaves if seed % 4 < 2 else FaultRates(duplicate=0.2, crashes=6),
+        watch,
+        tree(2, 1, 2, between=2),
+    )
     assert weights_of(schedule, schedule.run()) == watch.rounds[2]
 
 
@@ -133,7 +174,9 @@ def test_in_block_rounds_survive_crashes(seed: int):
 def test_a_slot_that_misses_the_last_in_block_round_still_counts_in_the_block(seed: int):
     """t1 is lost after its first training: what it gave is in the cluster's weights, and in its weight at the root."""
     watch = BlockWatch()
-    schedule = RandomSchedule(job(rounds=1, mode="vertical", period=2), 0, OPS, seed, FaultRates(duplicate=0.0), watch, tree(2, 2))
+    schedule = RandomSchedule(
+        job(rounds=1, mode="vertical", period=2), 0, OPS, seed, FaultRates(duplicate=0.0), watch, tree(2, 2)
+    )
     while schedule.hosts["root"].finished is None:
         schedule.take_action()
         aggregator: Any = schedule.hosts["a0"].machine
@@ -164,7 +207,9 @@ def test_a_round_that_a_restarted_head_repeats_begins_with_a_whole_model():
 
     def called(number: int, instance: int, whole: bool, base: str = "") -> list[Command]:
         weights = Blob(f"w{number}-{instance}", 4)
-        call = Call(number, 3, weights, "a0", (1, 1, 1, instance), is_full_model=whole, base=Blob(base, 4) if base else None)
+        call = Call(
+            number, 3, weights, "a0", (1, 1, 1, instance), is_full_model=whole, base=Blob(base, 4) if base else None
+        )
         return leaf.step(Delivered("a0", call), 1.0)
 
     for number, whole, base in ((5, False, "w0"), (6, True, "")):

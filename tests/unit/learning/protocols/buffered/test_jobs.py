@@ -31,7 +31,12 @@ from support.backends import backend_for, initial_weights_of
 from support.few import tiered_cases
 from support.inline import InlineRun
 
-PLAIN = {"name": "a", "method": {"name": "fedavg", "local_steps": 2}, "model": {"name": "mlp", "hidden": [8]}, "evaluation": {"where": "none"}}
+PLAIN = {
+    "name": "a",
+    "method": {"name": "fedavg", "local_steps": 2},
+    "model": {"name": "mlp", "hidden": [8]},
+    "evaluation": {"where": "none"},
+}
 TWO = {"mode": "async", "buffer": 2}
 
 
@@ -47,12 +52,18 @@ def job(**sections: Any) -> JobFile:
         ({"rounds": 30}, "rounds: "),
         ({"nodes": {"count": 1}}, "rounds.buffer: 2 updates of different nodes"),
         ({"aggregation": "median"}, "rounds.buffer: median compares at least 3"),
-        ({"method": {"name": "fedavg", "server_optimizer": "momentum"}, "rounds": {**TWO, "buffer": 1}}, "rounds.server_lr: with buffer: 1"),
+        (
+            {"method": {"name": "fedavg", "server_optimizer": "momentum"}, "rounds": {**TWO, "buffer": 1}},
+            "rounds.server_lr: with buffer: 1",
+        ),
         ({"method": {"name": "fedavg", "server_lr": 0.5}}, "method.server_lr: .*only server_optimizer"),
         ({"stragglers": {"late": "accept"}}, "stragglers.late: with `rounds"),
         ({"compression": {"up": "sign"}}, "compression.up: with `rounds"),
         ({"compression": {"up": {"topk": 0.1}}, "aggregation": "krum"}, "compression.up: krum compares"),
-        ({"participation": {"count": 2, "by": "importance"}}, "participation.by: importance divides .* depends on the nodes' speeds"),
+        (
+            {"participation": {"count": 2, "by": "importance"}},
+            "participation.by: importance divides .* depends on the nodes' speeds",
+        ),
         ({"data": {"shared": {"part": 0.1}}}, "data.shared: with `rounds"),
     ],
 )
@@ -63,12 +74,21 @@ def test_what_does_not_work_is_refused_by_name(sections: dict[str, Any], text: s
 
 @pytest.mark.parametrize(
     ("keys", "rounds", "warned"),
-    [({}, TWO, True), ({}, None, False), ({"server_lr": 0.1}, TWO, False), ({"beta1": 0.5}, {**TWO, "server_lr": 0.5}, False)],
+    [
+        ({}, TWO, True),
+        ({}, None, False),
+        ({"server_lr": 0.1}, TWO, False),
+        ({"beta1": 0.5}, {**TWO, "server_lr": 0.5}, False),
+    ],
 )
-def test_momentum_that_enlarges_stale_updates_gets_a_warning(keys: dict[str, Any], rounds: dict[str, Any] | None, warned: bool):
+def test_momentum_that_enlarges_stale_updates_gets_a_warning(
+    keys: dict[str, Any], rounds: dict[str, Any] | None, warned: bool
+):
     written = {**PLAIN, "method": {"name": "fedavg", "server_optimizer": "momentum", **keys}, "rounds": rounds}
     found = collect_warnings(Document(written, ""), job_from(written))
-    assert ["method.server_optimizer: momentum applies each stale update 10 times" in line for line in found] == [True] * warned
+    assert ["method.server_optimizer: momentum applies each stale update 10 times" in line for line in found] == [
+        True
+    ] * warned
 
 
 def test_only_a_job_with_the_section_has_it_in_its_spec():
@@ -86,9 +106,13 @@ def test_the_model_is_that_of_the_formula_and_of_the_replay_bit_for_bit():
     for version, order in enumerate(orders):
         total, rows = dict.fromkeys(models[0], 0.0), 0.0
         for slot, turn, base in order:
-            trained, measured = backend.run("train", "", {"weights": models[base]}, {"slot": slot, "round": turn, "steps": 2})
+            trained, measured = backend.run(
+                "train", "", {"weights": models[base]}, {"slot": slot, "round": turn, "steps": 2}
+            )
             share, rows = measured["examples"] / (1 + version - base) ** 0.5, rows + measured["examples"]
-            total = {name: value + share * (trained["weights"][name] - models[base][name]) for name, value in total.items()}
+            total = {
+                name: value + share * (trained["weights"][name] - models[base][name]) for name, value in total.items()
+            }
         models.append(type(models[0])({name: models[-1][name] + 0.7 * value / rows for name, value in total.items()}))
     assert max(record.numbers["most_staleness"] for record in run.closed_rounds.values()) > 1
     assert all(torch.allclose(run.weights()[name], tensor, atol=1e-5) for name, tensor in models[-1].items())
@@ -98,24 +122,33 @@ def test_the_model_is_that_of_the_formula_and_of_the_replay_bit_for_bit():
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", tiered_cases(range(5), 1, 3))
 @pytest.mark.parametrize(
-    "compression", [None, {"up": {"ternary": 0.1}}, {"up": {"topk": 0.1}, "down": "union"}, {"up": {"quantize": 2}, "down": "none"}]
+    "compression",
+    [None, {"up": {"ternary": 0.1}}, {"up": {"topk": 0.1}, "down": "union"}, {"up": {"quantize": 2}, "down": "none"}],
 )
-def test_in_any_order_and_with_restarts_an_update_counts_once_or_is_refused(compression: dict[str, Any] | None, seed: int):
+def test_in_any_order_and_with_restarts_an_update_counts_once_or_is_refused(
+    compression: dict[str, Any] | None, seed: int
+):
     assert violations(compression, seed) == []
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", tiered_cases(range(6), 1, 2))
 @pytest.mark.parametrize("compression", [None, {"up": {"ternary": 0.1}}])
-def test_with_sampling_and_restarts_the_nodes_evaluate_the_model_of_each_round(compression: dict[str, Any] | None, seed: int):
+def test_with_sampling_and_restarts_the_nodes_evaluate_the_model_of_each_round(
+    compression: dict[str, Any] | None, seed: int
+):
     participation = {"count": 1 + seed % 3, "by": ("random", "fair", "fast")[seed // 2]}
-    assert violations(compression, seed, participation=participation, evaluation={"where": "federated", "every": 2}) == []
+    assert (
+        violations(compression, seed, participation=participation, evaluation={"where": "federated", "every": 2}) == []
+    )
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("compression", [None, {"up": {"ternary": 0.3}}])
 def test_a_federated_evaluation_is_that_of_all_held_out_rows(compression: dict[str, Any] | None):
-    spec = job(train={"rounds": 4}, evaluation={"where": "federated", "every": 2, "keep_every": 2}, compression=compression)
+    spec = job(
+        train={"rounds": 4}, evaluation={"where": "federated", "every": 2, "keep_every": 2}, compression=compression
+    )
     backend = backend_for(spec)
     run = InlineRun(spec, backend, 4)
     run.run()
@@ -129,9 +162,21 @@ def test_a_federated_evaluation_is_that_of_all_held_out_rows(compression: dict[s
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("compression", [None, {"up": {"ternary": 0.05}}])
-@pytest.mark.parametrize("more", [{}, {"method": {"name": "fedper", "head": ["fc1"], "local_steps": 2}, "adaptation": {"held_out": 1, "steps": [0]}}])
-def test_the_formula_gives_the_bytes_of_a_job_that_samples_and_evaluates(compression: dict[str, Any] | None, more: dict[str, Any]):
-    sections = {"evaluation": {"where": "federated", "every": 2}, "participation": {"count": 3}, "compression": compression}
+@pytest.mark.parametrize(
+    "more",
+    [
+        {},
+        {"method": {"name": "fedper", "head": ["fc1"], "local_steps": 2}, "adaptation": {"held_out": 1, "steps": [0]}},
+    ],
+)
+def test_the_formula_gives_the_bytes_of_a_job_that_samples_and_evaluates(
+    compression: dict[str, Any] | None, more: dict[str, Any]
+):
+    sections = {
+        "evaluation": {"where": "federated", "every": 2},
+        "participation": {"count": 3},
+        "compression": compression,
+    }
     spec = job(model={"name": "mlp", "hidden": [128]}, train={"rounds": 8}, **sections, **more)
     backend = backend_for(spec)
     run = InlineRun(spec, backend, 4)
@@ -154,13 +199,18 @@ def test_a_server_optimiser_takes_the_damped_mean_as_its_gradient_through_restar
     for version in range(6):
         order = run.closed_rounds[version + 1].order
         goals = [np.random.default_rng([slot, turn]).standard_normal(MODEL_SIZE, np.float32) for slot, turn, _ in order]
-        damped = [(goal - models[base]) / 16 / (1 + version - base) ** 0.5 for goal, (_, _, base) in zip(goals, order, strict=True)]
+        damped = [
+            (goal - models[base]) / 16 / (1 + version - base) ** 0.5
+            for goal, (_, _, base) in zip(goals, order, strict=True)
+        ]
         delta = 0.7 * np.average(damped, axis=0, weights=[book.count_rows(slot) for slot, _, _ in order])
         m = 0.5 * m + (delta if optimizer == "momentum" else 0.5 * delta)
         v = 0.99 * v + 0.01 * delta**2 if optimizer == "adam" else v - 0.01 * delta**2 * np.sign(v - delta**2)
         models.append(models[-1] + 0.3 * (m if optimizer == "momentum" else m / (np.sqrt(v) + 1e-3)))
     np.testing.assert_allclose(run.weights()["w"], models[-1], atol=1e-4)
-    assert book.encode(replay(spec, book, [run.closed_rounds[number].order for number in range(1, 7)])) == book.encode(run.weights())
+    assert book.encode(replay(spec, book, [run.closed_rounds[number].order for number in range(1, 7)])) == book.encode(
+        run.weights()
+    )
 
 
 def test_the_book_finds_a_refused_update_that_does_not_return_to_the_residual(monkeypatch: pytest.MonkeyPatch):
@@ -184,7 +234,9 @@ def violations(compression: dict[str, Any] | None, seed: int, **sections: Any) -
             run.rejoin("server")
         elif run.records and run.finished is None and draw.random() < 0.02:
             run.rejoin(draw.choice(sorted(run.records)))
-    history = [{"order": run.closed_rounds[number].order, **run.closed_rounds[number].numbers} for number in range(1, 13)]
+    history = [
+        {"order": run.closed_rounds[number].order, **run.closed_rounds[number].numbers} for number in range(1, 13)
+    ]
     return book.verify({"history": history}, bytes(book.encode(run.weights())), ()).violations
 
 
@@ -208,7 +260,13 @@ def test_a_job_that_compresses_learns_with_a_tenth_of_the_bytes():
     sent, accuracy = [], []
     for compression in (None, {"up": {"ternary": 0.05}}):
         method = {"name": "fedavg", "local_steps": 10}
-        spec = job(method=method, model={"name": "mlp", "hidden": [32]}, train={"rounds": 30}, evaluation={"every": 30}, compression=compression)
+        spec = job(
+            method=method,
+            model={"name": "mlp", "hidden": [32]},
+            train={"rounds": 30},
+            evaluation={"every": 30},
+            compression=compression,
+        )
         run = InlineRun(spec, backend_for(spec), 4)
         accuracy.append(run.run().numbers["accuracy"])
         sent.append(sum(run.sent_bytes.values()))
@@ -221,13 +279,30 @@ def test_running_statistics_are_averaged_and_a_robust_rule_leaves_an_outlier_out
     def model(weight: float, variance: float) -> Arrays:
         return Arrays({"w": np.full(3, weight, np.float32), "variance": np.full(3, variance, np.float32)})
 
-    changes = [difference(backend, "", {"trained": model(1 + way, 0.5), "base": model(1, 9)}, {})[0]["change"] for way in (2, 4, 3e38)]
+    changes = [
+        difference(backend, "", {"trained": model(1 + way, 0.5), "base": model(1, 9)}, {})[0]["change"]
+        for way in (2, 4, 3e38)
+    ]
     inputs = {"weights": model(10, 0.1), **{f"add{i}": change for i, change in enumerate(changes)}}
-    numbers: dict[str, Any] = {"byzantine": 0, "clip": 0.0, "n0": 1, "n1": 3, "n2": 90, "factor0": 1.0, "factor1": 0.25, "factor2": 2.0}
-    assert advance(backend, "", inputs, {**numbers, "rule": "mean", "updates": 2})[0]["weights"].encode() == model(11.25, 0.5).encode()
+    numbers: dict[str, Any] = {
+        "byzantine": 0,
+        "clip": 0.0,
+        "n0": 1,
+        "n1": 3,
+        "n2": 90,
+        "factor0": 1.0,
+        "factor1": 0.25,
+        "factor2": 2.0,
+    }
+    assert (
+        advance(backend, "", inputs, {**numbers, "rule": "mean", "updates": 2})[0]["weights"].encode()
+        == model(11.25, 0.5).encode()
+    )
     with np.errstate(all="ignore"):
         assert (
-            advance(backend, "", inputs, {**numbers, "rule": "median", "updates": 3, "factor2": 1.0})[0]["weights"].encode()
+            advance(backend, "", inputs, {**numbers, "rule": "median", "updates": 3, "factor2": 1.0})[0][
+                "weights"
+            ].encode()
             == model(12, 0.5).encode()
         )
         with pytest.raises(OpError, match=r"w is not finite .* lower rounds\.server_lr"):
@@ -235,7 +310,10 @@ def test_running_statistics_are_averaged_and_a_robust_rule_leaves_an_outlier_out
 
 
 def test_the_order_outlives_the_pages_of_the_history():
-    records = [RoundRecord(number, 1.0, order=((number % 3, number, number - 1),)) for number in range(1, 2 * ROUNDS_PER_PAGE + 2)]
+    records = [
+        RoundRecord(number, 1.0, order=((number % 3, number, number - 1),))
+        for number in range(1, 2 * ROUNDS_PER_PAGE + 2)
+    ]
     blobs = MemoryBlobs()
     closed = ClosedRounds(blobs)
     for record in records:

@@ -59,7 +59,9 @@ from fog_learning.protocols.star.trainer import TrainerOps
 from fog_learning.validation.job_reader import job_from, resolve_method
 
 ROOT = Peer("server", "server", -1, "cloud", "cloud", "cloud", 1, 1)
-PEERS = tuple(Peer(f"trainer-{slot}", "trainer", slot, f"n{slot}", "home", "edge", 1, 1, examples=10) for slot in range(4))
+PEERS = tuple(
+    Peer(f"trainer-{slot}", "trainer", slot, f"n{slot}", "home", "edge", 1, 1, examples=10) for slot in range(4)
+)
 MODEL = Handle("model")
 OUTPUTS: dict[str, Ref] = {"weights": MODEL, "reference": MODEL}
 
@@ -69,7 +71,13 @@ class Desk:
 
     def __init__(self, buffer: int = 2, max_staleness: int | None = None, **sections: Any) -> None:
         rounds = {"mode": "async", "buffer": buffer, "max_staleness": max_staleness}
-        spec = {"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 999}, "evaluation": {"where": "none"}}
+        spec = {
+            "name": "a",
+            "method": {"name": "fedavg"},
+            "model": {"name": "mlp"},
+            "train": {"rounds": 999},
+            "evaluation": {"where": "none"},
+        }
         job = job_from({**spec, "rounds": rounds, **sections})
         method, plan = resolve_method(job)
         server = method.build(job, plan, ROOT)
@@ -94,12 +102,22 @@ class Desk:
                 case SaveCheckpoint():
                     self.saved = msgspec.msgpack.encode(self.server)
         runs = [command for command in commands if isinstance(command, RunOp) and command.op not in self.held]
-        return [*commands, *(later for run in runs for later in self.give(OpCompleted(run.tag, OUTPUTS, {"digest": 7, "bytes": 100, "left": 0.0})))]
+        return [
+            *commands,
+            *(
+                later
+                for run in runs
+                for later in self.give(OpCompleted(run.tag, OUTPUTS, {"digest": 7, "bytes": 100, "left": 0.0}))
+            ),
+        ]
 
     def update(self, slot: int, **changes: Any) -> Delivered:
         invitation = self.invited[slot]
         return Delivered(
-            f"trainer-{slot}", replace(LocalRoundUpdate(invitation.local_round, invitation.bases[0], Handle("change"), 10, 1.0), **changes)
+            f"trainer-{slot}",
+            replace(
+                LocalRoundUpdate(invitation.local_round, invitation.bases[0], Handle("change"), 10, 1.0), **changes
+            ),
         )
 
     def answer(self, *slots: int) -> list[Command]:
@@ -122,7 +140,12 @@ def test_a_round_takes_the_first_updates_and_invites_their_trainers_behind_its_s
     desk = Desk()
     commands = desk.answer(3, 1)
     kinds = [type(command) for command in commands if isinstance(command, SaveCheckpoint | Send)]
-    assert kinds == [SaveCheckpoint, Send, Send] and [desk.invited[slot].local_round for slot in range(4)] == [1, 2, 1, 2]
+    assert kinds == [SaveCheckpoint, Send, Send] and [desk.invited[slot].local_round for slot in range(4)] == [
+        1,
+        2,
+        1,
+        2,
+    ]
     run = next(command for command in desk.answer(1, 0) if isinstance(command, RunOp) and command.op == "advance")
     assert (run.numbers["factor0"], run.numbers["factor1"]) == (pytest.approx(0.5**0.5), 1.0)
     assert [record.order for record in desk.closed.values()] == [((3, 1, 0), (1, 1, 0)), ((1, 2, 1), (0, 1, 0))]
@@ -139,7 +162,9 @@ def test_a_flood_takes_one_place_in_a_round_and_a_false_version_none():
     desk.give(first)
     for turn in range(50):
         assert [type(command) for command in desk.give(desk.update(0, turn=turn))] == [ReportMetric]
-    assert reasons(desk.give(first)) == ["repeated"] and reasons(desk.give(Delivered("rater", first.message))) == ["bad"]
+    assert reasons(desk.give(first)) == ["repeated"] and reasons(desk.give(Delivered("rater", first.message))) == [
+        "bad"
+    ]
     assert list(desk.server.buffer) == [0] and len(desk.closed) == 1
 
 
@@ -150,9 +175,14 @@ def test_an_update_that_is_or_becomes_too_stale_is_refused_and_its_trainer_begin
     desk.held = set()
     desk.give(OpCompleted(("advanced", 1), {"weights": MODEL}))
     assert reasons(desk.answer(3, 0)) == ["late", "late"]
-    assert [(desk.invited[slot].local_round, desk.invited[slot].bases) for slot in (2, 3)] == [(2, (desk.server.base,))] * 2
+    assert [(desk.invited[slot].local_round, desk.invited[slot].bases) for slot in (2, 3)] == [
+        (2, (desk.server.base,))
+    ] * 2
     desk.answer(3)
-    assert desk.closed[2].order == ((0, 2, 1), (3, 2, 1)) and "refused as too stale (rounds.max_staleness: 0): 2" in desk.server.status_note()
+    assert (
+        desk.closed[2].order == ((0, 2, 1), (3, 2, 1))
+        and "refused as too stale (rounds.max_staleness: 0): 2" in desk.server.status_note()
+    )
 
 
 def test_bad_updates_put_a_node_out_of_the_job():
@@ -161,7 +191,11 @@ def test_bad_updates_put_a_node_out_of_the_job():
     desk.held = {"vet"}
     desk.answer(0)
     assert [type(command) for command in desk.give(OpFailed(("checked", 0, 2), "NaN"))] == [ReportMetric]
-    assert desk.give(Joined(PEERS[0])) == [] and not desk.server.buffer and "n0 is out of the job: NaN" in desk.server.status_note()
+    assert (
+        desk.give(Joined(PEERS[0])) == []
+        and not desk.server.buffer
+        and "n0 is out of the job: NaN" in desk.server.status_note()
+    )
 
 
 def test_with_fewer_live_nodes_than_the_buffer_a_round_closes_with_those():
@@ -196,7 +230,9 @@ def test_a_failed_training_is_tried_again_in_the_next_round_and_the_job_fails_if
     said = [
         command
         for slot in range(4)
-        for command in desk.give(Delivered(f"trainer-{slot}", LocalRoundFailed(desk.invited[slot].local_round, "diverged")))
+        for command in desk.give(
+            Delivered(f"trainer-{slot}", LocalRoundFailed(desk.invited[slot].local_round, "diverged"))
+        )
     ]
     assert said[-1] == Finish(why="no trainer can continue in round 2: slot 0: diverged")
 
@@ -210,7 +246,11 @@ def test_a_save_holds_the_buffer_in_its_order_and_counts_no_update_twice():
     desk.give(OpCompleted(("advanced", 1), {"weights": MODEL}))
     lost = desk.update(1)
     desk.give(lost)
-    assert [command.to for command in desk.restore() if isinstance(command, Send)] == ["trainer-0", "trainer-1", "trainer-2"]
+    assert [command.to for command in desk.restore() if isinstance(command, Send)] == [
+        "trainer-0",
+        "trainer-1",
+        "trainer-2",
+    ]
     assert reasons([*desk.give(counted), *desk.give(waiting)]) == ["repeated"] * 2
     desk.answer(2)
     desk.give(lost)
@@ -222,7 +262,12 @@ def test_a_job_that_is_stopped_closes_the_round_of_its_model():
     desk.held = {"evaluate"}
     desk.answer(0, 1)
     close, finish = desk.server.stop("by its user", (), 1.0)
-    assert not desk.closed and isinstance(close, CloseRound) and len(close.record.order) == 2 and finish == Finish({"weights": MODEL})
+    assert (
+        not desk.closed
+        and isinstance(close, CloseRound)
+        and len(close.record.order) == 2
+        and finish == Finish({"weights": MODEL})
+    )
 
 
 def test_the_state_grows_neither_with_rounds_nor_with_restarts():
@@ -239,7 +284,9 @@ def test_a_trainer_that_cannot_follow_the_coded_changes_gets_the_whole_model_onc
     behind = Delivered("trainer-1", FullModelRequest(1))
     (answer,) = server.step(behind, 0.0)
     assert isinstance(answer, Send) and answer.message.model.whole == MODEL and server.step(behind, 0.0) == []
-    trainer = BufferTrainer(1, 5, compressed=CompressedBufferTrainerChannel(1, Scheme("ternary", 0.1), 0, ModelFollower(), Residual()))
+    trainer = BufferTrainer(
+        1, 5, compressed=CompressedBufferTrainerChannel(1, Scheme("ternary", 0.1), 0, ModelFollower(), Residual())
+    )
     (drawing,) = trainer.step(Delivered("server", replace(answer.message, model=ModelDelivery(7))), 0.0)
     assert isinstance(drawing, RunOp)
     assert trainer.step(OpCompleted(drawing.tag, {"reference": MODEL}, {"digest": 8, "bytes": 100}), 0.0) == [
@@ -253,13 +300,19 @@ def test_a_trainer_that_cannot_follow_the_coded_changes_gets_the_whole_model_onc
 
 
 def test_a_trainer_whose_last_two_updates_were_too_stale_offers_its_residual_without_training():
-    trainer = BufferTrainer(1, 5, compressed=CompressedBufferTrainerChannel(1, Scheme("ternary", 0.1), 0, ModelFollower(), Residual()))
+    trainer = BufferTrainer(
+        1, 5, compressed=CompressedBufferTrainerChannel(1, Scheme("ternary", 0.1), 0, ModelFollower(), Residual())
+    )
     outputs: dict[str, Ref] = {name: Handle(name) for name in ("reference", "weights", "coded", "rest")}
     numbers = {"digest": 7.0, "bytes": 100.0, "examples": 10.0, "loss": 0.5, "left": 1.0}
     trained = []
     for turn, counted in enumerate([(), (), (), ((3, 3),)], 1):
         commands = trainer.step(
-            Delivered("server", CodedLocalRoundCall(turn, (ModelVersion(turn, ""),), ModelDelivery(7), Receipt(turn, turn, counted))), 0.0
+            Delivered(
+                "server",
+                CodedLocalRoundCall(turn, (ModelVersion(turn, ""),), ModelDelivery(7), Receipt(turn, turn, counted)),
+            ),
+            0.0,
         )
         while isinstance(run := commands[0], RunOp):
             trained += [turn] if run.op == "train" else []
@@ -273,7 +326,10 @@ def test_a_server_that_goes_on_from_a_copy_calls_and_stops_only_with_the_rebuilt
     assert lean is not None and MODEL not in refs_in(lean)
     restored, stopped = (msgspec.msgpack.decode(msgspec.msgpack.encode(lean), type=BufferServer) for _ in range(2))
     (rebuilding,) = restored.step(Restored(0, (ROOT, *PEERS)), 0.0)
-    assert isinstance(rebuilding, RunOp) and [type(command) for command in restored.step(OpCompleted(rebuilding.tag), 0.0)] == [Send] * 4
+    assert (
+        isinstance(rebuilding, RunOp)
+        and [type(command) for command in restored.step(OpCompleted(rebuilding.tag), 0.0)] == [Send] * 4
+    )
     assert stopped.stop("by its user", (), 0.0) == [rebuilding]
     assert stopped.step(OpCompleted(rebuilding.tag), 0.0) == [Finish({"weights": rebuilding.into["reference"]})]
 
@@ -287,17 +343,25 @@ def test_a_trainer_answers_an_invitation_again_and_ignores_an_older_one():
     trainer.step(Started((ROOT,)), 0.0)
     (train,) = invite(1, first)
     assert invite(1, first, second) == [], "the running training still counts"
-    (difference,) = trainer.step(OpCompleted(train.tag, {"weights": Handle("trained")}, {"examples": 10.0, "loss": 0.5}), 1.0)
+    (difference,) = trainer.step(
+        OpCompleted(train.tag, {"weights": Handle("trained")}, {"examples": 10.0, "loss": 0.5}), 1.0
+    )
     assert isinstance(difference, RunOp)
     sent = trainer.step(OpCompleted(difference.tag, {"change": Handle("change")}), 1.0)[0]
-    assert sent == Send("server", LocalRoundUpdate(1, first, Handle("change"), 10, 0.5), latest=True) and invite(1, first, second) == [sent]
+    assert sent == Send("server", LocalRoundUpdate(1, first, Handle("change"), 10, 0.5), latest=True) and invite(
+        1, first, second
+    ) == [sent]
     (train,) = invite(2, second)
     trainer.step(Joined(ROOT), 2.0)
     assert train.numbers["round"] == 2 and invite(1, first) == []
     trainer.step(Joined(replace(ROOT, incarnation=2)), 2.0)
     *obsolete, again = invite(2, ModelVersion(3, "another branch"))
-    assert Cancel(train.tag) in obsolete and again.op == "train" and trainer.step(OpFailed(train.tag, "late"), 3.0) == []
-    assert trainer.step(OpFailed(again.tag, "why"), 3.0) == [Send("server", LocalRoundFailed(2, "training failed: why"), latest=True)]
+    assert (
+        Cancel(train.tag) in obsolete and again.op == "train" and trainer.step(OpFailed(train.tag, "late"), 3.0) == []
+    )
+    assert trainer.step(OpFailed(again.tag, "why"), 3.0) == [
+        Send("server", LocalRoundFailed(2, "training failed: why"), latest=True)
+    ]
     assert invite(1, first) == [] and len(invite(2, ModelVersion(3, "another branch"))) == 1
 
 
@@ -312,7 +376,9 @@ def test_so_many_nodes_train_at_a_time_and_the_seed_gives_a_free_place_to_an_idl
         desk.answer(done := min(training))
         training, waiting = training - {done}, set() if waiting else {done}
         training.add(min({0, 1, 2, 3} - training - waiting, key=lambda slot: random_draw(5, draw, slot)))
-    assert all(len({*Slots.from_bits(record.slots), *Slots.from_bits(record.unchosen)}) == 4 for record in desk.closed.values()), "none is absent"
+    assert all(
+        len({*Slots.from_bits(record.slots), *Slots.from_bits(record.unchosen)}) == 4 for record in desk.closed.values()
+    ), "none is absent"
 
 
 @pytest.mark.parametrize(("rule", "least", "most"), [("fair", 10, 10), ("fast", 2, 8)])
@@ -345,10 +411,18 @@ def test_no_round_waits_for_an_evaluation_and_each_node_counts_once_by_its_rows(
     desk = Desk(evaluation=FEDERATED)
     desk.answer(0, 1, 0, 1)
     assert desk.server.base.version == 2 and not desk.closed and [call.base.version for call in desk.asked[3]] == [1, 2]
-    desk.give(Delivered("trainer-3", EvaluationAnswer(ModelVersion(1, "another branch"), 0, {"examples": 4.0, "accuracy": 0.0})))
+    desk.give(
+        Delivered(
+            "trainer-3", EvaluationAnswer(ModelVersion(1, "another branch"), 0, {"examples": 4.0, "accuracy": 0.0})
+        )
+    )
     for slot, accuracy in ((0, 0.1), (0, 1.0), (1, 0.2), (2, 0.3), (3, 0.4)):
         desk.evaluate(slot, accuracy)
-    assert list(desk.closed) == [1] and desk.closed[1].numbers["accuracy"] == pytest.approx(0.3) and not desk.server.status_note()
+    assert (
+        list(desk.closed) == [1]
+        and desk.closed[1].numbers["accuracy"] == pytest.approx(0.3)
+        and not desk.server.status_note()
+    )
 
 
 def test_a_slow_node_leaves_few_evaluations_open():
@@ -357,7 +431,10 @@ def test_a_slow_node_leaves_few_evaluations_open():
         assert not desk.closed
         desk.answer(0, 1)
         desk.evaluate(0, 0.5, -1)
-    assert desk.closed[1].numbers["accuracy"] == 0.5 and "round 1 was evaluated on 1 of 4 nodes: the slowest" in desk.server.status_note()
+    assert (
+        desk.closed[1].numbers["accuracy"] == 0.5
+        and "round 1 was evaluated on 1 of 4 nodes: the slowest" in desk.server.status_note()
+    )
 
 
 def test_the_last_evaluation_is_asked_for_again_and_ends_without_a_silent_node():
@@ -369,7 +446,11 @@ def test_the_last_evaluation_is_asked_for_again_and_ends_without_a_silent_node()
     desk.give(Joined(PEERS[1]))
     desk.give(Left(PEERS[2]))
     assert [len(desk.asked[slot]) for slot in range(4)] == [2, 3, 2, 2]
-    assert (waiting := desk.server.waiting(1.0)) and (waiting.have, waiting.who, waiting.until) == (1, ("trainer-1", "trainer-3"), 50.0)
+    assert (waiting := desk.server.waiting(1.0)) and (waiting.have, waiting.who, waiting.until) == (
+        1,
+        ("trainer-1", "trainer-3"),
+        50.0,
+    )
     desk.now = 50.0
     assert isinstance(finish := desk.give(TimerFired())[-1], Finish) and finish.numbers["accuracy"] == 0.5
 
@@ -387,15 +468,34 @@ def test_a_node_that_cannot_follow_gets_the_evaluated_model_whole_once_and_repor
     desk.give(Delivered("trainer-1", failure.message))
     for slot in (0, 2, 3):
         desk.evaluate(slot, 0.5)
-    assert desk.closed[1].numbers["accuracy"] == 0.5 and "on 3 of 4 nodes: slot 1: other bits" in desk.server.status_note()
+    assert (
+        desk.closed[1].numbers["accuracy"] == 0.5 and "on 3 of 4 nodes: slot 1: other bits" in desk.server.status_note()
+    )
 
 
 def test_the_last_evaluation_ends_the_running_turn_so_the_result_has_the_evaluated_state():
     ops = TrainerOps(keeps=True)
-    trainer = BufferTrainer(1, 5, state=LearnerState(4, Handle("mine")), evaluations=TrainerEvaluations(1, ops=ops, last_round=9), ops=ops)
+    trainer = BufferTrainer(
+        1, 5, state=LearnerState(4, Handle("mine")), evaluations=TrainerEvaluations(1, ops=ops, last_round=9), ops=ops
+    )
     (training,) = trainer.step(Delivered("server", LocalRoundCall(2, (ModelVersion(7, "a"),), Handle("w7"))), 0.0)
     assert isinstance(training, RunOp) and training.refs["own"] == Handle("mine")
-    assert len(trainer.step(Delivered("server", EvaluationCall(ModelVersion(8, "b"), ModelDelivery(0, full_model=Handle("w8")))), 1.0)) == 1
-    evaluation, cancel = trainer.step(Delivered("server", EvaluationCall(ModelVersion(9, "c"), ModelDelivery(0, full_model=Handle("w9")))), 2.0)
-    assert cancel == Cancel(training.tag) and trainer.step(OpCompleted(training.tag, {"weights": Handle("w"), "own": Handle("newer")}), 3.0) == []
-    assert isinstance(evaluation, RunOp) and evaluation.refs["own"] == trainer.personalised_model(None) == Handle("mine")
+    assert (
+        len(
+            trainer.step(
+                Delivered("server", EvaluationCall(ModelVersion(8, "b"), ModelDelivery(0, full_model=Handle("w8")))),
+                1.0,
+            )
+        )
+        == 1
+    )
+    evaluation, cancel = trainer.step(
+        Delivered("server", EvaluationCall(ModelVersion(9, "c"), ModelDelivery(0, full_model=Handle("w9")))), 2.0
+    )
+    assert (
+        cancel == Cancel(training.tag)
+        and trainer.step(OpCompleted(training.tag, {"weights": Handle("w"), "own": Handle("newer")}), 3.0) == []
+    )
+    assert isinstance(evaluation, RunOp) and evaluation.refs["own"] == trainer.personalised_model(None) == Handle(
+        "mine"
+    )

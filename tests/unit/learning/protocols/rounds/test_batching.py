@@ -30,8 +30,12 @@ def test_the_mean_waits_for_all_batches_and_a_bad_update_costs_only_itself():
     server = started_server(*TRAINERS)
     first, second = runs(server, *updates(70))
     singles = runs(server, OpFailed(first.tag, "NaN"), OpCompleted(second.tag))
-    assert [(run.op, run.refs["add"]) for run in singles] == [("accumulate", update(slot).weights) for slot in range(32)]
-    (rest,) = runs(server, *(OpFailed(run.tag, "NaN") if run is singles[5] else OpCompleted(run.tag) for run in singles))
+    assert [(run.op, run.refs["add"]) for run in singles] == [
+        ("accumulate", update(slot).weights) for slot in range(32)
+    ]
+    (rest,) = runs(
+        server, *(OpFailed(run.tag, "NaN") if run is singles[5] else OpCompleted(run.tag) for run in singles)
+    )
     assert [run.numbers["updates"] for run in (first, second, rest)] == [32, 32, 6]
     assert [run.op for run in runs(server, OpCompleted(rest.tag))] == ["mean"]
     assert server.tally.errors_by_slot == {5: "its update was refused: NaN"} and len(server.received_slots[1]) == 69

@@ -17,7 +17,18 @@ from fog_learning.protocols.rounds.quorum_and_deadline import (
 
 @pytest.mark.parametrize(
     ("quorum", "live", "need"),
-    [(1.0, 4, 4), (0.8, 4, 3), (0.8, 5, 4), (0.5, 4, 2), (0.5, 3, 1), (0.01, 4, 1), (0.7, 10, 7), (0.5, 0, 1), (0.6, 5, 3), (0.99, 2, 1)],
+    [
+        (1.0, 4, 4),
+        (0.8, 4, 3),
+        (0.8, 5, 4),
+        (0.5, 4, 2),
+        (0.5, 3, 1),
+        (0.01, 4, 1),
+        (0.7, 10, 7),
+        (0.5, 0, 1),
+        (0.6, 5, 3),
+        (0.99, 2, 1),
+    ],
 )
 def test_needed_is_rounded_down_and_never_none(quorum: float, live: int, need: int) -> None:
     assert quorum_size(quorum, live) == need

@@ -40,7 +40,15 @@ WEIGHTS, OTHERS = Blob("a" * 64, 8), Blob("b" * 64, 8)
 
 
 def build(peer: Peer, **keys: Any) -> Machine:
-    job = job_from({"name": "a", "method": {"name": "fedavg"}, "learner": {"import": "a:B"}, "evaluation": {"where": "none"}, **keys})
+    job = job_from(
+        {
+            "name": "a",
+            "method": {"name": "fedavg"},
+            "learner": {"import": "a:B"},
+            "evaluation": {"where": "none"},
+            **keys,
+        }
+    )
     method, plan = plan_of(job)
     return method.build(job, plan, peer)
 
@@ -72,7 +80,9 @@ def test_the_answer_is_checked_and_the_first_checkpoint_has_no_trace_of_it(root:
     assert root.step(Delivered("trainer-1", FirstWeights(OTHERS)), 1.0) == [], "it was not asked"
     assert runs(root.step(Delivered("trainer-0", FirstWeights(WEIGHTS)), 1.0)) == [{"first": WEIGHTS}]
     assert root.step(Delivered("trainer-0", FirstWeights(WEIGHTS)), 1.0) == []
-    assert SaveCheckpoint(0) in root.step(OpCompleted(INIT_TAG, {"weights": WEIGHTS, "reference": WEIGHTS}, {"bytes": 8.0, "digest": 5.0}), 2.0)
+    assert SaveCheckpoint(0) in root.step(
+        OpCompleted(INIT_TAG, {"weights": WEIGHTS, "reference": WEIGHTS}, {"bytes": 8.0, "digest": 5.0}), 2.0
+    )
     assert root.first_weights is UNSET
     assert not runs(root.step(Delivered("trainer-0", FirstWeights(OTHERS)), 3.0))
     assert root.weights == WEIGHTS
@@ -82,7 +92,13 @@ def test_a_new_instance_is_asked_again_and_a_lost_trainer_is_replaced(root: Mach
     assert asked(root.step(Left(TRAINERS[0], in_order=True), 1.0)) == []
     assert asked(root.step(Joined(TRAINERS[0]), 1.0)) == ["trainer-0"]
     assert asked(root.step(Joined(TRAINERS[3]), 1.0)) == []
-    assert [asked(root.step(Left(peer), 2.0)) for peer in TRAINERS] == [["trainer-1"], ["trainer-2"], ["trainer-3"], ["trainer-4"], []]
+    assert [asked(root.step(Left(peer), 2.0)) for peer in TRAINERS] == [
+        ["trainer-1"],
+        ["trainer-2"],
+        ["trainer-3"],
+        ["trainer-4"],
+        [],
+    ]
     assert asked(root.step(Joined(TRAINERS[2]), 3.0)) == ["trainer-2"]
 
 
@@ -122,5 +138,7 @@ def test_a_trainer_answers_only_the_root(keys: dict[str, Any]):
     assert trainer.step(Delivered("trainer-1", AskFirstWeights()), 0.0) == []
     (run,) = trainer.step(Delivered("server", AskFirstWeights()), 0.0)
     assert isinstance(run, RunOp) and run.op == "init"
-    assert trainer.step(OpCompleted(run.tag, {"weights": WEIGHTS}), 0.0) == [Send("server", FirstWeights(WEIGHTS), latest=True)]
+    assert trainer.step(OpCompleted(run.tag, {"weights": WEIGHTS}), 0.0) == [
+        Send("server", FirstWeights(WEIGHTS), latest=True)
+    ]
     assert trainer.step(OpFailed(run.tag, "no"), 0.0) == [Send("server", FirstWeights(reason="no"), latest=True)]

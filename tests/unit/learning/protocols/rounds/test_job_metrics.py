@@ -22,12 +22,22 @@ from fog_learning.validation.job_reader import job_from
 
 def learner_job(metrics, /, **evaluation):
     learner = {"import": "mine:Mine", "metrics": metrics}
-    return job_from({"name": "mine", "method": {"name": "fedavg"}, "learner": learner, "train": {"rounds": 3}, "evaluation": evaluation})
+    return job_from(
+        {
+            "name": "mine",
+            "method": {"name": "fedavg"},
+            "learner": learner,
+            "train": {"rounds": 3},
+            "evaluation": evaluation,
+        }
+    )
 
 
 def built_in_job(metrics, **changes):
     evaluation = {"metrics": metrics, **changes.pop("evaluation", {})}
-    return job_from({"name": "mine", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "evaluation": evaluation, **changes})
+    return job_from(
+        {"name": "mine", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "evaluation": evaluation, **changes}
+    )
 
 
 def part(examples, **metrics):
@@ -47,7 +57,9 @@ def recorded(job, *parts):
 def test_pooled_metrics_are_those_of_scikit_learn_on_all_rows(classes):
     random = np.random.default_rng(0)
     labels = [random.integers(0, top, rows) for top, rows in ((2, 200), (4, 50), (classes - 1, 400))]
-    predictions = [np.where(random.random(len(own)) < 0.7, own, random.integers(0, own.max() + 2, len(own))) for own in labels]
+    predictions = [
+        np.where(random.random(len(own)) < 0.7, own, random.integers(0, own.max() + 2, len(own))) for own in labels
+    ]
     true, predicted = np.concatenate(labels), np.concatenate(predictions)
     numbers = recorded(learner_job({"macro_f1": "max", "recall_3": "max"}), *map(classified, labels, predictions))
     each = [f1_score(*rows, average="macro") for rows in zip(labels, predictions, strict=True)]
@@ -64,25 +76,58 @@ def test_pooled_metrics_are_those_of_scikit_learn_on_all_rows(classes):
 
 
 def test_means_are_weighted_and_counts_summed_although_the_nodes_name_different_ones():
-    job = learner_job({"iou": {"goal": "max", "formula": "tp / (tp + fp)"}, "rmse": {"goal": "min", "formula": "mse ** 0.5"}})
-    numbers = recorded(job, part(10, tp=Count(1), fp=Count(5), mse=1, accuracy=80), part(30, tp=Count(2), mse=5, auc=-0.5), {}, part(0))
-    assert numbers == {"iou": 3 / 8, "rmse": 2.0, "tp": 3, "fp": 5, "mse": 4.0, "accuracy": 80, "auc": -0.5, "own/0": 1 / 6}
+    job = learner_job(
+        {"iou": {"goal": "max", "formula": "tp / (tp + fp)"}, "rmse": {"goal": "min", "formula": "mse ** 0.5"}}
+    )
+    numbers = recorded(
+        job, part(10, tp=Count(1), fp=Count(5), mse=1, accuracy=80), part(30, tp=Count(2), mse=5, auc=-0.5), {}, part(0)
+    )
+    assert numbers == {
+        "iou": 3 / 8,
+        "rmse": 2.0,
+        "tp": 3,
+        "fp": 5,
+        "mse": 4.0,
+        "accuracy": 80,
+        "auc": -0.5,
+        "own/0": 1 / 6,
+    }
 
 
 def test_a_formula_reads_examples_the_loss_and_the_totals_of_classes():
-    formulas = {"share": "labels_1 / examples", "iou": "hits_0 / (labels_0 + predictions_0 - hits_0 + hits_7)", "twice": "2 * loss"}
+    formulas = {
+        "share": "labels_1 / examples",
+        "iou": "hits_0 / (labels_0 + predictions_0 - hits_0 + hits_7)",
+        "twice": "2 * loss",
+    }
     job = learner_job({name: {"goal": "max", "formula": formula} for name, formula in formulas.items()})
     numbers = recorded(job, classified([0, 0, 0, 1], [0, 0, 1, 0]) | {"loss": 3.0})
     assert (numbers["share"], numbers["iou"], numbers["twice"]) == (0.25, 0.5, 6.0) and "loss" not in numbers
 
 
-@pytest.mark.parametrize("formula", ["a / zero", "a + absent", "(-a) ** 0.5", "9 ** 9 ** 9 ** a", "1e308 * 10 * a", "9" * 400 + " * a"])
+@pytest.mark.parametrize(
+    "formula", ["a / zero", "a + absent", "(-a) ** 0.5", "9 ** 9 ** 9 ** a", "1e308 * 10 * a", "9" * 400 + " * a"]
+)
 def test_an_undefined_formula_has_no_value(formula):
     assert evaluate_formula(formula, {"a": 2.0, "zero": 0.0}) is None
 
 
 @pytest.mark.parametrize(
-    "formula", ["abs(a)", "a.real", "a if a else a", "a // 2", "a ^ 2", "'a'", "True + a", "1j * a", "a +", "\0", "-" * 999 + "a", "a+" * 500 + "a"]
+    "formula",
+    [
+        "abs(a)",
+        "a.real",
+        "a if a else a",
+        "a // 2",
+        "a ^ 2",
+        "'a'",
+        "True + a",
+        "1j * a",
+        "a +",
+        "\0",
+        "-" * 999 + "a",
+        "a+" * 500 + "a",
+    ],
 )
 def test_a_formula_is_plain_arithmetic(formula):
     with pytest.raises(ValueError, match=r"a formula has names|limit is 1000|nests more than"):
@@ -114,7 +159,10 @@ def test_names_that_no_evaluation_of_the_job_gives_are_dropped():
     honest = classified([0, 1], [0, 0]) | {"accuracy": 0.5, "loss": 1.0}
     odd = {"own/3": 1.0, "train_acc": 1.0, "rated_loss": 9.0, "count/examples": 9.0, "=cmd()": 1.0}
     assert sanitise_evaluation(honest | odd | {"variance/0": 1.0}, round_log_of(learner_job({})).metrics) == honest
-    assert sanitise_evaluation(honest | odd | {"macro_f1": 1.0}, round_log_of(built_in_job(["macro_f1"])).metrics) == honest
+    assert (
+        sanitise_evaluation(honest | odd | {"macro_f1": 1.0}, round_log_of(built_in_job(["macro_f1"])).metrics)
+        == honest
+    )
     assert sanitise_evaluation(honest | {"accuracy": 50.0}, round_log_of(built_in_job(["macro_f1"])).metrics) == {}
     assert federated_metrics({0: honest}) == {"accuracy": 0.5, "rated_loss": 1.0, "own/0": 0.5}
 
@@ -130,7 +178,9 @@ def test_the_ledger_keeps_the_best_model_and_only_the_newest_matrix():
     for number, loss in enumerate((2.0, 1.0, 3.0), 1):
         ledger.close(RoundRecord(ledger.open(), 0.0, numbers={"loss": -loss}), rate=True, weights=Handle(f"w{number}"))
         labels, predictions = np.divmod(np.arange(900 * number) % 900, 30)
-        close, *measured = ledger.record_evaluation(number, evaluation_metrics(classified(labels, predictions) | {"loss": loss, "flops": 1.0}))
+        close, *measured = ledger.record_evaluation(
+            number, evaluation_metrics(classified(labels, predictions) | {"loss": loss, "flops": 1.0})
+        )
         assert close.record.numbers.keys() == {"loss", "rated_loss", "flops", "accuracy", "macro_f1"}
         assert measured == [ReportMetric("evaluated_round", number)]
     assert ledger.kept == {2: Handle("w2")}
@@ -151,7 +201,11 @@ def test_the_named_metrics_are_the_headline():
         ("loss", "less", None),
         ("train_acc", "more", None),
     ]
-    assert headline(built_in_job(["recall_2", "loss"])) == [("recall_2", "more", 1.0), ("rated_loss", "less", None), ("loss", "less", None)]
+    assert headline(built_in_job(["recall_2", "loss"])) == [
+        ("recall_2", "more", 1.0),
+        ("rated_loss", "less", None),
+        ("loss", "less", None),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -192,8 +246,20 @@ def test_validate_refuses_metrics_of_the_built_in_loop_that_cannot_work(metrics,
 
 
 def test_a_trial_names_the_metrics_that_evaluate_does_not_return():
-    job = learner_job({"f1": "max", "macro_f1": "max", "recall_5": "max", "iou": {"goal": "max", "formula": "tp / (tp + fp)"}, "train_a": "max"})
-    assert missing_metrics(job, part(2, f1=0.5, tp=Count(1), **class_counts([0], [0]))) == missing_metrics(job, part(0)) == []
+    job = learner_job(
+        {
+            "f1": "max",
+            "macro_f1": "max",
+            "recall_5": "max",
+            "iou": {"goal": "max", "formula": "tp / (tp + fp)"},
+            "train_a": "max",
+        }
+    )
+    assert (
+        missing_metrics(job, part(2, f1=0.5, tp=Count(1), **class_counts([0], [0])))
+        == missing_metrics(job, part(0))
+        == []
+    )
     f1, macro_f1, _, iou = missing_metrics(job, part(2, F1=0.5, loss=1.0))
     assert f1 == "learner.metrics: the job names f1, but evaluate returns F1, loss; return it, or correct the name"
     assert "foglearn.class_counts" in macro_f1 and "the formula of iou reads fp, tp" in iou
@@ -201,4 +267,6 @@ def test_a_trial_names_the_metrics_that_evaluate_does_not_return():
 
 def test_the_built_in_loop_counts_each_example_once():
     metrics, honest = round_log_of(built_in_job(["macro_f1"])).metrics, classified([0, 1], [0, 1])
-    assert sanitise_evaluation(honest, metrics) and not sanitise_evaluation(honest | {"count/confusion/0/0": 1e12}, metrics)
+    assert sanitise_evaluation(honest, metrics) and not sanitise_evaluation(
+        honest | {"count/confusion/0/0": 1e12}, metrics
+    )

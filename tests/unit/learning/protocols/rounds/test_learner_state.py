@@ -28,7 +28,15 @@ def train(state: LearnerState, number: int, part: int = 0) -> str:
 
 def test_a_repeated_round_replaces_itself_and_the_later_ones():
     state = LearnerState(max_undo_rounds=4)
-    assert [train(state, number) for number in (1, 2, 3, 3, 2, 4, 1)] == ["", "1.0", "1.0 2.0", "1.0 2.0", "1.0", "1.0 2.0", ""]
+    assert [train(state, number) for number in (1, 2, 3, 3, 2, 4, 1)] == [
+        "",
+        "1.0",
+        "1.0 2.0",
+        "1.0 2.0",
+        "1.0",
+        "1.0 2.0",
+        "",
+    ]
 
 
 def test_a_training_that_is_not_committed_leaves_no_trace():

@@ -24,7 +24,14 @@ def closed(commands: list[object]) -> list[int]:
 
 def test_rounds_are_counted_from_one_and_the_round_after_the_last_is_shown_as_the_last():
     book = ledger(2)
-    assert [book.open(), book.is_last_round, book.open(), book.is_last_round, book.open(), book.displayed_round] == [1, False, 2, True, 3, 2]
+    assert [book.open(), book.is_last_round, book.open(), book.is_last_round, book.open(), book.displayed_round] == [
+        1,
+        False,
+        2,
+        True,
+        3,
+        2,
+    ]
 
 
 def test_every_k_th_round_and_the_last_are_rated_where_the_job_says():
@@ -112,5 +119,10 @@ def test_the_worth_of_sources_is_a_number_of_the_round_and_no_gauge_of_the_root(
     book = ledger()
     book.close(record(1), rate=True)
     left, *measured = book.record_evaluation(1, {"accuracy": 0.5, "adds/0": 0.1, "share/0": 1.0})
-    assert isinstance(left, CloseRound) and left.record.numbers == {"loss": 1.0, "accuracy": 0.5, "adds/0": 0.1, "share/0": 1.0}
+    assert isinstance(left, CloseRound) and left.record.numbers == {
+        "loss": 1.0,
+        "accuracy": 0.5,
+        "adds/0": 0.1,
+        "share/0": 1.0,
+    }
     assert measured == [ReportMetric("accuracy", 0.5)]

@@ -9,7 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fog_learning.core.evaluation_sums import evaluation_metrics, federated_metrics, pool_partial_results, regression_partial_result
+from fog_learning.core.evaluation_sums import (
+    evaluation_metrics,
+    federated_metrics,
+    pool_partial_results,
+    regression_partial_result,
+)
 
 Rows = list[tuple[float, float]]
 """(output, target)."""
@@ -17,21 +22,33 @@ Rows = list[tuple[float, float]]
 
 def part(rows: Rows) -> dict[str, float]:
     error, targets = fmean((output - target) ** 2 for output, target in rows), [target for _, target in rows]
-    return {**regression_partial_result([error], [fmean(targets)], [pvariance(targets)]), "loss": error, "examples": float(len(rows))}
+    return {
+        **regression_partial_result([error], [fmean(targets)], [pvariance(targets)]),
+        "loss": error,
+        "examples": float(len(rows)),
+    }
 
 
 @given(
-    st.lists(st.lists(st.tuples(st.floats(-10, 10), st.floats(-10, 10)), min_size=1, max_size=5), min_size=1, max_size=5), st.sampled_from([0, 1e6])
+    st.lists(
+        st.lists(st.tuples(st.floats(-10, 10), st.floats(-10, 10)), min_size=1, max_size=5), min_size=1, max_size=5
+    ),
+    st.sampled_from([0, 1e6]),
 )
 def test_nodes_together_have_the_rating_of_all_their_rows(nodes: list[Rows], far: float):
     moved = [[(output + far, target + far) for output, target in rows] for rows in nodes]
     every = [row for rows in moved for row in rows]
-    evaluation, whole = evaluation_metrics(pool_partial_results([*map(part, moved), {"examples": 0.0}])), evaluation_metrics(part(every))
+    evaluation, whole = (
+        evaluation_metrics(pool_partial_results([*map(part, moved), {"examples": 0.0}])),
+        evaluation_metrics(part(every)),
+    )
     assert evaluation.keys() - {"r2"} == {"rmse", "rated_loss"}
     assert evaluation["rmse"] == pytest.approx(whole["rmse"], rel=1e-9)
     spread = pvariance([target for _, target in every])
     if spread > 1e-3:
-        assert evaluation["r2"] == pytest.approx(1 - fmean((output - target) ** 2 for output, target in every) / spread, rel=1e-6, abs=1e-6)
+        assert evaluation["r2"] == pytest.approx(
+            1 - fmean((output - target) ** 2 for output, target in every) / spread, rel=1e-6, abs=1e-6
+        )
 
 
 def test_accuracy_counts_by_examples():
@@ -44,20 +61,30 @@ def test_without_rows_there_is_no_rating():
 
 
 def test_r2_of_several_targets_is_their_mean_and_leaves_out_those_that_do_not_vary():
-    numbers = evaluation_metrics({**regression_partial_result([1.0, 1.0, 4.0], [0.0, 0.0, 7.0], [2.0, 4.0, 1e-31]), "examples": 3.0})
+    numbers = evaluation_metrics(
+        {**regression_partial_result([1.0, 1.0, 4.0], [0.0, 0.0, 7.0], [2.0, 4.0, 1e-31]), "examples": 3.0}
+    )
     assert numbers == {"rmse": pytest.approx(math.sqrt(2)), "r2": pytest.approx((0.5 + 0.75) / 2)}
     assert "r2" not in evaluation_metrics({**regression_partial_result([1.0], [7.0], [0.0]), "examples": 3.0})
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])
 def test_a_node_whose_rating_is_not_a_number_makes_that_of_all_so(value: float):
-    numbers = pool_partial_results([{"loss": value, "accuracy": 0.5, "examples": 3.0}, {"loss": -value, "accuracy": 0.5, "examples": 3.0}])
+    numbers = pool_partial_results(
+        [{"loss": value, "accuracy": 0.5, "examples": 3.0}, {"loss": -value, "accuracy": 0.5, "examples": 3.0}]
+    )
     assert math.isnan(numbers["loss"]) and numbers["accuracy"] == 0.5
 
 
 def test_each_slot_of_a_regression_has_its_own_rmse_unless_its_part_is_impossible():
-    parts = {slot: {"examples": 5.0, **regression_partial_result([error], [0.0], [1.0])} for slot, error in enumerate((4.0, 9.0, -1.0))}
-    assert {name: value for name, value in federated_metrics(parts).items() if "/" in name} == {"own/0": 2.0, "own/1": 3.0}
+    parts = {
+        slot: {"examples": 5.0, **regression_partial_result([error], [0.0], [1.0])}
+        for slot, error in enumerate((4.0, 9.0, -1.0))
+    }
+    assert {name: value for name, value in federated_metrics(parts).items() if "/" in name} == {
+        "own/0": 2.0,
+        "own/1": 3.0,
+    }
 
 
 def test_an_incomplete_part_is_no_rating_even_from_the_only_node_of_a_round():

@@ -14,8 +14,32 @@ from support.inline import InlineRun
 
 LIMIT_BYTES = 16 * 1024
 SLOTS = 4
-NUMBERS = {"examples": 10.0, "loss": 0.5, "accuracy": 0.5, "n": 40.0, "bytes": 8.0, "steps": 1.0, "error": 0.1, "exact": 1.0, "change": 0.1}
-OUTPUTS = ("weights", "sum", "value", "sent", "sketch", "samples", "rows", "graph", "local", "trunk", "opt", "grads", "gradient")
+NUMBERS = {
+    "examples": 10.0,
+    "loss": 0.5,
+    "accuracy": 0.5,
+    "n": 40.0,
+    "bytes": 8.0,
+    "steps": 1.0,
+    "error": 0.1,
+    "exact": 1.0,
+    "change": 0.1,
+}
+OUTPUTS = (
+    "weights",
+    "sum",
+    "value",
+    "sent",
+    "sketch",
+    "samples",
+    "rows",
+    "graph",
+    "local",
+    "trunk",
+    "opt",
+    "grads",
+    "gradient",
+)
 METHODS: dict[str, dict[str, Any]] = {
     "fedavg": {"method": {"name": "fedavg", "local_steps": 1}},
     "fog": {"method": {"name": "fog", "local_steps": 1}, "topology": {"layers": []}},
@@ -28,7 +52,9 @@ METHODS: dict[str, dict[str, Any]] = {
 class Hollow:
     """Ops that compute nothing: a byte for every output that a machine may ask for."""
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:
+    def run(
+        self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
+    ) -> tuple[dict[str, Any], dict[str, float]]:
         slots = sorted({found[0] for name in inputs if (found := re.findall(r"\d+$", name))})
         return dict.fromkeys([*OUTPUTS, *(f"cut{slot}" for slot in slots)], b"x"), dict(NUMBERS)
 
@@ -43,7 +69,15 @@ class Hollow:
 @pytest.mark.parametrize("rounds", [60, pytest.param(5000, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", METHODS)
 def test_a_roots_state_without_blobs_stays_small(name: str, rounds: int) -> None:
-    job = job_from({"name": "long", "model": {"name": "cnn"}, "train": {"rounds": rounds}, "data": {"name": "digits"}, **METHODS[name]})
+    job = job_from(
+        {
+            "name": "long",
+            "model": {"name": "cnn"},
+            "train": {"rounds": rounds},
+            "data": {"name": "digits"},
+            **METHODS[name],
+        }
+    )
     sizes: dict[int, int] = {}
 
     def note(run: InlineRun, task: str, label: int) -> None:

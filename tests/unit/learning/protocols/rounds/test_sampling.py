@@ -58,7 +58,15 @@ def drawn(number: int, count: int, peers: list[Peer] = PEERS, seed: int = 0) -> 
 
 
 def read(participation: dict[str, Any], **sections: Any) -> JobFile:
-    return job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "participation": participation, **sections})
+    return job_from(
+        {
+            "name": "a",
+            "method": {"name": "fedavg"},
+            "model": {"name": "mlp"},
+            "participation": participation,
+            **sections,
+        }
+    )
 
 
 @pytest.mark.parametrize(
@@ -71,8 +79,16 @@ def read(participation: dict[str, Any], **sections: Any) -> JobFile:
         ({"count": 5}, {"nodes": {"count": 4}}, "5 nodes in a round, but the job has 4"),
         ({"count": 4}, {"aggregation": {"rule": "krum", "byzantine": 1}}, "needs 5 nodes in a round, not 4"),
         ({"count": 2}, {"method": {"name": "fog", "clusters": 0.5}}, "method.clusters: participation"),
-        ({"count": 2}, {"method": {"name": "fog", "movement": "none"}, "data": {"arrive": {"intervals": 300}}}, "method.movement: moving examples"),
-        ({"count": 2, "by": "importance"}, {"aggregation": "median"}, "participation.by: importance scales updates, which median compares"),
+        (
+            {"count": 2},
+            {"method": {"name": "fog", "movement": "none"}, "data": {"arrive": {"intervals": 300}}},
+            "method.movement: moving examples",
+        ),
+        (
+            {"count": 2, "by": "importance"},
+            {"aggregation": "median"},
+            "participation.by: importance scales updates, which median compares",
+        ),
         ({"count": 2, "by": "importance"}, {"method": {"name": "fog", "period": 2}}, "method.period: by: importance"),
         ({"count": 2}, {"method": {"name": "gossip"}}, "participation: method gossip has no server that calls"),
     ],
@@ -95,7 +111,9 @@ def test_a_fraction_is_rounded_up():
 def test_all_pairs_of_nodes_are_equally_likely():
     times = Counter(tuple(drawn(number, 2)) for number in range(2800))
     assert len(times) == 28
-    assert sum((each - 100) ** 2 / 100 for each in times.values()) < 55.5  # chi-square, 27 degrees of freedom, p = 0.001
+    assert (
+        sum((each - 100) ** 2 / 100 for each in times.values()) < 55.5
+    )  # chi-square, 27 degrees of freedom, p = 0.001
 
 
 def test_the_draw_follows_from_seed_and_round_and_an_absent_node_frees_only_its_own_place():
@@ -145,9 +163,15 @@ def test_only_the_chosen_get_the_model_and_train_however_often_the_root_restarts
     def watch(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
         assert not any(isinstance(command, Broadcast) for command in commands)
         called.update(
-            (each.to, each.message.round_number) for each in commands if isinstance(each, Send) and isinstance(each.message, Call | RoundCall)
+            (each.to, each.message.round_number)
+            for each in commands
+            if isinstance(each, Send) and isinstance(each.message, Call | RoundCall)
         )
-        trained.update((assignment.peer.task, each.numbers["round"]) for each in commands if isinstance(each, RunOp) and each.op == "train")
+        trained.update(
+            (assignment.peer.task, each.numbers["round"])
+            for each in commands
+            if isinstance(each, RunOp) and each.op == "train"
+        )
 
     faults = FaultRates(crashes=4, never_killed=tuple(each.task for each in peers[1:]))
     schedule = RandomSchedule(replace(job, participation=Participation(count=3)), 0, OPS, seed, faults, watch, peers)
@@ -155,7 +179,12 @@ def test_only_the_chosen_get_the_model_and_train_however_often_the_root_restarts
     assert counted(schedule) == [drawn(number, 3) for number in range(1, 6)]
     assert trained == {(f"t{slot}", number) for number in range(1, 6) for slot in drawn(number, 3)}
     above = {each.task: each.parent for each in peers}
-    heads = {(head, number) for task, number in trained for head in (above[task], above[above[task]]) if head not in ("root", "")}
+    heads = {
+        (head, number)
+        for task, number in trained
+        for head in (above[task], above[above[task]])
+        if head not in ("root", "")
+    }
     assert called == trained | heads
 
 
@@ -163,11 +192,18 @@ def test_only_the_chosen_get_the_model_and_train_however_often_the_root_restarts
 @pytest.mark.parametrize("seed", tiered_cases(range(150), 3, 6))
 def test_every_round_closes_with_chosen_slots_whatever_crashes_or_leaves(shape: str, seed: int):
     peers, job = SHAPES[shape]
-    job, faults = replace(job, participation=Participation(count=1 + seed % 3)), FaultRates(duplicate=0.2, crashes=10, leaves=3)
-    schedule = RandomSchedule(job, 0, OPS, seed, faults, (lambda *_: None) if shape == "fedavg" else fog_runs.RoundChecker(), peers)
+    job, faults = (
+        replace(job, participation=Participation(count=1 + seed % 3)),
+        FaultRates(duplicate=0.2, crashes=10, leaves=3),
+    )
+    schedule = RandomSchedule(
+        job, 0, OPS, seed, faults, (lambda *_: None) if shape == "fedavg" else fog_runs.RoundChecker(), peers
+    )
     assert not schedule.run().why
     assert len(counted(schedule)) == 5
-    assert not any(Slots.from_bits(record.slots) & Slots.from_bits(record.unchosen) for record in schedule.hosts["root"].history)
+    assert not any(
+        Slots.from_bits(record.slots) & Slots.from_bits(record.unchosen) for record in schedule.hosts["root"].history
+    )
 
 
 def test_the_chosen_stay_for_all_in_block_rounds():
@@ -177,7 +213,9 @@ def test_the_chosen_stay_for_all_in_block_rounds():
 
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize(("trouble", "able"), [("fails", [4]), ("lies", [4]), ("fails", [])])
-def test_chosen_nodes_that_give_nothing_are_replaced_as_long_as_there_are_others(shape: str, trouble: str, able: list[int]):
+def test_chosen_nodes_that_give_nothing_are_replaced_as_long_as_there_are_others(
+    shape: str, trouble: str, able: list[int]
+):
     def train(task: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> Any:
         outputs, measured = OPS["train"](task, inputs, numbers)
         if numbers["slot"] not in able and trouble == "fails":
@@ -185,6 +223,8 @@ def test_chosen_nodes_that_give_nothing_are_replaced_as_long_as_there_are_others
         return outputs, measured if numbers["slot"] in able else {**measured, "examples": 2**40}
 
     peers, job = SHAPES[shape]
-    schedule = RandomSchedule(replace(job, participation=Participation(count=1)), 0, {**OPS, "train": train}, 1, peers=peers)
+    schedule = RandomSchedule(
+        replace(job, participation=Participation(count=1)), 0, {**OPS, "train": train}, 1, peers=peers
+    )
     assert ("no rows" in schedule.run().why) == (not able)
     assert counted(schedule) == ([able] * 5 if able else [])

@@ -14,7 +14,13 @@ from msgspec.structs import replace
 from fog_common.wire.control.slots import Slots
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.participation import EXPLORE_EVERY, Participation
-from fog_learning.protocols.rounds.sampling import ClientSampler, SlotObservation, importance_gains, inclusion_probabilities, systematic_sample
+from fog_learning.protocols.rounds.sampling import (
+    ClientSampler,
+    SlotObservation,
+    importance_gains,
+    inclusion_probabilities,
+    systematic_sample,
+)
 from fog_learning.protocols.rounds.strikes import StrikeCounter
 from fog_learning.protocols.tree.messages import Ready
 from fog_learning.protocols.tree.subtrees import SubtreeIndex
@@ -71,14 +77,20 @@ def test_importance_has_exactly_the_expectation_of_all_nodes(seed: int):
     nodes = rng.randint(1, 9)
     count, order = rng.randint(1, nodes), rng.sample(range(nodes), nodes)
     rows, ways = {slot: rng.choice([1, 7, 300, 2**40]) for slot in order}, {slot: rng.gauss(0, 1) for slot in order}
-    chance = inclusion_probabilities(rows, {slot: rng.choice([0.0, 1e-300, 0.5, 2.0, 1e15]) for slot in order[1:]}, count)
+    chance = inclusion_probabilities(
+        rows, {slot: rng.choice([0.0, 1e-300, 0.5, 2.0, 1e15]) for slot in order[1:]}, count
+    )
     assert all(count / nodes / 2 - 1e-12 <= each <= (1 + count / nodes) / 2 + 1e-12 for each in chance.values())
     expected = 0.0
-    for low, high in pairwise(sorted({0.0, 1.0, *(sum(chance[slot] for slot in order[:end]) % 1 for end in range(nodes))})):
+    for low, high in pairwise(
+        sorted({0.0, 1.0, *(sum(chance[slot] for slot in order[:end]) % 1 for end in range(nodes))})
+    ):
         if high - low > 1e-12:
             drawn = systematic_sample(order, chance, (low + high) / 2)
             assert len(drawn) == count
-            expected += (high - low) * mean(drawn, rows, {slot: by * ways[slot] for slot, by in importance_gains(drawn, rows, chance).items()})
+            expected += (high - low) * mean(
+                drawn, rows, {slot: by * ways[slot] for slot, by in importance_gains(drawn, rows, chance).items()}
+            )
     assert expected == pytest.approx(mean(order, rows, ways), abs=1e-9)
 
 
@@ -88,11 +100,17 @@ def test_chances_grow_with_rows_times_norm():
     )
 
 
-@pytest.mark.parametrize(("claim", "share"), [(1e15, 0.1 + 4 / 13), (inf, 0.2), (nan, 0.2), (-1.0, 0.2), (0.0, 0.1 + 0.25 / 9.25)])
+@pytest.mark.parametrize(
+    ("claim", "share"), [(1e15, 0.1 + 4 / 13), (inf, 0.2), (nan, 0.2), (-1.0, 0.2), (0.0, 0.1 + 0.25 / 9.25)]
+)
 def test_a_false_norm_buys_a_bounded_share_of_the_rounds_and_no_weight(claim: float, share: float):
     rule, rounds, times, weight = sampler("importance", 10, 2), 1000, 0, 0.0
     for number in range(1, rounds + 1):
-        (chosen,) = turns(rule, range(number, number + 1), lambda slot: SlotObservation.from_metrics(1.0, {"norm": 1.0 if slot else claim}))
+        (chosen,) = turns(
+            rule,
+            range(number, number + 1),
+            lambda slot: SlotObservation.from_metrics(1.0, {"norm": 1.0 if slot else claim}),
+        )
         times, weight = times + (0 in chosen), weight + rule.gains.get(0, 0.0) / 2
     assert times / rounds == pytest.approx(share, rel=0.25)
     assert weight / rounds == pytest.approx(0.1, rel=0.25)
@@ -116,14 +134,23 @@ def test_fast_measures_all_then_takes_the_fastest_and_notices_changes():
     assert sorted(slot for each in chosen[:4] for slot in each) == list(range(8))
     assert all(each == [0, 1] for number, each in enumerate(chosen[4:], 5) if number % EXPLORE_EVERY)
     assert longest_gap(chosen, range(8)) <= EXPLORE_EVERY * 4
-    later = turns(rule, range(41, 65), lambda slot: None if slot == 0 else SlotObservation(0.5 if slot == 7 else 1.0 + slot))
+    later = turns(
+        rule, range(41, 65), lambda slot: None if slot == 0 else SlotObservation(0.5 if slot == 7 else 1.0 + slot)
+    )
     assert later[-1] == [1, 7]
 
 
 def test_a_head_cannot_make_all_its_slots_look_faster_than_it_answered():
     intake = UpdateIntake(Aggregation(), StrikeCounter(3), SubtreeIndex("root"), observations={})
     intake.record_input(
-        Ready(1, (), 5, Slots.of(0, 1), observations={0: SlotObservation(0.0, 3.0), 1: SlotObservation(1.0), 9: SlotObservation(0.0)}), 10.0
+        Ready(
+            1,
+            (),
+            5,
+            Slots.of(0, 1),
+            observations={0: SlotObservation(0.0, 3.0), 1: SlotObservation(1.0), 9: SlotObservation(0.0)},
+        ),
+        10.0,
     )
     assert intake.observations == {0: SlotObservation(9.0, 3.0), 1: SlotObservation(10.0)}
 
@@ -141,7 +168,10 @@ def test_the_weights_under_importance_are_those_of_horvitz_and_thompson(shape: s
     result = fog_runs.weights_of(schedule, schedule.run())[0]
     rows, norms, w = {slot: examples(slot) for slot in range(7)}, {}, 0.0
     for record in schedule.hosts["root"].history:
-        chance, ways = inclusion_probabilities(rows, norms, 3), {slot: training_increment(slot) - 0.5 * w for slot in Slots.from_bits(record.slots)}
+        chance, ways = (
+            inclusion_probabilities(rows, norms, 3),
+            {slot: training_increment(slot) - 0.5 * w for slot in Slots.from_bits(record.slots)},
+        )
         w += sum(rows[slot] * way / chance[slot] for slot, way in ways.items()) / sum(rows.values())
         norms |= {slot: abs(way) for slot, way in ways.items()}
     assert result == pytest.approx(w, abs=1e-9)

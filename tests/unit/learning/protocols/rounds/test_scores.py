@@ -25,7 +25,9 @@ def threshold(*parts: dict[str, float], share: float = 0.01) -> float | None:
 @pytest.mark.parametrize("share", [0.001, 0.01, 0.29, 0.5])
 def test_the_threshold_lies_just_above_the_quantile_of_all_nodes_scores(share: float):
     draw = random.Random(0)
-    nodes = [[draw.lognormvariate(centre, 1) for _ in range(count)] for centre, count in ((-3, 1500), (0, 400), (2, 99))]
+    nodes = [
+        [draw.lognormvariate(centre, 1) for _ in range(count)] for centre, count in ((-3, 1500), (0, 400), (2, 99))
+    ]
     exact = sorted((score for node in nodes for score in node), reverse=True)[round(share * 2000) - 1]
     assert exact <= threshold(*map(part, nodes), share=share) < exact * upper_edge(1)
 
@@ -44,7 +46,13 @@ def test_any_scores_fit_into_a_message():
 
 @pytest.mark.parametrize(
     "change",
-    [{"scores/0": 1e9}, {"scores/0": math.nan}, {"scores/0": 3.0, "scores/16": -1.0}, {"scores/0": 1.0, "scores/x": 1.0}, {"mean_score": -1.0}],
+    [
+        {"scores/0": 1e9},
+        {"scores/0": math.nan},
+        {"scores/0": 3.0, "scores/16": -1.0},
+        {"scores/0": 1.0, "scores/x": 1.0},
+        {"mean_score": -1.0},
+    ],
 )
 def test_a_histogram_that_no_evaluation_gives_is_not_believed(change: dict[str, float]):
     honest = part([1.0, 1.0])

@@ -14,7 +14,15 @@ def test_each_metric_is_the_mean_over_the_examples_of_the_nodes_that_report_it()
 
 
 def test_what_no_learner_can_give_is_left_out():
-    hostile = {"loss": math.nan, "train_a": math.inf, "train_b": 1e300, "train_\x1b": 1.0, "train_c\n": 1.0, "train_" + "x" * 41: 1.0, "f1": 1.0}
+    hostile = {
+        "loss": math.nan,
+        "train_a": math.inf,
+        "train_b": 1e300,
+        "train_\x1b": 1.0,
+        "train_c\n": 1.0,
+        "train_" + "x" * 41: 1.0,
+        "f1": 1.0,
+    }
     assert mean_metrics([(5, hostile), (1, {"train_a": 2.0})]) == {"train_a": 2.0}
 
 

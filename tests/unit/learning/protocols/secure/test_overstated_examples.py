@@ -8,7 +8,9 @@ from fog_learning.protocols.star.messages import Update
 from fog_learning.validation.job_reader import job_from
 
 JOB = {"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "privacy": {"secure_aggregation": True}}
-TRAINERS = tuple(Peer(f"trainer-{slot}", "trainer", slot, f"node-{slot}", "lab", "edge", examples=10) for slot in range(4))
+TRAINERS = tuple(
+    Peer(f"trainer-{slot}", "trainer", slot, f"node-{slot}", "lab", "edge", examples=10) for slot in range(4)
+)
 
 
 def update(number=1, examples=999, branch=""):

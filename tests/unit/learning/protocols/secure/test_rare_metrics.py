@@ -12,10 +12,19 @@ from fog_lab.campaigns.oracles.privacy import PrivacyOracle
 from fog_lab.testbed.secure_sum import HEAD, SecureSum
 from fog_learning.core.arrays import Arrays
 from fog_learning.protocols.secure.channel import AttemptAbandoned, SecureServerChannel, SumUnmasked
-from fog_learning.protocols.secure.messages import KeyRequest, MaskedUpdate, MaskRequest, ShareRequest, SummedMetrics, UnmaskRequest
+from fog_learning.protocols.secure.messages import (
+    KeyRequest,
+    MaskedUpdate,
+    MaskRequest,
+    ShareRequest,
+    SummedMetrics,
+    UnmaskRequest,
+)
 from fog_learning.validation.job_reader import job_from
 
-JOB = job_from({"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "privacy": {"secure_aggregation": True}})
+JOB = job_from(
+    {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "privacy": {"secure_aggregation": True}}
+)
 EVALUATION = {"examples": 4.0, "accuracy": 0.5}
 COUNTS = {"count/confusion/0/0": 2.0, "count/confusion/1/0": 2.0}
 
@@ -31,7 +40,9 @@ def evaluating(slots, evaluation=EVALUATION):
 
 def leaving(steps):
     """steps: slot -> the kind of message in place of which it leaves."""
-    return lambda sender, send: None if type(send.message) is steps.get(int(send.to if sender == HEAD else sender)) else send
+    return lambda sender, send: (
+        None if type(send.message) is steps.get(int(send.to if sender == HEAD else sender)) else send
+    )
 
 
 def watched(run):
@@ -49,7 +60,9 @@ def test_a_metric_needs_three_contributors_after_the_drop_outs(step, evaluators,
     outcome = run.run(leaving({0: step, 1: step}))
     assert outcome.metrics.evaluation == opened and len(outcome.members) == 8
     assert not oracle.violations
-    assert outcome.weights is not None and run.head.attempt[-1] == (2 if step in (MaskRequest, MaskedUpdate) and not opened else 1)
+    assert outcome.weights is not None and run.head.attempt[-1] == (
+        2 if step in (MaskRequest, MaskedUpdate) and not opened else 1
+    )
 
 
 def test_the_oracle_reports_a_head_that_only_counts_before_the_updates(monkeypatch):
@@ -85,10 +98,14 @@ def test_class_counts_stay_hidden_if_the_accuracy_of_a_node_without_them_would_f
     assert summing(4, metrics).run().metrics.evaluation == {"examples": 16.0, "accuracy": 0.5}
 
 
-@pytest.mark.parametrize(("holders", "gone", "is_opened"), [(2, {}, False), (3, {}, True), (3, {0: MaskedUpdate}, False)])
+@pytest.mark.parametrize(
+    ("holders", "gone", "is_opened"), [(2, {}, False), (3, {}, True), (3, {0: MaskedUpdate}, False)]
+)
 def test_class_counts_stay_hidden_if_a_class_is_known_to_be_on_too_few_nodes(holders, gone, is_opened):
     run = summing(5, evaluating(range(5), EVALUATION | COUNTS))
-    run.backend.examples = ExampleSummary((1,), class_counts={slot: (50, 50 if slot < holders else 0) for slot in range(5)})
+    run.backend.examples = ExampleSummary(
+        (1,), class_counts={slot: (50, 50 if slot < holders else 0) for slot in range(5)}
+    )
     evaluation = run.run(leaving(gone)).metrics.evaluation
     assert evaluation["accuracy"] == 0.5 and (COUNTS.keys() <= evaluation.keys()) == is_opened
 
@@ -125,7 +142,11 @@ def test_a_late_update_of_the_abandoned_attempt_is_ignored():
 
 def test_noisy_counts_keep_their_sign_and_their_fraction():
     noisy = {"examples": 4.0, "count/hits": -1.25, "noisy/accuracy": -0.125}
-    assert summing(3, evaluating(range(3), noisy)).run().metrics.evaluation == {"examples": 12.0, "count/hits": -3.75, "noisy/accuracy": -0.125}
+    assert summing(3, evaluating(range(3), noisy)).run().metrics.evaluation == {
+        "examples": 12.0,
+        "count/hits": -3.75,
+        "noisy/accuracy": -0.125,
+    }
 
 
 def test_no_mix_of_metrics_and_drop_outs_opens_a_rare_metric():
@@ -133,11 +154,16 @@ def test_no_mix_of_metrics_and_drop_outs_opens_a_rare_metric():
     for seed in range(25):
         rng = Random(seed)
         metrics = {
-            slot: SummedMetrics({name: 1.0 for name in ("loss", "train_a") if rng.random() < 0.5}, rng.choice([{}, EVALUATION])) for slot in range(7)
+            slot: SummedMetrics(
+                {name: 1.0 for name in ("loss", "train_a") if rng.random() < 0.5}, rng.choice([{}, EVALUATION])
+            )
+            for slot in range(7)
         }
         run = summing(7, metrics)
         oracle = watched(run)
-        outcome = run.run(leaving({slot: rng.choice([ShareRequest, MaskRequest, MaskedUpdate]) for slot in rng.sample(range(7), 2)}))
+        outcome = run.run(
+            leaving({slot: rng.choice([ShareRequest, MaskRequest, MaskedUpdate]) for slot in rng.sample(range(7), 2)})
+        )
         assert isinstance(outcome, SumUnmasked | AttemptAbandoned) and not oracle.violations
         restarts += run.head.attempt[-1] > 1
     assert restarts

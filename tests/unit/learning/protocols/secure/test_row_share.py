@@ -38,7 +38,11 @@ def test_a_node_counts_on_no_member_that_could_still_drop_out():
 
 def test_a_node_with_a_limit_refuses_a_head_that_does_not_tell_the_rows():
     run = summing([100] * 4, 0.5)
-    opened = run.run(lambda _, send: replace(send, message=replace(send.message, examples={})) if isinstance(send.message, MaskRequest) else send)
+    opened = run.run(
+        lambda _, send: (
+            replace(send, message=replace(send.message, examples={})) if isinstance(send.message, MaskRequest) else send
+        )
+    )
     assert opened.members == ("1", "2", "3") and "upgrade the head's agent" in opened.declined["0"]
 
 

@@ -40,7 +40,9 @@ def summing(nodes, size=50, **options):
 
 def without(count, kind):
     """The first members leave in place of a message of this kind."""
-    return lambda sender, send: None if isinstance(send.message, kind) and int(send.to if sender == HEAD else sender) < count else send
+    return lambda sender, send: (
+        None if isinstance(send.message, kind) and int(send.to if sender == HEAD else sender) < count else send
+    )
 
 
 def changing(kind, change):
@@ -48,7 +50,11 @@ def changing(kind, change):
 
 
 def last(run, kind, task="0"):
-    return next(send.message for sender, send in reversed(run.sent) if isinstance(send.message, kind) and task in (sender, send.to))
+    return next(
+        send.message
+        for sender, send in reversed(run.sent)
+        if isinstance(send.message, kind) and task in (sender, send.to)
+    )
 
 
 def ask(run, request, task="0"):
@@ -77,21 +83,38 @@ def test_the_sum_is_that_of_fedavg(nodes, gone, at, size):
 
 def test_large_changes_are_cut_and_counted_but_buffers_are_not():
     def model(weight, count):
-        return Arrays({"w": np.float32([weight, -weight]), "count": np.array(count), "var": np.float32([count, -np.inf])})
+        return Arrays(
+            {"w": np.float32([weight, -weight]), "count": np.array(count), "var": np.float32([count, -np.inf])}
+        )
 
     run = SecureSum(model(0, 0), [(model(100, 10**6 * slot), 7) for slot in range(3)], buffers=frozenset({"var"}))
     opened = run.run()
-    assert {name: array.tolist() for name, array in run.values[opened.weights].items()} == {"w": [16, -16], "count": 10**6, "var": [10**6, -np.inf]}
-    assert opened.metrics.training == {CLIPPED_COUNT_METRIC: 6} and "raise privacy.secure_aggregation.bound" in run.head.status_note()
+    assert {name: array.tolist() for name, array in run.values[opened.weights].items()} == {
+        "w": [16, -16],
+        "count": 10**6,
+        "var": [10**6, -np.inf],
+    }
+    assert (
+        opened.metrics.training == {CLIPPED_COUNT_METRIC: 6}
+        and "raise privacy.secure_aggregation.bound" in run.head.status_note()
+    )
 
 
 def test_metrics_are_pooled_and_those_of_one_node_stay_hidden():
-    parts = [{"examples": 10.0 + slot, **regression_partial_result([1e12 * slot], [-1e9 - slot], [1e-9])} for slot in range(3)]
-    metrics = {slot: SummedMetrics({"loss": 2.5, f"train_own{slot}": 1.0}, {**parts[slot], f"count/confusion/{slot}/0": 4.0}) for slot in range(3)}
+    parts = [
+        {"examples": 10.0 + slot, **regression_partial_result([1e12 * slot], [-1e9 - slot], [1e-9])}
+        for slot in range(3)
+    ]
+    metrics = {
+        slot: SummedMetrics({"loss": 2.5, f"train_own{slot}": 1.0}, {**parts[slot], f"count/confusion/{slot}/0": 4.0})
+        for slot in range(3)
+    }
     run, _ = summing(3, metrics=metrics)
     opened = run.run()
     assert opened.metrics.training == {"loss": 2.5}
-    assert opened.metrics.evaluation == pytest.approx(pool_partial_results(parts) | {f"count/confusion/{slot}/0": 4.0 for slot in range(3)})
+    assert opened.metrics.evaluation == pytest.approx(
+        pool_partial_results(parts) | {f"count/confusion/{slot}/0": 4.0 for slot in range(3)}
+    )
     assert not any("confusion/" in name for name in last(run, KeyOffer).metrics)
 
 
@@ -126,21 +149,37 @@ def test_a_round_that_was_opened_is_never_tried_again(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("unsaved", "violation"), [("", ""), ("held_shares", "uses a mask twice"), ("revealed_shares", "gives both shares of slot 3")]
+    ("unsaved", "violation"),
+    [("", ""), ("held_shares", "uses a mask twice"), ("revealed_shares", "gives both shares of slot 3")],
 )
 def test_a_head_that_asks_twice_learns_nothing_unless_a_member_does_not_save(monkeypatch, unsaved, violation):
     """A head that names a second set is one whose first had no replica."""
     store = member.store_state
-    monkeypatch.setattr(member, "store_state", lambda log, vault, masked: bool(getattr(vault, unsaved, False)) or store(log, vault, masked))
+    monkeypatch.setattr(
+        member,
+        "store_state",
+        lambda log, vault, masked: bool(getattr(vault, unsaved, False)) or store(log, vault, masked),
+    )
     run, updates = summing(4)
     book = PrivacyOracle(
-        job_from({"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "privacy": {"secure_aggregation": True}}), {}, 4
+        job_from(
+            {
+                "name": "j",
+                "method": {"name": "fedavg"},
+                "model": {"name": "mlp"},
+                "privacy": {"secure_aggregation": True},
+            }
+        ),
+        {},
+        4,
     )
     run.run_op = book.run
     run.run(without(4, UnmaskRequest))
     run.members["0"].tensors["weights"] = run.stored(updates[1][0])
     assert isinstance(ask(run, last(run, MaskRequest)), MaskedUpdate)
-    answers = [ask(run, UnmaskRequest(run.head.attempt, counted)) for counted in ((0, 1, 2, 3), (0, 1, 2), (0, 1, 2, 3))]
+    answers = [
+        ask(run, UnmaskRequest(run.head.attempt, counted)) for counted in ((0, 1, 2, 3), (0, 1, 2), (0, 1, 2, 3))
+    ]
     if violation:
         assert f"slot 0 in round 1 {violation}" in book.violations
     else:
@@ -151,8 +190,16 @@ def test_a_head_that_asks_twice_learns_nothing_unless_a_member_does_not_save(mon
     ("kind", "change", "why"),
     [
         (ShareRequest, lambda said: replace(said, group=said.group[:2]), "at least 3"),
-        (ShareRequest, lambda said: replace(said, group=(*said.group[:3], replace(said.group[3], mask_key=bytes(32)))), "not signed"),
-        (MaskRequest, lambda said: replace(said, shares={slot: said.shares[slot] for slot in (0, 1)}), "too few members"),
+        (
+            ShareRequest,
+            lambda said: replace(said, group=(*said.group[:3], replace(said.group[3], mask_key=bytes(32)))),
+            "not signed",
+        ),
+        (
+            MaskRequest,
+            lambda said: replace(said, shares={slot: said.shares[slot] for slot in (0, 1)}),
+            "too few members",
+        ),
         (MaskRequest, lambda said: replace(said, shares=said.shares | {3: bytes(80)}), "slot 3 were altered"),
         (UnmaskRequest, lambda said: replace(said, counted=(0, 1, 1)), "too few members"),
         (RevealedShares, lambda said: replace(said, shares=said.shares | {0: bytes(32)}), "masks do not cancel"),
@@ -168,7 +215,9 @@ def test_wrong_messages_give_no_sum(kind, change, why):
 
 def test_a_masked_update_of_another_size_is_left_out():
     run, _ = summing(4)
-    wrong = changing(MaskedUpdate, lambda said: replace(said, masked=run.stored(Arrays({"values": np.zeros(3, np.int32)}))))
+    wrong = changing(
+        MaskedUpdate, lambda said: replace(said, masked=run.stored(Arrays({"values": np.zeros(3, np.int32)})))
+    )
     assert run.run(lambda sender, send: wrong(sender, send) if sender == "1" else send).members == ("0", "2", "3")
 
 

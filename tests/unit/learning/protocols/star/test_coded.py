@@ -31,7 +31,9 @@ SLOTS, ROUNDS = 4, 5
 SHARES = [10 + slot for slot in range(SLOTS)]
 
 
-def finished(the_job: JobFile, ops: dict[str, Any] = REAL_OPS, seed: int = 0, **options: Any) -> tuple[Arrays, CodedSchedule]:
+def finished(
+    the_job: JobFile, ops: dict[str, Any] = REAL_OPS, seed: int = 0, **options: Any
+) -> tuple[Arrays, CodedSchedule]:
     schedule = CodedSchedule(the_job, SLOTS, ops, seed, **options)
     finish = schedule.run(10_000)
     assert finish.why == ""
@@ -61,7 +63,9 @@ def test_both_directions_follow_the_formulas_of_error_feedback(feedback: bool, w
     result, schedule = finished(job(section, ROUNDS, evaluation={"where": where}), faults=FaultRates(duplicate=0))
     np.testing.assert_allclose(FORM.flatten(result), weights if where == "central" else reference, atol=1e-5)
     assert result["a.count"] == ROUNDS
-    np.testing.assert_allclose(result["a.mean"], np.average(range(SLOTS), weights=SHARES) * (2 - 0.5 ** (ROUNDS - 1)), rtol=1e-6)
+    np.testing.assert_allclose(
+        result["a.mean"], np.average(range(SLOTS), weights=SHARES) * (2 - 0.5 ** (ROUNDS - 1)), rtol=1e-6
+    )
     assert "CatchUpRequest" not in schedule.sent
 
 
@@ -85,7 +89,11 @@ def test_the_result_does_not_depend_on_the_order_or_on_crashes_that_keep_the_dis
     the_job, results = job({"up": {"topk": 0.2}}, ROUNDS), []
     for seed in range(3):
         schedule = RandomSchedule(
-            the_job, SLOTS, REAL_OPS, seed, FaultRates(crashes=2 * seed, never_killed=tuple(f"trainer-{slot}" for slot in range(SLOTS)))
+            the_job,
+            SLOTS,
+            REAL_OPS,
+            seed,
+            FaultRates(crashes=2 * seed, never_killed=tuple(f"trainer-{slot}" for slot in range(SLOTS))),
         )
         results.append(schedule.run(10_000).refs["weights"])
     assert len(set(results)) == 1
@@ -128,7 +136,9 @@ def test_a_trainer_whose_first_model_differs_gets_a_whole_one():
         return (other, measured | {"digest": 7.0}) if task == "trainer-1" else (outputs, measured)
 
     the_job = job({"up": {"ternary": 0.25}}, 3)
-    result, schedule = finished(the_job, {**REAL_OPS, "first_reference": first_reference}, faults=FaultRates(duplicate=0))
+    result, schedule = finished(
+        the_job, {**REAL_OPS, "first_reference": first_reference}, faults=FaultRates(duplicate=0)
+    )
     assert FORM.flatten(result).tobytes() == FORM.flatten(finished(the_job)[0]).tobytes()
     assert schedule.sent["CatchUp"] == 1
 
@@ -137,8 +147,14 @@ def test_a_trainer_whose_first_model_differs_gets_a_whole_one():
 @pytest.mark.parametrize(
     "more",
     [
-        {"model": {"import": "support.own_models:Skipping"}, "method": {"name": "fedavg", "local_steps": 2, "server_optimizer": "momentum"}},
-        {"method": {"name": "fedavg", "local_steps": 2, "layers": ["fc1"], "prox_mu": 0.1}, "evaluation": {"where": "federated"}},
+        {
+            "model": {"import": "support.own_models:Skipping"},
+            "method": {"name": "fedavg", "local_steps": 2, "server_optimizer": "momentum"},
+        },
+        {
+            "method": {"name": "fedavg", "local_steps": 2, "layers": ["fc1"], "prox_mu": 0.1},
+            "evaluation": {"where": "federated"},
+        },
     ],
 )
 def test_with_a_lossless_codec_a_real_job_ends_as_without_compression(more: dict[str, Any]):
@@ -157,7 +173,11 @@ def test_with_a_lossless_codec_a_real_job_ends_as_without_compression(more: dict
 @pytest.mark.parametrize(
     ("section", "more", "begins"),
     [
-        ({"up": {"topk": 0.1}}, {"aggregation": "median"}, "compression.up: median compares updates value by value, which topk"),
+        (
+            {"up": {"topk": 0.1}},
+            {"aggregation": "median"},
+            "compression.up: median compares updates value by value, which topk",
+        ),
         ({"up": {"lowrank": 2}}, {"aggregation": "krum"}, "compression.up: krum compares"),
         ({"up": "sign"}, {"aggregation": "clipped"}, "aggregation: up: sign has its own rule"),
         ({"up": "sign", "down": "float16"}, {}, "compression.down: the result of a vote"),
@@ -166,9 +186,17 @@ def test_with_a_lossless_codec_a_real_job_ends_as_without_compression(more: dict
         ({"up": "float16", "down": "sign"}, {}, "compression.down: sign is the result of a vote"),
         ({"up": "float16", "step": 0.1}, {}, "compression.step: only up: sign reads it"),
         ({"up": {"quantize": 2, "rounding": "stochastic"}}, {}, "compression.up: stochastic rounding below 4 bits"),
-        ({"up": {"quantize": 2, "rounding": "stochastic"}, "feedback": False}, {}, "compression.down: stochastic rounding below 4 bits"),
+        (
+            {"up": {"quantize": 2, "rounding": "stochastic"}, "feedback": False},
+            {},
+            "compression.down: stochastic rounding below 4 bits",
+        ),
         ({"up": {"quantize": 4}, "down": "union"}, {}, "compression.down: union needs sparse updates"),
-        ({"up": {"topk": 0.1}, "down": "union"}, {"method": {"server_optimizer": "momentum"}}, "compression.down: a server_optimizer"),
+        (
+            {"up": {"topk": 0.1}, "down": "union"},
+            {"method": {"server_optimizer": "momentum"}},
+            "compression.down: a server_optimizer",
+        ),
         ({"up": {"tcs": 0.1}}, {"stragglers": {"late": "accept"}}, "stragglers.late: an update by tcs"),
         ({"up": {"tcs": 0.1}, "down": "none"}, {}, "compression.down: tcs takes its positions"),
     ],
@@ -187,7 +215,10 @@ def test_a_job_without_compression_refuses_a_coded_update():
 
 def test_a_server_that_is_stopped_at_a_copy_ends_with_the_model_that_the_trainers_had():
     _, schedule = finished(job({"up": {"ternary": 0.25}}, 3))
-    whole, copy = (schedule.codebook.decode_machine(record) for record in (schedule.root_checkpoints[2], replica_of(schedule.root_checkpoints[2])))
+    whole, copy = (
+        schedule.codebook.decode_machine(record)
+        for record in (schedule.root_checkpoints[2], replica_of(schedule.root_checkpoints[2]))
+    )
     assert isinstance(whole, Server)
     assert whole.compressed is not None
     (run,) = copy.stop("stopped", (), 9.0)
@@ -205,7 +236,9 @@ def test_a_trainer_that_is_always_late_keeps_two_rounds_in_its_residual_and_no_m
 
     def lose_updates(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
         if assignment.peer.slot == 3:
-            trainings.extend(int(run.numbers["round"]) for run in commands if isinstance(run, RunOp) and run.op == "train")
+            trainings.extend(
+                int(run.numbers["round"]) for run in commands if isinstance(run, RunOp) and run.op == "train"
+            )
             assignment.held_commands = [
                 (save, send)
                 for save, send in assignment.held_commands

@@ -15,10 +15,17 @@ QUORUM: Final = {"quorum": 0.5, "grace_s": 0.1}
 JOBS: Final[list[dict[str, Any]]] = [
     {"compression": SPARSE},
     {"compression": {"up": {"quantize": 2}}, "stragglers": QUORUM},
-    {"compression": {"up": {"topk": 0.1}, "down": "union"}, "stragglers": {**QUORUM, "late": "accept", "late_rounds": 2}},
+    {
+        "compression": {"up": {"topk": 0.1}, "down": "union"},
+        "stragglers": {**QUORUM, "late": "accept", "late_rounds": 2},
+    },
     {"compression": SPARSE, "participation": {"count": 2}},
     {"compression": {"up": {"tcs": 0.4}, "down": "union"}, "stragglers": QUORUM, "evaluation": {"where": "federated"}},
-    {"compression": {"up": {"lowrank": 1}, "down": "none"}, "method": {"server_optimizer": "momentum"}, "stragglers": QUORUM},
+    {
+        "compression": {"up": {"lowrank": 1}, "down": "none"},
+        "method": {"server_optimizer": "momentum"},
+        "stragglers": QUORUM,
+    },
 ]
 
 
@@ -26,7 +33,11 @@ JOBS: Final[list[dict[str, Any]]] = [
 @pytest.mark.parametrize("seed", tiered_cases(range(1200), 2, 6))
 def test_the_books_balance_through_crashes_lost_disks_and_fall_backs(seed: int):
     schedule = CodedSchedule(
-        job(rounds=12, **JOBS[seed % len(JOBS)]), 4, REAL_OPS, seed, FaultRates(crashes=seed // len(JOBS) % 4 * 3 + 2, leaves=seed % 5 == 4)
+        job(rounds=12, **JOBS[seed % len(JOBS)]),
+        4,
+        REAL_OPS,
+        seed,
+        FaultRates(crashes=seed // len(JOBS) % 4 * 3 + 2, leaves=seed % 5 == 4),
     )
     assert schedule.run(10_000).why == ""
     assert [record.round for record in schedule.hosts["server"].history] == list(range(1, 13))

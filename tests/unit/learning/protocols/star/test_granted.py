@@ -7,7 +7,19 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Command, Delivered, Finish, Handle, Joined, Left, OpCompleted, RunOp, Send, Started, TimerFired
+from fog_common.runtime.machine import (
+    Command,
+    Delivered,
+    Finish,
+    Handle,
+    Joined,
+    Left,
+    OpCompleted,
+    RunOp,
+    Send,
+    Started,
+    TimerFired,
+)
 from fog_common.wire.control.slots import Slots
 from fog_learning.job.participation import Participation
 from fog_learning.job.sections import Stragglers
@@ -34,7 +46,9 @@ def asked(commands: list[Command]) -> list[int]:
 
 
 def answer(server: Server, silent: tuple[int, ...] = (), garbled: tuple[int, ...] = ()) -> list[Command]:
-    return server.step(OpCompleted(("granted", server.round), {}, GrantAnswer(frozenset(silent), frozenset(garbled)).to_metrics()), 0.0)
+    return server.step(
+        OpCompleted(("granted", server.round), {}, GrantAnswer(frozenset(silent), frozenset(garbled)).to_metrics()), 0.0
+    )
 
 
 def called(commands: list[Command]) -> list[str]:
@@ -65,7 +79,13 @@ def test_only_a_granted_update_without_an_error_counts():
 def test_a_round_of_garbled_updates_closes_with_its_weights_and_they_do_not_count_later():
     server = asking(stragglers=Stragglers(late="accept", late_rounds=2), server_optimizer="momentum")
     answer(server, silent=(1, 2), garbled=(0,))
-    assert command_names(server.step(Delivered("ada", update(0)), 1.0)) == ["Measure", "Save", "Measure", "grant", "evaluate"]
+    assert command_names(server.step(Delivered("ada", update(0)), 1.0)) == [
+        "Measure",
+        "Save",
+        "Measure",
+        "grant",
+        "evaluate",
+    ]
     server.step(Delivered("ada", update(0)), 2.0)
     assert (server.round, server.weights, server.late_updates) == (2, Handle("w0"), [])
 

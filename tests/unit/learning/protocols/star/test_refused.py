@@ -27,7 +27,9 @@ def test_the_only_update_that_is_refused_does_not_end_the_job_and_another_one_cl
     server = started_server(ADA)
     assert command_names(server.step(Delivered("ada", update(0)), 1.0)) == ["accumulate", "mean"]
     server.step(OpFailed(("added", 1, 0, 0), NAN), 1.1)
-    assert not [each for each in server.step(OpFailed(("weights", 1), "no update to average"), 1.2) if isinstance(each, Finish)]
+    assert not [
+        each for each in server.step(OpFailed(("weights", 1), "no update to average"), 1.2) if isinstance(each, Finish)
+    ]
     waiting = server.waiting(2.0)
     assert waiting is not None and waiting.who == ("ada",)
     server.step(Joined(BOB), 3.0)
@@ -43,7 +45,11 @@ def test_an_update_that_arrives_while_its_round_closes_counts_if_all_others_are_
     assert server.step(Delivered("bob", update(1)), 5.1) == [ReportMetric("updates", 1, "late")]
     if refused:
         server.step(OpFailed(("added", 1, 0, 0), NAN), 5.2)
-        assert command_names(server.step(OpFailed(("weights", 1), "no update to average"), 5.3)) == ["Cancel", "accumulate", "mean"]
+        assert command_names(server.step(OpFailed(("weights", 1), "no update to average"), 5.3)) == [
+            "Cancel",
+            "accumulate",
+            "mean",
+        ]
     closed(server, 1)
     assert (server.round, len(server.late_updates)) == (2, late == "accept" and not refused)
 
@@ -56,7 +62,10 @@ def test_a_node_with_too_many_refused_updates_is_out_visibly_and_no_round_waits_
         server.step(Delivered("bob", update(1, number, branch=server.branch)), number - 0.4)
         closed(server, number)
     assert server.status_note() == f"n-ada is out of the job: {NAN} (3 refused updates)"
-    assert command_names(server.step(Delivered("bob", update(1, 4, branch=server.branch)), 4.0)) == ["accumulate", "mean"]
+    assert command_names(server.step(Delivered("bob", update(1, 4, branch=server.branch)), 4.0)) == [
+        "accumulate",
+        "mean",
+    ]
     assert server.step(Delivered("ada", update(0, 4, branch=server.branch)), 4.1) == [ReportMetric("updates", 1, "bad")]
     again = msgspec.msgpack.decode(msgspec.msgpack.encode(server), type=Server)
     assert again.step(Joined(replace(ADA, incarnation=2)), 5.0) == [], "nor after a restart of either"
@@ -72,7 +81,9 @@ def test_an_update_claims_no_more_examples_than_its_node_told() -> None:
 
 def test_nobody_speaks_for_a_slot_after_or_before_it_has_one() -> None:
     server = started_server(ADA)
-    assert server.step(Delivered("eve", Update(1, Handle("x"), 9, Slots.of(0))), 1.0) == [ReportMetric("updates", 1, "bad")]
+    assert server.step(Delivered("eve", Update(1, Handle("x"), 9, Slots.of(0))), 1.0) == [
+        ReportMetric("updates", 1, "bad")
+    ]
 
 
 def test_a_rule_that_compares_updates_gets_all_of_them_by_slot_in_any_order() -> None:
@@ -92,7 +103,13 @@ def test_a_rule_that_compares_updates_gets_all_of_them_by_slot_in_any_order() ->
 
 def test_a_false_rating_is_left_out_of_the_mean() -> None:
     honest = {"examples": 10.0, "accuracy": 0.5, "loss": 1.0}
-    false = [{**honest, "accuracy": 9.0}, {**honest, "loss": float("nan")}, {**honest, "examples": 1e300}, {"examples": 5.0}, {**honest, "x": 1.0}]
+    false = [
+        {**honest, "accuracy": 9.0},
+        {**honest, "loss": float("nan")},
+        {**honest, "examples": 1e300},
+        {"examples": 5.0},
+        {**honest, "x": 1.0},
+    ]
     assert pool_partial_results([honest, *false, honest]) == {**honest, "examples": 20.0}
 
 
@@ -108,11 +125,20 @@ def test_the_job_file_takes_a_rule_alone_or_with_its_numbers() -> None:
 @pytest.mark.parametrize(
     ("more", "why"),
     [
-        ({"aggregation": {"rule": "krum", "byzantine": 2}, "nodes": {"count": 6}}, "krum with 2 needs 7 nodes, the job has 6"),
+        (
+            {"aggregation": {"rule": "krum", "byzantine": 2}, "nodes": {"count": 6}},
+            "krum with 2 needs 7 nodes, the job has 6",
+        ),
         ({"aggregation": "median", "stragglers": {"late": "accept"}}, "median compares updates of one round"),
         ({"aggregation": {"rule": "median", "clip": 1.0}}, "only clipped reads it"),
-        ({"aggregation": "krum", "method": {"name": "gossip"}}, "the peers of gossip never have all updates in one place, which krum compares"),
-        ({"aggregation": "median", "method": {"name": "fog"}}, "clusters that average among themselves .* never have all updates in one place"),
+        (
+            {"aggregation": "krum", "method": {"name": "gossip"}},
+            "the peers of gossip never have all updates in one place, which krum compares",
+        ),
+        (
+            {"aggregation": "median", "method": {"name": "fog"}},
+            "clusters that average among themselves .* never have all updates in one place",
+        ),
         ({"aggregation": "clipped", "method": {"name": "gossip"}}, "set {rule: clipped, clip: NUMBER}"),
         ({"aggregation": "medain"}, "aggregation.*median"),
     ],

@@ -12,7 +12,20 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.runtime.checkpoints.spool import MAX_SPOOLED_IN_FLIGHT
-from fog_common.runtime.machine import Broadcast, Command, Delivered, Event, Handle, Joined, Left, OpCompleted, RunOp, Send, SetTimer, TimerFired
+from fog_common.runtime.machine import (
+    Broadcast,
+    Command,
+    Delivered,
+    Event,
+    Handle,
+    Joined,
+    Left,
+    OpCompleted,
+    RunOp,
+    Send,
+    SetTimer,
+    TimerFired,
+)
 from fog_learning.job.participation import Participation
 from fog_learning.job.sections import Evaluation, Stragglers
 from fog_learning.protocols.rounds.sampling import ClientSampler
@@ -72,10 +85,15 @@ class Star:
             self._withdraw(task)
         self._last_round[task] = call.round_number
         self._free_at[task] = max(self.now, self._free_at.get(task, 0.0)) + self.seconds(task)
-        self._at(self._free_at[task], Delivered(task, update(self.server.trainers.live[task], call.round_number, branch=call.branch)))
+        self._at(
+            self._free_at[task],
+            Delivered(task, update(self.server.trainers.live[task], call.round_number, branch=call.branch)),
+        )
 
     def _withdraw(self, task: str) -> None:
-        self._events = sorted(each for each in self._events if not (isinstance(each[2], Delivered) and each[2].sender == task))
+        self._events = sorted(
+            each for each in self._events if not (isinstance(each[2], Delivered) and each[2].sender == task)
+        )
         self._free_at[task] = self.now
 
     def _at(self, when: float, event: Event) -> None:
@@ -100,7 +118,9 @@ class Star:
         return self
 
 
-@pytest.mark.parametrize("stragglers", [QUORUM, Stragglers(deadline_s=20), Stragglers(quorum=0.75, late="accept", late_rounds=2)])
+@pytest.mark.parametrize(
+    "stragglers", [QUORUM, Stragglers(deadline_s=20), Stragglers(quorum=0.75, late="accept", late_rounds=2)]
+)
 def test_a_slow_trainer_is_called_at_growing_intervals_and_the_others_get_no_cast(stragglers: Stragglers):
     star = Star(stragglers).run(300)
     casts, star.calls = star.casts, []
@@ -123,16 +143,27 @@ def test_it_returns_when_its_link_is_better():
 @pytest.mark.parametrize(
     ("stragglers", "advice", "followed"),
     [
-        (QUORUM, "set `stragglers.late: accept` with `late_rounds: 8`", Stragglers(quorum=0.75, late="accept", late_rounds=8)),
+        (
+            QUORUM,
+            "set `stragglers.late: accept` with `late_rounds: 8`",
+            Stragglers(quorum=0.75, late="accept", late_rounds=8),
+        ),
         (QUORUM, "set `stragglers.quorum: 1`", Stragglers()),
         (Stragglers(deadline_s=20), "raise `stragglers.deadline_s` to 69", Stragglers(deadline_s=69)),
-        (Stragglers(deadline_s=20), "`stragglers.late: accept` with `late_rounds: 5`", Stragglers(deadline_s=20, late="accept", late_rounds=5)),
+        (
+            Stragglers(deadline_s=20),
+            "`stragglers.late: accept` with `late_rounds: 5`",
+            Stragglers(deadline_s=20, late="accept", late_rounds=5),
+        ),
     ],
 )
 def test_the_note_gives_advice_that_works(stragglers: Stragglers, advice: str, followed: Stragglers):
     star = Star(stragglers).run(400)
     assert not star.counted
-    assert star.server.status_note().startswith("n-dan rests and will be tried again: an update takes 55 s") and advice in star.server.status_note()
+    assert (
+        star.server.status_note().startswith("n-dan rests and will be tried again: an update takes 55 s")
+        and advice in star.server.status_note()
+    )
     star = Star(followed).run(600)
     star.calls, star.counted = [], []
     star.run(1000)

@@ -37,7 +37,11 @@ class Watch:
                 assert key not in self.aggregated, f"round {server.round} was aggregated twice"
                 self.aggregated.add(key)
         if isinstance(event, OpCompleted) and event.tag[0] == "weights":
-            parts = assignment.values[event.refs["weights"].name]["parts"] if event.refs["weights"].name in assignment.values else []
+            parts = (
+                assignment.values[event.refs["weights"].name]["parts"]
+                if event.refs["weights"].name in assignment.values
+                else []
+            )
             self.lineage[int(event.tag[1])] = parts
             for slot, round_, n in parts:
                 age = int(event.tag[1]) - round_
@@ -86,7 +90,9 @@ def test_any_schedule_ends_with_every_round_closed_once(kind: str, faults: str, 
         assert finish.why == "", f"seed {seed}: {finish.why}"
         root = schedule.hosts["server"].machine
         assert isinstance(root, Server)
-        assert [record.round for record in schedule.hosts["server"].history] == list(range(1, rounds + 1)), f"seed {seed}"
+        assert [record.round for record in schedule.hosts["server"].history] == list(range(1, rounds + 1)), (
+            f"seed {seed}"
+        )
         if kind != "none":
             assert "accuracy" in finish.numbers
         if faults in ("calm", "noisy") and kind in ("plain", "federated"):

@@ -69,7 +69,13 @@ def test_with_quorum_1_it_waits_for_all_and_names_who_is_missing() -> None:
     assert server.step(TimerFired(), 1000.0) == []
     waiting = server.waiting(1000.0)
     assert waiting is not None
-    assert (waiting.what, waiting.have, waiting.need, waiting.who, waiting.until) == ("updates", 1, 3, ("bob", "cyd"), None)
+    assert (waiting.what, waiting.have, waiting.need, waiting.who, waiting.until) == (
+        "updates",
+        1,
+        3,
+        ("bob", "cyd"),
+        None,
+    )
 
 
 @pytest.mark.parametrize("quorum", [0.9, 1.0])
@@ -123,7 +129,12 @@ def test_the_adaptive_deadline_of_the_first_round_comes_from_its_own_arrivals() 
 
 def test_a_trainer_speaks_for_its_own_slot_only() -> None:
     server = started_server(ADA, BOB)
-    for said in (update(1), Update(1, Blob("~x", 4), 99, Slots.of(0, 1)), Update(1, Blob("x", 4), 99, Slots()), NoUpdate(1, Slots.of(1), "no disk")):
+    for said in (
+        update(1),
+        Update(1, Blob("~x", 4), 99, Slots.of(0, 1)),
+        Update(1, Blob("x", 4), 99, Slots()),
+        NoUpdate(1, Slots.of(1), "no disk"),
+    ):
         assert server.step(Delivered("ada", said), 1.0) == [ReportMetric("updates", 1, "bad")]
     assert server.tally.updates == []
     assert command_names(server.step(Delivered("bob", update(1)), 2.0)) == ["accumulate"], "bob's own is counted"
@@ -133,9 +144,9 @@ def test_a_repeated_update_is_not_added() -> None:
     server = started_server(ADA, BOB)
     server.step(Delivered("ada", update(0)), 1.0)
     assert command_names(server.step(Delivered("ada", update(0)), 2.0)) == ["Measure"]
-    assert command_names(server.step(Delivered("agg", Update(1, Blob("~x", 4), 99, Slots.of(0, 2), branch=BRANCH)), 2.0)) == ["Measure"], (
-        "an overlapping set counts as repeated"
-    )
+    assert command_names(
+        server.step(Delivered("agg", Update(1, Blob("~x", 4), 99, Slots.of(0, 2), branch=BRANCH)), 2.0)
+    ) == ["Measure"], "an overlapping set counts as repeated"
 
 
 def test_a_late_update_is_dropped_or_counts_less_in_the_next_round() -> None:
@@ -165,7 +176,9 @@ def test_an_update_that_gets_too_old_while_it_waits_is_dropped() -> None:
             server.step(OpCompleted(("weights", 1), {"weights": Handle("w1")}), 10.0)
     server.step(Delivered("bob", update(1, 1)), 16.0)  # one round late now, two when the next one opens
     server.step(OpCompleted(("weights", 2), {"weights": Handle("w2")}), 17.0)
-    assert command_names(server.step(Delivered("ada", update(0, 3, branch=server.branch)), 18.0)).count("accumulate") == 1
+    assert (
+        command_names(server.step(Delivered("ada", update(0, 3, branch=server.branch)), 18.0)).count("accumulate") == 1
+    )
 
 
 def test_a_trainer_that_leaves_is_no_longer_waited_for() -> None:
@@ -211,7 +224,12 @@ def test_when_every_trainer_is_in_trouble_the_job_fails_with_the_reason() -> Non
 def test_after_the_last_round_it_evaluates_and_finishes() -> None:
     server = started_server(ADA, rounds=1)
     server.step(Delivered("ada", update(0)), 1.0)
-    assert command_names(server.step(OpCompleted(("weights", 1), {"weights": Handle("w1")}), 2.0)) == ["Save", "Measure", "Measure", "evaluate"]
+    assert command_names(server.step(OpCompleted(("weights", 1), {"weights": Handle("w1")}), 2.0)) == [
+        "Save",
+        "Measure",
+        "Measure",
+        "evaluate",
+    ]
     commands = server.step(OpCompleted(("rated", 1), {}, {"accuracy": 0.97, "loss": 0.1}), 3.0)
     assert commands[-1] == Finish({"weights": Handle("w1")}, {"loss": 1.0, "accuracy": 0.97, "rated_loss": 0.1})
 

@@ -56,7 +56,9 @@ def test_a_trainer_answers_who_asked_and_keeps_the_update_until_the_root_has_sav
     assert isinstance(run, RunOp)
     assert run.numbers == {"slot": 0, "layers": "", "round": 1, "steps": 10, "prox_mu": 0.0}
     send, _ = machine.step(TRAINED, 2.0)
-    assert send == Send("server", Update(1, Handle("h1"), 12, Slots.of(0), {"loss": 0.5}), keep=1, newest=MAX_SPOOLED_IN_FLIGHT)
+    assert send == Send(
+        "server", Update(1, Handle("h1"), 12, Slots.of(0), {"loss": 0.5}), keep=1, newest=MAX_SPOOLED_IN_FLIGHT
+    )
 
 
 def test_a_trainer_holds_neither_a_large_model_nor_its_update() -> None:
@@ -68,7 +70,13 @@ def test_a_trainer_holds_neither_a_large_model_nor_its_update() -> None:
 
 
 @pytest.mark.parametrize(
-    "state", [{"late": "accept"}, {"plan": StarSettings(layers=["f1"])}, {"sharer": SampleSharer(0)}, {"ops": TrainerOps(keeps=True)}]
+    "state",
+    [
+        {"late": "accept"},
+        {"plan": StarSettings(layers=["f1"])},
+        {"sharer": SampleSharer(0)},
+        {"ops": TrainerOps(keeps=True)},
+    ],
 )
 def test_an_update_that_a_call_would_not_make_again_is_saved_before_it_leaves(state: dict[str, Any]) -> None:
     machine = msgspec.structs.replace(trainer(), **state)
@@ -92,7 +100,12 @@ def own_after(calls: list[tuple[int, str]]) -> str:
         before = run.refs.get("own", Handle(""))
         assert isinstance(before, Handle)
         machine.step(
-            OpCompleted(run.tag, {"weights": Handle("h"), "own": Handle(f"{before.name}{number}{branch}")}, {"examples": 1, "loss": 0.5}), 2.0
+            OpCompleted(
+                run.tag,
+                {"weights": Handle("h"), "own": Handle(f"{before.name}{number}{branch}")},
+                {"examples": 1, "loss": 0.5},
+            ),
+            2.0,
         )
         machine = msgspec.msgpack.decode(msgspec.msgpack.encode(machine), type=Trainer)
     assert isinstance(machine.state_after, Handle)
@@ -108,7 +121,9 @@ def own_after(calls: list[tuple[int, str]]) -> str:
         ([(3, "a"), (6, "a")], "1a2a3a4a5a6a"),  # the updates of rounds 4 and 5 count from the spool
     ],
 )
-def test_the_own_state_takes_each_round_once_when_the_server_falls_back(again: list[tuple[int, str]], state: str) -> None:
+def test_the_own_state_takes_each_round_once_when_the_server_falls_back(
+    again: list[tuple[int, str]], state: str
+) -> None:
     assert own_after([*((number, "a") for number in range(1, 6)), *again]) == state
 
 
@@ -176,7 +191,9 @@ def test_weights_made_of_the_same_updates_are_of_one_branch() -> None:
 
 
 @pytest.mark.parametrize("slots", [(0, 1, 2), (0, 1)])
-def test_what_was_trained_for_a_server_that_was_lost_counts_if_the_same_weights_are_made_again(slots: tuple[int, ...]) -> None:
+def test_what_was_trained_for_a_server_that_was_lost_counts_if_the_same_weights_are_made_again(
+    slots: tuple[int, ...],
+) -> None:
     lost = closed_with(0, 1, 2).branch
     server = started_server(ADA, BOB, CYD, stragglers=Stragglers(deadline_s=5.0))
     assert server.step(Delivered("cyd", update(2, 2, branch=lost)), 0.5) == [], "it waits for round 2"

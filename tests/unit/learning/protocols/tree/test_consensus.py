@@ -11,7 +11,14 @@ import torch
 
 from fog_common.errors import OpError
 from fog_learning.core.torch_weights import Weights
-from fog_learning.protocols.tree.graphs import Graph, full_graph, iterations_needed, metropolis_weights, ring_graph, second_eigenvalue
+from fog_learning.protocols.tree.graphs import (
+    Graph,
+    full_graph,
+    iterations_needed,
+    metropolis_weights,
+    ring_graph,
+    second_eigenvalue,
+)
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from support.few import tiered_cases
@@ -24,7 +31,17 @@ EXAMPLES = [10, 500, 37, 1, 260]
 def backend() -> TorchBackend:
     torch.set_num_threads(1)
     return TorchBackend(
-        job_from({"name": "t", "method": {"name": "fog"}, "model": {"name": "mlp", "hidden": [64]}, "data": {"name": "digits"}}), {}, 1, threads=1
+        job_from(
+            {
+                "name": "t",
+                "method": {"name": "fog"},
+                "model": {"name": "mlp", "hidden": [64]},
+                "data": {"name": "digits"},
+            }
+        ),
+        {},
+        1,
+        threads=1,
     )
 
 
@@ -32,7 +49,12 @@ def models(backend: TorchBackend, count: int, seed: int = 0) -> list[Weights]:
     """Different weights of the job's model, about as large as trained ones."""
     rng = torch.Generator().manual_seed(seed)
     return [
-        Weights({name: tensor + 0.1 * torch.randn(tensor.shape, generator=rng) for name, tensor in backend.models.initial_weights().items()})
+        Weights(
+            {
+                name: tensor + 0.1 * torch.randn(tensor.shape, generator=rng)
+                for name, tensor in backend.models.initial_weights().items()
+            }
+        )
         for _ in range(count)
     ]
 
@@ -94,14 +116,20 @@ def test_few_turns_do_what_the_weights_of_the_graph_say(backend: TorchBackend):
     assert np.allclose(np.stack([flat(value) for value in values]), expected, atol=1e-4)
 
 
-def reported(backend: TorchBackend, values: list[Weights], masses: list[float], size: int, seed: int | str = 0) -> float:
+def reported(
+    backend: TorchBackend, values: list[Weights], masses: list[float], size: int, seed: int | str = 0
+) -> float:
     """The error as head and members work it out."""
     found = [backend.run("sketch", "t", {"value": value}, {"size": size, "seed": seed}) for value in values]
     exact = int(all(numbers["exact"] for _, numbers in found))
     assert exact == (size > 10_000)
     inputs = {f"sketch{i}": outputs["sketch"] for i, (outputs, _) in enumerate(found)}
     assert all(value["sketch"].numel() <= size for value in inputs.values())
-    return float(backend.run("spread", "t", inputs, {**{f"m{i}": mass for i, mass in enumerate(masses)}, "exact": exact})[1]["error"])
+    return float(
+        backend.run("spread", "t", inputs, {**{f"m{i}": mass for i, mass in enumerate(masses)}, "exact": exact})[1][
+            "error"
+        ]
+    )
 
 
 def true_error(values: list[Weights], masses: list[float]) -> float:
@@ -111,10 +139,15 @@ def true_error(values: list[Weights], masses: list[float]) -> float:
 
 @pytest.mark.parametrize("turns", [1, 3, 8])
 @pytest.mark.parametrize("seed", range(6))
-def test_the_error_from_sketches_bounds_the_true_one_and_is_at_most_twice_it(backend: TorchBackend, seed: int, turns: int):
+def test_the_error_from_sketches_bounds_the_true_one_and_is_at_most_twice_it(
+    backend: TorchBackend, seed: int, turns: int
+):
     weights = models(backend, 5, seed)
     values, masses = agree(backend, ring_graph(5), weights, turns)
-    true = max(float(np.linalg.norm(flat(value) / mass - weighted_mean(weights))) for value, mass in zip(values, masses, strict=True))
+    true = max(
+        float(np.linalg.norm(flat(value) / mass - weighted_mean(weights)))
+        for value, mass in zip(values, masses, strict=True)
+    )
     assert true <= reported(backend, values, masses, 128, seed) <= 2 * true
     assert reported(backend, values, masses, 1_000_000) == pytest.approx(true, rel=1e-6)
 
@@ -156,7 +189,9 @@ def test_a_mean_of_means_is_the_flat_mean(backend: TorchBackend):
     def mean(pairs: list[tuple[Weights, float]]) -> Weights:
         total = None
         for each, n in pairs:
-            total = backend.run("accumulate", "t", {"add": each} if total is None else {"sum": total, "add": each}, {"n": n})[0]["sum"]
+            total = backend.run(
+                "accumulate", "t", {"add": each} if total is None else {"sum": total, "add": each}, {"n": n}
+            )[0]["sum"]
         result: Weights = backend.run("mean", "t", {"sum": total}, {})[0]["weights"]
         return result
 
@@ -186,7 +221,8 @@ def test_the_weight_of_a_bigger_share_shows_in_the_estimate(backend: TorchBacken
     share = EXAMPLES[1] / (EXAMPLES[0] + EXAMPLES[1])
     got = flat(settled(backend, values[0], masses[0]))
     assert math.isclose(
-        float((got - flat(weights[0])) @ (flat(weights[1]) - flat(weights[0]))) / float(np.sum((flat(weights[1]) - flat(weights[0])) ** 2)),
+        float((got - flat(weights[0])) @ (flat(weights[1]) - flat(weights[0])))
+        / float(np.sum((flat(weights[1]) - flat(weights[0])) ** 2)),
         share,
         rel_tol=1e-4,
     )

@@ -177,13 +177,17 @@ class Cluster:
                 value = self.values[name, command.message.value.name]
                 self.made += 1
                 self.values[command.to, f"got{self.made}"] = value
-                share = ConsensusShare(command.message.epoch, command.message.iteration, Handle(f"got{self.made}"), command.message.mass)
+                share = ConsensusShare(
+                    command.message.epoch, command.message.iteration, Handle(f"got{self.made}"), command.message.mass
+                )
                 self.actions.append(("share", command.to, (name, share)))
             else:
                 self.actions.append(("op", name, command))
 
     def act(self) -> None:
-        kind, name, what = self.actions.pop(self.first_op() if self.random.random() < 0.3 else self.random.randrange(len(self.actions)))
+        kind, name, what = self.actions.pop(
+            self.first_op() if self.random.random() < 0.3 else self.random.randrange(len(self.actions))
+        )
         if kind == "share":
             if self.random.random() < 0.2:
                 self.actions.append((kind, name, what))  # it comes twice
@@ -199,7 +203,9 @@ class Cluster:
         if run.op == "pair":
             value = get["weights"] * float(run.numbers["n"])
         else:
-            value = get["value"] + sum(float(run.numbers[f"w{i}"]) * (get[f"from{i}"] - get["sent"]) for i in range(len(run.refs) - 2))
+            value = get["value"] + sum(
+                float(run.numbers[f"w{i}"]) * (get[f"from{i}"] - get["sent"]) for i in range(len(run.refs) - 2)
+            )
         self.made += 1
         value_ref, sent_ref = run.into.get("value", Handle(f"v{self.made}")), Handle(f"s{self.made}")
         self.values[name, value_ref.name] = self.values[name, sent_ref.name] = value
@@ -223,7 +229,9 @@ inputs_of = st.lists(st.tuples(st.floats(-10, 10), st.integers(1, 500).map(float
 
 @given(inputs_of, st.sampled_from(["full", "ring", "geometric", "small_world"]), st.integers(0, 10_000))
 @settings(max_examples=example_count(60))
-def test_with_enough_turns_all_reach_the_weighted_mean_in_any_order_of_events(inputs: dict[str, tuple[float, float]], kind: Any, seed: int):
+def test_with_enough_turns_all_reach_the_weighted_mean_in_any_order_of_events(
+    inputs: dict[str, tuple[float, float]], kind: Any, seed: int
+):
     graph, names = make_graph(kind, len(inputs), seed), list(inputs)
     cluster = Cluster(inputs, seed)
     cluster.begin((1, 1), graph, names, iterations_needed(second_eigenvalue(metropolis_weights(graph)), 1e-12))
@@ -258,7 +266,9 @@ def test_few_turns_give_exactly_what_the_weights_say():
         cluster.act()
     power = mixing_matrix(metropolis_weights(graph), 3)
     for i, name in enumerate(names):
-        assert cluster.estimate(name) == pytest.approx(sum(power[i][j] * inputs[other][0] for j, other in enumerate(names)), abs=1e-12)
+        assert cluster.estimate(name) == pytest.approx(
+            sum(power[i][j] * inputs[other][0] for j, other in enumerate(names)), abs=1e-12
+        )
 
 
 def test_an_older_epoch_is_refused_and_a_share_of_a_newer_one_kept():

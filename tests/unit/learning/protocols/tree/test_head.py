@@ -39,7 +39,9 @@ def leaf(slot: int, examples: int = 10) -> Peer:
 
 
 def given(head: ClusterHead, slots: Slots, examples: int = 10) -> MemberUpdate:
-    return MemberUpdate(head.call_state.round_number, head.call_state.lineage, Blob("x", 4), examples, slots, {"loss": 1.0})
+    return MemberUpdate(
+        head.call_state.round_number, head.call_state.lineage, Blob("x", 4), examples, slots, {"loss": 1.0}
+    )
 
 
 def test_a_member_speaks_for_its_own_slot_and_examples_and_the_others_still_count() -> None:
@@ -47,11 +49,16 @@ def test_a_member_speaks_for_its_own_slot_and_examples_and_the_others_still_coun
     head.open_round(1, 1, (), Handle("w0"), 0.0)
     for lie in (given(head, Slots.of(0, 1, 2)), given(head, Slots.of(1))):
         head.receive_message("leaf-0", lie, 1.0)
-    assert head.answers == {} and "pi-0 is out of the job: it includes slots of other nodes (2 refused updates)" in head.status_note()
+    assert (
+        head.answers == {}
+        and "pi-0 is out of the job: it includes slots of other nodes (2 refused updates)" in head.status_note()
+    )
     head.receive_message("leaf-1", given(head, Slots.of(1), examples=2**32 - 1), 1.0)
     assert "leaf-1" in head.errors_by_member, "it told 10 rows"
     (take, merge) = head.receive_message("leaf-2", given(head, Slots.of(2)), 2.0)
-    assert isinstance(take, RunOp) and isinstance(merge, RunOp) and (take.op, merge.op) == ("accumulate", "mean"), "the round waits for nobody else"
+    assert isinstance(take, RunOp) and isinstance(merge, RunOp) and (take.op, merge.op) == ("accumulate", "mean"), (
+        "the round waits for nobody else"
+    )
     assert take.refs["like"] == Handle("w0")
 
 
@@ -65,7 +72,10 @@ def test_a_round_whose_updates_are_all_refused_stays_open() -> None:
 
 
 def test_a_lost_member_without_data_is_awaited_whatever_its_role_is_called() -> None:
-    hub, leaf = Peer("h", "hub", -1, "pi-1", "s", "edge", parent="top"), Peer("l", "leaf", 0, "pi-2", "s", "thing", parent="top")
+    hub, leaf = (
+        Peer("h", "hub", -1, "pi-1", "s", "edge", parent="top"),
+        Peer("l", "leaf", 0, "pi-2", "s", "thing", parent="top"),
+    )
     head = head_of(hub, leaf)
     head.on_left(hub, 1.0)
     head.on_left(leaf, 1.0)

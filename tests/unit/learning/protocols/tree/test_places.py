@@ -36,7 +36,9 @@ def moves(head: ClusterHead, slot: int, parent: str) -> None:
 
 
 def says(head: ClusterHead, name: str, *slots: int, examples: int = 0) -> list[Command]:
-    said = MemberUpdate(1, head.call_state.lineage, Blob(f"u-{name}", 4), examples or 10 * len(slots), Slots.of(*slots), {"loss": 1.0})
+    said = MemberUpdate(
+        1, head.call_state.lineage, Blob(f"u-{name}", 4), examples or 10 * len(slots), Slots.of(*slots), {"loss": 1.0}
+    )
     return head.receive_message(name, said, 1.0)
 
 
@@ -99,7 +101,9 @@ def test_a_slot_that_belongs_to_the_head_itself_now_waits_for_its_node() -> None
     moves(head, 1, "root")
     says(head, "a0", 0, 1)
     assert counted(head) == {}
-    head.receive_message("t1", NoUpdate(1, head.call_state.lineage, "its part of round 1 is with a0", is_empty=True), 2.0)
+    head.receive_message(
+        "t1", NoUpdate(1, head.call_state.lineage, "its part of round 1 is with a0", is_empty=True), 2.0
+    )
     assert counted(head) == {"a0": (0, 1)}
 
 
@@ -127,7 +131,15 @@ def test_a_head_between_finds_the_lie_before_it_speaks_for_it() -> None:
 @pytest.mark.parametrize("mode", ["vertical", "d2d"])
 def test_a_job_ends_with_the_honest_clusters_whatever_slots_a_head_claims(mode: str) -> None:
     watch = RoundChecker(1e-6)
-    schedule = RandomSchedule(job(rounds=4, mode=mode, consensus={"shrink": 1e-10}), 0, OPS, 3, FaultRates(duplicate=0.0), watch, tree(2, 2, 2))
+    schedule = RandomSchedule(
+        job(rounds=4, mode=mode, consensus={"shrink": 1e-10}),
+        0,
+        OPS,
+        3,
+        FaultRates(duplicate=0.0),
+        watch,
+        tree(2, 2, 2),
+    )
     while schedule.hosts["root"].finished is None:
         schedule.take_action()
         for message in schedule.messages:

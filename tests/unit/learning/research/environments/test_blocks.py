@@ -23,7 +23,9 @@ def test_a_step_is_what_a_loop_over_the_links_gives() -> None:
             block, queues = actions[copy, link], seen[copy, :, 2] * 4
             sends = bool(block and queues[link])
             alone = min(queues[link], int(np.log2(1 + 10 * seen[copy, link, block - 1]))) * sends
-            collides = sends and any(other != link and queues[other] and actions[copy, other] == block for other in range(3))
+            collides = sends and any(
+                other != link and queues[other] and actions[copy, other] == block for other in range(3)
+            )
             served, collisions = 0 if collides else alone, collisions + collides
             assert (stepped.own[copy, link] * 3, stepped.split[copy, link] * 3) == pytest.approx((alone, served))
             assert stepped.observed.observations[copy, link, 3:].tolist() == [served > 0, collides]
@@ -35,12 +37,19 @@ def test_a_step_is_what_a_loop_over_the_links_gives() -> None:
 
 def test_a_perfect_channel_serves_each_request_once() -> None:
     sums = play_episodes(open_environment(BlocksSettings(snr_db=60, load=0.5), 3), own_block, range(20))
-    assert sums.served.tolist() == sums.requested.tolist() and sums.requested.mean() == pytest.approx(25 * 3 * 0.5, rel=0.1)
+    assert sums.served.tolist() == sums.requested.tolist() and sums.requested.mean() == pytest.approx(
+        25 * 3 * 0.5, rel=0.1
+    )
 
 
 def test_a_link_has_the_same_episode_beside_other_links_and_copies() -> None:
     def seen(agents: int, seeds: list[int]) -> np.ndarray:
-        return np.array([step.observed.observations for step in iterate_steps(open_environment(BlocksSettings(), agents), own_block, seeds)])
+        return np.array(
+            [
+                step.observed.observations
+                for step in iterate_steps(open_environment(BlocksSettings(), agents), own_block, seeds)
+            ]
+        )
 
     few, more = seen(2, [5]), seen(3, [4, 5])
     assert np.array_equal(few[:, 0], more[:, 1, :2])
@@ -49,5 +58,8 @@ def test_a_link_has_the_same_episode_beside_other_links_and_copies() -> None:
 
 def test_links_that_take_their_best_block_serve_less_than_links_that_keep_apart() -> None:
     links = open_environment(BlocksSettings(), 3)
-    selfish, apart = (play_episodes(links, policy, range(50)).served_ratio for policy in (lambda seen: 1 + seen[..., :3].argmax(2), own_block))
+    selfish, apart = (
+        play_episodes(links, policy, range(50)).served_ratio
+        for policy in (lambda seen: 1 + seen[..., :3].argmax(2), own_block)
+    )
     assert selfish < apart - 0.05

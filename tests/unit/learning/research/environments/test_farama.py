@@ -31,7 +31,11 @@ def test_each_copy_of_cartpole_has_gymnasiums_own_episode() -> None:
         for number, step in enumerate(steps):
             seen, reward, terminated, truncated, _ = pole.step(int(seen[2] > 0))
             assert step.observed.observations[copy, 0].tolist() == step.observed.state[copy].tolist() == seen.tolist()
-            assert (step.team[copy], step.terminated[copy], step.truncated[copy]) == (reward, terminated, truncated and not terminated)
+            assert (step.team[copy], step.terminated[copy], step.truncated[copy]) == (
+                reward,
+                terminated,
+                truncated and not terminated,
+            )
             if terminated or truncated:
                 lengths.append(number + 1)
                 break
@@ -57,7 +61,10 @@ def test_a_parallel_environment_is_flattened_summed_and_cut_off() -> None:
     walk = corridor()
     assert walk.spaces == Spaces(agents=2, observation=(3,), actions=3, state=2, steps=3, ends_early=True)
     _, second, last = iterate_steps(walk, lambda seen: np.array([[2, 2], [2, 1]]), [0, 1])
-    assert second.observed.observations[1].tolist() == [[0, 0, 1], [1, 0, 0]] and second.observed.state.tolist() == [[2, 2], [2, 0]]
+    assert second.observed.observations[1].tolist() == [[0, 0, 1], [1, 0, 0]] and second.observed.state.tolist() == [
+        [2, 2],
+        [2, 0],
+    ]
     assert (second.own.tolist(), second.team.tolist(), last.team.tolist()) == ([[1, 1], [1, 0]], [2, 1], [0, 1])
     assert (last.terminated.tolist(), last.truncated.tolist()) == ([True, False], [False, True])
 

@@ -58,7 +58,9 @@ def test_the_gif_has_each_uav_where_the_scene_has_it(tmp_path: Path) -> None:
         gif.seek(4)
         for uav in uavs:
             x, y = uav.positions[-1]
-            assert gif.convert("RGB").getpixel((x + 3, y - 3)) == pytest.approx(tuple(bytes.fromhex(uav.discs[0].colours[-1][1:])), abs=20)
+            assert gif.convert("RGB").getpixel((x + 3, y - 3)) == pytest.approx(
+                tuple(bytes.fromhex(uav.discs[0].colours[-1][1:])), abs=20
+            )
 
 
 def test_another_format_is_refused(tmp_path: Path) -> None:

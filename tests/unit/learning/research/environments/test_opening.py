@@ -40,11 +40,17 @@ def repeat(observations: np.ndarray) -> np.ndarray:
         ("uav", "environment: expected a mapping with the key 'name'"),
         ({"name": "blocks", "block": 2}, "environment.block: unknown key, did you mean 'blocks'"),
         ({"name": "own", "import": "os", "steps": 1}, "environment.import: expected a name like pkg.mod:Factory"),
-        ({"name": "gymnasium", "id": "CartPole-v1", "steps": 1}, "method.agents is 2, but a Gymnasium environment has one agent"),
+        (
+            {"name": "gymnasium", "id": "CartPole-v1", "steps": 1},
+            "method.agents is 2, but a Gymnasium environment has one agent",
+        ),
         (signals(fault="exits at once"), "Signals cannot be made: it raised SystemExit: 3"),
         (signals(state=0), "each size must be an int above 0"),
         (signals(observation=[2]), "`observation` a tuple"),
-        (signals() | {"import": "support.environments:getcwd"}, "getcwd is not a class or function of that module's own package"),
+        (
+            signals() | {"import": "support.environments:getcwd"},
+            "getcwd is not a class or function of that module's own package",
+        ),
     ],
 )
 def test_a_wrong_section_is_told(section: Any, text: str) -> None:
@@ -61,9 +67,15 @@ def test_no_agents_and_too_many_joint_actions_are_told() -> None:
 
 @pytest.mark.parametrize(
     "section",
-    [{"name": "own", "import": "stranger:make"}, {"name": "pettingzoo", "import": "stranger:make"}, {"name": "gymnasium", "id": "stranger:Any-v0"}],
+    [
+        {"name": "own", "import": "stranger:make"},
+        {"name": "pettingzoo", "import": "stranger:make"},
+        {"name": "gymnasium", "id": "stranger:Any-v0"},
+    ],
 )
-def test_a_module_is_not_imported_unless_the_node_allows_it(section: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_module_is_not_imported_unless_the_node_allows_it(
+    section: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "stranger.py").write_text("raise RuntimeError('it ran')")
     monkeypatch.syspath_prepend(tmp_path)
     for allowed in ([], ["stranger:other"], ["stranger@" + "0" * 64]):
@@ -112,7 +124,9 @@ def test_an_ended_copy_has_zeros_and_the_others_are_cut_off() -> None:
         environment.step(np.zeros((2, 2), int))
 
 
-@pytest.mark.parametrize(("as_one", "actions"), [(False, [[0, 2]]), (False, [[0, -1]]), (False, [[0]]), (False, [[0.0, 1.0]]), (True, [[4]])])
+@pytest.mark.parametrize(
+    ("as_one", "actions"), [(False, [[0, 2]]), (False, [[0, -1]]), (False, [[0]]), (False, [[0.0, 1.0]]), (True, [[4]])]
+)
 def test_actions_that_do_not_exist_are_refused(as_one: bool, actions: list[list[float]]) -> None:
     environment = opened(signals(), joint=as_one)
     environment.reset([1])

@@ -13,11 +13,17 @@ from fog_learning.research.environments.base import Environment
 from fog_learning.research.environments.settings import UavSettings
 from fog_learning.research.environments.uav import UavField
 
-SETTINGS = [UavSettings(), UavSettings(space="plane", coverage="snr", battery=9, base=(4, 4), layout=3), UavSettings(clusters=(1,), side=3)]
+SETTINGS = [
+    UavSettings(),
+    UavSettings(space="plane", coverage="snr", battery=9, base=(4, 4), layout=3),
+    UavSettings(clusters=(1,), side=3),
+]
 
 
 def random_actions(field: Environment, copies: int) -> Any:
-    return np.random.default_rng(5).integers(field.spaces.actions, size=(field.spaces.steps, copies, field.spaces.agents))
+    return np.random.default_rng(5).integers(
+        field.spaces.actions, size=(field.spaces.steps, copies, field.spaces.agents)
+    )
 
 
 @pytest.mark.parametrize("settings", [UavSettings(radius=3.0), UavSettings(clusters=(1,), side=3)])
@@ -28,7 +34,10 @@ def test_moves_and_rewards_are_those_of_a_plain_loop(settings: UavSettings) -> N
     for step, actions in enumerate(random_actions(field, 1), 1):
         stepped = field.step(actions)
         moves = [[(0, 0), (1, 0), (0, 1), (-1, 0), (0, -1)][action] for action in actions[0]]
-        places = [[min(max(a + b, 0), settings.side - 1) for a, b in zip(*pair, strict=True)] for pair in zip(places, moves, strict=True)]
+        places = [
+            [min(max(a + b, 0), settings.side - 1) for a, b in zip(*pair, strict=True)]
+            for pair in zip(places, moves, strict=True)
+        ]
         asking = field.users[field.requests[0]]
         servers = [[uav for uav in range(3) if math.dist(places[uav], user) <= settings.radius] for user in asking]
         asked, served = max(len(asking), 1), sum(bool(uavs) for uavs in servers)
@@ -36,7 +45,9 @@ def test_moves_and_rewards_are_those_of_a_plain_loop(settings: UavSettings) -> N
         assert field.positions[0].tolist() == places
         assert (stepped.served, stepped.asked, stepped.team[0]) == (served, len(asking), pytest.approx(served / asked))
         assert stepped.own[0] == pytest.approx([sum(uav in uavs for uavs in servers) / asked for uav in range(3)])
-        assert stepped.split[0] == pytest.approx([sum(1 / len(uavs) for uavs in servers if uav in uavs) / asked for uav in range(3)])
+        assert stepped.split[0] == pytest.approx(
+            [sum(1 / len(uavs) for uavs in servers if uav in uavs) / asked for uav in range(3)]
+        )
         assert stepped.terminated[0] == (step == 25) and not stepped.truncated[0]
         scaled, time = 2 * np.array(places) / (settings.side - 1) - 1, 2 * step / 25 - 1
         heard = sum(1 in uavs for uavs in servers) / settings.clusters[0]
@@ -54,21 +65,30 @@ def test_the_largest_cluster_is_always_busy_and_the_others_for_staggered_halves(
 
 
 @pytest.mark.parametrize("settings", SETTINGS)
-def test_an_episode_depends_on_its_seed_and_actions_and_not_on_other_copies_or_further_uavs(settings: UavSettings) -> None:
+def test_an_episode_depends_on_its_seed_and_actions_and_not_on_other_copies_or_further_uavs(
+    settings: UavSettings,
+) -> None:
     many, one = UavField(settings, 3), UavField(settings, 2)
     many.reset([1, 2, 3])
     one.reset([2])
     for actions in random_actions(many, 3):
         observed = many.step(actions).observed
         one.step(actions[1:2, :2])
-        assert np.array_equal(many.positions[1, :2], one.positions[0]) and np.array_equal(many.serving[1, :2], one.serving[0])
+        assert np.array_equal(many.positions[1, :2], one.positions[0]) and np.array_equal(
+            many.serving[1, :2], one.serving[0]
+        )
         assert np.array_equal(many.requests[1], one.requests[0])
-        assert (observed.observations.shape, observed.state.shape) == ((3, 3, *many.spaces.observation), (3, many.spaces.state))
+        assert (observed.observations.shape, observed.state.shape) == (
+            (3, 3, *many.spaces.observation),
+            (3, many.spaces.state),
+        )
 
 
 def test_a_layout_places_users_around_their_centres() -> None:
     first, second = UavField(UavSettings(), 1), UavField(UavSettings(layout=1), 1)
-    assert np.bincount(first.cluster_of).tolist() == [14, 8, 7, 6, 5] and not np.array_equal(first.centres, second.centres)
+    assert np.bincount(first.cluster_of).tolist() == [14, 8, 7, 6, 5] and not np.array_equal(
+        first.centres, second.centres
+    )
     assert np.linalg.norm(first.users - first.centres[first.cluster_of], axis=1).max() <= 1
 
 
@@ -83,7 +103,10 @@ def test_every_flight_in_the_plane_has_the_length_of_a_cell() -> None:
     field = UavField(UavSettings(space="plane", base=(4, 4)), 9)
     field.reset([0])
     field.step(np.arange(9)[None])
-    assert np.linalg.norm(field.positions[0] - 4, axis=1) == pytest.approx([0] + [1] * 8) and len(np.unique(field.positions[0], axis=0)) == 9
+    assert (
+        np.linalg.norm(field.positions[0] - 4, axis=1) == pytest.approx([0] + [1] * 8)
+        and len(np.unique(field.positions[0], axis=0)) == 9
+    )
 
 
 def test_an_empty_uav_neither_flies_nor_serves_and_the_base_recharges() -> None:

@@ -57,7 +57,9 @@ class Team:
 
     def __init__(self, rng: random.Random | None = None, **keys: Any) -> None:
         method = {"name": "marl", "agents": 2, "environment": {"name": "uav"}, "updates": UPDATES, **keys}
-        job = job_from({"name": "t", "method": method, "model": {"name": "mlp"}, "train": {"rounds": ROUNDS, "batch_size": 4}})
+        job = job_from(
+            {"name": "t", "method": method, "model": {"name": "mlp"}, "train": {"rounds": ROUNDS, "batch_size": 4}}
+        )
         descriptor, plan = resolve_method(job)
         self.machines: dict[str, Any] = {task: descriptor.build(job, plan, peer) for task, peer in PEERS.items()}
         self.rng, self.firsts = rng, dict.fromkeys(PEERS, 0)
@@ -76,7 +78,9 @@ class Team:
             match command:
                 case Send(to, message) | Broadcast(to, message):
                     self.sent.append((task, message))
-                    self.mail += [(peer.task, Delivered(task, message)) for peer in PEERS.values() if to in (peer.task, peer.role)]
+                    self.mail += [
+                        (peer.task, Delivered(task, message)) for peer in PEERS.values() if to in (peer.task, peer.role)
+                    ]
                 case SetTimer():
                     self.own[task].append(TimerFired())
                 case _:
@@ -105,14 +109,25 @@ class Team:
         if run.op == "step_episodes" and self._steps == STEPS:
             numbers |= {"transitions": TRANSITIONS, "return": -3.0}
         several = tuple(name + bytes([place]) for place in range(3))
-        return OpCompleted(run.tag, {"weights": Handle("w"), "sum": Handle("s")}, numbers, result=name if task.startswith("agent") else several)
+        return OpCompleted(
+            run.tag,
+            {"weights": Handle("w"), "sum": Handle("s")},
+            numbers,
+            result=name if task.startswith("agent") else several,
+        )
 
     @property
     def history(self) -> list[Any]:
         return [command.record for command in self.done["mixer"] if isinstance(command, CloseRound)]
 
 
-KINDS = [{"mix": "vdn"}, {"mix": "qmix"}, {"mix": "team"}, {"mix": "vdn", "share": True}, {"mix": "independent", "share": True}]
+KINDS = [
+    {"mix": "vdn"},
+    {"mix": "qmix"},
+    {"mix": "team"},
+    {"mix": "vdn", "share": True},
+    {"mix": "independent", "share": True},
+]
 
 
 @settings(max_examples=example_count(40))
@@ -125,9 +140,19 @@ def test_messages_in_any_order_and_several_times_lead_to_the_same_ops_saves_and_
 
 def test_the_first_round_only_plays_and_the_sums_are_those_of_the_rounds():
     history = Team().run().history
-    assert [(record.round, record.updates, record.examples) for record in history] == [(1, 0, 10), (2, 2, 10), (3, 2, 10)]
-    assert [(record.numbers["updates_so_far"], record.numbers["transitions_so_far"]) for record in history] == [(0, 10), (2, 20), (4, 30)]
-    assert "loss" not in history[0].numbers and "served" not in history[0].numbers and history[0].numbers["return"] == -3.0
+    assert [(record.round, record.updates, record.examples) for record in history] == [
+        (1, 0, 10),
+        (2, 2, 10),
+        (3, 2, 10),
+    ]
+    assert [(record.numbers["updates_so_far"], record.numbers["transitions_so_far"]) for record in history] == [
+        (0, 10),
+        (2, 20),
+        (4, 30),
+    ]
+    assert (
+        "loss" not in history[0].numbers and "served" not in history[0].numbers and history[0].numbers["return"] == -3.0
+    )
 
 
 def test_agents_that_learn_alone_send_nothing_for_an_update():
@@ -144,9 +169,11 @@ def test_ids_that_one_replay_lacks_are_not_drawn(task: str):
     team = Team(mix="qmix")
     team.firsts[task] = TRANSITIONS
     team.run()
-    assert [(message.first_transition_id, message.completed_updates) for _, message in team.sent if isinstance(message, StartUpdates)] == [
-        (TRANSITIONS, 0)
-    ]
+    assert [
+        (message.first_transition_id, message.completed_updates)
+        for _, message in team.sent
+        if isinstance(message, StartUpdates)
+    ] == [(TRANSITIONS, 0)]
     assert [record.updates for record in team.history] == [0, 0, UPDATES]
     assert team.machines["mixer"].status_note() == f"round 2 began: {task} with an empty replay"
 
@@ -167,9 +194,12 @@ def test_the_mixer_says_for_whom_it_waits():
 
 
 @pytest.mark.parametrize(
-    ("task", "until", "back"), [("agent-1", QValues, 1), ("agent-1", Actions, 0), ("world", Actions, 0), ("world", QValues, None)]
+    ("task", "until", "back"),
+    [("agent-1", QValues, 1), ("agent-1", Actions, 0), ("world", Actions, 0), ("world", QValues, None)],
 )
-def test_the_mixer_goes_back_to_its_save_if_a_task_begins_anew_that_has_a_part_in_the_phase(task: str, until: type, back: int | None):
+def test_the_mixer_goes_back_to_its_save_if_a_task_begins_anew_that_has_a_part_in_the_phase(
+    task: str, until: type, back: int | None
+):
     commands = Team().run(until).give("mixer", Joined(PEERS[task]))
     assert [command.label for command in commands if isinstance(command, RollBack)] == ([] if back is None else [back])
 
@@ -177,7 +207,9 @@ def test_the_mixer_goes_back_to_its_save_if_a_task_begins_anew_that_has_a_part_i
 def test_an_agent_that_begins_anew_during_the_muster_is_called_alone_and_its_old_answer_is_dropped():
     team = Team().run(until=AgentReady)
     team.give(*team.mail.pop(0))
-    assert [command.to for command in team.give("mixer", Joined(PEERS["agent-0"])) if isinstance(command, Send)] == ["agent-0"]
+    assert [command.to for command in team.give("mixer", Joined(PEERS["agent-0"])) if isinstance(command, Send)] == [
+        "agent-0"
+    ]
     assert team.machines["mixer"].waiting(0.0).who == ("agent-0", "agent-1")
     assert len(team.run().history) == ROUNDS
 
@@ -189,7 +221,9 @@ def test_an_agent_goes_back_for_a_new_attempt_only_if_it_has_changed_and_never_f
     assert team.give("agent-0", Delivered("mixer", PrepareRound((life, generation - 1), (0, 0, 0, 0)))) == []
     assert team.give("agent-0", Delivered("mixer", PrepareRound((life, generation + 1), agent.cursor))) == [RollBack(1)]
     acting = Team().run(until=Actions)
-    assert [command.op for command in acting.give("agent-0", Delivered("mixer", PrepareRound((life + 1, 1), (0, 0, 0, 0))))] == ["recall"]
+    assert [
+        command.op for command in acting.give("agent-0", Delivered("mixer", PrepareRound((life + 1, 1), (0, 0, 0, 0))))
+    ] == ["recall"]
 
 
 def test_only_the_mixer_conducts_and_only_the_world_shows():
@@ -197,7 +231,11 @@ def test_only_the_mixer_conducts_and_only_the_world_shows():
     attempt = team.machines["agent-0"].attempt
     assert team.give("agent-0", Delivered("world", PrepareRound((1, 99), (0, 0, 0, 0)))) == []
     assert team.give("agent-0", Delivered("mixer", Observations(attempt, 0, b""))) == []
-    assert team.give("mixer", Delivered("world", RoundCheckpointed(attempt))) == team.give("mixer", Delivered("world", AgentRestarted())) == []
+    assert (
+        team.give("mixer", Delivered("world", RoundCheckpointed(attempt)))
+        == team.give("mixer", Delivered("world", AgentRestarted()))
+        == []
+    )
     assert not team.machines["mixer"].answers
 
 
@@ -205,4 +243,6 @@ def test_a_failed_op_ends_the_job_with_task_round_and_reason_unless_its_attempt_
     team = Team().run(until=Actions)
     life, generation = team.machines["mixer"].attempt
     assert team.give("mixer", Delivered("world", TaskFailed((life, generation + 7), "old"))) == []
-    assert team.give("mixer", Delivered("world", TaskFailed((life, generation), "NaN"))) == [Finish(why="world in round 1: NaN")]
+    assert team.give("mixer", Delivered("world", TaskFailed((life, generation), "NaN"))) == [
+        Finish(why="world in round 1: NaN")
+    ]

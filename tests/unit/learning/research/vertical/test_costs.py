@@ -18,12 +18,25 @@ from support import uncut
 from support.inline import InlineRun
 from support.reference_network import job_for
 
-VIEWS = {"blur": "gaussian_blur", "erased": "random_erasure", "left": "horizontal_flip", "down": "vertical_flip", "crop": "random_crop"}
+VIEWS = {
+    "blur": "gaussian_blur",
+    "erased": "random_erasure",
+    "left": "horizontal_flip",
+    "down": "vertical_flip",
+    "crop": "random_crop",
+}
 
 
 def leaf(method: dict[str, Any], **model: Any) -> int:
     """Parameters of LEAF's CNN over five sources."""
-    job = job_from({"name": "leaf", "method": method, "model": {"name": "leaf_cnn", **model}, "data": {"name": "emnist-byclass", "views": VIEWS}})
+    job = job_from(
+        {
+            "name": "leaf",
+            "method": method,
+            "model": {"name": "leaf_cnn", **model},
+            "data": {"name": "emnist-byclass", "views": VIEWS},
+        }
+    )
     plan = plan_of(job)[1]
     assert isinstance(plan, JointSettings)
     return joint_sizes(job, plan, resolve_model(job.model, (1, 28, 28), 62), 5).parameters
@@ -39,17 +52,26 @@ def test_parameters_by_hand() -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("method", [{"junction": {"before": "f1"}}, {"junction": {"before": "c2"}, "stages": ["head"], "share_branches_every": 5}])
+@pytest.mark.parametrize(
+    "method",
+    [{"junction": {"before": "f1"}}, {"junction": {"before": "c2"}, "stages": ["head"], "share_branches_every": 5}],
+)
 def test_formulas_are_what_the_tensors_need(tmp_path: Path, method: dict[str, Any]) -> None:
     job = job_for("cnn", "sgd", 3, steps=20, **method)
-    backend = TorchBackend(job, {f"source-{slot}": slot for slot in range(3)}, 3, {"toy": str(uncut.write_toy_data(tmp_path))}, env={})
+    backend = TorchBackend(
+        job, {f"source-{slot}": slot for slot in range(3)}, 3, {"toy": str(uncut.write_toy_data(tmp_path))}, env={}
+    )
     inline = InlineRun(job, backend, 3)
     inline.run()
     plan, spec = resolve_method(job)[1], backend.models.spec
     assert isinstance(plan, JointSettings)
     assert joint_sizes(job, plan, spec, 3).parameters == sum(tensor.numel() for tensor in inline.weights().values())
     told = traffic(job, plan, spec, list(inline.closed_rounds.values()), None)
-    sent = sum(inline.sent_bytes[kind] for kind in ("Forward", "Backward", "Parameters", "MeanBranch") if kind in inline.sent_bytes)
+    sent = sum(
+        inline.sent_bytes[kind]
+        for kind in ("Forward", "Backward", "Parameters", "MeanBranch")
+        if kind in inline.sent_bytes
+    )
     assert told is not None
     assert told.formula_bytes == pytest.approx(sent, rel=0.02)  # headers of the tensors
 
@@ -73,7 +95,9 @@ def test_auto_offers_every_place() -> None:
 def test_joining_the_sources_takes_flops(method: dict[str, Any], more: int) -> None:
     """Two per weight and example: of the junction layer, or of the wider part of the first shared block. In placement and in the simulator."""
     model = {"name": "leaf_cnn", "channels": [8, 16], "hidden": 128}
-    job = job_from({"name": "leaf", "method": method, "model": model, "data": {"name": "emnist-byclass", "views": VIEWS}})
+    job = job_from(
+        {"name": "leaf", "method": method, "model": model, "data": {"name": "emnist-byclass", "views": VIEWS}}
+    )
     (described, plan), spec = plan_of(job), resolve_model(model, (1, 28, 28), 62)
     shared = 2 * more + sum(block.flops for block in spec.facts()[2:])
     assert described.segments is not None

@@ -41,7 +41,11 @@ def run(job: JobFile, toy: Path, sources: int) -> InlineRun:
     return inline
 
 
-BLOCKS = {"mlp": ("fc1", "fc2", "fc3", "head"), "cnn": ("c1", "c2", "f1", "head"), "lenet5": ("c1", "c2", "f1", "f2", "head")}
+BLOCKS = {
+    "mlp": ("fc1", "fc2", "fc3", "head"),
+    "cnn": ("c1", "c2", "f1", "head"),
+    "lenet5": ("c1", "c2", "f1", "f2", "head"),
+}
 PLACES = [(model, before) for model in MODELS for before in range(1, len(BLOCKS[model]))]
 NAMES = list(OPTIMIZERS)
 # every place of the junction with every optimiser; numbers of sources, means of the branches and further segments take turns
@@ -66,7 +70,9 @@ def method(model: str, before: int, share: int, stages: int) -> dict[str, Any]:
     }
 
 
-@pytest.mark.parametrize(("model", "before", "optimizer", "sources", "share", "stages", "dtype"), tiered_cases([*FIRST, *CASES], 0, 1))
+@pytest.mark.parametrize(
+    ("model", "before", "optimizer", "sources", "share", "stages", "dtype"), tiered_cases([*FIRST, *CASES], 0, 1)
+)
 def test_losses_are_those_of_one_process(
     toy: Path, model: str, before: int, optimizer: str, sources: int, share: int, stages: int, dtype: str
 ) -> None:

@@ -28,16 +28,23 @@ def run(
     toy: Path, acts: dict[int, tuple[str, bool]], optimizer: str = "adam", order: Random | None = None, **method: object
 ) -> tuple[ChurningRun, float]:
     """The run, and the largest relative distance of its rounds' losses from those of one process."""
-    job = job_for("mlp", optimizer, SOURCES, "float64", steps=STEPS, round_steps=ROUND, junction={"before": 2}, **method)
+    job = job_for(
+        "mlp", optimizer, SOURCES, "float64", steps=STEPS, round_steps=ROUND, junction={"before": 2}, **method
+    )
     backend = TorchBackend(job, {f"source-{slot}": slot for slot in range(SOURCES)}, SOURCES, {"toy": str(toy)}, env={})
     storm = ChurningRun(job, backend, SOURCES)
     storm.order_rng = order
     storm.drive(acts)
     assert sorted(storm.closed_rounds) == list(range(1, STEPS // ROUND + 1)), "every round is closed"
-    absent = {number: [slot for slot in range(SOURCES) if not Slots.in_bits(slot, record.slots)] for number, record in storm.closed_rounds.items()}
+    absent = {
+        number: [slot for slot in range(SOURCES) if not Slots.in_bits(slot, record.slots)]
+        for number, record in storm.closed_rounds.items()
+    }
     losses, _ = train_reference(job, backend, 2, SOURCES, lambda step: absent[(step - 1) // ROUND + 1])
     means = [sum(losses[first : first + ROUND]) / ROUND for first in range(0, STEPS, ROUND)]
-    return storm, max_relative_error([storm.closed_rounds[number].numbers["loss"] for number in sorted(storm.closed_rounds)], means)
+    return storm, max_relative_error(
+        [storm.closed_rounds[number].numbers["loss"] for number in sorted(storm.closed_rounds)], means
+    )
 
 
 @pytest.mark.thorough

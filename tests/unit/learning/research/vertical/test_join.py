@@ -38,11 +38,17 @@ class Model:
         inline = InlineRun(job, self.backend, 3)
         inline.run()
         self.whole = inline.weights()
-        self.weights = Weights({name: tensor for name, tensor in self.whole.items() if name.startswith(("junction.", "f1."))})
+        self.weights = Weights(
+            {name: tensor for name, tensor in self.whole.items() if name.startswith(("junction.", "f1."))}
+        )
         self.features = {}
         for slot in range(3):
             branch = Weights(
-                {name.removeprefix(f"branches.{slot}."): value for name, value in self.whole.items() if name.startswith(f"branches.{slot}.")}
+                {
+                    name.removeprefix(f"branches.{slot}."): value
+                    for name, value in self.whole.items()
+                    if name.startswith(f"branches.{slot}.")
+                }
             )
             given, _ = self.backend.run("branch_forward", "", {"weights": branch}, {"slot": slot, "step": 1})
             self.features[f"features{slot}"] = given["features"]
@@ -50,7 +56,9 @@ class Model:
     def output(self, weights: Weights, *slots: int) -> torch.Tensor:
         rows = Weights({"labels": torch.zeros(140, dtype=torch.uint8), "ids": torch.arange(140)})
         features = {f"features{slot}": self.features[f"features{slot}"] for slot in slots}
-        given, _ = self.backend.run("segment_forward", "", {"weights": weights, "rows": rows, **features}, {"segment": 0, "step": 1})
+        given, _ = self.backend.run(
+            "segment_forward", "", {"weights": weights, "rows": rows, **features}, {"segment": 0, "step": 1}
+        )
         return given["features"]["z"]  # type: ignore[no-any-return]
 
 
@@ -104,19 +112,36 @@ def test_features_may_be_rounded_on_the_wire(toy: Path, wire: Any) -> None:
 
 def spec(**method: Any) -> dict[str, Any]:
     views = {"front": "none", "back": "horizontal_flip"}
-    return {"name": "bad", "method": {"name": "fpl", **method}, "model": {"name": "cnn"}, "data": {"name": "digits", "views": views}}
+    return {
+        "name": "bad",
+        "method": {"name": "fpl", **method},
+        "model": {"name": "cnn"},
+        "data": {"name": "digits", "views": views},
+    }
 
 
 @pytest.mark.parametrize(
     ("method", "said"),
     [
-        ({"junction": {"before": "f7"}}, "method.junction.before: the model has no block 'f7'; it has c1, c2, f1, head"),
-        ({"junction": {"before": 4}}, "method.junction.before: 4 leaves no block after them; the model has c1, c2, f1, head"),
+        (
+            {"junction": {"before": "f7"}},
+            "method.junction.before: the model has no block 'f7'; it has c1, c2, f1, head",
+        ),
+        (
+            {"junction": {"before": 4}},
+            "method.junction.before: 4 leaves no block after them; the model has c1, c2, f1, head",
+        ),
         ({"junction": {"before": "c1"}}, "method.junction.before: 'c1' leaves no block on the sources"),
-        ({"junction": {"before": "f1"}, "stages": ["c2"]}, "method.stages: c2 must be in the model's order and come after f1"),
+        (
+            {"junction": {"before": "f1"}, "stages": ["c2"]},
+            "method.stages: c2 must be in the model's order and come after f1",
+        ),
         ({"labels": "side"}, "method.labels: 'side': unknown source; allowed: back, front, junction"),
         ({"stages": ["f7"]}, "method.stages: the model has no block 'f7'"),
-        ({"round_steps": 20, "save_every": 30}, "method.save_every: expected a multiple of method.round_steps (20), got 30"),
+        (
+            {"round_steps": 20, "save_every": 30},
+            "method.save_every: expected a multiple of method.round_steps (20), got 30",
+        ),
     ],
 )
 def test_a_place_that_does_not_exist_is_refused_in_the_job_file(method: dict[str, Any], said: str) -> None:
@@ -149,7 +174,9 @@ def test_labels_may_come_from_one_place(toy: Path, labels: str) -> None:
 
 
 @pytest.mark.parametrize("share", [0, 5])
-def test_sources_with_files_of_their_own_rate_the_branches_that_they_go_on_with(toy: Path, tmp_path: Path, share: int) -> None:
+def test_sources_with_files_of_their_own_rate_the_branches_that_they_go_on_with(
+    toy: Path, tmp_path: Path, share: int
+) -> None:
     files = dict(np.load(toy / "toy.npz" if toy.is_dir() else toy))
     np.savez(tmp_path / "mine.npz", x=files["x_train"], y=files["y_train"], id=np.arange(140) + 1000)
     views = job_for("mlp", "adam", 2, steps=20, share_branches_every=share)
@@ -161,10 +188,21 @@ def test_sources_with_files_of_their_own_rate_the_branches_that_they_go_on_with(
     junction = inline.machines["junction"]
     rows = inline._value("junction", junction.held)  # type: ignore[attr-defined]
     assert len(rows["ids"]) == 28, "a quarter of 112; the files have no test part, so a fifth is left out"
-    parts: dict[str, Any] = {"rows": rows, "segment0": Weights({name: value for name, value in whole.items() if not name.startswith("branches.")})}
+    parts: dict[str, Any] = {
+        "rows": rows,
+        "segment0": Weights({name: value for name, value in whole.items() if not name.startswith("branches.")}),
+    }
     for slot in range(2):
-        branch = Weights({name.removeprefix(f"branches.{slot}."): value for name, value in whole.items() if name.startswith(f"branches.{slot}.")})
-        held = backend.run("branch_held", "", {"weights": branch, "ids": Weights({"ids": rows["ids"]})}, {"slot": slot})[0]["features"]
+        branch = Weights(
+            {
+                name.removeprefix(f"branches.{slot}."): value
+                for name, value in whole.items()
+                if name.startswith(f"branches.{slot}.")
+            }
+        )
+        held = backend.run(
+            "branch_held", "", {"weights": branch, "ids": Weights({"ids": rows["ids"]})}, {"slot": slot}
+        )[0]["features"]
         parts |= {f"branch{slot}": branch, f"held{slot}": held}
     _, numbers = backend.run("joint_rate", "", parts, {})
     assert told["accuracy"] == numbers["accuracy"]
@@ -182,6 +220,8 @@ def test_rows_without_ids_are_refused_by_the_preflight(tmp_path: Path) -> None:
             "evaluation": {"where": "none"},
         }
     )
-    backend = TorchBackend(replace(plain, name="local"), {"source-0": 0}, 2, {"sensor": str(tmp_path / "sensor.csv")}, env={})
+    backend = TorchBackend(
+        replace(plain, name="local"), {"source-0": 0}, 2, {"sensor": str(tmp_path / "sensor.csv")}, env={}
+    )
     assert any("ids" in problem for problem in backend.preflight()), backend.preflight()
     assert job_spec(plain)["data"]["local"]

@@ -30,7 +30,11 @@ def backend_of(job: JobFile, folder: Path) -> TorchBackend:
 def trained(job: JobFile, backend: TorchBackend) -> list[float]:
     """Losses of the same network in one process, on the same batches, by torch's own optimiser."""
     module = build_joint_network(vertical_model_of(backend).spec, backend.dtype)
-    first = {f"branches.{slot}.{name}": each for slot in range(3) for name, each in _first(backend, "branch_init", slot=slot).items()}
+    first = {
+        f"branches.{slot}.{name}": each
+        for slot in range(3)
+        for name, each in _first(backend, "branch_init", slot=slot).items()
+    }
     module.load_state_dict(first | _first(backend, "segment_init", segment=0))
     optimizer, ids, losses = torch.optim.Adam(module.parameters(), lr=job.train.lr), _every(backend), []
     for step in range(job.train.rounds * 10):
@@ -58,7 +62,13 @@ def _every(backend: TorchBackend) -> torch.Tensor:
 
 @pytest.mark.parametrize("dtype", tiered_cases(["float32", "float64"], 0, 1))
 def test_losses_are_those_of_one_process(tmp_path: Path, dtype: str) -> None:
-    train = {"rounds": STEPS[dtype] // 10, "batch_size": 24, "optimizer": "adam", "lr": 1e-4 if dtype == "float32" else 0.001, "dtype": dtype}
+    train = {
+        "rounds": STEPS[dtype] // 10,
+        "batch_size": 24,
+        "optimizer": "adam",
+        "lr": 1e-4 if dtype == "float32" else 0.001,
+        "dtype": dtype,
+    }
     job = job_from(mixed_sources.spec(train=train))
     inline = InlineRun(job, backend_of(job, tmp_path), 3)
     inline.run()
@@ -100,14 +110,26 @@ FLOOR = {"data": "readings", "model": mixed_sources.FLOOR_MODEL}
             {"views": {"a": "none", "b": {"model": {"name": "mlp", "weights": "w"}}}},
             "data.views.b.model.weights: a source runs the first blocks of a built-in model",
         ),
-        ({"views": {"a": {"data": "pictures"}, "b": FLOOR}}, "data.views.a.data: all sources see pictures unless they name another"),
-        ({"views": {"b": FLOOR}}, "data.views: no source sees pictures with the job's model, whose last blocks all sources share"),
+        (
+            {"views": {"a": {"data": "pictures"}, "b": FLOOR}},
+            "data.views.a.data: all sources see pictures unless they name another",
+        ),
+        (
+            {"views": {"b": FLOOR}},
+            "data.views: no source sees pictures with the job's model, whose last blocks all sources share",
+        ),
         (
             {"views": {"a": "none", "b": FLOOR}, "scale": {"shift": [1.0], "divide": [2.0]}},
             "data.scale: fixed numbers fit only one data set, but the sources see several",
         ),
-        ({"views": {"a": {"node": "pi-1"}, "b": FLOOR}}, "data.views: name a different node for each source, or no nodes at all"),
-        ({"views": {"a": {"node": "pi-1"}, "b": {**FLOOR, "node": "pi-1"}}}, "data.views: name a different node for each source"),
+        (
+            {"views": {"a": {"node": "pi-1"}, "b": FLOOR}},
+            "data.views: name a different node for each source, or no nodes at all",
+        ),
+        (
+            {"views": {"a": {"node": "pi-1"}, "b": {**FLOOR, "node": "pi-1"}}},
+            "data.views: name a different node for each source",
+        ),
     ],
 )
 def test_a_source_that_cannot_be_is_refused_in_the_job_file(data: dict[str, Any], said: str) -> None:
@@ -120,7 +142,11 @@ def test_what_needs_equal_blocks_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="share_branches_every: the sources have blocks of different shapes"):
         job_from(mixed_sources.spec(method={"name": "fpl", "share_branches_every": 5}))
     job = job_from(mixed_sources.spec(method={"name": "split", "before": "c2"}))
-    assert "which cannot be concatenated; join them after the last convolution" in backend_of(job, tmp_path).preflight()[0]
+    assert (
+        "which cannot be concatenated; join them after the last convolution" in backend_of(job, tmp_path).preflight()[0]
+    )
     bare = {"a": "none", "b": "none", "c": {"data": "readings", "model": {**mixed_sources.FLOOR_MODEL, "hidden": []}}}
-    backend = backend_of(job_from(mixed_sources.spec(data={"name": "pictures", "local": True, "views": bare})), tmp_path)
+    backend = backend_of(
+        job_from(mixed_sources.spec(data={"name": "pictures", "local": True, "views": bare})), tmp_path
+    )
     assert "none of them would run on its source" in backend.preflight()[0]

@@ -29,7 +29,14 @@ def drawn(random: Random) -> JobFile:
     }
     evaluation = Evaluation(random.choice(("central", "federated", "none")), every=random.choice((1, 3)))  # type: ignore[arg-type]
     data = Data("digits", local=evaluation.where == "federated")
-    return JobFile("orders", method, {"name": "mlp", "hidden": [8, 8, 8]}, data=data, train=Train(rounds=ROUNDS), evaluation=evaluation)
+    return JobFile(
+        "orders",
+        method,
+        {"name": "mlp", "hidden": [8, 8, 8]},
+        data=data,
+        train=Train(rounds=ROUNDS),
+        evaluation=evaluation,
+    )
 
 
 def storm_of(job: JobFile) -> ChurningRun:
@@ -45,8 +52,12 @@ def compare(storm: ChurningRun, job: JobFile) -> list[set[int]]:
     for record, (loss, accuracy) in zip(records, figures, strict=True):
         assert record.numbers["loss"] == loss, f"round {record.round} of {present}"
         rated = job.evaluation.where != "none" and (record.round % job.evaluation.every == 0 or record.round == ROUNDS)
-        lost = job.evaluation.where == "federated" and "accuracy" not in record.numbers  # features that a Save does not hold
-        assert record.numbers.get("accuracy") == (accuracy if rated and not lost else None), f"round {record.round} of {present}"
+        lost = (
+            job.evaluation.where == "federated" and "accuracy" not in record.numbers
+        )  # features that a Save does not hold
+        assert record.numbers.get("accuracy") == (accuracy if rated and not lost else None), (
+            f"round {record.round} of {present}"
+        )
     if len(present[-1]) == SOURCES:
         assert list(storm.weights().numbers) == weights
     return present
@@ -59,14 +70,25 @@ def test_rounds_are_those_of_one_process_with_the_same_sources(seed: int) -> Non
     storm = storm_of(job)
     storm.order_rng = random
     tasks = sorted(storm.machines)
-    storm.drive({random.randrange(10, 2500): (random.choice(tasks), random.random() < 0.55) for _ in range(random.choice((2, 6, 12, 24)))})
+    storm.drive(
+        {
+            random.randrange(10, 2500): (random.choice(tasks), random.random() < 0.55)
+            for _ in range(random.choice((2, 6, 12, 24)))
+        }
+    )
     compare(storm, job)
 
 
 def test_a_branch_keeps_its_steps_if_source_and_junction_die_around_a_save() -> None:
     """The junction has a Save that the source lacks: without the source it goes on from an older one, which both have."""
     method = {"name": "fpl", "junction": {"before": "fc2"}, "round_steps": ROUND}
-    job = JobFile("orders", method, {"name": "mlp", "hidden": [8, 8, 8]}, train=Train(rounds=ROUNDS), evaluation=Evaluation("none"))
+    job = JobFile(
+        "orders",
+        method,
+        {"name": "mlp", "hidden": [8, 8, 8]},
+        train=Train(rounds=ROUNDS),
+        evaluation=Evaluation("none"),
+    )
     storm = storm_of(job)
     while "junction" not in storm.records or storm.records["junction"].label < 3:
         storm.step()
@@ -91,5 +113,7 @@ def test_the_junction_sends_gradients_before_its_own_update_and_fails_with_it() 
     *sent, update = (command for command in junction.step(event, 0.0) if isinstance(command, Send | RunOp))
     assert isinstance(update, RunOp)
     assert (len(sent), update.op) == (SOURCES, "segment_update")
-    (finish,) = (command for command in junction.step(OpFailed(update.tag, "out of memory"), 0.0) if isinstance(command, Finish))
+    (finish,) = (
+        command for command in junction.step(OpFailed(update.tag, "out of memory"), 0.0) if isinstance(command, Finish)
+    )
     assert finish.why == "the update failed in step 1: out of memory"

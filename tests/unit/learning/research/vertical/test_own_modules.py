@@ -36,9 +36,15 @@ ALLOWED = ["support.modules"]
 FPL, SPLIT = {"name": "fpl", "junction": {"before": "second"}}, {"name": "split", "before": "second"}
 Part = Callable[[Any, Tensor], Tensor]
 PARTS: dict[str, tuple[Part, Part]] = {
-    "Residual": (lambda m, x: F.relu(m.stem(x)), lambda m, z: m.head(F.relu(m.body(F.max_pool2d(z + F.relu(m.deep(z)), 2).flatten(1))))),
+    "Residual": (
+        lambda m, x: F.relu(m.stem(x)),
+        lambda m, z: m.head(F.relu(m.body(F.max_pool2d(z + F.relu(m.deep(z)), 2).flatten(1)))),
+    ),
     "Wrapped": (lambda m, x: m.net[:3](x), lambda m, z: m.net[3:](z)),
-    "Pretrained": (lambda m, x: F.relu(m.first(x.flatten(1)[:, m.order])), lambda m, z: m.third(F.relu(m.second(z))) + m.shift),
+    "Pretrained": (
+        lambda m, x: F.relu(m.first(x.flatten(1)[:, m.order])),
+        lambda m, z: m.third(F.relu(m.second(z))) + m.shift,
+    ),
     "Dropping": (lambda m, x: F.relu(m.first(x.flatten(1))), lambda m, z: m.third(F.relu(m.second(z)))),
 }
 """Module -> (its branch, its shared part), written out; without dropout."""
@@ -46,9 +52,15 @@ PARTS: dict[str, tuple[Part, Part]] = {
 
 def started(folder: Path, module: str, method: dict[str, Any]) -> tuple[JobFile, TorchBackend]:
     job = job_for("mlp", "adam", 2, "float64", steps=4, evaluation="central", round_steps=2)
-    job = replace(job, model={"import": f"support.modules:{module}", "input_shape": [1, 12, 12], "classes": 4}, method={**method, "round_steps": 2})
+    job = replace(
+        job,
+        model={"import": f"support.modules:{module}", "input_shape": [1, 12, 12], "classes": 4},
+        method={**method, "round_steps": 2},
+    )
     check_startable(job)
-    return job, TorchBackend(job, {"source-0": 0, "source-1": 1}, 2, {"toy": str(uncut.write_toy_data(folder))}, env={}, allow_models=ALLOWED)
+    return job, TorchBackend(
+        job, {"source-0": 0, "source-1": 1}, 2, {"toy": str(uncut.write_toy_data(folder))}, env={}, allow_models=ALLOWED
+    )
 
 
 class OnePiece(nn.Module):
@@ -65,21 +77,32 @@ class OnePiece(nn.Module):
             return
         size = self.front(self.shared, torch.zeros(1, 1, 12, 12, dtype=torch.float64)).numel()
         self.junction = nn.Linear(2 * size, size, dtype=torch.float64)
-        self.junction.weight.data, self.junction.bias.data = torch.eye(size).repeat(1, 2).double() / 2, torch.zeros(size).double()
+        self.junction.weight.data, self.junction.bias.data = (
+            torch.eye(size).repeat(1, 2).double() / 2,
+            torch.zeros(size).double(),
+        )
 
     def forward(self, views: list[Tensor]) -> Tensor:
         features = [self.front(branch, x) for branch, x in zip(self.branches, views, strict=True)]
         if self.junction is None:
             return self.rest(self.shared, torch.cat(features, 1))
-        return self.rest(self.shared, self.junction(torch.cat([z.flatten(1) for z in features], 1)).reshape(features[0].shape))
+        return self.rest(
+            self.shared, self.junction(torch.cat([z.flatten(1) for z in features], 1)).reshape(features[0].shape)
+        )
 
 
 def result_file(folder: Path, job: JobFile, inline: InlineRun) -> tuple[Path, ModelCard]:
     card = ModelCard(
-        job="j", model=job.model, outputs=4, inputs=Inputs((1, 12, 12), (0.0,), (1.0,)), sources={"a": SourceInputs(), "b": SourceInputs()}
+        job="j",
+        model=job.model,
+        outputs=4,
+        inputs=Inputs((1, 12, 12), (0.0,), (1.0,)),
+        sources={"a": SourceInputs(), "b": SourceInputs()},
     )
     (folder / "j.safetensors").write_bytes(
-        b"".join(tensors.replace_metadata(encode(inline.weights()), {MODEL_CARD_KEY: msgspec.json.encode(card).decode()}))
+        b"".join(
+            tensors.replace_metadata(encode(inline.weights()), {MODEL_CARD_KEY: msgspec.json.encode(card).decode()})
+        )
     )
     return folder / "j.safetensors", card
 
@@ -95,7 +118,9 @@ def result_file(folder: Path, job: JobFile, inline: InlineRun) -> tuple[Path, Mo
     ],
     ids=str,
 )
-def test_losses_and_predictions_are_those_of_the_network_in_one_piece(tmp_path: Path, module: str, method: dict[str, Any], wide: str) -> None:
+def test_losses_and_predictions_are_those_of_the_network_in_one_piece(
+    tmp_path: Path, module: str, method: dict[str, Any], wide: str
+) -> None:
     job, backend = started(tmp_path, module, method)
     inline = InlineRun(job, backend, 2)
     inline.run()
@@ -116,12 +141,16 @@ def test_losses_and_predictions_are_those_of_the_network_in_one_piece(tmp_path: 
     with pytest.raises(Refused, match="opening it runs that code here"):
         fog_learning.load(file)
     assert backend.preflight() == []
-    assert backend.layout == tensors.layout((name, DTYPE_NAMES[each.dtype], each.shape) for name, each in inline.weights().items())
+    assert backend.layout == tensors.layout(
+        (name, DTYPE_NAMES[each.dtype], each.shape) for name, each in inline.weights().items()
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", [FPL, SPLIT], ids=str)
-def test_dropout_repeats_after_a_crash_and_is_off_in_evaluation_and_export(tmp_path: Path, method: dict[str, Any]) -> None:
+def test_dropout_repeats_after_a_crash_and_is_off_in_evaluation_and_export(
+    tmp_path: Path, method: dict[str, Any]
+) -> None:
     from fog_learning.serving.export.module import write_multi_source_module
     from fog_learning.serving.export.probe import ProbeSession
     from fog_learning.serving.export.result import build_result_model
@@ -138,14 +167,18 @@ def test_dropout_repeats_after_a_crash_and_is_off_in_evaluation_and_export(tmp_p
     (a, y), (b, _) = (backend.rows.held_out(slot).take(slice(None)) for slot in range(2))
     outputs = fog_learning.load(file, allow_models=ALLOWED)({"a": a, "b": b}).detach()
     assert numbers["rated_loss"] == pytest.approx(float(F.cross_entropy(outputs, y)), rel=1e-10)
-    model = build_result_model(file.read_bytes(), card, write_multi_source=partial(write_multi_source_module, card, ALLOWED))
+    model = build_result_model(
+        file.read_bytes(), card, write_multi_source=partial(write_multi_source_module, card, ALLOWED)
+    )
     made = ProbeSession(model.proto.SerializeToString()).run({"a": a.float().numpy(), "b": b.float().numpy()})[0]
     np.testing.assert_allclose(made, outputs.numpy(), atol=1e-5)
     with pytest.raises(Refused, match="only a node with torch can export"):
         build_result_model(file.read_bytes(), card)
 
 
-@pytest.mark.parametrize("method", [{"name": "fpl", "junction": {"before": "fc2"}}, {"name": "split", "before": "fc2"}], ids=str)
+@pytest.mark.parametrize(
+    "method", [{"name": "fpl", "junction": {"before": "fc2"}}, {"name": "split", "before": "fc2"}], ids=str
+)
 def test_placement_prices_the_measured_blocks_of_a_module_as_those_of_a_built_in_model(method: dict[str, Any]) -> None:
     job = replace(job_for("mlp", "sgd", 2), method={**method, "stages": ["head"]})
     (descriptor, plan), spec = resolve_method(job), resolve_model(job.model, None, None)
@@ -158,14 +191,23 @@ def test_placement_prices_the_measured_blocks_of_a_module_as_those_of_a_built_in
 @pytest.mark.parametrize(
     ("module", "method", "said"),
     [
-        ("Residual", {"name": "fpl", "junction": {"before": "neck"}}, "the model has no block 'neck'; it has stem, deep, body, head"),
+        (
+            "Residual",
+            {"name": "fpl", "junction": {"before": "neck"}},
+            "the model has no block 'neck'; it has stem, deep, body, head",
+        ),
         pytest.param("Normalised", FPL, "use GroupNorm or LayerNorm in the place of BatchNorm", marks=pytest.mark.slow),
         pytest.param(
-            "Residual", {"name": "split", "before": "deep"}, "block deep of model support.modules:Residual cannot be widened", marks=pytest.mark.slow
+            "Residual",
+            {"name": "split", "before": "deep"},
+            "block deep of model support.modules:Residual cannot be widened",
+            marks=pytest.mark.slow,
         ),
     ],
     ids=str,
 )
-def test_the_preflight_says_why_a_module_cannot_be_joined_there(tmp_path: Path, module: str, method: dict[str, Any], said: str) -> None:
+def test_the_preflight_says_why_a_module_cannot_be_joined_there(
+    tmp_path: Path, module: str, method: dict[str, Any], said: str
+) -> None:
     (problem,) = started(tmp_path, module, method)[1].preflight()
     assert said in problem

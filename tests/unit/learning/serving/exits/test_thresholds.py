@@ -26,7 +26,9 @@ def export_of(heads: dict[str, Any], whole: Any) -> Export:
         return np.log(np.c_[right, 1 - right]) + 3
 
     table = exit_table({name: scores(each) for name, each in heads.items()}, scores(whole), np.zeros(len(whole), int))
-    return Export("float32", FILE, Signature(TENSORS, TENSORS), exits=dict.fromkeys(heads, ExitHead(FILE)), exit_table=table)
+    return Export(
+        "float32", FILE, Signature(TENSORS, TENSORS), exits=dict.fromkeys(heads, ExitHead(FILE)), exit_table=table
+    )
 
 
 def two_heads() -> Export:
@@ -46,7 +48,9 @@ def two_heads() -> Export:
         ([], 0.005, []),
     ],
 )
-def test_the_lowest_threshold_that_keeps_the_promise_is_chosen(blocks: list[str] | None, most_lost: float, expected: list[Any]):
+def test_the_lowest_threshold_that_keeps_the_promise_is_chosen(
+    blocks: list[str] | None, most_lost: float, expected: list[Any]
+):
     assert [msgspec.structs.astuple(each) for each in choose_exits(two_heads(), blocks, most_lost)] == expected
 
 
@@ -56,7 +60,9 @@ def test_the_promise_holds_on_new_rows_and_is_not_timid():
     for _ in range(100):
         sure = random.uniform(0.5, 1, 2000)  # the head is right as often as it says, the whole model always
         export = export_of({"a": np.where(random.random(2000) < sure, sure, 1 - sure)}, np.full(2000, 0.9))
-        lost.append((1 - choose_exits(export, None, 0.0099)[0].threshold) ** 2)  # the integral of 2 (1 - p) from the threshold to 1
+        lost.append(
+            (1 - choose_exits(export, None, 0.0099)[0].threshold) ** 2
+        )  # the integral of 2 (1 - p) from the threshold to 1
     assert np.mean(np.array(lost) > 0.0099) <= 0.05 and np.median(lost) > 0.003
 
 

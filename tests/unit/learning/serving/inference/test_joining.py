@@ -17,7 +17,9 @@ def test_joined_blocks_take_what_the_first_takes_and_give_what_the_last_gives() 
     front, back = ProbeSession(fuse_blocks(blocks[:2])), ProbeSession(fuse_blocks(blocks[2:]))
     (cut_point,) = front.run({"input": rows})
     (scores,) = back.run({back.inputs[0].name: cut_point})
-    assert front.outputs == back.inputs and np.allclose(scores, ProbeSession(files.full_model_bytes).run({"input": rows})[0], 0, 1e-6)
+    assert front.outputs == back.inputs and np.allclose(
+        scores, ProbeSession(files.full_model_bytes).run({"input": rows})[0], 0, 1e-6
+    )
 
 
 @pytest.mark.parametrize("content", [b"", b"\x80", b"\x0d1234"])

@@ -14,15 +14,34 @@ SEEN = ServedColumn("seen", "time")
 def test_iso_times_and_datetimes_give_their_seconds():
     draw = random.Random(1)
     for _ in range(500):
-        moment = datetime.fromtimestamp(draw.uniform(-3e9, 6e9), timezone(timedelta(minutes=15 * draw.randint(-48, 56))))
+        moment = datetime.fromtimestamp(
+            draw.uniform(-3e9, 6e9), timezone(timedelta(minutes=15 * draw.randint(-48, 56)))
+        )
         utc = moment.astimezone(UTC).replace(tzinfo=None)
-        given = [moment, moment.isoformat(), moment.strftime("%Y%m%dT%H%M%S,%f%z"), utc, f"{utc}", f"{utc.isoformat()}Z"]
+        given = [
+            moment,
+            moment.isoformat(),
+            moment.strftime("%Y%m%dT%H%M%S,%f%z"),
+            utc,
+            f"{utc}",
+            f"{utc.isoformat()}Z",
+        ]
         assert convert_cells(given, SEEN) == pytest.approx([moment.timestamp()] * len(given), rel=0, abs=1e-5)
         assert convert_cells([utc.date()], SEEN) == [moment.timestamp() // 86_400 * 86_400]
 
 
 @pytest.mark.parametrize(
-    "text", ["2026-02-29", "1900-02-29", "2026-13-01", "2026-00-01", "2026-03-01T24:00", "2026-03-01T10:60", "2026-03-01 noon", "20260301"]
+    "text",
+    [
+        "2026-02-29",
+        "1900-02-29",
+        "2026-13-01",
+        "2026-00-01",
+        "2026-03-01T24:00",
+        "2026-03-01T10:60",
+        "2026-03-01 noon",
+        "20260301",
+    ],
 )
 def test_what_is_no_time_is_refused(text):
     with pytest.raises(ValueError, match="column 'seen', value 1: expected a time"):

@@ -38,7 +38,9 @@ def on_requests(wrong):
 
 class Node:
     def __init__(self, named=None, precision="float32", cpu=right, **runs):
-        self.processes = {name: InProcessProvider(run if run is fails else lambda content, run=run: run) for name, run in runs.items()}
+        self.processes = {
+            name: InProcessProvider(run if run is fails else lambda content, run=run: run) for name, run in runs.items()
+        }
         self.providers = ProviderSelector(named, list(runs), self.processes.__getitem__)
         self.source = GraphSource(lambda: b"m", Export(precision, stored_file(b"m"), SIGNATURE), 8, {})
         self.cpu = SimpleNamespace(run=lambda outputs, feed, options=None: cpu(feed))
@@ -66,7 +68,9 @@ def test_without_an_accelerator_the_graph_is_the_cpus_own(named, runs):
 
 def test_the_first_provider_that_works_computes_and_the_others_say_why_not():
     node = Node(["tensorrt", "openvino", "cuda"], openvino=fails, cuda=right)
-    assert node.state() == ProviderState(("cuda",), "tensorrt: the installed build of ONNX Runtime lacks it; openvino: no driver")
+    assert node.state() == ProviderState(
+        ("cuda",), "tensorrt: the installed build of ONNX Runtime lacks it; openvino: no driver"
+    )
     assert node.answers() and node.processes["cuda"].requests == 1
 
 
@@ -74,7 +78,11 @@ def test_the_first_provider_that_works_computes_and_the_others_say_why_not():
     ("precision", "run", "said"),
     [
         ("float32", lambda feed: [2.00001 * feed["x"]], ""),
-        ("float32", lambda feed: [(2 * feed["x"]).astype("f2").astype("f4")], "0.01 % are allowed"),  # as many bits as TF32
+        (
+            "float32",
+            lambda feed: [(2 * feed["x"]).astype("f2").astype("f4")],
+            "0.01 % are allowed",
+        ),  # as many bits as TF32
         ("float16", lambda feed: [(2 * feed["x"]).astype("f2").astype("f4")], ""),
         ("int8", lambda feed: [2.05 * feed["x"]], ""),
         ("int8", lambda feed: [2.2 * feed["x"]], "differ from the CPU's by 10 %"),
@@ -103,7 +111,10 @@ def test_the_cpu_answers_while_a_provider_loads():
     assert node.state() == ProviderState(("tensorrt",))
 
 
-@pytest.mark.parametrize(("wrong", "said"), [(fails, "it failed on a request: no driver"), (lambda feed: [feed["x"] * np.inf], "it gave NaN")])
+@pytest.mark.parametrize(
+    ("wrong", "said"),
+    [(fails, "it failed on a request: no driver"), (lambda feed: [feed["x"] * np.inf], "it gave NaN")],
+)
 def test_a_request_at_which_the_provider_fails_is_answered_and_the_next_takes_over(wrong, said):
     node = Node(tensorrt=on_requests(wrong), cuda=right)
     assert node.state().names == ("tensorrt",) and node.answers()

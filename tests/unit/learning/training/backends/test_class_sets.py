@@ -105,13 +105,17 @@ def test_large_whole_numbers_are_names(tmp_path: Path):
 
 def test_what_was_read_otherwise_than_it_seems_is_in_the_jobs_log_once(tmp_path: Path):
     assert reported(tmp_path / "a", "cat mouse").notes == ()
-    (tmp_path / "a" / "pets.csv").write_text(",a,b,label\n" + "".join(f"{row},{row},3,{'cat' if row % 2 else 'dog'}\n" for row in range(20)))
+    (tmp_path / "a" / "pets.csv").write_text(
+        ",a,b,label\n" + "".join(f"{row},{row},3,{'cat' if row % 2 else 'dog'}\n" for row in range(20))
+    )
     job = job_from({"name": "pets", **JOB})
     backend = TorchBackend(job, {"trainer-0": 0}, 2, {"pets": str(tmp_path / "a")}, env={})
     assert backend.preflight() == [] and backend.classes is not None
     unnamed, constant = backend.classes.notes
     assert "no name for column 1" in unnamed and "the same value in all 16 training rows of column b" in constant
-    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *(Owner(f"pi-{number}", classes=backend.classes) for number in (1, 2)))
+    world = CoordinatorWorld(
+        FakeNode("cloud-1", "cloud", "cloud"), *(Owner(f"pi-{number}", classes=backend.classes) for number in (1, 2))
+    )
     world.run(1.0)
     world.submit(**JOB)
     world.run(20.0)
@@ -128,7 +132,10 @@ def test_models_of_two_sizes_are_refused(tmp_path: Path):
 
 def test_of_many_classes_the_first_are_named(tmp_path: Path):
     words = [f"w{number:03}" for number in range(50)]
-    many, more = reported(tmp_path / "a", " ".join(words), classes=60), reported(tmp_path / "b", " ".join([*words, "z"]), classes=60)
+    many, more = (
+        reported(tmp_path / "a", " ".join(words), classes=60),
+        reported(tmp_path / "b", " ".join([*words, "z"]), classes=60),
+    )
     assert len(many.names) == 20 and many.digest != more.digest
     assert "w019 and 30 more" in outcome(many, more)[1]
 
@@ -147,7 +154,9 @@ def test_a_label_beyond_the_model_is_named_by_the_worker(tmp_path: Path):
         ("cat dog", 4, "its data has 4 classes, but the job's model has 3"),
     ],
 )
-def test_a_worker_that_comes_later_with_other_labels_waits_outside_and_is_named(tmp_path: Path, labels: str, classes: int, said: str):
+def test_a_worker_that_comes_later_with_other_labels_waits_outside_and_is_named(
+    tmp_path: Path, labels: str, classes: int, said: str
+):
     ours, theirs = reported(tmp_path / "a", "cat dog"), reported(tmp_path / "b", labels, classes=classes)
     nodes = [Owner(f"pi-{number}", classes=ours) for number in (1, 2)]
     world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *nodes)

@@ -15,7 +15,13 @@ from fog_learning.validation.job_reader import job_from
 
 
 def backend_of(model: dict[str, Any], batch: int) -> TorchBackend:
-    spec = {"name": "a", "method": {"name": "fedavg"}, "model": model, "data": {"name": "digits"}, "train": {"batch_size": batch}}
+    spec = {
+        "name": "a",
+        "method": {"name": "fedavg"},
+        "model": model,
+        "data": {"name": "digits"},
+        "train": {"batch_size": batch},
+    }
     return TorchBackend(job_from(spec, "test"), {"t": 0}, 20)
 
 
@@ -29,7 +35,9 @@ def test_gradients_are_those_of_autograd(hidden: list[int], batch: int, dtype: t
     assert dense is not None
     loss, gradients = dense.gradients(x.to(dtype), y)
     expected = backend.loss.mean(module(x.to(dtype)), y)
-    torch.testing.assert_close([loss, *gradients], [expected, *torch.autograd.grad(expected, list(module.parameters()))], rtol=0, atol=0)
+    torch.testing.assert_close(
+        [loss, *gradients], [expected, *torch.autograd.grad(expected, list(module.parameters()))], rtol=0, atol=0
+    )
 
 
 def test_a_model_with_other_layers_is_left_to_autograd():
@@ -48,7 +56,9 @@ class Lacking:
         return getattr(self._whole, name)
 
 
-@pytest.mark.parametrize("name", ["_log_softmax_backward_data", "nll_loss_forward", "nll_loss_backward", "threshold_backward"])
+@pytest.mark.parametrize(
+    "name", ["_log_softmax_backward_data", "nll_loss_forward", "nll_loss_backward", "threshold_backward"]
+)
 def test_without_a_private_kernel_autograd_trains_to_the_same_bits(name: str, monkeypatch: pytest.MonkeyPatch):
     def trained(dense: bool) -> Any:
         backend = backend_of({"name": "mlp"}, 7)
@@ -69,7 +79,9 @@ def test_without_a_private_kernel_autograd_trains_to_the_same_bits(name: str, mo
 @pytest.mark.parametrize("batch", [7, 1000])
 def test_batches_that_are_taken_together_are_those_of_their_steps(row_values: int, batch: int):
     batches, steps = backend_of({"name": "mlp"}, batch).batches, range(3, 25)
-    torch.testing.assert_close(list(batches.iter_batches(0, steps, row_values)), [batches.batch_at(0, step) for step in steps], rtol=0, atol=0)
+    torch.testing.assert_close(
+        list(batches.iter_batches(0, steps, row_values)), [batches.batch_at(0, step) for step in steps], rtol=0, atol=0
+    )
 
 
 def test_a_reused_generator_forgets_its_past():

@@ -19,7 +19,13 @@ from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from support.stand_ins import CoordinatorWorld, FakeNode
 
-JOB: dict[str, Any] = {"name": "tuned", "method": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [16]}, "data": {"name": "digits"}, "seed": 3}
+JOB: dict[str, Any] = {
+    "name": "tuned",
+    "method": {"name": "fedavg"},
+    "model": {"name": "mlp", "hidden": [16]},
+    "data": {"name": "digits"},
+    "seed": 3,
+}
 
 
 def job(**model: Any) -> JobFile:
@@ -60,7 +66,10 @@ def test_blocks_that_the_file_lacks_are_drawn_and_dtypes_are_the_jobs(tmp_path: 
     (tmp_path / "front.safetensors").write_bytes(encode(part))
     found, drawn = first(backend(job(weights="front"), tmp_path)), first(backend(job(), tmp_path))
     for name, tensor in drawn.items():
-        assert torch.equal(found[name], part[name].float() if name in part else tensor) and found[name].dtype == torch.float32
+        assert (
+            torch.equal(found[name], part[name].float() if name in part else tensor)
+            and found[name].dtype == torch.float32
+        )
 
 
 def test_training_changes_nothing_of_the_first_weights(tmp_path: Path, other: Weights):
@@ -70,8 +79,16 @@ def test_training_changes_nothing_of_the_first_weights(tmp_path: Path, other: We
 
 
 def test_a_front_trained_elsewhere_stays_as_it_is(tmp_path: Path, other: Weights):
-    frozen = job_from({**JOB, "method": {"name": "fcddt", "cut": 1, "backward": "frozen_front"}, "model": {**JOB["model"], "weights": "other"}})
-    local = TorchBackend(frozen, {}, 1, env={"FOGLEARN_DATA": str(tmp_path)}).run("split_init", "trunk", {}, {})[0]["local"]
+    frozen = job_from(
+        {
+            **JOB,
+            "method": {"name": "fcddt", "cut": 1, "backward": "frozen_front"},
+            "model": {**JOB["model"], "weights": "other"},
+        }
+    )
+    local = TorchBackend(frozen, {}, 1, env={"FOGLEARN_DATA": str(tmp_path)}).run("split_init", "trunk", {}, {})[0][
+        "local"
+    ]
     assert local and all(torch.equal(local[name], other[name]) for name in local)
 
 
@@ -118,7 +135,8 @@ class Owner(FakeNode):
 def owners(*digests: str) -> CoordinatorWorld:
     """With a job that was submitted."""
     world = CoordinatorWorld(
-        Owner("cloud-1", "cloud", "cloud", weights=digests[0]), *(Owner(f"pi-{at}", weights=each) for at, each in enumerate(digests[1:], 1))
+        Owner("cloud-1", "cloud", "cloud", weights=digests[0]),
+        *(Owner(f"pi-{at}", weights=each) for at, each in enumerate(digests[1:], 1)),
     )
     world.run(1.0)
     world.submit(**{key: value for key, value in JOB.items() if key != "name"})
@@ -150,7 +168,9 @@ def test_a_worker_that_comes_later_with_another_file_waits_outside_and_is_named(
     world.run(20.0)
     assert sorted(world.live_tasks()) == ["server", "trainer-0"]
     shown = [wait["what"] for wait in world.status()["waits"]]
-    assert any("trainer-1" in what and "pi-2" in what and "is bb, but the job began with aa" in what for what in shown), shown
+    assert any(
+        "trainer-1" in what and "pi-2" in what and "is bb, but the job began with aa" in what for what in shown
+    ), shown
     node.weights = "aa"
     node.restart_worker(world.now, "digits")
     world.run(20.0)

@@ -48,7 +48,9 @@ def test_an_export_answers_with_the_nodes_own_scale_and_not_without():
     assert "has none for this node" in worker.state.failed_versions[1]
     worker.deploy(replace(release, scale=scale))
     reply = worker.reply_to(InferRequest((InferTensor("input", "FP32", rows.shape, rows.tobytes()),)))
-    expected = ProbeSession(files.full_model_bytes).run({"input": rows, "shift": scale.shift, "divide": scale.divide})[0]
+    expected = ProbeSession(files.full_model_bytes).run({"input": rows, "shift": scale.shift, "divide": scale.divide})[
+        0
+    ]
     np.testing.assert_allclose(feed_of(reply.outputs)["output"], expected, atol=1e-5)
 
 
@@ -90,7 +92,11 @@ def test_requests_are_not_joined_if_the_graph_mixes_rows():
 def test_a_request_on_which_the_graph_fails_costs_no_other_and_is_quoted_nowhere(capfd: pytest.CaptureFixture[str]):
     worker = serving(model("t = Constant<value = float[4] {5, 6, 7, 8}>() i = Cast<to = 7>(x) y = Gather(t, i)"))
     _, good, bad = worker.replies_to([request(), request(), request([[1, 2, 4711]])])
-    assert values(good) == [[6, 7, 8]] and bad.reason == "failed" and "4711" not in bad.reason + "".join(capfd.readouterr())
+    assert (
+        values(good) == [[6, 7, 8]]
+        and bad.reason == "failed"
+        and "4711" not in bad.reason + "".join(capfd.readouterr())
+    )
     assert "its operator Gather cannot take these inputs" in bad.reason
 
 
@@ -101,7 +107,9 @@ def test_requested_outputs_come_in_their_order():
     assert ["".join(feed_of(reply.outputs)) for reply in replies] == ["yz", "z", "zy"]
 
 
-def shadowed(new: bytes, old_classes: str = "abc", new_classes: str = "abc", count: int = 2, **plan: Any) -> ShadowCounts:
+def shadowed(
+    new: bytes, old_classes: str = "abc", new_classes: str = "abc", count: int = 2, **plan: Any
+) -> ShadowCounts:
     worker = ManualWorker("onnx", **plan)
     old = worker.release(1, times(1.0), replace(SIGNATURE, classes=tuple(old_classes)))
     worker.deploy(old, worker.release(2, new, replace(SIGNATURE, classes=tuple(new_classes))), shadow=True)
@@ -121,7 +129,9 @@ def test_classes_agree_by_their_names_and_values_within_the_tolerance():
 def test_an_equal_model_of_microseconds_is_timed_as_equal_and_a_slower_one_is_not():
     same = shadowed(times(1.0), count=200)
     assert 1 / 1.2 <= same.standby_p95_s / same.active_p95_s <= 1.2
-    slow = shadowed(model("h0 = Sin(x) " + " ".join(f"h{n + 1} = Sin(h{n})" for n in range(100)) + " y = Sin(h100)"), count=20)
+    slow = shadowed(
+        model("h0 = Sin(x) " + " ".join(f"h{n + 1} = Sin(h{n})" for n in range(100)) + " y = Sin(h100)"), count=20
+    )
     assert slow.standby_p95_s > 1.2 * slow.active_p95_s
 
 

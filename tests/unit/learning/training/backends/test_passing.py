@@ -15,14 +15,28 @@ from fog_learning.validation.job_reader import job_from
 
 
 def echo(backend: Any, task: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> OpResult:
-    return {"old": inputs["cache"], "new": [inputs["missing"]], "result": inputs["argument"], "weights": inputs["weights"]}, {}
+    return {
+        "old": inputs["cache"],
+        "new": [inputs["missing"]],
+        "result": inputs["argument"],
+        "weights": inputs["weights"],
+    }, {}
 
 
 @pytest.mark.parametrize(("name", "engine"), [("plain", "plain"), ("torch", "plain"), ("torch", "torch")])
 def test_an_op_gets_and_gives_them_untouched(name: str, engine: Engine):
-    backend: Any = open_backend(name, job_from({"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}}, "test"), {}, 1)
-    backend._method = replace(backend._method, ops=(Op(name="echo", function=f"{__name__}:echo", family="echo", engine=engine),))
+    backend: Any = open_backend(
+        name, job_from({"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}}, "test"), {}, 1
+    )
+    backend._method = replace(
+        backend._method, ops=(Op(name="echo", function=f"{__name__}:echo", family="echo", engine=engine),)
+    )
     cache, argument = object(), {"raw": b"bytes"}
-    outputs, _ = backend.run("echo", "task", {"cache": cache, "missing": None, "argument": argument, "weights": Arrays({"w": np.ones(2)})}, {})
+    outputs, _ = backend.run(
+        "echo",
+        "task",
+        {"cache": cache, "missing": None, "argument": argument, "weights": Arrays({"w": np.ones(2)})},
+        {},
+    )
     assert outputs["old"] is cache and outputs["result"] is argument and outputs["new"] == [None]
     assert backend.decode(backend.encode(outputs["weights"]))["w"].tolist() == [1.0, 1.0]

@@ -23,7 +23,9 @@ ALLOWED = ("support.odd_modules",)
 
 
 def job_of(model: dict[str, Any], **more: Any) -> JobFile:
-    return job_from({"name": "j", "method": {"name": "fedavg"}, "model": model, "data": {"name": "digits"}, "seed": 3, **more})
+    return job_from(
+        {"name": "j", "method": {"name": "fedavg"}, "model": model, "data": {"name": "digits"}, "seed": 3, **more}
+    )
 
 
 def served(server: Backend, trainers: Backend) -> list[bytes]:
@@ -35,12 +37,19 @@ def served(server: Backend, trainers: Backend) -> list[bytes]:
         updates[f"add{slot}"] = add = server.decode(bytes(trainers.encode(update)))
         total = server.run("accumulate", "s", {"sum": total, "add": add, "like": first}, {"n": 3 + slot})[0]["sum"]
     mean = server.run("mean", "s", {"sum": total}, {})[0]["weights"]
-    stepped = server.run("server_opt", "s", {"weights": first, "mean": mean}, {"kind": "adam", "lr": 0.1, "beta1": 0.9, "beta2": 0.9, "eps": 0.1})[0]
+    stepped = server.run(
+        "server_opt",
+        "s",
+        {"weights": first, "mean": mean},
+        {"kind": "adam", "lr": 0.1, "beta1": 0.9, "beta2": 0.9, "eps": 0.1},
+    )[0]
     robust = server.run("combine", "s", {"like": first, **updates}, {"rule": "median", "byzantine": 0, "updates": 2})[0]
     return [bytes(server.encode(value)) for value in (first, mean, *stepped.values(), *robust.values())]
 
 
-@pytest.mark.parametrize(("model", "dtype"), [({"name": "cnn"}, "float32"), ({"name": "mlp"}, "float64"), (OWN, "float32")])
+@pytest.mark.parametrize(
+    ("model", "dtype"), [({"name": "cnn"}, "float32"), ({"name": "mlp"}, "float64"), (OWN, "float32")]
+)
 def test_a_round_has_the_same_bytes_with_and_without_torch(model: dict[str, Any], dtype: str, tmp_path: Path):
     heavy = TorchBackend(job_of(model, train={"dtype": dtype}), {"t": 0}, 2, allow_models=ALLOWED)
     (tmp_path / "w").write_bytes(encode_full_model(heavy.initial_arrays(), heavy.untrained_tensors))
@@ -92,6 +101,8 @@ def test_a_server_needs_no_data_until_it_is_to_rate():
 
 def test_a_mean_is_sent_without_a_copy():
     light = PlainBackend(job_of({"name": "mlp"}), {}, 2)
-    mean = light.run("mean", "s", light.run("accumulate", "s", {"add": light.initial_arrays()}, {"n": 3})[0], {})[0]["weights"]
+    mean = light.run("mean", "s", light.run("accumulate", "s", {"add": light.initial_arrays()}, {"n": 3})[0], {})[0][
+        "weights"
+    ]
     sent = light.decode(light.encode(mean))
     assert mean.frozen and all(np.shares_memory(mean[name], sent[name]) for name in mean)

@@ -25,7 +25,10 @@ def test_a_node_tells_the_rows_of_its_slots_which_bound_what_its_updates_may_cla
     backend.preflight()
     assert backend.examples is not None
     trained = [
-        backend.run("train", f"t{slot}", {"weights": initial_weights_of(backend)}, {"round": 1, "steps": 1})[1]["examples"] for slot in range(4)
+        backend.run("train", f"t{slot}", {"weights": initial_weights_of(backend)}, {"round": 1, "steps": 1})[1][
+            "examples"
+        ]
+        for slot in range(4)
     ]
     assert list(backend.examples.rows.values()) == trained
 
@@ -33,12 +36,28 @@ def test_a_node_tells_the_rows_of_its_slots_which_bound_what_its_updates_may_cla
 @pytest.mark.parametrize(
     ("change", "slots", "message"),
     [
-        ({"data": Data(name="maps"), "model": {"name": "mlp", "classes": 3, "input_shape": [4]}}, 2, "data set maps not found"),
+        (
+            {"data": Data(name="maps"), "model": {"name": "mlp", "classes": 3, "input_shape": [4]}},
+            2,
+            "data set maps not found",
+        ),
         ({"data": Data(name="maps")}, 2, r"data set maps not found.*\(digits, diabetes\)$"),
-        ({"model": {"name": "mlp", "classes": 5}}, 2, r"labels up to 9, the model has 5 outputs; set model\.classes: 10 or more"),
-        ({"model": {"name": "mlp", "input_shape": [1, 28, 28]}}, 2, r"examples of shape \(1, 8, 8\), the model expects \(1, 28, 28\)"),
+        (
+            {"model": {"name": "mlp", "classes": 5}},
+            2,
+            r"labels up to 9, the model has 5 outputs; set model\.classes: 10 or more",
+        ),
+        (
+            {"model": {"name": "mlp", "input_shape": [1, 28, 28]}},
+            2,
+            r"examples of shape \(1, 8, 8\), the model expects \(1, 28, 28\)",
+        ),
         ({"data": Data(train_limit=3)}, 4, "4 nodes share 3 training examples"),
-        ({"method": {"name": "fedavg", "layers": ["fc1", "conv9"]}}, 2, "method.layers names conv9; model mlp has fc1, head"),
+        (
+            {"method": {"name": "fedavg", "layers": ["fc1", "conv9"]}},
+            2,
+            "method.layers names conv9; model mlp has fc1, head",
+        ),
         ({"data": Data(name="ours", local=True)}, 1, r"set model\.input_shape and model\.classes"),
         ({"model": {"import": "pkg.mod:Factory"}}, 2, "may not be imported on this node"),
     ],
@@ -63,7 +82,9 @@ def test_a_users_module_whose_output_does_not_fit_is_found(tmp_path: Path, monke
     )
     monkeypatch.syspath_prepend(str(tmp_path))
     job = msgspec.structs.replace(JOB, model={"import": "narrow:Net"})
-    assert backend_for(job, allow_models=["narrow"]).preflight() == [r"model narrow:Net gives (7,) per example, the data has 10 classes"]
+    assert backend_for(job, allow_models=["narrow"]).preflight() == [
+        r"model narrow:Net gives (7,) per example, the data has 10 classes"
+    ]
     job = msgspec.structs.replace(JOB, model={"import": "narrow:Net", "input_shape": [3]})
     (problem,) = backend_for(job, allow_models=["narrow"]).preflight()[:1]
     assert problem.startswith("model narrow:Net does not take examples of shape (3,)")
@@ -95,7 +116,9 @@ def test_a_node_without_data_tasks_needs_no_data_unless_it_evaluates():
 def test_what_a_jobs_own_scale_loses_is_said(scale: Any, notes: list[str], problems: list[str], tmp_path: Path):
     rows = "".join(f"{1_700_000_000_000 + row},{row},{row % 2}\n" for row in range(40))
     (tmp_path / "log.csv").write_text("ms,number,label\n" + rows)
-    job = msgspec.structs.replace(JOB, data=Data(name="log", local=True, scale=scale), model={"name": "mlp", "classes": 2, "input_shape": [2]})
+    job = msgspec.structs.replace(
+        JOB, data=Data(name="log", local=True, scale=scale), model={"name": "mlp", "classes": 2, "input_shape": [2]}
+    )
     backend = TorchBackend(job, {"trainer-0": 0}, 1, {"log": str(tmp_path)}, env={})
     found = backend.preflight()
     assert backend.classes is not None
@@ -104,14 +127,22 @@ def test_what_a_jobs_own_scale_loses_is_said(scale: Any, notes: list[str], probl
 
 
 def test_a_table_with_other_columns_than_the_model_takes_is_refused_with_their_names(tmp_path: Path):
-    (tmp_path / "log.csv").write_text("a,b,nr,label\n" + "".join(f"{row},{row % 3},{row},{row % 2}\n" for row in range(20)))
-    job = msgspec.structs.replace(JOB, data=Data(name="log", local=True), model={"name": "mlp", "classes": 2, "input_shape": [2]})
+    (tmp_path / "log.csv").write_text(
+        "a,b,nr,label\n" + "".join(f"{row},{row % 3},{row},{row % 2}\n" for row in range(20))
+    )
+    job = msgspec.structs.replace(
+        JOB, data=Data(name="log", local=True), model={"name": "mlp", "classes": 2, "input_shape": [2]}
+    )
     (problem,) = TorchBackend(job, {"trainer-0": 0}, 1, {"log": str(tmp_path)}, env={}).preflight()
     assert "shape (3,) (columns a, b, nr; data.features and data.ignore choose), the model expects (2,)" in problem
 
 
 @pytest.mark.parametrize(
-    "model", [{"name": "mlp"}, *({"import": f"support.odd_modules:{name}"} for name in ("BatchNormed", "Buffered", "HalfFrozen"))]
+    "model",
+    [
+        {"name": "mlp"},
+        *({"import": f"support.odd_modules:{name}"} for name in ("BatchNormed", "Buffered", "HalfFrozen")),
+    ],
 )
 def test_the_layout_is_that_of_the_weights_before_and_after_a_round(model: dict[str, Any]):
     backend = backend_for(msgspec.structs.replace(JOB, model=model), slots=2, allow_models=["support.odd_modules"])
@@ -121,4 +152,6 @@ def test_the_layout_is_that_of_the_weights_before_and_after_a_round(model: dict[
     trained, numbers = backend.run("train", "t0", {"weights": first}, {"round": 1, "steps": 1})
     total, _ = backend.run("accumulate", "server", {"add": trained["weights"]}, {"n": numbers["examples"]})
     mean, _ = backend.run("mean", "server", total, {})
-    assert {layout_of(backend.encode(weights)) for weights in (first, trained["weights"], mean["weights"])} == {backend.layout}
+    assert {layout_of(backend.encode(weights)) for weights in (first, trained["weights"], mean["weights"])} == {
+        backend.layout
+    }

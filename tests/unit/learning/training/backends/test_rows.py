@@ -57,7 +57,13 @@ def test_a_new_roster_divides_anew():
 def test_rows_that_are_taken_stay_as_they_are(dtype: torch.dtype):
     """Of a slice of numbers in the job's dtype torch gives a view: scaled in place, every evaluation would have scaled the data once more."""
     stored = torch.arange(8).reshape(4, 2).to(dtype)
-    rows = Examples(stored.clone(), torch.zeros(4, dtype=torch.int64), torch.tensor([1.0, 2.0]), torch.tensor([2.0, 4.0]), torch.float32)
+    rows = Examples(
+        stored.clone(),
+        torch.zeros(4, dtype=torch.int64),
+        torch.tensor([1.0, 2.0]),
+        torch.tensor([2.0, 4.0]),
+        torch.float32,
+    )
     first, _ = rows.take(slice(0, 4))
     assert torch.equal(rows.take(slice(0, 4))[0], first) and torch.equal(rows.take(torch.arange(4))[0], first)
     assert torch.equal(rows.x, stored)
@@ -152,4 +158,7 @@ def test_a_node_with_few_rows_keeps_its_means_to_itself():
 
 def test_given_numbers_must_fit_the_columns():
     job = msgspec.structs.replace(JOB, data=Data(scale=FixedScale([1.0, 2.0], [1.0])))
-    assert "data.scale: shift and divide need one number, or one for each of the 1 channels" in backend_for(job).preflight()[0]
+    assert (
+        "data.scale: shift and divide need one number, or one for each of the 1 channels"
+        in backend_for(job).preflight()[0]
+    )

@@ -30,14 +30,30 @@ ROLES = {"fedavg": "trainer", "gossip": "peer", "fcddt": "front", "centralized":
 
 def job_for(kind: str, method: str = "fedavg", **changes: Any) -> JobFile:
     model = {"import": f"support.odd_modules:{kind}"}
-    spec = {"name": "odd", "model": model, "data": {"name": "digits"}, "train": {"rounds": 2, "batch_size": 8, "lr": 0.05}, **METHODS[method]}
+    spec = {
+        "name": "odd",
+        "model": model,
+        "data": {"name": "digits"},
+        "train": {"rounds": 2, "batch_size": 8, "lr": 0.05},
+        **METHODS[method],
+    }
     return job_from({**spec, **changes})
 
 
 def backend_for(job: JobFile, slots: int = 2, **more: Any) -> TorchBackend:
     role = ROLES[job.method["name"]]
     owners = {f"{role}-{slot}": slot for slot in range(slots)}
-    return TorchBackend(job, owners, slots, env={}, device="cpu", threads=1, evaluates=True, allow_models=("support.odd_modules",), **more)
+    return TorchBackend(
+        job,
+        owners,
+        slots,
+        env={},
+        device="cpu",
+        threads=1,
+        evaluates=True,
+        allow_models=("support.odd_modules",),
+        **more,
+    )
 
 
 def trained(job: JobFile) -> tuple[Weights, Weights]:
@@ -56,7 +72,9 @@ def test_what_is_not_trained_stays_as_it_is(kind: str, method: str):
     untrained = {"mask", "table", "wide", "flags"} if kind == "Buffered" else {"first.weight", "last.bias"}
     assert list(last) == list(first)
     for name, tensor in first.items():
-        same = torch.allclose(last[name].double(), tensor.double(), rtol=0, atol=1e-7) or torch.equal(last[name], tensor)
+        same = torch.allclose(last[name].double(), tensor.double(), rtol=0, atol=1e-7) or torch.equal(
+            last[name], tensor
+        )
         assert same is (name in untrained), name
         assert last[name].dtype == tensor.dtype
 
@@ -98,7 +116,10 @@ def test_recurrent_layers_are_trained_whole_and_never_cut(kind: str):
     model = {"import": "support.odd_modules:Recurrent", "arguments": {"kind": kind}}
     trained(job_for("Recurrent", "gossip", model=model))
     (problem,) = backend_for(job_for("Recurrent", "fcddt", model=model)).preflight()
-    assert "the module cannot be cut: a recurrent layer" in problem and "choose a method that trains the module uncut" in problem
+    assert (
+        "the module cannot be cut: a recurrent layer" in problem
+        and "choose a method that trains the module uncut" in problem
+    )
 
 
 @pytest.mark.parametrize("method", ANY)
@@ -134,7 +155,9 @@ def test_a_front_without_trained_parameters_needs_a_frozen_front():
     (problem,) = backend_for(job).preflight()
     assert "set method.backward: frozen_front" in problem
     first, last = trained(replace(job, method={**job.method, "backward": "frozen_front"}))
-    assert torch.equal(first["first.weight"], last["first.weight"]) and not torch.equal(first["last.weight"], last["last.weight"])
+    assert torch.equal(first["first.weight"], last["first.weight"]) and not torch.equal(
+        first["last.weight"], last["last.weight"]
+    )
 
 
 @pytest.mark.parametrize("method", ANY)

@@ -17,7 +17,9 @@ from fog_learning.training.backends.unfreezing import run_aligned
 
 def model(**values):
     """`a_w=1` is the tensor a.w, with three ones."""
-    return Arrays({name.replace("_", "."): np.full(3, value, np.float32) for name, value in values.items()}, frozen=True)
+    return Arrays(
+        {name.replace("_", "."): np.full(3, value, np.float32) for name, value in values.items()}, frozen=True
+    )
 
 
 FIRST = model(a_w=0, a_frozen=8, b_w=0, b_frozen=4)
@@ -35,7 +37,12 @@ def values(arrays):
 
 
 @pytest.mark.parametrize(
-    "updates", list(permutations([(model(a_w=1, b_w=1), 1), (model(a_w=1, b_w=1, a_frozen=0), 1), (model(a_w=1, b_w=1, b_frozen=0), 2)]))
+    "updates",
+    list(
+        permutations(
+            [(model(a_w=1, b_w=1), 1), (model(a_w=1, b_w=1, a_frozen=0), 1), (model(a_w=1, b_w=1, b_frozen=0), 2)]
+        )
+    ),
 )
 def test_an_update_without_a_tensor_counts_with_its_first_value_in_any_order(updates):
     total = None
@@ -45,7 +52,9 @@ def test_an_update_without_a_tensor_counts_with_its_first_value_in_any_order(upd
 
 
 def test_a_block_that_a_round_leaves_out_stays_out():
-    total = run("accumulate", {"add": model(a_w=1), "like": model(a_w=0, a_frozen=1, b_w=0, b_frozen=1)}, n=1, without="b")[0]["sum"]
+    total = run(
+        "accumulate", {"add": model(a_w=1), "like": model(a_w=0, a_frozen=1, b_w=0, b_frozen=1)}, n=1, without="b"
+    )[0]["sum"]
     assert values(run("mean", {"sum": total})[0]["weights"]) == {"a.w": 1, "a.frozen": 8}
 
 
@@ -69,9 +78,16 @@ def test_a_private_job_refuses_a_tensor_of_the_base():
 
 def test_the_slices_of_members_with_different_tensors_fit_together():
     members = [model(a_w=2, b_w=2), model(a_w=2, b_w=2, a_frozen=2)]
-    slices = {f"slice{part}": run("settle", {"value": value}, m=2, part=part, of=2)[0]["weights"] for part, value in enumerate(members)}
+    slices = {
+        f"slice{part}": run("settle", {"value": value}, m=2, part=part, of=2)[0]["weights"]
+        for part, value in enumerate(members)
+    }
     joined = run("join", {"like": SENT, **slices})[0]["weights"]
-    assert {name: tensor.tolist() for name, tensor in joined.items()} == {"a.w": [1, 1, 1], "b.w": [1, 1, 1], "a.frozen": [8, 8, 1]}
+    assert {name: tensor.tolist() for name, tensor in joined.items()} == {
+        "a.w": [1, 1, 1],
+        "b.w": [1, 1, 1],
+        "a.frozen": [8, 8, 1],
+    }
     slices["slice1"]["a.frozen"] = np.zeros(2, np.float32)
     with pytest.raises(OpError, match="the model has float32"):
         run("join", {"like": SENT, **slices})
@@ -79,8 +95,12 @@ def test_the_slices_of_members_with_different_tensors_fit_together():
 
 def test_a_page_of_changes_leads_from_the_first_weights_to_the_reference_of_its_sender():
     reference, changes = SENT, {}
-    for index, weights in enumerate([model(a_w=1, b_w=1, b_frozen=4), model(a_w=2, b_w=2, a_frozen=1)]):  # b.frozen has not changed
-        outputs, measured = run("code_change", {"weights": weights, "reference": reference}, scheme="float16", seed=0, remember=0)
+    for index, weights in enumerate(
+        [model(a_w=1, b_w=1, b_frozen=4), model(a_w=2, b_w=2, a_frozen=1)]
+    ):  # b.frozen has not changed
+        outputs, measured = run(
+            "code_change", {"weights": weights, "reference": reference}, scheme="float16", seed=0, remember=0
+        )
         reference, changes[f"change{index}"] = outputs["reference"], outputs["coded"]
     page = run("bind_changes", changes)[0]["page"]
     followed = run("follow_changes", {"page0": page}, digest=measured["digest"], remember=0)[0]["reference"]

@@ -26,7 +26,9 @@ from support.boards import write_tree
         ("etc/os-release", "auto", None, ""),
     ],
 )
-def test_a_worker_and_a_learner_say_why(tmp_path: Path, monkeypatch, caplog, sign: str, wanted: str, cuda: str | None, words: str) -> None:
+def test_a_worker_and_a_learner_say_why(
+    tmp_path: Path, monkeypatch, caplog, sign: str, wanted: str, cuda: str | None, words: str
+) -> None:
     monkeypatch.setattr(gpu, "unused_gpu_warning", partial(unused_gpu_warning, root=write_tree(tmp_path, **{sign: ""})))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(torch.version, "cuda", cuda)

@@ -22,7 +22,9 @@ from support.backends import JOB, backend_for, initial_weights_of
 
 DIGITS = load_dataset("digits", {}, {})
 TURNED = Data(views={"as-it-is": "none", "turned": "horizontal_flip", "cropped": "random_crop"})
-WINDOWS = np.random.RandomState(0).normal(range(0, 90, 10), range(1, 10), (60, 128, 9)).transpose(0, 2, 1).astype(np.float32)
+WINDOWS = (
+    np.random.RandomState(0).normal(range(0, 90, 10), range(1, 10), (60, 128, 9)).transpose(0, 2, 1).astype(np.float32)
+)
 
 
 def views_of(data: Data = TURNED, **sections: Any) -> TorchBackend:
@@ -35,14 +37,18 @@ def sensors(views: dict[str, Any], job: JobFile = JOB, **more: Any) -> TorchBack
     """A job on windows of nine channels, whose mean and deviation are 0, 10 … and 1, 2 …"""
     labels = np.arange(60) % 6
     dataset = Dataset("uci-har", WINDOWS, labels, WINDOWS[:12], labels[:12], 6)
-    return backend_for(replace(job, data=Data("uci-har", views=views, **more)), slots=len(views), read=lambda *places: dataset)
+    return backend_for(
+        replace(job, data=Data("uci-har", views=views, **more)), slots=len(views), read=lambda *places: dataset
+    )
 
 
 def test_every_slot_has_all_examples_in_its_view():
     backend = views_of()
     assert backend.preflight() == []
     assert backend.examples is not None and set(backend.examples.rows.values()) == {len(DIGITS.train_y)}
-    for slot, (part, x, y) in enumerate([("train", DIGITS.train_x, DIGITS.train_y)] * 3 + [("held_out", DIGITS.test_x, DIGITS.test_y)] * 3):
+    for slot, (part, x, y) in enumerate(
+        [("train", DIGITS.train_x, DIGITS.train_y)] * 3 + [("held_out", DIGITS.test_x, DIGITS.test_y)] * 3
+    ):
         rows = getattr(backend.rows, part)(slot % 3)
         assert torch.equal(rows.y, torch.from_numpy(y))
         if slot % 3 < 2:
@@ -72,7 +78,9 @@ def test_test_rows_have_other_random_numbers_than_training_rows():
 def test_channels_keep_their_scale():
     backend = sensors({"accelerometer": View(channels=[0, 1, 2]), "gyroscope": View(channels=[5, 3, 4])})
     assert backend.preflight() == [] and backend.models.spec.input_shape == (3, 128)
-    assert backend.examples is not None and backend.examples.shape == (9, 128), "nodes tell whole examples, which are alike everywhere"
+    assert backend.examples is not None and backend.examples.shape == (9, 128), (
+        "nodes tell whole examples, which are alike everywhere"
+    )
     backend.assign(backend.slots, 2, Inputs((9, 128), tuple(range(0, 90, 10)), tuple(range(1, 10))))
     scaled = (WINDOWS - np.arange(0, 90, 10)[:, None]) / np.arange(1, 10)[:, None]
     for slot, channels in enumerate(([0, 1, 2], [5, 3, 4])):
@@ -80,14 +88,23 @@ def test_channels_keep_their_scale():
         assert np.allclose(x.numpy(), scaled[:, channels], atol=1e-5)
         tests, _ = backend.rows.test().take(slice(12 * slot, 12 * slot + 12))
         assert torch.equal(tests, backend.rows.held_out(slot).take(slice(None))[0])
-    weights = backend.run("train", "t1", {"weights": initial_weights_of(backend)}, {"round": 1, "steps": 2, "slot": 1})[0]["weights"]
+    weights = backend.run("train", "t1", {"weights": initial_weights_of(backend)}, {"round": 1, "steps": 2, "slot": 1})[
+        0
+    ]["weights"]
     assert backend.run("evaluate", "server", {"weights": weights}, {})[1]["examples"] == 24
 
 
 def test_one_model_needs_views_of_one_shape():
     backend = sensors({"accelerometer": View(channels=[0, 1, 2]), "all": "none"})
-    assert "data.views: the nodes train one model, so their examples need one shape (accelerometer: 3, all: 9 channels" in backend.preflight()[0]
-    assert backend.rows.shape(1) == ((9, 128), 6) and len(backend.rows.held_out(1)) == 12 and backend.rows.test_count() == 24
+    assert (
+        "data.views: the nodes train one model, so their examples need one shape (accelerometer: 3, all: 9 channels"
+        in backend.preflight()[0]
+    )
+    assert (
+        backend.rows.shape(1) == ((9, 128), 6)
+        and len(backend.rows.held_out(1)) == 12
+        and backend.rows.test_count() == 24
+    )
     with pytest.raises(DataError, match="different shapes"):
         backend.rows.test()
 
@@ -109,7 +126,9 @@ def test_a_shared_batch_has_the_same_examples_at_all_slots():
         (one, y, there), (other, again, _) = (backend.batches.aligned_batch(slot, step) for slot in (0, 1))
         assert there.all() and len(y) == 32 and torch.equal(y, again) and torch.equal(one.flip(3), other)
     seen_ids = torch.cat([backend.batches.aligned_batch(0, step)[0] for step in range(35)]).flatten(1)
-    assert len(seen_ids) == 16 * 70 and set(torch.unique(seen_ids, dim=0, return_counts=True)[1].tolist()) == {16}, "each once per pass"
+    assert len(seen_ids) == 16 * 70 and set(torch.unique(seen_ids, dim=0, return_counts=True)[1].tolist()) == {16}, (
+        "each once per pass"
+    )
 
 
 def test_a_shared_batch_is_a_function_of_seed_and_step():
@@ -129,11 +148,18 @@ def test_what_a_slot_lacks_is_zero_and_said():
         batches = [backend.batches.aligned_batch(slot, step, ids) for slot in range(4)]
         assert (sum(there.int() for _, _, there in batches) == 1).all()
         for x, y, there in batches:
-            assert len(x) == len(y) == 32 and not x[~there].any() and not y[~there].any() and x[there].flatten(1).any(1).all()
+            assert (
+                len(x) == len(y) == 32
+                and not x[~there].any()
+                and not y[~there].any()
+                and x[there].flatten(1).any(1).all()
+            )
         scaled = (torch.from_numpy(DIGITS.train_x).float() - 4.88) / 6.02
         known = {(row.numpy().tobytes(), label) for row, label in zip(scaled, DIGITS.train_y.tolist(), strict=True)}
         whole = sum(x for x, _, _ in batches), sum(y for _, y, _ in batches)
-        assert all((row.numpy().tobytes(), label) in known for row, label in zip(whole[0], whole[1].tolist(), strict=True))
+        assert all(
+            (row.numpy().tobytes(), label) in known for row, label in zip(whole[0], whole[1].tolist(), strict=True)
+        )
 
 
 def test_an_example_that_no_slot_has_is_there_nowhere():
@@ -144,7 +170,9 @@ def test_an_example_that_no_slot_has_is_there_nowhere():
 
 def test_nodes_with_files_of_their_own_find_each_others_examples():
     """Each has its own order, and lacks some."""
-    job = replace(JOB, data=Data("mine", local=True, scale="none"), model={"name": "mlp", "input_shape": [1], "classes": 2})
+    job = replace(
+        JOB, data=Data("mine", local=True, scale="none"), model={"name": "mlp", "input_shape": [1], "classes": 2}
+    )
     nodes = []
     for seed in (0, 1):
         ids = np.random.RandomState(seed).permutation(90)[:60] * 11
@@ -167,7 +195,9 @@ def test_rows_without_ids_say_what_to_do():
     job = replace(JOB, data=Data("mine", local=True), model={"name": "mlp", "input_shape": [9, 128], "classes": 6})
     backend = backend_for(job, slots=1, read=lambda *places: dataset)
     assert len(backend.batches.batch_at(0, 0)[1]) == 32
-    with pytest.raises(DataError, match=r"data set mine: its rows have no ids, .* name their column or array with data\.id"):
+    with pytest.raises(
+        DataError, match=r"data set mine: its rows have no ids, .* name their column or array with data\.id"
+    ):
         backend.rows.ids(0)
 
 

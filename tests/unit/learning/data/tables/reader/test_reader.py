@@ -23,7 +23,11 @@ from fog_learning.job.table_format import TableFormat
 
 HEADER = "heat,speed,label\n"
 ROWS = "".join(f"{17.25 + row},{1200 + 7 * row},{('idle', 'worn bearing')[row % 2]}\n" for row in range(12))
-CLEAN = {"heat": [17.25 + row for row in range(12)], "speed": [1200 + 7 * row for row in range(12)], "label": ["idle", "worn bearing"] * 6}
+CLEAN = {
+    "heat": [17.25 + row for row in range(12)],
+    "speed": [1200 + 7 * row for row in range(12)],
+    "label": ["idle", "worn bearing"] * 6,
+}
 NOON = datetime(2026, 3, 14, 12, 30, 5, tzinfo=UTC)
 
 
@@ -32,7 +36,9 @@ def plain(column: Column) -> list[Any]:
     return [None if missing else value for value, missing in zip(values, column.missing, strict=True)]
 
 
-def of(*files: Path, kind: Any = None, expected: tuple[str, ...] = (), **format: Any) -> tuple[dict[Any, list[Any]], Table]:
+def of(
+    *files: Path, kind: Any = None, expected: tuple[str, ...] = (), **format: Any
+) -> tuple[dict[Any, list[Any]], Table]:
     opened = open_table(files, TableFormat(**format), expected)
     table = opened.read(dict.fromkeys(range(len(opened.names)), kind))
     return {opened.names[at] or at: plain(column) for at, column in table.columns.items()}, table
@@ -109,7 +115,9 @@ def test_each_way_to_write_a_table_gives_its_values_and_is_said(read: Any, way: 
         ("a,b\n", {}, {"a": [], "b": []}),
     ],
 )
-def test_the_header_and_the_rows_are_told_apart(read: Any, content: str, options: dict[str, Any], values: dict[Any, Any]):
+def test_the_header_and_the_rows_are_told_apart(
+    read: Any, content: str, options: dict[str, Any], values: dict[Any, Any]
+):
     assert read(content, **options)[0] == values
 
 
@@ -146,9 +154,18 @@ def test_a_broken_file_is_refused_with_its_line(read: Any, content: str | bytes,
 @pytest.mark.parametrize("row", ["{text},{label}\n", "{label},{text}\n"])
 def test_a_text_over_several_lines_is_told_from_rows_between_stray_quotes(read: Any, row: str, labels: tuple[Any, Any]):
     def table(*texts: str) -> str:
-        return row.format(text="text", label="label") + "".join(row.format(text=text, label=labels[at % 2]) for at, text in enumerate(texts))
+        return row.format(text="text", label="label") + "".join(
+            row.format(text=text, label=labels[at % 2]) for at, text in enumerate(texts)
+        )
 
-    texts = ["fine", "Hello,\nit leaks", "It hums, then\nstops", "It hums\nand, later\n\nstops", "Hi\nyes, it does", "2,000,000 turns\nso far"]
+    texts = [
+        "fine",
+        "Hello,\nit leaks",
+        "It hums, then\nstops",
+        "It hums\nand, later\n\nstops",
+        "Hi\nyes, it does",
+        "2,000,000 turns\nso far",
+    ]
     texts.append("Hello, all\n\nfine")
     assert read(table(*(f'"{text}"' for text in texts)))[0]["text"] == texts
     stray = table("fine", "loud", '"hot', 'a pipe of 5"', "dry")
@@ -221,7 +238,9 @@ def test_each_spelling_of_a_time_gives_the_same_second(read: Any, text: str):
         (column("01/02/1970", "02/02/1970"), "day_first", False, 86400),
     ],
 )
-def test_what_is_ambiguous_is_refused_with_the_key_that_settles_it(read: Any, content: str, key: str, given: Any, value: float):
+def test_what_is_ambiguous_is_refused_with_the_key_that_settles_it(
+    read: Any, content: str, key: str, given: Any, value: float
+):
     with pytest.raises(Unclear, match=rf"line 2, column v: .* set data\.format\.{key}"):
         read(content)
     assert read(content, **{key: given})[0]["v"][0] == value
@@ -229,14 +248,20 @@ def test_what_is_ambiguous_is_refused_with_the_key_that_settles_it(read: Any, co
 
 def test_the_keys_name_what_cannot_be_inferred(read: Any):
     assert read(column("197001020100"), time_format="%Y%m%d%H%M")[0]["v"] == [90_000]
-    assert read("a:b\n1:Łódź\n".encode("cp1250"), encoding="windows-1250", separator=":")[0] == {"a": [1], "b": ["Łódź"]}
+    assert read("a:b\n1:Łódź\n".encode("cp1250"), encoding="windows-1250", separator=":")[0] == {
+        "a": [1],
+        "b": ["Łódź"],
+    }
     with pytest.raises(DataError, match="'klingon' is not known"):
         read(HEADER, encoding="klingon")
 
 
 def test_numbers_are_those_of_pythons_float(read: Any):
     draw = random.Random(1)
-    texts = [f"{draw.uniform(-1, 1) * 10 ** draw.randint(-30, 30):.{draw.randint(1, 25)}{draw.choice('efg')}}" for _ in range(500)]
+    texts = [
+        f"{draw.uniform(-1, 1) * 10 ** draw.randint(-30, 30):.{draw.randint(1, 25)}{draw.choice('efg')}}"
+        for _ in range(500)
+    ]
     for each in (texts, [*texts, "+1", " 2 ", "1_000", ".5", "5.", "-0", "1E5", "9007199254740993", "\u0663"]):
         values = read("v\n" + "\n".join(each) + "\n")[1].columns[0].values
         assert values.tobytes() == np.array([float(text) for text in each]).tobytes()
@@ -244,7 +269,9 @@ def test_numbers_are_those_of_pythons_float(read: Any):
 
 def test_what_stands_late_in_a_file_counts_too(read: Any, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(delimited, "BLOCK_CHARS", 4096)
-    values, table = read(("a,b,c\n" + "1,07,x\n" * 10_000 + "2,room,x\n" * 11_000 + '"1,234.5",room,Köln\n').encode("cp1252"))
+    values, table = read(
+        ("a,b,c\n" + "1,07,x\n" * 10_000 + "2,room,x\n" * 11_000 + '"1,234.5",room,Köln\n').encode("cp1252")
+    )
     assert (values["a"][-1], values["b"][0], values["c"][-1]) == (1234.5, "07", "Köln")
     assert "Windows-1252" in table.notes[0] and table.locate_row(21_000).endswith("line 21002")
 
@@ -265,10 +292,22 @@ def test_several_files_are_matched_by_the_names_of_their_columns(tmp_path: Path)
 
 def test_parquet_is_read_by_its_types(tmp_path: Path, read: Any):
     stamps = pa.array([NOON, None], pa.timestamp("ms", "Europe/Berlin"))
-    columns = {"n": [7, None], "f": pa.array([0.1, 2], pa.float32()), "b": [True, None], "t": stamps, "w": pa.array(["x", None]).dictionary_encode()}
+    columns = {
+        "n": [7, None],
+        "f": pa.array([0.1, 2], pa.float32()),
+        "b": [True, None],
+        "t": stamps,
+        "w": pa.array(["x", None]).dictionary_encode(),
+    }
     parquet.write_table(pa.table(columns), file := tmp_path / "t.parquet")
     values, table = of(file)
-    assert values == {"n": [7, None], "f": [np.float32(0.1), 2], "b": [1, None], "t": [NOON.timestamp(), None], "w": ["x", None]}
+    assert values == {
+        "n": [7, None],
+        "f": [np.float32(0.1), 2],
+        "b": [1, None],
+        "t": [NOON.timestamp(), None],
+        "w": ["x", None],
+    }
     assert table.locate_row(1) == f"{file}, row 2" and of(file, kind="word")[0]["n"] == ["7", None]
     parquet.write_table(pa.table({"l": [[1], [2]]}), file)
     with pytest.raises(DataError, match="column l: values of type list"):
@@ -289,24 +328,32 @@ def workbook(**sheets: dict[str, Any]) -> bytes:
     office, content = "http://schemas.openxmlformats.org/officeDocument/2006/relationships", io.BytesIO()
     with zipfile.ZipFile(content, "w") as archive:
         listed = "".join(f'<sheet name="{name}" sheetId="{at}" r:id="{name}"/>' for at, name in enumerate(sheets, 1))
-        links = "".join(f'<Relationship Id="{name}" Type="{office}/worksheet" Target="worksheets/{name}.xml"/>' for name in sheets)
+        links = "".join(
+            f'<Relationship Id="{name}" Type="{office}/worksheet" Target="worksheets/{name}.xml"/>' for name in sheets
+        )
         book = f'<Relationship Id="book" Type="{office}/officeDocument" Target="xl/workbook.xml"/>'
         archive.writestr("_rels/.rels", f"<Relationships>{book}</Relationships>")
         archive.writestr("xl/workbook.xml", f'<workbook xmlns:r="{office}"><sheets>{listed}</sheets></workbook>')
         archive.writestr("xl/_rels/workbook.xml.rels", f"<Relationships>{links}</Relationships>")
         for name, cells in sheets.items():
             xml = "".join(
-                f'<c r="{at}" t="inlineStr"><is><t>{value}</t></is></c>' if isinstance(value, str) else f'<c r="{at}"><v>{value}</v></c>'
+                f'<c r="{at}" t="inlineStr"><is><t>{value}</t></is></c>'
+                if isinstance(value, str)
+                else f'<c r="{at}"><v>{value}</v></c>'
                 for at, value in cells.items()
             )
-            archive.writestr(f"xl/worksheets/{name}.xml", f"<worksheet><sheetData><row>{xml}</row></sheetData></worksheet>")
+            archive.writestr(
+                f"xl/worksheets/{name}.xml", f"<worksheet><sheetData><row>{xml}</row></sheetData></worksheet>"
+            )
     return content.getvalue()
 
 
 def test_a_workbook_is_read_from_its_only_sheet_or_the_named_one(read: Any):
     cells = {"B2": "Pump 7", "B4": "a", "C4": "label", "B5": 1.234, "C5": "idle", "B6": 2, "C6": "worn"}
     values, table = read(workbook(empty={}, pump=cells), "t.xlsx")
-    assert values == {"a": [1.234, 2], "label": ["idle", "worn"]} and table.locate_row(1).endswith("t.xlsx, sheet pump, row 6")
+    assert values == {"a": [1.234, 2], "label": ["idle", "worn"]} and table.locate_row(1).endswith(
+        "t.xlsx, sheet pump, row 6"
+    )
     assert "sheet about holds no table" in read(workbook(about={"A1": "hello"}, pump=cells), "t.xlsx")[1].notes[0]
     both = workbook(notes={"A1": "by", "B2": "me"}, pump=cells)
     with pytest.raises(Unclear, match=r"sheets notes, pump; set data\.format\.sheet"):
@@ -318,7 +365,11 @@ def test_a_workbook_is_read_from_its_only_sheet_or_the_named_one(read: Any):
 
 def test_numbers_that_are_stored_as_text_have_a_decimal_mark_too(read: Any):
     cells = {"A1": "a", "B1": "b", "A2": 1.234, "B2": "1.296"}
-    assert read(workbook(pump=cells | {"C1": "c", "C2": "1.034,7"}), "t.xlsx")[0] == {"a": [1.234], "b": [1296], "c": [1034.7]}
+    assert read(workbook(pump=cells | {"C1": "c", "C2": "1.034,7"}), "t.xlsx")[0] == {
+        "a": [1.234],
+        "b": [1296],
+        "c": [1034.7],
+    }
     assert read(workbook(pump=cells), "t.xlsx", decimal=",")[0] == {"a": [1.234], "b": [1296]}
     with pytest.raises(Unclear, match="decimal"):
         read('{"a": 1.234, "b": "1,296"}', "t.jsonl")
@@ -375,31 +426,55 @@ def check_random_dialect(seed: int, read: Any, monkeypatch: pytest.MonkeyPatch) 
     swap = str.maketrans(".,", ",.") if decimal == "," else {}
     count = draw.randint(6, 40)
     columns: dict[str, tuple[list[Any], Any]] = {
-        "heat °C": ([draw.randint(-500_000, 500_000) / 100 for _ in range(count)], lambda value: f"{value:{grouped}.2f}".translate(swap)),
+        "heat °C": (
+            [draw.randint(-500_000, 500_000) / 100 for _ in range(count)],
+            lambda value: f"{value:{grouped}.2f}".translate(swap),
+        ),
         "speed": ([draw.choice([None, 0, 1, 250, 999]) if row else 5 for row in range(count)], str),
         "valve": ([draw.randrange(2) for _ in range(count)], truth.__getitem__),
-        "when": ([(NOON + timedelta(hours=row)).timestamp() for row in range(count)], lambda value: f"{datetime.fromtimestamp(value, UTC):{clock}}"),
+        "when": (
+            [(NOON + timedelta(hours=row)).timestamp() for row in range(count)],
+            lambda value: f"{datetime.fromtimestamp(value, UTC):{clock}}",
+        ),
         "state": (draw.choices(["idle", "Köln, süd", 'a 5" pipe', "a;b|c", "two\nlines"], k=count), str),
     }
     names = draw.sample(list(columns), draw.randint(2, 5))
     names += ["heat °C"] * ("heat °C" not in names)
     out, tail = io.StringIO(), [""] * (draw.random() < 0.2)
-    writer = csv.writer(out, delimiter=separator, lineterminator="\n", quoting=draw.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]))
-    out.write(draw.choice(["", "", f"sep={separator}\n", "Pump 7, export\n\n", "# logger 2\n", "Report" + separator * (len(names) - 1) + "\n"]))
+    writer = csv.writer(
+        out, delimiter=separator, lineterminator="\n", quoting=draw.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
+    )
+    out.write(
+        draw.choice(
+            [
+                "",
+                "",
+                f"sep={separator}\n",
+                "Pump 7, export\n\n",
+                "# logger 2\n",
+                "Report" + separator * (len(names) - 1) + "\n",
+            ]
+        )
+    )
     writer.writerow(names)
     lines = []
     for row in range(count):
         if row and draw.random() < 0.1:
             writer.writerow(draw.choice([[], [""] * len(names), names]))
         lines.append(out.getvalue().count("\n") + 1)
-        writer.writerow([mark if columns[name][0][row] is None else columns[name][1](columns[name][0][row]) for name in names] + tail)
+        writer.writerow(
+            [mark if columns[name][0][row] is None else columns[name][1](columns[name][0][row]) for name in names]
+            + tail
+        )
     text = out.getvalue().replace("\n", draw.choice(["\n", "\r\n", "\r"])) + "\0" * draw.choice([0, 0, 100])
     values, table = read(text.encode(draw.choice(["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])))
     assert values == {name: columns[name][0] for name in names}, seed
     assert [int(table.locate_row(row).rpartition(" ")[2]) for row in range(count)] == lines, seed
 
 
-@pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 1000), marks=pytest.mark.slow)], ids=["few", "many"])
+@pytest.mark.parametrize(
+    "seeds", [range(40), pytest.param(range(40, 1000), marks=pytest.mark.slow)], ids=["few", "many"]
+)
 def test_a_table_in_a_random_dialect_is_read_back(seeds: range, read: Any, monkeypatch: pytest.MonkeyPatch):
     for seed in seeds:
         check_random_dialect(seed, read, monkeypatch)

@@ -44,14 +44,20 @@ class Wandering(InlineRun):
     def blink(self, name: str) -> None:
         """The task comes back from its last Save before anybody gives it up."""
         self.leave(name)
-        self.queue.extend((other, Left(self.peers[name], in_order=True)) for other in self.machines if other not in self.gone_tasks)
+        self.queue.extend(
+            (other, Left(self.peers[name], in_order=True)) for other in self.machines if other not in self.gone_tasks
+        )
         self.rejoin(name)
 
     def _pop_event(self) -> tuple[str, Event]:
         """A task learns of a new instance before it hears it."""
         name, event = super()._pop_event()
         if isinstance(event, Delivered):
-            news = [(to, other) for to, other in self.queue if to == name and isinstance(other, Joined | Left) and other.peer.task == event.sender]
+            news = [
+                (to, other)
+                for to, other in self.queue
+                if to == name and isinstance(other, Joined | Left) and other.peer.task == event.sender
+            ]
             if news:
                 self.queue.remove(news[0])
                 self.queue.append((name, event))
@@ -79,7 +85,9 @@ class Wandering(InlineRun):
 
 def storm_of(random: Random, job: JobFile = JOB) -> Wandering:
     storm = Wandering(
-        replace(job, seed=random.randrange(1000)), (CodedMovingRowsOracle if job.compression else MovingRowsOracle)(job, {}, SLOTS), SLOTS
+        replace(job, seed=random.randrange(1000)),
+        (CodedMovingRowsOracle if job.compression else MovingRowsOracle)(job, {}, SLOTS),
+        SLOTS,
     )
     storm.order_rng = random
     return storm
@@ -102,18 +110,30 @@ def test_without_faults_each_row_is_in_the_model_once(seed: int):
 
 @pytest.mark.parametrize(("by", "window"), [("random", 1), ("fair", 2)])
 def test_the_rows_of_an_unchosen_node_wait_and_are_all_in_the_model_once(by: str, window: int):
-    job = replace(JOB, method={**JOB.method, "movement": {"window": window}}, participation=Participation(count=2, by=by))
+    job = replace(
+        JOB, method={**JOB.method, "movement": {"window": window}}, participation=Participation(count=2, by=by)
+    )
     storm = Wandering(job, book := MovingRowsOracle(job, {}, SLOTS), SLOTS)
     storm.run()
     assert [record.updates for record in storm.closed_rounds.values()] == [2] * (ROUNDS - 1) + [SLOTS]
     assert sorted(storm.weights()) == sorted(book.arrived)
-    total = {name: sum(record.numbers[name] for record in storm.closed_rounds.values()) for name in ("rows_sent", "rows_discarded")}
-    assert total["rows_sent"] > 0 and len(book.arrived) + total["rows_discarded"] == SLOTS * ROUNDS * INTERVALS * ROWS_PER_INTERVAL
+    total = {
+        name: sum(record.numbers[name] for record in storm.closed_rounds.values())
+        for name in ("rows_sent", "rows_discarded")
+    }
+    assert (
+        total["rows_sent"] > 0
+        and len(book.arrived) + total["rows_discarded"] == SLOTS * ROUNDS * INTERVALS * ROWS_PER_INTERVAL
+    )
     assert {report.rows_per_interval for report in storm.machines["planner"].reports.values()} == {ROWS_PER_INTERVAL}  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize(
-    ("seed", "sampled"), [*tiered_cases(((seed, False) for seed in range(400)), 6, 20), *tiered_cases(((seed, True) for seed in range(200)), 1, 3)]
+    ("seed", "sampled"),
+    [
+        *tiered_cases(((seed, False) for seed in range(400)), 6, 20),
+        *tiered_cases(((seed, True) for seed in range(200)), 1, 3),
+    ],
 )
 def test_no_row_is_twice_in_the_model(seed: int, sampled: bool):
     random = Random(seed)
@@ -141,7 +161,9 @@ def test_an_update_that_was_lost_with_its_trainer_does_not_return_to_the_residua
 @pytest.mark.parametrize("seed", tiered_cases(range(100), 1, 2))
 def test_no_row_comes_back_through_the_residual(seed: int):
     random, sparse = Random(seed), convert({"up": {"topk": 0.04}, "down": {"topk": 0.05}}, Compression)
-    storm = storm_of(random, replace(JOB, compression=sparse, participation=Participation(count=3) if seed % 2 else None))
+    storm = storm_of(
+        random, replace(JOB, compression=sparse, participation=Participation(count=3) if seed % 2 else None)
+    )
     storm.drive(random, 24)
     assert twice(storm) == []
     assert storm.weights()["rows.weight"].any()

@@ -10,7 +10,11 @@ def test_a_server_that_fell_back_learns_of_an_era_and_still_knows_which_rows_cou
     eras, portion = LostTrainers(), RowPortion(1, 6, 0)
     eras.record_update(2, 7, (portion,))
     assert eras.accepts_update(2, 1, 8), "the trainer was given up by the server that was lost"
-    assert eras.lost_by_slot[2].generation == 1 and eras.lost_by_slot[2].has_used(portion) and not eras.lost_by_slot[2].has_used(RowPortion(1, 7, 0))
+    assert (
+        eras.lost_by_slot[2].generation == 1
+        and eras.lost_by_slot[2].has_used(portion)
+        and not eras.lost_by_slot[2].has_used(RowPortion(1, 7, 0))
+    )
     assert not eras.accepts_update(2, 0, 8)
 
 

@@ -31,7 +31,9 @@ def flows(sent: dict[int, float], discarded: float = 0.0) -> Weights:
     )
 
 
-def received(backend: TorchBackend, slot: int, last: int = 10, **inputs: Any) -> tuple[dict[str, Any], dict[str, float]]:
+def received(
+    backend: TorchBackend, slot: int, last: int = 10, **inputs: Any
+) -> tuple[dict[str, Any], dict[str, float]]:
     return receive_rows(backend, f"t{slot}", inputs, {"slot": slot, "first": 1, "last": last})
 
 
@@ -40,15 +42,29 @@ def test_each_row_has_one_way():
     rows = backend.rows.train(0)
     outputs, numbers = received(backend, 0, flows=flows({2: 0.3, 3: 0.2}, 0.1))
     counts = arrival_counts(len(rows), ARRIVE, JOB.seed, 0)
-    assert numbers["arrived"] == counts.sum() == numbers["kept"] + numbers["rows2"] + numbers["rows3"] + numbers["discarded"]
+    assert (
+        numbers["arrived"]
+        == counts.sum()
+        == numbers["kept"] + numbers["rows2"] + numbers["rows3"] + numbers["discarded"]
+    )
     parcels = {slot: outputs[f"to{slot}"] for slot in (2, 3)}
     assert (
-        len(outputs["kept"]["row"]) == numbers["kept"] and sum(len(parcel["y"]) for parcel in parcels.values()) == numbers["rows2"] + numbers["rows3"]
+        len(outputs["kept"]["row"]) == numbers["kept"]
+        and sum(len(parcel["y"]) for parcel in parcels.values()) == numbers["rows2"] + numbers["rows3"]
     )
-    for fraction, count in ((0.4, numbers["kept"]), (0.3, len(parcels[2]["y"])), (0.2, len(parcels[3]["y"])), (0.1, numbers["discarded"])):
+    for fraction, count in (
+        (0.4, numbers["kept"]),
+        (0.3, len(parcels[2]["y"])),
+        (0.2, len(parcels[3]["y"])),
+        (0.1, numbers["discarded"]),
+    ):
         assert abs(count - fraction * counts.sum()) <= 2
     known = {(row.tobytes(), int(y)) for row, y in zip(rows.x.numpy(), rows.y, strict=True)}
-    assert {(row.tobytes(), int(y)) for parcel in parcels.values() for row, y in zip(parcel["x"].numpy(), parcel["y"], strict=True)} <= known
+    assert {
+        (row.tobytes(), int(y))
+        for parcel in parcels.values()
+        for row, y in zip(parcel["x"].numpy(), parcel["y"], strict=True)
+    } <= known
 
 
 def test_without_a_plan_all_rows_stay():
@@ -71,7 +87,10 @@ def test_rows_are_processed_once_and_one_interval_later_elsewhere():
     for interval in range(1, 11):
         inputs = {"weights": weights, "kept": kept, "from1.1": parcel} | ({} if opt is None else {"opt": opt})
         outputs, numbers = train_interval(
-            backend, "t0", inputs, {"slot": 0, "first": interval, "interval": interval, "since1.1": interval - 1, "last1.1": 10}
+            backend,
+            "t0",
+            inputs,
+            {"slot": 0, "first": interval, "interval": interval, "since1.1": interval - 1, "last1.1": 10},
         )
         own, sent = int((kept["interval"] == interval).sum()), int((parcel["interval"] == interval - 1).sum())
         assert numbers["examples"] == own + sent
@@ -89,12 +108,27 @@ def test_rows_are_processed_once_and_one_interval_later_elsewhere():
 
 def test_a_parcel_trains_as_the_rows_themselves():
     """Whoever processes rows, the step is the same."""
-    backend = backend_for(replace(MOVING, train=replace(JOB.train, batch_size=10_000), data=replace(MOVING.data, arrive=Arrivals(1, "steady"))))
+    backend = backend_for(
+        replace(
+            MOVING, train=replace(JOB.train, batch_size=10_000), data=replace(MOVING.data, arrive=Arrivals(1, "steady"))
+        )
+    )
     weights, nothing = initial_weights_of(backend), received(backend, 0)[0]["kept"]
-    kept, parcel = received(backend, 1, last=1)[0]["kept"], received(backend, 1, last=1, flows=flows({0: 1.0}))[0]["to0"]
-    there = train_interval(backend, "t1", {"weights": weights, "kept": kept}, {"slot": 1, "first": 1, "interval": 1})[0]["weights"]
-    inputs = {"weights": weights, "kept": Weights({name: each[:0] for name, each in nothing.items()}), "from1.1": parcel}
-    here = train_interval(backend, "t0", inputs, {"slot": 0, "first": 2, "interval": 2, "since1.1": 1, "last1.1": 10})[0]["weights"]
+    kept, parcel = (
+        received(backend, 1, last=1)[0]["kept"],
+        received(backend, 1, last=1, flows=flows({0: 1.0}))[0]["to0"],
+    )
+    there = train_interval(backend, "t1", {"weights": weights, "kept": kept}, {"slot": 1, "first": 1, "interval": 1})[
+        0
+    ]["weights"]
+    inputs = {
+        "weights": weights,
+        "kept": Weights({name: each[:0] for name, each in nothing.items()}),
+        "from1.1": parcel,
+    }
+    here = train_interval(backend, "t0", inputs, {"slot": 0, "first": 2, "interval": 2, "since1.1": 1, "last1.1": 10})[
+        0
+    ]["weights"]
     assert all(torch.allclose(here[name], there[name], atol=1e-6) for name in there)
     assert not weights_equal(there, weights)
 
@@ -109,7 +143,11 @@ def test_what_passes_the_check_can_be_trained_on():
         check_rows(backend, "t0", {"rows": rows}, intervals)
         inputs = {"weights": initial_weights_of(backend), "kept": kept, "from1.1": rows}
         train_interval(backend, "t0", inputs, {"slot": 0, "first": 1, "interval": 5, "since1.1": 1, "last1.1": 4})
-    for wrong in ({"interval": parcel["interval"] + 9}, {"interval": parcel["interval"][1:]}, {"x": parcel["x"][:, :, 1:]}):
+    for wrong in (
+        {"interval": parcel["interval"] + 9},
+        {"interval": parcel["interval"][1:]},
+        {"x": parcel["x"][:, :, 1:]},
+    ):
         with pytest.raises(OpError, match=r"^rows "):
             check_rows(backend, "t0", {"rows": Weights({**parcel, **wrong})}, intervals)
 
@@ -121,7 +159,9 @@ def test_a_loss_that_is_not_finite_is_an_error():
     def train() -> None:
         now = weights
         for interval in range(1, 11):
-            now = train_interval(backend, "t0", {"weights": now, "kept": kept}, {"slot": 0, "first": interval, "interval": interval})[0]["weights"]
+            now = train_interval(
+                backend, "t0", {"weights": now, "kept": kept}, {"slot": 0, "first": interval, "interval": interval}
+            )[0]["weights"]
 
     with pytest.raises(OpError, match=r"lower train\.lr"):
         train()
@@ -138,7 +178,9 @@ def test_rows_that_come_to_the_files_arrive_once(tmp_path: Path):
     for until in (10, 10, 25, 40):
         with (tmp_path / "train.csv").open("a") as file:
             file.write("".join(f"{row}\n" for row in rows[len(seen) : until] if until > 10))
-        outputs, numbers = receive_rows(backend, "t0", {}, {"slot": 0, "first": 1, "last": 5, "known": numbers["known"]})
+        outputs, numbers = receive_rows(
+            backend, "t0", {}, {"slot": 0, "first": 1, "last": 5, "known": numbers["known"]}
+        )
         new = outputs["kept"]["row"].tolist()
         assert len(new) == until - len(seen) and numbers["known"] == until
         seen += new

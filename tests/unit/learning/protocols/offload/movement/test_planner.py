@@ -14,7 +14,9 @@ from fog_learning.protocols.offload.movement.messages import FlowPlan, RowNode, 
 from fog_learning.protocols.offload.movement.planner import FlowPlanner
 from fog_learning.protocols.offload.movement.planner_ops import plan_rows
 
-TRAINERS = tuple(Peer(f"trainer-{slot}", "trainer", slot, f"pi-{slot}", "home", "edge", incarnation=1) for slot in range(3))
+TRAINERS = tuple(
+    Peer(f"trainer-{slot}", "trainer", slot, f"pi-{slot}", "home", "edge", incarnation=1) for slot in range(3)
+)
 
 COSTS = {"processing": 0.01, "sending": 0.002, "discarding": 0.0}
 
@@ -30,15 +32,28 @@ def reported(slot: int, round: int, row_s: float = 0.01) -> Delivered:
 
 
 def planned(
-    row_s: list[float], how: str = "optimal", bytes_s: float = 1e7, prices: Prices = Prices(), core_w: float = 1.5, **numbers: Any
+    row_s: list[float],
+    how: str = "optimal",
+    bytes_s: float = 1e7,
+    prices: Prices = Prices(),
+    core_w: float = 1.5,
+    **numbers: Any,
 ) -> tuple[dict[str, Any], dict[str, float]]:
     """row_s: seconds to process a row, by slot; core_w: power of the cores of slot 0."""
     nodes = [
-        RowNode(RowReport(slot, 1, 20.0, seconds, 1000.0), NodeLink(bandwidth_bytes_s=bytes_s, core_w=core_w if slot == 0 else 1.5))
+        RowNode(
+            RowReport(slot, 1, 20.0, seconds, 1000.0),
+            NodeLink(bandwidth_bytes_s=bytes_s, core_w=core_w if slot == 0 else 1.5),
+        )
         for slot, seconds in enumerate(row_s)
     ]
     said = {"how": how, "error": "linear", "discard": 2.0, "load": 1.5, "intervals": 5, **numbers}
-    return plan_rows(None, "planner", {}, {"nodes": msgspec.json.encode(nodes).decode(), "prices": msgspec.json.encode(prices).decode(), **said})  # type: ignore[arg-type]
+    return plan_rows(
+        None,
+        "planner",
+        {},
+        {"nodes": msgspec.json.encode(nodes).decode(), "prices": msgspec.json.encode(prices).decode(), **said},
+    )  # type: ignore[arg-type]
 
 
 def test_a_plan_waits_for_all_live_trainers_and_is_made_once_per_round():
@@ -54,8 +69,13 @@ def test_a_plan_waits_for_all_live_trainers_and_is_made_once_per_round():
 
 def test_each_trainer_gets_its_part_and_people_are_told():
     machine, flows = planner(), {f"flows{slot}": Blob(f"~{slot}", 10) for slot in range(3)}
-    sends = machine.step(OpCompleted(("planned", 4), flows, {"saving": 0.5, "discard": 0.1, "part0.2": 0.75, **COSTS}), 1.0)
-    assert sends == [Send(f"trainer-{slot}", FlowPlan(4, Blob(f"~{slot}", 10), 0.1, (0.01, 0.002, 0.0)), latest=True) for slot in range(3)]
+    sends = machine.step(
+        OpCompleted(("planned", 4), flows, {"saving": 0.5, "discard": 0.1, "part0.2": 0.75, **COSTS}), 1.0
+    )
+    assert sends == [
+        Send(f"trainer-{slot}", FlowPlan(4, Blob(f"~{slot}", 10), 0.1, (0.01, 0.002, 0.0)), latest=True)
+        for slot in range(3)
+    ]
     assert machine.status_note() == "the plan for the rows saves 50% of their cost; pi-0 sends 75% of its rows to pi-2"
 
 
@@ -105,7 +125,12 @@ def test_no_node_gets_more_than_its_load():
 
 
 def test_a_node_that_was_slow_long_ago_is_tried_again():
-    nodes = [RowNode(RowReport(slot, 40, 20.0, seconds, 100.0, age), NodeLink()) for slot, (seconds, age) in enumerate([(0.01, 0), (0.08, 30)])]
+    nodes = [
+        RowNode(RowReport(slot, 40, 20.0, seconds, 100.0, age), NodeLink())
+        for slot, (seconds, age) in enumerate([(0.01, 0), (0.08, 30)])
+    ]
     said = {"nodes": msgspec.json.encode(nodes).decode(), "prices": msgspec.json.encode(Prices()).decode()}
-    outputs, _ = plan_rows(None, "planner", {}, {**said, "how": "optimal", "error": "linear", "discard": 2.0, "load": 1.5, "intervals": 5})  # type: ignore[arg-type]
+    outputs, _ = plan_rows(
+        None, "planner", {}, {**said, "how": "optimal", "error": "linear", "discard": 2.0, "load": 1.5, "intervals": 5}
+    )  # type: ignore[arg-type]
     assert sum(outputs["flows1"]["sent"].tolist()) < 1.0

@@ -13,7 +13,13 @@ from fog_learning.protocols.offload.movement import solvers
 from fog_learning.protocols.offload.movement.duals import capacity_prices
 from fog_learning.protocols.offload.movement.network import build_network, max_processable
 from fog_learning.protocols.offload.movement.planning import cheapest_plan
-from fog_learning.protocols.offload.movement.problem import ErrorCost, MovementPlan, MovementProblem, full_mesh, movement_problem
+from fog_learning.protocols.offload.movement.problem import (
+    ErrorCost,
+    MovementPlan,
+    MovementProblem,
+    full_mesh,
+    movement_problem,
+)
 from fog_learning.protocols.offload.movement.theory import cheapest_uncapacitated_plan
 from support.few import tiered_cases
 from support.movement import check_plan, min_cost, random_problem
@@ -30,7 +36,10 @@ def all_points(problem: MovementProblem) -> np.ndarray:
 def steps(problem: MovementProblem, plan: MovementPlan) -> int:
     """Cost of the plan in the solver's whole units, less what no plan can change."""
     network = build_network(problem, all_points(problem))
-    return sum(int(flow) * int(cost) for flow, cost in zip(network.flows_from_plan(problem, plan), network.costs / network.cost_unit, strict=True))
+    return sum(
+        int(flow) * int(cost)
+        for flow, cost in zip(network.flows_from_plan(problem, plan), network.costs / network.cost_unit, strict=True)
+    )
 
 
 @pytest.mark.slow
@@ -99,7 +108,9 @@ def test_long_curves_are_refined_until_the_plan_is_optimal_or_close_enough(seed:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(("rough", "tied", "most"), [(2.0**-7, 6, 2), (2.0, 0, 3)])
-def test_arcs_are_solved_again_if_the_first_prices_were_too_rough(rough: float, tied: int, most: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arcs_are_solved_again_if_the_first_prices_were_too_rough(
+    rough: float, tied: int, most: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("fog_learning.protocols.offload.movement.network.ROUGH_COST_RESOLUTION", rough)
     monkeypatch.setattr(solvers, "TIE_MARGIN_UNITS", tied)
     solve, calls, rounds = solvers._push_relabel, [0], set()
@@ -125,7 +136,9 @@ def test_without_capacities_each_point_goes_its_cheapest_way() -> None:
         plan = cheapest_uncapacitated_plan(problem)
         check_plan(problem, plan)
         network = build_network(problem, all_points(problem))
-        assert plan.cost == pytest.approx(network.plan_from_flows(problem, solvers.solve_with_ortools(network)).cost, rel=1e-9)
+        assert plan.cost == pytest.approx(
+            network.plan_from_flows(problem, solvers.solve_with_ortools(network)).cost, rel=1e-9
+        )
 
 
 @pytest.mark.parametrize("error", tiered_cases(["linear", "sqrt"], 0, 1))
@@ -138,7 +151,11 @@ def test_a_price_is_what_one_more_point_of_capacity_saves(error: ErrorCost) -> N
         plan = cheapest_plan(problem)
         prices = capacity_prices(problem, plan)
         for kind in paid:
-            worth, capacity, cost = getattr(prices, kind), getattr(problem, f"{kind}_capacity"), getattr(problem, f"{kind}_cost")
+            worth, capacity, cost = (
+                getattr(prices, kind),
+                getattr(problem, f"{kind}_capacity"),
+                getattr(problem, f"{kind}_cost"),
+            )
             for place in np.ndindex(*worth.shape):
                 if np.isinf(cost[place]):
                     assert worth[place] == 0

@@ -12,7 +12,13 @@ from fog_learning.protocols.offload.movement import solvers
 from fog_learning.protocols.offload.movement.planning import cheapest_plan
 from fog_learning.protocols.offload.movement.problem import build_plan, movement_problem
 
-PAIR: dict[str, Any] = {"arrivals": [[4, 0], [2, 1]], "links": [(0, 1)], "compute_cost": [1.0, 0.25], "transfer_cost": 0.5, "error_cost": 2}
+PAIR: dict[str, Any] = {
+    "arrivals": [[4, 0], [2, 1]],
+    "links": [(0, 1)],
+    "compute_cost": [1.0, 0.25],
+    "transfer_cost": 0.5,
+    "error_cost": 2,
+}
 
 
 def test_a_plan_by_hand() -> None:
@@ -28,7 +34,10 @@ def test_points_that_were_carried_over_use_capacity_and_count_for_the_error() ->
     assert (plan.kept[0, 0], plan.discarded[0, 0], plan.processed[0, 0], plan.cost) == (1, 4, 4, 12.0)
     assert cheapest_plan(movement_problem(**only, error_cost=2, carried=6)).processed[0, 0] == 6
     # 12 (G+1)^(-1/2) falls by more than 1 for a second point, by less for a third
-    assert [cheapest_plan(movement_problem(**only, error_cost=12, error="sqrt", carried=k)).processed[0, 0] for k in (0, 1, 3)] == [2, 2, 3]
+    assert [
+        cheapest_plan(movement_problem(**only, error_cost=12, error="sqrt", carried=k)).processed[0, 0]
+        for k in (0, 1, 3)
+    ] == [2, 2, 3]
 
 
 def test_moving_nothing_is_a_plan_too() -> None:

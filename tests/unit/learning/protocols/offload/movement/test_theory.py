@@ -10,7 +10,12 @@ from scipy.optimize import minimize
 
 from fog_common.errors import ConfigError
 from fog_lab.papers.network_aware.theorems import random_links, simulate_mean_wait, simulate_saving
-from fog_learning.protocols.offload.movement.theory import capacity_for_wait, expected_overloads, fractions_with_server, offloading_value
+from fog_learning.protocols.offload.movement.theory import (
+    capacity_for_wait,
+    expected_overloads,
+    fractions_with_server,
+    offloading_value,
+)
 
 
 @pytest.mark.parametrize(("rate", "wait"), [(10.0, 1.0), (6.0, 0.5), (40.0, 0.1)])

@@ -50,13 +50,19 @@ def bits(*slots: int) -> str:
 
 def consent(**terms: RowTerms) -> RowPermissions:
     """terms: of the nodes n0 … n3."""
-    return RowPermissions(True, {slot: SharingNode(f"n{slot}", "s", terms.get(f"n{slot}", RowTerms())) for slot in SLOTS})
+    return RowPermissions(
+        True, {slot: SharingNode(f"n{slot}", "s", terms.get(f"n{slot}", RowTerms())) for slot in SLOTS}
+    )
 
 
-def sets(may_move: RowPermissions, job: JobFile = SHARING, to: tuple[int, ...] = (0, 1, 2, 3)) -> dict[int, tuple[set[int], Weights]]:
+def sets(
+    may_move: RowPermissions, job: JobFile = SHARING, to: tuple[int, ...] = (0, 1, 2, 3)
+) -> dict[int, tuple[set[int], Weights]]:
     """Receiver -> (owners of its set, the set)."""
     samples = {slot: sampled(slot, job) for slot in SLOTS}
-    inputs = {f"slot{slot}": value["rows"] for slot, value in samples.items()} | {f"labels{slot}": samples[slot]["labels"] for slot in to}
+    inputs = {f"slot{slot}": value["rows"] for slot, value in samples.items()} | {
+        f"labels{slot}": samples[slot]["labels"] for slot in to
+    }
     outputs, _ = share_rows(backend_for(job), "keeper", {**inputs, "may_move": may_move}, {"to": bits(*to)})
     named = [(*parse_set_name(name), value) for name, value in outputs.items()]
     return {receiver: (set(owners), value) for receivers, owners, value in named for receiver in receivers}
@@ -105,7 +111,9 @@ def test_if_all_consent_there_is_one_set_for_all():
 )
 def test_each_node_gets_rows_of_the_owners_that_consent_to_it(terms: dict[str, RowTerms], owners: list[set[int]]):
     found = sets(consent(**terms))
-    assert [found[slot][0] - {slot} if slot in found else set() for slot in SLOTS] == [each - {slot} for slot, each in enumerate(owners)]
+    assert [found[slot][0] - {slot} if slot in found else set() for slot in SLOTS] == [
+        each - {slot} for slot, each in enumerate(owners)
+    ]
     assert all({int(name.partition(".")[0]) for name in value} == named for named, value in found.values())
 
 
@@ -153,8 +161,14 @@ def test_a_node_trains_on_its_rows_once_and_on_those_of_others_as_they_are_scale
     x, y = both.take(torch.arange(len(both)).flip(0))
     x, y = x.flip(0), y.flip(0)
     assert torch.equal(x[: len(own)], own.take(slice(None))[0]) and torch.equal(y[: len(own)], own.take(slice(None))[1])
-    known = {(row.numpy().tobytes(), int(label)) for rows in theirs for row, label in zip(*rows.take(slice(None)), strict=True)}
-    assert {(row.numpy().tobytes(), int(label)) for row, label in zip(x[len(own) :], y[len(own) :], strict=True)} <= known
+    known = {
+        (row.numpy().tobytes(), int(label))
+        for rows in theirs
+        for row, label in zip(*rows.take(slice(None)), strict=True)
+    }
+    assert {
+        (row.numpy().tobytes(), int(label)) for row, label in zip(x[len(own) :], y[len(own) :], strict=True)
+    } <= known
 
 
 def held(run: InlineRun) -> list[set[str]]:
@@ -222,10 +236,19 @@ def test_only_the_keeper_is_believed():
     ("keys", "why"),
     [
         ({}, r"data\.shared: examples leave their nodes only with consent"),
-        ({"privacy": {"share_samples": True}, "method": {"name": "network_aware"}}, r"data\.shared: method network_aware does not read this key"),
+        (
+            {"privacy": {"share_samples": True}, "method": {"name": "network_aware"}},
+            r"data\.shared: method network_aware does not read this key",
+        ),
     ],
 )
 def test_a_job_needs_consent_and_a_method_that_shares(keys: dict[str, Any], why: str):
-    spec = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "data": {"shared": {"part": 0.1}}, **keys}
+    spec = {
+        "name": "j",
+        "method": {"name": "fedavg"},
+        "model": {"name": "mlp"},
+        "data": {"shared": {"part": 0.1}},
+        **keys,
+    }
     with pytest.raises(ConfigError, match=why):
         resolve_method(job_from(spec))

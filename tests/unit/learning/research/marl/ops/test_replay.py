@@ -19,14 +19,20 @@ from support.few import example_count
 
 CAPACITY = 12
 METHOD = {"name": "marl", "agents": 1, "environment": {"name": "uav"}, "episodes": 2, "replay": CAPACITY}
-BACKEND: Any = SimpleNamespace(job=job_from({"name": "t", "method": METHOD, "model": {"name": "mlp"}, "train": {"batch_size": 4}}))
+BACKEND: Any = SimpleNamespace(
+    job=job_from({"name": "t", "method": METHOD, "model": {"name": "mlp"}, "train": {"batch_size": 4}})
+)
 
 
 def report(mark: int, lengths: tuple[int, int] = (3, 2)) -> Arrays:
     """An observation is mark + step / 8 + copy / 64. The first episode is cut off, the second is terminal."""
     steps = max(lengths)
-    seen = mark + np.arange(steps + 1, dtype=np.float32)[:, None, None] / 8 + np.arange(2, dtype=np.float32)[:, None] / 64
-    return Arrays({"seen": seen, "rewards": -seen[1:, :, 0], "lengths": np.array(lengths), "terminal": np.array([False, True])})
+    seen = (
+        mark + np.arange(steps + 1, dtype=np.float32)[:, None, None] / 8 + np.arange(2, dtype=np.float32)[:, None] / 64
+    )
+    return Arrays(
+        {"seen": seen, "rewards": -seen[1:, :, 0], "lengths": np.array(lengths), "terminal": np.array([False, True])}
+    )
 
 
 def recalled(log: MemoryLog, cursor: tuple[int, ...], replay: ReplayBuffer | None = None) -> ReplayBuffer:
@@ -42,7 +48,11 @@ def played(replay: ReplayBuffer, log: MemoryLog, attempt: int, told: Arrays | No
 
 
 def held(replay: ReplayBuffer) -> list[float]:
-    return replay.get_transitions(np.arange(replay.first_id, replay.end_id)).observations[:, 0].tolist() if replay.first_id < replay.end_id else []
+    return (
+        replay.get_transitions(np.arange(replay.first_id, replay.end_id)).observations[:, 0].tolist()
+        if replay.first_id < replay.end_id
+        else []
+    )
 
 
 def test_an_episode_that_ends_early_has_no_further_transitions_and_only_a_terminal_step_looks_no_further():
@@ -53,7 +63,13 @@ def test_an_episode_that_ends_early_has_no_further_transitions_and_only_a_termin
 
 
 @settings(max_examples=example_count(60))
-@given(st.lists(st.tuples(st.integers(1, 9), st.integers(1, 9), st.sampled_from(["kept", "crash", "again"])), min_size=1, max_size=10))
+@given(
+    st.lists(
+        st.tuples(st.integers(1, 9), st.integers(1, 9), st.sampled_from(["kept", "crash", "again"])),
+        min_size=1,
+        max_size=10,
+    )
+)
 def test_it_holds_the_newest_transitions_of_the_rounds_that_count_each_once(rounds: list[tuple[int, int, str]]):
     """crash: the memory is lost after the round. again: the round is played anew."""
     log, cursor, replay, due = MemoryLog(), (0, 0, 0, 0), None, []
@@ -101,4 +117,6 @@ def test_batches_are_a_function_of_seed_round_and_range_and_reach_both_ends():
     ids = sample_batch_ids(1, 2, 10, 20, 50, 8)
     assert ids.shape == (50, 8) and set(ids.ravel()) == set(range(10, 20))
     assert np.array_equal(ids, sample_batch_ids(1, 2, 10, 20, 50, 8))
-    assert not np.array_equal(ids, sample_batch_ids(1, 3, 10, 20, 50, 8)) and not np.array_equal(ids, sample_batch_ids(2, 2, 10, 20, 50, 8))
+    assert not np.array_equal(ids, sample_batch_ids(1, 3, 10, 20, 50, 8)) and not np.array_equal(
+        ids, sample_batch_ids(2, 2, 10, 20, 50, 8)
+    )
