@@ -80,12 +80,12 @@ def main() -> None:
     options = parser.parse_args()
     for seed in options.seeds:
         for up in options.up:
-            print(
+            print(  # noqa: T201
                 json.dumps(
                     measure(options.method, yaml.decode(up), options.partition, options.target, seed, options.rounds)
                 ),
                 flush=True,
-            )  # noqa: T201
+            )
 
 
 if __name__ == "__main__":

@@ -187,9 +187,9 @@ def _run_join_command(arguments: argparse.Namespace) -> int:
     path, prefix = arguments.config or arguments.prefix / CONFIG_DIR / "agent.yaml", arguments.prefix
     token = parse_enrolment_token(sys.stdin.readline() if arguments.line == "-" else arguments.line)
     answer = join(token, path, arguments.keep_broker, prefix if arguments.install else None)
-    print(
+    print(  # noqa: T201
         f"{token.node} has joined fleet {token.fleet}: tier {answer.tier}, site {answer.site}; wrote {path}", flush=True
-    )  # noqa: T201
+    )
     if answer.insecure:
         print("the fleet does not seal its jobs, so the file says `insecure: true`")  # noqa: T201
     if not arguments.install:

@@ -404,9 +404,9 @@ class SimBroker:
         """The broker loses a node's connections and publishes their wills; the node notices later, at the latest by its keepalive."""
         for connection, session in [(c, c.session) for c in self.connections if c.port is port]:
             self._close_on_broker(connection, with_will=True)
-            notice_drop = lambda c=connection, s=session: (
+            notice_drop = lambda c=connection, s=session: (  # noqa: E731
                 self.drop(c, "half open", with_will=False) if c.open and c.session == s else None
-            )  # noqa: E731
+            )
             self.kernel.after(min(seconds, KEEPALIVE_S), notice_drop)
 
     def reset(self, port: Port) -> None:

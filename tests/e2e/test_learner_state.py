@@ -44,9 +44,9 @@ def run(fleet: Fleet, client: Client, keys: dict[str, Any], killed: tuple[str, .
         status = fleet.until(
             client,
             name,
-            lambda status: any(t["incarnation"] > 1 for t in status["tasks"] if t["node"] == node),
+            lambda status: any(t["incarnation"] > 1 for t in status["tasks"] if t["node"] == node),  # noqa: B023
             "restart",
-        )  # noqa: B023
+        )
     status = fleet.finished(client, name)
     assert [task["node"] for task in status["tasks"] if task["role"] == "server"] == [CLOUD_NODE]
     return status

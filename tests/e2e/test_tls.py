@@ -64,9 +64,9 @@ def test_a_revoked_node_is_out_within_five_seconds_and_its_task_is_placed_again(
             f"{node}: revoked, and removed from {job}; the broker has ended its connections" in capsys.readouterr().out
         )
         with capsys.disabled():
-            print(
+            print(  # noqa: T201
                 f"\nrevoked: out after {out_s:.2f} s, its task runs on {server(moved)['node']} after {placed_s:.2f} s"
-            )  # noqa: T201
+            )
         assert max(out_s, placed_s) <= OUT_S
 
         assert app.run(["broker", "crl", str(fleet.broker_dir / "revoked.crl"), *options]) == 0

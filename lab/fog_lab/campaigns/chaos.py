@@ -1007,9 +1007,9 @@ def main(arguments: list[str] | None = None) -> int:
     for name, results in outcomes.items():
         print(_format_summary(name, results))  # noqa: T201
     violating_count = sum(bool(outcome.violations) for results in outcomes.values() for outcome in results)
-    print(
+    print(  # noqa: T201
         f"{sum(counts.values())} schedules: {violating_count} with violations; {time.perf_counter() - started_at:.0f} s real"
-    )  # noqa: T201
+    )
     return 1 if violating_count else 0
 
 

@@ -94,8 +94,9 @@ def test_a_machine_may_override_and_call_methods_by_their_old_names():
 
     root = Derived(methods.Ledger(3, methods.Evaluation()))
     root.ledger.close(methods.RoundRecord(root.ledger.open(), 1.0), rate=True)
-    with pytest.warns(FutureWarning, match="is deprecated; use"):
+    with pytest.warns(FutureWarning, match="RoundLog.rate is deprecated; use RoundLog.record_evaluation"):
         commands = root.ledger.rate(number=1, numbers={"loss": 0.5})
+    with warnings.catch_warnings(action="ignore"):
         assert root.latest_metrics() == {"loss": 0.5, "extra": 1.0}
         assert (root.ledger.last, root.ledger.numbers, root.kept()) == (False, {"loss": 0.5}, {})
     assert methods.Measure("loss", 0.5) in commands

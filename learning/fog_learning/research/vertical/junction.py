@@ -481,8 +481,13 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         return self.junction_instance, self.generation, self.completed_steps + 1
 
     def _start_op(
-        self, op: str, tag: str, refs: dict[str, Ref], now: float, extra_params: dict[str, int] = {}
-    ) -> RunOp:  # noqa: B006 - never changed
+        self,
+        op: str,
+        tag: str,
+        refs: dict[str, Ref],
+        now: float,
+        extra_params: dict[str, int] = {},  # noqa: B006 - never changed
+    ) -> RunOp:
         """Run an op on the parameters of this segment, which it may change in place."""
         assert self.weights is not None
         self.phase, self.waiting_since = "computing", now

@@ -55,10 +55,16 @@ def spec(method: str | dict[str, Any], **sections: Any) -> dict[str, Any]:
         (spec("gossip"), "method gossip does not read"),
         (spec("fedavg", rounds=ANY_TWO, nodes={"count": 2}), "rounds.buffer: 2 updates .* 1 nodes that train"),
         (spec("fedper", rounds=ANY_TWO, evaluation={}, adaptation=None), "evaluation.where: with method fedper"),
-        (spec({"name": "fedavg", "layers": ["fc1"]}, rounds=ANY_TWO, evaluation={}, adaptation=None), "method.layers gives each node"),
+        (
+            spec({"name": "fedavg", "layers": ["fc1"]}, rounds=ANY_TWO, evaluation={}, adaptation=None),
+            "method.layers gives each node",
+        ),
         (spec("fedavg", nodes={"count": 1}), "adaptation.held_out: 1 of 1 nodes"),
         (spec("fedavg", nodes={"count": 3}, participation={"count": 3}), "participation.count"),
-        (spec("fedavg", data={"shared": {"part": 0.1}}, privacy={"share_samples": True}), "adaptation.held_out: examples move"),
+        (
+            spec("fedavg", data={"shared": {"part": 0.1}}, privacy={"share_samples": True}),
+            "adaptation.held_out: examples move",
+        ),
         (spec("fedavg", adaptation={"steps": [5, 1]}), "ascending"),
         (spec({"name": "ditto", "layers": ["fc1"]}), "method.layers"),
         (spec({"name": "per_fedavg", "layers": ["fc1"]}), "method.layers"),
@@ -73,8 +79,12 @@ def test_keys_that_do_not_work_together_are_refused_by_name(job: dict[str, Any],
         job_from(job)
 
 
-@pytest.mark.parametrize(("head", "hidden", "text"), [(["fc9"], [4], "method.head names fc9"), ([], [], "nodes would share nothing")])
-def test_a_head_that_the_model_cannot_have_is_found_before_the_start(head: list[str], hidden: list[int], text: str) -> None:
+@pytest.mark.parametrize(
+    ("head", "hidden", "text"), [(["fc9"], [4], "method.head names fc9"), ([], [], "nodes would share nothing")]
+)
+def test_a_head_that_the_model_cannot_have_is_found_before_the_start(
+    head: list[str], hidden: list[int], text: str
+) -> None:
     job = job_from(spec({"name": "fedper", "head": head}, model={"name": "mlp", "hidden": hidden}))
     assert text in "".join(TorchBackend(job, {"trainer-0": 0}, 2).preflight())
 
@@ -83,7 +93,9 @@ def test_a_job_without_the_section_has_the_spec_and_the_saves_of_before() -> Non
     job = job_from(spec("fedavg", adaptation=None))
     method, plan = resolve_method(job)
     states = b"".join(msgspec.json.encode(method.build(job, plan, peer)) for peer in (SERVER, ADA))
-    assert "adaptation" not in job_spec(job) and not any(key in states for key in (b"adaptation", b"newcomers", b'"ops"', b"undo"))
+    assert "adaptation" not in job_spec(job) and not any(
+        key in states for key in (b"adaptation", b"newcomers", b'"ops"', b"undo")
+    )
 
 
 def played(job: dict[str, Any], *faults: Fault, fleet: Fleet = chaos.SLOW) -> tuple[JobStatus, bytes]:
@@ -109,10 +121,16 @@ MIXED = [(METHODS[(at + turn) % 4], sections) for turn in range(4) for at, secti
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("method", "sections"), tiered_cases(MIXED, 1, 2), ids=str)
-def test_the_other_sections_of_a_star_work_and_the_held_out_node_learns_from_adapting(method: str, sections: dict[str, Any]) -> None:
+def test_the_other_sections_of_a_star_work_and_the_held_out_node_learns_from_adapting(
+    method: str, sections: dict[str, Any]
+) -> None:
     status, _ = played(spec(method, **sections))
     newcomer = status.slots[0]
-    assert newcomer.held_out and newcomer.rounds is not None and (newcomer.rounds.counted, newcomer.rounds.missed) == (0, 0)
+    assert (
+        newcomer.held_out
+        and newcomer.rounds is not None
+        and (newcomer.rounds.counted, newcomer.rounds.missed) == (0, 0)
+    )
     assert newcomer.adapted[1].rating > newcomer.adapted[0].rating
     assert all(len(slot.adapted) == 2 and slot.rating for slot in status.slots[1:])
 
@@ -132,14 +150,32 @@ def test_asynchronous_rounds_outlive_the_servers_node_and_the_result_has_the_eva
     newcomer = status.slots[0]
     assert newcomer.rounds is not None and (newcomer.rounds.counted, newcomer.rounds.missed) == (0, 0)
     assert newcomer.adapted[1].rating > newcomer.adapted[0].rating
-    write_result(world.coordinator.ask(FetchResult(name)), lambda digest: memoryview(world.coordinator.files.contents[digest]), tmp_path)
+    write_result(
+        world.coordinator.ask(FetchResult(name)),
+        lambda digest: memoryview(world.coordinator.files.contents[digest]),
+        tmp_path,
+    )
     rows = TorchBackend(job_from(job), {}, 4).rows
     for slot in status.slots[1:]:
-        model, held = fog_learning.load(tmp_path / "personal.safetensors", slot.node * (method != "fedavg")), rows.held_out(slot.slot)
+        model, held = (
+            fog_learning.load(tmp_path / "personal.safetensors", slot.node * (method != "fedavg")),
+            rows.held_out(slot.slot),
+        )
         assert slot.rating == pytest.approx(float((model(held.x).argmax(1) == held.y).double().mean()))
 
 
-@pytest.mark.parametrize(("method", "fleet"), tiered_cases([(method, fleet) for fleet in ("FADING_CELL_FLEET", "SCHEDULING" -> "SCHEDULED_CELL_FLEET", "SCHEDULING") for method in METHODS], 0, 0))
+@pytest.mark.parametrize(
+    ("method", "fleet"),
+    tiered_cases(
+        [
+            (method, fleet)
+            for fleet in ("FADING_CELL_FLEET", "SCHEDULED_CELL_FLEET", "SCHEDULING")
+            for method in METHODS
+        ],
+        0,
+        0,
+    ),
+)
 def test_they_run_on_a_cell_that_grants_each_round(method: str, fleet: str) -> None:
     status, _ = played(spec(method, model={"name": "mlp", "hidden": [6]}), fleet=getattr(chaos, fleet))
     assert all(len(slot.adapted) == 2 for slot in status.slots) and any(record.updates for record in status.history)
@@ -155,7 +191,9 @@ FAULTS = [
 
 
 @pytest.mark.parametrize(("method", "sections", "fault"), tiered_cases(FAULTS, 1, 1), ids=str)
-def test_a_crash_changes_neither_the_result_nor_a_nodes_ratings(method: str, sections: dict[str, Any], fault: Fault) -> None:
+def test_a_crash_changes_neither_the_result_nor_a_nodes_ratings(
+    method: str, sections: dict[str, Any], fault: Fault
+) -> None:
     (calm, weights), (hit, after) = played(spec(method, **sections)), played(spec(method, **sections), fault)
     assert [record.updates for record in hit.history] == [3] * 6 and fault.at < calm.wall_s
     assert after == weights and hit.slots == calm.slots
@@ -171,7 +209,10 @@ def test_a_regression_adapts_by_its_rmse() -> None:
             adaptation={"held_out": 1, "steps": [0, 20], "lr": 0.01},
         )
     )
-    assert status.slots[0].adapted[1].rating < status.slots[0].adapted[0].rating and "rmse" in adaptation_rows(status)[0][1]
+    assert (
+        status.slots[0].adapted[1].rating < status.slots[0].adapted[0].rating
+        and "rmse" in adaptation_rows(status)[0][1]
+    )
 
 
 def test_the_user_sees_each_nodes_ratings_and_their_means() -> None:
@@ -179,25 +220,41 @@ def test_the_user_sees_each_nodes_ratings_and_their_means() -> None:
     before, after = (f"{each.rating:.4f}" for each in status.slots[0].adapted)
     mean = sum(slot.adapted[1].rating for slot in status.slots[1:]) / 3
     title, trained, held_out = adaptation_rows(status)
-    assert title == ("adaptation", "mean accuracy after 0, 20 steps") and held_out == ("1 held-out node", f"{before}, {after}")
+    assert title == ("adaptation", "mean accuracy after 0, 20 steps") and held_out == (
+        "1 held-out node",
+        f"{before}, {after}",
+    )
     assert trained[0] == "3 trained nodes" and float(trained[1].split(", ")[1]) == pytest.approx(mean, abs=1e-4)
     assert ["node-1", "no", before, after] in [line.split() for line in slot_lines(status)]
 
 
 @pytest.mark.parametrize("method", tiered_cases(["per_fedavg", "fedper"], 1, 1))
-def test_the_documented_lines_adapt_a_result_to_a_new_node(method: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_documented_lines_adapt_a_result_to_a_new_node(
+    method: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     job = spec(method, train={"rounds": 2, "batch_size": 2000}, adaptation={"held_out": 1, "steps": [0, 5], "lr": 0.1})
     world = Simulation(3, chaos.SLOW, torch_backend, seed=1)
     shown = world.run(world.submit(job), 400.0)["slots"][0]["adapted"][1]["rating"]
-    write_result(world.coordinator.ask(FetchResult("personal")), lambda digest: memoryview(world.coordinator.files.contents[digest]), tmp_path)
+    write_result(
+        world.coordinator.ask(FetchResult("personal")),
+        lambda digest: memoryview(world.coordinator.files.contents[digest]),
+        tmp_path,
+    )
     monkeypatch.chdir(tmp_path)
     lines = (ROOT / "docs/methods/personalised.md").read_text(encoding="utf-8").split("```python\n")[1].split("```")[0]
     if method == "fedper":
-        lines = lines.replace('"personal.safetensors"', '"personal.safetensors", node="node-2"').replace("model.par", "model.model.head.par")
+        lines = lines.replace('"personal.safetensors"', '"personal.safetensors", node="node-2"').replace(
+            "model.par", "model.model.head.par"
+        )
     rows = TorchBackend(job_from(job), {}, 3).rows
     exec(lines, {"rows": rows.train(0).x.tolist(), "labels": [str(label) for label in rows.train(0).y.tolist()]})
-    models = fog_learning.load("personal.safetensors", "node-2" * (method == "fedper")), fog_learning.load("mine.safetensors")
-    before, after = (float((model(rows.held_out(0).x).argmax(1) == rows.held_out(0).y).double().mean()) for model in models)
+    models = (
+        fog_learning.load("personal.safetensors", "node-2" * (method == "fedper")),
+        fog_learning.load("mine.safetensors"),
+    )
+    before, after = (
+        float((model(rows.held_out(0).x).argmax(1) == rows.held_out(0).y).double().mean()) for model in models
+    )
     assert after > before and (method == "fedper" or after == pytest.approx(shown))
 
 
@@ -238,10 +295,19 @@ def test_the_last_call_takes_only_credible_ratings_of_a_nodes_own_slot(comes: st
     if comes == "late":
         machine.step(Joined(ADA), 2.5)
     honest = {"accuracy": 0.5, "examples": 10.0, "adapted/0": 0.5, "adapted/20": 0.75}
-    forged = {"accuracy": 1.0, "examples": 1e6, "adapted/0": float("nan"), "adapted/20": 0.25, "adapted/20/1": 0.0, "adapted/7": 1.0}
+    forged = {
+        "accuracy": 1.0,
+        "examples": 1e6,
+        "adapted/0": float("nan"),
+        "adapted/20": 0.25,
+        "adapted/20/1": 0.0,
+        "adapted/7": 1.0,
+    }
     answers = [("ada", 0, forged)] * (comes != "never") + [("bob", 1, honest), ("cyd", 2, honest | {"adapted/0": -1.0})]
     for task, slot, evaluation in answers:
-        commands = machine.step(Delivered(task, Update(2, None, 0, Slots.of(slot), {}, machine.branch, evaluation)), 3.0)
+        commands = machine.step(
+            Delivered(task, Update(2, None, 0, Slots.of(slot), {}, machine.branch, evaluation)), 3.0
+        )
     (finish,) = (command for command in commands if isinstance(command, Finish))
     assert finish.numbers["accuracy"] == 0.5
     assert {name: value for name, value in finish.numbers.items() if name.startswith("adapted/")} == {

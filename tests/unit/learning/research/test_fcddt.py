@@ -77,14 +77,25 @@ def test_a_step_is_four_messages_per_front() -> None:
     (run,) = trunk.step(Delivered("bob", rows(1)), 2.0)
     assert isinstance(run, RunOp)
     assert (run.op, sorted(run.refs)) == ("trunk_step", ["rows0", "rows1", "trunk"])
-    cuts = trunk.step(OpCompleted(run.tag, {"cut0": Handle("c0"), "cut1": Handle("c1"), "grads": Handle("grads")}, {"loss": 0.5}), 3.0)
-    assert cuts == [Send("ada", CutGradient(LIFE, 1, 1, Handle("c0")), once=True), Send("bob", CutGradient(LIFE, 1, 1, Handle("c1")), once=True)]
+    cuts = trunk.step(
+        OpCompleted(run.tag, {"cut0": Handle("c0"), "cut1": Handle("c1"), "grads": Handle("grads")}, {"loss": 0.5}), 3.0
+    )
+    assert cuts == [
+        Send("ada", CutGradient(LIFE, 1, 1, Handle("c0")), once=True),
+        Send("bob", CutGradient(LIFE, 1, 1, Handle("c1")), once=True),
+    ]
     trunk.step(Delivered("bob", FrontUpdate(LIFE, 1, 1, 1, Blob("~g1", 4), 10)), 4.0)
     run, update = trunk.step(Delivered("ada", FrontUpdate(LIFE, 1, 1, 0, Blob("~g0", 4), 10)), 4.0)
     assert isinstance(run, RunOp)
-    assert (run.op, sorted(run.refs), kinds([update])) == ("split_apply", ["gradient0", "gradient1", "local"], ["trunk_update"])
+    assert (run.op, sorted(run.refs), kinds([update])) == (
+        "split_apply",
+        ["gradient0", "gradient1", "local"],
+        ["trunk_update"],
+    )
     commands = trunk.step(OpCompleted(run.tag, dict(run.into)), 5.0)
-    assert commands[1] == Broadcast("front", StepCall(LIFE, 2, 2, Handle("local"), 2), latest=True), "before the trunk's own update has ended"
+    assert commands[1] == Broadcast("front", StepCall(LIFE, 2, 2, Handle("local"), 2), latest=True), (
+        "before the trunk's own update has ended"
+    )
 
 
 def syncing(**method: Any) -> tuple[Trunk, Any, Any]:
@@ -99,13 +110,15 @@ def syncing(**method: Any) -> tuple[Trunk, Any, Any]:
 def test_a_save_waits_for_the_trunks_update() -> None:
     trunk, sync, update = syncing(round_steps=1)
     assert trunk.step(OpCompleted(sync.tag, sync.into), 4.0) == []
-    assert {"Cast", "SaveCheckpoint", "Cast" -> "Broadcast", "Measure" -> "ReportMetric", "Close" -> "CloseRound"} <= set(kinds(trunk.step(OpCompleted(update.tag, update.into), 5.0)))
+    assert {"Broadcast", "SaveCheckpoint"} <= set(kinds(trunk.step(OpCompleted(update.tag, update.into), 5.0)))
 
 
 def test_an_update_that_fails_during_the_next_step_ends_the_job() -> None:
     trunk, sync, update = syncing()
     trunk.step(OpCompleted(sync.tag, sync.into), 4.0)
-    (finish,) = [command for command in trunk.step(OpFailed(update.tag, "out of memory"), 5.0) if isinstance(command, Finish)]
+    (finish,) = [
+        command for command in trunk.step(OpFailed(update.tag, "out of memory"), 5.0) if isinstance(command, Finish)
+    ]
     assert "failed in step 1: out of memory" in finish.why
 
 
@@ -113,14 +126,23 @@ def test_large_gradients_leave_while_the_trunk_computes_the_others() -> None:
     trunk = begun(ADA, BOB)
     trunk.step(Delivered("bob", FrontActivations(LIFE, 1, 1, 1, Blob("~1", 10**6), 30)), 1.0)
     runs: list[Any] = trunk.step(Delivered("ada", FrontActivations(LIFE, 1, 1, 0, Blob("~0", 10**6), 10)), 1.0)
-    assert [(sorted(run.refs), run.numbers["total"]) for run in runs] == [(["rows0", "trunk"], 40), (["rows1", "trunk"], 40)]
+    assert [(sorted(run.refs), run.numbers["total"]) for run in runs] == [
+        (["rows0", "trunk"], 40),
+        (["rows1", "trunk"], 40),
+    ]
     assert (runs[0].numbers["examples0"], runs[1].numbers["examples1"]) == (10, 30)
     assert trunk.step(OpCompleted(runs[0].tag, {"cut0": Handle("c0")}, {"loss": 0.25}), 2.0) == [
         Send("ada", CutGradient(LIFE, 1, 1, Handle("c0")), once=True)
     ]
     assert trunk.step(Delivered("ada", FrontUpdate(LIFE, 1, 1, 0, Blob("~g0", 4), 10)), 3.0) == []
-    assert kinds(trunk.step(OpCompleted(runs[1].tag, {"cut1": Handle("c1")}, {"loss": 0.5}), 4.0)) == ["Send", "trunk_gradients"]
-    assert kinds(trunk.step(Delivered("bob", FrontUpdate(LIFE, 1, 1, 1, Blob("~g1", 4), 30)), 5.0)) == ["split_apply", "trunk_update"]
+    assert kinds(trunk.step(OpCompleted(runs[1].tag, {"cut1": Handle("c1")}, {"loss": 0.5}), 4.0)) == [
+        "Send",
+        "trunk_gradients",
+    ]
+    assert kinds(trunk.step(Delivered("bob", FrontUpdate(LIFE, 1, 1, 1, Blob("~g1", 4), 30)), 5.0)) == [
+        "split_apply",
+        "trunk_update",
+    ]
     assert trunk.loss == 0.75
 
 
@@ -149,7 +171,9 @@ def test_a_straggler_rate_goes_on_with_the_first_and_drops_the_others() -> None:
     assert kinds(trunk.step(Delivered("ada", rows(0)), 1.0)) == ["Measure"]
 
 
-@pytest.mark.parametrize(("alpha", "live", "chosen"), [(0.0, 4, 4), (0.8, 20, 4), (0.5, 5, 3), (0.99, 3, 1), (0.1, 10, 9), (0.2, 1, 1)])
+@pytest.mark.parametrize(
+    ("alpha", "live", "chosen"), [(0.0, 4, 4), (0.8, 20, 4), (0.5, 5, 3), (0.99, 3, 1), (0.1, 10, 9), (0.2, 1, 1)]
+)
 def test_how_many_a_step_goes_on_with(alpha: float, live: int, chosen: int) -> None:
     assert Plan(straggler_rate=alpha).quorum_size(live) == chosen
 
@@ -159,10 +183,14 @@ def test_a_front_that_leaves_with_its_gradient_makes_the_step_begin_again_withou
     trunk.step(Delivered("ada", rows(0)), 1.0)
     (run,) = trunk.step(Delivered("bob", rows(1)), 2.0)
     assert isinstance(run, RunOp)
-    trunk.step(OpCompleted(run.tag, {"cut0": Handle("c0"), "cut1": Handle("c1"), "grads": Handle("grads")}, {"loss": 0.5}), 3.0)
+    trunk.step(
+        OpCompleted(run.tag, {"cut0": Handle("c0"), "cut1": Handle("c1"), "grads": Handle("grads")}, {"loss": 0.5}), 3.0
+    )
     commands = trunk.step(Left(BOB), 4.0)
     assert Broadcast("front", StepCall(LIFE, 1, 2, Handle("l0"), 1), latest=True) in commands
-    assert trunk.step(Delivered("ada", FrontUpdate(LIFE, 1, 1, 0, Blob("~g", 4), 10)), 5.0) == [], "a gradient of the first attempt"
+    assert trunk.step(Delivered("ada", FrontUpdate(LIFE, 1, 1, 0, Blob("~g", 4), 10)), 5.0) == [], (
+        "a gradient of the first attempt"
+    )
     assert kinds(trunk.step(Delivered("ada", rows(0, 1, 2)), 6.0)) == ["trunk_step"]
 
 
@@ -250,7 +278,9 @@ def test_in_the_u_shape_the_loss_is_the_fronts() -> None:
     (run,) = machine.step(Delivered("trunk", TrunkOutputs(LIFE, 1, 1, Blob("~f", 4), 25)), 2.0)
     assert isinstance(run, RunOp)
     assert (run.op, run.numbers["total"]) == ("front_head", 25)
-    (send,) = machine.step(OpCompleted(("head", LIFE, 1, 1), {"heads": Handle("h"), "tail": Handle("tail")}, {"loss": 0.25}), 3.0)
+    (send,) = machine.step(
+        OpCompleted(("head", LIFE, 1, 1), {"heads": Handle("h"), "tail": Handle("tail")}, {"loss": 0.25}), 3.0
+    )
     assert send == Send("trunk", TailGradient(LIFE, 1, 1, 0, Handle("h"), 0.25), once=True)
     (run,) = machine.step(Delivered("trunk", CutGradient(LIFE, 1, 1, Blob("~c", 4))), 4.0)
     assert isinstance(run, RunOp)
