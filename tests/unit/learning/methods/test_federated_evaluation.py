@@ -94,7 +94,7 @@ def test_no_label_leaves_a_u_shaped_front_and_no_weight_of_the_trunk_reaches_it(
     post = InlineRun._send
 
     def noted(inline: InlineRun, name: str, targets: list[str], message: Any) -> None:
-        for key in ("local", "rows", "features"):
+        for key in ("front_weights", "gradient_or_weights", "activations", "features"):
             if hasattr(message, key):
                 sent.setdefault(type(message).__name__, set()).update(inline._value(name, getattr(message, key)))
         post(inline, name, targets, message)
@@ -110,7 +110,7 @@ def test_the_best_round_is_kept_with_the_weights_that_were_evaluated(tmp_path: P
     _, inline, backend = finished(
         replace(job, evaluation=replace(job.evaluation, keep_every=1)), uncut.write_toy_data(tmp_path)
     )
-    kept = inline._value("trunk", inline.machines["trunk"].ledger.kept[1])  # type: ignore[attr-defined]
+    kept = inline._value("trunk", inline.machines["trunk"].round_log.kept[1])  # type: ignore[attr-defined]
     check_classifier(inline.closed_rounds[1].numbers, backend, lambda x: outputs_of(kept, x))
 
 

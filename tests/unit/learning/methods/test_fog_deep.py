@@ -216,7 +216,7 @@ def test_each_block_is_averaged_in_its_own_rounds(peers: tuple[Peer, ...], seed:
     model, (shallow, deep) = model_of(schedule, finish), by_hand(5)
     assert model["shallow"][0] == pytest.approx(shallow, rel=1e-9)
     assert model["fc1"][0] == pytest.approx(deep, rel=1e-9)
-    assert schedule.sent.get("Lacking", 0) == 0
+    assert schedule.sent.get("MissingBlocksRequest", 0) == 0
 
 
 @pytest.mark.slow
@@ -233,7 +233,7 @@ def test_sideways_too(peers: tuple[Peer, ...], uplink: str):
 def test_only_whole_rounds_carry_the_deep_blocks():
     _, _, watch = run(tree(2, 3), job(mode="vertical"), 0, FaultRates(duplicate=0.0))
     for number in range(1, ROUNDS + 1):
-        up = {blocks for kind, root, blocks in watch.sizes if kind == "Contribution" and root == number}
+        up = {blocks for kind, root, blocks in watch.sizes if kind == "MemberUpdate" and root == number}
         down = {blocks for kind, root, blocks in watch.sizes if kind == "Call" and root == number}
         assert up == {2 if number in WHOLE else 1}
         assert down == {2 if number == 1 or number - 1 in WHOLE else 1}
@@ -342,8 +342,8 @@ def test_a_newcomer_in_the_middle_gets_a_whole_model_once():
     for seed in range(12):
         schedule, finish, watch = run(tree(2, 2), job(mode="vertical"), seed, FaultRates(duplicate=0.0, absent=("t3",)))
         assert model_of(schedule, finish) == watch.rounds[ROUNDS]
-        asked += schedule.sent.get("Lacking", 0)
-        assert [kind for kind, _, _ in watch.sizes].count("base") <= schedule.sent.get("Lacking", 0)
+        asked += schedule.sent.get("MissingBlocksRequest", 0)
+        assert [kind for kind, _, _ in watch.sizes].count("base") <= schedule.sent.get("MissingBlocksRequest", 0)
     assert asked, "it never came in the middle: the test shows nothing"
 
 
@@ -354,7 +354,7 @@ def test_clusters_that_were_not_chosen_get_what_they_missed(seed: int):
         tree(2, 2, 2), job(mode="vertical", clusters=0.5), seed, FaultRates(duplicate=0.2, crashes=seed % 4)
     )
     assert model_of(schedule, finish) == watch.rounds[ROUNDS]
-    assert schedule.sent["Lacking"] > 0
+    assert schedule.sent["MissingBlocksRequest"] > 0
 
 
 def test_a_job_that_is_stopped_between_whole_rounds_hands_out_a_whole_model():

@@ -385,7 +385,7 @@ def test_a_neighbour_that_trains_for_long_is_no_dead_link():
             slow.ops.remove(each)
         schedule.take_action()
         slow.ops.extendleft(reversed(held))
-    assert schedule.sent["Silent"] >= 2, "nobody asked: the test shows nothing"
+    assert schedule.sent["SilentNeighbours"] >= 2, "nobody asked: the test shows nothing"
     finish = schedule.run()
     assert "broken_links" not in schedule.measured
     assert sum(weights_of(schedule, finish)[1:]) == pytest.approx(1.0)

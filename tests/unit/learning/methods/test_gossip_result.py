@@ -220,10 +220,10 @@ def test_a_restored_observer_collects_again_also_from_a_checkpoint_that_had_aske
     end = Ending()
     old = end.observer
     end.observer = Observer(
-        round_log=old.ledger,
+        round_log=old.round_log,
         seed=0,
-        live_peer_progress=old.peers,
-        progress_by_peer=old.told,
+        live_peer_progress=old.live_peer_progress,
+        progress_by_peer=old.progress_by_peer,
         model_requests={ROUNDS: "peer-1"},
     )
     end.said.clear()
@@ -262,9 +262,9 @@ def test_a_peer_that_skips_to_the_end_tells_when_it_last_trained(trained: bool, 
     me.step(OpCompleted(("init",), {"weights": Handle("w")}, {"examples": 7.0}), 0.0)
     if trained:
         me.step(Delivered("peer-1", SyncAnnouncement(me.membership_id, 1, True, 1)), 0.0)
-        me.step(OpCompleted(("trained", me.begun), {"weights": Handle("x")}, {"examples": 7.0}), 1.0)
+        me.step(OpCompleted(("trained", me.training_count), {"weights": Handle("x")}, {"examples": 7.0}), 1.0)
     me.step(Delivered("peer-1", SyncAnnouncement(me.membership_id, 6, False, 2)), 2.0)
-    assert me.done == 5
+    assert me.rounds_done == 5
     assert me.step(Delivered("observer", ModelRequest(5)), 3.0) == [
         Send("observer", ModelReply(5, Handle("x" if trained else "w"), at, 7))
     ]

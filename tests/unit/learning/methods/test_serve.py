@@ -277,7 +277,7 @@ def test_no_story_holds_inputs():
     worker, secret = serving(), InferRequest((InferTensor("x", "FP32", (1, 3), b"secretsecret"),))
     worker.reply_to(secret)
     story = "\n".join(worker.host.recent_events())
-    assert "Requested" in story and "Infer" not in story and "secret" not in repr(secret)
+    assert "RequestReceived" in story and "Infer" not in story and "secret" not in repr(secret)
 
 
 @pytest.mark.thorough

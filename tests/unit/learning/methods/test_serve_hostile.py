@@ -84,7 +84,7 @@ def test_repeated_and_late_scores_answer_no_other_request() -> None:
     chain.step(ENTRY, *[Delivered(LAST, scores)] * 2)
     for incarnation in (1, 2):
         (ticket,) = chain.send_requests(other := rows_request(incarnation, rows=2))
-        chain.step(ENTRY, Delivered(LAST, scores), Delivered(LAST, BatchDeclined(scores.flight, "late")))
+        chain.step(ENTRY, Delivered(LAST, scores), Delivered(LAST, BatchDeclined(scores.batch_id, "late")))
         assert ticket not in chain.replies
         chain.deliver_all()
         assert is_correct_answer(other, chain.replies[ticket]) and is_correct_answer(REQUEST, chain.replies[first])
@@ -240,7 +240,9 @@ def test_no_message_of_a_task_makes_another_raise_or_leaves_a_request_without_it
             to,
             Delivered(
                 sender,
-                replace(message, flight=onward.batch_id + message.flight) if hasattr(message, "flight") else message,
+                replace(message, batch_id=onward.batch_id + message.batch_id)
+                if hasattr(message, "batch_id")
+                else message,
             ),
         )
     chain.wait(10.0)

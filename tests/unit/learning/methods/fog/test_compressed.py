@@ -134,7 +134,7 @@ def test_below_the_compressed_layers_clusters_average_as_the_job_says(compressed
     )
     plain = Played(job(None, 2, method), tree(2, 2, between=2), book=VectorOracle)
     assert exact.receivers(CodedClusterCall) == lean and not exact.receivers(Call) & lean
-    assert exact.schedule.sent["Share"] == plain.schedule.sent["Share"] > 0
+    assert exact.schedule.sent["ConsensusShare"] == plain.schedule.sent["Share"] > 0
     assert exact.book.form.flatten(exact.weights) == pytest.approx(plain.book.form.flatten(plain.weights), abs=1e-6)
 
 
@@ -155,7 +155,7 @@ def test_the_books_balance_through_crashes_lost_disks_and_fall_backs(seed: int):
     assert [record.round for record in played.schedule.hosts["root"].history] == list(range(1, 9))
     balance, receipts = played.book.balance(played.book.encode(played.weights)), played.root.compressed.receipts
     assert balance.error <= TOLERANCE
-    assert receipts.lost == pytest.approx(sum(balance.lost_norms), abs=TOLERANCE)
+    assert receipts.lost_norm == pytest.approx(sum(balance.lost_norms), abs=TOLERANCE)
 
 
 @pytest.mark.thorough

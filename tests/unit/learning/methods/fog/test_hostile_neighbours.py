@@ -94,14 +94,14 @@ def test_a_head_relies_on_a_neighbour_again_when_it_is_a_new_instance():
     assert direct == {first} and {first, *served} == {"t0", "t1", "t2"}
     for name in served:
         head.receive_message(name, RelayMissed(1, head.call_state.lineage), 1.0)
-    assert head.call_state.failed == (), "so soon they had the weights from elsewhere, such as a copy of a Save"
+    assert head.call_state.failed_relays == (), "so soon they had the weights from elsewhere, such as a copy of a Save"
     assert opened(1) == (first, served, {first})
     for name in served:
         head.receive_message(name, RelayMissed(1, head.call_state.lineage), 40.0)
-    assert {pair[0] for pair in head.call_state.failed} == {first}
+    assert {pair[0] for pair in head.call_state.failed_relays} == {first}
     assert opened(1) == ("", (), {"t0", "t1", "t2"}), "the same member is first, and asked for nothing"
     late = head.on_joined(replace(next(peer for peer in peers if peer.task == first), incarnation=9), 2.0)
-    assert late and head.call_state.failed == ()
+    assert late and head.call_state.failed_relays == ()
     assert opened(1) == (first, served, {first})
 
 

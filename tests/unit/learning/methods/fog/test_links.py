@@ -23,7 +23,7 @@ def test_a_link_that_is_silent_is_left_out_and_the_consensus_begins_again():
         schedule.messages = [
             x
             for x in schedule.messages
-            if not (type(x.message).__name__ == "Share" and {x.sender, x.to} == {"t0", "t1"})
+            if not (type(x.message).__name__ == "ConsensusShare" and {x.sender, x.to} == {"t0", "t1"})
         ]
 
     while schedule.hosts["root"].finished is None:
@@ -59,7 +59,7 @@ def test_a_link_that_was_silent_is_left_out_of_later_rounds_until_one_of_its_end
         schedule.messages = [
             x
             for x in schedule.messages
-            if not (type(x.message).__name__ == "Share" and {x.sender, x.to} == {"t0", "t1"})
+            if not (type(x.message).__name__ == "ConsensusShare" and {x.sender, x.to} == {"t0", "t1"})
         ]
         if not again and schedule.root_saved == 3:
             again = True
@@ -90,7 +90,7 @@ def test_links_that_the_cluster_cannot_do_without_are_tried_again():
 def test_d2d_sends_one_vector_down_and_one_up_per_cluster():
     schedule, _, _ = run(tree(5, 5), job(rounds=4, mode="d2d", consensus={"turns": 3}), 0, FaultRates(duplicate=0.0))
     # each round: 2 calls to the aggregators' first … (the root's cluster is d2d, too, but its members are of two sites: vertical)
-    assert schedule.sent["Contribution"] == 4 * (2 + 2)
+    assert schedule.sent["MemberUpdate"] == 4 * (2 + 2)
     assert schedule.sent["Call"] == 4 * (2 + 10)
 
 
@@ -116,7 +116,7 @@ def test_the_head_calls_each_member_and_sends_the_weights_to_one_who_passes_them
     (first,) = (name for name, deferred in calls.items() if not deferred)
     assert sorted(passed) == sorted((first, name) for name in calls if name != first)
     assert schedule.sent["Call"] == len(calls) == 4
-    assert schedule.now < 30.0 and "Unserved" not in schedule.sent
+    assert schedule.now < 30.0 and "RelayMissed" not in schedule.sent
 
 
 @pytest.mark.slow

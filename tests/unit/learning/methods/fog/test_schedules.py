@@ -180,7 +180,7 @@ def test_a_slot_that_misses_the_last_in_block_round_still_counts_in_the_block(se
     while schedule.hosts["root"].finished is None:
         schedule.take_action()
         aggregator: Any = schedule.hosts["a0"].machine
-        if aggregator.block == 1 and schedule.hosts["t1"].peer.live:
+        if aggregator.subrounds_done == 1 and schedule.hosts["t1"].peer.live:
             schedule._kill("t1", publish=True)
     record = schedule.hosts["root"].history[0]
     assert record.numbers["slots"] == 4

@@ -161,7 +161,7 @@ def test_a_flood_takes_one_place_in_a_round_and_a_false_version_none():
     first = desk.update(0)
     desk.give(first)
     for turn in range(50):
-        assert [type(command) for command in desk.give(desk.update(0, turn=turn))] == [ReportMetric]
+        assert [type(command) for command in desk.give(desk.update(0, local_round=turn))] == [ReportMetric]
     assert reasons(desk.give(first)) == ["repeated"] and reasons(desk.give(Delivered("rater", first.message))) == [
         "bad"
     ]
@@ -283,7 +283,7 @@ def test_a_trainer_that_cannot_follow_the_coded_changes_gets_the_whole_model_onc
     server = Desk(compression={"up": {"ternary": 0.1}}).server
     behind = Delivered("trainer-1", FullModelRequest(1))
     (answer,) = server.step(behind, 0.0)
-    assert isinstance(answer, Send) and answer.message.model.whole == MODEL and server.step(behind, 0.0) == []
+    assert isinstance(answer, Send) and answer.message.model.full_model == MODEL and server.step(behind, 0.0) == []
     trainer = BufferTrainer(
         1, 5, compressed=CompressedBufferTrainerChannel(1, Scheme("ternary", 0.1), 0, ModelFollower(), Residual())
     )
@@ -462,7 +462,7 @@ def test_a_node_that_cannot_follow_gets_the_evaluated_model_whole_once_and_repor
     trainer = BufferTrainer(1, 5, evaluations=TrainerEvaluations(1))
     behind: Any = trainer.step(Delivered("server", replace(desk.asked[1][0], model=ModelDelivery(7))), 0.0)[0]
     whole: Any = desk.give(Delivered("trainer-1", behind.message))[0]
-    assert whole.message.model.whole == MODEL and desk.give(Delivered("trainer-1", behind.message)) == []
+    assert whole.message.model.full_model == MODEL and desk.give(Delivered("trainer-1", behind.message)) == []
     following: Any = trainer.step(Delivered("server", whole.message), 0.0)[0]
     failure: Any = trainer.step(OpFailed(following.tag, "other bits"), 0.0)[0]
     desk.give(Delivered("trainer-1", failure.message))

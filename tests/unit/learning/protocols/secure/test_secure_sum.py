@@ -73,7 +73,7 @@ def ask(run, request, task="0"):
 )
 def test_the_sum_is_that_of_fedavg(nodes, gone, at, size):
     run, updates = summing(nodes, size)
-    run.secrets["2"] = replace(run.secrets["2"], aes=nodes != 3)
+    run.secrets["2"] = replace(run.secrets["2"], has_aes_instructions=nodes != 3)
     opened = run.run(without(gone, at))
     counted = updates if at is UnmaskRequest else updates[gone:]
     mean = np.average([model["w"] for model, _ in counted], axis=0, weights=[n for _, n in counted])
@@ -201,7 +201,7 @@ def test_a_head_that_asks_twice_learns_nothing_unless_a_member_does_not_save(mon
             "too few members",
         ),
         (MaskRequest, lambda said: replace(said, shares=said.shares | {3: bytes(80)}), "slot 3 were altered"),
-        (UnmaskRequest, lambda said: replace(said, counted=(0, 1, 1)), "too few members"),
+        (UnmaskRequest, lambda said: replace(said, counted_slots=(0, 1, 1)), "too few members"),
         (RevealedShares, lambda said: replace(said, shares=said.shares | {0: bytes(32)}), "masks do not cancel"),
         (KeyOffer, lambda said: replace(said, keys=replace(said.keys, slot=9)), "wrong slots"),
     ],

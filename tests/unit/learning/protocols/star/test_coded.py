@@ -246,7 +246,7 @@ def test_a_trainer_that_is_always_late_keeps_two_rounds_in_its_residual_and_no_m
             ]
 
     the_job = job({"up": {"quantize": 8}}, 10, stragglers={"deadline_s": 10})
-    _, schedule = finished(the_job, watch=lose_updates)
+    _, schedule = finished(the_job, on_step=lose_updates)
     assert trainings == [1, 2, 10]
     assert [record.updates for record in schedule.hosts["server"].history] == [3] * 8 + [4, 4]
     assert max(schedule.imbalances().values()) <= 1e-6

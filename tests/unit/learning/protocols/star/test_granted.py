@@ -58,7 +58,7 @@ def called(commands: list[Command]) -> list[str]:
 def test_nothing_moves_the_round_before_the_answer_and_a_restored_server_takes_it():
     server = asking()
     assert [server.step(event, 0.0) for event in (TimerFired(), Joined(ADA), Left(CYD))] == [[], [], []]
-    assert command_names(server.step(Delivered("ada", update(0)), 0.0)) == ["Measure"]
+    assert command_names(server.step(Delivered("ada", update(0)), 0.0)) == ["ReportMetric"]
     assert (waiting := server.waiting(0.0)) is not None and waiting.what == "a grant of the link"
     restored = msgspec.msgpack.decode(msgspec.msgpack.encode(server), type=Server)
     assert called(answer(restored, silent=(1,))) == ["ada"]
@@ -68,9 +68,9 @@ def test_nothing_moves_the_round_before_the_answer_and_a_restored_server_takes_i
 def test_only_a_granted_update_without_an_error_counts():
     server = asking()
     assert called(answer(server, silent=(2,), garbled=(1,))) == ["ada", "bob"]
-    assert command_names(server.step(Delivered("cyd", update(2)), 1.0)) == ["Measure"]
+    assert command_names(server.step(Delivered("cyd", update(2)), 1.0)) == ["ReportMetric"]
     assert command_names(server.step(Delivered("ada", update(0)), 1.0)) == ["accumulate"]
-    assert command_names(server.step(Delivered("bob", update(1)), 2.0)) == ["Measure", "mean"]
+    assert command_names(server.step(Delivered("bob", update(1)), 2.0)) == ["ReportMetric", "mean"]
     server.step(OpCompleted(("weights", 1), {"weights": Handle("w1")}), 3.0)
     assert (record := server.round_log.record(1)) is not None
     assert (record.slots, record.unchosen) == (Slots.of(0).bits(), Slots.of(2).bits())
@@ -80,9 +80,9 @@ def test_a_round_of_garbled_updates_closes_with_its_weights_and_they_do_not_coun
     server = asking(stragglers=Stragglers(late="accept", late_rounds=2), server_optimizer="momentum")
     answer(server, silent=(1, 2), garbled=(0,))
     assert command_names(server.step(Delivered("ada", update(0)), 1.0)) == [
-        "Measure",
-        "Save",
-        "Measure",
+        "ReportMetric",
+        "SaveCheckpoint",
+        "ReportMetric",
         "grant",
         "evaluate",
     ]
@@ -96,7 +96,7 @@ def test_the_link_is_asked_for_substitutes_and_the_round_closes_if_it_has_none()
     assert asked(server.step(Left(ADA), 1.0)) == [1, 2]
     assert called(answer(server, silent=(2,))) == ["bob"]
     assert asked(server.step(Left(BOB), 2.0)) == [2]
-    assert "Save" in command_names(answer(server, silent=(2,)))
+    assert "SaveCheckpoint" in command_names(answer(server, silent=(2,)))
 
 
 def test_the_job_fails_if_no_node_that_may_send_can_train():

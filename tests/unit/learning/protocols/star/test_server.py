@@ -46,7 +46,7 @@ def test_every_update_is_added_as_it_comes_and_the_last_one_closes_the_round() -
     last = server.step(Delivered("bob", update(1)), 2.0)
     assert command_names(last) == ["accumulate", "mean"]
     after = server.step(OpCompleted(("weights", 1), {"weights": Handle("w1")}), 3.0)
-    assert command_names(after) == ["Save", "Measure", "Measure", "Cast", "evaluate"]
+    assert command_names(after) == ["SaveCheckpoint", "ReportMetric", "ReportMetric", "Broadcast", "evaluate"]
     assert after[0] == SaveCheckpoint(1)
 
 
@@ -143,10 +143,10 @@ def test_a_trainer_speaks_for_its_own_slot_only() -> None:
 def test_a_repeated_update_is_not_added() -> None:
     server = started_server(ADA, BOB)
     server.step(Delivered("ada", update(0)), 1.0)
-    assert command_names(server.step(Delivered("ada", update(0)), 2.0)) == ["Measure"]
+    assert command_names(server.step(Delivered("ada", update(0)), 2.0)) == ["ReportMetric"]
     assert command_names(
         server.step(Delivered("agg", Update(1, Blob("~x", 4), 99, Slots.of(0, 2), branch=BRANCH)), 2.0)
-    ) == ["Measure"], "an overlapping set counts as repeated"
+    ) == ["ReportMetric"], "an overlapping set counts as repeated"
 
 
 def test_a_late_update_is_dropped_or_counts_less_in_the_next_round() -> None:
@@ -154,8 +154,8 @@ def test_a_late_update_is_dropped_or_counts_less_in_the_next_round() -> None:
         server = started_server(ADA, BOB, stragglers=Stragglers(deadline_s=5.0, late=late, staleness=1.0))
         server.step(Delivered("ada", update(0)), 1.0)
         server.step(TimerFired(), 5.0)
-        assert command_names(server.step(Delivered("bob", update(1)), 5.5)) == ["Measure"], "while averaging"
-        assert command_names(server.step(Delivered("bob", update(1)), 5.6)) == ["Measure"], "and repeated"
+        assert command_names(server.step(Delivered("bob", update(1)), 5.5)) == ["ReportMetric"], "while averaging"
+        assert command_names(server.step(Delivered("bob", update(1)), 5.6)) == ["ReportMetric"], "and repeated"
         server.step(OpCompleted(("weights", 1), {"weights": Handle("w1")}), 6.0)
         msgspec.msgpack.decode(msgspec.msgpack.encode(server), type=Server)
         commands = server.step(Delivered("ada", update(0, 2, branch=server.branch)), 7.0)
@@ -225,9 +225,9 @@ def test_after_the_last_round_it_evaluates_and_finishes() -> None:
     server = started_server(ADA, rounds=1)
     server.step(Delivered("ada", update(0)), 1.0)
     assert command_names(server.step(OpCompleted(("weights", 1), {"weights": Handle("w1")}), 2.0)) == [
-        "Save",
-        "Measure",
-        "Measure",
+        "SaveCheckpoint",
+        "ReportMetric",
+        "ReportMetric",
         "evaluate",
     ]
     commands = server.step(OpCompleted(("rated", 1), {}, {"accuracy": 0.97, "loss": 0.1}), 3.0)
@@ -248,4 +248,6 @@ def test_the_server_optimizer_gets_old_weights_mean_and_moments() -> None:
 def test_a_server_that_comes_back_goes_on_in_the_round_of_its_save() -> None:
     server = started_server()
     again = msgspec.msgpack.decode(msgspec.msgpack.encode(server), type=Server)
-    assert command_names(again.step(Restored(0, (SERVER, ADA)), 1.0)) == ["Cast"], "it was saved while nobody was there"
+    assert command_names(again.step(Restored(0, (SERVER, ADA)), 1.0)) == ["Broadcast"], (
+        "it was saved while nobody was there"
+    )

@@ -72,7 +72,7 @@ def test_a_trainer_holds_neither_a_large_model_nor_its_update() -> None:
 @pytest.mark.parametrize(
     "state",
     [
-        {"late": "accept"},
+        {"late_policy": "accept"},
         {"plan": StarSettings(layers=["f1"])},
         {"sharer": SampleSharer(0)},
         {"ops": TrainerOps(keeps=True)},
@@ -140,13 +140,13 @@ def test_a_slow_trainer_skips_to_the_newest_round() -> None:
     for number in (1, 2, 3):
         machine.step(Delivered("server", RoundCall(number, Blob("w", 4))), 1.0)
     commands = machine.step(TRAINED, 9.0)
-    assert command_names(commands) == ["Measure", "train"], "the update of the closed round would not count"
+    assert command_names(commands) == ["ReportMetric", "train"], "the update of the closed round would not count"
     assert commands[-1].tag == ("trained", 3)
     machine = trainer(stragglers=Stragglers(quorum=0.5, late="accept"))
     for number in (1, 3, 2):
         machine.step(Delivered("server", RoundCall(number, Blob("w", 4))), 1.0)
     commands = machine.step(TRAINED, 9.0)
-    assert command_names(commands) == ["Save", "Send", "Measure", "train"]
+    assert command_names(commands) == ["SaveCheckpoint", "Send", "ReportMetric", "train"]
     assert commands[-1].tag == ("trained", 3)
 
 
@@ -163,7 +163,7 @@ def test_an_update_from_weights_that_the_server_before_lost_does_not_count() -> 
     """It closed round 1, called round 2 and was lost with its Save; the one that follows closed round 1 again, with other updates."""
     server = started_server(ADA, BOB)
     lost = Update(1, Blob("~x", 4), 10, Slots.of(0), {"loss": 1.0}, branch="lost")
-    assert command_names(server.step(Delivered("ada", lost), 2.0)) == ["Measure"]
+    assert command_names(server.step(Delivered("ada", lost), 2.0)) == ["ReportMetric"]
     waiting = server.waiting(2.5)
     assert waiting is not None and waiting.who == ("ada", "bob"), "its slot is still open"
     assert command_names(server.step(Delivered("ada", update(0)), 3.0))[0] == "accumulate"
@@ -197,7 +197,7 @@ def test_what_was_trained_for_a_server_that_was_lost_counts_if_the_same_weights_
     lost = closed_with(0, 1, 2).branch
     server = started_server(ADA, BOB, CYD, stragglers=Stragglers(deadline_s=5.0))
     assert server.step(Delivered("cyd", update(2, 2, branch=lost)), 0.5) == [], "it waits for round 2"
-    assert command_names(server.step(Delivered("cyd", update(2, 99, branch=lost)), 0.5)) == ["Measure"]
+    assert command_names(server.step(Delivered("cyd", update(2, 99, branch=lost)), 0.5)) == ["ReportMetric"]
     for slot in slots:
         server.step(Delivered(["ada", "bob", "cyd"][slot], update(slot)), 1.0)
     server.step(TimerFired(), 5.0)
@@ -205,7 +205,7 @@ def test_what_was_trained_for_a_server_that_was_lost_counts_if_the_same_weights_
     assert "accumulate" not in command_names(opening), "the Save in this step knows no sum"
     assert SetTimer(6.0) in opening
     server = msgspec.msgpack.decode(msgspec.msgpack.encode(server), type=Server)
-    assert command_names(server.step(TimerFired(), 6.0))[0] == ("accumulate" if slots == (0, 1, 2) else "Measure")
+    assert command_names(server.step(TimerFired(), 6.0))[0] == ("accumulate" if slots == (0, 1, 2) else "ReportMetric")
     waiting = server.waiting(6.5)
     assert waiting is not None and (waiting.have, waiting.need) == ((1, 3) if slots == (0, 1, 2) else (0, 3))
 
@@ -215,7 +215,7 @@ def test_a_round_that_is_called_anew_from_other_weights_is_trained_anew() -> Non
     machine.step(Delivered("server", RoundCall(2, Blob("lost", 4), branch="lost")), 1.0)
     assert machine.step(Delivered("server", RoundCall(2, Blob("kept", 4), branch="kept")), 1.5) == [], "one at a time"
     again = machine.step(OpCompleted(("trained", 2), {"weights": Handle("h1")}, {"examples": 12, "loss": 0.5}), 2.0)
-    assert command_names(again) == ["Measure", "train"], "the first is not sent: it would not count"
+    assert command_names(again) == ["ReportMetric", "train"], "the first is not sent: it would not count"
     done = machine.step(OpCompleted(("trained", 2), {"weights": Handle("h2")}, {"examples": 12, "loss": 0.5}), 3.0)
     assert [command.message.branch for command in done if isinstance(command, Send)] == ["kept"]
     assert machine.step(Delivered("server", RoundCall(2, Blob("kept", 4), branch="kept")), 4.0) == []

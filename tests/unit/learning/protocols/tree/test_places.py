@@ -83,7 +83,7 @@ def test_of_two_heads_with_one_slot_that_counts_which_has_it_by_the_table() -> N
     says(head, "a1", 1, 2, 3)
     says(head, "a2", 4, 5)
     assert counted(head) == {"a1": (1, 2, 3), "a2": (4, 5)} and head.phase == "averaging"
-    assert head.intake.strikes.refused == {}, "neither is to blame"
+    assert head.intake.strikes.refusal_counts == {}, "neither is to blame"
 
 
 def test_heads_that_exchanged_slots_do_not_wait_for_each_other() -> None:

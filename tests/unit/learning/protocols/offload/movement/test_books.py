@@ -148,7 +148,7 @@ def test_an_update_that_was_lost_with_its_trainer_does_not_return_to_the_residua
     storm = Wandering(job, CodedMovingRowsOracle(job, {}, SLOTS), SLOTS)
     while "trainer-1" not in storm.records or storm.records["trainer-1"].label < 2 * 4:
         storm.step()
-    assert storm.machines["trainer-1"].carried[4][1], "its update has rows of others"  # type: ignore[attr-defined]
+    assert storm.machines["trainer-1"].row_usage_by_round[4][1], "its update has rows of others"  # type: ignore[attr-defined]
     storm.lose("trainer-1")
     while storm.machines["server"].round < back_in:  # type: ignore[attr-defined]
         storm.step()

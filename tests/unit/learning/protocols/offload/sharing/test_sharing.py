@@ -223,7 +223,7 @@ def test_a_keeper_that_begins_anew_is_given_the_rows_again():
     while run.queue:
         run.step()
     sharers = [machine.sharer for name, machine in run.machines.items() if name.startswith("trainer")]  # type: ignore[attr-defined]
-    assert [(sharer.since, sharer.number) for sharer in sharers] == [(5, 1)] * 4 and held(run) == before
+    assert [(sharer.keeper_view, sharer.set_number) for sharer in sharers] == [(5, 1)] * 4 and held(run) == before
 
 
 def test_only_the_keeper_is_believed():
