@@ -13,7 +13,7 @@ from support.extension import install_method
 METHOD_SOURCE = """
 from msgspec import Struct
 from fog_common.runtime.machine import Machine
-from fog_learning.core.method import Headline, Method, Role
+from fog_learning.core.method import PrimaryMetric, Method, Role
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     turns: int = 3
@@ -23,7 +23,7 @@ class Dice(Machine):
 
 METHOD = Method(
     name="dice", title="Dice", source="none", plan=Plan, roles=(Role("dice", Dice, bound="free"),), messages=(), ops=(), root="dice",
-    build=lambda job, plan, peer: Dice(), headline=(Headline("sum", "sum of the dice"),), rounds=lambda job, plan: plan.turns,
+    build=lambda job, plan, peer: Dice(), headline=(PrimaryMetric("sum", "sum of the dice"),), rounds=lambda job, plan: plan.turns,
 )
 """
 

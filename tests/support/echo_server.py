@@ -61,17 +61,19 @@ class EchoWorker:
     """Serves pets:3. The id of a request may name a refusal (`refuse REASON`), or be `hold`: then the test answers by calling what is in `held_replies`."""
 
     def __init__(self, signature: Signature = SIGNATURE) -> None:
-        self.offering = ServedVersions("pets", 3, {3: signature, 4: signature}, 8_000_000)
+        self.served_versions = ServedVersions("pets", 3, {3: signature, 4: signature}, 8_000_000)
         self.held_replies: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self.url, self.counters = "", dict[str, float]()
 
-    def ask(self, request: InferRequest, on_reply: Callable[[InferReply], None], soon: object = None) -> None:
+    def submit_request(
+        self, request: InferRequest, on_reply: Callable[[InferReply], None], call_soon: object = None
+    ) -> None:
         self.last_request = request
         answer = InferAnswer(
             tuple(each for each in request.inputs if each.name in (request.outputs or [each.name])),
             request.version or 3,
         )
-        if problem := request_problem(request, self.offering.signatures[3]):
+        if problem := request_problem(request, self.served_versions.signatures[3]):
             on_reply(InferRefusal("bad_input", problem))
         elif request.id.startswith("refuse "):
             on_reply(InferRefusal(request.id.split()[1], "as asked"))

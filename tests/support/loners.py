@@ -51,7 +51,7 @@ class Done(Struct, frozen=True, tag="Done"):
 
 
 class RoundCounter(Machine):
-    ledger: RoundLog
+    round_log: RoundLog
     live: set[str] = field(default_factory=set)
     done: set[str] = field(default_factory=set)
 
@@ -59,19 +59,23 @@ class RoundCounter(Machine):
         match event:
             case Started(roster) | Restored(_, roster):
                 self.live = {peer.task for peer in roster if peer.slot >= 0}
-                return [] if self.ledger.over else [Broadcast("loner", Go(self.ledger.round or self.ledger.open()))]
+                return (
+                    []
+                    if self.round_log.over
+                    else [Broadcast("loner", Go(self.round_log.round or self.round_log.open()))]
+                )
             case Joined(peer):
                 self.live.add(peer.task)
-                return [Send(peer.task, Go(self.ledger.round))]
+                return [Send(peer.task, Go(self.round_log.round))]
             case Left(peer):
                 self.live.discard(peer.task)
-            case Delivered(sender, Done(round_number)) if round_number == self.ledger.round:
+            case Delivered(sender, Done(round_number)) if round_number == self.round_log.round:
                 self.done.add(sender)
-        if self.ledger.over or not self.done or self.live - self.done:
+        if self.round_log.over or not self.done or self.live - self.done:
             return []
-        self.done, self.ledger.over = set(), self.ledger.is_last_round
-        saved = [*self.ledger.close(RoundRecord(self.ledger.round, now)), SaveCheckpoint(self.ledger.round)]
-        return [*saved, Finish() if self.ledger.over else Broadcast("loner", Go(self.ledger.open()))]
+        self.done, self.round_log.over = set(), self.round_log.is_last_round
+        saved = [*self.round_log.close(RoundRecord(self.round_log.round, now)), SaveCheckpoint(self.round_log.round)]
+        return [*saved, Finish() if self.round_log.over else Broadcast("loner", Go(self.round_log.open()))]
 
     def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         return [Finish()]
@@ -115,14 +119,14 @@ class LocalTrainer(Machine):
 
 def build(job: JobFile, plan: Any, peer: Peer) -> Machine:
     return (
-        LocalTrainer(slot=peer.slot, derives=plan.takes_local_steps == "derived")
+        LocalTrainer(slot=peer.slot, derives=plan.own == "derived")
         if peer.slot >= 0
-        else RoundCounter(ledger=round_log_of(job))
+        else RoundCounter(round_log=round_log_of(job))
     )
 
 
 def personalised_kind(plan: Any) -> PersonalisationKind:
-    kind: PersonalisationKind = plan.takes_local_steps
+    kind: PersonalisationKind = plan.own
     return kind
 
 

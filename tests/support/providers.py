@@ -27,16 +27,16 @@ class InProcessProvider:
     def __init__(
         self, open_session: Callable[[bytes], Callable[[dict[str, Any]], Any]], process: InProcessProvider | None = None
     ) -> None:
-        self._open_session, self.process, self.reason, self.requests = open_session, process or self, None, 0
+        self._open_session, self.process, self.exit_reason, self.requests = open_session, process or self, None, 0
 
-    def graph(self) -> InProcessProvider | None:
-        return None if self.reason else InProcessProvider(self._open_session, self)
+    def new_graph(self) -> InProcessProvider | None:
+        return None if self.exit_reason else InProcessProvider(self._open_session, self)
 
     def load(self, content: bytes) -> None:
         self._run = self._open_session(content)
 
-    def run(self, outputs: list[str], feed: dict[str, Any], awaited: Any = None) -> Any:
-        self.process.requests += awaited is not None
+    def run(self, outputs: list[str], feed: dict[str, Any], is_awaited: Any = None) -> Any:
+        self.process.requests += is_awaited is not None
         return self._run(feed)
 
 
@@ -65,4 +65,6 @@ def load_model(backend: SessionBackend, kind: str) -> Callable[[], Any]:
     assert outputs["result"] == ""
     backend.providers.wait_until_idle()
     session = outputs["session"]
-    return (lambda: session.advance(ROWS).open) if "segment" in kind else lambda: session.run({"input": ROWS})[0]
+    return (
+        (lambda: session.advance(ROWS).pending_rows) if "segment" in kind else lambda: session.run({"input": ROWS})[0]
+    )

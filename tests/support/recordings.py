@@ -224,5 +224,5 @@ def without_unused_fields(stored: Any, machine: object) -> Any:
     return {
         name: value
         for name, value in stored.items()
-        if name not in RoundTally.__struct_fields__ and (name not in ("eras", "stock") or value)
+        if name not in RoundTally.__struct_encode_fields__ and (name not in ("eras", "stock") or value)
     }

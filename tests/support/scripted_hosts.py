@@ -59,9 +59,9 @@ def event_name(event: Any) -> str:
             return f"word {event.message.text}"
         case "Joined" | "Left":
             return f"{kind} {event.peer.task}"
-        case "Rewound":
-            return f"Rewound {event.label} {event.why}".rstrip()
-        case "Ran" | "Failed":
+        case "Restored":
+            return f"Restored {event.label} {event.why}".rstrip()
+        case "OpCompleted" | "OpFailed":
             return f"{kind} {event.tag[0]}"
     return kind
 

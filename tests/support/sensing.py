@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 from fog_common.energy.model import EnergyConfig
 from fog_common.energy.sensors import SENSORS
-sensors = [kind.found(EnergyConfig(), Path("/")) or kind.found(EnergyConfig(), Path(sys.argv[1])) for kind in SENSORS.values()]
+sensors = [kind.detect(EnergyConfig(), Path("/")) or kind.detect(EnergyConfig(), Path(sys.argv[1])) for kind in SENSORS.values()]
 print("sensors:", *(sensor.name for sensor in sensors if sensor and sensor.read_joules(0.0) is not None))
 """
 """Python; its argument is a folder in place of the root."""

@@ -32,7 +32,7 @@ def typer_lines(name: str, command: Any, parent: Any = None) -> Iterator[str]:
     for option in (each for each in parameters if each.param_type_name == "option"):
         for flag in (*option.opts, *option.secondary_opts):
             yield f"{name} {flag}" if option.is_flag else f"{name} {flag} VALUE"
-        yield from [f"{name} {option.opts[0]} VALUE (repeated)"] if option.round_multiple else []
+        yield from [f"{name} {option.opts[0]} VALUE (repeated)"] if option.multiple else []
         yield from (f"{name} {option.opts[0]}={choice}" for choice in _choices(option))
         yield from (
             f"{name} ${variable}"

@@ -158,10 +158,14 @@ def run_training_commands(collector: KeyCollector) -> None:
     patch.setattr(
         "fogctl.commands.logs._fetch_worker_log", lambda *_: WorkerLog(job="digits", node="node-1", lines=("a line",))
     )
-    patch.setattr("foglearn.result.described", lambda content, card: (content,))  # stand-in weights are no safetensors
+    patch.setattr(
+        "foglearn.result.with_model_card", lambda content, card: (content,)
+    )  # stand-in weights are no safetensors
     patch.setattr("fogctl.show.plot.save_plot", lambda status, out: None)
     patch.setattr("fogctl.loggers.base.require_library", lambda extra: None)
-    patch.setattr("fogctl.loggers.tensorboard.TensorBoardLogger", lambda *_: mock.Mock(place="logs", newest=2))
+    patch.setattr(
+        "fogctl.loggers.tensorboard.TensorBoardLogger", lambda *_: mock.Mock(location="logs", last_logged_round=2)
+    )
     patch.setattr("foglearn.data_stats._nodes_to_ask", lambda *_: ["node-1"])
     collector.run_commands("data stats digits")
     collector.run_commands("topology", "topology fog.yaml", "plan digits.yaml", "plan cut.yaml", "plan fog.yaml")
@@ -288,11 +292,11 @@ def run_simulation_commands(collector: KeyCollector) -> None:
     collector.run_commands("sweep digits.yaml --nodes 2 --grid train.lr=0.01,0.1")
     collector.connect(world := OperatedFleet(backend=_backend))
     world.wait(3.0)
-    fleet = mock.MagicMock(site_brokers={}, taps={"cloud": SimpleNamespace(bytes={"to": 1}, strays=0)})
+    fleet = mock.MagicMock(site_brokers={}, traffic_counters={"cloud": SimpleNamespace(bytes={"to": 1}, stray_bytes=0)})
     fleet.broker.name = "simulated"
-    fleet.places.return_value = {name: ("edge", "home") for name in world.nodes}
-    fleet.patient_client.return_value = collector.client
-    fleet.check.side_effect = KeyboardInterrupt
+    fleet.tiers_and_sites.return_value = {name: ("edge", "home") for name in world.nodes}
+    fleet.client_without_timeout.return_value = collector.client
+    fleet.check_alive.side_effect = KeyboardInterrupt
     collector.patch.setattr("foglearn.demo.unequal_fleet.UnequalFleet", lambda *_, **__: fleet)
     collector.patch.setattr("foglearn.result.with_model_card", lambda content, card: (content,))
     collector.run_commands("demo --job digits.yaml --unequal --stay --ui --out demo")
