@@ -154,9 +154,9 @@ def command(
             if exit_code:
                 raise typer.Exit(exit_code)
 
-        run.__signature__ = signature.replace(
+        run.__signature__ = signature.replace(  # type: ignore[attr-defined]
             parameters=[*(p.replace(kind=kind) for p in handler_parameters), *shared_parameters]
-        )  # type: ignore[attr-defined]
+        )
         run.__annotations__ = {p.name: p.annotation for p in [*handler_parameters, *shared_parameters]}
         app.command(name, **options)(run)
         return handler

@@ -207,8 +207,8 @@ class SimNode:
             for connection in [c for c in self.world.broker.connections if c.port is self.port]:
                 self.world.kernel.after(
                     KEEPALIVE_S,
-                    lambda connection=connection: self.world.broker.drop(connection, "keepalive", with_will=True),
-                )  # type: ignore[misc]
+                    lambda connection=connection: self.world.broker.drop(connection, "keepalive", with_will=True),  # type: ignore[misc]
+                )
 
     def stop(self) -> None:
         """SIGTERM."""

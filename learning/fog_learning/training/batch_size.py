@@ -66,7 +66,7 @@ def _measure_activation_size(backend: TensorBackend) -> int:
     )
     with torch.no_grad(), torch.random.fork_rng(devices=[]), _ActivationTracker(x) as tracker:
         module(x)
-    return -(-tracker.most // len(x))
+    return -(-tracker.max_values // len(x))
 
 
 class _ActivationTracker(TorchFunctionMode):

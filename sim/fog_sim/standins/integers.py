@@ -94,7 +94,7 @@ class StandinBackend(BackendDefaults):
                 self._check_shape(inputs)
                 return {}, {}
             case "combine":  # every rule is the median
-                rows = [inputs[f"add{i}"].numbers for i in range(int(params["updates"]))]
+                rows = [inputs[f"add{i}"].values for i in range(int(params["updates"]))]
                 return {
                     "weights": Value(array("q", [sorted(column)[len(rows) // 2] for column in zip(*rows, strict=True)]))
                 }, {}
@@ -119,18 +119,18 @@ class StandinBackend(BackendDefaults):
             case "mix":
                 return self._mix(inputs, params)
             case "settle" if int(params["of"]) == 1:
-                y, m = inputs["value"].numbers, float(params["m"]) * CONSENSUS_SCALE
+                y, m = inputs["value"].values, float(params["m"]) * CONSENSUS_SCALE
                 return {"weights": Value(array("q", [math.floor(number / m + 1 / WEIGHT_SCALE) for number in y]))}, {}
             case "sketch":
                 return {"sketch": inputs["value"]}, {"exact": 1.0}
             case "spread":
                 means = [
-                    inputs[f"sketch{i}"].numbers[0] / (CONSENSUS_SCALE * float(params[f"m{i}"]))
+                    inputs[f"sketch{i}"].values[0] / (CONSENSUS_SCALE * float(params[f"m{i}"]))
                     for i in range(len(inputs))
                 ]
                 return {}, {"error": max(means) - min(means)}
             case "difference":
-                pairs = zip(inputs["trained"].numbers, inputs["base"].numbers, strict=True)
+                pairs = zip(inputs["trained"].values, inputs["base"].values, strict=True)
                 return {"change": Value(array("q", [after - before for after, before in pairs]))}, {}
             case "advance":
                 return {"weights": self._advance(inputs, params)}, {}
@@ -179,14 +179,14 @@ class StandinBackend(BackendDefaults):
 
     def _check_shape(self, inputs: Mapping[str, Any]) -> None:
         update, template = inputs["add"], inputs.get("like")
-        if template is not None and (update.n or len(update.numbers) != len(template.numbers)):
-            raise OpError(f"{len(update.numbers)} numbers were received, but the model has {len(template.numbers)}")
+        if template is not None and (update.n or len(update.values) != len(template.values)):
+            raise OpError(f"{len(update.values)} numbers were received, but the model has {len(template.values)}")
 
     def _mix(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Value], dict[str, float]]:
-        value, sent = inputs["value"], inputs["sent"].numbers
+        value, sent = inputs["value"], inputs["sent"].values
         mixed = list(value.values)
         for i in range(sum(name.startswith("from") for name in inputs)):
-            other, w = inputs[f"from{i}"].numbers, params[f"w{i}"]
+            other, w = inputs[f"from{i}"].values, params[f"w{i}"]
             if len(other) != len(sent) or max(map(abs, other)) > MAX_MAGNITUDE:
                 return {"value": value, "sent": inputs["sent"]}, {"bad": i + 1.0}
             mixed = [
@@ -206,7 +206,7 @@ class StandinBackend(BackendDefaults):
         assert total is not None
         n = WEIGHT_SCALE * sum(int(params[f"n{i}"]) for i in updates)
         return Value(
-            array("q", [old + added // n for old, added in zip(inputs["weights"].numbers, total.values, strict=True)])
+            array("q", [old + added // n for old, added in zip(inputs["weights"].values, total.values, strict=True)])
         )
 
     def _accumulate(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> Value:
@@ -215,9 +215,9 @@ class StandinBackend(BackendDefaults):
             (1, update.n) if update.n else (round(params["n"] * WEIGHT_SCALE), round(params["n"] * WEIGHT_SCALE))
         )
         if total is None:
-            total = Value(array("q", bytes(8 * len(update.numbers))))
-        if len(total.values) != len(update.numbers):
-            raise OpError(f"{len(update.numbers)} numbers cannot be added to {len(total.values)}")
+            total = Value(array("q", bytes(8 * len(update.values))))
+        if len(total.values) != len(update.values):
+            raise OpError(f"{len(update.values)} numbers cannot be added to {len(total.values)}")
         return Value(
-            array("q", [a + scaled * b for a, b in zip(total.values, update.numbers, strict=True)]), total.n + n
+            array("q", [a + scaled * b for a, b in zip(total.values, update.values, strict=True)]), total.n + n
         )

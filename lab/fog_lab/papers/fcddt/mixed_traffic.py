@@ -212,14 +212,15 @@ class _NetworkModel:
                     -1,
                     node,
                     LEARNING_REQUEST_BYTES,
-                    lambda node=node: self.send(node, -1, up, lambda: on_answer(node), False),
+                    lambda node=node: self.send(node, -1, up, lambda: on_answer(node), False),  # type: ignore[misc]
                     False,
-                )  # type: ignore[misc]
+                )
 
         for step_number in range(STEPS_PER_HYPERPERIOD):
             self.kernel.at(
-                step_number * STEP_MS / 1000, lambda step_number=step_number: step(previous_steps + step_number + 1)
-            )  # type: ignore[misc]
+                step_number * STEP_MS / 1000,
+                lambda step_number=step_number: step(previous_steps + step_number + 1),  # type: ignore[misc]
+            )
 
 
 class ExchangePhases:

@@ -272,15 +272,15 @@ def split_apply(backend: TensorBackend, task: str, inputs: dict[str, Any], param
 def trunk_gradients(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """grads: the rest of the backward passes grads{index}, which it uses up, summed in this order."""
     first, *others = (inputs[name] for name in sorted(inputs) if name.startswith("grads"))
-    gradients = first.take()
+    gradients = first.compute()
     for other in others:
-        gradients = Weights({name: gradients[name] + gradient for name, gradient in other.take().items()})
+        gradients = Weights({name: gradients[name] + gradient for name, gradient in other.compute().items()})
     return {"grads": WeightGradients(gradients)}, {}
 
 
 def trunk_update(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """trunk_gradients, and with them the trunk's optimiser step, in place."""
-    gradients = trunk_gradients(backend, task, inputs, params)[0]["grads"].take()
+    gradients = trunk_gradients(backend, task, inputs, params)[0]["grads"].compute()
     trunk, opt = apply_optimiser_step(backend, inputs["trunk"], gradients, inputs.get("opt"))
     return {"trunk": trunk, "opt": opt}, {}
 

@@ -204,7 +204,7 @@ class _BackendWithStrategy:
         if not self._inner.layout:
             strategy.configure(1, {})
         else:
-            untrained, rng = self._inner.untrained, np.random.default_rng(0)
+            untrained, rng = self._inner.untrained_tensors, np.random.default_rng(0)
             frozen_names = untrained if self._job.learner is UNSET and self._inner.frozen else ()
             sent_weights = Stored(
                 {name: array for name, array in self._inner.initial_arrays().items() if name not in frozen_names}

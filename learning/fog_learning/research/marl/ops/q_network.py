@@ -161,7 +161,7 @@ def act(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Argum
         (trajectory.plan.parallel_episodes, *spec.input_shape),
         "the world's observations",
     )
-    actions = trajectory.network.values(torch.from_numpy(observations).to(backend.dtype)).argmax(1).numpy()
+    actions = trajectory.network.q_values(torch.from_numpy(observations).to(backend.dtype)).argmax(1).numpy()
     exploring_count = trajectory.plan.episodes
     is_random = trajectory.rng.rand(exploring_count) < trajectory.epsilon
     np.copyto(actions[:exploring_count], trajectory.rng.randint(spec.classes, size=exploring_count), where=is_random)

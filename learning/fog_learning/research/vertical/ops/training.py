@@ -330,7 +330,7 @@ def segment_step(backend: TensorBackend, task: str, inputs: dict[str, Any], para
 
 def segment_update(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """The rest of the backward pass that gave `grads`, and one optimiser step: weights and opt, in place."""
-    weights, opt = apply_optimiser_step(backend, inputs["weights"], inputs["grads"].take(), inputs.get("opt"))
+    weights, opt = apply_optimiser_step(backend, inputs["weights"], inputs["grads"].compute(), inputs.get("opt"))
     return {"weights": weights, "opt": opt}, {}
 
 
