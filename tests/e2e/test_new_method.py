@@ -53,8 +53,8 @@ from fog_learning.methods.base import Headline, Method, Role
 from fog_learning.models import ModelSpec
 from fog_learning.ops.row import Op, Work
 from fog_learning.rounds.ledger import Ledger
-from support.extension import offer
-from support.few import few
+from support.extension import install_method
+from support.few import tiered_cases
 
 # -- the method ----------------------------------------------------------------------------
 
@@ -341,7 +341,7 @@ def expected(history: list[dict[str, Any]], darts: int) -> float:
 @pytest.fixture
 def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A package that offers the method: this file and an entry point."""
-    offer(tmp_path / "site", monkeypatch, "darts", Path(__file__), "DARTS")
+    install_method(tmp_path / "site", monkeypatch, "darts", Path(__file__), "DARTS")
 
 
 @pytest.fixture
@@ -358,7 +358,7 @@ def places_of(status: dict[str, Any]) -> dict[str, str]:
 
 
 @pytest.mark.usefixtures("allowed")
-@pytest.mark.parametrize("kind", few(["none", "power_loss", "kill_worker", "drain"], 2, 2))
+@pytest.mark.parametrize("kind", tiered_cases(["none", "power_loss", "kill_worker", "drain"], 2, 2))
 def test_simulated_the_estimate_is_that_of_an_undisturbed_run_whatever_happens_to_the_free_tasks(kind: str):
     from fog_sim.costs import torch_backend
     from fog_sim.faults import Fault, Schedule
@@ -387,10 +387,10 @@ def test_simulated_the_estimate_is_that_of_an_undisturbed_run_whatever_happens_t
 def test_live_it_is_placed_drained_killed_recovered_and_shown(tmp_path: Path):
     from foglearn.fleet.broker import find_mosquitto
     from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-    from support.broker import needs
-    from support.cli import shown_by_fogctl
+    from support.broker import require_program
+    from support.cli import fogctl_output
 
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     methods = {"methods": ["darts"]}
     with (
         LocalFleet(
@@ -424,7 +424,7 @@ def test_live_it_is_placed_drained_killed_recovered_and_shown(tmp_path: Path):
         until("a round at the new place", lambda status: status["round"] > begun + 3)
         fleet.kill(home)
         until("the root at another node", lambda status: places_of(status)["tally"] != home)
-        screen = shown_by_fogctl(fleet.broker_config.port, "top", "--once")
+        screen = fogctl_output(fleet.broker_config.port, "top", "--once")
         assert "pi_error" in screen or "distance from pi" in screen
         final = until("the end", lambda status: status["state"] == "finished")
         assert final["state"] == "finished", final["why"]
@@ -432,8 +432,8 @@ def test_live_it_is_placed_drained_killed_recovered_and_shown(tmp_path: Path):
         assert final["metrics"]["pi_error"] == abs(
             expected(final["history"], DARTS_EACH) - math.pi
         )  # a busy node may have missed a round
-        assert "distance from pi" in shown_by_fogctl(fleet.broker_config.port, "job", "status", "pi")
-        shown_by_fogctl(fleet.broker_config.port, "job", "plot", "pi", "--out", str(tmp_path / "pi.svg"))
+        assert "distance from pi" in fogctl_output(fleet.broker_config.port, "job", "status", "pi")
+        fogctl_output(fleet.broker_config.port, "job", "plot", "pi", "--out", str(tmp_path / "pi.svg"))
         assert "distance from pi" in (tmp_path / "pi.svg").read_text()
         with urllib.request.urlopen(fleet.metrics_url) as page:
             samples = page.read().decode()

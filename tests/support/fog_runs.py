@@ -42,9 +42,8 @@ class RoundChecker:
                 assert command.tag not in self.means.setdefault(instance_key, []), "one round was averaged twice"
                 self.means[instance_key].append(command.tag)
             if isinstance(command, SaveCheckpoint) and host.peer.task == "root" and command.label:
-                self.check(
-                    command.label, schedule.contents[schedule._blob(host, host.machine.weights).digest], host.machine
-                )  # type: ignore[union-attr]
+                blob = schedule._blob(host, host.machine.weights)  # type: ignore[union-attr]
+                self.check(command.label, schedule.contents[blob.digest], host.machine)
 
     def check(self, round_number: int, weights: list[float], root: Any) -> None:
         slots = [slot for slot in range(SLOTS) if abs(weights[1 + slot]) > 1e-4]
