@@ -21,11 +21,11 @@ from support.broker import require_program
 
 PATIENCE_S = 60.0
 ASK_S = 0.15
-"""Between two questions to the coordinator: without a pause, its answers take the processor from the job."""
+"""Pause between two status requests. Without it, the coordinator's replies take CPU time from the job."""
 
 
 class Fleet(LocalFleet):
-    """With words for tests."""
+    """A local fleet with methods that submit jobs and wait for their progress."""
 
     def submit(self, client: Client, **job: Any) -> str:
         spec = {
@@ -46,10 +46,11 @@ class Fleet(LocalFleet):
         patience_s: float = PATIENCE_S,
         after: int = 0,
     ) -> dict[str, Any]:
-        """The first status for which `good` holds; asked again and again, because a status is all that a user has.
+        """Poll the job's status until `good` holds for it, and return that status. An unreachable coordinator is asked
+        again.
 
-        patience_s: time without a new round or table after which it will not come. after: its history begins behind that round. A coordinator that
-        is away is asked again.
+        The wait fails after `patience_s` seconds without a new state, view or round. The returned history begins after
+        round `after`.
         """
         end, newest = time.monotonic() + patience_s, None
         while True:
@@ -79,7 +80,7 @@ class Fleet(LocalFleet):
         return next(dict(record) for record in status["history"] if record["updates"] == updates)
 
     def cancel(self, client: Client, job: str) -> dict[str, Any]:
-        """Its last status, with its whole history."""
+        """Its last status, with its full history."""
         client.request("job.cancel", job=job)
         self.until(client, job, lambda status: status["state"] == "cancelled", "cancelled")
         return reply_to_json(full_status(client, job))
@@ -92,7 +93,7 @@ class Fleet(LocalFleet):
 
 
 class SecureFleet(Fleet, TlsFleet):
-    """On the files of `fogctl broker init`."""
+    """A fleet with TLS, configured by the files of `fogctl broker init`."""
 
 
 @pytest.fixture

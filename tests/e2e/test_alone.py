@@ -19,7 +19,7 @@ YEAR_S = 365 * 86_400
 
 
 @pytest.mark.slow
-def test_a_node_serves_after_a_power_cut_with_a_wrong_clock_and_stops_when_it_finds_itself_barred(
+def test_a_node_serves_offline_after_a_power_cut_with_a_wrong_clock_until_it_is_revoked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     require_program("mosquitto", find_mosquitto())

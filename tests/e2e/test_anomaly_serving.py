@@ -19,7 +19,7 @@ from support.serving import serve_live
 
 
 @pytest.mark.slow
-def test_the_served_answer_is_that_of_predict(
+def test_a_served_anomaly_model_gives_the_same_answers_as_predict(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     require_program("mosquitto", find_mosquitto())
@@ -39,8 +39,8 @@ def test_the_served_answer_is_that_of_predict(
         monkeypatch.setattr(Session, "client", lambda *_: fleet.client(120.0))
         fleet.wait_for_nodes(client, 2)
         for words in ("submit job.yaml --wait", "job result pumps"):
-            code, said = fogctl(words)
-            assert code == 0, said
+            code, output = fogctl(words)
+            assert code == 0, output
         assert "for 10 % false alarms, from round 4" in fogctl("model show pumps")[1]
         url = next(iter(serve_live(client, "pumps").values()))
         served = data_of(fogctl("infer pumps new.csv --json")[1])

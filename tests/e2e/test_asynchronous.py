@@ -21,7 +21,7 @@ from foglearn.result import fetch_result
 pytestmark = pytest.mark.slow
 
 
-def test_the_order_of_the_history_gives_the_model_after_the_server_was_killed(
+def test_replaying_the_history_reproduces_the_model_after_the_server_was_killed(
     fleet: Fleet, client: Client, tmp_path: Path
 ):
     name = fleet.submit(client, train={"rounds": 100_000}, rounds={"mode": "async", "buffer": 2})

@@ -11,17 +11,17 @@ from foglearn.fleet.broker import find_mosquitto
 from support.broker import require_program
 
 
-def described(folder):
+def folder_snapshot(folder):
     return {
         path: (path.stat().st_mode, path.owner(), path.is_file() and path.read_bytes()) for path in folder.rglob("*")
     }
 
 
-def test_registry_ca_and_history_come_back_and_the_job_goes_on(tmp_path):
+def test_a_restored_backup_has_the_registry_ca_and_history_and_resumes_the_job(tmp_path):
     require_program("mosquitto", find_mosquitto())
     archive, state = str(tmp_path / "fleet.tgz"), tmp_path / "coordinator"
     with SecureFleet(tmp_path, 2, backend="standin") as fleet:
-        own = ["--config", str(fleet.broker_dir / "coordinator.yaml"), "--state-dir", str(state)]
+        coordinator_options = ["--config", str(fleet.broker_dir / "coordinator.yaml"), "--state-dir", str(state)]
         with fleet.client(60.0) as client:
             fleet.wait_for_nodes(client, 3)
             done = fleet.finished(client, fleet.submit(client, train={"rounds": 3}))
@@ -30,16 +30,16 @@ def test_registry_ca_and_history_come_back_and_the_job_goes_on(tmp_path):
             fleet.submit(client, name="long", train={"rounds": 100_000})
             early = fleet.until(client, "long", lambda status: len(status["history"]) >= 3, "three rounds")["history"]
             models, audit = client.request("model.list")["versions"], client.request("audit")["entries"]
-            assert _run(["backup", archive, *own]) == 0
+            assert _run(["backup", archive, *coordinator_options]) == 0
         fleet.kill("coordinator")
-        keys = described(fleet.broker_dir)
+        keys = folder_snapshot(fleet.broker_dir)
         shutil.rmtree(state)
         shutil.rmtree(fleet.broker_dir)
 
         assert _run(["restore", archive, "--config-dir", str(fleet.broker_dir), "--state-dir", str(state)]) == 0
-        assert described(fleet.broker_dir) == keys
+        assert folder_snapshot(fleet.broker_dir) == keys
         fleet.restart_broker()
-        fleet.spawn("coordinator", [sys.executable, "-m", "fog_coordinator.shell.app", "run", *own])
+        fleet.spawn("coordinator", [sys.executable, "-m", "fog_coordinator.shell.app", "run", *coordinator_options])
         with fleet.client(60.0) as client:
             fleet.wait_for_nodes(client, 3)
             assert client.request("model.list")["versions"] == models and client.request("audit")["entries"] == audit

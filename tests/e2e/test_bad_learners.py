@@ -1,4 +1,6 @@
-"""Learners that go wrong on a live fleet: each ends its own job with node and line, while another job runs."""
+"""Learners that go wrong on a live fleet: each fails its job with an error that names the node and the line, and other
+jobs are unaffected.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from support.learner_jobs import PROJECT, faulty_spec, learner_spec, line_of
 from .conftest import Fleet
 
 
-def installed(spec, node):
+def with_installed_learner(spec, node):
     """The job on one node, with its Learner as an installed module."""
     del spec["learner"]["project"]
     return spec | {
@@ -24,7 +26,7 @@ def installed(spec, node):
     }
 
 
-def ended(process):
+def has_ended(process):
     try:
         return process.status() == psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
@@ -56,18 +58,25 @@ def fleet(tmp_path_factory):
         pytest.param("hangs", 2, ["did not return within 8 s", line_of("sum(range")], marks=pytest.mark.slow),
     ],
 )
-def test_bad_code_ends_its_own_job_and_no_other(fleet, how, since, words):
+def test_a_faulty_learner_fails_only_the_job_that_uses_it(fleet, how, since, words):
     fleet, client = fleet
     limit_s = 8.0 if how in ("prints", "hangs") else 600.0
-    bad = client.request("job.submit", spec=installed(faulty_spec(how, since, limit_s, name=how), "agent-1"))["job"]
-    beside = client.request("job.submit", spec=installed(learner_spec(name=f"beside-{how}"), "agent-2"))["job"]
-    behind = client.request("job.submit", spec=installed(learner_spec(name=f"behind-{how}"), "agent-1"))["job"]
+    bad = client.request(
+        "job.submit", spec=with_installed_learner(faulty_spec(how, since, limit_s, name=how), "agent-1")
+    )["job"]
+    on_other_node = client.request(
+        "job.submit", spec=with_installed_learner(learner_spec(name=f"beside-{how}"), "agent-2")
+    )["job"]
+    on_same_node = client.request(
+        "job.submit", spec=with_installed_learner(learner_spec(name=f"behind-{how}"), "agent-1")
+    )["job"]
     status = fleet.until(client, bad, lambda status: status["state"] == "failed", "failed", 120.0)
     assert [word for word in ("agent-1", *words) if word not in status["line"]] == [], status["line"]
-    ends = [
-        fleet.until(client, job, lambda status: status["state"] == "finished", "finished") for job in (beside, behind)
+    statuses = [
+        fleet.until(client, job, lambda status: status["state"] == "finished", "finished")
+        for job in (on_other_node, on_same_node)
     ]
-    assert ends[0]["digest"] == ends[1]["digest"]
+    assert statuses[0]["digest"] == statuses[1]["digest"]
     assert fleet.worker_log("agent-1", bad).count("spam" * 20) <= 10 * MAX_LINES_PER_CALL
 
 
@@ -75,9 +84,9 @@ def test_bad_code_ends_its_own_job_and_no_other(fleet, how, since, words):
     ("how", "words"),
     [("differs", "share different arrays: 42 values"), ("rebases", "the frozen base is not the same on all nodes: ")],
 )
-def test_nodes_whose_learners_differ_do_not_begin(fleet, how, words):
+def test_a_job_fails_before_training_if_the_learners_of_its_nodes_differ(fleet, how, words):
     fleet, client = fleet
-    spec = installed(faulty_spec(how, name=how), "agent-1") | {"nodes": {"count": 2}}
+    spec = with_installed_learner(faulty_spec(how, name=how), "agent-1") | {"nodes": {"count": 2}}
     status = fleet.until(
         client, client.request("job.submit", spec=spec)["job"], lambda status: status["state"] == "failed", "failed"
     )
@@ -86,7 +95,7 @@ def test_nodes_whose_learners_differ_do_not_begin(fleet, how, words):
 
 def test_a_server_needs_no_code_and_a_learner_ends_with_its_worker(fleet):
     fleet, client = fleet
-    spec = installed(faulty_spec("spawns", since=1, name="long", train={"rounds": 100_000}), "agent-2") | {
+    spec = with_installed_learner(faulty_spec("spawns", since=1, name="long", train={"rounds": 100_000}), "agent-2") | {
         "placement": {"names": [CLOUD_NODE]}
     }
     job = client.request("job.submit", spec=spec)["job"]
@@ -99,13 +108,13 @@ def test_a_server_needs_no_code_and_a_learner_ends_with_its_worker(fleet):
         each.path for process in (server, trainer, learner) for each in process.memory_maps() if "libtorch" in each.path
     ]
     trainer.kill()
-    fleet.until(client, job, lambda status: ended(learner) and ended(helper), "end of the Learner")
+    fleet.until(client, job, lambda status: has_ended(learner) and has_ended(helper), "end of the Learner")
     fleet.cancel(client, job)
 
 
 def test_a_warning_of_the_last_round_is_in_the_last_status(fleet):
     fleet, client = fleet
-    spec = installed(
+    spec = with_installed_learner(
         learner_spec("uneven:Uneven", {"arguments": {"how": "idle", "slots": [0]}}, name="idle"), "agent-2"
     )
     job = client.request("job.submit", spec=spec | {"evaluation": {"where": "none"}})["job"]

@@ -1,4 +1,6 @@
-"""A round of one trainer behind a link that keeps dropping, and behind a thin one. `make bench-links` measures the same on real TCP."""
+"""A round of one trainer behind a link that keeps dropping, and behind a thin one. `make bench-links` measures the same
+on real TCP.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +69,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         yield Site(fleet, client, proxy.links)
 
 
-def test_a_round_goes_on_where_each_outage_stopped_it(site: Site) -> None:
+def test_transfers_resume_where_each_outage_interrupted_them(site: Site) -> None:
     """The link carries 0.4 of the needed bytes at a time, so it drops once in the download and once in the upload."""
     fleet, client, link = site.fleet, site.client, site.links[FLAP]
     needed = 2 * model_bytes(1400)

@@ -1,4 +1,6 @@
-"""A few schedules of the live campaign (`make chaos` plays many): full disks, wrong clocks, links that lie."""
+"""A few schedules of the live campaign (`make chaos` runs many): full disks, wrong clocks, and links that fail
+silently.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Four faults of the closed loop of `make chaos`, and that its verdict can fail."""
+"""Four faults from the closed-loop serving campaign of `make chaos`, and a check that its verdict detects violations."""
 
 from __future__ import annotations
 
@@ -16,14 +16,16 @@ FAULTS = ("worker killed", "broker killed", "rollout", "rollback")
 
 
 @pytest.mark.slow
-def test_every_request_gets_its_own_answer_or_an_error_through_kills_and_rollouts(tmp_path: Path):
+def test_every_request_gets_the_right_answer_or_an_error_through_kills_and_rollouts(tmp_path: Path):
     require_program("mosquitto", find_mosquitto())
-    played = list(run_episodes(tmp_path, FAULTS, downtime_s=0.0, canary_requests=5, pause_s=0.03))
+    episodes = list(run_episodes(tmp_path, FAULTS, downtime_s=0.0, canary_requests=5, pause_s=0.03))
     assert [
-        reason for episode in played for reason in episode.violations(20.0)
+        reason for episode in episodes for reason in episode.violations(20.0)
     ] == []  # a loaded machine may wake a client long after its deadline
-    assert {call.reply.kind for call in played[0].calls} >= {"answer", "closed"}
-    assert {call.reply.version for call in played[-1].calls} >= {1, 2} and "| rollback | 1 |" in format_table(played)
+    assert {call.reply.kind for call in episodes[0].calls} >= {"answer", "closed"}
+    assert {call.reply.version for call in episodes[-1].calls} >= {1, 2} and "| rollback | 1 |" in format_table(
+        episodes
+    )
 
 
 def answer(version: int = 1, client: int = 0, of_version: int = 0, computed: bool = False) -> Reply:
@@ -45,7 +47,7 @@ def answer(version: int = 1, client: int = 0, of_version: int = 0, computed: boo
         ([Reply("closed", FAULTY_NODE)], 11, 0, "closed"),
     ],
 )
-def test_the_verdict_finds_what_must_not_happen(replies: list[Reply], began: float, took_s: float, why: str):
+def test_the_verdict_reports_each_kind_of_violation(replies: list[Reply], began: float, took_s: float, why: str):
     (found,) = Episode(
         "fault", 0.0, 10.0, 1, 2, True, [RequestRecord(0, 7, began, began + took_s, reply) for reply in replies]
     ).violations(2.0)

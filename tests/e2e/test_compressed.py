@@ -1,4 +1,6 @@
-"""A sealed job with compression, over mosquitto: the server's node is killed, and its buddy goes on from the copy."""
+"""A sealed job with compression, over mosquitto: the server's node is killed, and its replica holder continues from the
+replica.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from support.broker import require_program
 
 
 @pytest.mark.slow
-def test_the_buddy_rebuilds_the_model_and_the_job_learns_on(tmp_path: Path) -> None:
+def test_the_replica_holder_rebuilds_the_model_and_training_continues(tmp_path: Path) -> None:
     require_program("mosquitto", find_mosquitto())
     with Fleet(tmp_path, 2, broker="mosquitto", sealed=True) as fleet, fleet.client(PATIENCE_S) as client:
         fleet.wait_for_nodes(client, 3, timeout_s=PATIENCE_S)

@@ -1,4 +1,6 @@
-"""The dashboards of a real fleet: a real Prometheus, with the shipped configuration and rules, scrapes a demo that learns."""
+"""The dashboards of a real fleet: a real Prometheus, with the shipped configuration and rules, scrapes a demo that
+learns.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ from support.prometheus import Prometheus, run_shipped_config
 pytest.importorskip("torch")
 
 SENSORS = {"fog_node_temperature_celsius", "fog_node_battery_ratio"}
-"""Which a machine may lack."""
+"""Metrics of sensors that a machine may lack."""
 GOSSIP = {
     "method": {"name": "gossip", "local_steps": 2, "consensus": {"graph": "ring", "turns": 1}},
     "evaluation": {"every": 2},
@@ -40,7 +42,7 @@ TEAM = {
     "model": {"name": "mlp", "hidden": [8]},
     "train": {"rounds": 100_000, "lr": 0.01},
 }
-OF_TEAMS = {"fog_job_return", "fog_job_served_ratio"}
+TEAM_METRICS = {"fog_job_return", "fog_job_served_ratio"}
 BUDGETS = {"time_s": 3600, "bytes": 10**12, "joules": 1e9, "node_cpu_s": 1e6, "node_bytes": 10**12, "node_joules": 1e9}
 
 
@@ -49,7 +51,7 @@ def job(name: str, **changes: Any) -> dict[str, Any]:
     return {**spec, "train": {**spec["train"], "rounds": 100_000}}
 
 
-def say_nonsense(fleet: Fleet) -> None:
+def send_malformed_messages(fleet: Fleet) -> None:
     inbox = Inbox()
     stranger = MqttBus(fleet.broker_config, "stranger", inbox)
     stranger.start()
@@ -59,18 +61,18 @@ def say_nonsense(fleet: Fleet) -> None:
     stranger.close()
 
 
-def without_data(server: Prometheus, wanted: list[PanelQuery], patience_s: float) -> list[PanelQuery]:
-    """What still has none when the time is up."""
-    until = time.monotonic() + patience_s
+def queries_without_data(server: Prometheus, wanted: list[PanelQuery], timeout_s: float) -> list[PanelQuery]:
+    """Return the queries that still have no data after the timeout."""
+    deadline = time.monotonic() + timeout_s
     while True:
-        wanted = [asked for asked in wanted if not server.query(asked.expression)]
-        if not wanted or time.monotonic() >= until:
+        wanted = [query for query in wanted if not server.query(query.expression)]
+        if not wanted or time.monotonic() >= deadline:
             return wanted
-        time.sleep(0.5)  # the next scrape; what is there then is asked, not assumed
+        time.sleep(0.5)  # wait for the next scrape
 
 
 @pytest.mark.slow
-def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
+def test_every_panel_has_data_while_a_fleet_trains(tmp_path: Path):
     require_program("mosquitto", find_mosquitto())
     options = {"energy": {"reader": "model", "gco2_per_kwh": 380}}
     options |= {"datasets": {"gait": str(tmp_path / "gait")}, "policy": {"privacy_budgets": {"gait": {"epsilon": 8}}}}
@@ -81,29 +83,35 @@ def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
     ):
         fleet.wait_for_nodes(client, 4)
         assert agent(["ledger", "--config", str(tmp_path / "agent-1.yaml"), "--create", "gait"]) == 0
-        say_nonsense(fleet)
-        asked = [one for one in queries() if one.dashboard != "serving" and not metric_names(one.expression) & SENSORS]
+        send_malformed_messages(fleet)
+        panel_queries = [
+            query
+            for query in queries()
+            if query.dashboard != "serving" and not metric_names(query.expression) & SENSORS
+        ]
         first = client.request("job.submit", spec=job("digits", compression={"up": "auto"}))["job"]
         fleet.in_round(client, first, 3)
-        left = without_data(server, asked, 25.0)
+        left = queries_without_data(server, panel_queries, 25.0)
         seen = {series["metric"]["__name__"] for series in server.query('{__name__=~"fog_.*"}')}
         client.request("job.cancel", job=first)
         second = client.request("job.submit", spec=job("ring", **GOSSIP, privacy={"dp": {"epsilon": 1000}}))["job"]
         fleet.in_round(client, second, 3)
-        of_sources = [one for one in left if "fog_job_source" in one.expression]
-        of_teams = [one for one in left if metric_names(one.expression) & OF_TEAMS]
-        assert not without_data(server, [one for one in left if one not in of_sources + of_teams], 25.0)
+        source_queries = [query for query in left if "fog_job_source" in query.expression]
+        team_queries = [query for query in left if metric_names(query.expression) & TEAM_METRICS]
+        assert not queries_without_data(
+            server, [query for query in left if query not in source_queries + team_queries], 25.0
+        )
         server.wait_for("fog_job_consensus_error")
         seen |= {series["metric"]["__name__"] for series in server.query('{__name__=~"fog_.*"}')}
         third = client.request("job.submit", spec=job("sources", **VIEWS))["job"]
         client.request("job.cancel", job=second)
         fleet.in_round(client, third, 3)
-        assert not without_data(server, of_sources, 25.0)
+        assert not queries_without_data(server, source_queries, 25.0)
         seen |= {series["metric"]["__name__"] for series in server.query('{__name__=~"fog_.*"}')}
         fourth = client.request("job.submit", spec=TEAM)["job"]
         client.request("job.cancel", job=third)
         fleet.in_round(client, fourth, 3)
-        assert not without_data(server, of_teams, 25.0)
+        assert not queries_without_data(server, team_queries, 25.0)
         seen |= {series["metric"]["__name__"] for series in server.query('{__name__=~"fog_.*"}')}
         names = {name.removesuffix("_bucket") for name in seen}
         errors = {"fog_node_stopped", "fog_clock_lead_seconds", "fog_certificate_end_timestamp_seconds"}
@@ -126,7 +134,7 @@ def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
 
 
 @pytest.mark.slow
-def test_single_values_end_with_the_coordinator(tmp_path: Path):
+def test_stat_panels_show_no_stale_value_while_the_coordinator_is_down(tmp_path: Path):
     require_program("mosquitto", find_mosquitto())
     panels = [panel for panel in load(DEPLOY / "grafana/dashboards/fleet.json")["panels"] if panel["type"] == "stat"]
     targets = {panel["title"]: panel["targets"][0] for panel in panels}
@@ -156,6 +164,6 @@ def test_single_values_end_with_the_coordinator(tmp_path: Path):
         assert shown("Coordinator") == ["1"]
 
 
-def test_only_sensors_are_left_out():
-    out = [one for one in queries() if metric_names(one.expression) & SENSORS]
-    assert {name for one in out for name in metric_names(one.expression)} == SENSORS
+def test_panels_with_sensor_metrics_use_no_other_metric():
+    out = [query for query in queries() if metric_names(query.expression) & SENSORS]
+    assert {name for query in out for name in metric_names(query.expression)} == SENSORS

@@ -1,4 +1,6 @@
-"""What a newcomer types, as they type it: the demo, its end by Ctrl-C and by force, bad jobs, and a network with passwords."""
+"""What a newcomer types, as they type it: the demo, its end by Ctrl-C and by force, bad jobs, and a network with
+passwords.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ def commands(tmp_path: Path) -> Iterator[CommandRunner]:
         yield running
 
 
-def test_the_default_demo_says_all_that_its_users_parse(commands: CommandRunner):
+def test_the_default_demo_prints_every_json_field_that_users_parse(commands: CommandRunner):
     code, data = commands.json("fogctl demo --seed 3")
     assert code == 0
     assert {"accuracy", "loss", "rounds", "nodes", "wall_s", "bytes", "energy_j", "broker", "history"} <= set(data)
@@ -63,8 +65,8 @@ def test_the_default_demo_says_all_that_its_users_parse(commands: CommandRunner)
         for record in data["history"]
     )
     assert data["history"][-1]["accuracy"] == data["accuracy"]
-    walls = [record["wall_s"] for record in data["history"]]
-    assert walls == sorted(walls)
+    wall_times = [record["wall_s"] for record in data["history"]]
+    assert wall_times == sorted(wall_times)
     assert commands.leftover_processes() == []
     assert list((commands.home / "tmp").iterdir()) == [], "the demo's folder is still there"
 
@@ -72,11 +74,11 @@ def test_the_default_demo_says_all_that_its_users_parse(commands: CommandRunner)
 @pytest.mark.slow
 def test_the_demo_on_the_embedded_broker_shows_its_rounds_and_a_table(commands: CommandRunner):
     (commands.home / "short.yaml").write_text(SHORT)
-    ended = commands.run("fogctl demo --broker embedded --agents 2 --job short.yaml")
-    assert ended.returncode == 0, ended.stderr
-    assert ended.stderr.startswith("broker embedded on 127.0.0.1:")
-    assert [f"round {number}/3" in ended.stdout for number in (1, 2, 3)] == [True, True, True]
-    table = dict(line.split("  ", 1) for line in ended.stdout.splitlines() if "  " in line)
+    completed = commands.run("fogctl demo --broker embedded --agents 2 --job short.yaml")
+    assert completed.returncode == 0, completed.stderr
+    assert completed.stderr.startswith("broker embedded on 127.0.0.1:")
+    assert [f"round {number}/3" in completed.stdout for number in (1, 2, 3)] == [True, True, True]
+    table = dict(line.split("  ", 1) for line in completed.stdout.splitlines() if "  " in line)
     assert {
         "accuracy on held-out data",
         "training loss",
@@ -86,7 +88,7 @@ def test_the_demo_on_the_embedded_broker_shows_its_rounds_and_a_table(commands: 
         "bytes down",
         "energy of training",
         "broker",
-    } <= set(table), ended.stdout
+    } <= set(table), completed.stdout
     assert "(modelled)" in table["energy of training"]
     assert commands.leftover_processes() == []
 
@@ -110,26 +112,26 @@ def test_the_demo_shows_the_text_of_an_error_that_its_agents_withhold(commands: 
     (tmp_path / "job.yaml").write_text(
         "name: mine\nmethod: {name: fedavg}\nlearner: {import: 'mine:learner'}\nevaluation: {where: none}\n"
     )
-    ended = commands.run(f"fogctl demo --agents 1 --job {tmp_path}/job.yaml")
-    assert ended.returncode == 2
-    assert "ValueError: too wide" in ended.stderr
-    assert "fog-agent check" not in ended.stderr.splitlines()[-1]
+    completed = commands.run(f"fogctl demo --agents 1 --job {tmp_path}/job.yaml")
+    assert completed.returncode == 2
+    assert "ValueError: too wide" in completed.stderr
+    assert "fog-agent check" not in completed.stderr.splitlines()[-1]
 
 
 @pytest.mark.slow
 def test_the_demo_names_a_process_that_ended(commands: CommandRunner):
-    demo = begun(commands)
+    demo = start_endless_demo(commands)
     spawner = next(process for process in commands.live_processes() if "fog_agent.worker.spawner" in process.cmdline())
     spawner.kill()
-    _, said = demo.communicate(timeout=TIMEOUT_S)
-    assert (demo.returncode, said.splitlines()[-1]) == (1, "error: spawner ended: killed by SIGKILL: ready")
+    _, stderr = demo.communicate(timeout=TIMEOUT_S)
+    assert (demo.returncode, stderr.splitlines()[-1]) == (1, "error: spawner ended: killed by SIGKILL: ready")
     assert commands.leftover_processes() == []
 
 
 @pytest.mark.slow
-def test_the_default_demo_is_as_good_with_other_seeds(commands: CommandRunner):
-    reached = [commands.json(f"fogctl demo --seed {seed}")[1]["accuracy"] for seed in range(1, 6)]
-    assert min(reached) >= 0.93 and sum(reached) / len(reached) >= 0.95, reached
+def test_the_default_demo_reaches_its_accuracy_with_other_seeds(commands: CommandRunner):
+    accuracies = [commands.json(f"fogctl demo --seed {seed}")[1]["accuracy"] for seed in range(1, 6)]
+    assert min(accuracies) >= 0.93 and sum(accuracies) / len(accuracies) >= 0.95, accuracies
 
 
 @pytest.mark.slow
@@ -141,7 +143,7 @@ def test_sixteen_agents_start_and_finish(commands: CommandRunner):
     assert commands.leftover_processes() == []
 
 
-def begun(commands: CommandRunner) -> subprocess.Popen[str]:
+def start_endless_demo(commands: CommandRunner) -> subprocess.Popen[str]:
     """A demo that never ends by itself, in its second round, with all of its processes."""
     (commands.home / "endless.yaml").write_text(ENDLESS)
     demo = commands.start("fogctl demo --agents 2 --job endless.yaml", stdout=subprocess.PIPE, stderr=subprocess.PIPE)
@@ -158,19 +160,19 @@ def begun(commands: CommandRunner) -> subprocess.Popen[str]:
 
 @pytest.mark.slow
 def test_ctrl_c_ends_the_demo_and_all_that_it_started(commands: CommandRunner):
-    demo = begun(commands)
-    os.killpg(demo.pid, signal.SIGINT)  # a terminal tells the whole group
-    _, said = demo.communicate(timeout=30)
+    demo = start_endless_demo(commands)
+    os.killpg(demo.pid, signal.SIGINT)  # a terminal signals the whole process group
+    _, stderr = demo.communicate(timeout=30)
     assert demo.returncode == 130
-    assert said.splitlines()[-1].startswith("interrupted")
-    assert "Traceback" not in said
+    assert stderr.splitlines()[-1].startswith("interrupted")
+    assert "Traceback" not in stderr
     assert commands.leftover_processes(0.5) == []  # gone when it says that it has ended, not some time after
     assert list((commands.home / "tmp").iterdir()) == []
 
 
 @pytest.mark.slow
 def test_a_demo_that_is_killed_leaves_nothing_running(commands: CommandRunner):
-    demo = begun(commands)
+    demo = start_endless_demo(commands)
     demo.kill()
     demo.communicate(timeout=30)
     assert commands.leftover_processes() == []
@@ -178,7 +180,9 @@ def test_a_demo_that_is_killed_leaves_nothing_running(commands: CommandRunner):
 
 @pytest.fixture(scope="module")
 def uneven(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CommandRunner]:
-    """fogctl beside a fleet with torch whose data set `gears` (labels 0 to 4) agent-2 lacks; agent-1 and the cloud have it."""
+    """fogctl beside a fleet with torch whose data set `gears` (labels 0 to 4) agent-2 lacks; agent-1 and the cloud have
+    it.
+    """
     folder = tmp_path_factory.mktemp("uneven")
     rng = np.random.default_rng(1)
     np.savez(
@@ -193,7 +197,7 @@ def uneven(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CommandRunner]:
     first = {"fc1.linear.bias": torch.full((4,), 5.0), "head.linear.bias": torch.tensor([0.0, 0.0, 0.0, 0.0, 100.0])}
     (folder / "worn.safetensors").write_bytes(encode(Weights(first)))
 
-    class Uneven(LocalFleet):
+    class UnevenFleet(LocalFleet):
         def start_agent(self, node: str) -> None:
             files = {
                 "datasets": {"gears": str(folder / "gears.npz")},
@@ -202,14 +206,14 @@ def uneven(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CommandRunner]:
             self._agent_options = {} if node == "agent-2" else files
             super().start_agent(node)
 
-    with Uneven(folder / "fleet", 2) as fleet, fleet.client() as client:
+    with UnevenFleet(folder / "fleet", 2) as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 3)
         assert fleet.broker is not None
         with CommandRunner(folder, {"FOGLEARN_BROKER": f"{fleet.broker.host}:{fleet.broker.port}"}) as commands:
             yield commands
 
 
-def refused(commands: CommandRunner, **job: Any) -> dict[str, Any]:
+def submit_refused_job(commands: CommandRunner, **job: Any) -> dict[str, Any]:
     """The error of a job that the nodes refuse before its first step; nothing of it goes on."""
     name = job["name"]
     (commands.home / f"{name}.yaml").write_text(
@@ -228,16 +232,16 @@ MLP = {"name": "mlp", "hidden": [4], "input_shape": [6]}
 
 
 @pytest.mark.slow
-def test_a_data_set_missing_on_a_node_is_said_with_the_nodes_name(uneven: CommandRunner):
-    message = refused(uneven, name="lacking", data={"name": "gears"}, model={**MLP, "classes": 5})["message"]
+def test_the_error_for_a_missing_data_set_names_the_node(uneven: CommandRunner):
+    message = submit_refused_job(uneven, name="lacking", data={"name": "gears"}, model={**MLP, "classes": 5})["message"]
     assert "agent-2" in message and "gears" in message
     assert "agent-1" not in message and CLOUD_NODE not in message
 
 
 @pytest.mark.slow
-def test_a_job_begins_with_weights_that_every_node_has(uneven: CommandRunner):
+def test_a_job_starts_from_pretrained_weights_only_if_every_node_has_them(uneven: CommandRunner):
     model = {**MLP, "classes": 5, "weights": "worn"}
-    message = refused(
+    message = submit_refused_job(
         uneven, name="unworn", data={"name": "gears"}, model=model, nodes={"select": {"names": ["agent-1", "agent-2"]}}
     )["message"]
     assert "agent-2: model.weights worn not found" in message and "agent-1:" not in message
@@ -259,18 +263,18 @@ def test_a_job_begins_with_weights_that_every_node_has(uneven: CommandRunner):
 @pytest.mark.slow
 def test_a_model_that_does_not_fit_the_classes_is_refused(uneven: CommandRunner):
     nodes = {"select": {"names": ["agent-1"]}}
-    message = refused(uneven, name="narrow", data={"name": "gears"}, model={**MLP, "classes": 3}, nodes=nodes)[
-        "message"
-    ]
+    message = submit_refused_job(
+        uneven, name="narrow", data={"name": "gears"}, model={**MLP, "classes": 3}, nodes=nodes
+    )["message"]
     assert "labels up to 4" in message and "3 outputs" in message
-    message = refused(uneven, name="digits-narrow", data={"name": "digits"}, model={"name": "mlp", "classes": 7})[
-        "message"
-    ]
+    message = submit_refused_job(
+        uneven, name="digits-narrow", data={"name": "digits"}, model={"name": "mlp", "classes": 7}
+    )["message"]
     assert "7" in message
 
 
 @pytest.mark.slow
-def test_a_network_with_tls_runs_by_the_lines_that_broker_init_prints(commands: CommandRunner):
+def test_the_commands_that_broker_init_prints_set_up_a_working_tls_fleet(commands: CommandRunner):
     require_program("mosquitto", find_mosquitto())
     home = commands.home
     for place in (
@@ -279,16 +283,16 @@ def test_a_network_with_tls_runs_by_the_lines_that_broker_init_prints(commands: 
     ):  # pytest closes its folders, and a broker started by root runs as mosquitto's own user
         if os.geteuid() == 0 and not place.stat().st_mode & stat.S_IXOTH:
             place.chmod(place.stat().st_mode | stat.S_IXGRP | stat.S_IXOTH)
-    program(
+    install_fake_program(
         commands, "scp", 'last="${!#}"; to="$HOME/${last%:}"; mkdir -p "$to" && exec cp "${@:1:$#-1}" "$to"'
     )  # a folder in the place of another machine
     port = free_port()
-    ended = commands.run(
+    completed = commands.run(
         f"fogctl broker init --listen 127.0.0.1:{port} --password-port {free_port()} --out broker --node pi-1 --node pi-2"
     )
-    assert ended.returncode == 0, ended.stderr
+    assert completed.returncode == 0, completed.stderr
     log, machine, typed = open(home / "log", "w"), home, []  # noqa: SIM115 - the children keep it
-    for line in ended.stdout.splitlines():
+    for line in completed.stdout.splitlines():
         if line.startswith("# on "):
             name = line.removeprefix("# on ").partition(":")[0]
             machine = home if name.startswith("this machine") else home / name
@@ -328,7 +332,7 @@ def test_a_network_with_tls_runs_by_the_lines_that_broker_init_prints(commands: 
     assert commands.json("fogctl node list --config nobody.yaml --timeout 1")[0] == 3  # no TLS, no entry
 
 
-def program(commands: CommandRunner, name: str, script: str) -> None:
+def install_fake_program(commands: CommandRunner, name: str, script: str) -> None:
     """A program of ours, first in PATH."""
     folder = commands.home / "bin"
     folder.mkdir()

@@ -25,27 +25,32 @@ from support.serving import serve_live
 PAGE = (ROOT / "docs/how-to/mqtt-requests.md").read_text(encoding="utf-8")
 
 
-def documented(start: str) -> list[str]:
+def documented_command(start: str) -> list[str]:
     (line,) = re.findall(rf"^{start} .*", PAGE, re.MULTILINE)
     return shlex.split(line.replace("pi-1", MEMBER))
 
 
-def test_a_device_is_added_asks_and_is_revoked(tmp_path: Path):
+def test_a_device_gets_answers_once_added_and_none_once_revoked(tmp_path: Path):
     require_program("mosquitto", find_mosquitto())
     subscribed, published = (
-        words[words.index("-t") + 1] for words in map(documented, ("mosquitto_sub", "mosquitto_pub"))
+        words[words.index("-t") + 1] for words in map(documented_command, ("mosquitto_sub", "mosquitto_pub"))
     )
-    seven = (ROOT / documented("mosquitto_pub")[-1]).read_bytes()
+    seven = (ROOT / documented_command("mosquitto_pub")[-1]).read_bytes()
     with (
         GuardedFleet(tmp_path, start_agents=False, agent_options={"backend": "torch"}) as fleet,
         fleet.client(120.0) as client,
     ):
         fleet.start_agent(MEMBER)
         options = ["--config", str(fleet.lan / "fogctl-operator.yaml"), "--timeout", "120"]
-        here = {"10.0.0.5": f"127.0.0.1:{fleet.broker_config.port}", "~/fog-broker": str(fleet.lan)}
-        assert app.run([here.get(word, word) for word in documented("fogctl broker init")[1:]] + ["--insecure"]) == 0
+        replacements = {"10.0.0.5": f"127.0.0.1:{fleet.broker_config.port}", "~/fog-broker": str(fleet.lan)}
+        assert (
+            app.run(
+                [replacements.get(word, word) for word in documented_command("fogctl broker init")[1:]] + ["--insecure"]
+            )
+            == 0
+        )
         os.kill(fleet.broker.pid, signal.SIGHUP)
-        assert app.run([*documented("fogctl device add")[1:], *options]) == 0
+        assert app.run([*documented_command("fogctl device add")[1:], *options]) == 0
         (file := tmp_path / "digits.safetensors").write_bytes(
             small_result(shape=(1, 8, 8), classes=tuple("0123456789"))
         )
@@ -65,10 +70,10 @@ def test_a_device_is_added_asks_and_is_revoked(tmp_path: Path):
             assert ask(request) == struct.pack("<BBHII10f", 1, 0, 200, 17, 1, *scores)
             assert json.loads(ask(b'{"id": "x", "inputs": [7654321]}'))["reason"] == "bad_input"
             assert len(device.captured) == 3
-            assert app.run([*documented("fogctl device revoke")[1:], *options]) == 0
-            until = time.monotonic() + TIMEOUT_S
+            assert app.run([*documented_command("fogctl device revoke")[1:], *options]) == 0
+            deadline = time.monotonic() + TIMEOUT_S
             while "without the right infer are dropped last=cam-1" not in (log := fleet.worker_log(MEMBER, "s")):
-                assert time.monotonic() < until
+                assert time.monotonic() < deadline
                 device.publish(published, request)
                 client.process_next_event(time.monotonic() + 0.05)
             assert "7654321" not in log + fleet.log(MEMBER)

@@ -15,7 +15,7 @@ from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from support.commands import CommandRunner
 from support.paths import ROOT
 
-OWN_FILES = {
+LOCAL_FILES_JOB = {
     "name": "blobs",
     "method": {"name": "distill", "variant": "dsfl"},
     "model": {"name": "mlp", "hidden": [16], "input_shape": [2], "classes": 3},
@@ -37,10 +37,10 @@ def test_two_architectures_learn_the_digits_that_their_nodes_lack(tmp_path: Path
 
 
 @pytest.mark.slow
-def test_nodes_with_files_of_their_own_train_only_once_their_public_rows_are_the_same(tmp_path: Path):
+def test_distillation_on_local_files_starts_only_once_the_public_rows_match(tmp_path: Path):
     rng, centres = np.random.default_rng(0), np.array([[0.0, 4.0], [4.0, 0.0], [-4.0, -4.0]])
 
-    class Owners(LocalFleet):
+    class LocalFilesFleet(LocalFleet):
         def start_agent(self, node: str) -> None:
             if node != CLOUD_NODE:
                 y = np.arange(90) % 3
@@ -50,8 +50,8 @@ def test_nodes_with_files_of_their_own_train_only_once_their_public_rows_are_the
             self._agent_options = {} if node == CLOUD_NODE else {"datasets": files}
             super().start_agent(node)
 
-    (tmp_path / "blobs.yaml").write_text(json.dumps(OWN_FILES))
-    with Owners(tmp_path / "fleet", 2) as fleet, fleet.client() as client:
+    (tmp_path / "blobs.yaml").write_text(json.dumps(LOCAL_FILES_JOB))
+    with LocalFilesFleet(tmp_path / "fleet", 2) as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 3)
         assert fleet.broker is not None
         with CommandRunner(tmp_path, {"FOGLEARN_BROKER": f"{fleet.broker.host}:{fleet.broker.port}"}) as commands:

@@ -1,4 +1,4 @@
-"""A cell that a reader cannot read, on a live sealed fleet with a tap at the broker: who gets to see it."""
+"""Who sees the content of a table cell that fails to parse, on a live sealed fleet with a tap at the broker."""
 
 import pytest
 
@@ -19,10 +19,10 @@ JOB = {
     "evaluation": {"where": "none"},
 }
 DP = {"privacy": {"dp": {"epsilon": 1}}}
-FULL = "line 19, column b: 'canary' is not a number"
+FULL_ERROR = "line 19, column b: 'canary' is not a number"
 
 
-def test_a_cell_reaches_the_operator_only_sealed_and_only_without_dp(tmp_path, capsys):
+def test_a_cell_quoted_in_an_error_reaches_the_operator_only_sealed_and_without_dp(tmp_path, capsys):
     require_program("mosquitto", find_mosquitto())
     (tmp_path / "ward.csv").write_text(
         "a,b,label\n" + "".join(f"{n},{'canary' if n == 17 else n},{n % 2}\n" for n in range(40))
@@ -35,7 +35,7 @@ def test_a_cell_reaches_the_operator_only_sealed_and_only_without_dp(tmp_path, c
     with (
         Fleet(tmp_path / "fleet", 2, broker="mosquitto", **options) as fleet,
         fleet.client(60.0) as client,
-        record_traffic(fleet.broker_config) as heard,
+        record_traffic(fleet.broker_config) as traffic,
     ):
         fleet.start_agent("agent-1", policy={"privacy_budgets": {"ward": {"epsilon": 4}}})
         fleet.start_agent("agent-2")
@@ -57,14 +57,14 @@ def test_a_cell_reaches_the_operator_only_sealed_and_only_without_dp(tmp_path, c
         assert "data set ward: in column b, a value is not a number" in private
         assert "run `fog-agent check` on the node" in private
         assert "line" not in private
-        assert FULL in failure("sealed", "agent-2")
+        assert FULL_ERROR in failure("sealed", "agent-2")
         assert "canary" not in failure("dp", "agent-2", **DP)
         assert log("sealed", "agent-2").lines
         for job, node in (("budget", "agent-1"), ("dp", "agent-2")):
             with pytest.raises(Refused, match="may quote private rows"):
                 log(job, node)
         main(["check", "--config", str(fleet.folder / "agent-1.yaml")])
-        assert any("job budget" in line and FULL in line for line in capsys.readouterr().out.splitlines())
+        assert any("job budget" in line and FULL_ERROR in line for line in capsys.readouterr().out.splitlines())
     assert "line 19, column b: '…' is not a number" in announced.profile.contents[0].problem
-    assert any(b"is not a number" in message.payload for message in heard)
-    assert [message.topic for message in heard if b"canary" in message.payload] == []
+    assert any(b"is not a number" in message.payload for message in traffic)
+    assert [message.topic for message in traffic if b"canary" in message.payload] == []

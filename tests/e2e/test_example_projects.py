@@ -1,4 +1,6 @@
-"""The example projects and the templates of `fogctl new` on a live fleet. tests/models has the one that downloads a model."""
+"""The example projects and the templates of `fogctl new` on a live fleet. tests/models has the one that downloads a
+model.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from foglearn.fleet.local_fleet import CLOUD_NODE
 from support.example_projects import EXAMPLES, SLOW_TIMEOUT_S, fleet_with_client, fogctl, set_options
 
 Live = tuple[Fleet, Client]
-PATIENT = set_options("stragglers.deadline_s=600")
+LONG_DEADLINE = set_options("stragglers.deadline_s=600")
 """A round waits for all updates, so the weights do not depend on the speed of this machine."""
 
 
@@ -36,11 +38,11 @@ def test_killed_workers_change_no_bit_of_the_photo_classifier(
 ):
     (fleet, client), file = live, tmp_path / "shapes" / "job.yaml"
     fogctl(capsys, "new", file.parent, "--template", "torch")
-    submit = ("submit", file, *PATIENT, *set_options(f"nodes.select.names={fleet.agents[:nodes]}"))
+    submit = ("submit", file, *LONG_DEADLINE, *set_options(f"nodes.select.names={fleet.agents[:nodes]}"))
     if reference == "live":
         expected = fleet.finished(client, fogctl(capsys, *submit)["job"], SLOW_TIMEOUT_S)["digest"]
     else:
-        expected = fogctl(capsys, "sim", file, "--nodes", nodes, "--out", tmp_path, *PATIENT)["result"]["digest"]
+        expected = fogctl(capsys, "sim", file, "--nodes", nodes, "--out", tmp_path, *LONG_DEADLINE)["result"]["digest"]
 
     job = fogctl(capsys, *submit)["job"]
     for node, number in (("agent-1", 2), (CLOUD_NODE, 4)):
@@ -80,7 +82,7 @@ def test_scikit_learn_trains_without_torch_in_any_process(
 
 
 @pytest.mark.slow
-def test_segmentation_pools_its_counts(live: Live, capsys: pytest.CaptureFixture[str]):
+def test_segmentation_computes_iou_from_the_pooled_counts(live: Live, capsys: pytest.CaptureFixture[str]):
     fleet, client = live
     metrics = fleet.finished(
         client, fogctl(capsys, "submit", EXAMPLES / "segmentation" / "job.yaml")["job"], SLOW_TIMEOUT_S

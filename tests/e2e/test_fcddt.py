@@ -1,4 +1,6 @@
-"""Decomposed training on a fleet of real processes over mosquitto, with torch: equal to the whole model, and what faults cost."""
+"""Decomposed training on a fleet of real processes over mosquitto, with torch: it matches the uncut model, and survives
+faults.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +29,9 @@ from support.uncut import STEPS, TOLERANCES, backend_of, job_for, max_relative_e
 
 NODES = 3
 EXAMPLE = Path(__file__).parents[2] / "examples" / "fcddt.yaml"
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 HEADER_BYTES = 400
-"""Of a message: its frames' topics and heads, its acknowledgements, and its share of the copies of Saves."""
+"""Overhead per message: topics and headers of its frames, acknowledgements, and its share of checkpoint replicas."""
 
 
 @pytest.fixture(scope="module")
@@ -55,23 +57,23 @@ def client(fleet: LocalFleet) -> Iterator[Client]:
         yield connected
 
 
-def until(client: Client, job: str, good: Any, what: str) -> dict[str, Any]:
-    """The first status for which `good` holds."""
-    end = time.monotonic() + PATIENCE_S
-    while not good(status := client.request("job.status", job=job)):
-        over = time.monotonic() > end or status["state"] in ENDED_STATES
-        assert not over, f"no {what}: {status['state']}, {status['line']}, {status['problems']}, {status['why']}"
+def wait_for_status(client: Client, job: str, condition: Any, what: str) -> dict[str, Any]:
+    """The first status for which `condition` holds."""
+    end = time.monotonic() + TIMEOUT_S
+    while not condition(status := client.request("job.status", job=job)):
+        gave_up = time.monotonic() > end or status["state"] in ENDED_STATES
+        assert not gave_up, f"no {what}: {status['state']}, {status['line']}, {status['problems']}, {status['why']}"
         time.sleep(ASK_S)
     return dict(status)
 
 
-def submitted(client: Client, job: JobFile | dict[str, Any], name: str) -> str:
+def submit(client: Client, job: JobFile | dict[str, Any], name: str) -> str:
     spec = job if isinstance(job, dict) else job_spec(job)
     return str(client.request("job.submit", spec={**spec, "name": name})["job"])
 
 
-def finished(client: Client, job: str) -> dict[str, Any]:
-    return until(client, job, lambda status: status["state"] == "finished", "end")
+def wait_until_finished(client: Client, job: str) -> dict[str, Any]:
+    return wait_for_status(client, job, lambda status: status["state"] == "finished", "end")
 
 
 def losses(status: dict[str, Any]) -> list[float]:
@@ -99,7 +101,7 @@ def test_live_losses_are_those_of_the_uncut_model(
     client: Client, toy: Path, model: str, cut: int, shaped: bool, optimizer: str, dtype: str
 ) -> None:
     job = job_for(model, optimizer, NODES, dtype, round_steps=1, cut=cut, u_shaped=shaped)
-    live = losses(finished(client, submitted(client, job, f"equal-{model}")))
+    live = losses(wait_until_finished(client, submit(client, job, f"equal-{model}")))
     assert len(live) == STEPS[dtype]
     assert (
         max_relative_error(live, uncut_losses(job, backend_of(job, toy, NODES), STEPS[dtype], NODES))
@@ -109,7 +111,7 @@ def test_live_losses_are_those_of_the_uncut_model(
 
 @pytest.mark.slow
 def test_the_example_learns_digits_with_its_trunk_in_the_cloud(client: Client) -> None:
-    status = finished(client, submitted(client, example(), "learns"))
+    status = wait_until_finished(client, submit(client, example(), "learns"))
     assert [task["node"] for task in status["tasks"] if task["role"] == "trunk"] == [CLOUD_NODE]
     assert status["metrics"]["accuracy"] >= 0.95
     step, messages = status["step_bytes"], 3 * NODES + 1
@@ -125,14 +127,16 @@ def test_the_example_learns_digits_with_its_trunk_in_the_cloud(client: Client) -
 
 
 @pytest.mark.slow
-def test_a_front_killed_in_a_step_gives_its_rows_again_and_the_job_goes_on(fleet: LocalFleet, client: Client) -> None:
-    job = submitted(client, example(), "killed")
-    until(client, job, lambda status: status["round"] >= 3, "round 3")
+def test_a_front_killed_in_a_step_resends_its_activations_and_the_job_continues(
+    fleet: LocalFleet, client: Client
+) -> None:
+    job = submit(client, example(), "killed")
+    wait_for_status(client, job, lambda status: status["round"] >= 3, "round 3")
     workers = fleet.workers_of("agent-2")
     assert workers
     for pid in workers:
         os.kill(pid, signal.SIGKILL)
-    status = finished(client, job)
+    status = wait_until_finished(client, job)
     assert [record["round"] for record in status["history"]] == list(range(1, 16))
     assert {record["updates"] for record in status["history"]} == {NODES}, "no step was taken without it"
     assert status["metrics"]["accuracy"] >= 0.95
@@ -145,12 +149,12 @@ def test_draining_the_trunks_node_leaves_the_loss_curve_as_it_was(client: Client
         "method": {"name": "fcddt", "cut": 1, "round_steps": 5},
         "train": {**example()["train"], "rounds": 40},
     }
-    undisturbed = losses(finished(client, submitted(client, spec, "undisturbed")))
-    job = submitted(client, spec, "drained")
-    until(client, job, lambda status: status["round"] >= 5, "round 5")
+    undisturbed = losses(wait_until_finished(client, submit(client, spec, "undisturbed")))
+    job = submit(client, spec, "drained")
+    wait_for_status(client, job, lambda status: status["round"] >= 5, "round 5")
     client.request("node.drain", node=CLOUD_NODE)
     try:
-        status = finished(client, job)
+        status = wait_until_finished(client, job)
     finally:
         client.request("node.drain", node=CLOUD_NODE, undo=True)
     assert [task["node"] for task in status["tasks"] if task["role"] == "trunk"] != [CLOUD_NODE], "it did move"

@@ -21,7 +21,7 @@ RATE = 1_000_000
 
 
 @pytest.mark.slow
-def test_a_fetch_goes_on_after_each_kill(tmp_path: Path):
+def test_a_download_resumes_after_agent_coordinator_and_broker_are_killed(tmp_path: Path):
     (tmp_path / "m.onnx").write_bytes(dense_onnx_model(40))
     with (
         Proxy() as proxy,

@@ -1,4 +1,6 @@
-"""Training and the energy sensors under the filters that the unit files name. `make test-packages` does the same under systemd itself."""
+"""Training and the energy sensors under the filters that the unit files name. `make test-packages` does the same under
+systemd itself.
+"""
 
 from __future__ import annotations
 
@@ -69,5 +71,5 @@ def test_each_sensor_is_read_and_those_with_a_device_need_their_drop_in(tmp_path
         ("import socket; socket.socket(socket.AF_NETLINK, socket.SOCK_RAW)", "not supported"),
     ],
 )
-def test_the_filters_refuse(script: str, error: str) -> None:
+def test_the_filters_refuse_forbidden_system_calls_and_address_families(script: str, error: str) -> None:
     assert error in python(script, AGENT).stderr

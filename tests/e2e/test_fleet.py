@@ -1,4 +1,4 @@
-"""What a user trusts: real processes are killed, frozen and restarted; the job goes on and counts every update once."""
+"""Fault tolerance: real processes are killed, frozen and restarted; the job goes on and counts every update once."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from support.broker import require_program
 
 LONG = {"train": {"rounds": 100}}
 ENDLESS = {"train": {"rounds": 1_000_000}}
-"""For what takes its time: the job is there whenever it comes, and is cancelled then."""
-PATIENT = {"stragglers": {"deadline_s": 600.0}}
+"""For slow events: the job is still running whenever they happen, and is cancelled afterwards."""
+LONG_DEADLINE = {"stragglers": {"deadline_s": 600.0}}
 """A round waits for all of its updates, so that the result does not depend on how fast this machine is."""
 
 
@@ -27,8 +27,10 @@ UNDISTURBED: list[str] = []
 """Digest of LONG's result, once known."""
 
 
-def undisturbed(fleet: Fleet, client: Client) -> str:
-    """Digest of LONG's result when nothing happens. The first test that asks lets it run: it is the same on every fleet of three agents."""
+def undisturbed_digest(fleet: Fleet, client: Client) -> str:
+    """Digest of LONG's result when nothing happens. The first test that asks lets it run: it is the same on every fleet
+    of three agents.
+    """
     if not UNDISTURBED:
         UNDISTURBED.append(str(fleet.finished(client, fleet.submit(client, **LONG))["digest"]))
     return UNDISTURBED[0]
@@ -40,14 +42,14 @@ def rounds(status: dict[str, object]) -> list[int]:
     return [record["round"] for record in history]
 
 
-def disturbed(client: Client, job: str) -> None:
-    """What was done to the job came before its end, or the test shows nothing."""
+def assert_still_running(client: Client, job: str) -> None:
+    """Check that the fault came before the job ended. Otherwise the test would prove nothing."""
     status = client.request("job.status", job=job)
     assert status["state"] == "running", status["line"]
 
 
 @pytest.mark.slow
-def test_a_job_runs_and_says_what_it_cost(fleet: Fleet, client: Client):
+def test_a_job_finishes_and_reports_its_bytes_and_accuracy(fleet: Fleet, client: Client):
     status = fleet.finished(client, fleet.submit(client))
     assert rounds(status) == list(range(1, 21))
     assert all(record["updates"] == 3 for record in status["history"])
@@ -56,23 +58,23 @@ def test_a_job_runs_and_says_what_it_cost(fleet: Fleet, client: Client):
     assert status["metrics"]["accuracy"] > 0
 
 
-def test_a_worker_killed_in_a_round_costs_time_and_nothing_else(fleet: Fleet, client: Client):
-    expected = undisturbed(fleet, client)
-    job = fleet.submit(client, **PATIENT, **LONG)
+def test_a_worker_killed_in_a_round_does_not_change_the_result(fleet: Fleet, client: Client):
+    expected = undisturbed_digest(fleet, client)
+    job = fleet.submit(client, **LONG_DEADLINE, **LONG)
     fleet.in_round(client, job, 5)
     killed = fleet.workers_of(CLOUD_NODE)
     assert killed
     for pid in killed:
         os.kill(pid, signal.SIGKILL)
-    disturbed(client, job)
+    assert_still_running(client, job)
     status = fleet.finished(client, job)
     assert rounds(status) == list(range(1, 101))
     assert status["digest"] == expected
 
 
-def test_the_coordinator_and_the_broker_die_and_come_back(fleet: Fleet, client: Client):
-    expected = undisturbed(fleet, client)
-    job = fleet.submit(client, **PATIENT, **LONG)
+def test_restarting_the_coordinator_and_the_broker_does_not_change_the_result(fleet: Fleet, client: Client):
+    expected = undisturbed_digest(fleet, client)
+    job = fleet.submit(client, **LONG_DEADLINE, **LONG)
     fleet.in_round(client, job, 3)
     fleet.kill("coordinator")
     fleet.restart_broker()
@@ -107,7 +109,7 @@ def test_an_agent_killed_leaves_no_worker_and_comes_back(fleet: Fleet, client: C
 
 
 @pytest.mark.slow
-def test_a_frozen_agent_is_gone_and_takes_part_again(fleet: Fleet, client: Client):
+def test_a_job_waits_for_a_frozen_agent_which_rejoins_once_resumed(fleet: Fleet, client: Client):
     job = fleet.submit(client, **ENDLESS)
     fleet.in_round(client, job, 3)
     frozen = [psutil.Process(fleet.processes["agent-3"].pid), *map(psutil.Process, fleet.workers_of("agent-3"))]
@@ -126,11 +128,11 @@ def test_a_frozen_agent_is_gone_and_takes_part_again(fleet: Fleet, client: Clien
 
 @pytest.mark.slow
 def test_the_servers_node_is_drained_and_no_round_is_lost(fleet: Fleet, client: Client):
-    expected = undisturbed(fleet, client)
-    job = fleet.submit(client, **PATIENT, **LONG)
+    expected = undisturbed_digest(fleet, client)
+    job = fleet.submit(client, **LONG_DEADLINE, **LONG)
     fleet.in_round(client, job, 5)
     client.request("node.drain", node=CLOUD_NODE)
-    disturbed(client, job)
+    assert_still_running(client, job)
     fleet.until(
         client,
         job,
@@ -143,8 +145,8 @@ def test_the_servers_node_is_drained_and_no_round_is_lost(fleet: Fleet, client: 
 
 
 @pytest.mark.slow
-def test_sigterm_on_the_servers_agent_moves_its_tasks_in_order(fleet: Fleet, client: Client):
-    expected = undisturbed(fleet, client)
+def test_sigterm_on_the_servers_agent_moves_its_tasks_without_losing_a_round(fleet: Fleet, client: Client):
+    expected = undisturbed_digest(fleet, client)
     job = fleet.submit(client, **LONG)
     fleet.in_round(client, job, 5)
     fleet.kill(CLOUD_NODE, signal.SIGTERM, wait_s=30.0)
@@ -158,7 +160,7 @@ def test_sigterm_on_the_servers_agent_moves_its_tasks_in_order(fleet: Fleet, cli
 
 
 @pytest.mark.slow
-def test_a_late_agent_waits_for_its_place(fleet: Fleet, client: Client):
+def test_a_job_waits_for_a_named_agent_that_starts_late(fleet: Fleet, client: Client):
     job = fleet.submit(client, nodes={"select": {"names": ["agent-1", "agent-9"]}})
     fleet.until(
         client, job, lambda status: any("agent-9" in wait["who"] for wait in status["waits"]), "a wait for agent-9"
@@ -168,7 +170,7 @@ def test_a_late_agent_waits_for_its_place(fleet: Fleet, client: Client):
 
 
 @pytest.mark.slow
-def test_a_node_that_was_not_rostered_takes_part_after_a_rostered_one_is_gone_for_good(tmp_path: Path):
+def test_a_spare_node_takes_over_the_slot_of_a_node_that_is_gone_for_good(tmp_path: Path):
     require_program("mosquitto", find_mosquitto())
     options = {"orphan_after_s": 3.0}
     with (

@@ -54,7 +54,7 @@ def job_file(folder: Path, name: str, rounds: int = 3) -> str:
     return str(path)
 
 
-def test_a_job_from_its_file_to_its_result(run: Run, tmp_path: Path) -> None:
+def test_a_job_is_submitted_once_watched_and_its_result_downloaded(run: Run, tmp_path: Path) -> None:
     file = job_file(tmp_path, "first")
     code, end = run("submit", file, "--wait", "--token", "once", "--at-most", "60")
     assert code == 0
@@ -81,7 +81,7 @@ def test_a_job_from_its_file_to_its_result(run: Run, tmp_path: Path) -> None:
     assert [event["text"] for event in run("job", "logs", "first")[1]["events"]][-1] == "finished"
 
 
-def test_a_sampled_job_is_logged_while_it_runs_and_tells_the_share_of_each_node(run: Run, tmp_path: Path) -> None:
+def test_a_sampled_job_is_logged_while_it_runs_and_reports_each_nodes_rounds(run: Run, tmp_path: Path) -> None:
     assert (
         run(
             "submit",
@@ -119,7 +119,7 @@ def test_logs_are_followed_over_the_bus_to_the_end(
     assert run("job", "logs", "logged", "--follow")[0] == 2
 
 
-def test_waiting_stops_when_told_and_the_job_goes_on(run: Run, tmp_path: Path) -> None:
+def test_waiting_times_out_at_the_given_limit_and_the_job_continues(run: Run, tmp_path: Path) -> None:
     code, error = run("submit", job_file(tmp_path, "endless", rounds=100_000), "--wait", "--at-most", "0.5")
     assert (code, error["kind"]) == (5, "TimedOut")
     assert run("job", "status", "endless")[1]["state"] in ("preparing", "running")
@@ -135,10 +135,10 @@ class Terminal(io.StringIO):
 
 
 @pytest.mark.slow
-def test_a_job_that_a_person_ends_leaves_its_model(
+def test_a_stopped_or_cancelled_job_keeps_its_model_unless_discarded(
     run: Run, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    def begun(name: str) -> None:
+    def start_job(name: str) -> None:
         assert run("submit", job_file(tmp_path, name, rounds=100_000))[0] == 0
         while run("job", "status", name)[1]["round"] < 3:
             pass
@@ -147,11 +147,11 @@ def test_a_job_that_a_person_ends_leaves_its_model(
         written = run("job", "result", name, "--out", str(tmp_path))[1]
         return int(written["weights_bytes"])
 
-    begun("stopped")
+    start_job("stopped")
     code, end = run("job", "stop", "stopped", "--at-most", "60")
     assert (code, end["state"], end["why"]) == (0, "finished", "stopped by its user")
     assert model("stopped") > 0
-    begun("kept")
+    start_job("kept")
     monkeypatch.setattr("sys.stdin", Terminal("n\n"))
     assert fogctl.run(["job", "cancel", "kept"]) == 130
     assert run("job", "status", "kept")[1]["state"] == "running"
@@ -160,7 +160,7 @@ def test_a_job_that_a_person_ends_leaves_its_model(
     assert ", by its user; its model is kept as kept:1: `fogctl job result kept`" in capsys.readouterr().out
     assert run("job", "status", "kept")[1]["state"] == "cancelled"
     assert model("kept") > 0
-    begun("lost")
+    start_job("lost")
     code, end = run("job", "cancel", "lost", "--discard")
     assert (code, end["state"], end["digest"]) == (0, "cancelled", "")
     assert run("job", "result", "lost")[0] == 4
@@ -193,7 +193,7 @@ def test_a_job_is_paused_for_another_resumed_and_removed(
     assert (again["job"], again["round"], again["digest"]) == ("long", 3, fresh["digest"])
 
 
-def test_what_only_the_coordinator_knows_keeps_its_exit_code(run: Run) -> None:
+def test_an_unknown_job_or_node_gives_a_config_error_and_exit_code_2(run: Run) -> None:
     for arguments in (
         ["job", "status", "nosuch"],
         ["job", "result", "nosuch"],
@@ -219,7 +219,7 @@ def test_nodes_are_shown_and_drained(run: Run) -> None:
     assert not run("node", "show", "agent-2")[1]["draining"]
 
 
-def test_people_get_tables(run: Run, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_commands_without_json_print_tables(run: Run, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert run("submit", job_file(tmp_path, "shown"), "--wait")[0] == 0
     for arguments, part in (
         (["job", "list"], "nodes"),
@@ -228,12 +228,12 @@ def test_people_get_tables(run: Run, capsys: pytest.CaptureFixture[str], tmp_pat
         (["doctor"], "3 of 3 nodes online"),
     ):
         code = fogctl.run(list(arguments))
-        said = capsys.readouterr()
-        assert (code, said.err) == (0, "")
-        assert part in said.out
+        captured = capsys.readouterr()
+        assert (code, captured.err) == (0, "")
+        assert part in captured.out
 
 
-def test_a_plan_says_who_would_do_what_and_the_run_how_it_was(
+def test_plan_shows_the_placement_and_status_compares_it_with_the_measured_time(
     run: Run, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     file = job_file(tmp_path, "planned", rounds=5)

@@ -31,14 +31,14 @@ def command(capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, An
 def test_the_demo_with_sites_counts_bytes_by_plane_and_broker(capsys: pytest.CaptureFixture[str]) -> None:
     data = command(capsys, "demo", "--agents", "4", "--sites", "2")
     assert data["accuracy"] > 0.8
-    passed = data["broker_bytes"]
-    assert set(passed) == {"cloud", "site-1", "site-2"}
-    assert all(set(planes) == PLANES for planes in passed.values())
+    broker_bytes = data["broker_bytes"]
+    assert set(broker_bytes) == {"cloud", "site-1", "site-2"}
+    assert all(set(planes) == PLANES for planes in broker_bytes.values())
     model = 4 * (64 * 65 + 65 * 10)
     assert all(
-        passed[site]["d2d"] > data["rounds"] * model for site in ("site-1", "site-2")
+        broker_bytes[site]["d2d"] > data["rounds"] * model for site in ("site-1", "site-2")
     )  # they average among themselves each round
-    assert passed["cloud"]["to"] > data["rounds"] * 2 * model  # one result of each site goes up
+    assert broker_bytes["cloud"]["to"] > data["rounds"] * 2 * model  # one result of each site goes up
     assert data["stray_bytes"] == 0  # no site's own traffic at the cloud's broker, or at another site's
 
 

@@ -26,7 +26,7 @@ JOB = {
 
 
 @pytest.mark.slow
-def test_a_server_without_torch_joins_the_base_of_its_file_to_the_result(
+def test_a_server_without_torch_adds_the_frozen_base_from_its_file_to_the_result(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     first = tmp_path / "first.safetensors"

@@ -57,7 +57,7 @@ Capture = pytest.CaptureFixture[str]
 pytestmark = pytest.mark.cold_start  # secrets are looked for in the command line and the environment of each program
 
 
-class Joinable(SecureFleet):
+class JoinableFleet(SecureFleet):
     def enroll(self, capsys: Capture, *arguments: str) -> list[EnrolmentToken]:
         code, out, err = cli.run(
             capsys, "enroll", *arguments, "--config", str(self.broker_dir / "fogctl-operator.yaml"), "--timeout", "60"
@@ -88,11 +88,11 @@ def eventually(condition: Callable[[], object], what: str) -> None:
         time.sleep(ASK_S)
 
 
-def guest(fleet: Joinable, line: EnrolmentToken) -> BrokerConfig:
+def one_time_access(fleet: JoinableFleet, line: EnrolmentToken) -> BrokerConfig:
     return fleet.password_access(line.key.login, line.key.password)
 
 
-def gets_in(access: BrokerConfig) -> bool:
+def can_connect(access: BrokerConfig) -> bool:
     events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
     bus = MqttBus(access, "try", events.put)
     bus.start()
@@ -102,7 +102,7 @@ def gets_in(access: BrokerConfig) -> bool:
         bus.close()
 
 
-def submitted_with_key(fleet: Joinable, client: Client, node: AgentConfig) -> tuple[str, bytes]:
+def submit_and_read_key(fleet: JoinableFleet, client: Client, node: AgentConfig) -> tuple[str, bytes]:
     """A new job, and its key as that node unwraps it."""
     events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
     bus = MqttBus(node.broker, "listener", events.put)
@@ -121,9 +121,9 @@ def submitted_with_key(fleet: Joinable, client: Client, node: AgentConfig) -> tu
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Joinable, Client]]:
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[JoinableFleet, Client]]:
     require_program("mosquitto", find_mosquitto())
-    fleet = Joinable(
+    fleet = JoinableFleet(
         tmp_path_factory.mktemp("joining"), 0, backend="standin", log_level="DEBUG", broker_lines="log_type all\n"
     )
     with fleet, fleet.client(PATIENCE_S) as client:
@@ -131,15 +131,15 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Joinable
         yield fleet, client
 
 
-def test_a_node_joins_by_its_line_and_trains_and_no_secret_shows(
-    running: tuple[Joinable, Client], capsys: Capture
+def test_a_node_joins_with_its_token_and_trains_without_leaking_a_secret(
+    running: tuple[JoinableFleet, Client], capsys: Capture
 ) -> None:
     fleet, client = running
     line, unused = fleet.enroll(capsys, "pi-1", "pi-2", "--tier", "thing", "--site", "hall")
     path = fleet.machine("pi-1", log_level="DEBUG", metrics_port=(port := free_port()))
     fleet.spawn("join", [*AGENT, "join", "-", "--config", str(path), "--debug"], stdin=subprocess.PIPE)
     joining = fleet.processes.pop("join")
-    places = process_contents([joining.pid])
+    contents = process_contents([joining.pid])
     joining.communicate(f"{line.text}\n".encode(), PATIENCE_S)
     assert joining.returncode == 0, fleet.log("join")
     assert sorted(file.name for file in path.parent.iterdir()) == [
@@ -153,26 +153,31 @@ def test_a_node_joins_by_its_line_and_trains_and_no_secret_shows(
     fleet.wait_for_nodes(client, 2)
     node = client.ask(ReadNode("pi-1"))
     assert (node.tier, node.site, node.note) == ("thing", "hall", "") and node.certificate_ends_at
-    job, job_key = submitted_with_key(fleet, client, load_config(path))
+    job, job_key = submit_and_read_key(fleet, client, load_config(path))
     fleet.in_round(client, job, 3)
 
     assert fleet.broker is not None and fleet.workers_of("pi-1")
     secrets = private_keys(fleet.folder) | {"job key": job_key, "secret": line.secret, "unused secret": unused.secret}
     secrets |= {"password": bytes.fromhex(line.key.password), "unused password": bytes.fromhex(unused.key.password)}
     assert {"agent.key", "ca.key", "broker.key", "coordinator.key"} <= secrets.keys()
-    places |= process_contents([fleet.broker.pid, *(process.pid for process in fleet.processes.values())])
+    contents |= process_contents([fleet.broker.pid, *(process.pid for process in fleet.processes.values())])
     for url in (fleet.metrics_url, f"http://127.0.0.1:{port}/metrics"):
         with urllib.request.urlopen(url, timeout=PATIENCE_S) as page:
-            places[url] = page.read()
+            contents[url] = page.read()
     fleet.cancel(client, job)
-    for verb, arguments in (("audit", {}), ("job.logs", {"job": job}), ("node.show", {"node": "pi-1"}), ("ping", {})):
-        places[verb] = json.dumps(client.request(verb, **arguments)).encode()
-    places |= readable_file_contents(fleet.folder)
+    for command, arguments in (
+        ("audit", {}),
+        ("job.logs", {"job": job}),
+        ("node.show", {"node": "pi-1"}),
+        ("ping", {}),
+    ):
+        contents[command] = json.dumps(client.request(command, **arguments)).encode()
+    contents |= readable_file_contents(fleet.folder)
     assert (
-        b"node.join" in places["audit"]
-        and {"broker.log", "coordinator.log", f"pi-1/state/logs/{job}.log"} <= places.keys()
+        b"node.join" in contents["audit"]
+        and {"broker.log", "coordinator.log", f"pi-1/state/logs/{job}.log"} <= contents.keys()
     )
-    assert find_leaks(secrets, places) == set()
+    assert find_leaks(secrets, contents) == set()
 
     path.with_suffix(".key").chmod(0o644)  # the positive control
     with subprocess.Popen(
@@ -187,8 +192,8 @@ def test_a_node_joins_by_its_line_and_trains_and_no_secret_shows(
     }
 
 
-def test_a_used_expired_tampered_or_foreign_line_fails_with_its_sentence(
-    running: tuple[Joinable, Client], capsys: Capture
+def test_a_used_expired_tampered_or_foreign_token_fails_with_its_reason(
+    running: tuple[JoinableFleet, Client], capsys: Capture
 ) -> None:
     fleet, _ = running
     (expired,), (line,) = fleet.enroll(capsys, "late", "--expires", "1s"), fleet.enroll(capsys, "once")
@@ -199,14 +204,14 @@ def test_a_used_expired_tampered_or_foreign_line_fails_with_its_sentence(
         (replace(line, secret=bytes(16)), "withdrawn or altered"),
         (replace(line, node="other"), "the coordinator does not know this line"),
     ):
-        code, said = join(capsys, wrong, path)
-        assert (code, said.count("\n")) == (4, 1) and words in said
+        code, stderr = join(capsys, wrong, path)
+        assert (code, stderr.count("\n")) == (4, 1) and words in stderr
     own = fleet.machine("once")
     assert join(capsys, line, own) == (0, "")
     for spent, words in ((line, "was used already"), (expired, "has expired, at")):
-        eventually(lambda spent=spent: not gets_in(guest(fleet, spent)), "end of the one-time user")  # type: ignore[misc]
-        code, said = join(capsys, spent, path)
-        assert code == 4 and words in said
+        eventually(lambda spent=spent: not can_connect(one_time_access(fleet, spent)), "end of the one-time user")  # type: ignore[misc]
+        code, stderr = join(capsys, spent, path)
+        assert code == 4 and words in stderr
     assert list(path.parent.iterdir()) == [path]
 
     for file in ("agent.yaml", "agent.crt", "agent-ca.crt"):  # all but the key
@@ -215,32 +220,34 @@ def test_a_used_expired_tampered_or_foreign_line_fails_with_its_sentence(
     assert agent.main(["run", "--config", str(path)]) == 2 and "agent.key" in capsys.readouterr().err
 
 
-def test_a_join_that_broke_off_is_finished_by_the_same_machine_alone(
-    running: tuple[Joinable, Client], capsys: Capture
+def test_an_interrupted_join_can_be_finished_only_by_the_same_machine(
+    running: tuple[JoinableFleet, Client], capsys: Capture
 ) -> None:
     fleet, _ = running
     (line,), path = fleet.enroll(capsys, "shaky"), fleet.machine("shaky")
     (obstacle := path.with_name("agent.crt")).mkdir()
-    code, said = join(capsys, line, path)
-    assert code == 2 and "run the same line again" in said
-    code, said = join(capsys, line, fleet.machine("second"))
-    assert code == 4 and "used by another machine" in said
+    code, stderr = join(capsys, line, path)
+    assert code == 2 and "run the same line again" in stderr
+    code, stderr = join(capsys, line, fleet.machine("second"))
+    assert code == 4 and "used by another machine" in stderr
     obstacle.rmdir()
     assert join(capsys, line, path) == (0, "")
 
 
-def test_with_install_the_service_gets_the_three_files(
-    running: tuple[Joinable, Client], capsys: Capture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_join_with_install_gives_the_service_its_ca_certificate_and_key(
+    running: tuple[JoinableFleet, Client], capsys: Capture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(systemd_units, "HIDDEN_FOLDERS", ())  # the environment of the tests may be in a home folder
     (line,) = running[0].enroll(capsys, "service")
     assert agent.main(["join", line.text, "--install", "--prefix", str(tmp_path)]) == 0
     loaded = (tmp_path / systemd_units.UNIT_DIR / "fog-agent.service.d/credentials.conf").read_text()
     assert re.findall(r":/etc/foglearn/(.*)", loaded) == ["agent-ca.crt", "agent.crt", "agent.key"]
-    assert gets_in(load_config(tmp_path / "etc/foglearn/agent.yaml").broker)
+    assert can_connect(load_config(tmp_path / "etc/foglearn/agent.yaml").broker)
 
 
-def test_a_one_time_user_has_its_own_two_topics_alone(running: tuple[Joinable, Client], capsys: Capture) -> None:
+def test_a_one_time_user_can_use_only_its_two_enrolment_topics(
+    running: tuple[JoinableFleet, Client], capsys: Capture
+) -> None:
     fleet, client = running
     line, other = fleet.enroll(capsys, "nosy", "other")
     user, events = line.key.user, queue.SimpleQueue[BusEvent]()
@@ -251,7 +258,7 @@ def test_a_one_time_user_has_its_own_two_topics_alone(running: tuple[Joinable, C
         topics.BROADCAST.filter(fleet="main"),
         topics.from_coordinator("main", "cloud", user),
     }
-    bus = MqttBus(guest(fleet, line), "nosy", events.put)
+    bus = MqttBus(one_time_access(fleet, line), "nosy", events.put)
     bus.subscribe(own, *foreign, qos=1)
     bus.start()
     try:
@@ -275,15 +282,15 @@ def test_a_one_time_user_has_its_own_two_topics_alone(running: tuple[Joinable, C
     assert "nosy" not in json.dumps(client.request("node.list")) and user not in str(client.request("ping")["troubles"])
 
 
-def test_a_node_with_a_password_of_its_own_gets_an_identity_and_stays_at_its_broker(
-    running: tuple[Joinable, Client], capsys: Capture
+def test_a_node_with_a_password_gets_an_identity_and_keeps_its_broker_settings(
+    running: tuple[JoinableFleet, Client], capsys: Capture
 ) -> None:
     fleet, _ = running
     assert fleet.broker is not None
     with open(fleet.broker_dir / "passwords", "a") as passwords:
         passwords.write(mosquitto.password_file({"hosted": mosquitto.hash_password("its password")}))
     os.kill(fleet.broker.pid, signal.SIGHUP)
-    eventually(lambda: gets_in(fleet.password_access("hosted", "its password")), "new user")
+    eventually(lambda: can_connect(fleet.password_access("hosted", "its password")), "new user")
     broker = {
         "port": fleet.password_port,
         "tls_ca": str(fleet.identities.ca),
@@ -297,7 +304,7 @@ def test_a_node_with_a_password_of_its_own_gets_an_identity_and_stays_at_its_bro
     assert Keyring.read(config.identity).local_holder.name == "hosted"
 
 
-def test_a_daemon_takes_a_renewal_without_loading_cryptography(running: tuple[Joinable, Client]) -> None:
+def test_a_daemon_takes_a_renewal_without_loading_cryptography(running: tuple[JoinableFleet, Client]) -> None:
     fleet, client = running
     ends_at = client.ask(ReadNode(CLOUD_NODE)).certificate_ends_at or 0.0
     fleet.kill(COORDINATOR, signal.SIGTERM)
@@ -310,7 +317,7 @@ def test_a_daemon_takes_a_renewal_without_loading_cryptography(running: tuple[Jo
     assert loaded == [False, True]
 
 
-class Ending(Joinable):
+class ShortCertificateFleet(JoinableFleet):
     """The certificate of agent-1 lasts `short_s`."""
 
     short_s = 0.0
@@ -320,11 +327,11 @@ class Ending(Joinable):
 
 
 @pytest.mark.slow
-def test_a_job_runs_through_a_renewal_and_a_restart_of_the_broker_after_the_old_certificate_has_ended(
+def test_a_job_survives_a_renewal_and_a_broker_restart_after_the_old_certificate_expired(
     tmp_path: Path,
 ) -> None:
     require_program("mosquitto", find_mosquitto())
-    fleet = Ending(
+    fleet = ShortCertificateFleet(
         tmp_path,
         1,
         backend="standin",
@@ -349,7 +356,7 @@ def test_a_job_runs_through_a_renewal_and_a_restart_of_the_broker_after_the_old_
             tls_cert=str(fleet.broker_dir / "node-agent-1.crt"),
             tls_key=str(fleet.broker_dir / "node-agent-1.key"),
         )
-        eventually(lambda: time.time() > ends_at and not gets_in(old), "end of the old certificate")
+        eventually(lambda: time.time() > ends_at and not can_connect(old), "end of the old certificate")
         fleet.restart_broker()
         fleet.whole_round(client, job, 1)
         assert fleet.workers_of("agent-1") == workers

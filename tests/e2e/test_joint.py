@@ -1,4 +1,6 @@
-"""One model over several sources, live: sources and the junction's node go and come back, and the model is that of one process."""
+"""One model over several sources, live: sources and the junction's node go and come back, and the model is that of one
+process.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,7 @@ Status = dict[str, Any]
 
 
 def submit(fleet: Fleet, client: Client, wait_s: float) -> tuple[str, dict[str, Any]]:
-    """A job that ends when it is told to, and its `method` section."""
+    """Submit a job that runs until it is stopped. Returns its name and its `method` section."""
     method = {"name": "fpl", "junction": {"before": "fc2"}, "round_steps": 3, "sources": {"wait_s": wait_s}}
     nodes = {"select": {"names": fleet.agents}}
     return fleet.submit(
@@ -35,7 +37,9 @@ def kill_workers(fleet: Fleet, node: str) -> None:
 
 
 def stop(fleet: Fleet, client: Client, job: str, method: dict[str, Any]) -> list[list[int]]:
-    """Slots that are absent in each round of the ended job. Its losses and its model must be those of one process without these slots."""
+    """Slots that are absent in each round of the ended job. Its losses and its model must be those of one process
+    without these slots.
+    """
     client.request("job.stop", job=job)
     fleet.finished(client, job)
     status = reply_to_json(full_status(client, job))
@@ -45,7 +49,7 @@ def stop(fleet: Fleet, client: Client, job: str, method: dict[str, Any]) -> list
 
 
 @pytest.mark.slow
-def test_sources_and_the_junctions_node_go_and_come_back(fleet: Fleet, client: Client):
+def test_the_model_matches_one_process_when_sources_and_the_junction_leave_and_return(fleet: Fleet, client: Client):
     fleet.start_agent("spare-1")
     fleet.wait_for_nodes(client, 5)
     job, method = submit(fleet, client, wait_s=600.0)

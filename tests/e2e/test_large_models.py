@@ -1,4 +1,6 @@
-"""A model that travels through files ends with the bits of one that stays in memory, whatever happens in the middle of its transfer."""
+"""A model that travels through files ends with the bits of one that stays in memory, whatever happens in the middle of
+its transfer.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +26,8 @@ from support.broker import require_program
 
 SERVER, HOLDER, OTHER = "cloud-1", "agent-1", "agent-2"
 SIZE = 4 * 1600 * 1600
-AT_ONCE_S = 0.01
-"""Between two looks for a moment that passes quickly."""
+FAST_POLL_S = 0.01
+"""Polling interval for states that pass quickly."""
 JOB = {
     "name": "large",
     "method": {"name": "fedavg", "local_steps": 2},
@@ -37,7 +39,7 @@ JOB = {
 }
 
 
-class TrueClocks(chaos.ChaosFleet):
+class TrueClockFleet(chaos.ChaosFleet):
     """No test here shifts a clock, so its programs can start warm."""
 
     def spawn(self, name, command, **options):
@@ -56,7 +58,10 @@ def running(tmp_path_factory):
     require_program("mosquitto", find_mosquitto())
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(chaos, "DISK_BYTES", 45 * SIZE)  # each job of this module leaves its checkpoints
-        with TrueClocks(tmp_path_factory.mktemp("large"), 2, backend="torch") as fleet, fleet.client(30.0) as client:
+        with (
+            TrueClockFleet(tmp_path_factory.mktemp("large"), 2, backend="torch") as fleet,
+            fleet.client(30.0) as client,
+        ):
             yield fleet, client
 
 
@@ -71,9 +76,9 @@ class Job:
     def status(self):
         return self.client.request("job.status", job=self.name)
 
-    def until(self, holds, every_s=0.2):
+    def until(self, condition, every_s=0.2):
         limit = time.monotonic() + 180
-        while not holds():
+        while not condition():
             assert time.monotonic() < limit, self.status()["line"]
             time.sleep(every_s)
 
@@ -100,7 +105,7 @@ class Job:
             return fetch_result(client, self.name, folder)["digest"]
 
 
-def amid_a_model(pid):
+def is_receiving_model(pid):
     with suppress(OSError):
         return any(
             os.readlink(fd).endswith("(deleted)") and 0 < fd.stat().st_size < SIZE * 0.7
@@ -124,11 +129,11 @@ FAULTS = [
 
 
 @pytest.mark.parametrize(("kind", "node"), FAULTS)
-def test_a_fault_in_the_middle_of_a_model_changes_no_bit(running, digest, tmp_path, kind, node):
+def test_a_fault_during_a_model_transfer_changes_no_bit_of_the_result(running, digest, tmp_path, kind, node):
     job, fault = Job(running), Fault(0.0, kind, node)
-    job.until(lambda: any(job.labels(HOLDER)), AT_ONCE_S)
+    job.until(lambda: any(job.labels(HOLDER)), FAST_POLL_S)
     (receiver,) = job.fleet.workers_of(HOLDER if node == HOLDER else SERVER)
-    job.until(lambda: amid_a_model(receiver), AT_ONCE_S)
+    job.until(lambda: is_receiving_model(receiver), FAST_POLL_S)
     assert not job.labels(OTHER, "trainer-1")
     job.fleet.inject(fault, job.client)
     if kind == "disk_full":
@@ -140,9 +145,9 @@ def test_a_fault_in_the_middle_of_a_model_changes_no_bit(running, digest, tmp_pa
 
 
 @pytest.mark.slow
-def test_a_coordinator_that_dies_in_the_middle_of_the_result_gets_it_again(running, digest, tmp_path):
+def test_a_coordinator_killed_while_receiving_the_result_receives_it_again(running, digest, tmp_path):
     job = Job(running)
-    job.until(lambda: amid_a_model(job.fleet.processes["coordinator"].pid), AT_ONCE_S)
+    job.until(lambda: is_receiving_model(job.fleet.processes["coordinator"].pid), FAST_POLL_S)
     job.fleet.kill("coordinator")
     job.fleet.start_coordinator()
     assert job.digest(tmp_path) == digest
@@ -156,8 +161,8 @@ def test_a_program_gets_the_result_with_and_without_a_temporary_folder(running, 
     assert mapped.digest in Path("/proc/self/maps").read_text()
     with job.fleet.client(30.0) as client, monkeypatch.context() as patch:
         patch.setattr(tempfile, "gettempdir", Mock(side_effect=FileNotFoundError))
-        held = download_result(client, job.name)
-    assert held.save(tmp_path / "held").read_bytes() == mapped.save(tmp_path / "mapped").read_bytes()
+        in_memory = download_result(client, job.name)
+    assert in_memory.save(tmp_path / "held").read_bytes() == mapped.save(tmp_path / "mapped").read_bytes()
 
 
 def test_a_pause_writes_the_deferred_checkpoint(running, digest, tmp_path):

@@ -1,4 +1,6 @@
-"""A Learner's project is trained, exported and served by the commands of docs/how-to/serve.md, and answers as its module does."""
+"""A Learner's project is trained, exported and served by the commands of docs/how-to/serve.md, and answers as its
+module does.
+"""
 
 from __future__ import annotations
 
@@ -55,17 +57,17 @@ def test_a_served_learner_answers_as_its_module(tmp_path: Path):
             tmp_path, {"FOGLEARN_BROKER": f"127.0.0.1:{fleet.broker_config.port}", "COLUMNS": "200"}
         ) as commands:
 
-            def typed(line: str) -> str:
-                ended = commands.run(f"fogctl {line} --timeout 60")
-                assert ended.returncode == 0, ended.stderr
-                return str(ended.stdout)
+            def fogctl(line: str) -> str:
+                completed = commands.run(f"fogctl {line} --timeout 60")
+                assert completed.returncode == 0, completed.stderr
+                return str(completed.stdout)
 
-            typed("model pull reviews --project")
-            typed("model export reviews --precision float32")
-            url = re.findall(r"agent-1 +answering +reviews:1 +(\S+)", typed("serve reviews --on node=agent-1"))[0]
-            asked = json.loads(typed("infer reviews input_ids=input_ids.npy attention_mask=attention_mask.npy --json"))[
-                "data"
-            ]
+            fogctl("model pull reviews --project")
+            fogctl("model export reviews --precision float32")
+            url = re.findall(r"agent-1 +answering +reviews:1 +(\S+)", fogctl("serve reviews --on node=agent-1"))[0]
+            inferred = json.loads(
+                fogctl("infer reviews input_ids=input_ids.npy attention_mask=attention_mask.npy --json")
+            )["data"]
             posted = json.load(
                 build_opener(ProxyHandler({})).open(f"{url}/v2/models/reviews/infer", json.dumps(body).encode(), 60)
             )
@@ -74,7 +76,7 @@ def test_a_served_learner_answers_as_its_module(tmp_path: Path):
         expected = module(**{name: torch.tensor(rows) for name, rows in inputs.items()})
     answers = {each["name"]: each["data"] for each in posted["outputs"]}
     for name in ("logits", "pooled"):
-        np.testing.assert_allclose(asked["outputs"][name], expected[name], atol=1e-5)
+        np.testing.assert_allclose(inferred["outputs"][name], expected[name], atol=1e-5)
         np.testing.assert_allclose(answers[name], expected[name].ravel(), atol=1e-5)
     classes = [("even", "odd")[number] for number in expected["logits"].argmax(1)]
-    assert answers["class"] == [each["answer"] for each in asked["answers"]] == classes
+    assert answers["class"] == [each["answer"] for each in inferred["answers"]] == classes

@@ -60,8 +60,8 @@ def run(fleet: Fleet, client: Client, keys: dict[str, Any], killed: tuple[str, .
 def test_killed_workers_of_a_trainer_and_of_the_server_change_no_bit(fleet: Fleet, keys: dict[str, Any]):
     with fleet.client() as client:
         fleet.wait_for_nodes(client, 3)
-        calm, disturbed = run(fleet, client, keys), run(fleet, client, keys, ("agent-1", CLOUD_NODE))
-    assert disturbed["digest"] == calm["digest"]
-    assert disturbed["history"][-1]["train_slot0"] == calm["history"][-1]["train_slot0"], (
+        undisturbed, disturbed = run(fleet, client, keys), run(fleet, client, keys, ("agent-1", CLOUD_NODE))
+    assert disturbed["digest"] == undisturbed["digest"]
+    assert disturbed["history"][-1]["train_slot0"] == undisturbed["history"][-1]["train_slot0"], (
         "it is a digest of the slot's whole state"
     )

@@ -1,4 +1,6 @@
-"""Light workers on a live fleet: a cloud node on which torch cannot be imported, an agent's warm spawner, a rating root that moves."""
+"""Light workers on a live fleet: a cloud node on which torch cannot be imported, an agent's warm spawner, an evaluating
+root that moves.
+"""
 
 from __future__ import annotations
 
@@ -28,21 +30,21 @@ JOB: dict[str, Any] = {
     "train": {"rounds": 3},
     "evaluation": {"by": "data_node"},
 }
-OWN = "support.odd_modules:BatchNormed"
+CUSTOM_MODEL = "support.odd_modules:BatchNormed"
 TESTS = str(Path(__file__).parents[1])
 
 
-def until(holds: Callable[[], Any]) -> Any:
+def wait_for(condition: Callable[[], Any]) -> Any:
     end = time.monotonic() + 120.0
-    while not (value := holds()):
+    while not (value := condition()):
         assert time.monotonic() < end
         time.sleep(0.1)
     return value
 
 
-def after(client: Client, job: str, rounds: float = 1e9) -> dict[str, Any]:
+def status_after(client: Client, job: str, rounds: float = 1e9) -> dict[str, Any]:
     """The status once the job has finished, or closed so many rounds."""
-    status = until(
+    status = wait_for(
         lambda: (
             (now := client.request("job.status", job=job))
             and (now["state"] in ("finished", "failed") or now["round"] >= rounds)
@@ -53,10 +55,12 @@ def after(client: Client, job: str, rounds: float = 1e9) -> dict[str, Any]:
     return status
 
 
-def test_a_node_without_torch_serves_a_trainer_with_a_warm_spawner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    own, first = {**JOB, "name": "own", "model": {"import": OWN}}, str(tmp_path / "first.safetensors")
-    (tmp_path / "own.yaml").write_text(json.dumps(own))
-    assert run(["models", "init", str(tmp_path / "own.yaml"), first, "--allow-model", OWN]) == 0
+def test_a_server_without_torch_and_a_warm_spawned_trainer_match_the_simulation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    custom, first = {**JOB, "name": "own", "model": {"import": CUSTOM_MODEL}}, str(tmp_path / "first.safetensors")
+    (tmp_path / "own.yaml").write_text(json.dumps(custom))
+    assert run(["models", "init", str(tmp_path / "own.yaml"), first, "--allow-model", CUSTOM_MODEL]) == 0
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['torch'] = None\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     with (
@@ -65,25 +69,28 @@ def test_a_node_without_torch_serves_a_trainer_with_a_warm_spawner(tmp_path: Pat
     ):
         fleet.start_agent(CLOUD_NODE)
         monkeypatch.setenv("PYTHONPATH", TESTS)
-        fleet.start_agent("agent-1", spawner="", warm_spawner=True, allow_models=[OWN], log_level="INFO")
+        fleet.start_agent("agent-1", spawner="", warm_spawner=True, allow_models=[CUSTOM_MODEL], log_level="INFO")
         fleet.wait_for_nodes(client, 2)
-        spawner = psutil.Process(int(until(lambda: re.search(r"spawner ready pid=(\d+)", fleet.log("agent-1")))[1]))
-        for simulated, live in ((JOB, JOB), (own, {**own, "model": {"import": OWN, "weights": "first"}})):
+        spawner = psutil.Process(int(wait_for(lambda: re.search(r"spawner ready pid=(\d+)", fleet.log("agent-1")))[1]))
+        for simulated, live in (
+            (JOB, JOB),
+            (custom, {**custom, "model": {"import": CUSTOM_MODEL, "weights": "first"}}),
+        ):
             job = client.request("job.submit", spec=live)["job"]
-            world = Simulation(1, PRESETS["lan"], lambda *job: torch_backend(*job, allow_models=(OWN,)))
-            expected, status = world.run(world.submit({**simulated, "evaluation": {}}), 60.0), after(client, job)
+            world = Simulation(1, PRESETS["lan"], lambda *job: torch_backend(*job, allow_models=(CUSTOM_MODEL,)))
+            expected, status = world.run(world.submit({**simulated, "evaluation": {}}), 60.0), status_after(client, job)
             assert (status["digest"], status["history"][-1]["accuracy"]) == (
                 expected["digest"],
                 expected["history"][-1]["accuracy"],
             )
             assert {task["task"]: task["node"] for task in status["tasks"]}["server"] == CLOUD_NODE
-        until(lambda: spawner.cpu_times().children_user > 0)
+        wait_for(lambda: spawner.cpu_times().children_user > 0)
         fleet.kill("agent-1")
-        until(lambda: not os.path.exists(f"/proc/{spawner.pid}/exe"))
+        wait_for(lambda: not os.path.exists(f"/proc/{spawner.pid}/exe"))
 
 
 @pytest.mark.slow
-def test_a_root_that_rates_moves_to_a_light_worker(tmp_path: Path):
+def test_a_root_that_evaluates_moves_to_a_light_worker_which_then_loads_torch(tmp_path: Path):
     def has_torch(pid: int) -> bool:
         return "libtorch" in Path(f"/proc/{pid}/maps").read_text()
 
@@ -97,10 +104,10 @@ def test_a_root_that_rates_moves_to_a_light_worker(tmp_path: Path):
             "evaluation": {},
         }
         job = client.request("job.submit", spec={**JOB, **tree})["job"]
-        after(client, job, 2)
+        status_after(client, job, 2)
         (worker,) = fleet.workers_of("fog-1")
         assert not has_torch(worker)
         client.request("node.drain", node=CLOUD_NODE)
-        until(lambda: has_torch(worker))
-        assert after(client, job, after(client, job, 0)["round"] + 20)["history"][-1]["accuracy"] > 0.1
+        wait_for(lambda: has_torch(worker))
+        assert status_after(client, job, status_after(client, job, 0)["round"] + 20)["history"][-1]["accuracy"] > 0.1
         assert fleet.workers_of("fog-1") == [worker]

@@ -18,7 +18,7 @@ from support.taps import record_traffic
 
 
 @pytest.mark.slow
-def test_findings_reach_the_operator_and_no_figure_reaches_the_broker_or_a_log(tmp_path: Path):
+def test_findings_reach_the_operator_and_no_statistic_reaches_the_broker_or_a_log(tmp_path: Path):
     require_program("mosquitto", find_mosquitto())
     files = list(write_skewed_tables(tmp_path).values())
     with Fleet(
@@ -28,7 +28,7 @@ def test_findings_reach_the_operator_and_no_figure_reaches_the_broker_or_a_log(t
             fleet.start_agent(node, datasets={"machines": str(file)}, policy={"withhold": withhold})
         with fleet.client(60.0) as client:
             poll(client, ListNodes(), lambda listed: len(listed.nodes) == 4)
-            with record_traffic(fleet.broker_config) as heard:
+            with record_traffic(fleet.broker_config) as traffic:
                 stats = connection.Fleet(client, contextlib.ExitStack()).data_stats("machines")
         found = [(each.kind, *each.nodes) for each in stats.findings]
         assert found == [
@@ -38,10 +38,12 @@ def test_findings_reach_the_operator_and_no_figure_reaches_the_broker_or_a_log(t
             ("unit", "agent-3"),
         ]
         assert stats.rows == 1200 and stats.columns[0].histogram is not None and "automatic" in stats.columns[2].counts
-        passed = [each.payload for each in heard if b"StatsAnswer" in each.payload or b"StatsQuery" in each.payload]
+        stats_payloads = [
+            each.payload for each in traffic if b"StatsAnswer" in each.payload or b"StatsQuery" in each.payload
+        ]
         assert (
-            passed
-            and not any(b"pressure" in payload for payload in passed)
-            and not any(b"automatic" in each.payload for each in heard)
+            stats_payloads
+            and not any(b"pressure" in payload for payload in stats_payloads)
+            and not any(b"automatic" in each.payload for each in traffic)
         )
         assert not any("automatic" in fleet.log(name) for name in ("coordinator", *fleet.agents))

@@ -1,13 +1,16 @@
-"""A method whose tasks advance together, and go back together by the word of its root (ADR 16), simulated.
+"""A method whose tasks advance together, and roll back together when the root says so (ADR 16), simulated.
 
 | op   | runs on     | inputs | numbers in | outputs | numbers out |
 |------|-------------|--------|------------|---------|-------------|
 | turn | chief, link | value? | by         | value   | value       |
 
-A step: chief -> links Ask(value of the chief); each link turns its value by it; link -> chief Done(its value); the chief turns its own value by
-theirs. Every value depends on all before it: one task that is a step behind or ahead of the others changes all that follow. Each task saves each step.
+A step: chief -> links Ask(value of the chief); each link turns its value by it; link -> chief Done(its value); the
+chief turns its own value by
+theirs. Every value depends on all before it: one task that is a step behind or ahead of the others changes all that
+follow. Each task saves each step.
 
-To go back: chief -> links Where; link -> chief At(step). If steps differ, the chief goes back to the earliest, or sends the links there by Back.
+To go back: chief -> links Where; link -> chief At(step). If steps differ, the chief goes back to the earliest, or sends
+the links there by Back.
 """
 
 from __future__ import annotations
@@ -118,7 +121,7 @@ class Link(Machine):
 
 
 class Chief(Machine):
-    ledger: RoundLog
+    round_log: RoundLog
     step_: int = 0
     value: Ref | None = None
     number: int = 0
@@ -129,7 +132,7 @@ class Chief(Machine):
     done: dict[str, int] = field(default_factory=dict)
 
     def step(self, event: Event, now: float) -> list[Command]:
-        if self.ledger.over:
+        if self.round_log.over:
             return []
         match event:
             case Started(roster):
@@ -156,9 +159,9 @@ class Chief(Machine):
                 line == self.line and step == self.step_ + 1
             ):
                 self.step_, self.value, self.number = self.step_ + 1, refs["value"], int(numbers["value"])
-                self.ledger.round = self.step_
-                closed = self.ledger.close(RoundRecord(self.step_, now, LINKS, 0, {"turned": numbers["value"]}))
-                following = self.ledger.finish(self.value) if self.ledger.is_last_round else self._ask()
+                self.round_log.round = self.step_
+                closed = self.round_log.close(RoundRecord(self.step_, now, LINKS, 0, {"turned": numbers["value"]}))
+                following = self.round_log.finish(self.value) if self.round_log.is_last_round else self._ask()
                 return [*closed, SaveCheckpoint(self.step_), *following]
         return []
 
@@ -166,7 +169,9 @@ class Chief(Machine):
         return self.step_
 
     def _look(self, roster: tuple[Peer, ...] = ()) -> list[Command]:
-        """Ask all links where they stand. A new instance of the chief has a later view, so that its lines are higher than those before."""
+        """Ask all links where they stand. A new instance of the chief has a later view, so that its lines are higher
+        than those before.
+        """
         self.line = max(self.line, *(peer.since * 1000 for peer in roster if peer.role == "chief"), 0) + 1
         self.at, self.looking = {}, True
         return [Broadcast("link", Where(self.line))]
@@ -188,7 +193,7 @@ class Chief(Machine):
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, Plan)
     if peer.role == "chief":
-        return Chief(ledger=RoundLog(plan.rounds, Evaluation(where="none")))
+        return Chief(round_log=RoundLog(plan.rounds, Evaluation(where="none")))
     return Link(number=int(peer.task.removeprefix("link-")))
 
 
@@ -244,9 +249,9 @@ TURNS: Final = Method(
 ROUNDS: Final = 200
 LIVE_ROUNDS: Final = 200
 """Enough to be still running when a node is killed after the tenth."""
-PATIENCE_S: Final = 120.0
-ASK_S: Final = 0.05
-"""Between two questions to the coordinator."""
+TIMEOUT_S: Final = 120.0
+POLL_S: Final = 0.05
+"""Pause between two status requests."""
 
 
 @pytest.fixture
@@ -260,7 +265,7 @@ def allowed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.usefixtures("allowed")
 @pytest.mark.parametrize("seed", tiered_cases(range(12), 1, 1))
-def test_simulated_tasks_go_back_together_and_end_as_if_nothing_had_happened(seed: int):
+def test_simulated_tasks_roll_back_together_and_match_an_undisturbed_run(seed: int):
     from fog_common.runtime.checkpoints.record import CheckpointRecord
     from fog_sim.costs import torch_backend
     from fog_sim.faults import Fault, Schedule
@@ -326,7 +331,7 @@ def test_in_any_order_of_events_and_crashes_the_values_are_those_of_an_undisturb
 
 
 @pytest.mark.slow  # `fpl` does the same live in test_joint.py
-def test_live_a_link_whose_node_is_killed_goes_on_elsewhere_level_with_the_others(
+def test_a_link_whose_node_is_killed_resumes_elsewhere_in_step_with_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     from foglearn.fleet.broker import find_mosquitto
@@ -351,14 +356,14 @@ def test_live_a_link_whose_node_is_killed_goes_on_elsewhere_level_with_the_other
         }
         client.request("job.submit", spec={**job, "placement": {"roles": places}})
 
-        def until(good: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-            end = time.monotonic() + PATIENCE_S
-            while not good(status := dict(client.request("job.status", job="turns"))):
+        def until(condition: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+            end = time.monotonic() + TIMEOUT_S
+            while not condition(status := dict(client.request("job.status", job="turns"))):
                 assert status["state"] not in {"failed", "cancelled", "finished"} and time.monotonic() < end, (
                     status["line"],
                     status["waits"],
                 )
-                time.sleep(ASK_S)
+                time.sleep(POLL_S)
             return status
 
         running = until(lambda status: status["round"] >= 10)

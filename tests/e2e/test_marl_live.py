@@ -1,4 +1,6 @@
-"""A team on real processes: it learns as in one process whatever falls, its agents can move, and their networks can be used."""
+"""A team on real processes: it learns as in one process whatever crashes, its agents can move, and their networks can
+be used.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,7 @@ def test_a_team_goes_on_after_a_kill_and_drains_and_gives_the_network_of_each_ag
     with LocalFleet(tmp_path / "fleet", 2, broker="mosquitto") as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 3, TIMEOUT_S)
         client.request("job.submit", spec=SPEC)
-        calm = inject_faults(fleet, client, "team")["history"]
+        history_with_faults = inject_faults(fleet, client, "team")["history"]
         client.request("node.drain", node="agent-2")
         moved = wait_for_status(
             client,
@@ -54,7 +56,9 @@ def test_a_team_goes_on_after_a_kill_and_drains_and_gives_the_network_of_each_ag
             fetch_result(client, "team", tmp_path)["own_models"],
             "\n".join(job_status_lines(client.ask(ReadJob("team")))),
         )
-    assert not team_mismatches(calm, {**SPEC, "train": {**SPEC["train"], "rounds": len(calm)}})
+    assert not team_mismatches(
+        history_with_faults, {**SPEC, "train": {**SPEC["train"], "rounds": len(history_with_faults)}}
+    )
     assert not team_violations(final, final["round"])
     assert (
         sum(not record["updates"] for record in final["history"]) == 2

@@ -1,4 +1,6 @@
-"""A mosquitto with `message_size_limit` drops longer messages without a word: jobs run all the same, and people are told."""
+"""A mosquitto with `message_size_limit` drops longer messages silently. Jobs still finish, and `fogctl doctor` warns of
+the limit.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from support.broker import require_program
 
 @pytest.mark.parametrize("limit", [200_000, pytest.param(20_000, marks=pytest.mark.slow)])
 @pytest.mark.slow
-def test_a_job_ends_behind_a_broker_that_drops_long_messages(
+def test_a_job_finishes_behind_a_broker_that_drops_long_messages(
     limit: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
     require_program("mosquitto", find_mosquitto())

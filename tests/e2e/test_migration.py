@@ -29,7 +29,7 @@ from support.broker import require_program
 pytestmark = pytest.mark.slow
 
 
-class Moving(Fleet):
+class MigratingFleet(Fleet):
     """Every program runs on the file of `broker init`; the other machines have copies."""
 
     def __init__(self, folder: Path) -> None:
@@ -85,11 +85,11 @@ class Moving(Fleet):
         )
 
 
-def test_a_job_goes_on_through_all_steps_and_the_next_one_is_sealed(
+def test_a_job_survives_the_migration_to_tls_and_the_next_job_is_sealed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     require_program("mosquitto", find_mosquitto())
-    with Moving(tmp_path) as fleet:
+    with MigratingFleet(tmp_path) as fleet:
         with fleet.client(PATIENCE_S) as client:
             fleet.wait_for_nodes(client, 3)
             job = fleet.submit(client, train={"rounds": 100_000})

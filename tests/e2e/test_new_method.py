@@ -1,7 +1,9 @@
-"""A method from outside the product, all of it in this one file: darts thrown at a square estimate pi. The pattern for a new method.
+"""A method from outside the product, all of it in this one file: darts thrown at a square estimate pi. The pattern for
+a new method.
 
-Two free roles beside the one that owns slots, ops of its own, a headline number that is not an accuracy. The product finds it by its entry
-point; the tests below run it live and simulated, place it, drain and kill its nodes, and look at it as people do.
+Two free roles beside the one that owns slots, ops of its own, a primary metric that is not an accuracy. The product
+finds it by its entry point; the tests below run it live and simulated, place it, drain and kill its nodes, and look at
+it as people do.
 
 | op       | runs on | inputs                | numbers in         | outputs      | numbers out |
 |----------|---------|-----------------------|--------------------|--------------|-------------|
@@ -131,7 +133,7 @@ class Tally(Machine):
             case Started(roster):
                 self._meet(roster)
                 return self._open(now)
-            case Rewound(_, roster):  # what stands behind the Save, the Cast included, is performed again
+            case Rewound(_, roster):  # the commands after the checkpoint, such as the broadcast, run again
                 self._meet(roster)
             case Joined(peer) if peer.role == "judge":
                 self.judge = peer.task
@@ -313,9 +315,9 @@ DARTS = Method(
 
 ROUNDS: Final = 150
 DARTS_EACH: Final = 20_000
-PATIENCE_S: Final = 120.0
-ASK_S: Final = 0.05
-"""Between two questions to the coordinator."""
+TIMEOUT_S: Final = 120.0
+POLL_S: Final = 0.05
+"""Pause between two status requests."""
 
 
 def spec(rounds: int, darts: int, nodes: list[str]) -> dict[str, Any]:
@@ -353,13 +355,13 @@ def allowed(installed: None) -> Iterator[None]:
         yield
 
 
-def places_of(status: dict[str, Any]) -> dict[str, str]:
+def free_task_nodes(status: dict[str, Any]) -> dict[str, str]:
     return {task["task"]: task["node"] for task in status["tasks"] if task["slot"] < 0}
 
 
 @pytest.mark.usefixtures("allowed")
 @pytest.mark.parametrize("kind", tiered_cases(["none", "power_loss", "kill_worker", "drain"], 2, 2))
-def test_simulated_the_estimate_is_that_of_an_undisturbed_run_whatever_happens_to_the_free_tasks(kind: str):
+def test_the_simulated_estimate_is_unchanged_by_faults_of_the_free_tasks(kind: str):
     from fog_sim.costs import torch_backend
     from fog_sim.faults import Fault, Schedule
     from fog_sim.links import PRESETS
@@ -377,14 +379,14 @@ def test_simulated_the_estimate_is_that_of_an_undisturbed_run_whatever_happens_t
     assert all(record["who"] == 7 for record in status["history"])  # no thrower was disturbed
     assert status["metrics"]["pi_error"] == abs(expected(status["history"], 200) - math.pi)
     assert {figure["name"] for figure in status["headline"]} == {"pi_error"}
-    assert set(places_of(status)) == {"tally", "judge"}
+    assert set(free_task_nodes(status)) == {"tally", "judge"}
     if kind in ("power_loss", "drain"):
-        assert "cloud-1" not in places_of(status).values()
+        assert "cloud-1" not in free_task_nodes(status).values()
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("installed")
-def test_live_it_is_placed_drained_killed_recovered_and_shown(tmp_path: Path):
+def test_a_plug_in_method_survives_a_drain_and_a_kill_and_shows_its_primary_metric(tmp_path: Path):
     from foglearn.fleet.broker import find_mosquitto
     from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
     from support.broker import require_program
@@ -403,27 +405,27 @@ def test_live_it_is_placed_drained_killed_recovered_and_shown(tmp_path: Path):
         fleet.wait_for_nodes(client, 6)
         client.request("job.submit", spec=spec(ROUNDS, DARTS_EACH, fleet.agents))
 
-        def until(what: str, good: Any) -> dict[str, Any]:
-            end = time.monotonic() + PATIENCE_S
-            while not good(status := client.request("job.status", job="pi")):
+        def until(what: str, condition: Any) -> dict[str, Any]:
+            end = time.monotonic() + TIMEOUT_S
+            while not condition(status := client.request("job.status", job="pi")):
                 assert status["state"] not in {"failed", "cancelled", "finished"}, (
                     what,
                     status["line"],
                     status["problems"],
                 )
                 assert time.monotonic() < end, (what, status["line"], status["waits"])
-                time.sleep(ASK_S)
+                time.sleep(POLL_S)
             return dict(status)
 
         placed = until("a first round", lambda status: status["round"] >= 3)
-        assert set(places_of(placed).values()) == {CLOUD_NODE}
+        assert set(free_task_nodes(placed).values()) == {CLOUD_NODE}
         client.request("node.drain", node=CLOUD_NODE)
-        drained = until("both off the drained node", lambda status: CLOUD_NODE not in places_of(status).values())
-        home = places_of(drained)["tally"]
+        drained = until("both off the drained node", lambda status: CLOUD_NODE not in free_task_nodes(status).values())
+        home = free_task_nodes(drained)["tally"]
         begun = drained["round"]
         until("a round at the new place", lambda status: status["round"] > begun + 3)
         fleet.kill(home)
-        until("the root at another node", lambda status: places_of(status)["tally"] != home)
+        until("the root at another node", lambda status: free_task_nodes(status)["tally"] != home)
         screen = fogctl_output(fleet.broker_config.port, "top", "--once")
         assert "pi_error" in screen or "distance from pi" in screen
         final = until("the end", lambda status: status["state"] == "finished")

@@ -1,4 +1,5 @@
-"""A job whose roster is empty: a method all of whose roles are free, live over mosquitto. Terms of a series, added up at one place.
+"""A job whose roster is empty: a method all of whose roles are free, live over mosquitto. Terms of a series, added up
+at one place.
 
 | op    | runs on | inputs          | numbers in          | outputs | numbers out |
 |-------|---------|-----------------|---------------------|---------|-------------|
@@ -84,7 +85,7 @@ class Part(Machine):
 
 
 class Total(Machine):
-    ledger: RoundLog
+    round_log: RoundLog
     values: dict[int, Ref] = field(default_factory=dict)
     """By part, in the open round."""
     adding: bool = False
@@ -92,15 +93,15 @@ class Total(Machine):
     """Of all closed rounds."""
 
     def step(self, event: Event, now: float) -> list[Command]:
-        if self.ledger.over:
+        if self.round_log.over:
             return []
         match event:
             case Started():
                 return self._open()
             case Restored() | Joined():
-                return [Broadcast("part", Ask(self.ledger.round), latest=True)]
+                return [Broadcast("part", Ask(self.round_log.round), latest=True)]
             case Delivered(_, Terms(number, part, value)) if (
-                number == self.ledger.round and part not in self.values and not self.adding
+                number == self.round_log.round and part not in self.values and not self.adding
             ):
                 self.values[part] = value
                 self.adding = len(self.values) == PARTS
@@ -112,28 +113,28 @@ class Total(Machine):
                 )
             case OpCompleted(("added", int(number)), refs, numbers):
                 self.sum = refs["sum"]
-                closed = self.ledger.close(RoundRecord(number, now, PARTS, 0, {"gap": numbers["gap"]}))
-                following = self.ledger.finish(self.sum) if self.ledger.is_last_round else self._open()
+                closed = self.round_log.close(RoundRecord(number, now, PARTS, 0, {"gap": numbers["gap"]}))
+                following = self.round_log.finish(self.sum) if self.round_log.is_last_round else self._open()
                 return [ReportMetric("gap", numbers["gap"]), *closed, SaveCheckpoint(number), *following]
             case OpFailed((op, *_), reason):
-                return self.ledger.fail(f"{op} failed: {reason}")
+                return self.round_log.fail(f"{op} failed: {reason}")
         return []
 
     def waiting(self, now: float) -> Waiting | None:
         return Waiting("terms", len(self.values), PARTS)
 
     def progress(self) -> int:
-        return self.ledger.displayed_round
+        return self.round_log.displayed_round
 
     def _open(self) -> list[Command]:
         self.values, self.adding = {}, False
-        return [Broadcast("part", Ask(self.ledger.open()), latest=True)]
+        return [Broadcast("part", Ask(self.round_log.open()), latest=True)]
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, Plan)
     if peer.role == "total":
-        return Total(ledger=RoundLog(plan.rounds, Evaluation(where="none")))
+        return Total(round_log=RoundLog(plan.rounds, Evaluation(where="none")))
     return Part(part=int(peer.task.removeprefix("part-")), length=plan.length)
 
 
@@ -201,9 +202,7 @@ def expected() -> float:
 
 
 @pytest.mark.slow
-def test_live_a_job_without_data_tasks_is_placed_runs_to_its_result_and_is_shown(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-):
+def test_a_job_without_data_tasks_is_placed_finishes_and_is_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     from e2e.conftest import Fleet
     from foglearn.fleet.broker import find_mosquitto
     from foglearn.fleet.local_fleet import CLOUD_NODE

@@ -1,4 +1,4 @@
-"""Nonsense on every topic while a job runs: counted, dropped, and the job goes on to the same result."""
+"""Malformed messages on every topic while a job runs are dropped, and the job reaches the same result."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from support.broker import Inbox
 ROUNDS = {"train": {"rounds": 60}}
 
 
-def nonsense(rng: random.Random) -> list[bytes]:
+def malformed_payloads(rng: random.Random) -> list[bytes]:
     """Random, truncated, of an unknown tag, oversize, well-formed but out of place."""
     chunk = frames.encode_chunk(frames.Chunk(32, 7, 1, 0, 1), memoryview(b"x" * 100), zlib.crc32(b"x" * 100))
     stray = messages.encode(
@@ -48,7 +48,7 @@ def nonsense(rng: random.Random) -> list[bytes]:
 
 
 @pytest.mark.slow
-def test_a_job_goes_on_through_nonsense_on_every_topic(fleet: Fleet, client: Client):
+def test_malformed_messages_on_every_topic_do_not_change_a_jobs_result(fleet: Fleet, client: Client):
     undisturbed = fleet.finished(client, fleet.submit(client, **ROUNDS))["digest"]
     inbox = Inbox()
     stranger = MqttBus(fleet.broker_config, "stranger", inbox)
@@ -58,24 +58,24 @@ def test_a_job_goes_on_through_nonsense_on_every_topic(fleet: Fleet, client: Cli
     rng = random.Random(7)
     bulk = f"{topics.BULK}~{job}"
     places = [("cloud", "cloud-1"), ("cloud", "coordinator"), *(("home", node) for node in fleet.agents)]
-    where = [
+    target_topics = [
         topic.format(fleet="main", site=site, node=node, sender="agent-1", kind=kind)
         for topic in (topics.D2D, topics.CROSS_SITE)
         for site, node in places
         for kind in ("ctl", bulk)
     ]
-    where += [
+    target_topics += [
         topics.BROADCAST.format(
             fleet="main", scope=scope, group=topics.broadcast_group(job, role), sender="agent-2", kind=bulk
         )
         for scope in ("all", "home")
         for role in ("server", "trainer")
     ]
-    where += [topics.PRESENCE.format(fleet="main", node=node) for _, node in places]
-    where += [topics.REQUEST.format(fleet="main", sender="operator", kind="request~x")]
+    target_topics += [topics.PRESENCE.format(fleet="main", node=node) for _, node in places]
+    target_topics += [topics.REQUEST.format(fleet="main", sender="operator", kind="request~x")]
     before = fleet.in_round(client, job, 2)
-    for topic in where:
-        for payload in nonsense(rng):
+    for topic in target_topics:
+        for payload in malformed_payloads(rng):
             stranger.publish(topic, payload, qos=1)
     status = fleet.finished(client, job)
     stranger.close()

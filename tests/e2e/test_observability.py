@@ -18,7 +18,7 @@ from foglearn.result import fetch_result
 from support.broker import require_program
 from support.prometheus import promtool
 
-NOT_HERE = {
+ABSENT_METRICS = {
     "fog_link_month_limit_bytes": "no node has a limit",
     "fog_link_rate_bytes_per_second": "no transfer need fill the link",
     "fog_node_stopped": "all agents run",
@@ -40,7 +40,7 @@ NOT_HERE = {
 }
 
 
-def scraped(fleet: Fleet) -> tuple[str, dict[str, dict[tuple[str, ...], float]]]:
+def scrape(fleet: Fleet) -> tuple[str, dict[str, dict[tuple[str, ...], float]]]:
     with urllib.request.urlopen(fleet.metrics_url, timeout=20) as answer:
         text = answer.read().decode()
     found: dict[str, dict[tuple[str, ...], float]] = {}
@@ -50,7 +50,7 @@ def scraped(fleet: Fleet) -> tuple[str, dict[str, dict[tuple[str, ...], float]]]
     return text, found
 
 
-def test_a_running_fleet_shows_every_metric_of_the_list(tmp_path: Path):
+def test_a_running_fleet_exports_every_declared_metric(tmp_path: Path):
     require_program("mosquitto", find_mosquitto())
     energy = {"reader": "model", "gco2_per_kwh": 380}
     with (
@@ -60,11 +60,11 @@ def test_a_running_fleet_shows_every_metric_of_the_list(tmp_path: Path):
         fleet.wait_for_nodes(client, 4)
         job = fleet.submit(client, train={"rounds": 100_000}, budgets={"time_s": 3600, "joules": 1e9})
         fleet.in_round(client, job, 20)
-        wanted = {metric.name for metric in METRICS if metric not in SERVING_METRICS} - NOT_HERE.keys()
+        wanted = {metric.name for metric in METRICS if metric not in SERVING_METRICS} - ABSENT_METRICS.keys()
         missing: set[str] = wanted
         seen: dict[str, dict[tuple[str, ...], float]] = {}
         for _ in range(200):  # reports come every two seconds; each look waits for an answer of the coordinator
-            text, seen = scraped(fleet)
+            text, seen = scrape(fleet)
             shown = {name.removesuffix("_bucket") for name in seen}
             missing = wanted - shown
             if not missing:
@@ -101,7 +101,7 @@ def test_a_budget_ends_the_job_with_the_model_so_far(fleet: Fleet, client: Clien
 
 
 @pytest.mark.slow
-def test_a_budget_that_is_used_up_at_once_ends_the_job_and_says_so(fleet: Fleet, client: Client):
+def test_a_budget_that_is_spent_at_once_ends_the_job_and_is_named_as_the_reason(fleet: Fleet, client: Client):
     job = fleet.submit(client, train={"rounds": 100_000}, budgets={"bytes": 1})
     status = fleet.until(client, job, lambda status: status["state"] in ("finished", "failed"), "end")
     assert "of 1 B of its bytes budget" in status["why"]
@@ -115,9 +115,11 @@ def test_a_fleet_whose_metrics_are_off_measures_nothing_and_trains(tmp_path: Pat
         fleet.wait_for_nodes(client, 2)
         job = fleet.submit(client, train={"rounds": 100_000})
         fleet.in_round(client, job, 5)
-        said = client.request("node.show", node="agent-1")
-        (worker,) = said["workers"]
-        assert (said["counters"], said["energy_j"]) == ({}, {}) and said["gauges"].keys() <= {"rtt_seconds"}
+        node_info = client.request("node.show", node="agent-1")
+        (worker,) = node_info["workers"]
+        assert (node_info["counters"], node_info["energy_j"]) == ({}, {}) and node_info["gauges"].keys() <= {
+            "rtt_seconds"
+        }
         assert worker["counters"].keys() == {"link_sent_bytes", "link_received_bytes"} and worker["gauges"].keys() <= {
             "flops_per_second",
             "op_overhead_seconds",
@@ -129,7 +131,7 @@ def test_a_fleet_whose_metrics_are_off_measures_nothing_and_trains(tmp_path: Pat
             and not status["link_bytes"]["nodes_unreported"]
         )
         assert (
-            said["link"]["day_bytes"]
+            node_info["link"]["day_bytes"]
             > worker["counters"]["link_sent_bytes"] + worker["counters"]["link_received_bytes"]
         )
 
@@ -151,7 +153,7 @@ def test_top_shows_the_fleet(fleet: Fleet, client: Client, capsys: pytest.Captur
 
 
 @pytest.mark.slow
-def test_our_bytes_are_those_of_the_broker():
+def test_the_byte_counters_match_those_of_the_broker():
     from bench.observability import byte_counters
 
     require_program("mosquitto", find_mosquitto())

@@ -1,4 +1,6 @@
-"""Nodes with files of their own about the same events: `fpl` finds the common ones by their ids, and rates the model on the nodes."""
+"""Nodes with local files about the same events: `fpl` finds the common ones by their ids, and evaluates the model on
+the nodes.
+"""
 
 from __future__ import annotations
 
@@ -34,13 +36,13 @@ def trained(
 ) -> Iterator[tuple[CommandRunner, dict[str, Any]]]:
     """(commands, status of the finished job). datasets: by node."""
 
-    class Owners(LocalFleet):
+    class LocalFilesFleet(LocalFleet):
         def start_agent(self, node: str) -> None:
             self._agent_options = {"datasets": datasets.get(node, {})}
             super().start_agent(node)
 
     (folder / "job.yaml").write_text(json.dumps(job))
-    with Owners(folder / "fleet", len(datasets)) as fleet, fleet.client() as client:
+    with LocalFilesFleet(folder / "fleet", len(datasets)) as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, len(datasets) + 1)
         assert fleet.broker is not None
         with CommandRunner(folder, {"FOGLEARN_BROKER": f"{fleet.broker.host}:{fleet.broker.port}"}) as commands:
@@ -49,7 +51,7 @@ def trained(
             yield commands, commands.json(f"fogctl job status {job['name']}")[1]
 
 
-def turned_digits(path: Path, turn: int, first: int) -> str:
+def write_rotated_digits(path: Path, turn: int, first: int) -> str:
     """The digits from one side, in an order of the node's own, without the first ones."""
     digits = load_digits()
     order = np.random.RandomState(turn).permutation(np.arange(first, len(digits.train_y)))
@@ -58,9 +60,10 @@ def turned_digits(path: Path, turn: int, first: int) -> str:
 
 
 @pytest.mark.slow
-def test_each_camera_has_its_own_side_of_the_digits(tmp_path: Path) -> None:
+def test_cameras_with_different_views_in_local_files_train_one_model(tmp_path: Path) -> None:
     files = {
-        f"agent-{turn + 1}": {"pictures": turned_digits(tmp_path / f"{turn}.npz", turn, 40 * turn)} for turn in range(3)
+        f"agent-{turn + 1}": {"pictures": write_rotated_digits(tmp_path / f"{turn}.npz", turn, 40 * turn)}
+        for turn in range(3)
     }
     with trained(tmp_path, DIGITS, files) as (_, status):
         assert status["metrics"]["accuracy"] > 0.85
@@ -75,8 +78,11 @@ def test_pictures_and_readings_train_one_model(tmp_path: Path) -> None:
     )
     views = {"north": {}, "south": {}, "floor": job["data"]["views"]["floor"]}
     job["data"]["views"] = {name: {**view, "node": NODES[name]} for name, view in views.items()}
-    owned = {node: "readings" if name == "floor" else "pictures" for name, node in NODES.items()}
-    with trained(tmp_path, job, {node: {own: files[own]} for node, own in owned.items()}) as (commands, status):
+    dataset_by_node = {node: "readings" if name == "floor" else "pictures" for name, node in NODES.items()}
+    with trained(tmp_path, job, {node: {dataset: files[dataset]} for node, dataset in dataset_by_node.items()}) as (
+        commands,
+        status,
+    ):
         assert {source["name"]: source["node"] for source in status["sources"]} == NODES
         assert status["metrics"]["accuracy"] > 0.6
         assert commands.json("fogctl job result gate")[0] == 0

@@ -14,10 +14,10 @@ from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from support.broker import require_program
 
 MODEL: dict[str, Any] = {"name": "cnn", "channels": [16, 64]}
-"""So much work behind the first block that computing counts, not the machine's mood."""
+"""Enough work after the first block that compute time outweighs timing noise."""
 
 
-class SlowCloud(LocalFleet):
+class SlowCloudFleet(LocalFleet):
     """Its cloud node may compute a quarter of the time."""
 
     def start_agent(self, node: str) -> None:
@@ -25,7 +25,9 @@ class SlowCloud(LocalFleet):
         super().start_agent(node)
 
 
-def trained(client: Client, name: str, method: dict[str, Any], placement: dict[str, Any] | None) -> dict[str, Any]:
+def train_and_get_plan(
+    client: Client, name: str, method: dict[str, Any], placement: dict[str, Any] | None
+) -> dict[str, Any]:
     spec = {
         "name": name,
         "model": MODEL,
@@ -51,9 +53,9 @@ def trained(client: Client, name: str, method: dict[str, Any], placement: dict[s
 @pytest.mark.slow  # it compares times: with the other long ones, not where a busy machine must not matter
 def test_the_chosen_plan_beats_the_naive_one_on_a_fleet_with_a_slow_cloud(tmp_path: Path):
     require_program("mosquitto", find_mosquitto())
-    with SlowCloud(tmp_path, 3, broker="mosquitto") as fleet, fleet.client() as client:
+    with SlowCloudFleet(tmp_path, 3, broker="mosquitto") as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 4)
-        naive = trained(client, "naive", {"cut": 1}, None)
+        naive = train_and_get_plan(client, "naive", {"cut": 1}, None)
         speeds = {
             node["node"]: client.request("node.show", node=node["node"])["profile"]
             for node in client.request("node.list")["nodes"]
@@ -61,10 +63,10 @@ def test_the_chosen_plan_beats_the_naive_one_on_a_fleet_with_a_slow_cloud(tmp_pa
         assert all(
             profile["flops"] and profile["op_s"] and profile["bandwidth_bytes_s"] for profile in speeds.values()
         ), "everything is measured now"
-        chosen = trained(client, "chosen", {"cut": "auto"}, {"objective": "latency"})
+        chosen = train_and_get_plan(client, "chosen", {"cut": "auto"}, {"objective": "latency"})
         again = (
-            trained(client, "naive-again", {"cut": 1}, None),
-            trained(client, "chosen-again", {"cut": "auto"}, {"objective": "latency"}),
+            train_and_get_plan(client, "naive-again", {"cut": 1}, None),
+            train_and_get_plan(client, "chosen-again", {"cut": "auto"}, {"objective": "latency"}),
         )
     assert naive["predicted"]["places"] == {"trunk": CLOUD_NODE}
     assert chosen["predicted"]["places"]["trunk"] != CLOUD_NODE

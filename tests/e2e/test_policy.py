@@ -13,7 +13,7 @@ from foglearn.fleet.broker import find_mosquitto
 from support.broker import require_program
 
 
-def test_a_node_runs_what_its_policy_allows_and_says_why_not_otherwise(
+def test_a_node_runs_the_jobs_that_its_policy_allows_and_explains_its_refusals(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
     require_program("mosquitto", find_mosquitto())

@@ -1,4 +1,6 @@
-"""A node's budget on a live, sealed fleet: from the missing ledger, through a job with both defences and kills, to the spent budget."""
+"""A node's budget on a live, sealed fleet: from the missing ledger, through a job with both defences and kills, to the
+spent budget.
+"""
 
 import os
 import signal
@@ -27,7 +29,7 @@ JOB = {
 
 
 @pytest.mark.worker_imports("opacus")
-def test_a_budget_from_its_first_job_to_its_end(tmp_path, capsys):
+def test_a_privacy_budget_needs_a_ledger_survives_kills_and_refuses_jobs_once_spent(tmp_path, capsys):
     require_program("mosquitto", find_mosquitto())
     rows = np.random.default_rng(0).normal(size=(400, 2))
     (tmp_path / "gait.csv").write_text(

@@ -60,7 +60,7 @@ def test_the_manuals_simulations_run() -> None:
 
 
 @pytest.mark.slow
-def test_the_whole_manual_runs_and_leaves_no_process(capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_code_of_the_manual_runs_and_leaves_no_process(capsys: pytest.CaptureFixture[str]) -> None:
     before = psutil.Process().children()
     names = run_blocks(MANUAL)
     assert names["history"]["round"].tolist() == [1, 2, 3, 4, 5]
@@ -72,7 +72,7 @@ def test_the_whole_manual_runs_and_leaves_no_process(capsys: pytest.CaptureFixtu
     assert psutil.Process().children() == before
 
 
-def test_type_checkers_see_the_names_that_programs_get() -> None:
+def test_type_checkers_see_every_name_that_the_package_exports() -> None:
     imports = [node for node in ast.walk(ast.parse(inspect.getsource(foglearn))) if isinstance(node, ast.ImportFrom)]
     assert sorted(name.asname for node in imports for name in node.names if name.asname) == foglearn.__all__
     assert not [name for name in foglearn.__all__ if inspect.ismodule(getattr(foglearn, name))]

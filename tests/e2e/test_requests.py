@@ -66,14 +66,14 @@ from tritonclient import http
 row = http.InferInput("input", [1, 4], "FP32").set_data_from_numpy(numpy.array({ROW.tolist()}, "f4"))
 print(http.InferenceServerClient({url.removeprefix("http://")!r}).infer("m", [row]).as_numpy("class")[0].decode(), end="")
 """
-    said = subprocess.check_output(
+    output = subprocess.check_output(
         [sys.executable, "-c", code, "infer", "m", "-", "--json", *options(fleet)], input="1,2,3,4", text=True
     )
-    ours, _, theirs = said.rpartition("\n")
+    ours, _, theirs = output.rpartition("\n")
     assert [json.loads(ours)["data"]["answers"][0]["answer"]] == [theirs] == outputs(url, ROW)["class"]
 
 
-def test_sessions_of_one_user_with_the_same_ids_get_their_own_answers(fleet, url):
+def test_concurrent_sessions_with_the_same_request_ids_each_get_the_right_answers(fleet, url):
     def session(seed):
         with fleet.client(120.0) as client:
             model = InferenceClient(client, "m")
@@ -89,7 +89,7 @@ def test_sessions_of_one_user_with_the_same_ids_get_their_own_answers(fleet, url
 
 
 def test_bad_tensors_stop_nothing_and_reach_no_log(fleet, url):
-    lives, head = (
+    pids, head = (
         fleet.pids_by_node(),
         request_body(name="input", shape=[1, 4], data=None, parameters={"binary_data_size": 16}),
     )
@@ -102,12 +102,12 @@ def test_bad_tensors_stop_nothing_and_reach_no_log(fleet, url):
         assert status == 400 and words in answer["error"]
     assert (
         outputs(url, ROW)
-        and fleet.pids_by_node() == lives
+        and fleet.pids_by_node() == pids
         and "7654321" not in fleet.worker_log(MEMBER, "s") + fleet.log(MEMBER)
     )
 
 
-def test_the_url_outlasts_agent_and_worker(fleet, url):
+def test_the_url_answers_again_after_the_agent_is_killed_and_restarted(fleet, url):
     before = outputs(url, ROW)
     with fleet.client(120.0) as client:
         fleet.kill(MEMBER, signal.SIGKILL)

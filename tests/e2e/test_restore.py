@@ -1,4 +1,6 @@
-"""The coordinator's machine is lost while a job runs: another one goes on, with a backup of its state folder or without."""
+"""The coordinator's machine is lost while a job runs: another one goes on, with a backup of its state folder or
+without.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ from foglearn.result import fetch_result
 pytestmark = pytest.mark.slow
 
 
-def _known(client: Client, job: str) -> None:
+def _wait_until_job_is_known(client: Client, job: str) -> None:
     """Ask until the coordinator answers and knows the job."""
     end = time.monotonic() + PATIENCE_S
     while True:
@@ -43,7 +45,7 @@ def test_a_job_goes_on_with_a_new_coordinator(fleet: Fleet, client: Client, tmp_
     if backup:
         shutil.copytree(copy, state)
     fleet.start_coordinator()
-    _known(client, job)
+    _wait_until_job_is_known(client, job)
     fleet.in_round(client, job, reached + 30)
     assert {node: fleet.workers_of(node) for node in fleet.agents} == workers
     client.request("job.stop", job=job)

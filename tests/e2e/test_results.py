@@ -1,4 +1,6 @@
-"""The result of a job is a model that works: on the raw rows of every node, by the lines of docs/how-to/use-a-result.md."""
+"""The result of a job is a model that works: on the raw rows of every node, by the lines of
+docs/how-to/use-a-result.md.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +60,9 @@ def room(offset: float, seed: int) -> list[list[Any]]:
 
 @pytest.fixture(scope="module")
 def rooms(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CommandRunner]:
-    """fogctl beside a fleet whose nodes have trained on rooms of their own; the cloud rates the model on rows of all rooms."""
+    """fogctl beside a fleet whose nodes have trained on rooms of their own; the cloud evaluates the model on rows of
+    all rooms.
+    """
     folder = tmp_path_factory.mktemp("rooms")
     columns = (*FEATURES, "label")
     unseen = []
@@ -71,7 +75,7 @@ def rooms(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CommandRunner]:
     write(folder / CLOUD_NODE / "test.csv", unseen, columns)
     (folder / "rooms.yaml").write_text(json.dumps(JOB))
 
-    class Rooms(LocalFleet):
+    class RoomsFleet(LocalFleet):
         def start_agent(self, node: str) -> None:
             self._agent_options = {"datasets": {"rooms": str(folder / node)}, "allow_models": ["support.own_models"]}
             self._agent_options |= {"policy": {"withhold": ["own_model"]}} if node == "agent-3" else {}
@@ -80,7 +84,7 @@ def rooms(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CommandRunner]:
     path = os.pathsep.join([str(ROOT / "tests"), os.environ.get("PYTHONPATH", "")])
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", path)
-        with Rooms(folder / "fleet", 3) as fleet, fleet.client() as client:
+        with RoomsFleet(folder / "fleet", 3) as fleet, fleet.client() as client:
             fleet.wait_for_nodes(client, 4)
             assert fleet.broker is not None
             with CommandRunner(folder, {"FOGLEARN_BROKER": f"{fleet.broker.host}:{fleet.broker.port}"}) as commands:
@@ -90,15 +94,17 @@ def rooms(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CommandRunner]:
                 yield commands
 
 
-def raw(folder: Path, node: str) -> tuple[list[list[float]], list[str]]:
+def raw_test_rows(folder: Path, node: str) -> tuple[list[list[float]], list[str]]:
     """(rows, labels) of a node's test part, as they stand in the file."""
     with (folder / node / "test.csv").open() as lines:
         rows = list(csv.DictReader(lines))
     return [[float(row[name]) for name in FEATURES] for row in rows], [row["label"] for row in rows]
 
 
-def follow(snippet: str, folder: Path, **names: Any) -> dict[str, Any]:
-    """Names after the lines of the documentation; the model is a module of the user's own, which `load` needs to be told."""
+def run_snippet(snippet: str, folder: Path, **names: Any) -> dict[str, Any]:
+    """Run a snippet of the documentation and return its variables. The model is a custom module, so `load` must allow
+    it.
+    """
     allowed = snippet.replace(
         'load("gait.safetensors")', 'load("gait.safetensors", allow_models=["support.own_models"])'
     )
@@ -107,27 +113,27 @@ def follow(snippet: str, folder: Path, **names: Any) -> dict[str, Any]:
 
 
 def test_the_documented_lines_give_the_jobs_accuracy_on_raw_rows_of_every_node(rooms: CommandRunner):
-    figures = json.loads((rooms.home / "rooms.json").read_text())
-    rows, labels = raw(rooms.home, CLOUD_NODE)
+    summary = json.loads((rooms.home / "rooms.json").read_text())
+    rows, labels = raw_test_rows(rooms.home, CLOUD_NODE)
     assert len(list(filter(None, SNIPPETS[0].splitlines()))) == 5
-    assert follow(SNIPPETS[0], rooms.home, rows=rows, labels=labels)["accuracy"] == pytest.approx(
-        figures["numbers"]["accuracy"]
+    assert run_snippet(SNIPPETS[0], rooms.home, rows=rows, labels=labels)["accuracy"] == pytest.approx(
+        summary["numbers"]["accuracy"]
     )
     for node in OFFSETS:
-        rows, labels = raw(rooms.home, node)
-        assert follow(SNIPPETS[0], rooms.home, rows=rows, labels=labels)["accuracy"] > 0.9, node
+        rows, labels = raw_test_rows(rooms.home, node)
+        assert run_snippet(SNIPPETS[0], rooms.home, rows=rows, labels=labels)["accuracy"] > 0.9, node
 
 
 def test_without_foglearn_the_file_gives_the_same_scores(rooms: CommandRunner):
     from support.own_models import Gait
 
-    rows, labels = raw(rooms.home, CLOUD_NODE)
-    ours = follow(SNIPPETS[0], rooms.home, rows=rows, labels=labels)["scores"]
-    theirs = follow(SNIPPETS[-1], rooms.home, rows=rows, own=Gait((3,), 2))["scores"]
+    rows, labels = raw_test_rows(rooms.home, CLOUD_NODE)
+    ours = run_snippet(SNIPPETS[0], rooms.home, rows=rows, labels=labels)["scores"]
+    theirs = run_snippet(SNIPPETS[-1], rooms.home, rows=rows, own=Gait((3,), 2))["scores"]
     assert (ours - theirs).abs().max() < 1e-5
 
 
-def test_the_result_says_what_its_model_is(rooms: CommandRunner):
+def test_the_model_card_describes_the_model_and_its_inputs(rooms: CommandRunner):
     card = json.loads((rooms.home / "rooms.json").read_text())["model"]
     assert (card["job"], card["scale"], card["loss"], card["model"]["import"]) == (
         "rooms",
@@ -145,13 +151,13 @@ def test_the_result_says_what_its_model_is(rooms: CommandRunner):
 
 
 def test_fogctl_predict_gives_the_jobs_accuracy_too(rooms: CommandRunner):
-    figures = json.loads((rooms.home / "rooms.json").read_text())
+    summary = json.loads((rooms.home / "rooms.json").read_text())
     code, found = rooms.json(f"fogctl predict rooms.safetensors {CLOUD_NODE}/test.csv --allow-model support.own_models")
     assert code == 0, found
-    assert found["accuracy"] == pytest.approx(figures["numbers"]["accuracy"])
+    assert found["accuracy"] == pytest.approx(summary["numbers"]["accuracy"])
 
 
-def test_the_registry_gives_the_same_file_and_takes_it_back(rooms: CommandRunner):
+def test_model_pull_gives_the_result_file_and_model_push_accepts_it(rooms: CommandRunner):
     assert rooms.json("fogctl model pull rooms:1")[0] == 0
     assert (rooms.home / "rooms.v1.safetensors").read_bytes() == (rooms.home / "rooms.safetensors").read_bytes()
     code, pushed = rooms.json("fogctl model push rooms.v1.safetensors --name copy")
@@ -159,7 +165,7 @@ def test_the_registry_gives_the_same_file_and_takes_it_back(rooms: CommandRunner
 
 
 @pytest.mark.slow
-def test_each_nodes_own_model_has_the_shared_blocks_and_its_scale_and_enters_the_registry(rooms: CommandRunner):
+def test_a_personalised_model_has_the_shared_blocks_and_its_nodes_scale_and_can_be_pushed(rooms: CommandRunner):
     job = JOB | {
         "name": "own",
         "model": {"name": "mlp", "hidden": [8], "input_shape": [3], "classes": 2},

@@ -34,7 +34,7 @@ from support.pretrained import WORDS, checkpoint, encode_image, post, write_phot
 from support.taps import record_traffic
 
 slow = pytest.mark.slow
-PATIENCE_S = 400.0
+TIMEOUT_S = 400.0
 TOKEN = "a-token-for-labelling"
 MARKUP = "<b>worn</b>"
 MODELS = ("parts", "tools", "fresh", "private", "tree", "own", "photos", "reports", "page", "full", "gossip", "windows")
@@ -82,7 +82,7 @@ def fleet(tmp_path_factory):
             Fleet(folder, 3, broker="mosquitto", sealed=True, agent_options=options) as fleet,
             fleet.client(120.0) as client,
         ):
-            fleet.wait_for_nodes(client, 4, PATIENCE_S)
+            fleet.wait_for_nodes(client, 4, TIMEOUT_S)
             fleet.config = folder / "fogctl.yaml"
             fleet.config.write_bytes(msgspec.json.encode(client.settings))
             fleet.api = foglearn.Fleet(client, contextlib.ExitStack())
@@ -91,15 +91,15 @@ def fleet(tmp_path_factory):
 
 @contextlib.contextmanager
 def served(fleet, name, job, **options):
-    fleet.api.submit(job, name=name).wait(timeout=PATIENCE_S)
-    serving = fleet.api.serve(name, timeout=PATIENCE_S, **options)
+    fleet.api.submit(job, name=name).wait(timeout=TIMEOUT_S)
+    serving = fleet.api.serve(name, timeout=TIMEOUT_S, **options)
     try:
         yield [f"{each.url}/v2/models/{name}" for each in serving.status().serving.nodes]
     finally:
         serving.stop()
 
 
-def labelled_rows(urls, words=False, windows=False):
+def send_labelled_rows(urls, words=False, windows=False):
     """Parts with a high `a` used to be worn. Where `b` is high, they no longer are."""
     rows = np.random.default_rng(1).normal((1.5, 4), 0.4, (len(urls), 150, 2)).astype(np.float32)
     for url, x in zip(urls, rows, strict=True):
@@ -117,7 +117,7 @@ def labelled_rows(urls, words=False, windows=False):
     return rows.reshape(-1, 2)
 
 
-def promoted(fleet, name, job, labels=450, **keys):
+def run_cycle_until_promoted(fleet, name, job, labels=450, **keys):
     fleet.api.start_loop(
         {
             "model": name,
@@ -127,17 +127,17 @@ def promoted(fleet, name, job, labels=450, **keys):
             **keys,
         }
     )
-    wait_until(lambda: any(each.ended_at for each in fleet.api.loops()[name].cycles), "a cycle", PATIENCE_S)
+    wait_until(lambda: any(each.ended_at for each in fleet.api.loops()[name].cycles), "a cycle", TIMEOUT_S)
     (cycle,) = fleet.api.stop_loop(name).cycles
     assert (cycle.phase, cycle.version) == ("promoted", 2), cycle.outcome
 
 
-def opened(fleet, heard):
+def decrypted_frames(fleet, recorded):
     """The frames of all jobs, with the keys that a node was sent."""
     keys, grants = Keyring.read(fleet.identities.issue("agent-1", "node")), {}
     routes = [
         (topics.parse(each.topic), bytes(each.payload))
-        for each in heard
+        for each in recorded
         if "/ctl" in each.topic or "/bulk~" in each.topic
     ]
     for route, payload in routes:
@@ -153,14 +153,14 @@ def opened(fleet, heard):
 
 
 def test_a_cycle_improves_the_model_and_a_tap_with_the_keys_finds_no_row(fleet):
-    with record_traffic(fleet.broker_config) as heard, served(fleet, "parts", NUMBERS) as urls:
-        rows = labelled_rows(urls)
-        promoted(fleet, "parts", NUMBERS)
-    frames = list(opened(fleet, heard))
+    with record_traffic(fleet.broker_config) as recorded, served(fleet, "parts", NUMBERS) as urls:
+        rows = send_labelled_rows(urls)
+        run_cycle_until_promoted(fleet, "parts", NUMBERS)
+    frames = list(decrypted_frames(fleet, recorded))
     assert any(kind == "bulk~parts-2" and b"data_offsets" in frame for kind, frame in frames), (
         "the tap reads the weights"
     )
-    traffic = b"".join([*(frame for _, frame in frames), *(each.payload for each in heard)])
+    traffic = b"".join([*(frame for _, frame in frames), *(each.payload for each in recorded)])
     stores = b"".join(file.read_bytes() for file in fleet.folder.glob("*/captured/parts.sqlite"))
     for row in rows:
         forms = [row.astype(dtype).tobytes() for dtype in ("<f4", "<f8")]
@@ -170,7 +170,7 @@ def test_a_cycle_improves_the_model_and_a_tap_with_the_keys_finds_no_row(fleet):
 
 @slow
 @pytest.mark.parametrize("name", ["tools", "fresh", "private", "tree", "gossip", "windows", "own"])
-def test_other_kinds_of_jobs(fleet, name, tmp_path):
+def test_a_cycle_promotes_a_new_version_for_each_kind_of_job(fleet, name, tmp_path):
     first, changed, keys = NUMBERS, {}, {}
     if name == "tools":
         first = NUMBERS | {"data": {"name": "words", "missing": "mean"}}
@@ -194,22 +194,22 @@ def test_other_kinds_of_jobs(fleet, name, tmp_path):
             changed["data"] = {"name": "numbers", "local": True, "scale": "none"}
             changed["privacy"] = {"secure_aggregation": True, "dp": {"epsilon": 8, "classes": [MARKUP, "good"]}}
     with served(fleet, name, first, precision="int8" if name == "tree" else "float32") as urls:
-        labelled_rows(urls, words=name == "tools", windows=name == "windows")
-        promoted(fleet, name, first | changed, **keys)
+        send_labelled_rows(urls, words=name == "tools", windows=name == "windows")
+        run_cycle_until_promoted(fleet, name, first | changed, **keys)
         if name == "private":
             assert fleet.api.loops()[name].privacy.lineage.unprotected == ("private:1 (trained without DP)",)
 
 
 @slow
 @pytest.mark.parametrize("name", ["photos", "reports"])
-def test_a_pretrained_head(fleet, name, tmp_path):
-    random, source = np.random.default_rng(0), checkpoint(tmp_path / name, "resnet" if name == "photos" else "bert")
+def test_a_cycle_retrains_the_head_of_a_pretrained_model(fleet, name, tmp_path):
+    rng, source = np.random.default_rng(0), checkpoint(tmp_path / name, "resnet" if name == "photos" else "bert")
     job = NUMBERS | {"model": {"name": "pretrained", "source": str(source)}, "data": {"name": name}}
     with served(fleet, name, job, nodes="agent-1") as (url,):
         label = ""
         for at in range(100):
-            photo = encode_image(Image.fromarray(random.normal((230, 230, 20), 5, (40, 40, 3)).astype(np.uint8)))
-            body = base64.b64encode(photo).decode() if name == "photos" else " ".join(random.choice(WORDS["fault"], 12))
+            photo = encode_image(Image.fromarray(rng.normal((230, 230, 20), 5, (40, 40, 3)).astype(np.uint8)))
+            body = base64.b64encode(photo).decode() if name == "photos" else " ".join(rng.choice(WORDS["fault"], 12))
             reply = post_json(
                 f"{url}/infer",
                 {"id": str(at), "inputs": [{"name": "x", "datatype": "BYTES", "shape": [1], "data": [body]}]},
@@ -219,14 +219,14 @@ def test_a_pretrained_head(fleet, name, tmp_path):
             )
             post_json(f"{url}/feedback", {"id": at, "label": label})
         assert post(url.partition("/v2")[0] + "/label/next", b"")[0] == 401
-        promoted(fleet, name, job, 100, old_rows=0.2)
+        run_cycle_until_promoted(fleet, name, job, 100, old_rows=0.2)
 
 
 @slow
-def test_labels_by_mqtt_and_on_the_page_and_a_retraining_by_hand(fleet, capsys):
+def test_labels_sent_by_mqtt_and_on_the_page_feed_a_manual_retraining(fleet, capsys):
     require_program("chromium", CHROMIUM)
-    typed = lambda *words: fogctl(capsys, *words, "--config", fleet.config)  # noqa: E731
-    typed("device", "add", "cam-1")
+    run_fogctl = lambda *words: fogctl(capsys, *words, "--config", fleet.config)  # noqa: E731
+    run_fogctl("device", "add", "cam-1")
     with served(fleet, "page", NUMBERS) as urls:
         with RawMqttClient(
             fleet.broker_config, "cam-1", "", filters=["fog/v1/main/+/home/cam-1/+/answer~page"]
@@ -262,9 +262,9 @@ def test_labels_by_mqtt_and_on_the_page_and_a_retraining_by_hand(fleet, capsys):
             assert visitor.errors == [] and [
                 row.label for row in CaptureStore(fleet.folder / "agent-1", "page").rows()
             ] == [MARKUP, "good"]
-        labelled_rows(urls)
-        fleet.api.submit(NUMBERS | {"name": "page", "retrain": {"model": "page:1"}}).wait(timeout=PATIENCE_S)
-        assert typed("rollout", "page:2", "--gate", "labels")["labels"]["only_new"] > 50
+        send_labelled_rows(urls)
+        fleet.api.submit(NUMBERS | {"name": "page", "retrain": {"model": "page:1"}}).wait(timeout=TIMEOUT_S)
+        assert run_fogctl("rollout", "page:2", "--gate", "labels")["labels"]["only_new"] > 50
         assert (
             "not clearly better"
             in run(capsys, "rollout", "page:1", "--gate", "labels", "--json", "--config", str(fleet.config))[1]
@@ -272,9 +272,9 @@ def test_labels_by_mqtt_and_on_the_page_and_a_retraining_by_hand(fleet, capsys):
 
 
 @slow
-def test_a_disk_that_takes_nothing_stops_the_capture_and_not_the_answers(fleet):
+def test_a_full_disk_stops_the_capture_but_not_the_answers(fleet):
     with served(fleet, "full", NUMBERS, nodes="agent-2") as (url,):
-        labelled_rows([url])
+        send_labelled_rows([url])
         for pid in fleet.workers_of("agent-2"):
             with contextlib.suppress(ProcessLookupError):
                 resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, 0))
@@ -285,7 +285,7 @@ def test_a_disk_that_takes_nothing_stops_the_capture_and_not_the_answers(fleet):
                 capture := fleet.api.job("serve-full").status().serving.nodes[0].capture
             ) and "check the space" in capture.problem
 
-        wait_until(stopped, "a problem", PATIENCE_S)
+        wait_until(stopped, "a problem", TIMEOUT_S)
         assert (
             post(f"{url}/feedback", json.dumps({"id": "batch", "row": 0, "label": MARKUP, "replace": True}).encode())[0]
             == 503
@@ -304,22 +304,22 @@ def test_training_pauses_for_slow_requests_and_goes_on(fleet):
             fleet.api.infer("busy", {"a": [0], "b": [0]})
             return "agent-1: training is paused, because requests took longer" in "".join(job.status().problems)
 
-        wait_until(paused, "a pause", PATIENCE_S)
+        wait_until(paused, "a pause", TIMEOUT_S)
         rounds = []
-        wait_until(lambda: not (status := job.status()).problems or rounds.append(status.round), "its end", PATIENCE_S)
+        wait_until(lambda: not (status := job.status()).problems or rounds.append(status.round), "its end", TIMEOUT_S)
         assert rounds[len(rounds) // 3] == rounds[2 * len(rounds) // 3]
-        wait_until(lambda: job.status().round > rounds[-1] + 3, "further rounds", PATIENCE_S)
+        wait_until(lambda: job.status().round > rounds[-1] + 3, "further rounds", TIMEOUT_S)
         job.stop()
 
 
 @slow
-def test_the_demo(capsys):
+def test_the_loop_demo_detects_drift_and_recovers_its_accuracy(capsys):
     data = fogctl(capsys, "loop", "demo", "--agents", 2)
     assert data["windows_to_alarm"] <= 5 and data["before"]["shifted"] < 0.8 and data["after"]["shifted"] >= 0.9
 
 
 @slow
-def test_three_cycles_under_kills(tmp_path):
+def test_three_cycles_are_promoted_while_processes_are_killed(tmp_path):
     result = run_three_cycles(tmp_path, VICTIMS)
     assert result["cycles"] == [(number, number + 1, "promoted") for number in (1, 2, 3)]
     assert (result["versions"], result["trainings"], result["labels"], result["wrong"]) == (4, 4, 6000, 0) and result[

@@ -39,12 +39,14 @@ BAD = [
 ]
 
 
-def page(port: int) -> str:
+def metrics_page(port: int) -> str:
     with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=60) as answer:
         return str(answer.read().decode())
 
 
-def test_forward_and_back_and_no_input_is_in_a_metric_or_a_log(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_a_rollout_and_a_rollback_succeed_and_no_input_reaches_a_metric_or_a_log(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     def fogctl(*arguments: str) -> Any:
         code = run([*arguments, "--broker", f"127.0.0.1:{fleet.broker_config.port}", "--timeout", "60", "--json"])
         printed = json.loads(capsys.readouterr().out)
@@ -60,7 +62,7 @@ def test_forward_and_back_and_no_input_is_in_a_metric_or_a_log(tmp_path: Path, c
         Fleet(tmp_path, 1, backend="standin", start_agents=False, log_level="DEBUG") as fleet,
         fleet.client(60.0) as client,
     ):
-        fleet.start_agent("agent-1", backend="torch", heartbeat_s=0.5, metrics_port=(own_port := free_port()))
+        fleet.start_agent("agent-1", backend="torch", heartbeat_s=0.5, metrics_port=(agent_port := free_port()))
         fleet.wait_for_nodes(client, 1)
         for job in ("first", "second"):
             (tmp_path / "m.safetensors").write_bytes(small_result(job=job))
@@ -71,19 +73,19 @@ def test_forward_and_back_and_no_input_is_in_a_metric_or_a_log(tmp_path: Path, c
         fogctl(
             "rollout", "m:2", "--no-wait", "--min-requests", "20", "--max-slowdown", "1000"
         )  # times on a shared machine prove nothing
-        until = time.monotonic() + 3 * PATIENCE_S
+        deadline = time.monotonic() + 3 * PATIENCE_S
         while (status := client.ask(ReadRollout())).phase not in ENDED_ROLLOUT_PHASES:
-            assert version() in ("1", "2") and time.monotonic() < until, status.line
+            assert version() in ("1", "2") and time.monotonic() < deadline, status.line
             client.process_next_event(time.monotonic() + 0.02)
         assert (status.line, version()) == ("m:2 has replaced m:1", "2")
         assert (fogctl("rollout", "m", "--rollback")["answering"], version()) == ({"1": 1}, "1")
         counted = f'fog_serving_errors_total{{job="s",reason="bad_input"}} {len(BAD)}.0'
-        while any(counted not in text for text in [page(fleet.metrics_port), page(own_port)]):
-            assert time.monotonic() < until
+        while any(counted not in text for text in [metrics_page(fleet.metrics_port), metrics_page(agent_port)]):
+            assert time.monotonic() < deadline
             client.process_next_event(time.monotonic() + 0.2)
         texts = [
-            page(fleet.metrics_port),
-            page(own_port),
+            metrics_page(fleet.metrics_port),
+            metrics_page(agent_port),
             repr(client.ask(ReadLog("s"))),
             repr(client.ask(ReadJob("s")).serving),
         ]

@@ -1,4 +1,6 @@
-"""Real agents on a real broker: a tap that hears all messages, and knows all rows by their content, finds none without the consent of all four."""
+"""Real agents on a real broker: a tap that records all messages and knows every row finds none in transit unless the
+job, the sender, the receiver and the operator all consent.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +26,8 @@ pytestmark = pytest.mark.slow
 NODES: Final = ("agent-1", "agent-2", "agent-3")
 KEEPER: Final = "cloud-1"
 """Node of the task that keeps shared rows."""
-ALL: Final = {*permutations(NODES, 2)}
-SETS: Final[dict[str, dict[str, Any]]] = {"open": {}, "kept": {"rows_to": {}}, "alone": {"rows_from": {}}}
+ALL_PAIRS: Final = {*permutations(NODES, 2)}
+DATASET_POLICIES: Final[dict[str, dict[str, Any]]] = {"open": {}, "kept": {"rows_to": {}}, "alone": {"rows_from": {}}}
 """Data set -> the policy of all nodes for it."""
 JOB: Final[dict[str, Any]] = {
     "model": {"name": "mlp", "hidden": [4], "input_shape": [1, 8, 8], "classes": 2},
@@ -82,44 +84,46 @@ class RowTap:
         self._bus.close()
 
 
-class Owners(Fleet):
+class LocalFilesFleet(Fleet):
     """Agents with files of their own. The first is slow, so that a plan sends its rows to others."""
 
     def start_agent(self, node: str) -> None:
-        files = {name: str(self.folder / f"{node}-{name}.npz") for name in SETS if node in NODES}
+        files = {name: str(self.folder / f"{node}-{name}.npz") for name in DATASET_POLICIES if node in NODES}
         self._agent_options = {
             "datasets": files,
-            "policy": {"datasets": SETS},
+            "policy": {"datasets": DATASET_POLICIES},
             "duty": 0.25 if node == NODES[0] else 1.0,
         }
         super().start_agent(node)
 
 
 @pytest.fixture(scope="module")
-def tapped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Owners, Client, RowTap]]:
+def tapped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[LocalFilesFleet, Client, RowTap]]:
     require_program("mosquitto", find_mosquitto())
-    folder, random, rows = tmp_path_factory.mktemp("rows"), np.random.default_rng(1), dict[bytes, str]()
+    folder, rng, rows = tmp_path_factory.mktemp("rows"), np.random.default_rng(1), dict[bytes, str]()
     for node in NODES:
-        for name in SETS:
-            x = random.integers(0, 256, (240, 8, 8), dtype=np.uint8)
+        for name in DATASET_POLICIES:
+            x = rng.integers(0, 256, (240, 8, 8), dtype=np.uint8)
             np.savez(folder / f"{node}-{name}.npz", x=x, y=np.arange(240) % 2)
             rows |= {row.tobytes(): node for row in x}
-    with Owners(folder, len(NODES), broker="mosquitto") as fleet, fleet.client() as client:
+    with LocalFilesFleet(folder, len(NODES), broker="mosquitto") as fleet, fleet.client() as client:
         tap = RowTap(fleet.broker_config, rows)
         fleet.wait_for_nodes(client, len(NODES) + 1, timeout_s=PATIENCE_S)
         yield fleet, client, tap
         tap.close()
 
 
-def moved(
-    tapped: tuple[Owners, Client, RowTap],
+def row_routes(
+    tapped: tuple[LocalFilesFleet, Client, RowTap],
     kind: str,
     name: str,
     data: str = "open",
     share: Any = True,
     sees: bool = True,
 ) -> set[tuple[str, str]]:
-    """Ways of rows in a job that finishes. sees: the nodes with data have the right to see samples."""
+    """Run a job and return (owner, receiver) for the rows that moved. `sees`: whether the nodes with data have the
+    right to see samples.
+    """
     fleet, client, tap = tapped
     for node in NODES:
         changed = {"rights" if sees else "without": ["see_samples"]}
@@ -139,10 +143,10 @@ def moved(
     return {(owner, to) for owner, to in tap.moved() if owner != to}
 
 
-def test_the_tap_finds_rows_that_move_and_rows_that_are_shared(tapped: tuple[Owners, Client, RowTap]):
-    found = moved(tapped, "moves", "all")
-    assert found and found <= ALL
-    assert moved(tapped, "shared", "all") == {*ALL, *((node, KEEPER) for node in NODES)}
+def test_the_tap_finds_rows_that_move_and_rows_that_are_shared(tapped: tuple[LocalFilesFleet, Client, RowTap]):
+    found = row_routes(tapped, "moves", "all")
+    assert found and found <= ALL_PAIRS
+    assert row_routes(tapped, "shared", "all") == {*ALL_PAIRS, *((node, KEEPER) for node in NODES)}
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -156,9 +160,9 @@ def test_the_tap_finds_rows_that_move_and_rows_that_are_shared(tapped: tuple[Own
     ],
     ids=["job", "sender", "receiver", "right"],
 )
-def test_no_row_leaves_its_node_if_one_refuses(
-    tapped: tuple[Owners, Client, RowTap], kind: str, refusing: str, keys: dict[str, Any]
+def test_no_row_leaves_its_node_if_any_party_refuses_consent(
+    tapped: tuple[LocalFilesFleet, Client, RowTap], kind: str, refusing: str, keys: dict[str, Any]
 ):
     """A node that has the right may keep the shared rows of others that have not."""
     allowed = {(node, KEEPER) for node in NODES} if (kind, refusing) == ("shared", "right") else set()
-    assert moved(tapped, kind, refusing, **keys) == allowed
+    assert row_routes(tapped, kind, refusing, **keys) == allowed

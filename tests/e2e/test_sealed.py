@@ -1,4 +1,6 @@
-"""A tap at the broker finds no weight, row or activation of a sealed job, and finds all of them once the same fleet does not seal."""
+"""A tap at the broker finds no weight, row or activation of a sealed job, and finds all of them once the same fleet
+does not seal.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ MARK: Final = b"meddled"
 REPLAYED: Final = set[bytes]()
 
 
-class Switchable(Fleet):
+class SwitchableFleet(Fleet):
     """Its nodes and fogctl take both kinds of jobs, so that the coordinator's file alone decides."""
 
     seals = True
@@ -57,28 +59,28 @@ class Switchable(Fleet):
 
 
 @pytest.fixture(scope="module")
-def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Switchable]:
+def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SwitchableFleet]:
     require_program("mosquitto", find_mosquitto())
     folder = tmp_path_factory.mktemp("sealed")
     for node, rows in ROWS.items():
         np.savez(folder / f"{node}.npz", x=rows, y=np.arange(len(rows)) % 2)
-    with Switchable(folder, len(NODES), broker="mosquitto", sealed=True) as running:
+    with SwitchableFleet(folder, len(NODES), broker="mosquitto", sealed=True) as running:
         yield running
 
 
-def ways(heard: Iterable[Received], samples: Iterable[bytes]) -> set[tuple[str, str]]:
+def routes_carrying(traffic: Iterable[Received], samples: Iterable[bytes]) -> set[tuple[str, str]]:
     """(sender, receiver) of the messages that hold one of the samples."""
     samples = list(samples)
-    routes = [topics.parse(each.topic) for each in heard if any(sample in each.payload for sample in samples)]
+    routes = [topics.parse(each.topic) for each in traffic if any(sample in each.payload for sample in samples)]
     return {(route.sender, route.target) for route in routes}
 
 
-def pieces(content: bytes) -> list[bytes]:
-    """Those of its pieces of 32 bytes that no chance would give."""
-    return [piece for at in range(0, len(content), 32) if len(set(piece := content[at : at + 32])) > 16][-20:]
+def distinctive_chunks(content: bytes) -> list[bytes]:
+    """Chunks of 32 bytes of the content that are too varied to occur elsewhere by chance."""
+    return [chunk for at in range(0, len(content), 32) if len(set(chunk := content[at : at + 32])) > 16][-20:]
 
 
-def meddle(bus: MqttBus, message: Received) -> None:
+def replay_and_tamper(bus: MqttBus, message: Received) -> None:
     """Send each frame of the job again, once as it was and once with other bytes at its end."""
     if (
         "/bulk~" in message.topic
@@ -90,9 +92,9 @@ def meddle(bus: MqttBus, message: Received) -> None:
         bus.publish(message.topic, payload[: -len(MARK)] + MARK)
 
 
-def weights(fleet: Switchable, client: Client) -> tuple[str, set[tuple[str, str]]]:
-    """(digest of a job's result, the ways of its weights). A sealed job is meddled with."""
-    with record_traffic(fleet.broker_config, *([meddle] if fleet.seals else [])) as heard:
+def weight_routes(fleet: SwitchableFleet, client: Client) -> tuple[str, set[tuple[str, str]]]:
+    """(digest of a job's result, the routes of its weights). A sealed job's frames are replayed and tampered with."""
+    with record_traffic(fleet.broker_config, *([replay_and_tamper] if fleet.seals else [])) as traffic:
         job = fleet.submit(
             client, **JOB | {"name": f"weights-{int(fleet.seals)}", "data": {"name": "own", "local": True}}
         )
@@ -103,25 +105,25 @@ def weights(fleet: Switchable, client: Client) -> tuple[str, set[tuple[str, str]
         .path(client.ask(FetchResult(job)).digest)
         .read_bytes()
     )
-    return digest, ways(heard, pieces(result))
+    return digest, routes_carrying(traffic, distinctive_chunks(result))
 
 
-def rows(fleet: Switchable, client: Client) -> set[tuple[str, str]]:
+def rows(fleet: SwitchableFleet, client: Client) -> set[tuple[str, str]]:
     keys = KINDS["moves"]
     sections = {
         "name": f"rows-{int(fleet.seals)}",
         "data": keys["data"] | {"name": "own"},
         "privacy": {"share_samples": True},
     }
-    with record_traffic(fleet.broker_config) as heard:
+    with record_traffic(fleet.broker_config) as traffic:
         status = fleet.finished(client, fleet.submit(client, **JOB | keys | sections))
     assert status["bytes"]["d2d"] > 0
-    return ways(heard, (row.tobytes() for each in ROWS.values() for row in each))
+    return routes_carrying(traffic, (row.tobytes() for each in ROWS.values() for row in each))
 
 
-def request(fleet: Switchable, client: Client) -> list[set[tuple[str, str]]]:
-    """The ways of the rows, the activations and the scores of a request to a model that is cut."""
-    name, result, asked = (
+def request_routes(fleet: SwitchableFleet, client: Client) -> list[set[tuple[str, str]]]:
+    """The routes of the rows, the activations and the scores of a request to a model that is cut."""
+    name, result, infer_request = (
         f"m-{int(fleet.seals)}",
         small_result(shape=SHAPE, model={"name": "cnn"}),
         picture_request(rows=4),
@@ -132,18 +134,22 @@ def request(fleet: Switchable, client: Client) -> list[set[tuple[str, str]]]:
     serve_live(
         client, name, name, method=method, nodes={"select": {"names": ["agent-2"]}}, placement={"names": ["cloud-1"]}
     )
-    with record_traffic(fleet.broker_config) as heard:
-        _, answer = InferenceClient(client, name).infer(asked.inputs, deadline_s=PATIENCE_S)
-    files, (given,) = export_source(result), asked.inputs
+    with record_traffic(fleet.broker_config) as traffic:
+        _, answer = InferenceClient(client, name).infer(infer_request.inputs, deadline_s=PATIENCE_S)
+    files, (given,) = export_source(result), infer_request.inputs
     first = ProbeSession(files.contents[files.export.blocks["c1"].digest])
     (activations,) = first.run({"input": np.frombuffer(given.data, np.float32).reshape(given.shape)})
     return [
-        ways(heard, samples)
-        for samples in ([bytes(given.data[:64])], pieces(activations.tobytes()), [bytes(answer.outputs[0].data)])
+        routes_carrying(traffic, samples)
+        for samples in (
+            [bytes(given.data[:64])],
+            distinctive_chunks(activations.tobytes()),
+            [bytes(answer.outputs[0].data)],
+        )
     ]
 
 
-def test_only_a_job_that_is_not_sealed_shows_its_content(fleet: Switchable) -> None:
+def test_only_a_job_that_is_not_sealed_shows_its_content(fleet: SwitchableFleet) -> None:
     pytest.importorskip("onnxruntime")
     with fleet.client(PATIENCE_S) as client:
         client.signer.insecure = True
@@ -152,15 +158,17 @@ def test_only_a_job_that_is_not_sealed_shows_its_content(fleet: Switchable) -> N
             client.request(
                 "node.set", node=node, tier=fleet.tier_of(node), site=fleet.site_of(node), rights=["see_samples"]
             )
-        digest, found = weights(fleet, client)
-        assert (found, rows(fleet, client), request(fleet, client)) == (set(), set(), [set(), set(), set()])
+        digest, found = weight_routes(fleet, client)
+        assert (found, rows(fleet, client), request_routes(fleet, client)) == (set(), set(), [set(), set(), set()])
 
         fleet.stop_sealing()
-        same, found = weights(fleet, client)
+        same, found = weight_routes(fleet, client)
         assert same == digest and ("cloud-1", "coordinator") in found
-        assert any(sender == "cloud-1" and receiver in NODES for sender, receiver in found), "the copy of a Save"
+        assert any(sender == "cloud-1" and receiver in NODES for sender, receiver in found), (
+            "the replica of a checkpoint"
+        )
         assert rows(fleet, client)
-        inputs, activations, scores = request(fleet, client)
+        inputs, activations, scores = request_routes(fleet, client)
         assert (inputs, activations) == ({("operator", "agent-2")}, {("agent-2", "cloud-1")}) and (
             "agent-2",
             "operator",

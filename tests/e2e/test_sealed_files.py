@@ -21,10 +21,10 @@ from support.taps import record_traffic
 pytestmark = pytest.mark.slow
 
 
-def copies(content: bytes, heard: list[Received]) -> int:
-    """Times that the most frequent of ten samples was heard."""
+def count_copies(content: bytes, traffic: list[Received]) -> int:
+    """How often the most frequent of ten samples of the content occurs in the traffic."""
     return max(
-        sum(each.payload.count(content[at : at + 32]) for each in heard)
+        sum(each.payload.count(content[at : at + 32]) for each in traffic)
         for at in range(len(content) // 20, len(content) - 32, len(content) // 10)
     )
 
@@ -73,12 +73,12 @@ def test_the_tap_finds_no_model_unless_members_lack_certificates(tmp_path: Path)
         fleet.finished(client, job := fleet.submit(client, train={"rounds": 1}))
         digest = client.ask(FetchResult(job)).digest
         weights = FolderFileStore.in_state_dir(tmp_path / "coordinator").path(digest).read_bytes()
-        with record_traffic(fleet.broker_config) as heard:
+        with record_traffic(fleet.broker_config) as traffic:
             move_all("agent-1", certified=True)
             assert fogctl("model", "pull", "m", "--out", str(tmp_path), certified=False) == 4
-        assert sum(len(each.payload) for each in heard) > 3 * len(model) and (
-            copies(model, heard),
-            copies(weights, heard),
+        assert sum(len(each.payload) for each in traffic) > 3 * len(model) and (
+            count_copies(model, traffic),
+            count_copies(weights, traffic),
         ) == (0, 0)
         assert "cryptography" not in Path(f"/proc/{fleet.processes['agent-1'].pid}/maps").read_text()
 
@@ -89,6 +89,6 @@ def test_the_tap_finds_no_model_unless_members_lack_certificates(tmp_path: Path)
             broker={"host": fleet.broker_config.host, "port": fleet.broker_config.port, "insecure": True}
         )
         fleet.start_agent("plain", identity=None)
-        with record_traffic(fleet.broker_config) as heard:
+        with record_traffic(fleet.broker_config) as traffic:
             move_all("plain", certified=False)
-        assert copies(model, heard) == 3 and copies(weights, heard) >= 1
+        assert count_copies(model, traffic) == 3 and count_copies(weights, traffic) >= 1

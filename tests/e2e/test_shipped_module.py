@@ -16,7 +16,9 @@ from support.shipped import importing_pids, module_file
 
 
 @pytest.mark.slow
-def test_from_a_file_to_an_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
+def test_a_signed_module_is_trained_exported_and_served_and_an_untrusted_one_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
     def fogctl(command: str) -> dict[str, Any]:
         code, out, _ = run(capsys, *command.split(), "--json")
         assert code == 0, out

@@ -63,9 +63,7 @@ def test_only_signed_code_runs_and_each_node_fetches_a_base_once(tmp_path: Path)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "drained"])
-def test_a_server_that_evaluates_gets_the_project_on_the_node_to_which_it_moves_in_a_sealed_fleet(
-    tmp_path: Path, end: signal.Signals
-):
+def test_a_server_that_evaluates_gets_the_project_after_it_moves_in_a_sealed_fleet(tmp_path: Path, end: signal.Signals):
     def server(status: dict[str, Any]) -> str:
         return next(str(task["node"]) for task in status["tasks"] if task["task"] == "server")
 

@@ -41,10 +41,10 @@ class Sites:
     def link(self, site: str) -> ProxyLink:
         return self.proxy.links[site]
 
-    def until(self, good: Callable[[], bool], what: str, patience_s: float = 60.0) -> None:
-        end = time.monotonic() + patience_s
-        while not good():
-            assert time.monotonic() < end, f"no {what} within {patience_s:g} s"
+    def until(self, condition: Callable[[], bool], what: str, timeout_s: float = 60.0) -> None:
+        end = time.monotonic() + timeout_s
+        while not condition():
+            assert time.monotonic() < end, f"no {what} within {timeout_s:g} s"
             time.sleep(0.02)
 
 
@@ -64,7 +64,7 @@ def client(sites: Sites) -> Iterator[Client]:
         yield connected
 
 
-def test_the_demos_bridge_is_that_of_the_template():
+def test_the_demos_bridge_has_the_same_topics_as_the_template():
     def topics(text: str) -> list[str]:
         return sorted(re.findall(r"^topic .*$", text, re.MULTILINE))
 
@@ -74,7 +74,7 @@ def test_the_demos_bridge_is_that_of_the_template():
 
 
 @pytest.mark.slow
-def test_a_job_over_two_sites_keeps_their_own_traffic_inside(sites: Sites, client: Client):
+def test_a_job_over_two_sites_keeps_local_traffic_inside_each_site(sites: Sites, client: Client):
     job = sites.fleet.submit(client, method={"name": "fog", "mode": "vertical"})
     status = sites.fleet.finished(client, job)
     heads = {task["node"] for task in status["tasks"] if task["role"] == "aggregator"}
@@ -147,9 +147,9 @@ def test_the_head_of_a_site_is_killed_and_its_neighbour_heads_the_site(sites: Si
         3 <= record["slots"] <= 4 for record in status["history"]
     )  # the killed node's own data, and no more, may miss rounds
     assert status["history"][-1]["slots"] == 4
-    whole = status["history"][-1]["examples"]
+    all_examples = status["history"][-1]["examples"]
     assert all(
-        record["examples"] == whole for record in status["history"] if record["slots"] == 4
+        record["examples"] == all_examples for record in status["history"] if record["slots"] == 4
     )  # nothing counts twice
 
 

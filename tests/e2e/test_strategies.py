@@ -1,4 +1,6 @@
-"""The example package of strategies on a live fleet, as docs/how-to/write-a-strategy.md says: shipped and installed, killed, loaded and served."""
+"""The example package of strategies on a live fleet, as docs/how-to/write-a-strategy.md says: shipped and installed,
+killed, loaded and served.
+"""
 
 from __future__ import annotations
 
@@ -42,14 +44,14 @@ def test_a_compressed_job_survives_its_killed_server_and_is_served(tmp_path: Pat
     with Fleet(tmp_path / "fleet", 2) as fleet, fleet.client(60.0) as client:
         fleet.wait_for_nodes(client, 3, 300.0)
         api = foglearn.Fleet(client, contextlib.ExitStack())
-        calm = api.submit(file, name="calm", changes=changes).wait(timeout=600).result()
+        undisturbed = api.submit(file, name="calm", changes=changes).wait(timeout=600).result()
         job = api.submit(file, name="killed", changes=changes)
         fleet.in_round(client, "killed", 3)
         for pid in (pids := fleet.workers_of("cloud-1")):
             os.kill(pid, signal.SIGKILL)
         assert pids and job.status().round < ROUNDS
         killed = job.wait(timeout=600).result()
-        assert weights_of(killed, tmp_path / "killed").encode() == weights_of(calm, tmp_path / "calm").encode()
+        assert weights_of(killed, tmp_path / "killed").encode() == weights_of(undisturbed, tmp_path / "calm").encode()
         rows = np.random.default_rng(0).normal(size=(3, *shape)).astype(np.float32)
         module = killed.load()
         with CommandRunner(tmp_path, {"FOGLEARN_BROKER": api.address}) as commands:

@@ -1,4 +1,6 @@
-"""A standby coordinator on PostgreSQL takes over a sealed fleet. tests/cluster has the other faults, with RabbitMQ and S3."""
+"""A standby coordinator on PostgreSQL takes over a sealed fleet. tests/cluster has the other faults, with RabbitMQ and
+S3.
+"""
 
 import contextlib
 

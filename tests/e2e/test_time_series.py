@@ -51,10 +51,12 @@ def test_infer_and_http_give_the_answers_of_predict(tmp_path, monkeypatch, capsy
         assert served["rmse"] == pytest.approx(predicted["rmse"], rel=1e-4)
 
         metadata = fetch(url, "/v2/models/m")[1]
-        told = {key: json.loads(value) for key, value in metadata["parameters"].items()}
+        parameters = {key: json.loads(value) for key, value in metadata["parameters"].items()}
         x = load_prediction_inputs(
             log,
-            LoadOptions(features=tuple(told["features"]), regression=True, windows=Windowing(**told["windows"])),
+            LoadOptions(
+                features=tuple(parameters["features"]), regression=True, windows=Windowing(**parameters["windows"])
+            ),
             (2, 8),
         ).x
         request = request_body(name="input", shape=x.shape, datatype=metadata["inputs"][0]["datatype"], data=x.tolist())

@@ -20,7 +20,7 @@ from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
 from support.broker import Inbox, first_event, require_program
 
-OUT_S = 5.0
+MAX_REVOCATION_S = 5.0
 
 
 def test_a_revoked_node_is_out_within_five_seconds_and_its_task_is_placed_again(
@@ -43,13 +43,13 @@ def test_a_revoked_node_is_out_within_five_seconds_and_its_task_is_placed_again(
             tls_cert=f"{files}.crt",
             tls_key=f"{files}.key",
         )
-        with closing(MqttBus(access, "thief", heard := Inbox(), backoff=Backoff(initial_s=0.2, max_s=0.2))) as thief:
-            thief.subscribe(casts := topics.BROADCAST.filter(fleet=fleet.fleet))
+        with closing(MqttBus(access, "thief", inbox := Inbox(), backoff=Backoff(initial_s=0.2, max_s=0.2))) as thief:
+            thief.subscribe(broadcasts := topics.BROADCAST.filter(fleet=fleet.fleet))
             thief.start()
-            assert heard.next(Connected).refused == ()
+            assert inbox.next(Connected).refused == ()
             began = time.monotonic()
             assert app.run(["node", "revoke", node, *options]) == 0
-            heard.next(Disconnected)
+            inbox.next(Disconnected)
             out_s = time.monotonic() - began
             moved = fleet.until(
                 client,
@@ -58,7 +58,7 @@ def test_a_revoked_node_is_out_within_five_seconds_and_its_task_is_placed_again(
                 "new place of the server",
             )
             placed_s = time.monotonic() - began
-            assert (again := heard.next(Connected)).refused == (casts,) and again.all_refused
+            assert (again := inbox.next(Connected)).refused == (broadcasts,) and again.all_refused
         fleet.whole_round(client, job, 3)
         assert (
             f"{node}: revoked, and removed from {job}; the broker has ended its connections" in capsys.readouterr().out
@@ -67,13 +67,13 @@ def test_a_revoked_node_is_out_within_five_seconds_and_its_task_is_placed_again(
             print(  # noqa: T201
                 f"\nrevoked: out after {out_s:.2f} s, its task runs on {server(moved)['node']} after {placed_s:.2f} s"
             )
-        assert max(out_s, placed_s) <= OUT_S
+        assert max(out_s, placed_s) <= MAX_REVOCATION_S
 
         assert app.run(["broker", "crl", str(fleet.broker_dir / "revoked.crl"), *options]) == 0
         os.kill(fleet.broker.pid, signal.SIGHUP)
-        until = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + PATIENCE_S
         while "is revoked" not in getattr(event := first_event(access), "reason", ""):
-            assert time.monotonic() < until, event
+            assert time.monotonic() < deadline, event
         assert event.revoked
         assert isinstance(first_event(fleet.access("agent-1")), Connected)
         assert client.request("ping")["troubles"] == []

@@ -1,4 +1,6 @@
-"""A reader types the README's and the tutorials' commands against the demo's fleet. tests/packages types those for real machines."""
+"""A reader types the README's and the tutorials' commands against the demo's fleet. tests/packages types those for real
+machines.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ def test_the_readme_leads_to_an_answer(reader: TutorialReader):
 
 
 @pytest.mark.slow
-def test_the_tutorials_lead_from_a_first_job_to_own_code_that_answers(reader: TutorialReader):
+def test_the_tutorials_lead_from_a_first_job_to_a_served_custom_model(reader: TutorialReader):
     for name in ("first-job", "own-code", "serve-a-model"):
         reader.follow(*blocks(DOCS / "tutorials" / f"{name}.md"))
     assert "finished after 10 of 10 rounds" in reader.output("fogctl submit first.yaml --wait")

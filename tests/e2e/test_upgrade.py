@@ -1,4 +1,6 @@
-"""A sealed fleet of the last release is upgraded piece by piece while it trains and serves, as docs/how-to/upgrade.md says."""
+"""A sealed fleet of the last release is upgraded piece by piece while it trains and serves, as docs/how-to/upgrade.md
+says.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +56,9 @@ class MixedFleet(SecureFleet):
         super().spawn(name, [*self.prefixes[NEW if name in self.upgraded else OLD], *command], **options)
 
     def upgrade(self, *names: str) -> None:
-        """Do what the packages do: stop the services in order, and start the new programs on the same configuration and state."""
+        """Do what the packages do: stop the services in order, and start the new programs on the same configuration and
+        state.
+        """
         for name in names:
             self.kill(name, signal.SIGTERM, PATIENCE_S)
         self.upgraded.update(names)
@@ -95,7 +99,7 @@ def answer(url: str) -> tuple[str, tuple[float, ...]]:
 
 
 @pytest.mark.slow
-def test_a_sealed_fleet_of_the_last_release_trains_and_serves_through_each_step():
+def test_a_sealed_fleet_of_the_last_release_trains_and_serves_through_each_upgrade_step():
     require_program("mosquitto", find_mosquitto())
     with scratch_folder() as folder:  # as root, `broker init` refuses a folder that the user mosquitto cannot reach
         upgrade_step_by_step(folder)

@@ -1,4 +1,6 @@
-"""A fleet of 0.1.0, the oldest peer, is upgraded piece by piece while it trains and serves, and then sealed (docs/how-to/upgrade.md)."""
+"""A fleet of 0.1.0, the oldest peer, is upgraded piece by piece while it trains and serves, and then sealed
+(docs/how-to/upgrade.md).
+"""
 
 from __future__ import annotations
 
@@ -72,7 +74,9 @@ def on(*nodes: str) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_both_versions_work_together_until_a_job_is_sealed(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_the_oldest_and_the_current_version_work_together_until_a_job_is_sealed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     require_program("mosquitto", find_mosquitto())
     with MixedFleet(tmp_path, 3, broker="mosquitto", backend="standin", sealed=True, start_agents=False) as fleet:
         insecure, both = fleet.address(insecure=True), on("agent-1", "agent-2")

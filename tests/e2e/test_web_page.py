@@ -1,4 +1,6 @@
-"""The web page in Chromium, on a sealed fleet that really trains. `make test` runs the first test, and `make test-ui` all."""
+"""The web page in Chromium, on a sealed fleet that really trains. `make test` runs the first test, and `make test-ui`
+all.
+"""
 
 import json
 import re
@@ -91,7 +93,7 @@ def trained(fleet, fogctl):
     fogctl("serve", "parts:1")
 
 
-def test_submit_watch_pause_resume_and_fetch(visitor, fogctl, tmp_path):
+def test_a_job_is_submitted_paused_resumed_and_downloaded_on_the_page(visitor, fogctl, tmp_path):
     page = visitor.page
     expect(visitor.tile("Nodes online")).to_have_text("3 of 3")
     assert "code" not in page.url and not visitor.context.cookies()
@@ -129,7 +131,7 @@ def test_submit_watch_pause_resume_and_fetch(visitor, fogctl, tmp_path):
 
 
 @slow
-def test_label_serve_try_roll_out_and_drain(visitor, fleet, fogctl):
+def test_the_page_labels_and_drains_a_node_and_serves_and_rolls_out_a_model(visitor, fleet, fogctl):
     for lr in (0.1, 0.2):
         visitor.plan(job("gate", lr=lr))
         visitor.run_action("Submit")
@@ -169,7 +171,7 @@ def test_label_serve_try_roll_out_and_drain(visitor, fleet, fogctl):
 
 
 @slow
-def test_jobs_are_compared(visitor, trained, fogctl):
+def test_the_page_compares_the_settings_and_results_of_two_jobs(visitor, trained, fogctl):
     visitor.open("jobs")
     for name in ("parts", "parts-2"):
         visitor.page.get_by_label(f"Compare {name}", exact=True).check()
@@ -183,7 +185,7 @@ def test_jobs_are_compared(visitor, trained, fogctl):
 
 
 @slow
-def test_markup_stays_text(visitor, fleet, trained):
+def test_markup_in_data_is_shown_as_text(visitor, fleet, trained):
     def shows(card):
         expect(visitor.card(card)).to_contain_text(MARKUP)
         assert visitor.page.locator("main img").count() == 0
@@ -212,7 +214,7 @@ def test_markup_stays_text(visitor, fleet, trained):
 
 
 @slow
-def test_the_keyboard_alone_submits_and_polls_keep_the_focus(visitor):
+def test_a_job_is_submitted_by_keyboard_alone_and_polling_keeps_the_focus(visitor):
     page = visitor.page
 
     def tab_to(target):
@@ -271,7 +273,7 @@ def test_every_screen_fits_a_phone(visitor, trained):
 
 
 @slow
-def test_a_read_only_page_shows_the_command_and_only_its_own_tabs_get_in(browser, fleet):
+def test_a_read_only_page_shows_the_command_and_its_link_admits_one_browser(browser, fleet):
     with started("ui", "--port", 0, *fleet.config) as server:
         visitor, stranger = BrowserUser(browser, server["ui_link"]), BrowserUser(browser, server["ui_link"])
         expect(stranger.page.get_by_role("alert")).to_contain_text("used already")
@@ -291,7 +293,7 @@ def test_a_read_only_page_shows_the_command_and_only_its_own_tabs_get_in(browser
 
 
 @slow
-def test_the_page_shows_the_age_of_its_figures_until_a_killed_coordinator_is_back(visitor, fleet, fogctl):
+def test_the_page_shows_the_age_of_its_data_until_a_killed_coordinator_is_back(visitor, fleet, fogctl):
     page = visitor.page
     expect(visitor.tile("Nodes online")).to_have_text("3 of 3")
     fleet.kill("coordinator")

@@ -1,4 +1,4 @@
-"""One fleet and one job that stand many attacks; a test that harmed them leaves the next one a fleet of its own."""
+"""The tests of a file share one fleet and one job. After a test that damaged them, the next one gets a new fleet."""
 
 from __future__ import annotations
 
@@ -14,72 +14,74 @@ from foglearn.fleet.broker import find_mosquitto
 from support.broker import require_program
 
 
-class Grounds:
-    """Sieges one after another; the last one ends with the file of tests, as its job never rests."""
+class SharedHarness:
+    """Keeps one harness at a time. It is closed at the end of each test file, because its job trains all the time."""
 
     def __init__(self, folders: pytest.TempPathFactory, **options: Any) -> None:
-        """options: of Siege."""
+        """`options` are passed to AttackHarness."""
         self._folders, self._options, self._stack = folders, options, contextlib.ExitStack()
-        self.siege: AttackHarness | None = None
+        self.harness: AttackHarness | None = None
 
-    def whole(self) -> AttackHarness:
-        if self.siege is None:
-            self.siege = self._stack.enter_context(AttackHarness(self._folders.mktemp("siege"), **self._options))
-        if self.siege.job_is_over:
-            self.siege.start_job()
-        self.siege.take_baseline()
-        return self.siege
+    def acquire(self) -> AttackHarness:
+        if self.harness is None:
+            self.harness = self._stack.enter_context(AttackHarness(self._folders.mktemp("siege"), **self._options))
+        if self.harness.job_is_over:
+            self.harness.start_job()
+        self.harness.take_baseline()
+        return self.harness
 
-    def leave(self) -> None:
-        self.siege = None
+    def close(self) -> None:
+        self.harness = None
         self._stack.close()
 
 
 @pytest.fixture(scope="module")
-def grounds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Grounds]:
+def grounds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedHarness]:
     require_program("mosquitto", find_mosquitto())
-    made = Grounds(tmp_path_factory)
-    yield made
-    made.leave()
+    shared = SharedHarness(tmp_path_factory)
+    yield shared
+    shared.close()
 
 
 @pytest.fixture(scope="module")
-def learning_grounds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Grounds]:
-    """With torch. A training takes long enough for an attacker to answer first, and its node stays in the job for the next attack."""
+def learning_grounds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedHarness]:
+    """With torch. A training takes long enough for an attacker to answer first, and its node stays in the job for the
+    next attack.
+    """
     require_program("mosquitto", find_mosquitto())
     job = {"method": {"name": "fedavg", "local_steps": 100}, "aggregation": {"rule": "mean", "strikes": 1000}}
-    made = Grounds(tmp_path_factory, backend="torch", job=job)
-    yield made
-    made.leave()
+    shared = SharedHarness(tmp_path_factory, backend="torch", job=job)
+    yield shared
+    shared.close()
 
 
 @pytest.fixture(scope="module")
-def cluster_grounds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Grounds]:
+def cluster_grounds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedHarness]:
     """With a tree whose clusters average among themselves. A member stays in the job for the next attack."""
     require_program("mosquitto", find_mosquitto())
-    made = Grounds(tmp_path_factory, job=JOBS["fog-d2d"] | {"aggregation": {"strikes": 1000}})
-    yield made
-    made.leave()
+    shared = SharedHarness(tmp_path_factory, job=JOBS["fog-d2d"] | {"aggregation": {"strikes": 1000}})
+    yield shared
+    shared.close()
 
 
-def held(grounds: Grounds, request: pytest.FixtureRequest) -> Iterator[AttackHarness]:
+def lend_harness(grounds: SharedHarness, request: pytest.FixtureRequest) -> Iterator[AttackHarness]:
     failed = request.session.testsfailed
-    whole = grounds.whole()
-    yield whole
-    if request.session.testsfailed > failed or whole.is_tainted:
-        grounds.leave()
+    harness = grounds.acquire()
+    yield harness
+    if request.session.testsfailed > failed or harness.is_tainted:
+        grounds.close()
 
 
 @pytest.fixture
-def siege(grounds: Grounds, request: pytest.FixtureRequest) -> Iterator[AttackHarness]:
-    yield from held(grounds, request)
+def siege(grounds: SharedHarness, request: pytest.FixtureRequest) -> Iterator[AttackHarness]:
+    yield from lend_harness(grounds, request)
 
 
 @pytest.fixture
-def learning(learning_grounds: Grounds, request: pytest.FixtureRequest) -> Iterator[AttackHarness]:
-    yield from held(learning_grounds, request)
+def learning(learning_grounds: SharedHarness, request: pytest.FixtureRequest) -> Iterator[AttackHarness]:
+    yield from lend_harness(learning_grounds, request)
 
 
 @pytest.fixture
-def clusters(cluster_grounds: Grounds, request: pytest.FixtureRequest) -> Iterator[AttackHarness]:
-    yield from held(cluster_grounds, request)
+def clusters(cluster_grounds: SharedHarness, request: pytest.FixtureRequest) -> Iterator[AttackHarness]:
+    yield from lend_harness(cluster_grounds, request)

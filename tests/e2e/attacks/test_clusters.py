@@ -1,4 +1,6 @@
-"""What a member of a cluster of fog, whose members average among themselves, says to its neighbours, to its head and to other clusters."""
+"""Forged messages from a member of a `fog` cluster that averages by consensus, sent to its neighbours, its head and
+other clusters.
+"""
 
 from __future__ import annotations
 
@@ -22,68 +24,74 @@ HEAD = "nb"
 """It also owns data."""
 TASKS = {"trainer-1": HEAD, "aggregator-1-1": HEAD, "trainer-2": "nc"}
 """A neighbour, the head of the cluster, and a task of the cluster above, each with its node."""
-FAR = 1 << 52
+HUGE_NUMBER = 1 << 52
 
 
-def model(number: int, size: int = DEFAULT_SIZE) -> bytes:
+def encoded_model(number: int, size: int = DEFAULT_SIZE) -> bytes:
     return bytes(StandinBackend.encode(Value(array("q", [number] * size))))
 
 
-def tell(siege: AttackHarness, attacker: RawMqttClient, task: str, body: dict[str, Any], **blobs: bytes) -> None:
-    """One message of the attacker's task. blobs: contents of its fields that name one."""
+def send_forged(
+    harness: AttackHarness, attacker: RawMqttClient, task: str, body: dict[str, Any], **blobs: bytes
+) -> None:
+    """Send one message as the attacker's task. `blobs` holds the content of each field that refers to a blob."""
     named = {name: ["blob", blake3(content).hexdigest(), len(content)] for name, content in blobs.items()}
     parts = [[digest, size, 0, 0] for _, digest, size in named.values()]
     sender = "trainer-0" if attacker.user == MEMBER else "aggregator-1-1"
-    message = siege.forge_frame(
+    message = harness.forge_frame(
         attacker.user, body | named, sender=sender, to=task, parts=parts, inline=list(blobs.values())
     )
-    attacker.publish(siege.inbox_topic(TASKS.get(task, siege.root), attacker.user), message.bytes())
+    attacker.publish(harness.inbox_topic(TASKS.get(task, harness.root), attacker.user), message.bytes())
 
 
-def refused(siege: AttackHarness, node: str, reason: str) -> Iterator[None]:
-    """One step for each attempt, until the node's first task says that it refused something; a slow machine may need some more."""
+def attempts_until_refused(harness: AttackHarness, node: str, reason: str) -> Iterator[None]:
+    """Yield once per attempt, until the node's first task reports the refusal. A slow machine may need several
+    attempts.
+    """
     for _ in range(100):
         yield
-        if reason in siege.task_on(node)["note"]:
+        if reason in harness.task_on(node)["note"]:
             return
     raise AssertionError(f"{node} never refused: {reason}")
 
 
-CHANGES: tuple[Any, ...] = (
+CALL_MUTATIONS: tuple[Any, ...] = (
     lambda call: {},  # other weights
-    lambda call: {"number": FAR, "root": FAR},
-    lambda call: {"line": [FAR] * len(call["line"])},
+    lambda call: {"number": HUGE_NUMBER, "root": HUGE_NUMBER},
+    lambda call: {"line": [HUGE_NUMBER] * len(call["line"])},
 )
 
 
 @pytest.mark.parametrize("task", TASKS)
-def test_a_call_that_is_passed_on_is_that_of_the_head(clusters: AttackHarness, task: str):
-    """It comes before the head's own one of the next round."""
+def test_a_relayed_call_is_accepted_only_if_it_matches_the_heads_call(clusters: AttackHarness, task: str):
+    """The forged call arrives before the head's real call of the next round."""
     head = HEAD if task == "trainer-1" else clusters.root
     with clusters.attacker() as attacker:
-        for change in CHANGES * 2:
+        for change in CALL_MUTATIONS * 2:
             call = clusters.recorded_frame(head, "Call", wait_for_next=True).body
             call |= {"number": call["number"] + 1, "root": call["root"] + 1, "relay": []}
-            tell(clusters, attacker, task, call | change(call), weights=model(1 << 40))
-            tell(clusters, attacker, task, {"type": "Passed"}, weights=model(1 << 40))
+            send_forged(clusters, attacker, task, call | change(call), weights=encoded_model(1 << 40))
+            send_forged(clusters, attacker, task, {"type": "Passed"}, weights=encoded_model(1 << 40))
     assert clusters.find_harm() == ""
 
 
 @pytest.mark.parametrize("task", TASKS)
-def test_nobody_heads_a_cluster_but_its_head(clusters: AttackHarness, task: str):
-    """A consensus that the receiver took for newer than all of its head's would keep it from those."""
+def test_only_the_cluster_head_can_start_or_steer_a_consensus(clusters: AttackHarness, task: str):
+    """A receiver that accepted a forged consensus with a huge number would ignore all later ones from its head."""
     head = HEAD if task == "trainer-1" else clusters.root
     call = clusters.recorded_frame(head, "Call").body
-    far = {"number": FAR, "root": FAR, "line": [FAR] * len(call["line"]), "relay": []}
+    far = {"number": HUGE_NUMBER, "root": HUGE_NUMBER, "line": [HUGE_NUMBER] * len(call["line"]), "relay": []}
     with clusters.attacker() as attacker:
         for name in ("trainer-0", call["head"]):
-            tell(clusters, attacker, task, call | far | {"head": name}, weights=model(1 << 40))
+            send_forged(clusters, attacker, task, call | far | {"head": name}, weights=encoded_model(1 << 40))
         for _ in range(5):
             links = clusters.recorded_frame(head, "Links", wait_for_next=True).body
             *line, _, number = links["epoch"]
-            tell(clusters, attacker, task, links | {"epoch": [*line, FAR, number], "links": {"trainer-0": 1.0}})
-            tell(clusters, attacker, task, {"type": "More", "epoch": links["epoch"], "turns": FAR})
-            tell(
+            send_forged(
+                clusters, attacker, task, links | {"epoch": [*line, HUGE_NUMBER, number], "links": {"trainer-0": 1.0}}
+            )
+            send_forged(clusters, attacker, task, {"type": "More", "epoch": links["epoch"], "turns": HUGE_NUMBER})
+            send_forged(
                 clusters,
                 attacker,
                 task,
@@ -92,14 +100,16 @@ def test_nobody_heads_a_cluster_but_its_head(clusters: AttackHarness, task: str)
     assert clusters.find_harm() == ""
 
 
-def test_nobody_speaks_for_slots_of_others(clusters: AttackHarness):
+def test_a_member_that_claims_the_slots_of_other_nodes_is_refused(clusters: AttackHarness):
     """At the moment of the head's call, before the honest answers."""
     with clusters.attacker() as attacker:
         for slots, _ in zip(
-            itertools.cycle([[[1]], [[0, 2]], [[2]]]), refused(clusters, HEAD, "slots of other nodes"), strict=False
+            itertools.cycle([[[1]], [[0, 2]], [[2]]]),
+            attempts_until_refused(clusters, HEAD, "slots of other nodes"),
+            strict=False,
         ):
             call = clusters.recorded_frame(HEAD, "Call", wait_for_next=True).body
-            tell(
+            send_forged(
                 clusters,
                 attacker,
                 "aggregator-1-1",
@@ -108,16 +118,16 @@ def test_nobody_speaks_for_slots_of_others(clusters: AttackHarness):
     assert clusters.find_harm() == ""
 
 
-def test_no_head_speaks_for_slots_of_other_clusters(clusters: AttackHarness):
+def test_a_head_that_claims_the_slots_of_other_clusters_is_refused(clusters: AttackHarness):
     """At the moment of the root's call, before the answer of the honest head."""
     with clusters.attacker(HEAD) as attacker:
         for slots, _ in zip(
             itertools.cycle([[[2]], [[0, 2]]]),
-            refused(clusters, clusters.root, "slots of other clusters"),
+            attempts_until_refused(clusters, clusters.root, "slots of other clusters"),
             strict=False,
         ):
             call = clusters.recorded_frame(clusters.root, "Call", wait_for_next=True).body
-            tell(
+            send_forged(
                 clusters,
                 attacker,
                 "server",
@@ -126,23 +136,23 @@ def test_no_head_speaks_for_slots_of_other_clusters(clusters: AttackHarness):
     assert clusters.find_harm() == ""
 
 
-SHARES = (
-    (math.nan, model(1)),
-    (math.inf, model(1)),
-    (0.0, model(1)),
-    (2.0**60, model(1)),
-    (10.0, model(1, 3)),
+INVALID_SHARES = (
+    (math.nan, encoded_model(1)),
+    (math.inf, encoded_model(1)),
+    (0.0, encoded_model(1)),
+    (2.0**60, encoded_model(1)),
+    (10.0, encoded_model(1, 3)),
     (10.0, b"x" * 100),
 )
 """Examples, and their sum of weights: one of the two is impossible."""
 
 
-def test_no_share_stops_a_consensus(clusters: AttackHarness):
+def test_an_invalid_share_does_not_stop_a_consensus(clusters: AttackHarness):
     """Sent at the moment in which a consensus begins, so that it mostly comes before that of the member's own trainer."""
     with clusters.attacker() as attacker:
-        for mass, content in SHARES * 4:
+        for mass, content in INVALID_SHARES * 4:
             epoch = clusters.recorded_frame(HEAD, "Links", wait_for_next=True).body["epoch"]
-            tell(
+            send_forged(
                 clusters,
                 attacker,
                 "trainer-1",
@@ -152,17 +162,17 @@ def test_no_share_stops_a_consensus(clusters: AttackHarness):
     assert clusters.find_harm() == ""
 
 
-def test_what_a_member_hands_in_for_its_cluster_is_a_model(clusters: AttackHarness):
+def test_a_cluster_result_of_the_wrong_size_is_refused(clusters: AttackHarness):
     """The head asks one member for the result of all; it may be this one, whose own trainer mostly answers later."""
     update = clusters.recorded_frame(MEMBER, "Update").body
     with clusters.attacker() as attacker:
-        for _ in refused(clusters, HEAD, "3 numbers were received, but"):
+        for _ in attempts_until_refused(clusters, HEAD, "3 numbers were received, but"):
             epoch = clusters.recorded_frame(HEAD, "Pull", wait_for_next=True).body["epoch"]
-            tell(
+            send_forged(
                 clusters,
                 attacker,
                 "aggregator-1-1",
                 update | {"epoch": epoch, "number": epoch[-1]},
-                weights=model(1, 3),
+                weights=encoded_model(1, 3),
             )
     assert clusters.find_harm() == ""

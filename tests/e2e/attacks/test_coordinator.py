@@ -1,4 +1,4 @@
-"""What nodes tell the coordinator, and what they make of the broker and of people's terminals."""
+"""Forged messages from nodes, aimed at the coordinator, the broker and the operator's terminal."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from support.broker import require_program
 from support.cli import run
 from support.few import tiered_cases
 
-LIES = {
+FALSE_PROFILE = {
     "tier": "cloud",
     "site": "cloud",
     "flops": 1e300,
@@ -34,20 +34,22 @@ LIES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("what", tiered_cases(["Heartbeat", "Announce", "infinite gauges"], 1, 1))
-def test_no_number_of_a_node_ends_the_coordinator(siege: AttackHarness, what: str):
-    """C2. Each number that a node says is in turn at each edge; afterwards a job can be placed, and the journal can be read again."""
+def test_extreme_values_from_a_node_do_not_crash_the_coordinator(siege: AttackHarness, what: str):
+    """C2. Each number that a node reports takes each extreme value in turn. Afterwards a job can be placed, and the
+    journal can be read again.
+    """
     with siege.attacker(OUTSIDER) as attacker:
         siege.announce_fake_node(attacker)
-        own = {"node": OUTSIDER, "nonce": "forged"}
+        identity = {"node": OUTSIDER, "nonce": "forged"}
         if what == "infinite gauges":  # they stay until a job is placed
-            beat = siege.recorded_control_message(CLOUD_NODE, "Heartbeat")
+            heartbeat = siege.recorded_control_message(CLOUD_NODE, "Heartbeat")
             siege.send_to_coordinator(
-                attacker, beat | own | {"workers": [], "gauges": dict.fromkeys(beat["gauges"], math.inf)}
+                attacker, heartbeat | identity | {"workers": [], "gauges": dict.fromkeys(heartbeat["gauges"], math.inf)}
             )
         else:
             siege.send_to_coordinator(
                 attacker,
-                *(changed | own for changed in edge_variants(siege.recorded_control_message(CLOUD_NODE, what))),
+                *(changed | identity for changed in edge_variants(siege.recorded_control_message(CLOUD_NODE, what))),
             )
         siege.client.request(
             "job.plan", spec=siege.fleet.job(name="planned", nodes={})
@@ -61,38 +63,40 @@ def test_no_number_of_a_node_ends_the_coordinator(siege: AttackHarness, what: st
 
 
 @pytest.mark.slow
-def test_no_number_of_a_member_stops_the_history(siege: AttackHarness):
-    """C2, from a node that has a worker of the job: sums that only grow, each kept for ever under an incarnation of its own."""
+def test_extreme_counters_from_a_member_do_not_stop_the_job_history(siege: AttackHarness):
+    """C2, from a node that has a worker of the job: sums that only grow, each kept for ever under an incarnation of its
+    own.
+    """
     with siege.attacker() as attacker:
-        beat = siege.recorded_control_message(MEMBER, "Heartbeat")
-        (worker,) = beat["workers"]
-        siege.send_to_coordinator(attacker, *edge_variants(beat))
+        heartbeat = siege.recorded_control_message(MEMBER, "Heartbeat")
+        (worker,) = heartbeat["workers"]
+        siege.send_to_coordinator(attacker, *edge_variants(heartbeat))
         for more, number in enumerate((1 << 53, (1 << 64) - 1), 1):
             sums = {name: dict.fromkeys(worker[name], number) for name in ("sent", "received")}
             siege.send_to_coordinator(
-                attacker, beat | {"workers": [worker | sums | {"incarnation": worker["incarnation"] + more}]}
+                attacker, heartbeat | {"workers": [worker | sums | {"incarnation": worker["incarnation"] + more}]}
             )
     assert siege.find_harm(ignored_node=MEMBER) == ""
 
 
 @pytest.mark.slow
-def test_a_node_is_what_the_operator_says(tmp_path: Path):
+def test_a_node_that_claims_another_tier_gets_no_task_of_that_tier(tmp_path: Path):
     """C4. A stranger calls itself a large cloud node; the server of a drained node goes to the one that is."""
     require_program("mosquitto", find_mosquitto())
     with AttackHarness(tmp_path, spare=True) as siege, siege.attacker(OUTSIDER) as attacker:
-        siege.announce_fake_node(attacker, **LIES)
+        siege.announce_fake_node(attacker, **FALSE_PROFILE)
         siege.client.request("node.drain", node=siege.root)
-        until = time.monotonic() + TIMEOUT_S
+        deadline = time.monotonic() + TIMEOUT_S
         while not any(
             task["role"] == "server" and task["live"] and task["node"] != siege.root for task in siege.status()["tasks"]
         ):
-            given = [
-                heard
-                for heard in siege.watcher.captured
-                if f"/{OUTSIDER}/coordinator/ctl" in heard.topic and decode_message(heard.payload).get("jobs")
+            assignments = [
+                message
+                for message in siege.watcher.captured
+                if f"/{OUTSIDER}/coordinator/ctl" in message.topic and decode_message(message.payload).get("jobs")
             ]
-            assert not given, "the coordinator gave the stranger a task"
-            assert time.monotonic() < until, siege.status()["line"]
+            assert not assignments, "the coordinator gave the stranger a task"
+            assert time.monotonic() < deadline, siege.status()["line"]
             time.sleep(0.05)
         other = SPARE_CLOUD_NODE if siege.root == CLOUD_NODE else CLOUD_NODE
         assert siege.task_on(other)["role"] == "server"
@@ -100,7 +104,7 @@ def test_a_node_is_what_the_operator_says(tmp_path: Path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("history", tiered_cases(["invented", "none"], 1, 1))
-def test_nobody_hands_in_a_job_that_was_not_done(siege: AttackHarness, history: str):
+def test_a_forged_result_does_not_finish_a_job(siege: AttackHarness, history: str):
     """C4, from the very node that runs the server: 'finished, all rounds, accuracy 1.0'."""
     status = siege.status()
     root = next(task for task in status["tasks"] if task["role"] == "server")
@@ -127,15 +131,17 @@ def test_nobody_hands_in_a_job_that_was_not_done(siege: AttackHarness, history: 
     with siege.attacker(CLOUD_NODE) as attacker:
         attacker.publish(siege.inbox_topic("coordinator", CLOUD_NODE), message.bytes())
     siege.job_is_over = True  # the coordinator may well end a job whose server lies
-    until = time.monotonic() + TIMEOUT_S
+    deadline = time.monotonic() + TIMEOUT_S
     while (now := siege.status())["state"] == "running" and not status["round"] + 5 <= now["round"] < status["rounds"]:
-        assert time.monotonic() < until, now["line"]
+        assert time.monotonic() < deadline, now["line"]
         time.sleep(0.05)
     assert now["state"] != "finished"
 
 
-def test_an_id_of_another_keeps_nobody_away(siege: AttackHarness):
-    """H2. Ids that can be guessed belong to nobody; who learns one disturbs its owner for no longer than he goes on."""
+def test_connecting_with_a_guessed_client_id_disconnects_nobody(siege: AttackHarness):
+    """H2. Ids that can be guessed belong to nobody; someone who learns a real one disturbs its owner only while using
+    it.
+    """
     incarnation = siege.task_on("nb")["incarnation"]
     for guess in ("main_coordinator", "coordinator", "nb_agent", "nb", f"nb-{siege.job}-{incarnation}"):
         siege.fleet.login(OUTSIDER, guess).close()
@@ -143,33 +149,35 @@ def test_an_id_of_another_keeps_nobody_away(siege: AttackHarness):
 
 
 @pytest.mark.slow
-def test_the_coordinator_is_soon_back_after_its_id_was_taken(siege: AttackHarness):
-    """H2, with the true id, which the broker's log tells; each time the coordinator has come back."""
-    for _ in range(4):  # a wait that doubled each time would be longer than the patience below by now
+def test_the_coordinator_reconnects_quickly_after_its_client_id_was_taken(siege: AttackHarness):
+    """H2, with the true id, read from the broker's log each time the coordinator has reconnected."""
+    for _ in range(4):  # a wait that doubled each time would be longer than the timeout below by now
         ids = re.findall(r"as (\S+) \(.*u'coordinator'", siege.fleet.log("broker"))
         siege.fleet.login(OUTSIDER, ids[-1]).close()
-        until = time.monotonic() + 30
+        deadline = time.monotonic() + 30
         while siege.fleet.log("broker").count("u'coordinator'") == len(ids):
-            assert time.monotonic() < until, "the coordinator stays away for long"
+            assert time.monotonic() < deadline, "the coordinator stays away for long"
             time.sleep(0.05)
     siege.take_baseline()
     assert siege.find_harm() == ""
 
 
-def test_what_people_read_is_printable(siege: AttackHarness, capsys: pytest.CaptureFixture[str]):
-    """M. Escape sequences and lines of their own in everything that a node says of itself."""
-    evil = "x\x1b]0;owned\x07\x1b[2J\nFORGED line\r\x9b31m\u202e"
-    texts = {name: evil for name in ("arch", "python", "version", "energy_source")}
+def test_control_characters_from_a_node_reach_no_output_or_log(
+    siege: AttackHarness, capsys: pytest.CaptureFixture[str]
+):
+    """M. Escape sequences and line breaks in every text that a node reports about itself."""
+    control_text = "x\x1b]0;owned\x07\x1b[2J\nFORGED line\r\x9b31m\u202e"
+    texts = {name: control_text for name in ("arch", "python", "version", "energy_source")}
     with siege.attacker(OUTSIDER) as attacker:
         siege.announce_fake_node(
             attacker,
             **texts,
-            libraries={evil: evil},
-            datasets=[evil],
-            contents=[{"name": evil, "problem": evil, "notes": [evil]}],
+            libraries={control_text: control_text},
+            datasets=[control_text],
+            contents=[{"name": control_text, "problem": control_text, "notes": [control_text]}],
         )
         worker = siege.recorded_control_message(MEMBER, "Heartbeat")["workers"][0] | {
-            "problems": [evil],
+            "problems": [control_text],
             "phase": "refused",
         }
         siege.send_to_coordinator(
@@ -177,13 +185,13 @@ def test_what_people_read_is_printable(siege: AttackHarness, capsys: pytest.Capt
             siege.recorded_control_message(MEMBER, "Heartbeat")
             | {"node": OUTSIDER, "nonce": "forged", "workers": [worker]},
         )
-        attacker.publish(siege.inbox_topic("coordinator", OUTSIDER, "ctl"), pack({"type": evil}))
+        attacker.publish(siege.inbox_topic("coordinator", OUTSIDER, "ctl"), pack({"type": control_text}))
         config = str(siege.fleet.lan / "fogctl-operator.yaml")
-        said = [
+        outputs = [
             run(capsys, *words, "--config", config)
             for words in (("node", "list"), ("node", "show", OUTSIDER), ("job", "logs", siege.job))
         ]
-    shown = "".join(out + error for _, out, error in said) + "".join(
+    shown = "".join(out + error for _, out, error in outputs) + "".join(
         siege.fleet.log(name) for name in siege.fleet.processes
     )
     assert OUTSIDER in shown
@@ -192,8 +200,8 @@ def test_what_people_read_is_printable(siege: AttackHarness, capsys: pytest.Capt
 
 
 @pytest.mark.parametrize("depth", tiered_cases([800, 60, 200], 1, 1))
-def test_a_deep_job_file_is_refused(siege: AttackHarness, depth: int):
-    """M. It is the operator who is told; the coordinator goes on."""
+def test_a_deeply_nested_job_file_is_refused(siege: AttackHarness, depth: int):
+    """M. The operator gets an error, and the coordinator keeps running."""
     spec: Any = 1
     for _ in range(depth):
         spec = {"model": spec}
@@ -207,7 +215,7 @@ def test_a_deep_job_file_is_refused(siege: AttackHarness, depth: int):
 
 
 @pytest.mark.slow
-def test_messages_for_one_who_is_away_are_limited(siege: AttackHarness):
+def test_the_broker_limits_queued_messages_for_an_offline_client(siege: AttackHarness):
     """M. The broker keeps them for a client that has left a session behind."""
     with siege.attacker(OUTSIDER) as attacker:
         siege.fleet.login(
@@ -221,8 +229,10 @@ def test_messages_for_one_who_is_away_are_limited(siege: AttackHarness):
 
 
 @pytest.mark.slow
-def test_a_broker_full_of_retained_messages_may_begin_anew(siege: AttackHarness):
-    """M. mosquitto cannot limit them; its service ends it at a limit of memory, and the fleet needs nothing that it kept."""
+def test_a_job_survives_the_restart_of_a_broker_full_of_retained_messages(siege: AttackHarness):
+    """M. mosquitto cannot limit them; its service ends it at a limit of memory, and the fleet needs nothing that it
+    kept.
+    """
     with siege.attacker(OUTSIDER) as attacker:
         for number in range(100):
             topic = topics.CROSS_SITE.format(fleet="main", site="home", node=f"x{number}", sender=OUTSIDER, kind="ctl")
