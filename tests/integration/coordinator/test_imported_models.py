@@ -13,33 +13,36 @@ from support.paths import TESTS
 PROGRAM = """
 import json, sys
 from pathlib import Path
-import fog_coordinator.shell.app, fog_coordinator.shell.service, fog_coordinator.shell.metrics_page, fog_coordinator.api.prometheus
+import fog_coordinator.shell.app, fog_coordinator.shell.service
+import fog_coordinator.shell.metrics_page, fog_coordinator.api.prometheus
 from fog_learning.job.sections import job_spec
 from fog_learning.validation.job_reader import load_job
 from fog_common.files.store import stored_file
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.serving.deployment import Border, Export, Signature, TensorSpec
-from support.stand_ins import StandIn, World
+from fog_common.wire.serving.deployment import CutPoint, Export, Signature, TensorSpec
+from support.stand_ins import CoordinatorWorld, FakeNode
 
-world = World(StandIn("cloud-1", "cloud", "cloud"), StandIn("fog-1", "fog"), *(StandIn(f"pi-{n}") for n in range(5)))
+world = CoordinatorWorld(
+    FakeNode("cloud-1", "cloud", "cloud"), FakeNode("fog-1", "fog"), *(FakeNode(f"pi-{n}") for n in range(5))
+)
 world.run(1.0)
 file, tensors = stored_file(b"a model"), (TensorSpec("x", "FP32", (-1, 4)),)
-blocks, borders = dict.fromkeys(("fc1", "head"), file), dict.fromkeys(("fc1", "head"), Border(tensors[0]))
+blocks, borders = dict.fromkeys(("fc1", "head"), file), dict.fromkeys(("fc1", "head"), CutPoint(tensors[0]))
 exports = {"float32": Export("float32", file, Signature(tensors, tensors), 0, blocks=blocks, borders=borders)}
 world.core.models.add(ModelVersion(name="digits", source=file, format="onnx", exports=exports))
 ended = []
 for path in sorted(Path(sys.argv[1]).glob("*.yaml")):
     spec = job_spec(load_job(path))
-    world.body("job.plan", spec=spec)
+    world.reply_body("job.plan", spec=spec)
     job = world.submit(**spec)
     world.run(3.0)
     assert world.status(job)["state"] == "running", world.status(job)["line"]
-    world.body("topology", job=job)
+    world.reply_body("topology", job=job)
     world.train(job)
     world.ask("job.cancel", job=job)
     world.run(3.0)
     ended.append(job)
-world.body("top")
+world.reply_body("top")
 try:
     fog_coordinator.shell.app.main(["check", "--state-dir", sys.argv[2], "--json"])
 except SystemExit as end:

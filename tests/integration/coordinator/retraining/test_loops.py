@@ -37,7 +37,7 @@ def test_drift_starts_nothing_and_labels_start_one_cycle(world):
     world.wait(15)
     assert "0.950 is not below 0.9" in world.loop.line and not world.loop.cycles
     world.report_labels(100)
-    assert world.ended().phase == "promoted" and answering(world) == {2}
+    assert world.wait_for_cycle().phase == "promoted" and answering(world) == {2}
     version = world.coordinator.ask(ReadModel("m:2")).version
     assert version.parent == "m:1" and re.fullmatch(
         r"cycle 1 of its loop: 300 new labels; accuracy \S+ is below 0.9; drift on node-2", version.reason
@@ -54,34 +54,38 @@ def test_drift_starts_nothing_and_labels_start_one_cycle(world):
 def test_the_schedule_the_rest_and_an_erased_store(world):
     world.report_labels(200, accuracy=1.0)
     began = world.start_loop(trigger={"labels": 300, "every_s": 40, "rest_s": 70}).now
-    assert (first := world.ended()).started_at >= began + 40
+    assert (first := world.wait_for_cycle()).started_at >= began + 40
     world.report_labels(100)
-    assert world.ended(2).started_at >= first.ended_at + 70
+    assert world.wait_for_cycle(2).started_at >= first.ended_at + 70
 
 
 def test_a_version_waits_for_a_person_and_its_verdict_outlasts_the_coordinator(world):
     world.report_labels(100)
     world.start_loop(gate={})
     world.wait_until(lambda: "waits to be promoted: accuracy 0.900 against 0.550 on 60" in world.loop.line)
-    world.report(compared=SAME)
+    world.report(label_counts=SAME)
     world.inject_fault("kill_coordinator")
     world.wait(60)
     assert "--promote" in world.loop.line and answering(world) == {1}
     world.request("rollout.steer", job="s", action="promote")
-    assert world.ended().phase == "promoted"
+    assert world.wait_for_cycle().phase == "promoted"
 
 
 @pytest.mark.parametrize("claimed", [SAME, LabelCounts(9999, 0, 0, 9999), LabelCounts(10, 0, 0, 400)])
 def test_a_version_that_is_no_better_is_rejected_whatever_impossible_counts_say(world, claimed):
-    world.report(compared=SAME)
-    world.report("node-1", compared=claimed)
+    world.report(label_counts=SAME)
+    world.report("node-1", label_counts=claimed)
     world.report_labels(100)
     world.start_loop(gate={"min_labels": 40, "promote": "auto"})
-    assert "not clearly better" in world.ended().outcome and answering(world) == {1} and world.loop.new_labels == 0
+    assert (
+        "not clearly better" in world.wait_for_cycle().outcome
+        and answering(world) == {1}
+        and world.loop.new_labels == 0
+    )
 
 
 def test_the_gate_waits_for_enough_labels_and_for_a_slow_node(world):
-    world.report(compared=LabelCounts(10, 0, 0, 10))
+    world.report(label_counts=LabelCounts(10, 0, 0, 10))
     world.request(
         "rollout.start",
         job="s",
@@ -90,9 +94,9 @@ def test_the_gate_waits_for_enough_labels_and_for_a_slow_node(world):
     )
     world.wait(50)
     assert "only 30 held-out labels" in world.request("rollout.status")["line"]
-    world.report("node-3", compared=LabelCounts(40, 40, 0, 0, pending=100))
+    world.report("node-3", label_counts=LabelCounts(40, 40, 0, 0, pending=100))
     world.wait(40)
-    world.report("node-3", compared=LabelCounts(140, 40, 100, 0))
+    world.report("node-3", label_counts=LabelCounts(140, 40, 100, 0))
     world.wait_until(lambda: world.request("rollout.status")["phase"] == "rolled_back")
     assert world.request("rollout.status")["labels"]["rows"] == 160
 
@@ -112,7 +116,7 @@ def test_no_cycle_is_lost_or_doubled_by_kills_at_any_time(world, seed):
     world.wait(30)
     cycles = world.loop.cycles
     assert [each.phase for each in cycles if "ended 2 times" not in each.outcome] == ["promoted"] * 3, cycles
-    assert [each.version for each in cycles] == [each.round_number + 1 for each in cycles] and len(
+    assert [each.version for each in cycles] == [each.number + 1 for each in cycles] and len(
         world.request("job.list")["jobs"]
     ) == len(cycles) + 1
 
@@ -127,13 +131,13 @@ def test_a_stop_ends_the_cycle_and_leaves_its_labels_new(world, phase):
     assert [job["job"] for job in world.request("job.list", active=True)["jobs"]] == ["s"]
     assert world.request("rollout.status")["phase"] in (None, "rolled_back")
     world.start_loop()
-    assert world.ended(2).phase == "promoted"
+    assert world.wait_for_cycle(2).phase == "promoted"
 
 
 def test_a_failed_cycle_is_repeated_ever_later(world):
     world.report_labels(100)
     world.start_loop(timeout_s=1)
-    first, second, third = map(world.ended, (1, 2, 3))
+    first, second, third = map(world.wait_for_cycle, (1, 2, 3))
     assert first.phase == "failed" and "timeout_s" in first.outcome
     assert 60 <= second.started_at - first.ended_at < 120 <= third.started_at - second.ended_at
 
@@ -147,7 +151,7 @@ def test_a_rollout_that_crashes_is_no_verdict_but_an_abort_is(world, crashes, ph
         world.inject_fault("kill_worker", "node-1")
         world.wait(15)
     world.request("rollout.steer", job="s", action="abort")
-    assert (world.ended().phase, world.loop.new_labels) == (phase, labels)
+    assert (world.wait_for_cycle().phase, world.loop.new_labels) == (phase, labels)
 
 
 def test_a_loop_that_cannot_work_is_refused_at_once(world):

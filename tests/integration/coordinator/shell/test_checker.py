@@ -68,7 +68,10 @@ def test_weights_that_have_changed_on_the_disk_are_not_exported(tmp_path: Path):
 def test_the_child_dies_with_its_parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "onnx.py").write_text("import os, time; os.write(2, b'working\\n'); time.sleep(100)")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    program = "from fog_coordinator.shell.model_checker import *; Checker(Path(), print).run(CheckModel('m', 0, FileFolder.under(Path()).put(b'x')))"
+    program = (
+        "from fog_coordinator.shell.model_checker import *; "
+        "ModelChecker(Path(), print).run(CheckModel('m', 0, FolderFileStore.in_state_dir(Path()).put(b'x')))"
+    )
     with subprocess.Popen([sys.executable, "-c", program], cwd=tmp_path, stderr=subprocess.PIPE) as parent:
         assert parent.stderr.readline() == b"working\n"
         parent.kill()

@@ -65,7 +65,7 @@ def test_only_the_first_key_is_ever_answered(events: list[str]):
         elif event == "asked again":
             assert office.invite("pi-1", token="same") == line
         elif event.endswith("stored"):
-            answer = office.send(request_of(line, keys[event[0]], stored=True))
+            answer = office.send(request_of(line, keys[event[0]], certificate_stored=True))
             assert answer is None or answer.refusal == "used"
         else:
             first = first or event

@@ -234,9 +234,9 @@ def test_a_cut_model_is_joined_before_it_is_handed_in():
     from fog_common.runtime.machine import OpCompleted, RunOp
 
     trunk = _blank("fcddt")
-    trunk.local, trunk.trunk = Blob("a" * 64, 10), Blob("b" * 64, 10)
+    trunk.front_weights, trunk.trunk_weights = Blob("a" * 64, 10), Blob("b" * 64, 10)
     (run,) = trunk.stop("stopped", (), 2.0)
-    assert isinstance(run, RunOp) and run.refs == {"local": trunk.local, "trunk": trunk.trunk}
+    assert isinstance(run, RunOp) and run.refs == {"local": trunk.front_weights, "trunk": trunk.trunk_weights}
     whole = Blob("c" * 64, 20)
     assert trunk.step(OpCompleted(run.tag, {"weights": whole}), 3.0) == [Finish({"weights": whole}, {})]
 

@@ -33,14 +33,14 @@ def entry() -> JobEntry:
 
 
 def judged(entry: JobEntry, **changes: Any) -> str | None:
-    said = {"why": "", "numbers": {"accuracy": 0.5}, "rounds": ROUNDS, "models": {0: MODEL}, **changes}
+    said = {"reason": "", "metrics": {"accuracy": 0.5}, "rounds": ROUNDS, "models": {0: MODEL}, **changes}
     return result_problem(5.0, entry, **said)
 
 
 def test_an_honest_result_fits(entry: JobEntry):
     assert judged(entry) is None
     assert judged(entry, models={0: TURNED, 3: MODEL}) is None
-    assert judged(entry, why="out of memory", rounds=ROUNDS[:2], models={0: None}) is None
+    assert judged(entry, reason="out of memory", rounds=ROUNDS[:2], models={0: None}) is None
     entry.history.newest_round = 4
     assert judged(entry, rounds=ROUNDS[3:]) is None
 
@@ -66,7 +66,7 @@ def test_a_method_may_give_something_else_than_the_model(entry: JobEntry):
         ({"rounds": ()}, "it ends after round 0 of 6"),
         ({"rounds": ROUNDS[:5]}, "it ends after round 5 of 6"),
         ({"rounds": (*ROUNDS, RoundRecord(7, 1.0))}, "it completes round 7 of 6"),
-        ({"numbers": {"accuracy": 1.5}}, "accuracy is 1.5, more than 1"),
+        ({"metrics": {"accuracy": 1.5}}, "accuracy is 1.5, more than 1"),
         ({"rounds": (*ROUNDS[:5], replace(ROUNDS[5], numbers={"accuracy": 9.0}))}, "accuracy is 9, more than 1"),
     ],
 )
@@ -85,7 +85,7 @@ def test_rounds_for_which_there_was_no_time_were_not_closed(entry: JobEntry):
     entry.job.rounds = 1_000_000
     assert "it lacks 999999 of the rounds after round 0" in judged(entry, rounds=(RoundRecord(1_000_000, 1.0),))
     entry.history.add(4.0, ROUNDS)
-    assert "it lacks 93 of the rounds after round 6" in judged(entry, rounds=(RoundRecord(100, 1.0),), why="a fault")
+    assert "it lacks 93 of the rounds after round 6" in judged(entry, rounds=(RoundRecord(100, 1.0),), reason="a fault")
 
 
 def test_a_job_that_is_stopped_may_end_early(entry: JobEntry):

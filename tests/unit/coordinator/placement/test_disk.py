@@ -48,7 +48,7 @@ def test_the_server_goes_where_its_checkpoints_have_room():
     assert (
         placed(
             Board("cloud-1", "cloud", "cloud", room=10**8), Board("cloud-2", "cloud", "cloud"), Board("pi-1")
-        ).live()["server"]
+        ).live_tasks()["server"]
         == "cloud-2"
     )
 

@@ -46,10 +46,10 @@ def test_a_node_without_a_refusal_may_take_the_task():
 @pytest.mark.parametrize(
     ("changed", "kind", "text"),
     [
-        ({"state": OFFLINE, "why": "its connection ended"}, "offline", "offline: its connection ended"),
+        ({"state": OFFLINE, "reason": "its connection ended"}, "offline", "offline: its connection ended"),
         ({"state": UNKNOWN}, "unheard", "not seen yet"),
         ({"drain": True}, "leaving", "draining"),
-        ({"goodbye": True}, "leaving", "draining"),
+        ({"said_goodbye": True}, "leaving", "draining"),
     ],
 )
 def test_an_absent_node_takes_nothing(changed: dict[str, Any], kind: str, text: str):

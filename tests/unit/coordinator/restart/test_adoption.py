@@ -216,7 +216,7 @@ def test_a_part_that_would_leave_a_slot_without_its_task_does_not_count():
     assert world.core is not None and not world.core.validate_state()
 
 
-@pytest.mark.parametrize("forged", [{"spec": {"a": {1: 2}}}, {"seal": "ä"}])
+@pytest.mark.parametrize("forged", [{"spec": {"a": {1: 2}}}, {"mac": "ä"}])
 def test_a_forged_table_does_not_fit_and_is_no_fault(forged: dict[str, Any]):
     told = trained_world().nodes["pi-1"].jobs["digits"]
     assert TableMac("").verify(told) and not TableMac("").verify(replace(told, **forged))

@@ -108,7 +108,7 @@ def test_a_job_that_all_nodes_refuse_waits_for_one_that_does_not():
 def test_a_task_that_fails_gets_a_new_worker():
     world = serving(1)
     before = world.nodes["pi-1"].incarnations["s"]
-    report(world, "pi-1", finished=True, why="a fault")
+    report(world, "pi-1", finished=True, reason="a fault")
     world.run(3.0)
     assert world.status("s")["tasks"][0]["incarnation"] == before + 1 and world.status("s")["state"] == "running"
 

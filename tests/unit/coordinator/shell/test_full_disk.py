@@ -56,7 +56,7 @@ def test_reads_go_on_and_changes_are_refused_until_there_is_room(machine: Coordi
     assert [(node.state, node.draining) for node in machine.ask(ListNodes()).body.nodes] == [("online", False)]
     assert not machine.ask(ReadTop()).error and not machine.ask(ListModels()).error
     assert full in machine.ask(Ping()).body.disk and full in machine.ask(ReadJob("first")).body.problems[0]
-    assert full in machine.service._look(machine.now, False).problems[0]
+    assert full in machine.service._scrape(machine.now, False).problems[0]
     machine.wait(60.0)
     assert machine.ask(ListNodes()).body.nodes[0].state == "offline"
     assert {type(message) for message in machine.published} <= {Reply, Identify}
@@ -102,11 +102,11 @@ def test_a_result_without_room_is_named_and_holds_nothing_else_back(
 
     machine.start()
     machine.ask(job("first"))
-    result, tried = SimpleNamespace(job="first", history=(), numbers={}, why=""), []
-    came = SimpleNamespace(result=result, digest="", kept={}, weights=b"w")
+    result, tried = SimpleNamespace(job="first", history=(), metrics={}, reason=""), []
+    came = SimpleNamespace(result=result, digest="", kept_models={}, weights=b"w")
     monkeypatch.setattr(machine.service._results, "save", refuse)
     monkeypatch.setattr(machine.service._exchange, "on_result", lambda now, came: tried.append(came))
-    machine.service._store(machine.now, came, ())
+    machine.service._store_result(machine.now, came, ())
     assert "the result of first cannot be stored" in machine.ask(ReadJob("first")).body.problems[0]
     assert not machine.ask(job("second")).error
     machine.wait(RETRY_S)

@@ -92,7 +92,7 @@ def test_damage_spreads_in_neither_direction_and_a_new_upload_repairs_it(leader,
 def test_a_result_that_lies_only_among_the_stored_files_stays_there_without_a_store_too(leader, tmp_path):
     results, last, kept = ResultFolder(tmp_path / "a" / "results"), leader.put(b"last"), leader.put(b"kept")
     results.save("job", b"last", {}, last.digest)
-    book = SimpleNamespace(jobs=[SimpleNamespace(id="job", digest=last.digest, kept={3: kept.digest})])
+    book = SimpleNamespace(jobs=[SimpleNamespace(id="job", digest=last.digest, kept_digests={3: kept.digest})])
     assert [list(results.claimed_digests(book, shared)) for shared in (False, True)] == [
         [kept.digest],
         [last.digest, kept.digest],

@@ -33,7 +33,9 @@ def told(machine, node, **beat):
 def test_each_start_raises_it_and_so_does_a_node_that_knows_a_higher_one(machine):
     assert told(machine, "pi-1")[-1] == 1
     machine.start()
-    assert told(machine, "pi-1", term=40, desired=1)[-1] == 41  # the former coordinator had got to the same number
+    assert (
+        told(machine, "pi-1", term=40, desired_number=1)[-1] == 41
+    )  # the former coordinator had got to the same number
     machine.start()
     assert told(machine, "pi-1")[-1] == 42
 

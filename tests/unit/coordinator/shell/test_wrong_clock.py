@@ -49,7 +49,7 @@ def test_nothing_stays_of_a_start_with_a_wrong_clock(machine: CoordinatorHost, w
         near(machine.now),
         near(machine.now),
     )
-    samples = machine.service._look(machine.service._clock(), True).samples
+    samples = machine.service._scrape(machine.service._clock(), True).samples
     assert [holder for holder, _ in samples.pop("fog_certificate_end_timestamp_seconds")] == [("coordinator",)]
     assert [value for name, rows in samples.items() if "timestamp" in name for _, value in rows] == [
         near(machine.now)
