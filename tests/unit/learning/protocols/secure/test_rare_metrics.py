@@ -137,7 +137,7 @@ def test_a_head_that_resumes_the_state_of_an_older_version_counts_anew():
 def test_a_late_update_of_the_abandoned_attempt_is_ignored():
     run = summing(4, evaluating(range(3)))
     run.run(leaving({0: MaskedUpdate}))
-    assert run.deliver(HEAD, Delivered("0", MaskedUpdate((1, 1, 1, 1), run.stored(Arrays())))) == []
+    assert run.deliver(HEAD, Delivered("0", MaskedUpdate((1, 1, 1, 1), run.store(Arrays())))) == []
 
 
 def test_noisy_counts_keep_their_sign_and_their_fraction():

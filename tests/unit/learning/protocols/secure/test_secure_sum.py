@@ -142,7 +142,7 @@ def test_a_round_that_was_opened_is_never_tried_again(tmp_path):
     run, _ = summing(3)
     run.logs["0"] = LogFolder(tmp_path / "logs" / "0")
     run.run()
-    assert "a second sum could reveal an update" in run.run().why
+    assert "a second sum could reveal an update" in run.run().reason
     assert len(list((tmp_path / "logs" / "0").iterdir())) == 1
     vault = member.load_state(LogFolder(tmp_path / "logs" / "0"))
     assert vault.revealed_shares and not (vault.seed or vault.mask_secret or vault.share_secret or vault.held_shares)
@@ -175,7 +175,7 @@ def test_a_head_that_asks_twice_learns_nothing_unless_a_member_does_not_save(mon
     )
     run.run_op = book.run
     run.run(without(4, UnmaskRequest))
-    run.members["0"].tensors["weights"] = run.stored(updates[1][0])
+    run.members["0"].tensors["weights"] = run.store(updates[1][0])
     assert isinstance(ask(run, last(run, MaskRequest)), MaskedUpdate)
     answers = [
         ask(run, UnmaskRequest(run.head.attempt, counted)) for counted in ((0, 1, 2, 3), (0, 1, 2), (0, 1, 2, 3))
@@ -216,7 +216,7 @@ def test_wrong_messages_give_no_sum(kind, change, why):
 def test_a_masked_update_of_another_size_is_left_out():
     run, _ = summing(4)
     wrong = changing(
-        MaskedUpdate, lambda said: replace(said, masked=run.stored(Arrays({"values": np.zeros(3, np.int32)})))
+        MaskedUpdate, lambda said: replace(said, masked=run.store(Arrays({"values": np.zeros(3, np.int32)})))
     )
     assert run.run(lambda sender, send: wrong(sender, send) if sender == "1" else send).members == ("0", "2", "3")
 
