@@ -68,7 +68,7 @@ def test_it_starts_what_is_wanted_and_stops_what_is_not(coordinator, agent):
     coordinator.send_desired("pi-1", desired_job("digits", view=2))
     assert coordinator.wait_for_worker("digits", lambda state: state.view == 2).gauges["pid"] == state.gauges["pid"]
     coordinator.send_desired("pi-1")
-    assert coordinator.receive(Heartbeat, lambda beat: not beat.workers).desired == 3
+    assert coordinator.receive(Heartbeat, lambda beat: not beat.workers).desired_number == 3
     assert wait_for_exit(int(state.gauges["pid"]))
 
 

@@ -580,7 +580,7 @@ def test_a_node_that_is_refused_every_subscription_tries_again(lan: Path, monkey
         manager.settle()
         assert node.connect(topics.from_coordinator("main", "home", "pi-2")).all_refused
         assert "refuses" in node.events.get(timeout=60).reason
-        manager.users.dismiss("pi-2")
+        manager.users.remove("pi-2")
         manager.settle()
         while not isinstance(event := node.events.get(timeout=60), Connected) or event.all_refused:
             pass
@@ -600,7 +600,7 @@ def test_a_barred_user_is_kicked_and_has_no_topic_until_the_bar_is_lifted(lan: P
         manager.users.block(user)
         manager.settle()
         assert isinstance(barred.events.get(timeout=10), Disconnected)
-        assert "intruder" not in manager.users._marks
+        assert "intruder" not in manager.users._broker_markers
     with Manager(lan) as manager, Someone(lan, file) as barred, Someone(lan, "agent-pi-1.yaml") as node:
         manager.settle()  # a coordinator without its journal lifts no bar
         node.connect(said, own)
@@ -610,7 +610,7 @@ def test_a_barred_user_is_kicked_and_has_no_topic_until_the_bar_is_lifted(lan: P
         barred.bus.close()
         node.publish(own)
         assert node.heard_until(own) == [own]
-        manager.users.dismiss(user)
+        manager.users.remove(user)
         manager.settle()
     with Someone(lan, file) as again:
         assert again.connect(inbox).refused == ()

@@ -50,10 +50,10 @@ class MemoryRig:
         on_event: Callable[[BusEvent], None],
         will: Will | None = None,
         *,
-        assignment: str = "",
+        claim_topic: str = "",
         **options: Any,
     ) -> AnyBus:
-        return MemoryBus(self.broker, client_id, on_event, will, **options)  # its names are seats
+        return MemoryBus(self.broker, client_id, on_event, will, **options)  # the client id serves as the claim
 
     def crash(self, bus: MemoryBus) -> None:
         bus.abandon()
@@ -216,7 +216,7 @@ def test_after_a_restart_of_the_broker_all_is_as_before(rig: Rig) -> None:
 
 
 def test_while_offline_qos_1_is_kept_up_to_a_bound_and_qos_0_is_not(rig: Rig) -> None:
-    ada, inbox = up(rig, "ada", "a", max_control=5)
+    ada, inbox = up(rig, "ada", "a", max_control_messages=5)
     rig.stop()
     inbox.next(Disconnected)
     for number in range(8):
@@ -324,8 +324,8 @@ def test_a_handler_may_close(rig: Rig) -> None:
 
 
 def test_of_two_with_one_seat_the_newer_stays(rig: Rig) -> None:
-    _, older = up(rig, "twin", "a", seat="seats/twin")
-    newer_bus, newer = up(rig, "twin", "a", seat="seats/twin")
+    _, older = up(rig, "twin", "a", claim_topic="seats/twin")
+    newer_bus, newer = up(rig, "twin", "a", claim_topic="seats/twin")
     assert "'twin'" in older.next(Disconnected).reason
     for number in range(200):
         newer_bus.publish("a", b"%d" % number, 1)

@@ -223,7 +223,7 @@ def test_letters_that_cannot_be_sent_are_told_once_and_the_rest_goes_on():
     net.publish_placement(buddies={"root": "m"})
     assert net.received_by("leaf") == ["Started", "word short"]
     (reason,) = host.outbox.send_errors.values()
-    assert reason.startswith("root cannot send Word to leaf: letter is 3") and "limit 1000 B" in reason
+    assert reason.startswith("root cannot send TextMessage to leaf: letter is 3") and "limit 1000 B" in reason
     host.outbox.send_errors.clear()
     host._host_state.post("root", Delivered("near", TextMessage("go")))
     net.advance(1.0)

@@ -79,7 +79,7 @@ class Shell:
             build=lambda peer: machines[peer.role],
             refs=RefStore(NoCodec(), blobs, "n-1"),
             endpoint=Endpoint(me, "main", "j", 1, blobs),
-            shelf=CheckpointIndex(),
+            checkpoint_index=CheckpointIndex(),
         )
         self.ops = OpQueue()
         self.peers = tuple(
@@ -160,7 +160,7 @@ def test_a_trainer_whose_evaluation_failed_trains_when_it_is_asked_again():
     evaluation = shell.begin()
     shell.host.on_op_failed(0.0, evaluation, "no memory")
     shell.perform()
-    assert [event.message.why for event in shell.puppet.heard if isinstance(event, Delivered)] == [
+    assert [event.message.reason for event in shell.puppet.heard if isinstance(event, Delivered)] == [
         "evaluation failed: no memory"
     ]
     again, training = shell.begin(), shell.begin()

@@ -229,4 +229,4 @@ def test_long_messages_do_not_stay_in_memory_for_the_way_back():
         machine.received = ["short"]
         past.record_step(machine, event, 0.0)
         assert len(past._events) <= 4
-    assert past.rebuild_machine().heard[0] == "short"
+    assert past.rebuild_machine().received[0] == "short"

@@ -69,7 +69,7 @@ def test_a_blob_that_is_announced_and_not_sent_costs_little_memory(first: int) -
     site = FaultyNetwork().add_host("bob", limits=TransferLimits(max_blob_bytes=2 << 30))
     tracemalloc.start()
     try:
-        feed(site, frames.encode(offer(parts=(part,))), chunk(first, bytes(262_144), total=part.chunk_count))
+        feed(site, frames.encode(offer(manifest=(part,))), chunk(first, bytes(262_144), chunk_count=part.chunk_count))
         assert tracemalloc.get_traced_memory()[1] < 20 << 20
     finally:
         tracemalloc.stop()
@@ -114,28 +114,28 @@ def test_received_blobs_cannot_be_written_to() -> None:
         (frames.encode(offer())[:-1], "wrong_crc"),
         (chunk(0), "unknown_blob"),
         (chunk(0, incarnation=7), "unknown_blob"),
-        (frames.encode(offer(body=bytes(1_000_001), parts=())), "too_large"),
-        (frames.encode(offer(body=bytes(2_000_000), parts=())), "too_large"),
-        (frames.encode(offer(parts=(ManifestEntry(DIGEST, 1_000_001, 1, 4000),))), "too_large"),
-        (frames.encode(offer(parts=(ManifestEntry(DIGEST, 1 << 61, 1, 4000),))), "malformed"),
-        (frames.encode(offer(parts=tuple(ManifestEntry(f"~{i}", 1, i + 1, 100) for i in range(257)))), "malformed"),
-        (frames.encode(offer(parts=(ManifestEntry(DIGEST, 1_000_000, 1, 0),))), "malformed"),
-        (frames.encode(offer(parts=(ManifestEntry(DIGEST, 0, 1, 100),))), "malformed"),
-        (frames.encode(offer(parts=(ManifestEntry("../../etc", 10, 1, 100),))), "malformed"),
-        (frames.encode(offer(parts=(ManifestEntry(DIGEST.upper(), 10, 1, 100),))), "malformed"),
-        (frames.encode(offer(parts=(PART, PART))), "malformed"),
-        (frames.encode(offer(parts=(ManifestEntry(DIGEST, 10),))), "malformed"),
-        (frames.encode(offer(parts=(ManifestEntry(DIGEST, 10),), inline=(memoryview(b"short"),))), "malformed"),
-        (frames.encode(offer(parts=(ManifestEntry(DIGEST, 5),), inline=(memoryview(b"wrong"),))), "wrong_hash"),
-        (frames.encode(offer(parts=(), inline=(memoryview(b"more"),))), "malformed"),
-        (frames.encode(offer(parts=(), has_overflow=True)), "malformed"),
-        (frames.encode(offer(parts=(PART,), has_overflow=True)), "malformed"),
-        (frames.encode(offer(parts=(ManifestEntry("~bob-1-1", 10, 1, 4000),))), "foreign_name"),
-        (frames.encode(offer(parts=(ManifestEntry("~ada-2-1-1", 10, 1, 4000),))), "foreign_name"),
+        (frames.encode(offer(body=bytes(1_000_001), manifest=())), "too_large"),
+        (frames.encode(offer(body=bytes(2_000_000), manifest=())), "too_large"),
+        (frames.encode(offer(manifest=(ManifestEntry(DIGEST, 1_000_001, 1, 4000),))), "too_large"),
+        (frames.encode(offer(manifest=(ManifestEntry(DIGEST, 1 << 61, 1, 4000),))), "malformed"),
+        (frames.encode(offer(manifest=tuple(ManifestEntry(f"~{i}", 1, i + 1, 100) for i in range(257)))), "malformed"),
+        (frames.encode(offer(manifest=(ManifestEntry(DIGEST, 1_000_000, 1, 0),))), "malformed"),
+        (frames.encode(offer(manifest=(ManifestEntry(DIGEST, 0, 1, 100),))), "malformed"),
+        (frames.encode(offer(manifest=(ManifestEntry("../../etc", 10, 1, 100),))), "malformed"),
+        (frames.encode(offer(manifest=(ManifestEntry(DIGEST.upper(), 10, 1, 100),))), "malformed"),
+        (frames.encode(offer(manifest=(PART, PART))), "malformed"),
+        (frames.encode(offer(manifest=(ManifestEntry(DIGEST, 10),))), "malformed"),
+        (frames.encode(offer(manifest=(ManifestEntry(DIGEST, 10),), inline=(memoryview(b"short"),))), "malformed"),
+        (frames.encode(offer(manifest=(ManifestEntry(DIGEST, 5),), inline=(memoryview(b"wrong"),))), "wrong_hash"),
+        (frames.encode(offer(manifest=(), inline=(memoryview(b"more"),))), "malformed"),
+        (frames.encode(offer(manifest=(), has_overflow=True)), "malformed"),
+        (frames.encode(offer(manifest=(PART,), has_overflow=True)), "malformed"),
+        (frames.encode(offer(manifest=(ManifestEntry("~bob-1-1", 10, 1, 4000),))), "foreign_name"),
+        (frames.encode(offer(manifest=(ManifestEntry("~ada-2-1-1", 10, 1, 4000),))), "foreign_name"),
         (frames.encode(offer(base=2)), "malformed"),
         (frames.encode(offer(seq=-1)), "malformed"),
         (frames.encode(offer(stream="x" * 200)), "malformed"),
-        (frames.encode(offer(parts=(ManifestEntry(DIGEST, 10, 1, 100),))), "malformed"),
+        (frames.encode(offer(manifest=(ManifestEntry(DIGEST, 10, 1, 100),))), "malformed"),
         (frames.encode(Ack(1, 9, 1, 0, 10)), "dead_incarnation"),
         (frames.encode(StateProbe(1, -1, 1, (), (), ())), "malformed"),
     ],
@@ -152,7 +152,7 @@ def test_unknown_tags_and_fields() -> None:
     body = msgspec.msgpack.encode(["gossip", 1, 2])
     head = frames._MESSAGE_HEADER.pack(frames.MESSAGE_MAGIC, frames.VERSION, 0, zlib.crc32(body))
     assert feed(site, head + body) == {"unknown_tag": 1}
-    longer = [*msgspec.msgpack.decode(frames.encode(offer(parts=(), body=b"new"))[8:]), "a field of a later version"]
+    longer = [*msgspec.msgpack.decode(frames.encode(offer(manifest=(), body=b"new"))[8:]), "a field of a later version"]
     body = msgspec.msgpack.encode(longer)
     head = frames._MESSAGE_HEADER.pack(frames.MESSAGE_MAGIC, frames.VERSION, 0, zlib.crc32(body))
     assert feed(site, head + body) == {"unknown_tag": 1}
@@ -165,7 +165,7 @@ def test_unknown_tags_and_fields() -> None:
         (chunk(0, body=b"x"), "misfit"),
         (chunk(0, body=bytes(4001)), "misfit"),
         (chunk(2, body=bytes(4000)), "misfit"),
-        (chunk(0, total=4), "misfit"),
+        (chunk(0, chunk_count=4), "misfit"),
         (chunk(3, body=bytes(4000)), "misfit"),
         (chunk(0, number=2), "unknown_blob"),
         (chunk(0, incarnation=0), "dead_incarnation"),
@@ -185,7 +185,7 @@ def test_a_promise_of_much_allocates_nothing() -> None:
     feed(
         site,
         *(
-            frames.encode(offer(seq=i, base=0, parts=(ManifestEntry(f"~ada-1-{i}", 1_000_000, i, 4000),)))
+            frames.encode(offer(seq=i, base=0, manifest=(ManifestEntry(f"~ada-1-{i}", 1_000_000, i, 4000),)))
             for i in range(1, 300)
         ),
     )
@@ -296,7 +296,7 @@ chunks = st.builds(
     st.fixed_dictionaries(
         {},
         optional={
-            "total": st.integers(0, 4),
+            "chunk_count": st.integers(0, 4),
             "number": st.integers(0, 3),
             "window": st.integers(0, 9),
             "incarnation": st.integers(0, 2),
