@@ -22,11 +22,11 @@ class LineCount:
     """A meter of VirtualTimeFleet: it counts from each odd call to the next call."""
 
     def __init__(self) -> None:
-        self._lines, self._counting, self._usual = 0, False, sys.gettrace()
+        self._lines, self._counting, self._previous_tracer = 0, False, sys.gettrace()
 
     def __call__(self) -> float:
         self._counting = not self._counting
-        sys.settrace(self._count if self._counting else self._usual)
+        sys.settrace(self._count if self._counting else self._previous_tracer)
         return self._lines
 
     def _count(self, *event: Any) -> Any:
@@ -34,8 +34,8 @@ class LineCount:
         return self._count
 
 
-def life(nodes: int, method: str) -> dict[str, float]:
-    """Figures that should be the same at any size."""
+def lifecycle_costs(nodes: int, method: str) -> dict[str, float]:
+    """Costs that should be the same at any size."""
     fleet = VirtualTimeFleet(nodes, LineCount())
 
     def work(act: Callable[[], object]) -> float:
@@ -43,7 +43,7 @@ def life(nodes: int, method: str) -> dict[str, float]:
         act()
         return fleet.coordinator_work - before
 
-    figures = {
+    costs = {
         "gathering": fleet.coordinator_work / nodes,
         "submit": work(lambda: fleet.submit(method, budgets=BUDGETS)) / nodes,
         "start": work(fleet.run_until_training) / nodes,
@@ -63,21 +63,21 @@ def life(nodes: int, method: str) -> dict[str, float]:
         "journal": fleet.counts["journal"] / nodes,
     }
     assert fleet.core.validate_state() == []
-    return figures
+    return costs
 
 
 @pytest.mark.parametrize("method", ["fedavg", "fog"])
 def test_a_node_costs_the_same_in_a_job_of_any_size(method: str, monkeypatch: pytest.MonkeyPatch):
     VirtualTimeFleet(2).submit(method)  # imports it
-    figures = []
+    costs = []
     for nodes in (FEW, MANY):
         monkeypatch.setattr("bench.scale.agents.SITE_NODES", nodes // 2)
-        figures.append(life(nodes, method))
-    few, many = figures
+        costs.append(lifecycle_costs(nodes, method))
+    few, many = costs
     assert {name: (few[name], many[name]) for name in few if many[name] > 1.1 * few[name]} == {}
 
 
-def test_nodes_that_come_together_join_in_one_view():
+def test_nodes_that_connect_together_join_in_one_view():
     fleet = VirtualTimeFleet(4)
     fleet.submit("fedavg", data={"name": "digits", "local": True})
     fleet.run_until_training()
@@ -87,12 +87,12 @@ def test_nodes_that_come_together_join_in_one_view():
         fleet.agents[agent.core.node] = agent
         fleet.deliver_to_agent(agent.core.node, Connected())
     fleet.run_until_training()
-    assert (len(job.roster), job.view) == (30, view + 2), "one view with their seats, one in which they are live"
+    assert (len(job.roster), job.view) == (30, view + 2), "one view with their assignments, one in which they are live"
     assert fleet.core.validate_state() == []
 
 
 def test_a_node_costs_the_same_in_a_rollout_of_any_size():
-    figures = []
+    costs = []
     for nodes in (4, 16):
         world, meter = ServingWorld(nodes).serve(), LineCount()
         world.request("rollout.start", job="s", model=world.add_model(b"second"), policy={"canary": 0.5})
@@ -104,5 +104,5 @@ def test_a_node_costs_the_same_in_a_rollout_of_any_size():
         heartbeat = meter()
         meter()
         core.rollout_controller.sweep(now + 1.0)
-        figures.append((heartbeat, (meter() - heartbeat) / nodes))
-    assert all(10 < many <= 1.1 * few for few, many in zip(*figures, strict=True)), figures
+        costs.append((heartbeat, (meter() - heartbeat) / nodes))
+    assert all(10 < many <= 1.1 * few for few, many in zip(*costs, strict=True)), costs

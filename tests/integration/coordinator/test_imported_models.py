@@ -1,4 +1,4 @@
-"""The coordinator runs beside the broker on small machines: its process has neither torch nor numpy, whatever it is asked."""
+"""The coordinator runs beside the broker on small machines, so it never imports torch or numpy."""
 
 from __future__ import annotations
 
@@ -56,8 +56,8 @@ def test_the_coordinators_process_has_neither_torch_nor_numpy(tmp_path: Path) ->
     command = [sys.executable, "-c", PROGRAM, str(TESTS.parent / "examples"), str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120, env=environment)
     assert done.returncode == 0, done.stderr
-    told = json.loads(done.stdout.splitlines()[-1])
-    assert {"digits", "fcddt-auto", "fog", "serve", "serve-split"} <= set(told["jobs"])
+    output = json.loads(done.stdout.splitlines()[-1])
+    assert {"digits", "fcddt-auto", "fog", "serve", "serve-split"} <= set(output["jobs"])
     heavy = {"torch", "numpy", "sklearn", "scipy", "onnx", "onnxruntime"}
-    assert not heavy & {name.partition(".")[0] for name in told["modules"]}
-    assert "fog_coordinator.planning.planner" in told["modules"], "it did what it does"
+    assert not heavy & {name.partition(".")[0] for name in output["modules"]}
+    assert "fog_coordinator.planning.planner" in output["modules"], "the planner was exercised"

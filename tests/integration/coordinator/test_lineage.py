@@ -1,4 +1,4 @@
-"""The ε of a model's whole lineage: its bound, and its way from the nodes' noise to the cards and screens."""
+"""The ε of a model's whole lineage: its bound, and how it gets from the nodes' noise to model cards and the CLI."""
 
 from random import Random
 
@@ -38,31 +38,31 @@ def test_the_bound_covers_any_mix_of_each_jobs_noise():
             limit, delta = rng.choice([1, 4, 20]), rng.choice([1e-3, 1e-5, 1e-7])
             schedules = [(rng.choice([0.003, 0.05, 1.0]), rng.choice([5, 300])) for _ in range(2)]
             kinds = [Charge(noise_multiplier(limit, delta, rate, steps), rate, 1) for rate, steps in schedules]
-            own = [
+            job_charges = [
                 kinds[0]._replace(steps=rng.randrange(schedules[0][1] + 1)),
                 kinds[1]._replace(steps=schedules[1][1]),
             ]
-            while compute_epsilon(own, delta) > limit:
-                own[1] = own[1]._replace(steps=own[1].steps * 9 // 10)
-            charges += own
+            while compute_epsilon(job_charges, delta) > limit:
+                job_charges[1] = job_charges[1]._replace(steps=job_charges[1].steps * 9 // 10)
+            charges += job_charges
             curves = [max_rdp(kind.sigma, kind.sample_rate, limit, delta) for kind in kinds]
             accounts.append(LineageAccount(rdp=tuple(map(max, *curves))))
         assert compute_epsilon(charges, 1e-5) <= privacy_guarantee(combine_accounts(*accounts), 1e-5)[0]
 
 
 @pytest.mark.parametrize(("sigma", "rate"), [(0.5, 1.0), (1e9, 1e-9)])
-def test_noise_that_no_such_job_can_have_is_not_believed(sigma, rate):
+def test_noise_that_is_impossible_within_a_jobs_limit_is_rejected(sigma, rate):
     assert max_rdp(sigma, rate, 4, 1e-5) is None
 
 
-class UnevenBook(PrivacyOracle):
+class UnevenOracle(PrivacyOracle):
     def poisson_schedule(self, slot):
         return (0.1, 0.08, 0.2)[slot], 5
 
 
 class Fleet(OperatedFleet):
     def __init__(self):
-        super().__init__(backend=lambda job, slots, size: (UnevenBook(job, slots, size), nominal_costs(job, 256)))
+        super().__init__(backend=lambda job, slots, size: (UnevenOracle(job, slots, size), nominal_costs(job, 256)))
 
     def trained(self, parent=None, dp=DP, **sections):
         """Run a job to its end, and return the privacy in its status."""
@@ -79,7 +79,7 @@ class Fleet(OperatedFleet):
         )
 
 
-def test_a_retrained_version_shows_first_what_the_ledgers_have_spent():
+def test_a_retrained_version_shows_the_lineage_epsilon_that_the_ledgers_spent():
     fleet = Fleet()
     assert fleet.trained().lineage is UNSET
     privacy = fleet.trained("a:1")
@@ -94,7 +94,7 @@ def test_a_retrained_version_shows_first_what_the_ledgers_have_spent():
     )
 
 
-def test_the_account_outlives_ancestors_restarts_and_a_job_without_dp():
+def test_the_lineage_account_survives_removals_restarts_and_a_job_without_dp():
     fleet = Fleet()
     fleet.trained(dp={"epsilon": 2, "delta": 1e-3}, nodes={"count": 2})
     assert fleet.trained("a:1", dp=None) is UNSET
@@ -125,7 +125,7 @@ def test_a_job_with_a_node_whose_noise_is_unknown_adds_its_whole_limit(monkeypat
     assert 8 <= lineage.epsilon < 8.2 and lineage.delta == 2e-5
 
 
-def test_rows_and_nodes_have_no_common_epsilon():
+def test_row_level_and_node_level_privacy_have_no_common_epsilon():
     fleet = Fleet()
     fleet.trained(dp=DP | {"unit": "node"})
     privacy = fleet.trained("a:1")
@@ -153,7 +153,7 @@ def learner_with(*versions):
     }
 
 
-def test_versions_of_an_older_release_add_up_their_limits_as_far_as_they_are_there():
+def test_versions_of_an_older_release_add_up_the_limits_of_known_ancestors():
     models = Registry()
     first = models.stored()
     second = models.stored(model=weights_of(first), parent=first.ref)
@@ -166,7 +166,7 @@ def test_versions_of_an_older_release_add_up_their_limits_as_far_as_they_are_the
     )
 
 
-def test_a_pushed_result_brings_its_account_and_its_parent_is_not_ours_of_that_name():
+def test_a_pushed_result_keeps_its_account_and_ignores_a_local_namesake_parent():
     models = Registry()
     foreign = {"weights": models.stored().ref, "weights_file": {"digest": "f" * 64, "size_bytes": 1}}
     account = LineageAccount(jobs=7, units=("row",), other_epsilon=9.0)
@@ -175,7 +175,7 @@ def test_a_pushed_result_brings_its_account_and_its_parent_is_not_ours_of_that_n
     assert inherited_account({"model": weights_of(old)}, models).unprotected == ("m:1 (not in the registry)",)
 
 
-def test_weights_that_each_cycle_names_again_count_once():
+def test_base_weights_that_every_cycle_names_count_once():
     models = Registry()
     base = models.stored("base")
     parent = models.stored(learner=learner_with(base), lineage=LineageAccount(jobs=2))
@@ -196,7 +196,7 @@ def test_pretrained_weights_count_as_public():
 @pytest.mark.parametrize(
     "learner", [{"weights": 3}, {"weights": {"a": 1}}, {"weights": ["m:²", "m:1", None], "weight_files": 7}]
 )
-def test_a_pushed_card_may_hold_anything(learner):
+def test_a_malformed_pushed_card_gives_an_unprotected_lineage(learner):
     models = Registry()
     version = models.stored(model={"weights": [":" * 500], "weights_file": None}, learner=learner)
     privacy = version_privacy(version, models)

@@ -1,4 +1,4 @@
-"""More than fits: a fleet that announces itself at once, a job that is too large, jobs that want the same nodes, a slow receiver."""
+"""Overload: many nodes announce at once, a job is too large, jobs compete for nodes, or a receiver is slow."""
 
 from __future__ import annotations
 
@@ -23,30 +23,30 @@ def simulation(nodes: int) -> Simulation:
 
 
 @pytest.mark.slow
-def test_two_hundred_agents_do_not_announce_themselves_in_step():
+def test_two_hundred_agents_spread_their_announcements_after_a_broker_restart():
     world = simulation(200)
-    heard: dict[str, float] = {}
+    announced_at: dict[str, float] = {}
     pass_on = world.broker.on_message
 
-    def note(topic: str, payload: bytes) -> None:
+    def record_announcement(topic: str, payload: bytes) -> None:
         route = topics.parse(topic)
         if route.kind == topics.CONTROL and isinstance(messages.decode(payload), Announce):
-            heard.setdefault(route.sender, world.kernel.now)
+            announced_at.setdefault(route.sender, world.kernel.now)
         pass_on(topic, payload)
 
-    world.broker.on_message = note
+    world.broker.on_message = record_announcement
     world.kernel.run(10.0)
-    assert len(heard) == 201
-    heard.clear()
+    assert len(announced_at) == 201
+    announced_at.clear()
     world.inject(Schedule([Fault(0.0, "restart_broker", "", 3.0)]))
     world.kernel.run(40.0)
     assert all(node["state"] == "online" for node in world.coordinator.request("node.list").body["nodes"])
-    busiest = max(Counter(int(at / 0.25) for at in heard.values()).values())
+    busiest = max(Counter(int(at / 0.25) for at in announced_at.values()).values())
     assert busiest <= 50, "more than a quarter of the fleet in a quarter of a second"
-    assert max(heard.values()) < 25.0
+    assert max(announced_at.values()) < 25.0
 
 
-def small(world: Simulation, **megabytes: int) -> None:
+def limit_memory(world: Simulation, **megabytes: int) -> None:
     """Give nodes so little memory, before they come up. node_1 is node-1."""
     for name, size in megabytes.items():
         node = world.nodes[name.replace("_", "-")]
@@ -55,7 +55,7 @@ def small(world: Simulation, **megabytes: int) -> None:
 
 def test_a_job_that_fits_nowhere_says_what_it_needs_and_what_there_is():
     world = simulation(3)
-    small(world, node_1=512, node_2=256, node_3=128, cloud_1=400)
+    limit_memory(world, node_1=512, node_2=256, node_3=128, cloud_1=400)
     job = world.submit({**chaos.JOB, "resources": {"memory_mb": 900}})
     world.kernel.run(60.0)
     status = world.status(job)
@@ -66,7 +66,7 @@ def test_a_job_that_fits_nowhere_says_what_it_needs_and_what_there_is():
     assert reply.body["state"] == "cancelled"
 
 
-def test_jobs_that_want_the_same_nodes_queue_and_say_so():
+def test_jobs_that_want_the_same_nodes_queue_in_order_and_show_why():
     world = simulation(2)
     first, second, third = (world.submit({**chaos.JOB, "name": name}) for name in ("one", "two", "three"))
     world.kernel.run(world.kernel.now + 2.0)
@@ -85,24 +85,24 @@ def test_a_slow_receiver_does_not_slow_the_others_and_piles_nothing_up():
         if slow:
             world.nodes["node-3"].port.link = LinkModel(up_bytes_s=300.0, down_bytes_s=300.0, latency_s=1.0)
         name = world.submit({**chaos.JOB, **job})
-        held = [0]
+        blob_bytes = [0]
 
-        def look() -> None:
+        def sample_memory() -> None:
             hosts = [
                 worker.core.host
                 for node in world.nodes.values()
                 for worker in node.workers.values()
                 if worker.core.host
             ]
-            held.extend(host.refs.blobs.size_bytes for host in hosts)
+            blob_bytes.extend(host.refs.blobs.size_bytes for host in hosts)
 
-        status = world.run(name, 600.0, look)
+        status = world.run(name, 600.0, sample_memory)
         assert status["state"] == "finished"
-        assert len(held) > 10, "no host was looked at"
-        return status["wall_s"], max(held), [record["updates"] for record in status["history"]]
+        assert len(blob_bytes) > 10, "no host was looked at"
+        return status["wall_s"], max(blob_bytes), [record["updates"] for record in status["history"]]
 
-    usual_s, _, _ = run(slow=False)
-    took_s, held, updates = run(slow=True, stragglers={"quorum": 0.6, "deadline_s": 3.0})
+    baseline_s, _, _ = run(slow=False)
+    took_s, blob_bytes, updates = run(slow=True, stragglers={"quorum": 0.6, "deadline_s": 3.0})
     assert updates.count(2) >= len(updates) - 1, "rounds close without the node that cannot keep up"
-    assert took_s < 4 * usual_s + 8 * 3.0
-    assert held < chaos.MAX_HOST_BYTES
+    assert took_s < 4 * baseline_s + 8 * 3.0
+    assert blob_bytes < chaos.MAX_HOST_BYTES

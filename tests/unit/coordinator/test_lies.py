@@ -1,4 +1,4 @@
-"""What one node says of itself harms no other node's part of a job, and never the coordinator."""
+"""False reports from one node harm neither the other nodes of a job nor the coordinator."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def job_of(world: CoordinatorWorld) -> Job:
 
 def beat(world: CoordinatorWorld, name: str, **changes: Any) -> Heartbeat:
     """A heartbeat of a node whose worker says something else."""
-    said = world.nodes[name].heartbeat(world.now)
-    return replace(said, workers=tuple(replace(worker, **changes) for worker in said.workers))
+    report = world.nodes[name].heartbeat(world.now)
+    return replace(report, workers=tuple(replace(worker, **changes) for worker in report.workers))
 
 
 def stranger(world: CoordinatorWorld, **worker: Any) -> tuple[MalformedSender, Heartbeat]:
@@ -59,8 +59,8 @@ def finishes(world: CoordinatorWorld) -> None:
 @pytest.mark.parametrize("incarnation", [MAX_SAFE_INTEGER, 2**64 - 1])
 def test_an_incarnation_raises_only_the_floor_of_its_own_node(incarnation: int):
     world = running_world()
-    said = beat(world, "pi-1")
-    lie = mutate(said, random.Random(0), 0)
+    report = beat(world, "pi-1")
+    lie = mutate(report, random.Random(0), 0)
     lie["workers"][0]["incarnation"] = incarnation
     MalformedSender(world, "pi-1").send(lie)
     world.nodes["pi-2"].restart_worker(world.now, "digits")  # another view, which all nodes are told
@@ -98,7 +98,7 @@ def test_a_heartbeat_outside_the_ranges_is_refused_and_shown(field: str, value: 
     world.submit(name="another")  # placement reads the free memory of all nodes
 
 
-def test_sums_that_jump_do_not_count():
+def test_implausible_jumps_of_counters_are_ignored():
     world = trained_world()
     before = job_of(world).sent_bytes().payload
     lie = beat(
@@ -121,11 +121,11 @@ def test_sums_that_jump_do_not_count():
 @pytest.mark.parametrize("restarted", [False, True])
 def test_one_node_alone_does_not_use_up_a_budget(budgets: dict[str, int], restarted: bool):
     world = idle_world(edges=4)
-    said = {name: (1.0, 0) for name in world.nodes}
+    usage_by_node = {name: (1.0, 0) for name in world.nodes}
 
     def counting(name: str, honest: Callable[[float], Heartbeat]) -> Callable[[float], Heartbeat]:
         def heartbeat(now: float) -> Heartbeat:
-            beat, (joules, sent) = honest(now), said[name]
+            beat, (joules, sent) = honest(now), usage_by_node[name]
             return replace(
                 beat,
                 energy_j={"measured": joules},
@@ -141,19 +141,19 @@ def test_one_node_alone_does_not_use_up_a_budget(budgets: dict[str, int], restar
     if restarted:
         world.kill_core()
         world.start_core()
-    said["pi-1"] = (5000.0, 50_000)
+    usage_by_node["pi-1"] = (5000.0, 50_000)
     world.run(15.0)
     assert not job_of(world).stop_reason and "pi-1" not in world.live_tasks().values()
     assert any(
         event["text"].startswith("pi-1 is removed from the job, which continues")
         for event in world.reply_body("job.logs", job="digits")["events"]
     )
-    said["pi-2"] = (5000.0, 50_000)  # one of the two may be right
+    usage_by_node["pi-2"] = (5000.0, 50_000)  # one of the two may be right
     world.run(2.0)
     assert job_of(world).stop_reason
 
 
-def test_a_node_with_ever_new_workers_takes_no_memory():
+def test_a_node_with_ever_new_workers_takes_bounded_memory():
     world = running_world()
     liar = MalformedSender(world, "pi-1")
     for number in range(200):
@@ -174,14 +174,14 @@ def test_a_node_with_ever_new_workers_takes_no_memory():
     )
 
 
-def test_only_the_root_tells_of_rounds_and_none_beyond_the_jobs():
+def test_only_the_root_may_report_rounds_and_none_beyond_the_jobs_last():
     world = trained_world()
     assert world.core is not None
     history = world.core.job_table["digits"].history
     newest = history.newest_round
     records = (RoundRecord(newest + 1, 1.0, numbers={"accuracy": 1.0}), RoundRecord(10**8, 1.0))
-    said = world.nodes["pi-1"].heartbeat(world.now)
-    tasks = tuple(replace(task, history=records, finished=True) for task in said.workers[0].tasks)
+    report = world.nodes["pi-1"].heartbeat(world.now)
+    tasks = tuple(replace(task, history=records, finished=True) for task in report.workers[0].tasks)
     MalformedSender(world, "pi-1").send(beat(world, "pi-1", tasks=tasks))
     assert history.newest_round == newest
     tasks = tuple(
@@ -191,12 +191,12 @@ def test_only_the_root_tells_of_rounds_and_none_beyond_the_jobs():
     assert history.newest_round == newest + 1
 
 
-def test_a_task_with_data_that_fails_ends_its_own_part():
+def test_a_failed_data_task_leaves_the_job_running():
     world = running_world()
     task = next(task["task"] for task in world.status()["tasks"] if task["node"] == "pi-1")
     for _ in range(15):
-        said = world.nodes["pi-1"].heartbeat(world.now)
-        tasks = tuple(replace(state, finished=True, reason="no reason") for state in said.workers[0].tasks)
+        report = world.nodes["pi-1"].heartbeat(world.now)
+        tasks = tuple(replace(state, finished=True, reason="no reason") for state in report.workers[0].tasks)
         MalformedSender(world, "pi-1").send(beat(world, "pi-1", tasks=tasks))
         world.nodes["pi-1"].up = False  # says nothing else
         world.run(1.0)
@@ -211,12 +211,12 @@ def test_a_task_that_failed_and_came_back_counts_again():
     world = running_world(edges=2)
 
     def fail(name: str) -> None:
-        said = world.nodes[name].heartbeat(world.now)
+        report = world.nodes[name].heartbeat(world.now)
         MalformedSender(world, name).send(
             beat(
                 world,
                 name,
-                tasks=tuple(replace(state, finished=True, reason="no reason") for state in said.workers[0].tasks),
+                tasks=tuple(replace(state, finished=True, reason="no reason") for state in report.workers[0].tasks),
             )
         )
         world.nodes[name].restart_worker(world.now, "digits")
@@ -227,25 +227,25 @@ def test_a_task_that_failed_and_came_back_counts_again():
     assert world.status()["state"] == "running" and len(world.live_tasks()) == 3, world.status()["line"]
 
 
-def test_saves_that_a_node_cannot_have_draw_no_task_there():
+def test_checkpoints_that_a_node_cannot_have_are_not_recorded():
     world = trained_world()
     tasks = (TaskState("server", 0, (MAX_SAFE_INTEGER,)),)
-    liar, said = stranger(world, tasks=tasks, replicas=(ReplicaState("server", (MAX_SAFE_INTEGER,)),))
-    assert not liar.send(said)
+    liar, report = stranger(world, tasks=tasks, replicas=(ReplicaState("server", (MAX_SAFE_INTEGER,)),))
+    assert not liar.send(report)
     other = next(name for name in ("pi-1", "pi-2", "pi-3") if name not in job_of(world).replica_holders.values())
     MalformedSender(world, other).send(beat(world, other, replicas=(ReplicaState("server", (MAX_SAFE_INTEGER,)),)))
     assert not {"nd", other} & job_of(world).checkpoints["server"].keys()
 
 
-def test_a_view_that_nobody_can_show_does_not_hold_up_the_job():
+def test_a_view_claimed_by_a_stranger_does_not_hold_up_the_job():
     world = trained_world(clouds=2)
-    liar, said = stranger(world, view=MAX_SAFE_INTEGER)
+    liar, report = stranger(world, view=MAX_SAFE_INTEGER)
     for number in range(60):
-        liar.send(replace(said, uptime_s=float(number)))
+        liar.send(replace(report, uptime_s=float(number)))
         world.run(1.0)
     world.kill("cloud-1")
     for number in range(60, 90):
-        liar.send(replace(said, uptime_s=float(number)))
+        liar.send(replace(report, uptime_s=float(number)))
         world.run(1.0)
     assert world.live_tasks()["server"] != "cloud-1"
 
@@ -258,8 +258,8 @@ def test_a_member_that_claims_a_newer_view_hardly_delays_a_move(restarted: bool)
     honest = node.heartbeat
 
     def lie(now: float) -> Heartbeat:
-        said = honest(now)
-        return replace(said, workers=tuple(replace(worker, view=MAX_SAFE_INTEGER) for worker in said.workers))
+        report = honest(now)
+        return replace(report, workers=tuple(replace(worker, view=MAX_SAFE_INTEGER) for worker in report.workers))
 
     node.heartbeat = lie  # type: ignore[method-assign]
     node.receive = lambda now, message: []  # type: ignore[method-assign]
@@ -273,13 +273,13 @@ def test_a_member_that_claims_a_newer_view_hardly_delays_a_move(restarted: bool)
     assert world.live_tasks().get("server") == "cloud-2"
 
 
-def test_a_member_that_comes_and_goes_all_the_time_gives_the_others_few_tables():
+def test_a_flapping_member_causes_few_new_views():
     world = trained_world()
     node, first, honest = world.nodes["pi-1"], job_of(world).view, world.nodes["pi-1"].heartbeat
 
     def ever_new(now: float) -> Heartbeat:
-        said = honest(now)
-        return replace(said, workers=tuple(replace(worker, incarnation=int(now * 10)) for worker in said.workers))
+        report = honest(now)
+        return replace(report, workers=tuple(replace(worker, incarnation=int(now * 10)) for worker in report.workers))
 
     node.heartbeat = ever_new  # type: ignore[method-assign]
     for _ in range(200):
@@ -301,17 +301,19 @@ def test_a_node_that_announces_ever_new_facts_does_not_keep_the_disk_busy():
     assert len([effect for effect in world.effects if isinstance(effect, JournalRecord)]) - before < 5
 
 
-def test_names_of_jobs_that_a_node_makes_up_take_no_memory(monkeypatch: pytest.MonkeyPatch):
+def test_invented_job_names_take_bounded_memory(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(adoption, "MAX_REMEMBERED", 50)
     world = running_world()
-    liar, said = stranger(world)
+    liar, report = stranger(world)
     assert world.core is not None
     for number in range(30):
         workers = tuple(WorkerState(f"job-{number}-{each}", 1, "ready", view=1) for each in range(10))
-        liar.send(replace(said, uptime_s=float(number), workers=workers))
-        told = next(iter(world.nodes["pi-1"].jobs.values()))
+        liar.send(replace(report, uptime_s=float(number), workers=workers))
+        desired_job = next(iter(world.nodes["pi-1"].jobs.values()))
         liar.send(
-            Announce("nd", "n", Profile("edge", "home"), tuple(replace(told, job=worker.job) for worker in workers))
+            Announce(
+                "nd", "n", Profile("edge", "home"), tuple(replace(desired_job, job=worker.job) for worker in workers)
+            )
         )
     known = [
         world.core.adoption._last_asked_at,
@@ -326,7 +328,7 @@ def test_names_of_jobs_that_a_node_makes_up_take_no_memory(monkeypatch: pytest.M
 def test_mutated_messages_are_refused_or_harmless(seed: int):
     rng = random.Random(seed)
     world = running_world()
-    outsider, said = stranger(world)
+    outsider, report = stranger(world)
     member = MalformedSender(world, "pi-1")
     for _ in range(150):
         node = world.nodes["pi-1"]
@@ -335,7 +337,7 @@ def test_mutated_messages_are_refused_or_harmless(seed: int):
         )
         member.send(mutate(honest, rng, rng.choice([1, 1, 2, 5])))
         outsider.send(
-            mutate(rng.choice([said, Announce("nd", "n", Profile("edge", "home"))]), rng, rng.choice([1, 2, 5]))
+            mutate(rng.choice([report, Announce("nd", "n", Profile("edge", "home"))]), rng, rng.choice([1, 2, 5]))
         )
         if rng.random() < 0.2:
             world.run(0.5)
@@ -348,8 +350,8 @@ def test_mutated_messages_are_refused_or_harmless(seed: int):
     finishes(world)
 
 
-def longest(said: WorkerState) -> list[dict[str, Any]]:
-    """What a worker may say, each at the end of its range."""
+def extreme_reports(report: WorkerState) -> list[dict[str, Any]]:
+    """Changes to a worker's report that each take some fields to the end of their range."""
     many, texts = tuple(range(1000)), ("x" * 60_000,) * 20
     return [
         {
@@ -361,13 +363,15 @@ def longest(said: WorkerState) -> list[dict[str, Any]]:
         {"phase": "refused", "problems": texts},
         {"classes": ClassSet(3, 3, "others", texts)},
         {
-            "tasks": tuple(replace(task, checkpoint_labels=many) for task in said.tasks),
-            "replicas": tuple(ReplicaState(task.task, tuple(number + 1000 for number in many)) for task in said.tasks),
+            "tasks": tuple(replace(task, checkpoint_labels=many) for task in report.tasks),
+            "replicas": tuple(
+                ReplicaState(task.task, tuple(number + 1000 for number in many)) for task in report.tasks
+            ),
         },
         {
             "tasks": tuple(
                 replace(task, history=(RoundRecord(1, 1.0, numbers={f"n{i}": math.nan for i in many}),))
-                for task in said.tasks
+                for task in report.tasks
             )
         },
     ]
@@ -382,9 +386,9 @@ def test_no_report_makes_rows_of_the_journal_that_cannot_be_read(case: int, name
         "edge", "home", libraries={f"l{number}": "1" for number in range(1000)}, labels={"l": "x" * 60_000}
     )
     world.core.on_announce(world.now, Announce(name, world.nodes[name].heartbeat(world.now).nonce, profile))
-    said = world.nodes[name].heartbeat(world.now).workers[0]
+    report = world.nodes[name].heartbeat(world.now).workers[0]
     for _ in range(3):
-        world.core.on_heartbeat(world.now, beat(world, name, **longest(said)[case]))
+        world.core.on_heartbeat(world.now, beat(world, name, **extreme_reports(report)[case]))
         world.core.on_timer(world.now)
         world.now += 1.0
     world.core.persist_counters()
@@ -396,8 +400,8 @@ def test_no_report_makes_rows_of_the_journal_that_cannot_be_read(case: int, name
     assert tables["jobs"] and drop_unreadable_rows(tables)[1] == ()
 
 
-def test_ever_new_names_of_counters_take_no_memory():
-    tally = WorkerCounters()
+def test_ever_new_counter_names_take_bounded_memory():
+    counters = WorkerCounters()
     for number in range(100):
-        tally.update(1.0, "pi-1", number, {f"{number}/{name}": 1.0 for name in range(100)})
-    assert len(decode_worker_counters(tally.row("digits").body or b"").sums) == MAX_SUMS == len(tally.sums)
+        counters.update(1.0, "pi-1", number, {f"{number}/{name}": 1.0 for name in range(100)})
+    assert len(decode_worker_counters(counters.row("digits").body or b"").sums) == MAX_SUMS == len(counters.sums)

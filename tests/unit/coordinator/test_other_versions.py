@@ -15,8 +15,8 @@ from support.releases import last_release
 JOB = {"name": "toy", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "nodes": {"select": {"names": ["pi-1"]}}}
 
 
-def asked(core: Core, verb: str, **arguments: object) -> str:
-    request_dispatch.handle_request(core, 1.0, "ada", "s", Request(verb, verb, arguments))
+def send_request(core: Core, command: str, **arguments: object) -> str:
+    request_dispatch.handle_request(core, 1.0, "ada", "s", Request(command, command, arguments))
     effects = core.take_effects()
     assert not any(effect.message.jobs for effect in effects if isinstance(effect, SendToNode))
     return str(next(effect.reply for effect in effects if isinstance(effect, SendReply)))
@@ -37,17 +37,17 @@ def asked(core: Core, verb: str, **arguments: object) -> str:
         ),
     ],
 )
-def test_node_and_job_name_both_versions_until_the_node_is_mended(version: str, oldest_peer: str, text: str):
+def test_node_and_job_status_name_both_versions_until_the_node_is_compatible(version: str, oldest_peer: str, text: str):
     core = Core("c1")
     core.on_announce(0.0, Announce("cloud-1", "n", Profile("cloud", "cloud", torch=True)))
     core.on_announce(
         0.0, Announce("pi-1", "n", Profile("edge", "home", torch=True, version=version, oldest_peer=oldest_peer))
     )
-    asked(core, "job.submit", spec=JOB)
+    send_request(core, "job.submit", spec=JOB)
     for reply in (
-        asked(core, "node.list"),
-        asked(core, "node.show", node="pi-1"),
-        asked(core, "job.status", job="toy"),
+        send_request(core, "node.list"),
+        send_request(core, "node.show", node="pi-1"),
+        send_request(core, "job.status", job="toy"),
     ):
         assert text in reply and "pi-1" in reply and "node set" not in reply
     core.on_announce(1.0, Announce("pi-1", "m", Profile("edge", "home", version="10.1.0", oldest_peer=VERSION)))

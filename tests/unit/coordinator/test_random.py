@@ -1,4 +1,4 @@
-"""Whatever happens, in whatever order: what must always hold of the coordinator's tables."""
+"""Invariants of the coordinator's tables under random events in any order."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def check_tables(world: CoordinatorWorld) -> None:
     rows: dict[tuple[str, int, str], object] = {}
     instances: dict[tuple[str, str, int], tuple[str, int]] = {}
     newest: dict[str, int] = {}
-    heard: dict[tuple[str, str], int] = {}
+    last_view_sent: dict[tuple[str, str], int] = {}
     for node, placement in world.sent_placements:
         tasks = [peer.task for peer in placement.tasks]
         assert len(tasks) == len(set(tasks))
@@ -76,12 +76,12 @@ def check_tables(world: CoordinatorWorld) -> None:
         if not placement.partial:
             assert placement.view >= newest.get(placement.job, 0), "a view went back"
         newest[placement.job] = max(placement.view, newest.get(placement.job, 0))
-        assert placement.view >= heard.get((node, placement.job), 0)
-        heard[node, placement.job] = placement.view
+        assert placement.view >= last_view_sent.get((node, placement.job), 0)
+        last_view_sent[node, placement.job] = placement.view
 
 
 @pytest.mark.parametrize("seed", tiered_cases(SEEDS, 0, 20))
-def test_any_order_of_events(seed: int):
+def test_invariants_hold_and_the_job_finishes_after_any_order_of_events(seed: int):
     rng = random.Random(seed)
     nodes = [
         FakeNode("cloud-1", "cloud", "cloud"),

@@ -1,4 +1,7 @@
-"""The table of who may say what (fog_common.runtime.message_permissions) against the messages that there are, the document, and what receivers do."""
+"""The table of who may send which message (`fog_common.runtime.message_permissions`).
+
+It is checked against the message types, the documentation, and what receivers accept.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ from fog_coordinator.messaging.exchange import Exchange
 from support.agent_core import new_core
 from support.paths import ROOT
 
-SAID: dict[type[ControlMessage], ControlMessage] = {
+EXAMPLES: dict[type[ControlMessage], ControlMessage] = {
     type(message): message
     for message in (
         Presence("pi-1", "n1", online=True),
@@ -63,7 +66,7 @@ RULES = {rule.message: rule for rule in message_permissions.RULES}
 
 
 def kinds() -> tuple[type[Any], ...]:
-    """All that travels, beside the messages of a learning method, which tasks send in letters."""
+    """All that travels, beside the messages of a learning method, which tasks send to each other."""
     return (
         *get_args(ControlMessage),
         *get_args(ChunkMessage),
@@ -74,16 +77,16 @@ def kinds() -> tuple[type[Any], ...]:
     )
 
 
-def topic(speaker: str, message: ControlMessage) -> str:
+def topic(sender: str, message: ControlMessage) -> str:
     """Where that speaker can reach the coordinator with it, as the broker's access list allows."""
-    if speaker == "operator":
+    if sender == "operator":
         return topics.REQUEST.format(fleet="main", sender="ada", kind="request~s1")
     if isinstance(message, Presence):
-        return topics.PRESENCE.format(fleet="main", node=speaker)
-    return topics.to_coordinator("main", speaker, topics.ENROL if isinstance(message, EnrolRequest) else topics.CONTROL)
+        return topics.PRESENCE.format(fleet="main", node=sender)
+    return topics.to_coordinator("main", sender, topics.ENROL if isinstance(message, EnrolRequest) else topics.CONTROL)
 
 
-def test_every_message_has_one_row():
+def test_every_message_type_has_exactly_one_permission_rule():
     assert sorted(RULES, key=repr) == sorted(kinds(), key=repr)
     assert len(message_permissions.RULES) == len(RULES)
 
@@ -97,14 +100,14 @@ def test_the_documented_command_prints_a_row_for_every_message(capsys: pytest.Ca
     assert sorted(row.split("`")[1] for row in rows) == sorted(kind.__name__ for kind in kinds())
 
 
-@pytest.mark.parametrize("speaker", ["pi-1", "pi-2", "operator"])
-@pytest.mark.parametrize("kind", SAID, ids=lambda kind: kind.__name__)
-def test_the_coordinator_hears_whom_the_table_names(kind: type[ControlMessage], speaker: str):
+@pytest.mark.parametrize("sender", ["pi-1", "pi-2", "operator"])
+@pytest.mark.parametrize("kind", EXAMPLES, ids=lambda kind: kind.__name__)
+def test_the_coordinator_accepts_a_message_only_from_its_permitted_sender(kind: type[ControlMessage], sender: str):
     """pi-1 speaks about itself, pi-2 about pi-1."""
-    rule, message = RULES[kind], SAID[kind]
-    allowed = rule.receiver == "coordinator" and speaker == ("operator" if rule.sender == "operator" else "pi-1")
+    rule, message = RULES[kind], EXAMPLES[kind]
+    allowed = rule.receiver == "coordinator" and sender == ("operator" if rule.sender == "operator" else "pi-1")
     exchange = Exchange("main", Core("c1", {}), 1, lambda topic, payload: None)
-    received = Received(topic(speaker, message), messages.encode(message))
+    received = Received(topic(sender, message), messages.encode(message))
     if allowed:
         exchange.on_bus(0.0, received)
     else:
@@ -112,9 +115,9 @@ def test_the_coordinator_hears_whom_the_table_names(kind: type[ControlMessage], 
             exchange.on_bus(0.0, received)
 
 
-@pytest.mark.parametrize("speaker", [COORDINATOR, "pi-1", "pi-2"])
+@pytest.mark.parametrize("sender", [COORDINATOR, "pi-1", "pi-2"])
 @pytest.mark.parametrize("kind", [Desired, Identify, LogQuery, StatsQuery, Renewal], ids=lambda kind: kind.__name__)
-def test_an_agent_obeys_whom_the_table_names(kind: type[ControlMessage], speaker: str):
+def test_an_agent_accepts_a_message_only_from_its_permitted_sender(kind: type[ControlMessage], sender: str):
     core = new_core()
     exchange = AgentMessaging("main", core)
     core.take_effects()
@@ -122,12 +125,12 @@ def test_an_agent_obeys_whom_the_table_names(kind: type[ControlMessage], speaker
         exchange.on_bus_event(
             0.0,
             Received(
-                topics.CROSS_SITE.format(fleet="main", site="home", node="pi-1", sender=speaker, kind="ctl"),
-                messages.encode(SAID[kind]),
+                topics.CROSS_SITE.format(fleet="main", site="home", node="pi-1", sender=sender, kind="ctl"),
+                messages.encode(EXAMPLES[kind]),
             ),
         )
         core.on_timer(1000.0)
         refused = core.rejected_messages > 0
     except WireError:
         refused = True
-    assert refused == (RULES[kind].sender != speaker)
+    assert refused == (RULES[kind].sender != sender)

@@ -42,7 +42,7 @@ def scraped() -> tuple[RolloutWorld, Samples, Samples]:
     return world, before, scrape(world)
 
 
-def test_the_figures_are_those_of_the_clients(scraped: tuple[RolloutWorld, Samples, Samples]):
+def test_serving_metrics_match_what_the_clients_saw(scraped: tuple[RolloutWorld, Samples, Samples]):
     world, _, samples = scraped
     answered, shown = world.replies.total(), {name: dict(series) for name, series in samples.items()}
     assert all(shown[part.name] for metric in SERVING_METRICS for part in series_specs(metric))

@@ -1,4 +1,4 @@
-"""Bytes by formula beside measured ones: absent where a fact is missing, never 0."""
+"""Bytes per step, by formula and measured. Where a fact is missing, the estimate is absent, never 0."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from support.few import tiered_cases
 SPEC = resolve_model({"name": "mlp", "hidden": [64]}, (1, 28, 28), 10)
 LOCAL = 784 * 64 + 64
 HEADER_BYTES = 250
-"""Of a message's tensors: their names, shapes and places."""
+"""The names, shapes and offsets of a message's tensors."""
 
 
 def job(method: dict[str, Any]) -> JobFile:
@@ -42,7 +42,7 @@ def job(method: dict[str, Any]) -> JobFile:
     )
 
 
-def counted(
+def estimate_traffic(
     method: dict[str, Any], records: list[RoundRecord], stored: int | None = 1
 ) -> traffic.TrafficEstimate | None:
     file = job(method)
@@ -54,8 +54,8 @@ def rounds(count: int, updates: int, examples: int, **numbers: float) -> list[Ro
     return [RoundRecord(number + 1, float(number), updates, examples, numbers) for number in range(count)]
 
 
-def test_fcddt_counts_the_variant_that_is_built_and_what_the_paper_counts() -> None:
-    count = counted({"name": "fcddt", "round_steps": 10}, rounds(3, 4, 4 * 100 * 10))
+def test_fcddt_traffic_is_estimated_as_implemented_and_as_in_the_paper() -> None:
+    count = estimate_traffic({"name": "fcddt", "round_steps": 10}, rounds(3, 4, 4 * 100 * 10))
     assert count is not None
     assert count.steps == 30
     assert count.formula_bytes / 30 == 4 * 100 * (2 * 64 * 4 + 1) + 5 * 4 * LOCAL
@@ -64,42 +64,42 @@ def test_fcddt_counts_the_variant_that_is_built_and_what_the_paper_counts() -> N
 
 def test_a_front_that_was_away_is_not_counted() -> None:
     records = [*rounds(1, 4, 4000), *rounds(1, 3, 3000)]
-    count = counted({"name": "fcddt", "round_steps": 10}, records)
+    count = estimate_traffic({"name": "fcddt", "round_steps": 10}, records)
     assert count is not None
     assert count.formula_bytes == 7000 * (2 * 64 * 4 + 1) + 10 * 9 * 4 * LOCAL
 
 
-def test_the_baselines_are_counted_in_the_same_way() -> None:
-    federated = counted({"name": "fedavg", "local_steps": 1}, rounds(5, 4, 400))
+def test_fedavg_and_centralized_traffic_is_estimated_by_formula() -> None:
+    federated = estimate_traffic({"name": "fedavg", "local_steps": 1}, rounds(5, 4, 400))
     assert federated is not None
     assert federated.formula_bytes / 5 == 5 * 4 * SPEC.parameters
     assert federated.paper_bytes / 5 == 2 * 4 * 4 * SPEC.parameters
-    named = counted({"name": "fedavg", "local_steps": 1, "layers": ["fc1"]}, rounds(5, 4, 400))
+    named = estimate_traffic({"name": "fedavg", "local_steps": 1, "layers": ["fc1"]}, rounds(5, 4, 400))
     assert named is not None
     assert named.formula_bytes / 5 == 5 * 4 * LOCAL
-    central = counted({"name": "centralized", "round_steps": 10}, rounds(5, 4, 4000, samples=60000))
+    central = estimate_traffic({"name": "centralized", "round_steps": 10}, rounds(5, 4, 4000, samples=60000))
     assert central is not None
     assert central.formula_bytes == 60000 * 785
     assert central.paper_bytes / 50 == 4 * 400 * 784
 
 
-def test_what_is_not_known_is_absent() -> None:
-    assert counted({"name": "centralized"}, rounds(5, 4, 4000, samples=60000), stored=None) is None
-    assert counted({"name": "gossip"}, rounds(5, 4, 4000)) is None
-    assert counted({"name": "fcddt"}, []) is None
+def test_traffic_estimate_is_absent_when_a_fact_is_missing() -> None:
+    assert estimate_traffic({"name": "centralized"}, rounds(5, 4, 4000, samples=60000), stored=None) is None
+    assert estimate_traffic({"name": "gossip"}, rounds(5, 4, 4000)) is None
+    assert estimate_traffic({"name": "fcddt"}, []) is None
 
 
 # -- of jobs in the simulator --------------------------------------------------------------------
 
 
-def status_of(method: dict[str, Any], train: dict[str, Any], data: str = "digits", **more: Any) -> JobStatus:
+def status_of(method: dict[str, Any], train: dict[str, Any], data: str = "digits", **sections: Any) -> JobStatus:
     world = Simulation(3, PRESETS["lan"], torch_backend, seed=1)
     spec = {
         "name": "count",
         "method": method,
         "model": {"name": "mlp", "hidden": [32, 32]},
         "data": {"name": data},
-        **more,
+        **sections,
     }
     name = world.submit({**spec, "train": {"lr": 0.05, "batch_size": 32, **train}})
     world.run(name, 600.0)
@@ -124,7 +124,7 @@ def status_of(method: dict[str, Any], train: dict[str, Any], data: str = "digits
         3,
     ),
 )
-def test_tensors_alone_are_the_formula_and_what_else_was_sent_is_shown(
+def test_tensor_bytes_match_the_formula_and_the_overhead_is_shown(
     method: dict[str, Any], rounds: int, more: dict[str, Any]
 ) -> None:
     status = status_of(method, {"rounds": rounds}, **more)
@@ -132,7 +132,7 @@ def test_tensors_alone_are_the_formula_and_what_else_was_sent_is_shown(
     assert step is not None and step.measured is not None and step.tensors is not None
     headers = (
         3 * 6 * HEADER_BYTES if method["name"] == "fcddt" else 0.05 * step.formula
-    )  # at most five messages a front, and a cast
+    )  # at most five messages a front, and a broadcast
     assert step.formula <= step.tensors <= step.formula + headers
     assert step.measured > step.tensors
     assert step.measured == pytest.approx(status.bytes.total / step.steps)
@@ -143,7 +143,7 @@ def test_tensors_alone_are_the_formula_and_what_else_was_sent_is_shown(
     assert "the source paper's formula gives" in text
 
 
-def test_a_job_without_a_formula_says_nothing_of_it() -> None:
+def test_a_job_without_a_formula_shows_no_bytes_per_step() -> None:
     status = status_of({"name": "gossip", "local_steps": 2}, {"rounds": 2})
     assert status.step_bytes is None
     assert "bytes per step" not in dict(summary_rows(status))

@@ -1,4 +1,7 @@
-"""Trees in virtual time: sites with brokers of their own, heads that die, nodes that come, go and change their site. And how trees are drawn."""
+"""Aggregation trees in virtual time, and how they are drawn.
+
+Covers sites with a local broker, cluster heads that die, and nodes that join, leave or change their site.
+"""
 
 from __future__ import annotations
 
@@ -29,17 +32,17 @@ from support.shares import shares_backend
 UPLINK = LinkModel(up_bytes_s=1e5, down_bytes_s=1e5, latency_s=0.1)
 WIFI = LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.005)
 MODEL = NodeModel(op_overhead_s=0.3)
-OWN_UPLINKS = Fleet(link=UPLINK, d2d=WIFI, node=MODEL, cloud=MODEL)
+DIRECT_UPLINKS = Fleet(link=UPLINK, d2d=WIFI, node=MODEL, cloud=MODEL)
 BRIDGED = Fleet(link=WIFI, d2d=WIFI, bridge=UPLINK, node=MODEL, cloud=MODEL)
 CAMPUS = nodes_of_groups([Group("thing", 3, 3), Group("edge", 3, 2), Group("fog", ["campus"])])
 """9 things and 6 edge nodes at 3 sites, a fog node elsewhere."""
 
 
 def job(mode: str = "vertical", rounds: int = 6, method: str = "fog", **more: Any) -> dict[str, Any]:
-    own = {"mode": mode} if method == "fog" else {}
+    method_keys = {"mode": mode} if method == "fog" else {}
     return {
         "name": "tree",
-        "method": {"name": method, "local_steps": 1, **own},
+        "method": {"name": method, "local_steps": 1, **method_keys},
         "model": {"name": "mlp"},
         "nodes": {"select": {"tier": ["thing"]}},
         "train": {"rounds": rounds},
@@ -47,7 +50,7 @@ def job(mode: str = "vertical", rounds: int = 6, method: str = "fog", **more: An
     }
 
 
-def world_of(fleet: Fleet = OWN_UPLINKS, shape: list[NodeSpec] | None = None) -> Simulation:
+def world_of(fleet: Fleet = DIRECT_UPLINKS, shape: list[NodeSpec] | None = None) -> Simulation:
     return Simulation(CAMPUS if shape is None else shape, fleet, shares_backend, seed=3)
 
 
@@ -56,18 +59,18 @@ def weights_of(world: Simulation, name: str) -> list[float]:
     return found
 
 
-def until(world: Simulation, good: Callable[[], bool], what: str, limit_s: float = 120.0) -> None:
+def wait_until(world: Simulation, condition: Callable[[], bool], what: str, limit_s: float = 120.0) -> None:
     end = world.kernel.now + limit_s
-    while not good():
+    while not condition():
         assert world.kernel.now < end, f"no {what} within {limit_s:g} s"
         world.kernel.run(world.kernel.now + 0.1)
 
 
-def place_of(world: Simulation, name: str, task: str) -> str:
+def node_of(world: Simulation, name: str, task: str) -> str:
     return next(each["node"] for each in world.status(name)["tasks"] if each["task"] == task)
 
 
-def checked(world: Simulation, name: str, rounds: int, slots: int = 9) -> dict[str, Any]:
+def run_and_check(world: Simulation, name: str, rounds: int, slots: int = 9) -> dict[str, Any]:
     """The job ended, every round held every slot once, and the model is that of federated averaging."""
     status = world.run(name, 600.0)
     assert status["state"] == "finished", status["line"]
@@ -84,9 +87,11 @@ def checked(world: Simulation, name: str, rounds: int, slots: int = 9) -> dict[s
 
 @pytest.mark.parametrize(
     ("fleet", "mode"),
-    tiered_cases([(OWN_UPLINKS, "vertical"), (BRIDGED, "d2d"), (OWN_UPLINKS, "d2d"), (BRIDGED, "vertical")], 2, 2),
+    tiered_cases(
+        [(DIRECT_UPLINKS, "vertical"), (BRIDGED, "d2d"), (DIRECT_UPLINKS, "d2d"), (BRIDGED, "vertical")], 2, 2
+    ),
 )
-def test_a_tree_over_sites_is_federated_averaging_and_their_own_traffic_stays_there(
+def test_a_tree_over_sites_equals_fedavg_and_keeps_site_traffic_local(
     fleet: Fleet, mode: str, monkeypatch: pytest.MonkeyPatch
 ):
     world = world_of(fleet)
@@ -100,7 +105,7 @@ def test_a_tree_over_sites_is_federated_averaging_and_their_own_traffic_stays_th
 
     monkeypatch.setattr(world.broker, "_route", routed)
     name = world.submit(job(mode))
-    checked(world, name, 6)
+    run_and_check(world, name, 6)
     counts = world.broker.bytes
     for site in ("site-1", "site-2", "site-3"):
         assert counts[site]["d2d"] > 0
@@ -110,7 +115,7 @@ def test_a_tree_over_sites_is_federated_averaging_and_their_own_traffic_stays_th
 
 
 @pytest.mark.parametrize("nodes", [{}, {"select": {"tier": ["thing"]}}])
-def test_heads_that_have_data_too_are_pointed_out(nodes: dict[str, Any]):
+def test_status_and_plan_point_out_cluster_heads_that_also_train(nodes: dict[str, Any]):
     world, spec = world_of(), job(nodes=nodes, topology={"layers": [{"on": "edge"}]})
     status = world.coordinator.ask(ReadJob(world.submit(spec)))
     said = "the heads of tier edge also have data and train (6 of 15 nodes); `nodes: {select: {tier: [thing]}}` leaves them out"
@@ -122,33 +127,33 @@ def test_heads_that_have_data_too_are_pointed_out(nodes: dict[str, Any]):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("radio", "way"), tiered_cases([("lte", "d2d"), ("lan", "vertical")], 1))
-def test_auto_decides_by_what_the_members_uplinks_cost_and_shows_it(radio: str, way: str):
+@pytest.mark.parametrize(("radio", "mode"), tiered_cases([("lte", "d2d"), ("lan", "vertical")], 1))
+def test_auto_mode_chooses_by_uplink_cost_and_shows_its_choice(radio: str, mode: str):
     fleet = Fleet(link=msgspec.structs.replace(UPLINK, radio=radio), d2d=WIFI, node=MODEL, cloud=MODEL)
     world = world_of(fleet)
     name = world.submit(job("auto"))
 
-    def noted() -> list[str]:
+    def decision_lines() -> list[str]:
         shown = watch.job_status_lines(world.coordinator.ask(ReadJob(name)))
-        return [line for line in shown if line.startswith("  aggregator-1-") and f": {way}: energy: d2d " in line]
+        return [line for line in shown if line.startswith("  aggregator-1-") and f": {mode}: energy: d2d " in line]
 
-    until(world, lambda: len(noted()) == 3, "word from the heads of the three sites")
+    wait_until(world, lambda: len(decision_lines()) == 3, "word from the heads of the three sites")
     drawn = draw.render_text(world.coordinator.ask(ReadTree(name)).nodes)
-    assert sum(f"  {way}: energy: d2d " in line for line in drawn) >= 3
-    status = checked(world, name, 6)
-    assert all(("consensus_error" in record) is (way == "d2d") for record in status["history"])
+    assert sum(f"  {mode}: energy: d2d " in line for line in drawn) >= 3
+    status = run_and_check(world, name, 6)
+    assert all(("consensus_error" in record) is (mode == "d2d") for record in status["history"])
 
 
 @pytest.mark.slow
-def test_what_stays_in_a_site_does_not_touch_the_uplink():
+def test_traffic_within_a_site_does_not_use_the_uplink():
     world = world_of()
     name = world.submit(job("d2d"))
-    checked(world, name, 6)
+    run_and_check(world, name, 6)
     for node in world.nodes.values():
         if node.name.startswith("thing"):
             assert node.port.local is not None
-            heard = node.port.local.sent_bytes + node.port.local.received_bytes
-            assert heard > 5_000, f"{node.name} says nothing to its neighbours"
+            local_bytes = node.port.local.sent_bytes + node.port.local.received_bytes
+            assert local_bytes > 5_000, f"{node.name} says nothing to its neighbours"
     uplinks = [world.nodes[place.name].port for place in CAMPUS if place.tier == "thing"]
     status = world.status(name)
     trained = [port.sent_bytes for port in uplinks]
@@ -156,32 +161,32 @@ def test_what_stays_in_a_site_does_not_touch_the_uplink():
     assert max(trained) < 40_000  # heartbeats and tables, no weights: they all go to the edge node of their site
 
 
-def test_a_bridge_carries_a_cast_once_for_the_whole_site():
+def test_a_bridge_carries_a_broadcast_once_for_the_whole_site():
     world = Simulation(nodes_of_groups([Group("edge", 1, 6)]), BRIDGED, shares_backend, seed=1)
     world.kernel.run(3.0)
     bridge, before = world.broker.bridges["site-1"], world.broker.bridges["site-1"].received_bytes
-    heard: list[str] = []
+    receivers: list[str] = []
     for node in world.nodes.values():
         if node.name != "cloud-1":
             assert node.connection is not None
             node.connection.subscribe("fog/v1/sim/cast/all/job~peer/+/bulk")
-            node.connection.on_event = lambda event, name=node.name: heard.append(name)
+            node.connection.on_event = lambda event, name=node.name: receivers.append(name)
     cloud = world.nodes["cloud-1"].connection
     assert cloud is not None
     world.coordinator.kill()
     world.kernel.run(world.kernel.now + 1.0)
     before = bridge.received_bytes
-    heard.clear()
+    receivers.clear()
     cloud.publish("fog/v1/sim/cast/all/job~peer/cloud-1/bulk", b"x" * 1000)
     world.kernel.run(world.kernel.now + 0.5)
-    assert len(set(heard)) == 6
+    assert len(set(receivers)) == 6
     assert bridge.received_bytes - before < 1200
 
 
 def test_a_site_gossips_on_while_it_is_cut_off_and_catches_up():
     world = world_of(BRIDGED)
     name = world.submit(job(method="gossip", rounds=60, nodes={"select": {"tier": ["thing"], "site": ["site-2"]}}))
-    until(world, lambda: world.status(name)["round"] >= 5, "fifth round")
+    wait_until(world, lambda: world.status(name)["round"] >= 5, "fifth round")
     world.inject(Schedule([Fault(0.0, "cut_site", "site-2", 15.0)]))
     world.kernel.run(world.kernel.now + 1.0)
     seen, d2d = world.status(name)["round"], world.broker.bytes["site-2"]["d2d"]
@@ -210,25 +215,25 @@ def test_a_site_without_a_broker_of_its_own_cannot_be_cut_off():
 def test_a_dead_aggregator_is_placed_again_within_its_round(mode: str, after_s: float, which: str):
     world = world_of()
     name = world.submit(job(mode, rounds=4))
-    until(world, lambda: world.status(name)["round"] >= 2, "second round")
+    wait_until(world, lambda: world.status(name)["round"] >= 2, "second round")
     world.kernel.run(world.kernel.now + after_s)
-    first, round_ = place_of(world, name, which), world.status(name)["round"]
+    first, round_ = node_of(world, name, which), world.status(name)["round"]
     world.nodes[first].power_loss()
-    until(world, lambda: place_of(world, name, which) != first, "new place")
-    until(world, lambda: all(each["live"] for each in world.status(name)["tasks"]), "new head")
+    wait_until(world, lambda: node_of(world, name, which) != first, "new place")
+    wait_until(world, lambda: all(each["live"] for each in world.status(name)["tasks"]), "new head")
     assert world.status(name)["round"] <= round_ + 1
-    checked(world, name, 4)
+    run_and_check(world, name, 4)
 
 
 # -- nodes that come, go, change their site --------------------------------------------------
 
 
 def test_a_node_that_joins_takes_the_model_from_its_site():
-    world = world_of(OWN_UPLINKS, [*CAMPUS, NodeSpec("thing-late", "thing", "site-1")])
+    world = world_of(DIRECT_UPLINKS, [*CAMPUS, NodeSpec("thing-late", "thing", "site-1")])
     late = world.nodes["thing-late"]
     late.alive = True  # it does not boot by itself
     name = world.submit(job("d2d", rounds=8, data={"name": "mine", "local": True}))
-    until(world, lambda: world.status(name)["round"] >= 3, "third round")
+    wait_until(world, lambda: world.status(name)["round"] >= 3, "third round")
     late.alive = False
     late.boot()
     status = world.run(name, 600.0)
@@ -243,36 +248,36 @@ def test_a_node_that_joins_takes_the_model_from_its_site():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", tiered_cases(["fog", "gossip"], 1))
-def test_a_node_that_leaves_in_order_hands_its_slot_to_a_neighbour_if_samples_may_leave(method: str):
+def test_a_drained_node_hands_its_slot_to_a_neighbour_if_samples_may_be_shared(method: str):
     world = world_of()
     name = world.submit(job("vertical", 8, method, privacy={"share_samples": True}))
     task = "trainer-0" if method == "fog" else "peer-0"
-    until(world, lambda: world.status(name)["round"] >= 3, "third round")
+    wait_until(world, lambda: world.status(name)["round"] >= 3, "third round")
     world.coordinator.request("node.drain", node="thing-1")
-    until(world, lambda: place_of(world, name, task) in ("thing-2", "thing-3"), "heir")
+    wait_until(world, lambda: node_of(world, name, task) in ("thing-2", "thing-3"), "heir")
     if method == "fog":
-        checked(world, name, 8)
+        run_and_check(world, name, 8)
         return
     status = world.run(name, 600.0)
     assert status["state"] == "finished", status["line"]
     assert status["history"][-1]["updates"] == 9
 
 
-def test_without_consent_the_slot_of_a_node_that_leaves_stays_its_own():
+def test_a_drained_node_keeps_its_slot_if_samples_may_not_be_shared():
     world = world_of()
     name = world.submit(job("vertical", 6))
-    until(world, lambda: world.status(name)["round"] >= 3, "third round")
+    wait_until(world, lambda: world.status(name)["round"] >= 3, "third round")
     world.coordinator.request("node.drain", node="thing-1")
     status = world.run(name, 600.0)
     assert status["state"] == "finished", status["line"]
-    assert place_of(world, name, "trainer-0") == "thing-1"
+    assert node_of(world, name, "trainer-0") == "thing-1"
     assert [record["slots"] for record in status["history"]][-1] == 8
 
 
 def test_a_node_that_vanishes_loses_no_more_than_the_step_it_was_in():
     world = world_of()
     name = world.submit(job("d2d", rounds=5))
-    until(world, lambda: world.status(name)["round"] >= 2, "second round")
+    wait_until(world, lambda: world.status(name)["round"] >= 2, "second round")
     lost = world.nodes["thing-5"]
     lost.power_loss()
     world.kernel.after(4.0, lost.boot)
@@ -289,7 +294,7 @@ def test_a_node_that_vanishes_loses_no_more_than_the_step_it_was_in():
 def test_a_node_that_changes_its_site_in_a_round_never_counts_twice(mode: str, after_s: float):
     world = world_of()
     name = world.submit(job(mode, rounds=8))
-    until(world, lambda: world.status(name)["round"] >= 3, "third round")
+    wait_until(world, lambda: world.status(name)["round"] >= 3, "third round")
     world.kernel.run(world.kernel.now + after_s)
     wanderer = world.nodes["thing-1"]
     wanderer.power_loss()
@@ -310,7 +315,7 @@ def test_a_node_that_changes_its_site_in_a_round_never_counts_twice(mode: str, a
 # -- fleets by description -------------------------------------------------------------------
 
 
-def test_a_shape_file(tmp_path: Path):
+def test_a_shape_file_lists_nodes_by_group_and_rejects_unknown_keys(tmp_path: Path):
     path = tmp_path / "fleet.yaml"
     path.write_text("groups:\n  - {tier: thing, sites: 2, per_site: 2}\n  - {tier: fog, sites: [hub]}\n")
     assert load_shape(path) == [
@@ -339,9 +344,9 @@ def test_a_jobs_topology_says_which_nodes_a_simulation_needs():
 
 def test_a_simulated_fleet_of_a_jobs_topology_gets_that_tree():
     spec = job("vertical", 2, topology={"layers": [{"on": "edge", "size": 3}, {"on": "fog"}]})
-    world = Simulation(shape_for(job_from(spec), SLOTS), OWN_UPLINKS, shares_backend)
+    world = Simulation(shape_for(job_from(spec), SLOTS), DIRECT_UPLINKS, shares_backend)
     name = world.submit(spec)
-    status = checked(world, name, 2, SLOTS)
+    status = run_and_check(world, name, 2, SLOTS)
     tiers = {each["task"]: each["tier"] for each in status["tasks"]}
     assert [tiers[f"aggregator-1-{i}"] for i in (1, 2, 3, 4)] == ["edge"] * 4
     assert tiers["aggregator-2-1"] == "fog"
@@ -357,7 +362,7 @@ def entries() -> tuple[TreeEntry, ...]:
     return world.coordinator.ask(ReadTree()).nodes
 
 
-def test_a_tree_in_the_terminal():
+def test_a_text_tree_shows_every_node_and_collapses_long_lists():
     lines = draw.render_text(entries())
     assert lines[0] == "root on cloud-1  (cloud, site cloud)"
     assert sum("thing-" in line for line in lines) == 9
@@ -371,7 +376,7 @@ def test_a_tree_in_the_terminal():
     assert "40 nodes: n0 … n39" in draw.render_text(many)[1]
 
 
-def test_a_picture_of_every_node_that_overlaps_nothing():
+def test_an_svg_tree_has_a_box_for_every_node_and_none_overlap():
     found = entries()
     root = ElementTree.fromstring(draw.render_svg(found, "a <fleet>"))
     boxes = [element for element in root.iter("{http://www.w3.org/2000/svg}rect") if element.get("fill") != "none"]

@@ -17,7 +17,7 @@ def wait(status: dict[str, Any], words: str) -> dict[str, Any]:
     return found[0]
 
 
-def test_a_full_disk_in_virtual_time():
+def test_a_full_disk_is_shown_as_a_wait_until_there_is_space():
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
     name = world.submit(chaos.JOB)
     world.inject(Schedule([Fault(3.0, "disk_full", "cloud-1", 9.0)]))
@@ -30,7 +30,7 @@ def test_a_full_disk_in_virtual_time():
     assert not world.status(name)["waits"]
 
 
-def test_an_ended_task_is_in_the_last_round_in_which_it_counted():
+def test_an_ended_task_shows_the_last_round_that_it_took_part_in():
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
     name = world.submit(chaos.JOB)
     while len(world.status(name)["history"]) < 2:

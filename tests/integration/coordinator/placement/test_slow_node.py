@@ -1,4 +1,4 @@
-"""A fleet in virtual time with one node slowed four times: the plan by measurement against the naive one, in measured step time."""
+"""With one node slowed fourfold, the planner's choice is compared with a naive plan by measured step time."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_the_chosen_plan_beats_the_naive_one_in_measured_step_time(slowed: str):
 
 
 @pytest.mark.slow
-def test_every_cut_and_trunk_ran_slower_than_the_chosen_one():
+def test_no_other_cut_or_trunk_node_is_measurably_faster_than_the_chosen_one():
     """The model's order is the measured order, where it matters: at the top."""
     chosen = trained("cloud-1", {"cut": "auto"}, {"objective": "latency"})["measured"]["step_s"]
     others = [

@@ -1,4 +1,4 @@
-"""Versions in a simulated fleet: how they come, what keeps them, who may change them."""
+"""Model versions in a simulated fleet: how they are created, how long they are kept, and who may change them."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def push(world: OperatedFleet, content: bytes) -> None:
     world.request("model.push", model="m", file=msgspec.to_builtins(world.coordinator.files.put(content)))
 
 
-def test_a_result_becomes_a_version_with_the_end_of_its_job_and_outlives_the_job(monkeypatch: pytest.MonkeyPatch):
+def test_a_result_becomes_a_version_when_its_job_ends_and_outlives_the_job(monkeypatch: pytest.MonkeyPatch):
     world = OperatedFleet(1)
     write, tables = world.coordinator._write_rows, world.coordinator.rows
 
@@ -73,7 +73,7 @@ def test_a_result_becomes_a_version_with_the_end_of_its_job_and_outlives_the_job
     assert world.run_to_finish(world.submit(spec(rounds=1)))["version"] == "a:3"
 
 
-def test_the_newest_five_stay_and_whatever_is_tagged_or_deployed():
+def test_pruning_keeps_the_newest_five_versions_and_tagged_or_deployed_ones():
     world = ServingWorld(1)
     add(world, 3)
     world.request("model.tag", model="m:1", tag="stable")
@@ -96,7 +96,7 @@ def test_the_newest_five_stay_and_whatever_is_tagged_or_deployed():
     assert {*world.coordinator.files.names()} == {version.source.digest for version in world.coordinator.core.models}
 
 
-def test_the_candidate_of_a_rollout_stays_and_then_its_way_back():
+def test_pruning_keeps_a_rollouts_candidate_and_then_its_rollback_target():
     world = ServingWorld(1)
     add(world, 2, exports={})
     world.serve("m:1").request("rollout.start", job="s", model="m:2")
@@ -119,7 +119,7 @@ def test_a_deployed_file_stays_when_its_export_is_replaced():
 
 
 @pytest.mark.parametrize(("jobs", "later"), [({}, 5), ({("s",): b"damaged"}, 7)])
-def test_no_version_goes_while_an_unknown_job_may_serve_it(jobs: dict[Any, bytes], later: int):
+def test_no_version_is_pruned_while_an_unknown_job_may_serve_it(jobs: dict[Any, bytes], later: int):
     world = OperatedFleet(0)
     add(world, 5)
     world.coordinator.rows["jobs"] = jobs
@@ -131,7 +131,7 @@ def test_no_version_goes_while_an_unknown_job_may_serve_it(jobs: dict[Any, bytes
     assert len(listed(world)) == later
 
 
-def test_an_operator_can_neither_remove_nor_untag_nor_push_out_the_version_of_another():
+def test_an_operator_cannot_remove_untag_or_evict_another_users_version():
     world = OperatedFleet(0)
     add(world, 1, user="ada")
     add(world, 1, user="ada", tags=("stable",))
@@ -152,12 +152,12 @@ def test_an_operator_can_neither_remove_nor_untag_nor_push_out_the_version_of_an
 @pytest.mark.parametrize(
     "name", ["../m", "m/1", "m:../1", "m.1", "m\n", "m:0", "m:1:1", "m:" + "9" * 5000, "x" * 33, ""], ids=range(10)
 )
-def test_no_verb_takes_a_malformed_name(name: str):
+def test_no_model_command_accepts_a_malformed_name(name: str):
     world = OperatedFleet(0)
     file = msgspec.to_builtins(world.coordinator.add_model("m").source)
-    asked: dict[str, Any] = {"show": {}, "rm": {}, "tag": {"tag": "t"}, "push": {"file": file}}
+    arguments: dict[str, Any] = {"show": {}, "rm": {}, "tag": {"tag": "t"}, "push": {"file": file}}
     assert {
-        world.coordinator.request(f"model.{verb}", model=name, **more).exit_code for verb, more in asked.items()
+        world.coordinator.request(f"model.{verb}", model=name, **more).exit_code for verb, more in arguments.items()
     } == {2}
     assert world.coordinator.request("model.tag", model="m", tag=name).exit_code == 2
 
@@ -174,7 +174,7 @@ def test_pushes_are_checked_one_at_a_time_and_once_also_over_a_restart():
     assert (listed(world), world.coordinator.rows["checks"]) == (["m:2", "m:1"], {})
 
 
-def test_float32_is_written_when_it_is_wanted_and_tried_again_after_a_failure_of_the_machine(
+def test_float32_is_exported_on_demand_and_retried_after_a_host_failure(
     monkeypatch: pytest.MonkeyPatch,
 ):
     world = ServingWorld(1)
@@ -194,7 +194,7 @@ def test_float32_is_written_when_it_is_wanted_and_tried_again_after_a_failure_of
 # -- exports of nodes ----------------------------------------------------------------------
 
 
-def handed_in(exports: Sequence[Any], *files: bytes) -> ResultFiles:
+def delivered_files(exports: Sequence[Any], *files: bytes) -> ResultFiles:
     named = {"exports": msgspec.json.encode(exports), **{f"file-{at}": file for at, file in enumerate(files)}}
     refs = {name: Blob(stored_file(content).digest, len(content)) for name, content in named.items()}
     method = msgspec.structs.replace(METHODS["fedavg"], gives_exports=True)
@@ -206,26 +206,26 @@ def handed_in(exports: Sequence[Any], *files: bytes) -> ResultFiles:
     )
 
 
-def test_a_node_can_name_only_files_that_it_hands_in():
+def test_a_result_may_name_only_exports_whose_files_it_delivers():
     export = Export("int8", stored_file(b"file"), SIGNATURE)
-    assert handed_in([export], b"file", b"ballast").digests == [export.whole.digest]
+    assert delivered_files([export], b"file", b"ballast").digests == [export.whole.digest]
     for exports, reason in (
         ([export], "did not come"),
         ([export, export], "two exports"),
         ([{"precision": "int4"}], "cannot be read"),
     ):
         with pytest.raises(WireError, match=reason):
-            handed_in(exports)
+            delivered_files(exports)
     with pytest.raises(WireError, match="no digest"):
         result_files(METHODS["fedavg"], Result("x", "t", {}, {"weights": Blob("~once", 1)}), "~once", {})
 
 
-def test_an_export_of_a_node_counts_only_after_its_check_and_never_as_float32_of_the_zoo():
+def test_a_nodes_export_is_checked_first_and_never_replaces_a_built_in_float32():
     world = OperatedFleet(0)
     push(world, small_result())
     core = world.coordinator.core
     entry = core.job_table[world.submit(serving_job())]
-    own = core.models.resolve("m").exports["float32"]
+    built_in = core.models.resolve("m").exports["float32"]
     claimed: Any = {
         "float32": small_export(1),
         "float16": small_export(2),
@@ -237,8 +237,8 @@ def test_an_export_of_a_node_counts_only_after_its_check_and_never_as_float32_of
     )
     core.registrar.on_result(world.kernel.now, entry, ResultFiles(exports=exports))
     details = world.coordinator.ask(ReadModel("m"))
-    assert (details.version.exports, details.pending) == ({"float32": own}, ("float16", "int8"))
+    assert (details.version.exports, details.pending) == ({"float32": built_in}, ("float16", "int8"))
     world.wait(3 * CHECK_S)
     version = core.models.resolve("m")
-    assert ([*version.exports], version.exports["float32"]) == (["float32", "float16"], own)
+    assert ([*version.exports], version.exports["float32"]) == (["float32", "float16"], built_in)
     assert "other inputs, outputs or classes" in version.failed["int8"]

@@ -21,7 +21,7 @@ def world(monkeypatch):
     return LoopWorld(monkeypatch)
 
 
-def answering(world):
+def served_versions(world):
     return set(world.answering_versions().values())
 
 
@@ -37,7 +37,7 @@ def test_drift_starts_nothing_and_labels_start_one_cycle(world):
     world.wait(15)
     assert "0.950 is not below 0.9" in world.loop.line and not world.loop.cycles
     world.report_labels(100)
-    assert world.wait_for_cycle().phase == "promoted" and answering(world) == {2}
+    assert world.wait_for_cycle().phase == "promoted" and served_versions(world) == {2}
     version = world.coordinator.ask(ReadModel("m:2")).version
     assert version.parent == "m:1" and re.fullmatch(
         r"cycle 1 of its loop: 300 new labels; accuracy \S+ is below 0.9; drift on node-2", version.reason
@@ -51,7 +51,7 @@ def test_drift_starts_nothing_and_labels_start_one_cycle(world):
     )
 
 
-def test_the_schedule_the_rest_and_an_erased_store(world):
+def test_cycles_respect_the_schedule_and_the_rest_period_after_labels_are_erased(world):
     world.report_labels(200, accuracy=1.0)
     began = world.start_loop(trigger={"labels": 300, "every_s": 40, "rest_s": 70}).now
     assert (first := world.wait_for_cycle()).started_at >= began + 40
@@ -59,14 +59,14 @@ def test_the_schedule_the_rest_and_an_erased_store(world):
     assert world.wait_for_cycle(2).started_at >= first.ended_at + 70
 
 
-def test_a_version_waits_for_a_person_and_its_verdict_outlasts_the_coordinator(world):
+def test_a_version_waits_for_manual_promotion_across_a_coordinator_restart(world):
     world.report_labels(100)
     world.start_loop(gate={})
     world.wait_until(lambda: "waits to be promoted: accuracy 0.900 against 0.550 on 60" in world.loop.line)
     world.report(label_counts=SAME)
     world.inject_fault("kill_coordinator")
     world.wait(60)
-    assert "--promote" in world.loop.line and answering(world) == {1}
+    assert "--promote" in world.loop.line and served_versions(world) == {1}
     world.request("rollout.steer", job="s", action="promote")
     assert world.wait_for_cycle().phase == "promoted"
 
@@ -79,7 +79,7 @@ def test_a_version_that_is_no_better_is_rejected_whatever_impossible_counts_say(
     world.start_loop(gate={"min_labels": 40, "promote": "auto"})
     assert (
         "not clearly better" in world.wait_for_cycle().outcome
-        and answering(world) == {1}
+        and served_versions(world) == {1}
         and world.loop.new_labels == 0
     )
 
@@ -122,7 +122,7 @@ def test_no_cycle_is_lost_or_doubled_by_kills_at_any_time(world, seed):
 
 
 @pytest.mark.parametrize("phase", ["training", "gating"])
-def test_a_stop_ends_the_cycle_and_leaves_its_labels_new(world, phase):
+def test_stopping_a_loop_ends_the_cycle_without_consuming_its_labels(world, phase):
     world.report_labels(100)
     world.start_loop(gate={})
     world.wait_until(lambda: world.loop.state == phase)
@@ -134,7 +134,7 @@ def test_a_stop_ends_the_cycle_and_leaves_its_labels_new(world, phase):
     assert world.wait_for_cycle(2).phase == "promoted"
 
 
-def test_a_failed_cycle_is_repeated_ever_later(world):
+def test_a_failed_cycle_is_retried_with_growing_delays(world):
     world.report_labels(100)
     world.start_loop(timeout_s=1)
     first, second, third = map(world.wait_for_cycle, (1, 2, 3))
@@ -143,7 +143,7 @@ def test_a_failed_cycle_is_repeated_ever_later(world):
 
 
 @pytest.mark.parametrize(("crashes", "phase", "labels"), [(0, "rejected", 0), (2, "failed", 300)])
-def test_a_rollout_that_crashes_is_no_verdict_but_an_abort_is(world, crashes, phase, labels):
+def test_a_crashed_rollout_fails_the_cycle_and_an_aborted_one_rejects_the_version(world, crashes, phase, labels):
     world.report_labels(100)
     world.start_loop(gate={})
     world.wait_until(lambda: "waits to be promoted" in world.loop.line)

@@ -1,4 +1,4 @@
-"""The coordinator's child process, for real."""
+"""The model checker with its real child process."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from fog_coordinator.state.effects import CheckModel
 from support.exported import small_export, small_result
 
 
-def pushed(folder: Path, content: bytes = b"junk") -> CheckModel:
+def check_request(folder: Path, content: bytes = b"junk") -> CheckModel:
     return CheckModel("m", 0, FolderFileStore.in_state_dir(folder).put(content))
 
 
@@ -27,19 +27,19 @@ def test_a_broken_file_is_named_and_the_next_one_is_exported_with_its_card(tmp_p
     outcomes = queue.SimpleQueue[CheckOutcome]()
     checker = ModelChecker(tmp_path, outcomes.put)
     for content in (small_result()[:-1], small_result()):
-        checker.submit(pushed(tmp_path, content))
-    broken, sound = outcomes.get(timeout=120), outcomes.get(timeout=120)
+        checker.submit(check_request(tmp_path, content))
+    broken, valid = outcomes.get(timeout=120), outcomes.get(timeout=120)
     assert (broken.verdict, "not all of it" in broken.reason) == ("broken", True)
-    assert (sound.card.inputs.classes, load_file(FolderFileStore.in_state_dir(tmp_path), sound.export.whole)) == (
+    assert (valid.card.inputs.classes, load_file(FolderFileStore.in_state_dir(tmp_path), valid.export.whole)) == (
         ("a", "b", "c"),
         small_export().full_model_bytes,
     )
 
 
-def test_without_the_extra_it_says_what_to_install_and_where(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_without_onnx_the_checker_says_what_to_install_and_where(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "onnx.py").write_text("raise ImportError(name='onnx')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    outcome = ModelChecker(tmp_path, print).run(pushed(tmp_path))
+    outcome = ModelChecker(tmp_path, print).run(check_request(tmp_path))
     assert (outcome.verdict, outcome.reason) == (
         "unknown",
         "on the coordinator, the export needs the package onnx: pip install 'foglearn[export]'",
@@ -55,12 +55,12 @@ def test_without_the_extra_it_says_what_to_install_and_where(tmp_path: Path, mon
         ("head -c 5000000 /dev/zero", 60, "takes 5000000 B"),
     ],
 )
-def test_a_child_that_misbehaves_gives_a_sentence(tmp_path: Path, script: str, limit_s: float, why: str):
-    assert why in ModelChecker(tmp_path, print, ("sh", "-c", script), limit_s).run(pushed(tmp_path)).reason
+def test_a_misbehaving_child_process_gives_a_readable_reason(tmp_path: Path, script: str, limit_s: float, why: str):
+    assert why in ModelChecker(tmp_path, print, ("sh", "-c", script), limit_s).run(check_request(tmp_path)).reason
 
 
 def test_weights_that_have_changed_on_the_disk_are_not_exported(tmp_path: Path):
-    check = pushed(tmp_path, small_result())
+    check = check_request(tmp_path, small_result())
     FolderFileStore.in_state_dir(tmp_path).path(check.source.digest).write_bytes(small_result(1))
     assert "restore it from a backup" in ModelChecker(tmp_path, print).run(check).reason
 

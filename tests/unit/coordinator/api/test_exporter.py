@@ -1,4 +1,4 @@
-"""What the coordinator exports: every metric, sums that only grow, nodes that leave, and how long a thousand nodes take."""
+"""The coordinator's metrics: completeness, monotonic counters, nodes that leave, and the cost of 1000 nodes."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def collected(exporter: MetricsExporter, now: float, **options: Any) -> dict[str
     return {name: dict(series) for name, series in samples.items()}
 
 
-def alone(now: float = 1000.0, nodes: int = 1, tables: Any = None) -> Core:
+def core_without_jobs(now: float = 1000.0, nodes: int = 1, tables: Any = None) -> Core:
     """A core that has heard of nodes, and no jobs."""
     core = Core("c1", tables, Rules(heartbeat_s=5.0), version="1.2.3")
     core.on_connected(now)
@@ -66,13 +66,13 @@ def measured_world() -> CoordinatorWorld:
     return world
 
 
-def judged(world: CoordinatorWorld, *numbers: PrimaryMetric) -> None:
-    """The job's method names these numbers beside its own; the last round has each of them as 12.5."""
+def add_primary_metrics(world: CoordinatorWorld, *metrics: PrimaryMetric) -> None:
+    """The job's method gains these primary metrics, each with the value 12.5 in the last round."""
     assert world.core is not None
     entry = world.core.job_table["digits"]
-    entry._parsed = entry.file, replace(entry.method, headline=(*MEASURED, *numbers))
+    entry._parsed = entry.file, replace(entry.method, headline=(*MEASURED, *metrics))
     item = entry.history.rounds[entry.history.newest_round]
-    record = replace(item.record, numbers={**item.record.numbers, **{number.name: 12.5 for number in numbers}})
+    record = replace(item.record, numbers={**item.record.numbers, **{number.name: 12.5 for number in metrics}})
     entry.history.rounds[record.round] = replace(item, record=record)
 
 
@@ -87,7 +87,7 @@ def test_every_metric_of_the_table_is_exported():
         world.train()
         world.run(1.0)
     assert world.core is not None
-    judged(world, PrimaryMetric("examples_s", "examples a second"), *METHODS["marl"].headline[:2])
+    add_primary_metrics(world, PrimaryMetric("examples_s", "examples a second"), *METHODS["marl"].headline[:2])
     for name in ("stopped", "crashed"):
         world.core.on_announce(world.now, Announce(name, "n1", profile("fog")))
         world.core.on_presence(world.now, Presence(name, "n1", online=False, stopped=name == "stopped"))
@@ -127,7 +127,7 @@ def test_every_metric_of_the_table_is_exported():
 
 
 def test_an_idle_agent_has_at_most_26_series():
-    samples = collected(MetricsExporter(alone()), 1001.0)
+    samples = collected(MetricsExporter(core_without_jobs()), 1001.0)
     assert sum(len(samples.get(name, {})) for name in NODE_METRICS) <= 26
     assert set(samples) & set(NODE_METRICS) == set(NODE_METRICS) - {"fog_node_disk_written_bytes_total"}
 
@@ -137,8 +137,8 @@ def test_a_report_of_an_idle_agent_is_at_most_one_kilobyte():
     assert len(messages.encode(idle)) <= 1000
 
 
-def test_what_a_node_does_not_know_is_absent():
-    core = alone()
+def test_a_gauge_that_a_node_does_not_report_is_absent():
+    core = core_without_jobs()
     core.on_heartbeat(1001.0, Heartbeat("n0", "n1", uptime_s=11.0, gauges={"cpu_ratio": 0.0}))
     samples = collected(MetricsExporter(core), 1001.0)
     assert samples["fog_node_cpu_ratio"] == {("n0", "home"): 0.0}
@@ -150,7 +150,7 @@ def test_what_a_node_does_not_know_is_absent():
 
 
 def test_a_node_that_left_stays_as_down_and_loses_its_other_series_after_three_reports():
-    core = alone()
+    core = core_without_jobs()
     exporter = MetricsExporter(core)
     core.on_presence(1001.0, Presence("n0", "n1", False))
     at_once = collected(exporter, 1002.0)
@@ -163,7 +163,7 @@ def test_a_node_that_left_stays_as_down_and_loses_its_other_series_after_three_r
 
 
 def test_a_node_that_is_silent_is_down_after_three_reports():
-    core = alone()
+    core = core_without_jobs()
     exporter = MetricsExporter(core)
     assert collected(exporter, 1015.0)["fog_node_up"] == {("n0", "home"): 1.0}
     assert collected(exporter, 1015.1)["fog_node_up"] == {("n0", "home"): 0.0}
@@ -172,7 +172,7 @@ def test_a_node_that_is_silent_is_down_after_three_reports():
 # -- sums only grow ------------------------------------------------------------------------
 
 
-def values(samples: dict[str, dict[tuple[str, ...], float]]) -> dict[tuple[str, ...], float]:
+def counter_values(samples: dict[str, dict[tuple[str, ...], float]]) -> dict[tuple[str, ...], float]:
     grows = {metric.name for metric in METRICS if metric.kind == "counter"} | {
         "fog_ack_round_trip_seconds_count",
         "fog_ack_round_trip_seconds_bucket",
@@ -185,31 +185,33 @@ def assert_grew(before: dict[tuple[str, ...], float], after: dict[tuple[str, ...
     assert not {key: (value, after.get(key)) for key, value in before.items() if after.get(key, -1.0) < value}
 
 
-def test_an_agents_restart_takes_nothing_from_its_sums():
-    core = alone()
+def test_node_counters_do_not_fall_when_an_agent_restarts():
+    core = core_without_jobs()
     exporter = MetricsExporter(core)
     core.on_heartbeat(1100.0, full_heartbeat("n0", 100.0))
-    before = values(collected(exporter, 1100.0))
+    before = counter_values(collected(exporter, 1100.0))
     core.on_announce(1101.0, Announce("n0", "n2", profile()))
     core.on_heartbeat(1101.0, full_heartbeat("n0", 1.0, nonce="n2"))
-    after = values(collected(exporter, 1101.0))
+    after = counter_values(collected(exporter, 1101.0))
     assert_grew(before, after)
     assert after["fog_node_energy_joules_total", "n0", "home", "measured", "compute"] == pytest.approx(101 * 2.0)
     assert after["fog_site_carbon_grams_total", "home"] == pytest.approx(1.5)
 
 
-def test_a_coordinators_restart_takes_nothing_from_a_nodes_sums():
-    core = alone()
+def test_node_counters_do_not_fall_when_the_coordinator_restarts():
+    core = core_without_jobs()
     core.on_announce(1100.0, Announce("n0", "n2", profile()))
     core.on_heartbeat(1100.0, full_heartbeat("n0", 50.0, nonce="n2"))
-    before = values(collected(MetricsExporter(core), 1100.0))
-    again = alone(1200.0, 0, {"nodes": [((node.node,), node.row().body or b"") for node in core.node_table]})
+    before = counter_values(collected(MetricsExporter(core), 1100.0))
+    again = core_without_jobs(
+        1200.0, 0, {"nodes": [((node.node,), node.row().body or b"") for node in core.node_table]}
+    )
     again.on_announce(1200.0, Announce("n0", "n2", profile()))
     again.on_heartbeat(1200.0, full_heartbeat("n0", 150.0, nonce="n2"))
-    assert_grew(before, values(collected(MetricsExporter(again), 1200.0)))
+    assert_grew(before, counter_values(collected(MetricsExporter(again), 1200.0)))
 
 
-def test_what_did_not_count_is_summed_by_its_reason():
+def test_refused_updates_are_summed_by_reason():
     """Updates of one method and rows of another are both late; each series stands on the page once."""
     world = measured_world()
     world.run(20.0)
@@ -217,34 +219,34 @@ def test_what_did_not_count_is_summed_by_its_reason():
     counted = collected(MetricsExporter(world.core), world.now)["fog_job_refused_updates_total"]
     late = counted["digits", "late"]
     assert late >= 1e6 and 0 < late % 1e6 < 1e3
-    assert counted["digits", "repeated"] == 0, "letters that were repeated are something else"
+    assert counted["digits", "repeated"] == 0, "messages that were repeated are something else"
 
 
-def test_a_workers_restart_takes_nothing_from_its_jobs_sums():
+def test_job_counters_do_not_fall_when_a_worker_restarts():
     world = measured_world()
     world.run(20.0)
     assert world.core is not None
     exporter = MetricsExporter(world.core)
-    before = values(collected(exporter, world.now))
+    before = counter_values(collected(exporter, world.now))
     pi = world.nodes["pi-1"]
     assert isinstance(pi, MeasuringNode)
     pi.restart_worker(world.now, "digits")
     pi.counted_from = world.now
     world.run(3.0)
-    after = values(collected(exporter, world.now))
+    after = counter_values(collected(exporter, world.now))
     assert_grew({key: value for key, value in before.items() if key[0].startswith(("fog_job", "fog_ack"))}, after)
 
 
-def shown(world: CoordinatorWorld) -> dict[str, dict[tuple[str, ...], float]]:
-    """As the service shows them: what is shown is written down before."""
+def scrape_persisted(world: CoordinatorWorld) -> dict[str, dict[tuple[str, ...], float]]:
+    """Collect the samples as the service does, which persists counters before it shows them."""
     assert world.core is not None
     world.core.persist_counters()
     world.perform_effects()
     return collected(MetricsExporter(world.core), world.now)
 
 
-def test_a_kill_of_the_coordinator_takes_nothing_from_what_was_shown():
-    """Not in the first moment, not while its nodes report again, not what an agent or a worker counted that ended meanwhile."""
+def test_exported_counters_do_not_fall_when_the_coordinator_is_killed():
+    """This holds right after the restart, while nodes report again, and for workers that ended meanwhile."""
     world = measured_world()
     world.train()
     pi = world.nodes["pi-1"]
@@ -252,7 +254,7 @@ def test_a_kill_of_the_coordinator_takes_nothing_from_what_was_shown():
     pi.restart_worker(world.now, "digits")
     pi.counted_from = world.now
     world.run(7.0)
-    before = values(shown(world))
+    before = counter_values(scrape_persisted(world))
     assert {
         "fog_job_energy_joules_total",
         "fog_job_bytes_total",
@@ -264,7 +266,7 @@ def test_a_kill_of_the_coordinator_takes_nothing_from_what_was_shown():
     world.run(10.0)
     world.start_core()
     for _ in range(20):
-        after = values(shown(world))
+        after = counter_values(scrape_persisted(world))
         there = {key: value for key, value in before.items() if not key[0].startswith("fog_node") or key in after}
         assert_grew(there, after)
         before |= after
@@ -272,12 +274,16 @@ def test_a_kill_of_the_coordinator_takes_nothing_from_what_was_shown():
     assert {key for key in before if key[0].startswith("fog_node")} <= after.keys()
 
 
-def test_the_joules_of_the_time_without_a_coordinator_are_the_jobs():
+def test_energy_used_while_the_coordinator_was_down_counts_for_the_job():
     world = measured_world()
     world.run(5.0)
 
     def joules() -> float:
-        return sum(value for key, value in values(shown(world)).items() if key[0] == "fog_job_energy_joules_total")
+        return sum(
+            value
+            for key, value in counter_values(scrape_persisted(world)).items()
+            if key[0] == "fog_job_energy_joules_total"
+        )
 
     before, began = joules(), world.now
     world.kill_core()
@@ -288,13 +294,13 @@ def test_the_joules_of_the_time_without_a_coordinator_are_the_jobs():
     assert joules() - before == pytest.approx(nodes * watts * (world.now - began), abs=nodes * watts * beat_s)
 
 
-def test_when_a_node_was_last_seen_outlives_the_coordinator_and_is_not_the_moment_of_its_start():
+def test_a_nodes_last_seen_time_survives_a_coordinator_restart():
     world = measured_world()
     world.run(5.0)
     world.kill("pi-1")
     world.run(2.0)
-    spoke = shown(world)["fog_node_last_seen_timestamp_seconds"]["pi-1", "home"]
-    assert spoke < world.now - 1.0
+    last_seen = scrape_persisted(world)["fog_node_last_seen_timestamp_seconds"]["pi-1", "home"]
+    assert last_seen < world.now - 1.0
     world.run(60.0)
     world.kill_core()
     world.run(100.0)
@@ -304,7 +310,7 @@ def test_when_a_node_was_last_seen_outlives_the_coordinator_and_is_not_the_momen
         world.core.on_disconnected(world.now)
         world.core.on_connected(world.now)
         world.run(5.0)
-        assert shown(world)["fog_node_last_seen_timestamp_seconds"]["pi-1", "home"] == spoke
+        assert scrape_persisted(world)["fog_node_last_seen_timestamp_seconds"]["pi-1", "home"] == last_seen
 
 
 def test_a_finished_job_is_shown_for_a_while_and_its_acknowledgements_for_ever():
@@ -325,19 +331,19 @@ def test_a_finished_job_is_shown_for_a_while_and_its_acknowledgements_for_ever()
     )
 
 
-def test_nonsense_of_a_peer_does_not_break_the_page():
-    core = alone()
-    silly = {
+def test_invalid_values_from_a_node_do_not_break_the_metrics_page():
+    core = core_without_jobs()
+    invalid = {
         "joules/measured/idle": -5.0,
         "ctl_sent_bytes": float("nan"),
         "ctl_received_bytes": float("inf"),
         **{f"c{n}": 1.0 for n in range(1000)},
     }
-    silly["joules/magic/idle"] = 3.0
+    invalid["joules/magic/idle"] = 3.0
     core.on_heartbeat(
         1001.0,
         full_heartbeat(
-            "n0", 11.0, counters=silly, gauges={"cpu_ratio": float("nan"), "mood": 1.0}, energy_j={"magic": 3.0}
+            "n0", 11.0, counters=invalid, gauges={"cpu_ratio": float("nan"), "mood": 1.0}, energy_j={"magic": 3.0}
         ),
     )
     samples = collected(MetricsExporter(core), 1001.0)
@@ -354,7 +360,7 @@ class Scrapes:
 
     def __init__(self, nodes: int) -> None:
         self.nodes, self.now = nodes, 1000.5
-        core = alone(nodes=nodes)
+        core = core_without_jobs(nodes=nodes)
         core.persist_counters()
         self.exporter = MetricsExporter(core)
         self.text, self.samples = b"", Samples()
@@ -375,11 +381,11 @@ def formatted(lines: int) -> float:
 
 
 @pytest.mark.thorough
-def test_a_scrape_of_a_thousand_nodes_costs_what_its_lines_cost():
+def test_a_scrape_of_a_thousand_nodes_costs_time_linear_in_its_lines():
     few, many = Scrapes(125), Scrapes(1000)
-    turns = [(few.once(), many.once(), formatted(many.text.count(b"\n"))) for _ in range(6)]
+    timings = [(few.once(), many.once(), formatted(many.text.count(b"\n"))) for _ in range(6)]
     to_lines, to_few = (
-        min(turn[1] / turn[column] for turn in turns) for column in (2, 0)
+        min(timing[1] / timing[column] for timing in timings) for column in (2, 0)
     )  # within a turn the machine is equally fast
     assert sum(len(series) for name, series in many.samples.items() if name in METRICS_BY_NAME) >= 20 * 1000
     assert to_lines <= 20, f"a page takes {to_lines:.0f} times as long as its lines alone"
@@ -390,21 +396,21 @@ def test_a_scrape_of_a_thousand_nodes_costs_what_its_lines_cost():
 
 
 @pytest.mark.slow
-def test_no_memory_of_a_scrape_stays():
+def test_scrapes_leak_no_memory():
     scrapes = Scrapes(125)
 
-    def held() -> int:
+    def traced_bytes() -> int:
         scrapes.once()
         gc.collect()
         return tracemalloc.get_traced_memory()[0]
 
     tracemalloc.start()
-    sizes = [held() for _ in range(8)]
+    sizes = [traced_bytes() for _ in range(8)]
     tracemalloc.stop()
     assert sizes[-1] - sizes[2] < 5 * 125, "less than a byte of each node and scrape"
 
 
-def test_gauges_are_those_that_agents_have():
+def test_exported_node_gauges_are_those_that_agents_report():
     from fog_common.telemetry.metrics import NODE_GAUGES
 
     assert set(NODE_GAUGES) - set(GAUGES) == {"bandwidth_bytes_per_second"}
@@ -425,8 +431,8 @@ def test_counters_of_a_job_are_shown_as_the_journal_has_them():
     assert counters(world.core) == counters(Core("again", world.tables))
 
 
-def test_a_wrong_clock_an_overdue_certificate_and_a_failing_journal_show():
-    core = alone(nodes=2)
+def test_metrics_show_a_wrong_clock_an_overdue_certificate_and_a_failing_journal():
+    core = core_without_jobs(nodes=2)
     for name, lead_s, days in (("n0", 5.0, 200), ("n1", -400.0, 20)):
         core.on_heartbeat(1000.0, replace(full_heartbeat(name, 11.0), clock=1000.0 + lead_s))
         core.node_table.get(name).certificate_holder = CertificateHolder(name, "node", b"", 1, days * 86_400.0)

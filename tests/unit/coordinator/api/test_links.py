@@ -1,4 +1,4 @@
-"""What people see of links: in a node's details, and in a job's status."""
+"""How network links are shown in a node's details and in a job's status."""
 
 from __future__ import annotations
 

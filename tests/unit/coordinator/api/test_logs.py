@@ -27,17 +27,17 @@ def ask(world: CoordinatorWorld, user: str = "operator", **arguments: Any) -> tu
     ]
 
 
-def test_only_the_first_answer_of_the_asked_node_counts_and_it_is_printable():
+def test_only_the_queried_nodes_first_chunk_counts_and_is_made_printable():
     world = running_world()
     reply, (query,) = ask(world)
     assert reply.body.end is None
-    for piece in (
+    for chunk in (
         LogChunk("pi-2", query.request_id, b"forged"),
         LogChunk("pi-1", "other", b"unasked"),
         LogChunk("pi-1", query.request_id, b"\x1b[2Ja\rb\n\xff" + "\u202e\x9b\n".encode(), LogCursor(7, 9)),
         LogChunk("pi-1", query.request_id, b"again"),
     ):
-        world.core.log_relay.on_chunk(piece)
+        world.core.log_relay.on_chunk(chunk)
     log = ask(world)[0].body
     assert (log.lines, log.end) == (("�[2Ja b", "���"), LogCursor(7, 9))
 
@@ -49,7 +49,7 @@ def test_only_the_owner_and_admins_read_a_workers_log():
         assert (reply.exit_code, bool(queries)) == (code, not code), user
 
 
-def test_a_flood_of_questions_burdens_neither_node_nor_coordinator():
+def test_a_flood_of_log_requests_is_rate_limited_and_bounded():
     world = running_world()
     assert sum(len(ask(world, lines=lines)[1]) for lines in range(1, 300)) == 2 * QUERIES_PER_S
     assert len(world.core.log_relay._open_queries) == MAX_OPEN_QUERIES
@@ -67,7 +67,7 @@ def test_a_silent_node_is_asked_again_and_named():
     assert ask(world)[0].body.absent == "pi-1 is offline: its connection ended"
 
 
-def test_a_piece_that_nobody_fetched_is_not_shown_later():
+def test_a_log_chunk_that_nobody_fetched_is_not_shown_later():
     world = running_world()
     world.core.log_relay.on_chunk(LogChunk("pi-1", ask(world)[1][0].request_id, b"old"))
     world.run(ABANDONED_AFTER_S + 1)
@@ -75,12 +75,12 @@ def test_a_piece_that_nobody_fetched_is_not_shown_later():
 
 
 @pytest.mark.parametrize("wrong", [{"node": "pi-9"}, {"lines": 0}, {"job": "other"}])
-def test_a_wrong_question_reaches_no_node(wrong: dict[str, Any]):
+def test_an_invalid_log_request_reaches_no_node(wrong: dict[str, Any]):
     reply, queries = ask(running_world(), **wrong)
     assert (reply.exit_code, queries) == (2, [])
 
 
-def test_events_go_on_after_a_number():
+def test_a_job_log_can_be_read_from_after_an_event_number():
     world = running_world()
     before = world.query(ReadLog("digits"))
     world.ask("job.cancel", job="digits")

@@ -1,4 +1,4 @@
-"""Rows that arrive during a job, as the coordinator tells of them: facts for a plan before, and what the rounds measured."""
+"""How the coordinator reports rows that arrive during a job: the inputs of a plan, and the measured costs."""
 
 from __future__ import annotations
 
@@ -47,22 +47,22 @@ def test_a_dry_run_has_the_facts_for_a_plan_and_says_which_are_guessed():
     assert first.guessed == () and second.guessed == ("speed", "link")
 
 
-def test_a_job_whose_rows_are_all_there_has_none():
+def test_a_job_without_arriving_rows_has_no_row_facts():
     assert fleet().query(PlanJob({**JOB, "method": {"name": "fedavg"}, "data": {}})).rows == ()
 
 
-def told(*rounds: Metrics) -> RowMovementReport | None:
+def report_for(*rounds: Metrics) -> RowMovementReport | None:
     world = fleet()
     world.submit(**JOB)
     world.run(5.0)
     assert world.core is not None
     return row_movement_report(
         world.core.job_table["digits"].job,
-        [RoundRecord(number, 1.0, numbers=numbers) for number, numbers in enumerate(rounds, 1)],
+        [RoundRecord(number, 1.0, numbers=metrics) for number, metrics in enumerate(rounds, 1)],
     )
 
 
-def test_flows_and_costs_are_sums_beside_the_plan_of_the_same_rounds():
+def test_flows_and_costs_are_summed_and_compared_with_the_plan_of_the_same_rounds():
     spent = {
         "cost/processing": 4.0,
         "cost/sending": 0.5,
@@ -71,7 +71,9 @@ def test_flows_and_costs_are_sums_beside_the_plan_of_the_same_rounds():
         "rows_discarded": 1.0,
     }
     planned = {"plan/processing": 3.0, "plan/sending": 0.5, "plan/discarding": 0.0}
-    moved = told(spent, {**spent, **planned, "rows/0.1": 10.0, "rows/1.0": 2.0}, {**spent, **planned, "rows/0.1": 12.0})
+    moved = report_for(
+        spent, {**spent, **planned, "rows/0.1": 10.0, "rows/1.0": 2.0}, {**spent, **planned, "rows/0.1": 12.0}
+    )
     assert moved is not None
     assert [(flow.sender, flow.receiver, flow.rows) for flow in moved.flows] == [
         ("pi-1", "pi-2", 22),
@@ -83,11 +85,11 @@ def test_flows_and_costs_are_sums_beside_the_plan_of_the_same_rounds():
     assert moved.planned == RowCosts(processing=3.0, sending=0.5, discarding=0.0)
 
 
-def test_a_job_without_such_numbers_tells_nothing():
-    assert told({"loss": 1.0}) is None
+def test_a_job_without_row_metrics_has_no_row_movement_report():
+    assert report_for({"loss": 1.0}) is None
 
 
 @pytest.mark.parametrize("name", ["rows/0.7", "rows/x.1", "rows/0", "rows/0.1.2"])
 def test_flows_of_unknown_slots_are_left_out(name: str):
-    moved = told({"cost/processing": float("inf"), "rows_sent": -5.0, name: 3.0})
+    moved = report_for({"cost/processing": float("inf"), "rows_sent": -5.0, name: 3.0})
     assert moved is not None and moved.flows == () and (moved.measured.total, moved.sent) == (0.0, 0)

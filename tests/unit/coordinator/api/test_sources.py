@@ -1,4 +1,4 @@
-"""What the sources of a model are worth, as the coordinator tells it: of a root's numbers, those that can be."""
+"""How the coordinator reports each source's contribution to a model. Impossible values are left out."""
 
 from __future__ import annotations
 
@@ -22,17 +22,19 @@ VIEWS = {"left": "none", "right": "horizontal_flip", "top": "vertical_flip"}
 MEASURED = {"adds/0": 0.12, "share/0": 0.5, "adds/1": 0.003, "share/1": 0.2, "adds/2": -0.01, "share/2": 0.3}
 
 
-class Weighing(FakeNode):
-    """Its workers send `sent` bytes and receive as many. Its root says in some rounds what the sources are worth, and who took part."""
+class ContributionReporter(FakeNode):
+    """Its workers send `sent` bytes and receive as many. Its root says in some rounds what the sources are worth, and
+    who took part.
+    """
 
     sent = 100
     worth: dict[int, Metrics] = {}  # noqa: RUF012 - replaced, never changed
     slots: dict[int, Slots] = {}  # noqa: RUF012
 
     def heartbeat(self, now: float) -> Heartbeat:
-        said = super().heartbeat(now)
+        report = super().heartbeat(now)
         workers = []
-        for worker in said.workers:
+        for worker in report.workers:
             tasks = []
             for task in worker.tasks:
                 rounds = [
@@ -46,14 +48,17 @@ class Weighing(FakeNode):
                 tasks.append(replace(task, history=tuple(rounds)))
             traffic = BytesByPlane(up=self.sent) if worker.phase == "ready" else BytesByPlane()
             workers.append(replace(worker, tasks=tuple(tasks), sent=traffic, received=traffic))
-        return replace(said, workers=tuple(workers))
+        return replace(report, workers=tuple(workers))
 
 
 def world_of(
     worth: dict[int, Metrics], slots: dict[int, Slots] | None = None, rounds: int = 3, **job: object
 ) -> CoordinatorWorld:
-    """A job with three sources after some rounds. worth: round -> what its rating says beside the accuracy."""
-    root, *pis = [Weighing("cloud-1", "cloud", "cloud"), *(Weighing(f"pi-{number}") for number in (1, 2, 3))]
+    """A job with three sources after some rounds. `worth` maps a round to its metrics other than the accuracy."""
+    root, *pis = [
+        ContributionReporter("cloud-1", "cloud", "cloud"),
+        *(ContributionReporter(f"pi-{number}") for number in (1, 2, 3)),
+    ]
     root.worth, root.slots = worth, slots or {}
     world = CoordinatorWorld(root, *pis)
     world.run(1.0)
@@ -92,16 +97,16 @@ def test_a_source_that_is_away_keeps_what_was_measured_last():
     ]
 
 
-def test_it_outlives_the_coordinator():
+def test_source_contributions_survive_a_coordinator_restart():
     world = world_of({2: MEASURED})
     before = world.status()["sources"]
     world.kill_core()
     world.start_core()
-    world.run(2.0)  # bytes that came are told again
+    world.run(2.0)  # received bytes are reported again
     assert before and world.status()["sources"] == before
 
 
-def test_a_job_that_measures_none_has_no_sources():
+def test_a_job_that_measures_no_contributions_lists_no_sources():
     assert world_of({}).status()["sources"] == []
     assert world_of({}, method={"name": "fedavg"}, data={}).status()["sources"] == []
 
@@ -111,7 +116,7 @@ def test_sources_without_views_have_the_names_of_their_slots():
     assert [source["name"] for source in world.status()["sources"]] == ["source-0", "source-1", "source-2"]
 
 
-def test_the_worth_of_sources_stands_nowhere_else():
+def test_source_contributions_are_left_out_of_a_results_metrics():
     world = world_of({1: MEASURED, 6: MEASURED}, rounds=6)
     assert world.core is not None
     world.core.on_result(world.now, "digits", {"accuracy": 0.9, **MEASURED}, "d" * 64)
@@ -137,7 +142,7 @@ def test_each_source_has_its_gauges():
 
 
 @pytest.mark.parametrize("adds", [math.nan, math.inf, -math.inf, 1e300, -1e300, 1.5])
-def test_numbers_that_cannot_be_are_unknown(adds: float):
+def test_impossible_contributions_are_reported_as_unknown(adds: float):
     lies = {
         "adds/0": adds,
         "share/0": adds,
@@ -152,7 +157,7 @@ def test_numbers_that_cannot_be_are_unknown(adds: float):
     status = world.status()
     known = [(source["name"], source["adds"], source["share"]) for source in status["sources"]]
     assert known == [("left", None, None), ("right", 0.1, None), ("top", None, None)]
-    assert status["problems"] == [], "a worth follows from the ratings, whose own numbers are said if they are none"
+    assert status["problems"] == [], "contributions derive from evaluations, whose non-finite metrics are reported"
     assert world.query(ReadTop()).jobs[0].sources == ()
     assert world.core is not None
     samples = MetricsExporter(world.core).collect(world.now, connected=True, rejected={})

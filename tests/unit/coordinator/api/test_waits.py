@@ -54,10 +54,10 @@ def test_a_full_disk_is_a_wait_of_its_node_with_the_next_try():
     assert found["who"] == ["pi-1"]
     assert round(found["since_s"], 3) == 5.0
     assert round(found["until_s"], 3) == 1.5
-    assert status["problems"] == [], "said once"
+    assert status["problems"] == [], "reported once"
 
 
-def test_a_task_that_is_not_the_root_says_what_it_waits_for_but_not_in_the_one_line():
+def test_a_non_root_tasks_wait_is_listed_but_not_in_the_status_line():
     world = running()
     status = world.status()
     task = next(task for task in status["tasks"] if task["task"] == "trainer-0")
@@ -73,7 +73,7 @@ def test_a_task_that_is_not_the_root_says_what_it_waits_for_but_not_in_the_one_l
     )
 
 
-def test_a_wait_that_was_short_when_it_was_reported_is_not_told():
+def test_a_short_wait_is_not_shown():
     world = running()
     status = world.status()
     task = next(task for task in status["tasks"] if task["task"] == "trainer-0")
@@ -99,7 +99,7 @@ def test_no_task_waits_for_a_round_while_the_round_waits_for_a_node(awaited_s: f
     assert [wait["what"] for wait in world.status()["waits"]] == ["1 of 2 updates, waiting for pi-1", *more]
 
 
-def test_a_drain_says_since_when():
+def test_a_drain_is_shown_with_its_duration():
     world = running()
     world.run(5.0)
     world.reply_body("node.drain", node="pi-2")
@@ -108,14 +108,14 @@ def test_a_drain_says_since_when():
     assert round(found["since_s"]) == 3
 
 
-def test_a_worker_that_starts_again_says_when():
+def test_a_restarting_worker_is_shown_with_the_time_until_its_restart():
     world = running(rules=Rules(return_s=0.0))
     report(world, "pi-1", WorkerState("digits", 1, "exited", problems=("exit code 1",), waited_s=2.0, retry_s=6.0))
     found = wait(world.status(), "trainer-0 waits for pi-1: worker exited: exit code 1, restarts in")
     assert (round(found["since_s"]), round(found["until_s"])) == (2, 6)
 
 
-def test_a_task_that_waits_for_its_state_says_from_whom():
+def test_a_task_that_is_being_restored_names_its_checkpoint_source():
     world = running(FakeNode("cloud-2", "cloud", "cloud"))
     assert world.core is not None
     assignment = world.core.job_table["digits"].job.assignment_of("server")
@@ -127,7 +127,7 @@ def test_a_task_that_waits_for_its_state_says_from_whom():
     assert wait(world.status(), "server is restored on cloud-1 from pi-1")["who"] == ["pi-1"]
 
 
-def test_what_was_not_heard_of_since_the_coordinators_start_is_a_wait_that_ends():
+def test_a_node_not_seen_since_the_coordinator_started_is_a_bounded_wait():
     world = running()
     world.kill_core()
     world.run(1.0)
@@ -140,7 +140,7 @@ def test_what_was_not_heard_of_since_the_coordinators_start_is_a_wait_that_ends(
     assert "computing" not in world.status()["line"]
 
 
-def test_a_node_that_says_nothing_on_its_new_connection_is_waited_for_until_it_counts_as_offline():
+def test_a_node_silent_after_reconnecting_is_awaited_until_it_counts_as_offline():
     world = running()
     assert world.core is not None
     registry, node = world.core.node_table, world.core.node_table.get("cloud-1")
@@ -154,7 +154,7 @@ def test_a_node_that_says_nothing_on_its_new_connection_is_waited_for_until_it_c
 
 
 @pytest.mark.parametrize(
-    ("worker", "held", "lack"),
+    ("worker", "awaits_heartbeat", "wait_reason"),
     [
         (WorkerState("digits", 3, "ready"), False, None),
         (WorkerState("digits", 3, "ready"), True, "unheard"),
@@ -164,36 +164,39 @@ def test_a_node_that_says_nothing_on_its_new_connection_is_waited_for_until_it_c
         (WorkerState("digits", 3, "starting"), False, "worker"),
     ],
 )
-def test_what_a_worker_lacks_is_decided_once(worker: WorkerState | None, held: bool, lack: str | None):
-    """By the preflight and for a running job alike."""
+def test_preflight_and_status_agree_on_why_a_worker_is_awaited(
+    worker: WorkerState | None, awaits_heartbeat: bool, wait_reason: str | None
+):
     world = running()
     assert world.core is not None
     job, registry = world.core.job_table["digits"].job, world.core.node_table
     node, assignment = registry.get("pi-1"), job.assignment_of("trainer-0")
     assert node is not None and assignment is not None
     node.awaits_heartbeat, node.workers, job.stale_incarnations, assignment.incarnation = (
-        held,
+        awaits_heartbeat,
         {"digits": worker} if worker else {},
         {"pi-1": 2},
         0,
     )
-    assert wait_reason_of(job, node) == lack
+    assert wait_reason_of(job, node) == wait_reason
     pending, problems = preflight(job, registry)
-    assert [item.wait_reason for item in pending] == ([] if lack in (None, "refused") else [lack])
-    assert problems == (["pi-1: torch is missing"] if lack == "refused" else [])
-    (found,) = (said.text for said in job_waits(world.core, world.now, job) if said.text.startswith("trainer-0 "))
-    if lack in ("refused", "worker"):
+    assert [item.wait_reason for item in pending] == ([] if wait_reason in (None, "refused") else [wait_reason])
+    assert problems == (["pi-1: torch is missing"] if wait_reason == "refused" else [])
+    (found,) = (
+        job_wait.text for job_wait in job_waits(world.core, world.now, job) if job_wait.text.startswith("trainer-0 ")
+    )
+    if wait_reason in ("refused", "worker"):
         assert worker is not None and found.startswith(f"trainer-0 waits for pi-1: worker {worker.phase}")
     else:
         assert found == (
             "trainer-0 is about to join on pi-1"
-            if lack is None
+            if wait_reason is None
             else "trainer-0 waits for pi-1: its worker is not started yet"
         )
 
 
 @pytest.mark.parametrize("gone_s", [5.0, 30.0])
-def test_a_server_without_a_copy_says_when_it_begins_anew(gone_s: float):
+def test_a_server_without_a_replica_shows_when_it_will_restart_elsewhere(gone_s: float):
     world = running()
     world.kill("cloud-1", 0.0)
     world.run(gone_s)
@@ -203,7 +206,7 @@ def test_a_server_without_a_copy_says_when_it_begins_anew(gone_s: float):
     assert round(found["until_s"]) == round(world.rules.orphan_after_s - gone_s)
 
 
-def test_a_job_that_waits_for_its_workers_to_end_has_its_own_limit():
+def test_each_ending_job_has_a_separate_deadline_for_its_workers():
     from fog_coordinator.state.jobs.worker_reports import EndingJobs
 
     ending = EndingJobs(lambda workers: 2.0)

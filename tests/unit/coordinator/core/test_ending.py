@@ -1,4 +1,4 @@
-"""The coordinator's core: the end of a job, its figures, requests, restart."""
+"""The coordinator's core: the end of a job, its status, requests, and restarts."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_the_result_ends_the_job_and_its_workers():
     assert [sent.digest for sent in world.results] == ["d" * 64]
 
 
-def test_a_finished_job_waits_a_moment_for_the_last_figures_of_its_workers():
+def test_a_finished_job_waits_briefly_for_its_workers_final_counters():
     world = trained_world(rounds=6)
     assert world.core is not None
     node = world.nodes["pi-1"]
@@ -44,7 +44,7 @@ def test_a_finished_job_waits_a_moment_for_the_last_figures_of_its_workers():
     assert all(not node.jobs for node in world.nodes.values())
 
 
-def test_a_worker_that_says_nothing_more_does_not_keep_a_job_open():
+def test_a_silent_worker_does_not_keep_a_finished_job_open():
     world = trained_world(rounds=6)
     assert world.core is not None
     world.nodes["pi-1"].up = False  # frozen
@@ -107,7 +107,7 @@ def test_energy_counts_what_was_used_while_the_job_was_there():
     world = idle_world()
     node = world.nodes["pi-1"]
 
-    def reads(joules: float, at: float) -> None:
+    def report_energy(joules: float, at: float) -> None:
         beat = Heartbeat(
             "pi-1",
             node.nonce,
@@ -118,11 +118,11 @@ def test_energy_counts_what_was_used_while_the_job_was_there():
         )
         world.deliver("", beat)
 
-    reads(100.0, 50.0)
+    report_energy(100.0, 50.0)
     world.submit()
     world.run(2.0)
-    reads(130.0, 60.0)
-    reads(5.0, 61.0)  # the agent began anew
+    report_energy(130.0, 60.0)
+    report_energy(5.0, 61.0)  # the agent began anew
     assert world.status()["energy_j"] == {
         "value": 0.0,
         "source": "modelled",
@@ -142,7 +142,7 @@ def test_history_is_merged_by_round_and_confirmed():
     assert world.nodes["cloud-1"].jobs["digits"].stored_rounds >= 5  # the root need not tell it again
 
 
-def test_logs_tell_the_story():
+def test_the_job_log_records_the_submission_and_lost_nodes():
     world = running_world()
     world.kill("pi-2")
     world.run(world.rules.return_s + 2.0)
@@ -175,7 +175,7 @@ def test_a_name_is_free_again_when_its_job_has_ended():
 
 
 @pytest.mark.parametrize(
-    ("verb", "arguments", "code", "text"),
+    ("command", "arguments", "code", "text"),
     [
         ("job.end", {}, 2, "unknown request"),
         ("job.status", {}, 2, "job"),
@@ -194,10 +194,10 @@ def test_a_name_is_free_again_when_its_job_has_ended():
         ("job.submit", {"spec": {**SPEC, "name": "x", "junk": "y" * 70_000}}, 2, "64 KiB"),
     ],
 )
-def test_bad_requests_get_one_line(verb, arguments, code, text):
+def test_a_bad_request_gets_a_one_line_error_and_changes_nothing(command, arguments, code, text):
     world = running_world()
     before = world.reply_body("job.list")["jobs"]
-    reply = world.ask(verb, **arguments)
+    reply = world.ask(command, **arguments)
     assert reply.exit_code == code
     assert text in reply.error
     assert "\n" not in reply.error
@@ -244,7 +244,7 @@ def test_a_restarted_coordinator_sees_who_left_meanwhile():
     assert "trainer-0" not in world.live_tasks()
 
 
-def test_records_come_before_what_they_make_durable():
+def test_the_journal_is_written_before_nodes_get_their_desired_state():
     world = running_world(rules=Rules(return_s=0.0))
     world.kill("pi-1")
     world.effects.clear()
@@ -257,7 +257,7 @@ def test_records_come_before_what_they_make_durable():
     assert kinds.index(JournalRecord) < kinds.index(SendToNode)
 
 
-def test_rounds_are_rows_of_their_own():
+def test_each_round_is_a_separate_journal_row():
     world = trained_world(rounds=3)
     assert sorted(world.journal_rows["rounds"]) == [("digits", 1), ("digits", 2), ("digits", 3)]
     record = RoundRecord(2, 2.0, 1, 10, {"accuracy": 0.02})

@@ -1,4 +1,4 @@
-"""What an operator says of a node counts, and not what its agent announces."""
+"""An operator's record of a node takes precedence over what its agent announces."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def test_a_node_at_another_site_than_its_record_says_gets_nothing_to_run():
     assert note(world, "nd") == ""
 
 
-def test_copies_of_saves_go_to_nodes_that_may_keep_them():
+def test_checkpoint_replicas_go_only_to_nodes_with_the_right_to_hold_them():
     world = fleet(nodes={**FLEET, "pi-1": replace(EDGE, rights=())})
     world.submit(**JOB)
     world.run(10.0)
@@ -130,10 +130,10 @@ def test_samples_go_to_nodes_that_may_see_them():
     world.run(10.0)
     assert world.live_tasks()["center"] == "cloud-1"
     assert world.core is not None
-    assert "center" not in world.core.job_table["digits"].job.replica_holders  # its Saves hold the samples
+    assert "center" not in world.core.job_table["digits"].job.replica_holders  # its checkpoints hold the samples
 
 
-def test_an_open_fleet_believes_its_nodes():
+def test_an_open_fleet_trusts_what_its_nodes_announce():
     world = fleet(FakeNode("nd", "cloud", "cloud"), nodes=None)
     assert {node.node: (node.tier, node.note) for node in world.query(ListNodes()).nodes}["nd"] == ("cloud", "")
     assert "nodes" in world.reply_body("ping")["open"]
@@ -145,7 +145,7 @@ def test_an_open_fleet_believes_its_nodes():
 
 
 @pytest.mark.parametrize(
-    ("said", "counts"),
+    ("announced", "expected"),
     [
         ({"flops": 1e300}, {"flops": 4e12}),
         ({"flops": -1.0, "rtt_s": -1.0}, {"flops": None, "rtt_s": None}),
@@ -157,15 +157,15 @@ def test_an_open_fleet_believes_its_nodes():
         ({"bandwidth_bytes_s": 1e300}, {"bandwidth_bytes_s": 12.5e9}),
     ],
 )
-def test_figures_that_cannot_be_do_not_count(said: dict[str, Any], counts: dict[str, Any]):
-    world = fleet(Liar("nd", says=said))
+def test_impossible_announced_values_are_clamped_or_ignored(announced: dict[str, Any], expected: dict[str, Any]):
+    world = fleet(Liar("nd", says=announced))
     assert world.core is not None
     node = world.core.node_table.get("nd")
     assert node is not None
-    assert {name: getattr(node.facts, name) for name in counts} == counts
+    assert {name: getattr(node.facts, name) for name in expected} == expected
 
 
-def test_a_gauge_without_a_number_is_no_memory():
+def test_an_infinite_free_memory_gauge_is_ignored():
     world = fleet(FakeNode("nd"))
     assert world.core is not None
     node = world.core.node_table.get("nd")

@@ -1,11 +1,11 @@
-"""The core tells how it came to its state, and names what is wrong with it."""
+"""The core's debug trace, and the validation of its state."""
 
 from __future__ import annotations
 
 from support.running_jobs import running_world
 
 
-def test_the_story_of_a_job_has_its_stimuli_and_its_log_in_order():
+def test_a_jobs_debug_trace_lists_its_events_and_log_in_order():
     world = running_world()
     world.deliver("", world.nodes["pi-2"].goodbye())
     world.run(1.0)
@@ -18,7 +18,7 @@ def test_the_story_of_a_job_has_its_stimuli_and_its_log_in_order():
     assert world.core.validate_state() == []
 
 
-def test_a_broken_state_is_named():
+def test_state_validation_names_a_broken_invariant():
     world = running_world()
     assert world.core is not None
     assignment = world.core.job_table["digits"].job.assignments[0]

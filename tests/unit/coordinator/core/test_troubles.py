@@ -1,4 +1,4 @@
-"""What nodes find out about their ids and brokers is told to people, and to the nodes of their jobs."""
+"""Problems with node ids and brokers are reported to operators, and to the other nodes of a job."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_two_machines_with_one_id_are_told_apart_from_one_that_restarts():
     assert world.query(Ping()).troubles == ()
 
 
-def test_the_worker_of_a_node_starts_anew_after_a_second_machine_has_run_the_job_under_its_id():
+def test_a_worker_restarts_after_a_second_machine_ran_the_job_under_its_node_id():
     world = running_world()
     node = world.nodes["pi-1"]
     first = node.started["digits"]
@@ -50,14 +50,14 @@ def test_the_worker_of_a_node_starts_anew_after_a_second_machine_has_run_the_job
     assert task["live"] and task["incarnation"] == node.started["digits"][0] > second
 
 
-def test_all_nodes_of_a_job_send_pieces_that_every_broker_on_the_way_takes():
+def test_all_nodes_of_a_job_get_the_smallest_payload_limit_of_their_brokers():
     world = running_world()
-    told: dict[str, int] = {}
+    payload_limits: dict[str, int] = {}
     check = world.check_sent_message
 
     def listen(node: str, message: object) -> None:
         if isinstance(message, Desired):
-            told[node] = message.jobs[0].max_payload_bytes
+            payload_limits[node] = message.jobs[0].max_payload_bytes
         check(node, message)  # type: ignore[arg-type]
 
     world.check_sent_message = listen  # type: ignore[method-assign]
@@ -66,12 +66,12 @@ def test_all_nodes_of_a_job_send_pieces_that_every_broker_on_the_way_takes():
         node = world.nodes["pi-2"]
         world.send("", Announce("pi-2", node.nonce, replace(node.profile, payload_bytes=limit)))
         world.run(1.0)
-        assert set(told) >= {"pi-1", "pi-2", "pi-3"} and set(told.values()) == {limit}
+        assert set(payload_limits) >= {"pi-1", "pi-2", "pi-3"} and set(payload_limits.values()) == {limit}
         assert note(world, "pi-2") == (payload_limit_warning(limit) if limit else "")
     assert world.status()["view"] == view
 
 
-def test_the_warnings_of_agents_are_shown_as_their_words_until_they_end():
+def test_agent_warnings_are_shown_sanitised_until_they_are_withdrawn():
     world = idle_world()
     for name in ("pi-1", "pi-2"):
         node = world.nodes[name]

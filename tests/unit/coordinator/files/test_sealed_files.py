@@ -1,4 +1,4 @@
-"""Sealed pieces between the coordinator's files and a receiver, with a broker that reads, alters, reorders and replays them."""
+"""Sealed file chunks from the coordinator, through a broker that reads, alters, reorders and replays them."""
 
 from __future__ import annotations
 
@@ -33,26 +33,26 @@ CA = CertificateAuthority.new("main")
 COORDINATOR, NODE, OTHER = keyring(CA, "coordinator", "coordinator"), keyring(CA, "pi-1"), keyring(CA, "pi-2")
 SEAL, OPENER = ChunkSealer(COORDINATOR, NODE.local_holder), ChunkOpener(NODE)
 IN_PROCESS, SPOOLING = ChunkPolicy(False, OPENER), ChunkPolicy(False, spool_sealed=True)
-FIRST = 64 << 10
-Answering = Callable[[bytes], list[bytes]]
+CHUNK_BYTES = 64 << 10
+Responder = Callable[[bytes], list[bytes]]
 
 
-def coordinator(grant: FileGrant = FileGrant({FILE.digest}, NODE.local_holder), insecure: bool = False) -> Answering:
-    holdings = StoredFiles(
+def coordinator(grant: FileGrant = FileGrant({FILE.digest}, NODE.local_holder), insecure: bool = False) -> Responder:
+    stored_files = StoredFiles(
         MemoryFileStore(), lambda node: grant, EffectQueue(), Credentials(COORDINATOR, insecure=insecure)
     )
-    holdings.store.put(CONTENT)
-    return lambda payload: holdings.on_frame(0.0, FilePeer("pi-1"), payload, 0)
+    stored_files.store.put(CONTENT)
+    return lambda payload: stored_files.on_frame(0.0, FilePeer("pi-1"), payload, 0)
 
 
 def fetched(
-    answering: Answering, terms: ChunkPolicy, disk: MemoryFileStore | None = None, seen: list[bytes] | None = None
+    responder: Responder, policy: ChunkPolicy, disk: MemoryFileStore | None = None, seen: list[bytes] | None = None
 ) -> FileFetch:
     disk = disk or MemoryFileStore()
-    fetch = FileFetch(0.0, disk, FILE, policy=terms)
+    fetch = FileFetch(0.0, disk, FILE, policy=policy)
     for _ in range(1000):
         fetch.on_timer(0.0)
-        for frame in [frame for payload in fetch.take_frames() for frame in answering(payload)]:
+        for frame in [frame for payload in fetch.take_frames() for frame in responder(payload)]:
             fetch.on_frame(0.0, frame)
             if seen is not None:
                 seen.append(frame)
@@ -64,14 +64,14 @@ def fetched(
 
 
 def is_readable(frames: list[bytes]) -> bool:
-    heard = b"".join(frames)
-    return any(CONTENT[at : at + 16] in heard for at in range(0, len(CONTENT), 10_000))
+    traffic = b"".join(frames)
+    return any(CONTENT[at : at + 16] in traffic for at in range(0, len(CONTENT), 10_000))
 
 
-@pytest.mark.parametrize("terms", [IN_PROCESS, SPOOLING])
-def test_a_file_arrives_and_the_broker_reads_none_of_it(terms: ChunkPolicy):
+@pytest.mark.parametrize("policy", [IN_PROCESS, SPOOLING])
+def test_a_file_arrives_and_the_broker_reads_none_of_it(policy: ChunkPolicy):
     disk, seen = MemoryFileStore(), []
-    assert fetched(coordinator(), terms, disk, seen).done and not is_readable(seen)
+    assert fetched(coordinator(), policy, disk, seen).done and not is_readable(seen)
     assert load_file(disk, FILE) == CONTENT and disk.names() == [FILE.digest]
     assert len(CONTENT) < sum(map(len, seen)) < 1.02 * len(CONTENT)
 
@@ -93,47 +93,47 @@ def test_a_node_with_a_certificate_gets_the_files_of_an_unsealed_job_sealed():
     ).done
 
 
-def test_a_receiver_without_an_identity_says_so():
+def test_a_receiver_without_an_identity_reports_the_missing_setting():
     assert "no `identity:`" in fetched(coordinator(), ChunkPolicy()).error
 
 
-def altered(piece: bytes) -> bytes:
-    parcel = msgspec.msgpack.decode(piece, type=SealedEnvelope)
+def altered(chunk: bytes) -> bytes:
+    envelope = msgspec.msgpack.decode(chunk, type=SealedEnvelope)
     return msgspec.msgpack.encode(
-        replace(parcel, wrapped=parcel.wrapped[:100] + bytes([parcel.wrapped[100] ^ 1]) + parcel.wrapped[101:])
+        replace(envelope, wrapped=envelope.wrapped[:100] + bytes([envelope.wrapped[100] ^ 1]) + envelope.wrapped[101:])
     )
 
 
-RIGHT = CONTENT[FIRST : 2 * FIRST]
+SECOND_CHUNK = CONTENT[CHUNK_BYTES : 2 * CHUNK_BYTES]
 FORGERIES = {
-    "altered": altered(SEAL(FILE.digest, FIRST, RIGHT)),
-    "cut": SEAL(FILE.digest, FIRST, RIGHT)[:-1],
-    "replayed": SEAL(FILE.digest, 0, CONTENT[:FIRST]),
-    "reordered": SEAL(FILE.digest, 2 * FIRST, CONTENT[2 * FIRST : 3 * FIRST]),
-    "of another file": SEAL("0" * 64, FIRST, RIGHT),
-    "for another node": ChunkSealer(COORDINATOR, OTHER.local_holder)(FILE.digest, FIRST, RIGHT),
-    "a right guess of another node": ChunkSealer(OTHER, NODE.local_holder)(FILE.digest, FIRST, RIGHT),
+    "altered": altered(SEAL(FILE.digest, CHUNK_BYTES, SECOND_CHUNK)),
+    "cut": SEAL(FILE.digest, CHUNK_BYTES, SECOND_CHUNK)[:-1],
+    "replayed": SEAL(FILE.digest, 0, CONTENT[:CHUNK_BYTES]),
+    "reordered": SEAL(FILE.digest, 2 * CHUNK_BYTES, CONTENT[2 * CHUNK_BYTES : 3 * CHUNK_BYTES]),
+    "of another file": SEAL("0" * 64, CHUNK_BYTES, SECOND_CHUNK),
+    "for another node": ChunkSealer(COORDINATOR, OTHER.local_holder)(FILE.digest, CHUNK_BYTES, SECOND_CHUNK),
+    "a right guess of another node": ChunkSealer(OTHER, NODE.local_holder)(FILE.digest, CHUNK_BYTES, SECOND_CHUNK),
     "of another fleet": ChunkSealer(
         keyring(CertificateAuthority.new("main"), "coordinator", "coordinator"), NODE.local_holder
-    )(FILE.digest, FIRST, RIGHT),
-    "plain": RIGHT,
+    )(FILE.digest, CHUNK_BYTES, SECOND_CHUNK),
+    "plain": SECOND_CHUNK,
 }
 
 
-@pytest.mark.parametrize("terms", [IN_PROCESS, SPOOLING], ids=["in process", "spooling"])
+@pytest.mark.parametrize("policy", [IN_PROCESS, SPOOLING], ids=["in process", "spooling"])
 @pytest.mark.parametrize("forgery", FORGERIES)
-def test_a_forged_piece_is_never_written_and_the_next_try_goes_on_before_it(forgery: str, terms: ChunkPolicy):
+def test_a_forged_chunk_is_never_written_and_a_retry_resumes_before_it(forgery: str, policy: ChunkPolicy):
     honest, disk = coordinator(), MemoryFileStore()
 
     def broker(payload: bytes) -> list[bytes]:
         query = chunks.decode(payload)
-        if isinstance(query, ChunkQuery) and query.offset == FIRST:
+        if isinstance(query, ChunkQuery) and query.offset == CHUNK_BYTES:
             return OutgoingChunk(0.0, query, FORGERIES[forgery], 1, 0, forgery != "plain").take_frames()
         return honest(payload)
 
-    assert fetched(broker, terms, disk).error and (disk.size(partial_name(FILE.digest)) or 0) <= FIRST
-    again = fetched(honest, terms, disk)
-    assert again.done and len(CONTENT) - FIRST < again.received_bytes < len(CONTENT) - FIRST + 5000
+    assert fetched(broker, policy, disk).error and (disk.size(partial_name(FILE.digest)) or 0) <= CHUNK_BYTES
+    again = fetched(honest, policy, disk)
+    assert again.done and len(CONTENT) - CHUNK_BYTES < again.received_bytes < len(CONTENT) - CHUNK_BYTES + 5000
 
 
 def test_the_same_bytes_are_never_sealed_alike():
@@ -147,9 +147,7 @@ def test_the_same_bytes_are_never_sealed_alike():
 @pytest.mark.thorough
 @settings(max_examples=example_count(25))
 @given(st.lists(st.integers(1, 60_000), min_size=1, max_size=5), st.floats(0, 1), st.floats(0, 1))
-def test_a_crash_in_a_write_of_the_daemon_or_of_its_child_costs_one_piece_at_most(
-    lengths: list[int], torn: float, opened: float
-):
+def test_a_crash_during_a_spool_or_file_write_costs_at_most_one_chunk(lengths: list[int], torn: float, opened: float):
     disk, offset = MemoryFileStore(), 0
     for length in lengths:
         before = disk.size(spool_name(FILE.digest)) or 0
@@ -163,18 +161,18 @@ def test_a_crash_in_a_write_of_the_daemon_or_of_its_child_costs_one_piece_at_mos
     )
 
 
-def test_the_disk_holds_the_file_and_one_spool(monkeypatch: pytest.MonkeyPatch):
+def test_a_sealed_fetch_needs_disk_space_for_the_file_and_one_spool(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(fetching, "SPOOL_THRESHOLD_BYTES", 50_000)
-    monkeypatch.setattr(fetching, "MAX_CHUNK_BYTES", FIRST)
-    needed, least_free = len(CONTENT) + 50_000 + FIRST, []
+    monkeypatch.setattr(fetching, "MAX_CHUNK_BYTES", CHUNK_BYTES)
+    needed, free_after_writes = len(CONTENT) + 50_000 + CHUNK_BYTES, []
 
     class Watched(MemoryFileStore):
         def append(self, name: str, content: bytes | memoryview) -> None:
             super().append(name, content)
-            least_free.append(self.free_bytes())
+            free_after_writes.append(self.free_bytes())
 
-    assert fetched(coordinator(), SPOOLING, Watched(MIN_FREE_BYTES + needed - 1)).disk_full and not least_free
+    assert fetched(coordinator(), SPOOLING, Watched(MIN_FREE_BYTES + needed - 1)).disk_full and not free_after_writes
     assert (
         fetched(coordinator(), SPOOLING, Watched(MIN_FREE_BYTES + needed + 5000)).done
-        and min(least_free) >= MIN_FREE_BYTES
+        and min(free_after_writes) >= MIN_FREE_BYTES
     )

@@ -36,16 +36,16 @@ def test_peers_carry_the_links_that_were_measured_when_they_went_live():
     world.submit()
     world.run(2.0)
 
-    def told() -> dict[str, NodeLink]:
+    def sent_links() -> dict[str, NodeLink]:
         return {peer.task: peer.link for peer in world.sent_placements[-1][1].tasks}
 
-    assert told() == {"server": NodeLink(), "trainer-0": NodeLink(rtt_s=0.03, bandwidth_bytes_s=2e6, byte_j=2e-6)}
+    assert sent_links() == {"server": NodeLink(), "trainer-0": NodeLink(rtt_s=0.03, bandwidth_bytes_s=2e6, byte_j=2e-6)}
     view = world.status()["view"]
     core.on_announce(
         world.now, Announce("pi-1", node.nonce, replace(node.profile, bandwidth_bytes_s=3e6, rtt_s=0.01, byte_j=2e-6))
     )
     world.run(2.0)
-    assert world.status()["view"] == view  # a new figure is no new placement
+    assert world.status()["view"] == view  # a new measurement is no new placement
 
 
 def test_no_task_is_live_before_every_preflight_has_passed():
@@ -56,7 +56,7 @@ def test_no_task_is_live_before_every_preflight_has_passed():
     assert all(peer.live for peer in first_live.tasks)
 
 
-def test_one_node_is_enough():
+def test_a_single_node_runs_both_the_server_and_a_trainer():
     world = CoordinatorWorld(FakeNode("pi-1"))
     world.run(1.0)
     world.submit()
@@ -131,7 +131,7 @@ def test_a_job_waits_while_the_quorum_of_its_nodes_has_not_passed(quorum: float,
     assert "waiting for" in world.status()["line"]
 
 
-def test_a_quorum_does_not_overlook_what_a_node_found_to_be_wrong():
+def test_a_failed_preflight_fails_the_job_despite_a_quorum():
     world = idle_world()
     world.nodes["pi-3"].problems["digits"] = ("data set 'digits' not found",)
     world.submit(stragglers={"quorum": 0.5})
@@ -149,7 +149,7 @@ def test_a_quorum_does_not_begin_without_the_node_of_the_server():
     assert world.status()["state"] == "preparing"
 
 
-def test_count_waits_until_so_many_nodes_are_there():
+def test_a_job_with_a_node_count_waits_until_enough_nodes_are_online():
     world = idle_world(edges=1)
     world.submit(nodes={"count": 2})
     assert world.status()["state"] == "waiting_nodes"
@@ -185,7 +185,7 @@ def test_jobs_that_compete_for_nodes_wait_in_order():
     assert [world.status(job)["state"] for job in (second, third)] == ["running", "queued"]
 
 
-def test_more_jobs_per_node_share_it():
+def test_jobs_share_nodes_when_jobs_per_node_allows_it():
     world = running_world(rules=Rules(jobs_per_node=2))
     world.submit(name="second")
     world.run(2.0)

@@ -1,4 +1,4 @@
-"""Budgets: a warning at 80 %, at 100 % the job ends with the model that it has, and keeps it."""
+"""Budgets: a job gets a warning at 80 %, and at 100 % it ends and keeps the model that it has."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ def world_with(**budgets: float) -> CoordinatorWorld:
     return world
 
 
-def use(world: CoordinatorWorld, seconds: float, watts: dict[str, float]) -> None:
+def report_power(world: CoordinatorWorld, seconds: float, watts: dict[str, float]) -> None:
     """Heartbeats of nodes that used so many watts since they began."""
     assert world.core is not None
     for name, power in watts.items():
-        said = world.nodes[name].heartbeat(world.now)
-        full = full_heartbeat(name, seconds, nonce=said.nonce)
+        heartbeat = world.nodes[name].heartbeat(world.now)
+        full = full_heartbeat(name, seconds, nonce=heartbeat.nonce)
         joules = {"measured": power * seconds}
         world.core.on_heartbeat(
             world.now,
             Heartbeat(
                 name,
-                said.nonce,
-                said.desired_number,
-                said.workers,
-                uptime_s=said.uptime_s,
+                heartbeat.nonce,
+                heartbeat.desired_number,
+                heartbeat.workers,
+                uptime_s=heartbeat.uptime_s,
                 energy_j=joules,
                 counters=full.counters,
             ),
@@ -53,7 +53,7 @@ def stops(world: CoordinatorWorld) -> set[str]:
     return {placement.stop for _, placement in world.sent_placements if placement.stop}
 
 
-def test_time_warns_and_then_stops():
+def test_a_time_budget_warns_and_then_stops_the_job():
     world = world_with(time_s=20)
     world.run(13.0)
     assert not [line for line in log(world) if "budget" in line]
@@ -68,7 +68,7 @@ def test_time_warns_and_then_stops():
     assert len([line for line in log(world) if line.startswith("warning")]) == 1
 
 
-def test_the_root_hands_in_its_model_and_the_job_is_finished():
+def test_a_job_stopped_by_its_budget_finishes_with_the_roots_model():
     world = world_with(time_s=5)
     world.train()
     world.run(6.0)
@@ -83,7 +83,7 @@ def test_the_root_hands_in_its_model_and_the_job_is_finished():
     assert not any(node.jobs for node in world.nodes.values())
 
 
-def test_bytes_of_all_nodes_count():
+def test_the_byte_budget_counts_the_bytes_of_all_nodes():
     world = world_with(bytes=500)
     seen = []
     for _ in range(4):
@@ -96,19 +96,19 @@ def test_bytes_of_all_nodes_count():
     assert all(stopped == (sent >= 500) for sent, stopped in seen)
 
 
-def test_joules_are_those_since_the_job_began():
+def test_the_energy_budget_counts_only_joules_since_the_job_began():
     world = world_with(joules=100)
-    use(world, 100.0, {"pi-1": 4.0, "pi-2": 4.0})  # 800 J, before anything of it can be said to be the job's
+    report_power(world, 100.0, {"pi-1": 4.0, "pi-2": 4.0})  # 800 J, before anything of it can be said to be the job's
     assert world.status()["budgets"][0]["used"] is None
-    use(world, 110.0, {"pi-1": 4.0, "pi-2": 4.0})
+    report_power(world, 110.0, {"pi-1": 4.0, "pi-2": 4.0})
     assert world.status()["budgets"][0]["used"] == pytest.approx(80.0)
     assert [line for line in log(world) if "80 of 100 J" in line]
-    use(world, 113.0, {"pi-1": 4.0, "pi-2": 4.0})
+    report_power(world, 113.0, {"pi-1": 4.0, "pi-2": 4.0})
     world.run(0.5)
     assert stops(world)
 
 
-def test_the_only_node_that_knows_its_energy_is_believed():
+def test_the_only_node_that_reports_energy_can_use_up_the_budget():
     world = CoordinatorWorld(
         FakeNode("cloud-1", "cloud", "cloud"), *(FakeNode(f"pi-{number}") for number in range(1, 5))
     )
@@ -116,34 +116,34 @@ def test_the_only_node_that_knows_its_energy_is_believed():
     world.submit(budgets={"joules": 100})
     world.run(2.0)
     for seconds in (100.0, 113.0):
-        use(world, seconds, {"pi-1": 9.0})
+        report_power(world, seconds, {"pi-1": 9.0})
     world.run(0.5)
     assert stops(world)
 
 
 def test_one_node_can_use_up_the_budget_of_a_node():
     world = world_with(node_joules=100)
-    use(world, 100.0, {"pi-1": 1.0, "pi-2": 9.0})
-    use(world, 111.0, {"pi-1": 1.0, "pi-2": 9.0})
+    report_power(world, 100.0, {"pi-1": 1.0, "pi-2": 9.0})
+    report_power(world, 111.0, {"pi-1": 1.0, "pi-2": 9.0})
     assert world.status()["budgets"][0]["node"] == "pi-2"
-    use(world, 112.0, {"pi-1": 1.0, "pi-2": 9.0})
+    report_power(world, 112.0, {"pi-1": 1.0, "pi-2": 9.0})
     world.run(0.5)
     assert stops(world) == {"stopped, it used 108 of 100 J of its node_joules budget (pi-2)"}
 
 
 def test_each_node_that_nears_its_budget_is_named_once():
     world = world_with(node_joules=100)
-    use(world, 100.0, {"pi-1": 9.0, "pi-2": 8.5})
-    use(world, 110.0, {"pi-1": 9.0, "pi-2": 8.5})
-    use(world, 111.0, {"pi-1": 9.0, "pi-2": 8.5})
-    said = [line for line in log(world) if line.startswith("warning")]
-    assert [line.partition(";")[0] for line in said] == [
+    report_power(world, 100.0, {"pi-1": 9.0, "pi-2": 8.5})
+    report_power(world, 110.0, {"pi-1": 9.0, "pi-2": 8.5})
+    report_power(world, 111.0, {"pi-1": 9.0, "pi-2": 8.5})
+    warnings = [line for line in log(world) if line.startswith("warning")]
+    assert [line.partition(";")[0] for line in warnings] == [
         "warning: it used 90 of 100 J of its node_joules budget (pi-1)",
         "warning: it used 85 of 100 J of its node_joules budget (pi-2)",
     ]
 
 
-def test_bytes_of_one_node_count():
+def test_the_node_byte_budget_counts_each_node_separately():
     world = world_with(node_bytes=250)
     while not stops(world):
         world.train()
@@ -154,7 +154,7 @@ def test_bytes_of_one_node_count():
     assert stops(world) == {f"stopped, it used {by_node['cloud-1']:.0f} of 250 B of its node_bytes budget (cloud-1)"}
 
 
-def test_cpu_seconds_of_one_node_count_over_its_workers():
+def test_the_node_cpu_budget_counts_across_worker_restarts():
     world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), MeasuringNode("pi-1"), FakeNode("pi-2"))
     world.run(1.0)
     world.submit(budgets={"node_cpu_s": 14})
@@ -172,7 +172,7 @@ def test_cpu_seconds_of_one_node_count_over_its_workers():
     assert stop.endswith("of 14 s of its node_cpu budget (pi-1)")
 
 
-def test_a_stop_outlives_the_coordinator():
+def test_a_budget_stop_survives_a_coordinator_restart():
     world = world_with(time_s=5)
     world.run(6.0)
     before = stops(world)
@@ -183,7 +183,7 @@ def test_a_stop_outlives_the_coordinator():
     assert before and stops(world) == before
 
 
-def test_the_metric_shows_what_is_used():
+def test_the_budget_metric_shows_the_used_ratio():
     world = world_with(time_s=20, joules=50)
     world.run(8.0)
     assert world.core is not None
@@ -204,14 +204,13 @@ def test_impossible_budgets_are_refused(budgets: dict[str, float]):
 
 
 @pytest.mark.parametrize("name", [name for name, method in METHODS.items() if method.gives_model])
-def test_every_root_hands_in_its_newest_model_when_it_is_stopped(name: str):
-    """Or says, before there is one, that there is none."""
-    (finish,) = _blank(name).stop("stopped, it used 5 of 5 s", (), 5.0)
+def test_a_root_that_is_stopped_before_its_first_model_says_that_it_has_none(name: str):
+    (finish,) = _fresh_root(name).stop("stopped, it used 5 of 5 s", (), 5.0)
     assert isinstance(finish, Finish) and not finish.refs
     assert finish.why.startswith("stopped, it used 5 of 5 s; ") and "no model" in finish.why
 
 
-def _blank(name: str):
+def _fresh_root(name: str):
     from fog_common.runtime.machine import Peer
 
     method = METHODS[name]
@@ -223,29 +222,29 @@ def _blank(name: str):
     return method.build(job, plan, Peer("root", method.root, -1, "cloud-1", "cloud", "cloud", 1))
 
 
-def test_fedavg_hands_in_the_weights_and_figures_of_the_last_round():
-    server = _blank("fedavg")
+def test_a_stopped_fedavg_server_returns_the_last_rounds_weights_and_metrics():
+    server = _fresh_root("fedavg")
     server.weights = Blob("a" * 64, 10)
     server.round_log.close(RoundRecord(1, 1.0, numbers={"accuracy": 0.5}))
     assert server.stop("stopped", (), 2.0) == [Finish({"weights": Blob("a" * 64, 10)}, {"accuracy": 0.5})]
 
 
-def test_a_cut_model_is_joined_before_it_is_handed_in():
+def test_a_stopped_split_model_is_joined_before_it_is_returned():
     from fog_common.runtime.machine import OpCompleted, RunOp
 
-    trunk = _blank("fcddt")
+    trunk = _fresh_root("fcddt")
     trunk.front_weights, trunk.trunk_weights = Blob("a" * 64, 10), Blob("b" * 64, 10)
     (run,) = trunk.stop("stopped", (), 2.0)
     assert isinstance(run, RunOp) and run.refs == {"local": trunk.front_weights, "trunk": trunk.trunk_weights}
-    whole = Blob("c" * 64, 20)
-    assert trunk.step(OpCompleted(run.tag, {"weights": whole}), 3.0) == [Finish({"weights": whole}, {})]
+    joined = Blob("c" * 64, 20)
+    assert trunk.step(OpCompleted(run.tag, {"weights": joined}), 3.0) == [Finish({"weights": joined}, {})]
 
 
 def test_a_model_over_several_sources_is_joined_once_their_parameters_have_come():
     from fog_common.runtime.machine import RunOp
     from fog_learning.research.vertical.messages import Parameters
 
-    junction = _blank("fpl")
+    junction = _fresh_root("fpl")
     junction.weights, branch = Blob("a" * 64, 10), Blob("b" * 64, 10)
     junction.parameters["branch1"] = Parameters("", 1, 5, 1, branch)
     (run,) = junction.stop("stopped", (), 2.0)
@@ -254,11 +253,11 @@ def test_a_model_over_several_sources_is_joined_once_their_parameters_have_come(
     assert [command.why for command in junction.stop("stopped", (), 2.0)] == ["stopped; there was no model yet"]
 
 
-def test_an_observer_asks_all_peers_for_their_models():
+def test_a_stopped_observer_collects_the_models_of_all_peers():
     from fog_common.runtime.machine import CloseRound, Delivered, OpCompleted, Peer, Send
     from fog_learning.methods.gossip.messages import ModelReply
 
-    observer = _blank("gossip")
+    observer = _fresh_root("gossip")
     peers = tuple(Peer(f"peer-{slot}", "peer", slot, f"pi-{slot}", "home", "edge", 1) for slot in range(2))
     observer.round_log.round = 3
     for number in (1, 2, 3):

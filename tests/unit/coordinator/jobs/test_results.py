@@ -1,4 +1,4 @@
-"""A result that does not fit its job ends the job as failed, with the node's name, never as finished."""
+"""A result that does not match its job fails the job, with the name of the node that sent it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fog_coordinator.state.jobs.job_table import JobEntry
 from support.stand_ins import CoordinatorWorld, FakeNode
 
 MODEL = pack([("fc.weight", "F32", (2, 2), bytes(16)), ("fc.bias", "F32", (2,), bytes(8))])
-TURNED = pack([("fc.bias", "F32", (2,), bytes(8)), ("fc.weight", "F32", (2, 2), bytes(16))])
+REORDERED = pack([("fc.bias", "F32", (2,), bytes(8)), ("fc.weight", "F32", (2, 2), bytes(16))])
 ROUNDS = tuple(RoundRecord(number, number / 10, numbers={"accuracy": 0.5}) for number in range(1, 7))
 
 
@@ -32,28 +32,28 @@ def entry() -> JobEntry:
     return found
 
 
-def judged(entry: JobEntry, **changes: Any) -> str | None:
-    said = {"reason": "", "metrics": {"accuracy": 0.5}, "rounds": ROUNDS, "models": {0: MODEL}, **changes}
-    return result_problem(5.0, entry, **said)
+def problem_of(entry: JobEntry, **changes: Any) -> str | None:
+    arguments = {"reason": "", "metrics": {"accuracy": 0.5}, "rounds": ROUNDS, "models": {0: MODEL}, **changes}
+    return result_problem(5.0, entry, **arguments)
 
 
-def test_an_honest_result_fits(entry: JobEntry):
-    assert judged(entry) is None
-    assert judged(entry, models={0: TURNED, 3: MODEL}) is None
-    assert judged(entry, reason="out of memory", rounds=ROUNDS[:2], models={0: None}) is None
+def test_a_valid_result_is_accepted(entry: JobEntry):
+    assert problem_of(entry) is None
+    assert problem_of(entry, models={0: REORDERED, 3: MODEL}) is None
+    assert problem_of(entry, reason="out of memory", rounds=ROUNDS[:2], models={0: None}) is None
     entry.history.newest_round = 4
-    assert judged(entry, rounds=ROUNDS[3:]) is None
+    assert problem_of(entry, rounds=ROUNDS[3:]) is None
 
 
 def test_a_method_may_give_something_else_than_the_model(entry: JobEntry):
     other = {0: pack([("x", "F64", (), bytes(8))])}
-    assert judged(entry, models=other)
+    assert problem_of(entry, models=other)
     entry._parsed = entry.file, replace(entry.method, gives_model=False)
-    assert judged(entry, models=other) is None
+    assert problem_of(entry, models=other) is None
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "expected"),
     [
         ({"models": {0: None}}, "the model is missing"),
         ({"models": {0: b"weights" * 9}}, "the model cannot be read"),
@@ -70,29 +70,33 @@ def test_a_method_may_give_something_else_than_the_model(entry: JobEntry):
         ({"rounds": (*ROUNDS[:5], replace(ROUNDS[5], numbers={"accuracy": 9.0}))}, "accuracy is 9, more than 1"),
     ],
 )
-def test_a_result_that_does_not_fit_says_why(entry: JobEntry, changes: dict[str, Any], said: str):
-    assert said in judged(entry, **changes)
+def test_an_invalid_result_is_refused_with_a_reason(entry: JobEntry, changes: dict[str, Any], expected: str):
+    assert expected in problem_of(entry, **changes)
 
 
 def test_rounds_that_the_root_cannot_read_fail_no_job(entry: JobEntry):
-    """Nor does a clock that stood still while its machine slept."""
-    assert judged(entry, rounds=ROUNDS[3:]) is None
-    assert judged(entry, rounds=(ROUNDS[0], ROUNDS[5])) is None
-    assert judged(entry, rounds=tuple(replace(record, closed_at=9999.0 - record.round) for record in ROUNDS)) is None
+    """A clock that stood still while its machine slept fails no job either."""
+    assert problem_of(entry, rounds=ROUNDS[3:]) is None
+    assert problem_of(entry, rounds=(ROUNDS[0], ROUNDS[5])) is None
+    assert (
+        problem_of(entry, rounds=tuple(replace(record, closed_at=9999.0 - record.round) for record in ROUNDS)) is None
+    )
 
 
-def test_rounds_for_which_there_was_no_time_were_not_closed(entry: JobEntry):
+def test_a_result_that_skips_implausibly_many_rounds_is_refused(entry: JobEntry):
     entry.job.rounds = 1_000_000
-    assert "it lacks 999999 of the rounds after round 0" in judged(entry, rounds=(RoundRecord(1_000_000, 1.0),))
+    assert "it lacks 999999 of the rounds after round 0" in problem_of(entry, rounds=(RoundRecord(1_000_000, 1.0),))
     entry.history.add(4.0, ROUNDS)
-    assert "it lacks 93 of the rounds after round 6" in judged(entry, rounds=(RoundRecord(100, 1.0),), reason="a fault")
+    assert "it lacks 93 of the rounds after round 6" in problem_of(
+        entry, rounds=(RoundRecord(100, 1.0),), reason="a fault"
+    )
 
 
 def test_a_job_that_is_stopped_may_end_early(entry: JobEntry):
     entry.job.stop_reason = "stopped by its user"
-    assert judged(entry, rounds=ROUNDS[:2]) is None
+    assert problem_of(entry, rounds=ROUNDS[:2]) is None
 
 
-def test_a_job_whose_table_came_from_its_nodes_may_lack_rounds(entry: JobEntry):
+def test_an_adopted_job_may_lack_rounds(entry: JobEntry):
     entry.job.adopted = True
-    assert judged(entry, rounds=ROUNDS[2:]) is None
+    assert problem_of(entry, rounds=ROUNDS[2:]) is None

@@ -1,4 +1,4 @@
-"""The exchange by plain calls: which messages reach the core, and the order of steps by which a result is taken."""
+"""The exchange, called directly: which messages reach the core, and the steps by which a result is accepted."""
 
 from __future__ import annotations
 
@@ -52,14 +52,14 @@ CONTENT = b"weights" * 1000
 DIGEST = blake3.blake3(CONTENT).hexdigest()
 
 
-def heard(sender: str, message: ControlMessage, kind: str = topics.CONTROL) -> Received:
+def received_from(sender: str, message: ControlMessage, kind: str = topics.CONTROL) -> Received:
     return Received(topics.to_coordinator("main", sender, kind), messages.encode(message))
 
 
-def request(verb: str, **arguments: Any) -> Received:
+def request(command: str, **arguments: Any) -> Received:
     return Received(
         topics.REQUEST.format(fleet="main", sender="ada", kind="request~s1"),
-        messages.encode(Request("r1", verb, arguments)),
+        messages.encode(Request("r1", command, arguments)),
     )
 
 
@@ -86,7 +86,7 @@ class Sender:
 
     def pump(self, now: float = 0.0) -> list[Any]:
         """Frames both ways until nothing moves; what the endpoint says beside them."""
-        said: list[Any] = []
+        events: list[Any] = []
         moved = True
         while moved:
             outputs, incoming = self.endpoint.take(), list(self.frames)
@@ -96,10 +96,10 @@ class Sender:
                 if isinstance(output, PublishFrame):
                     self.exchange.on_bus(now, Received(output.topic, bytes(output.payload)))
                 else:
-                    said.append(output)
+                    events.append(output)
             for topic, payload in incoming:
                 self.endpoint.on_frame(now, topics.parse(topic), payload)
-        return said
+        return events
 
     def answered(self, effects: list[Any]) -> list[type]:
         """The kinds of answers that the endpoint gets once these effects are performed, and not before."""
@@ -107,7 +107,7 @@ class Sender:
         (accept,) = [effect for effect in effects if isinstance(effect, AcknowledgeResult)]
         assert not any(isinstance(effect, JournalRecord) for effect in effects[effects.index(accept) :])
         self.exchange.on_accepted(accept)
-        return [type(said) for said in self.pump()]
+        return [type(event) for event in self.pump()]
 
 
 @pytest.fixture
@@ -138,17 +138,17 @@ def joined(world: CoordinatorWorld, node: str = "cloud-1") -> tuple[Exchange, Se
     [
         (Received("weather/today", b""), "unknown_topic"),
         (Received(topics.to_coordinator("main", "pi-1"), b"\x93\x01\x02"), "malformed"),
-        (heard("mallory", Announce("pi-1", "n", Profile("edge", "home"))), "wrong_sender"),
-        (heard("mallory", Heartbeat("pi-1", "n")), "wrong_sender"),
-        (heard("mallory", Goodbye("pi-1", "n")), "wrong_sender"),
-        (heard("mallory", Presence("pi-1", "n", False)), "wrong_sender"),
-        (heard("pi-2", Announce("pi-2", "n", Profile("edge", "a/b"))), "bad_value"),
-        (heard("pi-2", Announce("pi-2", "n", Profile("moon", "home"))), "bad_value"),
-        (heard("coordinator", Announce("coordinator", "n", Profile("cloud", "cloud"))), "wrong_sender"),
-        (heard("pi-1", Announce("pi-1", "n", Profile("edge", "home")), kind="other"), "not_for_coordinator"),
-        (heard("pi-1", Presence("pi-1", "n", True)), "not_for_coordinator"),
-        (heard("pi-1", Desired(1, "n")), "not_for_coordinator"),
-        (heard("ada", Request("r1", "ping")), "not_allowed"),
+        (received_from("mallory", Announce("pi-1", "n", Profile("edge", "home"))), "wrong_sender"),
+        (received_from("mallory", Heartbeat("pi-1", "n")), "wrong_sender"),
+        (received_from("mallory", Goodbye("pi-1", "n")), "wrong_sender"),
+        (received_from("mallory", Presence("pi-1", "n", False)), "wrong_sender"),
+        (received_from("pi-2", Announce("pi-2", "n", Profile("edge", "a/b"))), "bad_value"),
+        (received_from("pi-2", Announce("pi-2", "n", Profile("moon", "home"))), "bad_value"),
+        (received_from("coordinator", Announce("coordinator", "n", Profile("cloud", "cloud"))), "wrong_sender"),
+        (received_from("pi-1", Announce("pi-1", "n", Profile("edge", "home")), kind="other"), "not_for_coordinator"),
+        (received_from("pi-1", Presence("pi-1", "n", True)), "not_for_coordinator"),
+        (received_from("pi-1", Desired(1, "n")), "not_for_coordinator"),
+        (received_from("ada", Request("r1", "ping")), "not_allowed"),
         (Received(topics.to_coordinator("main", "pi-1", "bulk~nosuch"), b"\x00" * 40), "unknown_job"),
     ],
 )
@@ -166,8 +166,8 @@ def test_an_announced_node_is_known_and_a_request_is_answered():
     exchange = Exchange("main", core, 1, lambda topic, payload: None)
     exchange.on_bus(0.0, Connected(refused=("a/+",)))
     exchange.on_bus(0.0, SubscriptionDenied(("b/+",)))
-    exchange.on_bus(1.0, heard("pi-1", Announce("pi-1", "n", Profile("edge", "home"))))
-    exchange.on_bus(1.0, heard("pi-1", Heartbeat("pi-1", "n")))
+    exchange.on_bus(1.0, received_from("pi-1", Announce("pi-1", "n", Profile("edge", "home"))))
+    exchange.on_bus(1.0, received_from("pi-1", Heartbeat("pi-1", "n")))
     exchange.on_bus(1.0, request("ping"))
     record, *rest = exchange.take_effects()
     assert isinstance(record, JournalRecord)
@@ -177,8 +177,8 @@ def test_an_announced_node_is_known_and_a_request_is_answered():
     reply = messages.decode(payload)
     assert isinstance(reply, Reply)
     assert reply.body["denied"] == ["a/+", "b/+"]
-    (tell,) = [effect for effect in rest if isinstance(effect, SendToNode)]
-    assert [topic for topic, _ in exchange.encode_frames(1.0, tell)] == ["fog/v1/main/to/home/pi-1/coordinator/ctl"]
+    (send,) = [effect for effect in rest if isinstance(effect, SendToNode)]
+    assert [topic for topic, _ in exchange.encode_frames(1.0, send)] == ["fog/v1/main/to/home/pi-1/coordinator/ctl"]
     assert exchange.take_effects() == []
 
 
@@ -203,31 +203,31 @@ def test_a_request_in_parts_is_answered_once():
     assert "ballast" in answer.reply.error
 
 
-def test_a_node_that_sends_more_and_more_is_not_heard_until_it_stops():
+def test_a_node_over_its_control_byte_rate_is_refused_until_it_slows_down():
     exchange = Exchange("main", Core("c1"), 1, lambda topic, payload: None)
-    part = heard("pi-1", MessagePart("m1", 0, 2, b"x" * 99_000))
+    part = received_from("pi-1", MessagePart("m1", 0, 2, b"x" * 99_000))
     for _ in range(CONTROL_BURST_BYTES // len(part.payload)):
         exchange.on_bus(0.0, part)
     with pytest.raises(WireError) as refused:
         exchange.on_bus(0.0, part)
     assert refused.value.reason == "too_many_bytes"
-    exchange.on_bus(0.0, heard("pi-2", Heartbeat("pi-2", "n2")))  # others are heard
+    exchange.on_bus(0.0, received_from("pi-2", Heartbeat("pi-2", "n2")))  # others are heard
     exchange.on_bus(0.1 + len(part.payload) / CONTROL_BYTES_PER_S, part)
 
 
-def test_a_table_that_no_message_holds_is_named_by_the_job_and_not_taken_for_a_silent_node(running: CoordinatorWorld):
+def test_an_oversized_table_is_reported_once_and_shown_as_a_wait_of_the_job(running: CoordinatorWorld):
     core = running.core
     assert core is not None
     exchange = Exchange("main", core, 1, lambda topic, payload: None)
     placement = core.placement(core.job_table["digits"].job)
-    tell = SendToNode(
+    send = SendToNode(
         "pi-1", "home", Desired(9, "c1", (DesiredJob("digits", {"ballast": "x" * MAX_MESSAGE_BYTES}, placement),))
     )
-    assert exchange.encode_frames(running.now, tell) == []
+    assert exchange.encode_frames(running.now, send) == []
     (unsent,) = [effect for effect in exchange.take_effects() if isinstance(effect, DesiredTooLarge)]
     assert (unsent.node, f"more than the {MAX_MESSAGE_BYTES} B of a message" in unsent.reason) == ("pi-1", True)
-    assert exchange.encode_frames(running.now, tell) == []
-    assert not any(isinstance(effect, DesiredTooLarge) for effect in exchange.take_effects()), "told once"
+    assert exchange.encode_frames(running.now, send) == []
+    assert not any(isinstance(effect, DesiredTooLarge) for effect in exchange.take_effects()), "reported once"
     waits = running.query(ReadJob("digits")).waits
     assert any("pi-1 cannot be sent its tasks" in wait.what for wait in waits), waits
     running.ask("node.drain", node="pi-2")
@@ -255,7 +255,7 @@ def test_a_result_is_stored_then_recorded_then_accepted(running: CoordinatorWorl
     )
 
 
-def test_a_result_that_could_not_be_stored_is_offered_again_and_one_that_is_known_is_accepted(
+def test_an_unstored_result_is_retried_and_a_repeated_one_is_acknowledged(
     running: CoordinatorWorld,
 ):
     exchange, sender = joined(running)
@@ -272,7 +272,7 @@ def test_a_result_that_could_not_be_stored_is_offered_again_and_one_that_is_know
     assert sender.answered(effects) == [MessageAcked]
 
 
-def test_a_letter_of_a_node_that_is_not_the_root_is_not_taken_in(running: CoordinatorWorld):
+def test_a_result_from_a_node_without_the_root_is_refused(running: CoordinatorWorld):
     exchange, sender = joined(running, "pi-1")
     sender.send("trainer-0")
     with pytest.raises(WireError, match="one that is not its own"):
@@ -280,7 +280,7 @@ def test_a_letter_of_a_node_that_is_not_the_root_is_not_taken_in(running: Coordi
     assert not exchange.take_effects() and running.status()["state"] == "running"
 
 
-def test_refused_letters_leave_no_bytes(running: CoordinatorWorld):
+def test_refused_messages_leave_no_blobs_behind(running: CoordinatorWorld):
     exchange, sender = joined(running)
     for number in range(3):
         content = bytes([number]) * 100_000
@@ -300,11 +300,11 @@ def test_refused_letters_leave_no_bytes(running: CoordinatorWorld):
     assert [len(mailbox.blobs) for mailbox in exchange._result_intake._inboxes.values()] == [0]
 
 
-def test_a_download_is_in_frames_that_the_brokers_pass_on(running: CoordinatorWorld):
+def test_a_downloads_frames_respect_the_brokers_payload_limit(running: CoordinatorWorld):
     _, sender = joined(running)
     frames: list[tuple[str, bytes]] = []
     exchange = Exchange("main", sender.exchange._core, 1, lambda topic, payload: frames.append((topic, payload)))
-    exchange.on_bus(0.0, heard("pi-1", Announce("pi-1", "n", Profile("edge", "home", payload_bytes=4096))))
+    exchange.on_bus(0.0, received_from("pi-1", Announce("pi-1", "n", Profile("edge", "home", payload_bytes=4096))))
     exchange._core.files.open(FilePeer("ada", "s1"), exchange._core.files.store.put(CONTENT).digest, None)
     exchange.on_bus(
         0.0,
@@ -315,24 +315,24 @@ def test_a_download_is_in_frames_that_the_brokers_pass_on(running: CoordinatorWo
     assert frames and max(len(payload) for _, payload in frames) <= 4096 < len(CONTENT)
 
 
-def test_messages_are_no_longer_than_the_brokers_of_the_nodes_pass_on():
+def test_control_messages_respect_the_payload_limits_of_the_nodes_brokers():
     exchange = Exchange("main", Core("c1"), 1, lambda topic, payload: None)
     exchange.on_bus(0.0, Connected(50_000))
     answer = SendReply("ada", "s1", Reply("r1", {"log": "x" * 90_000}))
     assert len(exchange.encode_frames(0.0, answer)) == 2
-    exchange.on_bus(1.0, heard("pi-1", Announce("pi-1", "n", Profile("edge", "home", payload_bytes=16_384))))
+    exchange.on_bus(1.0, received_from("pi-1", Announce("pi-1", "n", Profile("edge", "home", payload_bytes=16_384))))
     frames = exchange.encode_frames(1.0, answer)
     assert len(frames) == 6 and max(len(payload) for _, payload in frames) <= 16_384
 
 
-def test_a_result_that_does_not_fit_is_not_stored_and_the_job_fails_with_its_nodes_name(running: CoordinatorWorld):
+def test_an_invalid_result_is_not_stored_and_fails_the_job_naming_its_node(running: CoordinatorWorld):
     exchange, sender = joined(running)
     sender.send(rounds=0)  # "finished, accuracy 0.9", without one round
     assert sender.pump() == [], "the job's failure may still be lost with a write that fails"
     effects = exchange.take_effects()
     assert not any(isinstance(effect, StoreResult) for effect in effects)
-    (turned,) = [effect for effect in effects if isinstance(effect, ResultRefused)]
-    assert (turned.node, "it ends after round" in turned.reason) == ("cloud-1", True)
+    (refusal,) = [effect for effect in effects if isinstance(effect, ResultRefused)]
+    assert (refusal.node, "it ends after round" in refusal.reason) == ("cloud-1", True)
     assert sender.answered(effects) == [MessageRefused]
     assert running.core is not None
     job = running.core.job_table["digits"].job

@@ -7,7 +7,7 @@ from support.running_jobs import running_world, trained_world
 from support.stand_ins import CoordinatorWorld, FakeNode
 
 
-def test_the_server_moves_to_the_copy_of_its_save():
+def test_the_server_of_a_lost_node_moves_to_its_replica_holder():
     world = trained_world()
     replica_holder = world.status()["buddies"]["server"]
     world.kill("cloud-1")
@@ -20,7 +20,7 @@ def test_the_server_moves_to_the_copy_of_its_save():
     assert [record["round"] for record in world.status()["history"]] == [1, 2, 3, 4]
 
 
-def test_the_server_moves_to_a_second_cloud_node_and_fetches_its_save():
+def test_the_server_moves_to_a_second_cloud_node_and_fetches_its_checkpoint():
     world = trained_world(clouds=2)
     replica_holder = world.status()["buddies"]["server"]
     world.kill("cloud-1")
@@ -33,9 +33,9 @@ def test_the_server_moves_to_a_second_cloud_node_and_fetches_its_save():
     assert world.status()["round"] >= 4
 
 
-def test_without_a_copy_the_server_waits_for_its_node():
+def test_without_a_replica_the_server_waits_for_its_node():
     world = running_world(edges=1)
-    world.nodes["cloud-1"].disk["digits"] = {"server": [1, 2]}  # the buddy never got a copy
+    world.nodes["cloud-1"].disk["digits"] = {"server": [1, 2]}  # the replica holder never got a replica
     world.run(2.0)
     world.kill("cloud-1")
     world.run(120.0)
@@ -46,7 +46,7 @@ def test_without_a_copy_the_server_waits_for_its_node():
     assert world.live_tasks()["server"] == "cloud-1"
 
 
-def test_a_server_that_never_saved_begins_anew_elsewhere_after_a_while():
+def test_a_server_without_a_checkpoint_restarts_elsewhere_after_a_while():
     world = running_world()
     world.kill("cloud-1")
     world.run(30.0)
@@ -113,7 +113,7 @@ def test_data_tasks_of_a_draining_node_wait_and_come_back():
     assert world.live_tasks()["trainer-0"] == "pi-1"
 
 
-def test_a_drain_without_a_successor_says_so():
+def test_a_drain_without_a_successor_is_shown_and_does_not_release_the_node():
     world = trained_world(edges=1)
     world.reply_body("node.drain", node="pi-1")
     world.reply_body("node.drain", node="cloud-1")
@@ -122,7 +122,7 @@ def test_a_drain_without_a_successor_says_so():
     assert not world.nodes["cloud-1"].released
 
 
-def test_a_buddy_that_keeps_no_copies_is_replaced_and_stays_if_there_is_no_other():
+def test_a_refusing_replica_holder_is_replaced_unless_there_is_no_other():
     world = trained_world()
     core, first = world.core, world.status()["buddies"]["server"]
     assert core is not None

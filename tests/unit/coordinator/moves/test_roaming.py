@@ -14,7 +14,7 @@ TEAM: dict[str, Any] = {
 
 
 def team(edges: int, **changes: Any) -> CoordinatorWorld:
-    """Both agents have saved, and their buddies have copies."""
+    """Both agents have a checkpoint, and their replica holders have a replica of it."""
     world = idle_world(edges)
     world.submit(**TEAM, **changes)
     world.run(2.0)
@@ -42,7 +42,7 @@ def test_the_job_waits_for_as_many_nodes_as_it_has_slots_and_takes_no_more():
     assert (world.status()["state"], world.status()["nodes"], world.status()["watching"]) == ("running", 2, ["pi-3"])
 
 
-def test_a_drained_agent_moves_with_its_save_to_a_node_without_a_slot():
+def test_a_drained_agent_moves_with_its_checkpoint_to_a_node_without_a_slot():
     world = team(3)
     assert world.reply_body("node.drain", node="pi-1")["moving"] == ["agent-0 of digits"]
     world.run(0.3)
@@ -71,7 +71,7 @@ def test_an_agent_that_is_back_within_a_minute_stays_on_its_node():
     assert world.live_tasks()["agent-0"] == "pi-1"
 
 
-def test_a_lost_agent_goes_on_from_the_copy_also_after_a_restart_of_the_coordinator():
+def test_a_lost_agent_resumes_from_its_replica_after_a_coordinator_restart():
     world = team(3)
     replica_holder = world.status()["buddies"]["agent-0"]
     world.start_core()
@@ -82,7 +82,7 @@ def test_a_lost_agent_goes_on_from_the_copy_also_after_a_restart_of_the_coordina
     assert any(table.fetch == {"agent-0": replica_holder} for node, table in world.sent_placements if node == "pi-3")
 
 
-def test_a_task_without_state_leaves_a_lost_node_as_soon_as_one_with_a_copy():
+def test_a_stateless_task_leaves_a_lost_node_as_fast_as_a_replicated_one():
     world = team(3)
     world.kill("cloud-1")
     world.run(8.0)
@@ -96,15 +96,16 @@ def test_without_a_free_node_two_agents_share_one():
     assert (world.live_tasks()["agent-0"], world.live_tasks()["agent-1"]) == ("pi-2", "pi-2")
 
 
-def test_without_a_node_that_the_job_selects_it_says_what_to_do_and_goes_on_later():
+def test_a_job_without_an_eligible_node_says_what_to_do_and_resumes_later():
     world = team(2)
     world.nodes["cloud-1"].disk["digits"] |= {"agent-0": [1], "agent-1": [1]}
     for node in ("pi-1", "pi-2"):
         world.kill(node)
     world.run(70.0)
-    said = " ".join(wait["what"] for wait in world.status()["waits"])
+    wait_texts = " ".join(wait["what"] for wait in world.status()["waits"])
     assert (
-        "cloud-1: not of tier thing or edge (nodes.select)" in said and "bring pi-1 back, or start another node" in said
+        "cloud-1: not of tier thing or edge (nodes.select)" in wait_texts
+        and "bring pi-1 back, or start another node" in wait_texts
     )
     for node in ("pi-1", "pi-2"):
         world.boot(node)

@@ -55,7 +55,7 @@ def test_a_node_with_data_that_is_gone_is_waited_for_and_the_wait_is_shown():
     assert world.status()["view"] == view + 1
 
 
-def test_a_worker_that_ended_is_waited_for_and_its_next_life_joins_at_once():
+def test_an_exited_worker_is_waited_for_and_its_next_incarnation_joins_at_once():
     world = running_world()
     view = world.status()["view"]
     node = world.nodes["pi-2"]
@@ -80,7 +80,7 @@ def test_a_worker_that_ended_is_waited_for_and_its_next_life_joins_at_once():
 
 
 @pytest.mark.parametrize(("start_s", "wait_s"), [(None, 10), (3.0, 10), (25.0, 50), (500.0, 120)])
-def test_the_wait_for_a_worker_follows_its_last_start_there(start_s: float | None, wait_s: int):
+def test_the_wait_for_an_exited_worker_depends_on_its_last_start_up_time(start_s: float | None, wait_s: int):
     world = running_world()
     node = world.nodes["pi-2"]
     view = world.status()["view"]
@@ -97,7 +97,7 @@ def test_the_wait_for_a_worker_follows_its_last_start_there(start_s: float | Non
     assert round(wait["until_s"]) == wait_s
 
 
-def given_up(world: CoordinatorWorld, name: str) -> None:
+def report_giving_up(world: CoordinatorWorld, name: str) -> None:
     """The agent of a node reports that it starts no more workers of the job."""
     node = world.nodes[name]
     worker = WorkerState("digits", 8, "refused", problems=("its worker ended 8 times",), given_up=True)
@@ -109,11 +109,11 @@ def given_up(world: CoordinatorWorld, name: str) -> None:
 def test_a_job_goes_on_without_nodes_that_gave_it_up_until_none_with_data_is_left():
     world = running_world()
     for name in ("pi-1", "pi-2"):
-        given_up(world, name)
+        report_giving_up(world, name)
     assert world.status()["state"] == "running"
     texts = [event["text"] for event in world.reply_body("job.logs", job="digits")["events"]]
     assert any(line.endswith("pi-1, pi-2 gave up the job: its worker ended 8 times") for line in texts)
-    given_up(world, "pi-3")
+    report_giving_up(world, "pi-3")
     status = world.status()
     assert (status["state"], status["why"]) == ("failed", "pi-1, pi-2, pi-3: its worker ended 8 times")
 
@@ -179,7 +179,7 @@ def test_a_node_that_drains_does_not_stay_for_ever():
     assert "trainer-1" not in world.live_tasks() and world.nodes["pi-2"].released
 
 
-def test_a_node_that_was_silent_has_had_its_time():
+def test_a_silent_node_loses_its_task_without_a_further_grace_period():
     world = running_world()
     world.nodes["pi-2"].up = False
     world.run(world.rules.offline_after_s + 2.0)
@@ -203,7 +203,7 @@ def test_a_short_loss_of_the_connection_keeps_the_instance():
     assert (task["live"], task["since"], task["incarnation"]) == (True, 2, 1)
 
 
-def test_a_stale_will_is_ignored():
+def test_a_last_will_of_an_older_connection_is_ignored():
     world = running_world()
     world.deliver("", Presence("pi-2", "of-an-older-connection", False))
     world.run(1.0)
@@ -231,9 +231,9 @@ def test_an_unknown_node_is_asked_who_it_is():
     world = idle_world()
     assert world.core is not None
     world.core.on_heartbeat(world.now, Heartbeat("stranger", "n"))
-    told = [effect for effect in world.core.take_effects() if isinstance(effect, SendToNode)]
-    assert {effect.node for effect in told} == {"stranger"}
-    assert all(isinstance(effect.message, Identify) for effect in told)
+    sends = [effect for effect in world.core.take_effects() if isinstance(effect, SendToNode)]
+    assert {effect.node for effect in sends} == {"stranger"}
+    assert all(isinstance(effect.message, Identify) for effect in sends)
     world.core.on_heartbeat(world.now, Heartbeat("stranger", "n"))
     assert world.core.take_effects() == []  # not again at once
 
@@ -248,7 +248,7 @@ def test_an_overtaken_heartbeat_is_ignored():
     assert world.status()["view"] == view
 
 
-def test_desired_is_repeated_until_it_is_applied_but_not_in_a_hurry():
+def test_the_desired_state_is_not_resent_for_every_heartbeat():
     world = running_world()
     assert world.core is not None
     node = world.nodes["pi-1"]
@@ -273,7 +273,7 @@ def test_a_newcomer_takes_the_slot_of_a_node_that_never_came():
     assert world.live_tasks()["trainer-2"] == "pi-4"
 
 
-def test_a_node_without_a_slot_watches_until_one_is_free_for_good():
+def test_a_node_without_a_slot_stands_by_until_one_is_free_for_good():
     """The slot's node has trained; when it comes back, it is the one that watches."""
     world = running_world(rules=Rules(orphan_after_s=5.0, return_s=2.0))
     world.nodes["pi-4"] = FakeNode("pi-4")
@@ -299,7 +299,7 @@ def test_a_node_without_a_slot_watches_until_one_is_free_for_good():
     assert "pi-4 takes slot 1 of pi-2, which is gone for good" in texts
 
 
-def test_a_slot_of_data_that_nodes_own_goes_with_its_node():
+def test_a_slot_with_local_data_is_never_given_to_another_node():
     world = idle_world(rules=Rules(orphan_after_s=5.0))
     world.submit(data={"name": "machines", "local": True}, nodes={"count": 3})
     world.run(2.0)

@@ -1,4 +1,4 @@
-"""The table of a job in which rows move says on what terms; plan and status name the pairs that are refused."""
+"""If a job moves rows, its table carries each node's terms, and plan and status name the refused pairs."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def terms(world: CoordinatorWorld) -> dict[str, RowTerms]:
     return world.core.job_table["digits"].job.placement({}).terms
 
 
-def stays(body: DryRun) -> list[tuple[str, tuple[str, ...], int]]:
+def refused_pairs(body: DryRun) -> list[tuple[str, tuple[str, ...], int]]:
     return [(entry.sender, entry.receivers, entry.count) for entry in body.rows_stay]
 
 
@@ -57,7 +57,7 @@ def test_a_policy_for_the_jobs_data_set_is_in_the_plan_the_table_and_the_status(
         )
     )
     planned = world.query(PlanJob(JOB))
-    assert stays(planned) == [("pi-1", ("pi-3",), 1), ("pi-3", ("pi-1",), 1)]
+    assert refused_pairs(planned) == [("pi-1", ("pi-3",), 1), ("pi-3", ("pi-1",), 1)]
     assert ["rows_to" in entry.why for entry in planned.rows_stay] == [True, False]
     world.submit(**JOB)
     world.run(5.0)
@@ -82,20 +82,20 @@ def test_a_right_that_is_withdrawn_reaches_the_nodes_of_a_running_job():
     assert world.live_tasks() == live, "a refused pair moves no task"
 
 
-def test_rows_that_may_not_go_to_their_keeper_are_named():
+def test_rows_that_may_not_go_to_their_recipient_are_named_in_the_plan():
     world = fleet(RowPolicies(rows_to=NodeAllowList(nodes=("pi-2",))))
     shared = {**JOB, "method": {"name": "fedavg"}, "data": {"shared": {"part": 0.1}}}
-    assert stays(world.query(PlanJob(shared))) == [("pi-1", ("cloud-1", "pi-3"), 2)]
+    assert refused_pairs(world.query(PlanJob(shared))) == [("pi-1", ("cloud-1", "pi-3"), 2)]
 
 
-def test_the_tables_of_other_jobs_say_nothing_of_rows():
+def test_jobs_that_move_no_rows_have_no_row_terms():
     world = fleet(RowPolicies(rows_to=NodeAllowList()))
     world.submit(**{**JOB, "method": {"name": "fedavg"}, "data": {}})
     world.run(5.0)
     assert terms(world) == {} and world.status()["rows_stay"] == []
 
 
-def test_the_terms_of_a_node_that_is_away_outlive_the_coordinators_state():
+def test_the_row_terms_of_an_offline_node_survive_a_lost_journal():
     world = fleet(RowPolicies(rows_from=NodeAllowList()))
     world.submit(**JOB)
     world.run(5.0)

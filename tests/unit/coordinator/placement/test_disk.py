@@ -17,7 +17,7 @@ from fog_learning.validation.job_reader import job_from
 from support.stand_ins import CoordinatorWorld, FakeNode
 
 LARGE = {"model": {"name": "mlp", "hidden": [4962, 4962]}, "data": {"name": "digits"}, "evaluation": {"where": "none"}}
-"""Of 100 MB."""
+"""A job whose model takes 100 MB."""
 
 
 @dataclass
@@ -53,7 +53,7 @@ def test_the_server_goes_where_its_checkpoints_have_room():
     )
 
 
-def test_a_job_without_room_waits_with_the_numbers():
+def test_a_job_without_disk_space_waits_and_shows_needed_and_free_space():
     assert (
         "300 MB of disk needed, 100 MB free"
         in placed(Board("cloud-1", "cloud", "cloud", room=10**8), Board("pi-1", room=10**8)).status()["line"]
@@ -79,7 +79,7 @@ def test_a_server_without_torch_shares_only_its_small_interpreter_with_a_trainer
 @pytest.mark.parametrize(
     ("device", "below", "wears"), [("mmcblk0p2", "", True), ("nvme0n1p1", "", False), ("dm-0", "mmcblk0p2", True)]
 )
-def test_an_sd_card_is_detected_unless_the_configuration_tells(tmp_path, device, below, wears):
+def test_an_sd_card_is_detected_unless_the_configuration_overrides_it(tmp_path, device, below, wears):
     (tmp_path / device / "slaves" / below).mkdir(parents=True)
     (links := tmp_path / "sys/dev/block").mkdir(parents=True)
     (links / f"{os.major(tmp_path.stat().st_dev)}:{os.minor(tmp_path.stat().st_dev)}").symlink_to(tmp_path / device)

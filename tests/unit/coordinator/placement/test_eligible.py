@@ -59,7 +59,7 @@ def test_an_absent_node_takes_nothing(changed: dict[str, Any], kind: str, text: 
     assert kinds(found) == [kind]
 
 
-def test_every_reason_is_named_with_its_numbers():
+def test_every_refusal_is_listed_with_its_details():
     unknown = absence_refusal(None)
     assert unknown is not None and unknown.kind == "unseen"
     tight = node(memory_bytes=1 << 30, memory_free_bytes=300_000_000)
@@ -74,13 +74,13 @@ def test_every_reason_is_named_with_its_numbers():
     ]
 
 
-def test_a_worker_that_refuses_is_a_refusal_in_its_own_words():
+def test_a_refusing_workers_problem_becomes_the_refusal_text():
     found = node()
     found.workers = {"j": WorkerState("j", 1, "refused", problems=("torch is missing",))}
     assert [reason.text for reason in refusals(found, ANY, JOB, {})] == ["torch is missing"]
 
 
-def test_a_node_of_the_job_needs_room_for_the_task_beside_those_on_their_way_there():
+def test_a_node_needs_memory_for_a_task_and_for_those_still_moving_to_it():
     """A worker that runs has its interpreter (250 MB), and what its live tasks need, already."""
     live = Assignment("server", "server", -1, "n", "hall", "fog", incarnation=1)
     coming = Assignment("judge", "judge", -1, "n", "hall", "fog")
@@ -100,8 +100,8 @@ def test_a_node_of_the_job_needs_room_for_the_task_beside_those_on_their_way_the
     third = TaskNeeds("third", "free", 350_000_000, task="third")
     assert (short_of(149_000_000, third, True), short_of(150_000_000, third, True)) == (150_000_000, 0)
     assert (short_of(399_000_000, third, False), short_of(400_000_000, third, False)) == (400_000_000, 0)
-    own = TaskNeeds("judge", "free", 300_000_000, task="judge")
-    assert (short_of(49_000_000, own, True), short_of(50_000_000, own, True)) == (50_000_000, 0)
+    judge = TaskNeeds("judge", "free", 300_000_000, task="judge")
+    assert (short_of(49_000_000, judge, True), short_of(50_000_000, judge, True)) == (50_000_000, 0)
 
 
 # -- in the coordinator ----------------------------------------------------------------------
@@ -118,7 +118,9 @@ class Small(FakeNode):
 
 
 def check_every_move(world: CoordinatorWorld, job: str, before: dict[str, str]) -> dict[str, str]:
-    """Tasks that have moved since went to nodes without a refusal; what the node itself has changed since does not count."""
+    """Tasks that have moved since went to nodes without a refusal; what the node itself has changed since does not
+    count.
+    """
     assert world.core is not None
     core = world.core
     now = core.job_table[job].job
@@ -179,7 +181,7 @@ CENTRAL: Any = {
 
 @pytest.mark.parametrize("changed", [{}, {"placement": {}}])
 @pytest.mark.parametrize("others", [[], ["fog-1"]], ids=["data alone", "fog, too"])
-def test_a_node_with_data_has_no_more_room_for_a_free_task_than_another(others: list[str], changed: dict[str, Any]):
+def test_a_data_node_needs_as_much_memory_for_a_free_task_as_any_other(others: list[str], changed: dict[str, Any]):
     """The method says nothing of its data role's memory: its worker counts as an interpreter, which the center shares."""
     world = CoordinatorWorld(
         Small("pi-1", "thing", free=30_000_000), *(Small(name, "fog", free=30_000_000) for name in others)
@@ -191,7 +193,7 @@ def test_a_node_with_data_has_no_more_room_for_a_free_task_than_another(others: 
 
 
 @pytest.mark.parametrize("free", [200_000_000, 90_000_000])
-def test_the_memory_that_a_job_names_holds_for_a_worker_with_a_data_role_of_unknown_need(free: int):
+def test_memory_mb_applies_to_a_worker_whose_data_role_has_unknown_needs(free: int):
     world = CoordinatorWorld(Small("pi-1", "thing", free=free))
     world.run(1.0)
     world.submit(**CENTRAL, resources={"memory_mb": 100})
@@ -301,7 +303,7 @@ def test_a_node_that_still_refuses_is_asked_once_per_connection():
         assert node.incarnations["digits"] > before, "it is asked once"
 
 
-def test_the_same_problem_of_many_nodes_is_said_once():
+def test_the_same_problem_of_many_nodes_is_reported_once():
     names = [f"pi-{i:02}" for i in range(1, 13)]
     world = CoordinatorWorld(
         FakeNode("cloud-1", "cloud", "cloud"),

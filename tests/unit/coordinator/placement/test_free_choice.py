@@ -1,4 +1,4 @@
-"""Places of several free tasks with memory and constraints of their own, against trying every assignment."""
+"""The placement of several free tasks, each with memory needs and constraints, checked against brute force."""
 
 from __future__ import annotations
 
@@ -44,8 +44,10 @@ class Section(Struct, frozen=True, forbid_unknown_fields=True):
     way: str = "quick"
 
 
-def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
-    """A quick way, and a slow one whose junctions need less memory."""
+def requirements(
+    job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int
+) -> tuple[Requirements, ...]:
+    """A quick option, and a slow one whose junctions need less memory."""
     assert isinstance(plan, Section)
 
     def one(way: str, flops: float, less: int) -> Requirements:
@@ -85,7 +87,7 @@ MANY = Method(
     root="server",
     build=METHODS["fedavg"].build,
     sections=METHODS["fedavg"].sections,
-    demands=demands,
+    demands=requirements,
 )
 
 
@@ -118,11 +120,11 @@ def planned(
 
 # -- with prices ---------------------------------------------------------------------------
 
-ROOMS = st.none() | st.sampled_from([200, 300, 350, 400, 450, 500, 600, 800]).map(lambda size: size * MB)
+CAPACITIES = st.none() | st.sampled_from([200, 300, 350, 400, 450, 500, 600, 800]).map(lambda size: size * MB)
 MEMORY = st.fixed_dictionaries(
     {"source": st.sampled_from([260, 300]), "junction": st.integers(290, 420), "server": st.integers(260, 420)}
 )
-figures = st.fixed_dictionaries(
+measurements = st.fixed_dictionaries(
     {"flops": st.floats(1e8, 1e11), "rtt_s": st.floats(1e-4, 0.1), "bytes_s": st.floats(1e5, 1e9)}
 )
 
@@ -130,8 +132,12 @@ figures = st.fixed_dictionaries(
 @st.composite
 def fleets(draw: st.DrawFn) -> tuple[list[NodeProfile], list[NodeProfile], int, dict[str, frozenset[str]]]:
     """(places of the data slots, candidates, junctions, task -> names of nodes that it may be on)."""
-    owners = [place_with(f"d{i}", **draw(figures), memory_bytes=draw(ROOMS)) for i in range(draw(st.integers(1, 2)))]
-    others = [place_with(f"c{i}", **draw(figures), memory_bytes=draw(ROOMS)) for i in range(draw(st.integers(0, 3)))]
+    owners = [
+        place_with(f"d{i}", **draw(measurements), memory_bytes=draw(CAPACITIES)) for i in range(draw(st.integers(1, 2)))
+    ]
+    others = [
+        place_with(f"c{i}", **draw(measurements), memory_bytes=draw(CAPACITIES)) for i in range(draw(st.integers(0, 3)))
+    ]
     count = draw(st.integers(1, 3))
     candidates = [*others, *owners]
     names = ["server", *(["junction"] if count == 1 else [f"junction-{i}" for i in range(count)])]
@@ -143,16 +149,17 @@ def fleets(draw: st.DrawFn) -> tuple[list[NodeProfile], list[NodeProfile], int, 
 def within_memory(
     where: Mapping[str, str], needs: Mapping[str, int], owned: Mapping[str, int], free: Mapping[str, int | None]
 ) -> bool:
-    """Whether no node has more tasks than its memory allows; a worker's interpreter counts once. where: task -> node; needs: task -> bytes,
-    0 = unknown: beside known ones an interpreter."""
-    for node, room in free.items():
+    """Whether no node has more tasks than its memory allows; a worker's interpreter counts once. where: task -> node;
+    needs: task -> bytes, 0 = unknown: beside known ones an interpreter.
+    """
+    for node, capacity in free.items():
         there = [needs[task] for task, place in where.items() if place == node]
         each = [*there, *([owned[node]] if node in owned else [])]
         if (
             there
             and any(each)
-            and room is not None
-            and sum(need or WORKER_BYTES for need in each) - WORKER_BYTES * (len(each) - 1) > room
+            and capacity is not None
+            and sum(need or WORKER_BYTES for need in each) - WORKER_BYTES * (len(each) - 1) > capacity
         ):
             return False
     return True
@@ -161,7 +168,7 @@ def within_memory(
 def fits(
     option: Requirements, where: Mapping[str, str], owners: Sequence[NodeProfile], candidates: Sequence[NodeProfile]
 ) -> bool:
-    """Also every data task alone."""
+    """Whether the free tasks fit their nodes, and every data task fits on its own."""
     needs = {task: option.memory[task.partition("-")[0]] for task in where}
     source = option.memory["source"]
     alone = all(place.memory_bytes is None or source <= place.memory_bytes for place in owners)
@@ -169,7 +176,7 @@ def fits(
     return alone and within_memory(where, needs, {place.node: source for place in owners}, free)
 
 
-def everything(
+def all_costs(
     file: JobFile,
     tasks: Sequence[FreeTask],
     owners: Sequence[NodeProfile],
@@ -207,7 +214,7 @@ def check_allowed(
 @pytest.mark.thorough
 @settings(max_examples=example_count(150))
 @given(fleet=fleets(), memory=MEMORY, objective=st.sampled_from(["latency", "energy", "bytes"]))
-def test_the_choice_of_few_assignments_is_the_best_of_all(
+def test_a_small_placement_problem_is_solved_optimally(
     fleet: tuple[list[NodeProfile], list[NodeProfile], int, dict[str, frozenset[str]]],
     memory: dict[str, int],
     objective: str,
@@ -216,7 +223,7 @@ def test_the_choice_of_few_assignments_is_the_best_of_all(
     file = job(count, memory, objective)
     tasks = free_tasks(file, METHODS["many"])
     assert prod(len(only.get(task.task, candidates)) for task in tasks) <= MAX_EXACT_ASSIGNMENTS
-    possible = everything(file, tasks, owners, candidates, only)
+    possible = all_costs(file, tasks, owners, candidates, only)
     found = planned(file, owners, candidates, only)
     assert bool(found.plans) == bool(possible), found.reason
     assert [plan.objective_value for plan in found.plans] == pytest.approx(possible[: len(found.plans)], rel=1e-12)
@@ -228,8 +235,10 @@ def test_the_choice_of_few_assignments_is_the_best_of_all(
 ROOMY = place_with("d0", memory_bytes=None)
 
 
-def test_of_many_assignments_a_plan_respects_memory_even_where_the_greedy_one_finds_no_room():
-    """Six tasks on six nodes that take one each: the fast node is the only one that the server may use, and the junctions are placed first."""
+def test_a_large_placement_respects_memory_even_where_greedy_search_fails():
+    """Six tasks on six nodes that take one each: the fast node is the only one that the server may use, and the
+    junctions are placed first.
+    """
     nodes = [place_with(f"c{i}", flops=1e9, memory_bytes=400 * MB) for i in range(5)] + [
         place_with("fast", flops=1e11, memory_bytes=400 * MB)
     ]
@@ -244,11 +253,13 @@ def test_of_many_assignments_a_plan_respects_memory_even_where_the_greedy_one_fi
 
 @pytest.mark.slow
 @settings(max_examples=example_count(25))
-@given(kinds=st.lists(st.tuples(figures, ROOMS), min_size=6, max_size=7), memory=MEMORY)
-def test_the_choice_of_many_assignments_is_possible_and_no_worse_than_the_greedy_one(
+@given(kinds=st.lists(st.tuples(measurements, CAPACITIES), min_size=6, max_size=7), memory=MEMORY)
+def test_a_large_placement_is_feasible_and_no_worse_than_the_greedy_one(
     kinds: list[tuple[dict[str, float], int | None]], memory: dict[str, int]
 ) -> None:
-    candidates = [place_with(f"c{i}", **measured, memory_bytes=room) for i, (measured, room) in enumerate(kinds)]
+    candidates = [
+        place_with(f"c{i}", **measured, memory_bytes=capacity) for i, (measured, capacity) in enumerate(kinds)
+    ]
     file = job(3, memory)
     option, _ = requirement_options(file, 1)
 
@@ -264,7 +275,7 @@ def test_the_choice_of_many_assignments_is_possible_and_no_worse_than_the_greedy
 
     names = [task.task for task in free_tasks(file, METHODS["many"])]
     assert len(candidates) ** len(names) > MAX_EXACT_ASSIGNMENTS
-    possible = everything(file, free_tasks(file, METHODS["many"]), [ROOMY], candidates, {})
+    possible = all_costs(file, free_tasks(file, METHODS["many"]), [ROOMY], candidates, {})
     one = assign_greedily(
         [(name, 10.0 if name != "server" else 1.0) for name in names], dict.fromkeys(names, candidates), price
     )
@@ -290,7 +301,7 @@ def tasks_of(**counts: int) -> list[FreeTask]:
 
 @settings(max_examples=example_count(150))
 @given(
-    rooms=st.lists(
+    capacities=st.lists(
         st.tuples(st.sampled_from([0, 240, 300, 350, 400, 450, 500]), st.sampled_from(["edge", "cloud"])),
         min_size=1,
         max_size=4,
@@ -303,9 +314,9 @@ def tasks_of(**counts: int) -> list[FreeTask]:
     choices=st.data(),
 )
 def test_tasks_are_spread_wherever_an_assignment_has_room(
-    rooms: list[tuple[int, str]], counts: dict[str, int], needs: dict[str, int], data: int, choices: st.DataObject
+    capacities: list[tuple[int, str]], counts: dict[str, int], needs: dict[str, int], data: int, choices: st.DataObject
 ) -> None:
-    nodes = [node(f"n{i}", free, tier) for i, (free, tier) in enumerate(rooms)]
+    nodes = [node(f"n{i}", free, tier) for i, (free, tier) in enumerate(capacities)]
     tasks = tasks_of(**counts)
     open_to = {
         task.task: choices.draw(st.lists(st.sampled_from(nodes), min_size=1, unique_by=lambda each: each.node))
@@ -354,22 +365,26 @@ def test_a_task_without_room_anywhere_is_named_with_what_it_needs_there():
 
 @settings(max_examples=example_count(200))
 @given(
-    sizes=st.lists(st.integers(1, 6), min_size=1, max_size=5), rooms=st.lists(st.integers(0, 9), min_size=1, max_size=4)
+    sizes=st.lists(st.integers(1, 6), min_size=1, max_size=5),
+    capacities=st.lists(st.integers(0, 9), min_size=1, max_size=4),
 )
-def test_the_search_for_room_is_exact_where_there_are_few_assignments(sizes: list[int], rooms: list[int]) -> None:
+def test_the_feasibility_search_is_exact_for_small_problems(sizes: list[int], capacities: list[int]) -> None:
     def fit(chosen: Mapping[int, int]) -> bool:
         return all(
-            sum(sizes[task] for task, place in chosen.items() if place == at) <= room for at, room in enumerate(rooms)
+            sum(sizes[task] for task, place in chosen.items() if place == at) <= capacity
+            for at, capacity in enumerate(capacities)
         )
 
     tasks = range(len(sizes))
-    found = find_feasible_assignment(tasks, dict.fromkeys(tasks, range(len(rooms))), fit, 2 * MAX_EXACT_ASSIGNMENTS)
-    every = (dict(enumerate(places)) for places in product(range(len(rooms)), repeat=len(sizes)))
+    found = find_feasible_assignment(
+        tasks, dict.fromkeys(tasks, range(len(capacities))), fit, 2 * MAX_EXACT_ASSIGNMENTS
+    )
+    every = (dict(enumerate(places)) for places in product(range(len(capacities)), repeat=len(sizes)))
     assert (found is not None) == any(fit(chosen) for chosen in every)
     assert found is None or (fit(found) and found.keys() == set(tasks))
 
 
-def test_the_search_for_room_ends_where_there_are_many_assignments():
+def test_the_feasibility_search_gives_up_at_its_limit_for_large_problems():
     seen = 0
 
     def fit(chosen: Mapping[int, int]) -> bool:

@@ -58,7 +58,7 @@ def places(world: CoordinatorWorld, job: str = "digits") -> dict[str, str]:
     return {task["task"]: task["node"] for task in world.status(job)["tasks"]}
 
 
-def test_a_job_gets_its_tree():
+def test_a_fog_job_gets_a_tree_that_follows_sites_and_tiers():
     world = campus()
     world.submit(**FOG)
     world.run(2.0)
@@ -101,7 +101,7 @@ def test_without_a_neighbour_of_its_tier_a_head_moves_inside_its_site():
     assert world.live_tasks()[head].startswith("pi-2")
 
 
-def test_a_head_without_any_save_does_not_wait_for_its_node():
+def test_a_head_without_a_checkpoint_does_not_wait_for_its_node():
     rules = Rules(orphan_after_s=1000.0)
     world = campus(rules=rules)
     world.submit(**FOG)
@@ -112,7 +112,7 @@ def test_a_head_without_any_save_does_not_wait_for_its_node():
     assert head in world.live_tasks()
 
 
-def test_a_drained_head_moves_in_order():
+def test_a_drained_head_moves_to_a_node_of_its_site():
     world = campus()
     world.submit(**FOG)
     world.run(2.0)
@@ -230,17 +230,17 @@ def test_a_head_is_recovered_only_where_the_placement_section_allows_it():
 
 
 @pytest.mark.parametrize("resources", [{"memory_mb": 300}, {}])
-def test_heads_need_memory(resources: dict[str, int]):
+def test_a_node_with_too_little_memory_heads_no_cluster(resources: dict[str, int]):
     """As the job says, or as the model's size does; a head needs no torch."""
     world = campus()
-    says(world, "gate-1", memory_free_bytes=100_000_000 if resources else 50_000_000)
+    announce(world, "gate-1", memory_free_bytes=100_000_000 if resources else 50_000_000)
     world.submit(**FOG, resources=resources)
     world.run(2.0)
     assert world.status()["state"] == "running"
     assert "gate-1" not in heads(world)
 
 
-def says(world: CoordinatorWorld, name: str, **changed: Any) -> None:
+def announce(world: CoordinatorWorld, name: str, **changed: Any) -> None:
     """The node announces other facts."""
     assert world.core is not None
     stand_in = world.nodes[name]
@@ -251,11 +251,11 @@ def says(world: CoordinatorWorld, name: str, **changed: Any) -> None:
 def test_heads_on_one_node_add_up_their_memory():
     """300 MB for one head, 350 for two."""
     world = campus()
-    says(world, "fog-1", memory_free_bytes=340_000_000)
+    announce(world, "fog-1", memory_free_bytes=340_000_000)
     world.submit(**FOG, resources={"memory_mb": 300}, topology={"layers": [{"on": "fog", "size": 3}]})
     world.run(2.0)
     assert world.status()["line"] == "waiting for nodes: topology.layers[0]: 1 of 2 clusters have a head that has room"
-    says(world, "fog-1", memory_free_bytes=360_000_000)
+    announce(world, "fog-1", memory_free_bytes=360_000_000)
     assert world.status()["state"] == "running"
     assert [place for task, place in places(world).items() if task.startswith("aggregator")] == ["fog-1", "fog-1"]
 
@@ -268,7 +268,7 @@ def test_a_head_and_the_data_of_its_node_add_up_their_memory():
     line = "topology.layers[0]: 0 of 6 members may head a cluster, 1 is needed (pi-11, pi-12 and 4 more: 550 MB needed, 537 MB free)"
     assert world.status()["line"] == f"waiting for nodes: {line}"
     for name in ("pi-11", "pi-23"):
-        says(world, name, memory_free_bytes=560_000_000, memory_bytes=1 << 30)
+        announce(world, name, memory_free_bytes=560_000_000, memory_bytes=1 << 30)
     assert world.status()["state"] == "running"
     assert heads(world) == {"pi-11", "pi-23"}
 
@@ -279,7 +279,7 @@ def test_a_head_moves_to_a_node_that_has_room_for_it_beside_its_other_tasks():
     world.run(2.0)
     head = next(task for task, place in places(world).items() if place == "gate-1")
     for name in ("pi-11", "pi-12", "pi-13", "gate-2"):  # of the same site, or the same tier: first choices
-        says(world, name, memory_free_bytes=240_000_000)
+        announce(world, name, memory_free_bytes=240_000_000)
     world.kill("gate-1")
     world.run(world.rules.orphan_after_s + world.rules.move_after_s + 2.0)
     assert world.live_tasks()[head] == "pi-21", "another 250 MB"
@@ -289,7 +289,7 @@ NAMED = {"parents": {"pi-11": "gate-1", "pi-12": "gate-1", "gate-1": "cloud-1"}}
 
 
 @pytest.mark.parametrize(
-    ("job", "why"),
+    ("job", "reason"),
     [
         ({"placement": {"tier": ["fog", "cloud"]}}, "gate-1: not of tier fog or cloud (placement)"),
         ({"resources": {"memory_mb": 500}}, "gate-1: 500 MB needed, 300 MB free"),
@@ -301,14 +301,14 @@ NAMED = {"parents": {"pi-11": "gate-1", "pi-12": "gate-1", "gate-1": "cloud-1"}}
         ({"placement": {"tier": ["edge"]}}, "cloud-1: not of tier edge (placement)"),
     ],
 )
-def test_a_named_head_is_refused_like_any_node(job: dict[str, Any], why: str):
+def test_a_named_head_is_refused_like_any_node(job: dict[str, Any], reason: str):
     world = campus()
-    says(world, "gate-1", memory_free_bytes=300_000_000)
+    announce(world, "gate-1", memory_free_bytes=300_000_000)
     world.submit(**{**FOG, "topology": NAMED, **job})
     world.run(2.0)
-    assert world.status()["line"] == f"waiting for nodes: topology.parents: {why}"
+    assert world.status()["line"] == f"waiting for nodes: topology.parents: {reason}"
     plan = world.ask("job.plan", spec={"name": "x", "model": {"name": "mlp"}, **FOG, "topology": NAMED, **job})
-    assert plan.exit_code and plan.error == f"it could not run now: topology.parents: {why}"
+    assert plan.exit_code and plan.error == f"it could not run now: topology.parents: {reason}"
 
 
 def test_a_job_begins_once_the_heads_that_it_names_can_take_their_tasks():
@@ -336,7 +336,7 @@ def test_a_named_head_that_owns_data_needs_room_for_both():
 
 
 @pytest.mark.parametrize(
-    ("layers", "why"),
+    ("layers", "reason"),
     [
         (
             [{"on": "cloud"}],
@@ -348,16 +348,16 @@ def test_a_named_head_that_owns_data_needs_room_for_both():
         ),
     ],
 )
-def test_layers_that_the_fleet_cannot_satisfy_are_a_reason_to_wait(layers: list[dict[str, Any]], why: str):
+def test_layers_that_the_fleet_cannot_satisfy_are_a_reason_to_wait(layers: list[dict[str, Any]], reason: str):
     world = campus()
     world.submit(**FOG, topology={"layers": layers})
     world.run(2.0)
-    assert world.status()["line"] == why
+    assert world.status()["line"] == reason
     plan = world.ask("job.plan", spec={"name": "x", "model": {"name": "mlp"}, "topology": {"layers": layers}, **FOG})
-    assert plan.exit_code and why.removeprefix("waiting for nodes: ") in plan.error
+    assert plan.exit_code and reason.removeprefix("waiting for nodes: ") in plan.error
 
 
-def test_a_layer_says_why_the_nodes_of_its_tier_do_not_head_it():
+def test_a_layer_without_heads_says_why_the_nodes_of_its_tier_are_refused():
     world = campus()
     world.reply_body("node.drain", node="fog-1")
     world.submit(**FOG, topology={"layers": [{"on": "fog"}]})

@@ -136,7 +136,7 @@ def test_tasks_of_one_node_add_up_their_memory():
     ]
 
 
-def test_each_role_has_constraints_of_its_own():
+def test_each_role_obeys_its_separate_placement_constraints():
     fogs = [FakeNode(f"fog-{i}", "fog", "hall") for i in (1, 2)]
     world = running(TOY, *fogs, placement={"tier": ["fog"], "roles": {"server": {"names": ["cloud-2"]}}})
     assert world.live_tasks()["server"] == "cloud-2"

@@ -1,4 +1,4 @@
-"""Jobs whose cut and places the coordinator plans: what it asks the workers, where tasks go, when they move."""
+"""Jobs whose cut and placement the coordinator plans: what workers get, where tasks go, and when they move."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def edge(number: int, **options: Any) -> Measured:
     return Measured(f"pi-{number}", flops=4e9, **options)
 
 
-def test_cut_and_trunk_are_chosen_and_workers_are_told_a_whole_job_file():
+def test_cut_and_trunk_are_chosen_and_workers_get_the_resolved_job_file():
     world = fleet(
         Measured("cloud-1", "cloud", "cloud", flops=1e8), Measured("fog-1", "fog", flops=5e10), edge(1), edge(2)
     )
@@ -104,8 +104,8 @@ def test_cut_and_trunk_are_chosen_and_workers_are_told_a_whole_job_file():
     world.run(2.0)
     assert world.live_tasks()["trunk"] == "fog-1"
     plan = world.status()["plan"]
-    told = world.nodes["pi-1"].jobs["digits"].spec["method"]
-    assert told["cut"] == plan["predicted"]["settings"]["cut"] and isinstance(told["cut"], int)
+    sent_method = world.nodes["pi-1"].jobs["digits"].spec["method"]
+    assert sent_method["cut"] == plan["predicted"]["settings"]["cut"] and isinstance(sent_method["cut"], int)
     assert plan["runner_up"]["step_s"] >= plan["predicted"]["step_s"] > 0
     assert plan["measured"] is None and plan["error"] is None
 
@@ -127,7 +127,7 @@ def test_without_a_placement_section_the_trunk_is_in_the_cloud_and_only_the_cut_
         ({"site": ["home"]}, "fog-1"),
     ],
 )
-def test_constraints_are_kept(rules: dict[str, Any], node: str):
+def test_the_trunk_is_placed_within_the_placement_constraints(rules: dict[str, Any], node: str):
     cloud = Measured("cloud-1", "cloud", "cloud", flops=1e8, labels={"gpu": "yes"})
     world = fleet(cloud, Measured("fog-1", "fog", flops=5e10), edge(1), edge(2))
     world.submit(**CUT_JOB, placement=rules)
@@ -149,14 +149,14 @@ def test_constraints_hold_for_a_task_that_has_to_move():
     assert world.live_tasks()["trunk"] == "fog-2"
 
 
-def test_a_constraint_that_nobody_meets_is_said():
+def test_a_constraint_that_no_node_meets_is_shown_in_the_status():
     world = fleet(edge(1), Measured("cloud-1", "cloud", "cloud", flops=1e10))
     world.submit(**CUT_JOB, placement={"labels": {"gpu": "yes"}})
     world.run(1.0)
     assert world.status()["line"] == "queued: no node is free that is with label gpu=yes (placement)"
 
 
-def test_too_little_memory_is_said_with_its_numbers_and_waited_for():
+def test_a_job_short_of_memory_waits_and_shows_needed_and_free_memory():
     world = fleet(
         edge(1, memory_free=512_000_000),
         edge(2, memory_free=300_000_000),
@@ -194,11 +194,11 @@ def test_what_the_workers_measure_changes_the_plan_before_training_begins():
     assert any(text.startswith("measured: a step takes") for text in texts)
 
 
-def test_watts_that_nobody_has_configured_are_said_to_be_assumed():
+def test_unconfigured_power_values_are_marked_as_assumed():
     """An agent without an `energy:` section announces the defaults of the energy model; an old one announces nothing."""
-    own = {"idle_w": 7.0, "core_w": 4.0, "byte_j": 3e-7}
+    configured = {"idle_w": 7.0, "core_w": 4.0, "byte_j": 3e-7}
     world = fleet(
-        Measured("cloud-1", "cloud", "cloud", flops=1e10, watts=own),
+        Measured("cloud-1", "cloud", "cloud", flops=1e10, watts=configured),
         edge(1, watts={"idle_w": 3.0, "core_w": 2.0, "byte_j": 1e-8}),
         edge(2),
     )
@@ -210,12 +210,12 @@ def test_watts_that_nobody_has_configured_are_said_to_be_assumed():
     ]
 
 
-CUT_OWN: dict[str, Any] = {
+CUSTOM_CUT_JOB: dict[str, Any] = {
     "method": {"name": "fcddt", "cut": "stem"},
     "model": {"import": "support.modules:Residual", "input_shape": [1, 28, 28], "classes": 10},
     "data": {"name": "mnist"},
 }
-OWN_BLOCKS = (
+CUSTOM_BLOCKS = (
     BlockReport("stem", (1, 28, 28), (8, 14, 14), 80, 500_000),
     BlockReport("body", (8, 14, 14), (), 4_000, 9_000_000),
     BlockReport("head", (8, 14, 14), (10,), 15_690, 31_000),
@@ -223,17 +223,17 @@ OWN_BLOCKS = (
 
 
 @pytest.mark.parametrize("objective", ["latency", "energy"])
-def test_a_module_of_ones_own_is_planned_when_a_worker_has_described_it(objective: str):
+def test_a_custom_module_is_planned_once_a_worker_has_described_it(objective: str):
     cloud = Measured(
         "cloud-1",
         "cloud",
         "cloud",
         flops=1e8,
         watts={"idle_w": 90.0, "core_w": 60.0, "byte_j": 1e-8},
-        blocks=OWN_BLOCKS,
+        blocks=CUSTOM_BLOCKS,
     )
-    world = fleet(cloud, Measured("fog-1", "fog", flops=5e10, blocks=OWN_BLOCKS), edge(1), edge(2))
-    world.submit(**CUT_OWN, placement={"objective": objective, "tier": ["cloud", "fog"]})
+    world = fleet(cloud, Measured("fog-1", "fog", flops=5e10, blocks=CUSTOM_BLOCKS), edge(1), edge(2))
+    world.submit(**CUSTOM_CUT_JOB, placement={"objective": objective, "tier": ["cloud", "fog"]})
     assert world.status()["plan"] is None
     world.run(4.0)
     status = world.status()
@@ -247,27 +247,29 @@ def test_a_module_of_ones_own_is_planned_when_a_worker_has_described_it(objectiv
     }  # the cut is the job's own: nobody starts anew
 
 
-def test_without_a_description_a_module_of_ones_own_is_placed_by_tier():
+def test_an_undescribed_custom_module_is_placed_by_tier():
     world = fleet(Measured("cloud-1", "cloud", "cloud", flops=1e8), Measured("fog-1", "fog", flops=5e10), edge(1))
-    world.submit(**CUT_OWN, placement={})
+    world.submit(**CUSTOM_CUT_JOB, placement={})
     world.run(4.0)
     assert world.status()["state"] == "running"
     assert world.live_tasks()["trunk"] == "cloud-1"
     assert world.status()["plan"] is None
 
 
-def test_the_plan_of_a_module_of_ones_own_counts_its_blocks():
+def test_the_plan_of_a_custom_module_counts_its_blocks():
     file = job(
-        method={"name": "fcddt", "cut": "stem", "round_steps": 10}, model=CUT_OWN["model"], evaluation={"where": "none"}
+        method={"name": "fcddt", "cut": "stem", "round_steps": 10},
+        model=CUSTOM_CUT_JOB["model"],
+        evaluation={"where": "none"},
     )
-    (way,) = planner.requirement_options(file, 2, OWN_BLOCKS)
-    forward, trunk = way.cycle[:2]
+    (option,) = planner.requirement_options(file, 2, CUSTOM_BLOCKS)
+    forward, trunk = option.cycle[:2]
     assert forward.flops == 500_000 * file.train.batch_size
     assert forward.bytes == file.train.batch_size * (4 * 8 * 14 * 14 + 1)
     assert trunk.flops == 3 * 9_031_000 * 2 * file.train.batch_size
 
 
-def test_a_better_node_that_holds_takes_the_trunk_over_in_order():
+def test_a_node_that_stays_better_for_the_hold_time_takes_over_the_trunk():
     world = fleet(Measured("cloud-1", "cloud", "cloud", flops=2e9), edge(1), edge(2))
     world.submit(**CUT_JOB, placement={"hold_s": 20.0, "tier": ["cloud"]})
     world.run(2.0)
@@ -287,7 +289,7 @@ def test_a_better_node_that_holds_takes_the_trunk_over_in_order():
 
 
 def test_a_better_node_that_refuses_takes_nothing_over():
-    """Nor does a worse one in its place."""
+    """A worse node does not take over in its place either."""
     world = fleet(
         Measured("cloud-1", "cloud", "cloud", flops=2e9),
         Measured("cloud-3", "cloud", "cloud", flops=1e8),
@@ -347,14 +349,14 @@ def test_job_plan_names_nodes_that_nobody_has_heard_of():
     assert body["unknown"] == ["pi-99"]
 
 
-def test_job_plan_of_what_nobody_could_run_is_refused():
+def test_job_plan_is_refused_if_no_node_could_run_the_job():
     world = fleet(Measured("cloud-1", "cloud", "cloud", flops=1e8))
     reply = world.ask("job.plan", spec={"name": "digits", **CUT_JOB})
     assert (reply.exit_code, reply.error) == (4, "it could not run now: no node online that is of tier thing or edge")
     assert world.ask("job.plan", spec={"name": "digits", **CUT_JOB, "placement": {"objective": "speed"}}).exit_code == 2
 
 
-def test_weights_make_the_objective():
+def test_the_objective_is_seconds_by_default_and_joules_for_energy():
     cost = step_cost(Requirements(title="", cycle=(Phase("trunk", 1e10),)), {"trunk": [FAST]})
     assert objective_value(cost, PlacementSection()) == pytest.approx(cost.seconds)
     assert objective_value(cost, PlacementSection(objective="energy")) == pytest.approx(cost.joules)

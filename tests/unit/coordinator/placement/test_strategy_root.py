@@ -18,17 +18,17 @@ def submitted(problem: str, *nodes: str) -> CoordinatorWorld:
     return world
 
 
-def test_each_node_of_the_tier_is_asked_until_one_may_run_it():
+def test_the_root_tries_each_node_of_its_tier_until_one_allows_the_strategy():
     world = submitted(BARRED, "cloud-1", "cloud-2")
     assert world.status()["state"] == "running" and world.live_tasks()["server"] == "cloud-3"
 
 
-def test_the_job_fails_if_none_may_and_the_root_does_not_go_to_the_data():
+def test_the_job_fails_if_no_node_of_the_roots_tier_allows_the_strategy():
     status = submitted(BARRED, "cloud-1", "cloud-2", "cloud-3").status()
     assert (status["state"], status["problems"]) == ("failed", [f"cloud-3: {BARRED}"])
 
 
-def test_a_mistake_in_the_code_is_not_tried_elsewhere():
+def test_a_bug_in_the_strategy_is_not_retried_on_another_node():
     assert submitted("aggregate raised KeyError", "cloud-1").status()["problems"] == [
         "cloud-1: aggregate raised KeyError"
     ]

@@ -1,4 +1,4 @@
-"""Trees: which nodes head clusters, who hangs where, who takes over when a head is gone."""
+"""Planning of trees: which nodes head clusters, and which cluster each node belongs to."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_heads_of_a_site_share_its_members():
 # -- as the job says -------------------------------------------------------------------------
 
 
-def test_layers_with_a_size():
+def test_a_layer_with_a_size_forms_clusters_of_that_size():
     things = [node(f"t{i}", "edge", "home", memory_bytes=i) for i in range(6)]
     found = planned(Topology(layers=[Layer(size=3)]), [each.node for each in things], CLOUD, *things)
     assert found == {
@@ -121,7 +121,7 @@ def test_no_layers_is_a_star_whatever_the_nodes_announce():
     assert found == dict.fromkeys(NAMES, "")
 
 
-def test_named_parents_to_any_depth():
+def test_named_parents_may_form_a_tree_of_any_depth():
     parents = {"t0": "e1", "t1": "e1", "e1": "f1", "t2": "f1", "f1": "cloud-1", "spare": "unused"}
     found = planned(
         Topology(parents=parents), NAMES, CLOUD, *THINGS, node("e1", "edge", "hall-1"), node("f1", "fog", "campus")
@@ -139,7 +139,7 @@ def test_a_data_node_that_is_a_parent_is_in_its_own_cluster():
 
 
 @pytest.mark.parametrize(
-    ("topology", "said"),
+    ("topology", "expected"),
     [
         ({"parents": {"a": "b", "b": "c", "c": "a"}}, "topology.parents: a -> b -> c -> a is a cycle"),
         ({"parents": {"a": "b"}, "layers": []}, "topology: `parents` names every inner node"),
@@ -147,10 +147,10 @@ def test_a_data_node_that_is_a_parent_is_in_its_own_cluster():
         ({"layers": [{"size": 1}]}, "topology.layers[0].size"),
     ],
 )
-def test_impossible_trees_are_refused(topology: dict[str, Any], said: str):
+def test_impossible_trees_are_refused(topology: dict[str, Any], expected: str):
     with pytest.raises(ConfigError) as refused:
         job_from({"name": "x", "method": {"name": "fog"}, "model": {"name": "mlp"}, "topology": topology})
-    assert said in str(refused.value)
+    assert expected in str(refused.value)
 
 
 def test_a_method_without_inner_nodes_refuses_a_topology():

@@ -1,4 +1,4 @@
-"""The planner's choice against pricing every cut on every node with the real cost function, and what is left out of large fleets."""
+"""The planner checked against pricing every cut on every node, and its shortlist for large fleets."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def job(method: dict[str, Any], model: dict[str, Any], objective: str, **more: A
     )
 
 
-figures = st.fixed_dictionaries(
+measurements = st.fixed_dictionaries(
     {
         "flops": st.floats(1e8, 1e11),
         "op_s": st.floats(1e-5, 1e-2),
@@ -60,10 +60,10 @@ figures = st.fixed_dictionaries(
 def fleets(draw: st.DrawFn) -> tuple[list[NodeProfile], list[NodeProfile]]:
     """(data nodes, candidates): up to 60 candidates, data nodes among them or not."""
     owners = [
-        node_profile(f"d{i}", **{**draw(figures), "memory_bytes": draw(st.none() | st.just(1 << 33))})
+        node_profile(f"d{i}", **{**draw(measurements), "memory_bytes": draw(st.none() | st.just(1 << 33))})
         for i in range(draw(st.integers(1, 6)))
     ]
-    kinds = draw(st.lists(figures, min_size=1, max_size=8))
+    kinds = draw(st.lists(measurements, min_size=1, max_size=8))
     count = draw(st.integers(0, 60))
     others = [node_profile(f"c{i}", **kinds[i % len(kinds)]) for i in range(count)]
     others = [
@@ -73,7 +73,7 @@ def fleets(draw: st.DrawFn) -> tuple[list[NodeProfile], list[NodeProfile]]:
     return owners, draw(st.permutations([*others, *(owners if draw(st.booleans()) or not others else [])]))
 
 
-def everything(
+def all_plans(
     file: Any, owners: list[NodeProfile], candidates: list[NodeProfile]
 ) -> list[tuple[float, dict[str, Any], str]]:
     """All that is possible, the best first."""
@@ -84,10 +84,10 @@ def everything(
     names = {place.node for place in owners}
 
     def fits(option: Requirements, place: NodeProfile) -> bool:
-        room = place.memory_bytes if place.memory_bytes is not None else float("inf")
+        capacity = place.memory_bytes if place.memory_bytes is not None else float("inf")
         both = option.memory.get(data, WORKER_BYTES) - WORKER_BYTES if place.node in names else 0
-        return option.memory[task] + both <= room and all(
-            own.memory_bytes is None or option.memory.get(data, 0) <= own.memory_bytes for own in owners
+        return option.memory[task] + both <= capacity and all(
+            owner.memory_bytes is None or option.memory.get(data, 0) <= owner.memory_bytes for owner in owners
         )
 
     found = [
@@ -100,7 +100,7 @@ def everything(
         for place in candidates
         if fits(option, place)
     ]
-    return sorted(found, key=lambda way: way[0])
+    return sorted(found, key=lambda option_cost: option_cost[0])
 
 
 @settings(max_examples=example_count(100))
@@ -118,12 +118,12 @@ def everything(
     ),
     model=st.sampled_from([{"name": "cnn"}, {"name": "mlp", "hidden": [64, 32]}, {"name": "lenet5"}]),
 )
-def test_the_choice_is_what_trying_everything_finds(
+def test_the_planner_finds_the_same_plan_as_brute_force(
     fleet: tuple[list[NodeProfile], list[NodeProfile]], objective: str, method: dict[str, Any], model: dict[str, Any]
 ) -> None:
     owners, candidates = fleet
     file = job(method, model, objective)
-    possible = everything(file, owners, candidates)
+    possible = all_plans(file, owners, candidates)
     found = best_plans(file, METHODS[method["name"]], owners, candidates)
     if not possible:
         assert not found.plans
@@ -163,14 +163,14 @@ def many(count: int, **changes: Any) -> list[NodeProfile]:
 
 
 @pytest.mark.parametrize("count", [40, 2000])
-def test_of_many_fast_nodes_bytes_still_choose_the_data_node(count: int):
+def test_the_bytes_objective_picks_the_data_node_among_many_fast_nodes(count: int):
     file = job({"name": "fcddt", "cut": "auto"}, {"name": "cnn"}, "bytes")
     best = best_plans(file, METHODS["fcddt"], [OWNER], [*many(count, memory_bytes=None), OWNER]).plans[0]
     assert best.node_by_task == {"trunk": "pi"} and best.bytes == 0
 
 
 @pytest.mark.parametrize("count", [40, 2000])
-def test_of_many_fast_nodes_energy_still_chooses_the_frugal_one(count: int):
+def test_the_energy_objective_picks_the_frugal_node_among_many_fast_nodes(count: int):
     frugal = altered_profile(FAST, node="frugal", flops=5e10, idle_w=0.5, core_w=0.5, memory_bytes=None)
     file = job({"name": "fcddt", "cut": "auto"}, {"name": "cnn"}, "energy")
     assert best_plans(file, METHODS["fcddt"], [OWNER], [*many(count, memory_bytes=None), frugal]).plans[
@@ -179,7 +179,7 @@ def test_of_many_fast_nodes_energy_still_chooses_the_frugal_one(count: int):
 
 
 @pytest.mark.parametrize("count", [40, 2000])
-def test_of_many_fast_nodes_the_one_with_room_is_found(count: int):
+def test_the_only_node_with_enough_memory_is_found_among_many_fast_nodes(count: int):
     roomy = altered_profile(FAST, node="roomy", flops=1e9, memory_bytes=10_000_000_000)
     file = job({"name": "fcddt", "cut": "auto"}, {"name": "cnn"}, "latency")
     assert best_plans(file, METHODS["fcddt"], [OWNER], [*many(count), roomy]).plans[0].node_by_task == {
@@ -194,7 +194,7 @@ def test_a_refusal_names_the_largest_of_all_nodes():
     assert reason == "trunk needs 900 MB, largest free is 800 MB on slow-but-larger"
 
 
-def test_a_refusal_never_contradicts_itself():
+def test_a_memory_refusal_counts_the_data_task_on_the_same_node():
     """The trunk alone would fit on the data node, beside its front it does not."""
     file = job({"name": "fcddt", "cut": 1}, {"name": "mlp", "hidden": [4096, 4096]}, "latency")
     (option,) = planner.requirement_options(file, 1)
@@ -204,7 +204,7 @@ def test_a_refusal_never_contradicts_itself():
     assert reason == f"trunk needs {both / 1e6:.0f} MB, largest free is {(tight.memory_bytes or 0) / 1e6:.0f} MB on pi"
 
 
-def test_a_shortlist_has_the_leaders_of_each_order_and_of_both_kinds():
+def test_a_shortlist_keeps_the_best_data_node_and_the_best_other_node():
     candidates = [*many(500), *(altered_profile(OWNER, node=f"pi-{i}", flops=1e9 + i) for i in range(500))]
     owners = {place.node for place in candidates if place.node.startswith("pi")}
     for objective in OBJECTIVES:

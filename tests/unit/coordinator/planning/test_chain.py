@@ -19,9 +19,9 @@ pytestmark = pytest.mark.thorough
 class Instance:
     """A small random chain: speeds of places, FLOPs and memory of blocks, bytes of cuts, links between places."""
 
-    def __init__(self, blocks, stages, speed, room, link):
+    def __init__(self, blocks, stages, speed, capacity, link):
         self.blocks, self.stages = blocks, stages
-        self.speed, self.room, self.link = speed, room, link
+        self.speed, self.room, self.link = speed, capacity, link
 
     def price(self, segment: Segment[str], before: Segment[str] | None) -> float | None:
         work = self.blocks[segment.start : segment.stop]
@@ -36,7 +36,7 @@ class Instance:
 
     def everything(self) -> list[PricedChain[str]]:
         """All plans: each block says its stage, stages do not go back; each stage that is used says its place."""
-        ways = []
+        chains = []
         n = len(self.blocks)
         for stages_of in product(range(len(self.stages)), repeat=n):
             if list(stages_of) != sorted(stages_of):
@@ -53,23 +53,23 @@ class Instance:
                     price += extra
                     segments.append(segment)
                 else:
-                    ways.append(PricedChain(price, tuple(segments)))
-        return sorted(ways, key=lambda way: way.price)
+                    chains.append(PricedChain(price, tuple(segments)))
+        return sorted(chains, key=lambda chain: chain.price)
 
 
 @st.composite
 def instances(draw) -> Instance:
-    whole = st.integers(1, 9)
+    digit = st.integers(1, 9)
     stages, names = [], []
     for stage in range(draw(st.integers(1, 4))):
         here = [f"s{stage}p{index}" for index in range(draw(st.integers(1, 3)))]
         stages.append(here)
         names += here
-    blocks = draw(st.lists(st.tuples(whole, whole, whole), min_size=1, max_size=5))
+    blocks = draw(st.lists(st.tuples(digit, digit, digit), min_size=1, max_size=5))
     return Instance(
         blocks,
         stages,
-        {name: draw(whole) for name in names},
+        {name: draw(digit) for name in names},
         {name: draw(st.integers(4, 40)) for name in names},
         {pair: draw(st.integers(0, 9)) for pair in product(names, names)},
     )
@@ -81,10 +81,10 @@ def test_dynamic_programming_equals_brute_force(instance: Instance, keep: int):
     """The cheapest plan and the runners-up, for prices that depend on the place before and do not add up over blocks."""
     found = best_chains(len(instance.blocks), instance.stages, instance.price, keep=keep)
     everything = instance.everything()
-    assert [round(way.price, 9) for way in found] == [round(way.price, 9) for way in everything[:keep]]
-    assert len({way.segments for way in found}) == len(found)
-    for way in found:
-        assert way.segments in {other.segments for other in everything}
+    assert [round(chain.price, 9) for chain in found] == [round(chain.price, 9) for chain in everything[:keep]]
+    assert len({chain.segments for chain in found}) == len(found)
+    for chain in found:
+        assert chain.segments in {other.segments for other in everything}
 
 
 def test_an_impossible_chain_has_no_plan():
@@ -97,12 +97,12 @@ def test_an_impossible_chain_has_no_plan():
     st.lists(st.integers(1, 9), min_size=1, max_size=4),
     st.integers(5, 30),
 )
-def test_greedy_gives_what_fits_and_for_one_task_the_best(needs: list[int], costs: list[int], room: int):
+def test_greedy_assignment_is_feasible_and_optimal_for_one_task(needs: list[int], costs: list[int], capacity: int):
     places = list(range(len(costs)))
 
     def price(chosen: dict[int, int]) -> float | None:
         load = [sum(needs[task] for task, at in chosen.items() if at == place) for place in places]
-        return None if max(load) > room else float(sum(needs[task] * costs[at] for task, at in chosen.items()))
+        return None if max(load) > capacity else float(sum(needs[task] * costs[at] for task, at in chosen.items()))
 
     found = assign_greedily(
         [(task, float(need)) for task, need in enumerate(needs)], dict.fromkeys(range(len(needs)), places), price
@@ -122,31 +122,31 @@ def test_greedy_gives_what_fits_and_for_one_task_the_best(needs: list[int], cost
 # -- hysteresis ----------------------------------------------------------------------------
 
 
-def ready(steady: Hysteresis, now: float, best: float, name: str = "b", current: float | None = 10.0) -> bool:
-    return steady.should_switch(now, current, best, name, margin=0.2, hold_s=60.0)
+def ready(hysteresis: Hysteresis, now: float, best: float, name: str = "b", current: float | None = 10.0) -> bool:
+    return hysteresis.should_switch(now, current, best, name, margin=0.2, hold_s=60.0)
 
 
 def test_a_small_win_never_moves_anything():
-    steady = Hysteresis()
-    assert not any(ready(steady, float(now), 8.5) for now in range(0, 1000, 10))
+    hysteresis = Hysteresis()
+    assert not any(ready(hysteresis, float(now), 8.5) for now in range(0, 1000, 10))
 
 
-def test_a_clear_win_moves_only_when_it_has_held():
-    steady = Hysteresis()
-    assert [ready(steady, now, 5.0) for now in (0.0, 30.0, 59.0, 60.0)] == [False, False, False, True]
+def test_a_clear_win_causes_a_move_only_after_the_hold_time():
+    hysteresis = Hysteresis()
+    assert [ready(hysteresis, now, 5.0) for now in (0.0, 30.0, 59.0, 60.0)] == [False, False, False, True]
 
 
-def test_a_win_that_comes_and_goes_begins_anew():
-    steady = Hysteresis()
-    assert not ready(steady, 0.0, 5.0)
-    assert not ready(steady, 50.0, 9.0)
-    assert not ready(steady, 61.0, 5.0)
-    assert ready(steady, 121.0, 5.0)
+def test_an_interrupted_win_restarts_the_hold_time():
+    hysteresis = Hysteresis()
+    assert not ready(hysteresis, 0.0, 5.0)
+    assert not ready(hysteresis, 50.0, 9.0)
+    assert not ready(hysteresis, 61.0, 5.0)
+    assert ready(hysteresis, 121.0, 5.0)
 
 
 def test_two_plans_that_take_turns_move_nothing():
-    steady = Hysteresis()
-    assert not any(ready(steady, float(now), 5.0, "b" if now % 100 else "c") for now in range(0, 2000, 50))
+    hysteresis = Hysteresis()
+    assert not any(ready(hysteresis, float(now), 5.0, "b" if now % 100 else "c") for now in range(0, 2000, 50))
 
 
 def test_a_plan_that_is_not_possible_any_more_is_left_at_once():

@@ -17,36 +17,36 @@ from fog_learning.job.sections import PlacementSection
 from fog_learning.serving.inference.split_settings import CutKeys
 
 
-def model(draw: random.Random, blocks: int) -> Export:
+def model(rng: random.Random, blocks: int) -> Export:
     cut_points = {
-        f"b{at}": CutPoint(TensorSpec(f"b{at}", "FP32", (-1, draw.choice((4, 100, 5000)))), draw.uniform(1e5, 1e8))
+        f"b{at}": CutPoint(TensorSpec(f"b{at}", "FP32", (-1, rng.choice((4, 100, 5000)))), rng.uniform(1e5, 1e8))
         for at in range(blocks)
     }
     signature = Signature(
-        (TensorSpec("x", "FP32", (-1, 1000)),), (cut_points[f"b{blocks - 1}"].tensor,), own_scale=draw.random() < 0.2
+        (TensorSpec("x", "FP32", (-1, 1000)),), (cut_points[f"b{blocks - 1}"].tensor,), own_scale=rng.random() < 0.2
     )
-    files = {name: StoredFile("0" * 64, draw.choice((10, 30))) for name in cut_points}
+    files = {name: StoredFile("0" * 64, rng.choice((10, 30))) for name in cut_points}
     return Export("float32", StoredFile("0" * 64, 100), signature, blocks=files, borders=cut_points)
 
 
-def tasks_of(draw: random.Random, count: int, blocks: int, near: bool) -> list[ServingTask]:
-    """near: ways cost next to nothing, so that long chains are the best."""
+def tasks_of(rng: random.Random, count: int, blocks: int, near: bool) -> list[ServingTask]:
+    """With `near`, links cost next to nothing, so that long chains are the best."""
     return [
         ServingTask(
             f"t{number}",
             NodeProfile(f"n{number}"),
-            draw.choice((160, 500, 10**6, 10**6)),
-            {block: draw.uniform(0.001, 0.1) for block in range(blocks) if near or draw.random() < 0.8},
+            rng.choice((160, 500, 10**6, 10**6)),
+            {block: rng.uniform(0.001, 0.1) for block in range(blocks) if near or rng.random() < 0.8},
             {
                 f"t{other}": LinkMeasurement(0.0, 1e12)
                 if near
-                else LinkMeasurement(draw.uniform(0, 0.05), draw.uniform(1e4, 1e8))
+                else LinkMeasurement(rng.uniform(0, 0.05), rng.uniform(1e4, 1e8))
                 for other in range(count)
             },
-            draw.choice((None, 0.9, 0.9, 0.1)),
-            draw.choice((0.0, 0.5)),
-            draw.random() < 0.7,
-            draw.random() < 0.9,
+            rng.choice((None, 0.9, 0.9, 0.1)),
+            rng.choice((0.0, 0.5)),
+            rng.random() < 0.7,
+            rng.random() < 0.9,
         )
         for number in range(count)
     ]
@@ -79,14 +79,12 @@ def allowed(export: Export, tasks: list[ServingTask], plan: CutKeys) -> Iterator
 def test_no_allowed_chain_is_cheaper_than_the_chosen_one(near: bool) -> None:
     lengths = set()
     for seed in range(25 if near else 120):
-        draw = random.Random(seed)
-        blocks, count = (6, 7) if near else (draw.randint(1, 5), draw.randint(1, 5))
-        export, tasks = model(draw, blocks), tasks_of(draw, count, blocks, near)
-        named = sorted(draw.sample(range(blocks - 1), draw.randint(0, min(blocks - 1, 3)))) if seed % 3 == 0 else []
-        plan = CutKeys(cut=tuple(f"b{at}" for at in named) or "auto", activations=draw.choice(("float32", "int8")))
-        rules = replace(
-            PlacementSection(), objective="latency" if near else draw.choice(("latency", "energy", "bytes"))
-        )
+        rng = random.Random(seed)
+        blocks, count = (6, 7) if near else (rng.randint(1, 5), rng.randint(1, 5))
+        export, tasks = model(rng, blocks), tasks_of(rng, count, blocks, near)
+        named = sorted(rng.sample(range(blocks - 1), rng.randint(0, min(blocks - 1, 3)))) if seed % 3 == 0 else []
+        plan = CutKeys(cut=tuple(f"b{at}" for at in named) or "auto", activations=rng.choice(("float32", "int8")))
+        rules = replace(PlacementSection(), objective="latency" if near else rng.choice(("latency", "energy", "bytes")))
         exits = [EarlyExit("b0", 0.9, 0.6)] if blocks > 1 and seed % 2 else []
         prices, chains = (
             ChainCostModel(1, export, exits, tasks, plan=plan, placement=rules, byte_inputs=False),

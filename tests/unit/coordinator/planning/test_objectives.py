@@ -1,4 +1,4 @@
-"""An objective is one row of the table: the job, the choice, the shortlist and the help read it."""
+"""An objective is one entry of `OBJECTIVES`, which the job reader, the planner and the shortlist all use."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def chosen(**placement: Any) -> PlacementPlan:
 
 
 @pytest.mark.usefixtures("calm")
-def test_a_row_is_all_that_a_new_objective_needs() -> None:
+def test_a_new_objective_needs_only_an_entry_in_the_table() -> None:
     assert chosen(objective="latency").node_by_task == {"server": "fast"}
     best = chosen(objective="calm")
     assert best.node_by_task == {"server": "slow"} and best.objective_value == pytest.approx(1.0 / best.seconds)
@@ -87,7 +87,7 @@ def test_the_price_of_each_objective_is_in_its_own_unit(objective: str, price: f
 
 
 @pytest.mark.parametrize("objective", ["energy", "bytes"])
-def test_the_seconds_tell_plans_of_equal_price_apart(objective: str) -> None:
+def test_step_time_breaks_ties_between_plans_of_equal_cost(objective: str) -> None:
     quick, slow = (
         objective_value(Cost(seconds, 30.0, 5e6), PlacementSection(objective=objective)) for seconds in (1.0, 2.0)
     )

@@ -44,8 +44,10 @@ def planned(
 
 
 def test_a_step_is_the_sum_of_its_phases_and_a_phase_its_slowest_task():
-    demands = Requirements(title="", cycle=(Phase("front", 1e9, to="trunk", bytes=1e5), Phase("trunk", 1e10)))
-    cost = step_cost(demands, {"front": [SLOW, altered_profile(SLOW, node="slower", flops=0.5e9)], "trunk": [FAST]})
+    requirements = Requirements(title="", cycle=(Phase("front", 1e9, to="trunk", bytes=1e5), Phase("trunk", 1e10)))
+    cost = step_cost(
+        requirements, {"front": [SLOW, altered_profile(SLOW, node="slower", flops=0.5e9)], "trunk": [FAST]}
+    )
     transfer = DEFAULT_MESSAGE_S + (0.01 + 0.002) / 2 + 1e5 / 1e6 + 1e5 / 1e8
     assert cost.seconds == pytest.approx(0.001 + 2.0 + transfer + 0.001 + 1.0)
     assert cost.bytes == 2e5
@@ -56,12 +58,12 @@ def test_a_step_is_the_sum_of_its_phases_and_a_phase_its_slowest_task():
 
 
 def test_tasks_on_one_node_send_nothing_over_the_network():
-    demands = Requirements(title="", cycle=(Phase("front", 1e6, to="trunk", bytes=1e6),))
-    assert step_cost(demands, {"front": [FAST], "trunk": [FAST]}).bytes == 0
-    assert step_cost(demands, {"front": [FAST], "trunk": [SLOW]}).bytes == 1e6
+    requirements = Requirements(title="", cycle=(Phase("front", 1e6, to="trunk", bytes=1e6),))
+    assert step_cost(requirements, {"front": [FAST], "trunk": [FAST]}).bytes == 0
+    assert step_cost(requirements, {"front": [FAST], "trunk": [SLOW]}).bytes == 1e6
 
 
-def test_a_cast_is_sent_once_and_unicasts_as_often_as_there_are_receivers():
+def test_a_broadcast_is_sent_once_and_a_unicast_once_per_receiver():
     once, each = (
         step_cost(
             Requirements(title="", cycle=(Phase("trunk", 0, to="front", bytes=100, cast=cast),)),
@@ -88,9 +90,9 @@ def test_cycles_that_overlap_run_at_the_pace_of_the_slowest_phase():
     assert step_cost(Requirements(title="", cycle=cycle), where).seconds == pytest.approx(11.002)
 
 
-def test_a_rounds_own_costs_are_shared_by_its_steps():
-    demands = Requirements(title="", cycle=(Phase("trunk", 0, 0),), cycles=10, round=(Phase("trunk", 1e11, 0),))
-    assert step_cost(demands, {"trunk": [FAST]}).seconds == pytest.approx(1.0)
+def test_per_round_costs_are_shared_by_the_rounds_steps():
+    requirements = Requirements(title="", cycle=(Phase("trunk", 0, 0),), cycles=10, round=(Phase("trunk", 1e11, 0),))
+    assert step_cost(requirements, {"trunk": [FAST]}).seconds == pytest.approx(1.0)
 
 
 # -- which plan ----------------------------------------------------------------------------
@@ -118,7 +120,7 @@ def test_the_choice_is_the_cheapest_of_all_cuts_and_nodes():
         assert (found[0].settings["cut"], found[0].node_by_task["trunk"]) == everything[0][1:]
 
 
-def test_a_slow_link_is_cut_where_few_bytes_cross_and_a_fast_one_where_the_nodes_do_little():
+def test_a_slow_link_gets_a_later_cut_than_a_fast_one():
     roster = [altered_profile(SLOW, node=f"pi-{n}") for n in range(2)]
     narrow = planned(job(placement={}), [altered_profile(place, bytes_s=1e5) for place in roster], [FAST])[0]
     wide = planned(job(placement={}), [altered_profile(place, bytes_s=1e9, rtt_s=0.0) for place in roster], [FAST])[0]
@@ -137,7 +139,7 @@ def test_of_u_shaped_models_the_tail_stays_on_the_nodes():
     assert sorted(plan.settings["cut"] for plan in found) == [1, 2]
 
 
-def test_memory_is_a_constraint_and_named_with_its_numbers():
+def test_memory_is_a_constraint_and_a_refusal_shows_needed_and_free_memory():
     file = job(placement={}, resources={"memory_mb": 900})
     tight = altered_profile(FAST, node="pi-1", memory_bytes=512_000_000)
     assert best_plans(
@@ -158,7 +160,7 @@ def test_one_worker_holds_both_tasks_of_a_node():
     assert planned(file, [only], [only])[0].node_by_task == {"trunk": "slow"}
 
 
-def test_fedavg_has_a_prediction_too():
+def test_fedavg_gets_a_plan_with_a_predicted_step_time():
     file = job(method={"name": "fedavg", "local_steps": 5}, placement={})
     best = planned(file, [SLOW, altered_profile(SLOW, node="other")], [altered_profile(SLOW, node="third"), FAST])[0]
     assert best.node_by_task == {"server": "fast"} and best.round_steps == 5 and best.seconds > 0
@@ -176,7 +178,7 @@ def test_fedavg_has_a_prediction_too():
         ({"method": {"name": "fcddt", "cut": "auto"}, "model": {"name": "mlp", "hidden": []}}, "method.cut"),
     ],
 )
-def test_what_cannot_be_chosen_is_refused(changes: dict[str, Any], text: str):
+def test_invalid_placement_and_automatic_cut_settings_are_refused(changes: dict[str, Any], text: str):
 
     with pytest.raises(ConfigError, match=text):
         job(**changes)

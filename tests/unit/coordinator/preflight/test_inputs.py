@@ -1,4 +1,4 @@
-"""The scale of a job's inputs: made of what the nodes tell, fixed when the job begins, the same for all who come later."""
+"""A job's input scale is computed from the nodes' summaries, fixed at the start, and kept for late joiners."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ JOB: dict[str, Any] = {
 
 @dataclass
 class Owner(FakeNode):
-    """A node that tells these examples until its tasks are live, as a worker does."""
+    """A node that reports these examples until its tasks are live, as a worker does."""
 
     examples: ExampleSummary | None = None
 
@@ -35,7 +35,7 @@ def examples(rows: int, mean: float, *features: str, deviation: float = 1.0) -> 
     return ExampleSummary((2,), features or ("a", "b"), ("cat", "dog"), moments=found)
 
 
-def begun(*nodes: Owner, **data: Any) -> CoordinatorWorld:
+def started_world(*nodes: Owner, **data: Any) -> CoordinatorWorld:
     world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *nodes)
     world.run(1.0)
     world.submit(**{**JOB, "data": {**JOB["data"], **data}})
@@ -49,29 +49,29 @@ def join(world: CoordinatorWorld, late: Owner) -> None:
     world.run(3.0)
 
 
-def told(node: FakeNode) -> Inputs | None:
+def inputs_of(node: FakeNode) -> Inputs | None:
     return node.jobs["digits"].inputs
 
 
-def test_the_scale_is_that_of_all_rows_and_every_node_hears_it():
+def test_the_scale_is_computed_over_all_rows_and_sent_to_every_node():
     nodes = (
         Owner("pi-1", examples=examples(30, 0.0)),
         Owner("pi-2", examples=examples(90, 4.0)),
         Owner("pi-3", examples=ExampleSummary((2,), ("a", "b"))),
     )
-    world = begun(*nodes)
+    world = started_world(*nodes)
     assert world.status()["state"] == "running"
-    inputs = told(nodes[0])
+    inputs = inputs_of(nodes[0])
     assert inputs is not None and (inputs.features, inputs.classes) == (("a", "b"), ("cat", "dog"))
     assert inputs.shift == pytest.approx((3.0, -3.0))
     assert inputs.divide == pytest.approx((2.0, 2.0)), "variance 1 inside the nodes, 3 between them"
-    assert told(nodes[1]) == told(nodes[2]) == inputs
+    assert inputs_of(nodes[1]) == inputs_of(nodes[2]) == inputs
 
 
-def test_every_task_hears_how_many_rows_a_slot_had_when_the_job_began():
+def test_every_task_learns_how_many_rows_each_slot_had_when_the_job_began():
     rows = {slot: 30 + slot for slot in range(2)}
     nodes = [Owner(f"pi-{slot + 1}", examples=replace(examples(30, 0.0), rows=rows)) for slot in range(2)]
-    world = begun(*nodes)
+    world = started_world(*nodes)
     placement = nodes[0].jobs["digits"].placement
     assert placement is not None
     assert {peer.slot: peer.examples for peer in placement.tasks if peer.slot >= 0} == rows
@@ -85,67 +85,69 @@ def test_every_task_hears_how_many_rows_a_slot_had_when_the_job_began():
     )
 
 
-def test_a_column_whose_differences_the_common_scale_loses_on_a_node_is_said():
-    world = begun(
+def test_a_column_that_the_common_scale_flattens_on_a_node_is_logged():
+    world = started_world(
         Owner("pi-1", examples=examples(30, 0.0)),
         Owner("pi-2", examples=examples(30, 1e9)),
         Owner("pi-3", examples=examples(30, 1e5)),
     )
     texts = [event["text"] for event in world.reply_body("job.logs", job="digits")["events"]]
-    said = [text for text in texts if "after scaling, all its samples have nearly the same a, b" in text]
-    assert [text.split(":")[0] for text in said] == ["pi-1", "pi-2", "pi-3"]
-    calm = begun(Owner("pi-1", examples=examples(30, 0.0)), Owner("pi-2", examples=examples(30, 1e5)))
+    warnings = [text for text in texts if "after scaling, all its samples have nearly the same a, b" in text]
+    assert [text.split(":")[0] for text in warnings] == ["pi-1", "pi-2", "pi-3"]
+    calm = started_world(Owner("pi-1", examples=examples(30, 0.0)), Owner("pi-2", examples=examples(30, 1e5)))
     assert not any("after scaling" in event["text"] for event in calm.reply_body("job.logs", job="digits")["events"])
 
 
-def test_it_stays_for_late_joiners_for_restarted_workers_and_over_a_restart_of_the_coordinator():
+def test_the_scale_is_kept_for_late_joiners_and_across_restarts():
     first = Owner("pi-1", examples=examples(30, 0.0))
-    world = begun(first)
-    inputs = told(first)
+    world = started_world(first)
+    inputs = inputs_of(first)
     late = Owner("pi-2", examples=examples(900, 50.0))
     world.kill_core()
     world.start_core()
     join(world, late)
     first.restart_worker(world.now, "digits")
     world.run(3.0)
-    assert inputs is not None and told(first) == told(late) == inputs
+    assert inputs is not None and inputs_of(first) == inputs_of(late) == inputs
     assert late.tasks("digits")
 
 
-def test_other_columns_are_refused_with_the_nodes_that_have_them():
-    world = begun(Owner("pi-1", examples=examples(30, 0.0)), Owner("pi-2", examples=examples(30, 0.0, "a", "c")))
+def test_mismatched_columns_fail_the_job_and_name_their_nodes():
+    world = started_world(
+        Owner("pi-1", examples=examples(30, 0.0)), Owner("pi-2", examples=examples(30, 0.0, "a", "c"))
+    )
     status = world.status()
     assert status["state"] == "failed"
     assert "pi-1 has columns b besides the common ones; pi-2 has columns c besides the common ones" in status["line"]
 
 
 def test_a_late_joiner_with_other_columns_takes_no_part_and_is_told_why():
-    world = begun(Owner("pi-1", examples=examples(30, 0.0)))
+    world = started_world(Owner("pi-1", examples=examples(30, 0.0)))
     late = Owner("pi-2", examples=examples(30, 0.0, "b", "c"))
     join(world, late)
     assert not late.tasks("digits")
     assert any("its examples have columns c besides the common ones" in str(wait) for wait in world.status()["waits"])
 
 
-def test_without_a_node_that_may_tell_its_means_the_job_says_what_to_do():
-    world = begun(Owner("pi-1", examples=ExampleSummary((2,), ("a", "b"))), min_rows=50)
+def test_a_job_says_what_to_do_if_no_node_has_enough_rows_to_report_its_means():
+    world = started_world(Owner("pi-1", examples=ExampleSummary((2,), ("a", "b"))), min_rows=50)
     assert "no node has the 50 training examples (data.min_rows)" in world.status()["line"]
 
 
-def test_one_node_with_bytes_and_one_with_other_values_of_a_known_set_are_refused():
+def test_byte_data_on_one_node_and_other_values_on_another_are_refused():
     default, other = (
         ExampleSummary((2,), shift=(33.0,), divide=(78.0,)),
         ExampleSummary((2,), moments=Moments(30, 30, (0.1, 0.1), (1.0, 1.0))),
     )
     assert (
         "pi-1 has bytes; pi-2 has other values"
-        in begun(Owner("pi-1", examples=default), Owner("pi-2", examples=other)).status()["line"]
+        in started_world(Owner("pi-1", examples=default), Owner("pi-2", examples=other)).status()["line"]
     )
 
 
-def test_per_node_the_job_notes_each_nodes_numbers_also_of_late_joiners():
+def test_per_node_scaling_records_each_nodes_scale_including_late_joiners():
     nodes = Owner("pi-1", examples=examples(30, 1.0)), Owner("pi-2", examples=ExampleSummary((2,), ("a", "b")))
-    world = begun(*nodes, scale="per_node")
+    world = started_world(*nodes, scale="per_node")
     late = Owner("pi-3", examples=examples(40, 7.0))
     join(world, late)
     for _ in range(7):
@@ -181,8 +183,8 @@ def test_data_of_another_kind_has_a_scale_and_columns_of_its_own():
     world.run(1.0)
     world.submit(**{**JOB, **KINDS})
     world.run(3.0)
-    inputs = told(nodes[0])
-    assert inputs is not None and told(nodes[1]) == inputs
+    inputs = inputs_of(nodes[0])
+    assert inputs is not None and inputs_of(nodes[1]) == inputs
     assert (inputs.features, inputs.shift) == (("a", "b"), (4.0, -4.0))
     assert {name: (each.features, each.shift) for name, each in inputs.others.items()} == {
         "steps": (("x", "y", "z"), (1.0, 2.0, 3.0))

@@ -1,4 +1,4 @@
-"""The description of a result's model: a model takes what its nodes saw, the job's inputs are whole examples."""
+"""The model card of a result describes the inputs that the model takes, which may be a view of the job's inputs."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from fog_coordinator.registry.model_card import build_model_card
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
 
-WHOLE = Inputs((3,), (1.0, 2.0, 3.0), (4.0, 5.0, 6.0), features=("a", "b", "c"))
+FULL_INPUTS = Inputs((3,), (1.0, 2.0, 3.0), (4.0, 5.0, 6.0), features=("a", "b", "c"))
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ WHOLE = Inputs((3,), (1.0, 2.0, 3.0), (4.0, 5.0, 6.0), features=("a", "b", "c"))
         ),
     ],
 )
-def test_the_inputs_are_whole_examples_and_each_source_says_what_it_sees(
+def test_a_multi_source_card_has_the_full_inputs_and_each_sources_channels(
     data: dict[str, Any], sources: dict[str, SourceInputs]
 ):
     spec = {
@@ -37,7 +37,19 @@ def test_the_inputs_are_whole_examples_and_each_source_says_what_it_sees(
         "evaluation": {"where": "none"},
     }
     job = Job(
-        "sides-1", "sides", "", "", spec, "fpl", "junction", True, 3, 0.0, 0, inputs=WHOLE, roster=["pi-2", "pi-1"]
+        "sides-1",
+        "sides",
+        "",
+        "",
+        spec,
+        "fpl",
+        "junction",
+        True,
+        3,
+        0.0,
+        0,
+        inputs=FULL_INPUTS,
+        roster=["pi-2", "pi-1"],
     )
     found = build_model_card(JobEntry(job, parse_job_spec))
-    assert (found.inputs, found.sources, list(found.sources)) == (WHOLE, sources, list(sources))
+    assert (found.inputs, found.sources, list(found.sources)) == (FULL_INPUTS, sources, list(sources))

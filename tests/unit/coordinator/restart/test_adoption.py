@@ -15,7 +15,7 @@ from support.running_jobs import idle_world, trained_world
 from support.stand_ins import CoordinatorWorld, FakeNode
 
 
-def forget(world: CoordinatorWorld, secret: str = "") -> None:
+def lose_journal(world: CoordinatorWorld, secret: str = "") -> None:
     """The coordinator begins anew without its state."""
     world.kill_core()
     world.journal_rows = {}
@@ -24,7 +24,7 @@ def forget(world: CoordinatorWorld, secret: str = "") -> None:
         world.core = Core("another", {}, world.rules, secret=secret)
 
 
-def go_back(world: CoordinatorWorld) -> None:
+def restore_old_journal(world: CoordinatorWorld) -> None:
     """The coordinator begins anew with a copy of its state; the nodes know newer views."""
     rows = copy.deepcopy(world.journal_rows)
     for _ in range(3):
@@ -42,7 +42,7 @@ def workers(world: CoordinatorWorld) -> dict[str, tuple[int, float]]:
 def test_a_job_is_taken_over_with_its_table():
     world = trained_world()
     before, running = world.status(), workers(world)
-    forget(world)
+    lose_journal(world)
     world.run(3.0)
     after = world.status()
     for key in ("state", "view", "nodes", "buddies", "submitted_at"):
@@ -54,17 +54,17 @@ def test_a_job_is_taken_over_with_its_table():
     assert world.core is not None and not world.core.validate_state()
     world.kill("cloud-1")
     world.run(40.0)
-    assert world.live_tasks()["server"] != "cloud-1", "the server moves to the copy of its Saves"
+    assert world.live_tasks()["server"] != "cloud-1", "the server moves to the copy of its checkpoints"
 
 
-def test_a_task_that_was_away_when_the_state_was_lost_is_back_as_itself():
+def test_a_task_offline_while_the_journal_was_lost_returns_as_the_same_instance():
     """A peer of gossip that counts as another one from then on waits for ever for the others."""
     world = trained_world()
     since = {task["task"]: task["since"] for task in world.status()["tasks"]}
     world.kill("pi-2")
     world.run(20.0)
     assert "trainer-1" not in world.live_tasks()
-    forget(world)
+    lose_journal(world)
     world.run(15.0)
     assert "trainer-1" not in world.live_tasks()
     world.nodes["pi-2"].up = True  # only its network was down
@@ -76,7 +76,7 @@ def test_a_task_that_was_away_when_the_state_was_lost_is_back_as_itself():
 def test_a_table_that_this_coordinator_did_not_make_is_left_alone_and_shown():
     world = trained_world()
     running = workers(world)
-    forget(world, secret="another password")
+    lose_journal(world, secret="another password")
     world.run(30.0)
     assert world.reply_body("job.list")["jobs"] == []
     assert workers(world) == running
@@ -112,7 +112,7 @@ def test_a_job_that_ended_long_ago_is_not_taken_over():
     assert "digits" not in [job["job"] for job in world.reply_body("job.list")["jobs"]]
 
 
-def test_an_earlier_job_of_the_same_name_gives_no_table():
+def test_the_table_of_an_earlier_job_of_the_same_name_is_not_adopted():
     world = idle_world(rules=Rules(keep_jobs=1))
     world.submit()
     world.run(2.0)
@@ -142,17 +142,17 @@ def test_an_earlier_job_of_the_same_name_gives_no_table():
     assert all(task["live"] for task in world.status()["tasks"])
 
 
-@pytest.mark.parametrize(("verb", "arguments"), [("job.stop", {}), ("job.cancel", {"keep": True})])
-def test_a_job_that_is_ended_while_its_newer_table_is_on_the_way_ends(verb: str, arguments: dict[str, Any]):
+@pytest.mark.parametrize(("command", "arguments"), [("job.stop", {}), ("job.cancel", {"keep": True})])
+def test_a_stop_requested_before_a_newer_table_is_adopted_still_takes_effect(command: str, arguments: dict[str, Any]):
     world = trained_world()
-    go_back(world)
-    assert world.reply_body(verb, job="digits", **arguments)["state"] == "running"
+    restore_old_journal(world)
+    assert world.reply_body(command, job="digits", **arguments)["state"] == "running"
     world.run(3.0)
     assert any("taken over from" in event["text"] for event in world.reply_body("job.logs", job="digits")["events"])
     assert world.nodes["cloud-1"].jobs["digits"].placement.stop, "the root is asked for its model"
 
 
-def crowd() -> CoordinatorWorld:
+def world_with_partial_tables() -> CoordinatorWorld:
     """A job of which pi-3 and pi-4 know only their own rows."""
     world = CoordinatorWorld(
         FakeNode("cloud-1", "cloud", "cloud"), *(FakeNode(f"pi-{n}") for n in range(1, 5)), rules=Rules(inline_rows=1)
@@ -166,11 +166,11 @@ def crowd() -> CoordinatorWorld:
     return world
 
 
-def test_an_unknown_job_waits_for_a_node_with_the_whole_table_and_says_so():
-    world = crowd()
+def test_an_unknown_job_waits_visibly_for_a_node_with_the_full_table():
+    world = world_with_partial_tables()
     for name in ("cloud-1", "pi-1", "pi-2"):
         world.kill(name)
-    forget(world)
+    lose_journal(world)
     world.run(30.0)
     assert "it is taken over when cloud-1 or pi-1 is back" in str(world.reply_body("node.list"))
     world.nodes["pi-2"].up = True
@@ -178,7 +178,7 @@ def test_an_unknown_job_waits_for_a_node_with_the_whole_table_and_says_so():
     assert len(world.status()["tasks"]) == 5
 
 
-def restore_without_keepers(world: CoordinatorWorld, rows: Any) -> None:
+def restore_without_full_tables(world: CoordinatorWorld, rows: Any) -> None:
     """The coordinator begins with a backup while all nodes with the whole table are away."""
     world.kill_core()
     for name in ("cloud-1", "pi-1", "pi-2"):
@@ -188,35 +188,36 @@ def restore_without_keepers(world: CoordinatorWorld, rows: Any) -> None:
     world.run(40.0)
 
 
-def test_a_part_of_a_newer_table_counts_when_the_whole_does_not_come():
-    world = crowd()
+def test_a_partial_newer_table_is_adopted_if_the_full_one_does_not_arrive():
+    world = world_with_partial_tables()
     rows = copy.deepcopy(world.journal_rows)
     world.nodes["pi-4"].restart_worker(world.now, "digits")
     world.run(2.0)
     view, running = world.status()["view"], workers(world)["pi-4"]
-    restore_without_keepers(world, rows)
+    restore_without_full_tables(world, rows)
     assert world.nodes["pi-4"].jobs["digits"].placement.view > view
     assert (world.live_tasks()["trainer-3"], workers(world)["pi-4"]) == ("pi-4", running)
 
 
-def test_a_part_that_would_leave_a_slot_without_its_task_does_not_count():
-    world = crowd()
+def test_a_partial_table_that_would_leave_a_slot_without_a_task_is_ignored():
+    world = world_with_partial_tables()
     rows = copy.deepcopy(world.journal_rows)
     world.nodes["pi-4"].restart_worker(world.now, "digits")
     world.run(2.0)
-    told = world.nodes["pi-4"].jobs["digits"]
+    desired_job = world.nodes["pi-4"].jobs["digits"]
     joined_later = tuple(
-        replace(peer, task="trainer-40", slot=40) if peer.node == "pi-4" else peer for peer in told.placement.tasks
+        replace(peer, task="trainer-40", slot=40) if peer.node == "pi-4" else peer
+        for peer in desired_job.placement.tasks
     )
-    part = replace(told.placement, tasks=joined_later, slots=41)
+    part = replace(desired_job.placement, tasks=joined_later, slots=41)
     world.nodes["pi-4"].jobs["digits"] = replace(
-        told, placement=part, mac=TableMac("").compute(replace(told, placement=part))
+        desired_job, placement=part, mac=TableMac("").compute(replace(desired_job, placement=part))
     )
-    restore_without_keepers(world, rows)
+    restore_without_full_tables(world, rows)
     assert world.core is not None and not world.core.validate_state()
 
 
 @pytest.mark.parametrize("forged", [{"spec": {"a": {1: 2}}}, {"mac": "ä"}])
-def test_a_forged_table_does_not_fit_and_is_no_fault(forged: dict[str, Any]):
-    told = trained_world().nodes["pi-1"].jobs["digits"]
-    assert TableMac("").verify(told) and not TableMac("").verify(replace(told, **forged))
+def test_a_forged_table_fails_verification_without_raising(forged: dict[str, Any]):
+    desired_job = trained_world().nodes["pi-1"].jobs["digits"]
+    assert TableMac("").verify(desired_job) and not TableMac("").verify(replace(desired_job, **forged))

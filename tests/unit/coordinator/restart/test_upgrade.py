@@ -35,7 +35,7 @@ def test_a_job_of_an_earlier_version_goes_on():
     world.boot("pi-2")
     world.run(3.0)
     assert world.nodes["pi-2"].incarnations["digits"] > 1, (
-        "a worker without the Saves of the last one must not pass for it"
+        "a worker without the checkpoints of the last one must not pass for it"
     )
     assert len(world.live_tasks()) == 4
 

@@ -1,4 +1,4 @@
-"""The coordinator's client of dynamic security against a model of the plugin, over a way that loses messages."""
+"""The client of Mosquitto's dynamic security plugin, against a model of the plugin over a lossy connection."""
 
 from __future__ import annotations
 
@@ -44,17 +44,17 @@ def entry(clients: dict[str, Any], user: str) -> str | None:
 
 
 @given(st.lists(STEPS, max_size=25))
-def test_the_broker_ends_as_wished_and_no_confirmation_is_false(steps: list[tuple[str, str]]):
-    users, clients, wishes = BrokerUsers(True, "n", out := EffectQueue()), dict[str, Any](), dict[str, str | None]()
+def test_the_broker_converges_to_the_desired_users_and_no_confirmation_is_false(steps: list[tuple[str, str]]):
+    users, clients, desired = BrokerUsers(True, "n", out := EffectQueue()), dict[str, Any](), dict[str, str | None]()
     users.on_connected()
     for number, (step, user) in enumerate([*steps, *[("turn", "")] * 4]):
         now = number * RETRY_S
         if step.startswith("invite"):
             users.add_temporary_user(user, TemporaryUser(step, ("up",), ("down",)))
-            wishes[user] = step
+            desired[user] = step
         elif step in ("block", "remove"):
             getattr(users, step)(user)
-            wishes[user] = BLOCKED_MARKER if step == "block" else None
+            desired[user] = BLOCKED_MARKER if step == "block" else None
         elif step == "broker forgets":
             clients.clear()
             users.on_disconnected()
@@ -65,8 +65,8 @@ def test_the_broker_ends_as_wished_and_no_confirmation_is_false(steps: list[tupl
                 answer = performed(clients, batch)
                 if step == "turn":
                     users.on_response(now, answer)
-        assert all(entry(clients, name) == wish for name, wish in wishes.items() if users.is_confirmed(name))
-    assert all(map(users.is_confirmed, wishes)) and users.next_timer() is None and users.problems(1e9) == []
+        assert all(entry(clients, name) == expected for name, expected in desired.items() if users.is_confirmed(name))
+    assert all(map(users.is_confirmed, desired)) and users.next_timer() is None and users.problems(1e9) == []
 
 
 def test_a_silent_broker_is_asked_again_and_named():
@@ -81,7 +81,7 @@ def test_a_silent_broker_is_asked_again_and_named():
             users.on_response(3.0, payload)
 
 
-def test_another_broker_is_sent_nothing():
+def test_a_broker_without_dynamic_security_is_sent_nothing():
     users = BrokerUsers(False, "n", out := EffectQueue())
     users.on_connected()
     users.block("a")
@@ -89,7 +89,7 @@ def test_another_broker_is_sent_nothing():
     assert (out.take(), users.next_timer(), users.is_confirmed("a"), users.problems(1e9)) == ([], None, False, [])
 
 
-def test_a_new_core_bars_revoked_nodes_and_devices_again_whatever_its_file_says():
+def test_a_new_core_blocks_revoked_nodes_and_devices_despite_its_configuration():
     camera, nodes = NodeRecord("thing", "home", device=True), {"pi-1": NodeRecord("edge", "home")}
     options = {"nodes": nodes | {"cam-1": camera, "cam-2": camera}, "credentials": Credentials(dynamic_security=True)}
     first, tables, clients = Core("first", **options), dict[str, Any](), dict[str, Any]()
@@ -99,7 +99,7 @@ def test_a_new_core_bars_revoked_nodes_and_devices_again_whatever_its_file_says(
         tables.setdefault(row.table, []).append((row.key, row.body))
     core = Core("second", tables, **options)
 
-    def barred() -> list[str]:
+    def blocked_users() -> list[str]:
         for _ in range(3):
             core.broker_users.on_timer(0.0)
             for batch in (effect for effect in core.take_effects() if isinstance(effect, SendToBroker)):
@@ -107,26 +107,26 @@ def test_a_new_core_bars_revoked_nodes_and_devices_again_whatever_its_file_says(
         return sorted(clients)
 
     core.broker_users.on_connected()
-    assert barred() == ["cam-1", "pi-1"] and core.node_table.records.exclusion_reason("pi-1") == "revoked"
+    assert blocked_users() == ["cam-1", "pi-1"] and core.node_table.records.exclusion_reason("pi-1") == "revoked"
     core.admit_node(0.0, "cam-1", camera)
-    assert barred() == ["pi-1"]
+    assert blocked_users() == ["pi-1"]
 
 
-def test_a_device_of_the_file_that_the_broker_bars_stays_revoked_without_the_journal():
+def test_a_configured_device_blocked_at_the_broker_stays_revoked_without_a_journal():
     camera = NodeRecord("thing", "home", device=True)
     core = Core("new", nodes={"cam-1": camera, "cam-2": camera}, credentials=Credentials(dynamic_security=True))
     clients = {name: {"username": name, "textname": BLOCKED_MARKER, "disabled": True} for name in ("cam-1", "pi-1")}
 
-    def turns() -> None:
+    def synchronise() -> None:
         for _ in range(3):
             core.broker_users.on_timer(0.0)
             for batch in [effect for effect in core.take_effects() if isinstance(effect, SendToBroker)]:
                 core.on_broker_users(0.0, performed(clients, batch))
 
     core.broker_users.on_connected()
-    turns()
+    synchronise()
     assert sorted(clients) == ["cam-1", "pi-1"]
     assert [(device.name, device.infer) for device in list_devices(core).devices] == [("cam-1", False), ("cam-2", True)]
     add_devices(core, 0.0, "ada", AddDevices(devices=("cam-1",), site="home"))
-    turns()
+    synchronise()
     assert sorted(clients) == ["pi-1"]

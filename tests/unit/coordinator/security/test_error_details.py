@@ -37,7 +37,7 @@ def report(*cells: str) -> WorkerState:
     )
 
 
-def test_each_short_text_becomes_its_own_full_text_wherever_a_reply_has_it() -> None:
+def test_redacted_errors_are_replaced_by_their_full_texts_throughout_a_reply() -> None:
     state, table = report("kestrel", "finch", "kestrel"), ErrorDetailsTable()
     table.receive(COORDINATOR, "pi", None, state)
     reply = table.with_full_texts(Reply("1", {"jobs": [state]}, error=f"pi: {state.problems[1]}; and more"))

@@ -24,10 +24,10 @@ def world() -> CoordinatorWorld:
     return world
 
 
-def ask(world: CoordinatorWorld, user: str, verb: str, id: str = "", **arguments: Any) -> Reply:
+def ask(world: CoordinatorWorld, user: str, command: str, id: str = "", **arguments: Any) -> Reply:
     assert world.core is not None
     request_dispatch.handle_request(
-        world.core, world.now, user, "s1", Request(id or f"{user}-{verb}-{len(world.replies)}", verb, arguments)
+        world.core, world.now, user, "s1", Request(id or f"{user}-{command}-{len(world.replies)}", command, arguments)
     )
     world.perform_effects()
     return world.replies[-1]
@@ -38,10 +38,10 @@ def log(world: CoordinatorWorld) -> list[tuple[str, str, str, int]]:
     return [(entry.user, entry.verb, entry.what, entry.times) for entry in entries]
 
 
-def test_each_role_may_do_its_own(world: CoordinatorWorld):
+def test_each_role_may_send_only_its_permitted_requests(world: CoordinatorWorld):
     assert ask(world, "ben", "job.submit", spec=SPEC).exit_code == 0
     assert ask(world, "eve", "job.status", job="digits").exit_code == 0
-    for user, verb, arguments, said in (
+    for user, command, arguments, expected in (
         (
             "eve",
             "job.submit",
@@ -52,8 +52,8 @@ def test_each_role_may_do_its_own(world: CoordinatorWorld):
         ("mallory", "ping", {}, "user 'mallory' is not an operator of this fleet"),
         ("pi-1", "job.list", {}, "'pi-1' is a node, and nodes may not send requests to the coordinator"),
     ):
-        reply = ask(world, user, verb, **arguments)
-        assert reply.exit_code == 4 and said in reply.error, reply.error
+        reply = ask(world, user, command, **arguments)
+        assert reply.exit_code == 4 and expected in reply.error, reply.error
         assert "\n" not in reply.error
     assert ask(world, "ada", "job.submit", spec={**SPEC, "name": "hers"}).exit_code == 0
     assert "may change its own jobs only" in ask(world, "ben", "job.cancel", job="hers").error
@@ -63,17 +63,17 @@ def test_each_role_may_do_its_own(world: CoordinatorWorld):
 
 def test_only_its_owner_or_an_admin_pauses_resumes_and_removes_a_job(world: CoordinatorWorld):
     ask(world, "ada", "job.submit", spec=SPEC)
-    for verb in ("job.pause", "job.resume", "job.cancel", "job.rm"):
-        assert "needs the role submit" in ask(world, "eve", verb, job="digits").error
-        assert "its own jobs only" in ask(world, "ben", verb, job="digits").error
-        assert [ask(world, "ada", verb, id=verb, job="digits").exit_code for _ in range(2)] == [0, 0], (
+    for command in ("job.pause", "job.resume", "job.cancel", "job.rm"):
+        assert "needs the role submit" in ask(world, "eve", command, job="digits").error
+        assert "its own jobs only" in ask(world, "ben", command, job="digits").error
+        assert [ask(world, "ada", command, id=command, job="digits").exit_code for _ in range(2)] == [0, 0], (
             "fogctl may repeat a request"
         )
-        assert log(world)[-3:] == [(user, verb, "digits", 1) for user in ("eve", "ben", "ada")]
+        assert log(world)[-3:] == [(user, command, "digits", 1) for user in ("eve", "ben", "ada")]
     assert ask(world, "ada", "job.rm", job="digits").exit_code == 2
 
 
-def test_an_admin_removes_a_node_with_its_record_unless_the_configuration_has_it():
+def test_removing_a_node_deletes_its_record_unless_the_configuration_has_it():
     world = CoordinatorWorld(operators=ROLES, nodes={"pi-1": NodeRecord("fog", "home")})
     for node, stays in (("pi-1", True), ("pi-2", False)):
         ask(world, "ada", "node.set", node=node, tier="thing", site="home")
@@ -111,49 +111,49 @@ def test_the_log_names_the_job_that_was_made(world: CoordinatorWorld):
         assert ask(world, user, "job.submit", spec=SPEC).exit_code == 0
         made = world.replies[-1].body.job
         assert ask(world, "ada", "job.cancel", job=made, keep=False).exit_code == 0
-    assert [what for _, verb, what, _ in log(world) if verb == "job.submit"] == ["digits", "digits-2"]
+    assert [what for _, command, what, _ in log(world) if command == "job.submit"] == ["digits", "digits-2"]
 
 
 def test_a_request_with_the_id_of_another_is_logged_all_the_same():
-    kept = AuditTrail((), EffectQueue())
+    trail = AuditTrail((), EffectQueue())
     asked = [("node.drain", "pi-1"), ("node.drain", "pi-1 undo=True"), ("node.drain", "pi-1"), ("job.cancel", "digits")]
-    for verb, what in asked:
-        kept.record_change(0.0, "ada", "r1", verb, what)
-    assert [(entry.verb, entry.what) for entry in kept.last_entries(10)] == asked
+    for command, what in asked:
+        trail.record_change(0.0, "ada", "r1", command, what)
+    assert [(entry.verb, entry.what) for entry in trail.last_entries(10)] == asked
 
 
-def test_nobody_pushes_the_log_out_by_asking_often(monkeypatch: pytest.MonkeyPatch):
+def test_repeated_refusals_do_not_push_entries_out_of_the_audit_log(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(audit, "MAX_ENTRIES", 10)
-    kept = AuditTrail((), out := EffectQueue())
-    kept.record_change(0.0, "ada", "r1", "node.drain", "pi-1")
+    trail = AuditTrail((), out := EffectQueue())
+    trail.record_change(0.0, "ada", "r1", "node.drain", "pi-1")
     writes = 0
     for number in range(1000):
-        kept.record_refusal(number / 100, "mallory", "job.cancel", f"job-{number}\x1b[2J", "no")
+        trail.record_refusal(number / 100, "mallory", "job.cancel", f"job-{number}\x1b[2J", "no")
         writes += len(out.take())
     assert writes <= 11
-    drained, refused = kept.last_entries(100)
+    drained, refused = trail.last_entries(100)
     assert (drained.user, refused.times, refused.what) == ("ada", 1000, "job-0\N{REPLACEMENT CHARACTER}[2J")
 
 
 def test_the_log_is_bounded_in_memory_and_in_the_journal(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(audit, "MAX_ENTRIES", 10)
-    kept, table = AuditTrail((), out := EffectQueue()), {}
+    trail, table = AuditTrail((), out := EffectQueue()), {}
     for number in range(35):
-        kept.record_change(number, "ada", f"r{number}", "node.drain", f"pi-{number}")
+        trail.record_change(number, "ada", f"r{number}", "node.drain", f"pi-{number}")
         (row,) = out.take()[0].rows
         assert row.body is not None
         table[row.key] = row.body
-    assert [entry.what for entry in kept.last_entries(100)] == [f"pi-{number}" for number in range(25, 35)]
-    assert AuditTrail(table.values(), out).last_entries(100) == kept.last_entries(100)
+    assert [entry.what for entry in trail.last_entries(100)] == [f"pi-{number}" for number in range(25, 35)]
+    assert AuditTrail(table.values(), out).last_entries(100) == trail.last_entries(100)
 
 
-def test_made_up_verbs_are_one_entry(world: CoordinatorWorld):
+def test_unknown_commands_share_one_audit_entry(world: CoordinatorWorld):
     for number in range(20):
         ask(world, "mallory", f"verb-{number}")
-    assert [(user, verb, times) for user, verb, _, times in log(world)] == [("mallory", "unknown", 20)]
+    assert [(user, command, times) for user, command, _, times in log(world)] == [("mallory", "unknown", 20)]
 
 
-def test_an_open_fleet_asks_no_role():
+def test_an_open_fleet_requires_no_role():
     world = CoordinatorWorld(FakeNode("pi-1"))
     world.run(1.0)
     assert ask(world, "anybody", "node.drain", node="pi-1").exit_code == 0

@@ -1,4 +1,4 @@
-"""The cuts of a serving job in the coordinator's core, between agents without processes: what nodes may claim, a lost journal, and growth."""
+"""How the core splits a served model over fake nodes: false reports, a lost journal, and scaling."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ from support.stand_ins import CoordinatorWorld, FakeNode
 
 
 @dataclass
-class Claimant(FakeNode):
-    """Its task says `state`."""
+class ReportingNode(FakeNode):
+    """A node whose task reports `state`."""
 
     state: ServingState | None = None
 
@@ -46,9 +46,11 @@ class LargeWorld(CoordinatorWorld):
 
 def split(entries: int = 1, placement: dict[str, Any] | None = None, **keys: Any) -> CoordinatorWorld:
     """Each site has ten entries and an edge node."""
-    things = [Claimant(f"pi-{number}", "thing", f"site-{number // 10}") for number in range(entries)]
-    edges = [Claimant(f"edge-{number}", "edge", f"site-{number}") for number in range(-(-entries // 10))]
-    world = (CoordinatorWorld if entries == 1 else LargeWorld)(*things, *edges, Claimant("cloud-1", "cloud", "cloud"))
+    things = [ReportingNode(f"pi-{number}", "thing", f"site-{number // 10}") for number in range(entries)]
+    edges = [ReportingNode(f"edge-{number}", "edge", f"site-{number}") for number in range(-(-entries // 10))]
+    world = (CoordinatorWorld if entries == 1 else LargeWorld)(
+        *things, *edges, ReportingNode("cloud-1", "cloud", "cloud")
+    )
     world.run(1.0)
     world.core.models.add(replace(standin_version(BLOCKS.full_model), exports={"float32": BLOCKS.export}))
     sections = {"method": {"name": "serve", "cut": "b2", **keys}, "nodes": {"select": {"tier": ["thing"]}}}
@@ -81,15 +83,15 @@ def test_a_helper_that_forgets_its_failure_is_not_tried_again_at_once():
     assert tried[:4] == ["cloud-1", "edge-0", "", "cloud-1"] and len(tried) <= 6
 
 
-def test_an_entry_keeps_few_chains_whatever_it_says():
-    world, draw, seen = split(cut="auto", placement={"hold_s": 0}), random.Random(0), set()
+def test_an_entry_keeps_a_bounded_number_of_chains_whatever_it_reports():
+    world, rng, seen = split(cut="auto", placement={"hold_s": 0}), random.Random(0), set()
     links = dict.fromkeys(("segment-edge-0", "segment-cloud-1"), LinkMeasurement(0.0, 1e12))
     for _ in range(25):
         seen |= {chain.key for chain in chains(world)}
         for node in world.nodes.values():
             node.state = ServingState(
                 split=SplitState(
-                    {1: {block: draw.random() ** 8 for block in range(4)}}, links, draining_chains=tuple(seen)
+                    {1: {block: rng.random() ** 8 for block in range(4)}}, links, draining_chains=tuple(seen)
                 )
             )
         world.run(2.0, 0.25)
@@ -98,32 +100,33 @@ def test_an_entry_keeps_few_chains_whatever_it_says():
 
 
 @pytest.mark.parametrize("objective", ["latency", "energy"])
-def test_absurd_figures_raise_nowhere(objective: str):
-    world, draw = split(cut="auto", placement={"hold_s": 0, "objective": objective}), random.Random(0)
+def test_extreme_reported_values_raise_no_exception(objective: str):
+    world, rng = split(cut="auto", placement={"hold_s": 0, "objective": objective}), random.Random(0)
     amounts, counts = (0.0, 5e-324, 1.0, float(MAX_SAFE_INTEGER)), (0, 1, MAX_SAFE_INTEGER)
     for _ in range(25):
         for node in world.nodes.values():
             block_s = {
-                version: {block: draw.choice(amounts) for block in (0, 1, 2, 3, 1000) if draw.random() < 0.9}
+                version: {block: rng.choice(amounts) for block in (0, 1, 2, 3, 1000) if rng.random() < 0.9}
                 for version in (1, MAX_SAFE_INTEGER)
             }
             links = {
-                task: LinkMeasurement(draw.choice(amounts), draw.choice((1.0, 1e12)))
+                task: LinkMeasurement(rng.choice(amounts), rng.choice((1.0, 1e12)))
                 for task in ("segment-edge-0", "segment-cloud-1", "entry-pi-0", "x")
             }
             keys = (*(chain.key for chain in chains(world)), MAX_SAFE_INTEGER)
-            said = SplitState(
+            split_state = SplitState(
                 block_s,
                 links,
-                keys[:: draw.choice((1, -1))],
+                keys[:: rng.choice((1, -1))],
                 keys,
-                draw.random() < 0.5,
-                draw.choice(counts),
-                draw.choice(counts),
+                rng.random() < 0.5,
+                rng.choice(counts),
+                rng.choice(counts),
                 "\x1b[2J" * 999,
             )
             node.state = msgspec.convert(
-                msgspec.to_builtins(ServingState(draw.choice((1, 1, MAX_SAFE_INTEGER)), (1,), split=said)), ServingState
+                msgspec.to_builtins(ServingState(rng.choice((1, 1, MAX_SAFE_INTEGER)), (1,), split=split_state)),
+                ServingState,
             )
         world.run(1.0, 0.25)
         shown = world.query(ReadJob("s")).serving
@@ -140,7 +143,7 @@ def test_a_helper_that_is_selected_becomes_an_entry():
     assert world.live_tasks("s")["entry-edge-0"] == "edge-0" and world.core.validate_state() == []
 
 
-def test_a_helper_of_another_site_is_left():
+def test_a_helper_that_moves_to_another_site_is_no_longer_used():
     world = split()
     world.reply_body("node.drain", node="cloud-1")
     world.run(3.0, 0.25)
@@ -161,12 +164,12 @@ def test_a_lost_journal_takes_neither_chain_nor_fallback_from_an_entry(late_s: f
     world.run(late_s)
     world.nodes["cloud-1"] = cloud
     world.run(30.0, 0.25)
-    told = [
+    sent = [
         each.message
         for each in world.effects
         if isinstance(each, SendToNode) and each.node == "pi-0" and isinstance(each.message, Desired)
     ]
-    assert len(before) == 2 and {job.deployment.active.split.chains for each in told for job in each.jobs} == {before}
+    assert len(before) == 2 and {job.deployment.active.split.chains for each in sent for job in each.jobs} == {before}
 
 
 def test_after_a_lost_journal_a_helper_is_told_of_all_its_entries_at_once():
@@ -174,16 +177,18 @@ def test_after_a_lost_journal_a_helper_is_told_of_all_its_entries_at_once():
     before, world.journal_rows, world.effects = world.nodes["cloud-1"].jobs["s"].placement.tasks, {}, []
     world.start_core()
     world.run(15.0, 0.25)
-    told = [
+    sent = [
         each.message
         for each in world.effects
         if isinstance(each, SendToNode) and each.node == "cloud-1" and isinstance(each.message, Desired)
     ]
-    assert {len(job.placement.tasks) for each in told for job in each.jobs} == {len(before)}
+    assert {len(job.placement.tasks) for each in sent for job in each.jobs} == {len(before)}
 
 
 def costs(entries: int) -> tuple[float, float, float]:
-    """For each entry: (calls until it has a chain, also after a lost journal; bytes told meanwhile; calls of five seconds at rest)."""
+    """For each entry: (calls until it has a chain, also after a lost journal; bytes sent meanwhile; calls of five
+    seconds at rest).
+    """
     with cProfile.Profile() as start:
         world = split(entries)
         world.journal_rows = {}
@@ -192,10 +197,10 @@ def costs(entries: int) -> tuple[float, float, float]:
     assert len(world.live_tasks("s")) == len(world.nodes) and world.core.validate_state() == []
     with cProfile.Profile() as rest:
         world.run(5.0)
-    told = sum(len(encode(effect.message)) for effect in world.effects if isinstance(effect, SendToNode))
+    sent_bytes = sum(len(encode(effect.message)) for effect in world.effects if isinstance(effect, SendToNode))
     return (
         sum(each.callcount for each in start.getstats()) / entries,
-        told / entries,
+        sent_bytes / entries,
         sum(each.callcount for each in rest.getstats()) / entries,
     )
 
@@ -209,4 +214,4 @@ def test_work_and_tables_are_linear_in_the_entries(many: int):
     start, *others = (each / few for few, each in zip(costs(20), costs(many), strict=True))
     assert (
         max(others) < 1.3 and start < 1.2 + 0.06 * many / MAX_URGENT_PER_SWEEP
-    )  # a sweep gives URGENT entries their first chain, and looks at all nodes
+    )  # a sweep gives MAX_URGENT_PER_SWEEP entries their first chain, and looks at all nodes

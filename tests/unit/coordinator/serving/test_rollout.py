@@ -58,11 +58,11 @@ class Nodes:
                 self._obey(node, self.rollout.versions_for(node))
         return self.rollout.phase
 
-    def _obey(self, node: str, told: VersionAssignment) -> None:
-        failed = {4: "no such op\x1b[2J"} if node in self.broken and 4 in told[:2] else {}
-        answering = self.states[node].active_version if told.active in failed else told.active
-        loaded = {answering, told.standby or answering} - failed.keys()
-        shadow = self.shadow if told.shadow and not failed else ShadowCounts()
+    def _obey(self, node: str, assignment: VersionAssignment) -> None:
+        failed = {4: "no such op\x1b[2J"} if node in self.broken and 4 in assignment[:2] else {}
+        answering = self.states[node].active_version if assignment.active in failed else assignment.active
+        loaded = {answering, assignment.standby or answering} - failed.keys()
+        shadow = self.shadow if assignment.shadow and not failed else ShadowCounts()
         self.states[node] = ServingState(answering, tuple(loaded), failed, self.rollout.attempt, shadow)
 
     @property
@@ -88,7 +88,7 @@ def test_each_gate_holds_at_its_limit_and_fails_beyond(changes: dict[str, Any], 
     assert (None if gates is None else [each.gate for each in gates]) == failed
 
 
-def test_canaries_count_by_their_requests():
+def test_canary_counts_are_weighted_by_their_requests():
     counts = sum_shadow_counts(
         [ShadowCounts(150, 150, 0, 1, 1.0, 1.0), ShadowCounts(50, 40, 2, 0, 1.0, 3.0, 7), ShadowCounts()]
     )
@@ -104,7 +104,7 @@ def test_the_share_of_canaries_is_rounded_up(count: int, share: float, canaries:
     assert sum(4 in state.loaded_versions for state in nodes.states.values()) == canaries
 
 
-def test_it_stays_a_canary_until_there_are_enough_requests():
+def test_a_rollout_stays_in_canary_until_there_are_enough_requests():
     nodes = Nodes()
     nodes.shadow = replace(GOOD, requests=199)
     assert (nodes.run(300), nodes.answering) == ("canary", [3] * 4)
@@ -140,7 +140,7 @@ def test_the_busiest_node_is_the_canary_and_one_that_is_lost_or_idle_is_replaced
         ("n0", 1, replace(GOOD, requests=MAX_SAFE_INTEGER, agreed=MAX_SAFE_INTEGER)),
     ],
 )
-def test_only_possible_counts_of_a_canary_in_this_attempt_count(liar: str, attempt: int, counts: ShadowCounts):
+def test_only_plausible_counts_from_a_canary_of_this_attempt_are_used(liar: str, attempt: int, counts: ShadowCounts):
     nodes = Nodes()
     nodes.deaf, nodes.states[liar] = (
         {liar},
@@ -149,7 +149,7 @@ def test_only_possible_counts_of_a_canary_in_this_attempt_count(liar: str, attem
     assert (nodes.run(), nodes.rollout.shadow_counts.requests) == ("canary", 0)
 
 
-def test_a_failure_while_switching_takes_all_back():
+def test_a_failure_while_switching_rolls_all_nodes_back():
     nodes = Nodes(canary=0.0)
     nodes.run(1)
     nodes.broken = {"n3"}
@@ -158,7 +158,7 @@ def test_a_failure_while_switching_takes_all_back():
     assert nodes.rollout.reason.startswith("n3: no such op") and nodes.rollout.reason.isprintable()
 
 
-def test_one_crash_is_chance_and_two_are_not():
+def test_a_second_crash_of_a_canary_rolls_the_rollout_back():
     nodes = Nodes()
     nodes.run(1)
     for node in ("n0", "n1", "n1"):
@@ -178,7 +178,7 @@ def test_a_worker_is_replaced_if_its_load_hangs_but_not_for_a_slow_download(load
     assert nodes.rollout.reason.endswith(cause)
 
 
-def test_a_late_node_that_fails_keeps_its_version_and_the_others_theirs():
+def test_a_late_node_that_fails_keeps_the_old_version_without_a_rollback():
     nodes = Nodes(canary=0.0)
     nodes.away, nodes.broken = {"n2", "n3"}, {"n3"}
     assert (nodes.run(300), nodes.rollout.versions_for("n3")) == ("done", VersionAssignment(4, 3, falls_back=True))
@@ -225,11 +225,11 @@ def test_whatever_happens_no_node_switches_unchecked_and_the_fleet_settles(
         if after == "switching" != before:
             assert all(4 in states[name].loaded_versions for name in states.keys() - nodes.away)
         for name in states:
-            told = nodes.rollout.versions_for(name)
-            assert {told.active, told.standby} - {
+            assignment = nodes.rollout.versions_for(name)
+            assert {assignment.active, assignment.standby} - {
                 None
-            } <= nodes.rollout.needed_versions() and told.active != told.standby
-            assert name not in broken or told.active == 3 or told.falls_back, (
+            } <= nodes.rollout.needed_versions() and assignment.active != assignment.standby
+            assert name not in broken or assignment.active == 3 or assignment.falls_back, (
                 "a new worker would have nothing to answer with"
             )
     nodes.away, nodes.deaf, nodes.shadow = set(), set(), GOOD

@@ -1,4 +1,4 @@
-"""Serving jobs in the coordinator's core: the submit, what nodes are told, and what they may claim."""
+"""Serving jobs in the coordinator's core: submission, what nodes are sent, and which of their reports are trusted."""
 
 from __future__ import annotations
 
@@ -63,10 +63,10 @@ def report(world: CoordinatorWorld, node: str, **fields: Any) -> None:
         ({"nodes": {"device": "cuda"}}, "nodes.device"),
     ],
 )
-def test_a_wrong_job_changes_nothing(sections: dict[str, Any], words: str):
+def test_an_invalid_serving_job_is_refused_and_changes_nothing(sections: dict[str, Any], words: str):
     world = fleet(1)
-    for verb in ("job.plan", "job.submit"):
-        assert words in world.ask(verb, spec=serving_job() | sections).error
+    for command in ("job.plan", "job.submit"):
+        assert words in world.ask(command, spec=serving_job() | sections).error
     assert not world.core.job_table
 
 
@@ -116,7 +116,7 @@ def test_a_task_that_fails_gets_a_new_worker():
 @pytest.mark.parametrize(
     ("url", "shown"), [("http://[::1]:8000", True), ("http://a:1;reboot", False), ("-o/etc/passwd", False)]
 )
-def test_only_a_url_is_shown_as_one(url: str, shown: bool):
+def test_a_reported_url_is_shown_only_if_it_is_well_formed(url: str, shown: bool):
     world = serving(1)
     report(world, "pi-1", serving=ServingState(active_version=1, url=url))
     assert world.status("s")["serving"]["nodes"][0]["url"] == (url if shown else "")
@@ -153,14 +153,14 @@ def test_no_single_node_decides_what_is_served_after_the_journal_is_lost(claim: 
 @pytest.mark.thorough
 def test_start_adoption_and_status_are_linear_in_the_nodes():
     def costs(nodes: int) -> tuple[float, float]:
-        """(calls of functions, bytes told) for each node."""
+        """(calls of functions, bytes sent) for each node."""
         profile = cProfile.Profile()
         with profile:
             world = serving(nodes)
             lose_journal(world)
             assert len(world.live_tasks("s")) == nodes
-        told = sum(len(encode(effect.message)) for effect in world.effects if isinstance(effect, SendToNode))
-        return sum(each.callcount for each in profile.getstats()) / nodes, told / nodes
+        sent_bytes = sum(len(encode(effect.message)) for effect in world.effects if isinstance(effect, SendToNode))
+        return sum(each.callcount for each in profile.getstats()) / nodes, sent_bytes / nodes
 
     serving(1)  # imports
     assert all(many < 1.15 * few for few, many in zip(costs(20), costs(120), strict=True))

@@ -38,9 +38,9 @@ def journal(tmp_path, monkeypatch):
 @pytest.fixture
 def run(capsys):
     def run(line, code=0):
-        ended, said = app._run(line.split()), capsys.readouterr()
-        assert ended == code, said
-        return said.out + said.err
+        ended, captured = app._run(line.split()), capsys.readouterr()
+        assert ended == code, captured
+        return captured.out + captured.err
 
     return run
 
@@ -56,7 +56,7 @@ def restored_tables():
         return journal.load()
 
 
-def test_the_state_and_the_named_files_come_back(run, journal):
+def test_restore_brings_back_the_state_and_the_files_that_the_configuration_names(run, journal):
     run(BACKUP)
     run(RESTORE)
     assert Path("fleet.tgz").stat().st_mode & 0o777 == 0o600
@@ -91,7 +91,7 @@ def test_a_key_in_another_folder_is_kept_and_named(run, tmp_path):
     assert Path("new/etc/elsewhere/broker.password_file").read_text() == "word"
 
 
-def test_a_commit_during_the_copy_is_left_out_whole(run, journal):
+def test_a_commit_during_the_backup_is_left_out_entirely(run, journal):
     before = journal.load()
 
     def commit(connection, cursor, statement, *rest):
@@ -107,7 +107,7 @@ def test_a_commit_during_the_copy_is_left_out_whole(run, journal):
     assert restored_tables() == before != journal.load()
 
 
-def test_a_job_that_is_removed_meanwhile_makes_it_begin_again(run, journal, monkeypatch):
+def test_a_backup_starts_again_if_a_job_is_removed_meanwhile(run, journal, monkeypatch):
     def pack(*arguments, real=backup._write_archive):
         journal.write((JournalRow("jobs", ("a",), None),), 6.0)
         Path("state/results/a.safetensors").unlink(missing_ok=True)
@@ -119,7 +119,7 @@ def test_a_job_that_is_removed_meanwhile_makes_it_begin_again(run, journal, monk
     assert restored_tables()["jobs"] == []
 
 
-def test_nothing_is_overwritten(run):
+def test_backup_and_restore_overwrite_nothing(run):
     run(BACKUP)
     assert "exists already" in run(BACKUP, 2)
     Path("new/etc").mkdir(parents=True)
@@ -133,9 +133,9 @@ def test_nothing_is_overwritten(run):
 
 def test_a_damaged_file_restores_nothing(run):
     run(BACKUP)
-    whole = Path("fleet.tgz").read_bytes()
-    flipped = [whole[:at] + bytes([whole[at] ^ 255]) + whole[at + 1 :] for at in (100, len(whole) - 6)]
-    for content in (b"", b"text", whole[:-4], whole[: len(whole) // 2], *flipped):
+    intact = Path("fleet.tgz").read_bytes()
+    flipped = [intact[:at] + bytes([intact[at] ^ 255]) + intact[at + 1 :] for at in (100, len(intact) - 6)]
+    for content in (b"", b"text", intact[:-4], intact[: len(intact) // 2], *flipped):
         Path("fleet.tgz").write_bytes(content)
         assert "nothing was restored" in run(RESTORE, 2) and restored_files() == set()
 
@@ -143,7 +143,7 @@ def test_a_damaged_file_restores_nothing(run):
 @pytest.mark.parametrize(
     ("name", "link"), [("state/../../x", ""), ("x", ""), ("config/up", ".."), ("config/up", "../..")]
 )
-def test_no_member_leaves_its_folder(run, name, link):
+def test_an_archive_member_that_escapes_its_folder_is_refused(run, name, link):
     run(BACKUP)
     member = tarfile.TarInfo(name)
     member.type, member.linkname = tarfile.SYMTYPE if link else tarfile.REGTYPE, link
@@ -154,7 +154,7 @@ def test_no_member_leaves_its_folder(run, name, link):
     assert name in run(RESTORE, 2) and restored_files() == set()
 
 
-def test_a_newer_format_is_named(run):
+def test_a_backup_of_a_newer_format_is_refused_with_its_version(run):
     Path("backup.json").write_text('{"format": 2}')
     with tarfile.open("fleet.tgz", "w:gz") as archive:
         archive.add("backup.json")

@@ -1,4 +1,4 @@
-"""A fault of the coordinator costs a message, a job or a row; the process and all other jobs go on."""
+"""An internal error costs one message, job or journal row. The coordinator and all other jobs go on."""
 
 from __future__ import annotations
 
@@ -26,11 +26,16 @@ from fog_coordinator.state.jobs.job import Job
 SPEC = {"method": {"name": "fedavg"}, "model": {"name": "mlp"}}
 
 
-class Office:
-    """A coordinator's service whose loop is turned by hand, with two nodes."""
+class ServiceHarness:
+    """A coordinator's service whose event loop the test drives, with two nodes."""
 
     def __init__(self, folder: Path) -> None:
-        self.now, self.said, self.journal, self.begun = 1000.0, list[ControlMessage](), Journal.in_folder(folder), 0
+        self.now, self.published, self.journal, self.cores_created = (
+            1000.0,
+            list[ControlMessage](),
+            Journal.in_folder(folder),
+            0,
+        )
         self.asked = 0
         bus: Any = self
         core = self.begin(self.journal.load())
@@ -45,134 +50,138 @@ class Office:
             inbox=Inbox(),
             clock=lambda: self.now,
         )
-        self.turn(Connected())
-        self.greet()
+        self.step(Connected())
+        self.announce_nodes()
 
     def begin(self, tables: JournalTables) -> Core:
-        self.begun += 1
-        self.core = Core(f"c{self.begun}", tables)
+        self.cores_created += 1
+        self.core = Core(f"c{self.cores_created}", tables)
         return self.core
 
     def publish(self, topic: str, payload: bytes, qos: int = 0, retain: bool = False) -> None:
-        self.said.append(messages.decode(payload))
+        self.published.append(messages.decode(payload))
 
-    def greet(self) -> None:
+    def announce_nodes(self) -> None:
         for name, tier, site in (("cloud-1", "cloud", "cloud"), ("pi-1", "edge", "home")):
-            self.hear(name, Announce(name, "n", Profile(tier, site, memory_free_bytes=1 << 30)))
-            self.hear(name, Heartbeat(name, "n"))
+            self.receive(name, Announce(name, "n", Profile(tier, site, memory_free_bytes=1 << 30)))
+            self.receive(name, Heartbeat(name, "n"))
 
-    def turn(self, *items: InboxItem) -> None:
+    def step(self, *items: InboxItem) -> None:
         for item in items:
             self.service._handle(item, self.now)
         self.service._run_timers(self.now)
         self.service._commit_and_perform(self.now)
 
-    def hear(self, sender: str, message: ControlMessage) -> None:
-        self.turn(Received(topics.to_coordinator("main", sender), messages.encode(message)))
+    def receive(self, sender: str, message: ControlMessage) -> None:
+        self.step(Received(topics.to_coordinator("main", sender), messages.encode(message)))
 
-    def ask(self, verb: str, **arguments: Any) -> Reply:
+    def ask(self, command: str, **arguments: Any) -> Reply:
         topic = topics.REQUEST.format(fleet="main", sender="ada", kind="request~s1")
         self.asked += 1
-        self.turn(Received(topic, messages.encode(Request(f"r{self.asked}", verb, arguments))))
-        return next(message for message in reversed(self.said) if isinstance(message, Reply))
+        self.step(Received(topic, messages.encode(Request(f"r{self.asked}", command, arguments))))
+        return next(message for message in reversed(self.published) if isinstance(message, Reply))
 
     def wait(self, seconds: float) -> None:
         for _ in range(int(seconds / 0.5)):
             self.now += 0.5
-            self.turn()
+            self.step()
 
 
 @pytest.fixture
-def office(tmp_path: Path) -> Any:
-    office = Office(tmp_path)
-    yield office
-    office.journal.close()
+def harness(tmp_path: Path) -> Any:
+    harness = ServiceHarness(tmp_path)
+    yield harness
+    harness.journal.close()
 
 
-def broken(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, when: Callable[..., bool]) -> None:
+def break_method(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, when: Callable[..., bool]) -> None:
     """A method of the core, or of a part of it, that raises half way."""
-    whole = getattr(owner, name)
+    original = getattr(owner, name)
 
-    def half(core: Any, *arguments: Any) -> Any:
+    def failing(core: Any, *arguments: Any) -> Any:
         job = next((argument for argument in arguments if isinstance(argument, Job)), None)
         if when(*arguments):
             if job is not None:
                 job.view += 1000
             raise ZeroDivisionError("a fault\n" * 100)
-        return whole(core, *arguments)
+        return original(core, *arguments)
 
-    monkeypatch.setattr(owner, name, half)
+    monkeypatch.setattr(owner, name, failing)
 
 
 def test_a_job_that_cannot_be_handled_fails_and_the_others_go_on(
-    office: Office, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    harness: ServiceHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):
-    assert not office.ask("job.submit", spec={"name": "bad", **SPEC}).exit_code
-    assert not office.ask("job.submit", spec={"name": "good", **SPEC}).exit_code
-    broken(monkeypatch, Reconciler, "reconcile", lambda now, job, *_: job.id == "bad")
+    assert not harness.ask("job.submit", spec={"name": "bad", **SPEC}).exit_code
+    assert not harness.ask("job.submit", spec={"name": "good", **SPEC}).exit_code
+    break_method(monkeypatch, Reconciler, "reconcile", lambda now, job, *_: job.id == "bad")
     for _ in range(4 * MAX_FAULTS_PER_JOB):
-        office.wait(2.0)
-        office.greet()
-    bad = office.core.job_table["bad"].job
+        harness.wait(2.0)
+        harness.announce_nodes()
+    bad = harness.core.job_table["bad"].job
     assert (bad.state, bad.reason.startswith("internal error in the coordinator: ZeroDivisionError")) == (
         "failed",
         True,
     ), bad.reason
     assert bad.view < 1000, "nothing is left of the half change"
-    assert office.core.job_table["good"].job.state == "preparing" and office.core.validate_state() == []
+    assert harness.core.job_table["good"].job.state == "preparing" and harness.core.validate_state() == []
     assert max(len(record.getMessage().splitlines()) for record in caplog.records) <= MAX_TRACEBACK_LINES + 1
 
 
-def test_who_sends_what_hits_faults_is_not_heard_for_a_while(office: Office, monkeypatch: pytest.MonkeyPatch):
-    broken(monkeypatch, Core, "on_heartbeat", lambda now, beat: beat.node == "pi-1")
-    for _ in range(QUARANTINE_AFTER_FAULTS + 2):
-        office.hear("pi-1", Heartbeat("pi-1", "n"))
-    assert office.service.rejected["quarantined"] >= 2
-    assert "is ignored for" in office.ask("node.show", node="pi-1").body["note"]
-    begun = office.begun
-    office.hear("pi-1", Heartbeat("pi-1", "n"))
-    assert office.begun == begun
-    office.now += QUARANTINE_S
-    monkeypatch.undo()
-    office.greet()
-    assert {node.node for node in office.core.node_table if node.online} == {"cloud-1", "pi-1"}
-
-
-def test_a_job_that_fails_under_the_messages_of_several_nodes_ends_and_they_are_heard(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+def test_a_sender_whose_messages_cause_internal_errors_is_quarantined(
+    harness: ServiceHarness, monkeypatch: pytest.MonkeyPatch
 ):
-    assert not office.ask("job.submit", spec={"name": "bad", **SPEC}).exit_code
-    office.wait(2.0)
-    whole = Core.on_heartbeat
+    break_method(monkeypatch, Core, "on_heartbeat", lambda now, beat: beat.node == "pi-1")
+    for _ in range(QUARANTINE_AFTER_FAULTS + 2):
+        harness.receive("pi-1", Heartbeat("pi-1", "n"))
+    assert harness.service.rejected["quarantined"] >= 2
+    assert "is ignored for" in harness.ask("node.show", node="pi-1").body["note"]
+    begun = harness.cores_created
+    harness.receive("pi-1", Heartbeat("pi-1", "n"))
+    assert harness.cores_created == begun
+    harness.now += QUARANTINE_S
+    monkeypatch.undo()
+    harness.announce_nodes()
+    assert {node.node for node in harness.core.node_table if node.online} == {"cloud-1", "pi-1"}
+
+
+def test_a_job_that_breaks_several_nodes_messages_fails_without_quarantining_them(
+    harness: ServiceHarness, monkeypatch: pytest.MonkeyPatch
+):
+    assert not harness.ask("job.submit", spec={"name": "bad", **SPEC}).exit_code
+    harness.wait(2.0)
+    original = Core.on_heartbeat
 
     def on_heartbeat(core: Core, now: float, beat: Heartbeat) -> None:
         job = core.job_table["bad"].job
         if job.state == "preparing":
             raise ZeroDivisionError
-        whole(core, now, beat)
+        original(core, now, beat)
 
     monkeypatch.setattr(Core, "on_heartbeat", on_heartbeat)
     for _ in range(MAX_FAULTS_PER_JOB + 1):
-        office.hear("pi-1", Heartbeat("pi-1", "n"))
-        office.hear("cloud-1", Heartbeat("cloud-1", "n"))
-    assert office.core.job_table["bad"].job.state == "failed"
-    assert "quarantined" not in office.service.rejected
+        harness.receive("pi-1", Heartbeat("pi-1", "n"))
+        harness.receive("cloud-1", Heartbeat("cloud-1", "n"))
+    assert harness.core.job_table["bad"].job.state == "failed"
+    assert "quarantined" not in harness.service.rejected
 
 
-def test_a_question_that_hits_a_fault_is_answered_with_it(office: Office, monkeypatch: pytest.MonkeyPatch):
-    broken(monkeypatch, Core, "add_job", lambda *_: True)
+def test_a_request_that_causes_an_internal_error_is_answered_with_the_error(
+    harness: ServiceHarness, monkeypatch: pytest.MonkeyPatch
+):
+    break_method(monkeypatch, Core, "add_job", lambda *_: True)
     for _ in range(2 * QUARANTINE_AFTER_FAULTS):
-        reply = office.ask("job.submit", spec={"name": "digits", **SPEC})
+        reply = harness.ask("job.submit", spec={"name": "digits", **SPEC})
         assert (reply.exit_code, reply.error.startswith("internal error in the coordinator: ZeroDivisionError")) == (
             1,
             True,
         )
     monkeypatch.undo()
-    assert not office.ask("job.submit", spec={"name": "digits", **SPEC}).exit_code
+    assert not harness.ask("job.submit", spec={"name": "digits", **SPEC}).exit_code
 
 
 def test_rows_that_cannot_be_read_are_left_out_kept_and_shown(tmp_path: Path):
-    first = Office(tmp_path)
+    first = ServiceHarness(tmp_path)
     first.ask("job.submit", spec={"name": "good", **SPEC})
     bad = (
         ("jobs", ("bad",)),
@@ -183,7 +192,7 @@ def test_rows_that_cannot_be_read_are_left_out_kept_and_shown(tmp_path: Path):
     )
     first.journal.write(tuple(JournalRow(table, key, b"\x93\x01\x02") for table, key in bad), first.now)
     first.journal.close()
-    again = Office(tmp_path)
+    again = ServiceHarness(tmp_path)
     assert again.core.job_table.names == {"good"} and {node.node for node in again.core.node_table} == {
         "cloud-1",
         "pi-1",
@@ -193,19 +202,19 @@ def test_rows_that_cannot_be_read_are_left_out_kept_and_shown(tmp_path: Path):
     again.journal.close()
 
 
-def test_a_job_whose_check_raises_does_not_keep_the_others_from_loading(office: Office):
-    office.ask("job.submit", spec={"name": "good", **SPEC})
+def test_a_job_whose_check_raises_does_not_keep_the_others_from_loading(harness: ServiceHarness):
+    harness.ask("job.submit", spec={"name": "good", **SPEC})
 
     def check(spec: Any) -> Any:
         raise KeyError("of a former version")
 
-    core = Core("c", office.journal.load(), check=check)
+    core = Core("c", harness.journal.load(), check=check)
     assert core.job_table["good"].job.state == "failed" and "KeyError" in core.job_table["good"].job.reason
 
 
-def test_a_deep_job_file_is_refused_in_one_line(office: Office):
+def test_a_deep_job_file_is_refused_in_one_line(harness: ServiceHarness):
     deep: dict[str, Any] = {}
     for _ in range(150):
         deep = {"a": deep}
-    reply = office.ask("job.submit", spec={"name": "digits", **SPEC, "more": deep})
+    reply = harness.ask("job.submit", spec={"name": "digits", **SPEC, "more": deep})
     assert reply.exit_code == 2 and "nested deeper than" in reply.error and "\n" not in reply.error

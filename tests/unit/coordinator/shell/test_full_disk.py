@@ -1,4 +1,4 @@
-"""A coordinator whose disk takes nothing, and later has room again."""
+"""A coordinator whose disk is full, and later has space again."""
 
 from __future__ import annotations
 
@@ -68,15 +68,15 @@ def test_reads_go_on_and_changes_are_refused_until_there_is_room(machine: Coordi
     assert jobs(machine) == ["third", "first"]
 
 
-def test_a_line_is_not_spent_while_that_cannot_be_recorded(machine: CoordinatorHost):
+def test_an_enrolment_token_is_not_spent_while_the_journal_cannot_be_written(machine: CoordinatorHost):
     machine.start()
-    line = machine.invite("pi-1")
+    invitation = machine.invite("pi-1")
     machine.fill_disk()
-    answer = machine.join(line, generate_key())
+    answer = machine.join(invitation, generate_key())
     assert (answer.refusal, answer.certificate) == ("cannot_store", b"")
     machine.fill_disk(False)
     machine.wait(RETRY_S)
-    assert machine.join(line, generate_key()).refusal is None
+    assert machine.join(invitation, generate_key()).refusal is None
 
 
 def test_a_journal_that_cannot_even_be_read_is_not_shown_as_an_empty_one(
@@ -103,14 +103,14 @@ def test_a_result_without_room_is_named_and_holds_nothing_else_back(
     machine.start()
     machine.ask(job("first"))
     result, tried = SimpleNamespace(job="first", history=(), metrics={}, reason=""), []
-    came = SimpleNamespace(result=result, digest="", kept_models={}, weights=b"w")
+    received = SimpleNamespace(result=result, digest="", kept_models={}, weights=b"w")
     monkeypatch.setattr(machine.service._results, "save", refuse)
-    monkeypatch.setattr(machine.service._exchange, "on_result", lambda now, came: tried.append(came))
-    machine.service._store_result(machine.now, came, ())
+    monkeypatch.setattr(machine.service._exchange, "on_result", lambda now, received: tried.append(received))
+    machine.service._store_result(machine.now, received, ())
     assert "the result of first cannot be stored" in machine.ask(ReadJob("first")).body.problems[0]
     assert not machine.ask(job("second")).error
     machine.wait(RETRY_S)
-    assert (tried, machine.ask(Ping()).body.disk) == ([came], "")
+    assert (tried, machine.ask(Ping()).body.disk) == ([received], "")
 
 
 @pytest.mark.parametrize("name", ["ca.crt", "ca.key", "coordinator.crt", "coordinator.key"])
@@ -125,7 +125,7 @@ def test_an_emptied_key_or_certificate_of_the_coordinator_is_named_and_never_rep
 
 
 @pytest.mark.parametrize("committed", [False, True])
-def test_a_connection_that_is_lost_once_costs_neither_the_change_nor_the_core(
+def test_a_database_connection_lost_once_loses_no_change_and_keeps_the_core(
     machine: CoordinatorHost, monkeypatch: pytest.MonkeyPatch, committed: bool
 ):
     machine.start()

@@ -45,7 +45,7 @@ def test_a_key_prefix_removes_all_rows_under_it(tmp_path: Path):
     journal.close()
 
 
-def test_records_in_one_transaction_do_what_they_do_one_after_another(tmp_path: Path):
+def test_merged_records_have_the_same_effect_as_sequential_ones(tmp_path: Path):
     journal = Journal.in_folder(tmp_path)
     rows = [
         JournalRow("log", ("a", 1), b"old"),
@@ -87,14 +87,15 @@ def test_a_journal_that_cannot_be_opened_says_where(url: str):
         Journal(url)
 
 
-@pytest.mark.parametrize("mark", ["4", "next"])
-def test_a_journal_of_an_unknown_version_is_refused_and_left_as_it_is(tmp_path: Path, mark: str):
+@pytest.mark.parametrize("format_version", ["4", "next"])
+def test_a_journal_of_an_unknown_version_is_refused_and_left_as_it_is(tmp_path: Path, format_version: str):
     Journal.in_folder(tmp_path).close()
     with closing(sqlite3.connect(tmp_path / "journal.sqlite")) as connection:
-        connection.executescript(f"UPDATE meta SET value = '{mark}' WHERE name = 'format'; DROP TABLE usage;")
+        connection.executescript(f"UPDATE meta SET value = '{format_version}' WHERE name = 'format'; DROP TABLE usage;")
         before = list(connection.iterdump())
         with pytest.raises(
-            FormatError, match=f"journal.sqlite has format version '?{mark}'?, and this foglearn reads versions 1 to 3"
+            FormatError,
+            match=f"journal.sqlite has format version '?{format_version}'?, and this foglearn reads versions 1 to 3",
         ):
             Journal.in_folder(tmp_path)
         assert list(connection.iterdump()) == before

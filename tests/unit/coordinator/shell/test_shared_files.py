@@ -48,7 +48,7 @@ def test_a_standby_reads_a_file_from_the_store_and_then_from_its_own_copy(leader
 
 
 def test_only_the_leader_changes_the_store(leader, standby, store, monkeypatch):
-    file, own = leader.put(b"weights"), standby.put(b"of a deposed leader")
+    file, local_file = leader.put(b"weights"), standby.put(b"of a deposed leader")
     sync(leader, standby)
     standby.delete(file.digest)
     sync(standby)
@@ -58,10 +58,10 @@ def test_only_the_leader_changes_the_store(leader, standby, store, monkeypatch):
     assert not store.sizes() and not leader.names() and standby.size(file.digest)
     monkeypatch.setattr(shared_files, "STANDBY_RETENTION_S", 0.0)
     sync(standby)
-    assert standby.names() == [own.digest]
+    assert standby.names() == [local_file.digest]
 
 
-def test_a_file_that_comes_back_before_its_deletion_stays_and_an_emptied_store_is_filled_again(leader, store):
+def test_a_re_added_file_is_not_deleted_and_an_emptied_store_is_refilled(leader, store):
     file = leader.put(b"weights")
     sync(leader)
     leader.delete(file.digest)
@@ -89,11 +89,11 @@ def test_damage_spreads_in_neither_direction_and_a_new_upload_repairs_it(leader,
     assert store.read(there.digest, 0, 5) == b"there"
 
 
-def test_a_result_that_lies_only_among_the_stored_files_stays_there_without_a_store_too(leader, tmp_path):
+def test_a_result_kept_only_as_a_stored_file_is_claimed_without_a_shared_store_too(leader, tmp_path):
     results, last, kept = ResultFolder(tmp_path / "a" / "results"), leader.put(b"last"), leader.put(b"kept")
     results.save("job", b"last", {}, last.digest)
-    book = SimpleNamespace(jobs=[SimpleNamespace(id="job", digest=last.digest, kept_digests={3: kept.digest})])
-    assert [list(results.claimed_digests(book, shared)) for shared in (False, True)] == [
+    job_table = SimpleNamespace(jobs=[SimpleNamespace(id="job", digest=last.digest, kept_digests={3: kept.digest})])
+    assert [list(results.claimed_digests(job_table, shared)) for shared in (False, True)] == [
         [kept.digest],
         [last.digest, kept.digest],
     ]

@@ -33,7 +33,7 @@ from fog_coordinator.state.effects import JournalTables
 # -- restarts ------------------------------------------------------------------------------
 
 
-def test_nodes_take_a_coordinator_without_its_state_for_the_newer_one():
+def test_a_coordinator_that_lost_its_state_still_has_a_higher_incarnation():
     assert (
         incarnation(now=1_000_000.0, start_count=7)
         < incarnation(now=1_000_000.0, start_count=8)
@@ -50,7 +50,7 @@ def test_the_clock_never_goes_back_over_restarts():
 # -- results -------------------------------------------------------------------------------
 
 
-def test_results_are_files(tmp_path: Path):
+def test_results_are_saved_as_files_linked_into_the_store_and_deleted(tmp_path: Path):
     results = ResultFolder(tmp_path / "results")
     results.save("a", memoryview(b"weights"), {"numbers": {"accuracy": 0.5}})
     results.save("b", None, {})
@@ -69,7 +69,7 @@ def test_results_are_files(tmp_path: Path):
 # -- configuration and command line ----------------------------------------------------------
 
 
-def test_configuration_is_strict(tmp_path: Path):
+def test_configuration_rejects_unknown_keys_and_invalid_values(tmp_path: Path):
     file = tmp_path / "coordinator.yaml"
     file.write_text("fleet: main\nmove_after_s: 2\n")
     assert load_config(file).rules.move_after_s == 2.0
@@ -83,7 +83,7 @@ def test_configuration_is_strict(tmp_path: Path):
         load_config(file)
 
 
-def test_where_the_state_is():
+def test_the_state_folder_comes_from_the_configuration_then_systemd_then_home():
     assert state_dir(CoordinatorConfig(state_dir="/srv/x"), {}) == Path("/srv/x")
     assert state_dir(CoordinatorConfig(), {"STATE_DIRECTORY": "/var/lib/fog:/other"}) == Path("/var/lib/fog")
     assert state_dir(CoordinatorConfig(), {"HOME": "/home/ada"}) == Path("/home/ada/.local/state/foglearn/coordinator")
@@ -136,9 +136,9 @@ def test_wrong_options_are_one_line(command: Callable[..., Done], arguments: lis
     assert (done.exit_code, done.out) == (code, "")
     assert text in done.err
     assert len(done.err.strip().splitlines()) == 1
-    told = json.loads(command("check", *arguments, "--json").out)
-    assert (told["status"], told["error"]["exit_code"]) == ("error", code)
-    assert text in told["error"]["message"]
+    envelope = json.loads(command("check", *arguments, "--json").out)
+    assert (envelope["status"], envelope["error"]["exit_code"]) == ("error", code)
+    assert text in envelope["error"]["message"]
 
 
 @pytest.mark.parametrize("arguments", [["run", "--nope"], ["walk"], ["run", "--config"]])
@@ -148,7 +148,7 @@ def test_a_wrong_command_line_is_one_line_and_exit_2(command: Callable[..., Done
     assert "--help" in done.err
 
 
-def test_a_fault_of_ours_is_one_line_without_debug(
+def test_an_internal_error_is_one_line_unless_debug_is_set(
     command: Callable[..., Done], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ):
     monkeypatch.setattr("fog_coordinator.shell.leadership.open_journal", lambda *_: {}["nothing"])
@@ -168,7 +168,7 @@ def test_two_coordinators_cannot_share_a_folder(command: Callable[..., Done], tm
 # -- the service -----------------------------------------------------------------------------
 
 
-class Wire:
+class RecordingBus:
     """A bus that keeps what is published."""
 
     def __init__(self) -> None:
@@ -178,11 +178,11 @@ class Wire:
         self.sent.append((topic, messages.decode(payload)))
 
 
-class Desk:
-    """A service whose loop is turned by hand."""
+class ServiceHarness:
+    """A service whose event loop the test drives."""
 
     def __init__(self, folder: Path) -> None:
-        self.now, self.wire, self.journal = 1000.0, Wire(), Journal.in_folder(folder)
+        self.now, self.wire, self.journal = 1000.0, RecordingBus(), Journal.in_folder(folder)
         self.core = Core("c1")
         results = ResultFolder(folder / "results")
         bus: Any = self.wire
@@ -198,52 +198,52 @@ class Desk:
             clock=lambda: self.now,
             serves_metrics=True,
         )
-        self.turn(Connected())
+        self.step(Connected())
         for name, tier, site in (("cloud-1", "cloud", "cloud"), ("pi-1", "edge", "home")):
-            self.hear(name, Announce(name, "n", Profile(tier, site)))
-            self.hear(name, Heartbeat(name, "n"))
+            self.receive(name, Announce(name, "n", Profile(tier, site)))
+            self.receive(name, Heartbeat(name, "n"))
 
     def begin(self, tables: JournalTables) -> Core:
         self.core = Core("again", tables)
         return self.core
 
-    def turn(self, *items: InboxItem) -> None:
+    def step(self, *items: InboxItem) -> None:
         for item in items:
             self.service._inbox.put(item)
         self.service._process_batch(self.service._inbox.next(0.0))
 
-    def hear(self, sender: str, message: messages.ControlMessage) -> None:
-        self.turn(Received(topics.to_coordinator("main", sender), messages.encode(message)))
+    def receive(self, sender: str, message: messages.ControlMessage) -> None:
+        self.step(Received(topics.to_coordinator("main", sender), messages.encode(message)))
 
-    def ask(self, verb: str, **arguments: Any) -> None:
+    def ask(self, command: str, **arguments: Any) -> None:
         topic = topics.REQUEST.format(fleet="main", sender="ada", kind="request~s1")
-        self.turn(Received(topic, messages.encode(Request("r1", verb, arguments))))
+        self.step(Received(topic, messages.encode(Request("r1", command, arguments))))
 
 
-def test_a_coordinator_that_may_not_listen_says_so(tmp_path: Path, caplog: pytest.LogCaptureFixture):
-    desk = Desk(tmp_path)
-    desk.turn(Connected(0, ("fog/v1/main/ctl/+/+",)))
+def test_a_denied_subscription_is_logged_and_shown_by_ping(tmp_path: Path, caplog: pytest.LogCaptureFixture):
+    harness = ServiceHarness(tmp_path)
+    harness.step(Connected(0, ("fog/v1/main/ctl/+/+",)))
     assert "the coordinator receives nothing: the broker refuses fog/v1/main/ctl/+/+" in caplog.text
-    desk.ask("ping")
-    reply = desk.wire.sent[-1][1]
+    harness.ask("ping")
+    reply = harness.wire.sent[-1][1]
     assert isinstance(reply, Reply)
     assert reply.body["denied"] == ["fog/v1/main/ctl/+/+"]
-    desk.turn(Connected())
-    assert desk.core.denied_subscriptions == ()
-    desk.journal.close()
+    harness.step(Connected())
+    assert harness.core.denied_subscriptions == ()
+    harness.journal.close()
 
 
-def commits(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
-    """(its rows, messages sent before it) of each commit from now on."""
-    made, write = [], desk.journal.write
-    desk.wire.sent.clear()
+def commits(harness: ServiceHarness, monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
+    """Record, for each later commit, its number of rows and of messages sent before it."""
+    made, write = [], harness.journal.write
+    harness.wire.sent.clear()
     monkeypatch.setattr(
-        desk.journal, "write", lambda rows, now: (made.append((len(rows), len(desk.wire.sent))), write(rows, now))
+        harness.journal, "write", lambda rows, now: (made.append((len(rows), len(harness.wire.sent))), write(rows, now))
     )
     return made
 
 
-def greetings(nodes: int, nonce: str = "n", sent_bytes: float = 0.0) -> list[InboxItem]:
+def announcements(nodes: int, nonce: str = "n", sent_bytes: float = 0.0) -> list[InboxItem]:
     return [
         Received(topics.to_coordinator("main", name), messages.encode(message))
         for name in (f"n{number}" for number in range(nodes))
@@ -254,14 +254,12 @@ def greetings(nodes: int, nonce: str = "n", sent_bytes: float = 0.0) -> list[Inb
     ]
 
 
-def test_messages_that_wait_share_a_commit_which_precedes_their_answers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-):
-    desk = Desk(tmp_path)
-    made = commits(desk, monkeypatch)
-    desk.turn(*greetings(50))
-    assert made == [(50, 0)] and len(desk.wire.sent) == 50
-    desk.journal.close()
+def test_queued_messages_share_one_commit_that_precedes_their_answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    harness = ServiceHarness(tmp_path)
+    made = commits(harness, monkeypatch)
+    harness.step(*announcements(50))
+    assert made == [(50, 0)] and len(harness.wire.sent) == 50
+    harness.journal.close()
 
 
 @pytest.mark.thorough
@@ -269,92 +267,92 @@ def test_a_scrape_writes_nothing_and_shows_no_count_that_a_kill_would_lose(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     def shown() -> float:
-        lines = MetricsPages(desk.turn).metrics().body.splitlines()
+        lines = MetricsPages(harness.step).metrics().body.splitlines()
         return sum(float(line.split()[-1]) for line in lines if line.startswith(b"fog_node_bytes_total"))
 
-    desk, nodes = Desk(tmp_path), PERSISTED_PER_S + 20
-    desk.turn(*greetings(nodes, sent_bytes=1.0))
-    made = commits(desk, monkeypatch)
+    harness, nodes = ServiceHarness(tmp_path), PERSISTED_PER_S + 20
+    harness.step(*announcements(nodes, sent_bytes=1.0))
+    made = commits(harness, monkeypatch)
     for seconds in (IDLE_PERSIST_INTERVAL_S, 1.0):
-        desk.now += seconds
-        desk.turn()
-    desk.turn(*greetings(nodes, sent_bytes=5.0))
+        harness.now += seconds
+        harness.step()
+    harness.step(*announcements(nodes, sent_bytes=5.0))
     assert shown() == nodes
     assert [rows for rows, _ in made] == [PERSISTED_PER_S, 22]
-    desk.service._rebuild_core(desk.now)
-    desk.turn(*greetings(nodes, nonce="restarted meanwhile"))
+    harness.service._rebuild_core(harness.now)
+    harness.step(*announcements(nodes, nonce="restarted meanwhile"))
     assert shown() == nodes
-    desk.journal.close()
+    harness.journal.close()
 
 
 def test_an_idle_coordinator_that_serves_metrics_commits_once_a_minute(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    desk = Desk(tmp_path)
-    made = commits(desk, monkeypatch)
+    harness = ServiceHarness(tmp_path)
+    made = commits(harness, monkeypatch)
     for second in range(1, 181):
-        desk.now += 1.0
+        harness.now += 1.0
         name = ("cloud-1", "pi-1")[second % 2]
-        desk.hear(name, Heartbeat(name, "n", uptime_s=second, counters={"ctl_sent_bytes": float(second)}))
+        harness.receive(name, Heartbeat(name, "n", uptime_s=second, counters={"ctl_sent_bytes": float(second)}))
     assert [rows for rows, _ in made] == [2, 2, 2]
-    page = MetricsPages(desk.turn).metrics().body.decode()
+    page = MetricsPages(harness.step).metrics().body.decode()
     assert 'fog_node_bytes_total{direction="sent",node="cloud-1",plane="ctl",site="cloud"} 180.0' in page
-    desk.journal.close()
+    harness.journal.close()
 
 
 def test_messages_of_others_in_a_nodes_name_are_dropped(tmp_path: Path):
-    desk = Desk(tmp_path)
-    desk.hear("mallory", Announce("pi-1", "other", Profile("edge", "home")))
-    desk.hear("mallory", Goodbye("cloud-1", "n"))
-    desk.hear("pi-2", Announce("pi-2", "n", Profile("edge", "a/b")))
-    desk.hear("coordinator", Announce("coordinator", "n", Profile("cloud", "cloud")))
-    desk.turn(Received("fog/v1/main/to/cloud/coordinator/pi-1/ctl", b"\x93\x01\x02"), Received("elsewhere", b""))
-    assert desk.service.rejected == {"wrong_sender": 3, "bad_value": 1, "malformed": 1, "unknown_topic": 1}
-    assert [node.node for node in desk.core.node_table] == ["cloud-1", "pi-1"]
-    assert not any(node.leaving for node in desk.core.node_table)
-    desk.journal.close()
+    harness = ServiceHarness(tmp_path)
+    harness.receive("mallory", Announce("pi-1", "other", Profile("edge", "home")))
+    harness.receive("mallory", Goodbye("cloud-1", "n"))
+    harness.receive("pi-2", Announce("pi-2", "n", Profile("edge", "a/b")))
+    harness.receive("coordinator", Announce("coordinator", "n", Profile("cloud", "cloud")))
+    harness.step(Received("fog/v1/main/to/cloud/coordinator/pi-1/ctl", b"\x93\x01\x02"), Received("elsewhere", b""))
+    assert harness.service.rejected == {"wrong_sender": 3, "bad_value": 1, "malformed": 1, "unknown_topic": 1}
+    assert [node.node for node in harness.core.node_table] == ["cloud-1", "pi-1"]
+    assert not any(node.leaving for node in harness.core.node_table)
+    harness.journal.close()
 
 
-def test_who_looks_while_the_disk_is_full_is_answered_and_nothing_piles_up(tmp_path: Path):
-    desk = Desk(tmp_path)
+def test_scrapes_are_answered_while_the_disk_is_full_and_nothing_piles_up(tmp_path: Path):
+    harness = ServiceHarness(tmp_path)
     blocker = sqlite3.connect(tmp_path / "journal.sqlite")
     blocker.execute("CREATE TRIGGER full BEFORE INSERT ON nodes BEGIN SELECT RAISE(ABORT, 'disk full'); END")
     blocker.commit()
-    desk.now += IDLE_PERSIST_INTERVAL_S
+    harness.now += IDLE_PERSIST_INTERVAL_S
     for _ in range(50):
-        desk.now += 1.0
-        desk.hear("pi-1", Heartbeat("pi-1", "n", uptime_s=desk.now, counters={"ctl_sent_bytes": desk.now}))
-        assert MetricsPages(desk.turn).metrics().status == 200
-    assert not desk.service._pending_effects
+        harness.now += 1.0
+        harness.receive("pi-1", Heartbeat("pi-1", "n", uptime_s=harness.now, counters={"ctl_sent_bytes": harness.now}))
+        assert MetricsPages(harness.step).metrics().status == 200
+    assert not harness.service._pending_effects
     blocker.execute("DROP TRIGGER full")
     blocker.commit()
     blocker.close()
-    desk.now += 3.0
-    desk.turn()
-    desk.now += IDLE_PERSIST_INTERVAL_S
-    desk.hear("pi-1", Announce("pi-1", "n", Profile("edge", "home")))
-    desk.hear("pi-1", Heartbeat("pi-1", "n", uptime_s=desk.now))
-    core = Core("c2", desk.journal.load())
+    harness.now += 3.0
+    harness.step()
+    harness.now += IDLE_PERSIST_INTERVAL_S
+    harness.receive("pi-1", Announce("pi-1", "n", Profile("edge", "home")))
+    harness.receive("pi-1", Heartbeat("pi-1", "n", uptime_s=harness.now))
+    core = Core("c2", harness.journal.load())
     (pi,) = [node for node in core.node_table if node.node == "pi-1"]
-    assert pi.last_message_at == desk.now
-    desk.journal.close()
+    assert pi.last_message_at == harness.now
+    harness.journal.close()
 
 
-def test_metrics_that_cannot_be_collected_are_an_answer_and_the_coordinator_goes_on(
+def test_a_failed_scrape_returns_status_500_and_the_coordinator_goes_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    desk = Desk(tmp_path)
-    scrapes = MetricsPages(desk.turn)
+    harness = ServiceHarness(tmp_path)
+    scrapes = MetricsPages(harness.step)
     assert scrapes.metrics().status == 200
 
     def broken(*_: Any, **__: Any) -> Any:
         raise ZeroDivisionError("a gauge of nothing")
 
-    monkeypatch.setattr(desk.service._exporter, "collect", broken)
-    page = MetricsPages(desk.turn).metrics()
+    monkeypatch.setattr(harness.service._exporter, "collect", broken)
+    page = MetricsPages(harness.step).metrics()
     assert (
         page.status == 500 and page.body == b"the metrics cannot be collected: ZeroDivisionError: a gauge of nothing\n"
     )
-    monkeypatch.setattr(desk.service._exporter, "collect", lambda *_, **__: {"fog_mood": [((), 1.0)]})
-    page = MetricsPages(desk.turn).metrics()
+    monkeypatch.setattr(harness.service._exporter, "collect", lambda *_, **__: {"fog_mood": [((), 1.0)]})
+    page = MetricsPages(harness.step).metrics()
     assert page.status == 500 and b"fog_mood" in page.body
-    assert MetricsPages(desk.turn).readyz().status == 200
-    desk.journal.close()
+    assert MetricsPages(harness.step).readyz().status == 200
+    harness.journal.close()

@@ -23,32 +23,32 @@ def machine(tmp_path, monkeypatch):
     machine.stop()
 
 
-def told(machine, node, **beat):
+def terms_sent(machine, node, **beat):
     """The terms that a node is told within two heartbeats."""
-    said = machine.announce(node, **beat)
+    messages = machine.announce(node, **beat)
     machine.now += 6.0
-    return [message.term for message in said + machine.announce(node, **beat) if isinstance(message, Desired)]
+    return [message.term for message in messages + machine.announce(node, **beat) if isinstance(message, Desired)]
 
 
-def test_each_start_raises_it_and_so_does_a_node_that_knows_a_higher_one(machine):
-    assert told(machine, "pi-1")[-1] == 1
+def test_the_term_rises_with_each_start_and_above_any_that_a_node_knows(machine):
+    assert terms_sent(machine, "pi-1")[-1] == 1
     machine.start()
     assert (
-        told(machine, "pi-1", term=40, desired_number=1)[-1] == 41
+        terms_sent(machine, "pi-1", term=40, desired_number=1)[-1] == 41
     )  # the former coordinator had got to the same number
     machine.start()
-    assert told(machine, "pi-1")[-1] == 42
+    assert terms_sent(machine, "pi-1")[-1] == 42
 
 
-def test_a_coordinator_that_cannot_write_does_not_go_above_it(machine):
-    told(machine, "pi-1")
+def test_a_coordinator_that_cannot_write_does_not_raise_its_term(machine):
+    terms_sent(machine, "pi-1")
     machine.fill_disk()
-    assert set(told(machine, "pi-1", term=40)) <= {1}
+    assert set(terms_sent(machine, "pi-1", term=40)) <= {1}
 
 
 def test_an_implausible_term_counts_for_that_node_alone(machine):
-    assert told(machine, "liar", term=MAX_SAFE_INTEGER)[-1] == MAX_SAFE_INTEGER
-    assert 1 in told(machine, "pi-1") and machine.service._core.term.number == 1
+    assert terms_sent(machine, "liar", term=MAX_SAFE_INTEGER)[-1] == MAX_SAFE_INTEGER
+    assert 1 in terms_sent(machine, "pi-1") and machine.service._core.term.number == 1
 
 
 def test_an_agent_obeys_no_lower_term_even_after_a_restart(tmp_path):
@@ -68,9 +68,9 @@ def test_an_agent_obeys_a_coordinator_from_before_terms():
     assert list(core.jobs) == ["job"]
 
 
-def test_a_leader_that_is_cut_off_from_the_database_answers_until_the_nodes_obey_another(machine):
-    told(machine, "pi-1")
+def test_a_leader_cut_off_from_the_database_answers_until_nodes_obey_another(machine):
+    terms_sent(machine, "pi-1")
     machine.service._journal.lease = SimpleNamespace(problem=lambda: "the journal is away")
-    assert not told(machine, "pi-1", term=1) and "is away" in machine.ask(Ping()).body.disk
+    assert not terms_sent(machine, "pi-1", term=1) and "is away" in machine.ask(Ping()).body.disk
     with pytest.raises(LeaseLost):
-        told(machine, "pi-1", term=2)
+        terms_sent(machine, "pi-1", term=2)

@@ -51,7 +51,7 @@ def damage_row(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("loss", ["new journal", "older journal", "row", "copy", "copies"])
-def test_versions_tags_and_numbers_survive(tmp_path: Path, loss: str):
+def test_versions_tags_and_numbers_survive_the_loss_of_the_journal_or_its_copies(tmp_path: Path, loss: str):
     journal, copies = tmp_path / "journal.sqlite", tmp_path / "files/versions"
     life = Lifetime(tmp_path)
     first, _ = life.add(b"1"), life.add(b"2")
@@ -78,7 +78,7 @@ def test_versions_tags_and_numbers_survive(tmp_path: Path, loss: str):
     assert tables["versions"] == tables["version_copies"]
 
 
-def test_no_file_goes_while_a_record_cannot_be_read(tmp_path: Path):
+def test_no_file_is_deleted_while_a_version_record_cannot_be_read(tmp_path: Path):
     life = Lifetime(tmp_path)
     life.add(b"1")
     life.end()

@@ -23,7 +23,9 @@ def near(at: float) -> object:
 
 @pytest.mark.parametrize("corrected", ["while it runs", "across a restart", "after an earlier release"])
 @pytest.mark.parametrize("wrong_s", [BEHIND, AHEAD, FAR_AHEAD])
-def test_nothing_stays_of_a_start_with_a_wrong_clock(machine: CoordinatorHost, wrong_s: float, corrected: str):
+def test_a_start_with_a_wrong_clock_leaves_no_trace_once_the_clock_is_corrected(
+    machine: CoordinatorHost, wrong_s: float, corrected: str
+):
     machine.start(wrong_s)
     machine.announce("pi-1", valid_s=300 * DAY_S)
     if corrected == "after an earlier release":  # which stored nothing but the latest time
@@ -34,11 +36,11 @@ def test_nothing_stays_of_a_start_with_a_wrong_clock(machine: CoordinatorHost, w
     else:
         machine.start()
     assert machine.ask(Ping()).body.now == near(machine.now)
-    line = machine.invite("pi-2")
-    assert line.expires_at == near(machine.now + 3600)
-    assert machine.signer.keys.verify_certificate(machine.join(line, generate_key()).certificate).expires_at == near(
-        machine.now + YEAR_S
-    )
+    invitation = machine.invite("pi-2")
+    assert invitation.expires_at == near(machine.now + 3600)
+    assert machine.signer.keys.verify_certificate(
+        machine.join(invitation, generate_key()).certificate
+    ).expires_at == near(machine.now + YEAR_S)
     assert not any(isinstance(message, Renewal) for message in machine.announce("pi-1", valid_s=300 * DAY_S))
     assert machine.ask(ReadNode("pi-1")).body.note == ""
     (renewal,) = [message for message in machine.announce("pi-1", valid_s=100 * DAY_S) if isinstance(message, Renewal)]
@@ -68,7 +70,7 @@ def test_events_keep_their_dates_through_a_wrong_start_and_later_restarts(machin
     assert shown[3] <= machine.now
 
 
-def test_a_line_lasts_its_hour_whatever_the_clock_does(machine: CoordinatorHost):
+def test_an_enrolment_token_lasts_an_hour_whatever_the_clock_does(machine: CoordinatorHost):
     machine.start(AHEAD)
     first, second = machine.invite("pi-1"), machine.invite("pi-2")
     machine.start()
@@ -94,7 +96,7 @@ def test_a_clock_that_was_never_set_gives_an_expired_certificate_and_no_fault(ma
     assert not machine.service.rejected
 
 
-def test_no_setting_of_the_clock_lets_a_request_count_later(machine: CoordinatorHost):
+def test_no_change_of_the_clock_lets_a_signed_request_be_replayed(machine: CoordinatorHost):
     machine.start()
     machine.announce("pi-1")
     machine.ask(Ping())
@@ -115,7 +117,7 @@ def test_no_setting_of_the_clock_lets_a_request_count_later(machine: Coordinator
     assert not machine.ask(ListNodes()).body.nodes[0].draining
 
 
-def test_the_clocks_of_nodes_are_compared_with_the_present_one(machine: CoordinatorHost):
+def test_node_clocks_are_compared_with_the_coordinators_current_clock(machine: CoordinatorHost):
     machine.start(AHEAD)
     machine.announce("pi-1", valid_s=1e8, clock=machine.now)
     machine.announce("old")

@@ -8,8 +8,10 @@ from fog_coordinator.state.jobs.history import RoundHistory
 from support.running_jobs import trained_world
 
 
-def test_rounds_that_a_root_closes_again_after_it_went_back_are_acknowledged_anew():
-    """The root repeats its rounds until the acknowledged number changes: with the highest one ever, it would repeat them for ever."""
+def test_rounds_that_a_root_closes_again_after_a_rewind_are_acknowledged_again():
+    """The root repeats its rounds until the acknowledged number changes: with the highest one ever, it would repeat
+    them for ever.
+    """
     history = RoundHistory("j")
     history.add(1.0, tuple(RoundRecord(number, 1.0, updates=1) for number in range(1, 10)))
     assert (history.last_reported_round, history.newest_round) == (9, 9)
@@ -30,7 +32,7 @@ def test_rounds_that_the_root_has_lost_leave_the_history_and_the_journal():
     )
 
 
-def test_a_root_that_resumes_from_an_older_checkpoint_takes_its_later_rounds_back_and_the_log_says_so():
+def test_resuming_from_an_older_checkpoint_drops_later_rounds_and_is_logged():
     world = trained_world(rounds=6)
     node = world.nodes["cloud-1"]
     node.disk["digits"]["server"] = [2]

@@ -1,4 +1,4 @@
-"""Whose joules they are: by what the workers did, with their source, and none lost."""
+"""A node's energy is divided among jobs by what their workers did. Its source is kept, and no joule is lost."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def beat(*workers: WorkerState, nonce: str = "n1", source: str = "modelled", **u
     return Heartbeat("pi-1", nonce, workers=workers, counters=counters, energy_j={source: sum(uses.values())})
 
 
-def test_two_jobs_share_by_cpu_seconds_and_bytes_and_idle_equally():
+def test_jobs_share_energy_by_cpu_and_bytes_and_share_idle_energy_equally():
     a, b = job("a", "trainer"), job("b", "trainer")
     share_energy(1.0, [a, b], beat(worker("a", 1.0), worker("b", 1.0), idle=10.0))
     share_energy(
@@ -90,7 +90,7 @@ def test_joules_that_the_agent_cannot_divide_are_of_unknown_use():
     assert one.energy_breakdown == {"trainer/measured/unknown": 4.0} and one.energy_j == {"measured": 4.0}
 
 
-def test_a_restart_of_the_agent_loses_nothing_of_the_new_one_and_a_stay_away_is_not_paid_for():
+def test_energy_counts_across_an_agent_restart_but_not_while_a_job_is_absent():
     one = job("a", "trainer")
     share_energy(1.0, [one], beat(worker("a", 1.0), idle=100.0))
     share_energy(1.0, [one], beat(worker("a", 1.0, incarnation=2), nonce="n2", idle=3.0))
@@ -101,7 +101,7 @@ def test_a_restart_of_the_agent_loses_nothing_of_the_new_one_and_a_stay_away_is_
     assert one.energy_j == {"modelled": 13.0}
 
 
-def test_nonsense_of_a_peer_is_not_counted():
+def test_invalid_energy_readings_are_not_counted():
     one = job("a", "trainer")
     for _ in range(2):
         share_energy(
@@ -123,7 +123,7 @@ amount = st.floats(0, 1e6, allow_nan=False)
 @given(
     st.lists(st.tuples(amount, amount, amount, amount, amount, st.sampled_from(ENERGY_SOURCES)), min_size=2, max_size=8)
 )
-def test_all_that_a_node_used_is_shared_and_never_twice(steps):
+def test_the_shares_of_all_jobs_add_up_to_the_nodes_energy(steps):
     """Whatever the workers did: the shares add up to the node's joules, by source and by use."""
     jobs, total, cpu = (
         [job("a", "trainer"), job("b", "server", "trainer"), job("c")],
@@ -147,14 +147,14 @@ def test_all_that_a_node_used_is_shared_and_never_twice(steps):
         share_energy(1.0, jobs, Heartbeat("pi-1", "n1", workers=workers, counters=total, energy_j=by_source))
     for source in ENERGY_SOURCES:
         for use in ENERGY_USES:
-            mine = sum(
+            jobs_joules = sum(
                 value
                 for each in jobs
                 for key, value in each.energy_breakdown.items()
                 if key.endswith(f"/{source}/{use}")
             )
-            ours = total[joules_counter(source, use)] - (1.0 if (source, use) == ("measured", "idle") else 0.0)
-            assert mine == pytest.approx(ours, rel=1e-6, abs=1e-3)
+            node_joules = total[joules_counter(source, use)] - (1.0 if (source, use) == ("measured", "idle") else 0.0)
+            assert jobs_joules == pytest.approx(node_joules, rel=1e-6, abs=1e-3)
     assert sum(sum(each.energy_j.values()) for each in jobs) == pytest.approx(
         sum(total.values()) - 1.0, rel=1e-6, abs=1e-3
     )

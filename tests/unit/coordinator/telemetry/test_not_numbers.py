@@ -1,4 +1,4 @@
-"""Numbers of a round that are NaN or infinite are said once, and come out as null."""
+"""Round metrics that are NaN or infinite are reported once, and never reach the JSON output."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from support.stand_ins import CoordinatorWorld, FakeNode
 
 
 class Diverging(FakeNode):
-    """Its workers rate every round as `value`, again in every heartbeat."""
+    """Its workers report `value` as the loss of every round, again in every heartbeat."""
 
     value = math.nan
 
     def heartbeat(self, now: float) -> Heartbeat:
-        said = super().heartbeat(now)
+        report = super().heartbeat(now)
         workers = []
-        for worker in said.workers:
+        for worker in report.workers:
             tasks = tuple(
                 replace(
                     task,
@@ -32,7 +32,7 @@ class Diverging(FakeNode):
                 for task in worker.tasks
             )
             workers.append(replace(worker, tasks=tasks))
-        return replace(said, workers=tuple(workers))
+        return replace(report, workers=tuple(workers))
 
 
 def strict(text: str) -> Any:
@@ -45,7 +45,7 @@ def strict(text: str) -> Any:
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
-def test_a_rating_that_is_not_a_number_is_a_problem_of_the_job_and_stands_once_in_its_log(value: float):
+def test_a_non_finite_metric_is_a_problem_of_the_job_and_is_logged_once(value: float):
     root = Diverging("cloud-1", "cloud", "cloud")
     root.value = value
     world = CoordinatorWorld(root, FakeNode("pi-1"), FakeNode("pi-2"))

@@ -18,7 +18,7 @@ def history(*rounds: tuple[int, ...]) -> RoundHistory:
 
 
 @given(st.sets(st.integers(0, 3000)))
-def test_bits_tell_the_slots(slots: set[int]):
+def test_a_slot_bitmap_holds_exactly_its_slots(slots: set[int]):
     bits = Slots.of(*slots).bits()
     assert {slot for slot in range(3010) if Slots.in_bits(slot, bits)} == slots
     assert len(bits) <= max(slots, default=-1) // 8 + 1
@@ -42,14 +42,14 @@ def test_a_slot_is_silent_if_the_newer_half_of_all_rounds_lacks_it(
     assert history(*rounds).silent_slots([0, 1]) == silent
 
 
-def test_a_round_that_is_closed_again_without_a_slot_lacks_it():
+def test_a_slot_missing_from_repeated_rounds_becomes_silent():
     found = history((0, 1), (0, 1))
     found.add(1.0, tuple(RoundRecord(number, 1.0, slots=Slots((0,)).bits()) for number in (1, 2)))
     assert found.silent_slots([0, 1]) == {1: 2}
 
 
 @given(st.lists(st.sets(st.integers(0, 40))), st.sets(st.integers(0, 30)))
-def test_sets_are_counted_by_slot(sets: list[set[int]], slots: set[int]):
+def test_slot_occurrences_are_counted_over_bitmaps(sets: list[set[int]], slots: set[int]):
     assert count_slot_occurrences([Slots.of(*each).bits() for each in sets], slots) == {
         slot: sum(slot in each for each in sets) for slot in slots
     }

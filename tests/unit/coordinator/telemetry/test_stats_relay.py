@@ -42,7 +42,7 @@ def test_only_the_first_answer_of_the_asked_node_counts():
     assert ask(world)[0].body.answer == right
 
 
-def test_it_needs_the_role_submit_and_the_node_learns_who_asks():
+def test_a_stats_query_needs_the_submit_role_and_tells_the_node_who_asks():
     world = running_world(operators={"operator": "submit", "ada": "admin", "eve": "read"})
     for user, code in {"operator": 0, "ada": 0, "eve": 4, "stranger": 4, "pi-2": 4}.items():
         reply, queries = ask(world, user)

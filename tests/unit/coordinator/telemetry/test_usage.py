@@ -1,4 +1,4 @@
-"""Marks on their way from a worker to the job's sums: merged, lost, doubled, late, made up."""
+"""Usage snapshots on their way from a worker to the job's totals: merged, lost, duplicated, late or forged."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ STEPS = st.lists(
 
 
 def heartbeats(steps: list[tuple[int, int, str]]) -> list[WorkerState]:
-    usage_counter, held, sent, states = UsageCounter(EnergyBreakdown), Usage(), 0, []
+    usage_counter, pending, sent, states = UsageCounter(EnergyBreakdown), Usage(), 0, []
     for round_, size, then in [*steps, (7, 0, "heartbeat")]:
         usage_counter.enter_round(round_)
         usage_counter.on_sent(size)
         sent += size
         if then:
-            held = usage_counter.report().merge_earlier(held)
+            pending = usage_counter.report().merge_earlier(pending)
         if then == "heartbeat":
-            states.append(WorkerState("j", 1, "ready", sent=BytesByPlane(up=sent), usage=held))
-            held = held.keep_newest(1)
+            states.append(WorkerState("j", 1, "ready", sent=BytesByPlane(up=sent), usage=pending))
+            pending = pending.keep_newest(1)
     return states
 
 
@@ -60,7 +60,7 @@ def test_lost_and_late_heartbeats_lose_no_byte_and_count_none_twice(steps, data)
     assert counted([*data.draw(some), states[-1], *data.draw(some)]).total() == sum(size for _, size, _ in steps)
 
 
-def test_a_node_that_is_offline_for_long_keeps_a_bounded_number_of_marks():
+def test_a_node_that_is_offline_for_long_keeps_a_bounded_number_of_snapshots():
     (state,) = heartbeats([(round_, 10, "report") for round_ in range(1, MAX_ITEMS + 100)])
     assert len(state.usage.snapshots) == MAX_ITEMS
     assert counted([state])[1, 101] == 1010
@@ -78,9 +78,9 @@ def test_receiving_counts_for_the_round_that_computes_with_it():
     )
 
 
-def test_made_up_marks_fill_no_memory_and_leave_the_journal_readable():
-    def made_up(incarnation: int, first: int, sent: int) -> WorkerState:
-        marks = tuple(
+def test_forged_snapshots_take_bounded_memory_and_leave_the_journal_readable():
+    def forged(incarnation: int, first: int, sent: int) -> WorkerState:
+        snapshots = tuple(
             UsageSnapshot(MAX_SAFE_INTEGER - MAX_ITEMS * incarnation - number, sent, float(MAX_SAFE_INTEGER))
             for number in range(MAX_ITEMS)
         )
@@ -89,14 +89,14 @@ def test_made_up_marks_fill_no_memory_and_leave_the_journal_readable():
             incarnation,
             "ready",
             sent=BytesByPlane(up=1),
-            usage=Usage(marks, first, training_j=float(MAX_SAFE_INTEGER)),
+            usage=Usage(snapshots, first, training_j=float(MAX_SAFE_INTEGER)),
         )
 
     spans = counted(
         [
-            made_up(1, MAX_SAFE_INTEGER, 1),
-            made_up(2, 0, MAX_SAFE_INTEGER),
-            *(made_up(incarnation, 0, 0) for incarnation in range(3, 15)),
+            forged(1, MAX_SAFE_INTEGER, 1),
+            forged(2, 0, MAX_SAFE_INTEGER),
+            *(forged(incarnation, 0, 0) for incarnation in range(3, 15)),
         ]
     )
     assert len(spans) == MAX_EXTRA_SPANS and spans.total() == 1
