@@ -102,7 +102,7 @@ def test_an_operator_who_has_left_the_configuration_is_deleted_and_an_administra
         )
     with Manager(lan) as manager:
         manager.settle()
-        assert "ben" not in manager.users._marks
+        assert "ben" not in manager.users._broker_markers
 
 
 def test_a_wrong_password_port_or_certificate_gets_one_sentence(lan, tmp_path):

@@ -29,7 +29,7 @@ def started():
 
 @pytest.fixture
 def fleet(started):
-    started.mend()
+    started.restore()
     return started
 
 
@@ -44,7 +44,7 @@ def execute(fleet, statement):
 
 
 def test_all_servers_keep_to_loopback(fleet):
-    sockets = [each for engine in fleet.engines for each in engine.family()[0].net_connections()]
+    sockets = [each for engine in fleet.engines for each in engine.process_tree()[0].net_connections()]
     assert sockets and all(is_loopback(end.ip) for each in sockets for end in (each.laddr, each.raddr) if end)
 
 

@@ -33,7 +33,7 @@ from support.serving import serve_live, serving_job
 
 
 def in_a_process(code: str) -> str:
-    head = "from fog_learning.serving.providers import child, sessions\nfrom fog_learning.serving.providers.survey import SQUARE\n"
+    head = "from fog_learning.serving.providers import child, sessions\nfrom fog_learning.serving.providers.survey import MATMUL_MODEL\n"
     return subprocess.check_output([sys.executable, "-c", head + code], text=True)
 
 
@@ -59,11 +59,11 @@ def test_check_says_what_works():
 
 def test_a_silent_fall_to_the_cpu_gives_the_runtimes_reason():
     code = """
-sessions._chain = lambda *_: [("OpenVINOExecutionProvider", {"device_type": "GPU.9"})]
+sessions._provider_chain = lambda *_: [("OpenVINOExecutionProvider", {"device_type": "GPU.9"})]
 try:
-    sessions.provider_session(SQUARE, "openvino", 1)
+    sessions.provider_session(MATMUL_MODEL, "openvino", 1)
 except Exception as error:
-    print(child.plain_reason(str(error)))
+    print(child.clean_error_message(str(error)))
 """
     assert in_a_process(code).startswith("[OpenVINO] Device GPU.9 is not available")
 
@@ -71,7 +71,7 @@ except Exception as error:
 def test_one_thread_computes_if_the_job_allows_one():
     code = """
 import glob, numpy, onnx
-model = onnx.load_from_string(SQUARE)
+model = onnx.load_from_string(MATMUL_MODEL)
 for dim in (dim for each in (*model.graph.input, *model.graph.output) for dim in each.type.tensor_type.shape.dim):
     dim.dim_value = 1024
 session, x = sessions.provider_session(model.SerializeToString(), "openvino", 1), numpy.ones((1024, 1024), "f4")

@@ -236,7 +236,7 @@ def test_a_tensor_reaches_the_model_unchanged_unless_it_holds_unscaled_pixels():
     reply = node(echo("3,16,16", image=PLAIN))
     for values in (REAL, 3 * NOISE):
         assert np.array_equal(tensor_array(reply(body(values)).outputs[0]), values.astype(np.float32))
-    assert "unscaled whole numbers" in reply(body(np.concatenate([REAL, np.round(REAL * 255)]))).why
+    assert "unscaled whole numbers" in reply(body(np.concatenate([REAL, np.round(REAL * 255)]))).detail
 
 
 def test_a_node_that_does_not_know_the_declaration_refuses_files_and_a_client_then_decodes_them():
@@ -294,8 +294,8 @@ def test_a_node_takes_a_wav_file_in_every_form_of_request(row, element, peak):
         body([base64.b64encode(content).decode()], "BYTES"),
     ):
         assert np.abs(tensor_array(reply(payload).outputs[0]).ravel() / peak - tone(440, 16_000))[100:-100].max() < 1e-3
-    assert reply(content[:-10]).why.startswith("the recording is truncated")
-    assert reply(photo()).why == "the recording is not a WAV file"
+    assert reply(content[:-10]).detail.startswith("the recording is truncated")
+    assert reply(photo()).detail == "the recording is not a WAV file"
 
 
 def test_infer_takes_a_folder_of_recordings_by_class(tmp_path: Path):

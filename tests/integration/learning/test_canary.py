@@ -334,51 +334,23 @@ def test_any_other_error_is_withheld(error: Exception, spec: dict[str, Any], bud
 
 
 REVIEWED = {
-    *(
-        "name",
-        "dataset.name",
-        "data.name",
-        "self.names[at]",
-        "column",
-        "other.name",
-        "beyond",
-        "columns",
-        "label",
-    ),  # of data sets and columns
-    *("kind", "other.kind", "shape", "targets", "width", "dtype"),  # the form of the columns
-    *(
-        "', '.join(missing)",
-        "listed(lacking)",
-        "listed(unknown)",
-        "wanted",
-        "columns.id",
-        "how.time",
-        "key",
-        "encoding",
-        "where",
-    ),  # from the job
-    *("job.data.missing", "spec.name", "spec.classes", "outputs", "source", "needed"),
-    *(
-        "remedy",
-        "role",
-        "why",
-        "what",
-        "fault",
-        "wrong.fault",
-        "_OPEN_QUOTE",
-        "most",
-        "unit",
-        "suffix",
-        "suffix[1:]",
-    ),  # our own words
-    *("', '.join(LABEL_COLUMNS)", "', '.join(_BUILT_IN)", "'the label' if columns.id == label else 'in data.features'"),
-    *(
-        "error.name",
-        "error.strerror or type(error).__name__",
-        "listed((each.name for each in texts))",
-        "title",
-        "problem.public",
-    ),
+    # The names of data sets and columns.
+    *("name", "dataset.name", "data.name", "self.names[position]", "column", "offending_column.name", "beyond"),
+    *("columns", "label"),
+    # The form of the columns.
+    *("kind", "offending_column.kind", "shape", "targets", "width", "dtype"),
+    # Values from the job.
+    *("', '.join(missing)", "format_column_names(missing)", "format_column_names(unknown)"),
+    *("expected_shape", "requested_label", "sheet_name", "options.id", "windowing.time", "key", "encoding"),
+    *("where", "not_found_text"),
+    *("job.data.missing", "spec.name", "spec.classes", "outputs", "source", "required_arrays"),
+    # Texts that foglearn itself has written.
+    *("remedy", "hint", "reason", "aspect", "overflow_text", "public_message", "error.public_message"),
+    *("_OPEN_QUOTE_MESSAGE", "limit", "unit", "suffix", "suffix[1:]"),
+    *("', '.join(LABEL_COLUMNS)", "', '.join(_BUILT_IN_LOADERS)"),
+    "'the label' if options.id == label else 'in data.features'",
+    *("error.name", "error.strerror or type(error).__name__", "format_column_names((each.name for each in texts))"),
+    *("title", "problem.public"),
 }
 
 
@@ -391,7 +363,7 @@ def public_texts(tree: ast.AST) -> list[ast.expr]:
         if (at := next((places[name] for name in names if name in places), None)) is not None:
             found += [
                 *call.args[at : at + 1],
-                *(each.value for each in call.keywords if each.arg in ("public", "fault")),
+                *(each.value for each in call.keywords if each.arg in ("public", "public_message")),
             ]
     return found
 

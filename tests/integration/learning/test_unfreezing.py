@@ -166,6 +166,4 @@ def test_the_result_loads_and_exports(monkeypatch, tmp_path):
     assert {
         name for name, tensor in loaded.model.state_dict().items() if not torch.equal(tensor, first[name])
     } == CHANGED
-    np.testing.assert_allclose(
-        run_export(fleet.files("float32"), unmixed_weights=rows.numpy()), loaded(rows).detach(), atol=1e-5
-    )
+    np.testing.assert_allclose(run_export(fleet.files("float32"), input=rows.numpy()), loaded(rows).detach(), atol=1e-5)

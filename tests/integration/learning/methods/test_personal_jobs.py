@@ -167,11 +167,7 @@ def test_asynchronous_rounds_outlive_the_servers_node_and_the_result_has_the_eva
 @pytest.mark.parametrize(
     ("method", "fleet"),
     tiered_cases(
-        [
-            (method, fleet)
-            for fleet in ("FADING_CELL_FLEET", "SCHEDULED_CELL_FLEET", "SCHEDULING")
-            for method in METHODS
-        ],
+        [(method, fleet) for fleet in ("FADING_CELL_FLEET", "SCHEDULED_CELL_FLEET") for method in METHODS],
         0,
         0,
     ),

@@ -84,7 +84,7 @@ def answers(backend: TorchBackend, weights: Any, *parts: Any) -> tuple[Any, Any]
     found = []
     with torch.no_grad():
         for rows in parts:
-            shift, divide = (each.numpy() for each in rows.targets)
+            shift, divide = (each.numpy() for each in rows.target_scale)
             found.append(module(rows.take(slice(None))[0]).double().numpy().reshape(rows.y.shape) * divide + shift)
     return np.concatenate(found), np.concatenate([rows.y.numpy() for rows in parts])
 

@@ -109,7 +109,7 @@ def test_the_book_finds_a_replay_that_is_out_of_step():
     class Shifted(MarlTeamOracle):
         def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
             if (op, task) == ("remember", "agent-1"):
-                inputs["lived"].seen.reverse()
+                inputs["lived"].observations.reverse()
             return super().run(op, task, inputs, params)
 
     books: list[MarlTeamOracle] = []

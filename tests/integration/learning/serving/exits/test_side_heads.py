@@ -135,7 +135,7 @@ def test_one_command_gives_each_precision_a_table_of_the_rows_that_training_left
         assert {head.file for head in files.export.exits.values()} <= set(fleet.version.files)
     fleet.run_command("model pull m")
     loaded = fog_learning.load("m.v1.safetensors")(torch.from_numpy(digits.test_x)).detach().numpy()
-    assert np.abs(loaded - run_export(fleet.files("float32"), unmixed_weights=digits.test_x)).max() <= 1e-4
+    assert np.abs(loaded - run_export(fleet.files("float32"), input=digits.test_x)).max() <= 1e-4
     assert (loaded.argmax(1) == digits.test_y).mean() == pytest.approx(fleet.version.metrics["accuracy"])
 
 

@@ -100,7 +100,7 @@ def expected(places: tuple[int, ...] = tuple(range(len(COLUMNS)))) -> Any:
     plain = Inputs(inputs_of(columns).shape, inputs_of(columns).shift, (2.0,))
     return run_export(
         small_export(shape=plain.shape, inputs=plain),
-        unmixed_weights=encode_raw_rows(columns, [OWN[at] for at in places], X[:, places]),
+        input=encode_raw_rows(columns, [OWN[at] for at in places], X[:, places]),
     )
 
 
@@ -171,7 +171,7 @@ def test_a_node_s_own_scale_follows_the_filling():
     files = export_source(result(columns, scale="per_node", scales={"pi-1": scale}))
     assert files.export.signature.own_scale and files.export.signature.columns
     np.testing.assert_allclose(
-        run_export(export_source(embed_scale(files.full_model_bytes, scale)), unmixed_weights=X[:, (0, 5, 6)]),
+        run_export(export_source(embed_scale(files.full_model_bytes, scale)), input=X[:, (0, 5, 6)]),
         expected((0, 5, 6)),
         atol=1e-5,
     )

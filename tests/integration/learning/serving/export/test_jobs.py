@@ -66,7 +66,7 @@ def test_each_precision_has_the_accuracy_that_it_loses_and_can_be_served(fleet: 
     digits, trained = load_dataset("digits", {}, {}), fleet.version.metrics["accuracy"]
     for precision in ("float32", "float16", "int8"):
         files = fleet.files(precision)
-        accuracy = (run_export(files, unmixed_weights=digits.test_x).argmax(1) == digits.test_y).mean()
+        accuracy = (run_export(files, input=digits.test_x).argmax(1) == digits.test_y).mean()
         assert trained - accuracy == pytest.approx(
             0 if precision == "float32" else files.export.lost["accuracy"], abs=1e-6
         )
@@ -218,7 +218,7 @@ def test_a_module_of_ones_own_is_exported_on_a_node_and_cut_where_that_is_exact(
     expected = (
         fog_learning.load("m.safetensors", allow_models=["support.own_models"])(torch.from_numpy(rows)).detach().numpy()
     )
-    assert np.abs(run_export(files, unmixed_weights=rows) - expected).max() <= 1e-4
+    assert np.abs(run_export(files, input=rows) - expected).max() <= 1e-4
     assert list(files.export.blocks)[-3:] == ["first", "outer", "head"] and b"own_models" not in files.full_model_bytes
     assert (
         list(files.export.borders) == list(files.export.blocks)

@@ -83,6 +83,4 @@ def test_where_the_nodes_differ_the_error_says_where_their_models_are(fleet: Exp
 def test_the_export_has_the_frozen_base(fleet: ExportFleet):
     train(fleet, {"import": f"{MODULE}:Net"})
     fleet.run_command("model export m --precision float32")
-    np.testing.assert_allclose(
-        run_export(fleet.files("float32"), unmixed_weights=ROWS.numpy()), load()(ROWS).detach(), atol=1e-5
-    )
+    np.testing.assert_allclose(run_export(fleet.files("float32"), input=ROWS.numpy()), load()(ROWS).detach(), atol=1e-5)

@@ -180,7 +180,7 @@ def test_two_heads_are_served_with_the_class_of_the_named_one():
     assert names(signature.outputs) == ["fault", "position", "parts_0", "parts_1"]
     assert signature.classes == ("fine", "worn") and signature.probabilities is True
     assert "'unit' (str)" in files.export.notes[0]
-    np.testing.assert_allclose(answers(files, unmixed_weights=rows)["fault"], module(rows)["fault"].detach(), atol=1e-6)
+    np.testing.assert_allclose(answers(files, input=rows)["fault"], module(rows)["fault"].detach(), atol=1e-6)
 
 
 @slow
@@ -190,7 +190,7 @@ def test_a_detector_with_an_example_of_zeros_gives_the_boxes_of_its_module(post:
     files = export(module, torch.zeros(2, 1, 8, 8), classes=["scratch", "dent", "hole"])
     assert not files.export.signature.classes and "'labels' has the numbers" in files.export.notes[0]
     for image in torch.randn(3, 1, 1, 8, 8):
-        expected, made = module(image), answers(files, unmixed_weights=image)
+        expected, made = module(image), answers(files, input=image)
         for name in ("boxes", "scores", "labels"):
             np.testing.assert_allclose(
                 made[name][0], (expected[0][name] if post == "threshold" else expected[name][0]).detach(), atol=1e-5
@@ -212,9 +212,10 @@ def test_a_score_on_the_threshold_may_fall_on_either_side():
     def forward(layers: Any, x: Any) -> Any:
         return [row[row >= 0.5] if torch.compiler.is_exporting() else row[row > 0.5] for row in x]
 
-    assert answers(export(Net(forward), torch.tensor([[0.5, 0.9, 0.1]])), unmixed_weights=[[0.7, 0.2, 0.1]])[
-        "output"
-    ].shape == (1, 1)
+    assert answers(export(Net(forward), torch.tensor([[0.5, 0.9, 0.1]])), input=[[0.7, 0.2, 0.1]])["output"].shape == (
+        1,
+        1,
+    )
     with pytest.raises(ConfigError, match="in its shape"):
         export(
             Net(lambda layers, x: forward(layers, x + 0.3 * torch.compiler.is_exporting())),
@@ -451,7 +452,7 @@ def test_a_classifier_of_scikit_learn_answers_as_predict(name: str, classes: int
     words = np.array(["ok", "worn", "leak"])[y % classes]
     model = estimator(name).fit(x, words)
     files = export(model, np.zeros((2, 3)), features=["heat", "pressure", "speed"])
-    signature, made = files.export.signature, answers(files, unmixed_weights=x)
+    signature, made = files.export.signature, answers(files, input=x)
     assert signature.features == ("heat", "pressure", "speed") and signature.label.output == "label"
     assert made["label"].tolist() == model.predict(x).tolist()
     if hasattr(model, "predict_proba"):
@@ -472,7 +473,7 @@ def test_a_regression_takes_the_columns_of_its_dataframe():
     frame = pandas.DataFrame(x, columns=["c", "a", "b"])
     files = export(model := estimator("ridge").fit(frame, y), frame)
     assert files.export.signature.features == ("c", "a", "b")
-    np.testing.assert_allclose(answers(files, unmixed_weights=x)["output"][:, 0], model.predict(frame), atol=1e-5)
+    np.testing.assert_allclose(answers(files, input=x)["output"][:, 0], model.predict(frame), atol=1e-5)
 
 
 @slow

@@ -52,7 +52,7 @@ def test_every_model_of_the_zoo_answers_as_torch_does(tmp_path: Path, name: str)
     }
     content, rows = with_card(weights, read_card("", content)[0]), random.integers(0, 256, (3, *shape)).astype("f4")
     files, expected = export_source(content), by_torch(tmp_path, content, rows)
-    assert np.abs(run_export(files, unmixed_weights=rows) - expected).max() <= 1e-4 < np.ptp(expected, 0).max()
+    assert np.abs(run_export(files, input=rows) - expected).max() <= 1e-4 < np.ptp(expected, 0).max()
     assert list(files.export.blocks) == list(dict.fromkeys(key.split(".")[0] for key in weights))
     assert (
         files.export.signature.inputs == (TensorSpec("input", "FP32", (-1, *shape)),) and files.export.signature.batches
@@ -73,7 +73,7 @@ def test_large_offsets_of_rows_and_targets_cost_no_precision(tmp_path: Path, off
     files, rows = export_source(content), np.random.default_rng(0).normal(inputs.shift, 1, (50, 2))
     signature = files.export.signature
     assert (signature.inputs[0].datatype, signature.features, signature.classes) == (datatype, inputs.features, ())
-    assert np.abs(run_export(files, unmixed_weights=rows) - by_torch(tmp_path, content, rows)).max() <= 1e-4
+    assert np.abs(run_export(files, input=rows) - by_torch(tmp_path, content, rows)).max() <= 1e-4
 
 
 def test_a_scale_per_node_is_fed_or_baked_and_in_no_shared_file(tmp_path: Path):
@@ -83,11 +83,9 @@ def test_a_scale_per_node_is_fed_or_baked_and_in_no_shared_file(tmp_path: Path):
     assert files.export.signature.own_scale and np.float64(123.456).tobytes() not in files.full_model_bytes
     assert list(files.export.borders) == list(files.export.blocks)
     for node, scale in scales.items():
-        fed = run_export(files, unmixed_weights=rows, shift=scale.shift, divide=scale.divide)
+        fed = run_export(files, input=rows, shift=scale.shift, divide=scale.divide)
         assert np.abs(fed - by_torch(tmp_path, content, rows, node)).max() <= 1e-4
-        assert np.array_equal(
-            fed, run_export(export_source(embed_scale(files.full_model_bytes, scale)), unmixed_weights=rows)
-        )
+        assert np.array_equal(fed, run_export(export_source(embed_scale(files.full_model_bytes, scale)), input=rows))
     with pytest.raises(ConfigError, match="not that of the model's 2 columns"):
         embed_scale(files.full_model_bytes, Scale((1.0, 2.0, 3.0), (1.0,)))
     with pytest.raises(ConfigError, match="pulled for one node"):
@@ -119,9 +117,7 @@ def test_smaller_weights_keep_signature_and_blocks():
         assert (files.export.signature, list(files.export.blocks)) == (full.export.signature, list(full.export.blocks))
         assert (
             0
-            < np.abs(
-                run_export(files, unmixed_weights=rows) - ProbeSession(full.full_model_bytes).run({"input": rows})[0]
-            ).max()
+            < np.abs(run_export(files, input=rows) - ProbeSession(full.full_model_bytes).run({"input": rows})[0]).max()
             < error
         )
         assert [each.tensor.datatype for each in files.export.borders.values()] == [

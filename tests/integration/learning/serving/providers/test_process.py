@@ -30,12 +30,12 @@ def test_an_error_quotes_no_request_and_a_crash_is_named():
     with pytest.raises(ProviderError, match=r"^RuntimeError$"):
         run(graph, REFUSE)
     with pytest.raises(ProviderError, match="secret 4711"):
-        graph.process.graph().load(b"refuse")
+        graph.process.new_graph().load(b"refuse")
     assert run(graph, 3)[0].tolist() == [[6, 6]]
     for value in (CRASH, 3):
         with pytest.raises(ProviderError, match="its process ended: Segmentation fault"):
             run(graph, value)
-    assert graph.process.graph() is None
+    assert graph.process.new_graph() is None
 
 
 def test_nobody_waits_for_a_run_that_hangs_and_its_process_is_ended():
