@@ -25,7 +25,7 @@ def job(method: str = "fedavg", **more: Any) -> JobFile:
     )
 
 
-def begun() -> CompressedServerChannel:
+def started_server() -> CompressedServerChannel:
     server = CompressedServerChannel.from_job(job(**TERNARY))
     assert server is not None
     server.on_first_model(FIRST.refs, FIRST.numbers)
@@ -42,8 +42,8 @@ def publish(server: CompressedServerChannel) -> list[Ref | None]:
     return [server.on_op_completed(OpCompleted(run.tag, *output)) for run, output in zip(runs, outputs, strict=True)]
 
 
-def test_a_round_closes_when_every_down_codec_has_its_change_and_a_broadcast_needs_equal_codecs():
-    server = begun()
+def test_publishing_waits_for_every_downlink_codec_and_broadcasts_need_equal_codecs():
+    server = started_server()
     server.assign_schemes({7: (Scheme("float16"), Scheme("float16"))})
     assert publish(server) == [None, Handle("true")]
     assert (server.delivery_for(0), server.delivery_for(7)) == (
@@ -56,8 +56,8 @@ def test_a_round_closes_when_every_down_codec_has_its_change_and_a_broadcast_nee
     assert server.delivery_for(0) == ModelDelivery(2)
 
 
-def test_a_replica_sends_no_whole_model_until_it_is_rebuilt_and_counts_its_loss_once():
-    server = begun()
+def test_a_replica_sends_no_full_model_until_rebuilt_and_counts_the_lost_norm_once():
+    server = started_server()
     publish(server)
     assert server.rebuild(Handle("true")) == (Handle("true"), [])
     for _ in range(2):
@@ -70,8 +70,8 @@ def test_a_replica_sends_no_whole_model_until_it_is_rebuilt_and_counts_its_loss_
         assert server.round_metrics == {"lost_norm": 0.5}
 
 
-def test_a_client_draws_the_first_model_follows_changes_asks_if_they_fail_and_gives_up_on_a_whole_model():
-    client, changed, whole = (
+def test_a_client_follows_changes_and_falls_back_to_the_full_model_once():
+    client, changed, full = (
         CompressedClientChannel.from_job(job(**TERNARY), 0),
         ModelDelivery(2, ((1, CHANGE),)),
         ModelDelivery(2, (), Blob("~w2", 1000)),
@@ -79,8 +79,8 @@ def test_a_client_draws_the_first_model_follows_changes_asks_if_they_fail_and_gi
     assert client is not None
 
     def op(model: ModelDelivery) -> str | None:
-        way = client.fetch(model, ())
-        return way.op if isinstance(way, RunOp) else way and "held"
+        action = client.fetch(model, ())
+        return action.op if isinstance(action, RunOp) else action and "held"
 
     client.record_delivery(changed, None)
     assert op(changed) == "first_reference"
@@ -88,7 +88,7 @@ def test_a_client_draws_the_first_model_follows_changes_asks_if_they_fail_and_gi
     assert (op(ModelDelivery(1)), op(changed)) == ("held", "follow_changes")
     assert client.on_fetch_failed(changed)
     assert op(changed) is None
-    client.record_delivery(whole, None)
+    client.record_delivery(full, None)
     assert op(changed) == "follow_changes"
     assert not client.on_fetch_failed(changed)
 

@@ -45,7 +45,7 @@ def methods_of(program: str, folder: Path, line: str) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("program", CONFIGS)
-def test_a_configuration_that_names_the_method_lets_its_job_resolve(program: str, tmp_path: Path) -> None:
+def test_a_job_resolves_if_the_configuration_allows_its_method(program: str, tmp_path: Path) -> None:
     with METHODS.allow_temporarily(methods_of(program, tmp_path, "methods: [dice]\n")):
         job = job_from(SPEC)
         method, plan = resolve_method(job)
@@ -65,7 +65,7 @@ def test_a_configuration_without_the_key_refuses_the_job_and_names_the_key(progr
     assert refused.value.exit_code == 2 and "dice_method" not in sys.modules
 
 
-def test_a_coordinator_answers_a_job_of_a_method_by_what_it_allows() -> None:
+def test_a_coordinator_accepts_a_job_only_if_its_method_is_allowed() -> None:
     world = CoordinatorWorld()
     refused = world.ask("job.submit", spec=SPEC)
     assert refused.exit_code == 2 and "method.name: 'dice'" in refused.error and "`methods:`" in refused.error
@@ -74,7 +74,7 @@ def test_a_coordinator_answers_a_job_of_a_method_by_what_it_allows() -> None:
         assert world.status("luck")["method"] == "dice"
 
 
-def test_a_key_that_names_what_no_package_offers_is_refused(tmp_path: Path) -> None:
+def test_allowing_a_method_that_no_package_offers_is_refused(tmp_path: Path) -> None:
     with (
         pytest.raises(ConfigError, match="methods: 'cards' is offered by no installed package"),
         METHODS.allow_temporarily(methods_of("agent", tmp_path, "methods: [dice, cards]\n")),
@@ -83,7 +83,7 @@ def test_a_key_that_names_what_no_package_offers_is_refused(tmp_path: Path) -> N
     assert "dice" not in METHODS, "what was allowed before the refusal is taken back"
 
 
-def test_after_the_block_the_same_methods_are_allowed_as_before() -> None:
+def test_allow_temporarily_restores_the_allowed_methods() -> None:
     before = list(METHODS)
     with METHODS.allow_temporarily(["dice"]):
         assert METHODS["dice"].title == "Dice"

@@ -39,7 +39,7 @@ def test_a_method_that_no_package_offers_is_refused() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(METHODS))
-def test_descriptors_of_this_program_hold_together(name: str) -> None:
+def test_built_in_descriptors_are_consistent(name: str) -> None:
     method = METHODS[name]
     roles = {role.name for role in method.roles}
     assert method.root in roles
@@ -47,15 +47,13 @@ def test_descriptors_of_this_program_hold_together(name: str) -> None:
         (role.talks_to or method.serves or method.registered) and set(role.talks_to) <= roles for role in method.roles
     )
     for loss in METRICS_BY_LOSS:
-        names = [headline.name for headline in method.judged_by(loss)]
+        names = [metric.name for metric in method.judged_by(loss)]
         assert (
             (names or method.serves or method.registered)
             and len({*names}) == len(names)
             and not RESERVED_METRIC_NAMES & {*names}
         )
-    assert all(
-        METRICS_BY_NAME[headline.metric].labels == ("job",) for headline in method.judged_by() if headline.metric
-    )
+    assert all(METRICS_BY_NAME[metric.metric].labels == ("job",) for metric in method.judged_by() if metric.metric)
     assert method.ops and len({row.name for row in method.ops}) == len(method.ops)
 
 

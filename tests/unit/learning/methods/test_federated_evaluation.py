@@ -1,4 +1,6 @@
-"""Methods other than the star with `evaluation.where: federated`: the metrics are those of the result on the nodes' held-out rows together."""
+"""Tests of `evaluation.where: federated` outside the star: the metrics are those of the result on all nodes' held-out
+rows.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +50,7 @@ def finished(job: JobFile, path: Path) -> tuple[Metrics, InlineRun, TorchBackend
 
 
 def outputs_of(weights: Any, x: torch.Tensor) -> Any:
-    """Of the perceptron, by numpy."""
+    """Compute the outputs of the perceptron with numpy."""
     value = x.flatten(1).numpy()
     for block in ("fc1", "fc2", "head"):
         value = value @ np.asarray(weights[f"{block}.linear.weight"]).T + np.asarray(weights[f"{block}.linear.bias"])
@@ -57,21 +59,21 @@ def outputs_of(weights: Any, x: torch.Tensor) -> Any:
 
 
 def check_classifier(numbers: Metrics, backend: TorchBackend, predict: Any) -> None:
-    held = [backend.rows.held_out(slot).take(slice(None)) for slot in range(NODES)]
-    assert len({len(y) for _, y in held}) > 1, "equal parts would hide a mean that ignores their sizes"
-    outputs, y = np.concatenate([predict(x) for x, _ in held]), np.concatenate([y for _, y in held])
+    held_out = [backend.rows.held_out(slot).take(slice(None)) for slot in range(NODES)]
+    assert len({len(y) for _, y in held_out}) > 1, "equal parts would hide a mean that ignores their sizes"
+    outputs, y = np.concatenate([predict(x) for x, _ in held_out]), np.concatenate([y for _, y in held_out])
     assert numbers["accuracy"] == pytest.approx(np.mean(outputs.argmax(1) == y), abs=1e-12)
     assert numbers["rated_loss"] == pytest.approx(
         np.mean(np.log(np.exp(outputs).sum(1)) - outputs[np.arange(len(y)), y]), abs=1e-12
     )
-    for slot, (x, labels) in enumerate(held):
+    for slot, (x, labels) in enumerate(held_out):
         assert numbers[f"own/{slot}"] == pytest.approx(np.mean(predict(x).argmax(1) == labels.numpy()), abs=1e-12)
 
 
 @pytest.mark.parametrize(
     "keys", [{}, {"u_shaped": True}, {"wire": "int8", "sync_every": 2}, {"backward": "frozen_front"}], ids=str
 )
-def test_the_fronts_find_the_metrics_of_the_joined_model(tmp_path: Path, keys: dict[str, Any]) -> None:
+def test_federated_evaluation_by_fronts_equals_that_of_the_joined_model(tmp_path: Path, keys: dict[str, Any]) -> None:
     numbers, inline, backend = finished(
         job_of({"name": "fcddt", "round_steps": 2, **keys}), uncut.write_toy_data(tmp_path)
     )
@@ -93,13 +95,13 @@ def test_no_label_leaves_a_u_shaped_front_and_no_weight_of_the_trunk_reaches_it(
     sent: dict[str, set[str]] = {}
     post = InlineRun._send
 
-    def noted(inline: InlineRun, name: str, targets: list[str], message: Any) -> None:
+    def recording_send(inline: InlineRun, name: str, targets: list[str], message: Any) -> None:
         for key in ("front_weights", "gradient_or_weights", "activations", "features"):
             if hasattr(message, key):
                 sent.setdefault(type(message).__name__, set()).update(inline._value(name, getattr(message, key)))
         post(inline, name, targets, message)
 
-    monkeypatch.setattr(InlineRun, "_send", noted)
+    monkeypatch.setattr(InlineRun, "_send", recording_send)
     finished(job_of({"name": "fcddt", "round_steps": 1, "u_shaped": True}), uncut.write_toy_data(tmp_path))
     assert sent["HeldOutActivations"] == sent["HeldOutOutputs"] == {"z"}
     assert {name.partition(".")[0] for name in sent["FrontEvaluationRequest"]} == {"fc1", "head"}
@@ -143,7 +145,9 @@ def test_a_custom_module_is_evaluated_without_its_dropout(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("sections", [{}, {"compression": {"up": {"topk": 0.2}}}], ids=str)
-def test_the_peers_of_gossip_find_the_metrics_of_the_result(tmp_path: Path, sections: dict[str, Any]) -> None:
+def test_federated_evaluation_by_gossip_peers_equals_that_of_the_result(
+    tmp_path: Path, sections: dict[str, Any]
+) -> None:
     numbers, inline, backend = finished(
         job_of({"name": "gossip", "local_steps": 2}, **sections), uncut.write_toy_data(tmp_path)
     )

@@ -1,4 +1,4 @@
-"""gossip: peers without a server, in random schedules; the ops on plain numbers say whose training a model holds."""
+"""Tests of gossip in random schedules. The ops work on plain numbers that show whose training a model holds."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def _first(task: str, inputs: Any, numbers: Any) -> Any:
 SHARES = {**OPS, "init": _first}
 
 
-class Book:
+class MassOracle:
     """The state of all peers in each exchange: y_i, and x_i = y_i w_i."""
 
     def __init__(self) -> None:
@@ -62,33 +62,37 @@ class Book:
         """Exchange -> peer -> (y_i, x_i with the round's training in it)."""
         self.after: dict[Any, dict[str, np.ndarray[Any, Any]]] = {}
         """Exchange -> peer -> w_i."""
-        self.crews: dict[Any, list[int]] = {}
+        self.slots_by_exchange: dict[Any, list[int]] = {}
         """Exchange -> slots of its peers."""
 
-    def watch(self, schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
+    def watch(self, schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
         def value(ref: Any) -> np.ndarray[Any, Any]:
-            return np.array(schedule.contents[schedule._blob(assignment, ref).digest])
+            return np.array(schedule.contents[schedule._blob(host, ref).digest])
 
         for command in commands:
             if isinstance(command, RunOp) and command.op == "pair":
-                assert isinstance(assignment.machine, GossipPeer)
-                n, old = examples(assignment.peer.slot), value(command.refs["before"])
+                assert isinstance(host.machine, GossipPeer)
+                n, old = examples(host.peer.slot), value(command.refs["before"])
                 y = n / float(command.numbers["gain"])
-                self.before.setdefault(command.tag[1:], {})[assignment.peer.task] = (
+                self.before.setdefault(command.tag[1:], {})[host.peer.task] = (
                     y,
                     y * old + n * (value(command.refs["weights"]) - old),
                 )
-                self.crews[command.tag[1:]] = [peer.slot for peer in assignment.machine.peers.values()]
+                self.slots_by_exchange[command.tag[1:]] = [peer.slot for peer in host.machine.peers.values()]
         if isinstance(event, OpCompleted) and event.tag[0] == "settled":
-            self.after.setdefault(event.tag[1:], {})[assignment.peer.task] = value(event.refs["weights"])
+            self.after.setdefault(event.tag[1:], {})[host.peer.task] = value(event.refs["weights"])
 
     def check(self) -> None:
         """The sum of all y is that of all n, and an exchange leaves the sum of all x as it is."""
-        whole = [each for each, slots in self.crews.items() if len(self.after.get(each, ())) == len(slots)]
-        assert whole, "no exchange of a whole crew ended: the test shows nothing"
-        for each in whole:
+        complete = [
+            each for each, slots in self.slots_by_exchange.items() if len(self.after.get(each, ())) == len(slots)
+        ]
+        assert complete, "no exchange of all peers ended: the test shows nothing"
+        for each in complete:
             before, after = self.before[each], self.after[each]
-            assert sum(y for y, _ in before.values()) == pytest.approx(sum(examples(slot) for slot in self.crews[each]))
+            assert sum(y for y, _ in before.values()) == pytest.approx(
+                sum(examples(slot) for slot in self.slots_by_exchange[each])
+            )
             assert sum(y * after[name] for name, (y, _) in before.items()) == pytest.approx(
                 sum(x for _, x in before.values()), abs=1e-9
             )
@@ -114,7 +118,7 @@ def observer(schedule: RandomSchedule) -> Observer:
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(10), 3, 3))
-def test_on_a_full_graph_one_turn_is_federated_averaging(seed: int):
+def test_one_iteration_on_a_full_graph_equals_federated_averaging(seed: int):
     """All Metropolis weights of a full graph are 1/n: one turn gives everybody the mean."""
     schedule, finish = run(5, job(consensus={"graph": "full", "turns": 1}), seed)
     weights = weights_of(schedule, finish)
@@ -126,7 +130,7 @@ def test_on_a_full_graph_one_turn_is_federated_averaging(seed: int):
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(10), 3, 3))
-def test_on_a_ring_a_few_turns_leave_a_disagreement_that_is_measured(seed: int):
+def test_few_iterations_on_a_ring_leave_a_measured_disagreement(seed: int):
     schedule, finish = run(6, job(consensus={"graph": "ring", "turns": 2}), seed)
     weights = weights_of(schedule, finish)
     assert sum(weights[1:]) == pytest.approx(1.0)
@@ -136,28 +140,26 @@ def test_on_a_ring_a_few_turns_leave_a_disagreement_that_is_measured(seed: int):
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(80), 6, 20))
-def test_it_ends_whatever_crashes_and_every_model_is_a_mean(seed: int):
+def test_the_job_finishes_despite_crashes_and_every_model_is_a_weighted_mean(seed: int):
     faults = FaultRates(
         duplicate=0.2, lost_timer=0.1, crashes=6, leaves=seed % 3, absent=("peer-3",) if seed % 2 else ()
     )
     graph = ["ring", "full", "small_world"][seed % 3]
-    book = Book()
-    schedule, finish = run(5, job(consensus={"graph": graph, "turns": 2}), seed, faults, book.watch)
+    oracle = MassOracle()
+    schedule, finish = run(5, job(consensus={"graph": graph, "turns": 2}), seed, faults, oracle.watch)
     assert sum(weights_of(schedule, finish)[1:]) == pytest.approx(1.0)
-    book.check()
+    oracle.check()
     assert [record.round for record in schedule.hosts["observer"].history] == [1, 2, 3]
 
 
 @pytest.mark.thorough
-def test_a_newcomer_takes_the_model_of_one_who_is_there():
+def test_a_newcomer_adopts_the_model_of_a_running_peer():
     started: list[Any] = []
 
-    def watch(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
-        if assignment.peer.task == "peer-3":
+    def watch(schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
+        if host.peer.task == "peer-3":
             started.extend(
-                (command, assignment.machine)
-                for command in commands
-                if isinstance(command, RunOp) and command.op == "train"
+                (command, host.machine) for command in commands if isinstance(command, RunOp) and command.op == "train"
             )
 
     late = 0
@@ -175,7 +177,7 @@ def test_a_newcomer_takes_the_model_of_one_who_is_there():
     assert late, "it never came late: the test shows nothing"
 
 
-def test_a_peer_alone_trains_and_is_not_asked_to_wait():
+def test_a_single_peer_trains_without_waiting():
     schedule, finish = run(1, job())
     assert weights_of(schedule, finish)[0] == pytest.approx(expected_fedavg_parameter(3, 1))
 
@@ -196,7 +198,7 @@ def test_a_peer_that_cannot_go_on_ends_the_job_with_its_reason():
     assert finish.why == "peer-1 cannot continue: training failed in round 2: training diverged"
 
 
-def test_what_gossip_cannot_do_is_refused():
+def test_gossip_refuses_the_stragglers_section():
     with pytest.raises(ConfigError, match="stragglers"):
         resolve_method(JobFile("x", {"name": "gossip"}, {"name": "mlp"}, stragglers=Stragglers(quorum=0.5)))
 
@@ -214,7 +216,7 @@ def test_reports_that_come_in_any_order_after_an_outage_each_count_in_their_roun
         (command.record.round, command.record.updates) for command in commands if isinstance(command, CloseRound)
     ] == [(1, 2), (2, 2), (3, 2)]
     observer.step(Left(peers[1]), 3.0)
-    observer.step(Joined(peers[1]), 3.0)  # its fourth round is known already, and will not be told again
+    observer.step(Joined(peers[1]), 3.0)  # its fourth round is known already, and will not be reported again
     observer.step(Delivered("peer-0", RoundReport(6, 0, Slots(), {}, first_skipped_round=4)), 4.0)
     assert observer.round == 4
     observer.step(Delivered("peer-1", RoundReport(5, 10, Slots.of(1), {"loss": 1.0})), 5.0)
@@ -222,7 +224,7 @@ def test_reports_that_come_in_any_order_after_an_outage_each_count_in_their_roun
 
 
 def test_a_long_outage_does_not_fill_the_observers_state():
-    """Its Save is one letter to the buddy, and a letter has at most 255 blobs."""
+    """Its checkpoint goes to the replica holder in one message, which has at most 255 blobs."""
     peers = tuple(Peer(f"peer-{i}", "peer", i, f"n{i}", "s", "edge", incarnation=1, since=1) for i in range(2))
     observer = Observer(round_log=RoundLog(2000, Evaluation(where="none")), seed=0)
     observer.step(Started(peers), 0.0)
@@ -240,7 +242,7 @@ def test_a_long_outage_does_not_fill_the_observers_state():
     )  # never the distance between some of the peers
 
 
-def test_a_peer_that_was_thought_to_be_gone_meets_the_others_again():
+def test_a_peer_that_was_presumed_lost_synchronises_with_the_others_again():
     """Only its neighbours were told; it was in the middle of an exchange, and would wait for them as they for it."""
     peers = tuple(Peer(f"peer-{i}", "peer", i, f"n{i}", "s", "edge", incarnation=1, since=1) for i in range(2))
     method, plan = resolve_method(job())
@@ -254,22 +256,24 @@ def test_a_peer_that_was_thought_to_be_gone_meets_the_others_again():
     )
     assert peer.phase == "mixing"
     assert peer.step(Delivered("peer-1", SyncAnnouncement(peer.membership_id, 1, True, 1)), 1.0) == []  # a copy
-    said = peer.step(Delivered("peer-1", SyncAnnouncement(peer.membership_id, 1, False, 2)), 2.0)
-    assert Broadcast("peer", SyncAnnouncement(peer.membership_id, 1, True, 2), latest=True) in said
+    commands = peer.step(Delivered("peer-1", SyncAnnouncement(peer.membership_id, 1, False, 2)), 2.0)
+    assert Broadcast("peer", SyncAnnouncement(peer.membership_id, 1, True, 2), latest=True) in commands
     assert peer.phase == "mixing"  # both are here: it goes on from the same input
     assert peer.unmixed_weights == Handle("x")
 
 
-def test_peers_follow_the_latest_meeting_and_call_none_of_their_own():
-    """If each answered a new meeting with another one, they would meet for ever; if one used the word of an older one, it would wait for ever."""
+def test_peers_follow_the_latest_sync_number_without_starting_a_new_sync():
+    """If each peer answered a new sync with another one, they would never stop. If a peer counted an announcement of an
+    older sync, it would wait for ever.
+    """
     peers = tuple(Peer(f"peer-{i}", "peer", i, f"n{i}", "s", "edge", incarnation=1, since=1) for i in range(3))
     method, plan = resolve_method(job())
     peer = method.build(job(), plan, peers[0])
     assert isinstance(peer, GossipPeer)
     peer.step(Started(peers), 0.0)
     peer.step(OpCompleted(("init",), {"weights": Handle("w")}, {"examples": 1.0}), 0.0)
-    said = peer.step(Delivered("peer-1", SyncAnnouncement(peer.membership_id, 1, True, 7)), 1.0)
-    assert [command.message.sync_number for command in said if isinstance(command, Broadcast)] == [7]
+    commands = peer.step(Delivered("peer-1", SyncAnnouncement(peer.membership_id, 1, True, 7)), 1.0)
+    assert [command.message.sync_number for command in commands if isinstance(command, Broadcast)] == [7]
     assert peer.step(Delivered("peer-2", SyncAnnouncement(peer.membership_id, 1, True, 6)), 1.0) == []
     assert peer.phase == "meeting"
     peer.step(Delivered("peer-2", SyncAnnouncement(peer.membership_id, 1, True, 7)), 1.0)
@@ -288,11 +292,11 @@ def test_a_peer_weighs_no_more_than_its_rows_whatever_it_claims():
         peer.step(Started(peers), 0.0)
         peer.step(OpCompleted(("init",), {"weights": Handle("w")}, {"examples": 10.0}), 0.0)
         peer.step(Delivered("peer-1", SyncAnnouncement(peer.membership_id, 1, True, 1, examples=claimed)), 0.0)
-        said = peer.step(
+        commands = peer.step(
             OpCompleted(("trained", peer.training_count), {"weights": Handle("x")}, {"examples": 10.0, "loss": 1.0}),
             1.0,
         )
-        (pair,) = [command for command in said if isinstance(command, RunOp) and command.op == "pair"]
+        (pair,) = [command for command in commands if isinstance(command, RunOp) and command.op == "pair"]
         peer.step(OpCompleted(pair.tag, {"value": Handle("y"), "sent": Handle("s")}), 1.0)
         assert (
             peer.step(Delivered("peer-1", ConsensusShare(peer.consensus.epoch, 0, Blob("c" * 64, 8), 2.0)), 1.0) == []
@@ -320,10 +324,10 @@ def test_a_peer_that_is_asked_for_its_model_before_it_has_one_answers_later():
 
 
 def gossipers(schedule: RandomSchedule) -> list[GossipPeer]:
-    return [assignment.machine for assignment in schedule.hosts.values() if isinstance(assignment.machine, GossipPeer)]
+    return [host.machine for host in schedule.hosts.values() if isinstance(host.machine, GossipPeer)]
 
 
-def severed(schedule: RandomSchedule, *pairs: set[str]) -> Finish:
+def run_with_dead_links(schedule: RandomSchedule, *pairs: set[str]) -> Finish:
     """Run while no share crosses between these, in either direction."""
     while (finish := schedule.hosts["observer"].finished) is None:
         schedule.take_action()
@@ -337,12 +341,12 @@ def severed(schedule: RandomSchedule, *pairs: set[str]) -> Finish:
 
 @pytest.mark.parametrize("seed", tiered_cases(range(15), 4, 5))
 @pytest.mark.parametrize("graph", ["ring", "full"])
-def test_a_link_that_carries_nothing_is_left_out_and_the_round_begins_again(graph: str, seed: int):
+def test_a_dead_link_is_left_out_and_the_round_restarts(graph: str, seed: int):
     spec = job(
         rounds=4, consensus={"graph": graph, "turns": 2, "stall_s": 100.0}
-    )  # longer than any letter of a schedule takes
+    )  # longer than any message of a schedule takes
     schedule = RandomSchedule(spec, 5, SHARES, seed, FaultRates(duplicate=0.2, lost_timer=0.1))
-    finish = severed(schedule, {"peer-1", "peer-2"})
+    finish = run_with_dead_links(schedule, {"peer-1", "peer-2"})
     assert sum(weights_of(schedule, finish)[1:]) == pytest.approx(1.0)
     assert [record.round for record in schedule.hosts["observer"].history] == [1, 2, 3, 4]
     assert schedule.measured["broken_links"] >= 1
@@ -353,22 +357,22 @@ def test_a_link_that_carries_nothing_is_left_out_and_the_round_begins_again(grap
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(20), 3, 8))
-def test_dead_links_and_crashes_together_come_to_an_end(seed: int):
+def test_the_job_finishes_despite_dead_links_and_crashes(seed: int):
     spec = job(rounds=4, consensus={"graph": ["ring", "full"][seed % 2], "turns": 2, "stall_s": 5.0})
-    book = Book()
+    oracle = MassOracle()
     schedule = RandomSchedule(
-        spec, 5, SHARES, seed, FaultRates(duplicate=0.2, lost_timer=0.1, crashes=4, leaves=seed % 2), book.watch
+        spec, 5, SHARES, seed, FaultRates(duplicate=0.2, lost_timer=0.1, crashes=4, leaves=seed % 2), oracle.watch
     )
-    finish = severed(schedule, {"peer-0", "peer-1"}, {"peer-2", "peer-3"})
+    finish = run_with_dead_links(schedule, {"peer-0", "peer-1"}, {"peer-2", "peer-3"})
     assert sum(weights_of(schedule, finish)[1:]) == pytest.approx(1.0)
-    book.check()
+    oracle.check()
 
 
-def test_two_peers_with_a_dead_link_go_on_alone_and_the_disagreement_says_so():
+def test_two_peers_with_a_dead_link_train_alone_and_report_their_disagreement():
     schedule = RandomSchedule(
         job(rounds=3, consensus={"graph": "full", "turns": 1, "stall_s": 5.0}), 2, OPS, 0, FaultRates(duplicate=0.0)
     )
-    severed(schedule, {"peer-0", "peer-1"})
+    run_with_dead_links(schedule, {"peer-0", "peer-1"})
     history = schedule.hosts["observer"].history
     assert [record.round for record in history] == [1, 2, 3]
     assert history[-1].numbers["consensus_error"] > 0.1
@@ -391,7 +395,7 @@ def test_a_neighbour_that_trains_for_long_is_no_dead_link():
     assert sum(weights_of(schedule, finish)[1:]) == pytest.approx(1.0)
 
 
-def test_a_link_of_a_peer_that_begins_anew_is_tried_again():
+def test_a_dead_link_is_retried_when_one_of_its_peers_restarts():
     old, other = ("peer-0", 1, 1), ("peer-1", 1, 2)
     peers = tuple(Peer(f"peer-{i}", "peer", i, f"n{i}", "s", "edge", incarnation=1 + i, since=1) for i in range(2))
     method, plan = resolve_method(job())
@@ -407,7 +411,7 @@ def test_a_link_of_a_peer_that_begins_anew_is_tried_again():
     assert peer.dead_links == []
 
 
-def test_a_peer_says_how_long_it_waits():
+def test_a_mixing_peer_reports_what_it_waits_for_and_until_when():
     schedule = RandomSchedule(
         job(consensus={"graph": "ring", "turns": 2, "stall_s": 5.0}), 4, OPS, 3, FaultRates(duplicate=0.0)
     )
@@ -426,11 +430,11 @@ def test_a_peer_says_how_long_it_waits():
 @pytest.mark.parametrize(
     ("n", "cut", "left"), [(4, {(0, 1)}, {(1, 2), (2, 3), (0, 3)}), (3, {(0, 1), (0, 2)}, {(1, 2)})]
 )
-def test_a_graph_without_cut_links(n: int, cut: set[tuple[int, int]], left: set[tuple[int, int]]):
+def test_remove_edges_leaves_out_the_cut_links(n: int, cut: set[tuple[int, int]], left: set[tuple[int, int]]):
     assert edges_of(remove_edges(ring_graph(n), cut)) == left
 
 
-def test_parts_that_fall_off_are_linked_again_where_that_is_possible():
+def test_remove_edges_reconnects_components_where_possible():
     graph = remove_edges(ring_graph(6), {(0, 1), (3, 4)})
     assert len(components(graph)) == 1
     assert not edges_of(graph) & {(0, 1), (3, 4)}
@@ -444,7 +448,7 @@ def test_keys_that_gossip_does_not_use_are_refused():
             resolve_method(job(consensus={"turns": 1, key: value}))
 
 
-def test_a_round_is_not_rated_by_a_much_newer_model_and_later_rounds_do_not_wait_for_it():
+def test_a_round_is_not_evaluated_with_a_much_newer_model_and_does_not_block_later_rounds():
     peers = (Peer("peer-0", "peer", 0, "n0", "s", "edge", incarnation=1, since=1),)
     observer = Observer(round_log=RoundLog(2000, Evaluation(every=100)), seed=0)
     observer.step(Started(peers), 0.0)

@@ -44,8 +44,8 @@ def job(up: Any, rounds: int, turns: int = 1, **more: Any) -> JobFile:
     return job_from({**spec, "compression": {"up": up, **more.pop("compression", {})}, **more})
 
 
-class Models(CodedGossipOracle):
-    """Keeps the newest model of each peer, and the schemes of all turns."""
+class RecordingOracle(CodedGossipOracle):
+    """Keeps the newest model of each peer, and the schemes of all iterations."""
 
     def __init__(self, spec: JobFile) -> None:
         super().__init__(spec, {}, PEERS)
@@ -53,12 +53,12 @@ class Models(CodedGossipOracle):
         self.schemes: list[str] = []
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
-        outputs, gives = super().run(op, task, inputs, params)
+        outputs, metrics = super().run(op, task, inputs, params)
         if op == "settle":
             self.newest[task] = outputs["weights"]
         if op == "public_mix":
             self.schemes.append(params["scheme"])
-        return outputs, gives
+        return outputs, metrics
 
     def matrix(self) -> Array:
         return np.stack([self.form.flatten(self.newest[task]) for task in sorted(self.newest)])
@@ -68,9 +68,9 @@ class Models(CodedGossipOracle):
     ("up", "scheme", "step", "turns"), [({"topk": 0.1}, "topk 0.1", 0.2, 1), ({"quantize": 2}, "quantize 2", 0.5, 3)]
 )
 def test_the_models_are_those_of_choco_sgd_with_masses(up: Any, scheme: str, step: float, turns: int):
-    book = Models(spec := job(up, 6, turns))
-    InlineRun(spec, book, PEERS).run()
-    form = book.form
+    oracle = RecordingOracle(spec := job(up, 6, turns))
+    InlineRun(spec, oracle, PEERS).run()
+    form = oracle.form
     mixing = np.array(
         [[row.get(j, 0.0) for j in range(PEERS)] for row in metropolis_weights(ring_graph(PEERS), MASSES.tolist())]
     )
@@ -78,7 +78,7 @@ def test_the_models_are_those_of_choco_sgd_with_masses(up: Any, scheme: str, ste
     copies, buffers = models.copy(), np.tile(form.template[BUFFER_NAME], (PEERS, 1))
     for number in range(1, 7):
         for slot in range(PEERS):
-            trained = book.train_step(form.unflatten(models[slot], {BUFFER_NAME: buffers[slot]}), slot, number)
+            trained = oracle.train_step(form.unflatten(models[slot], {BUFFER_NAME: buffers[slot]}), slot, number)
             models[slot] += ROWS[slot] / MASSES[slot] * (form.flatten(trained) - models[slot])
             buffers[slot] += min(1.0, ROWS[slot] / MASSES[slot]) * (trained[BUFFER_NAME] - buffers[slot])
         for _ in range(turns):
@@ -87,63 +87,63 @@ def test_the_models_are_those_of_choco_sgd_with_masses(up: Any, scheme: str, ste
                 for gap in models - copies
             ]
             models, buffers = models + step * (mixing @ copies - copies), mixing @ buffers
-    assert book.matrix() == pytest.approx(models, abs=1e-12)
-    assert np.stack([book.newest[task][BUFFER_NAME] for task in sorted(book.newest)]) == pytest.approx(
+    assert oracle.matrix() == pytest.approx(models, abs=1e-12)
+    assert np.stack([oracle.newest[task][BUFFER_NAME] for task in sorted(oracle.newest)]) == pytest.approx(
         buffers, abs=1e-12
     )
-    assert set(book.schemes) == {scheme}, "equal initial weights need no uncompressed turn"
+    assert set(oracle.schemes) == {scheme}, "equal initial weights need no uncompressed turn"
 
 
-class TrainedOnce(Models):
+class TrainedOnce(RecordingOracle):
     def train_step(self, weights: Arrays, slot: int, round_number: int) -> Arrays:
         return super().train_step(weights, slot, round_number) if round_number == 1 else weights
 
 
 @pytest.mark.parametrize("up", tiered_cases([{"ternary": 0.1}, {"quantize": 2}, "float16"], 0, 2))
-def test_the_peers_come_together_at_the_weighted_mean(up: Any):
-    book = TrainedOnce(spec := job(up, 4, turns=25))
-    InlineRun(spec, book, PEERS).run()
-    trained = np.stack([book.form.flatten(book.train_step(book.form.template, slot, 1)) for slot in range(PEERS)])
+def test_the_peers_converge_to_the_weighted_mean(up: Any):
+    oracle = TrainedOnce(spec := job(up, 4, turns=25))
+    InlineRun(spec, oracle, PEERS).run()
+    trained = np.stack([oracle.form.flatten(oracle.train_step(oracle.form.template, slot, 1)) for slot in range(PEERS)])
     mean = ROWS @ trained / ROWS.sum()
-    assert MASSES @ book.matrix() / MASSES.sum() == pytest.approx(mean, abs=1e-12)
-    assert np.abs(book.matrix() - mean).max() < 1e-3 * np.abs(trained - mean).max()
+    assert MASSES @ oracle.matrix() / MASSES.sum() == pytest.approx(mean, abs=1e-12)
+    assert np.abs(oracle.matrix() - mean).max() < 1e-3 * np.abs(trained - mean).max()
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("events", [0, 7, 23])
-def test_after_a_crash_the_copies_begin_again_with_one_uncompressed_turn(events: int):
-    book = Models(spec := job({"ternary": 0.1}, 8, turns=2))
-    run = InlineRun(spec, book, PEERS)
+def test_after_a_crash_the_public_copies_restart_with_one_uncompressed_iteration(events: int):
+    oracle = RecordingOracle(spec := job({"ternary": 0.1}, 8, turns=2))
+    run = InlineRun(spec, oracle, PEERS)
     while run.machines["peer-2"].progress() < 4:
         run.step()
     for _ in range(events):
         run.step()
     run.rejoin("peer-2")
     run.run()
-    assert (book.violations, book.schemes.count("none")) == ([], PEERS)
+    assert (oracle.violations, oracle.schemes.count("none")) == ([], PEERS)
 
 
-def test_peers_with_other_first_weights_begin_with_an_uncompressed_turn():
-    class Unlike(Models):
+def test_peers_with_different_initial_weights_begin_with_an_uncompressed_iteration():
+    class DifferentInitialWeights(RecordingOracle):
         def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
-            outputs, gives = super().run(op, task, inputs, params)
+            outputs, metrics = super().run(op, task, inputs, params)
             if (op, task) == ("first_reference", "peer-1"):
-                return {"reference": self.train_step(outputs["reference"], 1, 0)}, {**gives, "digest": 7.0}
-            return outputs, gives
+                return {"reference": self.train_step(outputs["reference"], 1, 0)}, {**metrics, "digest": 7.0}
+            return outputs, metrics
 
-    book = Unlike(spec := job({"ternary": 0.1}, 3))
-    InlineRun(spec, book, PEERS).run()
-    assert (book.violations, book.schemes.count("none")) == ([], PEERS)
+    oracle = DifferentInitialWeights(spec := job({"ternary": 0.1}, 3))
+    InlineRun(spec, oracle, PEERS).run()
+    assert (oracle.violations, oracle.schemes.count("none")) == ([], PEERS)
 
 
 @pytest.mark.parametrize("spoil", ["scheme", "cut", "plain", "buffer"])
-def test_a_share_that_is_not_a_change_by_the_scheme_changes_nothing(spoil: str):
-    book = VectorOracle(job({"ternary": 0.1}, 1), {}, 2)
-    first = book.initial_arrays()
+def test_a_malformed_share_leaves_the_model_unchanged(spoil: str):
+    oracle = VectorOracle(job({"ternary": 0.1}, 1), {}, 2)
+    first = oracle.initial_arrays()
 
     def paired(slot: int, scheme: str = "ternary 0.1") -> dict[str, Any]:
-        inputs = {"weights": book.train_step(first, slot, 1), "before": first, "public": first}
-        return book.run("public_pair", "", inputs, {"gain": 1.0, "scheme": scheme, "seed": 0})[0]
+        inputs = {"weights": oracle.train_step(first, slot, 1), "before": first, "public": first}
+        return oracle.run("public_pair", "", inputs, {"gain": 1.0, "scheme": scheme, "seed": 0})[0]
 
     own, good = paired(0), paired(1)["sent"]
     bad = {
@@ -152,14 +152,14 @@ def test_a_share_that_is_not_a_change_by_the_scheme_changes_nothing(spoil: str):
         "plain": first,
         "buffer": Arrays({**good, BUFFER_NAME: np.full(2, np.nan)}),
     }[spoil]
-    before = book.encode(own["value"])
+    before = oracle.encode(own["value"])
     numbers = {"w0": 0.3, "w1": 0.3, "step": 0.2, "scheme": "ternary 0.1", "next": "", "seed": 0}
-    outputs, gives = book.run("public_mix", "", {**own, "from0": good, "from1": bad}, numbers)
-    assert (gives, book.encode(outputs["value"])) == ({"bad": 2.0}, before)
+    outputs, metrics = oracle.run("public_mix", "", {**own, "from0": good, "from1": bad}, numbers)
+    assert (metrics, oracle.encode(outputs["value"])) == ({"bad": 2.0}, before)
 
 
 @pytest.mark.parametrize(
-    ("up", "more", "said"),
+    ("up", "more", "error_text"),
     [
         ("auto", {}, "compression.up: gossip has no root"),
         ("sign", {}, "compression.up: gossip has no root"),
@@ -173,6 +173,6 @@ def test_a_share_that_is_not_a_change_by_the_scheme_changes_nothing(spoil: str):
         ("float16", {"aggregation": {"rule": "clipped", "clip": 1.0}}, "aggregation: clipped"),
     ],
 )
-def test_keys_that_do_not_work_with_public_copies_are_refused_by_name(up: Any, more: dict[str, Any], said: str):
-    with pytest.raises(ConfigError, match=said):
+def test_keys_that_do_not_work_with_public_copies_are_refused_by_name(up: Any, more: dict[str, Any], error_text: str):
+    with pytest.raises(ConfigError, match=error_text):
         resolve_method(job(up, 1, **more))

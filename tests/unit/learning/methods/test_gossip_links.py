@@ -1,4 +1,4 @@
-"""gossip behind bad links: a peer keeps its training when the crew changes, and takes a slow link for a live one."""
+"""Tests of gossip on bad links: a peer keeps its training when the membership changes, and waits for a slow link."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def ops(commands: list[Command]) -> list[str]:
     return [command.op for command in commands if isinstance(command, RunOp)]
 
 
-def meet(ada: GossipPeer, now: float) -> list[Command]:
+def synchronise(ada: GossipPeer, now: float) -> list[Command]:
     return ada.step(Delivered("bob", SyncAnnouncement(ada.membership_id, 1, True, ada.sync_number)), now)
 
 
@@ -44,7 +44,7 @@ def training(bob: Peer = BOB) -> GossipPeer:
     assert isinstance(ada, GossipPeer)
     ada.step(Started((ADA, bob)), 0.0)
     ada.step(OpCompleted(("init",), {"weights": Handle("first")}, {"examples": 10, "bytes": 1e6}), 0.0)
-    assert ops(meet(ada, 0.0)) == ["train"]
+    assert ops(synchronise(ada, 0.0)) == ["train"]
     return ada
 
 
@@ -53,15 +53,15 @@ def test_a_training_outlasts_a_peer_that_leaves_and_returns(ends_in_meeting: boo
     ada = training()
     assert ops([*ada.step(Left(BOB), 10.0), *ada.step(Joined(BOB), 50.0)]) == []
     commands = (
-        [*ada.step(TRAINED, 60.0), *meet(ada, 61.0)]
+        [*ada.step(TRAINED, 60.0), *synchronise(ada, 61.0)]
         if ends_in_meeting
-        else [*meet(ada, 60.0), *ada.step(TRAINED, 61.0)]
+        else [*synchronise(ada, 60.0), *ada.step(TRAINED, 61.0)]
     )
     assert ops(commands) == ["pair"]
 
 
 @pytest.mark.parametrize(("bytes_per_s", "complains"), [(None, True), (20_000.0, False)])
-def test_a_share_on_a_slow_link_is_no_silence(bytes_per_s: float | None, complains: bool):
+def test_a_slow_link_is_not_reported_as_silent(bytes_per_s: float | None, complains: bool):
     def is_silent(at: float) -> bool:
         return any(
             isinstance(command, Broadcast) and isinstance(command.message, SilentNeighbours)

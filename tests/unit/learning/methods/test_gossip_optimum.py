@@ -26,9 +26,9 @@ from support.inline import InlineRun
 from support.schedules import FaultRates, RandomSchedule, TaskHost
 
 CLASSES, FEATURES, DECAY = 4, 3, 0.2
-DICE = np.random.default_rng(4)
-LABELS = DICE.integers(0, CLASSES, 300)
-ROWS = DICE.normal(size=(300, FEATURES)) + 0.5 * DICE.normal(size=(CLASSES, FEATURES))[LABELS]
+RNG = np.random.default_rng(4)
+LABELS = RNG.integers(0, CLASSES, 300)
+ROWS = RNG.normal(size=(300, FEATURES)) + 0.5 * RNG.normal(size=(CLASSES, FEATURES))[LABELS]
 DATA = Dataset("rows", ROWS, LABELS, ROWS[:4], LABELS[:4], CLASSES)
 
 
@@ -69,7 +69,7 @@ class Quadratic(TorchBackend):
 
 
 def trained(graph: dict[str, Any], sites: str, turns: int, rate: float, rounds: int, **method: Any) -> Quadratic:
-    """The ops after a run of one peer per letter of `sites`."""
+    """Run a job with one peer per character of `sites`, and return its backend."""
     spec = {
         "name": "quadratic",
         "method": {
@@ -120,7 +120,7 @@ def test_without_tracking_the_error_falls_in_proportion_to_the_rate(name: str):
 
 
 @pytest.mark.thorough
-def test_a_peer_with_many_examples_that_trains_to_its_own_optimum_does_not_drive_the_peers_apart():
+def test_a_peer_with_many_examples_does_not_make_the_peers_diverge():
     """With equal masses it would move by 6.4 times its training, and the distances would grow by half in every round."""
 
     def counted(slot: int) -> dict[str, float]:
@@ -153,7 +153,7 @@ def slope(slot: int, x: Any) -> Any:
 
 
 def optimum(n: int) -> float:
-    """Of the sum of all losses, weighted by examples."""
+    """Return the minimiser of the sum of all losses, weighted by examples."""
     weights = [examples(slot) * (1.0 + slot) for slot in range(n)]
     return sum(weight * 3.0 * math.cos(slot) for slot, weight in enumerate(weights)) / sum(weights)
 
@@ -190,12 +190,12 @@ QUADRATIC = {
 def models(schedule: RandomSchedule) -> tuple[list[float], list[float]]:
     """(weights, corrections) of all peers."""
 
-    def value(assignment: TaskHost, ref: Any) -> float:
-        return float(schedule.contents[schedule._blob(assignment, ref).digest][0]) if ref is not None else 0.0
+    def value(host: TaskHost, ref: Any) -> float:
+        return float(schedule.contents[schedule._blob(host, ref).digest][0]) if ref is not None else 0.0
 
-    assignments = [assignment for assignment in schedule.hosts.values() if isinstance(assignment.machine, GossipPeer)]
-    return [value(assignment, assignment.machine.weights) for assignment in assignments], [
-        value(assignment, assignment.machine.correction) for assignment in assignments
+    hosts = [host for host in schedule.hosts.values() if isinstance(host.machine, GossipPeer)]
+    return [value(host, host.machine.weights) for host in hosts], [
+        value(host, host.machine.correction) for host in hosts
     ]  # type: ignore[union-attr]
 
 
@@ -208,7 +208,7 @@ def tracked(n: int, rounds: int, seed: int = 0, tracking: bool = True) -> tuple[
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_tracking_is_the_papers_formula(seed: int):
+def test_tracking_follows_the_papers_formula(seed: int):
     n, rounds = 5, 7
     W = np.zeros((n, n))
     count = np.array([float(examples(slot)) for slot in range(n)])
@@ -230,19 +230,21 @@ def test_tracking_is_the_papers_formula(seed: int):
 
 @pytest.mark.slow
 def test_with_tracking_unequal_nodes_reach_the_optimum_where_plain_steps_stay_off_it():
-    right = optimum(5)
+    expected = optimum(5)
     weights, corrections = tracked(5, 150)
-    assert max(abs(x - right) for x in weights) < 1e-8
+    assert max(abs(x - expected) for x in weights) < 1e-8
     assert sum(examples(slot) * c for slot, c in enumerate(corrections)) == pytest.approx(0.0, abs=1e-8)
-    assert corrections == pytest.approx([-slope(slot, right) for slot in range(5)], abs=1e-2)
+    assert corrections == pytest.approx([-slope(slot, expected) for slot in range(5)], abs=1e-2)
     plain, _ = tracked(5, 150, tracking=False)
-    assert max(abs(x - right) for x in plain) > 0.5
-    assert abs(sum(plain) / 5 - right) > 0.1
+    assert max(abs(x - expected) for x in plain) > 0.5
+    assert abs(sum(plain) / 5 - expected) > 0.1
 
 
 @pytest.mark.thorough
-def test_four_peers_on_a_ring_that_pull_with_equal_force_meet_in_the_middle():
-    """Peer i has n_i examples and the loss h_i/2 |w - e_i|², n_i h_i being the same for all: each share of the optimum is a quarter."""
+def test_four_peers_with_equally_weighted_losses_converge_to_the_centre():
+    """Peer i has n_i examples and the loss h_i/2 |w - e_i|², n_i h_i being the same for all: each share of the optimum
+    is a quarter.
+    """
 
     def train(task: str, inputs: Any, numbers: Any) -> Any:
         slot = int(numbers["slot"])
@@ -271,9 +273,7 @@ def test_the_corrections_cancel_out_whatever_crashes(seed: int):
     spec = job(rounds=8, tracking=True, consensus={"graph": "ring", "turns": 2})
     schedule = RandomSchedule(spec, 5, QUADRATIC, seed, faults)
     assert not schedule.run().why
-    machines = [
-        assignment.machine for assignment in schedule.hosts.values() if isinstance(assignment.machine, GossipPeer)
-    ]
+    machines = [host.machine for host in schedule.hosts.values() if isinstance(host.machine, GossipPeer)]
     if len(machines) == 5 and len({(peer.membership_id, peer.rounds_done, peer.phase) for peer in machines}) == 1:
         weights, corrections = models(schedule)
         assert sum(examples(slot) * c for slot, c in enumerate(corrections)) == pytest.approx(0.0, abs=1e-8)

@@ -1,4 +1,4 @@
-"""The observer of gossip with a rater: models come from different peers, in any order."""
+"""Tests of gossip's observer with a remote evaluator: models come from different peers, in any order."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from fog_learning.protocols.evaluator.remote import EVALUATOR, EvaluationResult,
 ROSTER = (Peer("peer-0", "peer", 0, "a", "s", "edge", 1, 1), Peer(EVALUATOR, EVALUATOR, -1, "a", "s", "edge", 1, 1))
 
 
-def told(rounds: int, *numbers: int) -> Observer:
+def observer_with_replies(rounds: int, *numbers: int) -> Observer:
     """Two rounds are closed, and the peer has answered for these."""
     observer = Observer(
         round_log=RoundLog(rounds, Evaluation(by="data_node", wait_s=30.0)),
@@ -46,8 +46,8 @@ def average(observer: Observer) -> None:
         observer.step(OpCompleted(("result", op), {output: Handle(op)}), 1.0)
 
 
-def test_the_wait_for_the_rating_of_the_result_ends_after_an_older_one_has_come():
-    observer = told(2, 2, 1)
+def test_the_wait_for_the_final_evaluation_times_out_after_an_older_one_arrives():
+    observer = observer_with_replies(2, 2, 1)
     average(observer)
     assert SetTimer(32.0) in observer.step(Delivered(EVALUATOR, EvaluationResult((0, 1), {"accuracy": 0.5})), 2.0)
     finish = observer.step(TimerFired(), 32.0)[-1]
@@ -56,8 +56,8 @@ def test_the_wait_for_the_rating_of_the_result_ends_after_an_older_one_has_come(
     )
 
 
-def test_the_rating_of_one_peer_does_not_pass_for_that_of_a_stopped_jobs_result():
-    observer = told(9)  # as at its checkpoint, after which it asked for the rating of round 2
+def test_a_peers_evaluation_is_not_taken_for_that_of_a_stopped_jobs_result():
+    observer = observer_with_replies(9)  # as at its checkpoint, after which it asked for the evaluation of round 2
     observer.stop("stopped", ROSTER, 1.0)
     observer.step(Delivered("peer-0", ModelReply(2, Blob("w", 4), 2)), 1.0)
     average(observer)
@@ -65,7 +65,9 @@ def test_the_rating_of_one_peer_does_not_pass_for_that_of_a_stopped_jobs_result(
     assert not observer.round_log.over
 
 
-def test_a_restored_observer_asks_no_peer_for_a_model_that_is_being_rated():
-    assert {command.to for command in told(3, 2, 1).step(Restored(2, ROSTER), 2.0) if isinstance(command, Send)} == {
-        EVALUATOR
-    }
+def test_a_restored_observer_does_not_request_a_model_that_is_being_evaluated():
+    assert {
+        command.to
+        for command in observer_with_replies(3, 2, 1).step(Restored(2, ROSTER), 2.0)
+        if isinstance(command, Send)
+    } == {EVALUATOR}

@@ -1,4 +1,6 @@
-"""The result of gossip: the mean of the peers' last models by their examples, whatever happens while the observer collects them."""
+"""The result of gossip: the mean of the peers' last models by their examples, whatever happens while the observer
+collects them.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,7 @@ def peer(slot: int, rows: int = 0) -> Peer:
     return Peer(f"peer-{slot}", "peer", slot, f"n{slot}", "s", "edge", 1, 1, examples=rows)
 
 
-class Ending:
+class ResultCollection:
     """An observer with the real ops, whose last round is closed. Peer i has 10 (i + 1) examples."""
 
     def __init__(self, peers: int = 3, where: str = "central", rows: int = 0, leaves: tuple[int, ...] = ()) -> None:
@@ -58,7 +60,7 @@ class Ending:
         first = self.backend.initial_arrays()
         self.models = [self.backend.train_step(first, slot, ROUNDS) for slot in range(peers)]
         self.values: dict[Any, Any] = {}
-        self.said: list[Command] = []
+        self.commands: list[Command] = []
         self.step(Started(self.roster))
         for slot in range(peers):
             self.step(
@@ -72,7 +74,7 @@ class Ending:
 
     def step(self, event: Event, now: float = 0.0) -> None:
         commands = self.observer.step(event, now)
-        self.said += commands
+        self.commands += commands
         for run in [command for command in commands if isinstance(command, RunOp)]:
             inputs = {name: self.values[ref] for name, ref in run.refs.items()}
             try:
@@ -88,7 +90,7 @@ class Ending:
             self.values |= {refs[name]: value for name, value in outputs.items()}
             self.step(OpCompleted(run.tag, dict(refs), numbers), now)
 
-    def tell(
+    def send_models(
         self, *slots: int, model: Any = None, at: int = ROUNDS, examples: int | None = None, now: float = 0.0
     ) -> None:
         for slot in slots:
@@ -104,15 +106,15 @@ class Ending:
     def asked(self) -> list[str]:
         return [
             command.to
-            for command in self.said
+            for command in self.commands
             if isinstance(command, Send) and isinstance(command.message, ModelRequest)
         ]
 
     @property
     def finish(self) -> Finish | None:
-        return next((command for command in self.said if isinstance(command, Finish)), None)
+        return next((command for command in self.commands if isinstance(command, Finish)), None)
 
-    def holds(self, *parts: str, examples: tuple[int, ...] = ()) -> Any:
+    def check_result(self, *parts: str, examples: tuple[int, ...] = ()) -> Any:
         """Check the result against numpy, and return it. parts: what became of each peer's model."""
         assert self.finish is not None and not self.finish.why
         assert decode_peer_parts(self.finish.numbers, range(len(parts))) == dict(enumerate(parts))
@@ -125,25 +127,25 @@ class Ending:
         return result
 
 
-def test_the_result_is_the_weighted_mean_and_the_final_accuracy_is_its_own():
-    end = Ending()
-    end.tell(2, 0, 2, 0, 1)
-    result = end.holds("averaged", "averaged", "averaged")
+def test_the_result_is_the_weighted_mean_and_the_final_accuracy_is_measured_on_it():
+    end = ResultCollection()
+    end.send_models(2, 0, 2, 0, 1)
+    result = end.check_result("averaged", "averaged", "averaged")
     assert end.finish.numbers["accuracy"] == fingerprint_metrics(result)["accuracy"]
 
 
 def test_few_models_travel_at_once_and_the_order_of_their_arrival_changes_no_bit():
     orders = []
     for order in ((0, 1, 2, 3, 4, 5), (3, 2, 1, 0, 5, 4)):
-        end = Ending(6)
-        end.tell(order[0])
+        end = ResultCollection(6)
+        end.send_models(order[0])
         assert len(end.asked) == MAX_MODELS_IN_FLIGHT + (order[0] == 0)
-        end.tell(*order[1:])
-        end.holds(*["averaged"] * 6)
+        end.send_models(*order[1:])
+        end.check_result(*["averaged"] * 6)
         orders.append(
             [
                 end.values[run.refs["add"]]["a.bias"].tobytes()
-                for run in end.said
+                for run in end.commands
                 if isinstance(run, RunOp) and run.op == "accumulate"
             ]
         )
@@ -152,37 +154,37 @@ def test_few_models_travel_at_once_and_the_order_of_their_arrival_changes_no_bit
 
 @pytest.mark.parametrize("early", [False, True], ids=["while it collects", "before the last round closes"])
 def test_a_peer_that_has_left_is_awaited_briefly(early: bool):
-    gone, back = (Ending(leaves=(1,) if early else ()) for _ in range(2))
+    gone, back = (ResultCollection(leaves=(1,) if early else ()) for _ in range(2))
     for end in (gone, back):
         if not early:
             end.step(Left(peer(1)))
-        end.tell(0, 2)
+        end.send_models(0, 2)
         assert end.finish is None and end.observer.waiting(0.0).who == ("peer-1",)
     gone.step(TimerFired(), RESTART_GRACE_S)
-    gone.holds("averaged", "away", "averaged")
+    gone.check_result("averaged", "away", "averaged")
     back.step(Joined(peer(1)), 1.0)
     assert back.asked[-1] == "peer-1"
-    back.tell(1)
-    back.holds("averaged", "averaged", "averaged")
+    back.send_models(1)
+    back.check_result("averaged", "averaged", "averaged")
 
 
 def test_a_peer_that_restarts_after_its_answer_counts_once():
-    end = Ending()
-    end.tell(0, 2)
+    end = ResultCollection()
+    end.send_models(0, 2)
     for slot in (0, 2):
         end.step(Left(peer(slot)))
         end.step(Joined(peer(slot)))
-    end.tell(0, 2, 1)
-    end.holds("averaged", "averaged", "averaged")
+    end.send_models(0, 2, 1)
+    end.check_result("averaged", "averaged", "averaged")
     assert len(end.asked) == 3
 
 
 def test_a_silent_peer_is_given_up_and_a_job_without_any_model_waits_for_one():
-    end = Ending()
+    end = ResultCollection()
     end.step(TimerFired(), 300.0)
     assert end.finish is None and end.observer.waiting(300.0).who == ("peer-0", "peer-1", "peer-2")
-    end.tell(1, now=400.0)
-    end.holds("silent", "averaged", "silent")
+    end.send_models(1, now=400.0)
+    end.check_result("silent", "averaged", "silent")
 
 
 @pytest.mark.parametrize("bad", [0, 2])
@@ -192,32 +194,32 @@ def test_a_silent_peer_is_given_up_and_a_job_without_any_model_waits_for_one():
     ids=str,
 )
 def test_a_model_that_does_not_fit_is_left_out(change: dict[str, Any], bad: int):
-    end = Ending()
-    end.tell(bad, model=Arrays({**end.models[bad], **change}))
-    end.tell(0, 1, 2)
-    end.holds(*("refused" if slot == bad else "averaged" for slot in range(3)))
+    end = ResultCollection()
+    end.send_models(bad, model=Arrays({**end.models[bad], **change}))
+    end.send_models(0, 1, 2)
+    end.check_result(*("refused" if slot == bad else "averaged" for slot in range(3)))
 
 
 def test_the_job_fails_with_the_reason_if_no_model_is_of_use():
-    end = Ending(2)
-    end.tell(0, model=Arrays({"other": np.zeros(1)}))
-    end.tell(1, at=0)
+    end = ResultCollection(2)
+    end.send_models(0, model=Arrays({"other": np.zeros(1)}))
+    end.send_models(1, at=0)
     assert end.finish.why == "no peer has a model for the result: the model of peer-0 was refused: 'a.bias' is missing"
-    end = Ending(2)
-    end.tell(0, 1, at=0)
+    end = ResultCollection(2)
+    end.send_models(0, 1, at=0)
     assert end.finish.why == "no peer has a model for the result: all have lost their checkpoints"
 
 
-def test_a_peer_weighs_no_more_than_its_rows_and_one_of_an_earlier_release_weighs_what_it_reported():
-    end = Ending(rows=25)
-    end.tell(0, examples=10**9)
-    end.tell(1, examples=0)
-    end.tell(2, at=0)
-    end.holds("averaged", "averaged", "untrained", examples=(25, 20))
+def test_a_peers_weight_is_capped_by_its_rows_and_defaults_to_its_reported_examples():
+    end = ResultCollection(rows=25)
+    end.send_models(0, examples=10**9)
+    end.send_models(1, examples=0)
+    end.send_models(2, at=0)
+    end.check_result("averaged", "averaged", "untrained", examples=(25, 20))
 
 
 def test_a_restored_observer_collects_again_also_from_a_checkpoint_that_had_asked_one_peer():
-    end = Ending()
+    end = ResultCollection()
     old = end.observer
     end.observer = Observer(
         round_log=old.round_log,
@@ -226,17 +228,17 @@ def test_a_restored_observer_collects_again_also_from_a_checkpoint_that_had_aske
         progress_by_peer=old.progress_by_peer,
         model_requests={ROUNDS: "peer-1"},
     )
-    end.said.clear()
+    end.commands.clear()
     end.step(Restored(ROUNDS, end.roster))
     assert end.asked == ["peer-0", "peer-1", "peer-2"]
-    end.tell(1, 0, 2)
-    end.holds("averaged", "averaged", "averaged")
+    end.send_models(1, 0, 2)
+    end.check_result("averaged", "averaged", "averaged")
 
 
-def test_a_federated_evaluation_pools_the_answers_for_the_result_and_waits_for_nobody_for_ever():
-    end = Ending(4, "federated")
-    end.tell(0, 1, 2, 3)
-    (request,) = [command.message for command in end.said if isinstance(command, Broadcast)]
+def test_federated_evaluation_of_the_result_pools_answers_and_times_out():
+    end = ResultCollection(4, "federated")
+    end.send_models(0, 1, 2, 3)
+    (request,) = [command.message for command in end.commands if isinstance(command, Broadcast)]
     end.step(Delivered("peer-0", EvaluationResult((7, 7), {"accuracy": 0.0, "examples": 99.0})))
     for slot, accuracy, examples in ((0, 0.2, 1.0), (0, 0.0, 50.0), (1, 0.6, 3.0)):
         end.step(
@@ -247,14 +249,14 @@ def test_a_federated_evaluation_pools_the_answers_for_the_result_and_waits_for_n
     end.step(Left(peer(2)))
     assert end.finish is None and end.observer.waiting(0.0).who == ("peer-3", "peer-2")
     end.step(Joined(peer(2)))
-    assert Send("peer-2", request) in end.said
+    assert Send("peer-2", request) in end.commands
     end.step(TimerFired(), 300.0)
-    assert end.holds(*["averaged"] * 4) is end.values[request.weights]
+    assert end.check_result(*["averaged"] * 4) is end.values[request.weights]
     assert end.finish.numbers["accuracy"] == pytest.approx(0.5)
 
 
 @pytest.mark.parametrize(("trained", "at"), [(False, 0), (True, 1)])
-def test_a_peer_that_skips_to_the_end_tells_when_it_last_trained(trained: bool, at: int):
+def test_a_peer_that_skips_to_the_end_reports_when_it_last_trained(trained: bool, at: int):
     job = job_from({"name": "t", "method": {"name": "gossip"}, "model": {"name": "mlp"}, "train": {"rounds": 5}})
     method, plan = resolve_method(job)
     me = method.build(job, plan, peer(0))
@@ -270,7 +272,7 @@ def test_a_peer_that_skips_to_the_end_tells_when_it_last_trained(trained: bool, 
     ]
 
 
-def test_the_numbers_of_a_result_name_any_slots_and_false_ones_name_none():
+def test_peer_parts_round_trip_for_any_slots_and_invalid_values_decode_to_nothing():
     parts = {slot: ("averaged", "silent", "refused", "away")[slot % 4] for slot in range(200)}
     assert decode_peer_parts(encode_peer_parts(parts), range(201)) == {**parts, 200: "away"}
     assert [decode_peer_parts({"averaged/0": bits}, range(3)) for bits in (float("nan"), float("inf"), -1.0)] == [

@@ -1,4 +1,6 @@
-"""per_fedavg, ditto, fedper and adaptation: the real machines and ops against their rules, written out with autograd in float64."""
+"""per_fedavg, ditto, fedper and adaptation: the real machines and ops against their rules, written out with autograd in
+float64.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +27,11 @@ SLOTS, TRAINING, ROUNDS, STEPS, LR = 3, (1, 2), 2, 2, 0.2
 MLP, CNN = {"name": "mlp", "hidden": [6, 5]}, {"name": "cnn"}
 
 
-def moved(model: Model, factor: float, way: Model) -> Model:
-    return {name: tensor + factor * way[name] if name in way else tensor for name, tensor in model.items()}
+def moved(model: Model, factor: float, direction: Model) -> Model:
+    return {name: tensor + factor * direction[name] if name in direction else tensor for name, tensor in model.items()}
 
 
-class Played:
+class CompletedJob:
     """A job whose slot 0 is held out, and the parts of which the rules are made."""
 
     def __init__(
@@ -71,8 +73,8 @@ class Played:
             ]
         return self.backend.run(op, task, inputs, numbers)
 
-    def gradient(self, model: Model, slot: int, step: int, lane: str = "") -> Model:
-        x, y = self.backend.batches.batch_at(slot, step, stream_name=lane)
+    def gradient(self, model: Model, slot: int, step: int, stream: str = "") -> Model:
+        x, y = self.backend.batches.batch_at(slot, step, stream_name=stream)
         leaves = {name: tensor.clone().requires_grad_() for name, tensor in model.items()}
         loss = cross_entropy(functional_call(self.module, leaves, (x,)), y)
         return dict(zip(leaves, torch.autograd.grad(loss, list(leaves.values()), materialize_grads=True), strict=True))
@@ -105,9 +107,9 @@ class Played:
             assert self.numbers[f"adapted/{steps}/{slot}"] == pytest.approx(self.accuracy(model, slot))
 
 
-def assert_equal(ours: Model, rule: Model) -> None:
-    assert ours.keys() == rule.keys()
-    assert max(float((ours[name] - rule[name]).abs().max()) for name in rule) < 1e-9
+def assert_equal(actual: Model, rule: Model) -> None:
+    assert actual.keys() == rule.keys()
+    assert max(float((actual[name] - rule[name]).abs().max()) for name in rule) < 1e-9
 
 
 def rounds() -> list[range]:
@@ -123,7 +125,7 @@ def rounds() -> list[range]:
 @pytest.mark.parametrize("form", ["first_order", "hessian_free"])
 def test_per_fedavg_follows_its_rule(form: str, model: dict[str, Any]) -> None:
     alpha, delta = 0.07, 0.1
-    job = Played({"name": "per_fedavg", "form": form, "adapt_lr": alpha}, model)
+    job = CompletedJob({"name": "per_fedavg", "form": form, "adapt_lr": alpha}, model)
     shared = job.first
     for steps in rounds():
         updates = {}
@@ -171,8 +173,8 @@ def test_the_hessian_free_form_descends_the_loss_after_a_step() -> None:
 
     def error(form: str) -> float:
         numbers = {"slot": 0, "round": 1, "steps": 1, "adapt_lr": 0.5, "delta": 1e-4, "form": form}
-        ours = backend.run("train_meta", "", {"weights": first}, numbers)[0]["weights"]
-        return max(float((ours[name] - exact[name]).abs().max()) for name in exact)
+        actual = backend.run("train_meta", "", {"weights": first}, numbers)[0]["weights"]
+        return max(float((actual[name] - exact[name]).abs().max()) for name in exact)
 
     assert error("hessian_free") < 1e-7 and error("first_order") > 1e-3
 
@@ -182,11 +184,11 @@ def test_the_three_batches_of_a_step_are_drawn_independently() -> None:
         job_from({"name": "a", "method": {"name": "fedavg"}, "model": MLP, "data": {"train_limit": 128}}), {}, 1
     )
     rows = {
-        lane: [
-            {row.numpy().tobytes() for row in backend.batches.batch_at(0, step, stream_name=lane)[0]}
+        stream: [
+            {row.numpy().tobytes() for row in backend.batches.batch_at(0, step, stream_name=stream)[0]}
             for step in range(40)
         ]
-        for lane in ("", "outer", "curved")
+        for stream in ("", "outer", "curved")
     }
     for one, other in (("", "outer"), ("", "curved"), ("outer", "curved")):
         common = sum(len(a & b) for a, b in zip(rows[one], rows[other], strict=True)) / 40
@@ -196,11 +198,11 @@ def test_the_three_batches_of_a_step_are_drawn_independently() -> None:
 @pytest.mark.parametrize("model", [MLP, pytest.param(CNN, marks=pytest.mark.slow)], ids=["dense", "cnn"])
 def test_ditto_follows_its_rule(model: dict[str, Any]) -> None:
     pull, own_steps = 0.7, 3
-    job = Played({"name": "ditto", "pull": pull, "own_steps": own_steps}, model, lr=0.05)
+    job = CompletedJob({"name": "ditto", "pull": pull, "own_steps": own_steps}, model, lr=0.05)
 
-    def pulled(v: Model, w: Model, slot: int, steps: range, lr: float, lane: str) -> Model:
+    def pulled(v: Model, w: Model, slot: int, steps: range, lr: float, stream: str) -> Model:
         for step in steps:
-            v = moved(v, -lr, moved(job.gradient(v, slot, step, lane), pull, moved(v, -1, w)))
+            v = moved(v, -lr, moved(job.gradient(v, slot, step, stream), pull, moved(v, -1, w)))
         return v
 
     shared, own = job.first, dict.fromkeys(TRAINING, job.first)
@@ -228,7 +230,7 @@ def test_ditto_follows_its_rule(model: dict[str, Any]) -> None:
     ],
 )
 def test_fedper_follows_its_rule(method: dict[str, Any], heads: set[str]) -> None:
-    job = Played(method)
+    job = CompletedJob(method)
 
     def part(model: Model, head: bool) -> Model:
         return {name: tensor for name, tensor in model.items() if (name.split(".")[0] in heads) == head}
@@ -253,11 +255,11 @@ def test_fedper_follows_its_rule(method: dict[str, Any], heads: set[str]) -> Non
     "method", [{"name": "per_fedavg", "adapt_lr": 0.07}, {"name": "ditto", "pull": 0.7}, {"name": "fedper"}], ids=str
 )
 def test_asynchronous_rounds_follow_the_rule_through_restarts(method: dict[str, Any]) -> None:
-    job, kind = Played(method, asynchronous=True), method["name"]
+    job, kind = CompletedJob(method, asynchronous=True), method["name"]
     orders = [job.inline.closed_rounds[number].order for number in range(1, 7)]
     kept = [name for name in job.first if kind == "fedper" and name.startswith("head.")]
 
-    def turn_of(slot: int, turn: int, w: Model, own: Model) -> tuple[Model, Model]:
+    def local_round_of(slot: int, turn: int, w: Model, own: Model) -> tuple[Model, Model]:
         steps = range((turn - 1) * STEPS, turn * STEPS)
         if kind == "fedper":
             trained = job.sgd(job.first | own | w, slot, steps)
@@ -276,7 +278,7 @@ def test_asynchronous_rounds_follow_the_rule_through_restarts(method: dict[str, 
         {slot: Model() for slot in range(SLOTS)},
     )
     for version, ((slot, turn, base),) in enumerate(orders):
-        trained, own[slot] = turn_of(slot, turn, shared[base], own[slot])
+        trained, own[slot] = local_round_of(slot, turn, shared[base], own[slot])
         shared.append(moved(shared[-1], 0.7 / (1 + version - base) ** 0.5, moved(trained, -1, shared[base])))
     assert {slot for ((slot, _, _),) in orders} == set(TRAINING) and any(
         base < version for version, ((_, _, base),) in enumerate(orders)
@@ -299,7 +301,9 @@ def test_asynchronous_rounds_follow_the_rule_through_restarts(method: dict[str, 
             if trainer.update.local_round > sum(
                 order[0][0] == slot for order in orders
             ):  # its last update came too late for a round
-                own[slot] = turn_of(slot, trainer.update.local_round, shared[trainer.update.base.version], own[slot])[1]
+                own[slot] = local_round_of(
+                    slot, trainer.update.local_round, shared[trainer.update.base.version], own[slot]
+                )[1]
             assert_equal(dict(job.inline._value(task, given)), own[slot])
             assert_equal(job.adapted[slot, 0], shared[-1] | own[slot])
         assert job.numbers[f"own/{slot}"] == pytest.approx(job.accuracy(shared[-1] | own[slot], slot))
@@ -308,8 +312,8 @@ def test_asynchronous_rounds_follow_the_rule_through_restarts(method: dict[str, 
     )
 
 
-def test_fedavg_is_fine_tuned_and_its_rating_is_that_of_the_nodes_that_trained() -> None:
-    job = Played({"name": "fedavg"}, lr=0.05)
+def test_fedavg_is_fine_tuned_and_evaluated_only_on_the_nodes_that_trained() -> None:
+    job = CompletedJob({"name": "fedavg"}, lr=0.05)
     shared = job.first
     for steps in rounds():
         shared = job.mean({slot: job.sgd(shared, slot, steps) for slot in TRAINING})
@@ -332,7 +336,7 @@ def test_fedavg_is_fine_tuned_and_its_rating_is_that_of_the_nodes_that_trained()
     ids=str,
 )
 def test_a_module_with_dropout_and_running_statistics_gives_the_same_bits_again(method: dict[str, Any]) -> None:
-    one, other = (Played(method, {"import": "support.own_models:Skipping"}) for _ in range(2))
+    one, other = (CompletedJob(method, {"import": "support.own_models:Skipping"}) for _ in range(2))
     torch.testing.assert_close(dict(one.inline.weights()), dict(other.inline.weights()), rtol=0, atol=0)
     torch.testing.assert_close(dict(one.adapted[1, 3]), dict(other.adapted[1, 3]), rtol=0, atol=0)
     assert not torch.equal(one.adapted[1, 3]["norm.weight"], one.adapted[1, 0]["norm.weight"])

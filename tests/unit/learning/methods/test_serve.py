@@ -1,4 +1,4 @@
-"""The task that answers, in a worker's core with the stand-in."""
+"""Tests of the serving entry task, run in a worker's core with the stand-in backend."""
 
 from __future__ import annotations
 
@@ -28,15 +28,17 @@ def serving(**plan: Any) -> ManualWorker:
     return worker
 
 
-def right(answer: InferAnswer, asked: InferRequest) -> bool:
+def is_correct(answer: InferAnswer, asked: InferRequest) -> bool:
     return answer.outputs == standin_outputs(b"v%d" % answer.version, SIGNATURE, asked.inputs)
 
 
 def test_an_idle_node_computes_at_once_and_requests_that_come_meanwhile_make_batches():
     worker, requests = serving(max_batch=4), [request([[n, 0, 0]] * rows) for n, rows in enumerate((1, 1, 2, 1, 9, 1))]
-    tickets = [worker.send_request(each) for each in requests]
+    request_ids = [worker.send_request(each) for each in requests]
     assert [len(compute.argument) for compute in iter(worker.run_op, None)] == [1, 3, 1, 1]
-    assert all(right(worker.replies[ticket], each) for ticket, each in zip(tickets, requests, strict=True))
+    assert all(
+        is_correct(worker.replies[request_id], each) for request_id, each in zip(request_ids, requests, strict=True)
+    )
 
 
 def test_only_a_busy_node_waits_for_a_fuller_batch_and_not_beyond_the_bound():
@@ -52,7 +54,7 @@ def test_only_a_busy_node_waits_for_a_fuller_batch_and_not_beyond_the_bound():
     assert len(worker.run_op().argument) == 3, "a full batch does not wait"
 
 
-def test_only_equal_trailing_shapes_join():
+def test_only_requests_with_equal_trailing_shapes_are_batched():
     worker = ManualWorker()
     worker.deploy(worker.release(1, signature=replace(SIGNATURE, inputs=(TensorSpec("x", "FP32", (-1, -1)),))))
     for width in (1, 2, 3, 2):
@@ -84,7 +86,7 @@ def test_a_bad_request_is_refused_and_its_batch_mates_are_answered(bad: InferReq
     worker = serving(queue_mb=1)
     _, before, refusal, after = worker.replies_to([request(), request(), bad, request([[4, 5, 6]])])
     assert refusal.reason == reason and text in refusal.detail
-    assert right(before, request()) and right(after, request([[4, 5, 6]]))
+    assert is_correct(before, request()) and is_correct(after, request([[4, 5, 6]]))
     worker.wait(2.0)
     assert [
         worker.report.counters[name]
@@ -96,15 +98,15 @@ def test_a_bad_request_is_refused_and_its_batch_mates_are_answered(bad: InferReq
 def test_the_queue_is_bounded(plan: dict[str, int], rows: int):
     worker = serving(**plan)
     *_, last = [worker.send_request(request(np.zeros((rows, 3)))) for _ in range(4)]
-    assert {ticket: reply.reason for ticket, reply in worker.replies.items()} == {last: "queue_full"}
+    assert {request_id: reply.reason for request_id, reply in worker.replies.items()} == {last: "queue_full"}
 
 
 def test_deadlines_hold_in_the_queue_and_while_the_model_computes():
     worker = serving(deadline_s=3)
     computed, short, long = (worker.send_request(request(deadline_s=seconds)) for seconds in (2, 1, 100))
-    for ticket in (short, computed, long):
+    for request_id in (short, computed, long):
         worker.wait(1.0)
-        assert worker.replies.pop(ticket).reason == "deadline" and not worker.replies
+        assert worker.replies.pop(request_id).reason == "deadline" and not worker.replies
     assert worker.run_op("interrupt") and worker.run_op() and not worker.replies and not worker.pending_ops
 
 
@@ -120,7 +122,9 @@ def test_the_old_version_answers_until_the_new_one_is_loaded_and_is_then_freed()
     )
     before = [worker.send_request(request()) for _ in range(2)]
     worker.run_op("load")
-    assert worker.reply_to(request()).version == 2 and [worker.replies[ticket].version for ticket in before] == [1, 1]
+    assert worker.reply_to(request()).version == 2 and [
+        worker.replies[request_id].version for request_id in before
+    ] == [1, 1]
     assert len(worker.host.refs) == 1 and list(worker.host.served_versions.signatures) == [2]
     worker.wait(0.1)
     assert worker.report.tasks[0].serving.active_version == 2 and worker.report.made_progress
@@ -140,7 +144,7 @@ def test_a_damaged_file_replaces_nothing_and_gets_another_try(again: str):
 
 
 @pytest.mark.parametrize("falls_back", [False, True])
-def test_a_standby_answers_by_name_and_otherwise_only_as_a_fallback(falls_back: bool):
+def test_a_standby_version_answers_only_on_request_or_as_a_fallback(falls_back: bool):
     worker = ManualWorker()
     assert worker.reply_to(request()).reason == "not_ready"
     worker.deploy(worker.release(2, b"standin:broken"), worker.release(1), falls_back=falls_back)
@@ -148,7 +152,7 @@ def test_a_standby_answers_by_name_and_otherwise_only_as_a_fallback(falls_back: 
     assert isinstance(worker.reply_to(request()), InferAnswer) == falls_back
 
 
-def test_a_repeat_gets_the_same_answer_across_a_switch_and_other_inputs_do_not():
+def test_a_repeated_request_gets_the_same_answer_across_a_version_switch():
     worker = serving(remember=2)
     first = worker.send_request(request(id="a"))
     worker.deploy(worker.release(2))
@@ -156,11 +160,11 @@ def test_a_repeat_gets_the_same_answer_across_a_switch_and_other_inputs_do_not()
         repeat = worker.reply_to(request(id="a"))
         assert (repeat.version, repeat.outputs, repeat.digest) == (1, worker.replies[first].outputs, request().digest())
     other = request([[7, 8, 9]], id="a")
-    assert right(worker.reply_to(other), other)
+    assert is_correct(worker.reply_to(other), other)
     assert [worker.reply_to(request(id=name)).version for name in "ba"] == [2, 2], "the memory is bounded"
 
 
-def test_an_ingress_peer_is_checked_alike_and_cannot_find_out_what_others_have_asked():
+def test_ingress_requests_are_validated_and_cannot_read_the_cached_answers_of_others():
     worker = serving()
     worker.reply_to(request(id="a"))
     machine = worker.host._host_state.tasks["entry-pi-1"].machine
@@ -173,13 +177,13 @@ def test_an_ingress_peer_is_checked_alike_and_cannot_find_out_what_others_have_a
 @pytest.mark.parametrize("end", ["stop", "drain"])
 def test_requests_in_flight_are_refused_when_the_task_ends(end: str):
     worker = serving()
-    tickets = [worker.send_request(request()) for _ in range(3)]
+    request_ids = [worker.send_request(request()) for _ in range(3)]
     if end == "stop":
         worker.core.on_stop(0.0)
     else:
         worker.core.on_assign(0.0, desired_job(None, 2, ()))
     worker.perform_effects()
-    assert [worker.replies[ticket].reason for ticket in tickets] == ["not_ready"] * 3
+    assert [worker.replies[request_id].reason for request_id in request_ids] == ["not_ready"] * 3
 
 
 def test_a_task_that_comes_back_loads_again_and_its_counters_go_on():
@@ -190,7 +194,9 @@ def test_a_task_that_comes_back_loads_again_and_its_counters_go_on():
     worker.core.on_assign(0.0, desired_job(Deployment("digits", worker.release(1)), 3))
     worker.perform_effects()
     assert (
-        worker.run_op("load") and right(worker.reply_to(request()), request()) and worker.host.counters["requests"] == 2
+        worker.run_op("load")
+        and is_correct(worker.reply_to(request()), request())
+        and worker.host.counters["requests"] == 2
     )
 
 
@@ -199,7 +205,11 @@ def test_answers_go_on_without_the_broker_and_after_an_error_of_the_machine():
     worker.core.on_bus(0.0, Disconnected("gone"))
     worker.wait(100.0)
     first, second, faulty, third = worker.replies_to([request(id="a"), request(), "not a request", request()])
-    assert faulty is None and len(worker.errors) == 1 and all(right(each, request()) for each in (first, second, third))
+    assert (
+        faulty is None
+        and len(worker.errors) == 1
+        and all(is_correct(each, request()) for each in (first, second, third))
+    )
 
 
 @pytest.mark.parametrize(
@@ -242,25 +252,25 @@ def test_shadowing_keeps_to_its_budget():
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(5))
 def test_in_any_order_each_request_has_one_reply_and_no_answer_is_wrong(seed: int):
-    worker, draw, asked = (
+    worker, rng, asked = (
         serving(queue_requests=6, max_batch=4, batch_wait_s=0.1 * (seed % 2), deadline_s=1),
         random.Random(seed),
         {},
     )
     for _ in range(600):
-        match draw.choice(["ask"] * 4 + ["infer", "load", "shadow", "wait", "deploy"]):
+        match rng.choice(["ask"] * 4 + ["infer", "load", "shadow", "wait", "deploy"]):
             case "ask":
                 each = request(
-                    [[draw.randrange(4), 0, 0]] * draw.randint(1, 3),
-                    id=draw.choice(["", "a", "b"]),
-                    version=draw.choice([0, 0, 2]),
+                    [[rng.randrange(4), 0, 0]] * rng.randint(1, 3),
+                    id=rng.choice(["", "a", "b"]),
+                    version=rng.choice([0, 0, 2]),
                 )
                 asked[worker.send_request(each)] = each
             case "wait":
-                worker.wait(draw.random() / 2)
+                worker.wait(rng.random() / 2)
             case "deploy":
                 worker.deploy(
-                    *map(worker.release, draw.sample([1, 2, 3], 2)), load=False, shadow=True, attempt=draw.randrange(2)
+                    *map(worker.release, rng.sample([1, 2, 3], 2)), load=False, shadow=True, attempt=rng.randrange(2)
                 )
             case op:
                 worker.run_op(op, 0.01)
@@ -268,21 +278,21 @@ def test_in_any_order_each_request_has_one_reply_and_no_answer_is_wrong(seed: in
     worker.wait(1.0)
     assert worker.replies.keys() == asked.keys()
     assert all(
-        right(reply, asked[ticket]) if isinstance(reply, InferAnswer) else reply.reason != "failed"
-        for ticket, reply in worker.replies.items()
+        is_correct(reply, asked[request_id]) if isinstance(reply, InferAnswer) else reply.reason != "failed"
+        for request_id, reply in worker.replies.items()
     )
 
 
-def test_no_story_holds_inputs():
+def test_the_event_log_holds_no_request_inputs():
     worker, secret = serving(), InferRequest((InferTensor("x", "FP32", (1, 3), b"secretsecret"),))
     worker.reply_to(secret)
-    story = "\n".join(worker.host.recent_events())
-    assert "RequestReceived" in story and "Infer" not in story and "secret" not in repr(secret)
+    event_log = "\n".join(worker.host.recent_events())
+    assert "RequestReceived" in event_log and "Infer" not in event_log and "secret" not in repr(secret)
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("count", [2000, pytest.param(1_000_000, marks=pytest.mark.slow)])
-def test_nothing_grows_with_the_requests(count: int):
+def test_memory_does_not_grow_with_the_number_of_requests(count: int):
     worker, inputs = serving(remember=16), request().inputs
 
     def blocks_after(requests: int) -> int:
@@ -296,7 +306,7 @@ def test_nothing_grows_with_the_requests(count: int):
     assert blocks_after(count) - before < 1000
 
 
-def test_an_answer_is_not_repeated_after_its_time_or_under_other_classes():
+def test_a_cached_answer_expires_with_time_or_when_the_classes_change():
     worker, asked = serving(remember_s=5.0), request(id="same")
     worker.reply_to(asked)
     worker.deploy(worker.release(2))
@@ -319,7 +329,7 @@ def test_the_repeat_of_a_request_that_is_being_computed_gets_its_answer():
 @pytest.mark.parametrize(("plan", "size"), [(Plan(remember=4), 1), (Plan(remember_mb=1), 1 << 18)])
 def test_a_busy_user_does_not_push_out_the_answers_of_one_who_is_cut_off(plan: Plan, size: int):
     remembered, answer = AnswerCache(), CachedAnswer((InferTensor("y", "UINT8", (size,), bytes(size)),), 1, b"", 300.0)
-    callers = [Caller("ada~1", "a", ""), *(Caller(ticket, str(ticket), "") for ticket in range(10))]
+    callers = [Caller("ada~1", "a", ""), *(Caller(request_id, str(request_id), "") for request_id in range(10))]
     for caller in callers:
         remembered.store(plan, caller, answer)
     assert [caller.id for caller in callers if remembered.lookup(caller, b"", 0.0)] == ["a", "7", "8", "9"]

@@ -1,4 +1,6 @@
-"""Blocks of real models through the ops of serving: any chain gives the whole model's answer, with or without exits."""
+"""Tests of the serving ops on blocks of real models: any chain gives the full model's answer, with or without early
+exits.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,7 @@ class Chains:
         for content in files.contents.values():
             self._files.put(content)
         self._backend = open_backend("onnx", job_from(serving_job()), {}, 1)
-        self._whole = self._session(0, self.blocks)  # it keeps the graphs open
+        self._full_session = self._session(0, self.blocks)  # it keeps the graphs open
         self._known: dict[tuple[int, int, PackedRows], AdvanceResult] = {}
         self.sent_bytes = 0
 
@@ -45,14 +47,14 @@ class Chains:
         return [cut for hops in range(MAX_HOPS + 1) for cut in combinations(range(self.blocks), hops)]
 
     def answer(self, rows: Any, cut: tuple[int, ...]) -> tuple[bytes, Any]:
-        """(the end of each row, their scores)"""
-        packed, ended, self.sent_bytes = PackedRows(len(rows), "plain", rows.tobytes()), RowOutcomes(), 0
+        """Return the status and the scores of each row."""
+        packed, outcomes, self.sent_bytes = PackedRows(len(rows), "plain", rows.tobytes()), RowOutcomes(), 0
         for first, end in pairwise((0, *cut, self.blocks)):
             if packed.count:
                 advance = self._advance(first, end, packed)
-                packed, ended = advance.pending_rows, ended.merge(advance.outcomes, 4 * 3)
+                packed, outcomes = advance.pending_rows, outcomes.merge(advance.outcomes, 4 * 3)
                 self.sent_bytes += len(packed.data)
-        return ended.statuses, np.frombuffer(ended.scores, np.float32).reshape(len(rows), -1)
+        return outcomes.statuses, np.frombuffer(outcomes.scores, np.float32).reshape(len(rows), -1)
 
     def _advance(self, first: int, end: int, rows: PackedRows) -> AdvanceResult:
         if (first, end, rows) not in self._known:
@@ -70,15 +72,15 @@ class Chains:
         return outputs["session"]
 
 
-def drawn(shape: tuple[int, ...], rows: int = 2) -> Any:
+def random_rows(shape: tuple[int, ...], rows: int = 2) -> Any:
     return np.random.default_rng(0).normal(size=(rows, *shape)).astype(np.float32)
 
 
 def assert_equal_at_every_cut(files: ExportFiles, rows: Any) -> None:
-    chains, whole = Chains(files), ProbeSession(files.full_model_bytes).run({"input": rows})[0]
-    assert np.ptp(whole) > 1e-3
+    chains, uncut = Chains(files), ProbeSession(files.full_model_bytes).run({"input": rows})[0]
+    assert np.ptp(uncut) > 1e-3
     for cut in chains.cuts():
-        assert np.abs(chains.answer(rows, cut)[1] - whole).max() <= 1e-6, cut
+        assert np.abs(chains.answer(rows, cut)[1] - uncut).max() <= 1e-6, cut
 
 
 @pytest.mark.thorough
@@ -86,14 +88,17 @@ def assert_equal_at_every_cut(files: ExportFiles, rows: Any) -> None:
     "name",
     [pytest.param(name, marks=[pytest.mark.slow] * (name == "vgg16")) for name in MODELS if name != "autoencoder"],
 )
-def test_every_cut_into_up_to_four_segments_equals_the_whole_model(name: str):
+def test_every_cut_into_up_to_four_segments_equals_the_full_model(name: str):
     shape = SHAPES.get(name, (1, 28, 28))
-    assert_equal_at_every_cut(small_export(shape=shape, model={"name": name}), drawn(shape))
+    assert_equal_at_every_cut(small_export(shape=shape, model={"name": name}), random_rows(shape))
 
 
 @pytest.mark.parametrize("precision", ["float16", "int8"])
-def test_so_it_does_with_smaller_weights(precision: Any):
-    model, rows = build_result_model(small_result(shape=(1, 12, 12), model={"name": "cnn"})), drawn((1, 12, 12), 20)
+def test_every_cut_equals_the_full_model_with_float16_or_int8_weights(precision: Any):
+    model, rows = (
+        build_result_model(small_result(shape=(1, 12, 12), model={"name": "cnn"})),
+        random_rows((1, 12, 12), 20),
+    )
     assert_equal_at_every_cut(
         build_export_files(
             with_int8(model, [{"input": rows}]) if precision == "int8" else with_float16(model), precision
@@ -105,22 +110,22 @@ def test_so_it_does_with_smaller_weights(precision: Any):
 @pytest.mark.parametrize(
     ("activations", "value_bytes", "error"), [("float32", 4, 0.0), ("float16", 2, 1e-4), ("int8", 1, 1e-3)]
 )
-def test_smaller_activations_save_their_bytes_and_pictures_travel_as_bytes_without_loss(
+def test_smaller_activations_save_bytes_and_integer_images_travel_losslessly(
     activations: str, value_bytes: int, error: float
 ):
     files = small_export(shape=(1, 12, 12), model={"name": "cnn"})
-    chains, rows = Chains(files, activations=activations), drawn((1, 12, 12), 3)
-    whole = chains.answer(rows, ())[1]
-    assert error / 100 <= np.abs(chains.answer(rows, (1,))[1] - whole).max() <= error
+    chains, rows = Chains(files, activations=activations), random_rows((1, 12, 12), 3)
+    uncut = chains.answer(rows, ())[1]
+    assert error / 100 <= np.abs(chains.answer(rows, (1,))[1] - uncut).max() <= error
     assert chains.sent_bytes == 3 * (16 * 6 * 6 * value_bytes + 8 * (activations == "int8"))
     for inputs, size in ((rows, 4), (np.rint(np.abs(rows) * 50), 1)):
-        whole = chains.answer(inputs, ())[1]
-        assert np.array_equal(chains.answer(inputs, (0,))[1], whole) and chains.sent_bytes == 3 * 144 * size
+        uncut = chains.answer(inputs, ())[1]
+        assert np.array_equal(chains.answer(inputs, (0,))[1], uncut) and chains.sent_bytes == 3 * 144 * size
 
 
-def test_a_row_ends_at_its_first_sure_side_head_wherever_the_model_is_cut():
+def test_a_row_leaves_at_its_first_confident_exit_wherever_the_model_is_cut():
     files = small_export(shape=(1, 12, 12), model={"name": "cnn", "exits": ["c1", "c2"]})
-    export, rows = files.export, 20 * drawn((1, 12, 12), 40)
+    export, rows = files.export, 20 * random_rows((1, 12, 12), 40)
     value, heads = rows, {}
     for name, file in export.blocks.items():
         block = ProbeSession(files.contents[file.digest])

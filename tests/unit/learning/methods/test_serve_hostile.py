@@ -1,4 +1,6 @@
-"""The tasks of a chain under messages that are forged, late, repeated or of the wrong size, and under requests that are too large."""
+"""The tasks of a chain under messages that are forged, late, repeated or of the wrong size, and under requests that are
+too large.
+"""
 
 from __future__ import annotations
 
@@ -35,26 +37,26 @@ OPERATOR = "ann~1"
 ZEROS = RowOutcomes(bytes([ROW_COMPLETED] * 2), bytes(24))
 
 
-def on_its_way(**plan: Any) -> tuple[ManualChain, int, ForwardedRows]:
+def batch_in_flight(**plan: Any) -> tuple[ManualChain, int, ForwardedRows]:
     chain = ManualChain(**plan)
-    (ticket,) = chain.send_requests(REQUEST)
-    return chain, ticket, chain.pending_messages[-1][1].message
+    (request_id,) = chain.send_requests(REQUEST)
+    return chain, request_id, chain.pending_messages[-1][1].message
 
 
 @pytest.mark.parametrize("sender", [SPARE, OPERATOR, "entry-other"])
-def test_only_the_segments_of_its_chain_end_a_flight(sender: str) -> None:
-    chain, ticket, onward = on_its_way()
+def test_only_the_segments_of_its_chain_can_complete_a_batch(sender: str) -> None:
+    chain, request_id, forwarded = batch_in_flight()
     for message in (
-        ChainResult(onward.batch_id, ZEROS),
-        BatchDeclined(onward.batch_id, "no"),
+        ChainResult(forwarded.batch_id, ZEROS),
+        BatchDeclined(forwarded.batch_id, "no"),
         LinkPong(0, 10**9),
         LinkPing(1),
-        onward,
+        forwarded,
     ):
         assert chain.step(ENTRY, Delivered(sender, message)) == []
     assert not chain.replies
     chain.deliver_all()
-    assert is_correct_answer(REQUEST, chain.replies[ticket])
+    assert is_correct_answer(REQUEST, chain.replies[request_id])
 
 
 @pytest.mark.parametrize(
@@ -69,78 +71,78 @@ def test_only_the_segments_of_its_chain_end_a_flight(sender: str) -> None:
     ids=["none", "few", "open", "short", "unknown"],
 )
 @pytest.mark.parametrize("fallback", [True, False])
-def test_scores_that_do_not_fit_cost_no_request(ended: RowOutcomes, fallback: bool) -> None:
-    chain, ticket, onward = on_its_way(fallback=fallback)
+def test_a_request_is_still_answered_after_a_malformed_chain_result(ended: RowOutcomes, fallback: bool) -> None:
+    chain, request_id, forwarded = batch_in_flight(fallback=fallback)
     chain.pending_messages.clear()
-    chain.step(ENTRY, Delivered(LAST, ChainResult(onward.batch_id, ended)))
-    assert (ticket in chain.replies) == fallback
+    chain.step(ENTRY, Delivered(LAST, ChainResult(forwarded.batch_id, ended)))
+    assert (request_id in chain.replies) == fallback
     chain.wait(1.0)
-    assert is_correct_answer(REQUEST, chain.replies[ticket])
+    assert is_correct_answer(REQUEST, chain.replies[request_id])
 
 
 def test_repeated_and_late_scores_answer_no_other_request() -> None:
-    chain, first, _ = on_its_way()
+    chain, first, _ = batch_in_flight()
     (scores,) = chain.deliver_all(dropped_types=ChainResult)
     chain.step(ENTRY, *[Delivered(LAST, scores)] * 2)
     for incarnation in (1, 2):
-        (ticket,) = chain.send_requests(other := rows_request(incarnation, rows=2))
+        (request_id,) = chain.send_requests(other := rows_request(incarnation, rows=2))
         chain.step(ENTRY, Delivered(LAST, scores), Delivered(LAST, BatchDeclined(scores.batch_id, "late")))
-        assert ticket not in chain.replies
+        assert request_id not in chain.replies
         chain.deliver_all()
-        assert is_correct_answer(other, chain.replies[ticket]) and is_correct_answer(REQUEST, chain.replies[first])
+        assert is_correct_answer(other, chain.replies[request_id]) and is_correct_answer(REQUEST, chain.replies[first])
         chain.start(ENTRY, 2)
         chain.deliver_all()
 
 
-def test_an_overtaken_word_of_a_segment_does_not_count() -> None:
+def test_an_outdated_pong_of_a_segment_is_ignored() -> None:
     chain = ManualChain(fallback=False)
     chain.step(ENTRY, Delivered(LAST, LinkPong(0, 1)))
     assert chain.send_requests(REQUEST) and isinstance(chain.pending_messages[0][1].message, ForwardedRows)
 
 
-def test_a_segment_neither_asks_nor_answers() -> None:
+def test_segments_can_neither_send_nor_receive_inference_requests() -> None:
     chain = ManualChain()
     assert chain.step(ENTRY, Delivered(SPARE, REQUEST)) == chain.step(FIRST, Delivered(ENTRY, REQUEST)) == []
     assert chain.step(ENTRY, Delivered(OPERATOR, REQUEST))
 
 
 FORGERIES: dict[str, Callable[[ForwardedRows], tuple[str, ForwardedRows]]] = {
-    "of another entry": lambda onward: ("entry-other", onward),
-    "of a later segment": lambda onward: (LAST, onward),
-    "another chain": lambda onward: (ENTRY, replace(onward, chain_key=7)),
-    "no rows": lambda onward: (ENTRY, replace(onward, rows=PackedRows(0, "plain", b""))),
-    "more rows": lambda onward: (ENTRY, replace(onward, rows=replace(onward.rows, count=2**53))),
-    "another coding": lambda onward: (ENTRY, replace(onward, rows=replace(onward.rows, coding="int8"))),
-    "ends on the first hop": lambda onward: (ENTRY, replace(onward, outcomes=RowOutcomes(b"\1\0\0", bytes(12)))),
+    "of another entry": lambda forwarded: ("entry-other", forwarded),
+    "of a later segment": lambda forwarded: (LAST, forwarded),
+    "another chain": lambda forwarded: (ENTRY, replace(forwarded, chain_key=7)),
+    "no rows": lambda forwarded: (ENTRY, replace(forwarded, rows=PackedRows(0, "plain", b""))),
+    "more rows": lambda forwarded: (ENTRY, replace(forwarded, rows=replace(forwarded.rows, count=2**53))),
+    "another coding": lambda forwarded: (ENTRY, replace(forwarded, rows=replace(forwarded.rows, coding="int8"))),
+    "ends on the first hop": lambda forwarded: (ENTRY, replace(forwarded, outcomes=RowOutcomes(b"\1\0\0", bytes(12)))),
 }
 
 
 @pytest.mark.parametrize("forgery", FORGERIES)
 def test_a_segment_declines_rows_that_do_not_fit(forgery: str) -> None:
-    chain, _, onward = on_its_way()
-    sender, forged = FORGERIES[forgery](onward)
+    chain, _, forwarded = batch_in_flight()
+    sender, forged = FORGERIES[forgery](forwarded)
     assert [type(each) for each in chain.step(FIRST, Delivered(sender, forged))] == [BatchDeclined] and chain.sent[
         -1
     ].to == sender
 
 
-def test_a_flood_of_flights_fills_no_segment() -> None:
-    chain, _, onward = on_its_way()
-    sent = chain.step(FIRST, *[Delivered(ENTRY, onward)] * 200)
+def test_a_segment_declines_batches_beyond_its_limit() -> None:
+    chain, _, forwarded = batch_in_flight()
+    sent = chain.step(FIRST, *[Delivered(ENTRY, forwarded)] * 200)
     assert sum(isinstance(each, ForwardedRows) for each in sent) == 2 * MAX_BATCHES_IN_FLIGHT + 1 and len(sent) == 200
 
 
 @pytest.mark.parametrize("deadline_s", [10.0, 1.6])
-def test_a_chain_that_says_it_is_ready_and_never_answers_costs_no_request(deadline_s: float) -> None:
+def test_requests_are_answered_even_if_a_ready_chain_never_replies(deadline_s: float) -> None:
     chain = ManualChain()
     for seed in range(12):
-        (ticket,) = chain.send_requests(request := rows_request(seed, deadline_s=deadline_s))
+        (request_id,) = chain.send_requests(request := rows_request(seed, deadline_s=deadline_s))
         chain.wait(40.0, dropped_types=ChainResult)
-        assert is_correct_answer(request, chain.replies[ticket])
+        assert is_correct_answer(request, chain.replies[request_id])
     assert sum(isinstance(send.message, ChainResult) for send in chain.sent) == 12
 
 
-def test_a_deadline_that_nothing_could_keep_takes_the_chain_from_no_other_request() -> None:
+def test_an_impossible_deadline_does_not_disable_the_chain_for_other_requests() -> None:
     chain = ManualChain()
     chain.send_requests(rows_request(deadline_s=1e-6))
     scores = chain.deliver_all(dropped_types=ChainResult)
@@ -148,9 +150,9 @@ def test_a_deadline_that_nothing_could_keep_takes_the_chain_from_no_other_reques
     assert chain.send_requests(REQUEST) and scores and isinstance(chain.pending_messages[0][1].message, ForwardedRows)
 
 
-def test_each_letter_to_a_silent_task_is_bounded() -> None:
-    chain, _, onward = on_its_way(fallback=False)
-    chain.step(FIRST, Delivered(SPARE, onward), Delivered(SPARE, LinkPing(1)))
+def test_queued_messages_to_a_silent_task_are_bounded() -> None:
+    chain, _, forwarded = batch_in_flight(fallback=False)
+    chain.step(FIRST, Delivered(SPARE, forwarded), Delivered(SPARE, LinkPing(1)))
     chain.send_requests(*map(rows_request, range(100)))
     chain.wait(30.0, dropped_types=ChainResult)
     assert {type(send.message) for send in chain.sent} == {
@@ -193,7 +195,7 @@ def test_a_batch_is_no_larger_than_a_message() -> None:
 
 @pytest.mark.usefixtures("small_messages")
 @pytest.mark.parametrize("fallback", [True, False])
-def test_a_request_that_no_message_holds_is_computed_alone_or_refused(fallback: bool) -> None:
+def test_a_request_too_large_for_a_message_is_computed_locally_or_refused(fallback: bool) -> None:
     requests = [rows_request(0), rows_request(1, 11), rows_request(2, 400), rows_request(3)]
     replies = ManualChain(fallback=fallback).replies_to(requests)
     assert [is_correct_answer(*pair) or pair[1].reason for pair in zip(requests, replies, strict=True)] == [
@@ -205,13 +207,13 @@ def test_a_request_that_no_message_holds_is_computed_alone_or_refused(fallback: 
 
 
 @pytest.mark.usefixtures("small_messages")
-def test_a_queue_full_of_such_requests_is_refused_one_by_one() -> None:
+def test_a_queue_full_of_oversized_requests_is_refused_one_by_one() -> None:
     replies = ManualChain(fallback=False, queue_requests=2000).replies_to([REQUEST, *[rows_request(1, 11)] * 1200])
     assert all(isinstance(reply, InferRefusal) and reply.reason == "too_large" for reply in replies[1:])
 
 
 SMALL = st.integers(0, 3)
-ENDS = st.builds(
+OUTCOMES = st.builds(
     lambda ends, scores: RowOutcomes(bytes(ends), bytes(12 * scores)), st.lists(st.integers(0, 5), max_size=3), SMALL
 )
 ROWS = st.builds(
@@ -221,8 +223,8 @@ ROWS = st.builds(
     st.sampled_from([16, 24, 32, 64, 96, 104, 192, 384]),
 )
 MESSAGES = st.one_of(
-    st.builds(ForwardedRows, st.just(CHAIN.key), SMALL, ROWS, ENDS | st.just(RowOutcomes())),
-    st.builds(ChainResult, SMALL, ENDS),
+    st.builds(ForwardedRows, st.just(CHAIN.key), SMALL, ROWS, OUTCOMES | st.just(RowOutcomes())),
+    st.builds(ChainResult, SMALL, OUTCOMES),
     st.builds(BatchDeclined, SMALL, st.sampled_from(["", "\x1b"])),
     st.builds(LinkPing, SMALL, st.binary(max_size=1)),
     st.builds(LinkPong, SMALL, SMALL, st.sampled_from([(), (CHAIN.key,)])),
@@ -231,30 +233,30 @@ MESSAGES = st.one_of(
 
 @settings(max_examples=example_count(40))
 @given(st.booleans(), st.lists(st.tuples(st.permutations([ENTRY, FIRST, LAST, SPARE]), MESSAGES), max_size=12))
-def test_no_message_of_a_task_makes_another_raise_or_leaves_a_request_without_its_end(
-    fallback: bool, letters: list[Any]
-) -> None:
-    chain, ticket, onward = on_its_way(fallback=fallback)
-    for (sender, to, *_), message in letters:
+def test_arbitrary_messages_crash_no_task_and_leave_no_request_unanswered(fallback: bool, messages: list[Any]) -> None:
+    chain, request_id, forwarded = batch_in_flight(fallback=fallback)
+    for (sender, to, *_), message in messages:
         chain.step(
             to,
             Delivered(
                 sender,
-                replace(message, batch_id=onward.batch_id + message.batch_id)
+                replace(message, batch_id=forwarded.batch_id + message.batch_id)
                 if hasattr(message, "batch_id")
                 else message,
             ),
         )
     chain.wait(10.0)
-    assert ticket in chain.replies
+    assert request_id in chain.replies
 
 
-def test_a_version_counts_as_loaded_until_its_last_flight_has_landed() -> None:
+def test_a_version_counts_as_loaded_until_its_last_batch_is_complete() -> None:
     """The coordinator drops its chains when a rollout has ended."""
-    chain, ticket, _ = on_its_way()
+    chain, request_id, _ = batch_in_flight()
     alone = NodeSplit((SegmentChain(ENTRY, 2),), (0, 1, 2, 3), (0, 1, 2, 3))
     chain.step(ENTRY, Deployed(Deployment("m", Release(2, BLOCKS.export, split=alone), task=ENTRY)))
     state = chain.machines[ENTRY].serving()
     assert (state.active_version, state.loaded_versions) == (2, (1, 2))
     chain.deliver_all()
-    assert is_correct_answer(REQUEST, chain.replies[ticket]) and chain.machines[ENTRY].serving().loaded_versions == (2,)
+    assert is_correct_answer(REQUEST, chain.replies[request_id]) and chain.machines[
+        ENTRY
+    ].serving().loaded_versions == (2,)

@@ -37,12 +37,12 @@ def test_a_steady_link_gets_a_long_ping_in_each_third_period(prober: LinkProber)
     assert (prober.measurements()["a"].rtt_s, prober.measurements()["a"].bytes_per_s) == pytest.approx((0.02, 1e6))
 
 
-def test_another_round_trip_is_measured_in_the_next_period(prober: LinkProber) -> None:
+def test_a_changed_round_trip_time_is_measured_in_the_next_period(prober: LinkProber) -> None:
     measure(prober, 5.3, rtt_s=0.08, bytes_per_s=2e5)
     assert (prober.measurements()["a"].rtt_s, prober.measurements()["a"].bytes_per_s) == pytest.approx((0.08, 2e5))
 
 
-def test_half_the_rate_alone_is_found_within_three_periods(prober: LinkProber) -> None:
+def test_a_halved_bandwidth_is_detected_within_three_periods(prober: LinkProber) -> None:
     for period in (1, 2, 3):
         measure(prober, 5.3 * period, bytes_per_s=5e5)
     assert prober.measurements()["a"].bytes_per_s == pytest.approx(5e5)

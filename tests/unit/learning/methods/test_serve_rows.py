@@ -1,4 +1,4 @@
-"""Properties of rows as they travel: their ends, and their values in each coding."""
+"""Property tests of rows in transit: their outcomes, and their values in each coding."""
 
 from __future__ import annotations
 
@@ -26,46 +26,49 @@ VALUES = (
 TABLES = arrays(np.float32, st.tuples(st.integers(1, 3), st.integers(1, 4)), elements=VALUES)
 
 
-def ends_of(rows: list[Row]) -> RowOutcomes:
+def outcomes_of(rows: list[Row]) -> RowOutcomes:
     return RowOutcomes(bytes(end for end, _ in rows), b"".join(scores for _, scores in rows))
 
 
-def travelled(rows: Any, activations: Any) -> Any:
+def round_trip(rows: Any, activations: Any) -> Any:
     tensor, sent = TensorSpec("x", "FP32", (-1, rows.shape[1])), pack_rows(rows, activations)
     assert sent.fits(tensor)
     return unpack_rows(sent, tensor)
 
 
 @given(st.lists(st.tuples(ROW, ROW), max_size=8))
-def test_each_row_keeps_its_first_end(pairs: list[tuple[Row, Row]]) -> None:
-    first, later = ends_of([one for one, _ in pairs]), ends_of([other for one, other in pairs if one[0] == ROW_PENDING])
+def test_merging_keeps_the_first_outcome_of_each_row(pairs: list[tuple[Row, Row]]) -> None:
+    first, later = (
+        outcomes_of([one for one, _ in pairs]),
+        outcomes_of([other for one, other in pairs if one[0] == ROW_PENDING]),
+    )
     joined = first.merge(later, 2)
-    assert joined == ends_of([other if one[0] == ROW_PENDING else one for one, other in pairs]) and joined.fits(2)
+    assert joined == outcomes_of([other if one[0] == ROW_PENDING else one for one, other in pairs]) and joined.fits(2)
 
 
 @given(st.lists(st.lists(ROW, max_size=3), max_size=5))
 def test_each_request_gets_its_own_rows(requests: list[list[Row]]) -> None:
-    assert ends_of([row for rows in requests for row in rows]).split(map(len, requests), 2) == list(
-        map(ends_of, requests)
+    assert outcomes_of([row for rows in requests for row in rows]).split(map(len, requests), 2) == list(
+        map(outcomes_of, requests)
     )
 
 
 @settings(deadline=None)
 @given(TABLES, st.sampled_from([None, "float32"]))
 def test_inputs_and_float32_lose_nothing(rows: Any, activations: Any) -> None:
-    assert np.array_equal(travelled(rows, activations), rows, equal_nan=True)
+    assert np.array_equal(round_trip(rows, activations), rows, equal_nan=True)
 
 
 @settings(deadline=None)
 @given(TABLES, st.sampled_from(["float16", "int8"]))
-def test_activations_are_rounded_by_half_a_step_and_finite_ones_stay_so(rows: Any, activations: str) -> None:
-    exact, came = rows.astype(np.float64), travelled(rows, activations)
+def test_activations_are_rounded_by_at_most_half_a_step_and_stay_finite(rows: Any, activations: str) -> None:
+    exact, decoded = rows.astype(np.float64), round_trip(rows, activations)
     if not np.isfinite(rows).all():
-        assert np.array_equal(came, rows, equal_nan=True)
+        assert np.array_equal(decoded, rows, equal_nan=True)
     elif activations == "float16":
-        assert np.allclose(came, exact, 2**-11, 2**-25)
+        assert np.allclose(decoded, exact, 2**-11, 2**-25)
     else:
         assert (
-            abs(came - exact)
+            abs(decoded - exact)
             <= np.ptp(exact, axis=1, keepdims=True) / 509 + 1e-6 * abs(exact).max(axis=1, keepdims=True) + 1e-37
         ).all()

@@ -1,4 +1,6 @@
-"""The tags of messages on the wire: they outlive the names of classes, so that nodes of two versions understand each other."""
+"""The tags of messages on the wire: they outlive the names of classes, so that nodes of two versions understand each
+other.
+"""
 
 from __future__ import annotations
 

@@ -40,18 +40,18 @@ def test_keys_that_do_not_work_with_auto_are_refused(compression: dict[str, Any]
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", tiered_cases(range(600), 1, 4))
-def test_the_books_balance_if_any_node_gets_any_scheme_in_any_round(seed: int, monkeypatch: pytest.MonkeyPatch):
-    """The model is so small that the chooser would hardly change anything; dice overrule it."""
+def test_no_update_is_lost_or_counted_twice_when_schemes_change_at_random(seed: int, monkeypatch: pytest.MonkeyPatch):
+    """The model is so small that the chooser would hardly change anything, so random choices overrule it."""
     close, mixes = SchemeChooser.close_round, set()
 
-    def by_dice(self: SchemeChooser, number: int, *args: Any) -> None:
+    def choose_at_random(self: SchemeChooser, number: int, *args: Any) -> None:
         close(self, number, *args)
         rng = Random(1000 * seed + number)
         for chosen in self.slots.values():
             chosen.level = rng.choice([chosen.level, rng.randrange(len(self.level_schemes))])
         mixes.add(frozenset(chosen.level for chosen in self.slots.values()))
 
-    monkeypatch.setattr(SchemeChooser, "close_round", by_dice)
+    monkeypatch.setattr(SchemeChooser, "close_round", choose_at_random)
     schedule = CodedSchedule(
         job(rounds=12, **JOBS[seed % 4]),
         4,

@@ -1,4 +1,4 @@
-"""`compression.up: auto` by plain calls: the cheapest choice, what answers tell of a link, and when the choice changes."""
+"""Tests of `compression.up: auto`: the cheapest choice, link estimates from reply times, and when the choice changes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from fog_learning.validation.job_reader import job_from
 
 VALUES = 101_770
 SIZES = {scheme: payload_bytes(scheme, [(VALUES,)]) for scheme in ROUNDS_BY_SCHEME}
-RUNGS = [
+LEVELS = [
     CompressionLevel(scheme, 2 * SIZES[scheme], rounds / ROUNDS_BY_SCHEME[Scheme()])
     for scheme, rounds in ROUNDS_BY_SCHEME.items()
 ]
@@ -53,23 +53,25 @@ LAN, SLOW = 1e8, 1e5
     ],
 )
 def test_equal_links_get_the_choice_of_the_prototype(bits_s: float, expected: list[str]):
-    """Exactly so with the prototype's rounds. With ours, the two leanest rungs cost the same at 10 kbit/s, and the richer one is taken."""
+    """The choice is the same with the prototype's round counts. With ours, the two strongest levels cost the same at 10
+    kbit/s, and the milder one is taken.
+    """
     nodes = [NodeCosts(0.2 + 0.05, 8 / bits_s)] * 10
-    theirs = [
-        CompressionLevel(rung.scheme, rung.size_bytes, rounds / 10.7)
-        for rung, rounds in zip(RUNGS, (10.7, 10.7, 11, 14, 25.7, 55), strict=True)
+    prototype_levels = [
+        CompressionLevel(level.scheme, level.size_bytes, rounds / 10.7)
+        for level, rounds in zip(LEVELS, (10.7, 10.7, 11, 14, 25.7, 55), strict=True)
     ]
-    (at,) = set(CostModel(theirs, nodes).best_choice())
-    assert str(RUNGS[at].scheme) in expected
-    ours = CostModel(RUNGS, nodes)
-    assert ours.best_choice() == [at] * 10 or (
-        bits_s == 1e4 and ours.cost(ours.best_choice()) <= COST_TOLERANCE * ours.cost([at] * 10)
+    (at,) = set(CostModel(prototype_levels, nodes).best_choice())
+    assert str(LEVELS[at].scheme) in expected
+    model = CostModel(LEVELS, nodes)
+    assert model.best_choice() == [at] * 10 or (
+        bits_s == 1e4 and model.cost(model.best_choice()) <= COST_TOLERANCE * model.cost([at] * 10)
     )
 
 
 @pytest.mark.parametrize("prices", [Prices(), Prices(0.0, 1.0), Prices(1.0, 0.1, 0.5)], ids=str)
 @pytest.mark.parametrize("seed", range(15))
-def test_no_choice_of_three_nodes_is_much_cheaper(prices: Prices, seed: int):
+def test_choice_for_three_nodes_is_within_tolerance_of_the_cheapest(prices: Prices, seed: int):
     rng = Random(seed)
     nodes = [
         NodeCosts(
@@ -79,25 +81,27 @@ def test_no_choice_of_three_nodes_is_much_cheaper(prices: Prices, seed: int):
     ]
 
     def cost(choice: Any) -> float:
-        own = [(node, RUNGS[at]) for node, at in zip(nodes, choice, strict=True)]
-        seconds = max(node.fixed_s + node.byte_s * rung.size_bytes for node, rung in own)
-        joules = sum(3.0 * seconds + 0.3 + node.byte_j * rung.size_bytes for node, rung in own)
-        rounds = prod(rung.round_multiple**node.rows for node, rung in own) ** (1 / sum(node.rows for node in nodes))
+        assigned = [(node, LEVELS[at]) for node, at in zip(nodes, choice, strict=True)]
+        seconds = max(node.fixed_s + node.byte_s * level.size_bytes for node, level in assigned)
+        joules = sum(3.0 * seconds + 0.3 + node.byte_j * level.size_bytes for node, level in assigned)
+        rounds = prod(level.round_multiple**node.rows for node, level in assigned) ** (
+            1 / sum(node.rows for node in nodes)
+        )
         return float(
             rounds
             * (
                 prices.latency * seconds
                 + prices.energy * joules
-                + prices.bytes * sum(rung.size_bytes for _, rung in own) / 1e6
+                + prices.bytes * sum(level.size_bytes for _, level in assigned) / 1e6
             )
         )
 
-    assert cost(CostModel(RUNGS, nodes, prices).best_choice()) <= COST_TOLERANCE * min(
-        map(cost, product(range(len(RUNGS)), repeat=3))
+    assert cost(CostModel(LEVELS, nodes, prices).best_choice()) <= COST_TOLERANCE * min(
+        map(cost, product(range(len(LEVELS)), repeat=3))
     ) * (1 + 1e-9)
 
 
-class Played:
+class ChooserRun:
     """A chooser with nodes that compute 0.2 s and answer as their links allow."""
 
     def __init__(self, announced: list[float | None], **sections: Any) -> None:
@@ -138,11 +142,11 @@ class Played:
         return self.ups
 
 
-def test_faster_nodes_send_the_richest_scheme_that_costs_no_time():
-    played = Played([SLOW, 1.5e6, LAN])
-    assert played.ups == played.play(20, [SLOW, 1.5e6, LAN]) == ["ternary 0.05", "quantize 4", "none"]
-    assert played.changes == []
-    assert played.chooser.status_lines(played.live)[:3:2] == [
+def test_faster_nodes_get_the_mildest_compression_that_does_not_lengthen_the_round():
+    run = ChooserRun([SLOW, 1.5e6, LAN])
+    assert run.ups == run.play(20, [SLOW, 1.5e6, LAN]) == ["ternary 0.05", "quantize 4", "none"]
+    assert run.changes == []
+    assert run.chooser.status_lines(run.live)[:3:2] == [
         "none for n2: costs no time",
         "ternary 0.05 for n0 (100 kB/s): sending more would lengthen the round",
     ]
@@ -150,86 +154,82 @@ def test_faster_nodes_send_the_richest_scheme_that_costs_no_time():
 
 @pytest.mark.parametrize("announced", [None, 0.0, 1e3, 1e9])
 @pytest.mark.parametrize("rates", [[SLOW, LAN, LAN], [2e3, 2e3, 2e3], [LAN, LAN, LAN]], ids=str)
-def test_unknown_or_wrong_rates_end_in_about_the_choice_of_the_true_ones(announced: float | None, rates: list[float]):
-    played, truth = Played([announced] * 3), CostModel(RUNGS, [NodeCosts(0.25, 1 / rate) for rate in rates])
-    played.play(16, rates)
-    assert truth.cost([played.chooser.slots[slot].level for slot in played.live]) <= 1.1 * truth.cost(
-        truth.best_choice()
-    )
+def test_choice_converges_despite_unknown_or_wrong_announced_rates(announced: float | None, rates: list[float]):
+    run, truth = ChooserRun([announced] * 3), CostModel(LEVELS, [NodeCosts(0.25, 1 / rate) for rate in rates])
+    run.play(16, rates)
+    assert truth.cost([run.chooser.slots[slot].level for slot in run.live]) <= 1.1 * truth.cost(truth.best_choice())
 
 
 def test_a_long_round_trip_is_not_taken_for_a_slow_link():
-    assert set(Played([None] * 3).play(16, [LAN] * 3, lambda: 1.0)) <= {"none", "quantize 8", "quantize 4"}
+    assert set(ChooserRun([None] * 3).play(16, [LAN] * 3, lambda: 1.0)) <= {"none", "quantize 8", "quantize 4"}
 
 
 def test_a_link_that_slows_down_and_recovers_is_followed():
-    played = Played([LAN] * 3)
-    assert played.play(10, [LAN] * 3) == ["none"] * 3
-    assert played.play(3, [SLOW, LAN, LAN]) == ["ternary 0.05", "none", "none"]
-    assert played.play(20, [LAN] * 3)[0] in ("none", "quantize 8", "quantize 4")
+    run = ChooserRun([LAN] * 3)
+    assert run.play(10, [LAN] * 3) == ["none"] * 3
+    assert run.play(3, [SLOW, LAN, LAN]) == ["ternary 0.05", "none", "none"]
+    assert run.play(20, [LAN] * 3)[0] in ("none", "quantize 8", "quantize 4")
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_noise_and_single_delays_change_little(seed: int):
-    played, rng = Played([SLOW, 1.5e6, LAN]), Random(seed)
-    played.play(100, [SLOW, 1.5e6, LAN], lambda: rng.uniform(0.04, 0.07) + (2.0 if played.number % 10 == 0 else 0.0))
-    assert len(played.changes) <= 3
+def test_noise_and_isolated_delays_rarely_change_the_choice(seed: int):
+    run, rng = ChooserRun([SLOW, 1.5e6, LAN]), Random(seed)
+    run.play(100, [SLOW, 1.5e6, LAN], lambda: rng.uniform(0.04, 0.07) + (2.0 if run.number % 10 == 0 else 0.0))
+    assert len(run.changes) <= 3
 
 
-def test_a_link_that_flaps_changes_the_choice_at_most_once_in_some_rounds():
-    played = Played([1e9] * 3)
+def test_a_flapping_link_changes_the_choice_no_more_often_than_the_limit():
+    run = ChooserRun([1e9] * 3)
     for turn in range(30):
-        played.play(2, [[2e6, 1e9][turn % 2]] * 3)
-    assert 0 < len(played.changes) <= 60 / MIN_ROUNDS_BETWEEN_CHANGES
+        run.play(2, [[2e6, 1e9][turn % 2]] * 3)
+    assert 0 < len(run.changes) <= 60 / MIN_ROUNDS_BETWEEN_CHANGES
 
 
-def test_a_change_that_needs_a_whole_model_must_pay_for_it():
+def test_a_change_that_needs_a_full_model_download_must_save_more_than_it_costs():
     for down, changes in (({}, False), ({"down": {"ternary": 0.01}}, True)):
-        played = Played([8e3, 6e4], compression={"up": "auto", **down})
-        played.play(8, [8e3, 6e4])
-        before = played.ups
-        assert (played.play(10, [8e3, 9e3]) != before) == changes
+        run = ChooserRun([8e3, 6e4], compression={"up": "auto", **down})
+        run.play(8, [8e3, 6e4])
+        before = run.ups
+        assert (run.play(10, [8e3, 9e3]) != before) == changes
 
 
-def test_under_the_objective_energy_a_dear_radio_sends_less_than_it_could():
-    played = Played([LAN] * 3, placement={"objective": "energy"})
-    assert played.ups == ["ternary 0.05", "quantize 4", "quantize 4"]
-    assert played.chooser.slots[0].reason == "price"
+def test_the_energy_objective_compresses_more_on_a_power_hungry_radio():
+    run = ChooserRun([LAN] * 3, placement={"objective": "energy"})
+    assert run.ups == ["ternary 0.05", "quantize 4", "quantize 4"]
+    assert run.chooser.slots[0].reason == "price"
 
 
 def test_a_rule_that_compares_values_gets_dense_schemes():
-    assert Played([1e3] * 3, aggregation="median").ups == ["quantize 4"] * 3
+    assert ChooserRun([1e3] * 3, aggregation="median").ups == ["quantize 4"] * 3
 
 
-def test_a_node_that_misses_rounds_goes_down_and_gives_the_others_no_time():
-    played = Played([LAN] * 3)
-    played.chooser.metric_commands(played.live)
+def test_a_node_that_misses_rounds_compresses_more_and_the_others_are_unaffected():
+    run = ChooserRun([LAN] * 3)
+    run.chooser.metric_commands(run.live)
     for number, expected in enumerate(["none", "ternary 0.0025"], 1):
-        played.chooser.close_round(number, nan, played.live, [0])
-        assert played.ups == [expected, "none", "none"]
-    assert played.chooser.metric_commands(played.live) == [
+        run.chooser.close_round(number, nan, run.live, [0])
+        assert run.ups == [expected, "none", "none"]
+    assert run.chooser.metric_commands(run.live) == [
         ReportMetric("codec/none/free", 2.0),
         ReportMetric("codec/ternary 0.0025/late", 1.0),
     ]
-    assert played.play(12, [LAN] * 3) == ["none"] * 3
-    assert ReportMetric("codec/ternary 0.0025/late", 0.0) in played.chooser.metric_commands(played.live)
+    assert run.play(12, [LAN] * 3) == ["none"] * 3
+    assert ReportMetric("codec/ternary 0.0025/late", 0.0) in run.chooser.metric_commands(run.live)
 
 
 @pytest.mark.parametrize("claim", [nan, inf, -1.0, 1e300, None])
-def test_a_false_time_of_computation_leaves_the_others_alone(claim: float | None):
-    played = Played([LAN] * 3)
+def test_a_false_compute_time_does_not_affect_other_nodes(claim: float | None):
+    run = ChooserRun([LAN] * 3)
     for number in range(1, 9):
-        for slot in played.live:
-            played.chooser.slots[slot].down_bytes = 0
-            played.chooser.record_arrival(
-                slot, 0.26, 0.2 if slot else claim, SIZES[played.chooser.schemes_for(slot)[0]]
-            )
-        played.chooser.close_round(number, nan, played.live, ())
-    assert played.ups[1:] == ["none", "none"]
+        for slot in run.live:
+            run.chooser.slots[slot].down_bytes = 0
+            run.chooser.record_arrival(slot, 0.26, 0.2 if slot else claim, SIZES[run.chooser.schemes_for(slot)[0]])
+        run.chooser.close_round(number, nan, run.live, ())
+    assert run.ups[1:] == ["none", "none"]
 
 
 @pytest.mark.parametrize(("true_multiple", "verdict"), [(2.0, 0), (6.0, 1), (1.0, -1)])
-def test_the_fall_of_the_loss_after_a_change_corrects_the_table(true_multiple: float, verdict: int):
+def test_the_loss_trend_after_a_change_corrects_the_predicted_penalty(true_multiple: float, verdict: int):
     """The table says 2 for the second choice. The loss falls by 30 % in a round without compression."""
     trend, loss = LossTrend(), 1.0
     for number in range(101, 114):
@@ -239,10 +239,10 @@ def test_the_fall_of_the_loss_after_a_change_corrects_the_table(true_multiple: f
     assert MIN_PENALTY_EXPONENT <= trend.penalty_exponent <= MAX_PENALTY_EXPONENT
 
 
-def test_a_loss_that_rises_under_compression_leads_to_richer_schemes():
-    played = Played([1.5e4] * 3)
-    before = played.ups
+def test_a_rising_loss_leads_to_milder_compression():
+    run = ChooserRun([1.5e4] * 3)
+    before = run.ups
     for number in range(1, 40):
-        played.chooser.close_round(number, 1.1**number, played.live, ())
-    assert (before, played.ups) == (["ternary 0.01"] * 3, ["ternary 0.05"] * 3)
-    assert "and the job's loss suggests more than usual" in played.chooser.status_lines(played.live)[-1]
+        run.chooser.close_round(number, 1.1**number, run.live, ())
+    assert (before, run.ups) == (["ternary 0.01"] * 3, ["ternary 0.05"] * 3)
+    assert "and the job's loss suggests more than usual" in run.chooser.status_lines(run.live)[-1]

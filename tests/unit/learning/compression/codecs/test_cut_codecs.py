@@ -1,4 +1,4 @@
-"""The codecs of rows at a cut: their values and lengths, hostile bytes, and the keys that name them."""
+"""Tests of the codecs for activations at a cut point: values, lengths, malformed bytes and job keys."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ MIXED = (
 )
 
 
-def travelled(rows: Any, name: str) -> Any:
+def round_trip(rows: Any, name: str) -> Any:
     scheme = Scheme.parse(name)
     content = encode_rows(rows, scheme)
     assert content is not None and content.shape == (len(rows), coded_row_bytes(scheme, rows.shape[1]))
@@ -50,12 +50,12 @@ def travelled(rows: Any, name: str) -> Any:
 
 
 def errors(rows: Any, name: str) -> Any:
-    return np.linalg.norm(travelled(rows, name) - rows, axis=1) / np.linalg.norm(rows, axis=1)
+    return np.linalg.norm(round_trip(rows, name) - rows, axis=1) / np.linalg.norm(rows, axis=1)
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_no_row_depends_on_the_others(name: str) -> None:
-    assert np.array_equal(travelled(MIXED, name), np.concatenate([travelled(row[None], name) for row in MIXED]))
+    assert np.array_equal(round_trip(MIXED, name), np.concatenate([round_trip(row[None], name) for row in MIXED]))
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ TABLES = arrays(
 def test_topk_and_ternary_keep_the_largest_of_each_row(rows: Any, fraction: float) -> None:
     count = max(1, round(float(f"{fraction:.3f}") * rows.shape[1]))
     for row, top, signs in zip(
-        rows, travelled(rows, f"topk {fraction:.3f}"), travelled(rows, f"ternary {fraction:.3f}"), strict=True
+        rows, round_trip(rows, f"topk {fraction:.3f}"), round_trip(rows, f"ternary {fraction:.3f}"), strict=True
     ):
         sent = top != 0
         assert sorted(np.abs(row[sent])) == [value for value in sorted(np.abs(row))[-count:] if value]
@@ -115,7 +115,9 @@ def test_a_row_with_impossible_positions_is_not_a_number(positions: str) -> None
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize(("wire", "steps"), [("float16", 1), ("int8", 127)])
-def test_float16_and_int8_of_training_are_the_bytes_of_0_1_0(wire: Any, steps: int, dtype: torch.dtype) -> None:
+def test_float16_and_int8_activations_keep_the_format_of_release_0_1_0(
+    wire: Any, steps: int, dtype: torch.dtype
+) -> None:
     values = torch.from_numpy(np.concatenate([MIXED, 0 * MIXED[:1]])).to(dtype).reshape(7, 7, 43)
     scale = values.flatten(1).abs().amax(1).div(steps).clamp_min(torch.finfo(torch.float32).tiny)
     scaled, sent = values / scale[:, None, None], pack_activations("z", values, wire)
@@ -123,9 +125,9 @@ def test_float16_and_int8_of_training_are_the_bytes_of_0_1_0(wire: Any, steps: i
     torch.testing.assert_close(sent, expected, rtol=0, atol=0)
 
 
-def test_training_and_serving_code_alike_and_send_what_no_codec_holds_as_it_is() -> None:
+def test_training_and_serving_encode_alike_and_send_non_finite_rows_uncompressed() -> None:
     codec, tensor = CodecChoice(quantize=2), TensorSpec("z", "FP32", (-1, 7, 43))
-    for flat, expected in ((MIXED, travelled(MIXED, "quantize 2")), (MIXED + np.inf, MIXED + np.inf)):
+    for flat, expected in ((MIXED, round_trip(MIXED, "quantize 2")), (MIXED + np.inf, MIXED + np.inf)):
         rows = flat.reshape(6, 7, 43)
         sent = segments.pack_rows(rows, "quantize 2")
         assert sent.fits(tensor, codec) and np.array_equal(
@@ -156,7 +158,7 @@ def test_few_bytes_cannot_announce_a_huge_tensor() -> None:
 
 @pytest.mark.parametrize("method", ["fcddt", "fpl", "serve"])
 @pytest.mark.parametrize(
-    ("codec", "why"),
+    ("codec", "reason"),
     [
         ({"lowrank": 4}, ": lowrank compresses model updates"),
         ({"tcs": 0.1}, ": tcs compresses model updates"),
@@ -164,8 +166,8 @@ def test_few_bytes_cannot_announce_a_huge_tensor() -> None:
         ("sign", ".*'sign'"),
     ],
 )
-def test_a_codec_that_cannot_code_a_row_is_refused_by_name(method: str, codec: Any, why: str) -> None:
+def test_a_codec_that_cannot_code_a_row_is_refused_by_name(method: str, codec: Any, reason: str) -> None:
     key = "activations" if method == "serve" else "wire"
     spec = serving_job() if method == "serve" else {"name": "cut", "model": {"name": "cnn"}, "data": {"name": "digits"}}
-    with pytest.raises(ConfigError, match=f"method.{key}{why}"):
+    with pytest.raises(ConfigError, match=f"method.{key}{reason}"):
         resolve_method(job_from({**spec, "method": {"name": method, key: codec}}))

@@ -38,7 +38,7 @@ CONTENTS = {
 }
 
 
-def survives(content: bytes) -> None:
+def assert_decodes_safely(content: bytes) -> None:
     with suppress(WireError):
         values = decode(content, SHAPES, last_change=KNOWN)
         assert values.shape == (47,) and values.dtype == np.float32 and np.isfinite(values).all()
@@ -56,11 +56,11 @@ def test_every_shorter_and_longer_content_is_refused(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_every_byte_may_be_changed(name: str) -> None:
+def test_decoding_is_safe_after_a_change_to_any_byte(name: str) -> None:
     content = CONTENTS[name]
     for place, byte in enumerate(content):
         for other in (0, 0x7F, 0xFF, byte ^ 1, byte ^ 0x80):
-            survives(content[:place] + bytes([other]) + content[place + 1 :])
+            assert_decodes_safely(content[:place] + bytes([other]) + content[place + 1 :])
 
 
 EDITS = st.lists(
@@ -83,19 +83,19 @@ HOSTILE = st.builds(edited, st.sampled_from(NAMES), EDITS) | HEADED | st.binary(
 
 @settings(max_examples=example_count(200))
 @given(HOSTILE)
-def test_edited_and_random_contents(content: bytes) -> None:
-    survives(content)
+def test_decoding_edited_or_random_bytes_is_safe(content: bytes) -> None:
+    assert_decodes_safely(content)
 
 
 @pytest.mark.slow
 @settings(max_examples=50_000)
 @given(HOSTILE)
-def test_many_edited_and_random_contents(content: bytes) -> None:
-    survives(content)
+def test_decoding_is_safe_for_many_edited_or_random_inputs(content: bytes) -> None:
+    assert_decodes_safely(content)
 
 
 @pytest.mark.parametrize("number", range(len(CODECS_BY_NUMBER)))
-def test_a_short_content_that_announces_much_allocates_little(number: int) -> None:
+def test_a_short_input_that_announces_a_large_size_allocates_little(number: int) -> None:
     shapes, size = [(4096, 4096)], 1 << 24
     announced = [
         write_varint(number)
@@ -133,7 +133,7 @@ def test_a_count_of_all_positions_allocates_nothing_without_their_values() -> No
 
 
 @pytest.mark.parametrize(
-    ("content", "why"),
+    ("content", "reason"),
     [
         ("09 00", "codec's number"),
         ("02 03 803f 00", "does not take the parameter 3"),
@@ -146,8 +146,8 @@ def test_a_count_of_all_positions_allocates_nothing_without_their_values() -> No
         ("05 00 01000000 00", "a scale is negative"),
     ],
 )
-def test_a_refusal_names_the_field(content: str, why: str) -> None:
-    with pytest.raises(WireError, match=why):
+def test_a_refusal_names_the_field(content: str, reason: str) -> None:
+    with pytest.raises(WireError, match=reason):
         decode(bytes.fromhex(content), [(1,)])
 
 

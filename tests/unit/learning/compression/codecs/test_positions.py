@@ -16,7 +16,7 @@ from fog_learning.compression.codecs.positions import BITMAP, RICE, VARINTS, rea
 
 
 def form_of(positions: Any, size: int) -> int:
-    """Also reads them back."""
+    """Return the form in which the positions are written, and check that they are read back."""
     content = write_positions(np.array(positions, np.int64), size)
     reader = FieldReader(content)
     assert np.array_equal(read_positions(reader, size, len(positions)), positions)
@@ -25,7 +25,7 @@ def form_of(positions: Any, size: int) -> int:
 
 
 @given(st.lists(st.integers(1, 3) | st.integers(1, 300) | st.integers(1, 2**31), max_size=40), st.integers(0, 9))
-def test_any_set_is_read_back(steps: list[int], behind: int) -> None:
+def test_any_set_of_positions_survives_a_round_trip(steps: list[int], behind: int) -> None:
     form_of(np.cumsum(steps, dtype=np.int64) - 1, sum(steps) + behind)
 
 
@@ -44,7 +44,7 @@ def test_random_positions_cost_at_most_5_percent_more_than_their_entropy(fractio
 
 
 @pytest.mark.parametrize(
-    ("content", "why"),
+    ("content", "reason"),
     [
         ("04 00 0f00", "count of positions is more than 3"),
         ("ffffffffffffffffff01", "count of positions is more than 3"),
@@ -61,8 +61,8 @@ def test_random_positions_cost_at_most_5_percent_more_than_their_entropy(fractio
         ("01 02 7f", "length of the gaps"),
     ],
 )
-def test_hostile_positions_are_refused(content: str, why: str) -> None:
-    with pytest.raises(WireError, match=why):
+def test_hostile_positions_are_refused(content: str, reason: str) -> None:
+    with pytest.raises(WireError, match=reason):
         read_positions(FieldReader(bytes.fromhex(content)), 12, 3)
 
 

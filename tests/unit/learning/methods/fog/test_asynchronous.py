@@ -89,16 +89,16 @@ def test_no_training_counts_twice_while_tasks_crash_and_trainers_change_their_cl
         for _ in range(schedule.rng.randrange(40)):
             if schedule.hosts["server"].finished is None:
                 schedule.take_action()
-        assignment = schedule.hosts[f"t{schedule.rng.randrange(6)}"]
-        if assignment.peer.live:
-            old = schedule._kill(assignment.peer.task, publish=False)
-            assignment.peer = replace(assignment.peer, parent=schedule.rng.choice(["a0", "a1", "a2", "server"]))
+        host = schedule.hosts[f"t{schedule.rng.randrange(6)}"]
+        if host.peer.live:
+            old = schedule._kill(host.peer.task, publish=False)
+            host.peer = replace(host.peer, parent=schedule.rng.choice(["a0", "a1", "a2", "server"]))
             schedule._rejoin(old.task, gone=(old,))
     checked_models(schedule)
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(20), 0, 1))
-def test_each_evaluated_round_has_the_metrics_of_its_own_model(seed: int):
+def test_each_evaluated_round_has_the_metrics_of_that_rounds_model(seed: int):
     spec = job({"mode": "vertical"}, evaluation={"where": "federated", "every": 2}, train={"rounds": 4})
     schedule = RandomSchedule(
         spec,
@@ -134,7 +134,7 @@ def test_the_job_fails_with_the_reason_when_no_cluster_can_train():
     assert "a0: " in reason and reason.endswith("t0: training failed: no rows")
 
 
-class Rooted:
+class RootDriver:
     """A root that has invited a0 (slots 0 and 1) and a1 (slot 2)."""
 
     def __init__(self, spec: JobFile | None = None) -> None:
@@ -153,35 +153,35 @@ class Rooted:
         return self.root.step(Delivered(head, ClusterUpdate(update, Slots.of(*slots))), 1.0)
 
 
-def test_the_root_refuses_a_training_that_two_clusters_bring():
-    rooted = Rooted()
-    assert [type(each) for each in rooted.update("a0", 0, 1)] == [RunOp]
-    rooted.root.step(Joined(replace(rooted.peers["t1"], parent="a1")), 1.0)
-    assert rooted.update("a1", 1, 2) == [ReportMetric("updates", 1, "repeated")]
-    (advance,) = rooted.root.step(OpCompleted(("checked", 0, 1)), 2.0)
+def test_the_root_refuses_a_training_that_two_clusters_report():
+    driver = RootDriver()
+    assert [type(each) for each in driver.update("a0", 0, 1)] == [RunOp]
+    driver.root.step(Joined(replace(driver.peers["t1"], parent="a1")), 1.0)
+    assert driver.update("a1", 1, 2) == [ReportMetric("updates", 1, "repeated")]
+    (advance,) = driver.root.step(OpCompleted(("checked", 0, 1)), 2.0)
     assert isinstance(advance, RunOp) and advance.numbers["updates"] == 1
-    closed = rooted.root.step(OpCompleted(advance.tag, {"weights": Handle("next")}), 3.0)
+    closed = driver.root.step(OpCompleted(advance.tag, {"weights": Handle("next")}), 3.0)
     assert {each.to for each in closed if isinstance(each, Send)} == {"a0", "a1"}
 
 
 def test_a_strategy_learns_the_number_of_nodes():
-    rooted = Rooted(job({"mode": "vertical"}, strategy={"import": "mine:Mine"}, aggregation="each"))
-    rooted.update("a1", 2), rooted.update("a0", 0, 1)
-    rooted.root.step(OpCompleted(("checked", 1, 1)), 2.0), rooted.root.step(OpCompleted(("checked", 0, 1)), 2.0)
-    (run,) = rooted.root.step(
+    driver = RootDriver(job({"mode": "vertical"}, strategy={"import": "mine:Mine"}, aggregation="each"))
+    driver.update("a1", 2), driver.update("a0", 0, 1)
+    driver.root.step(OpCompleted(("checked", 1, 1)), 2.0), driver.root.step(OpCompleted(("checked", 0, 1)), 2.0)
+    (run,) = driver.root.step(
         OpCompleted(("advanced", 1), {name: Handle(name) for name in ("weights", "add0", "add1")}), 3.0
     )
     assert isinstance(run, RunOp) and [run.numbers[name] for name in ("count", "slot0", "slot1")] == [3, -1, 2]
 
 
-def test_the_root_believes_neither_foreign_slots_nor_too_many_examples_nor_a_trainer_below_a_head():
-    rooted = Rooted()
-    assert rooted.update("a1", 0, 2) == [ReportMetric("updates", 1, "repeated")]
-    assert rooted.update("a0", 0, 1, rows=21)[0] == ReportMetric("updates", 1, "bad")
-    assert "it claims 21 examples, its nodes have 20" in rooted.root.status_note()
-    rooted.calls["t0"] = rooted.calls["a0"]
-    assert rooted.update("t0", 0) == [ReportMetric("updates", 1, "bad")]
-    assert rooted.root.step(Delivered("t0", ClusterEmpty(1, 0)), 1.0) == []
+def test_the_root_refuses_foreign_slots_excess_examples_and_trainers_that_bypass_their_head():
+    driver = RootDriver()
+    assert driver.update("a1", 0, 2) == [ReportMetric("updates", 1, "repeated")]
+    assert driver.update("a0", 0, 1, rows=21)[0] == ReportMetric("updates", 1, "bad")
+    assert "it claims 21 examples, its nodes have 20" in driver.root.status_note()
+    driver.calls["t0"] = driver.calls["a0"]
+    assert driver.update("t0", 0) == [ReportMetric("updates", 1, "bad")]
+    assert driver.root.step(Delivered("t0", ClusterEmpty(1, 0)), 1.0) == []
 
 
 @pytest.mark.parametrize(
@@ -198,14 +198,14 @@ def test_the_root_believes_neither_foreign_slots_nor_too_many_examples_nor_a_tra
         ({}, {"stragglers": {"late": "accept"}}, "stragglers.late"),
     ],
 )
-def test_what_needs_a_common_round_is_refused_with_its_reason(
+def test_options_that_need_synchronous_rounds_are_refused_with_a_reason(
     method: dict[str, Any], sections: dict[str, Any], reason: str
 ):
     with pytest.raises(ConfigError, match=reason):
         resolve_method(job(method, **sections))
 
 
-def test_a_schedule_follows_the_rounds_of_the_root_which_a_node_of_a_star_does_not_count():
+def test_learning_rate_schedules_work_in_asynchronous_fog_but_not_in_fedavg():
     train = {"rounds": 8, "schedule": {"kind": "cosine"}}
     assert job(train=train).train.lr_schedule is not None
     with pytest.raises(ConfigError, match=r"train\.schedule: in asynchronous rounds"):

@@ -1,4 +1,4 @@
-"""fog: a tree that averages upwards or sideways equals the flat star, whatever crashes."""
+"""Tests that a fog tree, with vertical or D2D averaging, equals a flat star despite crashes."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ def test_a_vertical_tree_counts_every_slot_once_whatever_crashes(seed: int):
 @pytest.mark.parametrize(("mode", "between"), [("vertical", 0), ("vertical", 1), ("d2d", 0)])
 def test_a_cluster_whose_updates_are_all_refused_holds_up_nobody(mode: str, between: int):
     def train(task, inputs, numbers):
-        outputs, told = OPS["train"](task, inputs, numbers)
-        return outputs, told | ({"examples": 2.0**33} if (numbers["slot"], numbers["round"]) == (0, 2) else {})
+        outputs, metrics = OPS["train"](task, inputs, numbers)
+        return outputs, metrics | ({"examples": 2.0**33} if (numbers["slot"], numbers["round"]) == (0, 2) else {})
 
     schedule = RandomSchedule(
         job(mode=mode), 0, OPS | {"train": train}, 0, FaultRates(duplicate=0.0), peers=tree(1, 2, between=between)
@@ -64,7 +64,7 @@ def test_a_cluster_whose_updates_are_all_refused_holds_up_nobody(mode: str, betw
     assert [record.numbers["slots"] for record in schedule.hosts["root"].history] == [3, 2, 3]
 
 
-def test_a_slow_copy_of_a_call_takes_no_newer_ones_place():
+def test_a_delayed_call_does_not_replace_a_newer_one():
     spec = job(mode="d2d")
     method, plan = resolve_method(spec)
     peers = tree(2, 3)
@@ -84,7 +84,7 @@ def test_a_slow_copy_of_a_call_takes_no_newer_ones_place():
     assert [command.numbers["round"] for command in after if isinstance(command, RunOp)] == [6]
 
 
-def test_only_its_head_tells_a_trainer_what_to_do():
+def test_a_trainer_obeys_only_its_cluster_head():
     spec = job(mode="d2d")
     method, plan = resolve_method(spec)
     peers = tree(2, 3)
@@ -108,7 +108,7 @@ def test_only_its_head_tells_a_trainer_what_to_do():
     assert not trains(leaf.parent, leaf.parent, 3), "it belongs to another cluster now"
 
 
-# -- sideways ------------------------------------------------------------------------------------
+# -- D2D averaging ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("uplink", ["sample", "diversity"])
@@ -118,7 +118,7 @@ def test_only_its_head_tells_a_trainer_what_to_do():
     [star(5), tree(2, 3), pytest.param(tree(3, 1, 1, between=2), marks=pytest.mark.slow)],
     ids=["star", "two layers", "three layers"],
 )
-def test_d2d_with_enough_turns_equals_the_flat_star(peers: tuple[Peer, ...], graph: str, uplink: str):
+def test_d2d_with_enough_iterations_equals_the_flat_star(peers: tuple[Peer, ...], graph: str, uplink: str):
     spec = job(mode="d2d", uplink=uplink, consensus={"graph": graph, "shrink": 1e-10})
     schedule, finish, watch = run(peers, spec, 3, tolerance=1e-6)
     weights = weights_of(schedule, finish)
@@ -148,20 +148,20 @@ def test_members_that_leave_for_good_do_not_stop_the_round(seed: int):
     assert weights_of(schedule, finish) == watch.rounds[3]
 
 
-def test_few_turns_leave_an_error_and_it_is_reported():
+def test_the_error_left_by_few_iterations_is_reported():
     exact, _, _ = run(star(6), job(rounds=1, mode="vertical"))
     schedule, finish, watch = run(
         star(6), job(rounds=1, mode="d2d", consensus={"graph": "ring", "turns": 2}), tolerance=0.0
     )
     mean = weights_of(exact, exact.hosts["root"].finished)  # type: ignore[arg-type]
-    away = math.dist(weights_of(schedule, finish), mean)
-    assert 0 < away <= watch.errors[0] * (1 + 1e-9)
+    distance = math.dist(weights_of(schedule, finish), mean)
+    assert 0 < distance <= watch.errors[0] * (1 + 1e-9)
     record = schedule.hosts["root"].history[0]
     assert record.numbers["consensus_error"] == watch.errors[0]
 
 
 @pytest.mark.thorough
-def test_max_error_adds_turns_until_the_measured_error_is_below_it():
+def test_max_error_adds_iterations_until_the_measured_error_is_below_the_limit():
     _, _, watch = run(
         star(6), job(rounds=2, mode="d2d", consensus={"graph": "ring", "turns": 1, "max_error": 1e-7}), tolerance=1e-6
     )

@@ -1,4 +1,4 @@
-"""fog: whether a cluster averages upwards or sideways, and what the plan refuses."""
+"""Tests of fog's choice between vertical and D2D averaging, and of the options that it refuses."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from support.schedules import FaultRates, RandomSchedule, TaskHost
 from support.trees import star, tree
 
 
-def test_auto_goes_sideways_where_that_is_cheaper_and_says_why():
+def test_auto_chooses_d2d_where_it_is_cheaper_and_gives_the_reason():
     costs = LinkCosts(up_j_per_byte=1e-5, d2d_j_per_byte=1e-7)
     cheap = compare_modes(full_graph(10), 1, 4_000_000, costs, "energy")
     assert cheap.d2d
     assert cheap.reason.startswith("energy: d2d ")
-    dear = compare_modes(ring_graph(10), 200, 4_000_000, costs, "energy")
-    assert not dear.d2d
-    assert dear.d2d_j == pytest.approx(2 * 4e6 * 1e-5 + (200 * 20 * 4e6 + 9 * 4e6) * 1e-7)
+    costly = compare_modes(ring_graph(10), 200, 4_000_000, costs, "energy")
+    assert not costly.d2d
+    assert costly.d2d_j == pytest.approx(2 * 4e6 * 1e-5 + (200 * 20 * 4e6 + 9 * 4e6) * 1e-7)
     assert compare_modes(ring_graph(10), 200, 4_000_000, costs, "uplink").d2d
     assert not compare_modes(ring_graph(10), 200, 4_000_000, costs, "latency").d2d
 
 
-def test_the_weights_go_down_to_one_member_or_to_all_and_that_is_counted():
+def test_uplink_cost_counts_one_download_with_relay_and_one_per_member_without():
     relayed = compare_modes(full_graph(10), 1, 4_000_000, LinkCosts(), "uplink")
     direct = compare_modes(full_graph(10), 1, 4_000_000, LinkCosts(), "uplink", relay=False)
     assert (relayed.d2d_up_bytes, direct.d2d_up_bytes, relayed.vertical_up_bytes) == (
@@ -67,14 +67,14 @@ def test_auto_decides_by_the_links_of_the_members_and_says_why(
     notes: set[str] = set()
     calls: set[bool] = set()
 
-    def watch(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
+    def watch(schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
         calls.update(
             command.message.d2d
             for command in commands
             if isinstance(command, Send) and isinstance(command.message, Call)
         )
-        if assignment.peer.role == "server" and assignment.machine.status_note():  # type: ignore[union-attr]
-            notes.add(assignment.machine.status_note())  # type: ignore[union-attr]
+        if host.peer.role == "server" and host.machine.status_note():  # type: ignore[union-attr]
+            notes.add(host.machine.status_note())  # type: ignore[union-attr]
 
     finish = RandomSchedule(job(mode="auto", **method), 0, OPS, 0, FaultRates(), watch, peers).run()
     assert not finish.why
@@ -84,7 +84,7 @@ def test_auto_decides_by_the_links_of_the_members_and_says_why(
     assert notes
 
 
-def test_auto_weighs_the_slowest_and_dearest_link_of_those_called():
+def test_auto_uses_the_slowest_and_costliest_link_of_the_called_members():
     called = [peer for peer in cluster_with_slow_link(2e6, 3e-6, 0.08) if peer.role == "trainer"]
     links = apply_known_links(LinkCosts(), [peer.link for peer in called])
     assert (links.up_bytes_s, links.up_j_per_byte, links.up_latency_s) == (2e6, 3e-6, 0.04)
@@ -112,20 +112,20 @@ def test_members_of_several_sites_average_upwards():
     assert weights_of(schedule, finish)[0] == pytest.approx(expected_fedavg_parameter(3, 2), rel=1e-12)
 
 
-def test_what_fog_cannot_do_is_refused():
+def test_fog_refuses_late_updates_and_an_invalid_shrink_factor():
     with pytest.raises(ConfigError, match=r"stragglers\.late"):
         resolve_method(JobFile("x", {"name": "fog"}, {"name": "mlp"}, stragglers=Stragglers(late="accept")))
     with pytest.raises(ConfigError, match=r"method\.consensus\.shrink"):
         resolve_method(JobFile("x", {"name": "fog", "consensus": {"shrink": 2.0}}, {"name": "mlp"}))
 
 
-def test_saves_carry_no_half_done_consensus():
-    saved: list[str] = []
+def test_checkpoints_hold_no_unfinished_consensus():
+    phases: list[str] = []
 
-    def watch(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
-        if any(isinstance(command, SaveCheckpoint) for command in commands) and assignment.peer.role != "server":
-            saved.append(assignment.machine.member.consensus.phase)  # type: ignore[union-attr]
+    def watch(schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
+        if any(isinstance(command, SaveCheckpoint) for command in commands) and host.peer.role != "server":
+            phases.append(host.machine.member.consensus.phase)  # type: ignore[union-attr]
 
     RandomSchedule(job(mode="d2d"), 0, OPS, 0, FaultRates(), watch, tree(2, 3)).run()
-    assert saved
-    assert set(saved) == {"idle"}
+    assert phases
+    assert set(phases) == {"idle"}

@@ -30,7 +30,7 @@ from support.trees import star, tree
 
 SPARSE: Final = {"up": {"ternary": 0.1}}
 QUORUM: Final = {"quorum": 0.5, "grace_s": 0.1}
-CALM: Final = FaultRates(duplicate=0.0)
+NO_FAULTS: Final = FaultRates(duplicate=0.0)
 
 
 def job(
@@ -39,20 +39,20 @@ def job(
     return coded_schedules.job(compression, rounds, {"name": "fog", **(method or {})}, **sections)  # type: ignore[arg-type]
 
 
-class Played:
-    """One schedule. heard: (receiver, message) of all deliveries."""
+class CompletedRun:
+    """One finished schedule. `deliveries` holds (receiver, message) of every delivered message."""
 
     def __init__(
         self,
         spec: JobFile,
         peers: tuple[Peer, ...],
         seed: int = 0,
-        faults: FaultRates = CALM,
-        book: type[VectorOracle] = CodedTreeOracle,
+        faults: FaultRates = NO_FAULTS,
+        oracle: type[VectorOracle] = CodedTreeOracle,
     ) -> None:
-        self.book: Any = book(spec, {}, 0)
-        self.heard: list[tuple[str, Any]] = []
-        ops = {row.name: partial(self._run, row.name) for row in self.book.method.ops}
+        self.oracle: Any = oracle(spec, {}, 0)
+        self.deliveries: list[tuple[str, Any]] = []
+        ops = {row.name: partial(self._run, row.name) for row in self.oracle.method.ops}
         self.schedule = CodedSchedule(spec, 0, ops, seed, faults, self._watch, peers)
         finish = self.schedule.run(30_000)
         assert finish.why == ""
@@ -62,25 +62,27 @@ class Played:
     def _run(
         self, op: str, task: str, inputs: dict[str, Any], numbers: dict[str, Any]
     ) -> tuple[dict[str, Any], dict[str, float]]:
-        outputs, gives = self.book.run(op, task, {name: arrays_of(value) for name, value in inputs.items()}, numbers)
-        return {name: value_of(value) for name, value in outputs.items()}, gives
+        outputs, metrics = self.oracle.run(
+            op, task, {name: arrays_of(value) for name, value in inputs.items()}, numbers
+        )
+        return {name: value_of(value) for name, value in outputs.items()}, metrics
 
-    def _watch(self, schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
+    def _watch(self, schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
         if isinstance(event, Delivered):
-            self.heard.append((assignment.peer.task, event.message))
+            self.deliveries.append((host.peer.task, event.message))
 
     def receivers(self, kind: type) -> set[str]:
-        return {task for task, message in self.heard if isinstance(message, kind)}
+        return {task for task, message in self.deliveries if isinstance(message, kind)}
 
 
 def test_the_weights_are_those_of_error_feedback_at_every_node():
-    played = Played(
+    completed = CompletedRun(
         job({**SPARSE, "down": {"topk": 0.2}}, train={"rounds": 5, "dtype": "float64"}), tree(2, 1, 3, between=2)
     )
-    book, rests = played.book, defaultdict[Any, Any](float)
+    oracle, residuals = completed.oracle, defaultdict[Any, Any](float)
 
     def coded(vector: Array, scheme: str) -> Array:
-        return decode(encode(vector, book.form.shapes, Scheme.parse(scheme)), book.form.shapes, np.dtype(float))
+        return decode(encode(vector, oracle.form.shapes, Scheme.parse(scheme)), oracle.form.shapes, np.dtype(float))
 
     def mean(members: tuple[Any, ...], number: int) -> tuple[Array, int]:
         updates = [sent(member, number) for member in members]
@@ -90,52 +92,52 @@ def test_the_weights_are_those_of_error_feedback_at_every_node():
     def sent(node: Any, number: int) -> tuple[Array, int]:
         if isinstance(node, int):
             change, n = (
-                book.form.flatten(book.train_step(book.form.unflatten(reference, {}), node, number)) - reference,
+                oracle.form.flatten(oracle.train_step(oracle.form.unflatten(reference, {}), node, number)) - reference,
                 examples(node),
             )
         else:
             change, n = mean(node, number)
-        update = coded(change + rests[node], "ternary 0.1")
-        rests[node] = change + rests[node] - update
+        update = coded(change + residuals[node], "ternary 0.1")
+        residuals[node] = change + residuals[node] - update
         return update, n
 
-    weights = reference = book.form.flatten(book.form.template)
+    weights = reference = oracle.form.flatten(oracle.form.template)
     for number in range(1, 6):
         weights = weights + mean((((0, 1), (2,)), ((3, 4, 5),)), number)[0]
         reference = reference + coded(weights - reference, "topk 0.2")
-    assert book.form.flatten(played.weights) == pytest.approx(weights, abs=1e-8)  # codecs round to float32
+    assert oracle.form.flatten(completed.weights) == pytest.approx(weights, abs=1e-8)  # codecs round to float32
 
 
-def test_a_tree_with_exact_codecs_is_federated_averaging_with_its_buffers():
-    exact = Played(job({"up": "none"}), tree(2, 3), book=VectorOracle)
-    plain = Played(job(None, method={"mode": "vertical"}), star(5), book=VectorOracle)
+def test_a_tree_with_lossless_codecs_equals_federated_averaging_including_buffers():
+    exact = CompletedRun(job({"up": "none"}), tree(2, 3), oracle=VectorOracle)
+    plain = CompletedRun(job(None, method={"mode": "vertical"}), star(5), oracle=VectorOracle)
     for name, tensor in plain.weights.items():
         assert exact.weights[name] == pytest.approx(tensor, abs=1e-6)
     assert plain.weights[BUFFER_NAME].min() > 1.0
 
 
-def test_heads_pass_the_roots_changes_on_as_they_are_and_no_model_travels():
-    played = Played(job(SPARSE), tree(2, 2, between=2))
+def test_heads_forward_the_roots_changes_unaltered_and_send_no_full_model():
+    completed = CompletedRun(job(SPARSE), tree(2, 2, between=2))
     changes: dict[str, list[Blob]] = defaultdict(list)
-    for task, message in played.heard:
+    for task, message in completed.deliveries:
         if isinstance(message, CodedClusterCall):
             assert message.model.full_model is None
             changes[task] += [coded for _, coded in message.model.changes]
     assert len(changes) == 7 and len(changes["g0"]) == 3
     assert all(each == changes["g0"] for each in changes.values())
-    assert not played.receivers(ModelCatchUpReply) and not played.receivers(Call)
+    assert not completed.receivers(ModelCatchUpReply) and not completed.receivers(Call)
 
 
-@pytest.mark.parametrize(("compressed", "lean"), [("upper", {"g0", "a0", "a1"}), ("root", {"g0"})])
-def test_below_the_compressed_layers_clusters_average_as_the_job_says(compressed: str, lean: set[str]):
+@pytest.mark.parametrize(("compressed", "compressed_tasks"), [("upper", {"g0", "a0", "a1"}), ("root", {"g0"})])
+def test_below_the_compressed_layers_clusters_average_as_the_job_says(compressed: str, compressed_tasks: set[str]):
     method = {"mode": "d2d", "period": [2]}
-    exact = Played(
-        job({"up": "none"}, 2, {**method, "compressed": compressed}), tree(2, 2, between=2), book=VectorOracle
+    exact = CompletedRun(
+        job({"up": "none"}, 2, {**method, "compressed": compressed}), tree(2, 2, between=2), oracle=VectorOracle
     )
-    plain = Played(job(None, 2, method), tree(2, 2, between=2), book=VectorOracle)
-    assert exact.receivers(CodedClusterCall) == lean and not exact.receivers(Call) & lean
+    plain = CompletedRun(job(None, 2, method), tree(2, 2, between=2), oracle=VectorOracle)
+    assert exact.receivers(CodedClusterCall) == compressed_tasks and not exact.receivers(Call) & compressed_tasks
     assert exact.schedule.sent["ConsensusShare"] == plain.schedule.sent["Share"] > 0
-    assert exact.book.form.flatten(exact.weights) == pytest.approx(plain.book.form.flatten(plain.weights), abs=1e-6)
+    assert exact.oracle.form.flatten(exact.weights) == pytest.approx(plain.oracle.form.flatten(plain.weights), abs=1e-6)
 
 
 JOBS: Final[list[dict[str, Any]]] = [
@@ -149,29 +151,32 @@ JOBS: Final[list[dict[str, Any]]] = [
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", tiered_cases(range(1000), 1, 3))
-def test_the_books_balance_through_crashes_lost_disks_and_fall_backs(seed: int):
+def test_no_update_is_lost_or_counted_twice_through_crashes_lost_disks_and_rollbacks(seed: int):
     faults = FaultRates(crashes=seed // len(JOBS) % 4 * 3 + 4, leaves=seed % 7 == 6)
-    played = Played(job(rounds=8, **JOBS[seed % len(JOBS)]), tree(2, 1, 2, between=seed % 2 * 2), seed, faults)
-    assert [record.round for record in played.schedule.hosts["root"].history] == list(range(1, 9))
-    balance, receipts = played.book.balance(played.book.encode(played.weights)), played.root.compressed.receipts
+    completed = CompletedRun(job(rounds=8, **JOBS[seed % len(JOBS)]), tree(2, 1, 2, between=seed % 2 * 2), seed, faults)
+    assert [record.round for record in completed.schedule.hosts["root"].history] == list(range(1, 9))
+    balance, receipts = (
+        completed.oracle.balance(completed.oracle.encode(completed.weights)),
+        completed.root.compressed.receipts,
+    )
     assert balance.error <= TOLERANCE
     assert receipts.lost_norm == pytest.approx(sum(balance.lost_norms), abs=TOLERANCE)
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", tiered_cases(range(40), 1, 1))
-def test_auto_keeps_the_books_while_codecs_differ_between_subtrees(seed: int):
+def test_auto_accounts_for_every_update_while_codecs_differ_between_subtrees(seed: int):
     slow = {"a0": NodeLink(bandwidth_bytes_s=1.0), "g0": NodeLink(bandwidth_bytes_s=1.0)}
     peers = tuple(
         replace(peer, link=slow.get(peer.task, NodeLink(bandwidth_bytes_s=1e9)))
         for peer in tree(2, 1, 2, between=seed % 2 * 2)
     )
     spec = job({"up": "auto", "down": {"quantize": 8}}, 6, stragglers=QUORUM if seed % 3 else {})
-    played = Played(spec, peers, seed, FaultRates(crashes=seed % 4 * 3))
-    assert played.book.balance(played.book.encode(played.weights)).error <= TOLERANCE
+    completed = CompletedRun(spec, peers, seed, FaultRates(crashes=seed % 4 * 3))
+    assert completed.oracle.balance(completed.oracle.encode(completed.weights)).error <= TOLERANCE
     asked = {
         (task, message.round_number): message.up_scheme
-        for task, message in played.heard
+        for task, message in completed.deliveries
         if isinstance(message, CodedClusterCall)
     }
     assert None not in asked.values()
@@ -184,12 +189,12 @@ def test_auto_keeps_the_books_while_codecs_differ_between_subtrees(seed: int):
 
 
 def test_updates_in_an_aggregate_that_came_late_reach_the_model_later():
-    played = Played(job(SPARSE, 8, stragglers=QUORUM), tree(1, 1, 1), 1)
-    balance = played.book.balance(played.book.encode(played.weights))
+    completed = CompletedRun(job(SPARSE, 8, stragglers=QUORUM), tree(1, 1, 1), 1)
+    balance = completed.oracle.balance(completed.oracle.encode(completed.weights))
     assert balance.returned and not balance.lost_norms and balance.error <= TOLERANCE
 
 
-class Spoiling(VectorOracle):
+class TruncatingOracle(VectorOracle):
     """The first trainer's updates reach its head cut short."""
 
     spoiled: tuple[bytes, ...] = ()
@@ -197,15 +202,17 @@ class Spoiling(VectorOracle):
     def run(self, op: str, task: str, inputs: Any, params: Any) -> Any:
         if op in ("accumulate_coded", "expand_update") and self.encode(inputs["add"]) in self.spoiled:
             inputs = {**inputs, "add": Arrays({name: tensor[:-1] for name, tensor in inputs["add"].items()})}
-        outputs, gives = super().run(op, task, inputs, params)
+        outputs, metrics = super().run(op, task, inputs, params)
         if (op, task) == ("code_update", "t0"):
             self.spoiled = (*self.spoiled, self.encode(outputs["coded"]))
-        return outputs, gives
+        return outputs, metrics
 
 
 def test_a_trainer_whose_updates_keep_returning_stops_adding_to_its_residual():
-    played = Played(job({"up": {"quantize": 8}}, 5, aggregation={"strikes": 100}), tree(2), book=Spoiling)
-    assert {slot: sorted(number for each, number in played.book.trainings if each == slot) for slot in (0, 1)} == {
+    completed = CompletedRun(
+        job({"up": {"quantize": 8}}, 5, aggregation={"strikes": 100}), tree(2), oracle=TruncatingOracle
+    )
+    assert {slot: sorted(number for each, number in completed.oracle.trainings if each == slot) for slot in (0, 1)} == {
         0: [1, 2],
         1: [1, 2, 3, 4, 5],
     }
@@ -213,29 +220,35 @@ def test_a_trainer_whose_updates_keep_returning_stops_adding_to_its_residual():
 
 @pytest.mark.parametrize("rule", ["mean", "median"])
 def test_an_update_that_cannot_be_decoded_costs_only_its_sender(rule: str):
-    played = Played(job({"up": {"quantize": 8}}, 1, aggregation={"rule": rule}), tree(4), book=Spoiling)
-    (record,) = played.schedule.hosts["root"].history
-    (aggregate,) = [message for task, message in played.heard if task == "root" and isinstance(message, MemberUpdate)]
+    completed = CompletedRun(
+        job({"up": {"quantize": 8}}, 1, aggregation={"rule": rule}), tree(4), oracle=TruncatingOracle
+    )
+    (record,) = completed.schedule.hosts["root"].history
+    (aggregate,) = [
+        message for task, message in completed.deliveries if task == "root" and isinstance(message, MemberUpdate)
+    ]
     assert record.numbers["slots"] == 3 and set(aggregate.update_ids or ()) == {"1", "2", "3", "a0"}
 
 
-def test_a_member_with_other_first_weights_gets_the_whole_model():
-    class Unlike(CodedTreeOracle):
+def test_a_member_with_different_initial_weights_gets_the_full_model():
+    class DifferentInitialWeights(CodedTreeOracle):
         def run(self, op: str, task: str, inputs: Any, params: Any) -> Any:
-            outputs, gives = super().run(op, task, inputs, params)
+            outputs, metrics = super().run(op, task, inputs, params)
             if (op, task) == ("first_reference", "t1"):
-                return {"reference": self.train_step(outputs["reference"], 1, 0)}, {**gives, "digest": 7.0}
-            return outputs, gives
+                return {"reference": self.train_step(outputs["reference"], 1, 0)}, {**metrics, "digest": 7.0}
+            return outputs, metrics
 
-    played = Played(job(SPARSE), tree(2, 1), book=Unlike)
+    completed = CompletedRun(job(SPARSE), tree(2, 1), oracle=DifferentInitialWeights)
     assert [
-        task for task, message in played.heard if isinstance(message, ModelCatchUpReply) and message.is_catch_up
+        task for task, message in completed.deliveries if isinstance(message, ModelCatchUpReply) and message.is_catch_up
     ] == ["t1"]
-    assert played.book.encode(played.weights) == played.book.encode(Played(job(SPARSE), tree(2, 1)).weights)
+    assert completed.oracle.encode(completed.weights) == completed.oracle.encode(
+        CompletedRun(job(SPARSE), tree(2, 1)).weights
+    )
 
 
 @pytest.mark.parametrize(
-    ("compression", "method", "said"),
+    ("compression", "method", "error_text"),
     [
         (None, {"compressed": "root"}, "method.compressed: this job has no section"),
         ({"up": "sign"}, {}, "compression.up: a majority"),
@@ -249,7 +262,7 @@ def test_a_member_with_other_first_weights_gets_the_whole_model():
     ],
 )
 def test_keys_that_do_not_work_with_compression_are_refused_by_name(
-    compression: Any, method: dict[str, Any], said: str
+    compression: Any, method: dict[str, Any], error_text: str
 ):
-    with pytest.raises(ConfigError, match=said):
+    with pytest.raises(ConfigError, match=error_text):
         resolve_method(job(compression, method=method))

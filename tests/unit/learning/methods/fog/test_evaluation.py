@@ -23,7 +23,7 @@ from support.fog_runs import job, run, weights_of
 from support.schedules import FaultRates, RandomSchedule
 from support.trees import star, tree
 
-CLOSELY: Final = {"mode": "d2d", "consensus": {"shrink": 1e-10, "stall_s": 500.0}}
+PRECISE_D2D: Final = {"mode": "d2d", "consensus": {"shrink": 1e-10, "stall_s": 500.0}}
 
 
 def federated(every: int = 1, **method: Any) -> JobFile:
@@ -32,12 +32,10 @@ def federated(every: int = 1, **method: Any) -> JobFile:
 
 @pytest.mark.parametrize(
     ("peers", "method"),
-    [(star(5), {"mode": "vertical"}), (tree(2, 1, 2, between=2), {"mode": "vertical"}), (tree(2, 3), CLOSELY)],
+    [(star(5), {"mode": "vertical"}), (tree(2, 1, 2, between=2), {"mode": "vertical"}), (tree(2, 3), PRECISE_D2D)],
     ids=["star", "three layers", "d2d"],
 )
-def test_each_round_has_the_evaluation_of_its_own_weights_by_all_trainers(
-    peers: tuple[Peer, ...], method: dict[str, Any]
-):
+def test_all_trainers_evaluate_the_weights_of_each_round(peers: tuple[Peer, ...], method: dict[str, Any]):
     schedule, finish, _ = run(peers, federated(**method), tolerance=1e-6)
     history = schedule.hosts["root"].history
     assert [record.numbers["rated_loss"] for record in history] == pytest.approx(
@@ -69,7 +67,9 @@ def test_the_result_is_evaluated_also_by_clusters_that_did_not_train():
 @pytest.mark.parametrize("seed", tiered_cases(range(200), 4, 20))
 def test_no_evaluation_counts_twice_or_for_other_weights_whatever_crashes(seed: int):
     spec = federated(
-        **[{"mode": "vertical"}, CLOSELY, {"mode": "vertical", "period": 2}, {**CLOSELY, "period": [2]}][seed % 4]
+        **[{"mode": "vertical"}, PRECISE_D2D, {"mode": "vertical", "period": 2}, {**PRECISE_D2D, "period": [2]}][
+            seed % 4
+        ]
     )
     schedule, finish, watch = run(
         tree(2, 1, 2, between=seed % 3), spec, seed, FaultRates(duplicate=0.2, lost_timer=0.1, crashes=8), tolerance=0.0
@@ -82,7 +82,7 @@ def test_no_evaluation_counts_twice_or_for_other_weights_whatever_crashes(seed: 
         )
 
 
-def test_a_trainer_whose_evaluation_fails_costs_only_its_own_part():
+def test_a_failed_evaluation_leaves_out_only_that_trainer():
     def evaluate(task: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> Any:
         if task == "t1":
             raise OpError("no rows")
@@ -130,7 +130,7 @@ PARTS: Final[dict[str, tuple[Any, list[Metrics]]]] = {
 
 
 @pytest.mark.parametrize("kind", PARTS)
-def test_sums_of_sums_are_the_sums_of_all(kind: str):
+def test_evaluation_sums_added_through_heads_equal_the_flat_sums(kind: str):
     metrics, parts = PARTS[kind]
     trainers = [(Slots.of(slot), EvaluationSums((part,))) for slot, part in enumerate(parts)]
     heads = [(Slots.of(at, at + 1), EvaluationSums.add_up(trainers[at : at + 2], metrics)) for at in (0, 2)]
@@ -139,7 +139,7 @@ def test_sums_of_sums_are_the_sums_of_all(kind: str):
     )
 
 
-def test_a_member_speaks_only_for_its_own_slots():
+def test_a_member_reports_metrics_only_for_its_slots():
     part = {"examples": 1.0, "accuracy": 1.0}
     answers = [
         (Slots.of(0), EvaluationSums((part,) * 9, {0: 0.3, 5: 0.3})),
@@ -150,5 +150,5 @@ def test_a_member_speaks_only_for_its_own_slots():
 
 
 def test_a_head_reports_only_possible_metrics_of_its_own_slots():
-    said = EvaluationSums(metric_by_slot={0: 0.5, 1: float("nan"), 2: -1.0, 3: float("inf"), 9: 0.5})
-    assert EvaluationSums.add_up([(Slots.of(0, 1, 2, 3), said)], UNSET).metric_by_slot == {0: 0.5}
+    sums = EvaluationSums(metric_by_slot={0: 0.5, 1: float("nan"), 2: -1.0, 3: float("inf"), 9: 0.5})
+    assert EvaluationSums.add_up([(Slots.of(0, 1, 2, 3), sums)], UNSET).metric_by_slot == {0: 0.5}

@@ -1,4 +1,4 @@
-"""fog: what a member passes on, up or sideways, neither changes a round nor keeps it from the others."""
+"""Tests that whatever a fog member relays or reports, it can neither corrupt a round nor withhold it from the others."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from support.trees import star
 
 
 @pytest.mark.parametrize("lie", ["other weights", "nothing"])
-def test_a_neighbour_that_passes_on_poison_or_nothing_costs_one_wait(lie: str):
-    """It is first in two rounds at least; the second time the others get the weights from the head at once."""
+def test_a_neighbour_that_relays_wrong_weights_or_none_costs_one_wait(lie: str):
+    """The neighbour is chosen to relay in at least two rounds. The second time, the head sends the weights directly."""
     spec = job(rounds=12, mode="d2d", consensus={"shrink": 1e-10, "stall_s": 5.0})
     watch, first, reported = RoundChecker(1e-6), [], []
 
-    def saw(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
-        watch(schedule, assignment, event, commands)
+    def on_step(schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
+        watch(schedule, host, event, commands)
         sends = [command for command in commands if isinstance(command, Send)]
         first.extend(send.to for send in sends if isinstance(send.message, Call) and send.message.relay_to)
         reported.extend(
-            (assignment.peer.task, send.message.round_number) for send in sends if isinstance(send.message, RelayMissed)
+            (host.peer.task, send.message.round_number) for send in sends if isinstance(send.message, RelayMissed)
         )
 
-    schedule = RandomSchedule(spec, 0, OPS, 1, FaultRates(duplicate=0.0), saw, star(4))
+    schedule = RandomSchedule(spec, 0, OPS, 1, FaultRates(duplicate=0.0), on_step, star(4))
     while schedule.hosts["root"].finished is None:
         schedule.take_action()
         for message in [x for x in schedule.messages if x.sender == "t1" and isinstance(x.message, RelayedWeights)]:
@@ -45,7 +45,7 @@ def test_a_neighbour_that_passes_on_poison_or_nothing_costs_one_wait(lie: str):
     assert first.count("t1") == 1, "the test must see t1 first, and its neighbours served by others later"
 
 
-def test_a_member_takes_weights_of_neighbours_as_bytes_only_and_says_who_was_not_served():
+def test_a_member_uses_only_relayed_weights_with_the_right_digest_and_reports_a_miss():
     spec = job(mode="d2d")
     method, plan = resolve_method(spec)
     peers = star(3)
@@ -94,7 +94,7 @@ def test_a_head_relies_on_a_neighbour_again_when_it_is_a_new_instance():
     assert direct == {first} and {first, *served} == {"t0", "t1", "t2"}
     for name in served:
         head.receive_message(name, RelayMissed(1, head.call_state.lineage), 1.0)
-    assert head.call_state.failed_relays == (), "so soon they had the weights from elsewhere, such as a copy of a Save"
+    assert head.call_state.failed_relays == (), "so soon they had the weights from elsewhere, such as a replica"
     assert opened(1) == (first, served, {first})
     for name in served:
         head.receive_message(name, RelayMissed(1, head.call_state.lineage), 40.0)
@@ -105,7 +105,7 @@ def test_a_head_relies_on_a_neighbour_again_when_it_is_a_new_instance():
     assert opened(1) == (first, served, {first})
 
 
-def test_a_pass_on_brings_bytes_only():
+def test_a_relay_request_forwards_only_the_weights():
     spec = job(mode="vertical")
     method, plan = resolve_method(spec)
     peers = star(3)
@@ -119,7 +119,7 @@ def test_a_pass_on_brings_bytes_only():
 
 
 @pytest.mark.parametrize("uplink", ["sample", "diversity"])
-def test_a_member_that_hands_in_no_model_as_the_result_is_named_and_left_out(uplink: str):
+def test_a_member_whose_result_is_not_a_model_is_named_and_left_out(uplink: str):
     spec = job(rounds=20, mode="d2d", uplink=uplink, consensus={"shrink": 1e-10})
     schedule = RandomSchedule(spec, 0, OPS, 1, FaultRates(duplicate=0.0), peers=star(4))
     schedule.contents["e" * 64] = [1.0, 2.0]

@@ -37,22 +37,22 @@ def test_a_link_that_is_silent_is_left_out_and_the_consensus_begins_again():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("graph", tiered_cases(["measured", "ring"], 1, 1))
-def test_a_link_that_was_silent_is_left_out_of_later_rounds_until_one_of_its_ends_is_a_new_instance(graph: str):
-    """Else each round would wait for it for `stall_s`."""
+def test_a_silent_link_stays_excluded_until_one_of_its_ends_restarts(graph: str):
+    """Otherwise each round would wait for it for `stall_s`."""
     spec = job(rounds=6, mode="d2d", consensus={"graph": graph, "shrink": 1e-10, "stall_s": 50.0})
     watch = RoundChecker(1e-6)
     schedule = RandomSchedule(spec, 0, OPS, 1, FaultRates(duplicate=0.0), watch, star(5))
     linked: dict[int, list[set[str]]] = {}
 
-    def saw(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
-        watch(schedule, assignment, event, commands)
+    def on_step(schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
+        watch(schedule, host, event, commands)
         for command in commands:
             if isinstance(command, Send) and isinstance(command.message, StartConsensus):
                 linked.setdefault(command.message.epoch[-1], []).extend(
                     {command.to, name} for name in command.message.link_weights
                 )
 
-    schedule.on_step = saw
+    schedule.on_step = on_step
     again = False
     while schedule.hosts["root"].finished is None:
         schedule.take_action()
@@ -74,7 +74,7 @@ def test_a_link_that_was_silent_is_left_out_of_later_rounds_until_one_of_its_end
     assert [record.numbers["slots"] for record in schedule.hosts["root"].history] == [5.0] * 6
 
 
-def test_links_that_the_cluster_cannot_do_without_are_tried_again():
+def test_broken_links_are_retried_if_the_cluster_is_disconnected_without_them():
     spec = job(mode="d2d")
     method, plan = resolve_method(spec)
     head = method.build(spec, plan, star(3)[0]).head  # type: ignore[attr-defined]
@@ -89,25 +89,25 @@ def test_links_that_the_cluster_cannot_do_without_are_tried_again():
 
 def test_d2d_sends_one_vector_down_and_one_up_per_cluster():
     schedule, _, _ = run(tree(5, 5), job(rounds=4, mode="d2d", consensus={"turns": 3}), 0, FaultRates(duplicate=0.0))
-    # each round: 2 calls to the aggregators' first … (the root's cluster is d2d, too, but its members are of two sites: vertical)
+    # The members of the root's cluster are at two sites, so that cluster averages vertically.
     assert schedule.sent["MemberUpdate"] == 4 * (2 + 2)
     assert schedule.sent["Call"] == 4 * (2 + 10)
 
 
-def test_the_head_calls_each_member_and_sends_the_weights_to_one_who_passes_them_on():
+def test_the_head_calls_each_member_and_sends_the_weights_to_one_relay():
     calls: dict[str, bool] = {}
     passed: list[tuple[str, str]] = []
 
-    def watch(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
+    def watch(schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
         sends = [command for command in commands if isinstance(command, Send)]
         calls.update(
             {
                 send.to: send.defer_s > 0.0
                 for send in sends
-                if isinstance(send.message, Call) and assignment.peer.task == "root"
+                if isinstance(send.message, Call) and host.peer.task == "root"
             }
         )
-        passed.extend((assignment.peer.task, send.to) for send in sends if isinstance(send.message, RelayedWeights))
+        passed.extend((host.peer.task, send.to) for send in sends if isinstance(send.message, RelayedWeights))
 
     schedule = RandomSchedule(
         job(rounds=1, mode="d2d", consensus={"turns": 1}), 0, OPS, 0, FaultRates(duplicate=0.0), watch, star(4)
@@ -121,20 +121,20 @@ def test_the_head_calls_each_member_and_sends_the_weights_to_one_who_passes_them
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", tiered_cases(["vertical", "d2d"], 1))
-def test_who_joins_in_a_round_takes_the_model_from_a_neighbour_of_its_site(mode: str):
-    """Who brought the weights first, and whether a neighbour had them when the head was told of the newcomer."""
+def test_a_member_that_joins_mid_round_gets_the_model_from_a_neighbour_of_its_site(mode: str):
+    """If the head asks a neighbour to relay the weights, that neighbour must be the first to deliver them."""
     brought: list[str] = []
     asked: list[str] = []
 
-    def watch(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
+    def watch(schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
         if (
             isinstance(event, Joined)
-            and assignment.peer.task == "a1"
+            and host.peer.task == "a1"
             and event.peer.task == "t4"
             and any("t4" in getattr(x.message, "relay_to", ()) for x in sent(commands))
         ):
             asked.extend(x.to for x in sent(commands) if isinstance(x.message, RelayRequest))
-        if assignment.peer.task == "t4" and isinstance(event, Delivered) and isinstance(event.message, RelayedWeights):
+        if host.peer.task == "t4" and isinstance(event, Delivered) and isinstance(event.message, RelayedWeights):
             brought.append(event.sender)
 
     def sent(commands: list[Command]) -> list[Send]:
@@ -154,7 +154,7 @@ def test_who_joins_in_a_round_takes_the_model_from_a_neighbour_of_its_site(mode:
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(40), 4, 12))
-def test_a_vertical_round_goes_on_when_the_neighbour_who_should_pass_the_call_is_gone(seed: int):
+def test_a_vertical_round_continues_when_the_relaying_neighbour_is_gone(seed: int):
     faults = FaultRates(duplicate=0.2, lost_timer=0.1, crashes=8, leaves=1, absent=("t1", "t4"), never_killed=("root",))
     _, finish, watch = run(tree(2, 3), job(rounds=4, mode="vertical"), seed, faults)
     assert not finish.why

@@ -55,7 +55,7 @@ def test_sampled_clusters_are_counted_once_whatever_crashes(seed: int):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_in_block_rounds_happen_between_two_updates_to_the_parent(seed: int):
+def test_subrounds_run_between_two_updates_to_the_parent(seed: int):
     schedule, finish, _ = run(
         tree(2, 3), job(rounds=2, mode="vertical", period=3), seed, FaultRates(duplicate=0.2), tolerance=0.0
     )
@@ -63,18 +63,18 @@ def test_in_block_rounds_happen_between_two_updates_to_the_parent(seed: int):
     for _ in range(2):
         ends = []
         for group in groups:
-            own = w
+            cluster_weight = w
             for _ in range(3):
-                own = sum(examples(slot) * (0.5 * own + training_increment(slot)) for slot in group) / sum(
-                    examples(slot) for slot in group
-                )
-            ends.append((own, sum(examples(slot) for slot in group)))
-        w = sum(n * own for own, n in ends) / sum(n for _, n in ends)
+                cluster_weight = sum(
+                    examples(slot) * (0.5 * cluster_weight + training_increment(slot)) for slot in group
+                ) / sum(examples(slot) for slot in group)
+            ends.append((cluster_weight, sum(examples(slot) for slot in group)))
+        w = sum(n * cluster_weight for cluster_weight, n in ends) / sum(n for _, n in ends)
     assert weights_of(schedule, finish)[0] == pytest.approx(w, rel=1e-12)
 
 
 def test_each_layer_has_a_period_of_its_own():
-    """Two in-block rounds of the edge nodes for each of three of the fog nodes."""
+    """Two subrounds of the edge nodes for each of three of the fog nodes."""
     spec = job(rounds=2, mode="vertical", period=[2, 3])
     schedule, finish, _ = run(tree(2, 1, 2, between=2), spec, 1, FaultRates(duplicate=0.2), tolerance=0.0)
 
@@ -104,8 +104,10 @@ def test_periods_of_layers_that_do_not_exist_are_refused():
         resolve_method(spec)
 
 
-class BlockWatch(RoundChecker):
-    """With in-block rounds: what anyone gives counts the examples of exactly the slots that it names, and the root weighs its members so."""
+class SubroundChecker(RoundChecker):
+    """Checks that with subrounds every update counts the examples of exactly the slots that it names, and that the root
+    weights its members accordingly.
+    """
 
     def __init__(self) -> None:
         super().__init__(tolerance=0.0)
@@ -118,17 +120,19 @@ class BlockWatch(RoundChecker):
                 and isinstance(command.message, Ready | MemberUpdate)
                 and not getattr(command.message, "epoch", ())
             ):
-                said = command.message
-                assert said.examples == sum(examples(slot) for slot in said.slots)
+                reported = command.message
+                assert reported.examples == sum(examples(slot) for slot in reported.slots)
         if host.peer.task == "root":
             if isinstance(event, Restored):
                 self.given.clear()
             if isinstance(
                 event, Joined | Left
-            ):  # the part of a lost instance in a consensus is lost, what it gave upwards is not
+            ):  # a lost instance loses its part in a consensus, but not an update that it has sent
                 lost = event.peer.task
                 self.given = {
-                    key: said for key, said in self.given.items() if key[1] != lost or isinstance(said, MemberUpdate)
+                    key: reported
+                    for key, reported in self.given.items()
+                    if key[1] != lost or isinstance(reported, MemberUpdate)
                 }
             if (
                 isinstance(event, Delivered)
@@ -152,11 +156,11 @@ class BlockWatch(RoundChecker):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", tiered_cases(range(40), 2, 6))
-def test_in_block_rounds_survive_crashes(seed: int):
+def test_subrounds_survive_crashes(seed: int):
     mode = "d2d" if seed % 2 else "vertical"
     period = [3, [3, 2]][seed // 2 % 2]
     spec = job(rounds=2, mode=mode, period=period, consensus={"shrink": 1e-10, "stall_s": 500.0})
-    watch = BlockWatch()
+    watch = SubroundChecker()
     leaves = FaultRates(duplicate=0.2, crashes=6, leaves=seed % 3, never_killed=("root",))
     schedule = RandomSchedule(
         spec,
@@ -171,9 +175,9 @@ def test_in_block_rounds_survive_crashes(seed: int):
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(10), 3))
-def test_a_slot_that_misses_the_last_in_block_round_still_counts_in_the_block(seed: int):
+def test_a_slot_that_misses_the_last_subround_still_counts_in_the_round(seed: int):
     """t1 is lost after its first training: what it gave is in the cluster's weights, and in its weight at the root."""
-    watch = BlockWatch()
+    watch = SubroundChecker()
     schedule = RandomSchedule(
         job(rounds=1, mode="vertical", period=2), 0, OPS, seed, FaultRates(duplicate=0.0), watch, tree(2, 2)
     )
@@ -197,25 +201,27 @@ def test_quorum_closes_a_round_without_the_slowest():
     assert [record.numbers["slots"] for record in records] == [4.0, 4.0, 4.0]
 
 
-def test_a_round_that_a_restarted_head_repeats_begins_with_a_whole_model():
-    """The trainer has done a later, whole in-block round for the head's earlier instance, so that its own blocks do not fit any more."""
+def test_a_round_that_a_restarted_head_repeats_begins_with_a_full_model():
+    """The trainer has done a later full-model subround for the head's earlier instance, so its local blocks no longer
+    fit.
+    """
     spec = job(rounds=8, mode="vertical", period=[2], deep=["fc1"], deep_every=3)
     method, plan = resolve_method(spec)
     peers = tree(1, 2)
     leaf: Any = method.build(spec, plan, next(peer for peer in peers if peer.task == "t0"))
     leaf.step(Started(peers), 0.0)
 
-    def called(number: int, instance: int, whole: bool, base: str = "") -> list[Command]:
+    def called(number: int, instance: int, is_full: bool, base: str = "") -> list[Command]:
         weights = Blob(f"w{number}-{instance}", 4)
         call = Call(
-            number, 3, weights, "a0", (1, 1, 1, instance), is_full_model=whole, base=Blob(base, 4) if base else None
+            number, 3, weights, "a0", (1, 1, 1, instance), is_full_model=is_full, base=Blob(base, 4) if base else None
         )
         return leaf.step(Delivered("a0", call), 1.0)
 
-    for number, whole, base in ((5, False, "w0"), (6, True, "")):
-        (run,) = called(number, 1, whole, base)
+    for number, is_full, base in ((5, False, "w0"), (6, True, "")):
+        (run,) = called(number, 1, is_full, base)
         assert isinstance(run, RunOp)
         leaf.step(OpCompleted(run.tag, {"weights": Blob("u", 4)}, {"examples": 10, "loss": 1.0}), 2.0)
-    assert called(5, 2, whole=False) == [Send("a0", MissingBlocksRequest(5, (1, 1, 1, 2)), keep=3)]
-    (again,) = called(5, 2, whole=False, base="w0")
+    assert called(5, 2, is_full=False) == [Send("a0", MissingBlocksRequest(5, (1, 1, 1, 2)), keep=3)]
+    (again,) = called(5, 2, is_full=False, base="w0")
     assert isinstance(again, RunOp) and again.refs["own"] == Blob("w0", 4)

@@ -67,7 +67,7 @@ def job(**sections: Any) -> JobFile:
         ({"data": {"shared": {"part": 0.1}}}, "data.shared: with `rounds"),
     ],
 )
-def test_what_does_not_work_is_refused_by_name(sections: dict[str, Any], text: str):
+def test_keys_that_do_not_work_with_asynchronous_rounds_are_refused_by_name(sections: dict[str, Any], text: str):
     with pytest.raises(ConfigError, match=text):
         job(**sections)
 
@@ -91,7 +91,7 @@ def test_momentum_that_enlarges_stale_updates_gets_a_warning(
     ] * warned
 
 
-def test_only_a_job_with_the_section_has_it_in_its_spec():
+def test_only_an_asynchronous_job_has_a_rounds_section_in_its_spec():
     assert "rounds" not in job_spec(job_from(PLAIN)) and job_from(job_spec(job())) == job()
 
 
@@ -105,9 +105,9 @@ def test_the_model_is_that_of_the_formula_and_of_the_replay_bit_for_bit():
     models = [initial_weights_of(backend)]
     for version, order in enumerate(orders):
         total, rows = dict.fromkeys(models[0], 0.0), 0.0
-        for slot, turn, base in order:
+        for slot, local_round, base in order:
             trained, measured = backend.run(
-                "train", "", {"weights": models[base]}, {"slot": slot, "round": turn, "steps": 2}
+                "train", "", {"weights": models[base]}, {"slot": slot, "round": local_round, "steps": 2}
             )
             share, rows = measured["examples"] / (1 + version - base) ** 0.5, rows + measured["examples"]
             total = {
@@ -189,8 +189,8 @@ def test_the_formula_gives_the_bytes_of_a_job_that_samples_and_evaluates(
 def test_a_server_optimiser_takes_the_damped_mean_as_its_gradient_through_restarts(optimizer: str):
     method = {"name": "fedavg", "server_optimizer": optimizer, "server_lr": 0.3, "beta1": 0.5}
     spec = job(method=method, rounds={**TWO, "server_lr": 0.7}, train={"rounds": 6})
-    book = BufferedOracle(spec, {}, 4)
-    run = InlineRun(spec, book, 4)
+    oracle = BufferedOracle(spec, {}, 4)
+    run = InlineRun(spec, oracle, 4)
     while 3 not in run.closed_rounds:
         run.step()
     run.rejoin("server")
@@ -198,46 +198,51 @@ def test_a_server_optimiser_takes_the_damped_mean_as_its_gradient_through_restar
     models, m, v = [np.zeros(MODEL_SIZE)], 0.0, 1e-6
     for version in range(6):
         order = run.closed_rounds[version + 1].order
-        goals = [np.random.default_rng([slot, turn]).standard_normal(MODEL_SIZE, np.float32) for slot, turn, _ in order]
+        goals = [
+            np.random.default_rng([slot, local_round]).standard_normal(MODEL_SIZE, np.float32)
+            for slot, local_round, _ in order
+        ]
         damped = [
             (goal - models[base]) / 16 / (1 + version - base) ** 0.5
             for goal, (_, _, base) in zip(goals, order, strict=True)
         ]
-        delta = 0.7 * np.average(damped, axis=0, weights=[book.count_rows(slot) for slot, _, _ in order])
+        delta = 0.7 * np.average(damped, axis=0, weights=[oracle.count_rows(slot) for slot, _, _ in order])
         m = 0.5 * m + (delta if optimizer == "momentum" else 0.5 * delta)
         v = 0.99 * v + 0.01 * delta**2 if optimizer == "adam" else v - 0.01 * delta**2 * np.sign(v - delta**2)
         models.append(models[-1] + 0.3 * (m if optimizer == "momentum" else m / (np.sqrt(v) + 1e-3)))
     np.testing.assert_allclose(run.weights()["w"], models[-1], atol=1e-4)
-    assert book.encode(replay(spec, book, [run.closed_rounds[number].order for number in range(1, 7)])) == book.encode(
-        run.weights()
-    )
+    assert oracle.encode(
+        replay(spec, oracle, [run.closed_rounds[number].order for number in range(1, 7)])
+    ) == oracle.encode(run.weights())
 
 
-def test_the_book_finds_a_refused_update_that_does_not_return_to_the_residual(monkeypatch: pytest.MonkeyPatch):
+def test_the_oracle_finds_a_refused_update_that_does_not_return_to_the_residual(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(Residual, "apply_receipt", lambda self, receipt: None)
     assert "differ from what was computed" in violations({"up": {"ternary": 0.1}}, 0)[0]
 
 
 def violations(compression: dict[str, Any] | None, seed: int, **sections: Any) -> list[str]:
-    """Of a job whose messages overtake each other, whose tasks restart, and whose server falls back."""
+    """Return the violations in a job whose messages overtake each other, whose tasks restart, and whose server rolls
+    back.
+    """
     spec = job(rounds={**TWO, "max_staleness": 1 + seed % 4}, train={"rounds": 12}, compression=compression, **sections)
-    book, draw = (CodedBufferedOracle if compression else BufferedOracle)(spec, {}, 5), Random(seed)
-    run = InlineRun(spec, book, 5)
-    run.order_rng = draw
+    oracle, rng = (CodedBufferedOracle if compression else BufferedOracle)(spec, {}, 5), Random(seed)
+    run = InlineRun(spec, oracle, 5)
+    run.order_rng = rng
     while run.finished is None:
         run.step()
-        if "server" in run.records and run.finished is None and draw.random() < 0.02:
+        if "server" in run.records and run.finished is None and rng.random() < 0.02:
             labels = sorted(run.checkpoints["server"])
-            if len(labels) > 1 and draw.random() < 0.5:  # the copy lacks the newest Save
+            if len(labels) > 1 and rng.random() < 0.5:  # the replica lacks the newest checkpoint
                 del run.checkpoints["server"][labels.pop()]
                 run.records["server"] = replica_of(run.checkpoints["server"][labels[-1]])
             run.rejoin("server")
-        elif run.records and run.finished is None and draw.random() < 0.02:
-            run.rejoin(draw.choice(sorted(run.records)))
+        elif run.records and run.finished is None and rng.random() < 0.02:
+            run.rejoin(rng.choice(sorted(run.records)))
     history = [
         {"order": run.closed_rounds[number].order, **run.closed_rounds[number].numbers} for number in range(1, 13)
     ]
-    return book.verify({"history": history}, bytes(book.encode(run.weights())), ()).violations
+    return oracle.verify({"history": history}, bytes(oracle.encode(run.weights())), ()).violations
 
 
 @pytest.mark.parametrize(
@@ -248,7 +253,7 @@ def violations(compression: dict[str, Any] | None, seed: int, **sections: Any) -
         ([[(0, 1, 0)], [(0, 2, 1)], [(1, 1, 0)]], "is of version 0"),
     ],
 )
-def test_the_book_finds_a_wrong_count(orders: list[list[tuple[int, int, int]]], text: str):
+def test_the_oracle_finds_a_miscounted_update(orders: list[list[tuple[int, int, int]]], text: str):
     settings = job(rounds={**TWO, "max_staleness": 1}).rounds
     assert settings is not None
     (violation,) = counting_violations(settings, orders)
@@ -280,8 +285,8 @@ def test_running_statistics_are_averaged_and_a_robust_rule_leaves_an_outlier_out
         return Arrays({"w": np.full(3, weight, np.float32), "variance": np.full(3, variance, np.float32)})
 
     changes = [
-        difference(backend, "", {"trained": model(1 + way, 0.5), "base": model(1, 9)}, {})[0]["change"]
-        for way in (2, 4, 3e38)
+        difference(backend, "", {"trained": model(1 + change_size, 0.5), "base": model(1, 9)}, {})[0]["change"]
+        for change_size in (2, 4, 3e38)
     ]
     inputs = {"weights": model(10, 0.1), **{f"add{i}": change for i, change in enumerate(changes)}}
     numbers: dict[str, Any] = {
@@ -309,7 +314,7 @@ def test_running_statistics_are_averaged_and_a_robust_rule_leaves_an_outlier_out
             advance(backend, "", inputs, {**numbers, "rule": "mean", "updates": 3})
 
 
-def test_the_order_outlives_the_pages_of_the_history():
+def test_the_order_of_updates_survives_paging_of_the_history():
     records = [
         RoundRecord(number, 1.0, order=((number % 3, number, number - 1),))
         for number in range(1, 2 * ROUNDS_PER_PAGE + 2)
@@ -321,7 +326,7 @@ def test_the_order_outlives_the_pages_of_the_history():
     assert ClosedRounds(blobs, closed.to_checkpoint()[0]).all_unacknowledged() == tuple(records)
 
 
-def test_the_planned_time_of_a_round():
+def test_the_planned_round_time_follows_buffer_size_and_sampling():
     assert buffer_period([2.0] * 20, 5) == pytest.approx(0.5, rel=1e-4)
     assert buffer_period([1.0, 1.0, 50.0], 2) == pytest.approx(1.0, rel=1e-4)
     assert buffer_period([1.0, 1.0, 50.0], 3) == 50.0 and buffer_period([0.0], 1) == 0.0

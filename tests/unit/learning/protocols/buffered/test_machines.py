@@ -66,8 +66,8 @@ MODEL = Handle("model")
 OUTPUTS: dict[str, Ref] = {"weights": MODEL, "reference": MODEL}
 
 
-class Desk:
-    """A server whose ops end at once, unless they are `held`."""
+class ServerDriver:
+    """A server whose ops end at once, unless they are in `paused_ops`."""
 
     def __init__(self, buffer: int = 2, max_staleness: int | None = None, **sections: Any) -> None:
         rounds = {"mode": "async", "buffer": buffer, "max_staleness": max_staleness}
@@ -82,14 +82,14 @@ class Desk:
         method, plan = resolve_method(job)
         server = method.build(job, plan, ROOT)
         assert isinstance(server, BufferServer)
-        self.server, self.now, self.saved = server, 0.0, b""
+        self.server, self.now, self.checkpoint = server, 0.0, b""
         self.invited: dict[int, LocalRoundCall] = {}
         self.asked: dict[int, list[EvaluationCall]] = {}
         self.closed: dict[int, RoundRecord] = {}
-        self.held: set[str] = set()
-        self.give(Started((ROOT, *PEERS)))
+        self.paused_ops: set[str] = set()
+        self.handle(Started((ROOT, *PEERS)))
 
-    def give(self, event: Event) -> list[Command]:
+    def handle(self, event: Event) -> list[Command]:
         commands = self.server.step(event, self.now)
         for command in commands:
             match command:
@@ -100,14 +100,14 @@ class Desk:
                 case CloseRound(record):
                     self.closed[record.round] = record
                 case SaveCheckpoint():
-                    self.saved = msgspec.msgpack.encode(self.server)
-        runs = [command for command in commands if isinstance(command, RunOp) and command.op not in self.held]
+                    self.checkpoint = msgspec.msgpack.encode(self.server)
+        runs = [command for command in commands if isinstance(command, RunOp) and command.op not in self.paused_ops]
         return [
             *commands,
             *(
                 later
                 for run in runs
-                for later in self.give(OpCompleted(run.tag, OUTPUTS, {"digest": 7, "bytes": 100, "left": 0.0}))
+                for later in self.handle(OpCompleted(run.tag, OUTPUTS, {"digest": 7, "bytes": 100, "left": 0.0}))
             ),
         ]
 
@@ -121,149 +121,158 @@ class Desk:
         )
 
     def answer(self, *slots: int) -> list[Command]:
-        return [command for slot in slots for command in self.give(self.update(slot))]
+        return [command for slot in slots for command in self.handle(self.update(slot))]
 
     def evaluate(self, slot: int, accuracy: float, index: int = 0) -> list[Command]:
         call, part = self.asked[slot][index], {"examples": slot + 1.0, "accuracy": accuracy}
-        return self.give(Delivered(f"trainer-{slot}", EvaluationAnswer(call.base, call.model.digest, part)))
+        return self.handle(Delivered(f"trainer-{slot}", EvaluationAnswer(call.base, call.model.digest, part)))
 
     def restore(self) -> list[Command]:
-        self.server = msgspec.msgpack.decode(self.saved, type=BufferServer)
-        return self.give(Restored(self.server.base.version, (ROOT, *PEERS)))
+        self.server = msgspec.msgpack.decode(self.checkpoint, type=BufferServer)
+        return self.handle(Restored(self.server.base.version, (ROOT, *PEERS)))
 
 
 def reasons(commands: list[Command]) -> list[str]:
     return [command.reason for command in commands if isinstance(command, ReportMetric) and command.reason]
 
 
-def test_a_round_takes_the_first_updates_and_invites_their_trainers_behind_its_save():
-    desk = Desk()
-    commands = desk.answer(3, 1)
+def test_a_round_takes_the_first_updates_and_invites_their_trainers_after_its_checkpoint():
+    driver = ServerDriver()
+    commands = driver.answer(3, 1)
     kinds = [type(command) for command in commands if isinstance(command, SaveCheckpoint | Send)]
-    assert kinds == [SaveCheckpoint, Send, Send] and [desk.invited[slot].local_round for slot in range(4)] == [
+    assert kinds == [SaveCheckpoint, Send, Send] and [driver.invited[slot].local_round for slot in range(4)] == [
         1,
         2,
         1,
         2,
     ]
-    run = next(command for command in desk.answer(1, 0) if isinstance(command, RunOp) and command.op == "advance")
+    run = next(command for command in driver.answer(1, 0) if isinstance(command, RunOp) and command.op == "advance")
     assert (run.numbers["factor0"], run.numbers["factor1"]) == (pytest.approx(0.5**0.5), 1.0)
-    assert [record.order for record in desk.closed.values()] == [((3, 1, 0), (1, 1, 0)), ((1, 2, 1), (0, 1, 0))]
-    assert desk.closed[2].numbers == {"loss": 1.0, "mean_staleness": 0.5, "most_staleness": 1.0}
-    assert Slots.from_bits(desk.closed[2].unchosen) == Slots.of(2, 3), "they are not absent"
+    assert [record.order for record in driver.closed.values()] == [((3, 1, 0), (1, 1, 0)), ((1, 2, 1), (0, 1, 0))]
+    assert driver.closed[2].numbers == {"loss": 1.0, "mean_staleness": 0.5, "most_staleness": 1.0}
+    assert Slots.from_bits(driver.closed[2].unchosen) == Slots.of(2, 3), "they are not absent"
 
 
-def test_a_flood_takes_one_place_in_a_round_and_a_false_version_none():
-    desk = Desk()
-    desk.answer(0, 1)
-    assert reasons(desk.give(desk.update(2, base=desk.server.base))) == ["late"], "this model was not given to it"
-    assert reasons(desk.give(desk.update(2, base=ModelVersion(1 << 40, "")))) == ["late"]
-    first = desk.update(0)
-    desk.give(first)
-    for turn in range(50):
-        assert [type(command) for command in desk.give(desk.update(0, local_round=turn))] == [ReportMetric]
-    assert reasons(desk.give(first)) == ["repeated"] and reasons(desk.give(Delivered("rater", first.message))) == [
-        "bad"
-    ]
-    assert list(desk.server.buffer) == [0] and len(desk.closed) == 1
+def test_a_flood_of_updates_counts_once_and_one_with_a_false_version_not_at_all():
+    driver = ServerDriver()
+    driver.answer(0, 1)
+    assert reasons(driver.handle(driver.update(2, base=driver.server.base))) == ["late"], (
+        "this model was not given to it"
+    )
+    assert reasons(driver.handle(driver.update(2, base=ModelVersion(1 << 40, "")))) == ["late"]
+    first = driver.update(0)
+    driver.handle(first)
+    for local_round in range(50):
+        assert [type(command) for command in driver.handle(driver.update(0, local_round=local_round))] == [ReportMetric]
+    assert reasons(driver.handle(first)) == ["repeated"] and reasons(
+        driver.handle(Delivered("rater", first.message))
+    ) == ["bad"]
+    assert list(driver.server.buffer) == [0] and len(driver.closed) == 1
 
 
 def test_an_update_that_is_or_becomes_too_stale_is_refused_and_its_trainer_begins_anew():
-    desk = Desk(max_staleness=0)
-    desk.held = {"advance"}
-    desk.answer(0, 1, 2)
-    desk.held = set()
-    desk.give(OpCompleted(("advanced", 1), {"weights": MODEL}))
-    assert reasons(desk.answer(3, 0)) == ["late", "late"]
-    assert [(desk.invited[slot].local_round, desk.invited[slot].bases) for slot in (2, 3)] == [
-        (2, (desk.server.base,))
+    driver = ServerDriver(max_staleness=0)
+    driver.paused_ops = {"advance"}
+    driver.answer(0, 1, 2)
+    driver.paused_ops = set()
+    driver.handle(OpCompleted(("advanced", 1), {"weights": MODEL}))
+    assert reasons(driver.answer(3, 0)) == ["late", "late"]
+    assert [(driver.invited[slot].local_round, driver.invited[slot].bases) for slot in (2, 3)] == [
+        (2, (driver.server.base,))
     ] * 2
-    desk.answer(3)
+    driver.answer(3)
     assert (
-        desk.closed[2].order == ((0, 2, 1), (3, 2, 1))
-        and "refused as too stale (rounds.max_staleness: 0): 2" in desk.server.status_note()
+        driver.closed[2].order == ((0, 2, 1), (3, 2, 1))
+        and "refused as too stale (rounds.max_staleness: 0): 2" in driver.server.status_note()
     )
 
 
-def test_bad_updates_put_a_node_out_of_the_job():
-    desk = Desk(aggregation={"strikes": 2})
-    assert reasons(desk.give(desk.update(0, examples=11))) == ["bad"] and desk.invited[0].local_round == 2
-    desk.held = {"vet"}
-    desk.answer(0)
-    assert [type(command) for command in desk.give(OpFailed(("checked", 0, 2), "NaN"))] == [ReportMetric]
+def test_bad_updates_exclude_a_node_from_the_job():
+    driver = ServerDriver(aggregation={"strikes": 2})
+    assert reasons(driver.handle(driver.update(0, examples=11))) == ["bad"] and driver.invited[0].local_round == 2
+    driver.paused_ops = {"vet"}
+    driver.answer(0)
+    assert [type(command) for command in driver.handle(OpFailed(("checked", 0, 2), "NaN"))] == [ReportMetric]
     assert (
-        desk.give(Joined(PEERS[0])) == []
-        and not desk.server.buffer
-        and "n0 is out of the job: NaN" in desk.server.status_note()
+        driver.handle(Joined(PEERS[0])) == []
+        and not driver.server.buffer
+        and "n0 is out of the job: NaN" in driver.server.status_note()
     )
 
 
 def test_with_fewer_live_nodes_than_the_buffer_a_round_closes_with_those():
-    desk = Desk(buffer=3)
-    desk.answer(0)
-    assert (waiting := desk.server.waiting(1.0)) and (waiting.have, waiting.need, waiting.who) == (1, 3, ())
-    assert (waiting := desk.server.waiting(NAME_STRAGGLERS_AFTER_S)) and len(waiting.who) == 3
-    desk.give(Left(PEERS[2]))
-    desk.give(Left(PEERS[3]))
-    assert (waiting := desk.server.waiting(1.0)) and (waiting.have, waiting.need, waiting.who) == (1, 2, ("trainer-1",))
-    desk.give(Left(PEERS[1]))
-    assert desk.closed[1].updates == 1 and "rounds close with 1 of 3 updates" in desk.server.status_note()
-    desk.give(Left(PEERS[0]))
-    assert (waiting := desk.server.waiting(1.0)) and waiting.what == "trainers"
-    desk.give(Joined(PEERS[3]))
-    desk.answer(3)
-    assert desk.closed[2].order == ((3, 1, 0),), "its training from before still counts"
+    driver = ServerDriver(buffer=3)
+    driver.answer(0)
+    assert (waiting := driver.server.waiting(1.0)) and (waiting.have, waiting.need, waiting.who) == (1, 3, ())
+    assert (waiting := driver.server.waiting(NAME_STRAGGLERS_AFTER_S)) and len(waiting.who) == 3
+    driver.handle(Left(PEERS[2]))
+    driver.handle(Left(PEERS[3]))
+    assert (waiting := driver.server.waiting(1.0)) and (waiting.have, waiting.need, waiting.who) == (
+        1,
+        2,
+        ("trainer-1",),
+    )
+    driver.handle(Left(PEERS[1]))
+    assert driver.closed[1].updates == 1 and "rounds close with 1 of 3 updates" in driver.server.status_note()
+    driver.handle(Left(PEERS[0]))
+    assert (waiting := driver.server.waiting(1.0)) and waiting.what == "trainers"
+    driver.handle(Joined(PEERS[3]))
+    driver.answer(3)
+    assert driver.closed[2].order == ((3, 1, 0),), "its training from before still counts"
 
 
 def test_a_deadline_closes_a_round_that_silent_nodes_hold_up():
-    desk = Desk(buffer=4, stragglers={"deadline_s": 5})
-    desk.answer(0)
-    desk.now = 5.0
-    assert SetTimer(10.0) in desk.give(TimerFired()) and desk.closed[1].updates == 1
+    driver = ServerDriver(buffer=4, stragglers={"deadline_s": 5})
+    driver.answer(0)
+    driver.now = 5.0
+    assert SetTimer(10.0) in driver.handle(TimerFired()) and driver.closed[1].updates == 1
 
 
 def test_a_failed_training_is_tried_again_in_the_next_round_and_the_job_fails_if_all_do():
-    desk = Desk(buffer=4)
-    desk.give(Delivered("trainer-0", LocalRoundFailed(1, "no memory")))
-    desk.answer(1, 2, 3)
-    assert desk.closed[1].updates == 3 and (desk.invited[0].local_round, desk.invited[0].bases[-1].version) == (1, 1)
-    said = [
+    driver = ServerDriver(buffer=4)
+    driver.handle(Delivered("trainer-0", LocalRoundFailed(1, "no memory")))
+    driver.answer(1, 2, 3)
+    assert driver.closed[1].updates == 3 and (driver.invited[0].local_round, driver.invited[0].bases[-1].version) == (
+        1,
+        1,
+    )
+    commands = [
         command
         for slot in range(4)
-        for command in desk.give(
-            Delivered(f"trainer-{slot}", LocalRoundFailed(desk.invited[slot].local_round, "diverged"))
+        for command in driver.handle(
+            Delivered(f"trainer-{slot}", LocalRoundFailed(driver.invited[slot].local_round, "diverged"))
         )
     ]
-    assert said[-1] == Finish(why="no trainer can continue in round 2: slot 0: diverged")
+    assert commands[-1] == Finish(why="no trainer can continue in round 2: slot 0: diverged")
 
 
-def test_a_save_holds_the_buffer_in_its_order_and_counts_no_update_twice():
-    desk = Desk(buffer=3)
-    counted, waiting = desk.update(0), desk.update(3)
-    desk.held = {"advance"}
-    desk.answer(0, 1, 2, 3)
-    desk.held = set()
-    desk.give(OpCompleted(("advanced", 1), {"weights": MODEL}))
-    lost = desk.update(1)
-    desk.give(lost)
-    assert [command.to for command in desk.restore() if isinstance(command, Send)] == [
+def test_a_checkpoint_keeps_the_order_of_the_buffer_and_no_update_counts_twice():
+    driver = ServerDriver(buffer=3)
+    counted, waiting = driver.update(0), driver.update(3)
+    driver.paused_ops = {"advance"}
+    driver.answer(0, 1, 2, 3)
+    driver.paused_ops = set()
+    driver.handle(OpCompleted(("advanced", 1), {"weights": MODEL}))
+    lost = driver.update(1)
+    driver.handle(lost)
+    assert [command.to for command in driver.restore() if isinstance(command, Send)] == [
         "trainer-0",
         "trainer-1",
         "trainer-2",
     ]
-    assert reasons([*desk.give(counted), *desk.give(waiting)]) == ["repeated"] * 2
-    desk.answer(2)
-    desk.give(lost)
-    assert desk.closed[2].order == ((3, 1, 0), (2, 2, 1), (1, 2, 1))
+    assert reasons([*driver.handle(counted), *driver.handle(waiting)]) == ["repeated"] * 2
+    driver.answer(2)
+    driver.handle(lost)
+    assert driver.closed[2].order == ((3, 1, 0), (2, 2, 1), (1, 2, 1))
 
 
 def test_a_job_that_is_stopped_closes_the_round_of_its_model():
-    desk = Desk(evaluation={"where": "central"})
-    desk.held = {"evaluate"}
-    desk.answer(0, 1)
-    close, finish = desk.server.stop("by its user", (), 1.0)
+    driver = ServerDriver(evaluation={"where": "central"})
+    driver.paused_ops = {"evaluate"}
+    driver.answer(0, 1)
+    close, finish = driver.server.stop("by its user", (), 1.0)
     assert (
-        not desk.closed
+        not driver.closed
         and isinstance(close, CloseRound)
         and len(close.record.order) == 2
         and finish == Finish({"weights": MODEL})
@@ -271,16 +280,16 @@ def test_a_job_that_is_stopped_closes_the_round_of_its_model():
 
 
 def test_the_state_grows_neither_with_rounds_nor_with_restarts():
-    desk, sizes = Desk(), []
+    driver, sizes = ServerDriver(), []
     for _ in range(400):
-        desk.answer(0, 1)
-        desk.give(Joined(PEERS[2]))
-        sizes.append(len(desk.saved))
-    assert sizes[-1] == sizes[299] and len(desk.invited[2].bases) == MAX_BASES
+        driver.answer(0, 1)
+        driver.handle(Joined(PEERS[2]))
+        sizes.append(len(driver.checkpoint))
+    assert sizes[-1] == sizes[299] and len(driver.invited[2].bases) == MAX_BASES
 
 
-def test_a_trainer_that_cannot_follow_the_coded_changes_gets_the_whole_model_once():
-    server = Desk(compression={"up": {"ternary": 0.1}}).server
+def test_a_trainer_that_cannot_follow_the_coded_changes_gets_the_full_model_once():
+    server = ServerDriver(compression={"up": {"ternary": 0.1}}).server
     behind = Delivered("trainer-1", FullModelRequest(1))
     (answer,) = server.step(behind, 0.0)
     assert isinstance(answer, Send) and answer.message.model.full_model == MODEL and server.step(behind, 0.0) == []
@@ -306,25 +315,30 @@ def test_a_trainer_whose_last_two_updates_were_too_stale_offers_its_residual_wit
     outputs: dict[str, Ref] = {name: Handle(name) for name in ("reference", "weights", "coded", "rest")}
     numbers = {"digest": 7.0, "bytes": 100.0, "examples": 10.0, "loss": 0.5, "left": 1.0}
     trained = []
-    for turn, counted in enumerate([(), (), (), ((3, 3),)], 1):
+    for local_round, counted in enumerate([(), (), (), ((3, 3),)], 1):
         commands = trainer.step(
             Delivered(
                 "server",
-                CodedLocalRoundCall(turn, (ModelVersion(turn, ""),), ModelDelivery(7), Receipt(turn, turn, counted)),
+                CodedLocalRoundCall(
+                    local_round,
+                    (ModelVersion(local_round, ""),),
+                    ModelDelivery(7),
+                    Receipt(local_round, local_round, counted),
+                ),
             ),
             0.0,
         )
         while isinstance(run := commands[0], RunOp):
-            trained += [turn] if run.op == "train" else []
-            commands = trainer.step(OpCompleted(run.tag, outputs, {**numbers, "mark": turn}), 0.0)
-        assert trainer.update is not None and (trainer.update.local_round, trainer.update.examples) == (turn, 10)
+            trained += [local_round] if run.op == "train" else []
+            commands = trainer.step(OpCompleted(run.tag, outputs, {**numbers, "mark": local_round}), 0.0)
+        assert trainer.update is not None and (trainer.update.local_round, trainer.update.examples) == (local_round, 10)
     assert trained == [1, 2, 4]
 
 
-def test_a_server_that_goes_on_from_a_copy_calls_and_stops_only_with_the_rebuilt_model():
-    lean = Desk(compression={"up": {"ternary": 0.1}}).server.state_for_replica()
-    assert lean is not None and MODEL not in refs_in(lean)
-    restored, stopped = (msgspec.msgpack.decode(msgspec.msgpack.encode(lean), type=BufferServer) for _ in range(2))
+def test_a_server_restored_from_a_replica_rebuilds_the_model_before_calling_or_stopping():
+    replica = ServerDriver(compression={"up": {"ternary": 0.1}}).server.state_for_replica()
+    assert replica is not None and MODEL not in refs_in(replica)
+    restored, stopped = (msgspec.msgpack.decode(msgspec.msgpack.encode(replica), type=BufferServer) for _ in range(2))
     (rebuilding,) = restored.step(Restored(0, (ROOT, *PEERS)), 0.0)
     assert (
         isinstance(rebuilding, RunOp)
@@ -337,8 +351,8 @@ def test_a_server_that_goes_on_from_a_copy_calls_and_stops_only_with_the_rebuilt
 def test_a_trainer_answers_an_invitation_again_and_ignores_an_older_one():
     trainer, first, second = BufferTrainer(2, 5), ModelVersion(0, ""), ModelVersion(3, "b")
 
-    def invite(turn: int, *bases: ModelVersion) -> list[Any]:
-        return trainer.step(Delivered("server", LocalRoundCall(turn, bases, MODEL)), 0.0)
+    def invite(local_round: int, *bases: ModelVersion) -> list[Any]:
+        return trainer.step(Delivered("server", LocalRoundCall(local_round, bases, MODEL)), 0.0)
 
     trainer.step(Started((ROOT,)), 0.0)
     (train,) = invite(1, first)
@@ -368,38 +382,41 @@ def test_a_trainer_answers_an_invitation_again_and_ignores_an_older_one():
 # -- client sampling -----------------------------------------------------------------------
 
 
-def test_so_many_nodes_train_at_a_time_and_the_seed_gives_a_free_place_to_an_idle_one():
-    desk = Desk(participation={"count": 2}, seed=5)
+def test_sampling_limits_concurrent_trainers_and_fills_free_places_by_the_seed():
+    driver = ServerDriver(participation={"count": 2}, seed=5)
     training, waiting = set(sorted(range(4), key=lambda slot: random_draw(5, 1, slot))[:2]), set()
     for draw in range(2, 20):
-        assert set(desk.server.local_rounds.training) == training
-        desk.answer(done := min(training))
+        assert set(driver.server.local_rounds.training) == training
+        driver.answer(done := min(training))
         training, waiting = training - {done}, set() if waiting else {done}
         training.add(min({0, 1, 2, 3} - training - waiting, key=lambda slot: random_draw(5, draw, slot)))
     assert all(
-        len({*Slots.from_bits(record.slots), *Slots.from_bits(record.unchosen)}) == 4 for record in desk.closed.values()
+        len({*Slots.from_bits(record.slots), *Slots.from_bits(record.unchosen)}) == 4
+        for record in driver.closed.values()
     ), "none is absent"
 
 
 @pytest.mark.parametrize(("rule", "least", "most"), [("fair", 10, 10), ("fast", 2, 8)])
 def test_the_rule_decides_how_often_a_slow_node_trains(rule: str, least: int, most: int):
-    desk, slow = Desk(participation={"count": 1, "by": rule}), 0
+    driver, slow = ServerDriver(participation={"count": 1, "by": rule}), 0
     for _ in range(40):
-        (slot,) = desk.server.local_rounds.training
-        desk.now, slow = desk.now + (9.0 if slot == 2 else 1.0), slow + (slot == 2)
-        desk.answer(slot)
-    assert least <= slow <= most and {record.updates for record in desk.closed.values()} == {2}
+        (slot,) = driver.server.local_rounds.training
+        driver.now, slow = driver.now + (9.0 if slot == 2 else 1.0), slow + (slot == 2)
+        driver.answer(slot)
+    assert least <= slow <= most and {record.updates for record in driver.closed.values()} == {2}
 
 
 def test_the_place_of_a_node_that_leaves_or_fails_goes_to_another_and_a_restart_keeps_the_draw():
-    desk = Desk(participation={"count": 1})
-    (first,) = desk.invited
-    assert [command.to for command in desk.restore() if isinstance(command, Send)] == [f"trainer-{first}"]
-    desk.give(Left(PEERS[first]))
+    driver = ServerDriver(participation={"count": 1})
+    (first,) = driver.invited
+    assert [command.to for command in driver.restore() if isinstance(command, Send)] == [f"trainer-{first}"]
+    driver.handle(Left(PEERS[first]))
     for _ in range(3):
-        (slot,) = desk.server.local_rounds.training
-        said = desk.give(Delivered(f"trainer-{slot}", LocalRoundFailed(1, "no memory")))
-    assert len(desk.invited) == 4 and isinstance(said[-1], Finish) and "no trainer can continue" in said[-1].why
+        (slot,) = driver.server.local_rounds.training
+        commands = driver.handle(Delivered(f"trainer-{slot}", LocalRoundFailed(1, "no memory")))
+    assert (
+        len(driver.invited) == 4 and isinstance(commands[-1], Finish) and "no trainer can continue" in commands[-1].why
+    )
 
 
 # -- federated evaluation ------------------------------------------------------------------
@@ -408,72 +425,77 @@ FEDERATED = {"where": "federated", "wait_s": 50}
 
 
 def test_no_round_waits_for_an_evaluation_and_each_node_counts_once_by_its_rows():
-    desk = Desk(evaluation=FEDERATED)
-    desk.answer(0, 1, 0, 1)
-    assert desk.server.base.version == 2 and not desk.closed and [call.base.version for call in desk.asked[3]] == [1, 2]
-    desk.give(
+    driver = ServerDriver(evaluation=FEDERATED)
+    driver.answer(0, 1, 0, 1)
+    assert (
+        driver.server.base.version == 2
+        and not driver.closed
+        and [call.base.version for call in driver.asked[3]] == [1, 2]
+    )
+    driver.handle(
         Delivered(
             "trainer-3", EvaluationAnswer(ModelVersion(1, "another branch"), 0, {"examples": 4.0, "accuracy": 0.0})
         )
     )
     for slot, accuracy in ((0, 0.1), (0, 1.0), (1, 0.2), (2, 0.3), (3, 0.4)):
-        desk.evaluate(slot, accuracy)
+        driver.evaluate(slot, accuracy)
     assert (
-        list(desk.closed) == [1]
-        and desk.closed[1].numbers["accuracy"] == pytest.approx(0.3)
-        and not desk.server.status_note()
+        list(driver.closed) == [1]
+        and driver.closed[1].numbers["accuracy"] == pytest.approx(0.3)
+        and not driver.server.status_note()
     )
 
 
 def test_a_slow_node_leaves_few_evaluations_open():
-    desk = Desk(evaluation=FEDERATED)
+    driver = ServerDriver(evaluation=FEDERATED)
     for _ in range(MAX_OPEN_EVALUATIONS + 1):
-        assert not desk.closed
-        desk.answer(0, 1)
-        desk.evaluate(0, 0.5, -1)
+        assert not driver.closed
+        driver.answer(0, 1)
+        driver.evaluate(0, 0.5, -1)
     assert (
-        desk.closed[1].numbers["accuracy"] == 0.5
-        and "round 1 was evaluated on 1 of 4 nodes: the slowest" in desk.server.status_note()
+        driver.closed[1].numbers["accuracy"] == 0.5
+        and "round 1 was evaluated on 1 of 4 nodes: the slowest" in driver.server.status_note()
     )
 
 
 def test_the_last_evaluation_is_asked_for_again_and_ends_without_a_silent_node():
-    desk = Desk(evaluation=FEDERATED, train={"rounds": 1})
-    assert SetTimer(50.0) in desk.answer(0, 1)
-    desk.restore()
-    desk.evaluate(0, 0.5)
-    desk.give(Joined(PEERS[0]))
-    desk.give(Joined(PEERS[1]))
-    desk.give(Left(PEERS[2]))
-    assert [len(desk.asked[slot]) for slot in range(4)] == [2, 3, 2, 2]
-    assert (waiting := desk.server.waiting(1.0)) and (waiting.have, waiting.who, waiting.until) == (
+    driver = ServerDriver(evaluation=FEDERATED, train={"rounds": 1})
+    assert SetTimer(50.0) in driver.answer(0, 1)
+    driver.restore()
+    driver.evaluate(0, 0.5)
+    driver.handle(Joined(PEERS[0]))
+    driver.handle(Joined(PEERS[1]))
+    driver.handle(Left(PEERS[2]))
+    assert [len(driver.asked[slot]) for slot in range(4)] == [2, 3, 2, 2]
+    assert (waiting := driver.server.waiting(1.0)) and (waiting.have, waiting.who, waiting.until) == (
         1,
         ("trainer-1", "trainer-3"),
         50.0,
     )
-    desk.now = 50.0
-    assert isinstance(finish := desk.give(TimerFired())[-1], Finish) and finish.numbers["accuracy"] == 0.5
+    driver.now = 50.0
+    assert isinstance(finish := driver.handle(TimerFired())[-1], Finish) and finish.numbers["accuracy"] == 0.5
 
 
-def test_a_node_that_cannot_follow_gets_the_evaluated_model_whole_once_and_reports_a_failure():
-    desk = Desk(evaluation=FEDERATED, compression={"up": {"ternary": 0.1}})
-    desk.answer(0, 1)
-    assert (lean := desk.server.state_for_replica()) is not None and MODEL not in refs_in(lean)
+def test_a_node_that_cannot_follow_gets_the_full_evaluated_model_once_and_reports_failure():
+    driver = ServerDriver(evaluation=FEDERATED, compression={"up": {"ternary": 0.1}})
+    driver.answer(0, 1)
+    assert (replica := driver.server.state_for_replica()) is not None and MODEL not in refs_in(replica)
     trainer = BufferTrainer(1, 5, evaluations=TrainerEvaluations(1))
-    behind: Any = trainer.step(Delivered("server", replace(desk.asked[1][0], model=ModelDelivery(7))), 0.0)[0]
-    whole: Any = desk.give(Delivered("trainer-1", behind.message))[0]
-    assert whole.message.model.full_model == MODEL and desk.give(Delivered("trainer-1", behind.message)) == []
-    following: Any = trainer.step(Delivered("server", whole.message), 0.0)[0]
+    behind: Any = trainer.step(Delivered("server", replace(driver.asked[1][0], model=ModelDelivery(7))), 0.0)[0]
+    full_reply: Any = driver.handle(Delivered("trainer-1", behind.message))[0]
+    assert full_reply.message.model.full_model == MODEL and driver.handle(Delivered("trainer-1", behind.message)) == []
+    following: Any = trainer.step(Delivered("server", full_reply.message), 0.0)[0]
     failure: Any = trainer.step(OpFailed(following.tag, "other bits"), 0.0)[0]
-    desk.give(Delivered("trainer-1", failure.message))
+    driver.handle(Delivered("trainer-1", failure.message))
     for slot in (0, 2, 3):
-        desk.evaluate(slot, 0.5)
+        driver.evaluate(slot, 0.5)
     assert (
-        desk.closed[1].numbers["accuracy"] == 0.5 and "on 3 of 4 nodes: slot 1: other bits" in desk.server.status_note()
+        driver.closed[1].numbers["accuracy"] == 0.5
+        and "on 3 of 4 nodes: slot 1: other bits" in driver.server.status_note()
     )
 
 
-def test_the_last_evaluation_ends_the_running_turn_so_the_result_has_the_evaluated_state():
+def test_the_last_evaluation_cancels_training_so_the_result_has_the_evaluated_state():
     ops = TrainerOps(keeps=True)
     trainer = BufferTrainer(
         1, 5, state=LearnerState(4, Handle("mine")), evaluations=TrainerEvaluations(1, ops=ops, last_round=9), ops=ops

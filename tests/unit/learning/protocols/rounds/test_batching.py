@@ -42,7 +42,7 @@ def test_the_mean_waits_for_all_batches_and_a_bad_update_costs_only_itself():
 
 
 @pytest.mark.parametrize("good", [True, False])
-def test_a_deadline_closes_the_round_with_a_held_update_only_if_that_is_good(good: bool):
+def test_a_deadline_closes_the_round_with_a_pending_update_only_if_it_is_valid(good: bool):
     server = started_server(*TRAINERS, stragglers=Stragglers(deadline_s=5.0))
     assert runs(server, *updates(1)) == []
     (batch,) = runs(server, TimerFired(), now=5.0)

@@ -30,7 +30,7 @@ from fog_learning.protocols.rounds.quorum_and_deadline import (
         (0.99, 2, 1),
     ],
 )
-def test_needed_is_rounded_down_and_never_none(quorum: float, live: int, need: int) -> None:
+def test_the_quorum_size_is_rounded_down_and_at_least_one(quorum: float, live: int, need: int) -> None:
     assert quorum_size(quorum, live) == need
 
 
@@ -99,7 +99,7 @@ def test_the_adaptive_deadline_counts_once_the_quorum_is_there() -> None:
     assert round_.decide(15.0, 2, 4, all_answered=False) == "late", "it has passed: the quorum closes the round"
 
 
-def test_arrivals_are_bounded_and_old_updates_say_nothing_of_the_pace() -> None:
+def test_recent_arrivals_are_bounded_and_ignore_very_late_updates() -> None:
     round_ = closing(quorum=0.5)
     for number in range(50):
         round_.open(10.0 * number, 4)

@@ -74,7 +74,7 @@ def root(keys: dict[str, Any]) -> Machine:
     return root
 
 
-def test_the_answer_is_checked_and_the_first_checkpoint_has_no_trace_of_it(root: Any):
+def test_initial_weights_are_checked_and_the_request_is_not_checkpointed(root: Any):
     waiting = root.waiting(1.0)
     assert (waiting.what, waiting.who) == ("the initial weights from a node with data", ("trainer-0",))
     assert root.step(Delivered("trainer-1", FirstWeights(OTHERS)), 1.0) == [], "it was not asked"

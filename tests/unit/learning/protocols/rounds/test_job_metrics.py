@@ -1,4 +1,4 @@
-"""The metrics that a job names: checks of its file, pooling over nodes, formulas, and what the ledger keeps."""
+"""Tests of the metrics that a job names: validation, pooling over nodes, formulas, and what the round log keeps."""
 
 from __future__ import annotations
 
@@ -58,7 +58,12 @@ def test_pooled_metrics_are_those_of_scikit_learn_on_all_rows(classes):
     random = np.random.default_rng(0)
     labels = [random.integers(0, top, rows) for top, rows in ((2, 200), (4, 50), (classes - 1, 400))]
     predictions = [
-        np.where(random.random(len(own)) < 0.7, own, random.integers(0, own.max() + 2, len(own))) for own in labels
+        np.where(
+            random.random(len(node_labels)) < 0.7,
+            node_labels,
+            random.integers(0, node_labels.max() + 2, len(node_labels)),
+        )
+        for node_labels in labels
     ]
     true, predicted = np.concatenate(labels), np.concatenate(predictions)
     numbers = recorded(learner_job({"macro_f1": "max", "recall_3": "max"}), *map(classified, labels, predictions))
@@ -148,14 +153,14 @@ def test_a_formula_is_plain_arithmetic(formula):
         {f"m{k}": 1.0 for k in range(65)},
     ],
 )
-def test_a_part_that_no_evaluation_gives_is_left_out(lie):
+def test_an_impossible_partial_evaluation_is_left_out(lie):
     job, honest = learner_job({"f1": "max"}), classified([0, 1], [0, 0]) | {"f1": 0.5}
     assert sanitise_evaluation(honest, round_log_of(job).metrics) == honest
     assert sanitise_evaluation(honest | lie, round_log_of(job).metrics) == {}
     assert recorded(job, honest, honest | lie) == recorded(job, honest)
 
 
-def test_names_that_no_evaluation_of_the_job_gives_are_dropped():
+def test_unexpected_metric_names_are_dropped():
     honest = classified([0, 1], [0, 0]) | {"accuracy": 0.5, "loss": 1.0}
     odd = {"own/3": 1.0, "train_acc": 1.0, "rated_loss": 9.0, "count/examples": 9.0, "=cmd()": 1.0}
     assert sanitise_evaluation(honest | odd | {"variance/0": 1.0}, round_log_of(learner_job({})).metrics) == honest
@@ -173,35 +178,37 @@ def test_a_round_stays_small_however_many_names_the_nodes_return():
     assert len(numbers) < 70 and numbers["z9_9"] == 1
 
 
-def test_the_ledger_keeps_the_best_model_and_only_the_newest_matrix():
-    ledger = round_log_of(learner_job({"loss": "min"}, keep_best=True))
+def test_the_round_log_keeps_the_best_model_and_only_the_newest_confusion_matrix():
+    round_log = round_log_of(learner_job({"loss": "min"}, keep_best=True))
     for number, loss in enumerate((2.0, 1.0, 3.0), 1):
-        ledger.close(RoundRecord(ledger.open(), 0.0, numbers={"loss": -loss}), rate=True, weights=Handle(f"w{number}"))
+        round_log.close(
+            RoundRecord(round_log.open(), 0.0, numbers={"loss": -loss}), rate=True, weights=Handle(f"w{number}")
+        )
         labels, predictions = np.divmod(np.arange(900 * number) % 900, 30)
-        close, *measured = ledger.record_evaluation(
+        close, *measured = round_log.record_evaluation(
             number, evaluation_metrics(classified(labels, predictions) | {"loss": loss, "flops": 1.0})
         )
         assert close.record.numbers.keys() == {"loss", "rated_loss", "flops", "accuracy", "macro_f1"}
         assert measured == [ReportMetric("evaluated_round", number)]
-    assert ledger.kept == {2: Handle("w2")}
-    ledger.newest.numbers.update({f"train_m{k}": 1.0 for k in range(200)})
-    (finish,) = ledger.finish(Handle("w3"))
+    assert round_log.kept == {2: Handle("w2")}
+    round_log.newest.numbers.update({f"train_m{k}": 1.0 for k in range(200)})
+    (finish,) = round_log.finish(Handle("w3"))
     numbers = msgspec.convert(finish.numbers, Metrics)
     assert (numbers["counted/round"], numbers["count/confusion/29/29"], numbers["rated_loss"]) == (3, 3, 3)
 
 
-def test_the_named_metrics_are_the_headline():
-    def headline(job):
-        return [(figure.name, figure.better, figure.most) for figure in METHODS["fedavg"].headline_of(job)]
+def test_the_named_metrics_are_the_primary_metrics():
+    def primary_metrics(job):
+        return [(metric.name, metric.better, metric.most) for metric in METHODS["fedavg"].headline_of(job)]
 
     named = {"accuracy": "max", "loss": "min", "train_loss": "min", "train_acc": "max"}
-    assert headline(learner_job(named)) == [
+    assert primary_metrics(learner_job(named)) == [
         ("accuracy", "more", None),
         ("rated_loss", "less", None),
         ("loss", "less", None),
         ("train_acc", "more", None),
     ]
-    assert headline(built_in_job(["recall_2", "loss"])) == [
+    assert primary_metrics(built_in_job(["recall_2", "loss"])) == [
         ("recall_2", "more", 1.0),
         ("rated_loss", "less", None),
         ("loss", "less", None),
@@ -245,7 +252,7 @@ def test_validate_refuses_metrics_of_the_built_in_loop_that_cannot_work(metrics,
         built_in_job(metrics, **changes)
 
 
-def test_a_trial_names_the_metrics_that_evaluate_does_not_return():
+def test_a_dry_run_names_the_metrics_that_evaluate_does_not_return():
     job = learner_job(
         {
             "f1": "max",

@@ -48,7 +48,7 @@ def test_a_training_that_is_not_committed_leaves_no_trace():
     assert train(state, 2) == ""
 
 
-def test_few_states_are_kept_however_many_in_block_rounds_there_were():
+def test_few_states_are_kept_however_many_subrounds_there_were():
     state = LearnerState(max_undo_rounds=2)
     for number in (1, 2, 3):
         for part in (1, 2, 3):
@@ -76,7 +76,7 @@ def answer(trainer: Any, call: object, state: Ref | None) -> tuple[Ref | None, l
     return began, [type(command) for command in commands]
 
 
-def test_the_star_waits_for_the_disk_only_with_a_state():
+def test_a_star_trainer_checkpoints_before_sending_only_if_it_has_a_state():
     trainer, first, third = trainer_of(), Handle("first"), Handle("third")
     assert answer(trainer, RoundCall(1, WEIGHTS), None) == (None, [Send])
     assert answer(trainer, RoundCall(2, WEIGHTS), first) == (None, [SaveCheckpoint, Send])
@@ -86,7 +86,7 @@ def test_the_star_waits_for_the_disk_only_with_a_state():
 
 
 @pytest.mark.parametrize(("state", "commands"), [(None, [Send]), (Handle("state"), [SaveCheckpoint, Send])])
-def test_asynchronous_trainers_checkpoint_only_a_state(state: Ref | None, commands: list[type]):
+def test_an_asynchronous_trainer_checkpoints_only_if_it_has_a_state(state: Ref | None, commands: list[type]):
     trainer = trainer_of(rounds={"mode": "async", "buffer": 2})
     assert answer(trainer, LocalRoundCall(1, (ModelVersion(0, ""),), WEIGHTS), state) == (None, commands)
     assert answer(trainer, LocalRoundCall(2, (ModelVersion(1, "a"),), WEIGHTS), None) == (state, commands)

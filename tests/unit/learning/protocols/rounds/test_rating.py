@@ -1,4 +1,4 @@
-"""The rating of all rows, from ratings of parts of them."""
+"""Tests that partial evaluations are pooled into the evaluation of all rows."""
 
 from __future__ import annotations
 
@@ -35,15 +35,15 @@ def part(rows: Rows) -> dict[str, float]:
     ),
     st.sampled_from([0, 1e6]),
 )
-def test_nodes_together_have_the_rating_of_all_their_rows(nodes: list[Rows], far: float):
-    moved = [[(output + far, target + far) for output, target in rows] for rows in nodes]
+def test_pooled_evaluations_equal_the_evaluation_of_all_rows(nodes: list[Rows], offset: float):
+    moved = [[(output + offset, target + offset) for output, target in rows] for rows in nodes]
     every = [row for rows in moved for row in rows]
-    evaluation, whole = (
+    evaluation, expected = (
         evaluation_metrics(pool_partial_results([*map(part, moved), {"examples": 0.0}])),
         evaluation_metrics(part(every)),
     )
     assert evaluation.keys() - {"r2"} == {"rmse", "rated_loss"}
-    assert evaluation["rmse"] == pytest.approx(whole["rmse"], rel=1e-9)
+    assert evaluation["rmse"] == pytest.approx(expected["rmse"], rel=1e-9)
     spread = pvariance([target for _, target in every])
     if spread > 1e-3:
         assert evaluation["r2"] == pytest.approx(
@@ -56,7 +56,7 @@ def test_accuracy_counts_by_examples():
     assert evaluation_metrics(pool_partial_results(parts)) == {"accuracy": 0.75, "rated_loss": 1.0}
 
 
-def test_without_rows_there_is_no_rating():
+def test_without_rows_there_are_no_metrics():
     assert evaluation_metrics(pool_partial_results([{"examples": 0.0}, {}])) == {}
 
 
@@ -69,7 +69,7 @@ def test_r2_of_several_targets_is_their_mean_and_leaves_out_those_that_do_not_va
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])
-def test_a_node_whose_rating_is_not_a_number_makes_that_of_all_so(value: float):
+def test_a_non_finite_loss_of_one_node_makes_the_pooled_loss_nan(value: float):
     numbers = pool_partial_results(
         [{"loss": value, "accuracy": 0.5, "examples": 3.0}, {"loss": -value, "accuracy": 0.5, "examples": 3.0}]
     )
@@ -87,5 +87,5 @@ def test_each_slot_of_a_regression_has_its_own_rmse_unless_its_part_is_impossibl
     }
 
 
-def test_an_incomplete_part_is_no_rating_even_from_the_only_node_of_a_round():
+def test_an_incomplete_partial_result_is_dropped_even_if_it_is_the_only_one():
     assert federated_metrics({0: {"examples": 5.0, "error/0": 1.0}}) == {}

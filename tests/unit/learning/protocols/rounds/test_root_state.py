@@ -1,4 +1,4 @@
-"""A root's Save does not grow with the number of rounds."""
+"""Tests that a root's checkpoint does not grow with the number of rounds."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ METHODS: dict[str, dict[str, Any]] = {
 }
 
 
-class Hollow:
+class NoOpBackend:
     """Ops that compute nothing: a byte for every output that a machine may ask for."""
 
     def run(
@@ -80,11 +80,11 @@ def test_a_roots_state_without_blobs_stays_small(name: str, rounds: int) -> None
     )
     sizes: dict[int, int] = {}
 
-    def note(run: InlineRun, task: str, label: int) -> None:
+    def record_size(run: InlineRun, task: str, label: int) -> None:
         if task == run.root:
             sizes[label] = len(msgspec.msgpack.encode(run.records[task]))
 
-    InlineRun(job, Hollow(), SLOTS, on_checkpoint=note).run()  # type: ignore[arg-type]
+    InlineRun(job, NoOpBackend(), SLOTS, on_checkpoint=record_size).run()  # type: ignore[arg-type]
     assert max(sizes) >= rounds
     assert sizes[50] <= LIMIT_BYTES
     assert max(sizes.values()) <= LIMIT_BYTES

@@ -93,12 +93,12 @@ def read(participation: dict[str, Any], **sections: Any) -> JobFile:
         ({"count": 2}, {"method": {"name": "gossip"}}, "participation: method gossip has no server that calls"),
     ],
 )
-def test_a_section_that_cannot_be_heeded_is_refused(section: dict[str, Any], others: dict[str, Any], text: str):
+def test_an_invalid_participation_section_is_refused(section: dict[str, Any], others: dict[str, Any], text: str):
     with pytest.raises(ConfigError, match=text):
         read(section, **others)
 
 
-def test_only_these_methods_read_the_section():
+def test_only_the_expected_methods_read_the_participation_section():
     reading = [name for name, method in METHODS.items() if "participation" in method.sections]
     assert reading == ["distill", "ditto", "fcddt", "fedavg", "fedper", "fmtl", "fog", "network_aware", "per_fedavg"]
 
@@ -160,7 +160,7 @@ def test_only_the_chosen_get_the_model_and_train_however_often_the_root_restarts
     peers, job = SHAPES[shape]
     called, trained = set(), set()
 
-    def watch(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
+    def watch(schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
         assert not any(isinstance(command, Broadcast) for command in commands)
         called.update(
             (each.to, each.message.round_number)
@@ -168,7 +168,7 @@ def test_only_the_chosen_get_the_model_and_train_however_often_the_root_restarts
             if isinstance(each, Send) and isinstance(each.message, Call | RoundCall)
         )
         trained.update(
-            (assignment.peer.task, each.numbers["round"])
+            (host.peer.task, each.numbers["round"])
             for each in commands
             if isinstance(each, RunOp) and each.op == "train"
         )
@@ -206,7 +206,7 @@ def test_every_round_closes_with_chosen_slots_whatever_crashes_or_leaves(shape: 
     )
 
 
-def test_the_chosen_stay_for_all_in_block_rounds():
+def test_the_chosen_nodes_stay_for_all_subrounds():
     job = replace(fog_runs.job(3, mode="vertical", period=2), participation=Participation(count=3))
     assert counted(fog_runs.run(DEEP, job, tolerance=0.0)[0]) == [drawn(number, 3) for number in (1, 2, 3)]
 

@@ -24,10 +24,8 @@ def threshold(*parts: dict[str, float], share: float = 0.01) -> float | None:
 
 @pytest.mark.parametrize("share", [0.001, 0.01, 0.29, 0.5])
 def test_the_threshold_lies_just_above_the_quantile_of_all_nodes_scores(share: float):
-    draw = random.Random(0)
-    nodes = [
-        [draw.lognormvariate(centre, 1) for _ in range(count)] for centre, count in ((-3, 1500), (0, 400), (2, 99))
-    ]
+    rng = random.Random(0)
+    nodes = [[rng.lognormvariate(centre, 1) for _ in range(count)] for centre, count in ((-3, 1500), (0, 400), (2, 99))]
     exact = sorted((score for node in nodes for score in node), reverse=True)[round(share * 2000) - 1]
     assert exact <= threshold(*map(part, nodes), share=share) < exact * upper_edge(1)
 
@@ -36,7 +34,7 @@ def test_too_few_examples_give_the_highest_score():
     assert threshold(part([0.0, 1.0, 4.0])) == 4.0
 
 
-def test_scores_without_a_bound_give_no_threshold():
+def test_non_finite_scores_give_no_threshold():
     assert threshold(part([1.0, math.nan])) is threshold(part([math.inf])) is threshold({"examples": 0.0}) is None
 
 
@@ -54,7 +52,7 @@ def test_any_scores_fit_into_a_message():
         {"mean_score": -1.0},
     ],
 )
-def test_a_histogram_that_no_evaluation_gives_is_not_believed(change: dict[str, float]):
+def test_an_impossible_histogram_is_left_out(change: dict[str, float]):
     honest = part([1.0, 1.0])
     assert sanitise_evaluation(honest) == honest and sanitise_evaluation(honest | change) == {}
     assert threshold(part([0.25]), honest | change) == 0.25

@@ -13,7 +13,7 @@ def test_each_metric_is_the_mean_over_the_examples_of_the_nodes_that_report_it()
     assert mean_metrics(updates) == {"loss": 1.0, "train_a": 7.0, "train_b": 2.0}
 
 
-def test_what_no_learner_can_give_is_left_out():
+def test_invalid_metric_names_and_values_are_left_out():
     hostile = {
         "loss": math.nan,
         "train_a": math.inf,

@@ -1,4 +1,6 @@
-"""A secure server sees no weights, so it checks the number of examples of every update, also of one that would not count."""
+"""A secure server sees no weights, so it checks the number of examples of every update, also of one that would not
+count.
+"""
 
 import pytest
 

@@ -74,7 +74,7 @@ def test_the_oracle_reports_a_head_that_only_counts_before_the_updates(monkeypat
 
 
 @pytest.mark.parametrize(("evaluators", "examples"), [((0, 1, 2), None), ((0, 2, 4, 6, 8, 10), 24)])
-def test_each_group_needs_three_contributors_and_gets_its_part_of_them(evaluators, examples):
+def test_each_masking_group_needs_three_contributors_and_they_are_spread_evenly(evaluators, examples):
     assert summing(33, evaluating(evaluators)).run().metrics.evaluation.get("examples") == examples
 
 

@@ -31,12 +31,12 @@ def test_a_node_sends_no_update_above_its_limit(limit, sends):
     assert ("the last sum lacks 0: a sum could have 80% of its rows from this node" in run.head.status_note()) != sends
 
 
-def test_a_node_counts_on_no_member_that_could_still_drop_out():
+def test_the_row_share_limit_allows_for_members_that_could_still_drop_out():
     run = summing([100, 10, 10, 1000], 0.5)
     assert "83.3%" in run.run().declined["0"] and not has_sent_its_update(run)
 
 
-def test_a_node_with_a_limit_refuses_a_head_that_does_not_tell_the_rows():
+def test_a_node_with_a_limit_refuses_a_head_that_does_not_report_row_counts():
     run = summing([100] * 4, 0.5)
     opened = run.run(
         lambda _, send: (

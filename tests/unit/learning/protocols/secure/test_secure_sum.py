@@ -74,28 +74,28 @@ def ask(run, request, task="0"):
 def test_the_sum_is_that_of_fedavg(nodes, gone, at, size):
     run, updates = summing(nodes, size)
     run.secrets["2"] = replace(run.secrets["2"], has_aes_instructions=nodes != 3)
-    opened = run.run(without(gone, at))
+    unmasked = run.run(without(gone, at))
     counted = updates if at is UnmaskRequest else updates[gone:]
     mean = np.average([model["w"] for model, _ in counted], axis=0, weights=[n for _, n in counted])
-    assert len(opened.members) == len(counted)
-    assert np.abs(run.values[opened.weights]["w"] - mean).max() < 1e-6
+    assert len(unmasked.members) == len(counted)
+    assert np.abs(run.values[unmasked.weights]["w"] - mean).max() < 1e-6
 
 
-def test_large_changes_are_cut_and_counted_but_buffers_are_not():
+def test_large_changes_are_clipped_and_counted_but_buffers_are_not():
     def model(weight, count):
         return Arrays(
             {"w": np.float32([weight, -weight]), "count": np.array(count), "var": np.float32([count, -np.inf])}
         )
 
     run = SecureSum(model(0, 0), [(model(100, 10**6 * slot), 7) for slot in range(3)], buffers=frozenset({"var"}))
-    opened = run.run()
-    assert {name: array.tolist() for name, array in run.values[opened.weights].items()} == {
+    unmasked = run.run()
+    assert {name: array.tolist() for name, array in run.values[unmasked.weights].items()} == {
         "w": [16, -16],
         "count": 10**6,
         "var": [10**6, -np.inf],
     }
     assert (
-        opened.metrics.training == {CLIPPED_COUNT_METRIC: 6}
+        unmasked.metrics.training == {CLIPPED_COUNT_METRIC: 6}
         and "raise privacy.secure_aggregation.bound" in run.head.status_note()
     )
 
@@ -110,9 +110,9 @@ def test_metrics_are_pooled_and_those_of_one_node_stay_hidden():
         for slot in range(3)
     }
     run, _ = summing(3, metrics=metrics)
-    opened = run.run()
-    assert opened.metrics.training == {"loss": 2.5}
-    assert opened.metrics.evaluation == pytest.approx(
+    unmasked = run.run()
+    assert unmasked.metrics.training == {"loss": 2.5}
+    assert unmasked.metrics.evaluation == pytest.approx(
         pool_partial_results(parts) | {f"count/confusion/{slot}/0": 4.0 for slot in range(3)}
     )
     assert not any("confusion/" in name for name in last(run, KeyOffer).metrics)
@@ -125,7 +125,7 @@ def test_any_threshold_of_shares_gives_the_secret_and_fewer_do_not():
         assert {shamir.combine(dict(some)) == secret for some in combinations(shares.items(), count)} == {count >= 4}
 
 
-def test_too_many_drop_outs_allow_another_attempt_until_the_set_is_named():
+def test_too_many_drop_outs_allow_another_attempt_until_unmasking_begins():
     run, _ = summing(10)
     assert run.run(without(4, MaskedUpdate)) == AttemptAbandoned(dict.fromkeys("0123", ""))
     first = last(run, KeyOffer)
@@ -138,7 +138,7 @@ def test_too_many_drop_outs_allow_another_attempt_until_the_set_is_named():
     assert len(run.head.take_outcome().members) == 10
 
 
-def test_a_round_that_was_opened_is_never_tried_again(tmp_path):
+def test_a_round_that_was_unmasked_is_never_tried_again(tmp_path):
     run, _ = summing(3)
     run.logs["0"] = LogFolder(tmp_path / "logs" / "0")
     run.run()
@@ -152,7 +152,7 @@ def test_a_round_that_was_opened_is_never_tried_again(tmp_path):
     ("unsaved", "violation"),
     [("", ""), ("held_shares", "uses a mask twice"), ("revealed_shares", "gives both shares of slot 3")],
 )
-def test_a_head_that_asks_twice_learns_nothing_unless_a_member_does_not_save(monkeypatch, unsaved, violation):
+def test_a_head_that_asks_twice_learns_nothing_if_members_persist_their_state(monkeypatch, unsaved, violation):
     """A head that names a second set is one whose first had no replica."""
     store = member.store_state
     monkeypatch.setattr(
@@ -161,7 +161,7 @@ def test_a_head_that_asks_twice_learns_nothing_unless_a_member_does_not_save(mon
         lambda log, vault, masked: bool(getattr(vault, unsaved, False)) or store(log, vault, masked),
     )
     run, updates = summing(4)
-    book = PrivacyOracle(
+    oracle = PrivacyOracle(
         job_from(
             {
                 "name": "j",
@@ -173,7 +173,7 @@ def test_a_head_that_asks_twice_learns_nothing_unless_a_member_does_not_save(mon
         {},
         4,
     )
-    run.run_op = book.run
+    run.run_op = oracle.run
     run.run(without(4, UnmaskRequest))
     run.members["0"].tensors["weights"] = run.store(updates[1][0])
     assert isinstance(ask(run, last(run, MaskRequest)), MaskedUpdate)
@@ -181,42 +181,46 @@ def test_a_head_that_asks_twice_learns_nothing_unless_a_member_does_not_save(mon
         ask(run, UnmaskRequest(run.head.attempt, counted)) for counted in ((0, 1, 2, 3), (0, 1, 2), (0, 1, 2, 3))
     ]
     if violation:
-        assert f"slot 0 in round 1 {violation}" in book.violations
+        assert f"slot 0 in round 1 {violation}" in oracle.violations
     else:
-        assert not book.violations and answers[0] == answers[2] and isinstance(answers[1], Declined)
+        assert not oracle.violations and answers[0] == answers[2] and isinstance(answers[1], Declined)
 
 
 @pytest.mark.parametrize(
-    ("kind", "change", "why"),
+    ("kind", "change", "reason"),
     [
-        (ShareRequest, lambda said: replace(said, group=said.group[:2]), "at least 3"),
+        (ShareRequest, lambda message: replace(message, group=message.group[:2]), "at least 3"),
         (
             ShareRequest,
-            lambda said: replace(said, group=(*said.group[:3], replace(said.group[3], mask_key=bytes(32)))),
+            lambda message: replace(message, group=(*message.group[:3], replace(message.group[3], mask_key=bytes(32)))),
             "not signed",
         ),
         (
             MaskRequest,
-            lambda said: replace(said, shares={slot: said.shares[slot] for slot in (0, 1)}),
+            lambda message: replace(message, shares={slot: message.shares[slot] for slot in (0, 1)}),
             "too few members",
         ),
-        (MaskRequest, lambda said: replace(said, shares=said.shares | {3: bytes(80)}), "slot 3 were altered"),
-        (UnmaskRequest, lambda said: replace(said, counted_slots=(0, 1, 1)), "too few members"),
-        (RevealedShares, lambda said: replace(said, shares=said.shares | {0: bytes(32)}), "masks do not cancel"),
-        (KeyOffer, lambda said: replace(said, keys=replace(said.keys, slot=9)), "wrong slots"),
+        (MaskRequest, lambda message: replace(message, shares=message.shares | {3: bytes(80)}), "slot 3 were altered"),
+        (UnmaskRequest, lambda message: replace(message, counted_slots=(0, 1, 1)), "too few members"),
+        (
+            RevealedShares,
+            lambda message: replace(message, shares=message.shares | {0: bytes(32)}),
+            "masks do not cancel",
+        ),
+        (KeyOffer, lambda message: replace(message, keys=replace(message.keys, slot=9)), "wrong slots"),
     ],
 )
-def test_wrong_messages_give_no_sum(kind, change, why):
+def test_wrong_messages_give_no_sum(kind, change, reason):
     run, _ = summing(4)
     run.secrets = {task: replace(each, keys=SimKeys(task, "node", 0)) for task, each in run.secrets.items()}
     outcome = run.run(changing(kind, change))
-    assert isinstance(outcome, AttemptAbandoned | AggregationFailed) and why in str(outcome)
+    assert isinstance(outcome, AttemptAbandoned | AggregationFailed) and reason in str(outcome)
 
 
 def test_a_masked_update_of_another_size_is_left_out():
     run, _ = summing(4)
     wrong = changing(
-        MaskedUpdate, lambda said: replace(said, masked=run.store(Arrays({"values": np.zeros(3, np.int32)})))
+        MaskedUpdate, lambda message: replace(message, masked=run.store(Arrays({"values": np.zeros(3, np.int32)})))
     )
     assert run.run(lambda sender, send: wrong(sender, send) if sender == "1" else send).members == ("0", "2", "3")
 

@@ -46,7 +46,7 @@ def ternary(values: Array, count: int) -> Array:
     return kept
 
 
-def way(reference: Array, slot: int, number: int) -> Array:
+def trained_change(reference: Array, slot: int, number: int) -> Array:
     return FORM.flatten(train_step(FORM.unflatten(reference.astype(np.float32), {}), slot, number)) - reference
 
 
@@ -55,7 +55,7 @@ def test_both_directions_follow_the_formulas_of_error_feedback(feedback: bool, w
     weights = reference = FORM.flatten(BACKEND.initial_arrays()).astype(np.float64)
     residuals = np.zeros((SLOTS, len(weights)))
     for number in range(1, ROUNDS + 1):
-        wanted = feedback * residuals + [way(reference, slot, number) for slot in range(SLOTS)]
+        wanted = feedback * residuals + [trained_change(reference, slot, number) for slot in range(SLOTS)]
         sent = np.array([ternary(each, 9) for each in wanted])
         residuals, weights = wanted - sent, weights + np.average(sent, axis=0, weights=SHARES)
         reference = reference + ternary(weights - reference, 18)
@@ -71,7 +71,7 @@ def test_both_directions_follow_the_formulas_of_error_feedback(feedback: bool, w
 
 def test_the_majority_moves_each_weight_by_the_step():
     weights = FORM.flatten(BACKEND.initial_arrays()).astype(np.float64)
-    votes = np.sum([np.sign(way(weights, slot, 1)) for slot in range(SLOTS)], axis=0)
+    votes = np.sum([np.sign(trained_change(weights, slot, 1)) for slot in range(SLOTS)], axis=0)
     moved = FORM.flatten(finished(job({"up": "sign", "step": 0.25}, 1))[0]) - weights
     np.testing.assert_allclose(moved[votes != 0], 0.25 * np.sign(votes[votes != 0]), atol=1e-6)
     np.testing.assert_allclose(np.abs(moved), 0.25, atol=1e-6)
@@ -80,7 +80,7 @@ def test_the_majority_moves_each_weight_by_the_step():
 
 def test_a_robust_rule_compares_the_decoded_updates():
     weights = FORM.flatten(BACKEND.initial_arrays()).astype(np.float64)
-    wanted = weights + np.median([way(weights, slot, 1) for slot in range(SLOTS)], axis=0)
+    wanted = weights + np.median([trained_change(weights, slot, 1) for slot in range(SLOTS)], axis=0)
     result, _ = finished(job({"up": "float16"}, 1, aggregation="median"))
     np.testing.assert_allclose(FORM.flatten(result), wanted, atol=1e-3)
 
@@ -107,7 +107,7 @@ ONES, ALLOWED = np.ones(36, np.float32), Scheme("ternary", 0.25)
 
 
 @pytest.mark.parametrize(
-    ("update", "why"),
+    ("update", "reason"),
     [
         (BACKEND.initial_arrays(), "it is not compressed"),
         (code(ONES, Scheme("none")), "the job allows ternary 0.25"),
@@ -117,7 +117,7 @@ ONES, ALLOWED = np.ones(36, np.float32), Scheme("ternary", 0.25)
         (Arrays({**code(ONES, ALLOWED), "a.mean": np.full(2, np.nan, np.float32)}), "holds NaN"),
     ],
 )
-def test_an_update_that_does_not_fit_is_refused_and_the_others_count(update: Arrays, why: str):
+def test_an_update_that_does_not_fit_is_refused_and_the_others_count(update: Arrays, reason: str):
     def code_update(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
         outputs, measured = REAL_OPS["code_update"](task, inputs, numbers)
         return outputs | ({"coded": value_of(update)} if task == "trainer-3" else {}), measured
@@ -126,10 +126,10 @@ def test_an_update_that_does_not_fit_is_refused_and_the_others_count(update: Arr
     server = schedule.hosts["server"]
     assert [record.updates for record in server.history] == [3]
     assert server.machine is not None
-    assert why in server.machine.status_note()
+    assert reason in server.machine.status_note()
 
 
-def test_a_trainer_whose_first_model_differs_gets_a_whole_one():
+def test_a_trainer_whose_initial_model_differs_gets_the_full_model():
     def first_reference(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
         outputs, measured = REAL_OPS["first_reference"](task, inputs, numbers)
         other = {"reference": value_of(train_step(BACKEND.initial_arrays(), 0, 0))}
@@ -213,20 +213,20 @@ def test_a_job_without_compression_refuses_a_coded_update():
     assert not server.early_updates
 
 
-def test_a_server_that_is_stopped_at_a_copy_ends_with_the_model_that_the_trainers_had():
+def test_a_server_stopped_at_a_replica_ends_with_the_model_that_the_trainers_had():
     _, schedule = finished(job({"up": {"ternary": 0.25}}, 3))
-    whole, copy = (
+    original, replica = (
         schedule.codebook.decode_machine(record)
         for record in (schedule.root_checkpoints[2], replica_of(schedule.root_checkpoints[2]))
     )
-    assert isinstance(whole, Server)
-    assert whole.compressed is not None
-    (run,) = copy.stop("stopped", (), 9.0)
+    assert isinstance(original, Server)
+    assert original.compressed is not None
+    (run,) = replica.stop("stopped", (), 9.0)
     assert isinstance(run, RunOp)
     inputs = {name: schedule.contents[ref.digest] for name, ref in run.refs.items() if isinstance(ref, Blob)}
     outputs, numbers = REAL_OPS[run.op]("server", inputs, run.numbers)
-    assert numbers["digest"] == whole.compressed.main_reference.current.digest
-    (finish,) = copy.step(OpCompleted(run.tag, {name: run.into[name] for name in outputs}, numbers), 9.0)
+    assert numbers["digest"] == original.compressed.main_reference.current.digest
+    (finish,) = replica.step(OpCompleted(run.tag, {name: run.into[name] for name in outputs}, numbers), 9.0)
     assert isinstance(finish, Finish)
     assert finish.refs == {"weights": run.into["reference"]}
 
@@ -234,14 +234,14 @@ def test_a_server_that_is_stopped_at_a_copy_ends_with_the_model_that_the_trainer
 def test_a_trainer_that_is_always_late_keeps_two_rounds_in_its_residual_and_no_more():
     trainings: list[int] = []
 
-    def lose_updates(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
-        if assignment.peer.slot == 3:
+    def lose_updates(schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
+        if host.peer.slot == 3:
             trainings.extend(
                 int(run.numbers["round"]) for run in commands if isinstance(run, RunOp) and run.op == "train"
             )
-            assignment.held_commands = [
-                (save, send)
-                for save, send in assignment.held_commands
+            host.held_commands = [
+                (checkpoint, send)
+                for checkpoint, send in host.held_commands
                 if not (isinstance(send, Send) and isinstance(send.message, CodedUpdate) and send.message.round < 9)
             ]
 

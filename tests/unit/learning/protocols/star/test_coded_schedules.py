@@ -31,7 +31,7 @@ JOBS: Final[list[dict[str, Any]]] = [
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", tiered_cases(range(1200), 2, 6))
-def test_the_books_balance_through_crashes_lost_disks_and_fall_backs(seed: int):
+def test_no_update_is_lost_or_counted_twice_through_crashes_lost_disks_and_rollbacks(seed: int):
     schedule = CodedSchedule(
         job(rounds=12, **JOBS[seed % len(JOBS)]),
         4,

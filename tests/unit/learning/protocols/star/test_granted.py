@@ -1,4 +1,4 @@
-"""A server that asks its link, step by step."""
+"""Step-by-step tests of a server that asks its link which nodes may send."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def called(commands: list[Command]) -> list[str]:
     return [command.to for command in commands if isinstance(command, Send)]
 
 
-def test_nothing_moves_the_round_before_the_answer_and_a_restored_server_takes_it():
+def test_a_round_waits_for_the_grant_and_a_restored_server_accepts_it():
     server = asking()
     assert [server.step(event, 0.0) for event in (TimerFired(), Joined(ADA), Left(CYD))] == [[], [], []]
     assert command_names(server.step(Delivered("ada", update(0)), 0.0)) == ["ReportMetric"]
@@ -76,7 +76,7 @@ def test_only_a_granted_update_without_an_error_counts():
     assert (record.slots, record.unchosen) == (Slots.of(0).bits(), Slots.of(2).bits())
 
 
-def test_a_round_of_garbled_updates_closes_with_its_weights_and_they_do_not_count_later():
+def test_a_round_with_only_garbled_updates_keeps_its_weights_and_drops_the_updates():
     server = asking(stragglers=Stragglers(late="accept", late_rounds=2), server_optimizer="momentum")
     answer(server, silent=(1, 2), garbled=(0,))
     assert command_names(server.step(Delivered("ada", update(0)), 1.0)) == [

@@ -23,7 +23,7 @@ def closed(server: Server, number: int) -> None:
     server.step(OpCompleted(("weights", number), {"weights": Handle(f"w{number}")}), float(number))
 
 
-def test_the_only_update_that_is_refused_does_not_end_the_job_and_another_one_closes_the_round() -> None:
+def test_refusing_the_only_update_keeps_the_round_open_for_another() -> None:
     server = started_server(ADA)
     assert command_names(server.step(Delivered("ada", update(0)), 1.0)) == ["accumulate", "mean"]
     server.step(OpFailed(("added", 1, 0, 0), NAN), 1.1)
@@ -54,7 +54,7 @@ def test_an_update_that_arrives_while_its_round_closes_counts_if_all_others_are_
     assert (server.round, len(server.late_updates)) == (2, late == "accept" and not refused)
 
 
-def test_a_node_with_too_many_refused_updates_is_out_visibly_and_no_round_waits_for_it() -> None:
+def test_a_node_with_too_many_refused_updates_is_excluded_and_named_in_the_status() -> None:
     server = started_server(ADA, BOB)
     for number in (1, 2, 3):
         server.step(Delivered("ada", update(0, number, branch=server.branch)), number - 0.6)
@@ -71,15 +71,15 @@ def test_a_node_with_too_many_refused_updates_is_out_visibly_and_no_round_waits_
     assert again.step(Joined(replace(ADA, incarnation=2)), 5.0) == [], "nor after a restart of either"
 
 
-def test_an_update_claims_no_more_examples_than_its_node_told() -> None:
+def test_an_update_with_more_examples_than_its_node_declared_is_refused() -> None:
     server = started_server(replace(ADA, examples=40), BOB)
     for task, slot, examples in (("ada", 0, 41), ("bob", 1, 2**32 - 1)):
-        said = server.step(Delivered(task, update(slot, examples=examples)), 1.0)
-        assert said[0] == ReportMetric("updates", 1, "bad") and "accumulate" not in command_names(said)
+        commands = server.step(Delivered(task, update(slot, examples=examples)), 1.0)
+        assert commands[0] == ReportMetric("updates", 1, "bad") and "accumulate" not in command_names(commands)
     assert "it claims 4294967295 examples, the node has 40" in server.status_note()
 
 
-def test_nobody_speaks_for_a_slot_after_or_before_it_has_one() -> None:
+def test_an_update_from_a_task_without_a_slot_is_refused() -> None:
     server = started_server(ADA)
     assert server.step(Delivered("eve", Update(1, Handle("x"), 9, Slots.of(0))), 1.0) == [
         ReportMetric("updates", 1, "bad")
@@ -96,12 +96,14 @@ def test_a_rule_that_compares_updates_gets_all_of_them_by_slot_in_any_order() ->
         assert command_names(last) == ["vet", "combine"]
         runs.append(last[1])
         closed(server, 1)
-        assert not any(answer.weights for answer in server.tally.updates), "a Save holds no update of a closed round"
+        assert not any(answer.weights for answer in server.tally.updates), (
+            "a checkpoint holds no update of a closed round"
+        )
     assert runs[0] == runs[1]
     assert isinstance(runs[0], RunOp) and runs[0].numbers["updates"] == 3
 
 
-def test_a_false_rating_is_left_out_of_the_mean() -> None:
+def test_an_impossible_evaluation_is_left_out_of_the_mean() -> None:
     honest = {"examples": 10.0, "accuracy": 0.5, "loss": 1.0}
     false = [
         {**honest, "accuracy": 9.0},
@@ -117,13 +119,13 @@ def job(**more: object) -> JobFile:
     return job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, **more})
 
 
-def test_the_job_file_takes_a_rule_alone_or_with_its_numbers() -> None:
+def test_the_job_file_takes_a_rule_alone_or_with_its_parameters() -> None:
     assert job(aggregation="krum").averaging.rule == "krum"
     assert job(aggregation={"rule": "krum", "byzantine": 2}, nodes={"count": 7}).averaging.min_updates == 7
 
 
 @pytest.mark.parametrize(
-    ("more", "why"),
+    ("more", "reason"),
     [
         (
             {"aggregation": {"rule": "krum", "byzantine": 2}, "nodes": {"count": 6}},
@@ -143,6 +145,6 @@ def test_the_job_file_takes_a_rule_alone_or_with_its_numbers() -> None:
         ({"aggregation": "medain"}, "aggregation.*median"),
     ],
 )
-def test_a_rule_that_the_job_cannot_keep_is_refused_before_it_starts(more: dict[str, object], why: str) -> None:
-    with pytest.raises(ConfigError, match=why):
+def test_an_aggregation_rule_that_the_job_cannot_support_is_refused(more: dict[str, object], reason: str) -> None:
+    with pytest.raises(ConfigError, match=reason):
         job(**more)

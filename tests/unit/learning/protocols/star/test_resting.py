@@ -1,4 +1,4 @@
-"""fedavg: a trainer that is too slow for the rounds rests, is tried again, and is called when the rounds need it."""
+"""Tests of fedavg's backoff: a trainer that is too slow is left out, is tried again, and is called when rounds need it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,9 @@ ROUND_S = 10.0
 
 
 class Star:
-    """A server and four trainers, each of which works on one call after the other. Dan takes `slow_s` for each, the others ROUND_S."""
+    """A server and four trainers, each of which works on one call after the other. Dan takes `slow_s` for each, the
+    others ROUND_S.
+    """
 
     def __init__(self, stragglers: Stragglers, slow_s: float = 55.0) -> None:
         self.server = started_server(rounds=100_000, stragglers=stragglers, evaluation=Evaluation(where="none"))
@@ -49,7 +51,7 @@ class Star:
         """Times at which Dan was called."""
         self.counted: list[float] = []
         """Times at which a round closed with an update of Dan's."""
-        self.casts = 0
+        self.broadcasts = 0
         self._events: list[tuple[float, int, Event]] = []
         self._order, self._free_at, self._alarm = count(), dict[str, float](), math.inf
         self._last_round = dict[str, int]()
@@ -67,7 +69,7 @@ class Star:
         for command in commands:
             match command:
                 case Broadcast(_, RoundCall() as call):
-                    self.casts += 1
+                    self.broadcasts += 1
                     for task in self.server.trainers.live:
                         self._call(task, call)
                 case Send(task, RoundCall() as call):
@@ -121,23 +123,23 @@ class Star:
 @pytest.mark.parametrize(
     "stragglers", [QUORUM, Stragglers(deadline_s=20), Stragglers(quorum=0.75, late="accept", late_rounds=2)]
 )
-def test_a_slow_trainer_is_called_at_growing_intervals_and_the_others_get_no_cast(stragglers: Stragglers):
+def test_a_slow_trainer_is_called_at_growing_intervals_and_broadcasts_stop(stragglers: Stragglers):
     star = Star(stragglers).run(300)
-    casts, star.calls = star.casts, []
+    broadcasts, star.calls = star.broadcasts, []
     star.run(5000)
-    rests = [after - before for before, after in pairwise(star.calls) if after - before > 100]
-    assert len(star.calls) <= 10 and len(rests) >= 2
-    assert all(later > 1.5 * earlier for earlier, later in pairwise(rests))
-    assert star.casts == casts
+    pauses = [after - before for before, after in pairwise(star.calls) if after - before > 100]
+    assert len(star.calls) <= 10 and len(pauses) >= 2
+    assert all(later > 1.5 * earlier for earlier, later in pairwise(pauses))
+    assert star.broadcasts == broadcasts
     assert star.server.round > 450
 
 
-def test_it_returns_when_its_link_is_better():
+def test_a_slow_trainer_returns_when_its_link_improves():
     star = Star(QUORUM).run(400)
-    star.slow_s, casts = ROUND_S, star.casts
+    star.slow_s, broadcasts = ROUND_S, star.broadcasts
     star.run(1000)
     assert star.counted[-1] == pytest.approx(star.now, abs=ROUND_S)
-    assert star.casts > casts and star.server.status_note() == ""
+    assert star.broadcasts > broadcasts and star.server.status_note() == ""
 
 
 @pytest.mark.parametrize(
@@ -157,7 +159,9 @@ def test_it_returns_when_its_link_is_better():
         ),
     ],
 )
-def test_the_note_gives_advice_that_works(stragglers: Stragglers, advice: str, followed: Stragglers):
+def test_following_the_advice_in_the_status_lets_the_slow_trainer_count(
+    stragglers: Stragglers, advice: str, followed: Stragglers
+):
     star = Star(stragglers).run(400)
     assert not star.counted
     assert (
@@ -171,43 +175,43 @@ def test_the_note_gives_advice_that_works(stragglers: Stragglers, advice: str, f
     assert star.server.status_note() == ""
 
 
-def test_the_slowest_of_equals_does_not_rest():
+def test_the_slowest_of_equal_trainers_gets_no_backoff():
     star, rng = Star(Stragglers(quorum=0.75, mad_factor=0, grace_s=0), slow_s=ROUND_S), random.Random(0)
     star.seconds = lambda task: rng.uniform(29, 31)
     star.run(20_000)
     assert len(star.counted) < 0.9 * star.server.round, "it misses rounds"
-    assert star.casts == star.server.round
+    assert star.broadcasts == star.server.round
 
 
-def test_a_trainer_that_always_misses_narrowly_rests_in_the_end():
+def test_a_trainer_that_always_misses_narrowly_eventually_gets_a_backoff():
     star = Star(Stragglers(deadline_s=50), slow_s=50.2)
     assert star.run(10 * 50).server.status_note() == ""
     assert "n-dan rests" in star.run(20 * 50).server.status_note()
 
 
-def test_a_short_stall_costs_no_rest_however_many_rounds_it_misses():
+def test_a_short_stall_causes_no_backoff_however_many_rounds_it_misses():
     star = Star(Stragglers(quorum=0.75, grace_s=0.1))
     star.seconds = lambda task: 60.0 if task == "dan" and not star.calls[1:] else 0.0 if task == "dan" else 0.5
     star.run(130)
-    assert star.casts == star.server.round > 10 * BACKOFF_AFTER_ROUNDS
+    assert star.broadcasts == star.server.round > 10 * BACKOFF_AFTER_ROUNDS
 
 
 @pytest.mark.parametrize("stragglers", [QUORUM, Stragglers(deadline_s=20)])
-def test_it_is_called_at_once_when_the_others_leave(stragglers: Stragglers):
+def test_a_trainer_in_backoff_is_called_at_once_when_the_others_leave(stragglers: Stragglers):
     star = Star(stragglers).run(400)
     star.lose("ada", "bob", "cyd")
     assert star.calls[-1] == star.now
     assert len(star.run(4 * 55 + 1).counted) == 4
 
 
-def test_a_rest_does_not_lower_the_quorum():
+def test_backoff_does_not_lower_the_quorum():
     star = Star(QUORUM).run(400)
     star.seconds = lambda task: 55.0 if task == "dan" else 30.0 if task == "cyd" else ROUND_S
     before = star.server.round
     assert star.run(600).server.round - before <= 21
 
 
-def test_resting_trainers_are_called_when_the_quorum_needs_them():
+def test_trainers_in_backoff_are_called_when_the_quorum_needs_them():
     star = Star(Stragglers(quorum=0.7))
     star.seconds = lambda task: ROUND_S if task in ("ada", "bob") else 55.0
     assert star.run(400).server.status_note().startswith("n-cyd, n-dan rest")
@@ -215,7 +219,7 @@ def test_resting_trainers_are_called_when_the_quorum_needs_them():
     assert star.run(2 * ROUND_S + 55).counted
 
 
-def test_a_sample_of_resting_trainers_is_widened():
+def test_a_sample_with_only_trainers_in_backoff_is_widened():
     star = Star(Stragglers(deadline_s=20)).run(400)
     star.server.trainers.sampler = sampler = ClientSampler(Participation(count=1), seed=0)
     sampler.add_peers([ADA, BOB, CYD, DAN])
@@ -225,7 +229,7 @@ def test_a_sample_of_resting_trainers_is_widened():
     assert not star.calls
 
 
-def test_it_rests_on_after_an_outage_but_not_as_a_new_instance():
+def test_backoff_outlasts_an_outage_but_not_a_restart():
     star = Star(QUORUM).run(400)
     star.lose("dan")
     assert not any(isinstance(command, Send) for command in star.step(Joined(DAN)))
@@ -235,7 +239,7 @@ def test_it_rests_on_after_an_outage_but_not_as_a_new_instance():
     assert star.calls[-1] == star.now and star.server.status_note() == ""
 
 
-def test_a_trainer_whose_link_breaks_in_every_round_rests_also_without_a_quorum():
+def test_a_trainer_whose_link_breaks_in_every_round_gets_a_backoff_without_a_quorum():
     star = Star(Stragglers())
     for _ in range(10):
         star.run(20).lose("dan")

@@ -16,7 +16,7 @@ from support.few import tiered_cases
 from support.schedules import FaultRates, RandomSchedule, Stuck, TaskHost
 
 
-class Watch:
+class InvariantChecker:
     """What must never happen, checked after every step."""
 
     def __init__(self) -> None:
@@ -24,8 +24,8 @@ class Watch:
         self.aggregated: set[tuple[int, int]] = set()
         self.late = 0
 
-    def __call__(self, schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
-        server = assignment.machine
+    def __call__(self, schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
+        server = host.machine
         if not isinstance(server, Server):
             return
         if isinstance(event, Started | Restored):
@@ -33,14 +33,12 @@ class Watch:
             self.lineage = {round_: parts for round_, parts in self.lineage.items() if round_ <= label}
         for command in commands:
             if isinstance(command, RunOp) and command.op == "mean":
-                key = (assignment.start_count, server.round)
+                key = (host.start_count, server.round)
                 assert key not in self.aggregated, f"round {server.round} was aggregated twice"
                 self.aggregated.add(key)
         if isinstance(event, OpCompleted) and event.tag[0] == "weights":
             parts = (
-                assignment.values[event.refs["weights"].name]["parts"]
-                if event.refs["weights"].name in assignment.values
-                else []
+                host.values[event.refs["weights"].name]["parts"] if event.refs["weights"].name in host.values else []
             )
             self.lineage[int(event.tag[1])] = parts
             for slot, round_, n in parts:
@@ -52,8 +50,8 @@ class Watch:
             assert len(counted) == len(set(counted)), f"counted twice: {sorted(counted)}"
         deadlines = [at for at in server.closing_policy.wake_times() if at is not None]
         if server.phase == "open" and deadlines:
-            assert assignment.timer_at is not None, "a round is open with a deadline, but no wake-up is pending"
-            assert assignment.timer_at <= min(deadlines)
+            assert host.timer_at is not None, "a round is open with a deadline, but no wake-up is pending"
+            assert host.timer_at <= min(deadlines)
         assert len(server.received_slots) <= 2 + server.stragglers.late_rounds
         if server.phase == "open":
             assert server.waiting(0.0) is not None
@@ -83,7 +81,7 @@ FAULTS = {
 def test_any_schedule_ends_with_every_round_closed_once(kind: str, faults: str, seeds: range) -> None:
     late = 0
     for seed in seeds:
-        watch = Watch()
+        watch = InvariantChecker()
         schedule = RandomSchedule(JOBS[kind], 4, OPS, seed, FAULTS[faults], watch)
         finish = schedule.run()
         rounds = JOBS[kind].train.rounds
@@ -123,6 +121,6 @@ def test_ops_that_fail_now_and_then_cost_updates_but_not_the_job() -> None:
         return train(task, inputs, numbers)
 
     for seed in range(10):
-        schedule = RandomSchedule(job(rounds=6), 4, {**OPS, "train": flaky}, seed, on_step=Watch())
+        schedule = RandomSchedule(job(rounds=6), 4, {**OPS, "train": flaky}, seed, on_step=InvariantChecker())
         assert schedule.run().why == ""
         assert schedule.measured[refused_counter("troubled", "updates")] > 0

@@ -31,7 +31,7 @@ from fog_learning.protocols.star.server import Server
 from support.fedavg_steps import ADA, BOB, BRANCH, CYD, SERVER, command_names, started_server, update
 
 
-def test_the_first_round_opens_when_a_trainer_is_there_and_until_then_says_so() -> None:
+def test_the_server_reports_waiting_until_a_trainer_joins_and_then_opens_round_1() -> None:
     server = started_server()
     waiting = server.waiting(3.0)
     assert waiting is not None
@@ -63,7 +63,7 @@ def test_the_loss_of_a_round_is_the_mean_by_examples_and_the_accuracy_comes_with
     assert record.numbers == {"loss": 1.25, "accuracy": 0.9, "rated_loss": 0.3}
 
 
-def test_with_quorum_1_it_waits_for_all_and_names_who_is_missing() -> None:
+def test_with_quorum_1_the_server_waits_for_all_and_names_who_is_missing() -> None:
     server = started_server(ADA, BOB, CYD)
     server.step(Delivered("ada", update(0)), 1.0)
     assert server.step(TimerFired(), 1000.0) == []
@@ -88,7 +88,7 @@ def test_the_fixed_deadline_closes_the_round_with_one_update_at_any_quorum(quoru
     assert command_names(server.step(TimerFired(), 60.0)) == ["mean"]
 
 
-def test_nobody_answered_at_the_fixed_deadline_keeps_the_round_open_and_the_first_update_closes_it_at_once() -> None:
+def test_a_round_without_updates_at_its_deadline_closes_with_the_first_update() -> None:
     server = started_server(ADA, BOB, CYD, stragglers=Stragglers(quorum=0.9, deadline_s=60.0))
     assert server.step(TimerFired(), 60.0) == []
     waiting = server.waiting(61.0)
@@ -113,7 +113,7 @@ def test_a_round_that_closed_at_its_deadline_is_followed_by_one_with_a_deadline_
     assert SetTimer(125.0) in server.step(OpCompleted(("weights", 1), {"weights": Handle("w1")}), 65.0)
 
 
-def test_an_early_wake_up_changes_nothing_and_is_asked_for_again() -> None:
+def test_a_timer_that_fires_early_is_set_again() -> None:
     server = started_server(ADA, BOB, stragglers=Stragglers(deadline_s=60.0))
     server.step(Delivered("ada", update(0)), 10.0)
     assert server.step(TimerFired(), 20.0) == [SetTimer(60.0)]
@@ -127,15 +127,15 @@ def test_the_adaptive_deadline_of_the_first_round_comes_from_its_own_arrivals() 
     assert command_names(server.step(TimerFired(), 15.0)) == ["mean"]
 
 
-def test_a_trainer_speaks_for_its_own_slot_only() -> None:
+def test_an_update_for_another_trainers_slot_is_refused() -> None:
     server = started_server(ADA, BOB)
-    for said in (
+    for message in (
         update(1),
         Update(1, Blob("~x", 4), 99, Slots.of(0, 1)),
         Update(1, Blob("x", 4), 99, Slots()),
         NoUpdate(1, Slots.of(1), "no disk"),
     ):
-        assert server.step(Delivered("ada", said), 1.0) == [ReportMetric("updates", 1, "bad")]
+        assert server.step(Delivered("ada", message), 1.0) == [ReportMetric("updates", 1, "bad")]
     assert server.tally.updates == []
     assert command_names(server.step(Delivered("bob", update(1)), 2.0)) == ["accumulate"], "bob's own is counted"
 
@@ -160,8 +160,8 @@ def test_a_late_update_is_dropped_or_counts_less_in_the_next_round() -> None:
         msgspec.msgpack.decode(msgspec.msgpack.encode(server), type=Server)
         commands = server.step(Delivered("ada", update(0, 2, branch=server.branch)), 7.0)
         adds = [(command.refs["add"], command.numbers["n"]) for command in commands if isinstance(command, RunOp)]
-        own = (Blob("~0-2", 4), 10)
-        assert adds == ([own] if late == "drop" else [(Blob("~1-1", 4), 5.0), own])
+        current = (Blob("~0-2", 4), 10)
+        assert adds == ([current] if late == "drop" else [(Blob("~1-1", 4), 5.0), current])
         server.step(TimerFired(), 12.0)
         after = server.step(OpCompleted(("weights", 2), {"weights": Handle("w2")}), 12.0)
         assert ReportMetric("staleness_rounds", 0.0 if late == "drop" else 1.0) in after
@@ -212,7 +212,7 @@ def test_an_update_that_cannot_be_added_is_left_out_and_the_round_goes_on() -> N
     assert isinstance(close, CloseRound) and close.record.updates == 1
 
 
-def test_when_every_trainer_is_in_trouble_the_job_fails_with_the_reason() -> None:
+def test_the_job_fails_with_the_reason_when_every_trainer_fails() -> None:
     server = started_server(ADA, BOB)
     server.step(Delivered("ada", NoUpdate(1, Slots.of(0), "training failed: out of memory")), 1.0)
     commands = server.step(Delivered("bob", NoUpdate(1, Slots.of(1), "training failed: out of memory")), 2.0)
@@ -221,7 +221,7 @@ def test_when_every_trainer_is_in_trouble_the_job_fails_with_the_reason() -> Non
     assert server.step(TimerFired(), 99.0) == []
 
 
-def test_after_the_last_round_it_evaluates_and_finishes() -> None:
+def test_after_the_last_round_the_server_evaluates_and_finishes() -> None:
     server = started_server(ADA, rounds=1)
     server.step(Delivered("ada", update(0)), 1.0)
     assert command_names(server.step(OpCompleted(("weights", 1), {"weights": Handle("w1")}), 2.0)) == [
@@ -245,7 +245,7 @@ def test_the_server_optimizer_gets_old_weights_mean_and_moments() -> None:
     assert run.refs == {"weights": Handle("w1"), "mean": Handle("mean2"), "m": Handle("m1"), "v": Handle("v1")}
 
 
-def test_a_server_that_comes_back_goes_on_in_the_round_of_its_save() -> None:
+def test_a_restored_server_continues_in_the_round_of_its_checkpoint() -> None:
     server = started_server()
     again = msgspec.msgpack.decode(msgspec.msgpack.encode(server), type=Server)
     assert command_names(again.step(Restored(0, (SERVER, ADA)), 1.0)) == ["Broadcast"], (

@@ -50,7 +50,7 @@ def trainer(**options: Any) -> Trainer:
 TRAINED = OpCompleted(("trained", 1), {"weights": Handle("h1")}, {"examples": 12, "loss": 0.5})
 
 
-def test_a_trainer_answers_who_asked_and_keeps_the_update_until_the_root_has_saved_it() -> None:
+def test_a_trainer_answers_the_caller_and_keeps_the_update_until_the_root_checkpoints_it() -> None:
     machine = trainer()
     (run,) = machine.step(Delivered("server", RoundCall(1, Blob("w0", 4))), 1.0)
     assert isinstance(run, RunOp)
@@ -78,7 +78,7 @@ def test_a_trainer_holds_neither_a_large_model_nor_its_update() -> None:
         {"ops": TrainerOps(keeps=True)},
     ],
 )
-def test_an_update_that_a_call_would_not_make_again_is_saved_before_it_leaves(state: dict[str, Any]) -> None:
+def test_an_update_that_cannot_be_recomputed_is_checkpointed_before_it_is_sent(state: dict[str, Any]) -> None:
     machine = msgspec.structs.replace(trainer(), **state)
     machine.step(Delivered("server", RoundCall(1, Blob("w0", 4))), 1.0)
     assert [type(command) for command in machine.step(TRAINED, 2.0)[:2]] == [SaveCheckpoint, Send]
@@ -90,8 +90,10 @@ def test_a_method_names_the_ops_of_its_trainers() -> None:
     assert [(run.op, run.numbers["pull"]) for run in runs if isinstance(run, RunOp)] == [("judge", 0.5), ("learn", 0.5)]
 
 
-def own_after(calls: list[tuple[int, str]]) -> str:
-    """The trainings in the own state after these calls (round, branch), each from a new server and to a restored trainer."""
+def local_state_after(calls: list[tuple[int, str]]) -> str:
+    """Return the trainings in the local state after these (round, branch) calls, each from a new server to a restored
+    trainer.
+    """
     machine = msgspec.structs.replace(trainer(), ops=TrainerOps(keeps=True))
     for number, branch in calls:
         machine.step(Joined(SERVER), 1.0)
@@ -121,10 +123,10 @@ def own_after(calls: list[tuple[int, str]]) -> str:
         ([(3, "a"), (6, "a")], "1a2a3a4a5a6a"),  # the updates of rounds 4 and 5 count from the spool
     ],
 )
-def test_the_own_state_takes_each_round_once_when_the_server_falls_back(
+def test_the_local_state_takes_each_round_once_when_the_server_rolls_back(
     again: list[tuple[int, str]], state: str
 ) -> None:
-    assert own_after([*((number, "a") for number in range(1, 6)), *again]) == state
+    assert local_state_after([*((number, "a") for number in range(1, 6)), *again]) == state
 
 
 def test_a_round_that_comes_twice_is_trained_once() -> None:
@@ -150,17 +152,19 @@ def test_a_slow_trainer_skips_to_the_newest_round() -> None:
     assert commands[-1].tag == ("trained", 3)
 
 
-def test_a_server_that_fell_back_is_obeyed() -> None:
+def test_a_trainer_accepts_an_earlier_round_from_a_restarted_server() -> None:
     machine = trainer()
     machine.step(Delivered("server", RoundCall(7, Blob("w", 4))), 1.0)
     machine.step(OpCompleted(("trained", 7), {"weights": Handle("h1")}, {"examples": 12, "loss": 0.5}), 2.0)
-    assert machine.step(Delivered("server", RoundCall(6, Blob("w", 4))), 3.0) == [], "an old letter"
+    assert machine.step(Delivered("server", RoundCall(6, Blob("w", 4))), 3.0) == [], "an old message"
     machine.step(Joined(SERVER), 4.0)
     assert command_names(machine.step(Delivered("server", RoundCall(6, Blob("w", 4))), 5.0)) == ["train"]
 
 
-def test_an_update_from_weights_that_the_server_before_lost_does_not_count() -> None:
-    """It closed round 1, called round 2 and was lost with its Save; the one that follows closed round 1 again, with other updates."""
+def test_an_update_based_on_weights_lost_with_the_previous_server_does_not_count() -> None:
+    """The previous server closed round 1, called round 2 and was lost with its checkpoint. Its successor closed round 1
+    again, with other updates.
+    """
     server = started_server(ADA, BOB)
     lost = Update(1, Blob("~x", 4), 10, Slots.of(0), {"loss": 1.0}, branch="lost")
     assert command_names(server.step(Delivered("ada", lost), 2.0)) == ["ReportMetric"]
@@ -191,7 +195,7 @@ def test_weights_made_of_the_same_updates_are_of_one_branch() -> None:
 
 
 @pytest.mark.parametrize("slots", [(0, 1, 2), (0, 1)])
-def test_what_was_trained_for_a_server_that_was_lost_counts_if_the_same_weights_are_made_again(
+def test_an_update_for_a_lost_server_counts_if_the_same_weights_are_rebuilt(
     slots: tuple[int, ...],
 ) -> None:
     lost = closed_with(0, 1, 2).branch
@@ -202,7 +206,7 @@ def test_what_was_trained_for_a_server_that_was_lost_counts_if_the_same_weights_
         server.step(Delivered(["ada", "bob", "cyd"][slot], update(slot)), 1.0)
     server.step(TimerFired(), 5.0)
     opening = server.step(OpCompleted(("weights", 1), {"weights": Handle("w1")}), 6.0)
-    assert "accumulate" not in command_names(opening), "the Save in this step knows no sum"
+    assert "accumulate" not in command_names(opening), "the checkpoint in this step holds no sum"
     assert SetTimer(6.0) in opening
     server = msgspec.msgpack.decode(msgspec.msgpack.encode(server), type=Server)
     assert command_names(server.step(TimerFired(), 6.0))[0] == ("accumulate" if slots == (0, 1, 2) else "ReportMetric")
@@ -221,7 +225,7 @@ def test_a_round_that_is_called_anew_from_other_weights_is_trained_anew() -> Non
     assert machine.step(Delivered("server", RoundCall(2, Blob("kept", 4), branch="kept")), 4.0) == []
 
 
-def test_trouble_is_reported_and_the_round_can_be_tried_again() -> None:
+def test_a_failed_training_is_reported_and_the_round_can_be_tried_again() -> None:
     machine = trainer()
     machine.step(Delivered("server", RoundCall(1, Blob("w", 4))), 1.0)
     commands = machine.step(OpFailed(("trained", 1), "out of memory"), 2.0)
@@ -247,7 +251,7 @@ def test_trouble_is_reported_and_the_round_can_be_tried_again() -> None:
         ({"name": 3}, "method.name"),
     ],
 )
-def test_a_bad_plan_is_named(section: dict[str, Any], text: str) -> None:
+def test_an_invalid_method_key_is_named_in_the_error(section: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         resolve_method(job(**section) if "name" not in section else JobFile("x", section, {}))
 

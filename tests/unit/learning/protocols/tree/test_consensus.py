@@ -68,7 +68,7 @@ def weighted_mean(weights: list[Weights]) -> np.ndarray[Any, Any]:
 
 
 def agree(backend: TorchBackend, graph: Graph, weights: list[Weights], turns: int) -> tuple[list[Weights], list[float]]:
-    """(y, m) of every node after the turns; what is sent passes through the bytes of the wire."""
+    """(y, m) of every node after the iterations; what is sent passes through the bytes of the wire."""
     values, sent, masses = [], [], [float(n) for n in EXAMPLES[: len(weights)]]
     for each, n in zip(weights, masses, strict=True):
         out, _ = backend.run("pair", "t", {"weights": each}, {"n": n})
@@ -76,9 +76,13 @@ def agree(backend: TorchBackend, graph: Graph, weights: list[Weights], turns: in
         sent.append(out["sent"])
     rows = metropolis_weights(graph)
     for _ in range(turns):
-        wire, before, heard = [backend.decode(bytes(backend.encode(each))) for each in sent], list(masses), list(sent)
+        wire, before, previous_sent = (
+            [backend.decode(bytes(backend.encode(each))) for each in sent],
+            list(masses),
+            list(sent),
+        )
         for i, near in enumerate(graph):
-            inputs = {"value": values[i], "sent": heard[i], **{f"from{k}": wire[j] for k, j in enumerate(near)}}
+            inputs = {"value": values[i], "sent": previous_sent[i], **{f"from{k}": wire[j] for k, j in enumerate(near)}}
             out, numbers = backend.run("mix", "t", inputs, {f"w{k}": rows[i][j] for k, j in enumerate(near)})
             values[i], sent[i] = out["value"], out["sent"]
             masses[i] = before[i] + sum(rows[i][j] * (before[j] - before[i]) for j in near)
@@ -108,7 +112,7 @@ def test_rounding_on_the_wire_never_moves_the_sum(backend: TorchBackend):
     assert np.abs(sum(flat(value) for value in values) - total).max() < 1e-9
 
 
-def test_few_turns_do_what_the_weights_of_the_graph_say(backend: TorchBackend):
+def test_few_iterations_match_the_power_of_the_mixing_matrix(backend: TorchBackend):
     weights, power = models(backend, 5), np.array(mixing_matrix(metropolis_weights(ring_graph(5)), 3))
     values, masses = agree(backend, ring_graph(5), weights, 3)
     assert np.allclose(masses, power @ np.array(EXAMPLES), atol=1e-9)
@@ -156,7 +160,9 @@ def test_the_error_from_sketches_bounds_the_true_one_and_is_at_most_twice_it(
 @pytest.mark.parametrize("differing", tiered_cases([1, 1000, 2, 3, 10], 1, 2))
 @pytest.mark.parametrize("fall", [1.0, 0.7], ids=["equal", "falling"])
 def test_the_bound_holds_where_the_members_differ_in_few_values(backend: TorchBackend, differing: int, fall: float):
-    """400 draws each. With one block in the place of several, 4 to 12 in 1 000 miss it where two or three values differ: they may hide each other."""
+    """400 draws each. With one block in the place of several, 4 to 12 in 1 000 miss it where two or three values
+    differ: they may hide each other.
+    """
     apart = torch.cat([torch.from_numpy(fall ** np.arange(differing)), torch.zeros(129, dtype=torch.float64)])
     values, masses = [Weights({"w": torch.zeros_like(apart)}), Weights({"w": apart})], [3.0, 1.0]
     true = true_error(values, masses)
@@ -165,19 +171,19 @@ def test_the_bound_holds_where_the_members_differ_in_few_values(backend: TorchBa
     assert bounds.max() <= 2 * true * (1 + 1e-9)
 
 
-def test_places_and_signs_are_drawn_anew_with_every_seed(backend: TorchBackend):
+def test_sketch_positions_and_signs_depend_on_the_seed(backend: TorchBackend):
     values, masses = agree(backend, ring_graph(5), models(backend, 5), 1)
     assert reported(backend, values, masses, 128, "7/1/0") == reported(backend, values, masses, 128, "7/1/0")
     assert reported(backend, values, masses, 128, "7/1/0") != reported(backend, values, masses, 128, "7/2/0")
 
 
-def test_slices_put_together_are_the_whole(backend: TorchBackend):
+def test_joined_slices_equal_the_full_model(backend: TorchBackend):
     values, masses = agree(backend, full_graph(3), models(backend, 3), 1)
-    whole = settled(backend, values[0], masses[0])
+    full = settled(backend, values[0], masses[0])
     slices = {f"slice{part}": settled(backend, values[0], masses[0], part, 3) for part in range(3)}
     joined = backend.run("join", "t", {"like": backend.models.initial_weights(), **slices}, {})[0]["weights"]
     assert list(joined) == list(backend.models.initial_weights())
-    assert all(torch.equal(joined[name], whole[name]) for name in whole)
+    assert all(torch.equal(joined[name], full[name]) for name in full)
     sizes = [slices[f"slice{part}"]["slice"].numel() for part in range(3)]
     assert max(sizes) - min(sizes) <= 1
 
@@ -201,7 +207,7 @@ def test_a_mean_of_means_is_the_flat_mean(backend: TorchBackend):
     assert np.abs(flat(deep) - flat(mean(pairs))).max() < 2e-7
 
 
-def test_what_does_not_fit_is_refused(backend: TorchBackend):
+def test_consensus_ops_refuse_inputs_that_do_not_fit(backend: TorchBackend):
     (value,), _ = agree(backend, full_graph(1), models(backend, 1), 0)
     other = Weights({"w": torch.zeros(3)})
     unfit = {"value": value, "sent": value, "from0": other}
@@ -215,7 +221,7 @@ def test_what_does_not_fit_is_refused(backend: TorchBackend):
         backend.run("spread", "t", sketches, {"m0": 1, "m1": 1})
 
 
-def test_the_weight_of_a_bigger_share_shows_in_the_estimate(backend: TorchBackend):
+def test_a_member_with_more_examples_weighs_more_in_the_estimate(backend: TorchBackend):
     weights = models(backend, 2)
     values, masses = agree(backend, full_graph(2), weights, 1)
     share = EXAMPLES[1] / (EXAMPLES[0] + EXAMPLES[1])

@@ -1,4 +1,4 @@
-"""Average consensus: graphs and weights, the turns of one epoch between its members, and the ops."""
+"""Tests of average consensus: graphs, mixing weights, and the iterations of one epoch."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_the_same_arguments_make_the_same_graph_and_another_seed_another():
     assert small_world_graph(20, 4, 0.5, 1) == small_world_graph(20, 4, 0.5, 1) != small_world_graph(20, 4, 0.5, 2)
 
 
-def test_shapes_of_the_small_graphs():
+def test_small_graphs_have_the_expected_neighbours():
     assert full_graph(3) == ((1, 2), (0, 2), (0, 1))
     assert ring_graph(2) == ((1,), (0,))
     assert ring_graph(4) == ((1, 3), (0, 2), (1, 3), (0, 2))
@@ -92,7 +92,7 @@ def test_a_graph_over_one_site_is_the_plain_one_and_over_two_has_one_link_more_t
     assert len(components(two)) == 1
 
 
-def test_an_edge_that_cannot_be_is_refused():
+def test_an_edge_to_a_missing_node_is_refused():
     with pytest.raises(ValueError, match="no edge"):
         graph_from_edges(2, {(0, 2)})
 
@@ -106,7 +106,7 @@ def test_metropolis_weights_are_symmetric_and_keep_the_sum(graph: Graph):
 
 
 @given(graphs, st.integers(0, 1000))
-def test_with_masses_a_turn_keeps_the_weighted_sum(graph: Graph, seed: int):
+def test_with_masses_an_iteration_keeps_the_weighted_sum(graph: Graph, seed: int):
     masses = np.random.default_rng(seed).uniform(0.1, 100, len(graph))
     w = np.zeros((len(graph), len(graph)))
     for i, row in enumerate(metropolis_weights(graph, list(masses))):
@@ -129,7 +129,7 @@ def test_the_second_eigenvalue_is_that_of_numpy(graph: Graph):
 
 @given(graphs, st.integers(0, 30), st.integers(0, 1000))
 @settings(deadline=None)
-def test_the_error_of_a_finite_number_of_turns_stays_below_the_bound(graph: Graph, turns: int, seed: int):
+def test_the_error_after_finitely_many_iterations_stays_below_the_bound(graph: Graph, turns: int, seed: int):
     rng = np.random.default_rng(seed)
     n = len(graph)
     w, examples = rng.normal(size=(n, 5)), rng.integers(1, 200, n).astype(float)
@@ -143,7 +143,7 @@ def test_the_error_of_a_finite_number_of_turns_stays_below_the_bound(graph: Grap
         assert true[i] <= error_bound(value, turns, spread, m[i]) * (1 + 1e-6) + 1e-9
 
 
-def test_turns_that_a_tolerance_needs():
+def test_iterations_needed_follows_from_eigenvalue_and_tolerance():
     assert iterations_needed(0.5, 0.1) == 4
     assert iterations_needed(0.0, 1e-6) == 1
     with pytest.raises(ValueError, match="not connected"):
@@ -229,7 +229,7 @@ inputs_of = st.lists(st.tuples(st.floats(-10, 10), st.integers(1, 500).map(float
 
 @given(inputs_of, st.sampled_from(["full", "ring", "geometric", "small_world"]), st.integers(0, 10_000))
 @settings(max_examples=example_count(60))
-def test_with_enough_turns_all_reach_the_weighted_mean_in_any_order_of_events(
+def test_with_enough_iterations_all_members_reach_the_weighted_mean_in_any_order(
     inputs: dict[str, tuple[float, float]], kind: Any, seed: int
 ):
     graph, names = make_graph(kind, len(inputs), seed), list(inputs)
@@ -258,7 +258,7 @@ def test_a_new_epoch_in_the_middle_begins_from_the_inputs(inputs: dict[str, tupl
         assert cluster.estimate(name) == pytest.approx(exact(inputs, rest), abs=1e-6)
 
 
-def test_few_turns_give_exactly_what_the_weights_say():
+def test_few_iterations_match_the_power_of_the_mixing_matrix():
     inputs = {f"t{i}": (float(i * i), 1.0) for i in range(5)}
     cluster, graph, names = Cluster(inputs, 1), ring_graph(5), list(inputs)
     cluster.begin((1,), graph, names, 3)
@@ -282,7 +282,7 @@ def test_an_older_epoch_is_refused_and_a_share_of_a_newer_one_kept():
     assert member.missing_neighbours() == ()
 
 
-def test_a_member_says_whose_share_is_missing_and_goes_on_when_more_turns_are_wanted():
+def test_a_member_names_missing_neighbours_and_continues_when_the_epoch_is_extended():
     member = ConsensusState()
     member.begin_epoch((1,), {"b": 0.5, "c": 0.25}, 1, Handle("w"), 2.0)
     member.on_op_completed(OpCompleted(("paired", 1), {"value": Handle("y"), "sent": Handle("s")}))
@@ -297,7 +297,7 @@ def test_a_member_says_whose_share_is_missing_and_goes_on_when_more_turns_are_wa
 
 
 @pytest.mark.parametrize("early", [False, True])
-def test_a_share_that_weighs_more_than_any_member_counts_as_none(early: bool):
+def test_a_share_that_weighs_more_than_any_member_is_ignored(early: bool):
     member, heavy = ConsensusState(), ConsensusShare((1,), 0, Handle("x"), 4.0)
     if early:
         member.receive_share("b", heavy)
@@ -310,14 +310,14 @@ def test_a_share_that_weighs_more_than_any_member_counts_as_none(early: bool):
     assert member.phase == "mixing"
 
 
-def test_edges_of_is_the_inverse_of_graph_from():
+def test_edges_of_is_the_inverse_of_graph_from_edges():
     assert edges_of(graph_from_edges(4, {(0, 1), (2, 3)})) == {(0, 1), (2, 3)}
     assert components(graph_from_edges(4, {(1, 2)})) == [(1, 2), (0,), (3,)]
 
 
 def test_a_graph_without_broken_links_is_held_together_by_those_that_are_left():
     assert edges_of(remove_edges(ring_graph(5), {(0, 1)})) == edges_of(ring_graph(5)) - {(0, 1)}
-    whole = remove_edges(ring_graph(5), {(0, 1), (2, 3)})  # in two parts, but others reach each other
-    assert components(whole) == [(0, 1, 2, 3, 4)]
-    assert not {(0, 1), (2, 3)} & edges_of(whole)
+    repaired = remove_edges(ring_graph(5), {(0, 1), (2, 3)})  # in two parts, but others reach each other
+    assert components(repaired) == [(0, 1, 2, 3, 4)]
+    assert not {(0, 1), (2, 3)} & edges_of(repaired)
     assert components(remove_edges(full_graph(3), {(0, 2), (1, 2)})) == [(0, 1), (2,)]

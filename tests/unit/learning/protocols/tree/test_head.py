@@ -38,24 +38,24 @@ def leaf(slot: int, examples: int = 10) -> Peer:
     return Peer(f"leaf-{slot}", "leaf", slot, f"pi-{slot}", "s", "thing", parent="top", examples=examples)
 
 
-def given(head: ClusterHead, slots: Slots, examples: int = 10) -> MemberUpdate:
+def update_of(head: ClusterHead, slots: Slots, examples: int = 10) -> MemberUpdate:
     return MemberUpdate(
         head.call_state.round_number, head.call_state.lineage, Blob("x", 4), examples, slots, {"loss": 1.0}
     )
 
 
-def test_a_member_speaks_for_its_own_slot_and_examples_and_the_others_still_count() -> None:
+def test_claims_of_foreign_slots_or_excess_examples_are_refused_and_other_members_count() -> None:
     head = head_of(leaf(0), leaf(1), leaf(2))
     head.open_round(1, 1, (), Handle("w0"), 0.0)
-    for lie in (given(head, Slots.of(0, 1, 2)), given(head, Slots.of(1))):
+    for lie in (update_of(head, Slots.of(0, 1, 2)), update_of(head, Slots.of(1))):
         head.receive_message("leaf-0", lie, 1.0)
     assert (
         head.answers == {}
         and "pi-0 is out of the job: it includes slots of other nodes (2 refused updates)" in head.status_note()
     )
-    head.receive_message("leaf-1", given(head, Slots.of(1), examples=2**32 - 1), 1.0)
-    assert "leaf-1" in head.errors_by_member, "it told 10 rows"
-    (take, merge) = head.receive_message("leaf-2", given(head, Slots.of(2)), 2.0)
+    head.receive_message("leaf-1", update_of(head, Slots.of(1), examples=2**32 - 1), 1.0)
+    assert "leaf-1" in head.errors_by_member, "it declared 10 rows"
+    (take, merge) = head.receive_message("leaf-2", update_of(head, Slots.of(2)), 2.0)
     assert isinstance(take, RunOp) and isinstance(merge, RunOp) and (take.op, merge.op) == ("accumulate", "mean"), (
         "the round waits for nobody else"
     )
@@ -65,7 +65,7 @@ def test_a_member_speaks_for_its_own_slot_and_examples_and_the_others_still_coun
 def test_a_round_whose_updates_are_all_refused_stays_open() -> None:
     head = head_of(leaf(0))
     head.open_round(1, 1, (), Handle("w0"), 0.0)
-    head.receive_message("leaf-0", given(head, Slots.of(0)), 1.0)
+    head.receive_message("leaf-0", update_of(head, Slots.of(0)), 1.0)
     head.on_op_failed(OpFailed(("added", 1, 1, "leaf-0"), "'w' holds NaN"), 2.0)
     head.on_op_failed(OpFailed(("mean", 1, 1), "no update to average"), 2.0)
     assert (head.phase, head.failure_reason) == ("gathering", "")

@@ -30,16 +30,16 @@ def head_of(peers: tuple[Peer, ...], task: str = "root") -> Any:
     return machine.head
 
 
-def moves(head: ClusterHead, slot: int, parent: str) -> None:
+def move_slot(head: ClusterHead, slot: int, parent: str) -> None:
     peer = next(peer for peer in TREE if peer.slot == slot)
     head.intake.subtrees.add_peer(replace(peer, parent=parent, since=2), parent == head.task_id)
 
 
-def says(head: ClusterHead, name: str, *slots: int, examples: int = 0) -> list[Command]:
-    said = MemberUpdate(
+def send_update(head: ClusterHead, name: str, *slots: int, examples: int = 0) -> list[Command]:
+    update = MemberUpdate(
         1, head.call_state.lineage, Blob(f"u-{name}", 4), examples or 10 * len(slots), Slots.of(*slots), {"loss": 1.0}
     )
-    return head.receive_message(name, said, 1.0)
+    return head.receive_message(name, update, 1.0)
 
 
 def counted(head: ClusterHead) -> dict[str, tuple[int, ...]]:
@@ -49,57 +49,57 @@ def counted(head: ClusterHead) -> dict[str, tuple[int, ...]]:
 @pytest.mark.parametrize("claimed", [(0, 1, 2, 3, 4, 5), (2,), (0, 1, 4)])
 def test_a_head_that_claims_slots_of_other_clusters_is_left_out_and_the_round_closes(claimed: tuple[int, ...]) -> None:
     head = head_of(TREE)
-    says(head, "a0", *claimed)
-    says(head, "a1", 2, 3)
-    merge = says(head, "a2", 4, 5)[-1]
+    send_update(head, "a0", *claimed)
+    send_update(head, "a1", 2, 3)
+    merge = send_update(head, "a2", 4, 5)[-1]
     assert counted(head) == {"a1": (2, 3), "a2": (4, 5)}
     assert isinstance(merge, RunOp) and merge.op == "mean"
     assert "a0 was left out of a round: it includes slots of other clusters" in head.status_note()
 
 
-def test_a_head_has_no_more_examples_than_its_nodes() -> None:
+def test_a_head_that_claims_more_examples_than_its_nodes_have_is_left_out() -> None:
     head = head_of(TREE)
-    says(head, "a0", 0, 1, examples=21)
+    send_update(head, "a0", 0, 1, examples=21)
     assert "it claims 21 examples, its nodes have 20" in head.status_note()
-    says(head, "a1", 2, 3, examples=20)
+    send_update(head, "a1", 2, 3, examples=20)
     assert counted(head) == {"a1": (2, 3)}
 
 
-def test_a_slot_that_moved_in_a_round_counts_where_its_node_gave_its_part() -> None:
+def test_a_slot_that_moved_in_a_round_counts_in_the_cluster_where_it_trained() -> None:
     head = head_of(TREE)
-    moves(head, 1, "a1")
-    says(head, "a0", 0, 1)
+    move_slot(head, 1, "a1")
+    send_update(head, "a0", 0, 1)
     assert counted(head) == {}, "a1 has the slot now and speaks first"
-    says(head, "a1", 2, 3)
+    send_update(head, "a1", 2, 3)
     assert counted(head) == {"a0": (0, 1), "a1": (2, 3)}
-    assert says(head, "a2", 4, 5)
+    assert send_update(head, "a2", 4, 5)
     assert head.phase == "averaging" and head.status_note().endswith("as set in the job file")
 
 
-def test_of_two_heads_with_one_slot_that_counts_which_has_it_by_the_table() -> None:
+def test_if_two_heads_report_one_slot_the_placement_decides_which_counts() -> None:
     head = head_of(TREE)
-    moves(head, 1, "a1")
-    says(head, "a0", 0, 1)
-    says(head, "a1", 1, 2, 3)
-    says(head, "a2", 4, 5)
+    move_slot(head, 1, "a1")
+    send_update(head, "a0", 0, 1)
+    send_update(head, "a1", 1, 2, 3)
+    send_update(head, "a2", 4, 5)
     assert counted(head) == {"a1": (1, 2, 3), "a2": (4, 5)} and head.phase == "averaging"
     assert head.intake.strikes.refusal_counts == {}, "neither is to blame"
 
 
 def test_heads_that_exchanged_slots_do_not_wait_for_each_other() -> None:
     head = head_of(TREE)
-    moves(head, 1, "a1")
-    moves(head, 2, "a0")
-    says(head, "a0", 0, 1)
-    says(head, "a1", 2, 3)
+    move_slot(head, 1, "a1")
+    move_slot(head, 2, "a0")
+    send_update(head, "a0", 0, 1)
+    send_update(head, "a1", 2, 3)
     assert counted(head) == {"a0": (0, 1), "a1": (2, 3)}
 
 
 def test_a_slot_that_belongs_to_the_head_itself_now_waits_for_its_node() -> None:
     head = head_of(TREE)
     head.on_joined(replace(next(peer for peer in TREE if peer.slot == 1), parent="root"), 1.0)
-    moves(head, 1, "root")
-    says(head, "a0", 0, 1)
+    move_slot(head, 1, "root")
+    send_update(head, "a0", 0, 1)
     assert counted(head) == {}
     head.receive_message(
         "t1", NoUpdate(1, head.call_state.lineage, "its part of round 1 is with a0", is_empty=True), 2.0
@@ -107,24 +107,24 @@ def test_a_slot_that_belongs_to_the_head_itself_now_waits_for_its_node() -> None
     assert counted(head) == {"a0": (0, 1)}
 
 
-def test_a_slot_is_the_former_heads_for_one_round_only() -> None:
+def test_a_moved_slot_counts_for_its_former_head_for_one_round_only() -> None:
     head = head_of(TREE)
-    moves(head, 1, "a1")
+    move_slot(head, 1, "a1")
     head.open_round(1, 1, (), Blob("w1", 4), 5.0)
-    says(head, "a0", 0, 1)
-    says(head, "a1", 2, 3)
+    send_update(head, "a0", 0, 1)
+    send_update(head, "a1", 2, 3)
     assert counted(head) == {"a1": (2, 3)}
 
 
-def test_a_head_between_finds_the_lie_before_it_speaks_for_it() -> None:
+def test_an_intermediate_head_refuses_a_false_slot_claim_before_reporting_upwards() -> None:
     peers = tree(2, 2, 2, 2, between=2)  # g0 over a0 and a1, g1 over a2 and a3
     head = head_of(peers, "g0")
-    says(head, "a0", 0, 1, 4)
-    says(head, "a1", 2, 3)
+    send_update(head, "a0", 0, 1, 4)
+    send_update(head, "a1", 2, 3)
     assert counted(head) == {"a1": (2, 3)}
     top = head_of(peers)
-    says(top, "g0", 0, 1, 2, 3)
-    says(top, "g1", 4, 5, 6, 7)
+    send_update(top, "g0", 0, 1, 2, 3)
+    send_update(top, "g1", 4, 5, 6, 7)
     assert counted(top) == {"g0": (0, 1, 2, 3), "g1": (4, 5, 6, 7)}
 
 

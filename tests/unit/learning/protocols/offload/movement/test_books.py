@@ -1,4 +1,6 @@
-"""Rows that move between trainers: whatever happens, no row is twice in the model, and without faults each is in it once."""
+"""Rows that move between trainers: whatever happens, no row is twice in the model, and without faults each is in it
+once.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ JOB = JobFile(
 )
 
 
-class Wandering(InlineRun):
+class FaultyRun(InlineRun):
     """Trainers and the server die and come back."""
 
     def lose(self, name: str) -> None:
@@ -41,8 +43,8 @@ class Wandering(InlineRun):
         self.values = {key: value for key, value in self.values.items() if key[0] != name}
         super().restart(name)
 
-    def blink(self, name: str) -> None:
-        """The task comes back from its last Save before anybody gives it up."""
+    def restart_quickly(self, name: str) -> None:
+        """The task comes back from its last checkpoint before anybody gives it up."""
         self.leave(name)
         self.queue.extend(
             (other, Left(self.peers[name], in_order=True)) for other in self.machines if other not in self.gone_tasks
@@ -65,46 +67,46 @@ class Wandering(InlineRun):
         return name, event
 
     def drive(self, random: Random, faults: int) -> None:
-        acts = {random.randrange(10, 2000) for _ in range(faults)}
+        fault_steps = {random.randrange(10, 2000) for _ in range(faults)}
         count = 0
         while self.finished is None:
             count += 1
             assert count < 20_000, f"no end: {self.machines[self.root].waiting(self.now)}"
-            if count in acts and self.records:
+            if count in fault_steps and self.records:
                 name = random.choice(sorted(self.records))
                 if name in self.gone_tasks:
                     self.rejoin(name)
                 elif name != self.root and random.random() < 0.5:
                     self.lose(name)
                 else:
-                    self.blink(name)
+                    self.restart_quickly(name)
             if not self.queue:
                 self.rejoin(min(self.gone_tasks))
             self.step()
 
 
-def storm_of(random: Random, job: JobFile = JOB) -> Wandering:
-    storm = Wandering(
+def faulty_run(random: Random, job: JobFile = JOB) -> FaultyRun:
+    run = FaultyRun(
         replace(job, seed=random.randrange(1000)),
         (CodedMovingRowsOracle if job.compression else MovingRowsOracle)(job, {}, SLOTS),
         SLOTS,
     )
-    storm.order_rng = random
-    return storm
+    run.order_rng = random
+    return run
 
 
-def twice(storm: InlineRun) -> list[str]:
-    assert isinstance(storm.backend, MovingRowsOracle)
-    return storm.backend.duplicate_rows(storm.weights())
+def duplicate_rows(run: InlineRun) -> list[str]:
+    assert isinstance(run.backend, MovingRowsOracle)
+    return run.backend.duplicate_rows(run.weights())
 
 
 @pytest.mark.parametrize("seed", range(8))
 def test_without_faults_each_row_is_in_the_model_once(seed: int):
-    storm = storm_of(Random(seed))
-    storm.run()
-    assert isinstance(storm.backend, MovingRowsOracle)
-    assert twice(storm) == []
-    late = storm.backend.arrived - set(storm.weights())
+    run = faulty_run(Random(seed))
+    run.run()
+    assert isinstance(run.backend, MovingRowsOracle)
+    assert duplicate_rows(run) == []
+    late = run.backend.arrived - set(run.weights())
     assert all(int(row.split(".")[1]) > (ROUNDS - 2) * INTERVALS for row in late), late
 
 
@@ -113,19 +115,19 @@ def test_the_rows_of_an_unchosen_node_wait_and_are_all_in_the_model_once(by: str
     job = replace(
         JOB, method={**JOB.method, "movement": {"window": window}}, participation=Participation(count=2, by=by)
     )
-    storm = Wandering(job, book := MovingRowsOracle(job, {}, SLOTS), SLOTS)
-    storm.run()
-    assert [record.updates for record in storm.closed_rounds.values()] == [2] * (ROUNDS - 1) + [SLOTS]
-    assert sorted(storm.weights()) == sorted(book.arrived)
+    run = FaultyRun(job, oracle := MovingRowsOracle(job, {}, SLOTS), SLOTS)
+    run.run()
+    assert [record.updates for record in run.closed_rounds.values()] == [2] * (ROUNDS - 1) + [SLOTS]
+    assert sorted(run.weights()) == sorted(oracle.arrived)
     total = {
-        name: sum(record.numbers[name] for record in storm.closed_rounds.values())
+        name: sum(record.numbers[name] for record in run.closed_rounds.values())
         for name in ("rows_sent", "rows_discarded")
     }
     assert (
         total["rows_sent"] > 0
-        and len(book.arrived) + total["rows_discarded"] == SLOTS * ROUNDS * INTERVALS * ROWS_PER_INTERVAL
+        and len(oracle.arrived) + total["rows_discarded"] == SLOTS * ROUNDS * INTERVALS * ROWS_PER_INTERVAL
     )
-    assert {report.rows_per_interval for report in storm.machines["planner"].reports.values()} == {ROWS_PER_INTERVAL}  # type: ignore[attr-defined]
+    assert {report.rows_per_interval for report in run.machines["planner"].reports.values()} == {ROWS_PER_INTERVAL}  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize(
@@ -135,35 +137,35 @@ def test_the_rows_of_an_unchosen_node_wait_and_are_all_in_the_model_once(by: str
         *tiered_cases(((seed, True) for seed in range(200)), 1, 3),
     ],
 )
-def test_no_row_is_twice_in_the_model(seed: int, sampled: bool):
+def test_no_row_counts_twice_despite_crashes(seed: int, sampled: bool):
     random = Random(seed)
-    storm = storm_of(random, replace(JOB, participation=Participation(count=2) if sampled else None))
-    storm.drive(random, random.choice((1, 2, 6, 12, 24)))
-    assert twice(storm) == []
+    run = faulty_run(random, replace(JOB, participation=Participation(count=2) if sampled else None))
+    run.drive(random, random.choice((1, 2, 6, 12, 24)))
+    assert duplicate_rows(run) == []
 
 
 @pytest.mark.parametrize("back_in", [4, 6], ids=["in the same round", "later"])
 def test_an_update_that_was_lost_with_its_trainer_does_not_return_to_the_residual(back_in: int):
     job = replace(JOB, train=Train(rounds=8), compression=convert({"up": {"topk": 0.2}, "down": "none"}, Compression))
-    storm = Wandering(job, CodedMovingRowsOracle(job, {}, SLOTS), SLOTS)
-    while "trainer-1" not in storm.records or storm.records["trainer-1"].label < 2 * 4:
-        storm.step()
-    assert storm.machines["trainer-1"].row_usage_by_round[4][1], "its update has rows of others"  # type: ignore[attr-defined]
-    storm.lose("trainer-1")
-    while storm.machines["server"].round < back_in:  # type: ignore[attr-defined]
-        storm.step()
-    storm.rejoin("trainer-1")
-    storm.run()
-    assert twice(storm) == []
-    assert storm.closed_rounds[8].updates == SLOTS
+    run = FaultyRun(job, CodedMovingRowsOracle(job, {}, SLOTS), SLOTS)
+    while "trainer-1" not in run.records or run.records["trainer-1"].label < 2 * 4:
+        run.step()
+    assert run.machines["trainer-1"].row_usage_by_round[4][1], "its update has rows of others"  # type: ignore[attr-defined]
+    run.lose("trainer-1")
+    while run.machines["server"].round < back_in:  # type: ignore[attr-defined]
+        run.step()
+    run.rejoin("trainer-1")
+    run.run()
+    assert duplicate_rows(run) == []
+    assert run.closed_rounds[8].updates == SLOTS
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(100), 1, 2))
 def test_no_row_comes_back_through_the_residual(seed: int):
     random, sparse = Random(seed), convert({"up": {"topk": 0.04}, "down": {"topk": 0.05}}, Compression)
-    storm = storm_of(
+    run = faulty_run(
         random, replace(JOB, compression=sparse, participation=Participation(count=3) if seed % 2 else None)
     )
-    storm.drive(random, 24)
-    assert twice(storm) == []
-    assert storm.weights()["rows.weight"].any()
+    run.drive(random, 24)
+    assert duplicate_rows(run) == []
+    assert run.weights()["rows.weight"].any()

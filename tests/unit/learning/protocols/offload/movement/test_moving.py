@@ -37,7 +37,7 @@ def received(
     return receive_rows(backend, f"t{slot}", inputs, {"slot": slot, "first": 1, "last": last})
 
 
-def test_each_row_has_one_way():
+def test_each_row_is_either_kept_sent_or_discarded():
     backend = backend_for(MOVING)
     rows = backend.rows.train(0)
     outputs, numbers = received(backend, 0, flows=flows({2: 0.3, 3: 0.2}, 0.1))
@@ -47,23 +47,23 @@ def test_each_row_has_one_way():
         == counts.sum()
         == numbers["kept"] + numbers["rows2"] + numbers["rows3"] + numbers["discarded"]
     )
-    parcels = {slot: outputs[f"to{slot}"] for slot in (2, 3)}
+    transfers = {slot: outputs[f"to{slot}"] for slot in (2, 3)}
     assert (
         len(outputs["kept"]["row"]) == numbers["kept"]
-        and sum(len(parcel["y"]) for parcel in parcels.values()) == numbers["rows2"] + numbers["rows3"]
+        and sum(len(transfer["y"]) for transfer in transfers.values()) == numbers["rows2"] + numbers["rows3"]
     )
     for fraction, count in (
         (0.4, numbers["kept"]),
-        (0.3, len(parcels[2]["y"])),
-        (0.2, len(parcels[3]["y"])),
+        (0.3, len(transfers[2]["y"])),
+        (0.2, len(transfers[3]["y"])),
         (0.1, numbers["discarded"]),
     ):
         assert abs(count - fraction * counts.sum()) <= 2
     known = {(row.tobytes(), int(y)) for row, y in zip(rows.x.numpy(), rows.y, strict=True)}
     assert {
         (row.tobytes(), int(y))
-        for parcel in parcels.values()
-        for row, y in zip(parcel["x"].numpy(), parcel["y"], strict=True)
+        for transfer in transfers.values()
+        for row, y in zip(transfer["x"].numpy(), transfer["y"], strict=True)
     } <= known
 
 
@@ -82,31 +82,31 @@ def test_rows_stay_without_consent():
 def test_rows_are_processed_once_and_one_interval_later_elsewhere():
     backend = backend_for(MOVING)
     kept = received(backend, 0)[0]["kept"]
-    parcel = received(backend, 1, last=4, flows=flows({0: 0.5}))[0]["to0"]
+    transfer = received(backend, 1, last=4, flows=flows({0: 0.5}))[0]["to0"]
     weights, opt, total = initial_weights_of(backend), None, 0
     for interval in range(1, 11):
-        inputs = {"weights": weights, "kept": kept, "from1.1": parcel} | ({} if opt is None else {"opt": opt})
+        inputs = {"weights": weights, "kept": kept, "from1.1": transfer} | ({} if opt is None else {"opt": opt})
         outputs, numbers = train_interval(
             backend,
             "t0",
             inputs,
             {"slot": 0, "first": interval, "interval": interval, "since1.1": interval - 1, "last1.1": 10},
         )
-        own, sent = int((kept["interval"] == interval).sum()), int((parcel["interval"] == interval - 1).sum())
-        assert numbers["examples"] == own + sent
-        assert weights_equal(outputs["weights"], weights) == (own + sent == 0)
-        weights, opt, total = outputs["weights"], outputs.get("opt", opt), total + own + sent
-    assert total == len(kept["row"]) + len(parcel["y"])
+        local, sent = int((kept["interval"] == interval).sum()), int((transfer["interval"] == interval - 1).sum())
+        assert numbers["examples"] == local + sent
+        assert weights_equal(outputs["weights"], weights) == (local + sent == 0)
+        weights, opt, total = outputs["weights"], outputs.get("opt", opt), total + local + sent
+    assert total == len(kept["row"]) + len(transfer["y"])
     late = train_interval(
         backend,
         "t0",
-        {"weights": weights, "kept": kept, "from1.1": parcel},
+        {"weights": weights, "kept": kept, "from1.1": transfer},
         {"slot": 0, "first": 11, "interval": 11, "since1.1": 1, "last1.1": 10, "examples": 5},
     )
-    assert late[1]["examples"] == 5 + len(parcel["y"])
+    assert late[1]["examples"] == 5 + len(transfer["y"])
 
 
-def test_a_parcel_trains_as_the_rows_themselves():
+def test_transferred_rows_train_like_local_rows():
     """Whoever processes rows, the step is the same."""
     backend = backend_for(
         replace(
@@ -114,7 +114,7 @@ def test_a_parcel_trains_as_the_rows_themselves():
         )
     )
     weights, nothing = initial_weights_of(backend), received(backend, 0)[0]["kept"]
-    kept, parcel = (
+    kept, transfer = (
         received(backend, 1, last=1)[0]["kept"],
         received(backend, 1, last=1, flows=flows({0: 1.0}))[0]["to0"],
     )
@@ -124,7 +124,7 @@ def test_a_parcel_trains_as_the_rows_themselves():
     inputs = {
         "weights": weights,
         "kept": Weights({name: each[:0] for name, each in nothing.items()}),
-        "from1.1": parcel,
+        "from1.1": transfer,
     }
     here = train_interval(backend, "t0", inputs, {"slot": 0, "first": 2, "interval": 2, "since1.1": 1, "last1.1": 10})[
         0
@@ -133,23 +133,23 @@ def test_a_parcel_trains_as_the_rows_themselves():
     assert not weights_equal(there, weights)
 
 
-def test_what_passes_the_check_can_be_trained_on():
+def test_rows_that_pass_the_check_can_be_trained_on():
     backend = backend_for(MOVING)
     kept = received(backend, 0)[0]["kept"]
-    parcel = received(backend, 1, last=4, flows=flows({0: 0.5}))[0]["to0"]
-    odd = Weights({**parcel, "y": parcel["y"].unsqueeze(1)})
+    transfer = received(backend, 1, last=4, flows=flows({0: 0.5}))[0]["to0"]
+    odd = Weights({**transfer, "y": transfer["y"].unsqueeze(1)})
     intervals = {"first": 1, "last": 4}
-    for rows in (parcel, odd):
+    for rows in (transfer, odd):
         check_rows(backend, "t0", {"rows": rows}, intervals)
         inputs = {"weights": initial_weights_of(backend), "kept": kept, "from1.1": rows}
         train_interval(backend, "t0", inputs, {"slot": 0, "first": 1, "interval": 5, "since1.1": 1, "last1.1": 4})
     for wrong in (
-        {"interval": parcel["interval"] + 9},
-        {"interval": parcel["interval"][1:]},
-        {"x": parcel["x"][:, :, 1:]},
+        {"interval": transfer["interval"] + 9},
+        {"interval": transfer["interval"][1:]},
+        {"x": transfer["x"][:, :, 1:]},
     ):
         with pytest.raises(OpError, match=r"^rows "):
-            check_rows(backend, "t0", {"rows": Weights({**parcel, **wrong})}, intervals)
+            check_rows(backend, "t0", {"rows": Weights({**transfer, **wrong})}, intervals)
 
 
 def test_a_loss_that_is_not_finite_is_an_error():
@@ -167,7 +167,7 @@ def test_a_loss_that_is_not_finite_is_an_error():
         train()
 
 
-def test_rows_that_come_to_the_files_arrive_once(tmp_path: Path):
+def test_rows_appended_to_the_files_arrive_once(tmp_path: Path):
     """A sensor appends to its file while the job runs."""
     rows = [f"{x},{x * x},{'up' if x % 2 else 'down'}" for x in range(40)]
     (tmp_path / "test.csv").write_text("\n".join(["a,b,label", *rows[:10]]))

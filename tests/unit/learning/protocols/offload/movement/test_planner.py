@@ -47,12 +47,12 @@ def planned(
         )
         for slot, seconds in enumerate(row_s)
     ]
-    said = {"how": how, "error": "linear", "discard": 2.0, "load": 1.5, "intervals": 5, **numbers}
+    params = {"how": how, "error": "linear", "discard": 2.0, "load": 1.5, "intervals": 5, **numbers}
     return plan_rows(
         None,
         "planner",
         {},
-        {"nodes": msgspec.json.encode(nodes).decode(), "prices": msgspec.json.encode(prices).decode(), **said},
+        {"nodes": msgspec.json.encode(nodes).decode(), "prices": msgspec.json.encode(prices).decode(), **params},
     )  # type: ignore[arg-type]
 
 
@@ -67,7 +67,7 @@ def test_a_plan_waits_for_all_live_trainers_and_is_made_once_per_round():
     assert isinstance(again, RunOp) and again.tag == ("planned", 2)
 
 
-def test_each_trainer_gets_its_part_and_people_are_told():
+def test_each_trainer_gets_its_flows_and_the_status_summarises_the_plan():
     machine, flows = planner(), {f"flows{slot}": Blob(f"~{slot}", 10) for slot in range(3)}
     sends = machine.step(
         OpCompleted(("planned", 4), flows, {"saving": 0.5, "discard": 0.1, "part0.2": 0.75, **COSTS}), 1.0
@@ -79,7 +79,7 @@ def test_each_trainer_gets_its_part_and_people_are_told():
     assert machine.status_note() == "the plan for the rows saves 50% of their cost; pi-0 sends 75% of its rows to pi-2"
 
 
-def test_reports_of_others_are_refused():
+def test_a_report_for_another_trainers_slot_is_refused():
     machine = planner()
     assert "bad" in str(machine.step(Delivered("trainer-1", RowReport(0, 1, 1.0, 1.0, 1.0)), 1.0))
     machine.step(Joined(TRAINERS[0]), 1.0)
@@ -129,8 +129,11 @@ def test_a_node_that_was_slow_long_ago_is_tried_again():
         RowNode(RowReport(slot, 40, 20.0, seconds, 100.0, age), NodeLink())
         for slot, (seconds, age) in enumerate([(0.01, 0), (0.08, 30)])
     ]
-    said = {"nodes": msgspec.json.encode(nodes).decode(), "prices": msgspec.json.encode(Prices()).decode()}
+    params = {"nodes": msgspec.json.encode(nodes).decode(), "prices": msgspec.json.encode(Prices()).decode()}
     outputs, _ = plan_rows(
-        None, "planner", {}, {**said, "how": "optimal", "error": "linear", "discard": 2.0, "load": 1.5, "intervals": 5}
+        None,
+        "planner",
+        {},
+        {**params, "how": "optimal", "error": "linear", "discard": 2.0, "load": 1.5, "intervals": 5},
     )  # type: ignore[arg-type]
     assert sum(outputs["flows1"]["sent"].tolist()) < 1.0

@@ -1,4 +1,6 @@
-"""Plans are optimal: beside a linear program written from the paper's formulas, the network of all single points, and changed capacities."""
+"""Tests that plans are optimal, against a linear program from the paper's formulas, the full flow network and changed
+capacities.
+"""
 
 from __future__ import annotations
 
@@ -29,12 +31,12 @@ SOLVERS = [solvers.solve_with_ortools, solvers.solve_with_highs]
 
 def all_points(problem: MovementProblem) -> np.ndarray:
     """Breakpoints at every number of points."""
-    most = max_processable(problem)
-    return np.minimum(np.arange(most.max() + 1), most[..., None])
+    limits = max_processable(problem)
+    return np.minimum(np.arange(limits.max() + 1), limits[..., None])
 
 
 def steps(problem: MovementProblem, plan: MovementPlan) -> int:
-    """Cost of the plan in the solver's whole units, less what no plan can change."""
+    """Cost of the plan in the solver's integer units, less what no plan can change."""
     network = build_network(problem, all_points(problem))
     return sum(
         int(flow) * int(cost)
@@ -130,7 +132,7 @@ def test_arcs_are_solved_again_if_the_first_prices_were_too_rough(
 
 
 @pytest.mark.thorough
-def test_without_capacities_each_point_goes_its_cheapest_way() -> None:
+def test_without_capacities_each_point_takes_its_cheapest_option() -> None:
     for seed in range(200):
         problem = random_problem(seed, "linear", limits=False)
         plan = cheapest_uncapacitated_plan(problem)

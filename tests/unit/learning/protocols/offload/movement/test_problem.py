@@ -21,7 +21,7 @@ PAIR: dict[str, Any] = {
 }
 
 
-def test_a_plan_by_hand() -> None:
+def test_the_plan_for_two_nodes_matches_a_hand_calculation() -> None:
     plan = cheapest_plan(movement_problem(**PAIR, transfer_capacity=3.9, deadline=True))
     assert plan.moved.tolist() == [[3], [0]]
     assert plan.processed.tolist() == [[1, 0], [2, 4], [0, 0]]
@@ -40,7 +40,7 @@ def test_points_that_were_carried_over_use_capacity_and_count_for_the_error() ->
     ] == [2, 2, 3]
 
 
-def test_moving_nothing_is_a_plan_too() -> None:
+def test_a_plan_that_moves_nothing_has_the_expected_cost() -> None:
     problem = movement_problem(**PAIR, error="sqrt")
     plan = build_plan(problem, np.zeros((2, 1), np.int64), np.zeros((2, 2), np.int64))
     assert plan.process_cost == 6.25
@@ -63,7 +63,7 @@ def test_moving_nothing_is_a_plan_too() -> None:
         ({"compute_cost": [np.inf, 1], "carried": [2, 0]}, "node 0"),
     ],
 )
-def test_what_cannot_be_planned_is_refused(change: dict[str, Any], message: str) -> None:
+def test_invalid_problems_are_refused(change: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         movement_problem(**PAIR | change)
 

@@ -1,4 +1,4 @@
-"""The paper's theorems beside simulation and numerical minima."""
+"""Tests of the paper's theorems against simulation and numerical minima."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ def test_theorem_2_keeps_the_mean_wait_below_the_limit(rate: float, wait: float)
     capacity = float(capacity_for_wait(rate, wait))
     at_capacity, error = simulate_mean_wait(rate, capacity, seed=1)
     assert abs(at_capacity - wait) < 4 * error
-    whole, error = simulate_mean_wait(rate, np.floor(capacity), seed=2)
-    assert whole + 4 * error < wait
+    rounded_wait, error = simulate_mean_wait(rate, np.floor(capacity), seed=2)
+    assert rounded_wait + 4 * error < wait
 
 
 def test_theorem_4_is_the_least_cost() -> None:
@@ -45,7 +45,7 @@ def test_theorem_4_is_the_least_cost() -> None:
 
 
 @pytest.mark.parametrize("density", [0.05, 0.3])
-def test_theorem_5_is_what_the_cheapest_ways_save(density: float) -> None:
+def test_theorem_5_matches_the_simulated_saving(density: float) -> None:
     links = random_links(60, density, seed=5)
     degrees = np.bincount(links[:, 0], minlength=60)
     assert len(set(degrees)) > 5
@@ -59,7 +59,7 @@ def test_theorem_5_equals_the_sum_in_the_paper(k: int) -> None:
     assert offloading_value([k], 1) == pytest.approx(1 / 2 - (-1) ** k / (k + 2) - terms)
 
 
-def test_theorem_6_on_graphs_whose_loads_are_known() -> None:
+def test_theorem_6_predicts_the_overloads_of_a_ring_and_a_star() -> None:
     ring = [(i, (i + step) % 6) for i in range(6) for step in (1, 5)]
     assert expected_overloads(6, ring, 10, [5, 9, 11, 20]) == pytest.approx(3)  # each node gets 10
     star = [(0, i) for i in range(1, 4)] + [(i, 0) for i in range(1, 4)]

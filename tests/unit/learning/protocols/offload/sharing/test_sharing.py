@@ -1,4 +1,6 @@
-"""Rows that all nodes train on: each gives a sample once, a keeper checks and hands them on, to each node those whose owners consent."""
+"""Tests of shared rows: each node gives a sample once, and a keeper checks the rows and forwards them where their
+owners consent.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +70,7 @@ def sets(
     return {receiver: (set(owners), value) for receivers, owners, value in named for receiver in receivers}
 
 
-def test_a_sample_has_as_many_rows_of_each_class_as_there_are():
+def test_a_sample_is_as_balanced_across_classes_as_the_data_allow():
     backend = backend_for(SHARING)
     for slot in SLOTS:
         value, own = sampled(slot), backend.rows.train(slot)
@@ -79,7 +81,7 @@ def test_a_sample_has_as_many_rows_of_each_class_as_there_are():
         assert (taken[there > 0] >= torch.minimum(short, taken.max() - 1)).all()
 
 
-def test_the_size_has_a_limit():
+def test_the_size_of_a_sample_is_limited():
     job = sharing(most_mb=4 * 20 * 64 / 1e6)
     few = sampled(0, job)["rows"]
     assert len(few["0.y"]) <= 20
@@ -117,7 +119,7 @@ def test_each_node_gets_rows_of_the_owners_that_consent_to_it(terms: dict[str, R
     assert all({int(name.partition(".")[0]) for name in value} == named for named, value in found.values())
 
 
-def test_a_node_that_lacks_classes_gets_those():
+def test_a_node_gets_rows_of_the_classes_that_it_lacks():
     job = sharing(to="lacking")
     _, value = sets(consent(), job)[0]
     counts = sampled(0)["labels"]["counts"]
@@ -152,7 +154,7 @@ def test_rows_that_no_model_can_learn_from_are_refused(wrong: str):
         check_samples(backend_for(SHARING), "t0", {"rows": rows}, {"owners": bits(1)})
 
 
-def test_a_node_trains_on_its_rows_once_and_on_those_of_others_as_they_are_scaled_there():
+def test_a_node_trains_on_its_rows_once_and_on_shared_rows_with_their_owners_scaling():
     backend = backend_for(SHARING)
     value = sets(consent())[0][1]
     own, both = backend.rows.train(0), SharedRows(backend, value).train(0)
@@ -206,13 +208,13 @@ def test_a_node_that_gives_nothing_stops_nobody():
     assert [{name for name in names if name.endswith(".x")} for names in held(run)] == [{"0.x", "1.x", "3.x"}] * 4
 
 
-def test_a_keeper_that_begins_anew_is_given_the_rows_again():
+def test_a_restarted_keeper_is_sent_the_rows_again():
     run = InlineRun(SHARING, backend_for(SHARING), 4)
     run.run()
     while run.queue:
         run.step()
     before = held(run)
-    assert "keeper" not in run.records, "a copy of a Save would take the rows to another node"
+    assert "keeper" not in run.records, "a replica of its checkpoint would take the rows to another node"
     keeper = run.peers["keeper"] = replace(run.peers["keeper"], since=5, incarnation=2)
     run.machines["keeper"] = RowKeeper()
     roster = tuple(run.peers.values())
@@ -226,14 +228,14 @@ def test_a_keeper_that_begins_anew_is_given_the_rows_again():
     assert [(sharer.keeper_view, sharer.set_number) for sharer in sharers] == [(5, 1)] * 4 and held(run) == before
 
 
-def test_only_the_keeper_is_believed():
+def test_a_shared_set_is_accepted_only_from_the_keeper():
     sharer = SampleSharer(0, keeper="keeper")
     assert "bad" in str(sharer.step(Delivered("trainer-1", SharedRowSet(Slots.of(1), 1, Blob("~1", 1)))))
     assert sharer.unchecked_set is None
 
 
 @pytest.mark.parametrize(
-    ("keys", "why"),
+    ("keys", "reason"),
     [
         ({}, r"data\.shared: examples leave their nodes only with consent"),
         (
@@ -242,7 +244,7 @@ def test_only_the_keeper_is_believed():
         ),
     ],
 )
-def test_a_job_needs_consent_and_a_method_that_shares(keys: dict[str, Any], why: str):
+def test_a_job_needs_consent_and_a_method_that_shares(keys: dict[str, Any], reason: str):
     spec = {
         "name": "j",
         "method": {"name": "fedavg"},
@@ -250,5 +252,5 @@ def test_a_job_needs_consent_and_a_method_that_shares(keys: dict[str, Any], why:
         "data": {"shared": {"part": 0.1}},
         **keys,
     }
-    with pytest.raises(ConfigError, match=why):
+    with pytest.raises(ConfigError, match=reason):
         resolve_method(job_from(spec))
