@@ -92,7 +92,7 @@ loaded("sympy", "torch._dynamo", "sklearn", "scipy", "pandas")
 
 def test_the_worker_needs_neither_torch_nor_onnx_and_turns_the_runtimes_telemetry_off():
     code = (
-        "import os, sys, fog_agent.worker.threads; from support.entry import HandWorker; HandWorker('onnx');"
+        "import os, sys, fog_agent.worker.threads; from support.entry import ManualWorker; ManualWorker('onnx');"
         "print(*{'torch', 'onnx', 'onnxruntime', 'starlette'} & set(sys.modules), os.environ['ORT_DISABLE_TELEMETRY'])"
     )
     env = {name: value for name, value in os.environ.items() if name != "ORT_DISABLE_TELEMETRY"}

@@ -12,9 +12,9 @@ from support.cli import JOB
 
 PROGRAM = """
 import shlex, sys
-from fog_common.cli.extras import EXTRA_OF
+from fog_common.cli.extras import EXTRA_BY_LIBRARY
 
-sys.modules.update(dict.fromkeys(EXTRA_OF))  # None makes an import fail
+sys.modules.update(dict.fromkeys(EXTRA_BY_LIBRARY))  # None makes an import fail
 from fog_coordinator.shell.app import main as coordinator
 from fogctl.app import main as fogctl
 

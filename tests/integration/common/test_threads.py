@@ -10,7 +10,7 @@ from threading import Barrier
 
 import msgspec
 
-from fog_common.wire.api.requests import Question
+from fog_common.wire.api.requests import ApiRequest
 
 sys.setswitchinterval(1e-6)
 together = Barrier(4)
@@ -23,7 +23,7 @@ def read(answer):
         return "refused"
 
 with ThreadPoolExecutor(4) as pool:
-    print(*{outcome for question in Question.__subclasses__() for outcome in pool.map(read, [question.body] * 4)})
+    print(*{outcome for request in ApiRequest.__subclasses__() for outcome in pool.map(read, [request.reply_type] * 4)})
 """
 
 

@@ -151,7 +151,7 @@ def test_the_pause_grows_to_its_limit_and_progress_begins_a_new_count():
         node.supervisor.on_timer(now, connected=False)
     assert all(0.5 * 2**k <= pause <= 1.5 * 2**k for k, pause in enumerate(pauses[1:6], start=1))
     assert pauses[-1] >= BACKOFF_MAX_S / 2 and max(pauses) <= BACKOFF_MAX_S + 1e-9
-    node.supervisor.on_worker_state("a", ready_worker("a", 10, advanced=True), False, now + 1.0)
+    node.supervisor.on_worker_state("a", ready_worker("a", 10, made_progress=True), False, now + 1.0)
     node.supervisor.on_exited("a", 10, 1, now + 1.0)
     due = node.supervisor.next_timer(connected=False)
     assert due is not None and due - now - 1.0 <= 1.5
@@ -191,7 +191,7 @@ def test_a_worker_that_ends_without_progress_is_started_a_bounded_number_of_time
 def test_a_worker_with_progress_is_started_again_as_often_as_it_ends():
     node, now = running(desired_job("a")), 1.0
     for incarnation in range(1, 3 * MAX_CRASHES_WITHOUT_PROGRESS):
-        node.supervisor.on_worker_state("a", ready_worker("a", incarnation, advanced=True), False, now)
+        node.supervisor.on_worker_state("a", ready_worker("a", incarnation, made_progress=True), False, now)
         node.supervisor.on_exited("a", incarnation, -9, now)
         node.take()
         now += 2.0

@@ -18,15 +18,15 @@ class Unordered:
         self._limit, self._sent = limit, 0
         self._flying: list[tuple[int, str]] = []
 
-    def echo(self, name: str, filler: int = 0) -> str:
+    def send_echo(self, name: str, padding_bytes: int = 0) -> str:
         self._sent += 1
-        if filler <= self._limit:
-            self._flying = sorted([*self._flying, (filler, f"{name}{self._sent}")])
+        if padding_bytes <= self._limit:
+            self._flying = sorted([*self._flying, (padding_bytes, f"{name}{self._sent}")])
         return f"{name}{self._sent}"
 
-    def hear(self, ids: set[str], until: set[str], at_most_s: float) -> dict[str, float]:
+    def wait_for_echoes(self, ids: set[str], required_ids: set[str], timeout_s: float) -> dict[str, float]:
         came: set[str] = set()
-        while self._flying and not until <= came:
+        while self._flying and not required_ids <= came:
             came.add(self._flying.pop(0)[1])
         return dict.fromkeys(came & ids, 0.0)
 

@@ -16,7 +16,7 @@ key = job_key(PRIMITIVES, bytes(32))
 for _ in range(3):
     if os.fork() == 0:
         sealer = Sealer(PRIMITIVES, "ada", "bulk~digits", 1)
-        sealer.use(key, "aes-gcm")
+        sealer.set_key(key, "aes-gcm")
         os.write(1, sealer.seal("fog/v1/main/d2d/hall/bob/ada/bulk~digits", bytes(16), 1)[-32:-16].hex().encode() + b" ")
         os._exit(0)
     os.wait()

@@ -31,12 +31,12 @@ class QueueingBus:
     queued_bytes = 0
     stats = LinkStats()
 
-    def queue(self, topic: str, payload: bytes, copy: bool) -> None:
+    def enqueue(self, topic: str, payload: bytes, copy: bool) -> None:
         self.queued_bytes += len(payload)
 
     def subscribe(self, *filters: str) -> None: ...
 
-    def flush(self, here: bool) -> None: ...
+    def flush(self, inline: bool) -> None: ...
 
     close = subscribe
 
@@ -86,10 +86,10 @@ def test_a_load_that_hangs_stalls_no_answer_and_a_run_that_hangs_loses_no_reques
         thread.start()
         pipe.receive(daemon)
         assert ask().result(0).reason == "not_ready"
-        deploy(1, "answering")
+        deploy(1, "active_version")
         assert trimmed.wait(LIMIT_S)
         monkeypatch.setattr(StandinSessions, "open", lambda *arguments: over.wait())
-        deploy(2, "loading")
+        deploy(2, "loading_version")
         assert ask().result(LIMIT_S).version == 1
         monkeypatch.setattr(ModelSession, "run", lambda *arguments: over.wait())
         waiting = ask()

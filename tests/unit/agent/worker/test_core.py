@@ -285,7 +285,7 @@ def test_a_save_that_is_written_again_is_no_lasting_work():
     """Otherwise a job whose tasks go back and crash, again and again, would have new workers for ever."""
     core = ready()
     (save,) = some(run_ops(core, 0.0), Persist)
-    core.on_checkpoint_written(0.0, replace(save, again=True), 0.25)
+    core.on_checkpoint_written(0.0, replace(save, is_rewrite=True), 0.25)
     assert not report(core, 1.0).made_progress
 
 

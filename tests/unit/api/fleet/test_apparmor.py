@@ -50,8 +50,8 @@ def server(root: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(services, "FOLDER", root / "etc/foglearn")
     monkeypatch.setattr(services, "check_machine", lambda folder: None)
     monkeypatch.setattr(services, "install_operator_files", lambda file: "")
-    for other in (services.agent, services.coordinator):
-        monkeypatch.setattr(other, "planned", lambda *arguments: {})
+    monkeypatch.setattr(services.agent, "plan_files", lambda *arguments: {})
+    monkeypatch.setattr(services.coordinator, "plan_service_files", lambda *arguments: {})
     return root
 
 

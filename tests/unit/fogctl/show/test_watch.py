@@ -63,7 +63,7 @@ def test_each_round_is_said_once_and_so_is_each_long_wait(capsys: pytest.Capture
 
 def test_who_ends_a_job_is_not_told_its_rounds_again(capsys: pytest.CaptureFixture[str]) -> None:
     known = status_of("running", 2)
-    end = watched(known, status_of("finished", 3, line="finished after 3 of 9 rounds"), known=known)
+    end = watched(known, status_of("finished", 3, line="finished after 3 of 9 rounds"), initial_status=known)
     assert [entry.round for entry in end.history] == [1, 2, 3]
     lines = capsys.readouterr().out.splitlines()
     assert [line.partition("  ")[0] for line in lines] == ["round 3/3", "finished after 3 of 9 rounds"]
@@ -150,7 +150,7 @@ def test_a_restarting_coordinator_is_waited_for_but_not_for_ever() -> None:
 def test_waiting_has_an_end_if_one_was_asked_for() -> None:
     times = iter(range(0, 1000, 4))
     with pytest.raises(TimedOut, match="digits-1 is still running after 10 s"):
-        watched(*[status_of("running", 1)] * 9, at_most_s=10.0, clock=lambda: float(next(times)))
+        watched(*[status_of("running", 1)] * 9, timeout_s=10.0, clock=lambda: float(next(times)))
 
 
 def test_how_a_job_ended_is_the_exit_code() -> None:

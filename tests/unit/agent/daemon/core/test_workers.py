@@ -192,7 +192,7 @@ def test_the_backoff_grows_to_a_minute_and_begins_anew_after_progress():
         now = retry
         core.on_timer(now)
     assert waits[0] <= 1.5 and waits[-1] >= 30.0 and all(1.0 <= wait <= BACKOFF_MAX_S for wait in waits)
-    core.on_worker_state("a", ready_worker("a", 11, advanced=True), False, now + 1.0)
+    core.on_worker_state("a", ready_worker("a", 11, made_progress=True), False, now + 1.0)
     core.on_worker_exited("a", 11, 1, now + 1.0)
     assert core.jobs["a"].retry_at - (now + 1.0) <= 1.5
 

@@ -40,7 +40,7 @@ def test_an_answer_echoes_the_request_and_names_the_classes(served, data, header
     ]
     answer = {"model_name": "pets", "model_version": "3", "outputs": outputs, **echoed}
     assert fetch(served.url, INFER_PATH, request_body(echoed, shape=[2, 2], data=data), headers) == (200, answer)
-    assert (served.last.id, served.last.deadline_s) == ("7", 0.25)
+    assert (served.last_request.id, served.last_request.deadline_s) == ("7", 0.25)
 
 
 def test_an_id_of_any_length_is_echoed_and_tells_retries_from_other_requests(served):
@@ -48,7 +48,7 @@ def test_an_id_of_any_length_is_echoed_and_tells_retries_from_other_requests(ser
     for name in ("ä" * 5000 + "1", "ä" * 5000 + "2", "ä" * 5000 + "1"):
         status, answer = fetch(served.url, INFER_PATH, request_body({"id": name}))
         assert (status, answer["id"]) == (200, name)
-        asked.append(served.last.id)
+        asked.append(served.last_request.id)
     assert asked[0] == asked[2] != asked[1] and len(asked[0]) <= 128
 
 
@@ -58,7 +58,7 @@ def test_the_class_alone_may_be_requested_of_a_version(served):
         "/v2/models/pets/versions/4/infer",
         request_body({"outputs": [{"name": "class"}], "parameters": {"timeout": 5000}}),
     )
-    assert (answer["model_version"], [each["data"] for each in answer["outputs"]], served.last.deadline_s) == (
+    assert (answer["model_version"], [each["data"] for each in answer["outputs"]], served.last_request.deadline_s) == (
         "4",
         [["bär"]],
         0.005,
@@ -158,7 +158,7 @@ def test_errors_are_counted_unless_the_task_has_or_they_answer_a_probe():
     with echo_server() as served:
         for content in (request_body(), request_body({"id": "refuse deadline"}), b"?", None):
             fetch(served.url, INFER_PATH, content)
-        served.offering = ServedVersions()
+        served.served_versions = ServedVersions()
         assert [
             fetch(served.url, f"/v2/{path}")[0] for path in ("health/live", "health/ready", "models/pets/ready", "x")
         ] == [200, 503, 503, 404]
@@ -172,7 +172,7 @@ def test_errors_are_counted_unless_the_task_has_or_they_answer_a_probe():
 
 
 def test_a_fault_is_logged_without_its_text(served, monkeypatch, caplog):
-    monkeypatch.setattr(served, "ask", lambda request, *_: int(request.id))
+    monkeypatch.setattr(served, "submit_request", lambda request, *_: int(request.id))
     assert fetch(served.url, INFER_PATH, request_body({"id": "secret"}))[0] == 500
     assert "ValueError" in caplog.text and "secret" not in caplog.text
 

@@ -77,7 +77,7 @@ def test_half_of_the_rows_are_the_least_sure_and_count_for_no_accuracy(tmp_path)
 
 def test_each_kind_of_feedback_gets_its_status(node, monkeypatch):
     threading.Thread(
-        target=lambda: [task() for task in iter(node.monitor._tasks.get, None)], daemon=True
+        target=lambda: [task() for task in iter(node.monitor._work_queue.get, None)], daemon=True
     ).start()  # no tick races with `answer`
 
     def sent(**body):
@@ -227,15 +227,15 @@ def test_both_versions_answer_the_held_out_rows_unless_that_is_withheld(tmp_path
     label_all(node)
     for version, run in {1: lambda x: [np.array([[1, 0, 0]])], 2: lambda x: [x[:, :3]]}.items():
         node.sessions[version] = SimpleNamespace(
-            signature=SIGNATURE, feed=lambda inputs: tensor_array(inputs[0]), run=run
+            signature=SIGNATURE, make_feed=lambda inputs: tensor_array(inputs[0]), run=run
         )
     node.deployment = Deployment(
         "m", *(Release(version, standin_version(b"").exports["float32"]) for version in (1, 2)), compare_on_labels=True
     )
-    while (state := node.state()).compared.pending:
+    while (state := node.state()).label_counts.pending:
         pass
     labels = [] if withhold else [row.label for row in node.store.rows("held_out")]
-    assert state.compared == LabelCounts(len(labels), labels.count("a"), 0, len(labels) - labels.count("a"))
+    assert state.label_counts == LabelCounts(len(labels), labels.count("a"), 0, len(labels) - labels.count("a"))
     assert (state.drift is None) == (state.capture.accuracy is None) == bool(withhold)
 
 
