@@ -22,7 +22,7 @@ from foglearn.fleet.broker import Broker
 from support.agents import FLEET, AgentProcess, FakeCoordinator, desired_job, is_alive, wait_for_exit
 
 
-def test_it_announces_itself_with_what_it_is(tmp_path, address, coordinator):
+def test_an_agent_announces_its_profile_presence_and_heartbeat(tmp_path, address, coordinator):
     keys = {"tier": "fog", "datasets": {"machines": "/srv/machines"}, "labels": {"room": "12"}}
     with AgentProcess(tmp_path / "a", address, **keys):
         announced = coordinator.receive(Announce)
@@ -41,7 +41,7 @@ def test_it_announces_itself_with_what_it_is(tmp_path, address, coordinator):
         )
 
 
-def test_it_opens_its_data_sets_and_says_what_they_hold(tmp_path, address, coordinator):
+def test_an_agent_announces_the_contents_of_its_data_sets(tmp_path, address, coordinator):
     (tmp_path / "pets.csv").write_text("a,b,label\n" + "1,2,cat\n2,3,dog\n" * 10)
     with AgentProcess(
         tmp_path / "a", address, datasets={"pets": str(tmp_path / "pets.csv"), "lost": str(tmp_path / "none")}
@@ -51,7 +51,7 @@ def test_it_opens_its_data_sets_and_says_what_they_hold(tmp_path, address, coord
     assert "not found in" in lost.problem
 
 
-def test_its_presence_is_retained_and_its_will_ends_it(coordinator, agent, address):
+def test_presence_is_retained_and_the_will_marks_a_killed_agent_offline(coordinator, agent, address):
     nonce = coordinator.receive(Announce).nonce
     coordinator.receive(Presence, lambda presence: presence.online)
     with FakeCoordinator(address) as late:
@@ -60,7 +60,7 @@ def test_its_presence_is_retained_and_its_will_ends_it(coordinator, agent, addre
         assert late.receive(Presence) == Presence("pi-1", nonce, False)
 
 
-def test_it_starts_what_is_wanted_and_stops_what_is_not(coordinator, agent):
+def test_an_agent_starts_desired_workers_and_stops_the_others(coordinator, agent):
     coordinator.receive(Announce)
     coordinator.send_desired("pi-1", desired_job("digits"))
     state = coordinator.wait_for_worker("digits", lambda state: state.phase == "ready")
@@ -95,7 +95,7 @@ def test_a_crash_shows_the_exit_code_and_the_last_line_of_its_log(coordinator, a
     assert (agent.state_dir / "logs" / "digits.log").read_text().splitlines()[0].endswith(" first line")
 
 
-def test_an_abort_shows_the_name_of_its_signal_and_the_last_words(coordinator, agent):
+def test_an_abort_reports_the_signal_and_the_last_log_line(coordinator, agent):
     coordinator.receive(Announce)
     coordinator.send_desired("pi-1", desired_job("digits", do="abort"))
     assert coordinator.wait_for_worker("digits", lambda state: state.phase == "exited").problems == (
@@ -103,7 +103,7 @@ def test_an_abort_shows_the_name_of_its_signal_and_the_last_words(coordinator, a
     )
 
 
-def test_a_worker_that_cannot_be_told_its_job_is_a_reason_not_a_wait(tmp_path, address, coordinator):
+def test_a_job_that_cannot_be_sent_to_its_worker_is_reported_as_a_problem(tmp_path, address, coordinator):
     with AgentProcess(tmp_path / "a", address, datasets={"machines": "/srv/\udcff"}):
         coordinator.receive(Announce)
         coordinator.send_desired("pi-1", desired_job("digits"))
@@ -113,7 +113,7 @@ def test_a_worker_that_cannot_be_told_its_job_is_a_reason_not_a_wait(tmp_path, a
         )
 
 
-def test_a_worker_that_speaks_nonsense_is_replaced(coordinator, agent):
+def test_a_worker_that_sends_an_invalid_message_is_replaced(coordinator, agent):
     coordinator.receive(Announce)
     coordinator.send_desired("pi-1", desired_job("digits", do="nonsense"))
     problem = coordinator.wait_for_worker("digits", lambda state: state.phase == "exited").problems[0]
@@ -122,15 +122,15 @@ def test_a_worker_that_speaks_nonsense_is_replaced(coordinator, agent):
     assert coordinator.wait_for_worker("digits", lambda state: state.phase == "ready").incarnation == 2
 
 
-def test_systemd_is_told_how_it_is(tmp_path, address, coordinator):
+def test_systemd_is_notified_of_readiness_status_watchdog_and_stopping(tmp_path, address, coordinator):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(tmp_path / "notify"))
         systemd.settimeout(15)
-        heard: list[str] = []
+        notifications: list[str] = []
 
         def wait_for(state: str) -> None:
-            while state not in heard:
-                heard.extend(systemd.recv(4096).decode().splitlines())
+            while state not in notifications:
+                notifications.extend(systemd.recv(4096).decode().splitlines())
 
         agent = AgentProcess(tmp_path / "a", address).start(
             NOTIFY_SOCKET=str(tmp_path / "notify"), WATCHDOG_USEC="300000"
@@ -138,13 +138,13 @@ def test_systemd_is_told_how_it_is(tmp_path, address, coordinator):
         with agent:
             wait_for("READY=1")
             wait_for("STATUS=connected, 0 worker(s), 0 job(s)")
-            heard.clear()
+            notifications.clear()
             wait_for("WATCHDOG=1")
             agent.terminate()
             wait_for("STOPPING=1")
 
 
-def test_a_program_that_is_not_there_is_a_reason_not_an_end(tmp_path, address, coordinator):
+def test_a_missing_spawner_is_reported_and_does_not_end_the_agent(tmp_path, address, coordinator):
     with AgentProcess(tmp_path / "a", address, spawner=str(tmp_path / "nobody.sock"), worker_command=None):
         coordinator.receive(Announce)
         coordinator.send_desired("pi-1", desired_job("digits"))
@@ -176,7 +176,7 @@ def test_an_agent_that_comes_back_does_not_reuse_an_incarnation(tmp_path, addres
         assert coordinator.wait_for_worker("digits", lambda state: state.phase == "ready").incarnation == 2
 
 
-def test_sigterm_without_work_ends_in_order(coordinator, agent):
+def test_sigterm_shuts_an_idle_agent_down_cleanly(coordinator, agent):
     nonce = coordinator.receive(Announce).nonce
     coordinator.receive(Presence, lambda presence: presence.online)
     agent.terminate()
@@ -198,7 +198,7 @@ def test_sigterm_with_work_waits_for_the_release(coordinator, agent):
     assert wait_for_exit(pid)
 
 
-def test_a_deaf_worker_is_killed_when_its_time_is_up(tmp_path, address, coordinator):
+def test_an_unresponsive_worker_is_killed_after_the_stop_timeout(tmp_path, address, coordinator):
     with AgentProcess(tmp_path / "a", address, stop_s=0.5):
         coordinator.receive(Announce)
         coordinator.send_desired("pi-1", desired_job("digits", do="deaf"))
@@ -220,7 +220,7 @@ def test_a_frozen_worker_does_not_freeze_its_daemon(coordinator, agent):
     assert coordinator.wait_for_worker("digits", lambda state: state.view == 41)
 
 
-def test_it_comes_back_after_the_broker_did(tmp_path, broker, address, agent):
+def test_an_agent_reconnects_after_a_broker_restart_and_keeps_its_worker(tmp_path, broker, address, agent):
     with FakeCoordinator(address) as coordinator:
         nonce = coordinator.receive(Announce).nonce
         coordinator.send_desired("pi-1", desired_job("digits"))
@@ -236,7 +236,7 @@ def test_it_comes_back_after_the_broker_did(tmp_path, broker, address, agent):
         assert coordinator.wait_for_worker("digits", lambda state: state.phase == "ready").gauges["pid"] == pid
 
 
-def test_it_starts_before_its_broker(tmp_path, broker, address):
+def test_an_agent_that_starts_before_its_broker_connects_later(tmp_path, broker, address):
     broker.kill()
     second = tmp_path / "second.log"
     with (
@@ -249,7 +249,7 @@ def test_it_starts_before_its_broker(tmp_path, broker, address):
         assert agent.wait() == 0
 
 
-def test_a_stale_will_is_answered(coordinator, agent):
+def test_an_agent_republishes_its_presence_after_a_stale_will(coordinator, agent):
     nonce = coordinator.receive(Announce).nonce
     coordinator.receive(Presence, lambda presence: presence.online)
     stale = messages.encode(Presence("pi-1", "a-former-connection", online=False))
@@ -257,7 +257,7 @@ def test_a_stale_will_is_answered(coordinator, agent):
     assert coordinator.receive(Presence, lambda presence: presence.online).nonce == nonce
 
 
-def test_nonsense_is_counted_and_dropped(coordinator, agent):
+def test_malformed_oversized_and_forged_messages_are_counted_and_dropped(coordinator, agent):
     coordinator.receive(Announce)
     inbox = topics.from_coordinator(FLEET, "home", "pi-1")
     coordinator.bus.publish(inbox, b"\xff\x00nonsense", qos=1)

@@ -35,11 +35,11 @@ def test_a_wrong_configuration_is_one_line_and_exit_2(tmp_path):
 def test_a_wrong_command_line_is_one_line_and_exit_2(arguments):
     result = command(*arguments)
     assert result.returncode == 2 and result.stderr.count("\n") == 1 and "--help" in result.stderr
-    told = json.loads(command(*arguments, "--json").stdout)
-    assert (told["status"], told["error"]["exit_code"]) == ("error", 2)
+    envelope = json.loads(command(*arguments, "--json").stdout)
+    assert (envelope["status"], envelope["error"]["exit_code"]) == ("error", 2)
 
 
-def test_check_says_what_is_right_and_what_is_not(tmp_path, address, broker):
+def test_check_reports_data_weights_policy_and_broker_problems(tmp_path, address, broker):
     front = tmp_path / "front.safetensors"
     agent = AgentProcess(
         tmp_path / "a", address, datasets={"machines": str(tmp_path / "none")}, weights={"front": str(front)}

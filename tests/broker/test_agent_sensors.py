@@ -63,7 +63,7 @@ def relink(path: Path, target: Path) -> None:
     path.with_name("new").replace(path)
 
 
-def test_an_orin_works_and_leaves_whatever_its_sensors_do(tmp_path, address, coordinator):
+def test_an_agent_on_an_orin_runs_and_exits_despite_failing_sensors(tmp_path, address, coordinator):
     zones = {
         f"sys/class/thermal/thermal_zone{zone}/{name}": value
         for zone in range(5)
@@ -88,8 +88,10 @@ def test_an_orin_works_and_leaves_whatever_its_sensors_do(tmp_path, address, coo
         relink(root / CURRENT, root / "never-answers")
         relink(root / "sys/class/thermal/thermal_zone4/temp", root / "never-answers")
         profile = coordinator.receive(Announce, lambda announce: len(announce.profile.warnings) == 3).profile
-        fall = "modelled, because the sensor ina3221 cannot be read (no answer within 5 s); see `fogctl docs energy`"
-        assert profile.energy_source == "modelled" and f"energy is {fall}" in profile.warnings
+        fallback = (
+            "modelled, because the sensor ina3221 cannot be read (no answer within 5 s); see `fogctl docs energy`"
+        )
+        assert profile.energy_source == "modelled" and f"energy is {fallback}" in profile.warnings
         coordinator.send_desired("pi-1", desired_job("digits"))
         pid = int(coordinator.wait_for_worker("digits", lambda state: state.phase == "ready").gauges["pid"])
         assert coordinator.receive(Heartbeat).energy_j["modelled"] > 0
@@ -99,18 +101,18 @@ def test_an_orin_works_and_leaves_whatever_its_sensors_do(tmp_path, address, coo
             command, capture_output=True, check=True, timeout=120, env=os.environ | {"LD_PRELOAD": drivers}
         )
         found = json.loads(checked.stdout)["data"]
-        assert found["energy"] == fall and set(found["sensors"].split("; ")) == set(profile.warnings) - {
-            f"energy is {fall}"
+        assert found["energy"] == fallback and set(found["sensors"].split("; ")) == set(profile.warnings) - {
+            f"energy is {fallback}"
         }
 
         coordinator.send_desired("pi-1")
         assert wait_for_exit(pid)
         agent.terminate()
         assert agent.wait() == 0
-    assert f"WARNING agent pi-1: energy is {fall}" in agent.log.read_text()
+    assert f"WARNING agent pi-1: energy is {fallback}" in agent.log.read_text()
 
 
-def test_a_pi_5_that_may_not_open_its_pmic_says_so(tmp_path, address, coordinator):
+def test_a_pi_5_that_cannot_open_its_pmic_warns_and_models_its_energy(tmp_path, address, coordinator):
     files = {
         "sys/firmware/devicetree/base/compatible": "raspberrypi,5-model-b\0brcm,bcm2712",
         "sys/class/none": "",
@@ -140,22 +142,22 @@ def nvml(folder: Path, energy: str) -> Nvml | None:
     return Nvml.detect(EnergyConfig(reader="nvml"), Path("/"), compiled(source, folder / "nvml.so"))
 
 
-def test_a_card_without_figures_is_not_found(tmp_path):
+def test_a_gpu_without_energy_or_power_readings_is_not_detected(tmp_path):
     assert nvml(tmp_path, "return 3;") is None  # NVML_ERROR_NOT_SUPPORTED, as on an Orin
 
 
 @pytest.mark.parametrize(
-    ("fault", "why"), [("raise(SIGSEGV);", "crashes"), ("{ if (alarm(0)) alarm(1); for (;;) pause(); }", "hangs")]
+    ("fault", "symptom"), [("raise(SIGSEGV);", "crashes"), ("{ if (alarm(0)) alarm(1); for (;;) pause(); }", "hangs")]
 )
-def test_nvidias_library_ends_only_its_own_process(tmp_path, fault, why):
+def test_a_crash_or_hang_of_nvidias_library_ends_only_its_child_process(tmp_path, fault, symptom):
     """The hanging library brings the child's alarm forward."""
     broken = tmp_path / "broken"
     energy = f'write(1, "noise\\n", 6); if (!access("{broken}", F_OK)) {fault}'
     cards = nvml(tmp_path, energy)
     assert cards.read_joules(0.0) == 0.0 and cards.period_s == 30.0
     broken.touch()
-    assert cards.read_joules(1.0) is None and cards.failure_reason == f"NVIDIA's library {why}"
-    with pytest.raises(NoReading, match=why):
+    assert cards.read_joules(1.0) is None and cards.failure_reason == f"NVIDIA's library {symptom}"
+    with pytest.raises(NoReading, match=symptom):
         nvml(tmp_path, energy)
     broken.unlink()
     assert [cards.read_joules(2.0) for _ in range(RETRY_EVERY + 1)][-1] == 0.0

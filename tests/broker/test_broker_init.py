@@ -1,4 +1,4 @@
-"""`fogctl broker init` on a real mosquitto: its users get in, others do not, and each writes and reads only what is its own."""
+"""`fogctl broker init` on a real mosquitto: only its users can connect, and each can use only its own topics."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_every_member_gets_in_with_its_own_file(lan: Path) -> None:
             assert isinstance(someone.connect(), Connected), member.name
 
 
-def test_a_wrong_password_and_no_password_do_not(lan: Path) -> None:
+def test_a_wrong_or_missing_password_is_refused(lan: Path) -> None:
     with Someone(lan, "device-cam-1.yaml", password="guess") as someone:
         event = someone.connect()
         assert isinstance(event, Disconnected)
@@ -126,7 +126,7 @@ def test_a_wrong_password_and_no_password_do_not(lan: Path) -> None:
         pass
 
 
-def test_a_node_hears_its_inbox_and_casts_and_nothing_else(lan: Path) -> None:
+def test_a_node_receives_only_its_inbox_and_broadcasts(lan: Path) -> None:
     with (
         Someone(lan, "agent-pi-1.yaml") as pi_1,
         Someone(lan, "agent-pi-2.yaml") as pi_2,
@@ -136,14 +136,14 @@ def test_a_node_hears_its_inbox_and_casts_and_nothing_else(lan: Path) -> None:
         assert isinstance(pi_2.connect(*topics.inbox_filters("main", "home", "pi-2", "ctl")), Connected)
         assert isinstance(cloud.connect(), Connected)
         to_pi_2 = topics.inbox("main", "home", "pi-2", "cloud-1", "cloud", "ctl")
-        cast = topics.BROADCAST.format(
+        broadcast = topics.BROADCAST.format(
             fleet="main", scope="all", group="digits-1~trainer", sender="cloud-1", kind="bulk~digits-1"
         )
         own = topics.inbox("main", "home", "pi-1", "cloud-1", "cloud", "ctl")
-        for topic in (to_pi_2, cast, own):
+        for topic in (to_pi_2, broadcast, own):
             cloud.publish(topic)
         assert pi_2.heard_until(to_pi_2) == [to_pi_2]
-        assert pi_1.heard_until(own) == [cast, own]
+        assert pi_1.heard_until(own) == [broadcast, own]
 
 
 def test_a_file_reaches_only_the_node_that_it_is_sent_to(lan: Path) -> None:
@@ -157,12 +157,12 @@ def test_a_file_reaches_only_the_node_that_it_is_sent_to(lan: Path) -> None:
         ]
         for site, user, kind in peers:
             node.publish(query := topics.to_coordinator("main", user, kind))
-            coordinator.publish(piece := topics.from_coordinator("main", site, user, kind))
+            coordinator.publish(chunk := topics.from_coordinator("main", site, user, kind))
         assert coordinator.heard_until(query) == [query]
-        assert node.heard_until(piece) == [piece]
+        assert node.heard_until(chunk) == [chunk]
 
 
-def test_nobody_writes_in_anothers_name(lan: Path) -> None:
+def test_a_node_cannot_publish_under_another_name(lan: Path) -> None:
     with Someone(lan, "agent-pi-1.yaml") as victim, Someone(lan, "agent-pi-2.yaml") as liar:
         assert isinstance(
             victim.connect(*topics.inbox_filters("main", "home", "pi-1", "ctl"), topics.BROADCAST.filter(fleet="main")),
@@ -184,7 +184,7 @@ def test_nobody_writes_in_anothers_name(lan: Path) -> None:
         assert victim.heard_until(honest) == [honest]
 
 
-def test_the_coordinator_hears_presence_and_operators_and_no_node_asks(lan: Path) -> None:
+def test_only_operators_send_requests_and_only_a_node_sets_its_presence(lan: Path) -> None:
     with (
         Someone(lan, "coordinator.yaml") as coordinator,
         Someone(lan, "agent-pi-1.yaml") as node,
@@ -206,13 +206,13 @@ def test_the_coordinator_hears_presence_and_operators_and_no_node_asks(lan: Path
         node.publish(mine)
         node.publish(heartbeat)
         assert coordinator.heard_until(heartbeat) == [mine, heartbeat]
-        asked = topics.REQUEST.format(fleet="main", sender="operator", kind="request~1")
+        request = topics.REQUEST.format(fleet="main", sender="operator", kind="request~1")
         operator.publish(topics.PRESENCE.format(fleet="main", node="pi-1"))
-        operator.publish(asked)
-        assert coordinator.heard_until(asked) == [asked]
+        operator.publish(request)
+        assert coordinator.heard_until(request) == [request]
 
 
-def test_a_device_asks_as_itself_and_hears_only_its_replies(lan: Path) -> None:
+def test_a_device_sends_requests_as_itself_and_receives_only_its_replies(lan: Path) -> None:
     with (
         Someone(lan, "device-cam-1.yaml") as device,
         Someone(lan, "agent-pi-1.yaml") as node,
@@ -220,27 +220,27 @@ def test_a_device_asks_as_itself_and_hears_only_its_replies(lan: Path) -> None:
     ):
         for someone in (device, node, coordinator):
             assert isinstance(someone.connect("fog/v1/main/#"), Connected)
-        cast = topics.BROADCAST.format(
+        broadcast = topics.BROADCAST.format(
             fleet="main", scope="all", group="digits~trainer", sender="pi-1", kind="bulk~digits"
         )
-        asked, answered = "fog/v1/main/d2d/home/pi-1/cam-1/infer~m", "fog/v1/main/d2d/home/cam-1/pi-1/answer~m"
-        barred = [
+        request, reply = "fog/v1/main/d2d/home/pi-1/cam-1/infer~m", "fog/v1/main/d2d/home/cam-1/pi-1/answer~m"
+        blocked = [
             topics.to_coordinator("main", "cam-1"),
             topics.PRESENCE.format(fleet="main", node="cam-1"),
-            cast.replace("pi-1", "cam-1"),
+            broadcast.replace("pi-1", "cam-1"),
         ]
-        for topic in (*barred, asked.replace("cam-1", "cam-2"), asked):
+        for topic in (*blocked, request.replace("cam-1", "cam-2"), request):
             device.publish(topic)
-        assert node.heard_until(asked) == [asked]
+        assert node.heard_until(request) == [request]
         for topic in (
-            cast,
-            answered.replace("cam-1", "cam-2"),
-            answered,
+            broadcast,
+            reply.replace("cam-1", "cam-2"),
+            reply,
             beat := topics.to_coordinator("main", "pi-1"),
         ):
             node.publish(topic)
-        assert device.heard_until(answered) == [answered]
-        assert coordinator.heard_until(beat) == [cast, beat]
+        assert device.heard_until(reply) == [reply]
+        assert coordinator.heard_until(beat) == [broadcast, beat]
 
 
 def test_a_later_run_keeps_a_device_a_device(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -300,7 +300,7 @@ def test_a_second_run_adds_users_and_changes_no_key(tmp_path: Path) -> None:
                 assert isinstance(someone.connect(), Connected)
 
 
-def test_files_are_their_owners_alone_and_are_good_configurations(tmp_path: Path) -> None:
+def test_generated_files_are_private_and_load_as_configurations(tmp_path: Path) -> None:
     folder = _open_folder(tmp_path) / "lan"
     write_fleet_folder(folder, "0.0.0.0", "lab", MEMBERS)
     for path in folder.rglob("*"):
@@ -370,8 +370,8 @@ def test_a_folder_of_an_earlier_version_stays_as_open_as_it_was(
         == 0
     )
     assert file.read_text() == old
-    told = capsys.readouterr().out
-    missing = yaml.safe_load(told[told.index("\nnodes:") :])
+    output = capsys.readouterr().out
+    missing = yaml.safe_load(output[output.index("\nnodes:") :])
     assert sorted(missing["nodes"]) == ["cam-1", "cloud-1", "pi-1", "pi-2", "pi-3"] and missing["operators"] == {
         "operator": "admin"
     }
@@ -379,7 +379,7 @@ def test_a_folder_of_an_earlier_version_stays_as_open_as_it_was(
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected"),
     [
         (["--node", "Pi.1"], "--node 'Pi.1' is not allowed"),
         (["--node", "pi-1:moon"], "tier 'moon' is not one of thing, edge, fog, cloud"),
@@ -390,16 +390,16 @@ def test_a_folder_of_an_earlier_version_stays_as_open_as_it_was(
     ],
 )
 def test_bad_names_write_nothing(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], said: str
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], expected: str
 ) -> None:
     folder = _open_folder(tmp_path) / "lan"
     code = fogctl.run(["broker", "init", "--listen", "127.0.0.1", "--out", str(folder), *arguments])
     assert code == 2
-    assert said in capsys.readouterr().err
+    assert expected in capsys.readouterr().err
     assert not folder.exists()
 
 
-def test_it_prints_a_line_for_every_machine(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_broker_init_prints_the_commands_for_every_machine(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = _open_folder(tmp_path) / "lan"
     assert (
         fogctl.run(["broker", "init", "--listen", "10.0.0.5:1884", "--out", str(folder), "--node", "pi-1:thing:hall"])
@@ -429,7 +429,7 @@ def test_mosquitto_passwd_and_we_write_the_same_format(tmp_path: Path) -> None:
     assert mosquitto.hash_password("a password", base64.b64decode(salt)) == line
 
 
-def test_root_is_told_of_a_folder_that_mosquitto_cannot_enter(
+def test_init_as_root_refuses_a_folder_that_mosquitto_cannot_enter(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     if os.geteuid() != 0:
@@ -501,15 +501,15 @@ def test_a_site_is_bridged_with_the_files_of_its_folder(tmp_path: Path) -> None:
         Someone(folder, "agent-pi-1.yaml", host="127.0.0.3", port=site) as node,
         Someone(folder, "device-cam-1.yaml", host="127.0.0.3", port=site + 1) as device,
     ):
-        presence, told = (
+        presence, command = (
             topics.PRESENCE.format(fleet="main", node="pi-1"),
             topics.from_coordinator("main", "home", "pi-1"),
         )
-        assert coordinator.connect(presence).refused == node.connect(told).refused == device.connect().refused == ()
+        assert coordinator.connect(presence).refused == node.connect(command).refused == device.connect().refused == ()
         node.bus.publish(presence, b"x", qos=1, retain=True)
         assert coordinator.heard_until(presence) == [presence]
-        coordinator.publish(told)
-        assert node.heard_until(told) == [told]
+        coordinator.publish(command)
+        assert node.heard_until(command) == [command]
 
 
 class Manager(Someone):
@@ -531,34 +531,34 @@ class Manager(Someone):
         assert self.users.next_timer() is None
 
 
-def test_a_guest_has_its_own_two_topics_until_it_is_dismissed(lan: Path) -> None:
-    asked, answered = (
+def test_a_temporary_user_has_only_its_two_topics_until_it_is_removed(lan: Path) -> None:
+    request, reply = (
         topics.to_coordinator("main", "guest", "enrol"),
         topics.from_coordinator("main", "cloud", "guest", "enrol"),
     )
-    cast = topics.BROADCAST.format(fleet="main", scope="all", group="g", sender="coordinator", kind="k")
+    broadcast = topics.BROADCAST.format(fleet="main", scope="all", group="g", sender="coordinator", kind="k")
     access = {"username": "guest", "password": "secret"}
     with (
         Manager(lan) as manager,
         Someone(lan, "coordinator.yaml") as coordinator,
         Someone(lan, "device-cam-1.yaml", **access) as guest,
     ):
-        manager.users.add_temporary_user("guest", TemporaryUser("secret", (asked,), (answered,)))
+        manager.users.add_temporary_user("guest", TemporaryUser("secret", (request,), (reply,)))
         assert not manager.users.is_confirmed("guest")
         manager.settle()
         assert manager.users.is_confirmed("guest")
         coordinator.connect("fog/#")
-        assert guest.connect(answered, "#", cast, RESPONSE_TOPIC).refused == ("#", cast, RESPONSE_TOPIC)
+        assert guest.connect(reply, "#", broadcast, RESPONSE_TOPIC).refused == ("#", broadcast, RESPONSE_TOPIC)
         for topic in (
             topics.to_coordinator("main", "guest"),
             topics.PRESENCE.format(fleet="main", node="guest"),
-            asked,
+            request,
         ):
             guest.publish(topic)
-        assert coordinator.heard_until(asked) == [asked]
-        for topic in (cast, answered):
+        assert coordinator.heard_until(request) == [request]
+        for topic in (broadcast, reply):
             coordinator.publish(topic)
-        assert guest.heard_until(answered) == [answered]
+        assert guest.heard_until(reply) == [reply]
         with Manager(lan) as restarted:  # it invites nobody
             restarted.settle()
         assert isinstance(guest.events.get(timeout=10), Disconnected)
@@ -566,7 +566,7 @@ def test_a_guest_has_its_own_two_topics_until_it_is_dismissed(lan: Path) -> None
         assert again.connect().refused is True
 
 
-def test_a_user_with_a_password_does_not_take_an_access_list_for_a_bar(lan: Path) -> None:
+def test_a_password_user_does_not_mistake_a_refused_subscription_for_a_block(lan: Path) -> None:
     with Manager(lan) as manager, Someone(lan, "device-cam-1.yaml", username="guest", password="secret") as guest:
         manager.users.add_temporary_user("guest", TemporaryUser("secret", (), ()))
         manager.settle()
@@ -588,26 +588,26 @@ def test_a_node_that_is_refused_every_subscription_tries_again(lan: Path, monkey
 
 
 @pytest.mark.parametrize(("file", "user"), [("agent-pi-2.yaml", "pi-2"), ("device-cam-1.yaml", "cam-1")])
-def test_a_barred_user_is_kicked_and_has_no_topic_until_the_bar_is_lifted(lan: Path, file: str, user: str) -> None:
-    inbox, said = (
+def test_a_blocked_user_is_disconnected_and_has_no_topic_until_unblocked(lan: Path, file: str, user: str) -> None:
+    inbox, from_user = (
         topics.from_coordinator("main", "home", user),
         topics.inbox("main", "home", "pi-1", user, "home", "ctl"),
     )
-    own = said.replace(user, "pi-1")
-    with Manager(lan) as manager, Someone(lan, file) as barred, Someone(lan, "agent-pi-1.yaml") as node:
-        assert barred.connect(inbox).refused == node.connect(said, own).refused == ()
-        barred.bus.publish(COMMAND_TOPIC, b'{"commands": [{"command": "createClient", "username": "intruder"}]}')
+    own = from_user.replace(user, "pi-1")
+    with Manager(lan) as manager, Someone(lan, file) as blocked, Someone(lan, "agent-pi-1.yaml") as node:
+        assert blocked.connect(inbox).refused == node.connect(from_user, own).refused == ()
+        blocked.bus.publish(COMMAND_TOPIC, b'{"commands": [{"command": "createClient", "username": "intruder"}]}')
         manager.users.block(user)
         manager.settle()
-        assert isinstance(barred.events.get(timeout=10), Disconnected)
+        assert isinstance(blocked.events.get(timeout=10), Disconnected)
         assert "intruder" not in manager.users._broker_markers
-    with Manager(lan) as manager, Someone(lan, file) as barred, Someone(lan, "agent-pi-1.yaml") as node:
+    with Manager(lan) as manager, Someone(lan, file) as blocked, Someone(lan, "agent-pi-1.yaml") as node:
         manager.settle()  # a coordinator without its journal lifts no bar
-        node.connect(said, own)
-        event = barred.connect(inbox)
+        node.connect(from_user, own)
+        event = blocked.connect(inbox)
         assert event.refused is True if user == "cam-1" else event.refused == (inbox,)
-        barred.publish(said)
-        barred.bus.close()
+        blocked.publish(from_user)
+        blocked.bus.close()
         node.publish(own)
         assert node.heard_until(own) == [own]
         manager.users.remove(user)

@@ -30,7 +30,7 @@ def kind(request: pytest.FixtureRequest) -> BrokerKind:
     return request.param
 
 
-def test_it_ends_with_its_parent_however_that_dies(kind: BrokerKind) -> None:
+def test_a_broker_ends_when_its_parent_is_killed(kind: BrokerKind) -> None:
     program = f"from foglearn.fleet.broker import Broker; b = Broker.start({kind!r}); print(b.pid, flush=True); input()"
     parent = subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     assert parent.stdout is not None
@@ -42,7 +42,7 @@ def test_it_ends_with_its_parent_however_that_dies(kind: BrokerKind) -> None:
     assert not alive
 
 
-def test_it_outlives_the_thread_that_started_it(kind: BrokerKind) -> None:
+def test_a_broker_outlives_the_thread_that_started_it(kind: BrokerKind) -> None:
     started: list[Broker] = []
     thread = threading.Thread(target=lambda: started.append(Broker.start(kind)))
     thread.start()
@@ -52,7 +52,7 @@ def test_it_outlives_the_thread_that_started_it(kind: BrokerKind) -> None:
     assert not broker.running
 
 
-def test_stop_may_be_called_often_and_ends_a_frozen_one(kind: BrokerKind) -> None:
+def test_stop_is_idempotent_and_ends_a_frozen_broker(kind: BrokerKind) -> None:
     broker = Broker.start(kind)
     psutil.Process(broker.pid).suspend()
     broker.stop()
@@ -60,7 +60,9 @@ def test_stop_may_be_called_often_and_ends_a_frozen_one(kind: BrokerKind) -> Non
     assert not broker.running
 
 
-def test_a_port_that_was_taken_meanwhile_is_tried_elsewhere(kind: BrokerKind, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_another_port_is_tried_when_the_chosen_one_was_taken_meanwhile(
+    kind: BrokerKind, monkeypatch: pytest.MonkeyPatch
+) -> None:
     free = broker_module.free_port
     with socket.create_server(("127.0.0.1", 0)) as taken:
         ports = iter([taken.getsockname()[1]])
@@ -83,7 +85,7 @@ def test_a_wrong_configuration_is_not_tried_for_ever(tmp_path: Path) -> None:
         Broker.start("mosquitto", config="no_such_option 1", log=tmp_path / "log")
 
 
-def test_without_mosquitto_the_embedded_one_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_mosquitto_the_embedded_broker_is_chosen(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("amqtt")
     monkeypatch.setattr(shutil, "which", lambda *args, **options: None)
     assert find_broker() == "embedded"

@@ -34,7 +34,7 @@ from support.stand_ins import SPEC, FakeNode
 from support.wire_agents import WireAgent
 
 FLEET = "main"
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 
 
 class Scene:
@@ -70,26 +70,26 @@ class Scene:
             self.agents[node.name] = WireAgent(self.address, node)
 
     def client(self) -> Client:
-        return Client(Settings(FLEET, "operator", self.address), timeout_s=PATIENCE_S)
+        return Client(Settings(FLEET, "operator", self.address), timeout_s=TIMEOUT_S)
 
-    def ask(self, verb: str, **arguments: Any) -> dict[str, Any]:
+    def ask(self, command: str, **arguments: Any) -> dict[str, Any]:
         with self.client() as client:
-            return client.request(verb, **arguments)
+            return client.request(command, **arguments)
 
     def until(
-        self, good: Callable[[dict[str, Any]], bool], verb: str = "job.status", **arguments: Any
+        self, condition: Callable[[dict[str, Any]], bool], command: str = "job.status", **arguments: Any
     ) -> dict[str, Any]:
         """The answer, once it is good."""
-        end, body = time.monotonic() + PATIENCE_S, {}
+        end, body = time.monotonic() + TIMEOUT_S, {}
         with self.client() as client:
             while time.monotonic() < end:
                 for agent in self.agents.values():
                     agent.pump()
-                body = client.request(verb, **arguments)
-                if good(body):
+                body = client.request(command, **arguments)
+                if condition(body):
                     return body
         raise AssertionError(
-            f"not within {PATIENCE_S:g} s; last: {body}; log: {(self.folder / 'coordinator.log').read_text()[-2000:]}"
+            f"not within {TIMEOUT_S:g} s; last: {body}; log: {(self.folder / 'coordinator.log').read_text()[-2000:]}"
         )
 
     def running(self) -> dict[str, Any]:
@@ -115,7 +115,7 @@ def scene(broker: Any, tmp_path: Path) -> Iterator[Scene]:
         scene.close()
 
 
-def result_letter(
+def result_message(
     scene: Scene, content: bytes, digest: str, node: str = "cloud-1", task: str = "server"
 ) -> tuple[Endpoint, MemoryBlobs, MessageContent]:
     blobs = MemoryBlobs()
@@ -135,7 +135,7 @@ def result_letter(
 
 def exchange(bus: MqttBus, events: queue.SimpleQueue[BusEvent], endpoint: Endpoint, done: Callable[[Any], bool]) -> Any:
     """Run an endpoint over a bus until one of its outputs is the one."""
-    end = time.monotonic() + PATIENCE_S
+    end = time.monotonic() + TIMEOUT_S
     while time.monotonic() < end:
         for output in endpoint.take():
             if isinstance(output, PublishFrame):
@@ -150,12 +150,12 @@ def exchange(bus: MqttBus, events: queue.SimpleQueue[BusEvent], endpoint: Endpoi
     raise AssertionError("the letter did not arrive")
 
 
-def line(scene: Scene, user: str, filters: list[str]) -> tuple[MqttBus, queue.SimpleQueue[BusEvent]]:
+def connect_bus(scene: Scene, user: str, filters: list[str]) -> tuple[MqttBus, queue.SimpleQueue[BusEvent]]:
     events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
     bus = MqttBus(scene.address, f"{user}_bulk", events.put)
     bus.subscribe(*filters)
     bus.start()
-    while not isinstance(events.get(timeout=PATIENCE_S), Connected):
+    while not isinstance(events.get(timeout=TIMEOUT_S), Connected):
         pass
     return bus, events
 
@@ -194,7 +194,7 @@ def test_kill_9_of_the_coordinator_changes_nothing_for_the_job(scene: Scene):
 
 
 @pytest.mark.slow
-def test_a_will_makes_a_task_leave(scene: Scene):
+def test_a_nodes_will_marks_its_task_as_gone_until_the_node_returns(scene: Scene):
     scene.ask("job.submit", spec=SPEC)
     view = scene.running()["view"]
     scene.agents["pi-2"].node.up = False
@@ -210,7 +210,7 @@ def test_a_will_makes_a_task_leave(scene: Scene):
     assert scene.running()["view"] > body["view"]
 
 
-def test_sigterm_ends_it_in_order(scene: Scene):
+def test_sigterm_shuts_the_coordinator_down_cleanly(scene: Scene):
     assert scene.stop(signal.SIGTERM) == 0
 
 
@@ -245,8 +245,8 @@ def finish(scene: Scene, content: bytes) -> str:
     from blake3 import blake3
 
     digest = blake3(content).hexdigest()
-    endpoint, _, message = result_letter(scene, content, digest)
-    bus, events = line(scene, "cloud-1", topics.inbox_filters(FLEET, "cloud", "cloud-1", "bulk~digits"))
+    endpoint, _, message = result_message(scene, content, digest)
+    bus, events = connect_bus(scene, "cloud-1", topics.inbox_filters(FLEET, "cloud", "cloud-1", "bulk~digits"))
     endpoint.connected(time.monotonic())
     endpoint.send(time.monotonic(), Address("coordinator", "cloud", "cloud", "bulk~digits"), message, "result")
     exchange(bus, events, endpoint, lambda output: isinstance(output, MessageAcked))
@@ -275,7 +275,7 @@ def test_the_result_is_stored_and_can_be_fetched(scene: Scene):
 def test_bad_messages_are_dropped_and_the_job_goes_on(scene: Scene):
     scene.ask("job.submit", spec=SPEC)
     view = scene.running()["view"]
-    bus, _ = line(scene, "mallory", [])
+    bus, _ = connect_bus(scene, "mallory", [])
     inbox = topics.to_coordinator(FLEET, "mallory")
     cloud = scene.agents["cloud-1"].node
     for payload in (

@@ -1,4 +1,4 @@
-"""More than is comfortable: a whole fleet that comes back at once."""
+"""A large fleet that reconnects all at once."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from support.agent_swarm import AgentSwarm
 from support.broker import require_program
 
 SIZE = 200
-PATIENCE_S = 180.0
+TIMEOUT_S = 180.0
 """Reached only when a test fails. Measured: 25 s for both gatherings at a load of 10 on two cores."""
 
 
@@ -27,18 +27,18 @@ def online(client: Client) -> int:
 
 
 @pytest.mark.slow
-def test_two_hundred_agents_come_back_after_a_broker_restart_and_not_in_step(tmp_path: Path):
+def test_two_hundred_agents_reconnect_at_staggered_times_after_a_broker_restart(tmp_path: Path):
     require_program("mosquitto", find_mosquitto())
     with (
         LocalFleet(tmp_path, 0, broker="mosquitto", backend="standin", start_agents=False) as fleet,
         fleet.client(timeout_s=2.0) as client,
         AgentSwarm(fleet.broker_config, fleet.fleet, SIZE) as crowd,
     ):
-        crowd.run(lambda: online(client) == SIZE, PATIENCE_S)
+        crowd.run(lambda: online(client) == SIZE, TIMEOUT_S)
         for member in crowd.members:
             member.announced_at.clear()
         fleet.restart_broker()
-        crowd.run(lambda: all(member.announced_at for member in crowd.members) and online(client) == SIZE, PATIENCE_S)
+        crowd.run(lambda: all(member.announced_at for member in crowd.members) and online(client) == SIZE, TIMEOUT_S)
         known = {node["node"] for node in client.request("node.list")["nodes"]}
     assert known == {member.node for member in crowd.members}
     first = [member.announced_at[0] for member in crowd.members]

@@ -56,7 +56,7 @@ class Fleet:
         (folder / "passwords").write_text(f"cam-1:{hash_password(SECRET)}\n")
         (folder / "acl").write_text((DEPLOY / "acl").read_text() + acl)
         own = {
-            "broker": self.identities.issue("broker", "broker", ["127.0.0.1", own_address()]),
+            "broker": self.identities.issue("broker", "broker", ["127.0.0.1", second_address()]),
             "bridge": self.identities.issue("bridge_hall", "bridge"),
         }
         for name, files in own.items():
@@ -69,7 +69,7 @@ class Fleet:
         text = (DEPLOY / conf).read_text().replace(SITE_FOLDER, "/etc/foglearn")
         listeners = {
             "8883 ADDRESS": f"{port} 127.0.0.1",
-            "8884 ADDRESS": f"{port} {own_address()}",
+            "8884 ADDRESS": f"{port} {second_address()}",
             "listener 1883 ": f"listener {port} ",
         }
         for word, value in {
@@ -89,7 +89,7 @@ class Fleet:
         if "certfile" not in self.texts[broker.port]:
             return BrokerConfig(port=broker.port)
         if user == "cam-1":
-            return BrokerConfig(own_address(), broker.port, user, SECRET, tls_ca=str(self.identities.ca))
+            return BrokerConfig(second_address(), broker.port, user, SECRET, tls_ca=str(self.identities.ca))
         files = self.identities.issue(user, "node")
         return BrokerConfig(port=broker.port, tls_ca=files.ca, tls_cert=files.certificate, tls_key=files.key)
 
@@ -136,10 +136,10 @@ def test_local_conf_serves_this_machine_only(fleet: Fleet) -> None:
     bus.publish("a", b"end", 1)
     assert inbox.payloads_before(b"end") == []
     with pytest.raises(OSError):  # noqa: PT011  # refused or unreachable, as the kernel likes
-        socket.create_connection((own_address(), broker.port), timeout=2.0)
+        socket.create_connection((second_address(), broker.port), timeout=2.0)
 
 
-def own_address() -> str:
+def second_address() -> str:
     """An address of this machine that is not 127.0.0.1."""
     return "127.0.0.2"
 
@@ -158,12 +158,12 @@ def test_the_files_are_what_broker_init_writes() -> None:
         assert settings((DEPLOY / name).read_text()) == settings(written), name
 
 
-def test_lan_conf_wants_a_password(fleet: Fleet) -> None:
+def test_lan_conf_refuses_a_missing_or_wrong_password(fleet: Fleet) -> None:
     broker = fleet.start("lan.conf")
     for access in ({}, {"username": "cam-1", "password": "wrong"}, {"username": "pi-2", "password": SECRET}):
         inbox = Inbox()
         bus = MqttBus(
-            BrokerConfig(own_address(), broker.port, tls_ca=str(fleet.identities.ca), **access),
+            BrokerConfig(second_address(), broker.port, tls_ca=str(fleet.identities.ca), **access),
             "x",
             inbox,
             backoff=Backoff(initial_s=60.0),
@@ -211,7 +211,9 @@ AUDITOR = "\nuser auditor\ntopic read #\ntopic write fog/v1/main/#\n"
         ),
     ],
 )
-def test_who_may_write_what(fleet: Fleet, user: str, allowed: list[str], forbidden: list[str]) -> None:
+def test_each_user_can_publish_only_on_its_allowed_topics(
+    fleet: Fleet, user: str, allowed: list[str], forbidden: list[str]
+) -> None:
     broker = fleet.start("lan.conf", acl=AUDITOR)
     _, audit = fleet.connect(broker, "auditor", "#")
     bus, _ = fleet.connect(broker, user)
@@ -257,7 +259,9 @@ def test_who_may_write_what(fleet: Fleet, user: str, allowed: list[str], forbidd
         ),
     ],
 )
-def test_who_may_read_what(fleet: Fleet, user: str, allowed: list[str], forbidden: list[str]) -> None:
+def test_each_user_receives_only_its_allowed_topics(
+    fleet: Fleet, user: str, allowed: list[str], forbidden: list[str]
+) -> None:
     broker = fleet.start("lan.conf", acl=AUDITOR)
     _, inbox = fleet.connect(broker, user, "#", "fog/v1/main/to/#", "fog/v1/main/node/+/presence")
     auditor, _ = fleet.connect(broker, "auditor")
@@ -267,7 +271,7 @@ def test_who_may_read_what(fleet: Fleet, user: str, allowed: list[str], forbidde
     assert list(dict.fromkeys(inbox.payloads_before(b"end"))) == [topic.encode() for topic in allowed]
 
 
-def test_a_node_sees_when_somebody_says_that_it_is_gone(fleet: Fleet) -> None:
+def test_a_node_receives_an_offline_presence_published_in_its_name(fleet: Fleet) -> None:
     broker = fleet.start("lan.conf", acl=AUDITOR)
     _, inbox = fleet.connect(broker, "pi-1", "fog/v1/main/node/pi-1/presence")
     auditor, _ = fleet.connect(broker, "auditor")
@@ -275,7 +279,7 @@ def test_a_node_sees_when_somebody_says_that_it_is_gone(fleet: Fleet) -> None:
     assert inbox.next(Received).payload == b"offline"
 
 
-def test_the_largest_packet_is_told(fleet: Fleet) -> None:
+def test_the_broker_announces_its_maximum_packet_size(fleet: Fleet) -> None:
     broker = fleet.start("lan.conf")
     bus, _ = fleet.connect(broker, "pi-1")
     assert bus.state.max_payload == 2_000_000 - 1024
@@ -288,7 +292,7 @@ NO_CLOUD = {"SITE": "hall", "CLOUD": "127.0.0.1:1"}
 
 
 @pytest.mark.parametrize("conf", SHIPPED)
-def test_who_opens_too_many_connections_ends_none_of_the_others(fleet: Fleet, conf: str) -> None:
+def test_connections_over_the_limit_are_refused_and_existing_ones_stay(fleet: Fleet, conf: str) -> None:
     (limit,) = set(re.findall(r"^max_connections \d+$", (DEPLOY / conf).read_text(), re.MULTILINE))
     broker = fleet.start(conf, **{limit: "max_connections 3", **NO_CLOUD})
     inboxes = [fleet.connect(broker, "pi-1")[1] for _ in range(3)]
@@ -308,17 +312,19 @@ def test_an_absent_session_keeps_no_more_than_its_quota(fleet: Fleet, conf: str)
     (quota,) = re.findall(r"^max_queued_bytes \d+$", text, re.MULTILINE)
     broker = fleet.start(conf, **{quota: "max_queued_bytes 100000", **NO_CLOUD})
     topic = "fog/v1/main/to/hall/pi-1/pi-1/ctl"
-    assert asleep(fleet.access(broker, "pi-1"), topic) == 0
+    assert count_queued_messages(fleet.access(broker, "pi-1"), topic) == 0
     sender, inbox = fleet.connect(broker, "pi-1", topic)
     for _ in range(50):
         sender.publish(topic, bytes(10_000), 1)
     sender.publish(topic, b"end", 1)
     inbox.payloads_before(b"end")
-    assert 0 < asleep(fleet.access(broker, "pi-1"), topic) <= 11
+    assert 0 < count_queued_messages(fleet.access(broker, "pi-1"), topic) <= 11
 
 
-def asleep(access: BrokerConfig, topic: str) -> int:
-    """Connect with a session that outlives its connection, and leave again; the number of messages that the broker had kept for it."""
+def count_queued_messages(access: BrokerConfig, topic: str) -> int:
+    """Connect with a session that outlives its connection, and leave again; the number of messages that the broker had
+    kept for it.
+    """
     client = paho.Client(CallbackAPIVersion.VERSION2, client_id="sleeper", clean_session=False)
     if (context := tls_context(access)) is not None:
         client.tls_set_context(context)
@@ -339,7 +345,7 @@ def asleep(access: BrokerConfig, topic: str) -> int:
 # -- two brokers, bridged ------------------------------------------------------------------
 
 
-SOON = {"restart_timeout 1 30": "restart_timeout 1"}
+QUICK_RESTART = {"restart_timeout 1 30": "restart_timeout 1"}
 """A bridge that tries again after a second."""
 
 
@@ -350,7 +356,7 @@ class Bridged:
         rights = (DEPLOY / "acl.bridge").read_text().replace("SITE", "hall")
         cloud = fleet.start("cloud.conf", acl=rights + AUDITOR)
         address = f"127.0.0.1:{cloud.port}"
-        site = fleet.start("site.conf", acl=AUDITOR, SITE="hall", CLOUD=address, **SOON)
+        site = fleet.start("site.conf", acl=AUDITOR, SITE="hall", CLOUD=address, **QUICK_RESTART)
         self.cloud, self.site = cloud, site
         self.cloud_audit, self.above = fleet.connect(cloud, "auditor", "#")
         self.site_audit, self.below = fleet.connect(site, "auditor", "#")
@@ -367,15 +373,17 @@ class Bridged:
         self.above.payloads_before(b"bridge works")
 
     def settle(self) -> tuple[list[str], list[str]]:
-        """Topics that passed (the cloud's broker, the site's) up to now, once a marker of each sender has come to everybody."""
+        """Topics that passed (the cloud's broker, the site's) up to now, once a marker of each sender has come to
+        everybody.
+        """
         users = {"pi-1": self.pi_1, "pi-2": self.pi_2, "cloud-1": self.cloud_1, "coordinator": self.coordinator}
-        marks = []
+        markers = []
         for side, bus in [*users.items(), ("above", self.cloud_audit), ("below", self.site_audit)]:
             for qos in (0, 1):  # which keep their order among themselves only
-                marks.append(f"end of {side}, {qos}".encode())
-                bus.publish(f"fog/v1/main/cast/all/mark/{side if side in users else 'auditor'}/ctl", marks[-1], qos)
+                markers.append(f"end of {side}, {qos}".encode())
+                bus.publish(f"fog/v1/main/cast/all/mark/{side if side in users else 'auditor'}/ctl", markers[-1], qos)
         for inbox in (self.above, self.below, self.pi_1_inbox, self.cloud_1_inbox):
-            inbox.wait_for_all(marks)
+            inbox.wait_for_all(markers)
         return topics_of(self.above), topics_of(self.below)
 
 
@@ -393,7 +401,7 @@ def bridged(fleet: Fleet) -> Bridged:
     return Bridged(fleet)
 
 
-def test_what_nodes_of_a_site_say_to_each_other_stays_there(bridged: Bridged) -> None:
+def test_traffic_between_nodes_of_a_site_does_not_cross_the_bridge(bridged: Bridged) -> None:
     own = ["d2d/hall/pi-1/pi-2/bulk~job", "cast/hall/job~trainer/pi-2/bulk~job"]
     for topic in own:
         bridged.pi_2.publish("fog/v1/main/" + topic, bytes(256 * 1024))
@@ -402,7 +410,7 @@ def test_what_nodes_of_a_site_say_to_each_other_stays_there(bridged: Bridged) ->
     assert [topic for topic in below if topic in own] == own
 
 
-def test_the_clouds_own_traffic_stays_there(bridged: Bridged) -> None:
+def test_traffic_within_the_cloud_does_not_cross_the_bridge(bridged: Bridged) -> None:
     own = [
         "d2d/cloud/cloud-2/cloud-1/bulk~job",
         "cast/cloud/job~root/cloud-1/bulk~job",
@@ -417,7 +425,7 @@ def test_the_clouds_own_traffic_stays_there(bridged: Bridged) -> None:
 
 
 @pytest.mark.parametrize("qos", [0, 1])
-def test_what_is_for_others_crosses_exactly_once(bridged: Bridged, qos: int) -> None:
+def test_traffic_between_site_and_cloud_crosses_the_bridge_exactly_once(bridged: Bridged, qos: int) -> None:
     up = ["to/cloud/coordinator/pi-1/ctl", "to/cloud/cloud-1/pi-1/bulk~job", "cast/all/job~server/pi-1/bulk~job"]
     down = ["to/hall/pi-1/cloud-1/bulk~job", "cast/all/job~trainer/cloud-1/bulk~job"]
     for topic in up:
@@ -436,7 +444,7 @@ def test_what_is_for_others_crosses_exactly_once(bridged: Bridged, qos: int) -> 
     ]
 
 
-def test_presence_goes_up_and_not_down(bridged: Bridged) -> None:
+def test_presence_crosses_the_bridge_only_towards_the_cloud(bridged: Bridged) -> None:
     bridged.cloud_1.publish("fog/v1/main/node/cloud-1/presence", b"here", 1, retain=True)
     above, below = bridged.settle()
     assert "node/cloud-1/presence" in above
@@ -451,7 +459,7 @@ def test_a_site_cannot_speak_in_the_coordinators_name(bridged: Bridged) -> None:
     assert [topic for topic in above if "/coordinator/ctl" in topic] == []
 
 
-def test_a_device_asks_the_cloud_and_hears_no_cast(fleet: Fleet, bridged: Bridged) -> None:
+def test_a_device_reaches_the_cloud_and_receives_no_broadcast(fleet: Fleet, bridged: Bridged) -> None:
     device, inbox = fleet.connect(bridged.site, "cam-1", "fog/v1/main/+/hall/cam-1/+/answer~m", "fog/v1/main/cast/#")
     device.publish("fog/v1/main/to/cloud/cloud-1/cam-1/infer~m", b"request")
     assert bridged.cloud_1_inbox.payloads_before(b"request") == []
@@ -460,24 +468,24 @@ def test_a_device_asks_the_cloud_and_hears_no_cast(fleet: Fleet, bridged: Bridge
     assert inbox.payloads_before(b"answer") == []
 
 
-def test_a_large_message_crosses(bridged: Bridged) -> None:
+def test_a_large_message_crosses_the_bridge(bridged: Bridged) -> None:
     bridged.pi_1.publish("fog/v1/main/to/cloud/cloud-1/pi-1/bulk~job", bytes(256 * 1024))
     assert len(bridged.cloud_1_inbox.next(Received).payload) == 256 * 1024
 
 
-def test_a_site_goes_on_while_the_clouds_broker_is_down_and_is_bridged_again_afterwards(
-    fleet: Fleet, bridged: Bridged
-) -> None:
+def test_a_site_works_while_the_cloud_broker_is_down_and_is_bridged_again_later(fleet: Fleet, bridged: Bridged) -> None:
     """What was for others in between is the sender's to repeat: nothing here relies on a broker's memory."""
     bridged.settle()
     bridged.cloud.kill()
-    own, abroad = "fog/v1/main/d2d/hall/pi-2/pi-1/bulk~job", "fog/v1/main/to/cloud/cloud-1/pi-1/bulk~job"
+    own, remote = "fog/v1/main/d2d/hall/pi-2/pi-1/bulk~job", "fog/v1/main/to/cloud/cloud-1/pi-1/bulk~job"
     for number in range(50):
         bridged.pi_1.publish(own, b"own %d" % number, 1)
-        bridged.pi_1.publish(abroad, b"in vain", 1)
+        bridged.pi_1.publish(remote, b"in vain", 1)
     bridged.pi_1.publish(own, b"end of the outage", 1)
-    heard = bridged.below.payloads_before(b"end of the outage")
-    assert [payload for payload in heard if payload.startswith(b"own")] == [b"own %d" % number for number in range(50)]
+    received = bridged.below.payloads_before(b"end of the outage")
+    assert [payload for payload in received if payload.startswith(b"own")] == [
+        b"own %d" % number for number in range(50)
+    ]
 
     again = fleet.restart(bridged.cloud)
     auditor, above = fleet.connect(again, "auditor", "#")
@@ -486,9 +494,9 @@ def test_a_site_goes_on_while_the_clouds_broker_is_down_and_is_bridged_again_aft
     while b"repeated" not in there.payloads():
         assert time.monotonic() < end, "the bridge did not come back"
         bridged.pi_1.publish(own, b"own, meanwhile", 1)
-        bridged.pi_1.publish(abroad, b"repeated", 1)
+        bridged.pi_1.publish(remote, b"repeated", 1)
         time.sleep(0.05)
-    bridged.pi_1.publish(abroad, b"end up", 1)
+    bridged.pi_1.publish(remote, b"end up", 1)
     above.payloads_before(b"end up")
     auditor.publish("fog/v1/main/to/hall/pi-1/cloud-1/bulk~job", b"and down", 1)
     assert bridged.pi_1_inbox.next(Received, lambda event: event.payload == b"and down")

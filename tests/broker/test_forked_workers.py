@@ -51,7 +51,7 @@ def forking(tmp_path: Path, address: BrokerConfig, spawner: subprocess.Popen[str
         yield agent
 
 
-def test_a_spawner_forks_workers_and_tells_how_they_ended(coordinator, forking, spawner):
+def test_a_spawner_forks_workers_and_reports_their_exit_status(coordinator, forking, spawner):
     coordinator.receive(Announce)
     coordinator.send_desired("pi-1", desired_job("digits"))
     first = coordinator.wait_for_worker("digits", lambda state: state.phase == "ready")

@@ -15,7 +15,7 @@ from foglearn.fleet.broker import Broker
 from support.broker import Inbox, first_event
 
 
-def test_a_client_passes_dead_nodes_without_a_word_and_moves_with_its_subscriptions(broker):
+def test_a_client_skips_dead_hosts_silently_and_fails_over_with_its_subscriptions(broker):
     other, inbox = free_port(), Inbox()
     access = BrokerConfig(port=broker.port, hosts=("127.0.0.1:1", f"127.0.0.1:{other}", "127.0.0.1"))
     assert all(isinstance(first_event(access), Connected) for _ in range(8))
@@ -31,7 +31,7 @@ def test_a_client_passes_dead_nodes_without_a_word_and_moves_with_its_subscripti
     assert "cannot reach" in first_event(access).reason
 
 
-def test_each_host_is_checked():
+def test_every_entry_of_broker_hosts_is_validated():
     with pytest.raises(ConfigError, match=r"expected HOST or HOST:PORT.*fog:\*\*\*@"):
         config.convert({"hosts": ["a", "mqtt://fog:secret@b"]}, BrokerConfig)
     with pytest.raises(ConfigError, match="plain text"):

@@ -34,7 +34,7 @@ def test_without_a_broker_the_cost_is_unknown():
         )
 
 
-def test_trial_saves_leave_nothing_behind_and_a_broken_disk_gives_no_figure(tmp_path: Path):
+def test_measuring_checkpoint_time_leaves_no_files_and_gives_none_on_a_broken_disk(tmp_path: Path):
     assert measure_checkpoint_seconds(tmp_path)
     assert not list(tmp_path.iterdir())
     assert measure_checkpoint_seconds(tmp_path / "missing") is None

@@ -84,7 +84,7 @@ def line_of(process: subprocess.Popen[str]) -> str:
 # -- presence ------------------------------------------------------------------------------
 
 
-def test_kill_9_of_a_client_is_told_by_its_will(broker: Broker, connect: Any, process: Any) -> None:
+def test_the_will_of_a_killed_client_is_published_and_retained(broker: Broker, connect: Any, process: Any) -> None:
     _, inbox = connect(broker, "watcher", "will/+")
     inbox.next(Connected)
     process("ada", "x").kill()
@@ -93,7 +93,7 @@ def test_kill_9_of_a_client_is_told_by_its_will(broker: Broker, connect: Any, pr
     assert late.next(Received) == Received("will/ada", b"offline", True)
 
 
-def test_a_process_that_ends_in_order_leaves_no_will(broker: Broker, connect: Any, process: Any) -> None:
+def test_a_process_that_exits_cleanly_publishes_no_will(broker: Broker, connect: Any, process: Any) -> None:
     _, inbox = connect(broker, "watcher", "will/+", "said/+")
     inbox.next(Connected)
     ada = process("ada", "x")
@@ -108,7 +108,9 @@ def test_a_process_that_ends_in_order_leaves_no_will(broker: Broker, connect: An
 # -- a broker that goes and comes ----------------------------------------------------------
 
 
-def test_kill_9_of_the_broker_and_a_new_one_on_its_port(broker: Broker, connect: Any, tmp_path: Path) -> None:
+def test_messages_queued_while_the_broker_is_dead_arrive_after_its_restart(
+    broker: Broker, connect: Any, tmp_path: Path
+) -> None:
     ada, inbox = connect(broker, "ada", "a/+")
     inbox.next(Connected)
     broker.kill()
@@ -150,7 +152,7 @@ def test_a_longer_keepalive_reconnects_without_a_will_and_counts_as_no_outage(br
     assert ada.stats.sent_bytes > before > 0
 
 
-def test_a_capped_bus_delivers_everything_in_order(broker: Broker, connect: Any) -> None:
+def test_a_rate_limited_bus_delivers_everything_in_order(broker: Broker, connect: Any) -> None:
     ada, inbox = connect(broker, "ada", "a")
     ada.set_rate_limit(2_000_000)
     inbox.next(Connected)
@@ -160,7 +162,7 @@ def test_a_capped_bus_delivers_everything_in_order(broker: Broker, connect: Any)
     assert inbox.payloads_before(b"end") == payloads
 
 
-def test_a_frozen_broker_blocks_nobody_and_is_found_out(broker: Broker, connect: Any) -> None:
+def test_a_frozen_broker_is_detected_and_never_blocks_publishing(broker: Broker, connect: Any) -> None:
     ada, inbox = connect(broker, "ada", "a", config={"keepalive_s": 1}, max_bytes=8 * len(CHUNK))
     inbox.next(Connected)
     broker_signal(broker, signal.SIGSTOP)
@@ -175,7 +177,7 @@ def test_a_frozen_broker_blocks_nobody_and_is_found_out(broker: Broker, connect:
     inbox.payloads_before(b"end")
 
 
-def test_qos_1_bulk_is_bounded_too(broker: Broker, connect: Any) -> None:
+def test_the_queue_of_large_qos_1_messages_is_bounded(broker: Broker, connect: Any) -> None:
     ada, inbox = connect(broker, "ada", max_bytes=8 * len(CHUNK))
     inbox.next(Connected)
     broker_signal(broker, signal.SIGSTOP)
@@ -208,9 +210,7 @@ def test_a_frozen_subscriber_harms_only_itself(broker: Broker, connect: Any, pro
     assert len(lines) < 301, "none twice"
 
 
-def test_one_that_slept_longer_than_its_keepalive_comes_back_at_once(
-    broker: Broker, connect: Any, process: Any
-) -> None:
+def test_a_client_suspended_beyond_its_keepalive_reconnects_at_once(broker: Broker, connect: Any, process: Any) -> None:
     _, inbox = connect(broker, "watcher", "will/+", "said/+")
     inbox.next(Connected)
     sleeper = process("sleeper", "x", keepalive_s=1)
@@ -227,7 +227,7 @@ def test_one_that_slept_longer_than_its_keepalive_comes_back_at_once(
 # -- names and ids -------------------------------------------------------------------------
 
 
-def test_who_presents_a_clients_id_keeps_it_away_for_a_moment_at_most(broker: Broker, connect: Any) -> None:
+def test_a_client_whose_id_is_taken_over_reconnects_with_a_new_id(broker: Broker, connect: Any) -> None:
     ada, inbox = connect(broker, "ada", "a", backoff=Backoff())
     inbox.next(Connected)
     for _ in range(3):
@@ -242,7 +242,7 @@ def test_who_presents_a_clients_id_keeps_it_away_for_a_moment_at_most(broker: Br
         thief.loop_stop()
 
 
-def test_two_of_one_name_do_not_share_an_id_and_a_stranger_cannot_guess_it(broker: Broker, connect: Any) -> None:
+def test_clients_with_the_same_name_get_different_unguessable_ids(broker: Broker, connect: Any) -> None:
     buses = [connect(broker, "main_coordinator", "a") for _ in range(2)]
     for _, inbox in buses:
         inbox.next(Connected)
@@ -255,7 +255,7 @@ def test_two_of_one_name_do_not_share_an_id_and_a_stranger_cannot_guess_it(broke
 # -- limits --------------------------------------------------------------------------------
 
 
-def test_the_brokers_own_packet_limit_counts(connect: Any, tmp_path: Path) -> None:
+def test_the_packet_limit_that_the_broker_announces_is_enforced(connect: Any, tmp_path: Path) -> None:
     require_program("mosquitto", find_mosquitto())
     with Broker.start("mosquitto", config="max_packet_size 100000", log=tmp_path / "broker.log") as broker:
         ada, inbox = connect(broker, "ada", "a", first=("a", CHUNK))  # nobody knows the limit yet
@@ -286,9 +286,10 @@ def test_the_keep_alive_that_the_broker_announces_replaces_ours(connect: Any, mo
         ada.close()
 
 
-class Grumpy(threading.Thread):
-    """A broker that speaks 3.1.1, refuses subscriptions of `secret/…` always and those of `late/…` twice, and closes the connection on the
-    first QoS 1 PUBLISH; `mute`: it never says a word."""
+class RefusingBroker(threading.Thread):
+    """A broker that speaks 3.1.1, refuses subscriptions of `secret/…` always and those of `late/…` twice, and closes
+    the connection on the first QoS 1 PUBLISH; `mute`: it never says a word.
+    """
 
     def __init__(self, mute: bool = False) -> None:
         super().__init__(daemon=True)
@@ -298,13 +299,13 @@ class Grumpy(threading.Thread):
         self.start()
 
     def run(self) -> None:
-        held = []
+        sockets = []
         while True:
             try:
                 sock, _ = self._listener.accept()
             except OSError:
                 return
-            held.append(sock)
+            sockets.append(sock)
             threading.Thread(target=self.serve, args=(sock,), daemon=True).start()
 
     def serve(self, sock: socket.socket) -> None:
@@ -340,47 +341,47 @@ class Grumpy(threading.Thread):
 
 
 def test_a_message_that_makes_the_broker_hang_up_is_given_up(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    grumpy = Grumpy()
-    ada, inbox = connect(grumpy.port, "ada")
+    refusing = RefusingBroker()
+    ada, inbox = connect(refusing.port, "ada")
     ada.publish("a", b"poison", 1)
     for _ in range(MAX_ATTEMPTS):
         inbox.next(Connected)
         inbox.next(Disconnected)
     inbox.next(Connected)
-    assert (grumpy.publishes, ada.dropped, ada.queued_bytes) == (MAX_ATTEMPTS, 1, 0)
+    assert (refusing.publishes, ada.dropped, ada.queued_bytes) == (MAX_ATTEMPTS, 1, 0)
     ada.close()
-    grumpy.close()
+    refusing.close()
 
 
-def test_refused_subscriptions_are_told_with_the_connection_and_after_it(connect: Any) -> None:
-    grumpy = Grumpy()
-    ada, inbox = connect(grumpy.port, "ada", "open/a", "secret/a")
+def test_refused_subscriptions_are_reported_on_connecting_and_later(connect: Any) -> None:
+    refusing = RefusingBroker()
+    ada, inbox = connect(refusing.port, "ada", "open/a", "secret/a")
     assert inbox.next(Connected).refused == ("secret/a",)
     ada.subscribe("open/b", "secret/b")
     assert inbox.next(SubscriptionDenied).filters == ("secret/b",)
     ada.close()
-    grumpy.close()
+    refusing.close()
 
 
 def test_a_subscription_that_is_refused_for_a_while_is_tried_again(connect: Any) -> None:
     """As by a broker of a cluster that elects its leader."""
-    grumpy = Grumpy()
-    ada, inbox = connect(grumpy.port, "ada", "open/a", "late/a")
+    refusing = RefusingBroker()
+    ada, inbox = connect(refusing.port, "ada", "open/a", "late/a")
     assert inbox.next(Connected).refused == ()
-    grumpy.late = 0
+    refusing.late = 0
     ada.subscribe("late/b", "secret/b")
     assert inbox.next(SubscriptionDenied).filters == ("secret/b",)
-    assert grumpy.late == 3
+    assert refusing.late == 3
     ada.close()
-    grumpy.close()
+    refusing.close()
 
 
-def test_a_listener_that_is_no_broker_is_named(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_listener_that_is_not_a_broker_is_reported_as_such(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "CONNECT_TIMEOUT_S", 0.3)
-    grumpy = Grumpy(mute=True)
-    _, inbox = connect(grumpy.port, "ada")
+    refusing = RefusingBroker(mute=True)
+    _, inbox = connect(refusing.port, "ada")
     assert "does not answer as an MQTT broker" in inbox.next(Disconnected).reason
-    grumpy.close()
+    refusing.close()
 
 
 # -- access --------------------------------------------------------------------------------
@@ -399,12 +400,12 @@ def guarded(tmp_path: Path) -> Iterator[Broker]:
         yield broker
 
 
-def test_a_wrong_password_says_so(guarded: Broker, connect: Any) -> None:
+def test_a_wrong_password_gives_a_reason_that_names_the_settings(guarded: Broker, connect: Any) -> None:
     _, inbox = connect(guarded, "ada", config={"username": "ada", "password": "wrong"})
     assert "check broker.username and broker.password" in inbox.next(Disconnected).reason
 
 
-def test_the_password_may_be_a_credential(
+def test_the_password_can_come_from_a_systemd_credential(
     guarded: Broker, connect: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "broker-password").write_text("secret\n")
@@ -428,7 +429,7 @@ def broker_signal(broker: Broker, number: signal.Signals) -> None:
 # -- work on other threads than usual --------------------------------------------------------
 
 
-def test_messages_that_callers_write_themselves_arrive_whole_and_in_order(broker: Broker, connect: Any) -> None:
+def test_messages_flushed_on_the_callers_thread_arrive_intact_and_in_order(broker: Broker, connect: Any) -> None:
     bus, inbox = connect(broker, "ada", "x")
     inbox.next(Connected)
     for burst in range(20):

@@ -189,7 +189,7 @@ def test_a_coordinator_that_comes_back_shows_no_counter_lower_than_before(watche
         assert time.monotonic() < end
 
 
-def test_the_page_is_clean_complete_and_on_loopback(watched: Watched):
+def test_the_metrics_page_is_valid_complete_and_served_on_loopback_only(watched: Watched):
     status, text = watched.page("/metrics")
     assert status == 200
     checked = promtool("check", "metrics", stdin=text.encode())
@@ -217,7 +217,7 @@ def test_the_page_is_clean_complete_and_on_loopback(watched: Watched):
     assert listening == {("127.0.0.1", watched.port)}
 
 
-def test_ready_means_that_the_broker_is_there(watched: Watched, broker: Broker):
+def test_readyz_fails_while_the_broker_is_unreachable(watched: Watched, broker: Broker):
     assert watched.page("/healthz") == (200, "ok\n")
     assert watched.page("/readyz") == (200, "ready\n")
     broker.stop()
@@ -231,7 +231,7 @@ def test_ready_means_that_the_broker_is_there(watched: Watched, broker: Broker):
 
 
 @pytest.mark.slow
-def test_a_port_that_is_taken_is_said_in_one_line(watched: Watched, tmp_path: Path):
+def test_a_metrics_port_in_use_is_reported_in_one_line(watched: Watched, tmp_path: Path):
     import subprocess
     import sys
 
@@ -283,7 +283,7 @@ def test_an_agent_serves_its_own_metrics_and_stays_light(broker: Broker, tmp_pat
         assert resident_bytes(agent.pid) < 40e6
 
 
-def test_an_agent_whose_port_is_taken_says_so(broker: Broker, tmp_path: Path):
+def test_an_agent_whose_metrics_port_is_in_use_exits_with_an_error(broker: Broker, tmp_path: Path):
     import socket
 
     with socket.create_server(("127.0.0.1", 0)) as taken:

@@ -33,7 +33,7 @@ def test_the_tested_paho_needs_no_fallback() -> None:
 
 
 @pytest.mark.parametrize("names", PRIVATE, ids=lambda names: names[0])
-def test_messages_arrive_whole_and_in_order_and_a_lost_broker_is_noticed(
+def test_the_fallback_client_delivers_in_order_and_notices_a_lost_broker(
     names: tuple[str, ...], without: Callable[..., None], broker: Broker, caplog: pytest.LogCaptureFixture
 ) -> None:
     without(*names)

@@ -1,4 +1,4 @@
-"""The fault proxy: what passes, what does not, and what each end is told. Bytes by hand first, then MqttBus on a real mosquitto."""
+"""The fault proxy: what passes through and what each end sees, with plain sockets and with MqttBus."""
 
 from __future__ import annotations
 
@@ -77,8 +77,8 @@ def dial(link: ProxyLink) -> socket.socket:
 
 def take(sock: socket.socket, size: int) -> bytes:
     got = bytearray()
-    while len(got) < size and (piece := sock.recv(size - len(got))):
-        got += piece
+    while len(got) < size and (chunk := sock.recv(size - len(got))):
+        got += chunk
     return bytes(got)
 
 
@@ -109,7 +109,7 @@ def ended(sock: socket.socket) -> bool:
         return True
 
 
-def test_bytes_pass_as_they_are_both_ways_and_the_end_too(pair: Any):
+def test_bytes_and_the_close_pass_unchanged_in_both_directions(pair: Any):
     link, agent, broker = pair
     sent = bytes(range(256)) * 4096
     for here, there in ((agent, broker), (broker, agent)):
@@ -122,7 +122,7 @@ def test_bytes_pass_as_they_are_both_ways_and_the_end_too(pair: Any):
     assert broker.recv(1) == b""
 
 
-def test_latency_and_rate_cost_what_they_say(pair: Any):
+def test_configured_latency_and_rate_delay_the_traffic(pair: Any):
     link, agent, broker = pair
     link.shape(latency_s=0.1)
     began = time.monotonic()
@@ -150,7 +150,7 @@ def test_all_connections_share_the_rate_of_their_link(proxy: Proxy, server: Serv
     assert time.monotonic() - began >= 0.19
 
 
-def test_a_cut_ends_all_and_lets_nobody_in_until_it_is_healed(pair: Any, server: Server):
+def test_a_cut_ends_all_connections_and_refuses_new_ones_until_healed(pair: Any, server: Server):
     link, agent, broker = pair
     link.cut()
     assert ended(agent) and ended(broker)
@@ -161,7 +161,7 @@ def test_a_cut_ends_all_and_lets_nobody_in_until_it_is_healed(pair: Any, server:
     assert take(server.connection(), 4) == b"here"
 
 
-def test_a_black_hole_tells_nobody_and_gives_back_what_it_swallowed(pair: Any):
+def test_a_black_hole_holds_bytes_silently_and_delivers_them_when_healed(pair: Any):
     link, agent, broker = pair
     link.black_hole()
     agent.sendall(b"one two ")
@@ -173,7 +173,7 @@ def test_a_black_hole_tells_nobody_and_gives_back_what_it_swallowed(pair: Any):
     assert take(agent, 6) == b"three "
 
 
-def test_who_calls_into_a_black_hole_is_not_connected_when_it_ends(pair: Any, server: Server):
+def test_a_connection_opened_during_a_black_hole_is_closed_when_it_heals(pair: Any, server: Server):
     link, _, _ = pair
     link.black_hole()
     caller = dial(link)
@@ -185,7 +185,7 @@ def test_who_calls_into_a_black_hole_is_not_connected_when_it_ends(pair: Any, se
     assert take(server.connection(), 3) == b"now"
 
 
-def test_half_open_is_over_for_one_end_only(pair: Any):
+def test_a_half_open_link_closes_only_the_brokers_end(pair: Any):
     link, agent, broker = pair
     link.half_open()
     assert ended(broker)
@@ -195,7 +195,7 @@ def test_half_open_is_over_for_one_end_only(pair: Any):
     assert ended(agent)
 
 
-def test_a_reset_ends_what_is_there_and_nothing_else(pair: Any, server: Server):
+def test_a_reset_ends_existing_connections_and_allows_new_ones(pair: Any, server: Server):
     link, agent, broker = pair
     link.reset()
     assert ended(agent) and ended(broker)
@@ -204,7 +204,7 @@ def test_a_reset_ends_what_is_there_and_nothing_else(pair: Any, server: Server):
     assert link.accepted == 2
 
 
-def test_nobody_behind_the_link_is_a_reset(proxy: Proxy, server: Server):
+def test_a_connection_is_reset_when_no_server_is_behind_the_link(proxy: Proxy, server: Server):
     link = proxy.link("pi-1", HOST, server.port)
     server.close()
     assert turned_away(link)
@@ -238,9 +238,7 @@ def connect() -> Iterator[Bus]:
 WILL = Will(topic="gone", payload=b"pi-1", qos=1, retain=False)
 
 
-def test_half_open_the_broker_says_that_the_agent_is_gone_while_it_believes_to_be_there(
-    proxy: Proxy, broker: Broker, connect: Bus
-):
+def test_a_half_open_link_triggers_the_will_before_the_agent_notices(proxy: Proxy, broker: Broker, connect: Bus):
     link = proxy.link("pi-1", HOST, broker.port)
     _, watching = connect(broker.port, "watch", "gone")
     agent, inbox = connect(link.port, "pi-1", "to/pi-1", will=WILL)
@@ -267,7 +265,7 @@ def test_a_message_that_a_black_hole_held_is_delivered_once(proxy: Proxy, broker
     assert inbox.count(Disconnected) == 0
 
 
-def test_a_cut_and_a_reset_are_survived(proxy: Proxy, broker: Broker, connect: Bus):
+def test_a_bus_reconnects_after_a_cut_and_after_a_reset(proxy: Proxy, broker: Broker, connect: Bus):
     link = proxy.link("pi-1", HOST, broker.port)
     _, watching = connect(broker.port, "watch", "gone")
     _, inbox = connect(link.port, "pi-1", "to/pi-1", will=WILL)

@@ -1,4 +1,4 @@
-"""TLS to a real mosquitto: what passes, and the words for what does not."""
+"""TLS with a real mosquitto: which connections succeed, and the error for each that does not."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ from foglearn.settings import Settings
 from support.broker import Inbox, first_event, require_program
 
 
-def started(own: IdentityConfig, lines: str = "") -> Broker:
+def started(identity: IdentityConfig, lines: str = "") -> Broker:
     require_program("mosquitto", find_mosquitto())
     port = free_port()
-    config = f"listener {port} 127.0.0.1\ncafile {own.ca}\ncertfile {own.certificate}\nkeyfile {own.key}\nrequire_certificate true\n{lines}"
+    config = f"listener {port} 127.0.0.1\ncafile {identity.ca}\ncertfile {identity.certificate}\nkeyfile {identity.key}\nrequire_certificate true\n{lines}"
     return Broker.start("mosquitto", port, config, listener=False, tls=True)
 
 
@@ -52,7 +52,7 @@ def secure(keys: Identities) -> Iterator[Broker]:
         yield broker
 
 
-def test_messages_of_all_sizes_pass_whole_and_in_order(secure: Broker, keys: Identities) -> None:
+def test_messages_of_all_sizes_arrive_intact_and_in_order(secure: Broker, keys: Identities) -> None:
     payloads = [
         bytes([number]) * size for number, size in enumerate([1, 16_370, 16_384, 3, 262_144, 70_000, 1_500_000, 2] * 3)
     ]
@@ -66,7 +66,9 @@ def test_messages_of_all_sizes_pass_whole_and_in_order(secure: Broker, keys: Ide
     bus.close()
 
 
-def test_each_refusal_has_its_words_and_ends_fogctl_at_once(secure: Broker, keys: Identities, tmp_path: Path) -> None:
+def test_each_tls_failure_has_its_own_error_and_ends_fogctl_at_once(
+    secure: Broker, keys: Identities, tmp_path: Path
+) -> None:
     good, foreign = access(secure, keys.issue("pi-1", "node")), Identities(tmp_path, "other").issue("pi-1", "node")
     cases = {
         "is not from the CA in": replace(good, tls_ca=foreign.ca),
@@ -77,12 +79,12 @@ def test_each_refusal_has_its_words_and_ends_fogctl_at_once(secure: Broker, keys
         "not a client certificate": access(secure, keys.issue("site", "broker", ["127.0.0.1"])),
         "needs a client certificate": replace(good, tls_cert="", tls_key=""),
     }
-    for words, config in cases.items():
-        with pytest.raises(Refused, match=words), Client(Settings(broker=config), timeout_s=30.0):
+    for expected, config in cases.items():
+        with pytest.raises(Refused, match=expected), Client(Settings(broker=config), timeout_s=30.0):
             pass
 
 
-def test_a_port_of_the_other_kind_is_named(secure: Broker, keys: Identities) -> None:
+def test_mixing_up_a_tls_port_and_a_plain_port_is_explained(secure: Broker, keys: Identities) -> None:
     assert "speaks TLS: name its CA file" in first_event(BrokerConfig(port=secure.port)).reason
     with Broker.start("mosquitto") as plain:
         assert (
@@ -99,7 +101,9 @@ def test_the_cas_of_the_system_are_trusted_on_request(
     assert isinstance(first_event(access(secure, keys.issue("pi-1", "node"), tls_ca="", tls=True)), Connected)
 
 
-def test_dates_count_from_the_time_that_the_clock_is_set(keys: Identities, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_certificate_dates_are_checked_only_once_the_clock_is_set(
+    keys: Identities, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """OpenSSL's clock cannot be set here, so the broker's certificate lies in its future."""
     node = keys.issue("pi-1", "node")
     monkeypatch.setattr(authority, "VALID_FROM", authority.VALID_FROM.replace(year=time.gmtime().tm_year + 2))
@@ -130,7 +134,7 @@ def test_the_next_connection_takes_a_renewed_certificate(secure: Broker, keys: I
 
 
 @pytest.mark.parametrize("host", ["192.0.2.1", "broker.invalid", "2001:db8::1", "0.0.0.0"])
-def test_plain_text_beyond_loopback_needs_the_word_of_the_file(host: str) -> None:
+def test_plain_text_beyond_loopback_needs_insecure_true(host: str) -> None:
     with pytest.raises(ConfigError, match=r"in plain text.*`insecure: true`"):
         MqttBus(BrokerConfig(host), "test", Inbox())
     for allowed in (
@@ -151,7 +155,7 @@ def test_the_check_of_certificates_names_the_file(secure: Broker, keys: Identiti
     assert check_certificates("pi-1", access(secure, files), files).startswith("of pi-1, valid until 20")
     assert check_certificates("pi-1", BrokerConfig(), None) == ""
     Path(shutil.copy(files.key, tmp_path / "open.key")).chmod(0o644)
-    for words, user, broker, identity in (
+    for expected, user, broker, identity in (
         ("identity.certificate: .* was issued to pi-1, not to pi-2", "pi-2", access(secure, files), files),
         ("broker.tls_cert: .* was issued to old, not to pi-1", "pi-1", access(secure, old), files),
         ("node-old.crt expired on", "old", BrokerConfig(), old),
@@ -162,5 +166,5 @@ def test_the_check_of_certificates_names_the_file(secure: Broker, keys: Identiti
             files,
         ),
     ):
-        with pytest.raises(ConfigError, match=words):
+        with pytest.raises(ConfigError, match=expected):
             check_certificates(user, broker, identity)

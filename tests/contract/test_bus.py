@@ -17,7 +17,7 @@ from foglearn.fleet.broker import Broker, find_mosquitto
 from support.broker import Inbox, require_program, start_nats
 from support.memory_bus import MemoryBroker, MemoryBus, matches
 
-AT_ONCE = {"initial_s": 0.05, "max_s": 0.2}
+FAST_BACKOFF = {"initial_s": 0.05, "max_s": 0.2}
 
 
 class AnyBus(Bus, Protocol):
@@ -77,7 +77,7 @@ class MqttRig:
         self, client_id: str, on_event: Callable[[BusEvent], None], will: Will | None = None, **options: Any
     ) -> AnyBus:
         config = BrokerConfig(host=self.broker.host, port=self.broker.port, max_payload_bytes=self.max_payload)
-        self.buses.append(MqttBus(config, client_id, on_event, will, backoff=Backoff(**AT_ONCE), **options))
+        self.buses.append(MqttBus(config, client_id, on_event, will, backoff=Backoff(**FAST_BACKOFF), **options))
         return self.buses[-1]
 
     def crash(self, bus: MqttBus) -> None:
@@ -115,7 +115,7 @@ def rig(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Rig]:
     rig.close()
 
 
-def up(
+def start_bus(
     rig: Rig, client_id: str, *filters: str, qos: int = 1, will: Will | None = None, **options: Any
 ) -> tuple[AnyBus, Inbox]:
     """A started bus, connected, with these subscriptions confirmed."""
@@ -129,16 +129,16 @@ def up(
 
 @pytest.mark.parametrize("qos", [0, 1])
 def test_messages_on_one_topic_arrive_in_order(rig: Rig, qos: int) -> None:
-    _, inbox = up(rig, "ada", "a/+/c", qos=qos)
-    bob, _ = up(rig, "bob")
+    _, inbox = start_bus(rig, "ada", "a/+/c", qos=qos)
+    bob, _ = start_bus(rig, "bob")
     for number in range(200):
         bob.publish("a/b/c", b"%d" % number, qos)
     bob.publish("a/b/c", b"end", qos)
     assert inbox.payloads_before(b"end") == [b"%d" % number for number in range(200)]
 
 
-def test_bytearray_and_memoryview_are_taken_as_they_are_now(rig: Rig) -> None:
-    ada, inbox = up(rig, "ada", "a")
+def test_a_bytearray_or_memoryview_is_copied_when_published(rig: Rig) -> None:
+    ada, inbox = start_bus(rig, "ada", "a")
     buffer = bytearray(b"0123456789")
     ada.publish("a", buffer)
     ada.publish("a", memoryview(buffer)[2:5])
@@ -149,7 +149,7 @@ def test_bytearray_and_memoryview_are_taken_as_they_are_now(rig: Rig) -> None:
 
 
 def test_wildcards_choose_what_arrives(rig: Rig) -> None:
-    ada, inbox = up(rig, "ada", "one/+/x", "many/#", "exact")
+    ada, inbox = start_bus(rig, "ada", "one/+/x", "many/#", "exact")
     for topic in ("one/1/x", "one/1/y", "one/1/2/x", "many/1", "many/1/2/3", "many", "exact", "exact/1", "other"):
         ada.publish(topic, topic.encode(), 1)
     expected = {b"one/1/x", b"many/1", b"many/1/2/3", b"many", b"exact"}
@@ -158,8 +158,8 @@ def test_wildcards_choose_what_arrives(rig: Rig) -> None:
     assert inbox.payloads_before(b"end") == []
 
 
-def test_a_filter_may_be_added_and_left_while_connected(rig: Rig) -> None:
-    ada, inbox = up(rig, "ada", "mark")
+def test_a_filter_can_be_subscribed_and_unsubscribed_while_connected(rig: Rig) -> None:
+    ada, inbox = start_bus(rig, "ada", "mark")
     ada.publish("late", b"before", 1)
     ada.publish("mark", b"ready", 1)
     assert inbox.payloads_before(b"ready") == []
@@ -172,39 +172,39 @@ def test_a_filter_may_be_added_and_left_while_connected(rig: Rig) -> None:
     assert inbox.payloads_before(b"end") == []
 
 
-def test_what_is_retained_is_told_to_who_comes_later(rig: Rig) -> None:
-    ada, inbox = up(rig, "ada", "mark")
+def test_a_later_subscriber_receives_the_last_retained_message(rig: Rig) -> None:
+    ada, inbox = start_bus(rig, "ada", "mark")
     ada.publish("state/ada", b"old", 1, retain=True)
     ada.publish("state/ada", b"new", 1, retain=True)
     ada.publish("mark", b"end", 1)
     inbox.payloads_before(b"end")
-    _, late = up(rig, "bob", "state/ada")
+    _, late = start_bus(rig, "bob", "state/ada")
     assert late.next(Received) == Received("state/ada", b"new", True)
 
 
-def test_the_will_speaks_after_a_crash_and_not_after_a_close(rig: Rig) -> None:
-    _, inbox = up(rig, "watcher", "will/+", "mark")
-    crashed, _ = up(rig, "crashed", will=Will(topic="will/crashed", payload=b"offline", retain=False))
-    closed, _ = up(rig, "closed", will=Will(topic="will/closed", payload=b"offline", retain=False))
+def test_the_will_is_published_after_a_crash_and_not_after_a_close(rig: Rig) -> None:
+    _, inbox = start_bus(rig, "watcher", "will/+", "mark")
+    crashed, _ = start_bus(rig, "crashed", will=Will(topic="will/crashed", payload=b"offline", retain=False))
+    closed, _ = start_bus(rig, "closed", will=Will(topic="will/closed", payload=b"offline", retain=False))
     closed.close()
     rig.crash(crashed)
     assert inbox.next(Received) == Received("will/crashed", b"offline")
-    bob, _ = up(rig, "bob")
+    bob, _ = start_bus(rig, "bob")
     bob.publish("mark", b"end", 1)
     assert inbox.payloads_before(b"end") == []
 
 
-def test_the_farewell_leaves_before_the_connection_ends(rig: Rig) -> None:
-    _, inbox = up(rig, "watcher", "will/ada", "mark")
-    ada, _ = up(rig, "ada", will=Will(topic="will/ada", payload=b"crashed"))
+def test_the_final_message_is_sent_before_the_connection_closes(rig: Rig) -> None:
+    _, inbox = start_bus(rig, "watcher", "will/ada", "mark")
+    ada, _ = start_bus(rig, "ada", will=Will(topic="will/ada", payload=b"crashed"))
     ada.publish("mark", b"last words", 1)
     ada.close(Will(topic="will/ada", payload=b"left in order"))
     ada.close(Will(topic="will/ada", payload=b"not twice"))
     assert {inbox.next(Received).payload, inbox.next(Received).payload} == {b"last words", b"left in order"}
 
 
-def test_after_a_restart_of_the_broker_all_is_as_before(rig: Rig) -> None:
-    ada, inbox = up(rig, "ada", "a/#", qos=1)
+def test_subscriptions_are_restored_after_a_broker_restart(rig: Rig) -> None:
+    ada, inbox = start_bus(rig, "ada", "a/#", qos=1)
     ada.subscribe("b/+", qos=1)
     rig.stop()
     inbox.next(Disconnected)
@@ -216,7 +216,7 @@ def test_after_a_restart_of_the_broker_all_is_as_before(rig: Rig) -> None:
 
 
 def test_while_offline_qos_1_is_kept_up_to_a_bound_and_qos_0_is_not(rig: Rig) -> None:
-    ada, inbox = up(rig, "ada", "a", max_control_messages=5)
+    ada, inbox = start_bus(rig, "ada", "a", max_control_messages=5)
     rig.stop()
     inbox.next(Disconnected)
     for number in range(8):
@@ -229,7 +229,7 @@ def test_while_offline_qos_1_is_kept_up_to_a_bound_and_qos_0_is_not(rig: Rig) ->
     assert inbox.payloads_before(b"end") == [b"3", b"4", b"5", b"6", b"7"]
 
 
-def test_what_was_published_before_start_is_kept_too(rig: Rig) -> None:
+def test_messages_published_before_start_are_delivered(rig: Rig) -> None:
     inbox = Inbox()
     ada = rig.bus("ada", inbox)
     ada.subscribe("a", qos=1)
@@ -241,8 +241,8 @@ def test_what_was_published_before_start_is_kept_too(rig: Rig) -> None:
     ada.close()
 
 
-def test_oversize_is_refused_with_the_numbers_and_harms_nothing(rig: Rig) -> None:
-    ada, inbox = up(rig, "ada", "a")
+def test_an_oversized_payload_is_refused_with_its_size_and_the_bus_goes_on(rig: Rig) -> None:
+    ada, inbox = start_bus(rig, "ada", "a")
     with pytest.raises(TooLarge) as caught:
         ada.publish("a", bytes(rig.max_payload + 1), 1)
     assert (caught.value.size_bytes, caught.value.limit_bytes) == (rig.max_payload + 1, rig.max_payload)
@@ -253,7 +253,7 @@ def test_oversize_is_refused_with_the_numbers_and_harms_nothing(rig: Rig) -> Non
     assert [len(payload) for payload in inbox.payloads_before(b"end")] == [rig.max_payload]
 
 
-def test_connected_tells_the_largest_payload(rig: Rig) -> None:
+def test_the_connected_event_carries_the_maximum_payload(rig: Rig) -> None:
     inbox = Inbox()
     ada = rig.bus("ada", inbox)
     ada.start()
@@ -261,14 +261,14 @@ def test_connected_tells_the_largest_payload(rig: Rig) -> None:
     ada.close()
 
 
-def test_a_filter_is_not_a_topic(rig: Rig) -> None:
-    ada, _ = up(rig, "ada")
+def test_publishing_to_a_wildcard_or_empty_topic_is_refused(rig: Rig) -> None:
+    ada, _ = start_bus(rig, "ada")
     for topic in ("", "a/+/b", "a/#"):
         with pytest.raises(ValueError, match="not a topic"):
             ada.publish(topic, b"x")
 
 
-def test_a_handler_that_raises_ends_nothing(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_handler_that_raises_does_not_stop_the_bus(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     inbox = Inbox()
 
     def clumsy(event: BusEvent) -> None:
@@ -299,13 +299,13 @@ def test_a_handler_may_publish_and_subscribe(rig: Rig) -> None:
     echo.subscribe("question", qos=1)
     echo.start()
     inbox.next(Connected)
-    asker, _ = up(rig, "asker")
+    asker, _ = start_bus(rig, "asker")
     asker.publish("question", b"it", 1)
     assert inbox.next(Received, lambda event: event.topic == "more").payload == b"answer to it"
     echo.close()
 
 
-def test_a_handler_may_close(rig: Rig) -> None:
+def test_a_handler_may_close_the_bus(rig: Rig) -> None:
     inbox = Inbox()
 
     def leave(event: BusEvent) -> None:
@@ -313,7 +313,7 @@ def test_a_handler_may_close(rig: Rig) -> None:
             ada.close(Will(topic="gone", payload=b"by myself", retain=False))
         inbox(event)
 
-    _, watcher = up(rig, "watcher", "gone")
+    _, watcher = start_bus(rig, "watcher", "gone")
     ada = rig.bus("ada", leave)
     ada.subscribe("a", qos=1)
     ada.start()
@@ -323,9 +323,9 @@ def test_a_handler_may_close(rig: Rig) -> None:
     assert inbox.next(Disconnected).reason == "closed"
 
 
-def test_of_two_with_one_seat_the_newer_stays(rig: Rig) -> None:
-    _, older = up(rig, "twin", "a", claim_topic="seats/twin")
-    newer_bus, newer = up(rig, "twin", "a", claim_topic="seats/twin")
+def test_the_newer_of_two_connections_with_the_same_claim_stays(rig: Rig) -> None:
+    _, older = start_bus(rig, "twin", "a", claim_topic="seats/twin")
+    newer_bus, newer = start_bus(rig, "twin", "a", claim_topic="seats/twin")
     assert "'twin'" in older.next(Disconnected).reason
     for number in range(200):
         newer_bus.publish("a", b"%d" % number, 1)
@@ -334,7 +334,7 @@ def test_of_two_with_one_seat_the_newer_stays(rig: Rig) -> None:
     assert (older.count(Connected), newer.count(Disconnected)) == (1, 0)
 
 
-def test_close_before_start_and_twice(rig: Rig) -> None:
+def test_a_bus_can_be_closed_twice_before_start_and_never_connects(rig: Rig) -> None:
     inbox = Inbox()
     ada = rig.bus("ada", inbox)
     ada.close()

@@ -39,7 +39,7 @@ class Outer(Struct, frozen=True, forbid_unknown_fields=True):
     on: bool = False
 
 
-def fault(text: str) -> str:
+def error_for(text: str) -> str:
     with pytest.raises(ConfigError) as caught:
         config.parse(text, Outer, "f.yaml")
     assert "\n" not in str(caught.value)
@@ -80,7 +80,7 @@ def test_plain_scalars_follow_yaml_1_2(text: str, value: object) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("", "f.yaml: the file is empty; expected a mapping (key: value)"),
         ("# only a comment\n", "f.yaml: the file is empty; expected a mapping (key: value)"),
@@ -150,26 +150,26 @@ def test_plain_scalars_follow_yaml_1_2(text: str, value: object) -> None:
         ),
     ],
 )
-def test_a_fault_is_told_with_file_line_and_key(text: str, said: str) -> None:
-    assert fault(text) == said
+def test_an_error_names_file_line_and_key(text: str, message: str) -> None:
+    assert error_for(text) == message
 
 
 def test_an_alias_bomb_is_refused_before_it_grows() -> None:
     layers = ["a0: &a0 [x, x, x, x, x, x, x, x, x]"] + [
         f"a{i}: &a{i} [{', '.join([f'*a{i - 1}'] * 9)}]" for i in range(1, 12)
     ]
-    assert fault("\n".join(layers)) == "f.yaml:1: anchors (&…) are not allowed; write the value out, or in quotes"
+    assert error_for("\n".join(layers)) == "f.yaml:1: anchors (&…) are not allowed; write the value out, or in quotes"
 
 
 def test_depth_and_size_have_limits() -> None:
-    assert "nested deeper than 24 levels" in fault("free: " + "{a: " * 30 + "1" + "}" * 30)
-    assert "nested deeper than 24 levels" in fault("free: " + "[" * 10_000)
-    assert "larger than 256 KiB" in fault("name: " + "a" * 300_000)
+    assert "nested deeper than 24 levels" in error_for("free: " + "{a: " * 30 + "1" + "}" * 30)
+    assert "nested deeper than 24 levels" in error_for("free: " + "[" * 10_000)
+    assert "larger than 256 KiB" in error_for("name: " + "a" * 300_000)
 
 
 def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
-    for path, said in ((tmp_path / "none.yaml", "No such file"), (tmp_path, "Is a directory")):
-        with pytest.raises(ConfigError, match=said) as caught:
+    for path, message in ((tmp_path / "none.yaml", "No such file"), (tmp_path, "Is a directory")):
+        with pytest.raises(ConfigError, match=message) as caught:
             config.load(path, Outer)
         assert str(caught.value).startswith(f"{path}: cannot read: ")
     latin = tmp_path / "latin.yaml"
@@ -183,7 +183,7 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
 
 def test_builtins_are_checked_like_a_file() -> None:
     assert config.convert({"rounds": 2}, Inner) == Inner(2)
-    for value, said in (
+    for value, message in (
         ({"rounds": 0}, "method.rounds: expected an integer ≥ 1, got 0"),
         ({"rate": float("nan")}, "method.rate: expected a number > 0 and ≤ 1, got nan"),
         ({"rate": float("inf")}, "method.rate: expected a number > 0 and ≤ 1, got inf"),
@@ -192,16 +192,16 @@ def test_builtins_are_checked_like_a_file() -> None:
     ):
         with pytest.raises(ConfigError) as caught:
             config.convert(value, Inner, key="method")
-        assert str(caught.value) == said
+        assert str(caught.value) == message
 
 
 def test_an_error_of_a_later_check_gets_its_line() -> None:
     document = config.compose("name: a\nfree:\n  hidden: [1]\n", "f.yaml")
-    said = [
+    message = [
         str(document.add_location(ConfigError(text)))
         for text in ("free.hidden must be odd", "free.absent: unknown", "elsewhere: no", "f.yaml:9: done")
     ]
-    assert said == [
+    assert message == [
         "f.yaml:3: free.hidden must be odd",
         "f.yaml:2: free.absent: unknown",
         "f.yaml: elsewhere: no",
@@ -216,15 +216,15 @@ def outcome(parse: Callable[[], Outer]) -> tuple[Outer | None, str]:
         return None, str(error)
 
 
-LETTERS = "ab1-.:é\u2028 \n\x00"
+ALPHABET = "ab1-.:é\u2028 \n\x00"
 JSON = st.recursive(
     st.none()
     | st.booleans()
     | st.integers(-(2**63), 2**63 - 1)
     | st.floats(allow_nan=False, allow_infinity=False)
-    | st.text(LETTERS, max_size=8),
+    | st.text(ALPHABET, max_size=8),
     lambda inner: (
-        st.lists(inner, max_size=4) | st.dictionaries(st.text(LETTERS, min_size=1, max_size=6), inner, max_size=4)
+        st.lists(inner, max_size=4) | st.dictionaries(st.text(ALPHABET, min_size=1, max_size=6), inner, max_size=4)
     ),
     max_leaves=12,
 )
@@ -232,10 +232,10 @@ JSON = st.recursive(
 
 @pytest.mark.thorough
 @given(st.dictionaries(st.sampled_from(["name", "inner", "names", "table", "free", "on", "x"]), JSON, max_size=7))
-def test_whatever_comes_is_a_struct_or_a_config_error(value: dict[str, Any]) -> None:
-    got, said = outcome(lambda: config.convert(value, Outer))
+def test_any_value_converts_to_a_struct_or_raises_a_config_error(value: dict[str, Any]) -> None:
+    got, message = outcome(lambda: config.convert(value, Outer))
     if got is None:
-        assert said.isprintable() and said
+        assert message.isprintable() and message
     else:
         assert got.name == value["name"]
         assert got.inner.rounds >= 1
@@ -243,8 +243,8 @@ def test_whatever_comes_is_a_struct_or_a_config_error(value: dict[str, Any]) -> 
 
 @given(st.text("a1:[]{}-&*!|>'\"#%@`,?\\xU \n\t\x07\x85\ufeff\U0001f600", max_size=60))
 def test_any_text_is_a_mapping_or_a_config_error(text: str) -> None:
-    got, said = outcome(lambda: config.parse(text, Outer))
-    assert isinstance(got, Outer) or (said.isprintable() and said)
+    got, message = outcome(lambda: config.parse(text, Outer))
+    assert isinstance(got, Outer) or (message.isprintable() and message)
 
 
 @pytest.mark.parametrize(

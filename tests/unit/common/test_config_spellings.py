@@ -41,7 +41,7 @@ def test_an_option_replaces_the_number_in_the_file():
     assert config.compose("node: 101\n").with_override("--set", "node", 102).to(AgentConfig).node == "102"
 
 
-def test_a_file_from_a_template_or_a_web_page():
+def test_non_breaking_spaces_and_quoted_numbers_are_accepted_and_tabs_are_not():
     agent = config.parse(
         'node:\xa0pi\nbroker:\n\xa0\xa0port: "1884"\nlabels: {room: "12", place: "a\xa0b"}\n', AgentConfig
     )

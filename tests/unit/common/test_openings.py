@@ -1,4 +1,4 @@
-"""A key without a value that opens access: `check` asks what is meant, and the program runs as if the key were left out, with a warning."""
+"""Keys that grant access when left without a value: `check` fails on them, and `run` warns and ignores them."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_every_key_that_takes_null_is_known_to_open_access_or_not():
         ("identity:\n", "identity", 3),
     ],
 )
-def test_the_check_of_an_agent_asks_what_is_meant(
+def test_agent_check_fails_on_an_empty_key_that_grants_access(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], text: str, key: str, line: int
 ):
     monkeypatch.setattr(agent_check, "_check_broker", lambda config: "not asked")
@@ -77,11 +77,11 @@ def test_the_check_of_an_agent_asks_what_is_meant(
 @pytest.mark.parametrize(
     "policy", ["{}", "{operators: [], rows_to: {}}", "{operators: null, rows_to: ~}", "{operators: [ada]}"]
 )
-def test_a_value_that_is_written_out_is_no_question(tmp_path: Path, policy: str):
+def test_an_explicit_value_raises_no_warning(tmp_path: Path, policy: str):
     assert agent.read_config(written(tmp_path, f"node: pi-1\npolicy: {policy}\nenergy:\n  board:\n"))[1] == {}
 
 
-def test_an_agent_starts_with_such_a_file_allows_all_and_warns(
+def test_an_agent_with_empty_policy_keys_starts_allows_all_and_warns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):
     cores: list[AgentCore] = []
@@ -109,7 +109,7 @@ def test_an_agent_starts_with_such_a_file_allows_all_and_warns(
         ('metrics: {host: "", port: 9464}\n', "metrics.host"),
     ],
 )
-def test_a_coordinator_warns_and_its_check_asks(
+def test_an_empty_access_key_fails_coordinator_check_and_warns_on_run(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],

@@ -42,11 +42,11 @@ def test_a_url_is_shown_without_its_password(url: str):
 @pytest.mark.parametrize(
     "url", ["sqlite:////a:b@c/journal.sqlite?timeout=5", "postgresql://fog@db:5432/fog", "[::1]:1883", "digits@3", ""]
 )
-def test_one_without_a_password_is_shown_whole(url: str):
+def test_a_url_without_a_password_is_shown_unchanged(url: str):
     assert without_password(url) == url and redact_url_secrets(f"no {url}", url) == f"no {url}"
 
 
-def test_a_library_may_quote_the_password_decoded_encoded_or_in_pieces():
+def test_a_password_is_redacted_whether_decoded_encoded_or_partial():
     assert redact_url_secrets("'s3 cret' or s3+cret is refused", "db://fog:s3%20cret@db") == "'***' or *** is refused"
     assert redact_url_secrets("no host 'cret@db' for a user", "db://fog:s@cret@db") == "no host '***@db' for a user"
     assert redact_url_secrets("db://fog:a%21b@db", "db://fog:a!b@db") == "db://fog:***@db"
@@ -60,7 +60,7 @@ def test_no_error_holds_the_password(reader: str, url: str):
     assert "s3cret" not in "".join(traceback.format_exception(caught.value))
 
 
-def test_the_refusal_of_a_newer_journal_holds_none(tmp_path: Path):
+def test_the_error_for_a_newer_journal_contains_no_password(tmp_path: Path):
     url = f"sqlite:///{tmp_path}/journal.sqlite"
     journal = Journal(url)
     with journal._engine.begin() as connection:

@@ -29,12 +29,12 @@ from foglearn.settings import Settings
         ("tcp://[::1]:1884/", "::1", 1884),
     ],
 )
-def test_broker_addresses(text: str, host: str, port: int) -> None:
+def test_valid_broker_addresses_parse_into_host_and_port(text: str, host: str, port: int) -> None:
     assert parse_address(text) == (host, port)
 
 
 @pytest.mark.parametrize("text", ["", ":1883", "h:port", "h:0", "h:65536", "my host", "http://h", "h/topic"])
-def test_anything_else_is_refused_with_an_example(text: str) -> None:
+def test_an_invalid_address_is_refused_with_an_example(text: str) -> None:
     with pytest.raises(ConfigError, match=r"not an address; expected HOST or HOST:PORT, such as 192\.168\.1\.10:1883"):
         parse_address(text)
 
@@ -59,7 +59,7 @@ def test_a_broker_with_tls_needs_a_file() -> None:
         ("my host", "expected a name or an address, such as"),
     ],
 )
-def test_a_host_that_is_more_than_a_host_is_refused_when_the_file_is_read(
+def test_a_host_with_a_scheme_or_port_is_refused_when_the_file_is_read(
     tmp_path: Path, kind: type[Struct], host: str, hint: str
 ) -> None:
     file = tmp_path / "some.yaml"

@@ -27,7 +27,7 @@ def test_a_ping_that_waits_behind_a_moving_backlog_ends_no_connection():
     assert verdicts(thin, 600) == [(15, "ping")]
 
 
-def test_a_frozen_broker_is_found_out_although_its_kernel_acknowledges_heartbeats():
+def test_a_frozen_broker_is_detected_although_its_kernel_acknowledges_heartbeats():
     assert verdicts(lambda now: TcpInfo(acked_bytes=100 * (now // 5), rtt_s=0.08), 600) == [(15, "ping"), (30, "dead")]
 
 
@@ -53,7 +53,7 @@ def test_a_connection_that_only_receives_still_pings_for_the_brokers_sake():
     assert pings == [15, 30, 45]
 
 
-def test_a_nat_that_forgets_early_halves_the_silence_for_a_day():
+def test_an_early_nat_timeout_halves_the_maximum_idle_time_for_a_day():
     keepalive, nat = Keepalive(0.0, MAX_IDLE_S, MAX_IDLE_S), NatTimeout()
     assert keepalive.check(MAX_IDLE_S, TcpInfo(), receiving=False) == "ping"
     nat.record_quick_reconnect(60.0, keepalive.idle_before_s)
@@ -113,7 +113,7 @@ def test_bytes_add_up_over_connections_and_an_outage_is_reported_when_it_ends():
     assert (stats.reconnections, stats.outage_s, stats.outage_reason) == (1, 40.0, "no answer")
 
 
-def test_a_throttle_holds_its_rate_and_saves_up_no_burst():
+def test_a_throttle_holds_its_rate_and_accumulates_no_burst():
     throttle, now, sent = Throttle(), 1000.0, 0
     throttle.bytes_per_s = 50_000
     while now < 1100.0:

@@ -47,7 +47,7 @@ def test_a_message_is_written_as_paho_writes_it(wired: Wired, size: int):
     assert written(*wired) == expected
 
 
-def test_packets_of_paho_keep_their_place_and_never_cut_into_a_message(wired: Wired):
+def test_pahos_packets_keep_their_order_and_never_split_a_message(wired: Wired):
     client, long = wired[0], bytes(range(256)) * 8192
     client.publish_qos0("a", long, False)
     client.loop_write()
@@ -77,7 +77,7 @@ def test_an_endless_length_ends_the_connection(wired: Wired):
 
 
 @pytest.mark.parametrize("step", [1, 2, 3, 7, 1000])
-def test_all_but_plain_messages_are_left_whole_wherever_the_stream_is_cut(step: int):
+def test_packets_other_than_plain_messages_stay_intact_wherever_the_stream_is_cut(step: int):
     qos_1, properties, not_utf8, long_topic, no_topic = (
         b"2\6\0\1a\0\1\0",
         b"0\6\0\1a\2\1\1",
@@ -94,7 +94,7 @@ def test_all_but_plain_messages_are_left_whole_wherever_the_stream_is_cut(step: 
 
 @pytest.mark.thorough
 @given(st.lists(st.sampled_from(b"01\0\1\2\4\x80a"), max_size=40).map(bytes), st.booleans())
-def test_nonsense_is_read_alike_at_once_and_byte_by_byte(data: bytes, v5: bool):
+def test_arbitrary_bytes_parse_the_same_at_once_and_byte_by_byte(data: bytes, v5: bool):
     reader = PacketReader(v5)
     with suppress(WireError):
         assert PacketReader(v5).feed(data) == [packet for byte in data for packet in reader.feed(bytes([byte]))]

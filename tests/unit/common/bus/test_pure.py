@@ -1,4 +1,4 @@
-"""The pure parts of the bus: what is kept and what is dropped, how long to stay away, what the configuration allows."""
+"""The pure parts of the bus: the send queue, the reconnection backoff and the payload limit."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def longest(low: float, high: float) -> float:
     return high
 
 
-def letters(queue: SendQueue, window: int = 1_000_000) -> list[bytes]:
+def take_payloads(queue: SendQueue, window: int = 1_000_000) -> list[bytes]:
     taken = []
     while (message := queue.take(window)) is not None:
         taken.append(message.payload)
@@ -30,25 +30,25 @@ def test_control_goes_before_bulk_and_each_keeps_its_order() -> None:
     for number in range(3):
         queue.put(QueuedMessage("bulk", b"b%d" % number, 0), connected=True)
         queue.put(QueuedMessage("control", b"c%d" % number, 1), connected=True)
-    assert letters(queue) == [b"c0", b"c1", b"c2", b"b0", b"b1", b"b2"]
+    assert take_payloads(queue) == [b"c0", b"c1", b"c2", b"b0", b"b1", b"b2"]
 
 
 def test_a_full_window_holds_control_back_and_lets_bulk_through() -> None:
     queue = SendQueue()
     queue.put(QueuedMessage("control", b"c", 1), connected=True)
     queue.put(QueuedMessage("bulk", b"b", 0), connected=True)
-    assert (letters(queue, window=0), queue.has_sendable(0), queue.has_sendable(1)) == ([b"b"], False, True)
+    assert (take_payloads(queue, window=0), queue.has_sendable(0), queue.has_sendable(1)) == ([b"b"], False, True)
 
 
-def test_bulk_makes_room_before_control() -> None:
+def test_a_full_queue_drops_bulk_before_control_messages() -> None:
     queue = SendQueue(max_bytes=10)
     queue.put(QueuedMessage("control", b"12345", 1), connected=True)
     for payload in (b"old", b"mid", b"new"):
         queue.put(QueuedMessage("bulk", payload, 0), connected=True)
-    assert (queue.dropped, letters(queue)) == (2, [b"12345", b"new"])
+    assert (queue.dropped, take_payloads(queue)) == (2, [b"12345", b"new"])
 
 
-def test_what_was_not_acknowledged_goes_first_again_until_it_was_tried_too_often() -> None:
+def test_unacknowledged_messages_are_resent_first_up_to_the_attempt_limit() -> None:
     queue = SendQueue()
     queue.put(QueuedMessage("c", b"waits", 1), connected=False)
     given_up = queue.requeue(
@@ -59,7 +59,7 @@ def test_what_was_not_acknowledged_goes_first_again_until_it_was_tried_too_often
         ]
     )
     assert [message.payload for message in given_up] == [b"poison"]
-    assert (queue.dropped, letters(queue)) == (1, [b"one", b"two", b"waits"])
+    assert (queue.dropped, take_payloads(queue)) == (1, [b"one", b"two", b"waits"])
 
 
 step = st.one_of(
@@ -99,7 +99,7 @@ def test_the_wait_grows_to_its_cap_and_a_good_connection_makes_it_short_again() 
     assert backoff.wait_s("lost", 1000.0) == 1
 
 
-def test_a_short_absence_of_the_broker_is_not_made_a_long_one() -> None:
+def test_a_short_broker_outage_causes_only_a_short_backoff() -> None:
     for seed in range(200):
         backoff, away_s = Backoff(uniform=Random(seed).uniform), 0.0
         while away_s < 1.0:  # it is back after a second
@@ -107,13 +107,13 @@ def test_a_short_absence_of_the_broker_is_not_made_a_long_one() -> None:
         assert away_s <= 2.0
 
 
-def test_a_fleet_does_not_come_back_in_step() -> None:
+def test_reconnection_waits_are_spread_by_jitter() -> None:
     waits = [Backoff().wait_s("lost", 1000.0) for _ in range(200)]
     assert all(0 <= wait <= 1 for wait in waits)
     assert len({round(wait, 6) for wait in waits}) > 190
 
 
-def test_of_two_with_one_id_the_older_stays_away_ever_longer() -> None:
+def test_a_connection_that_is_taken_over_backs_off_ever_longer() -> None:
     backoff = Backoff(uniform=longest)
     assert [backoff.wait_s("taken_over", 100.0) for _ in range(8)] == [10, 20, 40, 80, 160, 320, 600, 600]
     assert backoff.wait_s("taken_over", 601.0) == 10

@@ -1,4 +1,4 @@
-"""How commands of daemons end with an error, and what wakes their loops."""
+"""How the daemons' commands report errors, and what wakes their event loops."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fog_common.system.inbox import Inbox, StopRequested, stop_on_signals
 from fog_common.system.systemd_notify import WatchdogNotifier
 
 
-def test_an_error_is_one_line_or_one_object(capsys: pytest.CaptureFixture[str]):
+def test_an_error_is_printed_as_one_line_or_one_json_object(capsys: pytest.CaptureFixture[str]):
     error = ConfigError("fleet: no such\nthing")
     assert error_exit.report_error(error, ["check"], "fog-agent", "fog-agent") == 2
     assert capsys.readouterr() == ("", "fog-agent: fleet: no such thing\n")
@@ -24,7 +24,7 @@ def test_an_error_is_one_line_or_one_object(capsys: pytest.CaptureFixture[str]):
     assert err == ""
 
 
-def test_a_fault_of_the_program_says_where_and_shows_its_way_on_request(capsys: pytest.CaptureFixture[str]):
+def test_an_internal_error_shows_its_location_and_with_debug_its_traceback(capsys: pytest.CaptureFixture[str]):
     with pytest.raises(ZeroDivisionError) as caught:
         raise ZeroDivisionError("a gauge of nothing")
     assert error_exit.report_error(caught.value, ["run"], "fog-coordinator", "error") == 1
@@ -45,7 +45,7 @@ def test_only_a_usage_error_is_explained():
     assert str(found) == "No such option: --nope; see `fog-coordinator --help`"
 
 
-def test_an_inbox_gives_items_in_order_and_none_in_time():
+def test_an_inbox_returns_items_in_order_and_none_on_timeout():
     inbox: Inbox[int | StopRequested] = Inbox()
     assert inbox.next(-1.0) is None
     inbox.put(1)
@@ -53,7 +53,7 @@ def test_an_inbox_gives_items_in_order_and_none_in_time():
     assert (inbox.next(0.0), inbox.next(0.0), inbox.next(0.0)) == (1, 2, None)
 
 
-def test_a_signal_becomes_an_item():
+def test_a_stop_signal_is_put_into_the_inbox():
     inbox: Inbox[StopRequested] = Inbox()
     before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
     try:
@@ -65,14 +65,14 @@ def test_a_signal_becomes_an_item():
             signal.signal(number, handler)
 
 
-def test_a_pulse_beats_a_third_of_the_limit_apart(monkeypatch: pytest.MonkeyPatch):
+def test_the_watchdog_is_notified_every_third_of_its_timeout(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("WATCHDOG_USEC", raising=False)
     assert WatchdogNotifier().next_at is None
     monkeypatch.setenv("WATCHDOG_USEC", "30000000")
     monkeypatch.delenv("WATCHDOG_PID", raising=False)
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
-    pulse = WatchdogNotifier()
-    pulse.notify_if_due(100.0)
-    assert pulse.next_at == 110.0
-    pulse.notify_if_due(105.0)
-    assert pulse.next_at == 110.0
+    watchdog = WatchdogNotifier()
+    watchdog.notify_if_due(100.0)
+    assert watchdog.next_at == 110.0
+    watchdog.notify_if_due(105.0)
+    assert watchdog.next_at == 110.0

@@ -68,7 +68,7 @@ def test_carbon_is_derived_from_joules_and_absent_without_a_factor():
 # -- the meter -------------------------------------------------------------------------------
 
 
-class Given:
+class ScriptedReader:
     """A reader that says what it is told to."""
 
     def __init__(self, name: str, totals: list[float | None], source: str = "measured", covers: str = "node") -> None:
@@ -87,35 +87,35 @@ def test_before_the_first_interval_nothing_is_known(tmp_path):
     assert meter.sample(0.0, 0.0) == {} and meter.watts is None
 
 
-def test_a_node_without_sensors_is_modelled_and_says_so(tmp_path):
+def test_a_node_without_sensors_reports_modelled_energy(tmp_path):
     meter = EnergyMeter(MODEL, tmp_path)
     meter.sample(0.0, cpu_seconds=100.0)
     assert meter.sample(10.0, cpu_seconds=105.0) == {"modelled": pytest.approx(25.0)}
     assert meter.source == "modelled" and meter.watts == pytest.approx(2.5)
 
 
-def test_unknown_is_absent_not_zero(tmp_path):
+def test_unknown_energy_is_absent_instead_of_zero(tmp_path):
     meter = EnergyMeter(EnergyConfig(reader="none"), tmp_path)
     meter.sample(0.0, 0.0)
     assert meter.sample(10.0, 5.0) == {} and meter.watts is None and meter.source == ""
 
 
 def test_a_measured_interval_is_not_modelled_as_well():
-    meter = EnergyMeter(MODEL, readers=[Given("ina3221", [0.0, 40.0, 70.0])])
+    meter = EnergyMeter(MODEL, readers=[ScriptedReader("ina3221", [0.0, 40.0, 70.0])])
     meter.sample(0.0, 0.0)
     meter.sample(10.0, 0.0)
     assert meter.sample(20.0, 0.0) == {"measured": 70.0}
 
 
 def test_an_interval_that_the_sensor_missed_is_modelled():
-    meter = EnergyMeter(MODEL, readers=[Given("ina3221", [0.0, 40.0, None, 90.0, 100.0])])
+    meter = EnergyMeter(MODEL, readers=[ScriptedReader("ina3221", [0.0, 40.0, None, 90.0, 100.0])])
     for now in (0.0, 10.0, 20.0, 30.0):
         meter.sample(now, 0.0)
     assert meter.sample(40.0, 0.0) == {"measured": 50.0, "modelled": pytest.approx(40.0)}
 
 
 def test_graphics_cards_alone_are_added_to_the_model_of_the_board():
-    meter = EnergyMeter(MODEL, readers=[Given("nvml", [0.0, 500.0], covers="cards")])
+    meter = EnergyMeter(MODEL, readers=[ScriptedReader("nvml", [0.0, 500.0], covers="cards")])
     meter.sample(0.0, 0.0)
     assert meter.sample(10.0, 0.0) == {"measured": 500.0, "modelled": pytest.approx(20.0)}
 
@@ -123,9 +123,9 @@ def test_graphics_cards_alone_are_added_to_the_model_of_the_board():
 @pytest.mark.parametrize(
     ("measured", "divided"), [(92.0, [20.0, 48.0, 24.0, 0.0, 0.0]), (15.0, [15.0, 0.0, 0.0, 0.0, 0.0])]
 )
-def test_measured_joules_above_the_idle_power_are_work_in_the_proportions_of_the_model(measured, divided):
+def test_measured_joules_above_idle_are_divided_in_the_models_proportions(measured, divided):
     config = EnergyConfig(reader="model", idle_w=2.0, core_w=1.0, link=Radio(send_j=1e-6))
-    meter = EnergyMeter(config, readers=[Given("ina3221", [0.0, measured])])
+    meter = EnergyMeter(config, readers=[ScriptedReader("ina3221", [0.0, measured])])
     meter.sample(0.0, 0.0)
     meter.sample(10.0, cpu_seconds=2.0, sent_bytes=1e6)
     uses = [
@@ -134,8 +134,8 @@ def test_measured_joules_above_the_idle_power_are_work_in_the_proportions_of_the
     assert uses == pytest.approx(divided)
 
 
-def test_what_a_graphics_card_used_is_computing():
-    meter = EnergyMeter(MODEL, readers=[Given("nvml", [0.0, 500.0], covers="cards")])
+def test_gpu_energy_counts_as_compute():
+    meter = EnergyMeter(MODEL, readers=[ScriptedReader("nvml", [0.0, 500.0], covers="cards")])
     meter.sample(0.0, 0.0)
     meter.sample(10.0, cpu_seconds=5.0)
     assert (
@@ -149,7 +149,7 @@ def test_what_a_graphics_card_used_is_computing():
 
 
 def test_without_a_model_measured_joules_are_not_divided():
-    meter = EnergyMeter(EnergyConfig(idle_w=None), readers=[Given("ina3221", [0.0, 50.0])])
+    meter = EnergyMeter(EnergyConfig(idle_w=None), readers=[ScriptedReader("ina3221", [0.0, 50.0])])
     meter.sample(0.0, 0.0)
     assert meter.sample(10.0, 5.0) == {"measured": 50.0} and meter.joules_by_use == {
         joules_counter("measured", "unknown"): 50.0
@@ -168,7 +168,7 @@ def test_a_battery_gauge_that_stands_still_holds_the_interval_open(tmp_path):
     assert found["modelled"] == pytest.approx(2.0 * (690.0 - 60.0))
 
 
-def test_totals_that_begin_anew_are_not_subtracted(tmp_path):
+def test_counters_that_restart_are_not_subtracted(tmp_path):
     meter = EnergyMeter(MODEL, tmp_path)
     meter.sample(0.0, cpu_seconds=100.0)
     assert meter.sample(10.0, cpu_seconds=3.0) == {"modelled": pytest.approx(23.0)}
@@ -179,7 +179,7 @@ def test_totals_that_begin_anew_are_not_subtracted(tmp_path):
     cpu=st.lists(st.floats(0, 1e5), min_size=15, max_size=15),
 )
 def test_joules_only_grow(totals, cpu):
-    meter, before = EnergyMeter(MODEL, readers=[Given("rapl", totals)]), {}
+    meter, before = EnergyMeter(MODEL, readers=[ScriptedReader("rapl", totals)]), {}
     for step, seconds in zip(range(len(totals)), cpu, strict=False):
         after = meter.sample(float(step), seconds)
         assert all(after[source] >= joules for source, joules in before.items())

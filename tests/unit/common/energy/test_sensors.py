@@ -80,7 +80,7 @@ def test_rapl_that_may_not_be_read_is_absent(tmp_path):
 
 
 @pytest.mark.parametrize("label", ["VDD_IN", "POM_5V_IN"])
-def test_a_jetson_is_its_total_rail_only(tmp_path, label):
+def test_a_jetson_is_measured_by_its_total_rail_only(tmp_path, label):
     rail = Ina3221.detect(CONFIG, jetson_tree(tmp_path, label))
     rail.read_joules(0.0)
     assert rail.read_joules(1.0) == pytest.approx(10.0) and rail.covers == "node"
@@ -124,7 +124,7 @@ def test_a_pmic_that_works_again_is_read_again(tmp_path):
     assert [reader.read_joules(float(now)) for now in range(13)] == [*[None] * 12, 0.0]
 
 
-def test_only_a_pi_5_misses_its_pmic(tmp_path):
+def test_an_unreadable_pmic_is_an_error_only_on_a_pi_5(tmp_path):
     def closed() -> str:
         raise OSError("Can't open device file: /dev/vcio_gencmd")
 
@@ -145,7 +145,7 @@ def test_a_battery_counts_what_it_gave_while_discharging(tmp_path):
     assert battery.read_joules(120.0) is None
 
 
-def test_a_battery_that_only_knows_its_charge(tmp_path):
+def test_a_battery_without_an_energy_reading_is_measured_by_charge_and_voltage(tmp_path):
     battery = Battery.detect(
         CONFIG, battery_tree(tmp_path, "Discharging", charge_now="2000000", voltage_now="12000000")
     )
@@ -156,11 +156,11 @@ def test_a_battery_that_only_knows_its_charge(tmp_path):
 @pytest.mark.parametrize(("noise_v", "noise_ah"), [(0.0, 0.0), (0.005, 0.0), (0.02, 0.0), (0.02, 0.02)])
 def test_the_noise_of_a_battery_gauge_is_not_energy(tmp_path, noise_v, noise_ah):
     """A cell of 5 Ah gives 5 W for an hour, while its voltage sinks from 4.1 V."""
-    draw, charge_ah, volts = Random(1), 5.0, 4.1
+    rng, charge_ah, volts = Random(1), 5.0, 4.1
 
     def shown() -> Path:
         charge, voltage = (
-            round(1e6 * (true + draw.uniform(-noise, noise)))
+            round(1e6 * (true + rng.uniform(-noise, noise)))
             for true, noise in ((charge_ah, noise_ah), (volts, noise_v))
         )
         return battery_tree(tmp_path, "Discharging", charge_now=str(charge), voltage_now=str(voltage))
@@ -218,7 +218,7 @@ class Library:
         return 0
 
 
-def test_cards_with_an_energy_counter_are_read_from_where_they_stood():
+def test_cards_with_an_energy_counter_are_measured_from_its_initial_value():
     cards = Library(counter=True)
     nvml = NvidiaCards(cards, [None, None])
     cards.millijoules += 7_000
@@ -242,7 +242,7 @@ def test_a_named_reader_is_the_only_one_looked_for(tmp_path):
     assert readers(EnergyConfig(reader="model"), tmp_path) == []
 
 
-def test_the_order_of_preference():
+def test_sensors_are_registered_in_order_of_preference():
     assert list(SENSORS) == ["pmic", "ina3221", "rapl", "battery", "nvml"]
 
 
@@ -289,7 +289,7 @@ def agent_yaml(folder: Path, reader: str) -> Path:
     return file
 
 
-def test_a_row_is_all_that_a_new_sensor_needs(tmp_path, monkeypatch):
+def test_a_new_sensor_needs_only_a_registry_entry(tmp_path, monkeypatch):
     monkeypatch.setitem(SENSORS, "toy", Toy)
     config = load_config(agent_yaml(tmp_path, "toy"))
     meter = EnergyMeter(config.energy, tmp_path)
@@ -314,11 +314,11 @@ def test_an_unknown_sensor_is_refused_with_file_line_key_and_what_is_allowed(tmp
         EnergyMeter(EnergyConfig(reader="toy"), tmp_path)
 
 
-def test_a_sensor_that_this_machine_lacks_is_told_by_the_check(tmp_path, monkeypatch):
+def test_check_reports_a_configured_sensor_that_is_missing(tmp_path, monkeypatch):
     monkeypatch.setitem(SENSORS, "toy", Absent)
     with pytest.raises(ConfigError, match="no readable toy"):
         checked(load_config(agent_yaml(tmp_path, "toy")), tmp_path)
 
 
-def test_a_row_stands_under_the_name_of_its_sensor():
+def test_each_sensor_is_registered_under_its_name():
     assert {name: sensor.name for name, sensor in SENSORS.items()} == {name: name for name in SENSORS}

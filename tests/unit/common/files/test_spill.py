@@ -51,7 +51,7 @@ def received(space, purpose="store", content=MODEL):
 
 @pytest.mark.parametrize("purpose", ["use", "wait"])
 @pytest.mark.parametrize("seed", range(4))
-def test_a_blob_arrives_whole_over_a_bad_link_and_no_piece_is_written_twice(tmp_path, purpose, seed):
+def test_a_blob_arrives_intact_over_a_bad_link_and_no_chunk_is_written_twice(tmp_path, purpose, seed):
     net, space = (
         FaultyNetwork(seed, NetworkFaults(loss=0.2, repeat=0.2, corrupt=0.05, reorder=True)),
         SpillFolder(tmp_path),
@@ -78,7 +78,7 @@ def test_a_blob_goes_on_in_memory_when_the_disk_fills_in_its_middle(tmp_path, mo
     assert content == MODEL and not isinstance(content.obj, MappedFile)
 
 
-def test_without_disk_and_memory_an_update_waits_at_its_sender_until_the_one_before_is_used(tmp_path, monkeypatch):
+def test_without_disk_space_an_update_waits_at_its_sender_until_memory_is_free(tmp_path, monkeypatch):
     monkeypatch.setattr(spill_to_disk, "spare_disk_bytes", lambda folder: 0)
     net = FaultyNetwork()
     bob = receiver(net, SpillFolder(tmp_path), "wait")
@@ -101,9 +101,7 @@ def test_on_an_sd_card_updates_wait_in_memory_while_there_is_plenty(tmp_path, sp
 
 
 @pytest.mark.parametrize("links", [True, False])
-def test_a_received_file_becomes_a_replica_without_a_second_write_and_is_never_overwritten(
-    tmp_path, monkeypatch, links
-):
+def test_a_received_file_becomes_a_replica_without_being_rewritten_or_overwritten(tmp_path, monkeypatch, links):
     if not links:
         monkeypatch.setattr(os, "O_TMPFILE", os.O_DIRECTORY)  # as on a file system without it
     store, contents = CheckpointStore(tmp_path, JOB), []
@@ -120,7 +118,7 @@ def test_a_received_file_becomes_a_replica_without_a_second_write_and_is_never_o
     assert contents == [MODEL[label:] for label in range(6)]
 
 
-def test_a_received_result_is_stored_as_that_very_file(tmp_path):
+def test_a_received_result_is_stored_without_copying_its_file(tmp_path):
     content, files = received(SpillFolder(tmp_path, sync_writes=True)), FolderFileStore.in_state_dir(tmp_path)
     inode = os.fstat(content.obj.temporary_file.fileno()).st_ino
     assert files.path(files.put(content).digest).stat().st_ino == inode

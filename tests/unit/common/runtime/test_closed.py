@@ -1,4 +1,4 @@
-"""Closed rounds between a root and the coordinator: nothing is lost, nothing comes out of order, and Saves stay small."""
+"""How a root reports closed rounds to the coordinator: none is lost or reordered, and checkpoints stay small."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from fog_common.runtime.checkpoints.closed_rounds import (
 from fog_common.runtime.machine import RoundRecord
 from fog_common.runtime.refs import BlobTable
 
-NUMBERS = {"loss": 0.1, "slots": 20.0, "accuracy": 0.9, "rated_loss": 0.2}
+METRICS = {"loss": 0.1, "slots": 20.0, "accuracy": 0.9, "rated_loss": 0.2}
 
 
 def record(number: int, wave: int = 0) -> RoundRecord:
     """wave: how often the root fell back before it closed the round."""
-    return RoundRecord(number, number * 1.5, 20, 2000 + wave, NUMBERS)
+    return RoundRecord(number, number * 1.5, 20, 2000 + wave, METRICS)
 
 
 def closed(rounds: int) -> ClosedRounds:
@@ -58,7 +58,7 @@ def test_pages_keep_the_pairs_of_a_round():
     assert pages and list(log.all_unacknowledged()) == records
 
 
-def test_a_report_is_bounded_and_says_that_there_is_more():
+def test_a_report_is_bounded_and_flags_remaining_rounds():
     records, more = closed(300).next_report(300)
     assert [each.round for each in records] == list(range(1, len(records) + 1)) and more
     assert len(records) <= MAX_REPORT_ROUNDS
@@ -71,7 +71,7 @@ def test_a_report_is_bounded_and_says_that_there_is_more():
     assert 1 <= len(records) <= max(1, MAX_REPORT_BYTES // 8000) and more
 
 
-def test_a_save_stays_small_however_long_the_coordinator_is_away():
+def test_a_checkpoint_stays_small_however_long_the_coordinator_is_away():
     sizes = {}
     log = ClosedRounds(BlobTable())
     for number in range(1, 5001):
@@ -84,7 +84,7 @@ def test_a_save_stays_small_however_long_the_coordinator_is_away():
     assert [each.round for each in log.all_unacknowledged()] == list(range(1, 5001))
 
 
-def test_pages_go_once_their_last_round_is_acknowledged():
+def test_pages_are_dropped_once_their_last_round_is_acknowledged():
     log = closed(ROUNDS_PER_PAGE * 3)
     assert len(log.pages) == 3
     log.acknowledge(2 * ROUNDS_PER_PAGE - 1)
@@ -95,7 +95,7 @@ def test_pages_go_once_their_last_round_is_acknowledged():
     ]
 
 
-def test_a_page_that_cannot_be_read_holds_up_what_comes_behind_it():
+def test_an_unreadable_page_holds_back_the_later_rounds():
     blobs = BlobTable()
     log = ClosedRounds(blobs)
     for number in range(1, ROUNDS_PER_PAGE + 5):
@@ -105,7 +105,7 @@ def test_a_page_that_cannot_be_read_holds_up_what_comes_behind_it():
     assert log.next_report(999) == ((), True)
 
 
-def test_a_torn_log_is_an_error_of_the_wire():
+def test_a_truncated_log_raises_a_wire_error():
     with pytest.raises(WireError, match="rounds of a checkpoint"):
         ClosedRounds(BlobTable(), b"\x93\x01")
 
@@ -119,9 +119,10 @@ STEPS = st.lists(
 
 @given(STEPS, st.integers(1, 40))
 def test_the_coordinator_ends_with_every_round_in_order_as_it_was_closed_last(steps: list[str], burst: int):
-    """Rounds are closed in bursts; reports are lost and repeated; the root is killed between Save and acknowledgement, or moves with its
-    newest copy. What is shown as closed is never taken back."""
-    disk = BlobTable()  # holds all blobs: that Saves name what they need is seen in `to_checkpoint`
+    """Rounds are closed in bursts; reports are lost and repeated; the root is killed between checkpoint and
+    acknowledgement, or moves with its newest copy. What is shown as closed is never taken back.
+    """
+    disk = BlobTable()  # holds all blobs: that checkpoints name what they need is seen in `to_checkpoint`
     log, number, saved, durable, wave = ClosedRounds(disk), 0, (0, b""), (0, b""), 0
     truth: dict[int, RoundRecord] = {}
     coordinator: dict[int, RoundRecord] = {}
@@ -157,7 +158,7 @@ def test_the_coordinator_ends_with_every_round_in_order_as_it_was_closed_last(st
 
 
 @given(lags=st.lists(st.integers(0, MAX_ACK_LAG_ROUNDS), min_size=80, max_size=80))
-def test_the_size_of_a_save_does_not_tell_when_an_acknowledgement_came(lags: list[int]):
+def test_checkpoint_size_does_not_depend_on_the_timing_of_acknowledgements(lags: list[int]):
     """Otherwise the bytes of a job would follow from microseconds, and a simulated run could not have them."""
     prompt, late = ClosedRounds(BlobTable()), ClosedRounds(BlobTable())
     for number, lag in enumerate(lags, 1):

@@ -1,4 +1,4 @@
-"""The root's collector of the nodes' own models, and a node's answer, by plain calls."""
+"""How the root collects the nodes' personalised models, and how a node answers."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from fog_common.runtime.personalised_models import (
     PersonalisedModelRequest,
 )
 
-TERMS = CollectionPolicy(
+POLICY = CollectionPolicy(
     "trainer", derived_from_shared=False, overlays_shared=True, stays_on_node=False, wait_s=100.0, max_total_bytes=100
 )
 PEERS = [Peer(f"t{slot}", "trainer", slot, f"n{slot}", "home", "edge", 1) for slot in range(3)]
@@ -51,19 +51,19 @@ SHARED = blob(5, 99)
 FINISH = Finish({"weights": SHARED}, {"accuracy": 0.5})
 
 
-def begun(terms: CollectionPolicy = TERMS, peers: list[Peer] = PEERS) -> ModelCollector:
-    collector = ModelCollector.of(terms, FINISH, peers, 0.0)
+def started_collector(policy: CollectionPolicy = POLICY, peers: list[Peer] = PEERS) -> ModelCollector:
+    collector = ModelCollector.of(policy, FINISH, peers, 0.0)
     collector.step(Started(), 0.0)
     return collector
 
 
 def test_the_shared_weights_travel_only_to_nodes_that_need_them():
-    for terms, shared in (
-        (TERMS, None),
-        (replace(TERMS, derived_from_shared=True), SHARED),
-        (replace(TERMS, stays_on_node=True), SHARED),
+    for policy, shared in (
+        (POLICY, None),
+        (replace(POLICY, derived_from_shared=True), SHARED),
+        (replace(POLICY, stays_on_node=True), SHARED),
     ):
-        assert ModelCollector.of(terms, FINISH, PEERS, 0.0).step(Started(), 0.0) == [
+        assert ModelCollector.of(policy, FINISH, PEERS, 0.0).step(Started(), 0.0) == [
             Broadcast("trainer", PersonalisedModelRequest(shared)),
             SetTimer(100.0),
         ]
@@ -71,7 +71,7 @@ def test_the_shared_weights_travel_only_to_nodes_that_need_them():
 
 @given(st.lists(st.sampled_from([0, 1, 2, 7])).flatmap(lambda more: st.permutations([0, 1, 2, *more])))
 def test_in_any_order_the_largest_model_is_left_out_and_the_job_finishes_once(order: list[int]):
-    collector, sizes = begun(), {0: 40, 1: 70, 2: 50, 7: 1}
+    collector, sizes = started_collector(), {0: 40, 1: 70, 2: 50, 7: 1}
     commands = [
         command
         for slot in order
@@ -81,8 +81,8 @@ def test_in_any_order_the_largest_model_is_left_out_and_the_job_finishes_once(or
     assert collector.models == {0: blob(40, 0), 1: "too_large", 2: blob(50, 2)}
 
 
-def test_a_silent_node_is_waited_for_until_the_deadline_and_one_that_is_away_for_a_moment():
-    collector = begun()
+def test_a_silent_node_is_awaited_until_the_deadline_and_a_gone_one_briefly():
+    collector = started_collector()
     collector.step(Delivered("t0", PersonalisedModelReply("untrained")), 1.0)
     assert collector.step(Left(PEERS[1]), 2.0) == []
     assert collector.step(Left(PEERS[2]), 3.0) == [SetTimer(3.0 + RESTART_GRACE_S)]
@@ -96,7 +96,7 @@ def test_a_silent_node_is_waited_for_until_the_deadline_and_one_that_is_away_for
 
 
 def test_bytes_without_a_hash_do_not_enter_the_result():
-    collector = begun()
+    collector = started_collector()
     collector.step(Delivered("t0", PersonalisedModelReply(Blob("~once", 1))), 1.0)
     assert collector.models == {0: "unfit"}
 
@@ -109,40 +109,46 @@ class Holder(Machine):
 
 
 def test_a_node_answers_its_root_only():
-    giver, machine = ModelProvider(TERMS), Holder(model=Handle("own"))
-    assert giver.step(machine, "root", Delivered("t1", PersonalisedModelRequest())) == []
-    assert giver.step(machine, "root", OpCompleted(("trained", 1))) is None
-    assert giver.step(machine, "root", Delivered("root", PersonalisedModelRequest(SHARED))) == [
+    provider, machine = ModelProvider(POLICY), Holder(model=Handle("own"))
+    assert provider.step(machine, "root", Delivered("t1", PersonalisedModelRequest())) == []
+    assert provider.step(machine, "root", OpCompleted(("trained", 1))) is None
+    assert provider.step(machine, "root", Delivered("root", PersonalisedModelRequest(SHARED))) == [
         Send("root", PersonalisedModelReply(Handle("own")), latest=True)
     ]
-    assert giver.step(Holder(), "root", Delivered("root", PersonalisedModelRequest())) == [
+    assert provider.step(Holder(), "root", Delivered("root", PersonalisedModelRequest())) == [
         Send("root", PersonalisedModelReply("untrained"), latest=True)
     ]
 
 
-def test_a_model_that_is_to_stay_is_written_and_never_sent():
-    giver, machine = ModelProvider(replace(TERMS, stays_on_node=True)), Holder(model=Handle("own"))
+def test_a_model_that_must_stay_on_its_node_is_written_and_never_sent():
+    provider, machine = ModelProvider(replace(POLICY, stays_on_node=True)), Holder(model=Handle("own"))
     for end, answer in ((OpCompleted, "stays"), (lambda tag: OpFailed(tag, "full"), "failed")):
-        (run,) = giver.step(machine, "root", Delivered("root", PersonalisedModelRequest(SHARED)))
+        (run,) = provider.step(machine, "root", Delivered("root", PersonalisedModelRequest(SHARED)))
         assert (run.op, run.refs) == (KEEP_MODEL_OP, {"own": Handle("own"), "shared": SHARED})
-        assert giver.step(machine, "root", end(run.tag)) == [Send("root", PersonalisedModelReply(answer), latest=True)]
+        assert provider.step(machine, "root", end(run.tag)) == [
+            Send("root", PersonalisedModelReply(answer), latest=True)
+        ]
 
 
 def test_a_node_that_withholds_its_model_gets_the_shared_weights_once_and_writes_it():
-    collector, giver, machine = begun(), ModelProvider(replace(TERMS, withheld=True)), Holder(model=Handle("own"))
-    (lack,) = giver.step(machine, "root", Delivered("root", PersonalisedModelRequest()))
-    (again,) = collector.step(Delivered("t0", lack.message), 1.0)
-    assert collector.step(Delivered("t0", lack.message), 1.0) == []
-    (run,) = giver.step(machine, "root", Delivered("root", again.message))
+    collector, provider, machine = (
+        started_collector(),
+        ModelProvider(replace(POLICY, withheld=True)),
+        Holder(model=Handle("own")),
+    )
+    (reply,) = provider.step(machine, "root", Delivered("root", PersonalisedModelRequest()))
+    (again,) = collector.step(Delivered("t0", reply.message), 1.0)
+    assert collector.step(Delivered("t0", reply.message), 1.0) == []
+    (run,) = provider.step(machine, "root", Delivered("root", again.message))
     assert (run.op, run.refs) == (KEEP_MODEL_OP, {"own": Handle("own"), "shared": SHARED})
 
 
-def test_a_derived_model_is_that_of_the_newest_weights():
-    giver, machine, newer = ModelProvider(replace(TERMS, derived_from_shared=True)), Holder(), blob(5, 100)
-    (first,) = giver.step(machine, "root", Delivered("root", PersonalisedModelRequest(SHARED)))
-    assert giver.step(machine, "root", Delivered("root", PersonalisedModelRequest(newer))) == []
-    (second,) = giver.step(machine, "root", OpCompleted(first.tag, {"own": Handle("old")}))
+def test_a_derived_model_is_computed_from_the_newest_shared_weights():
+    provider, machine, newer = ModelProvider(replace(POLICY, derived_from_shared=True)), Holder(), blob(5, 100)
+    (first,) = provider.step(machine, "root", Delivered("root", PersonalisedModelRequest(SHARED)))
+    assert provider.step(machine, "root", Delivered("root", PersonalisedModelRequest(newer))) == []
+    (second,) = provider.step(machine, "root", OpCompleted(first.tag, {"own": Handle("old")}))
     assert second.refs == {"weights": newer}
-    assert giver.step(machine, "root", OpCompleted(second.tag, {"own": Handle("new")})) == [
+    assert provider.step(machine, "root", OpCompleted(second.tag, {"own": Handle("new")})) == [
         Send("root", PersonalisedModelReply(Handle("new")), latest=True)
     ]

@@ -31,7 +31,7 @@ def test_the_op_that_fails_most_often_is_the_reason():
     assert faults.worst_failure == OpFailure(2, "no held-out rows", never_succeeded=True)
 
 
-def test_a_reason_of_pages_is_one_short_line():
+def test_a_very_long_reason_is_cut_to_one_short_line():
     faults = OpFailureTracker()
     faults.record_failure("train", 1, "train: no such kernel\n" + "  at some place\n" * 1000)
     assert faults.worst_failure is not None

@@ -1,4 +1,4 @@
-"""Messages with rows between hosts: either end alone keeps them from moving, whatever the other and the table say."""
+"""Consent for messages with data rows: either host alone can block them, whatever the other host and the table allow."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from support.scripted_hosts import ExternalSender, ForwardedRows, RowsMessage, S
 
 ROOT, LEAF = peer("root", "n"), peer("leaf-0", "m")
 NOBODY = NodeAllowList()
-SEND, CAST = Send("leaf-0", RowsMessage("a secret row")), Broadcast("leaf", RowsMessage("a secret row"))
+SEND, BROADCAST = Send("leaf-0", RowsMessage("a secret row")), Broadcast("leaf", RowsMessage("a secret row"))
 
 
 def sent(
@@ -30,12 +30,12 @@ def sent(
 ) -> ScriptedHosts:
     """Both hosts after the root, on n, has sent rows to m."""
     gates = {"n": RowConsentGate("n", sharing, sender), "m": RowConsentGate("m", True, receiver)}
-    puppets = ScriptedHosts({"root": {"Started": [command]}, "leaf-0": {}}, ROOT, LEAF, gates=gates)
-    puppets.publish_placement(**table)
-    return puppets
+    net = ScriptedHosts({"root": {"Started": [command]}, "leaf-0": {}}, ROOT, LEAF, gates=gates)
+    net.publish_placement(**table)
+    return net
 
 
-@pytest.mark.parametrize("command", [SEND, CAST])
+@pytest.mark.parametrize("command", [SEND, BROADCAST])
 def test_rows_arrive_with_the_consent_of_all(command: Command):
     everybody = RowPolicy(NodeAllowList(nodes=("m",)), NodeAllowList(sites=("s",)))
     assert sent(command, everybody, everybody, terms={"m": everybody.to_terms(True)}).received_by("leaf-0") == [
@@ -44,7 +44,7 @@ def test_rows_arrive_with_the_consent_of_all(command: Command):
     ]
 
 
-@pytest.mark.parametrize("command", [SEND, CAST])
+@pytest.mark.parametrize("command", [SEND, BROADCAST])
 @pytest.mark.parametrize(
     "refusing",
     [
@@ -56,59 +56,59 @@ def test_rows_arrive_with_the_consent_of_all(command: Command):
     ],
     ids=["job", "sender", "sender against the table", "receiver", "right"],
 )
-def test_the_senders_host_keeps_rows_that_one_of_them_refuses(command: Command, refusing: dict[str, Any]):
-    puppets = sent(command, **refusing)
-    assert puppets.received_by("leaf-0") == ["Started"]
-    assert puppets.hosts["n"].counters["withheld_rows_total"] == 1
-    assert "rejected_no_consent_total" not in puppets.hosts["m"].counters
+def test_the_sender_withholds_rows_if_any_party_refuses(command: Command, refusing: dict[str, Any]):
+    net = sent(command, **refusing)
+    assert net.received_by("leaf-0") == ["Started"]
+    assert net.hosts["n"].counters["withheld_rows_total"] == 1
+    assert "rejected_no_consent_total" not in net.hosts["m"].counters
 
 
-def test_the_receivers_host_drops_rows_that_its_node_refuses_although_the_table_does_not_say_so():
-    puppets = sent(SEND, receiver=RowPolicy(rows_from=NOBODY))
-    assert puppets.received_by("leaf-0") == ["Started"]
-    assert puppets.hosts["m"].counters["rejected_no_consent_total"] == 1
-    assert not puppets.hosts["n"].outbox.has_in_flight("root")
+def test_the_receiver_drops_rows_that_its_policy_refuses_even_if_the_table_allows():
+    net = sent(SEND, receiver=RowPolicy(rows_from=NOBODY))
+    assert net.received_by("leaf-0") == ["Started"]
+    assert net.hosts["m"].counters["rejected_no_consent_total"] == 1
+    assert not net.hosts["n"].outbox.has_in_flight("root")
 
 
 def test_rows_that_a_task_sends_while_it_counts_as_gone_arrive_when_it_is_back():
     near = peer("near", "n")
-    puppets = ScriptedHosts(
+    net = ScriptedHosts(
         {"root": {"Left near": [SEND]}, "leaf-0": {}, "near": {}},
         ROOT,
         LEAF,
         near,
         gates={name: RowConsentGate(name, True) for name in "nm"},
     )
-    puppets.publish_placement()
-    puppets.publish_placement(gone_peer(ROOT), LEAF, gone_peer(near))
-    assert puppets.received_by("leaf-0") == ["Started", "Left root", "Left near"]
-    puppets.publish_placement(ROOT, LEAF, near)
-    assert puppets.received_by("leaf-0")[-1] == "word a secret row"
+    net.publish_placement()
+    net.publish_placement(gone_peer(ROOT), LEAF, gone_peer(near))
+    assert net.received_by("leaf-0") == ["Started", "Left root", "Left near"]
+    net.publish_placement(ROOT, LEAF, near)
+    assert net.received_by("leaf-0")[-1] == "word a secret row"
 
 
-def test_a_cast_of_rows_is_not_published_to_all():
-    puppets = ScriptedHosts(
-        {"root": {"Started": [CAST]}, "leaf-0": {}}, ROOT, LEAF, gates={"n": RowConsentGate("n", True)}
+def test_a_broadcast_of_rows_is_not_published_to_all():
+    net = ScriptedHosts(
+        {"root": {"Started": [BROADCAST]}, "leaf-0": {}}, ROOT, LEAF, gates={"n": RowConsentGate("n", True)}
     )
-    puppets.frames_in_flight = []
-    puppets.publish_placement()
-    routes: list[Route] = [route for route, payload in puppets.frames_in_flight if b"a secret row" in payload]
+    net.frames_in_flight = []
+    net.publish_placement()
+    routes: list[Route] = [route for route, payload in net.frames_in_flight if b"a secret row" in payload]
     assert routes and all(route.target == "m" for route in routes)
 
 
-def test_no_rows_go_to_one_who_has_no_task():
-    asker = ExternalSender("gate")
+def test_no_rows_are_sent_to_a_peer_without_a_task():
+    client = ExternalSender("gate")
     orders: dict[str, dict[str, list[Command]]] = {
         "root": {"word hello": [Send("gate", RowsMessage("a secret row"))]},
         "leaf-0": {},
     }
-    puppets = ScriptedHosts(orders, ROOT, LEAF, gates={"n": RowConsentGate("n", True)})
-    puppets.external_senders = {"gate": asker}
-    puppets.publish_placement(ingress={"gate": ("root",)})
-    asker.send(0.0, "root", "hello", "n")
-    puppets.settle()
-    assert "word hello" in puppets.received_by("root") and asker.received == []
-    assert puppets.hosts["n"].counters["withheld_rows_total"] == 1
+    net = ScriptedHosts(orders, ROOT, LEAF, gates={"n": RowConsentGate("n", True)})
+    net.external_senders = {"gate": client}
+    net.publish_placement(ingress={"gate": ("root",)})
+    client.send(0.0, "root", "hello", "n")
+    net.settle()
+    assert "word hello" in net.received_by("root") and client.received == []
+    assert net.hosts["n"].counters["withheld_rows_total"] == 1
 
 
 OWNERS = (replace(LEAF, slot=0), replace(peer("leaf-1", "o"), slot=1))
@@ -133,29 +133,27 @@ class Open(RowConsentGate):
 
 
 def test_rows_that_are_passed_on_need_the_consent_of_their_owners_to_the_receiver():
-    puppets = passing()
-    puppets.publish_placement()
-    assert puppets.received_by("leaf-0") == ["Started", "word a secret row"]
-    puppets = passing()
-    puppets.publish_placement(terms={"o": ONLY_N})
-    assert puppets.received_by("leaf-0") == ["Started"] and puppets.hosts["n"].counters["withheld_rows_total"] == 1
-    puppets = passing({"n": Open()})
-    puppets.publish_placement(terms={"o": ONLY_N})
-    assert (
-        puppets.received_by("leaf-0") == ["Started"] and puppets.hosts["m"].counters["rejected_no_consent_total"] == 1
-    )
+    net = passing()
+    net.publish_placement()
+    assert net.received_by("leaf-0") == ["Started", "word a secret row"]
+    net = passing()
+    net.publish_placement(terms={"o": ONLY_N})
+    assert net.received_by("leaf-0") == ["Started"] and net.hosts["n"].counters["withheld_rows_total"] == 1
+    net = passing({"n": Open()})
+    net.publish_placement(terms={"o": ONLY_N})
+    assert net.received_by("leaf-0") == ["Started"] and net.hosts["m"].counters["rejected_no_consent_total"] == 1
 
 
-def test_rows_on_their_way_stay_if_an_owner_withdraws_its_consent():
-    puppets = passing()
-    puppets.publish_placement(only=("n",))
-    puppets.publish_placement(terms={"o": ONLY_N}, only=("m", "o"))
-    assert "withheld_rows_total" not in puppets.hosts["n"].counters
-    puppets.publish_placement(terms={"o": ONLY_N})
-    assert puppets.received_by("leaf-0") == ["Started"] and puppets.hosts["n"].counters["withheld_rows_total"] == 1
+def test_rows_in_flight_are_withheld_when_an_owner_withdraws_consent():
+    net = passing()
+    net.publish_placement(only=("n",))
+    net.publish_placement(terms={"o": ONLY_N}, only=("m", "o"))
+    assert "withheld_rows_total" not in net.hosts["n"].counters
+    net.publish_placement(terms={"o": ONLY_N})
+    assert net.received_by("leaf-0") == ["Started"] and net.hosts["n"].counters["withheld_rows_total"] == 1
 
 
-def test_nodes_on_the_same_terms_are_looked_at_once(monkeypatch: pytest.MonkeyPatch):
+def test_consent_is_evaluated_once_for_nodes_with_the_same_terms(monkeypatch: pytest.MonkeyPatch):
     asked = []
 
     def refusal(*pair: Any) -> str | None:

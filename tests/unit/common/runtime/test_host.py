@@ -1,4 +1,4 @@
-"""The host directly: order of a placement, the Save barrier, held sends, refusals, early events, its log of stimuli."""
+"""The host: placements, the checkpoint barrier, held messages, refusals, early messages and the event log."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from support.scripted_hosts import ScriptedHosts, TextMessage, gone_peer, moved_
 ROOT, LEAF, NEAR = peer("root", "n"), peer("leaf", "m"), peer("near", "n")
 
 
-def puppets(
+def scripted_hosts(
     root: dict[str, list[Command]] | None = None, leaf: dict[str, list[Command]] | None = None, **nodes: tuple[str, ...]
 ) -> ScriptedHosts:
     return ScriptedHosts({"root": root or {}, "leaf": leaf or {}, "near": {}}, ROOT, LEAF, NEAR, **nodes)
@@ -30,8 +30,8 @@ def puppets(
 # -- placement -----------------------------------------------------------------------------
 
 
-def test_a_task_hears_that_it_started_and_runs_where_the_table_says():
-    net = puppets()
+def test_a_task_starts_on_the_node_that_the_table_names():
+    net = scripted_hosts()
     net.publish_placement()
     assert net.running_tasks("n") == ["near", "root"] and net.running_tasks("m") == ["leaf"]
     assert net.received_by("root") == ["Started"]
@@ -39,15 +39,15 @@ def test_a_task_hears_that_it_started_and_runs_where_the_table_says():
 
 
 def test_an_older_or_equal_view_changes_nothing():
-    net = puppets()
+    net = scripted_hosts()
     net.publish_placement()
     net.view = 0
     net.publish_placement(ROOT, only=("n",))
     assert net.running_tasks("n") == ["near", "root"]
 
 
-def test_left_comes_before_joined_and_joined_before_the_word_of_the_new_instance():
-    net = puppets(leaf={"Started": [Send("root", TextMessage("hello"))]})
+def test_a_restarted_peer_causes_left_then_joined_then_its_first_message():
+    net = scripted_hosts(leaf={"Started": [Send("root", TextMessage("hello"))]})
     net.publish_placement()
     assert net.received_by("root") == ["Started", "word hello"]
     net.hosts["m"].take_effects()
@@ -57,8 +57,8 @@ def test_left_comes_before_joined_and_joined_before_the_word_of_the_new_instance
     assert net.received_by("near") == ["Started", "Left leaf", "Joined leaf"]
 
 
-def test_a_task_that_is_placed_elsewhere_stops_here_and_goes_on_there_from_its_copy():
-    net = puppets(root={"Started": [SaveCheckpoint(3)]})
+def test_a_moved_task_stops_on_the_old_node_and_resumes_from_its_replica():
+    net = scripted_hosts(root={"Started": [SaveCheckpoint(3)]})
     net.publish_placement(buddies={"root": "m"})
     assert net.finish_writes() == ["n root 3", "m root 3 copy"]
     net.publish_placement(moved_peer(ROOT, "m", 2), LEAF, NEAR)
@@ -66,8 +66,8 @@ def test_a_task_that_is_placed_elsewhere_stops_here_and_goes_on_there_from_its_c
     assert net.received_by("root") == ["Started", "Rewound 3"]
 
 
-def test_a_silent_task_goes_on_and_hears_what_was_meant_for_it_once_it_is_back():
-    net = puppets(root={"Left leaf": [Send("leaf", TextMessage("while you were away"))]})
+def test_a_silent_task_keeps_running_and_receives_missed_messages_on_its_return():
+    net = scripted_hosts(root={"Left leaf": [Send("leaf", TextMessage("while you were away"))]})
     net.publish_placement()
     net.partitioned.add("m")
     net.publish_placement(ROOT, gone_peer(LEAF), NEAR)
@@ -79,9 +79,9 @@ def test_a_silent_task_goes_on_and_hears_what_was_meant_for_it_once_it_is_back()
     assert net.received_by("root") == ["Started", "Left leaf", "Joined leaf"]
 
 
-def test_kept_messages_go_again_to_a_new_instance_until_the_root_has_saved():
+def test_kept_messages_are_resent_to_a_new_instance_until_the_root_checkpoints():
     root: dict[str, list[Command]] = {"word one": [SaveCheckpoint(1), Send("leaf", TextMessage("thanks"))]}
-    net = puppets(root=root, leaf={"Started": [Send("root", TextMessage("one"), keep=1)]})
+    net = scripted_hosts(root=root, leaf={"Started": [Send("root", TextMessage("one"), keep=1)]})
     net.publish_placement()
     assert net.received_by("root") == ["Started", "word one"]
     assert net.hosts["m"].spooled_bytes == 0  # a word has no blobs
@@ -92,25 +92,27 @@ def test_kept_messages_go_again_to_a_new_instance_until_the_root_has_saved():
     net.boot("n", incarnation=3)
     net.publish_placement(moved_peer(ROOT, "n", 3, 3), LEAF, moved_peer(NEAR, "n", 3, 3))
     assert net.received_by("root") == ["Started", "word one", "Rewound 1"], (
-        "the root has it in its Save: it is not sent again"
+        "the root has it in its checkpoint: it is not sent again"
     )
 
 
-def test_the_job_ends_from_the_newest_save_if_the_table_says_stop():
-    net = puppets(root={"Started": [SaveCheckpoint(2), RunOp("long", {}, ("a",))], "stop": [Finish(why="enough")]})
+def test_the_job_ends_from_the_newest_checkpoint_if_the_table_says_stop():
+    net = scripted_hosts(
+        root={"Started": [SaveCheckpoint(2), RunOp("long", {}, ("a",))], "stop": [Finish(why="enough")]}
+    )
     net.publish_placement()
     net.finish_writes()
     net.publish_placement(stop="enough")
     (state,) = [state for state in net.hosts["n"].task_states(net.now) if state.task == "root"]
     assert (state.finished, state.reason) == (True, "enough")
-    assert net.received_by("root") == ["Started"], "its state is that of the Save"
+    assert net.received_by("root") == ["Started"], "its state is that of the checkpoint"
     assert net.results
 
 
-# -- the Save barrier ----------------------------------------------------------------------
+# -- the checkpoint barrier ----------------------------------------------------------------------
 
 
-def test_what_stands_behind_a_save_leaves_once_it_is_durable_and_not_before():
+def test_messages_after_a_checkpoint_are_sent_only_once_it_is_durable():
     orders: list[Command] = [
         Send("near", TextMessage("before")),
         SaveCheckpoint(1),
@@ -118,7 +120,7 @@ def test_what_stands_behind_a_save_leaves_once_it_is_durable_and_not_before():
         Broadcast("near", TextMessage("cast")),
         RunOp("op", {}, ("op",)),
     ]
-    net = puppets(root={"Started": orders})
+    net = scripted_hosts(root={"Started": orders})
     net.publish_placement()
     assert net.received_by("near") == ["Started", "word before"]
     assert "n compute root op" in net.effect_log, "ops do not wait"
@@ -126,8 +128,8 @@ def test_what_stands_behind_a_save_leaves_once_it_is_durable_and_not_before():
     assert net.received_by("near") == ["Started", "word before", "word behind", "word cast"]
 
 
-def test_two_saves_hold_back_each_what_stands_behind_it_in_order():
-    net = puppets(
+def test_each_of_two_checkpoints_holds_back_the_messages_that_follow_it():
+    net = scripted_hosts(
         root={
             "Started": [
                 SaveCheckpoint(1),
@@ -146,9 +148,9 @@ def test_two_saves_hold_back_each_what_stands_behind_it_in_order():
     assert net.received_by("near") == ["Started", "word one", "word two"]
 
 
-def test_a_save_holds_the_state_after_the_step_and_the_commands_behind_it():
+def test_a_checkpoint_holds_the_state_after_the_step_and_the_commands_behind_it():
     value, orders = Handle("x"), [RunOp("make", {}, ("make",), into={"out": Handle("x")})]
-    net = puppets(
+    net = scripted_hosts(
         root={
             "Started": orders,
             "Ran make": [
@@ -175,8 +177,8 @@ def test_a_save_holds_the_state_after_the_step_and_the_commands_behind_it():
     assert net.hosts["n"].refs.value("root", compute.refs["x"]) == 42
 
 
-def test_the_root_is_announced_once_its_copy_is_on_the_disk_of_its_buddy():
-    net = puppets(root={"Started": [SaveCheckpoint(5)]})
+def test_a_root_checkpoint_is_safe_once_its_replica_is_on_disk():
+    net = scripted_hosts(root={"Started": [SaveCheckpoint(5)]})
     net.publish_placement(buddies={"root": "m"})
     net.finish_writes("n")
     assert net.hosts["n"].root_safe_label == -1
@@ -184,8 +186,8 @@ def test_the_root_is_announced_once_its_copy_is_on_the_disk_of_its_buddy():
     assert net.hosts["n"].root_safe_label == 5
 
 
-def test_the_result_waits_for_the_copy_of_the_last_save():
-    net = puppets(root={"Started": [SaveCheckpoint(5), Finish()]})
+def test_the_result_waits_for_the_replica_of_the_last_checkpoint():
+    net = scripted_hosts(root={"Started": [SaveCheckpoint(5), Finish()]})
     net.publish_placement(buddies={"root": "m"})
     net.finish_writes("n")
     assert net.results == []
@@ -193,9 +195,9 @@ def test_the_result_waits_for_the_copy_of_the_last_save():
     assert net.results
 
 
-def test_a_save_of_a_thousand_blobs_is_copied_and_its_result_leaves():
+def test_a_checkpoint_of_a_thousand_blobs_is_copied_and_its_result_leaves():
     blobs = {f"part{number}": Blob(f"~n-1-{number}", 50) for number in range(1000)}
-    net = puppets(root={"Started": [SaveCheckpoint(5), Finish(dict(blobs))]})
+    net = scripted_hosts(root={"Started": [SaveCheckpoint(5), Finish(dict(blobs))]})
     for blob in blobs.values():
         net.hosts["n"].refs.blobs.put(blob.digest, bytes(50))
     net.publish_placement(buddies={"root": "m"})
@@ -204,10 +206,10 @@ def test_a_save_of_a_thousand_blobs_is_copied_and_its_result_leaves():
     assert net.results
 
 
-def test_letters_that_cannot_be_sent_are_told_once_and_the_rest_goes_on():
+def test_unsendable_messages_are_reported_once_and_others_are_still_sent():
     large = Blob("~n-1-1", 2000)
     orders = [SaveCheckpoint(5), Finish({"weights": large})]
-    net = puppets(
+    net = scripted_hosts(
         root={
             "Started": [
                 Send("leaf", TextMessage("x" * 3000)),
@@ -228,7 +230,7 @@ def test_letters_that_cannot_be_sent_are_told_once_and_the_rest_goes_on():
     host._host_state.post("root", Delivered("near", TextMessage("go")))
     net.advance(1.0)
     assert net.finish_writes() == ["n root 5"]
-    assert host.root_safe_label == 5, "without a copy, the Save on this disk has to do"
+    assert host.root_safe_label == 5, "without a copy, the checkpoint on this disk has to do"
     (reason,) = host.outbox.send_errors.values()
     assert reason.startswith("root cannot send its state to m: blob is 2000 B")
     assert any(reason.encode() in frame for frame in net.results), "the job fails with it instead of waiting for ever"
@@ -237,8 +239,8 @@ def test_letters_that_cannot_be_sent_are_told_once_and_the_rest_goes_on():
 # -- what comes in -------------------------------------------------------------------------
 
 
-def test_a_letter_of_a_newer_view_waits_for_the_table():
-    net = puppets(leaf={"Joined near": [Send("root", TextMessage("from view 2"))]})
+def test_a_message_of_a_newer_view_waits_for_the_table():
+    net = scripted_hosts(leaf={"Joined near": [Send("root", TextMessage("from view 2"))]})
     net.publish_placement(ROOT, LEAF, gone_peer(NEAR))
     net.publish_placement(ROOT, LEAF, NEAR, only=("m",))
     assert net.received_by("root") == ["Started"] and net.hosts["n"].backlog == 1
@@ -247,11 +249,11 @@ def test_a_letter_of_a_newer_view_waits_for_the_table():
     assert net.received_by("root") == ["Started", "Joined near", "word from view 2"] and net.hosts["n"].backlog == 0
 
 
-def test_a_letter_of_an_older_view_is_refused():
-    net = puppets(root={"Left near": [Send("leaf", TextMessage("late"))]})
+def test_a_message_of_an_older_view_is_refused():
+    net = scripted_hosts(root={"Left near": [Send("leaf", TextMessage("late"))]})
     net.publish_placement()
     net.partitioned.add("m")
-    net.publish_placement(ROOT, LEAF, gone_peer(NEAR), only=("n",))  # the letter of view 2 is lost on its way
+    net.publish_placement(ROOT, LEAF, gone_peer(NEAR), only=("n",))  # the message of view 2 is lost on its way
     net.publish_placement(ROOT, LEAF, NEAR, only=("m",))
     net.partitioned.clear()
     net.advance(30.0)
@@ -259,7 +261,7 @@ def test_a_letter_of_an_older_view_is_refused():
     assert "word late" not in net.received_by("leaf")
 
 
-def test_a_letter_from_a_task_that_is_elsewhere_by_now_is_refused():
+def test_a_message_from_a_task_that_has_moved_is_refused():
     other = peer("other", "m")
     net = ScriptedHosts(
         {"root": {}, "leaf": {"word go": [Send("root", TextMessage("stray"))]}, "other": {}}, ROOT, LEAF, other
@@ -276,12 +278,12 @@ def test_a_letter_from_a_task_that_is_elsewhere_by_now_is_refused():
     assert net.received_by("root") == ["Started", "Left leaf", "Joined leaf"]
 
 
-def test_a_neighbours_word_waits_until_the_task_has_its_save():
+def test_a_local_message_waits_until_its_receiver_has_fetched_its_checkpoint():
     net = ScriptedHosts(
         {"root": {}, "near": {"Joined root": [Send("root", TextMessage("early"))]}}, peer("root", "m"), NEAR
     )
     net.publish_placement()
-    net.partitioned.add("m")  # who has the Save does not answer yet
+    net.partitioned.add("m")  # who has the checkpoint does not answer yet
     net.publish_placement(moved_peer(peer("root", "m"), "n", 2), NEAR, fetch={"root": "m"}, places={"m": ("s", "edge")})
     assert net.running_tasks("n") == ["near"] and net.hosts["n"].backlog == 1
     net.partitioned.clear()
@@ -292,20 +294,20 @@ def test_a_neighbours_word_waits_until_the_task_has_its_save():
 # -- the log of stimuli --------------------------------------------------------------------
 
 
-def test_a_story_tells_of_one_task_and_of_what_concerns_all_and_is_bounded():
-    net = puppets(root={"Started": [SaveCheckpoint(1)]})
+def test_recent_events_are_filtered_by_task_and_bounded():
+    net = scripted_hosts(root={"Started": [SaveCheckpoint(1)]})
     net.publish_placement()
     net.finish_writes()
-    story = list(net.hosts["n"].recent_events("root"))
-    assert [line.split()[1] for line in story] == ["placement", "Started", "persisted"]
-    assert not any(" near" in line for line in story)
+    events = list(net.hosts["n"].recent_events("root"))
+    assert [line.split()[1] for line in events] == ["placement", "Started", "persisted"]
+    assert not any(" near" in line for line in events)
     for _ in range(300):
         net.hosts["n"].on_disconnected(1.0)
     assert len(list(net.hosts["n"].recent_events())) == 200
 
 
-def test_validate_names_a_spool_that_was_not_let_go():
-    net = puppets(leaf={"Started": [Send("root", TextMessage("one"), keep=1)]})
+def test_validate_reports_a_spool_that_was_not_trimmed():
+    net = scripted_hosts(leaf={"Started": [Send("root", TextMessage("one"), keep=1)]})
     net.publish_placement()
     host = net.hosts["m"]
     assert host.validate() == []

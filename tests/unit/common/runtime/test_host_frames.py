@@ -23,7 +23,7 @@ def carry(sender: Host, receiver: Host) -> int:
 
 
 @pytest.mark.parametrize(("size_bytes", "chunks"), [(64, 0), (400_000, 2)])
-def test_a_message_is_one_letter_and_one_acknowledgement(size_bytes: int, chunks: int):
+def test_a_message_costs_one_offer_its_chunks_and_one_acknowledgement(size_bytes: int, chunks: int):
     ping, pong = _open_probe_host("ping"), _open_probe_host("pong")
     (compute,) = (effect for effect in ping.take_effects() if isinstance(effect, Compute))
     ping.on_op_completed(0.0, compute, {"blob": bytes(size_bytes)}, {})
@@ -31,13 +31,17 @@ def test_a_message_is_one_letter_and_one_acknowledgement(size_bytes: int, chunks
     assert not ping.outbox.has_in_flight("ping")
 
 
-@pytest.mark.parametrize("buddy", [False, True])
-def test_a_buddy_keeps_the_newest_bytes_of_a_task_for_the_copy_of_its_save(buddy: bool):
+@pytest.mark.parametrize("is_replica_holder", [False, True])
+def test_a_replica_holder_keeps_a_tasks_newest_blob_for_its_next_replica(is_replica_holder: bool):
     ping, pong = _open_probe_host("ping"), _open_probe_host("pong")
     for host in (ping, pong):
         host.on_placement(
             0.0,
-            DesiredJob("rally", {}, replace(host.table.placement, view=2, buddies={"ping": "pong"} if buddy else {})),
+            DesiredJob(
+                "rally",
+                {},
+                replace(host.table.placement, view=2, buddies={"ping": "pong"} if is_replica_holder else {}),
+            ),
         )
     ping.on_op_completed(
         0.0, next(effect for effect in ping.take_effects() if isinstance(effect, Compute)), {"blob": b"model"}, {}
@@ -47,4 +51,4 @@ def test_a_buddy_keeps_the_newest_bytes_of_a_task_for_the_copy_of_its_save(buddy
         0.0, next(effect for effect in pong.take_effects() if isinstance(effect, Compute)), {"blob": b"update"}, {}
     )
     collect_garbage(pong._host_state)
-    assert (blake3(b"model").hexdigest() in pong.refs.blobs) == buddy
+    assert (blake3(b"model").hexdigest() in pong.refs.blobs) == is_replica_holder

@@ -1,4 +1,4 @@
-"""Letters between hosts: copies of Saves, and who may ask for and bring them."""
+"""Checkpoint replicas between hosts, and who may send and fetch them."""
 
 from __future__ import annotations
 
@@ -72,14 +72,14 @@ class Net:
             self.boot(node)
 
     def boot(self, node: str, incarnation: int = 1) -> Host:
-        bench = StandinBackend(JOB, {"trainer-0": 0, "trainer-1": 1}, 2)
+        backend = StandinBackend(JOB, {"trainer-0": 0, "trainer-1": 1}, 2)
         first = table(1, "cloud-1")
         disk = self.disks[node]
         setup = WorkerSetup(
             node, SITES[node], "edge", "main", BrokerConfig(), "", first.job, incarnation, chunk_bytes=4096
         )
         host = self.hosts[node] = hosting.open_host(
-            setup, first, hosting.PreparedJob(JOB, bench, disk, disk.load()), None
+            setup, first, hosting.PreparedJob(JOB, backend, disk, disk.load()), None
         )
         return host
 
@@ -137,7 +137,7 @@ class Net:
 
 
 def record_of(net: Net, node: str, label: int, rest: tuple[Command, ...] = ()) -> CheckpointRecord:
-    """A Save that a server of so many rounds makes on that node; its blob is in the host's table."""
+    """A checkpoint that a server of so many rounds makes on that node; its blob is in the host's table."""
     host = net.hosts[node]
     machine = METHODS["fedavg"].build(JOB, resolve_method(JOB)[1], peer("server", node))
     assert isinstance(machine, Server)
@@ -154,7 +154,7 @@ def record_of(net: Net, node: str, label: int, rest: tuple[Command, ...] = ()) -
     )
 
 
-def saved(net: Net, node: str, label: int, rest: tuple[Command, ...] = ()) -> CheckpointRecord:
+def store_checkpoint(net: Net, node: str, label: int, rest: tuple[Command, ...] = ()) -> CheckpointRecord:
     """The same, on the node's disk, as its host finds it when it starts."""
     record = record_of(net, node, label, rest)
     net.disks[node].write(record, False, net.hosts[node].refs.blobs.get)
@@ -170,9 +170,9 @@ def refusals(net: Net, node: str, reason: str) -> float:
     return net.hosts[node].counters.get(f"rejected_{reason}_total", 0)
 
 
-def test_a_copy_of_an_older_view_is_refused_however_new_its_label():
+def test_a_replica_of_an_older_view_is_refused_however_new_its_label():
     net = Net("cloud-1", "cloud-2", "node-1")
-    saved(net, "cloud-1", 3)
+    store_checkpoint(net, "cloud-1", 3)
     net.place(table(1, "cloud-1"))
     assert net.write() == [("node-1", "server", 3, True)]
     net.deaf.add("cloud-1")  # frozen, and replaced
@@ -186,7 +186,7 @@ def test_a_copy_of_an_older_view_is_refused_however_new_its_label():
     assert refusals(net, "node-1", "stale_view") == 1
 
 
-def test_a_copy_is_taken_from_the_node_of_the_task_only():
+def test_a_replica_is_taken_from_the_node_of_the_task_only():
     net = Net("cloud-1", "cloud-2", "node-1")
     net.place(table(1, "cloud-1"))
     net.post("cloud-2", "node-1", Replica(record_of(net, "cloud-2", 7)))
@@ -194,7 +194,7 @@ def test_a_copy_is_taken_from_the_node_of_the_task_only():
     assert refusals(net, "node-1", "not_placed") == 1
 
 
-def test_a_copy_is_taken_by_the_buddy_only():
+def test_a_replica_is_taken_by_the_replica_holder_only():
     net = Net("cloud-1", "node-1", "node-2")
     net.place(table(1, "cloud-1"))
     net.post("cloud-1", "node-2", Replica(record_of(net, "cloud-1", 7)))
@@ -221,7 +221,7 @@ SECRET = Blob("../../../agent.yaml", 9)
     ],
     ids=str,
 )
-def test_a_copy_that_is_no_save_of_the_task_is_refused_and_the_next_one_is_taken(change: dict[str, Any]):
+def test_a_malformed_replica_is_refused_and_the_next_one_is_accepted(change: dict[str, Any]):
     """Its names become those of files, and a Fetch returns what they name."""
     net = Net("cloud-1", "node-1")
     net.place(table(1, "cloud-1"))
@@ -236,10 +236,10 @@ def test_a_copy_that_is_no_save_of_the_task_is_refused_and_the_next_one_is_taken
     assert net.write() == [("node-1", "server", 7, True)]
 
 
-def test_copies_of_one_node_have_a_limit_and_the_job_goes_on(monkeypatch: pytest.MonkeyPatch):
+def test_replicas_of_one_node_have_a_limit_and_the_job_goes_on(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(inbound, "MAX_REPLICA_BYTES_PER_NODE", 100)
     net = Net("cloud-1", "node-1", "node-2")
-    saved(net, "cloud-1", 8, (Finish(),))
+    store_checkpoint(net, "cloud-1", 8, (Finish(),))
     net.place(table(1, "cloud-1"))
     assert net.write() == [] and refusals(net, "node-1", "copies_full") == 1
     assert net.hosts["cloud-1"].problems == (
@@ -250,7 +250,7 @@ def test_copies_of_one_node_have_a_limit_and_the_job_goes_on(monkeypatch: pytest
 
 def test_the_answer_to_a_fetch_counts_also_if_a_newer_table_came_meanwhile():
     net = Net("cloud-1", "cloud-2", "node-1")
-    saved(net, "node-1", 4)
+    store_checkpoint(net, "node-1", 4)
     net.place(table(2, "cloud-2", since=2, replica_holder="", fetch={"server": "node-1"}), "node-1")
     net.deaf.add("cloud-2")
     net.place(
@@ -265,28 +265,28 @@ def test_the_answer_to_a_fetch_counts_also_if_a_newer_table_came_meanwhile():
     assert [state.task for state in net.hosts["cloud-2"].task_states(net.now) if state.since_view] == ["server"]
 
 
-def test_who_has_no_save_is_not_the_last_that_is_asked():
+def test_a_checkpoint_missing_on_one_node_is_fetched_from_the_next():
     net = Net("cloud-1", "cloud-2", "node-1")
-    saved(net, "node-1", 4)
+    store_checkpoint(net, "node-1", 4)
     net.place(table(2, "cloud-2", since=2, fetch={"server": "cloud-1"}))
     assert ("cloud-2", "server", 4, True) in net.write()
     assert labels(net, "cloud-2") == (4,)
 
 
-def test_nobody_has_a_save_so_the_task_begins():
+def test_a_task_starts_afresh_when_no_node_has_its_checkpoint():
     net = Net("cloud-1", "cloud-2", "node-1")
     net.place(table(2, "cloud-2", since=2, fetch={"server": "cloud-1"}))
     assert [state.task for state in net.hosts["cloud-2"].task_states(net.now)] == ["server"]
     assert labels(net, "cloud-2") == ()
 
 
-@pytest.mark.parametrize("buddy", ["node-1", ""])
-def test_rounds_and_result_are_shown_once_the_copy_of_their_save_is_safe(buddy: str):
+@pytest.mark.parametrize("replica_holder", ["node-1", ""])
+def test_rounds_and_result_are_reported_once_their_replica_is_safe(replica_holder: str):
     net = Net("cloud-1", "node-1", "node-2")
-    saved(net, "cloud-1", 8, (Finish(),))
+    store_checkpoint(net, "cloud-1", 8, (Finish(),))
     net.deaf.add("node-1")
-    net.place(table(1, "cloud-1", replica_holder=buddy))
-    if buddy:
+    net.place(table(1, "cloud-1", replica_holder=replica_holder))
+    if replica_holder:
         assert net.hosts["cloud-1"].task_states(net.now)[0].history == ()
         assert net.results == []
         net.deaf.clear()
@@ -297,9 +297,9 @@ def test_rounds_and_result_are_shown_once_the_copy_of_their_save_is_safe(buddy: 
     assert net.results[:1] == ["cloud-1"]
 
 
-def test_a_result_that_waited_for_a_lost_buddy_leaves_when_another_has_the_copy():
+def test_a_result_waiting_for_a_lost_replica_holder_is_sent_once_another_has_it():
     net = Net("cloud-1", "node-1", "node-2")
-    saved(net, "cloud-1", 8, (Finish(),))
+    store_checkpoint(net, "cloud-1", 8, (Finish(),))
     net.deaf.add("node-1")
     net.place(table(1, "cloud-1"))
     net.place(table(2, "cloud-1", replica_holder="node-2"))
@@ -307,7 +307,7 @@ def test_a_result_that_waited_for_a_lost_buddy_leaves_when_another_has_the_copy(
     assert net.results[:1] == ["cloud-1"]
 
 
-def test_a_job_that_is_stopped_before_its_first_save_fails_and_says_so():
+def test_a_job_stopped_before_its_first_checkpoint_fails_with_a_reason():
     net = Net("cloud-1", "node-1", "node-2")
     net.place(table(1, "cloud-1"))
     net.place(table(2, "cloud-1", stop="stopped, it used 5 of 5 s"))
@@ -316,9 +316,9 @@ def test_a_job_that_is_stopped_before_its_first_save_fails_and_says_so():
     assert (state.finished, state.reason) == (True, "stopped, it used 5 of 5 s; there was no model yet")
 
 
-def test_the_save_of_a_job_of_many_rounds_is_copied_and_its_result_handed_in():
+def test_the_checkpoint_of_a_long_job_is_replicated_and_its_result_is_sent():
     net = Net("cloud-1", "node-1", "node-2")
-    record = saved(net, "cloud-1", 20_000, (Finish(),))
+    record = store_checkpoint(net, "cloud-1", 20_000, (Finish(),))
     assert (
         len(record.machine) < 2_000 and len(record.rounds) < 5_000 and sum(blob.size for blob in record.blobs) > 300_000
     )

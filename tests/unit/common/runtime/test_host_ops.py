@@ -107,8 +107,8 @@ class Shell:
         assert compute is not None
         return compute
 
-    def ran(self, compute: Compute, **numbers: float) -> None:
-        self.host.on_op_completed(0.0, compute, {"weights": compute.serial}, numbers)
+    def ran(self, compute: Compute, **metrics: float) -> None:
+        self.host.on_op_completed(0.0, compute, {"weights": compute.serial}, metrics)
         self.perform()
 
 
@@ -148,7 +148,7 @@ def test_the_same_tag_counts_again_after_a_cancel(begun: bool):
     assert len(shell.ops) == 0
 
 
-def test_a_task_that_goes_back_takes_its_waiting_ops_with_it():
+def test_a_rollback_withdraws_the_tasks_queued_ops():
     shell = Shell([RunOp("old", {}, ("a", 1)), RunOp("old", {}, ("a", 2)), RollBack(-1)], [RunOp("new", {}, ("a", 1))])
     assert [shell.begin().op, len(shell.ops)] == ["new", 0]
 
@@ -200,7 +200,7 @@ def test_a_failed_op_that_was_cancelled_is_no_event():
     assert not any(isinstance(event, OpFailed) for event in shell.puppet.heard)
 
 
-def test_a_measure_with_a_reason_adds_up_and_one_without_replaces_the_last():
+def test_a_metric_with_a_reason_accumulates_and_one_without_is_overwritten():
     shell = Shell(
         [
             ReportMetric("thoughts", 2, "late"),

@@ -1,4 +1,4 @@
-"""A peer from outside asks tasks of a job: only the roles that the table names for it, and only under its own name."""
+"""Requests from external peers: a peer reaches only the roles that the table allows, and only under its own name."""
 
 from __future__ import annotations
 
@@ -18,143 +18,143 @@ from support.scripted_hosts import ExternalSender, ScriptedHosts, TextMessage, g
 SERVER, HEAD, OTHER = peer("server", "n"), peer("head-0", "n"), peer("server-1", "m")
 ANSWER = Send("gateway", TextMessage("42"))
 ORDERS = {"server": {"word ask": [ANSWER]}, "head-0": {}, "server-1": {}}
-MAY = {"gateway": ("server",)}
+INGRESS = {"gateway": ("server",)}
 PLACES = {"gateway": ("out", "cloud")}
 
 
-def job(*askers: ExternalSender, orders: dict[str, Any] = ORDERS, **placement: Any) -> ScriptedHosts:
-    puppets = ScriptedHosts({task: dict(each) for task, each in orders.items()}, SERVER, HEAD, OTHER)
-    puppets.external_senders = {asker.name: asker for asker in askers}
-    puppets.publish_placement(**placement)
-    return puppets
+def job(*clients: ExternalSender, orders: dict[str, Any] = ORDERS, **placement: Any) -> ScriptedHosts:
+    net = ScriptedHosts({task: dict(each) for task, each in orders.items()}, SERVER, HEAD, OTHER)
+    net.external_senders = {client.name: client for client in clients}
+    net.publish_placement(**placement)
+    return net
 
 
 def ask(
-    puppets: ScriptedHosts,
-    asker: ExternalSender,
+    net: ScriptedHosts,
+    client: ExternalSender,
     to: str = "server",
     text: str = "ask",
     node: str = "n",
     sender: str = "",
 ) -> None:
-    asker.send(puppets.now, to, text, node, sender)
-    puppets.settle()
+    client.send(net.now, to, text, node, sender)
+    net.settle()
 
 
-def test_a_named_role_is_asked_and_answers():
+def test_an_external_peer_gets_a_reply_from_an_allowed_role():
     gateway = ExternalSender("gateway")
-    puppets = job(gateway, ingress=MAY, places=PLACES)
-    ask(puppets, gateway)
-    assert puppets.received_by("server") == ["Started", "word ask"]
+    net = job(gateway, ingress=INGRESS, places=PLACES)
+    ask(net, gateway)
+    assert net.received_by("server") == ["Started", "word ask"]
     assert (gateway.received, gateway.refused) == (["server: 42"], [])
 
 
 def test_all_tasks_of_the_role_may_be_asked_by_name_and_by_role():
     gateway = ExternalSender("gateway")
-    puppets = job(gateway, ingress=MAY, places=PLACES)
-    ask(puppets, gateway, to="server-1", text="one", node="m")
-    ask(puppets, gateway, to="server", text="all", node="m")
-    ask(puppets, gateway, to="server", text="mine", node="n")
-    assert puppets.received_by("server-1") == ["Started", "word one"] and puppets.received_by("server") == [
+    net = job(gateway, ingress=INGRESS, places=PLACES)
+    ask(net, gateway, to="server-1", text="one", node="m")
+    ask(net, gateway, to="server", text="all", node="m")
+    ask(net, gateway, to="server", text="mine", node="n")
+    assert net.received_by("server-1") == ["Started", "word one"] and net.received_by("server") == [
         "Started",
         "word mine",
     ]
     assert gateway.refused == ["no_such_task"], "`server` is the name of a task of another node"
 
 
-def test_another_role_is_refused():
+def test_a_request_to_a_role_that_is_not_allowed_is_refused():
     gateway = ExternalSender("gateway", view=1)
-    puppets = job(gateway, ingress=MAY, places=PLACES)
-    ask(puppets, gateway, to="head-0")
-    ask(puppets, gateway, to="head", text="role")
-    ask(puppets, gateway, to="@host", text="host")
-    assert puppets.received_by("head-0") == ["Started"]
+    net = job(gateway, ingress=INGRESS, places=PLACES)
+    ask(net, gateway, to="head-0")
+    ask(net, gateway, to="head", text="role")
+    ask(net, gateway, to="@host", text="host")
+    assert net.received_by("head-0") == ["Started"]
     assert gateway.refused == ["not_placed"] * 3
 
 
 def test_another_sender_is_a_stranger_and_gets_no_answer():
     mallory, gateway = ExternalSender("mallory", view=1), ExternalSender("gateway", view=1)
-    puppets = job(mallory, gateway, ingress=MAY, places=PLACES)
-    ask(puppets, mallory)
-    ask(puppets, mallory, text="as gateway", sender="gateway")
-    ask(puppets, gateway, text="as task", sender="head-0")
-    assert puppets.received_by("server") == ["Started"]
+    net = job(mallory, gateway, ingress=INGRESS, places=PLACES)
+    ask(net, mallory)
+    ask(net, mallory, text="as gateway", sender="gateway")
+    ask(net, gateway, text="as task", sender="head-0")
+    assert net.received_by("server") == ["Started"]
     assert (mallory.refused, gateway.refused) == ([], ["not_placed"])
 
 
-def test_after_a_table_without_it_it_is_refused_and_its_answers_are_forgotten():
+def test_a_peer_removed_from_the_table_is_refused_and_its_replies_are_dropped():
     gateway = ExternalSender("gateway", view=2)
-    puppets = job(gateway, ingress=MAY, places=PLACES)
-    gateway.send(puppets.now, "server", "ask", "n")
-    for topic, payload in gateway.take(puppets.now):
-        puppets.hosts["n"].on_frame(puppets.now, topics.parse(topic), payload)
-    puppets.external_senders = {}  # its line is dead when the answer leaves
-    puppets.settle()
-    host = puppets.hosts["n"]
+    net = job(gateway, ingress=INGRESS, places=PLACES)
+    gateway.send(net.now, "server", "ask", "n")
+    for topic, payload in gateway.take(net.now):
+        net.hosts["n"].on_frame(net.now, topics.parse(topic), payload)
+    net.external_senders = {}  # its line is dead when the answer leaves
+    net.settle()
+    host = net.hosts["n"]
     assert host.outbox.has_in_flight("server") and unacked_messages(host.endpoint)
-    puppets.publish_placement()
+    net.publish_placement()
     assert not host.outbox.has_in_flight("server") and not unacked_messages(host.endpoint)
-    puppets.external_senders = {"gateway": gateway}
-    ask(puppets, gateway, text="again")
-    assert puppets.received_by("server") == ["Started", "word ask"]
-    assert puppets.hosts["n"].endpoint.rejected == {"stranger": 1}
-    puppets.publish_placement(ingress=MAY, places=PLACES)
-    ask(puppets, gateway, text="ask")
+    net.external_senders = {"gateway": gateway}
+    ask(net, gateway, text="again")
+    assert net.received_by("server") == ["Started", "word ask"]
+    assert net.hosts["n"].endpoint.rejected == {"stranger": 1}
+    net.publish_placement(ingress=INGRESS, places=PLACES)
+    ask(net, gateway, text="ask")
     assert gateway.received == ["server: 42"]
 
 
 def test_answers_that_a_peer_never_acknowledges_do_not_pile_up():
     gateway = ExternalSender("gateway")
-    puppets = job(gateway, orders={**ORDERS, "server": {"word ask": [ANSWER] * 100}}, ingress=MAY, places=PLACES)
-    gateway.send(puppets.now, "server", "ask", "n")
-    for topic, payload in gateway.take(puppets.now):
-        puppets.hosts["n"].on_frame(puppets.now, topics.parse(topic), payload)
-    assert 0 < len(puppets.hosts["n"].outbox.pending_sends()) <= MAX_UNACKED_REPLIES
+    net = job(gateway, orders={**ORDERS, "server": {"word ask": [ANSWER] * 100}}, ingress=INGRESS, places=PLACES)
+    gateway.send(net.now, "server", "ask", "n")
+    for topic, payload in gateway.take(net.now):
+        net.hosts["n"].on_frame(net.now, topics.parse(topic), payload)
+    assert 0 < len(net.hosts["n"].outbox.pending_sends()) <= MAX_UNACKED_REPLIES
 
 
-def test_a_question_waits_for_a_task_that_is_not_open_and_for_a_table_that_names_the_asker():
+def test_a_request_waits_for_the_table_that_names_its_sender():
     gateway = ExternalSender("gateway", view=2)
-    puppets = job(gateway)
-    ask(puppets, gateway)
-    assert puppets.received_by("server") == ["Started"] and not gateway.refused
-    puppets.publish_placement(ingress=MAY, places=PLACES)
-    assert puppets.received_by("server") == ["Started", "word ask"]
+    net = job(gateway)
+    ask(net, gateway)
+    assert net.received_by("server") == ["Started"] and not gateway.refused
+    net.publish_placement(ingress=INGRESS, places=PLACES)
+    assert net.received_by("server") == ["Started", "word ask"]
     assert gateway.received == ["server: 42"]
 
 
-def test_an_answer_that_a_save_held_back_over_a_restart_finds_the_place_that_the_table_gives():
+def test_a_reply_held_by_a_checkpoint_reaches_its_peer_after_a_restart():
     orders = {"server": {"word ask": [SaveCheckpoint(1), ANSWER]}, "head-0": {}, "server-1": {}}
     gateway = ExternalSender("gateway")
-    puppets = job(gateway, orders=orders, ingress=MAY, places={"gateway": ("out", "cloud")})
-    ask(puppets, gateway)
+    net = job(gateway, orders=orders, ingress=INGRESS, places={"gateway": ("out", "cloud")})
+    ask(net, gateway)
     assert gateway.received == []
-    puppets.disks["n"].write(
-        puppets.persists[0][1].record, False, puppets.hosts["n"].refs.blobs.get
+    net.disks["n"].write(
+        net.persists[0][1].record, False, net.hosts["n"].refs.blobs.get
     )  # and the process is gone before it leaves
-    puppets.boot("n", 2)
-    puppets.publish_placement(peer("server", "n", 2, 2), peer("head-0", "n", 2, 2), OTHER, ingress=MAY, places=PLACES)
+    net.boot("n", 2)
+    net.publish_placement(peer("server", "n", 2, 2), peer("head-0", "n", 2, 2), OTHER, ingress=INGRESS, places=PLACES)
     assert gateway.received == ["server: 42"]
 
 
-def test_without_a_place_an_answer_has_no_receiver():
+def test_a_reply_to_a_peer_without_an_address_is_counted_as_undeliverable():
     orders = {"server": {"Started": [ANSWER]}, "head-0": {}, "server-1": {}}
-    puppets = job(orders=orders, ingress=MAY, places={})
-    assert puppets.hosts["n"].counters["sends_without_receiver_total"] == 1
+    net = job(orders=orders, ingress=INGRESS, places={})
+    assert net.hosts["n"].counters["sends_without_receiver_total"] == 1
 
 
-def test_a_name_that_a_task_has_is_the_tasks():
+def test_an_external_peer_cannot_use_the_name_of_a_task():
     head = ExternalSender("head-0", view=1)
-    puppets = job(head, ingress={"head-0": ("server",)})
-    ask(puppets, head)
-    assert (puppets.received_by("server"), head.refused) == (["Started"], ["not_placed"])
+    net = job(head, ingress={"head-0": ("server",)})
+    ask(net, head)
+    assert (net.received_by("server"), head.refused) == (["Started"], ["not_placed"])
 
 
-def test_what_it_says_of_saves_frees_no_spool():
+def test_a_checkpoint_label_from_an_external_peer_frees_no_spool():
     orders = {"server": {"Started": [Send("server-1", TextMessage("kept"), keep=5)]}, "head-0": {}, "server-1": {}}
     gateway = ExternalSender("gateway", view=1, root_saved=9)
-    puppets = job(gateway, orders=orders, ingress=MAY)
-    ask(puppets, gateway)
-    assert puppets.hosts["n"].root_safe_label == -1 and puppets.hosts["n"]._host_state.tasks["server"].spool
+    net = job(gateway, orders=orders, ingress=INGRESS)
+    ask(net, gateway)
+    assert net.hosts["n"].root_safe_label == -1 and net.hosts["n"]._host_state.tasks["server"].spool
 
 
 @pytest.mark.thorough
@@ -184,13 +184,13 @@ def test_only_a_declared_peer_reaches_only_the_roles_named_for_it(
     ) and not absent  # as good as the task's own host, whose credential it has
     outcomes = []
     for table in (ingress, {}):
-        asker = ExternalSender(name, view=view, root_saved=view, incarnation=incarnation)
-        puppets = job(asker, ingress=table)
+        client = ExternalSender(name, view=view, root_saved=view, incarnation=incarnation)
+        net = job(client, ingress=table)
         if absent:
-            puppets.publish_placement(SERVER, HEAD, gone_peer(OTHER), ingress=table)
-        ask(puppets, asker, to=to, text="hello", sender=claimed)
-        got = [task for task in ("server", "head-0") if "word hello" in puppets.received_by(task)]
-        outcomes.append((got, asker.refused, len(puppets.hosts["n"]._host_state.parked)))
+            net.publish_placement(SERVER, HEAD, gone_peer(OTHER), ingress=table)
+        ask(net, client, to=to, text="hello", sender=claimed)
+        got = [task for task in ("server", "head-0") if "word hello" in net.received_by(task)]
+        outcomes.append((got, client.refused, len(net.hosts["n"]._host_state.parked)))
     if allowed:
         assert outcomes[0] == ([{"head": "head-0"}.get(to, to)], [], 0)
     elif not impostor:

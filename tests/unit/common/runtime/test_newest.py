@@ -1,4 +1,4 @@
-"""Letters with `newest` to a task that never acknowledges."""
+"""Messages with `newest` to a task that never acknowledges."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from fog_common.runtime.machine import Send
 from support.scripted_hosts import ScriptedHosts, TextMessage, peer
 
 
-def test_a_silent_receiver_costs_only_the_newest_letters_and_gets_these_when_it_is_back() -> None:
+def test_only_the_newest_messages_are_kept_for_a_silent_receiver() -> None:
     flood = [Send("b-1", TextMessage(str(number)), newest=3) for number in range(50)]
     net = ScriptedHosts(
         {"a-1": {"Started": [Send("b-1", TextMessage("plain")), *flood]}, "b-1": {}}, peer("a-1", "n"), peer("b-1", "m")

@@ -1,4 +1,4 @@
-"""The command Rewind: a task goes back to an older Save; what it did since is undone here, on the disk and at the buddy."""
+"""RollBack: a task returns to an older checkpoint, and its later work is undone in memory, on disk and in its replicas."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ class Holder(ScriptedMachine):
     ref: Ref | None = Handle("x")
 
 
-Orders = dict[str, list[Command]]
+Script = dict[str, list[Command]]
 
 
-def puppets(
-    root: Orders | None = None, leaf: Orders | None = None, near: Orders | None = None, lockstep: bool = False
+def scripted_hosts(
+    root: Script | None = None, leaf: Script | None = None, near: Script | None = None, lockstep: bool = False
 ) -> ScriptedHosts:
     return ScriptedHosts(
         {"root": root or {}, "leaf": leaf or {}, "near": near or {}}, ROOT, LEAF, NEAR, lockstep=lockstep
     )
 
 
-def say(net: ScriptedHosts, task: str, *words: str) -> None:
-    """Messages to a task of node n or m; each is one step, and its Saves are written."""
+def deliver(net: ScriptedHosts, task: str, *words: str) -> None:
+    """Messages to a task of node n or m; each is one step, and its checkpoints are written."""
     host = next(host for host in net.hosts.values() if task in host._host_state.tasks)
     for word in words:
         host._host_state.post(task, Delivered("near", TextMessage(word)))
@@ -53,7 +53,7 @@ def say(net: ScriptedHosts, task: str, *words: str) -> None:
         net.settle()
 
 
-def saves(*labels: int) -> Orders:
+def checkpoint_script(*labels: int) -> Script:
     """Orders to save by `word LABEL`, and to go back by `word back LABEL`."""
     return {f"word {label}": [SaveCheckpoint(label)] for label in labels} | {
         f"word back {label}": [RollBack(label, "leaf lost steps")] for label in (-1, *labels)
@@ -77,18 +77,18 @@ def restart(net: ScriptedHosts, node: str, **table: Any) -> None:
 # -- one task ------------------------------------------------------------------------------
 
 
-def test_a_task_goes_back_to_its_newest_save_at_or_below_the_label_and_hears_why():
-    net = puppets(leaf=saves(1, 4, 6))
+def test_a_rollback_restores_the_newest_checkpoint_up_to_the_label_with_a_reason():
+    net = scripted_hosts(leaf=checkpoint_script(1, 4, 6))
     net.publish_placement(buddies={"leaf": "n"})
     for word in ("1", "4"):
-        say(net, "leaf", word)
+        deliver(net, "leaf", word)
         net.finish_writes()
     assert labels(net, "n", "leaf") == ((1, 4), (1, 4))
     net.machine_of("leaf").scripts["leaf"]["word back 3"] = [
         RollBack(3, "near lost steps"),
         Send("near", TextMessage("behind it")),
     ]
-    say(net, "leaf", "back 3")
+    deliver(net, "leaf", "back 3")
     assert net.received_by("leaf") == ["Started", "word 1", "Rewound 1 near lost steps"]
     assert net.finish_writes() == ["m leaf 1", "n leaf 1 copy"]
     for node in ("m", "n"):
@@ -98,12 +98,12 @@ def test_a_task_goes_back_to_its_newest_save_at_or_below_the_label_and_hears_why
     assert net.received_by("leaf") == ["Started", "word 1", "Rewound 1"], "after a crash there is no reason"
 
 
-def test_without_a_save_below_the_label_a_task_begins_anew_and_stays_there_over_a_crash_and_a_move():
-    net = puppets(leaf=saves(4, 5))
+def test_a_rollback_before_all_checkpoints_restarts_the_task_durably():
+    net = scripted_hosts(leaf=checkpoint_script(4, 5))
     net.publish_placement(buddies={"leaf": "n"})
-    say(net, "leaf", "4")
+    deliver(net, "leaf", "4")
     net.finish_writes()
-    say(net, "leaf", "back -1")
+    deliver(net, "leaf", "back -1")
     assert net.received_by("leaf") == ["Started"]
     assert net.finish_writes() == ["m leaf -1", "n leaf -1 copy"]
     assert labels(net, "m", "leaf") == labels(net, "n", "leaf") == ((-1,), (-1,))
@@ -111,12 +111,12 @@ def test_without_a_save_below_the_label_a_task_begins_anew_and_stays_there_over_
     assert net.received_by("leaf") == ["Started"]
     net.publish_placement(ROOT, moved_peer(LEAF, "n", net.view + 1), NEAR)
     assert net.received_by("leaf") == ["Started"]
-    say(net, "leaf", "5")
+    deliver(net, "leaf", "5")
     net.finish_writes()
     assert net.checkpoint_indexes["n"].labels("leaf") == (-1, 5)
 
 
-def test_what_the_old_instance_computed_and_had_in_hand_does_nothing():
+def test_a_rollback_discards_the_old_instances_ops_and_unsent_messages():
     steps: list[Command] = [
         RunOp("op", {}, ("a",)),
         RunOp("op", {}, ("b",)),
@@ -124,15 +124,15 @@ def test_what_the_old_instance_computed_and_had_in_hand_does_nothing():
         Send("near", TextMessage("held")),
         Send("leaf", TextMessage("held")),
     ]
-    net = puppets(root={**saves(1), "word on": steps, "Ran a": [Send("near", TextMessage("a"))]})
+    net = scripted_hosts(root={**checkpoint_script(1), "word on": steps, "Ran a": [Send("near", TextMessage("a"))]})
     net.publish_placement()
-    say(net, "root", "1")
+    deliver(net, "root", "1")
     net.finish_writes()
     net.partitioned.add("m")
     net.hosts["n"]._outbound.perform(
         0.0, net.hosts["n"]._host_state.tasks["root"], Send("leaf", TextMessage("on its way"))
     )
-    say(net, "root", "on", "back 1")
+    deliver(net, "root", "on", "back 1")
     net.finish_op()
     net.finish_op()
     net.finish_writes()
@@ -144,13 +144,13 @@ def test_what_the_old_instance_computed_and_had_in_hand_does_nothing():
 
 
 def test_a_message_for_a_silent_task_is_undone_with_its_sender():
-    net = puppets(root={**saves(1), "word on": [Send("leaf", TextMessage("undone"))]})
+    net = scripted_hosts(root={**checkpoint_script(1), "word on": [Send("leaf", TextMessage("undone"))]})
     net.publish_placement()
-    say(net, "root", "1")
+    deliver(net, "root", "1")
     net.finish_writes()
     net.partitioned.add("m")
     net.publish_placement(ROOT, gone_peer(LEAF), NEAR)
-    say(net, "root", "on", "back 1")
+    deliver(net, "root", "on", "back 1")
     net.partitioned.clear()
     net.publish_placement(ROOT, LEAF, NEAR)
     net.finish_writes()
@@ -158,22 +158,24 @@ def test_a_message_for_a_silent_task_is_undone_with_its_sender():
     assert "word undone" not in net.received_by("leaf")
 
 
-# -- Saves on their way to the disk --------------------------------------------------------
+# -- checkpoints on their way to the disk --------------------------------------------------------
 
 
 @pytest.mark.parametrize("begun", [False, True], ids=["it waited", "it was being written"])
-def test_an_unfinished_save_above_the_label_does_not_come_back(begun: bool):
-    net = puppets(leaf={**saves(1, 2, 3), "Rewound 1 leaf lost steps": [Send("near", TextMessage("I am back"))]})
+def test_an_unfinished_checkpoint_above_the_label_does_not_come_back(begun: bool):
+    net = scripted_hosts(
+        leaf={**checkpoint_script(1, 2, 3), "Rewound 1 leaf lost steps": [Send("near", TextMessage("I am back"))]}
+    )
     net.publish_placement(buddies={"leaf": "n"})
-    say(net, "leaf", "1")
+    deliver(net, "leaf", "1")
     net.finish_writes()
-    say(net, "leaf", "2")
+    deliver(net, "leaf", "2")
     ((node, persist),) = net.persists
     if begun:
         net.persists.clear()
         net.disks[node].write(persist.record, False, net.hosts[node].refs.blobs.get)
-    say(net, "leaf", "back 1")
-    assert "word I am back" not in net.received_by("near"), "the disk may still have the newer Save"
+    deliver(net, "leaf", "back 1")
+    assert "word I am back" not in net.received_by("near"), "the disk may still have the newer checkpoint"
     if begun:
         net.hosts[node].on_persisted(net.now, persist.record, False)
         net.settle()
@@ -186,11 +188,11 @@ def test_an_unfinished_save_above_the_label_does_not_come_back(begun: bool):
     assert net.received_by("leaf")[-1] == "Rewound 1"
 
 
-def test_a_save_that_a_newer_one_has_just_replaced_on_the_disk_is_gone():
+def test_a_checkpoint_just_replaced_on_disk_is_not_restored():
     keep: list[Command] = [SaveCheckpoint(1), Send("near", TextMessage("saved"))]
-    net = puppets(
+    net = scripted_hosts(
         leaf={
-            **saves(2, 3),
+            **checkpoint_script(2, 3),
             "word make": [RunOp("make", {}, ("make",), into={"out": Handle("x")})],
             "Ran make": keep,
             "word back": [RollBack(1)],
@@ -199,29 +201,31 @@ def test_a_save_that_a_newer_one_has_just_replaced_on_the_disk_is_gone():
     net.machine_type = Holder
     net.boot("m")
     net.publish_placement()
-    say(net, "leaf", "make")
+    deliver(net, "leaf", "make")
     net.finish_op()
     net.finish_writes()
     net.machine_of("leaf").ref = None  # type: ignore[attr-defined]
-    say(net, "leaf", "2")
+    deliver(net, "leaf", "2")
     net.finish_writes()
-    say(net, "leaf", "3")
+    deliver(net, "leaf", "3")
     host, (_, persist) = net.hosts["m"], net.persists[0]
     collect_garbage(host._host_state)
     net.disks["m"].write(persist.record, False, host.refs.blobs.get)  # its end is not reported yet
     assert net.checkpoint_indexes["m"].labels("leaf") == (1, 2)
-    say(net, "leaf", "back")
+    deliver(net, "leaf", "back")
     assert net.received_by("leaf") == ["Started"]
 
 
-def test_the_end_of_an_undone_save_does_not_let_go_what_waits_for_one_with_the_same_label():
-    net = puppets(leaf={**saves(1), "word 2": [SaveCheckpoint(2), Send("near", TextMessage("saved 2"))]})
+def test_finishing_an_undone_write_does_not_release_messages_of_the_same_label():
+    net = scripted_hosts(
+        leaf={**checkpoint_script(1), "word 2": [SaveCheckpoint(2), Send("near", TextMessage("saved 2"))]}
+    )
     net.publish_placement()
-    say(net, "leaf", "1")
+    deliver(net, "leaf", "1")
     net.finish_writes()
-    say(net, "leaf", "2")
+    deliver(net, "leaf", "2")
     old = net.persists.pop()[1]
-    say(net, "leaf", "back 1", "2")
+    deliver(net, "leaf", "back 1", "2")
     net.hosts["m"].on_persisted(net.now, old.record, False)
     net.settle()
     assert "word saved 2" not in net.received_by("near")
@@ -229,34 +233,38 @@ def test_the_end_of_an_undone_save_does_not_let_go_what_waits_for_one_with_the_s
     assert net.received_by("near").count("word saved 2") == 1
 
 
-def test_an_unfinished_save_at_or_below_the_label_is_where_the_task_goes_back_to():
-    net = puppets(leaf={**saves(1, 2, 3), "word both": [SaveCheckpoint(2), Send("near", TextMessage("saved 2"))]})
+def test_a_rollback_can_restore_a_checkpoint_that_is_still_being_written():
+    net = scripted_hosts(
+        leaf={**checkpoint_script(1, 2, 3), "word both": [SaveCheckpoint(2), Send("near", TextMessage("saved 2"))]}
+    )
     net.publish_placement()
-    say(net, "leaf", "1", "both", "3", "back 2")
+    deliver(net, "leaf", "1", "both", "3", "back 2")
     assert net.received_by("leaf") == ["Started", "word 1", "word both", "Rewound 2 leaf lost steps"]
     net.finish_writes()
     assert labels(net, "m", "leaf") == ((1, 2), (1, 2))
     assert net.received_by("near") == ["Started", "word saved 2"]
 
 
-def test_a_crash_before_the_disk_has_forgotten_begins_as_if_there_had_been_no_rewind():
-    net = puppets(leaf={**saves(1, 2), "Rewound 1 leaf lost steps": [Send("near", TextMessage("I am back"))]})
+def test_a_crash_before_a_rollback_is_durable_resumes_from_the_newer_checkpoint():
+    net = scripted_hosts(
+        leaf={**checkpoint_script(1, 2), "Rewound 1 leaf lost steps": [Send("near", TextMessage("I am back"))]}
+    )
     net.publish_placement()
-    say(net, "leaf", "1", "2")
+    deliver(net, "leaf", "1", "2")
     net.finish_writes()
-    say(net, "leaf", "back 1")
+    deliver(net, "leaf", "back 1")
     restart(net, "m")
     assert net.received_by("leaf") == ["Started", "word 1", "word 2", "Rewound 2"]
     assert "word I am back" not in net.received_by("near")
 
 
 @pytest.mark.parametrize("label", [1, 2, 9])
-def test_a_rewind_behind_a_save_is_performed_again_after_a_crash_if_it_leads_elsewhere(label: int):
-    net = puppets(leaf={**saves(1), "word 2": [SaveCheckpoint(2), RollBack(label, "why")]})
+def test_a_rollback_after_a_checkpoint_is_repeated_after_a_crash_if_it_goes_back(label: int):
+    net = scripted_hosts(leaf={**checkpoint_script(1), "word 2": [SaveCheckpoint(2), RollBack(label, "why")]})
     net.publish_placement()
-    say(net, "leaf", "1")
+    deliver(net, "leaf", "1")
     net.finish_writes()
-    say(net, "leaf", "2")
+    deliver(net, "leaf", "2")
     persist = net.persists[0][1]
     net.disks["m"].write(persist.record, False, net.hosts["m"].refs.blobs.get)
     restart(net, "m")
@@ -267,23 +275,23 @@ def test_a_rewind_behind_a_save_is_performed_again_after_a_crash_if_it_leads_els
 
 @pytest.mark.parametrize("lockstep", [False, True])
 @pytest.mark.parametrize("seed", tiered_cases(range(40), 5, 20))
-def test_in_any_order_of_saves_rewinds_writes_and_crashes_a_task_is_where_its_disk_and_its_buddy_say(
-    seed: int, lockstep: bool
-):
-    """The words that a task has heard are its state; those before a label are always the same, so the state says where it stands."""
+def test_task_disk_and_replica_agree_after_random_checkpoints_rollbacks_and_crashes(seed: int, lockstep: bool):
+    """The words that a task has heard are its state; those before a label are always the same, so the state says where
+    it stands.
+    """
     rng = random.Random(seed)
-    net = puppets(leaf=saves(*range(30)), lockstep=lockstep)
+    net = scripted_hosts(leaf=checkpoint_script(*range(30)), lockstep=lockstep)
     net.publish_placement(buddies={"leaf": "n"})
     newest, at = -1, -1
     for _ in range(60):
         match rng.randrange(6):
             case 0 | 1 if at < 29:
                 at += 1
-                say(net, "leaf", str(at))
+                deliver(net, "leaf", str(at))
             case 2:
                 back = rng.randrange(-1, at + 2) if at < 28 else at
-                say(net, "leaf", f"back {back}")
-                at = standing(net)
+                deliver(net, "leaf", f"back {back}")
+                at = current_label(net)
                 assert at <= back
             case 3 | 4 if net.persists:
                 node, persist = net.persists.pop(0)
@@ -294,7 +302,7 @@ def test_in_any_order_of_saves_rewinds_writes_and_crashes_a_task_is_where_its_di
                     net.settle()
             case 5 if rng.random() < 0.3:
                 restart(net, "m", buddies={"leaf": "n"})
-                at = standing(net)
+                at = current_label(net)
                 assert at == newest
     net.finish_writes()
     assert net.hosts["m"]._host_state.undone_writes == []
@@ -303,8 +311,8 @@ def test_in_any_order_of_saves_rewinds_writes_and_crashes_a_task_is_where_its_di
         assert known == on_disk and (known[-1:] == (at,) or (at == -1 and not known))
 
 
-def standing(net: ScriptedHosts) -> int:
-    """Label of the Save with which the task `leaf` is level."""
+def current_label(net: ScriptedHosts) -> int:
+    """Label of the checkpoint with which the task `leaf` is level."""
     words = [int(word.split()[1]) for word in net.received_by("leaf") if word.startswith("word")]
     assert words == list(range(len(words))), "no step is missing, and none is there twice"
     return len(words) - 1
@@ -313,40 +321,40 @@ def standing(net: ScriptedHosts) -> int:
 # -- the root ------------------------------------------------------------------------------
 
 
-def test_after_a_root_went_back_nobody_counts_on_its_undone_saves():
+def test_a_rollback_of_the_root_lowers_the_safe_label_on_every_host():
     """Otherwise an answer to a round that is open again is dropped as one that the root has saved."""
-    root: Orders = {
-        **saves(5, 6, 9),
+    root: Script = {
+        **checkpoint_script(5, 6, 9),
         "Rewound 5 leaf lost steps": [Send("leaf", TextMessage("again"))],
         "word six": [SaveCheckpoint(6), Send("leaf", TextMessage("thanks"))],
     }
-    net = puppets(root=root, leaf={"word again": [Send("root", TextMessage("six"), keep=6)]})
+    net = scripted_hosts(root=root, leaf={"word again": [Send("root", TextMessage("six"), keep=6)]})
     net.publish_placement()
     for word in ("5", "9"):
-        say(net, "root", word)
+        deliver(net, "root", word)
         net.finish_writes()
-    say(net, "near", "")
+    deliver(net, "near", "")
     net.hosts["n"]._outbound.perform(0.0, net.hosts["n"]._host_state.tasks["near"], Send("leaf", TextMessage("hello")))
     net.settle()
     assert [host.root_safe_label for host in net.hosts.values()] == [9, 9]
-    say(net, "root", "back 5")
+    deliver(net, "root", "back 5")
     assert net.hosts["n"].root_safe_label == -1
     net.finish_writes("n")
     assert net.received_by("root") == ["Started", "word 5", "Rewound 5 leaf lost steps", "word six"]
     assert [host.root_safe_label for host in net.hosts.values()] == [6, 6]
 
 
-def test_a_late_letter_from_before_the_root_went_back_does_not_count():
-    net = puppets(root=saves(5, 9))
+def test_a_message_from_before_a_rollback_does_not_raise_the_safe_label():
+    net = scripted_hosts(root=checkpoint_script(5, 9))
     net.publish_placement()
     for word in ("5", "9"):
-        say(net, "root", word)
+        deliver(net, "root", word)
         net.finish_writes()
     net.frames_in_flight = []
     net.hosts["n"]._outbound.perform(0.0, net.hosts["n"]._host_state.tasks["near"], Send("leaf", TextMessage("late")))
     net.settle()
     late, net.frames_in_flight = net.frames_in_flight, None
-    say(net, "root", "back 5")
+    deliver(net, "root", "back 5")
     net.finish_writes()
     net.hosts["n"]._outbound.perform(0.0, net.hosts["n"]._host_state.tasks["near"], Send("leaf", TextMessage("newer")))
     net.settle()
@@ -362,7 +370,9 @@ def test_rounds_that_are_closed_again_are_reported_again():
         return [CloseRound(RoundRecord(number, 1.0, updates)), SaveCheckpoint(number)]
 
     again = {f"word again {n}": close(n, 2) for n in (3, 4)}
-    net = puppets(root={**saves(2), **{f"word {n}": close(n, 1) for n in (1, 2, 3, 4)}, **again}, lockstep=True)
+    net = scripted_hosts(
+        root={**checkpoint_script(2), **{f"word {n}": close(n, 1) for n in (1, 2, 3, 4)}, **again}, lockstep=True
+    )
     host = net.hosts["n"]
 
     def reported() -> list[tuple[int, int]]:
@@ -370,11 +380,11 @@ def test_rounds_that_are_closed_again_are_reported_again():
         return [(record.round, record.updates) for record in state.history]
 
     net.publish_placement()
-    say(net, "root", "1", "2", "3", "4")
+    deliver(net, "root", "1", "2", "3", "4")
     net.finish_writes()
     host.on_history_seen(4)
     assert reported() == []
-    say(net, "root", "back 2", "again 3", "again 4")
+    deliver(net, "root", "back 2", "again 3", "again 4")
     net.finish_writes()
     net.publish_placement(history_seen=4)
     assert reported() == [(1, 1), (2, 1), (3, 2)], "the coordinator has the round 3 that was undone"
@@ -384,34 +394,38 @@ def test_rounds_that_are_closed_again_are_reported_again():
     assert reported() == []
 
 
-def test_a_root_that_is_done_or_stops_does_not_go_back():
-    net = puppets(
-        root={**saves(1), "word end": [Finish(why="done"), RollBack(1)], "stop": [RollBack(1), Finish(why="enough")]}
+def test_a_finished_root_does_not_roll_back():
+    net = scripted_hosts(
+        root={
+            **checkpoint_script(1),
+            "word end": [Finish(why="done"), RollBack(1)],
+            "stop": [RollBack(1), Finish(why="enough")],
+        }
     )
     net.publish_placement()
-    say(net, "root", "1")
+    deliver(net, "root", "1")
     net.finish_writes()
-    say(net, "root", "end")
+    deliver(net, "root", "end")
     (state,) = [state for state in net.hosts["n"].task_states(net.now) if state.task == "root"]
     assert (state.finished, state.reason) == (True, "done")
 
 
-# -- Saves that stay -----------------------------------------------------------------------
+# -- checkpoints that stay -----------------------------------------------------------------------
 
 
-def test_tasks_in_lockstep_keep_their_saves_since_the_one_before_that_at_which_the_root_would_begin_again():
+def test_lockstep_tasks_keep_checkpoints_from_just_before_the_roots_safe_label():
     """The copies of the root do not arrive for a while, and then its node is lost."""
     steps = range(1, 9)
-    ready: dict[str, Orders] = {task: saves(*steps) for task in ("root", "leaf", "near")}
-    net = puppets(**ready, lockstep=True)  # type: ignore[arg-type]
+    ready: dict[str, Script] = {task: checkpoint_script(*steps) for task in ("root", "leaf", "near")}
+    net = scripted_hosts(**ready, lockstep=True)  # type: ignore[arg-type]
     replica_holders = {"root": "m", "leaf": "n"}
     net.publish_placement(buddies=replica_holders)
     for step in steps:
         for task in ready:
-            say(net, task, str(step))
+            deliver(net, task, str(step))
         net.finish_writes("n")
         if step <= 3:
-            net.finish_writes()  # later ones wait for the disk of m, the buddy of the root
+            net.finish_writes()  # later ones wait for the disk of m, the replica holder of the root
             net.hosts["n"]._outbound.perform(
                 0.0, net.hosts["n"]._host_state.tasks["near"], Send("leaf", TextMessage("hello"))
             )
@@ -422,38 +436,43 @@ def test_tasks_in_lockstep_keep_their_saves_since_the_one_before_that_at_which_t
     net.finish_writes()
     assert labels(net, "m", "leaf")[1][:3] == (2, 3, 4) and labels(net, "m", "leaf")[1][-1] == 8
     assert net.disks["m"].load().newest("root").label == 3  # type: ignore[union-attr]
-    assert 3 in labels(net, "n", "leaf")[1], "the copies of a task stay as its own Saves do"
+    assert 3 in labels(net, "n", "leaf")[1], "the copies of a task stay as its own checkpoints do"
     net.publish_placement(moved_peer(ROOT, "m", 2), LEAF, NEAR)
     assert net.received_by("root")[-1] == "Rewound 3"
     for task in ("leaf", "near"):
-        say(net, task, "back 3")
+        deliver(net, task, "back 3")
         assert net.received_by(task)[-1] == "Rewound 3 leaf lost steps"
 
 
 @pytest.mark.parametrize("lockstep", [False, True])
-def test_copies_in_lockstep_skip_no_label_however_late_they_are(lockstep: bool):
+def test_replicas_in_lockstep_skip_no_label_however_late_they_are(lockstep: bool):
     """Tasks whose nodes are lost together would begin at labels of which none is common."""
-    net = puppets(leaf=saves(*range(1, 9)), lockstep=lockstep)
+    net = scripted_hosts(leaf=checkpoint_script(*range(1, 9)), lockstep=lockstep)
     net.publish_placement(buddies={"leaf": "n"})
     for step in range(1, 6):
-        say(net, "leaf", str(step))
+        deliver(net, "leaf", str(step))
         net.finish_writes("m")
     assert net.finish_writes() == [f"n leaf {step} copy" for step in ((1, 2, 3, 4, 5) if lockstep else (1, 5))]
-    say(net, "leaf", "back 3")
+    deliver(net, "leaf", "back 3")
     if lockstep:
         assert net.finish_writes() == ["m leaf 3", "n leaf 3 copy"]
         assert labels(net, "n", "leaf") == ((1, 2, 3), (1, 2, 3))
-    say(net, "leaf", "4")
+    deliver(net, "leaf", "4")
     assert net.finish_writes()[-1] == "n leaf 4 copy"
 
 
-def test_a_task_that_moved_can_go_back_to_saves_that_it_made_elsewhere():
+def test_a_task_that_moved_can_go_back_to_checkpoints_that_it_made_elsewhere():
     net = ScriptedHosts(
-        {"root": {}, "leaf": saves(*range(1, 9)), "near": {}}, ROOT, LEAF, NEAR, nodes=("n", "m", "k"), lockstep=True
+        {"root": {}, "leaf": checkpoint_script(*range(1, 9)), "near": {}},
+        ROOT,
+        LEAF,
+        NEAR,
+        nodes=("n", "m", "k"),
+        lockstep=True,
     )
     net.publish_placement(buddies={"leaf": "n"})
     for step in range(1, 6):
-        say(net, "leaf", str(step))
+        deliver(net, "leaf", str(step))
         net.finish_writes()
     net.partitioned.add("m")
     del net.hosts["m"]
@@ -461,14 +480,14 @@ def test_a_task_that_moved_can_go_back_to_saves_that_it_made_elsewhere():
     net.finish_writes()
     assert labels(net, "k", "leaf") == ((1, 2, 3, 4, 5), (1, 2, 3, 4, 5))
     assert net.received_by("leaf")[-1] == "Rewound 5"
-    say(net, "leaf", "back 2")
+    deliver(net, "leaf", "back 2")
     assert net.received_by("leaf") == ["Started", "word 1", "word 2", "Rewound 2 leaf lost steps"]
 
 
-def test_other_tasks_keep_two():
-    net = puppets(near=saves(*range(1, 9)))
+def test_tasks_outside_lockstep_keep_two_checkpoints():
+    net = scripted_hosts(near=checkpoint_script(*range(1, 9)))
     net.publish_placement()
     for step in range(1, 9):
-        say(net, "near", str(step))
+        deliver(net, "near", str(step))
         net.finish_writes()
     assert labels(net, "n", "near") == ((7, 8), (7, 8))

@@ -1,4 +1,4 @@
-"""Several processes of one ingress peer: each hears its own answers, and none costs the host memory for long."""
+"""Several sessions of one external peer: each receives its own replies, and none holds the host's memory for long."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ class Echo(ScriptedMachine):
 
 
 def job() -> ScriptedHosts:
-    puppets = ScriptedHosts({"server": {}}, peer("server", "n"), machine_type=Echo)
-    puppets.publish_placement(ingress=USERS)
-    return puppets
+    net = ScriptedHosts({"server": {}}, peer("server", "n"), machine_type=Echo)
+    net.publish_placement(ingress=USERS)
+    return net
 
 
 def answered(
-    puppets: ScriptedHosts, user: str, session: int, call: int = 1, claims: str = "", text: str = "ask"
+    net: ScriptedHosts, user: str, session: int, call: int = 1, claims: str = "", text: str = "ask"
 ) -> list[str]:
     """Inboxes to which the answer goes; it is never acknowledged. session: -1 for frames without one."""
-    asker, host, name = ExternalSender(user, incarnation=call), puppets.hosts["n"], f"{session:012x}"
-    asker.send(puppets.now, "server", text, "n", claims or f"{user}~{name}")
-    for topic, frame in asker.take(puppets.now):
+    client, host, name = ExternalSender(user, incarnation=call), net.hosts["n"], f"{session:012x}"
+    client.send(net.now, "server", text, "n", claims or f"{user}~{name}")
+    for topic, frame in client.take(net.now):
         host.on_frame(
-            puppets.now,
+            net.now,
             topics.parse(topic),
             ingress_sessions.add_session_header(name, call, frame) if session >= 0 else frame,
         )
@@ -45,37 +45,37 @@ def answered(
     return [f"{route.target} {int(route.kind.removeprefix('bulk~'), 16)}" for route in routes]
 
 
-def test_each_session_hears_its_own_answers_once():
-    puppets = job()
-    assert [answered(puppets, *who) for who in (("ada", 1, 5), ("ada", 2), ("bob", 1), ("ada", 1, 6))] == [
+def test_each_session_receives_its_own_replies_once():
+    net = job()
+    assert [answered(net, *who) for who in (("ada", 1, 5), ("ada", 2), ("bob", 1), ("ada", 1, 6))] == [
         ["ada 1"],
         ["ada 2"],
         ["bob 1"],
         ["ada 1"],
     ]
-    assert answered(puppets, "ada", 1, 5) == answered(puppets, "ada", 1, 6) == []
-    assert len(unacked_messages(puppets.hosts["n"].endpoint)) == 3
+    assert answered(net, "ada", 1, 5) == answered(net, "ada", 1, 6) == []
+    assert len(unacked_messages(net.hosts["n"].endpoint)) == 3
 
 
 def test_nobody_asks_in_the_name_of_another_user_or_session():
-    puppets, name = job(), f"ada~{1:012x}"
-    assert answered(puppets, "ada", 1)
+    net, name = job(), f"ada~{1:012x}"
+    assert answered(net, "ada", 1)
     for user, session in (("eve", 1), ("bob", 1), ("ada", 2), ("ada", -1), (name, -1)):
-        assert answered(puppets, user, session, 2, claims=name) == []
-    assert answered(puppets, "eve", 1) == []
+        assert answered(net, user, session, 2, claims=name) == []
+    assert answered(net, "eve", 1) == []
 
 
 def test_sessions_are_bounded_in_number_and_bytes_and_leave_nothing(monkeypatch):
     monkeypatch.setattr(ingress_sessions, "MAX_SESSIONS", 4)
     monkeypatch.setattr(ingress_sessions, "MAX_TOTAL_CALL_BYTES", 25_000)
-    puppets = job()
-    host = puppets.hosts["n"]
-    assert all(answered(puppets, "ada", session) for session in range(20)) and len(unacked_messages(host.endpoint)) == 4
+    net = job()
+    host = net.hosts["n"]
+    assert all(answered(net, "ada", session) for session in range(20)) and len(unacked_messages(host.endpoint)) == 4
     assert (
-        all(answered(puppets, "ada", session, text="a" * 10_000) for session in range(4))
+        all(answered(net, "ada", session, text="a" * 10_000) for session in range(4))
         and len(unacked_messages(host.endpoint)) == 2
     )
-    puppets.advance(ingress_sessions.IDLE_TIMEOUT_S)
+    net.advance(ingress_sessions.IDLE_TIMEOUT_S)
     kept = (
         host.endpoint._sender.outbox._streams,
         host.endpoint._receiver._sources,
@@ -86,8 +86,8 @@ def test_sessions_are_bounded_in_number_and_bytes_and_leave_nothing(monkeypatch)
     assert not any(kept)
 
 
-def test_sessions_end_with_their_users_place_in_the_table():
-    puppets = job()
-    assert answered(puppets, "ada", 1)
-    puppets.publish_placement(ingress={"bob": ("server",)})
-    assert unacked_messages(puppets.hosts["n"].endpoint) == answered(puppets, "ada", 1, 2) == []
+def test_sessions_end_when_their_user_leaves_the_table():
+    net = job()
+    assert answered(net, "ada", 1)
+    net.publish_placement(ingress={"bob": ("server",)})
+    assert unacked_messages(net.hosts["n"].endpoint) == answered(net, "ada", 1, 2) == []

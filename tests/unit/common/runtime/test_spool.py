@@ -1,4 +1,4 @@
-"""A spool by plain calls: what fades, what lies in pages, what is on its way."""
+"""The spool of kept messages: expiry, pages, and the order of sending."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def filled(count: int) -> Spool:
     spool = Spool(MemoryBlobs())
     for number in range(1, count + 1):
         spool.add(fact(number))
-        spool.add(fact(number))  # twice, as a message that a Save held back
+        spool.add(fact(number))  # twice, as a message that a checkpoint held back
         spool.to_checkpoint()
     return spool
 
 
-def test_old_messages_fade_or_go() -> None:
+def test_old_messages_are_reduced_or_dropped() -> None:
     spool = filled(10)
     assert [(send.message.round, send.message.ref is not None) for send in spool] == [
         (number, number > 7) for number in range(1, 11)
@@ -45,7 +45,7 @@ def test_old_messages_fade_or_go() -> None:
     assert len(list(spool)) == 10 + MAX_SPOOLED_PER_TYPE
 
 
-def test_a_save_names_old_messages_by_pages_that_do_not_change() -> None:
+def test_a_checkpoint_names_old_messages_by_pages_that_do_not_change() -> None:
     spool = filled(10 * MESSAGES_PER_PAGE)
     recent, pages = spool.to_checkpoint()
     assert (
@@ -62,7 +62,7 @@ def test_a_save_names_old_messages_by_pages_that_do_not_change() -> None:
     assert list(spool) == [] and spool.pages == ()
 
 
-def test_messages_leave_in_order_once_each_and_only_if_they_may() -> None:
+def test_spooled_messages_are_sent_in_order_once_each_and_only_when_ready() -> None:
     spool = filled(3 * MESSAGES_PER_PAGE)
     sends = list(spool)
     held = sends.pop()

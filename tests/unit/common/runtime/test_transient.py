@@ -1,4 +1,4 @@
-"""Transient handles: values that live with one instance of a task, and are in no Save and no message."""
+"""Transient handles: values that live with one instance of a task, and are in no checkpoint and no message."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def begun(*commands: Command, kind: type[ScriptedMachine] = Caching, tolerant: b
     return net
 
 
-def say(net: ScriptedHosts, word: str) -> None:
+def deliver(net: ScriptedHosts, word: str) -> None:
     net.hosts["n"]._host_state.post("root", Delivered("leaf", TextMessage(word)))
     net.advance(0.0)
 
@@ -61,7 +61,7 @@ def cached(net: ScriptedHosts, node: str = "n") -> Any:
 
 
 @pytest.mark.parametrize("kind", [Caching, ScriptedMachine])
-def test_the_value_outlives_saves_and_sweeps_and_no_disk_has_it(kind: type[ScriptedMachine]):
+def test_a_transient_value_survives_checkpoints_and_gc_and_is_never_on_disk(kind: type[ScriptedMachine]):
     net = begun(SaveCheckpoint(1), FILL, kind=kind)
     assert net.finish_writes() == ["n root 1", "m root 1 copy"]
     net.finish_op(8)
@@ -71,7 +71,7 @@ def test_the_value_outlives_saves_and_sweeps_and_no_disk_has_it(kind: type[Scrip
 
 
 @pytest.mark.parametrize("loss", ["crash", "move", "rewind"])
-def test_after_a_loss_the_state_has_the_name_and_no_value(loss: str):
+def test_after_a_crash_move_or_rollback_a_transient_handle_has_no_value(loss: str):
     net = begun(SaveCheckpoint(1))
     net.finish_writes()
     if loss == "crash":
@@ -80,16 +80,16 @@ def test_after_a_loss_the_state_has_the_name_and_no_value(loss: str):
     elif loss == "move":
         net.publish_placement(moved_peer(ROOT, "m", 2), LEAF)
     else:
-        say(net, "back")
+        deliver(net, "back")
     assert "Rewound 1" in net.received_by("root") and getattr(net.machine_of("root"), "cache", None) == CACHE
     assert cached(net, "m" if loss == "move" else "n") is None
 
 
-def test_an_op_that_ends_after_a_rewind_leaves_no_value():
+def test_an_op_that_ends_after_a_rollback_leaves_no_value():
     net = begun(SaveCheckpoint(1))
     net.finish_writes()
-    say(net, "fill")
-    say(net, "back")
+    deliver(net, "fill")
+    deliver(net, "back")
     net.finish_op(9)
     assert cached(net) is None
 
@@ -108,33 +108,33 @@ SENT = TextMessage("look", CACHE)
         [Finish({"weights": CACHE})],
     ],
 )
-def test_a_task_that_sends_one_ends_with_the_reason(commands: list[Command]):
+def test_a_task_that_sends_a_transient_handle_fails_with_a_reason(commands: list[Command]):
     net = begun(*commands, tolerant=True)
     assert not net.finish_writes() and "word look" not in net.received_by("leaf")
     assert "handle '~cache' of root is transient and cannot be sent" in net.hosts["n"].task_states(0.0)[0].reason
 
 
-def test_a_letter_or_a_copy_that_sends_one_is_refused():
+def test_a_message_or_replica_with_a_transient_handle_is_refused():
     net = begun()
-    asker = net.external_senders["ann"] = ExternalSender("ann")
+    client = net.external_senders["ann"] = ExternalSender("ann")
     net.publish_placement(ingress={"ann": ("root",)})
-    asker.send(net.now, "root", "look", "n", ref=CACHE)
+    client.send(net.now, "root", "look", "n", ref=CACHE)
     net.settle()
-    assert asker.refused == ["malformed"]
-    book = MethodCodec(Program({"root": Caching}, (TextMessage,)))
+    assert client.refused == ["malformed"]
+    codec = MethodCodec(Program({"root": Caching}, (TextMessage,)))
     sends: list[Send] = [Send("leaf", SENT, keep=1)]
     for rest, kept in ((sends, []), ([], sends)):
         with pytest.raises(WireError):
-            book.check(book.encode_record("root", "root", 1, 0.0, Caching(task="root"), list(rest), kept, None))
+            codec.check(codec.encode_record("root", "root", 1, 0.0, Caching(task="root"), list(rest), kept, None))
 
 
-def test_a_run_on_works_between_the_saves_of_a_lockstep_task_and_is_refused_behind_one():
+def test_an_op_on_a_message_runs_between_checkpoints_and_is_refused_right_after_one():
     net = begun(RunOpOnMessage("on", {}, ("on",), argument=b"raw"), SaveCheckpoint(1))
-    say(net, "on")
+    deliver(net, "on")
     assert net.finish_writes() == ["n root 1", "m root 1 copy"]
     assert [compute.argument for _, compute in net.computes] == [b"raw", b"raw"]
     net.finish_op()
-    say(net, "back")
+    deliver(net, "back")
     net.finish_op()
     assert net.received_by("root") == ["Started", "Ran fill", "Rewound 1"]
     net = begun(SaveCheckpoint(1), RunOpOnMessage("on", {}, ("on",), argument=b"raw"), tolerant=True)

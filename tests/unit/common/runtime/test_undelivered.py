@@ -1,4 +1,4 @@
-"""What a silent task did not hear, and when it hears it after all."""
+"""Messages for a silent task, and when they are delivered after all."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def silent(*sent: Send) -> UndeliveredMessages:
     return undelivered
 
 
-def test_who_is_back_as_it_was_hears_what_was_under_way_and_what_came_since_in_order() -> None:
+def test_a_returning_instance_receives_its_undelivered_messages_in_order() -> None:
     undelivered = silent(Send("head", Word(1)))
     undelivered.add("trainer-2", Send("head", Word(2)))
     assert undelivered.sent_by("trainer-2") == [Send("head", Word(2))]
@@ -36,11 +36,11 @@ def test_who_is_back_as_it_was_hears_what_was_under_way_and_what_came_since_in_o
     assert undelivered.take_for(WAS) == []
 
 
-def test_a_new_instance_hears_nothing_of_it() -> None:
+def test_a_new_instance_receives_no_undelivered_messages() -> None:
     assert silent(Send("head", Word(1))).take_for(replace(WAS, incarnation=5)) == []
 
 
-def test_what_is_placed_elsewhere_is_forgotten() -> None:
+def test_undelivered_messages_are_dropped_when_their_receiver_moves() -> None:
     undelivered = silent(Send("head", Word(1)))
     undelivered.forget_moved({"head": SILENT})
     assert "head" in undelivered
@@ -50,7 +50,7 @@ def test_what_is_placed_elsewhere_is_forgotten() -> None:
     assert "head" not in undelivered
 
 
-def test_only_the_latest_of_its_kind_waits_and_nothing_twice_and_nothing_that_is_kept() -> None:
+def test_superseded_duplicate_and_kept_messages_are_not_stored() -> None:
     undelivered = silent(Send("head", Word(1), latest=True), Send("head", Other(1), latest=True))
     undelivered.add("trainer-1", Send("head", Word(2), latest=True))
     undelivered.add("trainer-1", Send("head", Other(7)))
@@ -59,7 +59,7 @@ def test_only_the_latest_of_its_kind_waits_and_nothing_twice_and_nothing_that_is
     assert [send.message for _, send in undelivered.take_for(WAS)] == [Other(1), Word(2), Other(7)]
 
 
-def test_only_the_newest_of_a_kind_wait() -> None:
+def test_only_the_newest_messages_of_a_type_are_stored() -> None:
     undelivered = silent(Send("head", Other(0)))
     for number in range(100):
         undelivered.add("trainer-1", Send("head", Word(number), newest=2))

@@ -1,4 +1,4 @@
-"""Letters between hosts whose tables have different views, because a change concerned only one of them."""
+"""Messages between hosts whose tables have different views, because a change concerned only one of them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PINGS = pytest.mark.parametrize(
 )
 
 
-def puppets(ping: Send | Broadcast) -> ScriptedHosts:
+def scripted_hosts(ping: Send | Broadcast) -> ScriptedHosts:
     return ScriptedHosts(
         {"root": {"Left near": [ping]}, "leaf-0": {"word ping": [Send("root", TextMessage("pong"))]}, "near": {}},
         ROOT,
@@ -23,8 +23,8 @@ def puppets(ping: Send | Broadcast) -> ScriptedHosts:
 
 
 @PINGS
-def test_a_node_that_is_not_told_a_view_hears_and_is_heard(ping: Send | Broadcast):
-    net = puppets(ping)
+def test_a_node_unaffected_by_a_new_view_still_exchanges_messages(ping: Send | Broadcast):
+    net = scripted_hosts(ping)
     net.publish_placement()
     net.publish_placement(ROOT, LEAF, gone_peer(NEAR), only=("n",), base_view=1, views={"n": 2})
     assert (net.hosts["m"].view, net.received_by("root")[-1]) == (1, "word pong")
@@ -32,7 +32,7 @@ def test_a_node_that_is_not_told_a_view_hears_and_is_heard(ping: Send | Broadcas
 
 @PINGS
 def test_a_task_whose_table_comes_late_misses_nothing(ping: Send | Broadcast):
-    net = puppets(ping)
+    net = scripted_hosts(ping)
     net.publish_placement(ROOT, gone_peer(LEAF), NEAR)
     for node in ("n", "m"):
         net.view = 1
@@ -42,12 +42,12 @@ def test_a_task_whose_table_comes_late_misses_nothing(ping: Send | Broadcast):
     assert not net.hosts["n"].outbox.has_in_flight("root")
 
 
-def test_a_node_that_lacks_the_view_that_it_is_told_is_refused_until_it_has_it():
-    net = puppets(Broadcast("leaf", TextMessage("ping")))
+def test_messages_of_a_node_are_refused_until_it_has_its_required_view():
+    net = scripted_hosts(Broadcast("leaf", TextMessage("ping")))
     net.publish_placement()
-    for node, heard in (("n", "Left near"), ("m", "word pong")):
+    for node, last_event in (("n", "Left near"), ("m", "word pong")):
         net.view = 1
         net.publish_placement(ROOT, LEAF, gone_peer(NEAR), only=(node,), base_view=1, views={"n": 2, "m": 2})
         net.advance(1.0)
-        assert net.received_by("root")[-1] == heard
+        assert net.received_by("root")[-1] == last_event
     assert net.hosts["n"].counters["rejected_stale_view_total"] == 1

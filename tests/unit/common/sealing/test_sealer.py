@@ -56,7 +56,7 @@ def test_a_frame_counts_only_from_its_sender_to_its_receiver() -> None:
         assert refusal(new_sealer(KEY, receiver), route, payload) == "wrong_seal"
 
 
-def test_a_former_key_is_heard_for_a_while_and_never_used_again() -> None:
+def test_a_former_key_opens_frames_for_a_while_and_never_seals_again() -> None:
     ada, bob, second = new_sealer(KEY, "ada"), new_sealer(KEY, "bob"), new_key()
     bob.set_key(second, "aes-gcm", old_key_valid_until=60.0)
     assert bob.open(60.0, ROUTE, ada.seal(TOPIC, b"late", 1)) == b"late"
@@ -138,13 +138,13 @@ def test_no_nonce_comes_twice_under_one_subkey(steps: list[str]) -> None:
     ada, bob = Address("ada", "hall", "edge", TOPIC_KIND), Address("bob", "hall", "edge", TOPIC_KIND)
 
     def boot() -> tuple[Sealer, Endpoint]:
-        own = Sealer(recorder, "ada", TOPIC_KIND, incarnation)
-        own.set_key(keys[-1], "aes-gcm")
-        return own, Endpoint(
-            ada, "main", "digits", incarnation, MemoryBlobs(), TransferLimits(chunk_bytes=4096), sealer=own
+        sealer = Sealer(recorder, "ada", TOPIC_KIND, incarnation)
+        sealer.set_key(keys[-1], "aes-gcm")
+        return sealer, Endpoint(
+            ada, "main", "digits", incarnation, MemoryBlobs(), TransferLimits(chunk_bytes=4096), sealer=sealer
         )
 
-    own, endpoint = boot()
+    sealer, endpoint = boot()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sealing, "MAX_CACHED_SUBKEYS", 2)
         patch.setattr(sealing, "BYTES_PER_SALT", 20_000)
@@ -162,12 +162,12 @@ def test_no_nonce_comes_twice_under_one_subkey(steps: list[str]) -> None:
                     endpoint.connected(now)
                 case "crash" | "crash as the same":
                     incarnation += step == "crash"
-                    own, endpoint = boot()
+                    sealer, endpoint = boot()
                 case "other key":
                     keys.append(new_key())
-                    own.set_key(keys[-1], "aes-gcm")
+                    sealer.set_key(keys[-1], "aes-gcm")
                 case "other cipher":
-                    own.set_key(keys[-1], get_args(CipherName)[number % 2])
+                    sealer.set_key(keys[-1], get_args(CipherName)[number % 2])
                 case "smaller chunks":
                     endpoint.set_limits(endpoint.limits.for_max_payload(2048))
             frames += sum(isinstance(output, PublishFrame) for output in endpoint.take())
@@ -175,10 +175,10 @@ def test_no_nonce_comes_twice_under_one_subkey(steps: list[str]) -> None:
 
 
 def test_threads_share_no_nonce() -> None:
-    own = Sealer(recorder := Recorder(), "ada", TOPIC_KIND, 1)
-    own.set_key(KEY, "aes-gcm")
+    sealer = Sealer(recorder := Recorder(), "ada", TOPIC_KIND, 1)
+    sealer.set_key(KEY, "aes-gcm")
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(lambda _: [own.seal(TOPIC, b"x", 1) for _ in range(500)], range(4)))
+        list(pool.map(lambda _: [sealer.seal(TOPIC, b"x", 1) for _ in range(500)], range(4)))
     assert len(set(recorder.used)) == 2000
 
 

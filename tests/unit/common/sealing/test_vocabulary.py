@@ -18,15 +18,15 @@ from fog_sim.identities import SimKeys
 NODE, COORDINATOR, JOB = SimKeys("pi-1", "node", 0), SimKeys("coordinator", "coordinator", 0), ("a", 1.5)
 
 
-def told(*columns: NodeColumn) -> ExampleSummary:
+def sealed_summary(*columns: NodeColumn) -> ExampleSummary:
     return seal_example_vocabulary(
         NODE, COORDINATOR.local_holder, JOB, ExampleSummary((len(columns),), columns=columns)
     )
 
 
-def test_words_count_only_from_their_node_for_their_job_and_sealed() -> None:
+def test_a_vocabulary_opens_only_if_sealed_by_its_node_for_its_job() -> None:
     column = NodeColumn("word", words=("attic",))
-    examples = told(column)
+    examples = sealed_summary(column)
     assert open_example_vocabulary(COORDINATOR, "pi-1", JOB, examples) == (("attic",),) and examples.columns == (
         NodeColumn("word"),
     )
@@ -40,7 +40,7 @@ def test_words_count_only_from_their_node_for_their_job_and_sealed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("column", "copies", "said"),
+    ("column", "copies", "expected"),
     [
         (NodeColumn("number", words=("a",)), 1, "not those of its columns"),
         (NodeColumn("word", words=("a", "a")), 1, "empty or repeated"),
@@ -48,9 +48,9 @@ def test_words_count_only_from_their_node_for_their_job_and_sealed() -> None:
         (NodeColumn("word", words=tuple(map(str, range(600)))), 2, "1200 words"),
     ],
 )
-def test_unfit_words_are_refused(column: NodeColumn, copies: int, said: str) -> None:
-    with pytest.raises(WireError, match=said):
-        open_example_vocabulary(COORDINATOR, "pi-1", JOB, told(*[column] * copies))
+def test_unfit_words_are_refused(column: NodeColumn, copies: int, expected: str) -> None:
+    with pytest.raises(WireError, match=expected):
+        open_example_vocabulary(COORDINATOR, "pi-1", JOB, sealed_summary(*[column] * copies))
 
 
 def test_the_vocabulary_in_a_table_opens_only_with_the_key_of_its_job() -> None:

@@ -30,7 +30,7 @@ def no_buffer_of_another_test_returns():
 
 
 @pytest.mark.parametrize("kind", VIEWS)
-def test_a_buffer_returns_with_its_last_view(kind):
+def test_a_buffer_is_reused_only_after_its_last_view_is_gone(kind):
     view = VIEWS[kind](filled(1))
     filled(2)
     assert view[0] == 1
@@ -41,7 +41,7 @@ def test_a_buffer_returns_with_its_last_view(kind):
 @pytest.mark.parametrize(
     "other", [release_spare_buffer, lambda: allocate_recycled(SIZE // 2), lambda: allocate_recycled(SIZE * 2)]
 )
-def test_the_spare_gives_way_to_other_memory(other):
+def test_the_spare_buffer_is_freed_on_release_or_an_allocation_of_another_size(other):
     filled(1)
     other()
     assert not any(allocate_recycled(SIZE))

@@ -20,7 +20,9 @@ def test_no_outgoing_connection_can_take_a_free_port(tmp_path: Path, monkeypatch
         pass
 
 
-def test_without_room_below_them_any_free_port_will_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_any_free_port_is_used_when_none_lies_below_the_ephemeral_range(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     outgoing = tmp_path / "range"
     outgoing.write_text("1024 65535\n")
     monkeypatch.setattr(ports, "EPHEMERAL_RANGE_FILE", outgoing)

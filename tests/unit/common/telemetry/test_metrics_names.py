@@ -61,7 +61,9 @@ UNITS = (
 
 
 def test_the_names_are_those_of_the_golden_list():
-    """A rename breaks dashboards: if it is meant, change tests/golden/metric_names.txt, deploy/ and the changelog with it."""
+    """A rename breaks dashboards: if it is meant, change tests/golden/metric_names.txt, deploy/ and the changelog with
+    it.
+    """
     assert series_names() == GOLDEN.read_text().split()
 
 
@@ -105,7 +107,7 @@ def test_rendered_text_is_read_back_as_it_was():
     }
 
 
-def test_what_is_not_in_the_table_is_refused():
+def test_an_unknown_metric_or_wrong_labels_are_refused():
     with pytest.raises(KeyError, match="fog_node_mood"):
         render({"fog_node_mood": [((), 1.0)]})
     with pytest.raises(ValueError, match="labels"):
@@ -122,11 +124,11 @@ def test_acknowledgements_fall_into_the_smallest_bucket_that_holds_them():
 def test_readers_within_a_second_get_the_same_text_and_the_owner_is_asked_once():
     now, asked = [0.0], []
 
-    def look() -> Samples:
+    def collect() -> Samples:
         asked.append(now[0])
         return {"fog_nodes": [(("online",), float(len(asked)))]}
 
-    exposition = CachedExposition(look, clock=lambda: now[0])
+    exposition = CachedExposition(collect, clock=lambda: now[0])
     first = exposition.text()
     now[0] = 0.9
     assert exposition.text() == first and asked == [0.0]
@@ -142,16 +144,16 @@ def test_counters_have_no_created_series():
     ]
 
 
-def test_a_failed_look_is_not_kept():
-    looks = iter([KeyError("x"), {"fog_broker_up": [((), 1.0)]}])
+def test_a_failed_collection_is_not_cached():
+    results = iter([KeyError("x"), {"fog_broker_up": [((), 1.0)]}])
 
-    def look() -> Samples:
-        found = next(looks)
+    def collect() -> Samples:
+        found = next(results)
         if isinstance(found, Exception):
             raise found
         return found
 
-    exposition = CachedExposition(look)
+    exposition = CachedExposition(collect)
     with pytest.raises(KeyError):
         exposition.text()
     assert exposition.text().endswith(b"fog_broker_up 1.0\n")

@@ -1,4 +1,4 @@
-"""Frames that are none, or not allowed: counted by reason, dropped, never raised. And the small parts of transfer."""
+"""Invalid frames are counted by reason and dropped without raising. Also covers range sets, bitmaps and encoding."""
 
 from __future__ import annotations
 
@@ -87,12 +87,12 @@ def test_a_blob_grows_with_what_arrives() -> None:
 
 
 def test_a_short_blob_takes_at_most_three_times_what_has_arrived() -> None:
-    whole = b"".join(bytes([index]) * (1 << 18) for index in range(9))[:-5]
-    short = BlobAssembly(ManifestEntry(DIGEST, len(whole), 1, 1 << 18), 0.0)
+    data = b"".join(bytes([index]) * (1 << 18) for index in range(9))[:-5]
+    short = BlobAssembly(ManifestEntry(DIGEST, len(data), 1, 1 << 18), 0.0)
     for index in (8, 1, 0, *range(2, 8)):
-        short.add(index, memoryview(whole)[index << 18 :][: 1 << 18])
+        short.add(index, memoryview(data)[index << 18 :][: 1 << 18])
         assert len(short.buffer) + sum(map(len, short.unbuffered_chunks)) <= 3 * (short.contiguous_chunks << 18)
-    assert short.content() == whole
+    assert short.content() == data
 
 
 def test_received_blobs_cannot_be_written_to() -> None:
@@ -140,14 +140,14 @@ def test_received_blobs_cannot_be_written_to() -> None:
         (frames.encode(StateProbe(1, -1, 1, (), (), ())), "malformed"),
     ],
 )
-def test_what_is_not_right_is_counted_by_its_reason(payload: bytes, reason: str) -> None:
+def test_an_invalid_frame_is_counted_by_its_reason(payload: bytes, reason: str) -> None:
     site = bob()
     assert feed(site, payload) == {reason: 1}
     assert [output for output in site.endpoint.take() if not isinstance(output, PublishFrame)] == []
     assert len(site.blobs) == 0
 
 
-def test_unknown_tags_and_fields() -> None:
+def test_unknown_tags_are_rejected_and_unknown_fields_are_ignored() -> None:
     site = bob()
     body = msgspec.msgpack.encode(["gossip", 1, 2])
     head = frames._MESSAGE_HEADER.pack(frames.MESSAGE_MAGIC, frames.VERSION, 0, zlib.crc32(body))
@@ -156,7 +156,7 @@ def test_unknown_tags_and_fields() -> None:
     body = msgspec.msgpack.encode(longer)
     head = frames._MESSAGE_HEADER.pack(frames.MESSAGE_MAGIC, frames.VERSION, 0, zlib.crc32(body))
     assert feed(site, head + body) == {"unknown_tag": 1}
-    assert len(site.endpoint.take()) == 1  # the letter arrived
+    assert len(site.endpoint.take()) == 1  # the message arrived
 
 
 @pytest.mark.parametrize(
@@ -180,7 +180,7 @@ def test_chunks_that_do_not_fit_change_nothing(payload: bytes, reason: str) -> N
     assert site.blobs[DIGEST] == MODEL
 
 
-def test_a_promise_of_much_allocates_nothing() -> None:
+def test_offers_of_large_blobs_allocate_no_buffers() -> None:
     site = bob()
     feed(
         site,
@@ -317,7 +317,7 @@ chunks = st.builds(
 )
 @example([b""], None)
 def test_nothing_that_a_peer_sends_raises(payloads: list[bytes], data: Any) -> None:
-    """Well-formed nonsense, in both directions, with a sender that has letters and casts on the way."""
+    """Well-formed nonsense, in both directions, with a sender that has messages and broadcasts on the way."""
     net = FaultyNetwork()
     site, peer = (
         net.add_host("bob", roles=["t"], limits=TransferLimits(chunk_bytes=1024, inline_bytes=10)),
@@ -346,7 +346,7 @@ def test_nothing_that_a_peer_sends_raises(payloads: list[bytes], data: Any) -> N
 
 
 @given(st.lists(st.integers(0, 30), max_size=60), st.integers(0, 32))
-def test_ranges_are_a_set(numbers: list[int], base: int) -> None:
+def test_a_range_set_behaves_like_a_set(numbers: list[int], base: int) -> None:
     ranges, plain = RangeSet(), set()
     for number in numbers:
         ranges.add(number)
@@ -358,16 +358,16 @@ def test_ranges_are_a_set(numbers: list[int], base: int) -> None:
 
 
 @given(st.integers(0, 50), st.sets(st.integers(0, 100)), st.integers(0, 15))
-def test_bitmaps_go_through(first: int, beyond: set[int], room: int) -> None:
+def test_a_bitmap_round_trips_up_to_its_size_limit(first: int, beyond: set[int], max_bytes: int) -> None:
     indexes = {first + index for index in beyond}
-    bitmap, whole = encode_bitmap(first, indexes, room)
+    bitmap, complete = encode_bitmap(first, indexes, max_bytes)
     assert set(set_bits(mask_of(first, bitmap))) == set(range(first)) | {
-        index for index in indexes if index < first + 8 * room
+        index for index in indexes if index < first + 8 * max_bytes
     }
-    assert len(bitmap) <= room and whole == all(index < first + 8 * room for index in indexes)
+    assert len(bitmap) <= max_bytes and complete == all(index < first + 8 * max_bytes for index in indexes)
 
 
-def test_a_frame_is_what_was_encoded() -> None:
+def test_frames_round_trip_and_respect_the_size_limit() -> None:
     for message in (
         offer(),
         StateProbe(1, 0, 1, (("", 1),), (("", 2),), (3,)),

@@ -49,14 +49,14 @@ def chunk(number: int, place: int, total: int, body: bytes) -> bytes:
     return frames.encode_chunk(Chunk(2, 1, number, place, total), memoryview(body), zlib.crc32(body))
 
 
-def honest_letter_comes_through(net: FaultyNetwork, site: EndpointHost) -> None:
+def assert_honest_message_arrives(net: FaultyNetwork, site: EndpointHost) -> None:
     ada, before = net.hosts["ada"], len(site.arrived)
     ada.endpoint.send(net.now, site.address, content("s", "t", b"", ada.add(random_bytes(100_000, before))), "honest")
     net.run(net.now + 60)
     assert len(site.arrived) == before + 1
 
 
-def test_memory_is_in_proportion_to_what_came():
+def test_memory_use_is_proportional_to_the_bytes_received():
     """Many large blobs are announced; of some one piece is sent, the first or the last."""
     for place in (0, 59):
         site = FaultyNetwork().add_host("bob")
@@ -80,20 +80,20 @@ def test_memory_is_in_proportion_to_what_came():
 
 
 def test_a_complete_blob_lets_only_one_more_take_its_memory_in_advance():
-    site, piece = FaultyNetwork().add_host("bob"), bytes(1 << 18)
+    site, payload = FaultyNetwork().add_host("bob"), bytes(1 << 18)
     parts = [ManifestEntry(f"~eve-1-{number}", 16 << 18, number, 1 << 18) for number in range(1, 6)]
-    feed(site, offer(1, parts[0]), *(chunk(1, place, 16, piece) for place in range(16)))
+    feed(site, offer(1, parts[0]), *(chunk(1, place, 16, payload) for place in range(16)))
     tracemalloc.start()
     try:
         for part in parts[1:]:
-            feed(site, offer(part.number, part), chunk(part.number, 0, 16, piece))
+            feed(site, offer(part.number, part), chunk(part.number, 0, 16, payload))
         assert 4 << 20 < tracemalloc.get_traced_memory()[0] < 6 << 20
     finally:
         tracemalloc.stop()
 
 
 def test_short_frames_cost_little():
-    """5.6 kB in 64 letters, each with a chunk of 1 kB or less."""
+    """5.6 kB in 64 messages, each with a chunk of 1 kB or less."""
     site = FaultyNetwork().add_host("bob")
     tracemalloc.start()
     try:
@@ -129,7 +129,7 @@ def test_a_small_blob_does_not_keep_its_frame():
         tracemalloc.stop()
 
 
-def test_a_peer_has_room_for_so_many_bytes_and_the_others_have_theirs():
+def test_each_peer_has_its_own_byte_quota():
     net = FaultyNetwork()
     site = net.add_host("bob", limits=TransferLimits(peer_bytes=1_000_000))
     net.add_host("ada")
@@ -137,10 +137,10 @@ def test_a_peer_has_room_for_so_many_bytes_and_the_others_have_theirs():
     assert site.endpoint.rejected == {"full": 5}
     feed(site, offer(9, ManifestEntry("~eve-1-9", 1_000_001, 9, 4000)))
     assert site.endpoint.rejected == {"full": 5, "too_large": 1}
-    honest_letter_comes_through(net, site)
+    assert_honest_message_arrives(net, site)
 
 
-def test_refusals_take_no_memory_without_end():
+def test_the_memory_of_refused_messages_is_bounded():
     net = FaultyNetwork()
     site = net.add_host("bob")
     net.add_host("ada")
@@ -148,10 +148,10 @@ def test_refusals_take_no_memory_without_end():
     parts = tuple(msgspec.structs.replace(large, digest=f"{number:064x}", number=number + 1) for number in range(9))
     feed(site, *(offer(number, *parts) for number in range(MAX_REMEMBERED_MESSAGES + 100)))
     assert sum(map(len, site.endpoint._receiver._sources["eve"].streams.values())) == MAX_REMEMBERED_MESSAGES
-    honest_letter_comes_through(net, site)
+    assert_honest_message_arrives(net, site)
 
 
-def test_letters_that_were_busy_come_when_there_is_room():
+def test_messages_refused_as_full_arrive_once_there_is_capacity():
     net = FaultyNetwork()
     ada, site = net.add_host("ada", limits=SMALL_LIMITS), net.add_host("bob", limits=TransferLimits(peer_bytes=250_000))
     for number in range(6):
@@ -173,8 +173,8 @@ def test_no_answer_is_longer_than_a_frame(chunk_bytes: int):
     assert max(map(len, answers)) <= chunk_bytes
     acks = [frames.decode(answer, chunk_bytes) for answer in answers]
     assert all(isinstance(ack, frames.Ack) for ack in acks)
-    said = [(state.stream, state.status) for ack in acks if isinstance(ack, frames.Ack) for state in ack.messages]
-    assert {stream for stream, status in said if status == frames.UNKNOWN} == set(streams)
+    statuses = [(state.stream, state.status) for ack in acks if isinstance(ack, frames.Ack) for state in ack.messages]
+    assert {stream for stream, status in statuses if status == frames.UNKNOWN} == set(streams)
     assert sum(len(state.bitmap) for ack in acks if isinstance(ack, frames.Ack) for state in ack.blobs) <= 4096
 
 
@@ -194,8 +194,8 @@ def test_an_answer_in_pieces_repeats_no_chunk():
 
 
 @pytest.mark.thorough
-def test_one_nodes_letters_lock_nobody_out():
-    """More streams, letters and gaps than one peer may have."""
+def test_one_nodes_messages_lock_nobody_out():
+    """More streams, messages and gaps than one peer may have."""
     net = FaultyNetwork()
     site = net.add_host("bob")
     net.add_host("ada")
@@ -204,10 +204,10 @@ def test_one_nodes_letters_lock_nobody_out():
         net.pump(site)
     (memories,) = [source.streams for node, source in site.endpoint._receiver._sources.items() if node == "eve"]
     assert sum(map(len, memories.values())) <= 8192 and len(memories) <= 32
-    honest_letter_comes_through(net, site)
+    assert_honest_message_arrives(net, site)
 
 
-def test_a_fault_of_ours_costs_the_sender_alone(monkeypatch: pytest.MonkeyPatch):
+def test_an_internal_error_affects_only_the_frames_sender(monkeypatch: pytest.MonkeyPatch):
     net = FaultyNetwork()
     site = net.add_host("bob")
     net.add_host("ada")
@@ -219,10 +219,10 @@ def test_a_fault_of_ours_costs_the_sender_alone(monkeypatch: pytest.MonkeyPatch)
         patch.setattr(site.endpoint._receiver, "on_probe", broken)
         assert site.endpoint.on_frame(0.0, route("eve"), frames.encode(StateProbe(1, 0, 1, (), (), ()))) == "internal"
     assert (site.endpoint.rejected, site.endpoint.rejected_by_node) == ({"internal": 1}, {"eve": 1})
-    honest_letter_comes_through(net, site)
+    assert_honest_message_arrives(net, site)
 
 
-def test_a_node_cannot_stand_for_anothers_bytes():
+def test_a_node_cannot_send_a_blob_under_another_nodes_name():
     """A blob that is sent once has no hash: its name is its sender's."""
     net = FaultyNetwork()
     site = net.add_host("bob")
@@ -253,7 +253,7 @@ def test_a_stranger_gets_no_answer_and_has_no_effect():
     assert (site.endpoint.rejected, site.endpoint.rejected_by_node) == ({"stranger": 3}, {"eve": 3})
 
 
-def test_strangers_fill_their_own_room_only():
+def test_a_flood_from_strangers_is_bounded_and_evicts_no_honest_frame():
     """The one with the most bytes loses first; what ada has said stays."""
     limits = TransferLimits(unknown_sender_bytes=400_000)
     site = EndpointHost(PLACES["bob"], limits, address_of={}.get)
@@ -273,8 +273,10 @@ def test_strangers_fill_their_own_room_only():
 @settings(max_examples=example_count(60))
 @given(st.integers(0, 1 << 32), st.integers(0, 3), st.sampled_from([0, 3000, 60_000, 400_000]))
 @example(1214972, 2, 400_000)
-def test_tables_reach_members_in_any_order(seed: int, views: int, size: int):
-    """Each view names other nodes. No letter is lost, and none waits for a question: all have come a moment after the last table."""
+def test_no_message_is_lost_whatever_order_the_tables_arrive_in(seed: int, views: int, size: int):
+    """Each view names other nodes. No message is lost, and none waits for a question: all have come a moment after the
+    last table.
+    """
     rng = random.Random(seed)
     net = FaultyNetwork(delay_s=0.001)
     names = ["ada", "bob", "cyd"]
@@ -341,10 +343,10 @@ def test_mutated_frames_of_a_member_and_a_stranger_disturb_nobody(seed: int):
     seen: list[bytes] = []
     inner = site.endpoint.on_frame
 
-    def attacked(now: float, way: topics.Route, payload: frames.Payload) -> str:
-        if way.sender == "eve":
+    def attacked(now: float, frame_route: topics.Route, payload: frames.Payload) -> str:
+        if frame_route.sender == "eve":
             seen.append(bytes(payload))
-        reason = inner(now, way, payload)
+        reason = inner(now, frame_route, payload)
         for _ in range(2 if seen else 0):
             inner(now, route(rng.choice(["eve", "mallory"])), mutated(rng, rng.choice(seen)))
         return reason
@@ -407,7 +409,7 @@ def chunk_of(head: Chunk, body: bytes) -> bytes:
     return frames.encode_chunk(head, memoryview(body), zlib.crc32(body))
 
 
-def test_an_endpoint_that_knows_nobody_still_hears_answers():
+def test_an_endpoint_without_an_address_table_still_receives_acks():
     net = FaultyNetwork()
     ada, site = net.add_host("ada"), net.add_host("bob")
     ada.endpoint = Endpoint(ada.address, "main", "digits", 1, ada.blobs)

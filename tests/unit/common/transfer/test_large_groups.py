@@ -17,7 +17,7 @@ LIMITS = TransferLimits(chunk_bytes=4096, inline_bytes=0, window_chunks=2)
 
 
 def round_of(nodes: int) -> Counter[str]:
-    """A cast of five chunks, as many back from each member, then a letter to each at a time of its own."""
+    """A broadcast of five chunks, as many back from each member, then a message to each at a time of its own."""
     net = FaultyNetwork()
     root = net.add_host("root", limits=LIMITS)
     members = [net.add_host(f"n{index}", roles=["trainer"], limits=LIMITS) for index in range(nodes)]
@@ -50,7 +50,7 @@ def test_the_work_per_member_does_not_grow_with_the_group():
 
 
 @given(st.lists(st.tuples(st.sampled_from("abcdef"), st.none() | st.integers(0, 3), st.sampled_from([2, 2, 2, 3]))))
-def test_a_pace_that_hears_of_every_change_answers_as_if_it_looked_at_all_peers(
+def test_the_incremental_pacer_agrees_with_a_scan_of_all_peers(
     changes: list[tuple[str, int | None, int]],
 ):
     pace, lags = QuorumPacer(), dict[str, int | None]()

@@ -1,4 +1,4 @@
-"""Letters of a sealed job, through a network that alters, repeats and records them."""
+"""Messages of a sealed job, through a network that alters, repeats and records them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def pair(net: FaultyNetwork) -> tuple[EndpointHost, EndpointHost]:
 
 
 def send(net: FaultyNetwork, ada: EndpointHost, bob: EndpointHost) -> None:
-    """A letter and a cast. The first has a blob without a hash, which only the seal protects."""
+    """A message and a broadcast. The first has a blob without a hash, which only the seal protects."""
     ada.endpoint.send(net.now, bob.address, content("s", "x", b"a secret body", ada.add(BLOB, "~ada-1-1")), 1)
     ada.endpoint.broadcast(
         net.now, "hall", "t", [bob.address], content("s", "t", b"a secret body", ada.add(BLOB[::-1])), 2

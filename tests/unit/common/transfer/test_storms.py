@@ -1,4 +1,4 @@
-"""The endpoint under random weather: whatever the network and the machines do, every letter arrives once, and nothing is left behind."""
+"""The endpoint under random faults of network and hosts: every message arrives once, and no state is left behind."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def tiny_frames():
         yield
 
 
-weathers = st.builds(
+network_faults = st.builds(
     NetworkFaults,
     loss=st.sampled_from([0.0, 0.02, 0.1, 0.3]),
     repeat=st.sampled_from([0.0, 0.1]),
@@ -42,7 +42,7 @@ limits = st.builds(
     inline_bytes=st.sampled_from([0, 500, 5000]),
     window_chunks=st.sampled_from([2, 4, 16]),
 )
-BLIPS = [
+MISHAPS = [
     "cut",
     "freeze",
     "restart",
@@ -58,8 +58,8 @@ BLIPS = [
 
 
 @dataclass
-class Story:
-    """What happens: letters and mishaps at their times, all from one seed."""
+class Scenario:
+    """What happens: messages and mishaps at their times, all from one seed."""
 
     seed: int
     net: FaultyNetwork
@@ -70,7 +70,7 @@ class Story:
     want: dict[tuple[Any, str], tuple[bytes, list[BlobMeta]]] = field(default_factory=dict)
     stale_below: int = 0
 
-    def send(self, key: int, pool: list[bytes], casts: bool) -> None:
+    def send(self, key: int, pool: list[bytes], broadcasts: bool) -> None:
         ada = self.net.hosts["ada"]
         blobs = list(
             {
@@ -79,7 +79,7 @@ class Story:
             }.values()
         )
         body = self.random.randbytes(self.random.choice([3, 200, 6000]))
-        if casts and self.random.random() < 0.5:
+        if broadcasts and self.random.random() < 0.5:
             ada.endpoint.broadcast(
                 self.net.now,
                 "hall",
@@ -153,40 +153,40 @@ class Story:
         self.net.pump(new)
 
 
-def play(
+def schedule_scenario(
     seed: int,
-    weather: NetworkFaults,
+    faults: NetworkFaults,
     limits: TransferLimits,
     nodes: int,
     messages: int,
     mishaps: list[str],
-    casts: bool,
-) -> Story:
-    chance = random.Random(seed)
-    net = FaultyNetwork(seed, weather, delay_s=chance.choice([0.001, 0.05]))
+    broadcasts: bool,
+) -> Scenario:
+    rng = random.Random(seed)
+    net = FaultyNetwork(seed, faults, delay_s=rng.choice([0.001, 0.05]))
     sites = [
         net.add_host("ada", limits=limits),
         *(net.add_host(f"n{i}", roles=["t"], limits=limits) for i in range(nodes)),
     ]
-    story = Story(seed, net, [f"n{i}" for i in range(nodes)], chance, sites)
-    net.decide = lambda site, message: "stale_view" if message.view < story.stale_below else "accept"
-    pool = [chance.randbytes(chance.choice([0, 1, 300, 5000, 40_000])) for _ in range(3)]
+    scenario = Scenario(seed, net, [f"n{i}" for i in range(nodes)], rng, sites)
+    net.decide = lambda site, message: "stale_view" if message.view < scenario.stale_below else "accept"
+    pool = [rng.randbytes(rng.choice([0, 1, 300, 5000, 40_000])) for _ in range(3)]
     for key in range(messages):
-        net.call_at(chance.random() * 10, lambda key=key: story.send(key, pool, casts))  # type: ignore[misc]
+        net.call_at(rng.random() * 10, lambda key=key: scenario.send(key, pool, broadcasts))  # type: ignore[misc]
     for what in mishaps:
-        net.call_at(chance.random() * 12, lambda what=what: story.mishap(what))  # type: ignore[misc]
-    return story
+        net.call_at(rng.random() * 12, lambda what=what: scenario.mishap(what))  # type: ignore[misc]
+    return scenario
 
 
-def all_is_well(story: Story) -> None:
-    net, ada = story.net, story.net.hosts["ada"]
-    assert set(ada.acked) == set(story.want)
+def assert_delivered_and_clean(scenario: Scenario) -> None:
+    net, ada = scenario.net, scenario.net.hosts["ada"]
+    assert set(ada.acked) == set(scenario.want)
     assert unacked_messages(ada.endpoint) == []
-    for site in story.sites:
+    for site in scenario.sites:
         names = [(message.node, message.incarnation, message.id, message.view) for message in site.arrived]
         assert len(names) == len(set(names))
-    bodies = {(site.address.node, message.content.body) for site in story.sites for message in site.arrived}
-    assert {(node, body) for (_, node), (body, _) in story.want.items()} <= bodies
+    bodies = {(site.address.node, message.content.body) for site in scenario.sites for message in site.arrived}
+    assert {(node, body) for (_, node), (body, _) in scenario.want.items()} <= bodies
     # nothing is left behind
     outbox = ada.endpoint._sender.outbox
     assert not (
@@ -196,69 +196,73 @@ def all_is_well(story: Story) -> None:
         or outbox.ready_connections
         or outbox.ready_broadcasts
     )
-    for line in outbox.connections.values():
+    for connection in outbox.connections.values():
         assert not (
-            line.messages or line.pending_offers or line.unanswered_offers or line.flows or line.flows_by_number
+            connection.messages
+            or connection.pending_offers
+            or connection.unanswered_offers
+            or connection.flows
+            or connection.flows_by_number
         )
-        assert line.in_flight == 0
-    for node in story.nodes:
+        assert connection.in_flight == 0
+    for node in scenario.nodes:
         for source in net.hosts[node].endpoint._receiver._sources.values():
             assert not source.assemblies
-            assert all(len(memory) <= len(story.want) for memory in source.streams.values())
+            assert all(len(memory) <= len(scenario.want) for memory in source.streams.values())
             assert not any(memory.pending or memory.parked for memory in source.streams.values())
 
 
 @settings(max_examples=example_count(150))
 @given(
     st.integers(0, 10**9),
-    weathers,
+    network_faults,
     limits,
     st.sampled_from([1, 2, 4, 5]),
     st.sampled_from([1, 5, 20]),
-    st.lists(st.sampled_from(BLIPS), max_size=3, unique=True),
+    st.lists(st.sampled_from(MISHAPS), max_size=3, unique=True),
 )
-def test_every_letter_arrives_once_and_nothing_is_left(
-    seed: int, weather: NetworkFaults, limits: TransferLimits, nodes: int, letters: int, mishaps: list[str]
+def test_every_message_arrives_once_and_nothing_is_left(
+    seed: int, faults: NetworkFaults, limits: TransferLimits, nodes: int, message_count: int, mishaps: list[str]
 ) -> None:
-    story = play(seed, weather, limits, nodes, letters, mishaps, casts=True)
-    story.net.run()
-    all_is_well(story)
+    scenario = schedule_scenario(seed, faults, limits, nodes, message_count, mishaps, broadcasts=True)
+    scenario.net.run()
+    assert_delivered_and_clean(scenario)
 
 
 @settings(max_examples=example_count(60))
-@given(st.integers(0, 10**9), weathers, limits, st.lists(st.sampled_from(BLIPS), max_size=2, unique=True))
-def test_windows_hold_in_any_weather(
-    seed: int, weather: NetworkFaults, limits: TransferLimits, mishaps: list[str]
+@given(st.integers(0, 10**9), network_faults, limits, st.lists(st.sampled_from(MISHAPS), max_size=2, unique=True))
+def test_windows_are_respected_under_any_network_faults(
+    seed: int, faults: NetworkFaults, limits: TransferLimits, mishaps: list[str]
 ) -> None:
-    story = play(seed, weather, limits, nodes=2, messages=10, mishaps=mishaps, casts=False)
+    scenario = schedule_scenario(seed, faults, limits, nodes=2, messages=10, mishaps=mishaps, broadcasts=False)
 
     def watch(net: FaultyNetwork) -> None:
-        for node in story.nodes:  # one letter may always go, so that chunks never hold up all letters
+        for node in scenario.nodes:  # one message may always go, so that chunks never hold up all messages
             assert frames_in_flight(net.hosts["ada"].endpoint, node) <= limits.window_chunks + 1
 
-    story.net.on_step = watch
-    story.net.run()
-    all_is_well(story)
+    scenario.net.on_step = watch
+    scenario.net.run()
+    assert_delivered_and_clean(scenario)
 
 
 @settings(max_examples=example_count(60))
-@given(st.integers(0, 10**9), weathers, limits, st.booleans())
-def test_peers_that_send_the_same_blobs_to_each_other(
-    seed: int, weather: NetworkFaults, limits: TransferLimits, restart: bool
+@given(st.integers(0, 10**9), network_faults, limits, st.booleans())
+def test_peers_that_exchange_the_same_blobs_deliver_each_message_once(
+    seed: int, faults: NetworkFaults, limits: TransferLimits, restart: bool
 ) -> None:
     """Every node is sender and receiver, and one blob may come from several sides at once."""
-    chance = random.Random(seed)
-    net = FaultyNetwork(seed, weather)
+    rng = random.Random(seed)
+    net = FaultyNetwork(seed, faults)
     names = ["n0", "n1", "n2"]
     every = [net.add_host(name, roles=["peer"], limits=limits) for name in names]
-    pool = [chance.randbytes(size) for size in (300, 9000, 60_000)]
+    pool = [rng.randbytes(size) for size in (300, 9000, 60_000)]
     want: dict[str, set[tuple[Any, str]]] = {name: set() for name in names}
 
     def send(name: str, key: int) -> None:
         site = net.hosts[name]
         others = [net.hosts[other].address for other in names if other != name]
-        blobs = [site.add(part) for part in chance.sample(pool, 2)]
-        if chance.random() < 0.5:
+        blobs = [site.add(part) for part in rng.sample(pool, 2)]
+        if rng.random() < 0.5:
             site.endpoint.broadcast(net.now, "hall", "peer", others, content(name, "peer", b"", *blobs), key)
             want[name] |= {(key, other.node) for other in others}
         else:
@@ -267,9 +271,9 @@ def test_peers_that_send_the_same_blobs_to_each_other(
         net.pump(site)
 
     for key in range(12):
-        net.call_at(chance.random() * 8, lambda key=key: send(chance.choice(names[: 2 if restart else 3]), key))  # type: ignore[misc]
+        net.call_at(rng.random() * 8, lambda key=key: send(rng.choice(names[: 2 if restart else 3]), key))  # type: ignore[misc]
     if restart:
-        net.call_at(chance.random() * 10, lambda: every.append(net.restart("n2")))
+        net.call_at(rng.random() * 10, lambda: every.append(net.restart("n2")))
     net.run()
     for name in names:
         endpoint = net.hosts[name].endpoint
@@ -284,9 +288,10 @@ def test_peers_that_send_the_same_blobs_to_each_other(
 
 @settings(max_examples=example_count(30))
 @given(st.integers(0, 10**9), st.sampled_from([0.0, 0.01, 0.05]))
-def test_loss_costs_what_was_lost(seed: int, loss: float) -> None:
-    """A connection keeps the order of its frames, so a gap is a loss: repairs are those chunks that were lost, and a part of one window where
-    what was lost is an acknowledgement."""
+def test_retransmitted_bytes_are_proportional_to_the_loss(seed: int, loss: float) -> None:
+    """A connection keeps the order of its frames, so a gap is a loss: repairs are those chunks that were lost, and a
+    part of one window where what was lost is an acknowledgement.
+    """
     net = FaultyNetwork(seed, NetworkFaults(loss=loss))
     small = TransferLimits(chunk_bytes=4096, window_chunks=16)
     ada, bob = net.add_host("ada", limits=small), net.add_host("bob", limits=small)
@@ -299,9 +304,9 @@ def test_loss_costs_what_was_lost(seed: int, loss: float) -> None:
     )
 
 
-def test_the_network_of_these_tests_does_what_it_says() -> None:
+def test_the_faulty_network_really_loses_repeats_and_corrupts_frames() -> None:
     """A storm in which nothing is lost would prove nothing."""
-    story = play(
+    scenario = schedule_scenario(
         7,
         NetworkFaults(loss=0.3, repeat=0.1, corrupt=0.05, reorder=True),
         TransferLimits(chunk_bytes=1024),
@@ -310,10 +315,10 @@ def test_the_network_of_these_tests_does_what_it_says() -> None:
         ["cut", "freeze", "restart"],
         True,
     )
-    story.net.run()
-    ada, others = story.net.hosts["ada"].endpoint, [story.net.hosts[node].endpoint for node in story.nodes]
+    scenario.net.run()
+    ada, others = scenario.net.hosts["ada"].endpoint, [scenario.net.hosts[node].endpoint for node in scenario.nodes]
     assert ada.counters["repaired_chunks"] > 10
     assert ada.counters["probes"] > 0
     assert sum(other.rejected.get("wrong_crc", 0) for other in others) > 0
     assert sum(other.counters.get("duplicate_chunks", 0) for other in others) > 0
-    assert {TOPIC_KIND} == {site.address.kind for site in story.sites}
+    assert {TOPIC_KIND} == {site.address.kind for site in scenario.sites}

@@ -68,7 +68,7 @@ from support.reports import MeasuringNode
 from support.serving import ServingWorld, serving_job, standin_version
 from support.stand_ins import SPEC, CoordinatorWorld
 
-ASKED: list[ApiRequest[Any]] = [
+REQUESTS: list[ApiRequest[Any]] = [
     Ping(),
     PlanJob({**SPEC, "name": "other"}),
     ListJobs(),
@@ -129,21 +129,21 @@ def world() -> CoordinatorWorld:
     return world
 
 
-def test_every_verb_is_asked_here() -> None:
+def test_the_requests_of_these_tests_cover_every_command() -> None:
     with_a_ca = {
         "node.enroll",
         "node.revoke",
         "broker.crl",
     }  # tests/unit/coordinator/fleet/test_enrolment.py asks them over the wire
-    assert {request.command for request in (*ASKED, *ROLLOUTS, *LOOPS)} == set(API_REQUESTS) - with_a_ca
+    assert {request.command for request in (*REQUESTS, *ROLLOUTS, *LOOPS)} == set(API_REQUESTS) - with_a_ca
 
 
-def test_a_reply_comes_out_of_the_wire_as_it_went_in(world: CoordinatorWorld) -> None:
-    for request in ASKED:  # in order: some need the earlier ones
+def test_every_reply_round_trips_over_the_wire(world: CoordinatorWorld) -> None:
+    for request in REQUESTS:  # in order: some need the earlier ones
         over_the_wire(world, request)
 
 
-def test_so_does_that_of_a_loop(monkeypatch) -> None:
+def test_loop_replies_round_trip_over_the_wire(monkeypatch) -> None:
     world = LoopWorld(monkeypatch)
     world.report_labels(100)
     world.wait(10.0)
@@ -152,13 +152,13 @@ def test_so_does_that_of_a_loop(monkeypatch) -> None:
         assert msgspec.msgpack.decode(msgspec.msgpack.encode(body), type=request.reply_type) == body
 
 
-def test_so_does_that_of_a_rollout() -> None:
+def test_rollout_replies_round_trip_over_the_wire() -> None:
     world = ServingWorld(1).serve()
     world.add_model(b"second")
     for request in ROLLOUTS:
         body = world.coordinator.ask(request)
-        heard = messages.decode(messages.encode(Reply("r", body)))
-        assert isinstance(heard, Reply) and msgspec.convert(heard.body, request.reply_type) == body
+        decoded = messages.decode(messages.encode(Reply("r", body)))
+        assert isinstance(decoded, Reply) and msgspec.convert(decoded.body, request.reply_type) == body
 
 
 def over_the_wire(world: CoordinatorWorld, request: ApiRequest[Any]) -> None:
@@ -175,16 +175,16 @@ def over_the_wire(world: CoordinatorWorld, request: ApiRequest[Any]) -> None:
     reply = next(effect.reply for effect in reversed(world.effects) if isinstance(effect, SendReply))
     assert not reply.exit_code, f"{request.command}: {reply.error}"
     assert type(reply.body) is request.reply_type
-    heard = messages.decode(messages.encode(reply))
-    assert isinstance(heard, Reply)
-    assert msgspec.convert(heard.body, request.reply_type) == reply.body
-    assert reply_to_json(msgspec.convert(heard.body, request.reply_type)) == reply_to_json(reply.body)
+    decoded = messages.decode(messages.encode(reply))
+    assert isinstance(decoded, Reply)
+    assert msgspec.convert(decoded.body, request.reply_type) == reply.body
+    assert reply_to_json(msgspec.convert(decoded.body, request.reply_type)) == reply_to_json(reply.body)
 
 
-def test_a_status_in_json_has_the_numbers_of_rounds_beside_the_other_keys(world: CoordinatorWorld) -> None:
+def test_a_status_in_json_has_round_metrics_beside_the_other_keys(world: CoordinatorWorld) -> None:
     body = world.reply_body("job.status", job="digits")
     assert {"round", "wall_s", "updates", "examples", "bytes", "joules", "accuracy", "loss"} <= set(body["history"][-1])
-    assert [figure["name"] for figure in body["headline"]] == ["accuracy", "loss"]
+    assert [metric["name"] for metric in body["headline"]] == ["accuracy", "loss"]
     assert body["headline"][1]["title"] == "training loss"
     assert body["state"] in JOB_STATES
 

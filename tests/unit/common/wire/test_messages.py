@@ -56,7 +56,7 @@ def reason(payload: bytes, limit_bytes: int = messages.MAX_CONTROL_BYTES) -> str
         Reply("r1", {"job": "digits-1"}),
     ],
 )
-def test_messages_go_through(message: Any) -> None:
+def test_control_messages_round_trip(message: Any) -> None:
     assert messages.decode(messages.encode(message)) == message
 
 
@@ -84,7 +84,7 @@ def test_fields_of_a_later_version_are_ignored_and_missing_ones_have_their_defau
         (packed({"type": "Goodbye", "node": "pi-1", "nonce": b"\xff"}), "malformed"),
     ],
 )
-def test_what_is_no_message_is_refused_with_its_reason(payload: bytes, expected: str) -> None:
+def test_an_invalid_payload_is_refused_with_its_reason(payload: bytes, expected: str) -> None:
     assert reason(payload) == expected
 
 
@@ -135,10 +135,10 @@ def test_an_inbox_is_read_as_it_was_written(fleet: str, site: str, node: str, se
     far = topics.inbox(fleet, site, node, sender, site + "x", kind)
     assert topics.parse(far) == topics.Route("to", site, node, sender, kind)
     assert max(near.count("/"), far.count("/")) <= 7
-    cast = topics.BROADCAST.format(
+    broadcast = topics.BROADCAST.format(
         fleet=fleet, scope=topics.ALL_SITES, group=topics.broadcast_group(job, "trainer"), sender=sender, kind=kind
     )
-    assert topics.parse(cast) == topics.Route("cast", "all", f"{job}~trainer", sender, kind)
+    assert topics.parse(broadcast) == topics.Route("cast", "all", f"{job}~trainer", sender, kind)
 
 
 def test_the_coordinators_inbox_is_always_bridged() -> None:
@@ -167,7 +167,7 @@ def test_a_part_that_is_no_level_is_refused(part: str) -> None:
         topics.PRESENCE.format(fleet="main", node=part)
 
 
-def test_filters_leave_open_what_is_not_named() -> None:
+def test_filters_use_wildcards_for_unnamed_levels() -> None:
     assert topics.inbox_filters("main", "hall", "pi-1", "bulk~digits") == [
         "fog/v1/main/d2d/hall/pi-1/+/bulk~digits",
         "fog/v1/main/to/hall/pi-1/+/bulk~digits",

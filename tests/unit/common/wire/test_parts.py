@@ -1,4 +1,6 @@
-"""Messages in parts: any message comes out as it went in, whatever comes twice or is lost; what a stranger sends is refused and bounded."""
+"""Messages in parts: any message comes out as it went in, whatever comes twice or is lost; what a stranger sends is
+refused and bounded.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +71,7 @@ def test_a_table_of_six_thousand_tasks_goes_through(broker: int) -> None:
     seed=st.integers(0, 2**32 - 1),
 )
 @settings(max_examples=example_count(60))
-def test_a_message_comes_whole_and_once_or_not_at_all(sizes: list[int], limit: int, seed: int) -> None:
+def test_a_message_arrives_intact_and_once_or_not_at_all(sizes: list[int], limit: int, seed: int) -> None:
     """Parts come twice, are lost, and come in any order within a message."""
     rng = random.Random(seed)
     sender, receiver = ControlCodec("n1"), ControlCodec("n2")
@@ -86,7 +88,7 @@ def test_a_message_comes_whole_and_once_or_not_at_all(sizes: list[int], limit: i
     assert 0 <= receiver.pending_bytes <= 12_000
 
 
-def test_what_was_lost_is_given_up_when_the_next_message_begins() -> None:
+def test_an_incomplete_message_is_dropped_when_the_next_begins() -> None:
     sender, receiver = ControlCodec("n1"), ControlCodec("n2")
     sender.on_connected(5000)
     first, second = sender.encode(probe(20_000, 1)), sender.encode(probe(20_000, 2))
@@ -122,7 +124,7 @@ def test_a_message_over_the_limit_is_refused_by_its_sender_with_the_numbers() ->
     ],
     ids=lambda part: f"{part.index} of {part.count}, {len(part.id)}, {len(part.data)} B",
 )
-def test_numbers_that_no_sender_writes_are_refused(part: MessagePart) -> None:
+def test_parts_with_an_impossible_index_count_or_size_are_refused(part: MessagePart) -> None:
     receiver = ControlCodec("n")
     with pytest.raises(WireError) as caught:
         receiver.decode("mallory", "ctl", messages.encode(part))
@@ -143,11 +145,11 @@ def test_parts_that_contradict_each_other_are_dropped_together(other: MessagePar
 
 def test_a_part_within_a_part_and_nonsense_in_parts_are_refused() -> None:
     inner = messages.encode(MessagePart("b", 0, 2, bytes(3000)))
-    for whole, reason in ((inner, "bad_part"), (b"\xc1" * 3000, "malformed")):
+    for encoded, reason in ((inner, "bad_part"), (b"\xc1" * 3000, "malformed")):
         receiver = ControlCodec("n")
-        receiver.decode("mallory", "ctl", messages.encode(MessagePart("a", 0, 2, whole[:2000])))
+        receiver.decode("mallory", "ctl", messages.encode(MessagePart("a", 0, 2, encoded[:2000])))
         with pytest.raises(WireError) as caught:
-            receiver.decode("mallory", "ctl", messages.encode(MessagePart("a", 1, 2, whole[2000:])))
+            receiver.decode("mallory", "ctl", messages.encode(MessagePart("a", 1, 2, encoded[2000:])))
         assert caught.value.reason == reason
 
 
@@ -161,7 +163,7 @@ def test_a_flood_is_bounded_and_takes_nobody_elses_place(monkeypatch: pytest.Mon
     assert taken(receiver, honest[2:]) == [probe(250_000)]
 
 
-def test_what_is_remembered_of_finished_messages_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_record_of_finished_messages_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fragments, "MAX_SENDERS", MAX_SENDERS // 1000)
     monkeypatch.setattr(fragments, "MAX_MESSAGES_PER_SENDER", 5)
     sender, receiver = ControlCodec("n1"), ControlCodec("n2")

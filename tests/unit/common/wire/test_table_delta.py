@@ -24,7 +24,7 @@ def row(slot: int, incarnation: int = 1) -> Peer:
     return Peer(f"trainer-{slot}", "trainer", slot, f"pi-{slot}", "home", "edge", incarnation, link=NodeLink(rtt_s=0.1))
 
 
-def told(old: Placement | None, new: Placement) -> DesiredJob:
+def delta_job(old: Placement | None, new: Placement) -> DesiredJob:
     return DesiredJob(
         "j", {}, delta_header(new, ()), mac=NEW, delta=encode_delta(old, new), base_mac=OLD if old else ""
     )
@@ -44,16 +44,16 @@ tables = st.builds(
 
 
 @given(st.none() | tables, tables)
-def test_any_table_is_made_out_of_any_other_also_if_the_message_comes_twice(old: Placement | None, new: Placement):
-    once = expand_table(told(old, new), old and DesiredJob("j", {}, old, mac=OLD))
+def test_a_delta_turns_any_table_into_any_other_even_if_applied_twice(old: Placement | None, new: Placement):
+    once = expand_table(delta_job(old, new), old and DesiredJob("j", {}, old, mac=OLD))
     assert once == DesiredJob("j", {}, new, mac=NEW)
-    assert expand_table(told(old, new), once) == once
+    assert expand_table(delta_job(old, new), once) == once
 
 
 @pytest.mark.parametrize("known", [None, DesiredJob("j", {}, TABLE, mac="c" * 64)])
 def test_a_change_of_another_table_is_refused(known: DesiredJob | None):
     with pytest.raises(WireError, match="not here"):
-        expand_table(told(TABLE, TABLE), known)
+        expand_table(delta_job(TABLE, TABLE), known)
 
 
 @pytest.mark.parametrize(
@@ -69,6 +69,6 @@ def test_a_change_of_another_table_is_refused(known: DesiredJob | None):
 )
 def test_a_malformed_delta_is_refused(content: object):
     content = [[], {}, {"unknown": {"filler": bytes(MAX_UNPACKED_BYTES)}}] if content == "too long" else content
-    job = replace(told(TABLE, TABLE), delta=zlib.compress(msgspec.msgpack.encode(content), 1))
+    job = replace(delta_job(TABLE, TABLE), delta=zlib.compress(msgspec.msgpack.encode(content), 1))
     with pytest.raises(WireError, match="malformed"):
         expand_table(job, DesiredJob("j", {}, TABLE, mac=OLD))

@@ -1,4 +1,4 @@
-"""Blobs of tensors: what we write others read and the other way round; what is not right is refused before it costs anything."""
+"""Tensor blobs are compatible with safetensors in both directions, and invalid ones are refused early."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def test_views_lie_in_the_blob_and_keep_the_order() -> None:
     assert (len(packed) - 10) % 8 == 0  # the buffers begin on a multiple of 8
 
 
-def test_metadata_goes_through() -> None:
+def test_metadata_is_written_and_is_not_read_as_a_tensor() -> None:
     packed = tensors.pack([("w", "U8", [2], b"ab")], metadata={"made_by": "us"})
     assert b'"__metadata__":{"made_by":"us"}' in packed
     assert [name for name, *_ in tensors.unpack(packed)] == ["w"]
@@ -159,7 +159,7 @@ def test_pack_refuses_what_does_not_fit(entries: Any) -> None:
         ),
     ],
 )
-def test_what_is_not_right_is_refused_with_its_reason(content: bytes, reason: str) -> None:
+def test_an_invalid_blob_is_refused_with_its_reason(content: bytes, reason: str) -> None:
     with pytest.raises(WireError) as caught:
         tensors.unpack(content)
     assert caught.value.reason == reason
@@ -195,7 +195,7 @@ def test_a_changed_byte_is_refused_or_read_as_the_safetensors_package_reads_it(a
 
 
 @pytest.mark.parametrize("limit", ["MAX_BLOB_BYTES", "MAX_HEADER_BYTES", "MAX_TENSORS"])
-def test_limits_hold(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_blob_is_accepted_at_each_limit_and_refused_above_it(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     packed = tensors.pack([("a", "U8", [4], b"1234"), ("b", "U8", [4], b"1234")])
     needed = {"MAX_BLOB_BYTES": len(packed), "MAX_HEADER_BYTES": len(packed) - 16, "MAX_TENSORS": 2}[limit]
     tensors._tensor_slices.cache_clear()

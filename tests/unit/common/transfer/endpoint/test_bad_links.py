@@ -58,7 +58,7 @@ def test_a_message_that_is_sent_anew_goes_on_where_it_stopped(name, away_s):
     assert sum(tap.sizes) == len(BLOB)
 
 
-def test_a_message_that_the_receiver_has_forgotten_meanwhile_goes_on_too():
+def test_a_message_resumes_after_the_receiver_dropped_it_as_idle():
     net = FaultyNetwork()
     ada, bob = host_pair(net, SMALL_LIMITS)
     tap = Tap(net, budget=30)
@@ -100,7 +100,7 @@ def test_a_message_that_was_refused_for_its_view_is_not_sent_again():
     assert sum(tap.sizes) == len(BLOB)
 
 
-def test_what_is_left_over_makes_way_when_the_sender_goes_on_with_other_blobs():
+def test_a_partial_blob_is_discarded_when_the_sender_moves_on_to_other_blobs():
     net = FaultyNetwork()
     ada, bob = host_pair(net, SMALL_LIMITS)
     tap, old = Tap(net, budget=30), ada.add(BLOB)
@@ -116,7 +116,7 @@ def test_what_is_left_over_makes_way_when_the_sender_goes_on_with_other_blobs():
     assert sum(tap.sizes) == len(BLOB)
 
 
-def test_a_receiver_that_is_back_says_so_and_is_served_before_the_next_probe():
+def test_a_reconnected_receiver_announces_itself_and_is_served_before_the_next_probe():
     net = FaultyNetwork()
     ada, bob = host_pair(net, SMALL_LIMITS)
     send(net, ada, bob, ada.add(BLOB))
@@ -173,7 +173,7 @@ def test_a_new_cut_whose_offer_is_lost_is_offered_again():
     def lose(frame, receiver):
         if not lost and chunk_index(frame) is None and isinstance(frames.decode(frame.payload, 1 << 20), frames.Offer):
             lost.append(frame)
-            ada.endpoint.connected(net.now)  # any probe, whose answer says that the letter is known
+            ada.endpoint.connected(net.now)  # any probe, whose answer says that the message is known
             return True
         return False
 
@@ -391,7 +391,7 @@ def test_both_ends_report_the_progress():
     assert bob.endpoint.transfers() == [TransferProgress("ada", False, sum(tap.sizes), len(BLOB))]
 
 
-def test_an_earlier_release_reads_an_ack_that_tells_of_the_link():
+def test_an_earlier_release_reads_an_ack_with_a_link_rate():
     class OldAck(msgspec.Struct, array_like=True, tag="ack"):
         incarnation: int
         of: int

@@ -1,4 +1,4 @@
-"""The endpoint between two hosts: letters, blobs, chunks, windows."""
+"""The endpoint between two hosts: messages, blobs, chunks, windows."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from support.endpoints import (
 from support.faulty_network import TOPIC_KIND, FaultyNetwork, NetworkFaults, content
 
 
-def test_a_letter_without_blobs_is_two_frames() -> None:
+def test_a_message_without_blobs_is_two_frames() -> None:
     net = FaultyNetwork()
     ada, bob = host_pair(net)
     ada.endpoint.set_header(0.0, view=3, root_safe_label=7)
@@ -31,7 +31,7 @@ def test_a_letter_without_blobs_is_two_frames() -> None:
     assert net.frame_count == 2
 
 
-def test_small_blobs_travel_inside_the_letter() -> None:
+def test_small_blobs_travel_inside_the_message() -> None:
     net = FaultyNetwork()
     ada, bob = host_pair(net)
     blobs = [ada.add(random_bytes(30_000, seed)) for seed in range(2)]
@@ -42,7 +42,7 @@ def test_small_blobs_travel_inside_the_letter() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "~ada-1-1"])
-def test_a_model_costs_its_bytes(name: str) -> None:
+def test_sending_a_model_adds_at_most_two_percent_of_overhead(name: str) -> None:
     net = FaultyNetwork()
     ada, bob = host_pair(net)
     model = random_bytes(4 << 20)
@@ -100,7 +100,9 @@ def test_a_blob_that_is_there_is_not_sent_again() -> None:
 @pytest.mark.parametrize("place", range(3))
 @pytest.mark.parametrize("brought", [False, True])
 def test_a_blob_that_came_another_way_makes_no_chunk_seem_lost(place: int, brought: bool) -> None:
-    """The receiver has the blob already, or a neighbour brings it, while earlier chunks of the other blobs are on their way."""
+    """The receiver has the blob already, or a neighbour brings it, while earlier chunks of the other blobs are on their
+    way.
+    """
     net = FaultyNetwork()
     ada, bob = host_pair(net)
     cleo, blobs = net.add_host("cleo"), [ada.add(random_bytes(100_000, 1)), ada.add(random_bytes(100_000, 2))]
@@ -143,7 +145,7 @@ def test_a_blob_that_was_dropped_there_is_sent_again() -> None:
     assert bytes(bob.blobs[model.digest]) == random_bytes(3_000_000)
 
 
-def test_two_letters_share_the_blob_on_its_way() -> None:
+def test_two_messages_share_the_blob_on_its_way() -> None:
     net = FaultyNetwork()
     ada, bob = host_pair(net)
     model = ada.add(random_bytes(3_000_000))
@@ -154,7 +156,7 @@ def test_two_letters_share_the_blob_on_its_way() -> None:
     assert net.payload_bytes["d2d"] < 1.02 * model.size
 
 
-def test_a_blob_dropped_by_the_table_while_the_letters_other_blob_comes_is_put_back() -> None:
+def test_a_blob_dropped_by_the_table_while_the_messages_other_blob_comes_is_put_back() -> None:
     net = FaultyNetwork()
     ada, bob = host_pair(net, SMALL_LIMITS)
     first, second = ada.add(random_bytes(5000, 1)), ada.add(random_bytes(200_000, 2))
@@ -245,10 +247,10 @@ def test_windows_are_never_exceeded_and_used() -> None:
     ada, bob = host_pair(net, SMALL_LIMITS)
     for number in range(10):
         ada.endpoint.send(0.0, bob.address, content("s", "t", b"", ada.add(random_bytes(100_000, number))), number)
-    most: list[int] = []
-    net.on_step = lambda net: most.append(frames_in_flight(ada.endpoint, "bob"))
+    in_flight: list[int] = []
+    net.on_step = lambda net: in_flight.append(frames_in_flight(ada.endpoint, "bob"))
     net.run()
-    assert max(most) in {SMALL_LIMITS.window_chunks, SMALL_LIMITS.window_chunks + 1}
+    assert max(in_flight) in {SMALL_LIMITS.window_chunks, SMALL_LIMITS.window_chunks + 1}
     assert len(bob.arrived) == 10
 
 
@@ -263,13 +265,13 @@ def test_many_senders_together_keep_the_receivers_inbox_bounded() -> None:
     ]
     for number, site in enumerate(senders):
         site.endpoint.send(0.0, root.address, content("s", "t", b"", site.add(random_bytes(300_000, number))), "k")
-    most: list[int] = []
-    net.on_step = lambda net: most.append(
+    in_flight: list[int] = []
+    net.on_step = lambda net: in_flight.append(
         sum(frames_in_flight(site.endpoint, "root") for site in senders) if net.now > 0.01 else 0
     )
     net.run()
     assert len(root.arrived) == 10
-    assert max(most) <= 60
+    assert max(in_flight) <= 60
 
 
 def test_chunks_of_several_blobs_come_in_turn() -> None:
@@ -297,7 +299,7 @@ def test_planes_follow_the_tiers_and_sites() -> None:
     assert [frame.plane for frame in cloud.endpoint.take() if isinstance(frame, PublishFrame)] == ["down"]
 
 
-def test_what_cannot_be_sent_is_refused_here_with_its_numbers() -> None:
+def test_an_oversized_or_missing_payload_is_refused_by_the_sender() -> None:
     ada = FaultyNetwork().add_host("ada", limits=TransferLimits(max_body_bytes=100, max_blob_bytes=1000))
     to = Address("bob", "hall", "edge", TOPIC_KIND)
     with pytest.raises(TooLarge, match="101 B, limit 100 B"):
@@ -310,7 +312,7 @@ def test_what_cannot_be_sent_is_refused_here_with_its_numbers() -> None:
     assert unacked_messages(ada.endpoint) == []
 
 
-def test_pending_says_what_is_missing_since_when() -> None:
+def test_unacknowledged_messages_show_their_remaining_bytes() -> None:
     net = FaultyNetwork()
     ada, bob = host_pair(net, SMALL_LIMITS)
     ada.endpoint.send(1.5, bob.address, content("s", "t", b"", ada.add(random_bytes(100_000))), "k")

@@ -1,4 +1,4 @@
-"""The endpoint: casts from one host to many."""
+"""The endpoint: broadcasts from one host to many."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support.endpoints import SMALL_LIMITS, chunk_index, host_group, only_blob, 
 from support.faulty_network import FaultyNetwork, content
 
 
-def test_a_cast_is_published_once() -> None:
+def test_a_broadcast_is_published_once() -> None:
     net = FaultyNetwork()
     ada, nodes = host_group(net, 8)
     model = random_bytes(4 << 20)
@@ -31,7 +31,7 @@ def test_a_cast_is_published_once() -> None:
     assert sorted(ada.acked) == [("k", node.address.node) for node in nodes]
 
 
-def test_a_small_cast_is_one_frame() -> None:
+def test_a_small_broadcast_is_one_frame() -> None:
     net = FaultyNetwork()
     ada, nodes = host_group(net, 5)
     ada.endpoint.broadcast(
@@ -47,7 +47,7 @@ def test_a_small_cast_is_one_frame() -> None:
     assert net.frame_count == 1 + 5
 
 
-def test_ones_own_cast_is_not_heard() -> None:
+def test_a_sender_does_not_receive_its_own_broadcast() -> None:
     net = FaultyNetwork()
     ada, bob = net.add_host("ada", roles=["peer"]), net.add_host("bob", roles=["peer"])
     ada.endpoint.broadcast(0.0, "hall", "peer", [bob.address], content("p1", "peer", b""), "k")
@@ -72,7 +72,7 @@ def test_chunks_that_one_member_misses_go_to_it_alone() -> None:
     assert net.payload_bytes["cast"] < 1.02 * model.size
 
 
-def test_chunks_that_many_miss_are_cast_again() -> None:
+def test_chunks_that_many_miss_are_broadcast_again() -> None:
     net = FaultyNetwork()
     ada, nodes = host_group(net, 4, SMALL_LIMITS)
     model = ada.add(random_bytes(400_000))
@@ -89,7 +89,7 @@ def test_chunks_that_many_miss_are_cast_again() -> None:
     assert "repaired_chunks" not in ada.endpoint.counters
 
 
-def test_a_member_far_behind_keeps_what_it_hears() -> None:
+def test_a_member_far_behind_keeps_the_chunks_that_it_receives() -> None:
     net = FaultyNetwork()
     ada, nodes = host_group(net, 4, SMALL_LIMITS)
     model = ada.add(random_bytes(400_000))
@@ -119,7 +119,7 @@ def test_a_frozen_member_does_not_stop_the_others() -> None:
     assert sorted(ada.acked) == [("k", "n0"), ("k", "n1")]
 
 
-def test_members_that_hold_the_blob_are_asked_before_it_is_cast() -> None:
+def test_members_that_hold_the_blob_are_asked_before_it_is_broadcast() -> None:
     net = FaultyNetwork()
     ada, nodes = host_group(net, 4)
     model = ada.add(random_bytes(3_000_000))
@@ -135,7 +135,7 @@ def test_members_that_hold_the_blob_are_asked_before_it_is_cast() -> None:
     assert net.payload_bytes["d2d"] - before["d2d"] < 1.02 * model.size  # the one that dropped it
 
 
-def test_a_cast_refused_as_stale_by_all_is_cast_again_under_the_newer_view() -> None:
+def test_a_broadcast_refused_as_stale_by_all_is_broadcast_again_under_the_newer_view() -> None:
     net = FaultyNetwork()
     ada, nodes = host_group(net, 4)
     net.decide = lambda site, message: "accept" if message.view >= 1 else "stale_view"
@@ -192,8 +192,10 @@ def test_a_large_model_reaches_eight_nodes() -> None:
 
 
 @pytest.mark.parametrize("probes", [0, 7, 21])
-def test_a_peer_that_was_given_up_and_is_back_says_what_it_has_as_soon_as_it_is_asked(probes: int) -> None:
-    """The numbers of probes go on: with those of a new line the receiver's echo, of the old one, would mean nothing for a long time."""
+def test_a_forgotten_peer_that_returns_answers_the_first_probe(probes: int) -> None:
+    """The numbers of probes go on: with those of a new line the receiver's echo, of the old one, would mean nothing for
+    a long time.
+    """
     net = FaultyNetwork()
     ada, bob = net.add_host("ada"), net.add_host("bob")
     net.decide = lambda site, message: "park" if message.content.body == b"park" else "accept"

@@ -1,4 +1,4 @@
-"""The endpoint: what the host decides about a letter, and hosts that restart."""
+"""The endpoint: what the host decides about a message, and hosts that restart."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support.faulty_network import FaultyNetwork, content
 # -- the host's decision -------------------------------------------------------------------
 
 
-def test_a_parked_letter_is_reported_once_and_acknowledged_when_it_is_taken() -> None:
+def test_a_parked_message_is_reported_once_and_acknowledged_when_it_is_taken() -> None:
     net = FaultyNetwork()
     ada, bob = host_pair(net)
     net.decide = lambda site, message: "park"
@@ -26,11 +26,11 @@ def test_a_parked_letter_is_reported_once_and_acknowledged_when_it_is_taken() ->
     assert len(bob.arrived) == 1
 
 
-@pytest.mark.parametrize(("letters", "waits"), [(3, True), (4, False)])
-def test_letters_without_haste_share_an_ack_after_half_a_window_or_a_short_time(letters: int, waits: bool) -> None:
+@pytest.mark.parametrize(("message_count", "waits"), [(3, True), (4, False)])
+def test_non_urgent_messages_share_an_ack_after_half_a_window_or_a_short_delay(message_count: int, waits: bool) -> None:
     net = FaultyNetwork()
     ada, bob = host_pair(net, SMALL_LIMITS)
-    for key in range(letters):
+    for key in range(message_count):
         ada.endpoint.send(0.0, bob.address, content("s", "t", b""), key)
     for frame in ada.endpoint.take():
         assert isinstance(frame, PublishFrame)
@@ -49,7 +49,7 @@ def test_letters_without_haste_share_an_ack_after_half_a_window_or_a_short_time(
     assert unacked_messages(ada.endpoint) == []
 
 
-def test_a_stale_letter_waits_for_the_next_view() -> None:
+def test_a_stale_message_waits_for_the_next_view() -> None:
     net = FaultyNetwork()
     ada, bob = host_pair(net)
     net.decide = lambda site, message: "accept" if message.view >= 2 else "stale_view"
@@ -66,7 +66,7 @@ def test_a_stale_letter_waits_for_the_next_view() -> None:
     assert ada.acked == [("k", "bob")]
 
 
-def test_a_letter_refused_for_another_reason_is_over() -> None:
+def test_a_message_refused_for_a_reason_other_than_its_view_is_not_retried() -> None:
     net = FaultyNetwork()
     ada, bob = host_pair(net)
     net.decide = lambda site, message: "no_such_task"
@@ -76,7 +76,7 @@ def test_a_letter_refused_for_another_reason_is_over() -> None:
     assert unacked_messages(ada.endpoint) == []
 
 
-def test_a_parked_letter_that_is_refused_as_stale_later_comes_again_under_the_newer_view() -> None:
+def test_a_parked_message_later_refused_as_stale_is_resent_under_the_newer_view() -> None:
     net = FaultyNetwork()
     ada, bob = host_pair(net)
     net.decide = lambda site, message: "park" if message.view == 1 else "accept"
@@ -92,7 +92,7 @@ def test_a_parked_letter_that_is_refused_as_stale_later_comes_again_under_the_ne
     assert ada.acked == [("k", "bob")]
 
 
-def test_a_cancelled_letter_stops_and_the_receiver_drops_what_it_had() -> None:
+def test_a_cancelled_message_stops_and_the_receiver_drops_what_it_had() -> None:
     net = FaultyNetwork()
     ada, bob = host_pair(net, SMALL_LIMITS)
     ada.endpoint.send(0.0, bob.address, content("s", "t", b"old", ada.add(random_bytes(4_000_000))), "old")
@@ -137,7 +137,7 @@ def test_a_receiver_that_restarts_gets_everything_again() -> None:
     assert ada.acked == [("k", "bob")]
 
 
-def test_what_the_dead_instance_sends_is_dropped() -> None:
+def test_frames_of_a_dead_incarnation_are_dropped() -> None:
     net = FaultyNetwork(delay_s=0.5)
     ada, bob = host_pair(net)
     ada.endpoint.send(0.0, bob.address, content("s", "t", b"late"), "k")
@@ -150,7 +150,7 @@ def test_what_the_dead_instance_sends_is_dropped() -> None:
     assert bob.endpoint.rejected == {"dead_incarnation": 1}
 
 
-def test_what_is_not_continued_is_dropped_after_a_while() -> None:
+def test_a_stalled_transfer_is_dropped_after_the_idle_timeout() -> None:
     net = FaultyNetwork()
     ada, bob = host_pair(net, SMALL_LIMITS)
     ada.endpoint.send(0.0, bob.address, content("s", "t", b"", ada.add(random_bytes(2_000_000))), "k")
@@ -176,7 +176,7 @@ def test_the_memory_of_what_was_accepted_stays_small() -> None:
     assert len(memory) <= 3
 
 
-def test_too_many_parked_letters_are_refused_for_now_and_come_later(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_parked_messages_are_refused_for_now_and_come_later(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fog_common.transfer.incoming.MAX_PENDING_MESSAGES", 20)
     net = FaultyNetwork()
     ada, bob = host_pair(net, SMALL_LIMITS)

@@ -1,4 +1,4 @@
-"""Letters whose blobs another host brings."""
+"""Messages whose blobs another host brings."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support.faulty_network import FaultyNetwork, NetworkFaults, blob_meta, cont
 @pytest.mark.parametrize("size", [2000, 3 << 20])
 @pytest.mark.parametrize("first", ["head", "neighbour"])
 def test_a_blob_that_a_neighbour_brings_costs_its_sender_nothing(size: int, first: str) -> None:
-    """Whoever comes first, and whether the blob travels inside the neighbour's letter or in chunks."""
+    """Whoever comes first, and whether the blob travels inside the neighbour's message or in chunks."""
     net = FaultyNetwork()
     head, neighbour, member = (net.add_host(name) for name in ("head", "neighbour", "member"))
     model = random_bytes(size)
@@ -22,14 +22,14 @@ def test_a_blob_that_a_neighbour_brings_costs_its_sender_nothing(size: int, firs
         neighbour.endpoint.send(net.now, member.address, content("t1", "t2", b"bytes", neighbour.add(model)), "bytes")
         net.pump(neighbour)
 
-    def say() -> None:
+    def send_deferred() -> None:
         head.endpoint.send(
             net.now, member.address, content("head", "t2", b"word", head.add(model)), "word", defer_s=30.0
         )
         net.pump(head)
 
     net.call_at(later, pass_on)
-    net.call_at(1.0 - later, say)
+    net.call_at(1.0 - later, send_deferred)
     net.run(until=20.0)
     assert [message.content.body for message in member.arrived] == [b"bytes", b"word"]
     assert (head.acked, neighbour.acked) == ([("word", "member")], [("bytes", "member")])
@@ -38,7 +38,7 @@ def test_a_blob_that_a_neighbour_brings_costs_its_sender_nothing(size: int, firs
 
 
 @pytest.mark.parametrize("brought", ["nothing", "other bytes"])
-def test_without_the_blob_its_sender_brings_it_after_the_time(brought: str) -> None:
+def test_the_sender_sends_a_deferred_blob_itself_after_the_delay(brought: str) -> None:
     net = FaultyNetwork()
     head, neighbour, member = (net.add_host(name) for name in ("head", "neighbour", "member"))
     model = random_bytes(100_000)
@@ -55,7 +55,7 @@ def test_without_the_blob_its_sender_brings_it_after_the_time(brought: str) -> N
     assert only_blob(member) == model
 
 
-def test_a_blob_that_another_letter_needs_leaves_at_once() -> None:
+def test_a_blob_that_another_message_needs_leaves_at_once() -> None:
     net = FaultyNetwork()
     head, member = net.add_host("head"), net.add_host("member")
     model = head.add(random_bytes(100_000))
@@ -67,7 +67,7 @@ def test_a_blob_that_another_letter_needs_leaves_at_once() -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_deferred_letter_survives_a_storm(seed: int) -> None:
+def test_a_deferred_message_survives_a_storm(seed: int) -> None:
     net = FaultyNetwork(seed, NetworkFaults(loss=0.3, repeat=0.1, corrupt=0.05, reorder=True, until=50.0))
     small = TransferLimits(chunk_bytes=4096, inline_bytes=1000, window_chunks=8)
     head, neighbour, member = (net.add_host(name, limits=small) for name in ("head", "neighbour", "member"))

@@ -1,4 +1,4 @@
-"""A letter takes any number of blobs, also through a broker that takes only small frames."""
+"""A message takes any number of blobs, also through a broker that takes only small frames."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LIMITS = TransferLimits(stall_s=0.5)
 @pytest.mark.thorough
 @pytest.mark.parametrize("limits", [LIMITS, SMALL_LIMITS], ids=["usual", "small"])
 @pytest.mark.parametrize("count", [3, 255, 256, 257, 1000])
-def test_a_letter_of_any_number_of_blobs_arrives_whole(count: int, limits: TransferLimits) -> None:
+def test_a_message_of_any_number_of_blobs_arrives_intact(count: int, limits: TransferLimits) -> None:
     net = FaultyNetwork(seed=count, faults=NetworkFaults(loss=0.05, repeat=0.05, reorder=True, until=20.0))
     ada, bob = host_pair(net, limits)
     blobs = tuple(ada.add(random_bytes(200 + 7 * number, number)) for number in range(count))
@@ -34,17 +34,17 @@ def test_a_letter_of_any_number_of_blobs_arrives_whole(count: int, limits: Trans
     assert not ada.endpoint.digests(), "nothing of it stays"
 
 
-def test_a_letter_on_its_way_is_packed_anew_for_a_broker_that_takes_less() -> None:
+def test_a_message_on_its_way_is_packed_anew_for_a_broker_that_takes_less() -> None:
     net = FaultyNetwork()
     ada, bob = host_pair(net, TransferLimits(chunk_bytes=60_000, inline_bytes=0))
     blobs = tuple(ada.add(random_bytes(3000 + number, number)) for number in range(400))
     ada.endpoint.send(0.0, bob.address, content("s", "t", b"body", *blobs), "k")
-    most = 60_000
-    net.should_drop = lambda frame, receiver: len(frame.payload) > most
+    max_frame_bytes = 60_000
+    net.should_drop = lambda frame, receiver: len(frame.payload) > max_frame_bytes
 
     def shrink(to: int) -> None:
-        nonlocal most
-        most = to
+        nonlocal max_frame_bytes
+        max_frame_bytes = to
         ada.endpoint.set_limits(msgspec.structs.replace(ada.endpoint.limits, chunk_bytes=to))
 
     net.call_at(0.015, lambda: shrink(20_000))
@@ -65,7 +65,7 @@ def test_a_letter_on_its_way_is_packed_anew_for_a_broker_that_takes_less() -> No
         (msgspec.msgpack.encode((bytes(2000), [])), "too_large"),
     ],
 )
-def test_a_last_part_that_is_not_right_is_refused_once(last: bytes, reason: str) -> None:
+def test_an_invalid_overflow_part_is_refused_once(last: bytes, reason: str) -> None:
     net = FaultyNetwork()
     ada, bob = host_pair(net, TransferLimits(max_body_bytes=1000))
     offer = frames.Offer(
@@ -83,7 +83,9 @@ def test_a_last_part_that_is_not_right_is_refused_once(last: bytes, reason: str)
 
 
 def test_a_blob_that_was_on_the_disk_outlives_its_file() -> None:
-    """Another task's Save removes files as soon as it does not need them, perhaps before the letter's own Save is written."""
+    """Another task's checkpoint removes files as soon as it does not need them, perhaps before the message's own
+    checkpoint is written.
+    """
     net = FaultyNetwork()
     ada, bob = host_pair(net, SMALL_LIMITS)
     blob = ada.add(random_bytes(9000))
