@@ -53,6 +53,8 @@ class MemoryRig:
         claim_topic: str = "",
         **options: Any,
     ) -> AnyBus:
+        if "max_control_messages" in options:
+            options["max_control"] = options.pop("max_control_messages")
         return MemoryBus(self.broker, client_id, on_event, will, **options)  # the client id serves as the claim
 
     def crash(self, bus: MemoryBus) -> None:

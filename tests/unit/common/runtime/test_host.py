@@ -63,7 +63,7 @@ def test_a_moved_task_stops_on_the_old_node_and_resumes_from_its_replica():
     assert net.finish_writes() == ["n root 3", "m root 3 copy"]
     net.publish_placement(moved_peer(ROOT, "m", 2), LEAF, NEAR)
     assert net.running_tasks("n") == ["near"] and net.running_tasks("m") == ["leaf", "root"]
-    assert net.received_by("root") == ["Started", "Rewound 3"]
+    assert net.received_by("root") == ["Started", "Restored 3"]
 
 
 def test_a_silent_task_keeps_running_and_receives_missed_messages_on_its_return():
@@ -91,7 +91,7 @@ def test_kept_messages_are_resent_to_a_new_instance_until_the_root_checkpoints()
     net.finish_writes()
     net.boot("n", incarnation=3)
     net.publish_placement(moved_peer(ROOT, "n", 3, 3), LEAF, moved_peer(NEAR, "n", 3, 3))
-    assert net.received_by("root") == ["Started", "word one", "Rewound 1"], (
+    assert net.received_by("root") == ["Started", "word one", "Restored 1"], (
         "the root has it in its checkpoint: it is not sent again"
     )
 
@@ -153,7 +153,7 @@ def test_a_checkpoint_holds_the_state_after_the_step_and_the_commands_behind_it(
     net = scripted_hosts(
         root={
             "Started": orders,
-            "Ran make": [
+            "OpCompleted make": [
                 SaveCheckpoint(1),
                 Send("near", TextMessage("behind")),
                 SetTimer(9.0),
@@ -170,7 +170,7 @@ def test_a_checkpoint_holds_the_state_after_the_step_and_the_commands_behind_it(
     )  # on the disk, and the process dies before it hears so
     net.boot("n", incarnation=2)
     net.publish_placement(moved_peer(ROOT, "n", 2, 2), LEAF, moved_peer(NEAR, "n", 2, 2))
-    assert net.received_by("root") == ["Started", "Ran make", "Rewound 1"]
+    assert net.received_by("root") == ["Started", "OpCompleted make", "Restored 1"]
     assert net.received_by("near") == ["Started", "word behind"], "performed again"
     assert net.hosts["n"].next_timer() is not None
     (compute,) = [compute for _, compute in net.computes if compute.op == "use"]

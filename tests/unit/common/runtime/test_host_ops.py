@@ -79,7 +79,7 @@ class Shell:
             build=lambda peer: machines[peer.role],
             refs=RefStore(NoCodec(), blobs, "n-1"),
             endpoint=Endpoint(me, "main", "j", 1, blobs),
-            checkpoint_index=CheckpointIndex(),
+            shelf=CheckpointIndex(),
         )
         self.ops = OpQueue()
         self.peers = tuple(

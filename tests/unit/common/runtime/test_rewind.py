@@ -89,13 +89,13 @@ def test_a_rollback_restores_the_newest_checkpoint_up_to_the_label_with_a_reason
         Send("near", TextMessage("behind it")),
     ]
     deliver(net, "leaf", "back 3")
-    assert net.received_by("leaf") == ["Started", "word 1", "Rewound 1 near lost steps"]
+    assert net.received_by("leaf") == ["Started", "word 1", "Restored 1 near lost steps"]
     assert net.finish_writes() == ["m leaf 1", "n leaf 1 copy"]
     for node in ("m", "n"):
         assert labels(net, node, "leaf") == ((1,), (1,)), "what lies above the label is forgotten"
     assert "word behind it" not in net.received_by("near")
     restart(net, "m")
-    assert net.received_by("leaf") == ["Started", "word 1", "Rewound 1"], "after a crash there is no reason"
+    assert net.received_by("leaf") == ["Started", "word 1", "Restored 1"], "after a crash there is no reason"
 
 
 def test_a_rollback_before_all_checkpoints_restarts_the_task_durably():
@@ -124,7 +124,9 @@ def test_a_rollback_discards_the_old_instances_ops_and_unsent_messages():
         Send("near", TextMessage("held")),
         Send("leaf", TextMessage("held")),
     ]
-    net = scripted_hosts(root={**checkpoint_script(1), "word on": steps, "Ran a": [Send("near", TextMessage("a"))]})
+    net = scripted_hosts(
+        root={**checkpoint_script(1), "word on": steps, "OpCompleted a": [Send("near", TextMessage("a"))]}
+    )
     net.publish_placement()
     deliver(net, "root", "1")
     net.finish_writes()
@@ -139,7 +141,7 @@ def test_a_rollback_discards_the_old_instances_ops_and_unsent_messages():
     net.partitioned.clear()
     for _ in range(10):
         net.advance(10.0)
-    assert net.received_by("root") == ["Started", "word 1", "Rewound 1 leaf lost steps"]
+    assert net.received_by("root") == ["Started", "word 1", "Restored 1 leaf lost steps"]
     assert (net.received_by("near"), net.received_by("leaf")) == (["Started"], ["Started"])
 
 
@@ -164,7 +166,7 @@ def test_a_message_for_a_silent_task_is_undone_with_its_sender():
 @pytest.mark.parametrize("begun", [False, True], ids=["it waited", "it was being written"])
 def test_an_unfinished_checkpoint_above_the_label_does_not_come_back(begun: bool):
     net = scripted_hosts(
-        leaf={**checkpoint_script(1, 2, 3), "Rewound 1 leaf lost steps": [Send("near", TextMessage("I am back"))]}
+        leaf={**checkpoint_script(1, 2, 3), "Restored 1 leaf lost steps": [Send("near", TextMessage("I am back"))]}
     )
     net.publish_placement(buddies={"leaf": "n"})
     deliver(net, "leaf", "1")
@@ -185,7 +187,7 @@ def test_an_unfinished_checkpoint_above_the_label_does_not_come_back(begun: bool
     assert labels(net, "m", "leaf") == labels(net, "n", "leaf") == ((1,), (1,))
     assert net.hosts["m"]._host_state.undone_writes == []
     restart(net, "m")
-    assert net.received_by("leaf")[-1] == "Rewound 1"
+    assert net.received_by("leaf")[-1] == "Restored 1"
 
 
 def test_a_checkpoint_just_replaced_on_disk_is_not_restored():
@@ -194,7 +196,7 @@ def test_a_checkpoint_just_replaced_on_disk_is_not_restored():
         leaf={
             **checkpoint_script(2, 3),
             "word make": [RunOp("make", {}, ("make",), into={"out": Handle("x")})],
-            "Ran make": keep,
+            "OpCompleted make": keep,
             "word back": [RollBack(1)],
         }
     )
@@ -239,7 +241,7 @@ def test_a_rollback_can_restore_a_checkpoint_that_is_still_being_written():
     )
     net.publish_placement()
     deliver(net, "leaf", "1", "both", "3", "back 2")
-    assert net.received_by("leaf") == ["Started", "word 1", "word both", "Rewound 2 leaf lost steps"]
+    assert net.received_by("leaf") == ["Started", "word 1", "word both", "Restored 2 leaf lost steps"]
     net.finish_writes()
     assert labels(net, "m", "leaf") == ((1, 2), (1, 2))
     assert net.received_by("near") == ["Started", "word saved 2"]
@@ -247,14 +249,14 @@ def test_a_rollback_can_restore_a_checkpoint_that_is_still_being_written():
 
 def test_a_crash_before_a_rollback_is_durable_resumes_from_the_newer_checkpoint():
     net = scripted_hosts(
-        leaf={**checkpoint_script(1, 2), "Rewound 1 leaf lost steps": [Send("near", TextMessage("I am back"))]}
+        leaf={**checkpoint_script(1, 2), "Restored 1 leaf lost steps": [Send("near", TextMessage("I am back"))]}
     )
     net.publish_placement()
     deliver(net, "leaf", "1", "2")
     net.finish_writes()
     deliver(net, "leaf", "back 1")
     restart(net, "m")
-    assert net.received_by("leaf") == ["Started", "word 1", "word 2", "Rewound 2"]
+    assert net.received_by("leaf") == ["Started", "word 1", "word 2", "Restored 2"]
     assert "word I am back" not in net.received_by("near")
 
 
@@ -269,7 +271,7 @@ def test_a_rollback_after_a_checkpoint_is_repeated_after_a_crash_if_it_goes_back
     net.disks["m"].write(persist.record, False, net.hosts["m"].refs.blobs.get)
     restart(net, "m")
     assert net.received_by("leaf")[1:] == (
-        ["word 1", "Rewound 1 why"] if label == 1 else ["word 1", "word 2", "Rewound 2"]
+        ["word 1", "Restored 1 why"] if label == 1 else ["word 1", "word 2", "Restored 2"]
     )
 
 
@@ -325,7 +327,7 @@ def test_a_rollback_of_the_root_lowers_the_safe_label_on_every_host():
     """Otherwise an answer to a round that is open again is dropped as one that the root has saved."""
     root: Script = {
         **checkpoint_script(5, 6, 9),
-        "Rewound 5 leaf lost steps": [Send("leaf", TextMessage("again"))],
+        "Restored 5 leaf lost steps": [Send("leaf", TextMessage("again"))],
         "word six": [SaveCheckpoint(6), Send("leaf", TextMessage("thanks"))],
     }
     net = scripted_hosts(root=root, leaf={"word again": [Send("root", TextMessage("six"), keep=6)]})
@@ -340,7 +342,7 @@ def test_a_rollback_of_the_root_lowers_the_safe_label_on_every_host():
     deliver(net, "root", "back 5")
     assert net.hosts["n"].root_safe_label == -1
     net.finish_writes("n")
-    assert net.received_by("root") == ["Started", "word 5", "Rewound 5 leaf lost steps", "word six"]
+    assert net.received_by("root") == ["Started", "word 5", "Restored 5 leaf lost steps", "word six"]
     assert [host.root_safe_label for host in net.hosts.values()] == [6, 6]
 
 
@@ -438,10 +440,10 @@ def test_lockstep_tasks_keep_checkpoints_from_just_before_the_roots_safe_label()
     assert net.disks["m"].load().newest("root").label == 3  # type: ignore[union-attr]
     assert 3 in labels(net, "n", "leaf")[1], "the copies of a task stay as its own checkpoints do"
     net.publish_placement(moved_peer(ROOT, "m", 2), LEAF, NEAR)
-    assert net.received_by("root")[-1] == "Rewound 3"
+    assert net.received_by("root")[-1] == "Restored 3"
     for task in ("leaf", "near"):
         deliver(net, task, "back 3")
-        assert net.received_by(task)[-1] == "Rewound 3 leaf lost steps"
+        assert net.received_by(task)[-1] == "Restored 3 leaf lost steps"
 
 
 @pytest.mark.parametrize("lockstep", [False, True])
@@ -479,9 +481,9 @@ def test_a_task_that_moved_can_go_back_to_checkpoints_that_it_made_elsewhere():
     net.publish_placement(ROOT, moved_peer(LEAF, "k", 2), NEAR, fetch={"leaf": "n"})
     net.finish_writes()
     assert labels(net, "k", "leaf") == ((1, 2, 3, 4, 5), (1, 2, 3, 4, 5))
-    assert net.received_by("leaf")[-1] == "Rewound 5"
+    assert net.received_by("leaf")[-1] == "Restored 5"
     deliver(net, "leaf", "back 2")
-    assert net.received_by("leaf") == ["Started", "word 1", "word 2", "Rewound 2 leaf lost steps"]
+    assert net.received_by("leaf") == ["Started", "word 1", "word 2", "Restored 2 leaf lost steps"]
 
 
 def test_tasks_outside_lockstep_keep_two_checkpoints():

@@ -10,8 +10,8 @@ from support.scripted_hosts import ScriptedHosts, moved_peer, peer
 ROOT, LEAF, NEAR = peer("root", "n"), peer("leaf-0", "m"), peer("near", "k")
 CHECKPOINT_SCRIPT = {
     "Started": [SaveCheckpoint(1), RunOp("op", {}, ("a",))],
-    "Ran a": [SaveCheckpoint(2), RunOp("op", {}, ("b",))],
-    "Ran b": [SaveCheckpoint(3)],
+    "OpCompleted a": [SaveCheckpoint(2), RunOp("op", {}, ("b",))],
+    "OpCompleted b": [SaveCheckpoint(3)],
 }
 
 

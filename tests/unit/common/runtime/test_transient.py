@@ -38,7 +38,7 @@ def begun(*commands: Command, kind: type[ScriptedMachine] = Caching, tolerant: b
     """The root has filled its cache with 7, and then returned these commands."""
     orders: dict[str, list[Command]] = {
         "Started": [FILL],
-        "Ran fill": list(commands),
+        "OpCompleted fill": list(commands),
         "word back": [RollBack(1)],
         "word fill": [FILL],
     }
@@ -81,7 +81,7 @@ def test_after_a_crash_move_or_rollback_a_transient_handle_has_no_value(loss: st
         net.publish_placement(moved_peer(ROOT, "m", 2), LEAF)
     else:
         deliver(net, "back")
-    assert "Rewound 1" in net.received_by("root") and getattr(net.machine_of("root"), "cache", None) == CACHE
+    assert "Restored 1" in net.received_by("root") and getattr(net.machine_of("root"), "cache", None) == CACHE
     assert cached(net, "m" if loss == "move" else "n") is None
 
 
@@ -136,6 +136,6 @@ def test_an_op_on_a_message_runs_between_checkpoints_and_is_refused_right_after_
     net.finish_op()
     deliver(net, "back")
     net.finish_op()
-    assert net.received_by("root") == ["Started", "Ran fill", "Rewound 1"]
+    assert net.received_by("root") == ["Started", "OpCompleted fill", "Restored 1"]
     net = begun(SaveCheckpoint(1), RunOpOnMessage("on", {}, ("on",), argument=b"raw"), tolerant=True)
     assert "the RunOn of on follows checkpoint 1" in net.hosts["n"].task_states(0.0)[0].reason

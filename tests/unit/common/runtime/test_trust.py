@@ -69,13 +69,13 @@ def test_a_node_without_other_traffic_is_notified_of_the_roots_checkpoints():
     orders = {
         "root": {
             "Started": [SaveCheckpoint(0)],
-            **{f"Ran {label}": [SaveCheckpoint(label)] for label in range(1, NOTICE_INTERVAL_CHECKPOINTS + 2)},
+            **{f"OpCompleted {label}": [SaveCheckpoint(label)] for label in range(1, NOTICE_INTERVAL_CHECKPOINTS + 2)},
         },
         "leaf-0": {},
     }
     net = ScriptedHosts(orders, ROOT, LEAF)
     for label in range(1, NOTICE_INTERVAL_CHECKPOINTS + 2):
-        orders["root"]["Started" if label == 1 else f"Ran {label - 1}"] = [
+        orders["root"]["Started" if label == 1 else f"OpCompleted {label - 1}"] = [
             SaveCheckpoint(label),
             RunOp("op", {}, (label,)),
         ]
@@ -159,7 +159,7 @@ def test_a_message_that_raises_is_undone_and_repeated_faults_block_its_node():
 
 
 def test_the_result_of_an_op_that_raises_an_error_counts_as_a_failed_op():
-    net = fragile(root={"Started": [RunOp("op", {}, ("bad result",))], "Failed bad result": []})
+    net = fragile(root={"Started": [RunOp("op", {}, ("bad result",))], "OpFailed bad result": []})
     assert net.computes
     net.finish_op()
     assert net.results, "the failure raises an error too: the job ends and says so"
