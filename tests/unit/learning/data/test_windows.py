@@ -94,16 +94,16 @@ def test_a_window_has_its_most_frequent_class_and_the_latest_of_equals(tmp_path:
 
 
 def test_a_regression_learns_the_value_in_the_last_row(tmp_path: Path):
-    found = loaded(table(tmp_path, [[at, "a", at, at / 2] for at in range(40)]), numbers=True)
+    found = loaded(table(tmp_path, [[at, "a", at, at / 2] for at in range(40)]), regression=True)
     assert np.array_equal(found.train_y, found.train_x[:, 0, -1] / 2)
 
 
 def test_a_forecast_learns_the_next_values_and_is_asked_about_the_last_window_too(tmp_path: Path):
     file = table(tmp_path, [row[:3] for row in log([*range(30), *range(40, 71)])], "t,unit,v")
-    found = loaded(file, Windowing(4, 2, "t", "unit", forecast=2), label="v", numbers=True)
+    found = loaded(file, Windowing(4, 2, "t", "unit", forecast=2), label="v", regression=True)
     assert found.classes == 2 and np.array_equal(found.train_y, found.train_x[:, 0, -1:] + [1, 2])
     assert found.train_y.max() < found.test_x.min() and found.test_y.max() == 69
-    rows = asked(file, found.windows, numbers=True)
+    rows = asked(file, found.windows, regression=True)
     assert rows.names[-3:] == ("a 67", "a 69", "a 70") and "a 29" in rows.names
     assert np.array_equal(rows.targets[-3:], [[68, 69], [70, np.nan], [np.nan, np.nan]], equal_nan=True)
 

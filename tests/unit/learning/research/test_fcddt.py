@@ -168,7 +168,7 @@ def test_a_straggler_rate_goes_on_with_the_first_and_drops_the_others() -> None:
     (run,) = trunk.step(Delivered("bob", rows(1)), 1.0)
     assert isinstance(run, RunOp)
     assert sorted(run.refs) == ["rows1", "rows3", "trunk"]
-    assert kinds(trunk.step(Delivered("ada", rows(0)), 1.0)) == ["Measure"]
+    assert kinds(trunk.step(Delivered("ada", rows(0)), 1.0)) == ["ReportMetric"]
 
 
 @pytest.mark.parametrize(
@@ -208,8 +208,8 @@ def test_a_restored_trunk_is_another_life_and_begins_its_step_again() -> None:
     assert trunk.trunk_instance == LIFE
     (cast,) = trunk.step(Restored(2, (Peer("trunk", "trunk", -1, "other", "site", "cloud", 7, 9), ADA)), 1.0)
     assert isinstance(cast, Broadcast)
-    assert cast.message.life == "other.7.9"
-    assert kinds(trunk.step(Delivered("ada", rows(0)), 2.0)) == ["Measure"], "rows for the life before"
+    assert cast.message.trunk_instance == "other.7.9"
+    assert kinds(trunk.step(Delivered("ada", rows(0)), 2.0)) == ["ReportMetric"], "rows for the life before"
 
 
 # -- the front, step by step -------------------------------------------------------------------

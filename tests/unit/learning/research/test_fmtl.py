@@ -258,11 +258,11 @@ def test_a_node_that_joins_late_gets_a_row_of_omega() -> None:
 def test_duals_of_other_rows_are_dropped() -> None:
     run = Planted(spec(2))
     run.run()
-    inputs = {"weights": run._value("trainer-0", run.machines["trainer-0"].call)}
+    inputs = {"weights": run._value("trainer-0", run.machines["trainer-0"].latest_call_weights)}
     numbers = {"slot": 0, "round": 1, "steps": 1}
     fresh = run.backend.run("ascend_duals", "", inputs, numbers)[0]["weights"]["sum"]
     for task, same in (("trainer-0", False), ("trainer-1", True)):
-        own = run._value(task, run.machines[task].grown)
+        own = run._value(task, run.machines[task].state_after)
         assert (
             torch.equal(
                 run.backend.run("ascend_duals", "", {**inputs, "own": own}, numbers)[0]["weights"]["sum"], fresh
@@ -343,7 +343,7 @@ def test_the_server_needs_no_torch_and_takes_no_more_nodes_than_it_can_relate() 
     while not any(isinstance(event, Delivered) for _, event in run.queue):
         run.step()
     server = run.machines["server"]
-    assert not run.backend._engines and server.slots == 2 and "only 128 nodes" in server.status_note()
+    assert not run.backend._engines and server.slot_count == 2 and "only 128 nodes" in server.status_note()
     large = InlineRun(job, PlainBackend(job, {}, MAX_PAIRED_SLOTS + 1), MAX_PAIRED_SLOTS + 1)
     large.step()
     assert large.finished is not None and "only 128 nodes" in large.finished.why

@@ -403,8 +403,8 @@ def test_bytes_sent_are_those_of_the_formula(toy: Path, method: dict[str, Any]) 
     assert isinstance(plan, Plan)
     expected = fcddt_traffic.traffic_per_step(inline.backend.models.spec, plan, batch_sizes(inline.backend, nodes))
     sent = inline.sent_bytes
-    up = sum(sent.get(kind, 0) for kind in ("FrontRows", "Heads", "Local")) / steps
-    down = sum(sent.get(kind, 0) for kind in ("Cut", "Features")) / steps
+    up = sum(sent.get(kind, 0) for kind in ("FrontActivations", "TailGradient", "FrontUpdate")) / steps
+    down = sum(sent.get(kind, 0) for kind in ("CutGradient", "TrunkOutputs")) / steps
     headers = 300 * 2 * nodes
     assert expected.up <= up <= 1.01 * expected.up + headers
     assert expected.down <= down <= 1.01 * expected.down + headers

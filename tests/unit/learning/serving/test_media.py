@@ -62,7 +62,7 @@ def test_each_bad_image_gets_its_sentence_and_the_others_of_its_batch_their_answ
     )
     assert values(first) == values(second) == values(last) == [90, 90] and last.id == "7"
     assert all(
-        reply.reason == "bad_input" and reply.why.startswith(f"the image {reason}")
+        reply.reason == "bad_input" and reply.detail.startswith(f"the image {reason}")
         for reply, (_, reason) in zip(refused, bad, strict=True)
     )
 
@@ -81,7 +81,9 @@ def test_a_lowered_batch_cuts_a_request_and_too_many_images_are_refused():
         worker.reply_to(InferRequest((InferTensor("any", "BYTES", (count,), pack_bytes([GREY] * count)),)))
         for count in (7, 257)
     )
-    assert values(some) == [90] * 14 and worker.backend.most_rows == 3 and "the limit for this model is 256" in many.why
+    assert (
+        values(some) == [90] * 14 and worker.backend.peak_rows == 3 and "the limit for this model is 256" in many.detail
+    )
 
 
 def test_a_text_is_tokenised_and_cut():
@@ -89,11 +91,11 @@ def test_a_text_is_tokenised_and_cut():
     short, long, empty, latin = worker.replies_to(
         [*map(request, ["pump la\u0308uft laut".encode(), b"pump " * 999, b" ", "läuft".encode("latin-1")])]
     )
-    assert (values(short), values(long), empty.why) == (
+    assert (values(short), values(long), empty.detail) == (
         [1, 2, 0, -1],
         [1] * 4,
         "text 1 is empty",
-    ) and "not UTF-8" in latin.why
+    ) and "not UTF-8" in latin.detail
 
 
 def test_a_json_list_is_not_taken_for_one_text():

@@ -21,7 +21,7 @@ from fog_learning.validation.job_reader import job_from
 JOB = job_from(
     {"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "strategy": {"import": "mine:Mine"}}
 )
-BACKEND = SimpleNamespace(untrained=custom.UntrainedNames({"seen"}))
+BACKEND = SimpleNamespace(untrained_tensors=custom.UntrainedNames({"seen"}))
 
 
 def model(*values: float) -> Arrays:

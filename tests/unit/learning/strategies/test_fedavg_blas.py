@@ -15,9 +15,9 @@ from fog_learning.strategies import fedavg
 
 CODE = """
 import numpy as np
-from fog_learning.strategies.fedavg import BLOCK, add_multiple
+from fog_learning.strategies.fedavg import BLOCK_VALUES, add_multiple
 for dtype, n in (("f4", 1437.0), ("f4", 2.0**31 - 1), ("f8", 1437.0)):
-    total, update = np.random.default_rng(0).normal(size=(2, BLOCK + 5001))
+    total, update = np.random.default_rng(0).normal(size=(2, BLOCK_VALUES + 5001))
     expected = total + n * update.astype(dtype).astype("f8")
     add_multiple(total, update.astype(dtype), n)
     assert (total == expected).all(), (dtype, n)

@@ -45,7 +45,9 @@ def test_the_svg_moves_each_uav_and_counts(tmp_path: Path) -> None:
     root = ElementTree.parse(write_flight(FLIGHT, "a <b> & c", tmp_path / "a.svg")).getroot()
     paths = {move.get("values") for move in root.findall(".//{*}animateTransform")}
     assert len(paths) == 2 and all(len(set(path.split(";"))) == 3 for path in paths)
-    served, asked = (sum(len(getattr(step, name)) for step in FLIGHT.steps) for name in ("served", "asked"))
+    served, asked = (
+        sum(len(getattr(step, name)) for step in FLIGHT.steps) for name in ("served_users", "requesting_users")
+    )
     title, count, *_ = (text.text for text in root.findall(".//{*}text[@opacity='1']"))
     assert title == "a <b> & c" and count.startswith(f"step 3 of 3: {served} of {asked} requests served")
 

@@ -186,7 +186,7 @@ def test_sources_with_files_of_their_own_rate_the_branches_that_they_go_on_with(
     inline.run()
     told, whole = inline.closed_rounds[2].numbers, inline.weights()
     junction = inline.machines["junction"]
-    rows = inline._value("junction", junction.held)  # type: ignore[attr-defined]
+    rows = inline._value("junction", junction.held_out_examples)  # type: ignore[attr-defined]
     assert len(rows["ids"]) == 28, "a quarter of 112; the files have no test part, so a fifth is left out"
     parts: dict[str, Any] = {
         "rows": rows,

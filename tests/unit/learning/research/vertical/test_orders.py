@@ -59,7 +59,7 @@ def compare(storm: ChurningRun, job: JobFile) -> list[set[int]]:
             f"round {record.round} of {present}"
         )
     if len(present[-1]) == SOURCES:
-        assert list(storm.weights().numbers) == weights
+        assert list(storm.weights().values) == weights
     return present
 
 

@@ -95,7 +95,7 @@ def test_the_first_provider_that_works_computes_and_the_others_say_why_not():
 def test_answers_are_compared_with_the_cpus(precision, run, said):
     node = Node(precision=precision, cuda=run)
     state = node.state()
-    assert state.names == (("cpu",) if said else ("cuda",)) and said in state.status_note
+    assert state.names == (("cpu",) if said else ("cuda",)) and said in state.note
 
 
 def test_a_provider_that_could_not_be_compared_is_not_used():
@@ -132,7 +132,7 @@ def test_neither_a_bad_request_nor_a_late_answer_costs_the_provider():
 def test_the_end_of_an_idle_process_is_noticed():
     node = Node(tensorrt=right, cuda=right)
     node.state()
-    node.processes["tensorrt"].reason = "its process ended"
+    node.processes["tensorrt"].exit_reason = "its process ended"
     assert node.state() == ProviderState(("cuda",), "tensorrt: its process ended")
 
 

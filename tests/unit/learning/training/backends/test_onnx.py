@@ -95,9 +95,9 @@ def test_a_request_on_which_the_graph_fails_costs_no_other_and_is_quoted_nowhere
     assert (
         values(good) == [[6, 7, 8]]
         and bad.reason == "failed"
-        and "4711" not in bad.reason + "".join(capfd.readouterr())
+        and "4711" not in bad.detail + "".join(capfd.readouterr())
     )
-    assert "its operator Gather cannot take these inputs" in bad.reason
+    assert "its operator Gather cannot take these inputs" in bad.detail
 
 
 def test_requested_outputs_come_in_their_order():
@@ -138,13 +138,13 @@ def test_an_equal_model_of_microseconds_is_timed_as_equal_and_a_slower_one_is_no
 def test_scores_that_overflow_name_no_class_and_spare_their_batch():
     worker = serving(model("t = Add(x, x) y = Sub(t, t)"))
     _, bad, good = worker.replies_to([request(), request([[1, 2, 3e38]]), request()])
-    assert bad.reason == "failed" and "NaN" in bad.reason and values(good) == [[0, 0, 0]]
+    assert bad.reason == "failed" and "NaN" in bad.detail and values(good) == [[0, 0, 0]]
 
 
 def test_a_request_whose_run_needs_too_much_memory_fails_alone():
     square = model("t = Transpose(x) all = MatMul(x, t) y = MatMul(all, x)")
     worker = serving(square, replace(SIGNATURE, batches=False), run_mb=8)
-    assert "method.run_mb" in worker.reply_to(request(np.ones((2000, 3)))).why
+    assert "method.run_mb" in worker.reply_to(request(np.ones((2000, 3)))).detail
     for rows in (500, 900, 1300, 2):
         assert values(worker.reply_to(request(np.ones((rows, 3)))))[0] == [3 * rows] * 3
 

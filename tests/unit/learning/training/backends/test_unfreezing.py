@@ -25,7 +25,9 @@ def model(**values):
 FIRST = model(a_w=0, a_frozen=8, b_w=0, b_frozen=4)
 BASE = FrozenBase(FIRST, {"a.frozen", "b.frozen"})
 SENT = drop_tensors(FIRST, BASE.names)
-BACKEND = SimpleNamespace(untrained=BASE.names, dtype_of=lambda name: np.dtype(np.float32), first_arrays=lambda: SENT)
+BACKEND = SimpleNamespace(
+    untrained_tensors=BASE.names, dtype_of=lambda name: np.dtype(np.float32), initial_arrays=lambda: SENT
+)
 
 
 def run(op, inputs, base=BASE, **numbers):

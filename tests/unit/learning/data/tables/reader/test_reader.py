@@ -398,11 +398,11 @@ def test_what_is_past_a_limit_is_refused_before_it_is_read(tmp_path: Path, read:
         read(workbook(far={"A1": 1, "XFD1048576": 2}), "t.xlsx")
     for limit, content, unit in (
         ("COLUMNS", "a," * 1001, "columns"),
-        ("LINE", "a" * 1001, "characters"),
-        ("BYTES", gzip.compress(b"1\n" * 501), "bytes"),
+        ("LINE_CHARS", "a" * 1001, "characters"),
+        ("TABLE_BYTES", gzip.compress(b"1\n" * 501), "bytes"),
     ):
         with monkeypatch.context() as patch:
-            patch.setattr(source, f"MOST_{limit}", 1000)
+            patch.setattr(source, f"MAX_{limit}", 1000)
             with pytest.raises(DataError, match=f"more than 1,000 {unit}"):
                 read(content)
 
