@@ -339,11 +339,11 @@ def prepare(name: str, folder: Path) -> None:
         write_photos(folder / "data")
         checkpoint(Path("tiny"), "resnet")
     if name == "dp":
-        from fog_common.privacy.ledger import FolderLedgerStore
+        from fog_common.privacy.ledger import LedgerFolder
 
         for node in NODES[1:]:
             (folder / node / "ledgers").mkdir(parents=True)
-            FolderLedgerStore(folder / node).create("table")
+            LedgerFolder(folder / node).create("table")
 
 
 def run_twice(version: int, name: str, folder: Path, **options: Any) -> bool:
@@ -412,7 +412,7 @@ def record_on_postgresql(version: int, name: str, folder: Path) -> bool:
     """The database is killed with the fleet, and dumped once it has recovered."""
     from bench.cluster import engines
 
-    with engines.scratch_folder() as scratch:
+    with engines.scratch() as scratch:
         database, url = engines.postgresql(scratch / "db")
         (folder / "store").mkdir()
         options = {"coordinator_options": {"journal": url, "store": {"url": str(folder / "store")}}}

@@ -130,7 +130,7 @@ def test_star_imports_and_assignments_reach_the_successor(monkeypatch: pytest.Mo
     exec("from fog_common.machine import *", names)
     assert names["Peer"] is Peer and "refs_in" in names
     monkeypatch.setattr(importlib.import_module("fog_common.pages"), "CLIENT_TIMEOUT_S", 0.5)
-    assert resolve("fog_common.telemetry.pages.PATIENCE_S") == 0.5
+    assert resolve("fog_common.telemetry.http_server.CLIENT_TIMEOUT_S") == 0.5
 
 
 def test_the_row_of_a_package_holds_for_its_modules(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -77,8 +77,8 @@ def test_every_stored_field_is_read_and_every_awaited_op_exists(name):
         rest = codebook.decode_pending_commands(record)
         for part, read in {
             "machine": codebook.decode_machine(record),
-            "rest": rest,
-            "kept": codebook.decode_spool(record),
+            "pending_commands": rest,
+            "spool": codebook.decode_spool(record),
         }.items():
             problems.update(
                 losses(

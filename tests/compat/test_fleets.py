@@ -136,7 +136,7 @@ def assert_checkpoints_open_whole(recording):
             history = decode(stored.machine).get("history", [])
             closed = [
                 *ClosedRounds(MemoryBlobs(), record.rounds).all_unacknowledged(),
-                *(codebook.decode_machine(record).ledger.rated.values() if history else ()),
+                *(codebook.decode_machine(record).round_log.rated.values() if history else ()),
             ]
             assert [(each.round, each.numbers) for each in closed] == [
                 (each["round"], each["numbers"]) for each in history
@@ -183,7 +183,7 @@ def test_the_state_files_of_the_agents_open_whole(recording):
 def assert_went_on(recording, reference, job, status, models):
     assert (status["state"], status["why"]) == ("finished", ""), (status["line"], status["problems"], status["waits"])
     assert [row["round"] for row in status["history"]] == list(range(1, job.rounds + 1))
-    metrics = recording.said["history"][-1].keys() & {"loss", "accuracy"}
+    metrics = recording.ended_status["history"][-1].keys() & {"loss", "accuracy"}
     assert metrics and all(metrics <= row.keys() for row in status["history"][1:])
     root = max(
         (record for record in recording.checkpoints.values() if record.task == job.root),
@@ -201,7 +201,7 @@ def assert_went_on(recording, reference, job, status, models):
 def assert_same_figures(recording, status):
     """Three figures of version 1 are corrected: the last row of a history has the job's totals, where it lagged by a heartbeat; the measured cost
     of a step leaves out that row, which now holds the job's ending; an ended task shows its last round instead of 0."""
-    said = {key: value for key, value in recording.said.items() if key != "now"}
+    said = {key: value for key, value in recording.ended_status.items() if key != "now"}
     if recording.version == 1:
         said["history"] = [{**row, "joules": pytest.approx(row["joules"])} for row in said["history"]]
         said["history"][-1] |= {"bytes": said["bytes"]["total"], "joules": pytest.approx(said["energy_j"]["value"])}
@@ -241,7 +241,7 @@ def test_the_recorded_trees_have_cluster_heads_and_the_compressed_one_is_of_form
     assert {record.format for record in recording.checkpoints.values()} == {
         4 if recording.name == "fog-compressed" else 3
     }
-    assert "aggregator" in {task["role"] for task in recording.said["tasks"]}
+    assert "aggregator" in {task["role"] for task in recording.ended_status["tasks"]}
 
 
 @pytest.mark.parametrize(
@@ -336,7 +336,7 @@ def test_the_job_goes_on_with_its_journal_in_postgresql(recording, reference, po
         status = reply_to_json(full_status(client, KILLED))
         assert_same_figures(recording, reply_to_json(full_status(client, ENDED)))
         results = FolderFileStore(recording.folder / "fetched")
-        for digest in (recording.said["digest"], status["digest"]):
+        for digest in (recording.ended_status["digest"], status["digest"]):
             fetch_into(client, digest, results)
     assert_went_on(
         recording, reference, recording.job(KILLED), status, {None: results.path(status["digest"]).read_bytes()}

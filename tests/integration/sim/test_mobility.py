@@ -105,7 +105,7 @@ def test_rows_move_only_between_nodes_in_range_and_stay_once_they_have_parted(tm
     )
     rounds = world.coordinator.core.job_table["chaos"].history.rounds_after(0)
     assert {tuple(sorted(pair)) for each in rounds for pair in flows_by_pair(each.record.numbers)} == {(0, 1)}
-    assert (late := [each for each in rounds if each.at > 26]) and not any(
+    assert (late := [each for each in rounds if each.received_at > 26]) and not any(
         flows_by_pair(each.record.numbers) for each in late
     )
 

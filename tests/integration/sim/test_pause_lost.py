@@ -235,7 +235,7 @@ def test_the_campaign_finds_nothing(sealed: bool):
 
 @pytest.mark.slow
 def test_the_campaign_notices_a_pause_that_is_not_taken_over(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("fog_coordinator.fleet.desired_state.DesiredStateTracker.note_held", lambda *_: None)
+    monkeypatch.setattr("fog_coordinator.fleet.desired_state.DesiredStateTracker.record_stored_tables", lambda *_: None)
     monkeypatch.setattr(chaos, "LIMIT_S", 60.0)
     assert any(
         "not taken over" in str(chaos.play(seed, Schedule(), chaos.LOST_PAUSES[0])[0].violations) for seed in range(3)

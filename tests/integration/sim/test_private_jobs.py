@@ -176,7 +176,7 @@ def test_a_named_set_is_final_and_the_round_says_whose_shares_it_awaits(monkeypa
         monkeypatch.setattr(
             SecureServerChannel,
             "on_left",
-            lambda self, task, now: (self.busy and self._end(AttemptAbandoned({task: ""}))) or [],
+            lambda self, task, now: (self.busy and self._end_attempt(AttemptAbandoned({task: ""}))) or [],
         )
         monkeypatch.setattr("fog_learning.protocols.secure.channel.SecureClientChannel.release", lambda self: None)
         forget_opened_rounds(monkeypatch)

@@ -94,16 +94,16 @@ def test_ratings_outlive_the_rater_and_the_root(kind: FaultKind, node: str):
 @pytest.mark.parametrize(
     "answer",
     [
-        {"ticket": (0, 0), "part": {"accuracy": 1.0}},
-        {"part": {"accuracy": 7.0}},
-        {"part": {"error/0": -1.0}},
-        {"why": "no"},
+        {"request_id": (0, 0), "metrics": {"accuracy": 1.0}},
+        {"metrics": {"accuracy": 7.0}},
+        {"metrics": {"error/0": -1.0}},
+        {"reason": "no"},
     ],
 )
 def test_a_hostile_rater_costs_only_the_ratings(answer: dict[str, Any], monkeypatch: pytest.MonkeyPatch):
     def step(rater: Evaluator, event: Event, now: float) -> list[Command]:
         return (
-            [Send(event.sender, EvaluationResult(**{"ticket": event.message.request_id, **answer}))]
+            [Send(event.sender, EvaluationResult(**{"request_id": event.message.request_id, **answer}))]
             if isinstance(event, Delivered)
             else []
         )

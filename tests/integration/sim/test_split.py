@@ -68,13 +68,13 @@ def test_requests_wait_for_fuller_flights_only_on_a_near_chain(latency_s: float,
     replies: list[Any] = []
     worker: Any = world.nodes["pi-1"].workers["s"]
     (task,) = worker.core.host._host_state.tasks.values()
-    before = task.machine.flight
+    before = task.machine.last_batch_id
     for number in range(8):
         world.kernel.after(
             number * 0.0002, lambda: world.nodes["pi-1"].send_request("s", picture_request(), replies.append)
         )
     world.wait(1.0)
-    flights = task.machine.flight - before
+    flights = task.machine.last_batch_id - before
     assert [is_correct_answer(picture_request(), reply) for reply in replies] == [True] * 8 and flights == (
         4 if gathers else 8
     )

@@ -21,7 +21,9 @@ def violations() -> str:
 
 def test_a_model_survives_a_crash_and_the_book_misses_one_that_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
     assert violations() == ""
-    monkeypatch.setattr(Student, "state_before_round", lambda student, number: student.grown if number != 3 else None)
+    monkeypatch.setattr(
+        Student, "state_before_round", lambda student, number: student.state_after if number != 3 else None
+    )
     assert "has lost the model whose update counted in round 2" in violations()
 
 

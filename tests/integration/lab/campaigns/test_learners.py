@@ -53,14 +53,16 @@ def test_the_weights_are_the_same_whenever_a_worker_is_killed_at_the_start():
 
 
 def test_a_state_that_takes_a_round_twice_is_found(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(Trainer, "state_before_round", lambda self, number: self.grown)
+    monkeypatch.setattr(Trainer, "state_before_round", lambda self, number: self.state_after)
     assert "with a state that has the rounds" in violations("learner", Fault(8.0, "kill_worker", "cloud-1"))
 
 
 def test_a_state_that_forgets_a_counted_round_is_found(monkeypatch: pytest.MonkeyPatch):
     commit = LearnerState.commit
     monkeypatch.setattr(
-        LearnerState, "commit", lambda self: self.drop() if self.result and self.result[0].round == 2 else commit(self)
+        LearnerState,
+        "commit",
+        lambda self: self.discard_training() if self.uncommitted and self.uncommitted[0].round == 2 else commit(self),
     )
     assert "counts in round 3 with a state that lacks its training of round 2" in violations(
         "learner-tree", train={"rounds": 3}

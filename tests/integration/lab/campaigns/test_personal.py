@@ -22,7 +22,7 @@ def violations(scenario: chaos.Scenario, *faults: Fault) -> str:
 def test_a_state_that_takes_a_round_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     crash = Fault(8.0, "kill_worker", "cloud-1")
     assert not violations(MODELS, crash)
-    monkeypatch.setattr(Trainer, "state_before_round", lambda self, number: self.grown)
+    monkeypatch.setattr(Trainer, "state_before_round", lambda self, number: self.state_after)
     assert "with a state that has the rounds" in violations(MODELS, crash)
 
 

@@ -158,7 +158,7 @@ def test_a_job_that_cannot_ask_is_refused(keys: dict[str, Any], said: str):
 
 
 def test_the_books_find_a_garbled_update_that_counts(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("fog_learning.protocols.star.participants.TrainerPool.garbles", lambda *arguments: False)
+    monkeypatch.setattr("fog_learning.protocols.star.participants.TrainerPool.check_garbled", lambda *arguments: False)
     violations = chaos.play(0, Schedule(), replace(chaos.SCHEDULED, job={**chaos.JOB, "train": {"rounds": 6}}))[
         0
     ].violations
