@@ -1,4 +1,4 @@
-"""From one machine to three, in the order of docs/how-to/cluster.md."""
+"""Moving a fleet from one machine to a cluster of three, in the order of docs/how-to/cluster.md."""
 
 import signal
 import subprocess

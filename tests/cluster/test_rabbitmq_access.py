@@ -21,7 +21,10 @@ globals().update(
 
 
 class Someone(shared.Someone):
-    """RabbitMQ refuses a filter that is too wide, where mosquitto narrows it. So this one asks for all that it may read, and then for the wide one."""
+    """A client that subscribes to all that it may read, and then to the wide filter.
+
+    RabbitMQ refuses a filter that is too wide, whereas mosquitto narrows it.
+    """
 
     def __init__(self, folder, file, **changes):
         super().__init__(folder, file, **changes)
@@ -90,7 +93,7 @@ def test_neither_the_default_user_nor_a_name_without_its_certificate_gets_in(lan
         assert isinstance(someone.connect(), Disconnected)
 
 
-def test_an_operator_who_has_left_the_configuration_is_deleted_and_an_administrator_is_never_changed(lan):
+def test_a_removed_operator_is_deleted_and_an_administrator_is_never_changed(lan):
     with Manager(lan) as manager:
         manager.users.add_member("ben", "operator")
         manager.settle()
@@ -105,7 +108,7 @@ def test_an_operator_who_has_left_the_configuration_is_deleted_and_an_administra
         assert "ben" not in manager.users._broker_markers
 
 
-def test_a_wrong_password_port_or_certificate_gets_one_sentence(lan, tmp_path):
+def test_a_wrong_password_port_or_certificate_gives_a_one_line_error(lan, tmp_path):
     config = load_config(lan / "coordinator.yaml")
     for broker, api, words in (
         (
@@ -120,7 +123,7 @@ def test_a_wrong_password_port_or_certificate_gets_one_sentence(lan, tmp_path):
         assert words in error and api.password not in error and "\n" not in error
 
 
-def test_a_bar_is_set_while_a_node_is_down_and_outlasts_its_restart(lan, cluster, capsys):
+def test_a_node_blocked_while_a_broker_node_is_down_stays_blocked_after_its_restart(lan, cluster, capsys):
     node, host = cluster[1][0], load_config(lan / "coordinator.yaml").broker.hosts[0]
     node.kill()
     with Manager(lan) as manager:
@@ -136,8 +139,8 @@ def test_a_bar_is_set_while_a_node_is_down_and_outlasts_its_restart(lan, cluster
     )  # RabbitMQ's default, for the doctor
     node.start()
     node.wait()
-    with Someone(lan, "agent-pi-2.yaml") as barred:
-        assert barred.connect("fog/v1/main/to/home/pi-2/+/ctl").all_refused
+    with Someone(lan, "agent-pi-2.yaml") as blocked:
+        assert blocked.connect("fog/v1/main/to/home/pi-2/+/ctl").all_refused
     out = cli.run(capsys, "doctor", "--config", str(lan / "fogctl-operator.yaml"), "--timeout", "3", "--broker", host)[
         1
     ]

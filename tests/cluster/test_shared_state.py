@@ -23,7 +23,7 @@ from fog_coordinator.state.effects import JournalRow
 from foglearn.fleet.identities import Identities
 from support.recordings import Recording
 
-NUMBERS = itertools.count()
+UNIQUE_IDS = itertools.count()
 
 
 @pytest.fixture(scope="module")
@@ -44,13 +44,13 @@ def execute(url, statement):
 
 @pytest.fixture
 def url(servers):
-    execute(servers[0], f"CREATE DATABASE {(name := f'fog{next(NUMBERS)}')}")
+    execute(servers[0], f"CREATE DATABASE {(name := f'fog{next(UNIQUE_IDS)}')}")
     return servers[0].removesuffix("postgres") + name
 
 
 @pytest.fixture
 def store(servers):
-    return replace(servers[1], url=f"s3://fog/test{next(NUMBERS)}")
+    return replace(servers[1], url=f"s3://fog/test{next(UNIQUE_IDS)}")
 
 
 def run(folder, url, store, *words):
@@ -60,7 +60,7 @@ def run(folder, url, store, *words):
     return app._run([*words, "--config", str(folder / "shared.yaml")])
 
 
-def test_a_deposed_leader_writes_no_row_even_if_it_froze_in_a_transaction_and_believes_in_its_lease(url, monkeypatch):
+def test_a_deposed_leader_writes_no_row_even_if_it_froze_in_a_transaction(url, monkeypatch):
     monkeypatch.setattr("fog_coordinator.shell.lease.RENEW_INTERVAL_S", 3600.0)
     with closing(Lease(url)) as old, closing(Lease(url)) as new:
         assert old.acquire() and not new.acquire()
@@ -98,7 +98,7 @@ def test_the_rows_in_memory_are_those_of_the_database(url):
         assert journal.load(allow_cached=True) == journal.load()
 
 
-def test_migrate_copies_all_or_no_row_and_a_backup_brings_it_back(url, store, tmp_path, capsys):
+def test_migrate_copies_all_rows_or_none_and_a_backup_restores_them(url, store, tmp_path, capsys):
     (results := tmp_path / "state" / "results").mkdir(parents=True)
     with closing(Journal.in_folder(tmp_path / "state")) as journal:
         journal.write(tuple(JournalRow("rounds", ("job", number), os.urandom(9)) for number in range(2500)), 7.0)
@@ -114,8 +114,8 @@ def test_migrate_copies_all_or_no_row_and_a_backup_brings_it_back(url, store, tm
     shutil.rmtree(tmp_path / "state")
     assert run(tmp_path, url, store, "backup", str(tmp_path / "all.tgz")) == 0
     assert app._run(["restore", str(tmp_path / "all.tgz"), "--state-only", "--state-dir", str(tmp_path / "back")]) == 0
-    back = Journal.in_folder(tmp_path / "back")
-    assert (back.load()["rounds"], back.clock, back.term) == (rounds, 7.0, 2)
+    restored = Journal.in_folder(tmp_path / "back")
+    assert (restored.load()["rounds"], restored.clock, restored.term) == (rounds, 7.0, 2)
     assert [
         stored_file(FolderFileStore.in_state_dir(tmp_path / "back").path(file.digest).read_bytes()) for file in files
     ] == files
@@ -143,14 +143,14 @@ def test_migrate_copies_all_or_no_row_and_a_backup_brings_it_back(url, store, tm
         (str, {"tls_ca": "shared.yaml"}, "certificate"),
     ],
 )
-def test_a_wrong_setting_gets_one_sentence_without_the_secret(url, store, tmp_path, capfd, edit, keys, words):
+def test_a_wrong_setting_gives_a_one_line_error_without_the_secret(url, store, tmp_path, capfd, edit, keys, words):
     assert run(tmp_path, edit(url), replace(store, **keys), "check") == 2
-    said = capfd.readouterr().err
-    assert words in said and "-secret" not in said and said.count("\n") == 1
+    stderr = capfd.readouterr().err
+    assert words in stderr and "-secret" not in stderr and stderr.count("\n") == 1
 
 
 @pytest.mark.parametrize(("version", "name"), ALL)
-def test_a_state_of_an_earlier_format_is_migrated_whole(url, store, tmp_path, version, name):
+def test_a_state_of_an_earlier_format_is_migrated_completely(url, store, tmp_path, version, name):
     state = Recording(version, name, tmp_path).folder / "coordinator"
     digests = {stored_file(path.read_bytes()).digest for path in state.glob("results/*.safetensors")} | set(
         FolderFileStore.in_state_dir(state).names()

@@ -33,7 +33,7 @@ def fleet(started):
     return started
 
 
-def obeyed_term(fleet):
+def term_known_to_agent(fleet):
     return AssignmentFiles(fleet.folder / "agent-1", "main", "agent-1").read().term
 
 
@@ -43,7 +43,7 @@ def execute(fleet, statement):
         return result.scalar() if result.returns_rows else None
 
 
-def test_all_servers_keep_to_loopback(fleet):
+def test_all_servers_use_only_loopback_addresses(fleet):
     sockets = [each for engine in fleet.engines for each in engine.process_tree()[0].net_connections()]
     assert sockets and all(is_loopback(end.ip) for each in sockets for end in (each.laddr, each.raddr) if end)
 
@@ -54,12 +54,12 @@ def test_a_job_has_the_same_weights_after_the_kill_of_each_broker_node(fleet):
 
 
 def test_the_standby_serves_all_results_and_versions_after_a_kill(fleet):
-    before = obeyed_term(fleet)
+    before = term_known_to_agent(fleet)
     faults.takeovers(fleet, 2)
-    assert obeyed_term(fleet) == before + 2
+    assert term_known_to_agent(fleet) == before + 2
 
 
-def test_a_frozen_leader_stands_by_when_it_wakes(fleet):
+def test_a_frozen_leader_becomes_the_standby_when_it_resumes(fleet):
     with fleet.connect() as operator:
         old = operator.submit(job_file(fleet, "old", 100_000))
         wait_until(lambda: old.status().round, "a round")
@@ -67,11 +67,11 @@ def test_a_frozen_leader_stands_by_when_it_wakes(fleet):
         old.cancel(discard=True)
         new, nonce = operator.submit(file := job_file(fleet, "new", 150)), fleet.ping(30).nonce
         wait_until(lambda: new.status().round, "a round")
-        term, logged = obeyed_term(fleet), len(fleet.log("agent-1"))
+        term, logged = term_known_to_agent(fleet), len(fleet.log("agent-1"))
         fleet.processes[frozen].send_signal(signal.SIGCONT)
         check_job_intact(new.wait(), file)
         fleet.restore()
-        assert fleet.leader != frozen and (fleet.ping(30).nonce, obeyed_term(fleet), old.status().state) == (
+        assert fleet.leader != frozen and (fleet.ping(30).nonce, term_known_to_agent(fleet), old.status().state) == (
             nonce,
             term,
             "cancelled",
@@ -79,7 +79,7 @@ def test_a_frozen_leader_stands_by_when_it_wakes(fleet):
         assert "job=old" not in fleet.log("agent-1")[logged:]
 
 
-def test_training_goes_on_without_postgresql_and_the_status_says_so(fleet):
+def test_training_continues_without_postgresql_and_the_status_reports_the_outage(fleet):
     with fleet.connect() as operator:
         job = operator.submit(file := job_file(fleet, "no-database", 300))
         wait_until(lambda: job.status().round, "a round")
@@ -93,15 +93,15 @@ def test_training_goes_on_without_postgresql_and_the_status_says_so(fleet):
         check_job_intact(job.wait(), file)
 
 
-def test_a_database_that_hangs_is_reported_too_and_a_refused_change_stays_refused(fleet):
+def test_a_hanging_database_is_reported_and_a_refused_change_stays_refused(fleet):
     with fleet.connect() as operator:
-        for process in (family := fleet.database.process_tree()):
+        for process in (processes := fleet.database.process_tree()):
             process.suspend()
         try:
             with pytest.raises(Refused, match="is away"):
                 operator.submit(job_file(fleet, "refused", 1))
         finally:
-            for process in family:
+            for process in processes:
                 process.resume()
         fleet.restore()
         assert "refused" not in [job.name for job in operator.jobs()]
@@ -132,7 +132,7 @@ def test_a_result_waits_for_the_store_and_outlasts_both_coordinators_disks(fleet
         assert operator.models.pull("pushed", tmp_path, onnx=True)[0].stat().st_size
 
 
-def test_a_coordinator_whose_journal_went_back_goes_above_the_nodes_term(fleet):
+def test_a_coordinator_with_a_rolled_back_journal_picks_a_term_above_the_nodes_term(fleet):
     for stored, expected in ((500, 501), (1, 502)):
         for name in sorted(
             COORDINATORS, key=fleet.leader.__eq__
@@ -140,7 +140,7 @@ def test_a_coordinator_whose_journal_went_back_goes_above_the_nodes_term(fleet):
             fleet.kill(name, signal.SIGTERM)
         execute(fleet, f"UPDATE meta SET value = '{stored}' WHERE name = 'term'")
         fleet.restore()
-        wait_until(lambda expected=expected: obeyed_term(fleet) == expected, "the term")
+        wait_until(lambda expected=expected: term_known_to_agent(fleet) == expected, "the term")
         assert execute(fleet, "SELECT value FROM meta WHERE name = 'term'") == str(expected)
 
 

@@ -1,7 +1,9 @@
-"""`make test-floors`: install the oldest versions that pyproject.toml allows into build/floors, and run the product with them.
+"""`make test-floors`: install the oldest versions that pyproject.toml allows into build/floors, and run the product
+with them.
 
-torch stays at its tested version, and pip chooses the libraries that foglearn does not name. amqtt, the embedded broker of the demo, needs
-newer versions of typer, psutil and PyYAML than foglearn does, so it is installed and tested last. Needs only the standard library.
+torch stays at its tested version, and pip chooses the libraries that foglearn does not name. amqtt, the embedded broker
+of the demo, needs newer versions of typer, psutil and PyYAML than foglearn does, so it is installed and tested last.
+Needs only the standard library.
 """
 
 from __future__ import annotations
@@ -36,7 +38,8 @@ _EXCLUSION: Final = re.compile(r"[\w.-]+!=[\d.]+;.*")
 
 
 def floors(project: Mapping[str, Any]) -> dict[str, str]:
-    """Pin the dependencies and all extras but `dev` and `models`, whose floors are the tested releases, to their floors.
+    """Pin the dependencies and all extras but `dev` and `models`, whose floors are the tested releases, to their
+    floors.
 
     Args:
         project: The table `project` of pyproject.toml.

@@ -1,4 +1,6 @@
-"""Each library that pyproject.toml names does its work once, on a fleet of processes over mosquitto with TLS and sealed jobs."""
+"""Each library that pyproject.toml names does its work once, on a fleet of processes over mosquitto with TLS and sealed
+jobs.
+"""
 
 from __future__ import annotations
 

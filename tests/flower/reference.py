@@ -1,4 +1,6 @@
-"""Runs a project with Flower's own strategy and aggregation, in Flower's environment: reference.py FOLDER NODES ROUNDS OUT.npz"""
+"""Runs a project with Flower's own strategy and aggregation, in Flower's environment: reference.py FOLDER NODES ROUNDS
+OUT.npz
+"""
 
 import sys
 import tomllib

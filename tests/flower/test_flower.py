@@ -25,7 +25,7 @@ EXAMPLE, LEGACY = HERE.parents[1] / "examples" / "flower", HERE / "legacy"
 pytestmark = pytest.mark.skipif(not os.environ.get("FOGLEARN_PYTHON"), reason="make test-flower installs Flower")
 
 
-def by_flower(folder, rounds, out):
+def run_with_flower(folder, rounds, out):
     command = [os.environ["FOGLEARN_PYTHON"], HERE / "reference.py", folder, "3", str(rounds), out / "flower.npz"]
     subprocess.run(command, check=True, env={**os.environ, "FLWR_TELEMETRY_ENABLED": "0"}, timeout=300)
     return dict(np.load(out / "flower.npz"))
@@ -51,16 +51,16 @@ def largest_difference(weights, expected):
 
 
 def test_the_example_ends_with_the_weights_of_flowers_own_fedavg(tmp_path, record_property):
-    run, expected = run_local(load_job(EXAMPLE / "job.yaml")), by_flower(EXAMPLE, 10, tmp_path)
+    run, expected = run_local(load_job(EXAMPLE / "job.yaml")), run_with_flower(EXAMPLE, 10, tmp_path)
     record_property("difference", difference := largest_difference(run.weights, expected))
     assert difference <= 1e-6
     assert run.numbers["acc"] == pytest.approx(expected["metric"]) and run.numbers["acc"] > 0.8
 
 
 @pytest.mark.parametrize("client", ["client:app", "client:client_fn"])
-def test_a_numpy_client_gets_its_config_and_state_and_is_weighed_by_each_rounds_examples(tmp_path, client):
+def test_a_numpy_client_gets_config_and_state_and_is_weighted_by_each_rounds_examples(tmp_path, client):
     run = run_local(legacy_job(client), 3)
-    assert largest_difference(run.weights, by_flower(LEGACY, 4, tmp_path)) <= 1e-6
+    assert largest_difference(run.weights, run_with_flower(LEGACY, 4, tmp_path)) <= 1e-6
     assert (run.numbers["calls"], run.numbers["rated_loss"], run.numbers["train_error"]) == (4, 0.25, 0.5)
     assert run.numbers["client_examples"] == 5
 
@@ -75,7 +75,7 @@ def test_a_bare_class_runs_under_gossip_with_the_jobs_config():
     np.testing.assert_allclose(run.weights["11"], np.full(12, np.sin(12)), atol=1e-6)
 
 
-def test_a_client_without_a_server_app_is_told_how_to_name_its_first_weights(tmp_path):
+def test_a_client_without_a_server_app_gets_advice_on_naming_its_initial_weights(tmp_path):
     shutil.copytree(EXAMPLE / "blobs_app", tmp_path / "blobs_app")
     keys = {"client": "blobs_app.client_app:app", "project": tmp_path, "config": {"lr": 0.1}}
     (problem,) = LearnerBackend(legacy_job(**keys), {"trainer-0": 0}, 1, project=tmp_path).preflight()

@@ -63,7 +63,7 @@ SECURE_WORKFLOW = "workflow.DefaultWorkflow(workflow.SecAggPlusWorkflow(3, 2))(g
 NODE_DP = {"privacy": {"dp": {"unit": "node", "epsilon": 8, "clip": 0.5}}}
 
 
-def by_flower(out, nodes, *expressions):
+def run_with_flower(out, nodes, *expressions):
     command = [
         os.environ["FOGLEARN_PYTHON"],
         HERE / "strategy_reference.py",
@@ -80,7 +80,7 @@ def by_flower(out, nodes, *expressions):
 
 @pytest.fixture(scope="module")
 def on_eight_nodes(tmp_path_factory):
-    return by_flower(tmp_path_factory.mktemp("flower"), NODES, *STRATEGIES)
+    return run_with_flower(tmp_path_factory.mktemp("flower"), NODES, *STRATEGIES)
 
 
 @pytest.fixture(scope="module")
@@ -94,11 +94,11 @@ def on_three_nodes(tmp_path_factory):
     ]
     return {
         expression: found["weights"]
-        for expression, found in by_flower(tmp_path_factory.mktemp("flower"), 3, *expressions).items()
+        for expression, found in run_with_flower(tmp_path_factory.mktemp("flower"), 3, *expressions).items()
     }
 
 
-def started(strategy):
+def start_statement(strategy):
     if strategy.startswith("old."):
         return f"workflow.DefaultWorkflow()(grid, legacy.LegacyContext(context, strategy={strategy}))"
     return f"{strategy}.start(grid, arrays)"
@@ -154,11 +154,11 @@ def test_a_built_in_strategy_gives_flowers_weights(on_eight_nodes, expression):
     ],
 )
 def test_an_unchanged_app_runs_with_its_strategy(on_three_nodes, expression, client, keys):
-    assert_same(run_local(job_of(started(expression), client, **keys)).weights, on_three_nodes[expression])
+    assert_same(run_local(job_of(start_statement(expression), client, **keys)).weights, on_three_nodes[expression])
 
 
 def test_the_strategys_record_keys_and_weights_are_used(on_three_nodes):
-    main = started("new.FedAvg(weighted_by_key='equal', arrayrecord_key='model', configrecord_key='settings')")
+    main = start_statement("new.FedAvg(weighted_by_key='equal', arrayrecord_key='model', configrecord_key='settings')")
     assert_same(
         run_local(job_of(main, run_config={"arrays": "model"})).weights,
         on_three_nodes["new.FedAvg(weighted_by_key='equal')"],
@@ -169,21 +169,23 @@ def test_the_strategys_record_keys_and_weights_are_used(on_three_nodes):
     ("expression", "client"),
     [("new.FedProx(proximal_mu=0.25)", "app"), ("old.FedProx(proximal_mu=0.25, **settings)", "legacy_app")],
 )
-def test_a_fedprox_client_gets_its_mu(expression, client):
-    assert run_local(job_of(started(expression), client)).numbers["train_mu"] == 0.25
+def test_a_fedprox_client_receives_proximal_mu(expression, client):
+    assert run_local(job_of(start_statement(expression), client)).numbers["train_mu"] == 0.25
 
 
 def test_a_client_without_examples_does_not_count(tmp_path):
-    run = run_local(job_of(started("new.FedAdam()"), run_config={"empty": 2}))
-    assert_same(run.weights, by_flower(tmp_path, 2, "new.FedAdam()")["new.FedAdam()"]["weights"])
+    run = run_local(job_of(start_statement("new.FedAdam()"), run_config={"empty": 2}))
+    assert_same(run.weights, run_with_flower(tmp_path, 2, "new.FedAdam()")["new.FedAdam()"]["weights"])
     assert run.numbers["train_mu"] == -1
 
 
 def test_a_job_can_start_from_an_earlier_result(tmp_path, monkeypatch):
-    foglearn.simulate(job_spec(job_of(started("new.FedAvg()"))), name="earlier", local=True).result().save(tmp_path)
+    foglearn.simulate(job_spec(job_of(start_statement("new.FedAvg()"))), name="earlier", local=True).result().save(
+        tmp_path
+    )
     earlier = [foglearn.load(tmp_path / "earlier.safetensors")[name] for name in "01"]
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
-    job = job_of(started("new.FedMedian()"), train={"rounds": 1}, retrain={"model": "earlier:1"})
+    job = job_of(start_statement("new.FedMedian()"), train={"rounds": 1}, retrain={"model": "earlier:1"})
     foglearn.simulate(job_spec(job), local=True).result().save(tmp_path)
     updates = [UPDATES["trained"](earlier, slot, 1) for slot in range(3)]
     assert_same(
@@ -198,7 +200,7 @@ def test_a_live_fleet_runs_the_strategy_and_records_it(tmp_path, on_three_nodes)
 
     with Fleet(tmp_path, 3) as fleet, fleet.client(60.0) as client:
         fleet.wait_for_nodes(client, 4)
-        job = submit(client, job_spec(job_of(started("new.FedAdam()")))).job
+        job = submit(client, job_spec(job_of(start_statement("new.FedAdam()")))).job
         fleet.until(client, job, lambda status: status["state"] == "finished", "finished", 300.0)
         fetch_result(client, job, tmp_path)
     assert_same(foglearn.load(tmp_path / "app.safetensors"), on_three_nodes["new.FedAdam()"])
@@ -211,27 +213,29 @@ def test_a_live_fleet_runs_the_strategy_and_records_it(tmp_path, on_three_nodes)
 @pytest.mark.parametrize(
     ("main", "client", "named"),
     [
-        (started(CENTRAL_DP), "app", "DifferentialPrivacyServerSideFixedClipping, whose"),
+        (start_statement(CENTRAL_DP), "app", "DifferentialPrivacyServerSideFixedClipping, whose"),
         (
-            started("new.DifferentialPrivacyClientSideAdaptiveClipping(new.FedAvg(), 0.1, 20)"),
+            start_statement("new.DifferentialPrivacyClientSideAdaptiveClipping(new.FedAvg(), 0.1, 20)"),
             "app",
             "ClientSideAdaptiveClipping",
         ),
-        (started(f"Wrapper({CENTRAL_DP})"), "app", "clip: 0.5"),
+        (start_statement(f"Wrapper({CENTRAL_DP})"), "app", "clip: 0.5"),
         (
-            started("type('Mine', (new.DifferentialPrivacyServerSideFixedClipping,), {})(new.FedAvg(), 1.0, 1.0, 3)"),
+            start_statement(
+                "type('Mine', (new.DifferentialPrivacyServerSideFixedClipping,), {})(new.FedAvg(), 1.0, 1.0, 3)"
+            ),
             "app",
             "Mine (a Diff",
         ),
         (
-            started("old.DifferentialPrivacyServerSideAdaptiveClipping(old.FedAvg(), 0.1, 20)"),
+            start_statement("old.DifferentialPrivacyServerSideAdaptiveClipping(old.FedAvg(), 0.1, 20)"),
             "legacy_app",
             "ServerSideAdaptiveClipping",
         ),
-        (started("old.DPFedAvgFixed(old.FedAvg(), 3, 2.0)"), "legacy_app", "clip: 2"),
+        (start_statement("old.DPFedAvgFixed(old.FedAvg(), 3, 2.0)"), "legacy_app", "clip: 2"),
         (SECURE_WORKFLOW, "legacy_app", "SecAggPlusWorkflow"),
-        (started("new.FedAvg()"), "clipping_app", "fixedclipping_mod"),
-        (started("old.FedAvg(**settings)"), "masking_app", "secure_aggregation: true"),
+        (start_statement("new.FedAvg()"), "clipping_app", "fixedclipping_mod"),
+        (start_statement("old.FedAvg(**settings)"), "masking_app", "secure_aggregation: true"),
     ],
 )
 def test_an_app_whose_privacy_would_be_lost_is_refused(main, client, named):
@@ -255,13 +259,13 @@ def test_a_server_fn_of_the_older_api_is_read(tmp_path, on_three_nodes):
     assert "DifferentialPrivacyServerSideFixedClipping" in problem and "clip: 3" in problem
 
 
-def test_initial_weights_from_elsewhere_do_not_hide_the_privacy():
-    (problem,), _ = preflight(job_of(started(CENTRAL_DP), arguments={"initial": "updates:first_weights"}))
+def test_initial_weights_from_elsewhere_do_not_hide_a_privacy_wrapper():
+    (problem,), _ = preflight(job_of(start_statement(CENTRAL_DP), arguments={"initial": "updates:first_weights"}))
     assert "DifferentialPrivacyServerSideFixedClipping" in problem
 
 
 @pytest.mark.parametrize("main", ["grid.get_node_ids()", "import a_package_of_the_server"])
-def test_the_source_of_a_server_that_cannot_be_asked_is_searched_for_privacy(tmp_path, main):
+def test_the_source_of_a_server_that_cannot_be_run_is_scanned_for_privacy_wrappers(tmp_path, main):
     project = shutil.copytree(PROJECT, tmp_path / "app")
     job = job_of(main, project=project, arguments={"initial": "updates:first_weights"})
     problems, (warning,) = preflight(job)
@@ -275,8 +279,8 @@ def test_the_source_of_a_server_that_cannot_be_asked_is_searched_for_privacy(tmp
     assert problem.startswith("privacy: the Flower app uses DifferentialPrivacyServerSideFixedClipping")
 
 
-def test_the_jobs_own_dp_replaces_flowers_and_keeps_the_wrapped_strategy():
-    main = started("new.DifferentialPrivacyClientSideFixedClipping(new.FedAdagrad(eta=0.25), 1.0, 0.5, 3)")
+def test_the_jobs_dp_replaces_flowers_dp_and_keeps_the_wrapped_strategy():
+    main = start_statement("new.DifferentialPrivacyClientSideFixedClipping(new.FedAdagrad(eta=0.25), 1.0, 0.5, 3)")
     run = run_local(job_of(main, "clipping_app", train={"rounds": 1}, **NODE_DP))
     np.testing.assert_allclose(
         abs(run.weights["1"]), 0.25, atol=0.2
@@ -289,7 +293,7 @@ def test_the_jobs_secure_aggregation_replaces_flowers(on_three_nodes):
     assert_same(run.weights, on_three_nodes["old.FedAvg()"])
 
 
-def test_a_strategys_own_start_does_not_run_on_the_node(tmp_path):
+def test_a_strategys_overridden_start_does_not_run_on_the_node(tmp_path):
     problems, warnings = preflight(job_of(f"Tracking().start(grid, arrays, {str(tmp_path / 'ran')!r})"))
     assert problems == [] and not (tmp_path / "ran").exists()
     assert warnings == ["these parts of the Flower ServerApp are ignored: Tracking.start"]
@@ -299,17 +303,17 @@ def test_a_strategys_own_start_does_not_run_on_the_node(tmp_path):
     ("main", "named"),
     [
         (
-            started("Saving()"),
+            start_statement("Saving()"),
             ["aggregation in Saving.aggregate_train is ignored", 'import: "fog_learning.strategies.flower:FedAdam"'],
         ),
-        (started("new.QFedAvg(0.1)"), ["strategy QFedAvg is ignored"]),
+        (start_statement("new.QFedAvg(0.1)"), ["strategy QFedAvg is ignored"]),
         (
             "new.FedAvg(fraction_train=0.5, min_train_nodes=1, train_metrics_aggr_fn=max).start(grid, arrays, evaluate_fn=print)",
             ["fraction_train", "participation: {fraction: 0.333}", "train_metrics_aggr_fn", "evaluate_fn"],
         ),
     ],
 )
-def test_what_is_ignored_is_named_in_one_warning(main, named):
+def test_ignored_parts_of_a_server_app_are_named_in_one_warning(main, named):
     problems, (warning,) = preflight(job_of(main))
     assert problems == [] and [text for text in named if text not in warning] == []
 
@@ -319,15 +323,15 @@ def test_the_example_gets_no_warning():
 
 
 def test_declarations_need_a_module_of_the_project():
-    (problem,), _ = preflight(job_of(started("new.FedAvg()"), arguments={"classes": ["a", "b"]}))
+    (problem,), _ = preflight(job_of(start_statement("new.FedAvg()"), arguments={"classes": ["a", "b"]}))
     assert "learner.arguments.classes: it describes the served model" in problem
     (problem,), _ = preflight(
-        job_of(started("new.FedAvg()"), arguments={"module": "os:getcwd", "example_input": [1, 4]})
+        job_of(start_statement("new.FedAvg()"), arguments={"module": "os:getcwd", "example_input": [1, 4]})
     )
     assert "learner.arguments.module" in problem and "a module in the project folder" in problem
 
 
-def test_a_flower_below_the_floor_is_named(tmp_path):
+def test_a_flower_older_than_the_minimum_version_is_reported(tmp_path):
     (tmp_path / "flwr.py").write_text("__version__ = '1.20.0'\n")
     (tmp_path / "client.py").write_text("from flwr.app import Message\n")
     job = job_from(

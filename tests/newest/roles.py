@@ -66,7 +66,9 @@ class Operator(CommandRunner):
         return ended.stdout
 
     def train(self, name: str, nodes: list[str], role: str = "base", **sections: Any) -> dict[str, Any]:
-        """Run a job to its end, and return its status. By default these nodes learn the digits, and evaluate the model themselves."""
+        """Run a job to its end, and return its status. By default these nodes learn the digits, and evaluate the model
+        themselves.
+        """
         job = {
             "name": name,
             "method": {"name": "fedavg", "local_steps": 20},
@@ -87,7 +89,9 @@ class Operator(CommandRunner):
 
     @contextmanager
     def fleet(self, coordinator: str, cloud: str, nodes: dict[str, str], **options: Any) -> Iterator[RoleFleet]:
-        """Run a fleet, to which fogctl then talks. coordinator, cloud: roles; nodes: the role of each further node, by name."""
+        """Run a fleet, to which fogctl then talks. coordinator, cloud: roles; nodes: the role of each further node, by
+        name.
+        """
         require_program("mosquitto", find_mosquitto())
         with RoleFleet(
             self.home / "fleet", {"coordinator": coordinator, CLOUD_NODE: cloud, **nodes}, **options

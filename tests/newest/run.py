@@ -1,8 +1,10 @@
-"""`make test-newest`: install each role's extras alone and unpinned into build/newest/ROLE, and let each role do its job.
+"""`make test-newest`: install each role's extras alone and unpinned into build/newest/ROLE, and let each role do its
+job.
 
-Only torch stays at its tested version. To save time and disk, a role inherits the libraries of a smaller role whose extras it includes, as `serve`
-includes `onnx`. So no role sees a library that its own extras would not install.
-pytest runs in one more environment, so that none of its libraries can stand in for one that an extra forgets. Needs only the standard library.
+Only torch stays at its tested version. To save time and disk, a role inherits the libraries of a smaller role whose
+extras it includes, as `serve` includes `onnx`. So no role sees a library that its own extras would not install. pytest
+runs in one more environment, so that none of its libraries can stand in for one that an extra forgets. Needs only the
+standard library.
 """
 
 from __future__ import annotations
@@ -62,7 +64,9 @@ def with_included(extras: Iterable[str], requirements: Mapping[str, list[str]]) 
 
 
 def parent_of(role: str, requirements: Mapping[str, list[str]]) -> str | None:
-    """Return the largest earlier role whose extras this one includes, if possible one with torch. None for the first role."""
+    """Return the largest earlier role whose extras this one includes, if possible one with torch. None for the first
+    role.
+    """
     extras = {name: with_included(ROLES[name], requirements) for name in ROLES}
     earlier = list(ROLES)[: list(ROLES).index(role)]
     included = [name for name in earlier if extras[name] <= extras[role] and name not in FURTHER_LIBRARIES]
@@ -104,7 +108,9 @@ def main() -> None:
 
 
 def inherit(environment: Environment, parent: Environment) -> None:
-    """Put the parent's libraries behind the environment's own. pip then installs only those that are missing, or are needed in another version."""
+    """Put the parent's libraries behind the environment's own. pip then installs only those that are missing, or are
+    needed in another version.
+    """
     further = parent.site_packages / "parent.pth"
     paths = f"{parent.site_packages}\n" + (further.read_text(encoding="utf-8") if further.exists() else "")
     (environment.site_packages / "parent.pth").write_text(paths, encoding="utf-8")

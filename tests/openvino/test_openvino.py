@@ -49,7 +49,7 @@ def test_openvino_gives_the_answers_of_the_cpu(kind: str):
     assert backend.providers.state(1) == ProviderState(("openvino",))
 
 
-def test_check_says_what_works():
+def test_the_provider_check_lists_working_providers_and_refuses_missing_ones():
     assert check_providers(None) == "openvino, cpu"
     with pytest.raises(
         ConfigError, match="providers: cuda does not work: the installed build of ONNX Runtime lacks it"
@@ -57,7 +57,7 @@ def test_check_says_what_works():
         check_providers(["cuda", "openvino"])
 
 
-def test_a_silent_fall_to_the_cpu_gives_the_runtimes_reason():
+def test_a_silent_fallback_to_the_cpu_gives_the_runtimes_reason():
     code = """
 sessions._provider_chain = lambda *_: [("OpenVINOExecutionProvider", {"device_type": "GPU.9"})]
 try:
@@ -85,7 +85,7 @@ print(sorted(used - before.get(stat, 0) for stat, used in ticks().items()))
     assert sum(others) < busiest / 4
 
 
-def test_a_node_serves_through_it_and_goes_on_when_its_process_is_killed(
+def test_a_node_serves_through_openvino_and_falls_back_when_its_process_is_killed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
     require_program("mosquitto", find_mosquitto())
@@ -121,8 +121,11 @@ def test_a_node_serves_through_it_and_goes_on_when_its_process_is_killed(
             fogctl("model", "push", str(file))
             url = serve_live(client, "m")[MEMBER]
             until("openvino")
-            accelerated, said = scores(), "provider openvino (cuda: the installed build of ONNX Runtime lacks it)"
-            assert said in fogctl("job", "status", "s") and said in fogctl("node", "show", MEMBER)
+            accelerated, provider_line = (
+                scores(),
+                "provider openvino (cuda: the installed build of ONNX Runtime lacks it)",
+            )
+            assert provider_line in fogctl("job", "status", "s") and provider_line in fogctl("node", "show", MEMBER)
             assert json.loads(fogctl("node", "show", MEMBER, "--json"))["data"]["workers"][0]["provider"] == "openvino"
             worker, provider = fleet.workers_of(MEMBER)
             assert child_pids(worker) == [provider]

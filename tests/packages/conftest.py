@@ -1,4 +1,4 @@
-"""The network of a module's machines, and words for the tutorial's commands."""
+"""The network of a test module's machines, and helpers that query the server with fogctl."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ JOB = {
 }
 
 
-def test_an_arm64_node_without_torch_averages(lan: Lan) -> None:
+def test_an_arm64_node_without_torch_aggregates_a_job(lan: Lan) -> None:
     require_emulation()
     python = os.environ.get("BOARD_PYTHON", "3.11")
     (package,) = [file for file in debs("arm64", python) if file.name.startswith("foglearn-agent_")]

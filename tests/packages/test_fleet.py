@@ -1,4 +1,6 @@
-"""The tutorial's commands on four blank machines with systemd; then sensors, upgrade, removal and purge, each on a board of its own."""
+"""The tutorial's commands on four blank machines with systemd; then sensors, upgrade, removal and purge, each on a
+board of its own.
+"""
 
 from __future__ import annotations
 
@@ -19,19 +21,19 @@ from support.pages import typed_commands
 from support.sensing import DEVICES, PROBE_SCRIPT, write_fake_sensors
 
 pytestmark = pytest.mark.slow
-BAR_S = 300.0
+TIME_LIMIT_S = 300.0
 JOB = "fogctl submit /usr/share/foglearn/examples/digits.yaml --wait --set train.rounds=2 --name"
 
 
 @dataclass
-class Typed:
+class InstalledFleet:
     machines: dict[str, DebianMachine]
     last_board_s: float
     """From the boot of the last board to the end of the job."""
 
 
 @pytest.fixture(scope="module")
-def fleet(lan: Lan) -> Typed:
+def fleet(lan: Lan) -> InstalledFleet:
     files, blank = debs(), base_chroot(NATIVE_ARCH, "3.11")
     machines: dict[str, DebianMachine] = {}
     printed, began = "", 0.0
@@ -50,10 +52,10 @@ def fleet(lan: Lan) -> Typed:
             machines[name].run_as_user(line.replace("LINE", key))
         else:
             printed += machines[name].run_as_user(line)
-    return Typed(machines, time.monotonic() - began)
+    return InstalledFleet(machines, time.monotonic() - began)
 
 
-def test_a_blank_machine_contributes_within_five_minutes(fleet: Typed) -> None:
+def test_a_blank_machine_contributes_within_five_minutes(fleet: InstalledFleet) -> None:
     sys.stdout.write(
         f"\nfrom the boot of a blank board, over packages and one line, to the end of its first job: {fleet.last_board_s:.0f} s\n"
     )
@@ -63,10 +65,10 @@ def test_a_blank_machine_contributes_within_five_minutes(fleet: Typed) -> None:
         and status["sealed"]
         and any(record["updates"] == 3 for record in status["history"])
     )
-    assert fleet.last_board_s <= BAR_S
+    assert fleet.last_board_s <= TIME_LIMIT_S
 
 
-def test_the_services_run_unprivileged_under_their_filters_and_keys_are_closed(fleet: Typed) -> None:
+def test_the_services_run_unprivileged_under_seccomp_and_keys_are_private(fleet: InstalledFleet) -> None:
     server = fleet.machines[SERVER]
     for unit, user in (("fog-agent", "fog-agent"), ("fog-coordinator", "fog-coordinator"), ("fog-broker", "mosquitto")):
         status, uid = (
@@ -83,14 +85,14 @@ def test_the_services_run_unprivileged_under_their_filters_and_keys_are_closed(f
     server.run_as_user("fogctl doctor && fogctl job result digits --out result")
 
 
-def test_the_server_is_set_up_again_without_losing_its_fleet(fleet: Typed) -> None:
+def test_the_server_is_set_up_again_without_losing_its_fleet(fleet: InstalledFleet) -> None:
     server = fleet.machines[SERVER]
     server.run_as_user(f"sudo fogctl broker init --listen {SERVER} --install --operator bob:read")
     wait_until(lambda: len(online(server)) == 4, "return of the nodes")
     server.run_as_user(f"{JOB} again")
 
 
-def test_each_sensor_is_read_under_the_unit(fleet: Typed, tmp_path: Path) -> None:
+def test_each_sensor_is_readable_under_the_systemd_unit(fleet: InstalledFleet, tmp_path: Path) -> None:
     board = fleet.machines["pi-1"]
     shutil.copytree(write_fake_sensors(tmp_path), board.root / "srv/board")
     (board.root / "srv/board/probe.py").write_text(PROBE_SCRIPT)
@@ -128,7 +130,7 @@ def newer(file: Path, folder: Path) -> Path:
     return copy
 
 
-def test_an_upgrade_keeps_settings_and_torch_and_restarts_the_service(fleet: Typed, tmp_path: Path) -> None:
+def test_an_upgrade_keeps_settings_and_torch_and_restarts_the_service(fleet: InstalledFleet, tmp_path: Path) -> None:
     board, server = fleet.machines["pi-2"], fleet.machines[SERVER]
     board.run("echo FOGLEARN_DATA=/srv >> /etc/default/foglearn-agent")
     before = board.property("fog-agent", "MainPID")
@@ -143,7 +145,7 @@ def test_an_upgrade_keeps_settings_and_torch_and_restarts_the_service(fleet: Typ
     assert asked(server, "job status upgraded")["history"][-1]["updates"] == 3
 
 
-def test_a_backup_during_a_job_brings_back_a_wiped_server(fleet: Typed) -> None:
+def test_a_backup_during_a_job_brings_back_a_wiped_server(fleet: InstalledFleet) -> None:
     server = fleet.machines[SERVER]
     server.run_as_user("fogctl submit /usr/share/foglearn/examples/digits.yaml --set train.rounds=100000 --name long")
     wait_until(lambda: asked(server, "job status long")["history"], "a round")
@@ -172,7 +174,7 @@ def remains(machine: DebianMachine) -> list[str]:
     return sorted(machine.run(f"find /etc /usr /var/lib /var/cache /opt \\( {names} \\) -prune -print").split())
 
 
-def test_removal_keeps_the_node_and_a_purge_leaves_nothing(fleet: Typed) -> None:
+def test_removal_keeps_the_node_and_a_purge_leaves_nothing(fleet: InstalledFleet) -> None:
     board, server = fleet.machines["pi-3"], fleet.machines[SERVER]
     board.run("apt-get remove foglearn-agent")
     assert board.property("fog-agent", "ActiveState") == "inactive" and "/usr/lib/foglearn" not in remains(board)
@@ -183,7 +185,7 @@ def test_removal_keeps_the_node_and_a_purge_leaves_nothing(fleet: Typed) -> None
     assert remains(board) == []
 
 
-def test_a_purge_of_the_server_keeps_ca_and_models_and_says_how_to_delete_them(fleet: Typed) -> None:
+def test_a_purge_of_the_server_keeps_ca_and_models_and_says_how_to_delete_them(fleet: InstalledFleet) -> None:
     server = fleet.machines[SERVER]
     (line,) = re.findall(r"^\s+(rm -r .*?)\s*$", server.run("apt-get purge 'foglearn-*'"), re.MULTILINE)
     server.run('test -s /etc/foglearn/ca.key && test -n "$(ls /var/lib/foglearn-coordinator/files/)"')

@@ -1,4 +1,6 @@
-"""Learners and Strategies in the Python 3.10 that $FOGLEARN_PYTHON names (`make test-python310`), while the worker runs on a newer one."""
+"""Learners and Strategies in the Python 3.10 that $FOGLEARN_PYTHON names (`make test-python310`), while the worker runs
+on a newer one.
+"""
 
 from __future__ import annotations
 

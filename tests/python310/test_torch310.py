@@ -1,4 +1,6 @@
-"""What needs torch or Flower in the Python 3.10 of `make test-python310-torch`, beside the other tests that the target runs there."""
+"""What needs torch or Flower in the Python 3.10 of `make test-python310-torch`, beside the other tests that the target
+runs there.
+"""
 
 from __future__ import annotations
 

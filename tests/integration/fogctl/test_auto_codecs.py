@@ -38,7 +38,7 @@ def test_plan_status_and_metrics_name_the_slow_node_and_its_codec(
     world.kernel.run(30.0)
     (tmp_path / "a.yaml").write_text(yaml.safe_dump(JOB))
     planned = " ".join(run(capsys, "plan", str(tmp_path / "a.yaml"))[1].split())
-    assert len(world.run(world.submit(JOB), 12.0)["history"]) > 5  # a round is shown once its Save has a copy
+    assert len(world.run(world.submit(JOB), 12.0)["history"]) > 5  # a round is shown once its checkpoint has a replica
     for text in (planned, " ".join(run(capsys, "job", "status", "a")[1].split())):
         assert "none for node-1, node-2: costs no time" in text
         assert re.search(r"ternary 0.05 for far \((9|10) kB/s\): sending more would lengthen the round", text)
@@ -48,7 +48,7 @@ def test_plan_status_and_metrics_name_the_slow_node_and_its_codec(
 
 
 @pytest.mark.slow
-def test_in_a_tree_the_status_names_the_roots_members(
+def test_in_a_tree_the_status_lists_codecs_only_for_the_roots_children(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ):
     job = {**JOB, "method": {"name": "fog"}, "nodes": {"select": {"tier": ["thing"]}}}

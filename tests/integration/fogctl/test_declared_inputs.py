@@ -1,4 +1,6 @@
-"""Models that declare an image or a sound, or have several outputs: from the push to the answers of a node, of `infer` and of `predict`."""
+"""Models that declare an image or a sound, or have several outputs: from the push to the answers of a node, of `infer`
+and of `predict`.
+"""
 
 from __future__ import annotations
 
@@ -67,10 +69,10 @@ def ask(model, rows):
     return predict(model, input_arrays(rows, model.signature), "", 1.0)
 
 
-def node(proto, **forgotten):
+def node(proto, **overrides):
     """Return a function from a device's message to a worker's reply."""
     files, worker = export_source(proto.SerializeToString()), ManualWorker("onnx")
-    signature = replace(files.export.signature, **forgotten)
+    signature = replace(files.export.signature, **overrides)
     worker.deploy(worker.release(1, files.full_model_bytes, signature))
     return lambda payload: worker.reply_to(detect_format(payload).parse(payload, signature, 1 << 20)[1])
 
@@ -104,12 +106,14 @@ def as_torchvision(content: bytes, resize, size) -> np.ndarray:
 @pytest.mark.parametrize(
     ("keys", "resize"), [({"resize": 19}, 19), ({"resize": (23, 20)}, (23, 20)), ({"fit": "stretch"}, (16, 16))]
 )
-def test_a_photo_becomes_what_torchvision_makes_of_it(sides, keys, resize):
+def test_a_photo_is_preprocessed_as_torchvision_does(sides, keys, resize):
     content = photo(*sides)
-    made = ask(pushed(echo("3,16,16", image={"scale": (0, 1), "mean": MEAN, "std": STD, **keys})), [content]).output[0]
+    actual = ask(pushed(echo("3,16,16", image={"scale": (0, 1), "mean": MEAN, "std": STD, **keys})), [content]).output[
+        0
+    ]
     expected = (as_torchvision(content, resize, (16, 16)) - np.reshape(MEAN, (3, 1, 1))) / np.reshape(STD, (3, 1, 1))
-    assert np.abs(made - expected).max() < 1.01 / 255 / min(STD)
-    assert np.abs(made - expected).mean() < 1e-3
+    assert np.abs(actual - expected).max() < 1.01 / 255 / min(STD)
+    assert np.abs(actual - expected).mean() < 1e-3
 
 
 RGB = np.asarray(Image.open(io.BytesIO(photo(5, 4, "PNG"))))
@@ -133,9 +137,9 @@ GREY = np.asarray(Image.fromarray(RGB).convert("L"))
         ("20", "float", {"scale": (0, 1), "size": (4, 5)}, GREY.ravel() / 255),
     ],
 )
-def test_the_shape_of_the_input_tells_the_layout(row, element, keys, expected):
-    made = tensor_array(node(echo(row, element, image={"fit": "stretch", **keys}))(photo(5, 4, "PNG")).outputs[0])
-    np.testing.assert_allclose(made[0], expected, atol=1e-5)
+def test_the_shape_of_the_input_determines_the_image_layout(row, element, keys, expected):
+    actual = tensor_array(node(echo(row, element, image={"fit": "stretch", **keys}))(photo(5, 4, "PNG")).outputs[0])
+    np.testing.assert_allclose(actual[0], expected, atol=1e-5)
 
 
 @pytest.mark.parametrize(
@@ -213,8 +217,8 @@ SCALES = {
 
 @pytest.mark.parametrize("declared", SCALES)
 def test_only_an_example_of_another_scale_contradicts_the_declaration(declared):
-    keys, own = SCALES[declared]
-    for example in (own, own + 0.05 * NOISE, NOISE, np.zeros_like(own), NOISE % 1):
+    keys, matching = SCALES[declared]
+    for example in (matching, matching + 0.05 * NOISE, NOISE, np.zeros_like(matching), NOISE % 1):
         apply_declarations(echo("3,16,16"), image=PLAIN | keys, example=example)
     for example in (example for name, (_, example) in SCALES.items() if name != declared):
         with pytest.raises(ConfigError, match=r"image\.scale: the declaration gives"):
@@ -239,7 +243,7 @@ def test_a_tensor_reaches_the_model_unchanged_unless_it_holds_unscaled_pixels():
     assert "unscaled whole numbers" in reply(body(np.concatenate([REAL, np.round(REAL * 255)]))).detail
 
 
-def test_a_node_that_does_not_know_the_declaration_refuses_files_and_a_client_then_decodes_them():
+def test_an_older_node_refuses_image_files_and_the_client_then_decodes_them():
     with pytest.raises(HttpError, match="--image or --sound"):
         node(echo("3,16,16", image=PLAIN), declared_image=UNSET)(photo())
     model, old_node = pushed(echo("3,16,16", image=PLAIN)), pushed(echo("3,16,16"))
@@ -263,7 +267,7 @@ def test_a_photo_that_was_decoded_for_another_version_is_sent_again():
 @pytest.mark.parametrize(
     ("name", "content"), [("a.jpg", photo()), ("a.wav", wav(tone(440, 16_000)))], ids=["image", "sound"]
 )
-def test_a_model_that_declares_nothing_says_how_to(tmp_path: Path, name, content):
+def test_a_file_sent_to_a_model_without_a_declaration_gives_a_pointer_to_the_docs(tmp_path: Path, name, content):
     (file := tmp_path / name).write_bytes(content)
     proto = echo("3,4,4")
     for asking in (
@@ -275,7 +279,7 @@ def test_a_model_that_declares_nothing_says_how_to(tmp_path: Path, name, content
             asking()
 
 
-def test_a_photo_of_the_size_of_a_model_that_declares_nothing_gets_a_note(tmp_path: Path):
+def test_a_fitting_photo_for_a_model_without_a_declaration_gets_a_note_on_scaling(tmp_path: Path):
     (file := tmp_path / "a.png").write_bytes(photo(4, 4, "PNG"))
     assert "unscaled" in served_answers(pushed(echo("3,4,4")), [str(file)], "", 1.0)["notes"][0]
 
@@ -310,7 +314,7 @@ def test_infer_takes_a_folder_of_recordings_by_class(tmp_path: Path):
     assert found["notes"] == ["the model takes 0.02 s, so it got only the start of second/b.WAV"]
 
 
-def test_a_captured_file_is_what_the_module_takes_and_is_shown_as_it_was():
+def test_a_captured_file_is_stored_as_model_input_and_rendered_as_the_original():
     for declared, row, content in (
         ({"image": PLAIN | {"mean": MEAN, "bgr": True}}, "4,5,3", photo(5, 4, "PNG")),
         ({"sound": {"rate": 100}}, "2", wav([0.5, -0.25], 100)),
@@ -328,7 +332,7 @@ HEADS = "(float[N,2] x) => (float[N,2] position, float[N,2] fault)", "position =
 ROWS = np.array([[3, -3], [-3, 3]], "f4")
 
 
-def test_classes_that_fit_two_outputs_go_to_neither():
+def test_classes_that_fit_two_outputs_are_assigned_to_neither():
     proto = graph(*HEADS, classes=["fine", "fault"])
     assert ask(pushed(proto), ROWS).labels is None
     assert "does not say which output" in pushed(proto).notes[0]
@@ -376,7 +380,7 @@ def test_the_argmax_of_one_head_is_not_the_label_of_another():
 
 
 @pytest.mark.parametrize("batch", ["1", "B"])
-def test_a_transformer_with_time_first_gets_its_tokens_together(batch):
+def test_a_time_first_transformer_gets_all_its_tokens_in_one_request(batch):
     model = pushed(
         graph(f"(int64[T,{batch}] x) => (float[T,{batch}] y)", "scores = Cast<to=1>(x) y = Softmax<axis=0>(scores)")
     )
@@ -445,7 +449,7 @@ def test_a_selection_is_refused_where_no_node_would_limit_its_memory():
         )
 
 
-def test_the_trial_selects_everything():
+def test_a_model_that_fails_when_every_element_is_selected_is_refused():
     nothing = SELECT.replace("Greater", "Less")
     ending = "none = Constant<value = float[2] {0, 0}>() at = Squeeze(found, axes) some = Gather(none, at) kept = Unsqueeze(some, axes)"
     with pytest.raises(ConfigError, match="must also run if that selects everything"):

@@ -1,4 +1,6 @@
-"""`job history`, its loggers, `job compare` and `job nodes`, on jobs that the simulator has trained. The real libraries read the logs back."""
+"""`job history`, its loggers, `job compare` and `job nodes`, on jobs that the simulator has trained. The real libraries
+read the logs back.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,7 @@ JOB = {
 
 @pytest.fixture(scope="module")
 def trained() -> tuple[Simulation, Any]:
-    """(a fleet with the ended jobs `all` and `half`, the backend of `half`)"""
+    """Return a fleet with the finished jobs `all` and `half`, and the backend of `half`."""
     opened = []
 
     def backend(*arguments: Any) -> Any:
@@ -57,7 +59,7 @@ def trained() -> tuple[Simulation, Any]:
 
 @pytest.fixture
 def status(trained: tuple[Simulation, Any], monkeypatch: pytest.MonkeyPatch) -> JobStatus:
-    """Of `all`; commands talk to the simulated coordinator."""
+    """The status of the job `all`. Commands talk to the simulated coordinator."""
     monkeypatch.setattr(Session, "client", lambda self, watching=False: nullcontext(trained[0].coordinator))
     return trained[0].coordinator.ask(ReadJob("all"))
 
@@ -88,10 +90,12 @@ def test_the_csv_has_every_digit_and_its_rounds_add_up_to_the_totals(status: Job
     ]
 
 
-def test_names_that_a_node_makes_up_are_no_formulas_and_replace_no_column():
+def test_metric_names_from_a_node_cannot_inject_formulas_or_replace_csv_columns():
     honest = status_of("finished", 1)
-    lies = {**honest.history[0].numbers, "=cmd()": 1.0, "round": 9.0, "round_bytes": 9.0, "counted": 9.0}
-    assert csv_lines(replace(honest, history=(replace(honest.history[0], numbers=lies),))) == csv_lines(honest)
+    forged_metrics = {**honest.history[0].numbers, "=cmd()": 1.0, "round": 9.0, "round_bytes": 9.0, "counted": 9.0}
+    assert csv_lines(replace(honest, history=(replace(honest.history[0], numbers=forged_metrics),))) == csv_lines(
+        honest
+    )
 
 
 def test_tensorboard_gets_each_round_once(status: JobStatus, capsys: Capture, tmp_path: Path):
@@ -116,7 +120,7 @@ def test_tensorboard_gets_each_round_once(status: JobStatus, capsys: Capture, tm
 
 
 @pytest.mark.slow
-def test_mlflow_gets_one_run_with_the_file_each_round_once_and_the_end(
+def test_mlflow_gets_one_run_with_the_job_file_each_round_once_and_the_final_state(
     status: JobStatus, capsys: Capture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("os.environ", {"MLFLOW_DISABLE_TELEMETRY": "true", "XDG_CONFIG_HOME": str(tmp_path)})
@@ -149,7 +153,7 @@ def test_a_store_that_cannot_be_opened_is_named_without_its_password(
     assert code == 1 and "error: --mlflow: " in error and "s3cret" not in out + error
 
 
-def test_what_mlflow_logs_or_raises_holds_no_password(
+def test_mlflow_logs_and_errors_contain_no_password(
     status: JobStatus, capsys: Capture, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ):
     def client(uri: str) -> None:
@@ -185,7 +189,7 @@ def test_mlflows_telemetry_is_off_when_it_is_imported(tmp_path: Path):
         ("compare a a", "two or more different jobs"),
     ],
 )
-def test_bad_input_is_told_before_anything_connects(
+def test_bad_input_is_reported_before_anything_connects(
     words: str, text: str, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("fogctl.loggers.base.find_spec", lambda name: None)
@@ -225,7 +229,7 @@ def test_the_class_counts_of_the_nodes_add_up_to_the_data_set(status: JobStatus)
     assert all(len(slot.classes) < 10 and slot.rating is None and slot.rounds.share == 1.0 for slot in status.slots)
 
 
-def test_each_node_has_its_share_and_the_accuracy_of_the_result_on_its_own_rows(
+def test_job_nodes_shows_each_nodes_participation_and_accuracy_on_its_held_out_rows(
     trained: tuple[Simulation, Any], status: JobStatus, capsys: Capture
 ):
     world, backend = trained

@@ -55,7 +55,7 @@ def tensors(model, *arrays):
     ]
 
 
-def right(model, *arrays):
+def expected_scores(model, *arrays):
     return (
         np.frombuffer(standin_outputs(b"first", SIGNATURES[model], tensors(model, *arrays))[0].data, "f4")
         .reshape(-1, 3)
@@ -63,7 +63,7 @@ def right(model, *arrays):
     )
 
 
-def saved(save) -> bytes:
+def file_bytes(save) -> bytes:
     save(file := io.BytesIO())
     return file.getvalue()
 
@@ -99,17 +99,17 @@ FORMATS = [
     ("m", "json", b"[1, 2, 3, 4]"),
     ("m", "json", b'[{"s": 4, "r": 3, "q": 2, "p": 1}]'),
     ("m", "json", b'{"inputs": [{"name": "input", "datatype": "FP32", "shape": [1, 4], "data": [1, 2, 3, 4]}]}'),
-    ("m", "npy", saved(lambda file: np.save(file, ROW.astype(">f8")))),
-    ("image", "png", saved(lambda file: Image.fromarray(ROW.reshape(2, 2).astype("u1")).save(file, "png"))),
-    ("image", "npy", saved(lambda file: np.save(file, ROW.reshape(2, 2)))),
+    ("m", "npy", file_bytes(lambda file: np.save(file, ROW.astype(">f8")))),
+    ("image", "png", file_bytes(lambda file: Image.fromarray(ROW.reshape(2, 2).astype("u1")).save(file, "png"))),
+    ("image", "npy", file_bytes(lambda file: np.save(file, ROW.reshape(2, 2)))),
     ("image", "csv", b"1,2,3,4"),
 ]
 
 
 @pytest.mark.parametrize(("model", "suffix", "content"), FORMATS, ids=[each[1] for each in FORMATS])
-def test_a_row_in_each_format_from_a_file_and_from_a_pipe(infer, model, suffix, content):
+def test_a_row_is_read_in_each_format_from_a_file_and_from_a_pipe(infer, model, suffix, content):
     Path(f"row.{suffix}").write_bytes(content)
-    scores = right(model, ROW if model == "m" else ROW.astype("u1").reshape(1, 1, 2, 2))
+    scores = expected_scores(model, ROW if model == "m" else ROW.astype("u1").reshape(1, 1, 2, 2))
     for file in (f"row.{suffix}", "-"):
         found = data_of(infer(f"{model}:1 {file} --id mine --json", content)[1])
         assert (found["outputs"]["output"], found["answers"][0]["answer"], found["id"]) == (
@@ -122,7 +122,7 @@ def test_a_row_in_each_format_from_a_file_and_from_a_pipe(infer, model, suffix, 
 @pytest.mark.parametrize(
     ("content", "named"), [(each[2], b"label" in each[2] or b'"p"' in each[2]) for each in FORMATS if each[0] == "m"]
 )
-def test_an_answer_to_values_without_names_says_their_order(infer, content, named):
+def test_the_answer_to_unnamed_values_reports_the_assumed_column_order(infer, content, named):
     assert ("were taken in the order p, q, r, s" in infer("m -", content)[1]) != named
     assert data_of(infer("m - --json", content)[1])["column_order"] == (None if named else ["p", "q", "r", "s"])
 
@@ -130,7 +130,7 @@ def test_an_answer_to_values_without_names_says_their_order(infer, content, name
 def test_notes_go_to_standard_error_and_name_standard_input(infer):
     content = b"0,1,2,3\n1,2,3,4\n"
     found = data_of(infer("m - --json", content)[1])
-    assert found["outputs"]["output"] == right("m", ROW)
+    assert found["outputs"]["output"] == expected_scores("m", ROW)
     assert (
         "standard input: line 1 is taken as a header that numbers the columns (--format header overrides this)"
         in found["notes"][-1]
@@ -160,7 +160,9 @@ def test_long_files_for_two_inputs_keep_their_order(infer):
     left, other = np.arange(1200, dtype="f4").reshape(-1, 4), np.arange(300.0)[:, None]
     np.save("a.npy", left)
     Path("b.json").write_text(json.dumps(other.tolist()))
-    assert data_of(infer("two right=b.json left=a.npy --json")[1])["outputs"]["output"] == right("two", left, other)
+    assert data_of(infer("two right=b.json left=a.npy --json")[1])["outputs"]["output"] == expected_scores(
+        "two", left, other
+    )
 
 
 @pytest.mark.parametrize(
@@ -183,12 +185,12 @@ def test_long_files_for_two_inputs_keep_their_order(infer):
         ("m - --node node-2", b"", "does not serve m"),
     ],
 )
-def test_bad_input_is_one_line(infer, words, piped, text):
+def test_bad_input_gives_a_one_line_error(infer, words, piped, text):
     code, out, error = infer(words, piped)
     assert (code, out, error.count("\n")) == (2, "", 1) and text in error
 
 
-def test_a_user_costs_one_view_and_an_id_finds_its_first_answer():
+def test_a_new_user_causes_one_view_change_and_a_repeated_id_gets_the_cached_answer():
     world = ServingWorld().serve()
     job = world.coordinator.core.job_table["s"].job
     view = job.view
@@ -198,7 +200,7 @@ def test_a_user_costs_one_view_and_an_id_finds_its_first_answer():
     assert len({models[0].infer(REQUEST.inputs, str(id))[0] for id in range(20)}) == 3 and job.view == view + 1
 
 
-def test_the_next_node_answers_without_a_coordinator_until_none_is_left():
+def test_requests_fail_over_without_a_coordinator_until_no_node_is_left():
     world = ServingWorld().serve()
     model = InferenceClient(Operator(world), "m")
     world.coordinator.kill()
@@ -225,7 +227,7 @@ def test_a_request_in_many_frames_outlasts_a_fault(fault):
 
 
 @pytest.mark.parametrize("stays", [True, False])
-def test_only_operators_are_in_the_table_after_a_restart(monkeypatch, stays):
+def test_only_current_operators_can_send_requests_after_a_coordinator_restart(monkeypatch, stays):
     world = ServingWorld(1).serve()
     model = InferenceClient(client := Operator(world), "m")
     world.coordinator.kill()

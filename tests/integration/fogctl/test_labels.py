@@ -54,7 +54,7 @@ def test_a_job_waits_for_labelled_nodes_and_places_its_server_by_label(world, fo
     ] == 2
 
 
-def test_labels_outlast_a_restart_change_no_right_and_go_with_their_node(world, fogctl, capsys):
+def test_labels_survive_a_restart_change_no_rights_and_are_removed_with_their_node(world, fogctl, capsys):
     fogctl("node set node-1 --label line=3 --label room=a=b")
     world.coordinator.kill()
     world.coordinator.boot()
@@ -67,7 +67,7 @@ def test_labels_outlast_a_restart_change_no_right_and_go_with_their_node(world, 
     assert not world.coordinator.rows["labels"]
 
 
-def test_an_operators_label_covers_that_of_the_agent(world, fogctl):
+def test_an_operators_label_overrides_the_agents_label(world, fogctl):
     world.wait(30.0)
     node = world.coordinator.core.node_table.get("node-1")
     node.profile = replace(node.profile, labels={"line": "1", "gpu": "no"})
@@ -96,6 +96,6 @@ def test_a_job_without_labels_has_no_key_that_an_older_agent_would_refuse():
     assert job_spec(job_from(spec()))["nodes"]["select"].keys() == {"tier", "site", "names"}
 
 
-def test_simulated_nodes_stand_for_the_labelled_ones(tmp_path, capsys):
+def test_the_simulator_runs_a_job_that_selects_nodes_by_label(tmp_path, capsys):
     (tmp_path / "job.yaml").write_text(JOB + "train: {rounds: 1}\nnodes: {select: {labels: {line: 3}}}\n")
     assert data_of(run(capsys, "sim", str(tmp_path / "job.yaml"), "--nodes", "2", "--json")[1])["rounds"] == 1

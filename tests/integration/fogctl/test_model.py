@@ -19,16 +19,16 @@ def terminal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Terminal:
     monkeypatch.chdir(tmp_path)
     Path("m.onnx").write_bytes(small_export().full_model_bytes)
     terminal = Terminal(monkeypatch, 200, OperatedFleet(0))
-    assert typed(terminal, "push m.onnx") == "m.onnx is m:1"
+    assert run_model_command(terminal, "push m.onnx") == "m.onnx is m:1"
     return terminal
 
 
-def typed(terminal: Terminal, command: str, code: int = 0) -> str:
+def run_model_command(terminal: Terminal, command: str, code: int = 0) -> str:
     terminal.run_commands(f"model {command}", request_delay_s=0.3, code=code)
     return terminal.screens[-1][1]
 
 
-def chained(files: list[str]) -> np.ndarray:
+def run_in_sequence(files: list[str]) -> np.ndarray:
     from onnxruntime import InferenceSession
 
     rows = np.arange(8, dtype=np.float32).reshape(2, 4)
@@ -37,35 +37,47 @@ def chained(files: list[str]) -> np.ndarray:
     return rows
 
 
-def test_a_pushed_file_comes_back_as_it_was_and_is_one_version(terminal: Terminal, capsys: pytest.CaptureFixture[str]):
-    assert typed(terminal, "pull m --out new/folder") == "new/folder/m.v1.onnx"
-    assert data_of(typed(terminal, "push new/folder/m.v1.onnx --json")) == {"model": "m:1", "repeated": True}
-    assert typed(terminal, "tag m stable") == typed(terminal, "tag m stable") == "m:1 is tagged stable"
+def test_a_pushed_file_is_pulled_unchanged_and_a_second_push_adds_no_version(
+    terminal: Terminal, capsys: pytest.CaptureFixture[str]
+):
+    assert run_model_command(terminal, "pull m --out new/folder") == "new/folder/m.v1.onnx"
+    assert data_of(run_model_command(terminal, "push new/folder/m.v1.onnx --json")) == {
+        "model": "m:1",
+        "repeated": True,
+    }
+    assert (
+        run_model_command(terminal, "tag m stable")
+        == run_model_command(terminal, "tag m stable")
+        == "m:1 is tagged stable"
+    )
     assert completions(capsys, "model show m") == ["m", "m:1", "m:stable"]
-    assert typed(terminal, "tag m:stable stable --remove") == "m:1 has no tag"
+    assert run_model_command(terminal, "tag m:stable stable --remove") == "m:1 has no tag"
 
 
 def test_a_model_with_a_scale_for_each_node_is_pulled_for_one_of_them(terminal: Terminal):
     scales = {"pi-1": Scale((0.5,), (2.0,)), "pi-2": Scale((9.0,), (1.0,))}
     Path("m.safetensors").write_bytes(small_result(scale="per_node", scales=scales))
-    typed(terminal, "push m.safetensors")
-    assert "per_node, known for pi-1, pi-2" in typed(terminal, "show m")
-    assert Path(typed(terminal, "pull m")).read_bytes() == Path("m.safetensors").read_bytes()
-    assert "--node pi-1" in typed(terminal, "pull m --onnx", 2)
-    assert "no input scaling for 'pi-3'" in typed(terminal, "pull m --node pi-3", 2)
-    assert "has no int8 export" in typed(terminal, "pull m --node pi-1 --precision int8", 1)
-    whole, blocks, other = (
-        typed(terminal, f"pull m --node {more}").split() for more in ("pi-1", "pi-1 --blocks", "pi-2")
+    run_model_command(terminal, "push m.safetensors")
+    assert "per_node, known for pi-1, pi-2" in run_model_command(terminal, "show m")
+    assert Path(run_model_command(terminal, "pull m")).read_bytes() == Path("m.safetensors").read_bytes()
+    assert "--node pi-1" in run_model_command(terminal, "pull m --onnx", 2)
+    assert "no input scaling for 'pi-3'" in run_model_command(terminal, "pull m --node pi-3", 2)
+    assert "has no int8 export" in run_model_command(terminal, "pull m --node pi-1 --precision int8", 1)
+    full, blocks, other = (
+        run_model_command(terminal, f"pull m --node {more}").split() for more in ("pi-1", "pi-1 --blocks", "pi-2")
     )
     assert len(blocks) == 2
     assert (
-        chained(whole).tolist() == chained(blocks).tolist() == chained(["m.onnx"]).tolist() != chained(other).tolist()
+        run_in_sequence(full).tolist()
+        == run_in_sequence(blocks).tolist()
+        == run_in_sequence(["m.onnx"]).tolist()
+        != run_in_sequence(other).tolist()
     )
 
 
-def test_bad_input_says_why_and_changes_nothing(terminal: Terminal):
+def test_bad_input_is_explained_and_changes_nothing(terminal: Terminal):
     Path("Cut Off.onnx").write_bytes(Path("m.onnx").read_bytes()[:-40])
-    before = typed(terminal, "list")
+    before = run_model_command(terminal, "list")
     for command, reason in {
         "push 'Cut Off.onnx'": "pass --name",
         "push 'Cut Off.onnx' --name m": "no version of m was made: the file",
@@ -82,5 +94,5 @@ def test_bad_input_says_why_and_changes_nothing(terminal: Terminal):
         "tag m 7": "beginning with a letter",
         "rm m --yes": "as in m:1",
     }.items():
-        assert reason in typed(terminal, command, 2)
-    assert (typed(terminal, "list"), len([*Path().iterdir()])) == (before, 2)
+        assert reason in run_model_command(terminal, command, 2)
+    assert (run_model_command(terminal, "list"), len([*Path().iterdir()])) == (before, 2)

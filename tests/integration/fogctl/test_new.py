@@ -19,7 +19,7 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "template", ["sklearn", *(pytest.param(name, marks=pytest.mark.slow) for name in ("table", "torch"))]
 )
-def test_the_command_that_it_suggests_runs_the_project(template: str, capsys: pytest.CaptureFixture[str]):
+def test_the_command_that_new_suggests_runs_the_project(template: str, capsys: pytest.CaptureFixture[str]):
     code, out, _ = run(capsys, "new", "My Project", "--template", template)
     (suggested,) = [shlex.split(line.partition("fogctl ")[2]) for line in out.splitlines() if "fogctl sim" in line]
     data = fogctl(capsys, *suggested)
@@ -42,7 +42,7 @@ def test_any_folder_gives_a_valid_job(template: str, folder: str, name: str, cap
     assert job["name"] == name and job["learner"]["project"] == str(Path(folder).resolve())
 
 
-def test_it_writes_only_into_a_new_or_empty_folder(capsys: pytest.CaptureFixture[str]):
+def test_new_writes_only_into_a_new_or_empty_folder(capsys: pytest.CaptureFixture[str]):
     Path("mine").mkdir()
     fogctl(capsys, "new", "mine")
     Path("mine/job.yaml").write_text("edited")

@@ -1,4 +1,6 @@
-"""The metrics that a job names, from a Learner or the built-in loop through each protocol to every place that shows them."""
+"""The metrics that a job names, from a Learner or the built-in loop through each protocol to every place that shows
+them.
+"""
 
 from __future__ import annotations
 
@@ -67,11 +69,11 @@ def finished(world: Simulation, spec: dict[str, Any]) -> JobStatus:
 
 
 def counting(project: Path, name: str, metrics: dict[str, Any], **changes: Any) -> dict[str, Any]:
-    whole = changes.get("evaluation", {}).get("where") != "federated"
+    uses_all_rows = changes.get("evaluation", {}).get("where") != "federated"
     learner = {
         "import": "counting:Counting",
         "project": str(project),
-        "arguments": {"whole": whole},
+        "arguments": {"whole": uses_all_rows},
         "metrics": metrics,
     }
     return {"name": name, "method": {"name": "fedavg"}, "learner": learner, "train": {"rounds": 3}, **changes}
@@ -104,7 +106,7 @@ def world(fleet: Simulation, monkeypatch: pytest.MonkeyPatch) -> Simulation:
 
 
 def assert_pooled(status: JobStatus) -> None:
-    assert [figure.name for figure in status.headline] == ["rated_loss", "macro_f1", "recall_2", "error", "accuracy"]
+    assert [metric.name for metric in status.headline] == ["rated_loss", "macro_f1", "recall_2", "error", "accuracy"]
     for entry in status.history:
         assert [entry.numbers[name] for name in ("macro_f1", "recall_2", "error", "accuracy")] == pytest.approx(
             [F1, 2 / 3, 0.3, 70]
@@ -202,12 +204,12 @@ def test_prometheus_and_tensorboard_get_the_named_metrics(world: Simulation, cap
     assert [[event.step for event in events.Tensors(name)] for name in ("error", "train_steps")] == [[1, 2, 3]] * 2
 
 
-def test_a_job_that_names_no_metric_shows_what_its_learner_returns(world: Simulation, capsys: Capture):
+def test_a_job_that_names_no_metric_shows_all_metrics_of_its_learner(world: Simulation, capsys: Capture):
     status = world.coordinator.ask(ReadJob("unnamed"))
-    assert [figure.name for figure in status.headline] == ["accuracy", "rated_loss"] and status.by_node.worst == 50
-    for verb in ("status", "history"):
+    assert [metric.name for metric in status.headline] == ["accuracy", "rated_loss"] and status.by_node.worst == 50
+    for command in ("status", "history"):
         assert {"accuracy", "macro_f1", "wrong", "gain", "train_steps"} <= set(
-            run(capsys, "job", verb, "unnamed")[1].split()
+            run(capsys, "job", command, "unnamed")[1].split()
         )
 
 
@@ -268,7 +270,7 @@ def test_the_built_in_loop_gives_the_metrics_of_scikit_learn():
     assert status.metrics["macro_f1"] == pytest.approx(f1_score(true, predicted, average="macro"), abs=1e-12)
     assert status.metrics["recall_3"] == pytest.approx(recall_score(true, predicted, labels=[3], average="macro"))
     assert np.array_equal(status.class_metrics.confusion, confusion_matrix(true, predicted))
-    assert [figure.name for figure in status.headline] == [
+    assert [metric.name for metric in status.headline] == [
         "macro_f1",
         "recall_3",
         "loss",

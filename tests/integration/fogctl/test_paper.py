@@ -20,14 +20,14 @@ COMMAND = ("paper", "run", "naware-theorems")
 
 
 @pytest.fixture
-def diary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def run_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr("fog_lab.papers.network_aware.theorems.run", partial(stopped_once, tmp_path / "diary"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     return tmp_path / "diary"
 
 
-def test_a_stopped_command_writes_what_it_has_and_resumes(
-    diary: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_an_interrupted_command_writes_its_finished_runs_and_resumes(
+    run_log: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
     out = tmp_path / "out"
     code, _, notes = run(capsys, *COMMAND, "--out", str(out))
@@ -38,34 +38,34 @@ def test_a_stopped_command_writes_what_it_has_and_resumes(
         ("thirds, seed 0", 0),
         ("thirds, seed 1", 1 / 3),
     ]
-    code, said, notes = run(capsys, *COMMAND, "--out", str(out), "--json")
-    assert (code, diary.read_text(), data_of(said)["resumed_runs"]) == (0, "012" + "23", 2)
-    assert [row["ours"] for row in data_of(said)["rows"]] == [0, 1 / 3, 2 / 3, 1]
+    code, output, notes = run(capsys, *COMMAND, "--out", str(out), "--json")
+    assert (code, run_log.read_text(), data_of(output)["resumed_runs"]) == (0, "012" + "23", 2)
+    assert [row["ours"] for row in data_of(output)["rows"]] == [0, 1 / 3, 2 / 3, 1]
     assert notes.startswith("naware-theorems: 2 of 4 runs, 2 from before")
     assert sorted(path.name for path in out.iterdir()) == ["naware-theorems.json", "naware-theorems.md"]
 
 
 @pytest.mark.parametrize(("flags", "again"), [((), "23"), (("--fresh",), "0123"), (("--seeds", "3"), "2")])
 def test_without_a_folder_the_cache_keeps_the_runs(
-    diary: Path, capsys: pytest.CaptureFixture[str], flags: tuple[str, ...], again: str
+    run_log: Path, capsys: pytest.CaptureFixture[str], flags: tuple[str, ...], again: str
 ):
     assert [run(capsys, *COMMAND)[0], run(capsys, *COMMAND, *flags)[0]] == [130, 0]
-    assert diary.read_text() == "012" + again
+    assert run_log.read_text() == "012" + again
 
 
 @pytest.mark.parametrize("wrong", [("fcddt-table2",), ("--gif",), ("--out", f"{__file__}/out")])
-def test_missing_data_or_a_bad_folder_is_told_before_the_first_run(
-    diary: Path, capsys: pytest.CaptureFixture[str], wrong: tuple[str, ...]
+def test_missing_data_or_a_bad_folder_is_reported_before_the_first_run(
+    run_log: Path, capsys: pytest.CaptureFixture[str], wrong: tuple[str, ...]
 ):
     assert run(capsys, *COMMAND, *wrong)[0] == 2
-    assert not diary.exists()
+    assert not run_log.exists()
 
 
 def test_a_short_name_with_gif_writes_both_animations(
-    diary: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    run_log: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     flight = record_flight(UavSettings(steps=1), 1, lambda seen: np.array([[1]]), 0)
-    monkeypatch.chdir(diary.parent)
+    monkeypatch.chdir(run_log.parent)
     monkeypatch.setitem(
         EXPERIMENTS, "long-name", Experiment("long-name", "", "", "", alias="short", has_animations=True)
     )

@@ -52,7 +52,7 @@ def core_of(terminal: Terminal) -> Core:
     return terminal.client.world.coordinator.core
 
 
-def said(terminal: Terminal, command: str, code: int = 0) -> str:
+def output_of(terminal: Terminal, command: str, code: int = 0) -> str:
     terminal.run_commands(command, code=code)
     return " ".join(terminal.screens[-1][1].split())
 
@@ -68,16 +68,16 @@ def test_a_job_is_pinned_and_a_second_submit_uploads_nothing(
     line, zoo = (core_of(terminal).job_table[name].job for name in ("line", "zoo"))
     assert line.files == (archive_of(line.spec), stored_file(BASE)) and zoo.files == (stored_file(BASE),)
     assert list(line.spec["learner"]["weights"]) == ["base:1"] and str(tmp_path) not in str(line.spec)
-    assert "base:1 already" in said(terminal, "model push model.safetensors --name base")
-    assert "read by job line and read by job zoo" in said(terminal, "model rm base:1", 4)
+    assert "base:1 already" in output_of(terminal, "model push model.safetensors --name base")
+    assert "read by job line and read by job zoo" in output_of(terminal, "model rm base:1", 4)
     monkeypatch.setattr(terminal.client, "publish", lambda *_: pytest.fail("a piece was sent"))
-    assert "submitted before" in said(terminal, f"{SUBMIT} --token once")
+    assert "submitted before" in output_of(terminal, f"{SUBMIT} --token once")
     terminal.run_commands(f"{SUBMIT} --name other --set learner.arguments.base=base")
     assert core_of(terminal).job_table["other"].job.files == line.files
 
 
 @pytest.mark.thorough
-def test_a_strategy_shares_the_archive_of_its_learner_and_keeps_its_own(terminal: Terminal, tmp_path: Path):
+def test_a_strategy_shares_its_learners_archive_unless_it_has_a_separate_project(terminal: Terminal, tmp_path: Path):
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine/rule.py").write_text("")
     terminal.run_commands(*["submit line/job.yaml --set strategy.import=train:Rule --token once"] * 2)
@@ -109,7 +109,7 @@ def test_a_project_and_its_base_stay_while_a_job_or_a_result_needs_them(terminal
         )
     )
     terminal.run_commands("job rm line")
-    assert is_kept() and "read by line:1" in said(terminal, "model rm base:1", 4)
+    assert is_kept() and "read by line:1" in output_of(terminal, "model rm base:1", 4)
     _, files = pin_versions(
         *core.check_job(
             {"name": "j", "method": {"name": "export"}, "model": {"registry": "line"}, "nodes": {"count": 1}}
@@ -123,7 +123,7 @@ def test_a_project_and_its_base_stay_while_a_job_or_a_result_needs_them(terminal
         terminal.client.ask(SubmitJob(with_local_weights(spec)))
 
 
-def test_only_a_result_that_lacks_its_base_keeps_it_and_takes_it_to_its_export(terminal: Terminal):
+def test_only_a_result_without_its_base_keeps_the_base_and_passes_it_to_its_export(terminal: Terminal):
     core, model = (
         core_of(terminal),
         {"name": "mlp", "weights": "base:1", "weights_file": msgspec.to_builtins(stored_file(BASE))},
@@ -137,10 +137,10 @@ def test_only_a_result_that_lacks_its_base_keeps_it_and_takes_it_to_its_export(t
             core.models,
         )
         assert (stored_file(BASE) in files) == (name == "head")
-    assert "is read by head:1;" in said(terminal, "model rm base:1", 4)
+    assert "is read by head:1;" in output_of(terminal, "model rm base:1", 4)
 
 
-def test_wrong_commands_say_what_is_wrong(terminal: Terminal):
+def test_invalid_commands_are_refused_with_the_reason(terminal: Terminal):
     Path("cut.safetensors").write_bytes(BASE[:-1])
     write_project(Path("hidden"), {".fogignore": "train.py"})
     for command, reason in {
@@ -154,11 +154,11 @@ def test_wrong_commands_say_what_is_wrong(terminal: Terminal):
         "model push cut.safetensors --weights": "expected a whole .safetensors file",
         "serve base:1": "base weights without a model",
     }.items():
-        assert reason in said(terminal, command, 2), command
+        assert reason in output_of(terminal, command, 2), command
     assert not list(core_of(terminal).job_table.jobs)
 
 
-def test_without_a_registry_the_local_file_stands_for_the_version(tmp_path: Path):
+def test_without_a_registry_a_local_file_is_used_for_the_named_version(tmp_path: Path):
     (tmp_path / "base.safetensors").write_bytes(BASE)
     assert list(load_weights("base:1", {}, {"FOGLEARN_DATA": str(tmp_path)}).arrays) == ["encoder.weight"]
     spec = {"model": {"weights": "base:1"}, "learner": {"weights": ("a:stable", "b")}}

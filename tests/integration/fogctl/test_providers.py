@@ -15,12 +15,14 @@ from support.serving import ServingWorld
 def test_status_and_node_show_name_the_provider_and_the_reason():
     world = ServingWorld(2).serve()
     workers = world.coordinator.core.node_table.get("node-1").workers
-    told = {1: ProviderState(("cuda", "cpu"), "tensorrt: no \x1bdriver")}
-    workers["s"] = with_providers(workers["s"], SimpleNamespace(providers=SimpleNamespace(state=told.__getitem__)))
+    provider_states = {1: ProviderState(("cuda", "cpu"), "tensorrt: no \x1bdriver")}
+    workers["s"] = with_providers(
+        workers["s"], SimpleNamespace(providers=SimpleNamespace(state=provider_states.__getitem__))
+    )
     server, node = world.servers()["node-1"], world.coordinator.ask(ReadNode("node-1"))
     assert server.provider == node.workers[0].provider == "cuda+cpu" and "\x1b" not in server.provider_note
     text = f"provider cuda+cpu ({server.provider_note})"
     assert "tensorrt: no " in text and f"    {text}" in node_detail_lines(node)
     assert [line for line in server_lines(world.serving_status()) if "provider" in line] == [
         f"node-1: {text}"
-    ]  # node-2 has not said, like an older node
+    ]  # node-2 has reported no provider, like an older node

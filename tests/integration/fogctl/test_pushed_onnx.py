@@ -50,7 +50,10 @@ def model(nodes: str, ends: str = MATRIX, **metadata: object) -> ModelProto:
 
 
 class Served:
-    """An InferenceClient whose node is a session in this process. forget: what an earlier release has not put into the signature."""
+    """An InferenceClient whose node is a session in this process.
+
+    `forget` names fields of the signature to leave unset, as an earlier release would have.
+    """
 
     def __init__(self, proto: ModelProto, *forget: str) -> None:
         files = export_source(proto.SerializeToString())
@@ -123,7 +126,7 @@ def answers(found) -> list:
         ("y = Identity(x)", SOFT, ("probabilities",)),
     ],
 )
-def test_the_probabilities_are_the_models_own(table, nodes, expected, forget):
+def test_softmax_is_applied_only_if_the_model_does_not_give_probabilities(table, nodes, expected, forget):
     served = Served(model(nodes, classes=NAMES), *forget)
     assert scores(served.file(table())) == pytest.approx(expected, abs=1e-6)
     assert served.python(ROWS).probabilities == pytest.approx(expected, abs=1e-6)
@@ -138,7 +141,7 @@ def test_scores_that_happen_to_sum_to_one_get_their_softmax():
 QUANTISED = "q, s, z = DynamicQuantizeLinear(x) y = DequantizeLinear(q, s, z)"
 
 
-def test_a_sequence_model_that_an_earlier_release_took_keeps_its_answers():
+def test_a_sequence_model_pushed_by_an_earlier_release_keeps_its_answers():
     served = Served(model("a = Constant<value = int64 {0}>() y = CumSum(x, a)", classes=NAMES), "one_by_one")
     assert served.python(ROWS).output == pytest.approx(np.cumsum(ROWS, 0))
 
@@ -214,12 +217,12 @@ def test_the_class_is_the_models_label_even_if_another_has_the_best_score(table)
     nodes = "probabilities = Softmax(x) n = Neg(x) i = ArgMax<axis=1>(n) w = ai.onnx.ml.ArrayFeatureExtractor(names, i) label = Reshape(w, flat)"
     proto = model(nodes, "(float[N,3] x) => (string[N] label, float[N,3] probabilities) <int64[1] flat = {-1}>")
     proto.graph.initializer.append(helper.make_tensor("names", TensorProto.STRING, [3], NAMES))
-    served, least = Served(proto), ["running", "idle", "running"]
+    served, lowest_scored = Served(proto), ["running", "idle", "running"]
     assert (
         answers(served.file(table()))
         == served.python(ROWS).labels
         == served.http(ROWS, outputs=[{"name": "class"}])["class"]
-        == least
+        == lowest_scored
     )
 
 
@@ -234,7 +237,7 @@ def test_labels_without_scores_are_the_answers(table):
     )
 
 
-def test_other_words_are_shown_as_they_are(table):
+def test_string_outputs_that_are_not_labels_are_shown_unchanged(table):
     found = Served(model("i = Cast<to=7>(x) y = Cast<to=8>(i)", "(float[N,3] x) => (string[N,3] y)")).file(
         table([1, 2, 3])
     )
@@ -270,14 +273,14 @@ def test_a_regressor_of_scikit_learn_gives_values_and_their_error(table):
         json.dumps({"2": "worn", "0": "idle", "1": "running"}),
     ],
 )
-def test_names_are_read_as_python_prints_them(text):
+def test_class_and_feature_names_are_parsed_from_python_literals(text):
     served = Served(model("y = Identity(x)", classes=text, features=text))
     assert (list(served.signature.classes), list(served.signature.features), served.notes) == (NAMES, NAMES, ())
 
 
 @pytest.mark.parametrize("key", ["classes", "features"])
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "reason"),
     [
         ('["a", "b"]', "its length is 2, but"),
         ("a,b,c", "json.dumps"),
@@ -287,12 +290,14 @@ def test_names_are_read_as_python_prints_them(text):
     ],
     ids=range(5),
 )
-def test_names_that_cannot_be_used_are_noted_with_the_reason(key, text, why):
+def test_names_that_cannot_be_used_are_noted_with_the_reason(key, text, reason):
     served = Served(model("y = Identity(x)", **{key: text}))
-    assert getattr(served.signature, key) == () and f"`{key}` is not used" in served.notes[0] and why in served.notes[0]
+    assert (
+        getattr(served.signature, key) == () and f"`{key}` is not used" in served.notes[0] and reason in served.notes[0]
+    )
 
 
-def test_push_prints_the_notes_and_pull_gives_the_file_as_it_was_or_as_it_is_served(
+def test_push_prints_the_notes_and_pull_gives_the_original_or_the_served_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.chdir(tmp_path)
@@ -341,14 +346,14 @@ def external(tmp_path: Path) -> Path:
     return file
 
 
-def test_external_data_is_joined(external: Path):
-    said = []
-    served = Served(ModelProto.FromString(model_source(external, log=said.append)))
-    assert served.python(ROWS).output.tolist() == (2 * ROWS + 1).tolist() and "m.onnx.data" in said[0]
+def test_external_data_is_embedded_in_the_pushed_model(external: Path):
+    log_lines = []
+    served = Served(ModelProto.FromString(model_source(external, log=log_lines.append)))
+    assert served.python(ROWS).output.tolist() == (2 * ROWS + 1).tolist() and "m.onnx.data" in log_lines[0]
 
 
 @pytest.mark.parametrize(
-    ("location", "why"),
+    ("location", "reason"),
     [
         ("../out", "leads out"),
         ("{}/out", "leads out"),
@@ -358,8 +363,8 @@ def test_external_data_is_joined(external: Path):
         ("cut", "has 4 bytes"),
     ],
 )
-def test_external_data_is_read_from_whole_files_in_the_models_folder_only(
-    external: Path, tmp_path: Path, location, why
+def test_external_data_is_read_only_from_complete_files_in_the_models_folder(
+    external: Path, tmp_path: Path, location, reason
 ):
     for name, size in (("../out", 48), (".hidden", 48), ("cut", 4)):
         (external.parent / name).write_bytes(bytes(size))
@@ -367,5 +372,5 @@ def test_external_data_is_read_from_whole_files_in_the_models_folder_only(
     proto = onnx.load(external, load_external_data=False)
     proto.graph.initializer[0].external_data[0].value = location.format(tmp_path)
     external.write_bytes(proto.SerializeToString())
-    with pytest.raises(ConfigError, match=f"{why}.*external_data=False"):
+    with pytest.raises(ConfigError, match=f"{reason}.*external_data=False"):
         model_source(external)

@@ -199,7 +199,9 @@ def asking(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def statistics(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The tables of three nodes, two of which are odd. Simulated nodes have no files, so their readers are asked directly."""
+    """The tables of three nodes, two of which are odd. Simulated nodes have no files, so their readers are asked
+    directly.
+    """
     monkeypatch.setattr(terminal, "client", DirectStatsClient(write_skewed_tables(Path())))
     terminal.run_commands(
         "data stats machines",
@@ -370,7 +372,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
         local,
     ],
 )
-def test_screens(
+def test_screens_match_their_recordings(
     scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.chdir(tmp_path)

@@ -22,7 +22,7 @@ from support.paths import ROOT
 from support.serving import ServingWorld, serving_job, standin_version
 
 
-def test_the_example_is_what_the_command_submits():
+def test_the_serve_command_submits_the_same_job_as_the_example_files():
     assert serving_spec("digits", ["tier=edge"], "float32", "serve", []) == read_job_spec(
         ROOT / "examples" / "serve.yaml"
     )
@@ -41,7 +41,7 @@ def test_the_example_is_what_the_command_submits():
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ({"cut": "a,b,c,d"}, "at most 3 cuts"),
         ({"activations": "int8"}, "without a cut, no activations are sent"),
@@ -53,8 +53,8 @@ def test_the_example_is_what_the_command_submits():
         ({"exits": "all", "exit_loss": -1.0}, "method.exit_loss"),
     ],
 )
-def test_a_wrong_option_of_a_cut_is_named(options: dict[str, Any], said: str):
-    with pytest.raises(ConfigError, match=said):
+def test_a_wrong_option_of_a_cut_is_named(options: dict[str, Any], message: str):
+    with pytest.raises(ConfigError, match=message):
         serving_spec("digits", [], "float32", None, [], **options)
 
 
@@ -80,7 +80,7 @@ def test_the_wait_ends_with_the_reason_if_no_node_answers(
 
 
 @pytest.mark.parametrize("shape", [(-1, 4), (-1, 1, 28, 28)])
-def test_a_shell_makes_a_request_of_the_curl_line_whatever_the_inputs_are_called(shape: tuple[int, ...]):
+def test_the_curl_line_gives_a_valid_request_in_a_shell_whatever_the_input_names(shape: tuple[int, ...]):
     spec = TensorSpec("a'$(exit 1)\"", "FP32", shape)
     server = ServingNodeInfo(node="pi-1", state="answering", url="http://127.0.0.1:8000")
     line = example_request_lines(

@@ -24,7 +24,7 @@ from support.shipped import importing_pids, module_file
 from support.terminal import Terminal
 
 PUSH = "model push --module gait.py --factory Net"
-WAITS: dict[str, Any] = {
+WAITING_JOB: dict[str, Any] = {
     "name": "walk",
     "method": {"name": "fedavg"},
     "model": {"module": "gait"},
@@ -41,11 +41,11 @@ def terminal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Terminal:
     terminal = Terminal(monkeypatch, 200, OperatedFleet(1))
     terminal.client.wait(3.0)
     terminal.run_commands("model key --new", PUSH)
-    terminal.client.ask(SubmitJob(WAITS, "once"))
+    terminal.client.ask(SubmitJob(WAITING_JOB, "once"))
     return terminal
 
 
-def said(terminal: Terminal, command: str, code: int = 0) -> str:
+def output_of(terminal: Terminal, command: str, code: int = 0) -> str:
     terminal.run_commands(command, code=code)
     return terminal.screens[-1][1]
 
@@ -71,9 +71,7 @@ def add_trained(terminal: Terminal) -> Core:
     return core
 
 
-def test_an_export_gets_the_code_of_its_weights_with_the_newest_signature_and_serving_gets_none(
-    terminal: Terminal, tmp_path: Path
-):
+def test_an_export_gets_the_newest_signed_code_of_its_weights_and_serving_gets_none(terminal: Terminal, tmp_path: Path):
     core, file = add_trained(terminal), module_of(terminal).file
     assert core.job_table["walk"].job.files == (file,)
     terminal.run_commands("model key --new --key next.pem", f"{PUSH} --key next.pem")
@@ -89,37 +87,39 @@ def test_an_export_gets_the_code_of_its_weights_with_the_newest_signature_and_se
         assert (model_name(job.model), file in files) == (name, bool(name))
 
 
-def test_a_job_keeps_the_version_of_its_submit_and_nobody_runs_it_on_the_way(terminal: Terminal, tmp_path: Path):
+def test_a_job_keeps_the_module_version_it_was_submitted_with_and_nothing_imports_it(
+    terminal: Terminal, tmp_path: Path
+):
     first = Path("gait.py").read_bytes()
-    assert "gait:1 already" in said(terminal, PUSH)
+    assert "gait:1 already" in output_of(terminal, PUSH)
     module_file(tmp_path, "#")
-    assert "is gait:2" in said(terminal, PUSH) and terminal.client.ask(SubmitJob(WAITS, "once")).repeated
+    assert "is gait:2" in output_of(terminal, PUSH) and terminal.client.ask(SubmitJob(WAITING_JOB, "once")).repeated
     module = module_of(terminal)
     assert (module.reference, module.file, module.key) == (
         "gait:1",
         stored_file(first),
-        said(terminal, "model key"),
+        output_of(terminal, "model key"),
     ) and code_signing.has_valid_signature(module)
-    assert Path(said(terminal, "model pull gait:1")).read_bytes() == first and not importing_pids(tmp_path)
+    assert Path(output_of(terminal, "model pull gait:1")).read_bytes() == first and not importing_pids(tmp_path)
     assert (tmp_path / "foglearn" / "signing.pem").stat().st_mode & 0o077 == 0
 
 
-def test_a_module_stays_for_a_job_and_for_a_version(terminal: Terminal, tmp_path: Path):
+def test_a_module_is_kept_while_a_job_or_a_version_needs_it(terminal: Terminal, tmp_path: Path):
     for number in range(2, 9):
         module_file(tmp_path, f"#{number}")
         terminal.run_commands(PUSH)
         if number == 2:
             add_trained(terminal)
     assert listed(terminal) == [*(f"gait:{number}" for number in (8, 7, 6, 5, 4, 2, 1)), "trained:1"]
-    assert "the code of job walk" in said(terminal, "model rm gait:1 --yes", 4)
-    assert "the code of trained:1" in said(terminal, "model rm gait:2 --yes", 4)
+    assert "the code of job walk" in output_of(terminal, "model rm gait:1 --yes", 4)
+    assert "the code of trained:1" in output_of(terminal, "model rm gait:2 --yes", 4)
     terminal.run_commands(
         "job cancel walk --yes", "model rm trained:1 --yes", "model rm gait:1 --yes", "model rm gait:2 --yes"
     )
 
 
 def test_bad_input_is_explained_and_changes_nothing(terminal: Terminal):
-    key = said(terminal, "model key")
+    key = output_of(terminal, "model key")
     files = {
         "bad.py": "class Net(:",
         "near.py": "from . import x\nclass Net: ...",
@@ -148,8 +148,8 @@ def test_bad_input_is_explained_and_changes_nothing(terminal: Terminal):
         "submit job.yaml --set model.module=gait.py": "NAME:TAG",
         "sim job.yaml": "only a job that is submitted",
     }.items():
-        assert reason in said(terminal, command, 1 if "pull" in command else 2), command
-    assert listed(terminal) == ["gait:1"] and said(terminal, "model key") == key
+        assert reason in output_of(terminal, command, 1 if "pull" in command else 2), command
+    assert listed(terminal) == ["gait:1"] and output_of(terminal, "model key") == key
 
 
 def test_keys_of_openssh_and_with_a_passphrase_are_read():

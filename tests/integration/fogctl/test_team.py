@@ -1,4 +1,4 @@
-"""Whole jobs in environments that come from outside, and `fogctl replay` of their results."""
+"""Complete marl jobs in external environments, and `fogctl replay` of their results."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def signals(**arguments: Any) -> dict[str, Any]:
 def write_job(
     environment: dict[str, Any], sizes: tuple[int, int] | None, rounds: int = 2, **keys: Any
 ) -> dict[str, Any]:
-    """sizes: of an observation, and the actions."""
+    """Write team.yaml. `sizes` holds the size of an observation and the number of actions."""
     method = {
         "name": "marl",
         "agents": 2,
@@ -51,7 +51,7 @@ def _in_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def test_agents_learn_in_an_own_environment_where_it_is_allowed(capsys: pytest.CaptureFixture[str]) -> None:
+def test_agents_learn_in_a_custom_environment_if_it_is_allowed(capsys: pytest.CaptureFixture[str]) -> None:
     write_job(signals(), (2, 2), rounds=5)
     code, _, error = run(capsys, "sim", "team.yaml")
     assert code != 0 and "--allow-model support.environments:Signals" in error
@@ -76,21 +76,26 @@ TEAMS = [
 
 
 @pytest.mark.parametrize(("environment", "sizes", "keys"), tiered_cases(TEAMS, 3, 3))
-def test_a_replay_of_the_rated_episode_gives_the_jobs_return(
+def test_a_replay_of_the_evaluated_episode_gives_the_jobs_return(
     environment: dict[str, Any], sizes: tuple[int, int] | None, keys: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
     job = job_from(write_job(environment, sizes, rounds=3, **keys))
-    code, said, error = run(capsys, "sim", "team.yaml", "--out", ".", "--json", *ALLOW)
-    assert code == 0, said + error
-    seed, film = episode_seeds(team_plan(job), job.seed, 3)[-1], ("--out", "team.svg") * (environment is UAV)
+    code, output, error = run(capsys, "sim", "team.yaml", "--out", ".", "--json", *ALLOW)
+    assert code == 0, output + error
+    seed, animation_options = (
+        episode_seeds(team_plan(job), job.seed, 3)[-1],
+        ("--out", "team.svg") * (environment is UAV),
+    )
     again = data_of(
-        run(capsys, "replay", "team.json", "--seed", str(seed), "--episodes", "1", "--json", *film, *ALLOW)[1]
+        run(
+            capsys, "replay", "team.json", "--seed", str(seed), "--episodes", "1", "--json", *animation_options, *ALLOW
+        )[1]
     )
     assert (again["return"], again.get("served")) == pytest.approx(
-        (data_of(said)["return"], data_of(said).get("served"))
+        (data_of(output)["return"], data_of(output).get("served"))
     )
     assert (
-        not film
+        not animation_options
         or f"requests served ({again['served']:.0%})" in Path("team.svg").read_text().rpartition("step 8 of 8")[2]
     )
 
@@ -123,7 +128,9 @@ def test_a_broken_environment_ends_the_job_with_its_error(
         ({"name": "marl", "agents": 2, "environment": UAV}, "lacks the network of agent 0, 1"),
     ],
 )
-def test_a_file_without_a_team_is_told(content: Any, text: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_replay_refuses_a_file_that_is_not_the_result_of_a_marl_job(
+    content: Any, text: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     spec = {"name": "a", "method": content, "model": {"name": "mlp"}}
     Path("a.json").write_text(content if isinstance(content, str) else json.dumps({"status": {"spec": spec}}))
     code, _, error = run(capsys, "replay", "a.json")

@@ -1,4 +1,7 @@
-"""One marked row on a node with a privacy budget: nothing in the bytes of the worker's report depends on the mark or on its place."""
+"""One row on a node with a privacy budget holds a canary value.
+
+No byte of the worker's report may depend on the canary or on its position.
+"""
 
 from __future__ import annotations
 
@@ -46,22 +49,22 @@ ROWS = 40
 
 
 @dataclass(frozen=True)
-class Mark:
+class Canary:
     word: str
     number: int
     row: int
 
 
-MARKS = (Mark("kestrel", 7351, 17), Mark("goldfinch", 6246, 23))
-Files = Callable[[Mark], dict[str, str | bytes]]
+CANARIES = (Canary("kestrel", 7351, 17), Canary("goldfinch", 6246, 23))
+Files = Callable[[Canary], dict[str, str | bytes]]
 
 
 def table(line: str, header: str = "a,b,label", default: str = "{n}.5,{n},{label}", name: str = "rows.csv") -> Files:
     """A table with this line in the place of the marked row."""
 
-    def files(mark: Mark) -> dict[str, str | bytes]:
+    def files(canary: Canary) -> dict[str, str | bytes]:
         rows = [
-            (line if n == mark.row else default).format(n=n + 20, label=n % 2, word=mark.word, number=mark.number)
+            (line if n == canary.row else default).format(n=n + 20, label=n % 2, word=canary.word, number=canary.number)
             for n in range(ROWS)
         ]
         return {name: "".join(f"{row}\n" for row in [*filter(None, [header]), *rows])}
@@ -69,10 +72,10 @@ def table(line: str, header: str = "a,b,label", default: str = "{n}.5,{n},{label
     return files
 
 
-def arrays(change: Callable[[Mark, dict[str, Any]], None]) -> Files:
-    def files(mark: Mark) -> dict[str, str | bytes]:
+def arrays(change: Callable[[Canary, dict[str, Any]], None]) -> Files:
+    def files(canary: Canary) -> dict[str, str | bytes]:
         content, buffer = {"x": np.ones((ROWS, 2)), "y": np.arange(ROWS) % 2}, io.BytesIO()
-        change(mark, content)
+        change(canary, content)
         np.savez(buffer, **content)
         return {"rows.npz": buffer.getvalue()}
 
@@ -82,7 +85,7 @@ def arrays(change: Callable[[Mark, dict[str, Any]], None]) -> Files:
 def report_of(
     spec: dict[str, Any], problems: list[str], budgets: dict[str, PrivacyBudget] = BUDGETS
 ) -> tuple[bytes, str]:
-    """(the report of a worker that has found these problems, as it travels; what the worker keeps on the node)."""
+    """Return the encoded report of a worker that has found these problems, and the text that stays on the node."""
     core = WorkerCore(
         WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), "", "ward", 1, privacy_budgets=budgets), 0.0
     )
@@ -107,7 +110,7 @@ def preflight(folder: Path, files: dict[str, str | bytes], spec: dict[str, Any])
 
 
 @pytest.mark.parametrize(("label", "classes"), [("y", [0, 1]), ("grade", [0, 1]), ("species", ["ash", "elm"])])
-def test_a_header_of_wavelengths_is_no_row_if_it_names_the_label(
+def test_a_numeric_header_is_taken_as_a_header_if_it_names_the_label(
     tmp_path: Path, label: str, classes: list[Any]
 ) -> None:
     rows = f"400,410,{label}\n" + "".join(f"0.{n},1.{n},{classes[n % 2]}\n" for n in range(ROWS))
@@ -122,7 +125,7 @@ def test_a_header_of_wavelengths_is_no_row_if_it_names_the_label(
 @pytest.mark.parametrize(
     ("header", "row"), [("fever,cough,sick", "yes,no,{}"), ("review,note,sick", "went well,none,{}")]
 )
-def test_a_header_above_booleans_or_texts_is_no_row(tmp_path: Path, header: str, row: str) -> None:
+def test_a_header_above_booleans_or_texts_is_not_taken_for_a_row(tmp_path: Path, header: str, row: str) -> None:
     (file := tmp_path / "rows.csv").write_text(
         f"{header}\n" + "".join(row.format(["ash", "elm"][n % 2]) + "\n" for n in range(ROWS))
     )
@@ -131,7 +134,7 @@ def test_a_header_above_booleans_or_texts_is_no_row(tmp_path: Path, header: str,
 
 @pytest.mark.parametrize("label", ["+4.25", ".4251", "-4.25"])
 def test_a_label_that_is_a_measurement_does_not_travel_unsealed(tmp_path: Path, label: str) -> None:
-    problems = preflight(tmp_path, table(f"1,2,{label}")(MARKS[0]), JOB | {"privacy": {}})
+    problems = preflight(tmp_path, table(f"1,2,{label}")(CANARIES[0]), JOB | {"privacy": {}})
     assert label in problems[0]
     assert label.encode() not in report_of(JOB | {"privacy": {}}, problems, budgets={})[0]
 
@@ -139,7 +142,7 @@ def test_a_label_that_is_a_measurement_does_not_travel_unsealed(tmp_path: Path, 
 def test_the_log_of_a_learner_lacks_the_cell_that_our_reader_quotes(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    (tmp_path / "rows.csv").write_text(str(table("1,{word},0")(MARKS[0])["rows.csv"]))
+    (tmp_path / "rows.csv").write_text(str(table("1,{word},0")(CANARIES[0])["rows.csv"]))
     learner = {"import": "foglearn:SupervisedLearner", "arguments": {"model": JOB["model"], "data": JOB["data"]}}
     job = job_from({"name": "ward", "method": JOB["method"], "learner": learner, "evaluation": JOB["evaluation"]})
     (problem,) = LearnerBackend(job, {"trainer-0": 0}, 1, {"ward": str(tmp_path)}).preflight()
@@ -199,12 +202,12 @@ CASES: dict[str, tuple[Files, dict[str, Any], str]] = {
         "a class that privacy.dp.classes does not list",
     ),
     "repeated id": (
-        lambda mark: {"rows.csv": f"a,b,id,label\n1,2,{mark.word},0\n3,4,{mark.word},1\n"},
+        lambda canary: {"rows.csv": f"a,b,id,label\n1,2,{canary.word},0\n3,4,{canary.word},1\n"},
         with_data(id="id"),
         "an id appears twice",
     ),
     "cut last line": (
-        lambda mark: {"rows.csv": "label,a,b\n" + f"0,1,{mark.number}\n" * ROWS + "1,1,7"},
+        lambda canary: {"rows.csv": "label,a,b\n" + f"0,1,{canary.number}\n" * ROWS + "1,1,7"},
         {},
         "in column b, the last line has no line end",
     ),
@@ -214,27 +217,27 @@ CASES: dict[str, tuple[Files, dict[str, Any], str]] = {
         "column b is beyond float32",
     ),
     "words without a header": (
-        lambda mark: {"rows.csv": f"{mark.word},ill,y\n" + "anna,well,n\n" * ROWS},
+        lambda canary: {"rows.csv": f"{canary.word},ill,y\n" + "anna,well,n\n" * ROWS},
         {},
         "the header may be a row",
     ),
     "a row made the header": (
-        lambda mark: {"rows.csv": f"a,b,label\n{mark.number},{mark.number}.5,1\n" + "2,3.5,0\n" * ROWS},
+        lambda canary: {"rows.csv": f"a,b,label\n{canary.number},{canary.number}.5,1\n" + "2,3.5,0\n" * ROWS},
         with_data(label="1", format={"skip_rows": 1, "header": True}),
         "the header may be a row",
     ),
     "an id made the label's name": (
-        lambda mark: {"rows.csv": f"p0,{mark.number},1\n" + "".join(f"p{n},2.5,0\n" for n in range(1, ROWS))},
+        lambda canary: {"rows.csv": f"p0,{canary.number},1\n" + "".join(f"p{n},2.5,0\n" for n in range(1, ROWS))},
         with_data(label="p0"),
         "the header may be a row",
     ),
     "a row as the header of named columns": (
-        lambda mark: {"rows.csv": f"{mark.word},ill,y\n" + "anna,well,n\n" * ROWS},
+        lambda canary: {"rows.csv": f"{canary.word},ill,y\n" + "anna,well,n\n" * ROWS},
         with_data(features=["a", "b"]),
         "the table has no column a, b, which data.features names",
     ),
     "a file for each person": (
-        lambda mark: {"anna.csv": "a,b,label\n1,2,0\n", f"{mark.word}.csv": "a,label\n1,0\n"},
+        lambda canary: {"anna.csv": "a,b,label\n1,2,0\n", f"{canary.word}.csv": "a,label\n1,0\n"},
         {},
         "different columns",
     ),
@@ -243,23 +246,23 @@ CASES: dict[str, tuple[Files, dict[str, Any], str]] = {
         {},
         "a line is not JSON",
     ),
-    "not Parquet": (lambda mark: {f"{mark.word}.parquet": mark.word}, {}, "cannot be read as Parquet"),
-    "not a workbook": (lambda mark: {f"{mark.word}.xlsx": mark.word}, {}, "cannot be read as a workbook"),
-    "not npz": (lambda mark: {f"{mark.word}.npz": mark.word}, {}, "cannot be read as npz"),
-    "no known file": (lambda mark: {f"{mark.word}.pdf": "1"}, {}, "holds no idx or npz file"),
+    "not Parquet": (lambda canary: {f"{canary.word}.parquet": canary.word}, {}, "cannot be read as Parquet"),
+    "not a workbook": (lambda canary: {f"{canary.word}.xlsx": canary.word}, {}, "cannot be read as a workbook"),
+    "not npz": (lambda canary: {f"{canary.word}.npz": canary.word}, {}, "cannot be read as npz"),
+    "no known file": (lambda canary: {f"{canary.word}.pdf": "1"}, {}, "holds no idx or npz file"),
     "array beyond float32": (
-        arrays(lambda mark, each: each["x"].put(mark.row, mark.number * 1e60)),
+        arrays(lambda canary, each: each["x"].put(canary.row, canary.number * 1e60)),
         {},
         "a number that is too large",
     ),
     "array of labels": (
-        arrays(lambda mark, each: each["y"].put(mark.row, mark.number)),
+        arrays(lambda canary, each: each["y"].put(canary.row, canary.number)),
         {},
         "has a label that is too large",
     ),
-    "broken images": (lambda mark: {f"ill/{mark.word}.png": "1", "well/anna.png": "2"}, {}, "data set ward: "),
+    "broken images": (lambda canary: {f"ill/{canary.word}.png": "1", "well/anna.png": "2"}, {}, "data set ward: "),
     "a module that quotes": (
-        lambda mark: {"rows.csv": "a,b,label\n" + f"1,{mark.number},0\n" * ROWS},
+        lambda canary: {"rows.csv": "a,b,label\n" + f"1,{canary.number},0\n" * ROWS},
         {
             "model": {"import": f"{__name__}:Quoting", "input_shape": [2], "classes": 2},
             "privacy": {"dp": {"epsilon": 1, "unit": "node"}},
@@ -274,7 +277,7 @@ def test_a_report_names_the_fault_and_does_not_depend_on_the_marked_row(tmp_path
     files, sections, fault = CASES[case]
     spec = JOB | sections
     (sent, kept), (other, other_kept) = (
-        report_of(spec, preflight(tmp_path / mark.word, files(mark), spec)) for mark in MARKS
+        report_of(spec, preflight(tmp_path / canary.word, files(canary), spec)) for canary in CANARIES
     )
     assert sent == other
     assert b"kestrel" not in sent
@@ -292,20 +295,22 @@ NO_VALUE = (
     "broken images",
     "array of labels",
 )
-"""Their mark is the name of a file, or the number of classes, both of which a job without DP may report."""
+"""Their canary is the name of a file, or the number of classes, both of which a job without DP may report."""
 
 
 @pytest.mark.parametrize("case", [name for name in CASES if name not in NO_VALUE])
 def test_an_unsealed_job_without_dp_quotes_no_value(tmp_path: Path, case: str) -> None:
     files, sections, _ = CASES[case]
-    problems = preflight(tmp_path, files(MARKS[0]), JOB | sections)
+    problems = preflight(tmp_path, files(CANARIES[0]), JOB | sections)
     sent = report_of(JOB | {"privacy": {}}, problems, budgets={})[0].replace(bytes(tmp_path), b"")
     assert problems
     assert b"kestrel" not in sent
     assert b"735" not in sent
 
 
-def test_a_reader_that_declares_nothing_tells_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reader_error_without_a_public_message_reveals_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def new_reader(*_: object) -> None:
         raise DataError("row 17 holds kestrel")
 
@@ -326,7 +331,9 @@ def test_a_reader_that_declares_nothing_tells_nothing(tmp_path: Path, monkeypatc
     ],
 )
 @pytest.mark.parametrize(("spec", "budgets"), [(JOB, {}), (JOB | {"privacy": {}}, BUDGETS)], ids=["dp", "budget"])
-def test_any_other_error_is_withheld(error: Exception, spec: dict[str, Any], budgets: dict[str, PrivacyBudget]) -> None:
+def test_errors_without_a_public_text_are_withheld(
+    error: Exception, spec: dict[str, Any], budgets: dict[str, PrivacyBudget]
+) -> None:
     sent, kept = report_of(spec, [problem_of(error), str(error)], budgets)
     assert b"kestrel" not in sent
     assert WITHHELD_TEXT.encode() in sent
@@ -397,7 +404,7 @@ def test_every_public_text_of_the_readers_and_the_preflight_is_made_of_reviewed_
     ],
 )
 def test_ordinary_mistakes_are_reported_as_sentences(tmp_path: Path, sections: dict[str, Any], sentence: str) -> None:
-    assert sentence.encode() in report_of(JOB, preflight(tmp_path, table("1,2,0")(MARKS[0]), JOB | sections))[0]
+    assert sentence.encode() in report_of(JOB, preflight(tmp_path, table("1,2,0")(CANARIES[0]), JOB | sections))[0]
 
 
 LEARNER = """
@@ -451,7 +458,7 @@ def learner_spec(folder: Path, how: str, since: int = 0) -> dict[str, Any]:
         ("exits", "exited with code 3"),
     ],
 )
-def test_what_a_learner_raises_or_prints_stays_on_the_node(tmp_path: Path, how: str, sentence: str) -> None:
+def test_the_errors_and_output_of_a_learner_stay_on_the_node(tmp_path: Path, how: str, sentence: str) -> None:
     spec = learner_spec(tmp_path, how)
     problems = LearnerBackend(
         job_from(spec), {"trainer-0": 0}, 1, {"ward": str(tmp_path / "ward")}, project=tmp_path
@@ -465,21 +472,21 @@ def test_what_a_learner_raises_or_prints_stays_on_the_node(tmp_path: Path, how: 
 def test_an_error_in_a_later_round_reaches_no_message(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from fog_sim.world import Simulation
 
-    heard, tap = list[bytes](), Simulation._trace_message
+    payloads, tap = list[bytes](), Simulation._trace_message
     monkeypatch.setattr(
         Simulation,
         "_trace_message",
-        lambda self, topic, payload: (heard.append(bytes(payload)), tap(self, topic, payload)),
+        lambda self, topic, payload: (payloads.append(bytes(payload)), tap(self, topic, payload)),
     )
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
     with pytest.raises(foglearn.FogError, match=r"train raised ValueError \(quoting.py:20: .*fog-agent check"):
         foglearn.simulate(learner_spec(tmp_path, "raises", since=2), nodes=1)
-    assert any(b"ValueError" in payload for payload in heard)
-    assert not any(b"kestrel" in payload for payload in heard)
+    assert any(b"ValueError" in payload for payload in payloads)
+    assert not any(b"kestrel" in payload for payload in payloads)
 
 
 def test_without_dp_the_simulator_quotes_the_cell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    preflight(tmp_path / "ward", table("1,{word},0")(MARKS[0]), JOB)
+    preflight(tmp_path / "ward", table("1,{word},0")(CANARIES[0]), JOB)
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
     with pytest.raises(ConfigError, match="line 19, column b: 'kestrel' is not a number"):
         foglearn.simulate(JOB | {"privacy": {}}, nodes=1)

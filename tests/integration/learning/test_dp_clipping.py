@@ -229,7 +229,7 @@ def test_a_layer_that_would_take_the_rows_for_channels_never_gets_a_batch(layer)
         )
 
 
-def test_a_module_that_a_row_has_changed_stays_refused():
+def test_a_module_whose_buffer_a_row_has_changed_stays_refused():
     def scale_once(step, x):
         if not step.total.any():
             step.total.copy_(x[0])
@@ -280,7 +280,7 @@ def warming_up(step, x):
 @pytest.mark.parametrize(
     "forward", [lazy_projection, warming_up, lambda step, x: step.layer(running_mean(step.helper, x))]
 )
-def test_a_module_that_relies_on_what_it_stores_is_refused_and_not_trained_wrongly(forward):
+def test_a_module_that_depends_on_earlier_rows_is_refused(forward):
     model, x = Step(forward), torch.randn(ROWS, WIDTH)
     with pytest.raises(ConfigError, match=r"depends on what earlier rows have left in (the model|helper)"):
         next(
@@ -353,7 +353,7 @@ def test_a_parameter_that_the_optimiser_holds_outside_the_model_is_refused():
         learner.poisson_schedule()
 
 
-def test_a_model_in_16_bits_is_clipped_and_summed_in_32():
+def test_a_bfloat16_model_is_clipped_and_summed_in_float32():
     model = nn.Linear(1, 1, bias=False).bfloat16()
     ones = torch.ones(1, 1, dtype=torch.bfloat16)
     (gradient,) = next(

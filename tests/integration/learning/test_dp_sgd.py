@@ -133,12 +133,12 @@ def test_a_torch_learner_with_a_loss_trains_plainly_or_privately(loss):
     assert metrics["loss"] > 0 and torch.allclose(flat(first.values()) - flat(weights.values()), plain, atol=1e-6)
 
 
-def test_what_a_torch_learner_cannot_train_privately():
-    class Own(foglearn.TorchLearner):
+def test_private_training_rejects_a_custom_loop_batch_norm_and_a_sampler():
+    class CustomLoop(foglearn.TorchLearner):
         def train_model(self, loader, round):
             return None
 
-    assert learner(nn.Linear(4, 4)).uses_our_loop and not learner(nn.Linear(4, 4), kind=Own).uses_our_loop
+    assert learner(nn.Linear(4, 4)).uses_our_loop and not learner(nn.Linear(4, 4), kind=CustomLoop).uses_our_loop
     with pytest.raises(ConfigError, match=r"BatchNorm1d.*use GroupNorm"):
         learner(nn.Sequential(nn.BatchNorm1d(4))).poisson_schedule()
     with pytest.raises(ConfigError, match="without a sampler"):
@@ -161,7 +161,7 @@ def node(tmp_path, classes=(), loss="cross_entropy", **data):
     )
 
 
-def test_the_preflight_tells_only_the_number_of_rows_and_holds_none_out(tmp_path):
+def test_the_preflight_reports_only_the_number_of_rows_and_holds_none_out(tmp_path):
     classes, numbers = node(tmp_path, ["walk", "fall", "run"]), node(tmp_path, loss="mse", label="a")
     for backend in (classes, numbers):
         assert backend.preflight() == []
@@ -174,7 +174,7 @@ def test_the_preflight_tells_only_the_number_of_rows_and_holds_none_out(tmp_path
     assert classes.classes.names == ("fall", "run", "walk") and classes.rows.train(0).y[:2].tolist() == [1, 2]
 
 
-def test_the_preflight_refuses_what_it_would_have_to_tell(tmp_path):
+def test_the_preflight_refuses_jobs_that_would_reveal_classes_or_a_vocabulary(tmp_path):
     for backend, reason in (
         (node(tmp_path), "list all of them"),
         (node(tmp_path, ["run", "sit"]), "does not list"),

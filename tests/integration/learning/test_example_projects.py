@@ -107,7 +107,7 @@ class Noise(torch.utils.data.Dataset):
 
 
 @pytest.mark.slow
-def test_persistent_workers_repeat_a_round():
+def test_a_round_is_reproducible_with_persistent_data_loader_workers():
     def draws(number: int) -> float:
         seed_all(number)
         return learner.train(learner.initial_weights(), foglearn.Round(number))[1]["loss"]

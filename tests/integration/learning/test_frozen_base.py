@@ -48,7 +48,9 @@ def spec_of(module: str = "Tuned", model: dict[str, Any] | None = None, **sectio
 
 
 class Run:
-    """A finished job on three simulated nodes. kill_after: the round after whose checkpoint the root's worker is killed."""
+    """A finished job on three simulated nodes. kill_after: the round after whose checkpoint the root's worker is
+    killed.
+    """
 
     def __init__(self, spec: dict[str, Any], kill_after: int = 0) -> None:
         self.world = Simulation(3, PRESETS["lan"], BACKEND)
@@ -96,12 +98,12 @@ def test_the_base_costs_no_bytes_and_is_in_the_result(method: str, coded: dict[s
         pytest.param({"evaluation": {"by": "data_node"}}, marks=pytest.mark.slow),
     ],
 )
-def test_it_learns_the_same_as_with_whole_models_and_averages_running_statistics(sections: dict[str, Any]):
-    lean, whole = Run(spec_of("Normed", **sections)), Run(spec_of("Normed", {"send_frozen": True}, **sections))
+def test_omitting_the_base_learns_the_same_as_full_models_and_averages_statistics(sections: dict[str, Any]):
+    lean, full = Run(spec_of("Normed", **sections)), Run(spec_of("Normed", {"send_frozen": True}, **sections))
     assert lean.changed(lean.result) == TRAINED | {"norm.running_mean", "norm.running_var", "norm.num_batches_tracked"}
-    for name, tensor in whole.result.items():
+    for name, tensor in full.result.items():
         np.testing.assert_allclose(lean.result[name], tensor, rtol=1e-3, atol=1e-4)
-    assert lean.wire < whole.wire / 5
+    assert lean.wire < full.wire / 5
 
 
 @pytest.mark.parametrize(
@@ -113,7 +115,7 @@ def test_it_learns_the_same_as_with_whole_models_and_averages_running_statistics
     ],
 )
 def test_compression_sends_no_untrained_tensor_that_stays_the_same(sections: dict[str, Any]):
-    """Even where whole models travel. The base has 170 kB, so one copy of it would be many times the payload."""
+    """Even where full models travel. The base has 170 kB, so one copy of it would be many times the payload."""
     sections = {**sections, **CODED, "evaluation": {"where": "none"}}
     tuned, head = Run(spec_of("Tuned", {"send_frozen": True}, **sections)), Run(spec_of("Head", **sections))
     last_models = tuned.result.size_bytes * len(
@@ -123,15 +125,15 @@ def test_compression_sends_no_untrained_tensor_that_stays_the_same(sections: dic
 
 
 @pytest.mark.parametrize("last", [3, 4])
-def test_kept_rounds_a_local_run_and_a_killed_server_give_whole_models(last: int):
+def test_kept_rounds_a_local_run_and_a_killed_server_give_full_models(last: int):
     spec = spec_of(train={"rounds": 4}, evaluation={"every": 2, "keep_every": 2})
-    calm, local = Run(spec), run_local(job_from(spec), 3, BACKEND)
+    undisturbed, local = Run(spec), run_local(job_from(spec), 3, BACKEND)
     killed = Run(spec, kill_after=last)
-    assert killed.status["digest"] == calm.status["digest"] and "server restarts" in killed.log
+    assert killed.status["digest"] == undisturbed.status["digest"] and "server restarts" in killed.log
     kept = Arrays.decode(killed.world.coordinator.kept_models[killed.job][2])
-    assert calm.changed(kept) == TRAINED
+    assert undisturbed.changed(kept) == TRAINED
     assert (as_arrays(local.weights).encode(), as_arrays(local.kept[2]).encode()) == (
-        calm.result.encode(),
+        undisturbed.result.encode(),
         kept.encode(),
     )
 
@@ -146,7 +148,7 @@ def test_placement_counts_the_bytes_without_the_base():
     assert planned("Tuned") == planned("Head") != planned("Tuned", send_frozen=True)
 
 
-def test_a_budget_ends_the_job_with_a_whole_model():
+def test_a_budget_ends_the_job_with_a_full_model():
     run = Run(spec_of(train={"rounds": 10_000}, evaluation={"where": "none"}, budgets={"bytes": 100_000}))
     assert run.status["round"] < 10_000 and run.changed(run.result) == TRAINED
 
@@ -166,15 +168,15 @@ def reporting(monkeypatch: pytest.MonkeyPatch, node: str, frozen: Any, since: in
 @pytest.mark.parametrize(
     ("frozen", "words"), [(UNSET, "no frozen base is known on node-1"), ("0123", "frozen bases differ")]
 )
-def test_whole_models_travel_with_an_older_agent_or_another_base(
+def test_full_models_are_sent_if_an_agent_is_older_or_has_another_base(
     monkeypatch: pytest.MonkeyPatch, frozen: Any, words: str
 ):
-    whole = Run(spec_of("Tuned", {"send_frozen": True}))
+    full = Run(spec_of("Tuned", {"send_frozen": True}))
     reporting(monkeypatch, "node-1", frozen)
     mixed = Run(spec_of())
     assert words in mixed.log and (mixed.status["digest"], mixed.parts.payload) == (
-        whole.status["digest"],
-        whole.parts.payload,
+        full.status["digest"],
+        full.parts.payload,
     )
 
 

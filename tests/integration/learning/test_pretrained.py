@@ -87,7 +87,9 @@ def test_the_features_are_those_of_transformers_with_its_own_preprocessing(home,
 
 
 def test_a_backbone_without_a_classifier_class_gives_its_own_features(home, tmp_path):
-    """transformers has DINOv3's image processor only for torchvision. It stretches bilinearly, and normalises with ImageNet's statistics."""
+    """transformers has DINOv3's image processor only for torchvision. It stretches bilinearly, and normalises with
+    ImageNet's statistics.
+    """
     from transformers import AutoModel
 
     folder, image = checkpoint(tmp_path / "dinov3", "dinov3"), Image.open(home / "photos/red/red-1.jpg")
@@ -203,7 +205,7 @@ def test_a_result_without_its_base_says_how_to_get_it(home, tmp_path, monkeypatc
         ("absent", {}, "is not a folder"),
     ],
 )
-def test_a_job_that_cannot_work_is_told_why(home, kind, changes, sentence):
+def test_a_job_that_cannot_work_is_refused_with_the_reason(home, kind, changes, sentence):
     with pytest.raises(FogError, match=sentence):
         foglearn.simulate(job(home / kind), nodes=2, changes=changes)
 
@@ -224,7 +226,7 @@ def configured(folder, **keys):
         (lambda folder: configured(folder, num_hidden_layers=2), "its weights lack"),
     ],
 )
-def test_a_checkpoint_that_cannot_be_used_gets_its_own_sentence(home, tmp_path, spoil, sentence):
+def test_an_unusable_checkpoint_is_refused_with_its_specific_reason(home, tmp_path, spoil, sentence):
     spoil(folder := shutil.copytree(home / "vit", tmp_path / "vit"))
     with pytest.raises(ConfigError, match=sentence):
         with_pretrained_base(job(folder))

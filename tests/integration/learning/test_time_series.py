@@ -44,13 +44,13 @@ def test_no_node_trains_on_a_row_that_any_node_holds_out(log: Path, kind: str):
         3,
     )
     rows = backend.rows
-    train, held = (
+    train, held_out = (
         {value for slot in range(3) for value in part(slot).x.flatten().tolist()}
         for part in (rows.train, rows.held_out)
     )
     test = set(rows.test().x.flatten().tolist())
     for first in (0, 1000):
-        of_pump = [[value for value in part if first <= value < first + 1000] for part in (train, held, test)]
+        of_pump = [[value for value in part if first <= value < first + 1000] for part in (train, held_out, test)]
         assert max(of_pump[0]) < min(of_pump[1]) and max(of_pump[1]) < min(of_pump[2])
 
 
@@ -64,7 +64,7 @@ def served(fleet: ExportFleet, file: Path) -> tuple[Any, Any]:
 
 
 @pytest.mark.slow
-def test_a_classifier_of_windows_answers_the_raw_table_alike_as_a_result_and_exported(
+def test_a_window_classifier_gives_the_same_answers_as_a_result_and_as_an_export(
     log: Path, monkeypatch: pytest.MonkeyPatch
 ):
     fleet, data = ExportFleet(monkeypatch), {"name": "log", "label": "state", "ignore": ["count"], "windows": WINDOWS}
@@ -121,9 +121,9 @@ def test_har_as_signals_reaches_the_accuracy_of_the_ready_made_windows(
     signals: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ):
     monkeypatch.setenv("FOGLEARN_DATA", str(signals))
-    own = fogctl(capsys, "sim", SERIES / "classify.yaml", "--local")
+    from_signals = fogctl(capsys, "sim", SERIES / "classify.yaml", "--local")
     ready = fogctl(capsys, "sim", SERIES / "ready-made.yaml", "--local")
-    assert ready["accuracy"] > 0.88 and abs(own["accuracy"] - ready["accuracy"]) < 0.02
+    assert ready["accuracy"] > 0.88 and abs(from_signals["accuracy"] - ready["accuracy"]) < 0.02
 
 
 @pytest.mark.slow

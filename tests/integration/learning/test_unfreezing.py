@@ -1,4 +1,4 @@
-"""A module that unfreezes layers during training, on each node at another time, learns the same as if whole models were sent."""
+"""A module that unfreezes layers at different times on each node learns the same as if full models were sent."""
 
 from __future__ import annotations
 
@@ -64,7 +64,9 @@ def staggered_backend(job, slots, roster_size):
 
 
 class Run:
-    """A finished job on three nodes. disturb: is called with the simulation once the root has written the checkpoint of round 3."""
+    """A finished job on three nodes. disturb: is called with the simulation once the root has written the checkpoint of
+    round 3.
+    """
 
     def __init__(self, sections, links=PRESETS["lan"], disturb=None, **model):
         world = Simulation(3, links, staggered_backend)
@@ -91,12 +93,12 @@ class Run:
 
 
 @pytest.mark.parametrize("name", tiered_cases(JOBS, 1, 6))
-def test_the_result_is_that_of_whole_models_and_the_rest_of_the_base_stays_on_the_nodes(name):
-    run, whole = Run(JOBS[name]), Run(JOBS[name], send_frozen=True)
-    run.assert_same_model(whole)
+def test_the_result_equals_that_of_full_models_and_frozen_layers_are_not_sent(name):
+    run, full = Run(JOBS[name]), Run(JOBS[name], send_frozen=True)
+    run.assert_same_model(full)
     assert run.changed == CHANGED
     assert (
-        run.bytes < whole.bytes / 4 or "compression" in JOBS[name]
+        run.bytes < full.bytes / 4 or "compression" in JOBS[name]
     )  # compression leaves unchanged tensors out in both jobs
 
 
@@ -117,7 +119,7 @@ def test_gradient_tracking_follows_a_layer_that_all_nodes_unfreeze_in_the_first_
     assert run.changed == CHANGED
 
 
-def test_updates_that_add_up_over_the_air_bring_their_unfrozen_layers():
+def test_over_the_air_aggregation_includes_unfrozen_layers():
     cell = Fleet(cell=CellModel(air=AirModel()))
     run = Run({}, cell)
     run.assert_same_model(Run({}, cell, send_frozen=True))
@@ -146,7 +148,7 @@ def test_a_resumed_job_keeps_its_unfrozen_layers(sections, disturb):
     assert run.changed == CHANGED
 
 
-def test_secure_aggregation_fails_with_a_remedy():
+def test_unfreezing_under_secure_aggregation_fails_with_a_remedy():
     world = Simulation(3, PRESETS["lan"], staggered_backend, sealed=True)
     job = world.submit({**JOB, "model": MODEL | {"arguments": {"after": 1}}, "privacy": {"secure_aggregation": True}})
     status = world.run(job, 300.0)
@@ -155,7 +157,7 @@ def test_secure_aggregation_fails_with_a_remedy():
 
 
 @pytest.mark.slow
-def test_the_result_loads_and_exports(monkeypatch, tmp_path):
+def test_a_result_with_unfrozen_layers_loads_and_exports(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     fleet = exporting.ExportFleet(monkeypatch, allow_models=(MODULES,))
     fleet.train(method=FEDAVG, model=MODEL, train={"rounds": 3})

@@ -43,7 +43,7 @@ def api():
     ],
     ids=str,
 )
-def test_a_stranger_reaches_no_operation_by_any_method(api, headers, expected):
+def test_an_unauthorised_request_reaches_no_operation_by_any_method(api, headers, expected):
     with mock.patch.object(api.world.coordinator, "reply") as asked:
         for name in OPERATIONS.keys() - {"login"}:
             for method in ("GET", "POST", "DELETE", "OPTIONS"):
@@ -102,12 +102,12 @@ def test_a_link_signs_in_once(api):
 
 @pytest.mark.parametrize("files", [{}, {"token_file": Path("t")}, {"tls_cert": Path("c"), "tls_key": Path("k")}])
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "", "gateway"])
-def test_beyond_loopback_it_needs_tls_and_a_token_file(host, files):
+def test_listening_beyond_loopback_needs_tls_and_a_token_file(host, files):
     with pytest.raises(ConfigError, match="beyond loopback"):
         ListenOptions(host, **files)
 
 
-def test_with_tls_it_answers_under_the_names_of_its_certificate(tmp_path):
+def test_with_tls_the_server_answers_only_under_the_names_of_its_certificate(tmp_path):
     files = Identities(tmp_path, "main").issue("web", "broker", ["127.0.0.1", "fleet.invalid"])
     (token := tmp_path / "token").write_text(TOKEN)
     with pytest.raises(ConfigError, match="--tls-key"):
@@ -132,7 +132,7 @@ def test_with_tls_it_answers_under_the_names_of_its_certificate(tmp_path):
             WebServer(None, ABOUT, ListenOptions(port=server.port))
 
 
-def test_a_token_file_is_read_as_editors_save_it_and_never_quoted(tmp_path):
+def test_a_token_file_is_read_in_common_encodings_and_never_quoted(tmp_path):
     for encoding in ("utf-8", "utf-8-sig", "utf-16"):
         (file := tmp_path / "token").write_text(f"{TOKEN}\r\n", encoding)
         assert read_token(file) == TOKEN

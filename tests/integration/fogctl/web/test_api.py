@@ -50,12 +50,12 @@ def validator(part):
         "job.status?job=b": "job status b",
     }.items(),
 )
-def test_a_body_is_what_the_command_prints_with_json(api, path, command, capsys, monkeypatch):
+def test_a_response_body_equals_the_json_output_of_the_command(api, path, command, capsys, monkeypatch):
     monkeypatch.setattr(Session, "client", lambda *_, **__: SimClient(api.world))
     assert api.send("GET", path)[1] == json.loads(run(capsys, *command.split(), "--json")[1])
 
 
-def test_the_flattened_replies_fit_the_document(api):
+def test_the_flattened_replies_match_the_openapi_document(api):
     assert api.send("GET", "openapi.json")[1] == json.loads(json.dumps(openapi_document()))
     for path in ("top", "job.status?job=a", "job.result?job=a"):
         validator(openapi_document()["paths"][API_PREFIX + path.partition("?")[0]]["get"]["responses"]["200"]).validate(
@@ -80,7 +80,7 @@ def test_an_idempotency_key_submits_once_and_the_change_shows_at_once(api):
     assert len(api.send("GET", "job.list")[1]["data"]["jobs"]) == before + 1
 
 
-def test_a_job_files_mistake_has_its_line(api):
+def test_a_mistake_in_a_job_file_is_reported_with_its_line(api):
     for text, words in (("train: {lrr: 1}", "did you mean 'lr'"), ("\tseed: 1", "tabs")):
         found = api.data("jobfile.check", {"text": JOB + text})
         assert (found["line"], found["plan"]) == (4, None) and words in found["problem"]
@@ -102,7 +102,7 @@ def test_a_job_file_cannot_ship_the_servers_folders(api, tmp_path, monkeypatch):
         assert status == 400 and "use `fogctl submit`" in answer["error"]["message"]
 
 
-def test_files_go_up_and_down_and_samples_are_answered(api):
+def test_files_are_uploaded_and_downloaded_and_samples_are_answered(api):
     digest = api.data("file.store", content := bytes(range(256)) * 100)["digest"]
     assert api.send("GET", f"file.download?digest={digest}") == (200, content)
     assert api.data("infer?model=m&name=a%3Db.csv", b"1,2,3,4\n5,6,7,8\n")["rows"] == 2

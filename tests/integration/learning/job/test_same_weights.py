@@ -1,4 +1,4 @@
-"""A key that is said to have no effect has none: the job runs with it, and gives the same weights."""
+"""A key that is reported to have no effect really has none: the job gives the same weights with it."""
 
 from __future__ import annotations
 
@@ -26,11 +26,13 @@ def models(case: IneffectiveKeysCase, *more: str) -> list[bytes]:
     [*TRAINING[:2], *(pytest.param(case, marks=pytest.mark.slow) for case in TRAINING[2:])],
     ids=lambda case: case.title,
 )
-def test_the_weights_are_the_same(case: IneffectiveKeysCase):
+def test_a_key_reported_as_ineffective_does_not_change_the_weights(case: IneffectiveKeysCase):
     assert models(case, *case.ineffective) == models(case) != []
 
 
-def test_the_simulator_knows_that_its_own_fleet_is_a_star(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_the_simulator_warns_of_keys_that_have_no_effect_in_its_star_topology(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     (file := tmp_path / "job.yaml").write_text(
         "name: idle\nmethod: {name: fog, period: 2, local_steps: 1}\nmodel: {name: mlp}\ntrain: {rounds: 1}\n"
     )
@@ -45,7 +47,7 @@ def test_the_simulator_knows_that_its_own_fleet_is_a_star(tmp_path: Path, capsys
 
 
 @pytest.mark.slow
-def test_a_way_that_cannot_plan_moves_nothing_and_is_named():
+def test_a_movement_strategy_that_cannot_plan_moves_nothing_and_gives_a_warning():
     case = IneffectiveKeysCase(
         "network_aware",
         (*MOVING, "data.arrive.intervals=8", "train.rounds=4", "method.movement={error_cost: sqrt, discard: 0.01}"),

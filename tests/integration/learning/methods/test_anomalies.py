@@ -49,7 +49,7 @@ def flagged(model: Any, rows: Any) -> float:
         return float(model.is_anomaly(model(torch.from_numpy(rows))).double().mean())
 
 
-def test_new_normal_rows_raise_the_chosen_share_of_alarms_and_broken_ones_all(trained: foglearn.Run):
+def test_normal_rows_give_the_chosen_false_alarm_rate_and_broken_rows_are_flagged(trained: foglearn.Run):
     model = trained.result().load()
     assert model.threshold == trained.metrics["threshold"] and model.features == ("current", "flow", "x", "y")
     assert 0.05 < flagged(model, pump_readings(2000, seed=1)) < 0.13
@@ -107,7 +107,9 @@ def test_a_result_without_a_threshold_gives_no_answers(tmp_path: Path):
 
 
 @pytest.mark.parametrize("precision", ["float16", "int8"])
-def test_smaller_weights_would_move_the_scores_and_are_refused(trained: foglearn.Run, tmp_path: Path, precision: str):
+def test_float16_and_int8_exports_of_an_anomaly_model_are_refused(
+    trained: foglearn.Run, tmp_path: Path, precision: str
+):
     content, files = trained.result().save(tmp_path).read_bytes(), FolderFileStore(tmp_path / "files")
     backend: Any = SimpleNamespace(
         card=read_card("", content)[0], precision=precision, job=None, source=files.put(content)
@@ -116,7 +118,7 @@ def test_smaller_weights_would_move_the_scores_and_are_refused(trained: foglearn
         convert_model(backend, "", {"files": files}, {})
 
 
-def test_labels_that_the_files_have_are_not_read(tmp_path: Path):
+def test_an_unlabelled_job_ignores_the_labels_in_its_files(tmp_path: Path):
     (tmp_path / "t.csv").write_text("a,b,Label\n" + "".join(f"{row},{-row},\n" for row in range(10)))
     np.savez(tmp_path / "bare.npz", x=np.ones((10, 2, 3)))
     np.savez(tmp_path / "parts.npz", x_train=np.ones((8, 2)), y_train=np.full(8, np.nan), x_test=np.ones((2, 2)))
@@ -126,7 +128,7 @@ def test_labels_that_the_files_have_are_not_read(tmp_path: Path):
     assert sets["t"].features == ("a", "b") and "column Label is left out" in " ".join(sets["t"].notes)
 
 
-def test_a_word_that_does_not_go_with_the_numbers_is_an_anomaly(
+def test_a_category_that_contradicts_the_numeric_columns_is_an_anomaly(
     data: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
     rows = pump_readings(400, seed=0)
@@ -150,7 +152,7 @@ def test_a_word_that_does_not_go_with_the_numbers_is_an_anomaly(
     assert scores == pytest.approx([each["score"] for each in found["answers"]], rel=1e-3)
 
 
-def test_a_window_with_an_unusual_course_is_an_anomaly(data: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_a_window_with_an_unusual_pattern_is_an_anomaly(data: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     def write(file: Path, values: Any) -> None:
         file.parent.mkdir(exist_ok=True)
         file.write_text("t,level,class\n" + "".join(f"{at},{value:.3f},fine\n" for at, value in enumerate(values)))
@@ -195,7 +197,7 @@ def test_the_example_finds_unknown_activities_at_least_as_well_as_an_isolation_f
     ],
     ids=["central", "data-node", "local", "compressed", "asynchronous", "fog", "gossip", "centralized"],
 )
-def test_each_way_to_train_one_model_gives_its_threshold(data: Path, changes: dict[str, Any]):
+def test_every_method_that_trains_one_model_gives_a_usable_threshold(data: Path, changes: dict[str, Any]):
     model = foglearn.simulate(JOB, 2, changes=changes, links="lan").result().load()
     assert 0.03 < flagged(model, pump_readings(2000, seed=1)) < 0.17
     assert flagged(model, pump_readings(200, seed=2, broken=True)) > 0.9

@@ -51,7 +51,7 @@ class Towards(foglearn.Learner):
 
 
 @pytest.mark.parametrize("compression", [None, {"up": {"topk": 1.0}, "down": "none"}])
-def test_it_gets_damped_updates_and_a_stale_node_has_the_config_and_extras_of_its_model(
+def test_a_strategy_gets_damped_updates_and_a_stale_node_gets_the_config_of_its_model(
     tmp_path: Path, compression: dict[str, Any] | None
 ):
     (project := tmp_path / "project").mkdir()

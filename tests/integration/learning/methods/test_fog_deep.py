@@ -35,8 +35,10 @@ def simulated(**method: Any) -> tuple[float, dict[str, int], bytes]:
 
 
 @pytest.mark.slow
-def test_with_torch_a_large_block_that_is_averaged_every_fourth_round_saves_its_bytes():
-    """fc1 has 4160 of 4810 parameters: per 4 rounds 1 + 3·650/4810 models instead of 4, which is 35 %, and some for the protocol."""
+def test_averaging_a_large_block_every_fourth_round_saves_the_expected_bytes():
+    """fc1 has 4160 of 4810 parameters: per 4 rounds 1 + 3·650/4810 models instead of 4, which is 35 %, and some for the
+    protocol.
+    """
     ordinary, bytes_, model = simulated()
     same, _, model_of_one = simulated(deep=["fc1"], deep_every=1)
     assert (same, model_of_one) == (ordinary, model)

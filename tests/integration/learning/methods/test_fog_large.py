@@ -25,7 +25,7 @@ seed: 1
 
 
 @pytest.mark.slow
-def test_500_nodes_in_4_layers_take_minutes(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_simulating_500_nodes_in_4_layers_takes_under_five_minutes(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     (tmp_path / "fleet.yaml").write_text(SHAPE)
     (tmp_path / "job.yaml").write_text(JOB)
     began = time.process_time()

@@ -45,8 +45,8 @@ def _backend(spies: list[Spied]) -> OpenBackend:
     return backend
 
 
-def played(method: dict[str, Any], **sections: Any) -> tuple[list[dict[str, float]], Any]:
-    """(the numbers of each round, the result)"""
+def run_job(method: dict[str, Any], **sections: Any) -> tuple[list[dict[str, float]], Any]:
+    """Return the metrics of each round, and the final weights."""
     spies: list[Spied] = []
     job = {
         "name": "like",
@@ -66,19 +66,21 @@ def played(method: dict[str, Any], **sections: Any) -> tuple[list[dict[str, floa
 @pytest.mark.parametrize("optimizer", tiered_cases(["adam", "momentum", "yogi"], 0, 1))
 def test_a_tree_with_a_server_optimiser_equals_the_star(optimizer: str):
     keys = {"server_optimizer": optimizer, "server_lr": 0.1}
-    expected, found = played({"name": "fedavg", **keys})[1], played({"name": "fog", "mode": "vertical", **keys})[1]
+    expected, found = run_job({"name": "fedavg", **keys})[1], run_job({"name": "fog", "mode": "vertical", **keys})[1]
     assert found.dtype == np.float64 and np.abs(found - expected).max() < 1e-12
-    assert np.abs(found - played({"name": "fog", "mode": "vertical"})[1]).max() > 1e-3
+    assert np.abs(found - run_job({"name": "fog", "mode": "vertical"})[1]).max() > 1e-3
 
 
 @pytest.mark.slow
-def test_deep_blocks_take_their_step_in_the_rounds_that_average_them():
-    """Without momentum the step is lr times the change, and the deep blocks, first by name, are averaged only in the last round."""
+def test_deep_blocks_get_the_server_step_only_in_the_rounds_that_average_them():
+    """Without momentum the step is lr times the change, and the deep blocks, first by name, are averaged only in the
+    last round.
+    """
     deep = {"name": "fog", "mode": "vertical", "deep": ["fc1"], "deep_every": 3}
     keys = {"server_optimizer": "momentum", "beta1": 0.0}
-    plain, same = played(deep)[1], played({**deep, **keys})[1]
+    plain, same = run_job(deep)[1], run_job({**deep, **keys})[1]
     assert np.abs(plain - same).max() < 1e-9
-    first, slow = (played({**deep, **keys, "server_lr": lr})[1] for lr in (1e-12, 1e-4))
+    first, slow = (run_job({**deep, **keys, "server_lr": lr})[1] for lr in (1e-12, 1e-4))
     assert 0 < np.abs(slow - first)[: 8 * 65].max() < 1e-3 * np.abs(plain - first).max()
 
 
@@ -95,7 +97,7 @@ def test_deep_blocks_take_their_step_in_the_rounds_that_average_them():
     ),
 )
 def test_a_tree_reports_the_federated_evaluation_of_the_star(method: dict[str, Any], sections: dict[str, Any]):
-    expected, found = played({"name": "fedavg"}, **sections)[0], played({"name": "fog", **method}, **sections)[0]
+    expected, found = run_job({"name": "fedavg"}, **sections)[0], run_job({"name": "fog", **method}, **sections)[0]
     assert len(found) == 3 and all("accuracy" in numbers for numbers in expected)
     for one, other in zip(expected, found, strict=True):
         assert {name: other.get(name) for name in one} == pytest.approx(one, abs=1e-6)

@@ -26,24 +26,24 @@ TRAINERS, ROUNDS = 6, 3
 
 
 class Spied(TorchBackend):
-    """Keeps what went into averages and ratings."""
+    """Records the inputs of consensus steps and evaluations."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self.rated: list[Weights] = []
+        self.evaluated: list[Weights] = []
         self.given: list[dict[str, tuple[Weights, float]]] = [{} for _ in range(ROUNDS)]
         """Round -> task -> the input of its consensus, with its number of examples."""
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op == "evaluate":
-            self.rated.append(inputs["weights"])
+            self.evaluated.append(inputs["weights"])
         if op == "pair":
             next(each for each in self.given if task not in each)[task] = (inputs["weights"], float(params["n"]))
         return super().run(op, task, inputs, params)
 
 
 class SpiedExact(Spied, ExactBackend):
-    """As the simulator measures."""
+    """Also measures the exact consensus error, as the simulator does."""
 
 
 def spec(method: dict[str, Any]) -> dict[str, Any]:
@@ -57,10 +57,10 @@ def spec(method: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def played(
+def run_job(
     method: dict[str, Any], tasks: list[FixedTask] | None = None, kind: type[Spied] = SpiedExact, **sections: Any
 ) -> tuple[Spied, list[float]]:
-    """(what the ops saw, the consensus error that each round reports)"""
+    """Return the recording backend, and the consensus error that each round reports."""
     spies: list[Spied] = []
 
     def backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Spied, OpCosts]:
@@ -81,12 +81,12 @@ def trainers(*parents: str, site: str = "") -> list[FixedTask]:
 
 
 ROOT = FixedTask("server", "server", tier="cloud", site="cloud")
-TWO = [
+TWO_LAYERS = [
     ROOT,
     *(FixedTask(name, "aggregator", parent="server", tier="edge", site=f"site-{name}") for name in ("a", "b")),
     *trainers("a", "a", "b", "b", "b", "b"),
 ]
-THREE = [
+THREE_LAYERS = [
     ROOT,
     FixedTask("g", "aggregator", parent="server", tier="fog", site="hub"),
     FixedTask("h", "aggregator", parent="server", tier="fog", site="hub"),
@@ -102,58 +102,60 @@ def flat(weights: Weights) -> np.ndarray[Any, Any]:
     return np.concatenate([weights[name].double().reshape(-1).numpy() for name in sorted(weights)])
 
 
-@pytest.mark.parametrize("tasks", [TWO, THREE], ids=["two layers", "three layers"])
+@pytest.mark.parametrize("tasks", [TWO_LAYERS, THREE_LAYERS], ids=["two layers", "three layers"])
 def test_the_weights_of_a_vertical_tree_are_those_of_federated_averaging(tasks: list[FixedTask]):
-    star_, _ = played({"name": "fedavg"})
-    tree, _ = played({"name": "fog", "mode": "vertical"}, tasks)
-    assert len(star_.rated) == len(tree.rated) == ROUNDS
-    for one, other in zip(star_.rated, tree.rated, strict=True):
+    star_, _ = run_job({"name": "fedavg"})
+    tree, _ = run_job({"name": "fog", "mode": "vertical"}, tasks)
+    assert len(star_.evaluated) == len(tree.evaluated) == ROUNDS
+    for one, other in zip(star_.evaluated, tree.evaluated, strict=True):
         assert np.abs(flat(one) - flat(other)).max() < 1e-6
-    assert np.abs(flat(star_.rated[0]) - flat(star_.rated[-1])).max() > 1e-3  # it did learn in between
+    assert np.abs(flat(star_.evaluated[0]) - flat(star_.evaluated[-1])).max() > 1e-3  # it did learn in between
 
 
 @pytest.mark.parametrize(
     ("method", "tasks"),
-    [({"name": "fedavg"}, None), ({"name": "fog", "mode": "vertical"}, THREE), ({"name": "fog", "mode": "d2d"}, TWO)],
+    [
+        ({"name": "fedavg"}, None),
+        ({"name": "fog", "mode": "vertical"}, THREE_LAYERS),
+        ({"name": "fog", "mode": "d2d"}, TWO_LAYERS),
+    ],
     ids=["fedavg", "vertical", "d2d"],
 )
 def test_client_sampling_equals_a_plain_loop(method: dict[str, Any], tasks: list[FixedTask] | None):
     """The loop has its own draw, model, optimiser and mean; it takes only first weights and batches from the job."""
-    spy, _ = played(method, tasks, participation={"fraction": 0.5})
+    spy, _ = run_job(method, tasks, participation={"fraction": 0.5})
     model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 32), torch.nn.ReLU(), torch.nn.Linear(32, 10))
     first, vector = spy.models.initial_weights(), torch.nn.utils.parameters_to_vector
     weights = vector(first.values())
     for number in range(1, ROUNDS + 1):
-        lots = sorted(
+        draws = sorted(
             (blake2b(f"participation/3/{number}/{slot}".encode(), digest_size=8).digest(), slot)
             for slot in range(TRAINERS)
         )
         updates = []
-        for _, slot in lots[:3]:
+        for _, slot in draws[:3]:
             torch.nn.utils.vector_to_parameters(weights.clone(), model.parameters())
             x, y = spy.batches.batch_at(slot, number - 1)
             gradients = torch.autograd.grad(torch.nn.functional.cross_entropy(model(x), y), list(model.parameters()))
             updates.append((len(spy.rows.train(slot)), weights - 0.2 * vector(gradients)))
         weights = sum(rows * update for rows, update in updates) / sum(rows for rows, _ in updates)
-        assert (weights - vector(spy.rated[number - 1][name] for name in first)).abs().max() < 1e-6
+        assert (weights - vector(spy.evaluated[number - 1][name] for name in first)).abs().max() < 1e-6
 
 
-def test_a_chosen_node_that_missed_the_last_whole_round_gets_the_deep_blocks():
-    spy, _ = played(
-        {"name": "fog", "deep": ["fc1"], "deep_every": 3}, THREE, participation={"count": 1}, train={"rounds": 7}
+def test_a_sampled_node_that_missed_the_last_full_round_gets_the_deep_blocks():
+    spy, _ = run_job(
+        {"name": "fog", "deep": ["fc1"], "deep_every": 3}, THREE_LAYERS, participation={"count": 1}, train={"rounds": 7}
     )
-    assert len(spy.rated) == 7
+    assert len(spy.evaluated) == 7
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("turns", tiered_cases([1, 3], 1))
 @pytest.mark.parametrize("kind", [SpiedExact, Spied], ids=["simulated", "live"])
-def test_the_reported_error_is_the_true_one_and_with_the_ops_of_a_live_worker_a_bound_within_twice_it(
-    kind: type[Spied], turns: int
-):
+def test_the_consensus_error_is_exact_in_simulation_and_within_a_factor_of_two_live(kind: type[Spied], turns: int):
     """The true one from the members' inputs alone: y = W^turns (n w), m = W^turns n."""
     method = {"name": "fog", "mode": "d2d", "consensus": {"graph": "ring", "turns": turns}}
-    spy, reported = played(method, [ROOT, *trainers(*["server"] * TRAINERS, site="here")], kind)
+    spy, reported = run_job(method, [ROOT, *trainers(*["server"] * TRAINERS, site="here")], kind)
     power = np.array(mixing_matrix(metropolis_weights(ring_graph(TRAINERS)), turns))
     assert len(reported) == ROUNDS
     for given, error in zip(spy.given, reported, strict=True):
@@ -168,11 +170,11 @@ def test_the_reported_error_is_the_true_one_and_with_the_ops_of_a_live_worker_a_
             assert true <= error <= 2 * true
 
 
-def test_a_gain_scales_the_way_of_a_training_and_not_its_norm():
+def test_a_gain_scales_the_weight_change_but_not_its_reported_norm():
     backend = TorchBackend(job_from(spec({"name": "fedavg"})), {}, 2, device="cpu", threads=1)
     start = backend.run("init", "", {}, {})[0]["weights"]
     plain, _ = backend.run("train", "", {"weights": start}, {"slot": 0, "steps": 2})
     scaled, measured = backend.run("train", "", {"weights": start}, {"slot": 0, "steps": 2, "gain": 2.5})
-    way = flat(plain["weights"]) - flat(start)
-    assert np.abs(flat(scaled["weights"]) - flat(start) - 2.5 * way).max() < 1e-6
-    assert measured["norm"] == pytest.approx(np.linalg.norm(way), rel=1e-5)
+    change = flat(plain["weights"]) - flat(start)
+    assert np.abs(flat(scaled["weights"]) - flat(start) - 2.5 * change).max() < 1e-6
+    assert measured["norm"] == pytest.approx(np.linalg.norm(change), rel=1e-5)

@@ -11,7 +11,7 @@ from fog_sim.world import Simulation
 
 
 @pytest.mark.slow
-def test_with_torch_tracking_doubles_what_an_exchange_carries():
+def test_gradient_tracking_doubles_the_bytes_of_an_exchange():
     def simulated(tracking: bool) -> tuple[float, dict[str, int]]:
         world = Simulation(
             nodes_of_groups([Group("thing", 1, 4)]),

@@ -13,9 +13,7 @@ from support.few import tiered_cases
 
 @pytest.mark.parametrize("kind", ["kill_worker", "drain"])
 @pytest.mark.parametrize("at", tiered_cases([3.2, 4.8], 1, 1))
-def test_blocks_that_stay_on_the_nodes_take_every_round_once_whatever_happens_to_the_server(
-    kind: str, at: float
-) -> None:
+def test_local_blocks_train_each_round_once_even_if_the_server_is_killed_or_moved(kind: str, at: float) -> None:
     def result(*faults: Fault) -> bytes:
         world = Simulation(3, chaos.SLOW, torch_backend, seed=1)
         spec = {

@@ -1,4 +1,4 @@
-"""The metric of a job's loss is the job's headline, whatever the loss is."""
+"""The metric that belongs to a job's loss is the job's primary metric, whatever the loss is."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def sureness(outputs: Tensor, targets: Tensor) -> dict[str, float]:
     ],
     ids=["fedavg", "federated", "fog", "gossip", "fcddt", "centralized"],
 )
-def test_a_job_with_another_metric_runs_and_shows_it(
+def test_a_job_reports_the_metric_that_its_loss_defines(
     monkeypatch: pytest.MonkeyPatch, method: dict[str, Any], changes: dict[str, Any]
 ) -> None:
     monkeypatch.setitem(LOSSES, "cross_entropy", replace(LOSSES["cross_entropy"], compute_metrics=sureness))
@@ -50,12 +50,12 @@ def test_a_job_with_another_metric_runs_and_shows_it(
     }
     status = world.run(world.submit(spec), 600.0)
     assert status["state"] == "finished", status["line"]
-    assert [figure["name"] for figure in status["headline"]] == ["sureness", "loss"]
+    assert [metric["name"] for metric in status["headline"]] == ["sureness", "loss"]
     assert all(0.1 < record["sureness"] < 1 and {"loss", "rated_loss"} <= record.keys() for record in status["history"])
     assert status["metrics"]["sureness"] == status["history"][-1]["sureness"] and "accuracy" not in status["metrics"]
 
 
-def test_the_headline_of_any_job_names_the_metrics_of_all_losses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_given_loss_the_primary_metrics_include_those_of_all_losses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(METRICS_BY_LOSS, "sure", (SURENESS,))
     assert METHODS["fedavg"].judged_by("sure") == (SURENESS, LOSS)
     assert METHODS["fedavg"].judged_by() == (

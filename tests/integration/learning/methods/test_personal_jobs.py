@@ -1,4 +1,6 @@
-"""Jobs with a model for each node, or with `adaptation`: what is refused, other sections, faults, hostile nodes, and what the user sees."""
+"""Jobs with a model for each node, or with `adaptation`: what is refused, other sections, faults, hostile nodes, and
+what the user sees.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +91,7 @@ def test_a_head_that_the_model_cannot_have_is_found_before_the_start(
     assert text in "".join(TorchBackend(job, {"trainer-0": 0}, 2).preflight())
 
 
-def test_a_job_without_the_section_has_the_spec_and_the_saves_of_before() -> None:
+def test_a_job_without_adaptation_has_no_new_fields_in_its_spec_or_checkpoints() -> None:
     job = job_from(spec("fedavg", adaptation=None))
     method, plan = resolve_method(job)
     states = b"".join(msgspec.json.encode(method.build(job, plan, peer)) for peer in (SERVER, ADA))
@@ -98,7 +100,7 @@ def test_a_job_without_the_section_has_the_spec_and_the_saves_of_before() -> Non
     )
 
 
-def played(job: dict[str, Any], *faults: Fault, fleet: Fleet = chaos.SLOW) -> tuple[JobStatus, bytes]:
+def run_job(job: dict[str, Any], *faults: Fault, fleet: Fleet = chaos.SLOW) -> tuple[JobStatus, bytes]:
     world = Simulation(4, fleet, torch_backend, seed=1)
     name = world.submit(job)
     world.inject(Schedule(list(faults)))
@@ -116,15 +118,15 @@ SECTIONS: list[dict[str, Any]] = [
     {"compression": {"up": {"tcs": 0.3}, "down": "union"}, "participation": {"count": 2, "by": "fair"}},
     {"compression": {"up": "sign", "step": 0.02}},
 ]
-MIXED = [(METHODS[(at + turn) % 4], sections) for turn in range(4) for at, sections in enumerate(SECTIONS)]
+MIXED = [(METHODS[(at + offset) % 4], sections) for offset in range(4) for at, sections in enumerate(SECTIONS)]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("method", "sections"), tiered_cases(MIXED, 1, 2), ids=str)
-def test_the_other_sections_of_a_star_work_and_the_held_out_node_learns_from_adapting(
+def test_the_held_out_node_gains_from_adapting_under_each_option_of_the_star(
     method: str, sections: dict[str, Any]
 ) -> None:
-    status, _ = played(spec(method, **sections))
+    status, _ = run_job(spec(method, **sections))
     newcomer = status.slots[0]
     assert (
         newcomer.held_out
@@ -138,7 +140,7 @@ def test_the_other_sections_of_a_star_work_and_the_held_out_node_learns_from_ada
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("sections", [{"participation": {"count": 2}}, SECTIONS[0]], ids=str)
-def test_asynchronous_rounds_outlive_the_servers_node_and_the_result_has_the_evaluated_models(
+def test_asynchronous_rounds_survive_a_server_loss_and_return_the_evaluated_models(
     method: str, sections: dict[str, Any], tmp_path: Path
 ) -> None:
     job = spec(method, rounds=ANY_TWO, train={"rounds": 12}, **sections)
@@ -157,11 +159,13 @@ def test_asynchronous_rounds_outlive_the_servers_node_and_the_result_has_the_eva
     )
     rows = TorchBackend(job_from(job), {}, 4).rows
     for slot in status.slots[1:]:
-        model, held = (
+        model, held_out_rows = (
             fog_learning.load(tmp_path / "personal.safetensors", slot.node * (method != "fedavg")),
             rows.held_out(slot.slot),
         )
-        assert slot.rating == pytest.approx(float((model(held.x).argmax(1) == held.y).double().mean()))
+        assert slot.rating == pytest.approx(
+            float((model(held_out_rows.x).argmax(1) == held_out_rows.y).double().mean())
+        )
 
 
 @pytest.mark.parametrize(
@@ -172,8 +176,8 @@ def test_asynchronous_rounds_outlive_the_servers_node_and_the_result_has_the_eva
         0,
     ),
 )
-def test_they_run_on_a_cell_that_grants_each_round(method: str, fleet: str) -> None:
-    status, _ = played(spec(method, model={"name": "mlp", "hidden": [6]}), fleet=getattr(chaos, fleet))
+def test_personalised_methods_run_on_a_cell_that_grants_uplinks_each_round(method: str, fleet: str) -> None:
+    status, _ = run_job(spec(method, model={"name": "mlp", "hidden": [6]}), fleet=getattr(chaos, fleet))
     assert all(len(slot.adapted) == 2 for slot in status.slots) and any(record.updates for record in status.history)
     assert status.slots[0].rounds is not None and status.slots[0].rounds.counted == 0
 
@@ -187,16 +191,19 @@ FAULTS = [
 
 
 @pytest.mark.parametrize(("method", "sections", "fault"), tiered_cases(FAULTS, 1, 1), ids=str)
-def test_a_crash_changes_neither_the_result_nor_a_nodes_ratings(
+def test_a_crash_changes_neither_the_result_nor_a_nodes_evaluations(
     method: str, sections: dict[str, Any], fault: Fault
 ) -> None:
-    (calm, weights), (hit, after) = played(spec(method, **sections)), played(spec(method, **sections), fault)
-    assert [record.updates for record in hit.history] == [3] * 6 and fault.at < calm.wall_s
-    assert after == weights and hit.slots == calm.slots
+    (undisturbed, weights), (disturbed, after) = (
+        run_job(spec(method, **sections)),
+        run_job(spec(method, **sections), fault),
+    )
+    assert [record.updates for record in disturbed.history] == [3] * 6 and fault.at < undisturbed.wall_s
+    assert after == weights and disturbed.slots == undisturbed.slots
 
 
-def test_a_regression_adapts_by_its_rmse() -> None:
-    status, _ = played(
+def test_adaptation_of_a_regression_model_is_measured_by_rmse() -> None:
+    status, _ = run_job(
         spec(
             "per_fedavg",
             loss="mse",
@@ -211,8 +218,8 @@ def test_a_regression_adapts_by_its_rmse() -> None:
     )
 
 
-def test_the_user_sees_each_nodes_ratings_and_their_means() -> None:
-    status, _ = played(spec("fedavg", train={"rounds": 1}))
+def test_the_status_shows_each_nodes_evaluations_and_their_means() -> None:
+    status, _ = run_job(spec("fedavg", train={"rounds": 1}))
     before, after = (f"{each.rating:.4f}" for each in status.slots[0].adapted)
     mean = sum(slot.adapted[1].rating for slot in status.slots[1:]) / 3
     title, trained, held_out = adaptation_rows(status)
@@ -274,13 +281,13 @@ def test_a_held_out_node_cannot_enter_a_round_nor_keep_it_open() -> None:
     assert waiting is not None and waiting.who == ("bob",)
 
 
-def test_a_server_with_held_out_nodes_alone_says_what_it_waits_for() -> None:
+def test_a_server_with_only_held_out_nodes_reports_that_it_waits_for_trainers() -> None:
     waiting = server(ADA).waiting(1.0)
     assert waiting is not None and waiting.what == "trainers that are not held out"
 
 
 @pytest.mark.parametrize("comes", ["early", "late", "never"])
-def test_the_last_call_takes_only_credible_ratings_of_a_nodes_own_slot(comes: str) -> None:
+def test_the_final_evaluation_accepts_only_plausible_metrics_for_the_senders_slot(comes: str) -> None:
     machine = server(ADA, BOB, CYD)
     if comes != "early":
         machine.step(Left(ADA), 0.5)

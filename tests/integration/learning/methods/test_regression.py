@@ -1,4 +1,4 @@
-"""A job that learns numbers: every method trains it, and its rating is that of scikit-learn on the rows as they are stored."""
+"""Regression jobs: every method trains them, and their metrics equal scikit-learn's on the raw rows."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ EXAMPLE = Path(__file__).parents[4] / "examples" / "regression.yaml"
     ],
     ids=["fedavg", "federated", "fog", "gossip", "fcddt", "u-shaped", "centralized"],
 )
-def test_every_method_learns_numbers(changes: dict[str, Any]):
+def test_every_method_trains_a_regression_model(changes: dict[str, Any]):
     world = Simulation(2, PRESETS["lan"], torch_backend, seed=1)
     job = load_job(EXAMPLE, fit=True)
     spec = job_spec(replace(job, train=replace(job.train, rounds=6, lr=0.05)))
@@ -66,9 +66,9 @@ def test_the_result_answers_in_the_unit_of_the_target(tmp_path: Path):
     )
     rows = load_dataset("diabetes", {}, {}, LoadOptions(regression=True))
     with torch.no_grad():
-        said = fog_learning.load(tmp_path / "r.safetensors")(torch.from_numpy(rows.test_x)).numpy()[:, 0]
-    assert status["metrics"]["rmse"] == pytest.approx(root_mean_squared_error(rows.test_y, said), rel=1e-5)
-    assert status["metrics"]["r2"] == pytest.approx(r2_score(rows.test_y, said), rel=1e-5)
+        predicted = fog_learning.load(tmp_path / "r.safetensors")(torch.from_numpy(rows.test_x)).numpy()[:, 0]
+    assert status["metrics"]["rmse"] == pytest.approx(root_mean_squared_error(rows.test_y, predicted), rel=1e-5)
+    assert status["metrics"]["r2"] == pytest.approx(r2_score(rows.test_y, predicted), rel=1e-5)
 
 
 def backend_for(job: JobFile, slots: int = 3, **more: Any) -> TorchBackend:
@@ -78,7 +78,7 @@ def backend_for(job: JobFile, slots: int = 3, **more: Any) -> TorchBackend:
 
 
 def answers(backend: TorchBackend, weights: Any, *parts: Any) -> tuple[Any, Any]:
-    """(what the model says of these rows, their targets) in the unit of the files."""
+    """Return the model's predictions for these rows and their targets, both in the unit of the files."""
     module = backend.models.module().eval()
     backend.models.load(module, weights)
     found = []
@@ -89,7 +89,7 @@ def answers(backend: TorchBackend, weights: Any, *parts: Any) -> tuple[Any, Any]
     return np.concatenate(found), np.concatenate([rows.y.numpy() for rows in parts])
 
 
-def test_the_rating_is_that_of_scikit_learn_over_one_node_and_over_several():
+def test_the_metrics_equal_those_of_scikit_learn_on_one_node_and_on_several():
     job = replace(load_job(EXAMPLE), evaluation=Evaluation(where="federated"))
     backend = backend_for(
         replace(job, data=replace(job.data, partition=replace(job.data.partition, kind="shards")))
@@ -102,9 +102,9 @@ def test_the_rating_is_that_of_scikit_learn_over_one_node_and_over_several():
         (evaluation_metrics(pool_partial_results(parts)), [backend.rows.held_out(slot) for slot in range(3)]),
         (evaluation_metrics(backend.run("evaluate", "s", {"weights": weights}, {})[1]), [backend.rows.test()]),
     ):
-        said, true = answers(backend, weights, *rows)
-        assert numbers["rmse"] == pytest.approx(root_mean_squared_error(true, said), rel=1e-9)
-        assert numbers["r2"] == pytest.approx(r2_score(true, said), rel=1e-9)
+        predicted, true = answers(backend, weights, *rows)
+        assert numbers["rmse"] == pytest.approx(root_mean_squared_error(true, predicted), rel=1e-9)
+        assert numbers["r2"] == pytest.approx(r2_score(true, predicted), rel=1e-9)
 
 
 def with_two_targets(folder: Path, dtype: str, **changes: Any) -> TorchBackend:
@@ -126,7 +126,7 @@ def with_two_targets(folder: Path, dtype: str, **changes: Any) -> TorchBackend:
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
-def test_several_targets_are_learned_in_units_of_their_own(tmp_path: Path, dtype: str):
+def test_several_targets_with_different_units_are_learned(tmp_path: Path, dtype: str):
     backend = with_two_targets(tmp_path, dtype)
     assert backend.preflight() == []
     assert backend.batches.batch_at(0, 0)[1].dtype == getattr(torch, dtype)
@@ -150,13 +150,13 @@ def test_a_model_needs_as_many_outputs_as_there_are_targets(tmp_path: Path):
         ({"loss": "cross_entropy", "model": {"name": "mlp", "classes": 1}}, "model.classes: expected at least 2"),
     ],
 )
-def test_classes_and_numbers_are_told_apart(tmp_path: Path, changes: dict[str, Any], message: str):
+def test_a_classification_loss_on_numeric_targets_is_refused(tmp_path: Path, changes: dict[str, Any], message: str):
     (tmp_path / "job.json").write_text(msgspec.json.encode({**job_spec(load_job(EXAMPLE)), **changes}).decode())
     with pytest.raises(ConfigError, match=message):
         load_job(tmp_path / "job.json", fit=True)
 
 
-def test_numbers_are_not_divided_by_class():
+def test_a_dirichlet_partition_of_numeric_targets_is_refused():
     job = load_job(EXAMPLE)
     (problem,) = backend_for(
         replace(job, data=replace(job.data, partition=replace(job.data.partition, kind="dirichlet")))

@@ -1,4 +1,4 @@
-"""distill: rounds against the rule written out, hostile outputs, and jobs that are refused."""
+"""distill: rounds against a reference implementation, hostile outputs, and jobs that are refused."""
 
 from __future__ import annotations
 
@@ -63,19 +63,19 @@ class Watched(ExactBackend):
         return outputs, measured
 
 
-def played(job: dict[str, Any], liar: int = -1, lie: float = 0.0) -> tuple[Watched, FixedFleet, Any]:
+def run_job(job: dict[str, Any], liar: int = -1, lie: float = 0.0) -> tuple[Watched, FixedFleet, Any]:
     tasks, file = star_tasks(job, NODES), job_from(job)
     backend = Watched(file, {task.name: task.slot for task in tasks if task.slot >= 0}, NODES, evaluates=True)
     backend.liar, backend.lie = liar, lie
-    stage = FixedFleet(job, tasks, backend=lambda *_: (backend, model_costs(file, backend.models.spec, 1, NODES)))
-    stage.trace = lambda *_: None  # type: ignore[method-assign]
-    return backend, stage, stage.run().history
+    fleet = FixedFleet(job, tasks, backend=lambda *_: (backend, model_costs(file, backend.models.spec, 1, NODES)))
+    fleet.trace = lambda *_: None  # type: ignore[method-assign]
+    return backend, fleet, fleet.run().history
 
 
-def written_out(
+def reference_models(
     variant: str, backend: Watched, groups: list[str], counted: range = range(NODES)
 ) -> list[torch.nn.Module]:
-    """The nodes' models after all rounds. The backend gives only first weights, own rows and their batches."""
+    """Compute the nodes' models after all rounds. The backend gives only initial weights, local rows and batches."""
     models = [backend.for_group(group).models.build_module() for group in groups]
     stored = load_dataset("digits", {}, {}).train_x
     public = (
@@ -126,10 +126,10 @@ def distance(backend: Watched, models: list[torch.nn.Module], slots: range = ran
 
 
 @pytest.mark.parametrize("variant", KEYS)
-def test_rounds_of_two_architectures_follow_the_rule_and_each_model_is_rated_on_the_test_part(variant: str) -> None:
+def test_two_architectures_follow_the_reference_and_each_model_is_evaluated(variant: str) -> None:
     other = {"other": {"select": {"slots": [1]}, "model": {"name": "cnn", "channels": [2, 2], "hidden": 4}}}
-    backend, _, history = played(spec(variant, models=other))
-    models = written_out(variant, backend, ["", "other", ""])
+    backend, _, history = run_job(spec(variant, models=other))
+    models = reference_models(variant, backend, ["", "other", ""])
     assert distance(backend, models) < 1e-9
     x, y = backend.rows.test().take(slice(None))
     accuracies = [float((model(x).argmax(1) == y).double().mean()) for model in models]
@@ -139,11 +139,11 @@ def test_rounds_of_two_architectures_follow_the_rule_and_each_model_is_rated_on_
 
 @pytest.mark.parametrize(("variant", "lie"), [("fd", float("nan")), ("dsfl", 5.0)])
 def test_refused_outputs_leave_no_trace_in_the_other_models(variant: str, lie: float) -> None:
-    backend, stage, history = played(spec(variant, evaluation={"where": "federated"}), liar=2, lie=lie)
-    assert distance(backend, written_out(variant, backend, [""] * NODES, counted=range(2)), range(2)) < 1e-9
+    backend, fleet, history = run_job(spec(variant, evaluation={"where": "federated"}), liar=2, lie=lie)
+    assert distance(backend, reference_models(variant, backend, [""] * NODES, counted=range(2)), range(2)) < 1e-9
     assert [record.updates for record in history] == [2, 2]
     assert (
-        stage.workers["server"]
+        fleet.workers["server"]
         .core.host._host_state.tasks["server"]
         .machine.status_note()
         .startswith("trainer-2 sent an update that was refused")
@@ -154,7 +154,7 @@ def test_refused_outputs_leave_no_trace_in_the_other_models(variant: str, lie: f
 def test_a_regression_learns_from_the_rule_over_the_predictions_on_public_rows(rule: str) -> None:
     """A linear model, so that numpy can follow it. Slot 2 predicts -50 for every row."""
     data = {"name": "diabetes", "public": {"rows": PUBLIC}}
-    backend, _, history = played(
+    backend, _, history = run_job(
         spec("fedmd", loss="mse", model={"name": "mlp", "hidden": []}, data=data, aggregation=rule), liar=2, lie=-50.0
     )
     public = backend.rows.public().scaled_batch(slice(None))[0].numpy()
@@ -188,7 +188,7 @@ def test_a_regression_learns_from_the_rule_over_the_predictions_on_public_rows(r
     assert {"rmse", "r2"} <= history[-1].numbers.keys()
 
 
-def test_a_median_of_distributions_is_normalised_and_leaves_out_what_is_none() -> None:
+def test_a_median_of_distributions_is_normalised_and_ignores_invalid_outputs() -> None:
     each = np.random.default_rng(0).dirichlet(np.ones(10), (3, 4))
     each[:, 3] = np.eye(10)[:3]  # the nodes disagree so much that every median is 0
     inputs = {
@@ -207,7 +207,7 @@ EVEN = np.full((4, 10), 0.1)
 
 
 @pytest.mark.parametrize(
-    ("update", "why"),
+    ("update", "reason"),
     [
         ({"outputs": EVEN[:3]}, r"are float64 \(3, 10\), those of the job float64 \(4, 10\)"),
         ({"outputs": EVEN.astype(np.float32)}, "are float32"),
@@ -219,15 +219,15 @@ EVEN = np.full((4, 10), 0.1)
         ({"outputs": EVEN * np.array([[1], [1], [1], [0]])}, "does not add up to 1"),
     ],
 )
-def test_a_light_server_refuses_outputs_that_are_not_distributions_and_keeps_its_sum(
-    update: dict[str, Any], why: str
+def test_the_server_refuses_outputs_that_are_not_distributions_and_keeps_its_sum(
+    update: dict[str, Any], reason: str
 ) -> None:
     job = job_from(spec("fedmd"))
     assert resolve_method(job)[0].light_roles(job) == ["server"]
     server = PlainBackend(job, {}, NODES)
     total = server.run("add_outputs", "server", {"add": Arrays({"outputs": EVEN})}, {"slot": 9, "rows": 4})[0]["sum"]
     before = total.encode()
-    with pytest.raises(OpError, match=why):
+    with pytest.raises(OpError, match=reason):
         server.run("add_outputs", "server", {"sum": total, "add": Arrays(update)}, {"slot": 1, "rows": 4})
     assert total.encode() == before
 
@@ -243,7 +243,7 @@ def test_a_node_refuses_a_broken_consensus(consensus: dict[str, torch.Tensor]) -
         )
 
 
-def test_a_node_takes_its_update_out_of_the_sum_only_if_it_is_in_it() -> None:
+def test_a_node_subtracts_its_update_from_the_sum_only_if_the_sum_includes_it() -> None:
     mine, other = np.array([[0.9, 0.1], [0.3, 0.7]]), np.array([[0.6, 0.4], [0.0, 0.0]])
     assert mean_of_other_nodes(
         {"outputs": mine + other, "slots": np.array([1, 2], np.uint8)}, 9, mine

@@ -1,4 +1,4 @@
-"""network_aware with compression and client sampling, against the rule written out."""
+"""network_aware with compression and client sampling, against a reference implementation."""
 
 from __future__ import annotations
 
@@ -37,20 +37,20 @@ def matrix(weights: Any) -> Any:
 
 
 @pytest.mark.parametrize("keys", [TOP, TWO, TOP | TWO], ids="-".join)
-def test_each_chosen_node_steps_once_on_the_rows_since_its_last_turn_and_sends_the_largest_changes(
+def test_a_sampled_node_steps_once_on_its_new_rows_and_sends_the_largest_changes(
     keys: dict[str, Any],
 ) -> None:
     job = job_from(JOB | keys)
     assert job.data.arrive is not None
     backend = ExactBackend(job, {f"trainer-{slot}": slot for slot in range(NODES)}, NODES)
     (run := InlineRun(job, backend, NODES)).run()
-    model, residuals, turns = matrix(backend.models.initial_weights()), np.zeros((NODES, 1, 11)), [0] * NODES
+    model, residuals, last_rounds = matrix(backend.models.initial_weights()), np.zeros((NODES, 1, 11)), [0] * NODES
     for number in range(1, ROUNDS + 1):
         changes, examples, count = [], [], 2 if job.participation and number < ROUNDS else NODES
         for slot in sorted(range(NODES), key=lambda slot: random_draw(job.seed, number, slot))[:count]:
             rows = backend.rows.train(slot)
-            waiting, turns[slot] = (
-                arriving_rows(len(rows), job.data.arrive, job.seed, slot, turns[slot] + 1, number)[0],
+            waiting, last_rounds[slot] = (
+                arriving_rows(len(rows), job.data.arrive, job.seed, slot, last_rounds[slot] + 1, number)[0],
                 number,
             )
             if not len(waiting):

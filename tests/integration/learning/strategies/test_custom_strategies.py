@@ -79,14 +79,18 @@ def test_a_killed_server_changes_nothing_and_the_result_loads(
     tmp_path: Path, job: Path, compression: dict[str, Any] | None
 ):
     changes = {"train.rounds": 30, "compression": compression}
-    calm = foglearn.simulate(job, 3, changes=changes, links="lte")
-    at = calm.status.ended_at - calm.status.submitted_at - 0.5 * (calm.status.ended_at - calm.status.started_at)
+    undisturbed = foglearn.simulate(job, 3, changes=changes, links="lte")
+    at = (
+        undisturbed.status.ended_at
+        - undisturbed.status.submitted_at
+        - 0.5 * (undisturbed.status.ended_at - undisturbed.status.started_at)
+    )
     (faults := tmp_path / "faults.yaml").write_text(f"faults: [{{at: {at}, kind: kill_worker, node: cloud-1}}]")
     killed = foglearn.simulate(job, 3, changes=changes, links="lte", faults=faults)
-    assert killed.status.ended_at > calm.status.ended_at + 0.5
+    assert killed.status.ended_at > undisturbed.status.ended_at + 0.5
     assert (
         weights_of(killed.result(), tmp_path / "killed").encode()
-        == weights_of(calm.result(), tmp_path / "calm").encode()
+        == weights_of(undisturbed.result(), tmp_path / "calm").encode()
     )
     assert killed.metrics["accuracy"] > 0.75 and list(killed.result().load().parameters())
 
@@ -104,7 +108,7 @@ def test_a_strategy_reads_each_update_only_if_the_job_keeps_them(tmp_path: Path)
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("changes", "why"),
+    ("changes", "reason"),
     [
         (
             faulty("raise"),
@@ -126,16 +130,16 @@ def test_a_strategy_reads_each_update_only_if_the_job_keeps_them(tmp_path: Path)
         ({"strategy": {"name": "fedadam"}}, "with strategy.import, or a built-in one with method.server_optimizer"),
     ],
 )
-def test_the_preflight_names_what_is_wrong(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changes: dict[str, Any], why: str
+def test_the_preflight_names_the_mistake_in_a_strategy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changes: dict[str, Any], reason: str
 ):
     install(tmp_path, monkeypatch)
-    with pytest.raises(ConfigError, match=why):
+    with pytest.raises(ConfigError, match=reason):
         foglearn.simulate(SCAFFOLD, 2, changes=changes, allow_models=["random"])
 
 
 @pytest.mark.parametrize(
-    ("how", "why"),
+    ("how", "reason"),
     [
         ("nan", "aggregate returned arrays in which .*NaN"),
         pytest.param("raise", "aggregate raised ValueError: no luck", marks=pytest.mark.slow),
@@ -148,9 +152,9 @@ def test_the_preflight_names_what_is_wrong(
     ],
 )
 def test_a_strategy_that_goes_wrong_later_ends_the_job(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], how: str, why: str
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], how: str, reason: str
 ):
-    with pytest.raises(JobFailed, match=why):
+    with pytest.raises(JobFailed, match=reason):
         foglearn.simulate(
             SCAFFOLD,
             2,
@@ -172,7 +176,7 @@ def test_the_package_imports_only_foglearn_numpy_and_torch():
 
 
 @pytest.mark.slow
-def test_the_guide_runs(tmp_path: Path):
+def test_the_code_of_the_strategy_guide_trains_a_model(tmp_path: Path):
     page = blocks(ROOT / "docs/how-to/write-a-strategy.md")
     (tmp_path / "mine.py").write_text("\n".join(block.text for block in page if block.language == "python"))
     (job := tmp_path / "job.yaml").write_text(next(block.text for block in page if block.language == "yaml"))

@@ -24,11 +24,11 @@ KEYS: dict[str, Any] = {
     "precision": "bfloat16",
     "optimizer": "adamw",
 }
-OWN = {"evaluation": {"where": "federated"}}
+FEDERATED_EVALUATION = {"evaluation": {"where": "federated"}}
 SHARING = {"privacy": {"share_samples": True}}
 ARRIVING = {**SHARING, "data": {"train_limit": 120, "arrive": {"intervals": 20}}}
 MARL = {**yaml.safe_load((ROOT / "examples/marl-blocks.yaml").read_text()), "data": {}, "nodes": {}}
-NONE = tuple(OPTIONAL_TRAIN_KEYS)
+ALL_OPTIONAL_KEYS = tuple(OPTIONAL_TRAIN_KEYS)
 CASES: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
     "fedavg": ({}, ()),
     "fedavg-async": ({"rounds": {"mode": "async", "buffer": 2}}, ("schedule",)),
@@ -39,33 +39,36 @@ CASES: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
         ("schedule", "local_epochs", "class_weights"),
     ),
     "gossip": ({}, ()),
-    "fedper": (OWN, ()),
-    "per_fedavg": (OWN, ()),
-    "ditto": (OWN, ("local_epochs",)),
+    "fedper": (FEDERATED_EVALUATION, ()),
+    "per_fedavg": (FEDERATED_EVALUATION, ()),
+    "ditto": (FEDERATED_EVALUATION, ("local_epochs",)),
     "centralized": (SHARING, ("local_epochs",)),
     "network_aware": (ARRIVING, ("schedule", "local_epochs", "class_weights")),
     "distill": (
         {"method": {"name": "distill", "variant": "fd"}},
         ("schedule", "local_epochs", "class_weights", "label_smoothing"),
     ),
-    "fcddt": ({"method": {"name": "fcddt", "cut": 1, "round_steps": 3}}, NONE),
+    "fcddt": ({"method": {"name": "fcddt", "cut": 1, "round_steps": 3}}, ALL_OPTIONAL_KEYS),
     "split": (
         {
             "method": {"name": "split", "round_steps": 3},
             "data": {"train_limit": 120, "views": {"a": "horizontal_flip"}},
             "nodes": {},
         },
-        NONE,
+        ALL_OPTIONAL_KEYS,
     ),
     "fpl": (
         {
             "method": {"name": "fpl", "junction": {"before": "head"}, "round_steps": 3},
             "data": {"train_limit": 120, "views": {"a": "horizontal_flip", "b": "vertical_flip"}},
         },
-        NONE,
+        ALL_OPTIONAL_KEYS,
     ),
-    "fmtl": ({**OWN, "method": {"name": "fmtl", "relate_every": 1}}, (*NONE, "optimizer")),
-    "marl": (MARL, NONE),
+    "fmtl": (
+        {**FEDERATED_EVALUATION, "method": {"name": "fmtl", "relate_every": 1}},
+        (*ALL_OPTIONAL_KEYS, "optimizer"),
+    ),
+    "marl": (MARL, ALL_OPTIONAL_KEYS),
 }
 """Case -> (its sections, the keys that it refuses)."""
 
@@ -101,7 +104,7 @@ def test_the_cases_cover_all_keys_and_all_methods_that_train():
     "case",
     [pytest.param(case, marks=[pytest.mark.slow] * (case in ("marl", "fog-moving", "fedper"))) for case in CASES],
 )
-def test_a_key_changes_the_training_or_is_refused(case: str):
+def test_each_train_key_changes_the_training_or_is_refused(case: str):
     refused = CASES[case][1]
     for key in refused:
         with pytest.raises(ConfigError, match=rf"train\.{key}: .*; remove the key"):

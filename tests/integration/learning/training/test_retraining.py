@@ -50,31 +50,31 @@ def test_each_batch_has_its_share_of_captured_rows_in_the_scale_of_the_version(t
     assert "the version to retrain has a, b" in other.preflight()[0]
 
 
-def test_a_pause_stops_the_process_of_a_learner_until_it_ends(tmp_path):
+def test_a_pause_suspends_the_learners_process_until_the_pause_ends(tmp_path):
     os.mkfifo(fifo := tmp_path / "fifo")
     (tmp_path / "waits.py").write_text(
         f"import os\ndef make(context):\n    open('pid', 'w').write(str(os.getpid()))\n    raise ValueError(open('{fifo}').read())"
     )
-    pacer = TrainingThrottle()
+    throttle = TrainingThrottle()
 
-    def paced():
-        with pacer.activate():
+    def call_throttled():
+        with throttle.activate():
             process.call("describe", slot=0, slots=1, central=False, count=False, first=True)
 
     with (
         contextlib.closing(LearnerProcess(LearnerSection("waits:make"), project=tmp_path)) as process,
         ThreadPoolExecutor() as pool,
     ):
-        call = pool.submit(paced)
+        call = pool.submit(call_throttled)
         with fifo.open("w") as stream:
-            pacer.set_duty_cycle(0.0)
+            throttle.set_duty_cycle(0.0)
             try:
                 wait_until(
                     lambda: psutil.Process(int((tmp_path / "pid").read_text())).status() == psutil.STATUS_STOPPED,
                     "a stop",
                 )
             finally:
-                pacer.set_duty_cycle(1.0)
+                throttle.set_duty_cycle(1.0)
             stream.write("it went on")
         assert "it went on" in str(call.exception(60))
 
@@ -92,10 +92,12 @@ def test_a_learner_begins_with_the_weights_of_the_version(tmp_path):
             assert backend.initial_arrays()["w"].tolist() == [1, 1] if size == 2 else "than m:1 has" in problems[0]
 
 
-@pytest.mark.parametrize(("data", "said"), [("other", "set data.name to one of gait"), ("gait", "train with `privacy")])
-def test_captured_rows_are_no_way_around_a_privacy_budget(data, said):
+@pytest.mark.parametrize(
+    ("data", "message"), [("other", "set data.name to one of gait"), ("gait", "train with `privacy")]
+)
+def test_captured_rows_are_no_way_around_a_privacy_budget(data, message):
     table = SimpleNamespace(
         root="server", tasks=[SimpleNamespace(task="trainer", role="trainer", node="pi", slot=0, model="")]
     )
     job = DesiredJob("m", RETRAIN | {"model": {"name": "mlp"}, "data": {"name": data}}, table)
-    assert said in Policy(privacy_budgets={"gait": PrivacyBudget(8)}).refusal("pi", job)
+    assert message in Policy(privacy_budgets={"gait": PrivacyBudget(8)}).refusal("pi", job)

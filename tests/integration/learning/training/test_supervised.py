@@ -42,7 +42,7 @@ def run(**sections: Any) -> LocalRun:
         pytest.param({}, RECIPE, "federated", marks=pytest.mark.slow),
     ],
 )
-def test_a_job_with_it_ends_with_the_bits_of_the_job_with_a_model(
+def test_a_job_with_supervised_learner_gives_the_same_bits_as_a_job_with_a_model(
     method: dict[str, Any], train: dict[str, Any], where: str
 ):
     shared = {"model": MLP, "data": DATA, "evaluation": {"where": where}}
@@ -89,7 +89,7 @@ def test_a_subclass_replaces_the_metrics():
 
 
 @pytest.mark.parametrize(("data", "loss"), [("digits", "cross_entropy"), ("diabetes", "mse")])
-def test_its_module_takes_rows_as_stored_and_gives_what_was_evaluated(data: str, loss: str):
+def test_the_learners_module_takes_raw_rows_and_reproduces_the_evaluation(data: str, loss: str):
     node, server = (
         SupervisedLearner(Context(central=central), MLP, {"name": data}, loss=loss) for central in (False, True)
     )
@@ -105,13 +105,13 @@ def test_its_module_takes_rows_as_stored_and_gives_what_was_evaluated(data: str,
         assert float((outputs.argmax(1) == rows.y).double().mean()) == metrics["accuracy"]
 
 
-def test_a_trial_takes_few_steps_and_tells_their_share():
+def test_a_dry_run_takes_few_steps_and_reports_their_fraction_of_a_round():
     learner, trial = SupervisedLearner(Context(), MLP, local_steps=1000), Round(trial=True)
     learner.train(learner.initial_weights(), trial)
     assert trial.fraction == 0.01
 
 
-def test_it_reads_the_nodes_own_files(tmp_path: Path):
+def test_supervised_learner_reads_the_nodes_local_files(tmp_path: Path):
     digits = load_dataset("digits", {}, {})
     np.savez(tmp_path / "own.npz", x=digits.train_x[:50], y=digits.train_y[:50])
     context, data = (

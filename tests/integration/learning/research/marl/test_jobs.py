@@ -1,4 +1,4 @@
-"""Whole jobs of marl in the simulator: what is refused, and what faults do to the learning."""
+"""Complete marl jobs in the simulator: which are refused, and how faults affect learning."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_a_job_that_cannot_learn_is_refused_with_key_and_reason(job: dict[str, A
         ("act", bytes([9] * 5), "world in round 1: .*agent-1 chose action 9, the environment has 0 to 4"),
     ],
 )
-def test_an_agent_that_sends_nonsense_is_named(op: str, garbled: bytes, words: str):
+def test_an_agent_that_sends_invalid_data_is_named_in_the_error(op: str, garbled: bytes, words: str):
     def backend(*arguments: Any) -> Any:
         real, costs = torch_backend(*arguments)
         run = real.run
@@ -98,25 +98,25 @@ DISTURBED = [
 
 
 @pytest.mark.parametrize(("scenario", "faults", "whole"), tiered_cases(DISTURBED, 2, 2))
-def test_the_bits_are_those_of_an_undisturbed_run_unless_a_task_with_a_replay_moves(
+def test_faults_do_not_change_the_result_unless_a_task_with_a_replay_buffer_moves(
     scenario: chaos.Scenario, faults: list[Fault], whole: bool
 ):
-    played = chaos.play(1, Schedule(faults), scenario)[0]
-    assert (played.violations, played.whole) == ((), whole)
+    outcome = chaos.play(1, Schedule(faults), scenario)[0]
+    assert (outcome.violations, outcome.whole) == ((), whole)
 
 
-def test_the_book_finds_a_replay_that_is_out_of_step():
+def test_the_oracle_detects_a_replay_buffer_that_is_out_of_step():
     class Shifted(MarlTeamOracle):
         def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
             if (op, task) == ("remember", "agent-1"):
                 inputs["lived"].observations.reverse()
             return super().run(op, task, inputs, params)
 
-    books: list[MarlTeamOracle] = []
+    oracles: list[MarlTeamOracle] = []
 
     def backend(job: JobFile, *slots: Any) -> Any:
-        books.append(Shifted(job, *slots))
-        return books[-1], torch_backend(job, *slots)[1]
+        oracles.append(Shifted(job, *slots))
+        return oracles[-1], torch_backend(job, *slots)[1]
 
     run_local(job_from(spec({})), backend=backend)
-    assert "agent-1 draws other transitions of round 1 than were played" in books[-1].violations
+    assert "agent-1 draws other transitions of round 1 than were played" in oracles[-1].violations

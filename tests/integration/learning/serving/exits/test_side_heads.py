@@ -46,7 +46,7 @@ def fleet(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ExportFleet:
 
 
 @pytest.mark.parametrize(
-    ("sections", "said"),
+    ("sections", "message"),
     [
         ({"model": MLP | {"exits": ["head"]}}, "'head' is not a block of model mlp before its last; allowed: fc1, fc2"),
         ({"model": MLP | {"exits": ["fc1", "fc1"]}}, "listed twice"),
@@ -63,8 +63,8 @@ def fleet(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ExportFleet:
         ({"loss": "mse", "data": {"name": "diabetes"}}, "is for regression"),
     ],
 )
-def test_a_job_that_cannot_train_side_heads_is_refused(sections: dict[str, Any], said: str):
-    with pytest.raises(ConfigError, match=said):
+def test_a_job_that_cannot_train_side_heads_is_refused(sections: dict[str, Any], message: str):
+    with pytest.raises(ConfigError, match=message):
         check_startable(job_from(JOB | sections))
 
 
@@ -74,10 +74,13 @@ def test_a_step_follows_the_weighted_sum_of_the_losses_on_rows_that_are_not_held
     )
     first = backend.run("init", "t", {}, {})[0]["weights"]
     trained, numbers = backend.run("train", "t", {"weights": first}, {"steps": 1, "slot": 0})
-    (x, y), own = backend.batches.batch_at(0, 0), {name: each.clone().requires_grad_() for name, each in first.items()}
+    (x, y), parameters = (
+        backend.batches.batch_at(0, 0),
+        {name: each.clone().requires_grad_() for name, each in first.items()},
+    )
 
     def block(name: str, value: torch.Tensor) -> torch.Tensor:
-        return linear(value, own[f"{name}.linear.weight"], own[f"{name}.linear.bias"])
+        return linear(value, parameters[f"{name}.linear.weight"], parameters[f"{name}.linear.bias"])
 
     two = block("fc2", one := block("fc1", x.flatten(1)).relu()).relu()
     loss = (
@@ -87,7 +90,7 @@ def test_a_step_follows_the_weighted_sum_of_the_losses_on_rows_that_are_not_held
     )
     loss.backward()
     assert all(
-        torch.allclose(trained["weights"][name], each - 0.1 * each.grad, atol=1e-6) for name, each in own.items()
+        torch.allclose(trained["weights"][name], each - 0.1 * each.grad, atol=1e-6) for name, each in parameters.items()
     )
     assert backend.models.spec.parameters == sum(each.numel() for each in first.values())
     rows = backend.rows.train(0).x.numpy()
@@ -114,7 +117,7 @@ def test_other_methods_train_the_heads_too(fleet: ExportFleet, sections: dict[st
     assert (heads["fc1"].argmax(1) == digits.test_y).mean() > 0.7
 
 
-def test_one_command_gives_each_precision_a_table_of_the_rows_that_training_left_out(fleet: ExportFleet):
+def test_export_gives_each_precision_an_exit_table_from_the_held_out_rows(fleet: ExportFleet):
     fleet.train(model=MLP, data={"train_limit": 1000}, seed=3)
     fleet.run_command("model pull m --blocks")
     assert Path(
@@ -122,11 +125,11 @@ def test_one_command_gives_each_precision_a_table_of_the_rows_that_training_left
     ).exists() and "`fogctl model export m:1 --precision float32` measures them" in fleet.run_command("model show m")
     fleet.run_command("model export m")
     digits = load_dataset("digits", {}, {})
-    held = is_held_out(digits.train_x, 0.1)
+    held_out = is_held_out(digits.train_x, 0.1)
     for precision in ("float32", "float16", "int8"):
         files = fleet.files(precision)
-        heads, whole = exit_scores(files, RawRows({"input": digits.train_x[held]}, digits.train_y[held]))
-        assert files.export.exit_table == exit_table(heads, whole, digits.train_y[held]) and list(heads) == [
+        heads, final_scores = exit_scores(files, RawRows({"input": digits.train_x[held_out]}, digits.train_y[held_out]))
+        assert files.export.exit_table == exit_table(heads, final_scores, digits.train_y[held_out]) and list(heads) == [
             "fc1",
             "fc2",
         ]
@@ -139,7 +142,7 @@ def test_one_command_gives_each_precision_a_table_of_the_rows_that_training_left
     assert (loaded.argmax(1) == digits.test_y).mean() == pytest.approx(fleet.version.metrics["accuracy"])
 
 
-def test_no_table_comes_of_few_rows_or_from_a_node_that_withholds_ratings(
+def test_no_exit_table_is_made_from_few_rows_or_if_the_node_withholds_evaluations(
     fleet: ExportFleet, monkeypatch: pytest.MonkeyPatch
 ):
     fleet.train(model=MLP | {"exit_holdout": 0.02})
@@ -152,7 +155,7 @@ def test_no_table_comes_of_few_rows_or_from_a_node_that_withholds_ratings(
     assert [(len(each.exits), each.exit_table) for each in fleet.version.exports.values()] == [(2, None)] * 2
 
 
-def test_heads_take_the_borders_of_each_precision_and_no_other_file_holds_them():
+def test_side_heads_work_in_each_precision_and_leave_the_other_files_unchanged():
     model, plain = (
         build_result_model(small_result(shape=(1, 28, 28), model=CNN | {"exits": exits}))
         for exits in (CNN["exits"], [])
@@ -172,7 +175,7 @@ def test_heads_take_the_borders_of_each_precision_and_no_other_file_holds_them()
         assert all(0 < np.abs(heads[name] - expected[name]).max() < error for name in CNN["exits"])
 
 
-def test_claimed_heads_and_tables_are_checked():
+def test_side_heads_and_exit_tables_from_a_node_are_verified():
     source, store = small_result(model=MLP), MemoryFileStore()
     model = build_result_model(source)
     exports = [
@@ -188,12 +191,12 @@ def test_claimed_heads_and_tables_are_checked():
         assert verify_node_export(replace(honest, exits=dict(reversed(honest.exits.items()))), store, source) == honest
         with pytest.raises(ConfigError, match="table of the export's side heads is refused"):
             verify_node_export(replace(honest, exit_table=replace(table, rows=0)), store, source)
-    for claimed, said in (
+    for claimed, message in (
         (replace(full, exits=other.exits), "not those of the coordinator"),
         (replace(half, exits={"head": half.exits["fc2"]}), "where the version's model has none"),
         (replace(half, blocks={}), "where the version's model has none"),
         (replace(half, exits={"fc1": half.exits["fc2"]}), "does not take that block's output"),
         (replace(half, exits={"fc1": ExitHead(half.blocks["fc2"])}), "does not give the model's scores"),
     ):
-        with pytest.raises(ConfigError, match=said):
+        with pytest.raises(ConfigError, match=message):
             verify_node_export(claimed, store, source)

@@ -64,7 +64,7 @@ TABLE: dict[str, list[Any]] = {
     "start": [None, "2026-03-01", "2026-03-01t00:00:01z"],
     "temp": [None, 19, 21.25],
 }
-OWN = tuple(
+NODE_COLUMNS = tuple(
     replace(column, words=("unheard of", *column.words[::-1])) if column.words else column for column in COLUMNS
 )
 X = np.array(
@@ -74,7 +74,7 @@ X = np.array(
         [0, 0, 1772353800.5, 1, 1772323201, 21.25, 3],
     ]
 )
-"""TABLE, as a data set with the columns OWN holds it."""
+"""TABLE, as a data set with the columns NODE_COLUMNS holds it."""
 
 
 def inputs_of(columns: tuple[InputColumn, ...]) -> Inputs:
@@ -100,7 +100,7 @@ def expected(places: tuple[int, ...] = tuple(range(len(COLUMNS)))) -> Any:
     plain = Inputs(inputs_of(columns).shape, inputs_of(columns).shift, (2.0,))
     return run_export(
         small_export(shape=plain.shape, inputs=plain),
-        input=encode_raw_rows(columns, [OWN[at] for at in places], X[:, places]),
+        input=encode_raw_rows(columns, [NODE_COLUMNS[at] for at in places], X[:, places]),
     )
 
 
@@ -166,7 +166,7 @@ def test_the_signature_has_no_vocabulary_and_survives_pull_and_push():
     assert export_source(exported().full_model_bytes).export.signature == signature
 
 
-def test_a_node_s_own_scale_follows_the_filling():
+def test_a_per_node_scale_is_applied_after_missing_values_are_filled():
     columns, scale = (COLUMNS[0], *COLUMNS[5:]), Scale((0.0, 0.5, 1.0), (2.0,))
     files = export_source(result(columns, scale="per_node", scales={"pi-1": scale}))
     assert files.export.signature.own_scale and files.export.signature.columns
@@ -177,7 +177,7 @@ def test_a_node_s_own_scale_follows_the_filling():
     )
 
 
-def test_joined_requests_by_name_get_their_own_answers_and_a_bad_one_spoils_no_other():
+def test_batched_requests_get_separate_answers_and_a_bad_one_spoils_no_other():
     good, other = tensors(), tensors(**{name: values[1:] for name, values in TABLE.items()})
     for answers in (served(good, other), served(good, other, tensors(volt=[1, None, 3]))[:2]):
         np.testing.assert_allclose(tensor_array(answers[0][0]), expected(), atol=1e-5)
@@ -219,7 +219,7 @@ def test_a_data_frame_gives_the_same_inputs_as_a_request_by_name():
         assert tuple(map(array_tensor, session().signature.inputs, arrays)) == tensors()
 
 
-def test_a_device_sends_columns_as_json_and_is_told_the_order_of_values_without_names():
+def test_a_device_sends_columns_as_json_and_gets_the_order_of_unnamed_values():
     signature = session().signature
     numbers = {"name": "input", "datatype": "FP64", "shape": [1, 5], "data": [1, X[0, 2], None, None, 1.5]}
     unnamed = json.dumps(
@@ -238,21 +238,23 @@ def test_a_device_sends_columns_as_json_and_is_told_the_order_of_values_without_
 
 
 @pytest.mark.parametrize("precision", ["float16", "int8"])
-def test_smaller_weights_are_calibrated_and_evaluated_on_a_node_s_raw_rows(precision: Any):
+def test_float16_and_int8_are_calibrated_and_evaluated_on_a_nodes_raw_rows(precision: Any):
     y, signature, model = np.arange(3), exported().export.signature, build_result_model(result())
-    dataset = Dataset("t", X, y, X, y, 3, class_names=("a", "b", "c"), features=signature.features, columns=OWN)
+    dataset = Dataset(
+        "t", X, y, X, y, 3, class_names=("a", "b", "c"), features=signature.features, columns=NODE_COLUMNS
+    )
     arguments = job_from(serving_job()), ExportPlan(), ModelCard(job="small", model={}), signature, "pi-1"
-    calibration, held = calibration_and_test_rows(dataset, *arguments)
-    whole = ProbeSession(exported().full_model_bytes)
+    calibration, held_out = calibration_and_test_rows(dataset, *arguments)
+    full_session = ProbeSession(exported().full_model_bytes)
     files = build_export_files(
         keep_exact_cut_points(
-            with_int8(model, calibration.batches(whole)) if precision == "int8" else with_float16(model)
+            with_int8(model, calibration.batches(full_session)) if precision == "int8" else with_float16(model)
         ),
         precision,
     )
     assert files.export.signature == signature
-    np.testing.assert_allclose(compute_outputs(whole, held), expected(), atol=1e-5)
-    np.testing.assert_allclose(compute_outputs(ProbeSession(files.full_model_bytes), held), expected(), atol=0.1)
+    np.testing.assert_allclose(compute_outputs(full_session, held_out), expected(), atol=1e-5)
+    np.testing.assert_allclose(compute_outputs(ProbeSession(files.full_model_bytes), held_out), expected(), atol=0.1)
     with pytest.raises(ConfigError, match="words in the columns"):
         calibration_and_test_rows(
             Dataset("t", np.ones((3, 7)), y, np.ones((3, 7)), y, 3, features=signature.features), *arguments
@@ -279,5 +281,5 @@ def test_a_pushed_model_takes_and_gives_strings_on_the_cpu():
     )
     answers = model_ops.infer(None, "", {"session": loaded, "argument": [asked, asked]}, {"batch": 1})[0]["result"]
     assert [tensor_array(output).tolist() for (output,) in answers] == [[["bär", "?"]]] * 2
-    trial = {"argument": ShadowRequest(asked, "class", 0.0, 0.0), "active": loaded, "standby": loaded}
-    assert model_ops.shadow(None, "", trial, {})[0]["result"].agreed == 1.0
+    shadow_inputs = {"argument": ShadowRequest(asked, "class", 0.0, 0.0), "active": loaded, "standby": loaded}
+    assert model_ops.shadow(None, "", shadow_inputs, {})[0]["result"].agreed == 1.0

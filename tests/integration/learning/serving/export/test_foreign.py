@@ -1,4 +1,4 @@
-"""ONNX files of others: what is refused before it runs, what a trial finds out, and the limits of the process."""
+"""ONNX files of other tools: what is refused before it runs, what a dry run finds, and resource limits."""
 
 from __future__ import annotations
 
@@ -155,11 +155,11 @@ def test_every_truncated_file_is_refused():
         (model("y = Transpose(x)", "(float[N,4] x) => (float[4,N] y)"), False),
     ],
 )
-def test_requests_are_joined_only_if_rows_do_not_mix(proto: ModelProto, batches: bool):
+def test_requests_are_batched_only_if_rows_do_not_mix(proto: ModelProto, batches: bool):
     assert export_source(proto.SerializeToString()).export.signature.batches is batches
 
 
-def test_a_sound_file_stays_as_it_is_and_its_signature_is_derived():
+def test_a_valid_file_is_kept_unchanged_and_its_signature_is_derived():
     content = model(
         "y = Cast<to=10>(x) z = Not(b)", "(int64[N,2] x, bool[N] b) => (float16[A,B] y, bool[N] z)"
     ).SerializeToString()
@@ -177,15 +177,17 @@ NESTED = loop(10_000).replace(
 
 
 @pytest.mark.parametrize(
-    ("nodes", "cpu_s", "said"),
+    ("nodes", "cpu_s", "message"),
     [(GROWING, 20, "needs more than 1024 MB"), (NESTED, 1, "takes more than 1 s of CPU")],
     ids=["memory", "time"],
 )
-def test_what_only_a_run_shows_ends_at_a_limit_with_one_sentence(tmp_path: Path, nodes: str, cpu_s: int, said: str):
+def test_a_model_that_exceeds_the_memory_or_cpu_limit_gives_a_one_line_error(
+    tmp_path: Path, nodes: str, cpu_s: int, message: str
+):
     onnx.save(model(nodes), tmp_path / "m.onnx")
     command = [sys.executable, "-m", "fog_learning.serving.export", "m.onnx", "files", f"--cpu-s={cpu_s}"]
     end = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (end.returncode, end.stdout, (tmp_path / "files").exists()) == (2, f"the model's trial {said}\n", False)
+    assert (end.returncode, end.stdout, (tmp_path / "files").exists()) == (2, f"the model's trial {message}\n", False)
 
 
 def test_a_model_that_fails_on_a_row_does_not_quote_it():
@@ -205,16 +207,16 @@ def test_the_export_of_a_node_is_checked_like_a_foreign_file():
         store.put(HOSTILE["custom domain"][0].SerializeToString()),
         store.put(small_export(classes=("c", "b", "a")).full_model_bytes),
     )
-    for changes, said in (
+    for changes, message in (
         ({"whole": hostile}, "custom"),
         ({"blocks": {"fc1": hostile}}, "custom"),
         ({"whole": other}, "other inputs"),
     ):
-        with pytest.raises(ConfigError, match=said):
+        with pytest.raises(ConfigError, match=message):
             verify_node_export(replace(honest, **changes), store, small_result())
 
 
-def test_claimed_blocks_and_losses_are_checked():
+def test_blocks_and_accuracy_losses_from_a_node_are_verified():
     store, honest = (
         MemoryFileStore(),
         replace(small_export().export, precision="int8", lost={"accuracy": 0.01}, held_out_rows=100),
@@ -232,12 +234,12 @@ def test_claimed_blocks_and_losses_are_checked():
     ):
         with pytest.raises(ConfigError, match="chain of the exported blocks"):
             verify_node_export(replace(honest, blocks=blocks), store, small_result())
-    for lost, rows, said in (
+    for lost, rows, message in (
         ({"accuracy": 0.5}, 100, "loses 50.00 points"),
         ({}, 100, "has used 0"),
         (honest.lost, 99, "has used 99"),
     ):
-        with pytest.raises(ConfigError, match=said):
+        with pytest.raises(ConfigError, match=message):
             verify_node_export(replace(honest, lost=lost, held_out_rows=rows), store, small_result())
 
 
@@ -254,7 +256,7 @@ def test_an_output_that_follows_a_free_axis_is_free_whatever_the_file_declares()
     assert export_source(content).export.signature.outputs[0].shape == (-1, -1)
 
 
-def test_an_export_leaves_the_reserve_of_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_an_export_does_not_use_the_reserved_disk_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(FolderFileStore, "free_bytes", lambda self: MIN_FREE_BYTES + 100)
     with pytest.raises(OSError, match="the disk is full"):
         small_export().write(tmp_path)

@@ -57,7 +57,7 @@ def sign_of_a(**card: Any) -> bytes:
     return with_card(weights, ModelCard(job="j", model={"name": "mlp", "hidden": []}, outputs=2, inputs=inputs, **card))
 
 
-def test_each_precision_has_the_accuracy_that_it_loses_and_can_be_served(fleet: ExportFleet):
+def test_each_precision_records_its_accuracy_loss_and_can_be_served(fleet: ExportFleet):
     fleet.train()
     fleet.run_command("serve m --precision int8")
     assert "int8" in fleet.version.exports
@@ -87,14 +87,16 @@ def test_each_precision_has_the_accuracy_that_it_loses_and_can_be_served(fleet: 
     ],
     ids=["regression", "views", "sources"],
 )
-def test_the_rows_are_those_of_the_training_job(fleet: ExportFleet, sections: dict[str, Any], lost: set[str]):
+def test_an_export_is_evaluated_on_the_data_of_the_training_job(
+    fleet: ExportFleet, sections: dict[str, Any], lost: set[str]
+):
     fleet.train(**sections)
     fleet.run_command("job rm m --yes")
     fleet.run_command("model export m --precision float16")
     assert fleet.version.exports["float16"].lost.keys() == lost
 
 
-def test_int8_that_loses_more_than_a_point_is_refused_with_the_figure(fleet: ExportFleet):
+def test_int8_that_loses_more_than_a_point_is_refused_with_the_measured_loss(fleet: ExportFleet):
     table(Path("rows"), spread=1e4)  # a is rounded to 0 beside b
     fleet.push(sign_of_a())
     lost = 100 * load_dataset("rows", {"rows": "rows"}, {}).test_y.mean()
@@ -118,7 +120,7 @@ def test_a_version_keeps_the_data_keys_of_its_removed_job(fleet: ExportFleet):
     assert "at least 100 held-out examples, but node-1 has used 70" in fleet.run_command("model export m", 1)
 
 
-def test_the_ranges_of_int8_are_not_values_of_rows(fleet: ExportFleet):
+def test_int8_calibration_ranges_do_not_reveal_values_of_rows(fleet: ExportFleet):
     table(Path("rows"))
     fleet.push(sign_of_a())
     fleet.run_command("model export m --precision int8 --set data.name=rows")
@@ -138,7 +140,9 @@ def test_an_operator_exports_only_its_own_versions(fleet: ExportFleet):
     assert not core.job_table.jobs
 
 
-def test_a_node_that_withholds_ratings_tells_none(fleet: ExportFleet, monkeypatch: pytest.MonkeyPatch):
+def test_a_node_that_withholds_evaluations_reports_no_export_metrics(
+    fleet: ExportFleet, monkeypatch: pytest.MonkeyPatch
+):
     table(Path("rows"))
     fleet.push(sign_of_a())
     monkeypatch.setattr(worker, "WorkerSetup", partial(worker.WorkerSetup, withhold=("rating",)))
@@ -146,7 +150,7 @@ def test_a_node_that_withholds_ratings_tells_none(fleet: ExportFleet, monkeypatc
     assert fleet.version.exports["float16"].lost == fleet.world.status("m-v1-float16")["metrics"] == {}
 
 
-def test_a_node_calibrates_with_its_own_scale_and_is_told_no_other(fleet: ExportFleet):
+def test_a_node_calibrates_with_its_local_scale_and_receives_no_other_nodes_scale(fleet: ExportFleet):
     table(Path("rows"), offset=500.0)
     fleet.push(
         sign_of_a(
@@ -162,7 +166,7 @@ def test_a_node_calibrates_with_its_own_scale_and_is_told_no_other(fleet: Export
 def test_wrong_options_and_wrong_data_change_nothing(fleet: ExportFleet):
     table(Path("rows"))
     fleet.push(small_result(shape=(2,)))
-    for options, code, said in (
+    for options, code, message in (
         ("", 2, "--set data.name=NAME"),
         ("--precision int4", 2, "int8"),
         ("--set data.name=rows --set nodes.count=2", 2, "one node exports"),
@@ -174,11 +178,11 @@ def test_wrong_options_and_wrong_data_change_nothing(fleet: ExportFleet):
         ("--set data.name=rows --set method.calibration_rows=99 --precision int8", 2, "calibration_rows"),
         ("--set data.name=rows --set data.train_limit=99 --precision int8", 1, "fewer than 100 training examples"),
     ):
-        assert said in fleet.run_command(f"model export m {options}", code)
+        assert message in fleet.run_command(f"model export m {options}", code)
     assert fleet.version.exports.keys() == {"float32"}
 
 
-def test_a_worker_that_is_killed_after_each_op_hands_in_the_same_files(
+def test_a_worker_that_is_killed_after_each_op_delivers_the_same_files(
     fleet: ExportFleet, monkeypatch: pytest.MonkeyPatch
 ):
     table(Path("rows"))
@@ -199,7 +203,7 @@ def test_a_worker_that_is_killed_after_each_op_hands_in_the_same_files(
     assert fleet.world.status("m-v2-int8")["line"] == "finished"
 
 
-def own_result(factory: str, shape: tuple[int, ...]) -> bytes:
+def custom_model_result(factory: str, shape: tuple[int, ...]) -> bytes:
     card = ModelCard(job="j", model={"import": factory}, outputs=10, inputs=Inputs(shape, (4.0,), (6.0,)))
     return with_card(
         {
@@ -211,8 +215,8 @@ def own_result(factory: str, shape: tuple[int, ...]) -> bytes:
 
 
 @pytest.mark.slow
-def test_a_module_of_ones_own_is_exported_on_a_node_and_cut_where_that_is_exact(fleet: ExportFleet):
-    fleet.push(own_result("support.own_models:Skipping", (1, 8, 8)))
+def test_a_custom_module_is_exported_on_a_node_and_cut_only_at_exact_cut_points(fleet: ExportFleet):
+    fleet.push(custom_model_result("support.own_models:Skipping", (1, 8, 8)))
     fleet.run_command("serve m")
     files, rows = fleet.files("float32"), load_dataset("digits", {}, {}).test_x
     expected = (
@@ -224,7 +228,7 @@ def test_a_module_of_ones_own_is_exported_on_a_node_and_cut_where_that_is_exact(
         list(files.export.borders) == list(files.export.blocks)
         and sum(each.flops for each in files.export.borders.values()) == files.export.flops
     )
-    fleet.push(own_result("support.own_models:TwoFaced", (2,)))
+    fleet.push(custom_model_result("support.own_models:TwoFaced", (2,)))
     assert "differs from torch by 0.5" in fleet.run_command("model export m --precision float32", 1)
 
 
@@ -263,11 +267,11 @@ def test_accuracy_on_raw_rows_of_nodes_with_other_offsets_is_that_of_training(
         values = {"weights": backend.run("train", "t", values, {"round": 1, "steps": 20, "slot": 0})[0]["weights"]}
     session = ProbeSession(export_source(bytes(backend.encode(values["weights"])), card).full_model_bytes)
     for node, backend in nodes.items():
-        rows, rated = (
+        rows, accuracy_in_training = (
             load_dataset("rows", {"rows": str(tmp_path / node)}, {}),
             backend.run("evaluate", "t", values, {"round": 1})[1]["accuracy"],
         )
         assert evaluate_metrics(session, RawRows({"input": rows.test_x}, rows.test_y, card.scales.get(node))) == {
-            "accuracy": pytest.approx(rated)
+            "accuracy": pytest.approx(accuracy_in_training)
         }
-        assert rated > 0.6
+        assert accuracy_in_training > 0.6

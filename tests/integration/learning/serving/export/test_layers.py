@@ -1,4 +1,7 @@
-"""The result of a job with `method.layers`: a whole model if the other blocks are frozen, else an error that leads to a node's model."""
+"""The result of a job with `method.layers`.
+
+It is a full model if the other blocks are frozen. Otherwise an error says where to find each node's model.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +73,7 @@ def test_a_base_from_a_file_is_named_and_checked(fleet: ExportFleet):
     [{"name": "mlp"}, {"import": f"{MODULE}:Net", "arguments": {"statistics": True}}],
     ids=["trained", "statistics"],
 )
-def test_where_the_nodes_differ_the_error_says_where_their_models_are(fleet: ExportFleet, model: dict[str, Any]):
+def test_if_the_nodes_models_differ_the_error_says_where_to_find_them(fleet: ExportFleet, model: dict[str, Any]):
     train(fleet, model)
     for options in ({}, {"node": "node-1"}):
         with pytest.raises(

@@ -94,7 +94,7 @@ class Parts:
     steps: Any
 
 
-def test_nested_outputs_get_flat_names_and_the_rest_is_named():
+def test_nested_outputs_get_flat_names_and_non_tensor_outputs_get_a_note():
     x = torch.ones(1)
     assert list(named_tensors((x, (x, x)))) == ["output_0", "output_1_0", "output_1_1"]
     assert list(named_tensors({"aux": {"a": x}, "loss": None, "logits": x, "more": Parts(x, [x])})) == [
@@ -111,7 +111,7 @@ def test_nested_outputs_get_flat_names_and_the_rest_is_named():
         named_tensors({"a": [x], "a_0": x})
 
 
-def test_only_a_list_that_grows_with_the_rows_has_an_entry_for_each():
+def test_only_a_list_that_grows_with_the_batch_counts_as_a_per_row_list():
     results = {
         rows: {"found": [{"boxes": torch.ones(5, 4)}] * rows, "pair": [torch.ones(rows)] * 2} for rows in (1, 2, 3)
     }
@@ -136,14 +136,14 @@ def test_classes_go_to_the_only_output_that_fits_or_to_the_named_one():
     assert assign_classes_to_output({"fault": ["a", "b"]}, HEADS) == ({"fault": ["a", "b"]}, [])
 
 
-def test_logits_have_the_classes_whatever_else_fits():
+def test_classes_go_to_the_logits_even_if_other_outputs_fit():
     assert assign_classes_to_output({"": ["a", "b", "c"]}, (*BOXES, TensorSpec("logits", "FP32", (-1, 3)))) == (
         {"logits": ["a", "b", "c"]},
         [],
     )
 
 
-def test_classes_that_fit_several_outputs_are_asked_about_with_the_line_to_write():
+def test_classes_that_fit_several_outputs_are_refused_with_the_line_to_write():
     with pytest.raises(ConfigError, match=r'classes=\{"fault": \["fine", "worn"\]\}') as raised:
         assign_classes_to_output({"": ["fine", "worn"]}, HEADS)
     assert (
@@ -190,10 +190,10 @@ def test_a_detector_with_an_example_of_zeros_gives_the_boxes_of_its_module(post:
     files = export(module, torch.zeros(2, 1, 8, 8), classes=["scratch", "dent", "hole"])
     assert not files.export.signature.classes and "'labels' has the numbers" in files.export.notes[0]
     for image in torch.randn(3, 1, 1, 8, 8):
-        expected, made = module(image), answers(files, input=image)
+        expected, actual = module(image), answers(files, input=image)
         for name in ("boxes", "scores", "labels"):
             np.testing.assert_allclose(
-                made[name][0], (expected[0][name] if post == "threshold" else expected[name][0]).detach(), atol=1e-5
+                actual[name][0], (expected[0][name] if post == "threshold" else expected[name][0]).detach(), atol=1e-5
             )
 
 
@@ -273,7 +273,7 @@ def test_the_example_is_the_part_of_a_batch_that_forward_needs():
     ids=["by-name", "kwargs", "whole-dict"],
 )
 @slow
-def test_of_a_dict_batch_only_what_forward_reads_is_an_input(module: nn.Module):
+def test_only_the_keys_of_a_dict_batch_that_forward_reads_become_inputs(module: nn.Module):
     module.scale = nn.Parameter(torch.ones(1))
     learner = foglearn.TorchLearner(foglearn.Context(), module, [BATCH], train=print)
     files = write_and_check_export(partial(write, learner, {}, initial=True))
@@ -343,10 +343,10 @@ def test_an_ordinary_module_answers_as_in_torch(case: str):
     assert names(signature.outputs) == outputs
     for rows in (1,) if signature.takes_single_rows else (1, 3):
         inputs = [each[-rows:] for each in (example if isinstance(example, tuple) else [example])]
-        made = answers(files, **dict(zip(names(signature.inputs), inputs, strict=True)))
+        actual = answers(files, **dict(zip(names(signature.inputs), inputs, strict=True)))
         for spec, expected in zip(signature.outputs, named_tensors(module(*inputs)).values(), strict=True):
-            assert made[spec.name].ndim == len(spec.shape)
-            np.testing.assert_allclose(made[spec.name].squeeze(), expected.detach().squeeze(), atol=1e-5)
+            assert actual[spec.name].ndim == len(spec.shape)
+            np.testing.assert_allclose(actual[spec.name].squeeze(), expected.detach().squeeze(), atol=1e-5)
 
 
 REFUSED = {
@@ -386,7 +386,7 @@ REFUSED_BY_THE_EXPORTER = {
 
 
 @pytest.mark.parametrize("case", [*REFUSED, *(pytest.param(case, marks=slow) for case in REFUSED_BY_THE_EXPORTER)])
-def test_what_cannot_be_exported_is_named_with_its_remedy(case: str):
+def test_a_module_that_cannot_be_exported_is_refused_with_a_remedy(case: str):
     module, example, text = (REFUSED | REFUSED_BY_THE_EXPORTER)[case]
     with pytest.raises(ConfigError, match=text):
         export(module, example)
@@ -452,12 +452,12 @@ def test_a_classifier_of_scikit_learn_answers_as_predict(name: str, classes: int
     words = np.array(["ok", "worn", "leak"])[y % classes]
     model = estimator(name).fit(x, words)
     files = export(model, np.zeros((2, 3)), features=["heat", "pressure", "speed"])
-    signature, made = files.export.signature, answers(files, input=x)
+    signature, actual = files.export.signature, answers(files, input=x)
     assert signature.features == ("heat", "pressure", "speed") and signature.label.output == "label"
-    assert made["label"].tolist() == model.predict(x).tolist()
+    assert actual["label"].tolist() == model.predict(x).tolist()
     if hasattr(model, "predict_proba"):
         assert signature.classes == tuple(model.classes_) and signature.probabilities is True
-        np.testing.assert_allclose(made["probabilities"], model.predict_proba(x), atol=1e-4)
+        np.testing.assert_allclose(actual["probabilities"], model.predict_proba(x), atol=1e-4)
 
 
 def test_classes_name_the_numbers_of_an_estimator_and_equal_scores_are_no_error():
@@ -477,7 +477,7 @@ def test_a_regression_takes_the_columns_of_its_dataframe():
 
 
 @slow
-def test_a_pipeline_over_columns_takes_words_too():
+def test_a_pipeline_over_columns_accepts_string_columns():
     pandas = pytest.importorskip("pandas")
     from sklearn import compose, linear_model, pipeline, preprocessing
 
@@ -488,8 +488,8 @@ def test_a_pipeline_over_columns_takes_words_too():
         (preprocessing.OneHotEncoder(handle_unknown="ignore"), ["shift"]),
     )
     model = pipeline.make_pipeline(columns, linear_model.LogisticRegression()).fit(frame, y)
-    made = answers(export(model, frame), **{name: frame[[name]].to_numpy() for name in frame})
-    np.testing.assert_allclose(made["probabilities"], model.predict_proba(frame), atol=1e-4)
+    actual = answers(export(model, frame), **{name: frame[[name]].to_numpy() for name in frame})
+    np.testing.assert_allclose(actual["probabilities"], model.predict_proba(frame), atol=1e-4)
     with pytest.raises(ConfigError, match='handle_unknown="ignore"'):
         export(model.set_params(columntransformer__onehotencoder__handle_unknown="error").fit(frame, y), frame)
 
@@ -503,7 +503,7 @@ def test_a_step_that_skl2onnx_lacks_is_named():
         export(model, x)
 
 
-def test_any_other_library_hands_in_onnx():
+def test_a_learner_can_return_an_onnx_model_from_any_library():
     from skl2onnx import to_onnx
 
     x, y = table()
@@ -539,7 +539,7 @@ def test_a_loop_may_prepare_the_batches_of_a_declared_image_itself(batch: Any, n
     assert ["unless your loop scales" in note for note in files.export.notes or ()] == [True] * noted
 
 
-def test_a_count_of_classes_leaves_an_estimator_its_labels():
+def test_an_estimator_keeps_its_labels_if_classes_is_a_count():
     from sklearn.linear_model import LogisticRegression
 
     rows = np.eye(3).repeat(5, 0)
@@ -557,12 +557,12 @@ def test_an_estimator_that_needs_more_digits_than_float32_has_is_refused():
 
 
 @slow
-def test_of_an_image_and_its_mask_the_one_that_forward_takes_is_the_input():
+def test_only_the_image_becomes_an_input_if_the_example_also_has_a_mask():
     files = export(nn.Conv2d(3, 1, 1), {"mask": torch.zeros(2, 4, 4).long(), "image": torch.rand(2, 3, 4, 4)})
     assert [(spec.name, spec.shape) for spec in files.export.signature.inputs] == [("input", (-1, 3, 4, 4))]
 
 
 @slow
-def test_the_scores_of_the_next_word_have_their_classes():
+def test_next_token_scores_keep_their_class_names():
     module = Net(lambda layers, x: layers[0](x.flatten()).view(x.size(0), x.size(1), -1)[:, -1], nn.Embedding(3, 3))
     assert export(module, torch.randint(3, (2, 5)), classes=["a", "b", "c"]).export.signature.classes == ("a", "b", "c")

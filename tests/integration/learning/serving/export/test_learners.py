@@ -69,7 +69,7 @@ def fleet(monkeypatch: pytest.MonkeyPatch) -> ExportFleet:
     return ExportFleet(monkeypatch, allow_models=(MODULE,))
 
 
-def test_the_arrays_need_neither_torch_nor_the_code(project: Path):
+def test_loading_the_arrays_needs_neither_torch_nor_the_learners_code(project: Path):
     path = result("my_learners:Offset", project=str(project))
     assert str(project).encode() not in path.read_bytes()
     code = "import foglearn, sys; print(foglearn.load('m.safetensors')['w'], 'torch' in sys.modules, 'my_learners' in sys.modules)"
@@ -79,7 +79,7 @@ def test_the_arrays_need_neither_torch_nor_the_code(project: Path):
     )
 
 
-def test_with_the_project_the_base_is_joined_and_the_caller_keeps_its_state(project: Path):
+def test_loading_with_the_project_adds_the_base_and_keeps_the_callers_random_state(project: Path):
     before = (random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state().tolist(), list(sys.path))
     assert foglearn.load(result("my_learners:Offset"), project=project) == [BASE, 1, 2, 3]
     assert before == (random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state().tolist(), sys.path)
@@ -87,7 +87,7 @@ def test_with_the_project_the_base_is_joined_and_the_caller_keeps_its_state(proj
     assert foglearn.load(result("my_learners:Mean"), project=project).keys() == {"w", "b"}
 
 
-def test_data_and_weights_that_are_not_here_can_be_named(project: Path):
+def test_load_accepts_paths_for_missing_data_sets_and_base_weights(project: Path):
     path = result("my_learners:Offset", BASE + 5, arguments={"data": "rows", "pretrained": "base"})
     Path("five").write_text("5"), Path("six").write_text("6")
     with pytest.raises(ConfigError, match=r"pass weights=\{'base': PATH\}"):
@@ -117,7 +117,7 @@ def test_a_result_runs_only_code_that_the_caller_named(
         foglearn.load(result(reference), **options)
 
 
-def test_other_code_is_not_taken_for_that_of_the_job(project: Path):
+def test_load_refuses_code_that_does_not_match_the_job(project: Path):
     path = result("my_learners:Offset")
     path.write_bytes(with_card({"w": ARRAYS["w"]}, card("my_learners:Offset")))
     with pytest.raises(ConfigError, match=r"b is missing in the result, and \(1,\) in initial_weights"):
@@ -145,7 +145,7 @@ def test_a_node_with_another_base_exports_nothing(fleet: ExportFleet):
     assert "was trained on the frozen base" in fleet.run_command("model export m", 1)
 
 
-def test_the_coordinator_believes_of_an_export_only_what_it_has_tried():
+def test_the_coordinator_trusts_only_the_parts_of_an_export_that_it_has_verified():
     files, store, source = export_source(small_result()), MemoryFileStore(), result("my_learners:Offset").read_bytes()
     store.put(files.full_model_bytes)
     tried = check_onnx_file(files.full_model_bytes).export
@@ -169,7 +169,7 @@ class Two(nn.Module):
     ],
     ids=["one-row", "tuples"],
 )
-def test_tensors_get_the_names_of_requests_and_answers(module: nn.Module, example: Any, names: list[str]):
+def test_exported_inputs_and_outputs_get_their_serving_names(module: nn.Module, example: Any, names: list[str]):
     signature = write_and_check_export(
         partial(write, exported_learners.Given(module, example), ARRAYS)
     ).export.signature

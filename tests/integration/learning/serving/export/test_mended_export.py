@@ -67,7 +67,7 @@ class TestDryRun:
 
     @pytest.mark.slow
     @pytest.mark.parametrize("spec", [job(), job(fault="none")], ids=["sound", "module-is-none"])
-    def test_nothing_is_said_without_a_fault(self, spec: dict[str, Any]):
+    def test_a_working_export_gives_no_warning(self, spec: dict[str, Any]):
         assert preflight_warnings(spec) == []
 
     @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ class TestDryRun:
     @pytest.mark.parametrize(
         ("limit_s", "memory_bytes", "text"), [(0.2, 0, "takes more than 0.2 s"), (60, 1, "too little memory")]
     )
-    def test_it_is_stopped_at_its_limits(
+    def test_the_dry_run_is_stopped_at_its_time_and_memory_limits(
         self, limit_s: float, memory_bytes: int, text: str, monkeypatch: pytest.MonkeyPatch
     ):
         monkeypatch.setattr(export_dry_run, "TIME_LIMIT_S", limit_s)
@@ -96,7 +96,9 @@ class TestDryRun:
         assert text in as_problem(warning).public and set(psutil.Process().children()) <= before
 
     @pytest.mark.slow
-    def test_a_simulation_tries_code_that_has_passed_only_once(self, project: Path, monkeypatch: pytest.MonkeyPatch):
+    def test_a_simulation_does_not_repeat_the_dry_run_of_unchanged_code(
+        self, project: Path, monkeypatch: pytest.MonkeyPatch
+    ):
         spec = job()
         spec["learner"]["project"] = str(project)
         assert not foglearn.simulate(spec, 1, local=True).status.warnings
@@ -144,7 +146,7 @@ def test_the_project_of_an_export_must_be_trusted_and_outlives_its_job(
     )
 
 
-def test_a_result_file_is_exported_here_with_a_folder_or_a_job_file(fleet: ExportFleet):
+def test_a_result_file_is_exported_locally_with_a_folder_or_a_job_file(fleet: ExportFleet):
     fleet.run_command("job result m")
     for options, text in {
         "": "name its folder with --project",

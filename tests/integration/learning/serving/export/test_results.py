@@ -1,4 +1,6 @@
-"""Results of jobs as ONNX: the same answers as torch on raw rows, blocks whose chain is the whole, and cards that lie."""
+"""Results of jobs as ONNX: they answer as torch does, their blocks chain to the full model, and wrong model cards are
+refused.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +78,7 @@ def test_large_offsets_of_rows_and_targets_cost_no_precision(tmp_path: Path, off
     assert np.abs(run_export(files, input=rows) - by_torch(tmp_path, content, rows)).max() <= 1e-4
 
 
-def test_a_scale_per_node_is_fed_or_baked_and_in_no_shared_file(tmp_path: Path):
+def test_a_per_node_scale_is_an_input_or_embedded_and_is_in_no_shared_file(tmp_path: Path):
     scales = {"pi-1": Scale((5.0, 123.456), (2.0, 3.0)), "pi-2": Scale((-70.0,), (9.0,))}
     content = small_result(shape=(2, 4, 4), inputs=Inputs((2, 4, 4)), scale="per_node", scales=scales)
     files, rows = export_source(content), np.random.default_rng(0).random((3, 2, 4, 4), "f4")
@@ -108,7 +110,7 @@ def test_a_model_over_sources_has_one_input_for_each(tmp_path: Path, junction: b
     )
 
 
-def test_smaller_weights_keep_signature_and_blocks():
+def test_float16_and_int8_exports_keep_the_signature_and_blocks():
     model = build_result_model(small_result(shape=(1, 28, 28), model={"name": "cnn"}))
     rows, full = np.random.default_rng(0).random((8, 1, 28, 28), "f4"), build_export_files(model)
     for smaller, share, error in ((with_float16(model), 0.51, 1e-4), (with_int8(model, [{"input": rows}]), 0.28, 5e-3)):
@@ -142,7 +144,7 @@ def test_a_pulled_file_keeps_its_names_when_it_is_pushed():
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "message"),
     [
         ({"model": {"name": "mlp", "hidden": [10**12]}}, "do not fit model mlp"),
         ({"model": {"name": "mlp", "hidden": [8, 8]}}, "lacks blocks of model mlp: fc2; each node has its own"),
@@ -159,9 +161,9 @@ def test_a_pulled_file_keeps_its_names_when_it_is_pushed():
         ({"sources": {"\x1b[2J": SourceInputs()}}, "names of lower-case letters"),
     ],
 )
-def test_a_card_that_does_not_fit_is_refused_with_the_reason(changes: dict[str, Any], said: str):
+def test_a_card_that_does_not_fit_is_refused_with_the_reason(changes: dict[str, Any], message: str):
     content = small_result()
-    with pytest.raises(ConfigError, match=said):
+    with pytest.raises(ConfigError, match=message):
         export_source(content, replace(read_card("", content)[0], **changes))
 
 

@@ -40,7 +40,7 @@ def test_the_provider_of_azure_is_not_among_those_of_the_build(monkeypatch: pyte
 
 
 @pytest.mark.filterwarnings("ignore:Specified provider")
-def test_the_runtimes_own_fall_to_the_cpu_is_an_error(
+def test_a_silent_fallback_of_the_runtime_to_the_cpu_is_an_error(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ):
     """capfd restores standard error."""

@@ -47,15 +47,15 @@ def test_nobody_waits_for_a_run_that_hangs_and_its_process_is_ended():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("content", "limits", "said"),
+    ("content", "limits", "message"),
     [
         (b"crash", {}, "Segmentation fault"),
         (b"hang", {"load_s": 0.1}, "did not answer within 0.1 s"),
         (b"hang", {"memory_bytes": 1}, "memory_mb"),
     ],
 )
-def test_a_load_that_does_not_end_well_gives_its_reason(content: bytes, limits: dict, said: str):
-    with pytest.raises(ProviderError, match=said):
+def test_a_failed_load_reports_its_reason(content: bytes, limits: dict, message: str):
+    with pytest.raises(ProviderError, match=message):
         loaded(content, **limits)
 
 

@@ -78,7 +78,7 @@ def test_the_time_at_the_prompt_neither_interrupts_the_preflight_nor_counts_as_t
     assert backend.dry_run_seconds["train"] < time.monotonic() - began - 0.8
 
 
-def test_the_timeout_ends_with_the_first_prompt_and_holds_again_in_the_next_call(opened, monkeypatch):
+def test_a_prompt_suspends_the_timeout_until_the_next_call(opened, monkeypatch):
     type_in(monkeypatch, "time.sleep(1.2)", "c")
     backend = opened(
         "import pdb; round.trial or (time.sleep(60) if hasattr(self, 'stopped') else breakpoint()); self.stopped = 1"

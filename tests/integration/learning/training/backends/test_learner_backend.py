@@ -82,7 +82,7 @@ def test_a_call_that_never_returns_is_ended_and_the_next_one_works(how, line, ca
     assert trained(backend)[0]["weights"].encode() == first.encode()
 
 
-def test_a_long_trial_is_interrupted_and_leaves_no_trace(tmp_path, monkeypatch):
+def test_a_long_dry_run_is_interrupted_and_leaves_no_trace(tmp_path, monkeypatch):
     monkeypatch.setattr(learner, "DRY_RUN_TIMEOUT_S", 0.2)
     body = """
     spoilt = False
@@ -148,7 +148,7 @@ def test_a_metric_that_the_job_names_must_be_returned():
     assert "the job names f1, but evaluate returns mae" in problem
 
 
-def test_a_server_without_the_code_checks_first_weights_and_averages():
+def test_a_server_without_the_code_checks_initial_weights_and_averages():
     spec = learner_spec(evaluation={"where": "federated"})
     trainer, server = opened(spec), opened(spec, slots=(), project=None, roles={"server"})
     assert trainer.preflight() == server.preflight() == [] and server.examples is None
@@ -168,7 +168,7 @@ def test_a_server_without_the_code_checks_first_weights_and_averages():
     assert server.untrained_tensors == {"seen"}
 
 
-def test_a_server_that_evaluates_without_data_is_told_the_ways_out():
+def test_a_server_that_evaluates_without_data_suggests_federated_evaluation():
     job = job_from(faulty_spec("reads"))
     (problem,) = LearnerBackend(job, {}, 2, project=PROJECT, roles={"server"}).preflight()
     assert "evaluation.where: federated" in problem

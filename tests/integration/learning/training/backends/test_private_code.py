@@ -1,4 +1,4 @@
-"""A user's code in a private job: what its trial leaves behind, and the seeds of noise that it adds itself."""
+"""A user's code in a private job: what its dry run leaves behind, and the seeds of noise that it adds itself."""
 
 import contextlib
 import random
@@ -61,7 +61,7 @@ def learner_job(reference, **sections):
     )
 
 
-def test_the_momentum_of_a_trial_does_not_reach_the_private_rounds(tmp_path):
+def test_the_momentum_of_a_dry_run_does_not_reach_the_private_rounds(tmp_path):
     (tmp_path / "mine.py").write_text(MODULE_LEVEL)
     job = learner_job("mine:learner", privacy={"dp": {"epsilon": 3}})
     with contextlib.closing(LearnerBackend(job, {"a": 0, "b": 1}, 2, project=tmp_path)) as backend:
@@ -90,7 +90,7 @@ class Remembering(torch.nn.Linear):
         return super().forward(x.flatten(1))
 
 
-def test_the_trial_of_the_built_in_loop_leaves_nothing_in_a_custom_module():
+def test_the_dry_run_of_the_built_in_loop_leaves_nothing_in_a_custom_module():
     spec = {
         "name": "j",
         "method": {"name": "fedavg"},
@@ -118,7 +118,9 @@ def project(tmp_path):
 
 
 def one_run(job, folder):
-    """(first weights, weights of round 1, the metric) from a new process, without a trial, as after a crash."""
+    """Return the initial weights, those of round 1 and the metric, from a new process without a dry run, as after a
+    crash.
+    """
     with contextlib.closing(LearnerBackend(job, {"t": 0}, 1, project=folder, trial=False)) as backend:
         assert backend.preflight() == []
         first = backend.initial_arrays()
@@ -139,12 +141,12 @@ def test_noise_that_a_learner_adds_cannot_be_computed_from_the_jobs_seed(project
     assert len({value for run in (public, *runs) for value in run[1]}) == 9
 
 
-def test_a_learner_without_such_code_stays_repeatable(project):
+def test_a_learner_that_adds_no_privacy_noise_stays_reproducible(project):
     np.testing.assert_equal(*(one_run(learner_job("mine:Mine"), project()) for _ in range(2)))
 
 
 @pytest.mark.parametrize(("secret", "different"), [(True, 4), (False, 2)])
-def test_a_strategy_gets_secret_seeds_with_the_key(project, secret, different):
+def test_a_strategy_gets_secret_seeds_only_if_secret_seeds_is_set(project, secret, different):
     job = learner_job("mine:Mine", strategy={"import": "mine:Central"}, privacy={"secret_seeds": secret})
     weights = {"w": np.zeros(2)}
     with contextlib.closing(StrategyProcess(job, project())) as strategy:
@@ -152,7 +154,7 @@ def test_a_strategy_gets_secret_seeds_with_the_key(project, secret, different):
     assert len(set(np.concatenate(draws))) == different
 
 
-def test_the_key_needs_code_that_adds_noise_and_is_absent_unless_it_is_set():
+def test_secret_seeds_needs_custom_code_and_is_absent_from_the_spec_unless_set():
     with pytest.raises(ConfigError, match=r"privacy\.secret_seeds: .* use privacy\.dp"):
         job_from({"name": "j", "method": {"name": "fedavg"}, "privacy": {"secret_seeds": True}})
     assert "secret_seeds" not in job_spec(learner_job("mine:Mine", privacy={"secret_seeds": False}))["privacy"]
