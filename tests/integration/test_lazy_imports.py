@@ -11,7 +11,7 @@ from support.cli import JOB, error_of
 from support.paths import TESTS
 
 
-def test_an_agent_without_files_imports_nothing_for_them():
+def test_importing_the_agent_loads_no_file_transfer_module():
     script = "import sys, fog_agent.app; sys.exit(' '.join({'fog_agent.daemon.file_cache', 'fog_common.files', 'fog_common.transfer.endpoint'} & {*sys.modules}) or 0)"
     subprocess.run([sys.executable, "-c", script], check=True)
 
@@ -39,7 +39,7 @@ def test_the_daemon_does_not_import_cryptography():
     )
 
 
-def test_the_process_exits_with_the_code_and_imports_nothing_heavy(tmp_path: Path) -> None:
+def test_fogctl_validate_and_help_import_no_heavy_library(tmp_path: Path) -> None:
     path = tmp_path / "job.yaml"
     path.write_text(JOB + "sead: 3\n")
     program = "import sys; from fogctl.app import run; code = run(sys.argv[1:]); print([m for m in ('torch', 'numpy', 'paho', 'sklearn') if m in sys.modules], file=sys.stderr); sys.exit(code)"
@@ -59,8 +59,10 @@ def test_the_process_exits_with_the_code_and_imports_nothing_heavy(tmp_path: Pat
     assert (ended.returncode, ended.stderr) == (0, "[]\n")
 
 
-def test_a_process_imports_only_what_it_uses():
-    """torch.optim's first use and the meta device each import hundreds of modules: more than a second and 35 MB or more per worker."""
+def test_a_backend_imports_only_the_libraries_that_it_uses():
+    """torch.optim's first use and the meta device each import hundreds of modules: more than a second and 35 MB or more
+    per worker.
+    """
     code = """
 import sys
 from fog_learning.core.backend import open_backend

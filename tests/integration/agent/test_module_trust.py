@@ -39,7 +39,7 @@ def desired(module: Any, method: dict[str, Any] | None = None) -> DesiredJob:
 def backend(
     path: Path, module: ShippedModule, trust: ModuleTrust = TRUST, method: dict[str, Any] | None = None
 ) -> Backend:
-    """Of a worker in whose store the file lies under the module's digest."""
+    """Open the backend of a worker whose store has this file under the module's digest."""
     (path.parent / "files").mkdir(exist_ok=True)
     (path.parent / "files" / module.file.digest).write_bytes(path.read_bytes())
     setup = WorkerSetup(
@@ -55,7 +55,7 @@ def _unfrozen(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("forged", "why"),
+    ("forged", "reason"),
     [
         (lambda module: module, "is unsigned"),
         (lambda module: code_signing.sign_code(module, EVE), "signed by a key that this node does not trust"),
@@ -77,10 +77,10 @@ def _unfrozen(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_a_module_without_a_trusted_signature_does_not_run_and_is_named(
-    tmp_path: Path, forged: Callable[[ShippedModule], ShippedModule], why: str
+    tmp_path: Path, forged: Callable[[ShippedModule], ShippedModule], reason: str
 ):
     path, module = module_file(tmp_path)
-    with pytest.raises(Refused, match=f"module gait:1 .*{module.file.digest[:12]}.*{why}"):
+    with pytest.raises(Refused, match=f"module gait:1 .*{module.file.digest[:12]}.*{reason}"):
         backend(path, forged(module))
     assert not importing_pids(tmp_path)
 
@@ -96,7 +96,7 @@ def test_a_module_that_is_altered_by_a_byte_does_not_run_under_either_digest(tmp
     assert not importing_pids(tmp_path)
 
 
-def test_the_bytes_that_were_verified_run_and_shadow_nothing(tmp_path: Path):
+def test_only_the_verified_bytes_run_and_shadow_no_installed_module(tmp_path: Path):
     path, module = module_file(tmp_path)
     opened, search = backend(path, code_signing.sign_code(replace(module, name="sched"), ADA)), list(sys.path)
     (tmp_path / "files" / module.file.digest).write_text("raise RuntimeError('swapped')")
@@ -112,7 +112,7 @@ def test_a_trusted_digest_needs_no_signature_and_the_module_can_be_cut(tmp_path:
 
 
 @pytest.mark.parametrize(
-    ("more", "factory", "why"),
+    ("more", "factory", "reason"),
     [
         ("", "system", "neither a torch.nn.Module nor a function of that module's own"),
         ("", "Absent", "has no Absent"),
@@ -121,14 +121,14 @@ def test_a_trusted_digest_needs_no_signature_and_the_module_can_be_cut(tmp_path:
     ],
 )
 def test_a_trusted_file_that_makes_no_model_is_a_problem_of_the_preflight(
-    tmp_path: Path, more: str, factory: str, why: str
+    tmp_path: Path, more: str, factory: str, reason: str
 ):
     path, module = module_file(tmp_path, more)
     (problem,) = backend(path, replace(module, factory=factory), ModuleTrust(digests=(module.file.digest,))).preflight()
-    assert why in problem and "gait:1" in problem
+    assert reason in problem and "gait:1" in problem
 
 
-def test_the_daemon_trusts_nothing_by_default_and_survives_nonsense(tmp_path: Path):
+def test_the_daemon_trusts_nothing_by_default_and_refuses_malformed_modules(tmp_path: Path):
     module = code_signing.sign_code(module_file(tmp_path)[1], ADA)
     assert "does not trust" in Policy().refusal("pi-1", desired(module))
     good = msgspec.to_builtins(module)
@@ -143,14 +143,16 @@ def test_the_daemon_trusts_nothing_by_default_and_survives_nonsense(tmp_path: Pa
         assert Policy(modules=TRUST).refusal("pi-1", desired(nonsense)).startswith("model.module must be")
 
 
-def test_the_daemon_decides_without_cryptography(tmp_path: Path):
+def test_the_daemon_checks_trust_without_importing_cryptography(tmp_path: Path):
     script = (
         "import sys, msgspec, fog_agent.app, fog_agent.daemon.service; from fog_agent.shared.policy import Policy, DesiredJob\n"
         "policy, job = msgspec.json.decode(sys.argv[1], type=tuple[Policy, DesiredJob])\n"
         "sys.exit(policy.refusal('pi-1', job) or 'cryptography' in sys.modules)"
     )
-    told = msgspec.json.encode((Policy(modules=TRUST), desired(code_signing.sign_code(module_file(tmp_path)[1], ADA))))
-    subprocess.run([sys.executable, "-c", script, told], check=True)
+    argument = msgspec.json.encode(
+        (Policy(modules=TRUST), desired(code_signing.sign_code(module_file(tmp_path)[1], ADA)))
+    )
+    subprocess.run([sys.executable, "-c", script, argument], check=True)
 
 
 def test_a_key_that_is_cut_short_is_an_error_of_the_configuration(tmp_path: Path):

@@ -1,4 +1,4 @@
-"""The units: systemd accepts them and finds them closed enough."""
+"""systemd accepts the units and rates their exposure low, and `install` plans the right files."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def unit(folder: Path, name: str, *drop_ins: str) -> Path:
         ("fog-coordinator.service", ()),
     ],
 )
-def test_systemd_accepts_the_unit_and_finds_it_closed_enough(tmp_path, name, drop_ins):
+def test_systemd_accepts_the_unit_and_rates_its_exposure_low(tmp_path, name, drop_ins):
     path = unit(tmp_path, name, *drop_ins)
     verify = subprocess.run(
         ["systemd-analyze", "verify", "--man=no", path], capture_output=True, text=True, check=False
@@ -74,7 +74,7 @@ def test_the_exposure_check_can_fail(tmp_path):
     assert subprocess.run(command, capture_output=True, check=False).returncode != 0
 
 
-def test_the_agents_unit_leaves_time_to_drain_and_room_for_a_crash():
+def test_the_agents_unit_leaves_time_to_drain_and_survives_a_worker_out_of_memory():
     parser = configparser.ConfigParser(strict=False, interpolation=None, delimiters=("=",))
     parser.optionxform = str  # type: ignore[assignment]
     parser.read(UNITS / "fog-agent.service")
@@ -156,8 +156,10 @@ def test_a_board_gets_its_drop_in_and_no_other(environment, signs, board, lines)
     assert list(drop_ins) == [board] and lines <= set(drop_ins[board].splitlines())
 
 
-def test_a_jetsons_drop_in_overrides_that_of_cards_but_not_the_operators(environment):
-    """Release 0.1.0 has left an nvidia.conf on Jetsons, whose list of devices closes the GPU. systemd reads drop-ins in the order of their names."""
+def test_the_jetson_drop_in_overrides_the_nvidia_one_but_not_the_operators(environment):
+    """Release 0.1.0 has left an nvidia.conf on Jetsons, whose list of devices closes the GPU. systemd reads drop-ins in
+    the order of their names.
+    """
     (name,) = [
         path.name
         for path in planned(write_tree(environment, **{"etc/nv_tegra_release": ""}), "node: pi-1\n")
@@ -198,7 +200,7 @@ def test_what_would_not_run_as_a_service_is_refused_before_anything_is_written(e
         planned(environment, text)
 
 
-def test_an_environment_in_a_home_is_refused_with_the_way_out(environment, monkeypatch):
+def test_an_environment_in_a_home_folder_is_refused_with_a_remedy(environment, monkeypatch):
     monkeypatch.setattr(systemd_units, "HIDDEN_FOLDERS", (str(Path(sys.executable).parent),))
     with pytest.raises(ConfigError, match="/opt/foglearn"):
         planned(environment, "node: pi-1\n")

@@ -109,7 +109,7 @@ def test_a_job_outlasts_a_wait_and_is_paused_resumed_and_cancelled() -> None:
         fleet.job("nobody")
 
 
-def test_a_version_is_tagged_pulled_served_and_asked() -> None:
+def test_a_version_is_tagged_pulled_served_and_queried() -> None:
     fleet = connected(world := ServingWorld())
     version = world.add_model(b"first")
     assert fleet.models.tag("m", "stable") == ("stable",) and fleet.models.show("m:stable").ref == version
@@ -194,7 +194,9 @@ def test_the_client_needs_neither_numpy_nor_the_command_line() -> None:
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
-def test_a_simulation_gives_its_best_round(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_a_simulation_with_keep_best_returns_the_model_of_its_best_round(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     (tmp_path / "overshooting.py").write_text(LEARNER)
     learner = {
         "import": "overshooting:Mean",

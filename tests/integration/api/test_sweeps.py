@@ -58,7 +58,7 @@ def test_one_process_and_threads_give_the_weights_of_single_runs(expected):
         assert digests() == digests(executor=threads, fresh=True) == expected and len(set(expected)) == 4
 
 
-def test_so_do_two_processes_of_which_one_is_killed_at_the_cost_of_one_run(expected, monkeypatch):
+def test_a_killed_pool_process_repeats_one_run_and_changes_no_weights(expected, monkeypatch):
     submit, calls = sweeps.RunPool._submit, []
 
     def killing(pool, call, slot):
@@ -95,7 +95,7 @@ def test_a_worker_with_other_source_is_refused(monkeypatch):
         sweep(executor=Remote(lambda _: monkeypatch.setattr(sweeps, "_foglearn_digest", lambda: "other")))
 
 
-def test_an_interrupted_sweep_goes_on_and_a_changed_file_begins_it_anew(tmp_path):
+def test_an_interrupted_sweep_resumes_unless_an_input_file_changed(tmp_path):
     links = Path(shutil.copy(min(ROOT.glob("examples/links/*.yaml")), tmp_path))
     with pytest.raises(ZeroDivisionError):
         sweep(links=links, progress=lambda finished, _: 1 / (finished - 3))
@@ -104,7 +104,7 @@ def test_an_interrupted_sweep_goes_on_and_a_changed_file_begins_it_anew(tmp_path
     assert not any(run.resumed for run in sweep(links=links))
 
 
-def test_a_failed_run_is_a_row_and_is_tried_again():
+def test_a_failed_run_is_listed_and_retried_by_the_next_sweep():
     for resumed in (False, True):
         good, bad = foglearn.sweep(JOB, {"train.lr": [0.1, 1e30]}, nodes=2, changes={"train.rounds": 6})
         assert (
@@ -115,7 +115,7 @@ def test_a_failed_run_is_a_row_and_is_tried_again():
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "message"),
     [
         ("--grid train.lr", "expected KEY=A,B"),
         ("--grid train.lrr=1,2", "train.lrr"),
@@ -126,7 +126,7 @@ def test_a_failed_run_is_a_row_and_is_tried_again():
         ("--live --nodes 2", "leave out"),
     ],
 )
-def test_a_wrong_grid_is_refused_before_any_run(tmp_path, capsys, words, said):
+def test_a_wrong_grid_is_refused_before_any_run(tmp_path, capsys, words, message):
     (file := tmp_path / "job.yaml").write_text(cli.JOB)
     code, _, err = cli.run(capsys, "sweep", str(file), *words.split())
-    assert code == 2 and said in err and not (tmp_path / "cache").exists()
+    assert code == 2 and message in err and not (tmp_path / "cache").exists()

@@ -27,7 +27,7 @@ with ThreadPoolExecutor(4) as pool:
 """
 
 
-def test_threads_read_the_first_answer_of_a_type_together():
+def test_threads_can_decode_the_first_reply_of_a_type_concurrently():
     """Before 0.23, msgspec lets one thread use a type that another is still preparing, and the process crashes."""
     done = subprocess.run(
         [sys.executable, "-c", READ_EACH_ANSWER_IN_FOUR_THREADS], capture_output=True, text=True, check=False

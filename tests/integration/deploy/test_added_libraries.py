@@ -1,4 +1,6 @@
-"""The how-to's commands that add libraries to the Debian packages, with pip on a tiny environment and a folder of tiny wheels."""
+"""The how-to's commands that add libraries to the Debian packages, with pip on a tiny environment and a folder of tiny
+wheels.
+"""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ def test_the_dashboards_are_what_the_generator_writes():
     )
 
 
-def test_a_headline_number_with_a_metric_of_its_own_has_a_panel_and_a_column(monkeypatch: pytest.MonkeyPatch):
+def test_a_primary_metric_with_its_own_series_gets_a_panel_and_a_column(monkeypatch: pytest.MonkeyPatch):
     slow = PrimaryMetric("delay", "delay of an answer", unit="s", better="less", metric="fog_job_round_seconds")
     fedavg = METHODS["fedavg"]
     module = generator()
@@ -68,7 +68,7 @@ def test_a_headline_number_with_a_metric_of_its_own_has_a_panel_and_a_column(mon
 
 
 @pytest.mark.parametrize("path", DASHBOARDS, ids=lambda path: path.stem)
-def test_a_dashboard_is_one_that_grafana_takes(path: Path):
+def test_each_dashboard_has_a_valid_layout_data_source_and_variables(path: Path):
     board = load(path)
     panels = board["panels"]
     assert re.fullmatch(r"foglearn-[a-z]+", board["uid"]) and board["schemaVersion"] == 36
@@ -89,7 +89,9 @@ def test_a_dashboard_is_one_that_grafana_takes(path: Path):
 
 
 def test_a_table_has_one_row_for_a_node_however_often_its_labels_changed():
-    """Its columns are joined by one label: a second one would come back once for every column, and twice after a node moved to another site."""
+    """Its columns are joined by one label: a second one would come back once for every column, and twice after a node
+    moved to another site.
+    """
     for path in DASHBOARDS:
         for panel in load(path)["panels"]:
             if panel["type"] == "table":
@@ -118,7 +120,7 @@ def test_no_two_columns_of_a_table_have_one_name():
 
 
 @pytest.mark.parametrize("path", DASHBOARDS, ids=lambda path: path.stem)
-def test_single_values_are_those_of_the_present_and_the_first_is_whether_the_coordinator_lives(path: Path):
+def test_stat_panels_use_instant_queries_and_the_first_shows_the_coordinator(path: Path):
     panels = [panel for panel in load(path)["panels"] if panel["type"] in ("stat", "bargauge")]
     for panel in panels:
         assert all(
@@ -136,10 +138,10 @@ def test_uids_are_unique():
 
 def test_panels_and_rules_ask_only_for_metrics_that_exist():
     known = set(series_names())
-    for asked in queries():
-        assert (metric_names(asked.expression) or asked.panel == "Coordinator") and metric_names(
-            asked.expression
-        ) <= known, asked
+    for query in queries():
+        assert (metric_names(query.expression) or query.panel == "Coordinator") and metric_names(
+            query.expression
+        ) <= known, query
     for path in RULES.glob("*.yml"):
         for group in yaml.safe_load(path.read_text()).get("groups", []):
             for rule in group["rules"]:
@@ -147,12 +149,12 @@ def test_panels_and_rules_ask_only_for_metrics_that_exist():
 
 
 def test_every_metric_is_on_a_dashboard():
-    shown = set().union(*(metric_names(asked.expression) for asked in queries()))
+    shown = set().union(*(metric_names(query.expression) for query in queries()))
     assert not [metric.name for metric in METRICS if metric.name not in shown and f"{metric.name}_bucket" not in shown]
 
 
 def test_every_query_parses(tmp_path: Path):
-    rules = [{"record": f"panel:{number}", "expr": asked.expression} for number, asked in enumerate(queries())]
+    rules = [{"record": f"panel:{number}", "expr": query.expression} for number, query in enumerate(queries())]
     file = tmp_path / "panels.yml"
     file.write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": rules}]}))
     checked = promtool("check", "rules", str(file))
@@ -203,7 +205,7 @@ def test_versions_are_pinned():
     assert re.match(r"FROM python:\d+\.\d+\.\d+-", (DEPLOY / "coordinator.Dockerfile").read_text())
 
 
-def test_what_is_mounted_is_there_and_nothing_listens_beyond_loopback():
+def test_mounted_volumes_exist_and_nothing_listens_beyond_loopback():
     for name, service in compose()["services"].items():
         for volume in service.get("volumes", []):
             source = volume.split(":")[0]
@@ -214,7 +216,7 @@ def test_what_is_mounted_is_there_and_nothing_listens_beyond_loopback():
     assert "0.0.0.0" not in "".join(path.read_text() for path in SHIPPED)
 
 
-def test_the_coordinator_serves_where_prometheus_looks():
+def test_prometheus_scrapes_the_coordinators_metrics_address():
     config = load_config(DEPLOY / "coordinator.yaml")
     targets = yaml.safe_load((RULES / "prometheus.yml").read_text())["scrape_configs"][0]["static_configs"][0][
         "targets"

@@ -1,4 +1,4 @@
-"""An agent checks the chains that it is told against its own policy, whatever the coordinator has chosen."""
+"""An agent checks each assigned inference chain against its own policy, whatever the coordinator has chosen."""
 
 from __future__ import annotations
 
@@ -52,6 +52,6 @@ def test_an_entry_refuses_a_chain_against_its_policy_under_any_name(
 
 
 @pytest.mark.parametrize(("entry", "refused"), [("entry-pi", False), ("entry-other", True), ("entry-unknown", True)])
-def test_a_segment_takes_rows_only_of_entries_that_its_policy_has(entry: str, refused: bool) -> None:
+def test_a_segment_takes_rows_only_from_entries_that_its_policy_allows(entry: str, refused: bool) -> None:
     reason = refusal("edge", Policy(rows_from=HOME, rows_to=NOBODY), EDGE_CLOUD, entry, "others")
     assert (reason is not None and "policy.rows_from" in reason) == refused

@@ -1,4 +1,4 @@
-"""The agent's shell: what one message may do to it."""
+"""The daemon's event loop survives faults and reports the state of its node."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from support.memory_bus import MemoryBroker, MemoryBus
 
 
 class Faulty(AgentMessaging):
-    """Has a fault that one message finds."""
+    """Raises an exception for one particular payload."""
 
     def on_bus_event(self, now: float, event: BusEvent) -> None:
         if isinstance(event, Received) and event.payload == b"poison":
@@ -35,11 +35,11 @@ class Faulty(AgentMessaging):
 
 def daemon_of(tmp_path: Path, inbox: Inbox[DaemonEvent]) -> Daemon:
     config, core = AgentConfig(node="pi-1"), new_core()
-    exchange = Faulty("main", core)
+    messaging = Faulty("main", core)
     return Daemon(
         config,
         core=core,
-        messaging=exchange,
+        messaging=messaging,
         inbox=inbox,
         bus=MemoryBus(MemoryBroker(), "pi-1", inbox.put),
         state_dir=StateDir(tmp_path),
@@ -49,7 +49,7 @@ def daemon_of(tmp_path: Path, inbox: Inbox[DaemonEvent]) -> Daemon:
     )
 
 
-def test_a_fault_in_measuring_ends_nothing(
+def test_an_exception_in_sampling_does_not_stop_the_daemon(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(NodeSampler, "sample", lambda *_: 1 / 0)
@@ -58,22 +58,24 @@ def test_a_fault_in_measuring_ends_nothing(
     assert daemon_of(tmp_path, inbox).run() == 0 and "the node cannot be measured" in caplog.text
 
 
-def test_the_coordinator_hears_of_a_full_disk_and_of_the_wall_clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_full_disk_and_the_wall_clock_are_reported_to_the_coordinator(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr("fog_agent.daemon.node.state_folder.is_full", lambda _: True)
     monkeypatch.setattr("fog_agent.daemon.service.time", Mock(time=lambda: 1234.5, localtime=time.localtime))
-    daemon, said = daemon_of(tmp_path, Inbox[DaemonEvent]()), []
-    monkeypatch.setattr(daemon._bus, "publish", lambda topic, payload, *_: said.append(decode(payload)))
+    daemon, published = daemon_of(tmp_path, Inbox[DaemonEvent]()), []
+    monkeypatch.setattr(daemon._bus, "publish", lambda topic, payload, *_: published.append(decode(payload)))
     daemon._run_housekeeping(1.0, timer_due=True)
     daemon._core.on_connected(1.0)
     daemon._core.on_timer(60.0)
     daemon._perform_effects(60.0)
     daemon._state_dir.close()
-    (announce,) = [message for message in said if isinstance(message, Announce)]
+    (announce,) = [message for message in published if isinstance(message, Announce)]
     assert f"{tmp_path} is full" in str(announce.profile.warnings)
-    assert {message.clock for message in said if isinstance(message, Heartbeat)} == {1234.5}
+    assert {message.clock for message in published if isinstance(message, Heartbeat)} == {1234.5}
 
 
-def test_a_flood_of_messages_that_find_a_fault_ends_nothing_and_fills_no_log(
+def test_a_flood_of_failing_messages_neither_stops_the_daemon_nor_fills_the_log(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ):
     inbox = Inbox[DaemonEvent]()

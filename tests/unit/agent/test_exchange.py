@@ -1,4 +1,4 @@
-"""The agent's exchange by plain calls: which messages reach the core, and how its own are published."""
+"""The agent's messaging, called directly: which messages reach the core, and how outgoing ones are published."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ def presence(nonce: str, online: bool, retain: bool) -> Received:
     return Received(PRESENCE, messages.encode(Presence("pi-1", nonce, online)), retain)
 
 
-def test_a_lost_heartbeat_is_replaced_by_the_next_one_and_the_rest_is_published_with_qos_1():
-    exchange = AgentMessaging("main", new_core())
+def test_heartbeats_and_probes_use_qos_0_and_other_messages_qos_1():
+    messaging = AgentMessaging("main", new_core())
 
     def published(message: ControlMessage) -> tuple[str, int, bool]:
-        ((topic, payload, qos, retain),) = exchange.messages_for(SendControl(message))
+        ((topic, payload, qos, retain),) = messaging.messages_for(SendControl(message))
         assert messages.decode(payload) == message
         return topic, qos, retain
 
@@ -32,67 +32,67 @@ def test_a_lost_heartbeat_is_replaced_by_the_next_one_and_the_rest_is_published_
     assert published(Heartbeat("pi-1", "n1")) == (outbox, 0, False)
     assert published(Goodbye("pi-1", "n1")) == (outbox, 1, False)
     shown = Presence("pi-1", "n1", online=True)
-    assert exchange.messages_for(PublishPresence(shown)) == [(PRESENCE, messages.encode(shown), 1, True)]
-    ((topic, _, qos, retain),) = exchange.messages_for(ProbeLink(Probe(1, b"")))
+    assert messaging.messages_for(PublishPresence(shown)) == [(PRESENCE, messages.encode(shown), 1, True)]
+    ((topic, _, qos, retain),) = messaging.messages_for(ProbeLink(Probe(1, b"")))
     assert (topic, qos, retain) == (topics.inbox("main", "home", "pi-1", "pi-1", "home", topics.CONTROL), 0, False)
 
 
 def test_a_message_is_cut_into_parts_that_the_broker_takes():
-    exchange = AgentMessaging("main", new_core(connected=False))
-    exchange.on_bus_event(0.0, Connected(max_payload=20_000))
+    messaging = AgentMessaging("main", new_core(connected=False))
+    messaging.on_bus_event(0.0, Connected(max_payload=20_000))
     long = Heartbeat("pi-1", "n1", gauges={f"gauge {number:04}": 1.0 for number in range(2300)})
-    assert len(exchange.messages_for(SendControl(long))) == 3
-    assert len(exchange.messages_for(ProbeLink(Probe(1, bytes(15_000))))) == 1
+    assert len(messaging.messages_for(SendControl(long))) == 3
+    assert len(messaging.messages_for(ProbeLink(Probe(1, bytes(15_000))))) == 1
 
 
-def test_the_farewell_says_offline_in_the_words_of_this_life():
-    farewell = AgentMessaging("main", new_core()).last_will
-    assert (farewell.topic, farewell.qos, farewell.retain) == (PRESENCE, 1, True)
-    assert messages.decode(farewell.payload) == Presence("pi-1", "n1", online=False)
+def test_the_last_will_is_an_offline_presence_with_the_current_nonce():
+    will = AgentMessaging("main", new_core()).last_will
+    assert (will.topic, will.qos, will.retain) == (PRESENCE, 1, True)
+    assert messages.decode(will.payload) == Presence("pi-1", "n1", online=False)
 
 
-def test_a_retained_presence_of_a_former_life_is_not_another_agent():
+def test_a_retained_presence_of_an_earlier_process_is_not_taken_for_another_agent():
     core = new_core()
-    exchange = AgentMessaging("main", core)
-    exchange.on_bus_event(2.0, presence("n0", online=True, retain=True))
+    messaging = AgentMessaging("main", core)
+    messaging.on_bus_event(2.0, presence("n0", online=True, retain=True))
     assert core.take_effects() == []
-    exchange.on_bus_event(2.0, presence("n0", online=True, retain=False))
+    messaging.on_bus_event(2.0, presence("n0", online=True, retain=False))
     (warning,) = core.take_effects()
     assert "another agent uses the name pi-1" in warning.text
 
 
-def test_a_retained_offline_presence_is_answered():
+def test_a_retained_offline_presence_causes_an_announcement():
     core = new_core()
     AgentMessaging("main", core).on_bus_event(2.0, presence("n0", online=False, retain=True))
     core.on_timer(3.0)
     assert effect_names(core.take_effects())[0] == "Announce"
 
 
-def test_what_is_empty_is_ignored_and_nonsense_has_a_reason():
-    exchange = AgentMessaging("main", new_core())
-    exchange.on_bus_event(1.0, Received(PRESENCE, b""))
+def test_empty_messages_are_ignored_and_malformed_ones_rejected_with_a_reason():
+    messaging = AgentMessaging("main", new_core())
+    messaging.on_bus_event(1.0, Received(PRESENCE, b""))
     for topic, payload, reason in ((PRESENCE, b"\xff", "malformed"), ("somewhere/else", b"", "unknown_topic")):
         with pytest.raises(WireError) as refused:
-            exchange.on_bus_event(1.0, Received(topic, payload))
+            messaging.on_bus_event(1.0, Received(topic, payload))
         assert refused.value.reason == reason
 
 
-def test_nothing_is_read_of_a_message_of_another_node():
+def test_a_control_message_from_another_node_is_rejected_undecoded():
     core = new_core()
-    exchange = AgentMessaging("main", core)
-    exchange.on_bus_event(1.0, Received(topics.inbox("main", "home", "pi-1", "pi-2", "home", topics.CONTROL), b"\xff"))
+    messaging = AgentMessaging("main", core)
+    messaging.on_bus_event(1.0, Received(topics.inbox("main", "home", "pi-1", "pi-2", "home", topics.CONTROL), b"\xff"))
     assert core.rejected_messages == 1 and core.take_effects() == []
 
 
-def test_the_core_hears_of_the_connection_and_of_the_coordinator():
+def test_connection_events_and_coordinator_messages_reach_the_core():
     core = new_core(connected=False)
-    exchange = AgentMessaging("main", core)
-    exchange.on_bus_event(1.0, Connected())
+    messaging = AgentMessaging("main", core)
+    messaging.on_bus_event(1.0, Connected())
     assert core.connected
     core.on_timer(2.0)
     core.take_effects()
-    exchange.on_bus_event(3.0, Received(topics.from_coordinator("main", "home", "pi-1"), messages.encode(Identify())))
+    messaging.on_bus_event(3.0, Received(topics.from_coordinator("main", "home", "pi-1"), messages.encode(Identify())))
     core.on_timer(4.0)
     assert effect_names(core.take_effects())[0] == "Announce"
-    exchange.on_bus_event(5.0, Disconnected("gone"))
+    messaging.on_bus_event(5.0, Disconnected("gone"))
     assert not core.connected

@@ -32,10 +32,10 @@ from support.enrolling import EnrolmentHarness
 from support.identities import FAR_FUTURE
 
 
-def test_an_answer_counts_only_as_the_coordinator_of_the_line_has_made_it():
-    office, key = EnrolmentHarness(), generate_key()
-    line = office.invite("pi-1")
-    answer = office.join(line, key)
+def test_an_enrolment_answer_is_accepted_only_unaltered_and_from_the_invited_ca():
+    harness, key = EnrolmentHarness(), generate_key()
+    line = harness.invite("pi-1")
+    answer = harness.join(line, key)
     assert verify_answer(line, key, encode(answer)) == answer
     foreign = CertificateAuthority.new("main")
     for change in (
@@ -50,7 +50,7 @@ def test_an_answer_counts_only_as_the_coordinator_of_the_line_has_made_it():
         verify_answer(replace(line, ca_key=encode_public_key(foreign.key.public_key())), key, encode(answer))
 
 
-def test_a_node_of_the_fleet_that_poses_as_its_broker_hears_nothing(tmp_path: Path):
+def test_a_node_that_poses_as_the_broker_receives_nothing(tmp_path: Path):
     identities = Identities(tmp_path, "main")
     files, context = identities.issue("pi-2", "node", ["127.0.0.1"]), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files.certificate, files.key)
@@ -62,7 +62,7 @@ def test_a_node_of_the_fleet_that_poses_as_its_broker_hears_nothing(tmp_path: Pa
 
     with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:
         server.settimeout(60)
-        heard, port = pool.submit(listen), server.getsockname()[1]
+        received, port = pool.submit(listen), server.getsockname()[1]
         line = replace(
             EnrolmentHarness().invite("pi-1"),
             host="127.0.0.1",
@@ -72,10 +72,10 @@ def test_a_node_of_the_fleet_that_poses_as_its_broker_hears_nothing(tmp_path: Pa
         )
         with pytest.raises(Refused, match="is not the broker of this line's fleet"), one_time_broker(line):
             pass
-        assert heard.result() == b""
+        assert received.result() == b""
 
 
-def test_the_clock_chooses_the_words_for_a_key_that_the_broker_does_not_know():
+def test_the_error_for_an_unknown_enrolment_key_depends_on_the_clock():
     line = EnrolmentHarness().invite("pi-1")
     assert "clock is behind" in unknown_user_reason(line, 0.0)
     assert "used already" in unknown_user_reason(line, line.made_at + 1)
@@ -108,18 +108,18 @@ def test_a_join_that_cannot_succeed_changes_no_file(
 def test_join_stores_no_expired_certificate_and_the_line_works_once_the_clock_is_set(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, coordinator_days: int, node_days: int
 ):
-    office, path = EnrolmentHarness(), tmp_path / "agent.yaml"
-    line = office.invite("pi-1")
+    harness, path = EnrolmentHarness(), tmp_path / "agent.yaml"
+    line = harness.invite("pi-1")
     monkeypatch.setattr(joining, "one_time_broker", lambda _: nullcontext())
     monkeypatch.setattr(
-        joining, "EnrolmentClient", lambda line, key, *_: nullcontext(Mock(answer=lambda: office.join(line, key)))
+        joining, "EnrolmentClient", lambda line, key, *_: nullcontext(Mock(answer=lambda: harness.join(line, key)))
     )
-    monkeypatch.setattr(joining, "time", Mock(time=lambda: office.now + node_days * 86_400))
-    office.core.wall_clock.update_offset(coordinator_days * 86_400)
+    monkeypatch.setattr(joining, "time", Mock(time=lambda: harness.now + node_days * 86_400))
+    harness.core.wall_clock.update_offset(coordinator_days * 86_400)
     with pytest.raises(Refused, match=r"a certificate that ended on .* run the same line again"):
         joining.join(line, path)
     assert not path.exists() and not list(tmp_path.glob("*.crt"))
-    office.core.wall_clock.update_offset(node_days := 0)
+    harness.core.wall_clock.update_offset(node_days := 0)
     joining.join(line, path)
     assert read_certificate_der(str(tmp_path / "agent.crt"), "")
 
@@ -152,15 +152,15 @@ def test_a_renewal_is_kept_in_the_state_folder_until_the_node_joins_again(tmp_pa
 def test_a_certificate_of_another_ca_holder_or_key_or_an_older_one_is_not_stored(tmp_path: Path):
     identities = Identities(tmp_path, "main")
     files, issue = identities.issue("pi-1", "node"), identities.authority.issue
-    own = Keyring.read(files)
-    point = own.local_holder.public_key
+    keyring = Keyring.read(files)
+    point = keyring.local_holder.public_key
     for certificate in (
         CertificateAuthority.new("main").issue("pi-1", "node", point, FAR_FUTURE),
         issue("pi-2", "node", point, FAR_FUTURE),
         issue("pi-1", "operator", point, FAR_FUTURE),
         issue("pi-1", "node", encode_public_key(generate_key().public_key()), FAR_FUTURE),
-        issue("pi-1", "node", point, own.local_holder.expires_at - 1),
+        issue("pi-1", "node", point, keyring.local_holder.expires_at - 1),
     ):
         with pytest.raises(WireError):
             checker.renew(files, certificate)
-    assert read_certificate_der(files.certificate, "") == own.certificate
+    assert read_certificate_der(files.certificate, "") == keyring.certificate

@@ -1,4 +1,4 @@
-"""A worker's log on its node: stamped, rotated, read in pieces, and shown only as the node allows."""
+"""A worker's log is timestamped, rotated, read in chunks, and shared only as the node's policy allows."""
 
 from __future__ import annotations
 
@@ -30,36 +30,36 @@ def log(tmp_path: Path) -> LogFile:
 
 
 def read(log: LogFile, after: LogCursor | None = None, lines: int = 100) -> tuple[list[str], LogChunk]:
-    piece = log.read_chunk("pi-1", LogQuery("t", "digits", lines, after), running=True)
-    return [without_timestamp(line) for line in piece.text.decode().splitlines()], piece
+    chunk = log.read_chunk("pi-1", LogQuery("t", "digits", lines, after), running=True)
+    return [without_timestamp(line) for line in chunk.text.decode().splitlines()], chunk
 
 
 @pytest.mark.parametrize("burst", [1, 3, 7])
 def test_a_reader_gets_every_line_once_across_rotations(log: LogFile, monkeypatch: pytest.MonkeyPatch, burst: int):
     monkeypatch.setattr(worker_logs, "MAX_LOG_BYTES", 250)
-    seen, piece = read(log)
+    seen, chunk = read(log)
     for first in range(0, 42, burst):
         for number in range(first, first + burst):
             log.append(str(number))
         more = True
         while more:
-            lines, piece = read(log, piece.end)
-            seen, more = seen + lines, piece.has_more
-            assert not piece.gap
+            lines, chunk = read(log, chunk.end)
+            seen, more = seen + lines, chunk.has_more
+            assert not chunk.gap
     assert seen == [str(number) for number in range(42)]
     assert read(log, lines=8)[0] == seen[-8:]
     for number in range(30):
         log.append(f"unread {number}")
-    assert read(log, piece.end)[1].gap
+    assert read(log, chunk.end)[1].gap
 
 
-def test_a_piece_is_bounded_and_has_whole_lines(log: LogFile):
+def test_a_log_chunk_is_bounded_and_has_complete_lines(log: LogFile):
     for _ in range(80):
         log.append("ü" * 1000)
     for after in (None, LogCursor()):
-        lines, piece = read(log, after)
-        assert set(lines) == {"ü" * 1000} and MAX_LOG_CHUNK_BYTES / 2 < len(piece.text) <= MAX_LOG_CHUNK_BYTES
-        assert piece.has_more == (after is not None)
+        lines, chunk = read(log, after)
+        assert set(lines) == {"ü" * 1000} and MAX_LOG_CHUNK_BYTES / 2 < len(chunk.text) <= MAX_LOG_CHUNK_BYTES
+        assert chunk.has_more == (after is not None)
 
 
 def test_all_output_of_a_running_worker_is_stamped_and_rotated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -95,7 +95,7 @@ def test_the_policy_may_keep_logs_on_the_node():
         LogChunk("a", "t", bytes(MAX_LOG_CHUNK_BYTES + 1)),
     ],
 )
-def test_other_files_and_longer_pieces_do_not_pass_the_decoder(message: LogQuery | LogChunk):
+def test_the_decoder_rejects_other_files_bad_cursors_and_oversized_chunks(message: LogQuery | LogChunk):
     with pytest.raises(WireError):
         messages.decode(messages.encode(message))
 

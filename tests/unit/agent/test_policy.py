@@ -1,4 +1,4 @@
-"""The node's own word comes before the coordinator's wish."""
+"""The node's policy takes precedence over the coordinator's desired state."""
 
 from __future__ import annotations
 
@@ -20,14 +20,16 @@ LEARNING = "averaging"
 
 
 def job(
-    keeper: str = "",
+    replica_holder: str = "",
     server: tuple[str, str] = ("cloud-1", "cloud"),
     share: bool = False,
     view: int = 1,
     name: str = "gait-1",
     arrive: bool = False,
 ) -> DesiredJob:
-    """Two nodes with data and a server; keeper: keeps copies of the server's Saves."""
+    """A job with two trainers and a server. `replica_holder` is the node that keeps replicas of the server's
+    checkpoints.
+    """
     peers = (
         Peer("trainer-0", "trainer", 0, "pi-1", "home", "edge"),
         Peer("trainer-1", "trainer", 1, "pi-2", "hall", "edge"),
@@ -45,8 +47,8 @@ def job(
         view,
         "server",
         peers,
-        buddies={"server": keeper} if keeper else {},
-        places={keeper: ("hall", "edge")} if keeper else {},
+        buddies={"server": replica_holder} if replica_holder else {},
+        places={replica_holder: ("hall", "edge")} if replica_holder else {},
     )
     return DesiredJob(name, spec, table, user="ada")
 
@@ -71,7 +73,7 @@ class Node:
 
 
 @pytest.mark.parametrize(
-    ("policy", "why"),
+    ("policy", "reason"),
     [
         (Policy(operators=("ben",)), "accepts no jobs from ada"),
         (Policy(jobs=("digits-*",)), "only jobs named digits-*"),
@@ -79,24 +81,24 @@ class Node:
         (Policy(operators=()), "operators: none"),
     ],
 )
-def test_a_job_that_the_policy_does_not_allow_is_refused_with_its_reason(policy: Policy, why: str):
+def test_a_job_that_the_policy_does_not_allow_is_refused_with_its_reason(policy: Policy, reason: str):
     node = Node(policy)
     assert node.want(0.0, job()) == []
-    phase, said = node.state(0.0)
+    phase, refusal = node.state(0.0)
     assert phase == "refused"
-    assert why in said
+    assert reason in refusal
 
 
 @pytest.mark.parametrize(
     "policy",
     [Policy(), Policy(operators=("ada", "ben"), jobs=("gait-*",), methods=(LEARNING,), rows_to=NodeAllowList())],
 )
-def test_what_the_policy_allows_runs(policy: Policy):
+def test_a_job_that_the_policy_allows_starts(policy: Policy):
     assert StartWorker("gait-1", 1) in Node(policy).want(0.0, job())
 
 
 @pytest.mark.parametrize(
-    ("node", "policy", "placed", "why"),
+    ("node", "policy", "placed", "reason"),
     [
         ("pi-1", Policy(rows_to=NodeAllowList()), job(share=True), "may not go to cloud-1"),
         ("pi-1", Policy(rows_to=NodeAllowList(nodes=("cloud-1",))), job(share=True), None),
@@ -128,12 +130,14 @@ def test_what_the_policy_allows_runs(policy: Policy):
         ("pi-1", Policy(rows_to=NodeAllowList(), rows_from=NodeAllowList()), job(share=True, arrive=True), None),
     ],
 )
-def test_a_row_moves_only_if_sender_and_receiver_agree(node: str, policy: Policy, placed: DesiredJob, why: str | None):
-    said = policy.refusal(node, placed)
-    assert said is None if why is None else why in said
+def test_a_row_moves_only_if_sender_and_receiver_agree(
+    node: str, policy: Policy, placed: DesiredJob, reason: str | None
+):
+    refusal = policy.refusal(node, placed)
+    assert refusal is None if reason is None else reason in refusal
 
 
-def test_a_worker_never_hears_of_a_table_that_the_policy_forbids():
+def test_a_worker_never_gets_a_placement_that_the_policy_forbids():
     node = Node(Policy(rows_to=NodeAllowList(nodes=("cloud-1",))))
     node.want(0.0, job(share=True))
     assert node.want(1.0, job(share=True, server=("nd", "cloud"), view=2)) == [StopWorker("gait-1")]
@@ -156,15 +160,15 @@ def test_workers_stop_when_the_days_bytes_are_used_and_go_on_the_next_day():
     node.supervisor.on_worker_state("gait-1", sent(1000), False, 20.0)
     assert node.take() == [StopWorker("gait-1")]
     node.supervisor.on_exited("gait-1", 1, 0, 21.0)
-    phase, said = node.state(21.0)
+    phase, refusal = node.state(21.0)
     assert phase == "refused"  # its server goes elsewhere, and a job that has not begun ends with this reason
-    assert "used its daily limit of 1000 bytes" in said
+    assert "used its daily limit of 1000 bytes" in refusal
     assert node.supervisor.next_timer(True) == DAY_S
     node.supervisor.on_timer(DAY_S, True)
     assert StartWorker("gait-1", 2) in node.take()
 
 
-def test_hours_end_by_the_clock_and_joules_count_only_while_a_worker_runs():
+def test_daily_hours_stop_a_worker_and_joules_count_only_while_one_runs():
     node = Node(Policy(day=DayLimits(hours=2)))
     node.want(0.0, job())
     assert node.supervisor.next_timer(True) == 7200.0

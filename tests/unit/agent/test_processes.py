@@ -1,4 +1,4 @@
-"""Processes of workers where the machine has nothing left for them."""
+"""Starting a worker process on a machine that has run out of resources."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fog_agent.daemon.worker_processes import WorkerEvent, WorkerExited, WorkerP
 from fog_agent.shared.config import AgentConfig
 
 
-def test_a_worker_without_a_free_file_is_a_failed_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_running_out_of_file_descriptors_is_a_failed_worker_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     def full() -> NoReturn:
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 

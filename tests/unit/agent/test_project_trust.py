@@ -53,7 +53,7 @@ def desired(project: ShippedProject | None, role: str = "trainer", where: str = 
 
 
 def options(state: Path, job: DesiredJob, trust: ModuleTrust = TRUST, allow_models: tuple[str, ...] = ()) -> Any:
-    """Those with which the worker opens its backend."""
+    """Return the options with which the worker opens its backend."""
     setup = WorkerSetup(
         "pi-1", "home", "edge", "main", BrokerConfig(), str(state), "j", 1, modules=trust, allow_models=allow_models
     )
@@ -82,7 +82,7 @@ def test_each_worker_gets_the_trusted_files_and_no_others(tmp_path: Path):
 
 
 @pytest.mark.parametrize(
-    ("job", "why"),
+    ("job", "reason"),
     [
         (desired(UNSIGNED), f"is unsigned; submit it signed, or add {UNSIGNED.digest}"),
         (desired(code_signing.sign_code(UNSIGNED, EVE)), "a key that this node does not trust; add ssh-ed25519"),
@@ -99,8 +99,8 @@ def test_each_worker_gets_the_trusted_files_and_no_others(tmp_path: Path):
     ],
     ids=["unsigned", "stranger", "signature", "file", "entry", "section", "kind", "roles", "evaluating server"],
 )
-def test_untrusted_code_is_not_unpacked(tmp_path: Path, job: DesiredJob, why: str):
-    with pytest.raises((Refused, ConfigError), match=why):
+def test_untrusted_code_is_not_unpacked(tmp_path: Path, job: DesiredJob, reason: str):
+    with pytest.raises((Refused, ConfigError), match=reason):
         options(tmp_path, job)
     assert not (tmp_path / "jobs").exists()
 
@@ -143,21 +143,24 @@ STRATEGY = replace(UNSIGNED, entry="strategy train:Line")
 
 
 def test_only_the_root_trusts_and_fetches_a_strategy():
-    own = replace(STRATEGY, file=stored_file(b"another folder"))
+    strategy_project = replace(STRATEGY, file=stored_file(b"another folder"))
     server, trainer = (
-        replace(with_strategy(desired(SIGNED, role), own), files=(SIGNED.file, own.file))
+        replace(with_strategy(desired(SIGNED, role), strategy_project), files=(SIGNED.file, strategy_project.file))
         for role in ("server", "trainer")
     )
     assert Policy(modules=TRUST).refusal("pi-1", server).startswith(STRATEGY_NOT_ALLOWED) and not Policy(
         modules=TRUST
     ).refusal("pi-1", trainer)
-    assert [with_needed_files(job, "pi-1").files for job in (server, trainer)] == [(own.file,), (SIGNED.file,)]
+    assert [with_needed_files(job, "pi-1").files for job in (server, trainer)] == [
+        (strategy_project.file,),
+        (SIGNED.file,),
+    ]
     shared = with_strategy(desired(SIGNED, "server"), STRATEGY)
     assert with_needed_files(shared, "pi-1").files == (SIGNED.file,)
 
 
 @pytest.mark.parametrize(
-    ("project", "keys", "why"),
+    ("project", "keys", "reason"),
     [
         (STRATEGY, {"roles": ["nobody"]}, "is unsigned"),
         (SIGNED, {}, "another entry point"),
@@ -166,8 +169,10 @@ def test_only_the_root_trusts_and_fetches_a_strategy():
     ],
     ids=["roles", "a Learner's project", "a Learner's signature", "section"],
 )
-def test_an_untrusted_strategy_is_not_unpacked(tmp_path: Path, project: ShippedProject, keys: dict[str, Any], why: str):
-    with pytest.raises((Refused, ConfigError), match=why):
+def test_an_untrusted_strategy_is_not_unpacked(
+    tmp_path: Path, project: ShippedProject, keys: dict[str, Any], reason: str
+):
+    with pytest.raises((Refused, ConfigError), match=reason):
         options(tmp_path, with_strategy(desired(SIGNED, "server"), project, **keys))
     assert not (tmp_path / "jobs").exists()
 

@@ -27,7 +27,9 @@ def no_room(*_: object, **__: object) -> None:
     raise OSError(errno.ENOSPC, "No space left on device")
 
 
-def test_a_first_start_without_room_for_the_folder_takes_it_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_state_folder_that_a_full_disk_prevented_is_created_and_locked_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     folder = tmp_path / "state"
     with monkeypatch.context() as patch:
         patch.setattr(Path, "mkdir", no_room)
@@ -43,7 +45,7 @@ def test_a_first_start_without_room_for_the_folder_takes_it_later(tmp_path: Path
 
 
 @pytest.mark.parametrize(("blocks", "inodes", "full"), [(0, 50, True), (5000, 0, True), (5000, 50, False)])
-def test_a_disk_is_full_without_bytes_or_without_inodes(
+def test_a_disk_is_full_without_free_bytes_or_free_inodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, blocks: int, inodes: int, full: bool
 ):
     monkeypatch.setattr(

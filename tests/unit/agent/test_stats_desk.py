@@ -12,10 +12,10 @@ from fog_agent.shared.policy import Policy
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery, StatsRequest
 from support.agent_core import COORDINATOR, new_core
 
-FIRST, SECOND = (StatsQuery("ada", StatsRequest(ticket, "machines")) for ticket in ("t1", "t2"))
+FIRST, SECOND = (StatsQuery("ada", StatsRequest(query_id, "machines")) for query_id in ("t1", "t2"))
 
 
-def asked(core: AgentCore, query: StatsQuery) -> list[Any]:
+def send_query(core: AgentCore, query: StatsQuery) -> list[Any]:
     core.on_message(query, COORDINATOR, 2.0)
     return [
         effect.message if isinstance(effect, SendControl) else effect
@@ -29,15 +29,15 @@ def test_one_query_is_measured_at_a_time_and_a_lost_answer_is_sent_again():
         new_core(policy=Policy(operators=("ada",), jobs=("stats",), methods=("stats",))),
         StatsAnswer("pi-1", "t1", b"figures"),
     )
-    assert asked(core, FIRST) == [MeasureDataset(FIRST), StatsAnswer("pi-1", "t1")]
-    assert asked(core, FIRST) + asked(core, SECOND) == [StatsAnswer("pi-1", "t1"), StatsAnswer("pi-1", "t2")]
+    assert send_query(core, FIRST) == [MeasureDataset(FIRST), StatsAnswer("pi-1", "t1")]
+    assert send_query(core, FIRST) + send_query(core, SECOND) == [StatsAnswer("pi-1", "t1"), StatsAnswer("pi-1", "t2")]
     core.stats_queries.on_measured(answer)
-    assert core.take_effects() == [SendControl(answer)] and asked(core, FIRST) == [answer]
-    assert asked(core, SECOND)[0] == MeasureDataset(SECOND)
+    assert core.take_effects() == [SendControl(answer)] and send_query(core, FIRST) == [answer]
+    assert send_query(core, SECOND)[0] == MeasureDataset(SECOND)
 
 
 @pytest.mark.parametrize(
-    ("limits", "why"),
+    ("limits", "reason"),
     [
         ({"policy": Policy(withhold=("data_stats",))}, "withholds data_stats"),
         ({"policy": Policy(operators=("bob",))}, "no jobs from ada"),
@@ -46,6 +46,6 @@ def test_one_query_is_measured_at_a_time_and_a_lost_answer_is_sent_again():
         ({"sealed_only": True}, "only sealed"),
     ],
 )
-def test_a_refused_query_opens_no_file(limits: dict[str, Any], why: str):
-    (answer,) = asked(new_core(**limits), FIRST)
-    assert why in answer.refusal
+def test_a_refused_query_opens_no_file(limits: dict[str, Any], reason: str):
+    (answer,) = send_query(new_core(**limits), FIRST)
+    assert reason in answer.refusal

@@ -1,4 +1,4 @@
-"""The supervisor of a node's workers, called directly: what it wants done, what it says of each job, when it must be called again."""
+"""The supervisor of a node's workers, called directly: its effects, the state it reports for each job, and its timers."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ from support.agent_core import desired_job, ready_worker
 
 
 class Node:
-    """A supervisor with the effects it wished for and the times at which the coordinator should have heard."""
+    """A supervisor, its effects, and the times at which it asked for an early heartbeat."""
 
     def __init__(self, incarnations: dict[str, int] | None = None, **limits: Any) -> None:
         self.effects: list[Effect] = []
-        self.told: list[float] = []
+        self.change_times: list[float] = []
         self.supervisor = Supervisor(
-            AgentLimits(**limits), incarnations or {}, Random(1), self.effects, self.told.append
+            AgentLimits(**limits), incarnations or {}, Random(1), self.effects, self.change_times.append
         )
 
     def want(self, now: float, *jobs: DesiredJob) -> bool:
@@ -57,18 +57,18 @@ def running(*jobs: DesiredJob, **limits: Any) -> Node:
     node = Node(max_workers=max(1, len(jobs)), **limits)
     node.want(0.0, *jobs)
     node.take()
-    node.told.clear()
+    node.change_times.clear()
     return node
 
 
-def test_a_start_is_saved_then_made_then_assigned_above_everything_known_of_the_job():
+def test_a_new_incarnation_is_saved_then_started_then_assigned():
     node = Node({"a": 4})
     assert node.want(0.0, desired_job("a", floor=2))
     assert node.take() == [SaveIncarnation("a", 5), StartWorker("a", 5), AssignWorker("a", desired_job("a", floor=2))]
-    assert node.told == [0.0] and node.phases(0.0) == {"a": "starting"}
+    assert node.change_times == [0.0] and node.phases(0.0) == {"a": "starting"}
 
 
-def test_the_same_wish_is_no_news():
+def test_an_unchanged_desired_job_has_no_effect():
     node = running(desired_job("a"))
     assert not node.want(1.0, desired_job("a")) and node.take() == []
     assert node.want(2.0, desired_job("a", view=2)) and node.take() == [AssignWorker("a", desired_job("a", view=2))]
@@ -88,19 +88,19 @@ def test_an_exit_or_a_report_of_another_worker_changes_nothing(job: str, incarna
     node = running(desired_job("a"))
     node.supervisor.on_exited(job, incarnation, 1, 5.0)
     assert not node.supervisor.on_worker_state(job, ready_worker(job, incarnation), urgent=True, now=5.0)
-    assert node.take() == [] and node.told == [] and node.phases(5.0) == {"a": "starting"}
+    assert node.take() == [] and node.change_times == [] and node.phases(5.0) == {"a": "starting"}
 
 
-def test_only_a_new_phase_or_an_urgent_report_is_told_early():
+def test_only_a_new_phase_or_an_urgent_report_triggers_an_early_heartbeat():
     node = running(desired_job("a"))
     for now, urgent in ((1.0, False), (2.0, False), (3.0, True)):
         assert node.supervisor.on_worker_state("a", ready_worker("a", 1), urgent, now)
-    assert node.told == [1.0, 3.0]
+    assert node.change_times == [1.0, 3.0]
     (state,) = node.supervisor.take_worker_states(10.0)
     assert (state.phase, state.age_s) == ("ready", 7.0)
 
 
-def test_the_time_of_a_start_is_told_from_the_end_of_the_preparation_on():
+def test_the_startup_time_is_reported_once_preparation_has_ended():
     node = running(desired_job("a"))
     for now, phase, start_s in ((5.0, "preparing", None), (27.0, "connecting", 27.0), (90.0, "ready", 27.0)):
         node.supervisor.on_worker_state("a", WorkerState("a", 1, phase), False, now)
@@ -127,11 +127,11 @@ def test_a_worker_that_does_not_end_is_killed_again_and_again_until_it_is_gone()
     assert node.supervisor.take_worker_states(26.0) == () and node.supervisor.next_timer(connected=False) is None
 
 
-def test_a_crash_is_told_with_its_reason_and_started_again_at_the_timer():
+def test_a_crash_is_reported_with_its_reason_and_restarted_at_the_timer():
     node = running(desired_job("a"))
     node.supervisor.on_exited("a", 1, 3, 1.0, "disk full")
     (state,) = node.supervisor.take_worker_states(1.0)
-    assert (state.phase, state.problems) == ("exited", ("exit code 3: disk full",)) and node.told == [1.0]
+    assert (state.phase, state.problems) == ("exited", ("exit code 3: disk full",)) and node.change_times == [1.0]
     due = node.supervisor.next_timer(connected=False)
     assert due is not None and 2.0 <= due <= 2.5 and state.retry_s == pytest.approx(due - 1.0)
     node.supervisor.on_timer(due - 0.01, connected=False)
@@ -140,7 +140,7 @@ def test_a_crash_is_told_with_its_reason_and_started_again_at_the_timer():
     assert StartWorker("a", 2) in node.take()
 
 
-def test_the_pause_grows_to_its_limit_and_progress_begins_a_new_count():
+def test_the_backoff_grows_to_its_limit_and_progress_resets_it():
     node, now, pauses = running(desired_job("a")), 0.0, []
     for incarnation in range(1, 10):
         node.supervisor.on_exited("a", incarnation, EXIT_CANNOT_START, now)
@@ -174,7 +174,7 @@ def ended_again_and_again(node: Node, phase: str) -> WorkerState:
 
 
 @pytest.mark.parametrize("phase", ["starting", "preparing", "refused", "connecting", "ready"])
-def test_a_worker_that_ends_without_progress_is_started_a_bounded_number_of_times_in_every_phase(phase: str):
+def test_restarts_without_progress_are_bounded_in_every_phase(phase: str):
     node = running(desired_job("a"))
     state = ended_again_and_again(node, phase)
     last = "said before" if phase == "refused" else "killed by SIGABRT: free(): invalid pointer"
@@ -188,7 +188,7 @@ def test_a_worker_that_ends_without_progress_is_started_a_bounded_number_of_time
     assert StartWorker("a", MAX_CRASHES_WITHOUT_PROGRESS + 1) in node.take(), "another job file is"
 
 
-def test_a_worker_with_progress_is_started_again_as_often_as_it_ends():
+def test_a_worker_that_makes_progress_is_restarted_without_limit():
     node, now = running(desired_job("a")), 1.0
     for incarnation in range(1, 3 * MAX_CRASHES_WITHOUT_PROGRESS):
         node.supervisor.on_worker_state("a", ready_worker("a", incarnation, made_progress=True), False, now)
@@ -199,7 +199,7 @@ def test_a_worker_with_progress_is_started_again_as_often_as_it_ends():
         assert StartWorker("a", incarnation + 1) in node.take()
 
 
-def test_a_start_that_fails_is_tried_until_the_node_can():
+def test_a_worker_that_cannot_start_is_retried_without_limit():
     node, now = running(desired_job("a")), 1.0
     for incarnation in range(1, 3 * MAX_CRASHES_WITHOUT_PROGRESS):
         node.supervisor.on_exited(
@@ -211,7 +211,7 @@ def test_a_start_that_fails_is_tried_until_the_node_can():
         assert StartWorker("a", incarnation + 1) in node.take()
 
 
-def test_a_changed_job_file_replaces_the_worker_and_forgives_its_crashes():
+def test_a_changed_job_file_replaces_the_worker_and_resets_its_backoff():
     node = running(desired_job("a"))
     assert node.want(1.0, desired_job("a", memory_mb=10)) and node.take() == [StopWorker("a")]
     node.supervisor.on_exited("a", 1, 0, 2.0)
@@ -222,7 +222,7 @@ def test_a_changed_job_file_replaces_the_worker_and_forgives_its_crashes():
     assert StartWorker("a", 3) in node.take(), "without the rest of the pause"
 
 
-def test_a_waiting_job_says_for_what_and_starts_when_its_place_is_free():
+def test_a_queued_job_reports_its_reason_and_starts_when_capacity_is_free():
     node = Node(max_workers=1, memory_mb=100)
     node.want(0.0, desired_job("a", memory_mb=80), desired_job("b", memory_mb=30), desired_job("c", memory_mb=200))
     a, b, c = node.supervisor.take_worker_states(4.0)
@@ -253,7 +253,7 @@ def test_beyond_the_memory_limit_the_largest_worker_is_killed_once():
     assert state.problems == ("used 60 MB, all workers may use 100 MB (memory_mb); stopped",)
 
 
-def test_the_last_words_of_a_worker_that_ended_in_order_are_given_once():
+def test_the_final_state_of_a_stopped_worker_is_reported_once():
     node = running(desired_job("a"), desired_job("b"))
     for job in ("a", "b"):
         node.supervisor.on_worker_state(job, ready_worker(job, 1, ideal_bytes=7), urgent=False, now=1.0)
@@ -267,7 +267,7 @@ def test_the_last_words_of_a_worker_that_ended_in_order_are_given_once():
     assert node.supervisor.take_final_states() == ()
 
 
-def test_leaving_stops_the_workers_and_exits_once_after_the_last():
+def test_draining_stops_the_workers_and_exits_once_after_the_last():
     node = running(desired_job("a"), desired_job("b"), drain_s=20.0)
     node.supervisor.draining = True
     node.supervisor.drain(1.0, has_connected=True)
@@ -284,13 +284,13 @@ def test_leaving_stops_the_workers_and_exits_once_after_the_last():
 
 
 @pytest.mark.parametrize(("known", "drain_s"), [(False, 20.0), (True, 0.0)])
-def test_a_node_that_nobody_can_relieve_leaves_at_once(known: bool, drain_s: float):
+def test_a_node_that_never_connected_or_has_no_drain_time_shuts_down_at_once(known: bool, drain_s: float):
     node = running(desired_job("a"), drain_s=drain_s)
     node.supervisor.drain(1.0, known)
     assert node.take() == [StopWorker("a")] and node.supervisor.shutting_down
 
 
-def test_the_remains_of_a_job_go_after_an_hour_of_one_connection_in_which_it_is_not_named():
+def test_job_files_are_deleted_after_an_hour_connected_without_an_assignment():
     node = Node({"old": 3})
     node.want(0.0)
     assert (
@@ -307,7 +307,7 @@ def test_the_remains_of_a_job_go_after_an_hour_of_one_connection_in_which_it_is_
     assert node.take() == [DeleteJobFiles("old")] and node.supervisor.incarnations == {}
 
 
-def test_what_a_worker_says_is_cut_before_it_is_told():
+def test_a_workers_problems_are_truncated_before_they_are_reported():
     """A job's own module may raise an error with megabytes of text, or one for each of its layers."""
     node = running(desired_job("a"))
     problems = ("x" * 5_000_000, "line\nforged \x1b[2J", *("again" for _ in range(10_000)))

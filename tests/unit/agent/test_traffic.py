@@ -29,7 +29,7 @@ def counted(size_bytes: int, limits: MonthLimits = MonthLimits()) -> TrafficCoun
         (1, Date(2028, 1, 31), (0, 0)),
     ],
 )
-def test_the_counts_turn_over_with_the_day_and_the_month(first_day: int, today: Date, expected: tuple[int, int]):
+def test_the_counts_reset_with_the_day_and_the_month(first_day: int, today: Date, expected: tuple[int, int]):
     count = counted(70, MonthLimits(first_day=first_day))
     count.on_date(today)
     assert count.traffic == Traffic(today, *expected)
@@ -50,7 +50,7 @@ def test_a_board_that_runs_with_an_old_date_for_days_keeps_its_count():
     assert (count.traffic.day, count.traffic.month_bytes, count.traffic.date_before_clock_jump) == (DAY, 74, None)
 
 
-def test_a_date_from_the_future_does_not_stop_the_months():
+def test_a_stored_date_in_the_future_does_not_prevent_the_monthly_reset():
     count = counted(70)
     for today in (Date(2026, 3, 30), Date(2026, 4, 1)):
         count.on_date(today)

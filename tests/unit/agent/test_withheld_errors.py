@@ -1,4 +1,6 @@
-"""What stays on a node: the end of a crashed worker's output, the log of a private job, and the texts for `fog-agent check`."""
+"""What stays on a node: the end of a crashed worker's output, the log of a private job, and the texts for `fog-agent
+check`.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +65,7 @@ def test_the_last_output_of_a_worker_stays_on_the_node(
     assert list((tmp_path / "logs").iterdir()) == []
 
 
-def test_a_node_with_a_budget_shows_logs_only_if_its_owner_says_so() -> None:
+def test_a_node_with_a_privacy_budget_shares_logs_only_if_its_policy_allows_it() -> None:
     silent, willing = (
         new_core(policy=Policy(privacy_budgets=BUDGETS)),
         new_core(policy=Policy(privacy_budgets=BUDGETS, logs=True)),

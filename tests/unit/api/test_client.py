@@ -18,16 +18,16 @@ from foglearn.client import Client
 from foglearn.settings import Settings
 
 
-class Desk:
-    """A bus with a coordinator behind it that answers as it is told: verb -> replies, one after the other."""
+class FakeCoordinator:
+    """A bus with a scripted coordinator behind it: each command has a list of replies, which are given in order."""
 
     def __init__(self, **replies: list[Reply | None]) -> None:
         self.replies = replies
-        self.asked: list[Request] = []
+        self.requests: list[Request] = []
         self.first: list[BusEvent] = [Connected()]
         self.closed = False
 
-    def __call__(self, settings: Settings, client_id: str, on_event: OnEvent) -> Desk:
+    def __call__(self, settings: Settings, client_id: str, on_event: OnEvent) -> FakeCoordinator:
         self.on_event = on_event
         return self
 
@@ -42,7 +42,7 @@ class Desk:
     def publish(self, topic: str, payload: bytes | bytearray | memoryview, qos: int = 0, retain: bool = False) -> None:
         route, request = topics.parse(topic), messages.decode(payload)
         assert isinstance(request, Request)
-        self.asked.append(request)
+        self.requests.append(request)
         waiting = self.replies[request.command.replace(".", "_")]
         if (reply := waiting.pop(0)) is not None:
             kind = f"reply~{route.kind.partition('~')[2]}"
@@ -61,26 +61,26 @@ class Desk:
         self.closed = True
 
 
-def test_an_answer_is_the_coordinators_own_and_to_this_question() -> None:
+def test_only_the_coordinators_reply_to_this_request_is_accepted() -> None:
     pong = Pong(now=1.0, nonce="c1", version="1", started_at=0.5, nodes=3, nodes_online=2, jobs_active=0, denied=("x",))
-    desk = Desk(ping=[Reply("", pong), Reply("", pong)])
-    with Client(Settings(), connect=desk) as client:
+    coordinator = FakeCoordinator(ping=[Reply("", pong), Reply("", pong)])
+    with Client(Settings(), connect=coordinator) as client:
         assert client.ask(Ping()) == pong
         assert client.request("ping")["nodes"] == 3
-    assert desk.closed
+    assert coordinator.closed
 
 
-def test_an_unanswered_question_is_asked_again_under_the_same_id(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unanswered_request_is_resent_with_the_same_id(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("foglearn.client.RESEND_INTERVAL_S", 0.01)
-    desk = Desk(job_cancel=[None, None, Reply("", JobStateReply(job="digits-1", state="cancelled"))])
-    with Client(Settings(), connect=desk) as client:
+    coordinator = FakeCoordinator(job_cancel=[None, None, Reply("", JobStateReply(job="digits-1", state="cancelled"))])
+    with Client(Settings(), connect=coordinator) as client:
         assert client.request("job.cancel", job="digits-1") == {"job": "digits-1", "state": "cancelled"}
-    assert len(desk.asked) == 3
-    assert len({request.id for request in desk.asked}) == 1
-    assert desk.asked[0].arguments == {"job": "digits-1", "keep": False}
+    assert len(coordinator.requests) == 3
+    assert len({request.id for request in coordinator.requests}) == 1
+    assert coordinator.requests[0].arguments == {"job": "digits-1", "keep": False}
 
 
-def test_a_wait_without_end_is_ended_by_who_looks_after_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_watchdog_can_end_an_unlimited_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("foglearn.client.WATCHDOG_INTERVAL_S", 0.01)
     silences: list[float] = []
 
@@ -89,9 +89,9 @@ def test_a_wait_without_end_is_ended_by_who_looks_after_it(monkeypatch: pytest.M
         if silent_s > 0.05:
             raise Unreachable("the coordinator ended")
 
-    desk = Desk(ping=[None])
+    coordinator = FakeCoordinator(ping=[None])
     with (
-        Client(Settings(), timeout_s=math.inf, connect=desk, watchdog=look) as client,
+        Client(Settings(), timeout_s=math.inf, connect=coordinator, watchdog=look) as client,
         pytest.raises(Unreachable, match="the coordinator ended"),
     ):
         client.request("ping")
@@ -101,38 +101,38 @@ def test_a_wait_without_end_is_ended_by_who_looks_after_it(monkeypatch: pytest.M
 @pytest.mark.parametrize(("code", "kind"), [(1, JobFailed), (2, ConfigError), (4, Refused), (5, TimedOut)])
 def test_the_coordinators_refusal_keeps_its_exit_code(code: int, kind: type[Exception]) -> None:
     with (
-        Client(Settings(), connect=Desk(ping=[Reply("", {}, code, "because")])) as client,
+        Client(Settings(), connect=FakeCoordinator(ping=[Reply("", {}, code, "because")])) as client,
         pytest.raises(kind, match="because"),
     ):
         client.request("ping")
 
 
-def test_silence_is_unreachable_and_says_whose() -> None:
-    silent = Client(Settings(), timeout_s=0.05, connect=Desk(ping=[None]))
+def test_a_silent_coordinator_or_broker_raises_unreachable_with_its_name() -> None:
+    silent = Client(Settings(), timeout_s=0.05, connect=FakeCoordinator(ping=[None]))
     with silent, pytest.raises(Unreachable, match="the coordinator does not answer"):
         silent.request("ping")
-    desk = Desk()
-    desk.first = [Disconnected("cannot reach it: no route")]
+    coordinator = FakeCoordinator()
+    coordinator.first = [Disconnected("cannot reach it: no route")]
     with (
         pytest.raises(Unreachable, match=r"cannot be reached \(cannot reach it: no route\)"),
-        Client(Settings(), timeout_s=0.05, connect=desk),
+        Client(Settings(), timeout_s=0.05, connect=coordinator),
     ):
         pass
-    assert desk.closed
+    assert coordinator.closed
 
 
 def test_a_wrong_password_is_refused_not_unreachable() -> None:
-    desk = Desk()
-    desk.first = [
+    coordinator = FakeCoordinator()
+    coordinator.first = [
         Disconnected("b:1883 refuses user 'x': Not authorized; check broker.username and broker.password", True)
     ]
-    with pytest.raises(Refused, match="refuses user"), Client(Settings(), connect=desk):
+    with pytest.raises(Refused, match="refuses user"), Client(Settings(), connect=coordinator):
         pass
 
 
-def test_an_answer_of_another_version_is_one_line() -> None:
+def test_a_reply_from_an_incompatible_version_raises_a_wire_error() -> None:
     with (
-        Client(Settings(), connect=Desk(ping=[Reply("", {"nodes": "many"})])) as client,
+        Client(Settings(), connect=FakeCoordinator(ping=[Reply("", {"nodes": "many"})])) as client,
         pytest.raises(WireError, match="ping comes from an incompatible version"),
     ):
         client.ask(Ping())

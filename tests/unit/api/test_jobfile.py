@@ -1,4 +1,4 @@
-"""Jobs as Python gives them."""
+"""Jobs given to the Python API as a dict or a path."""
 
 from __future__ import annotations
 

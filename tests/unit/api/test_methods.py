@@ -39,7 +39,7 @@ OLD_NAMES = {
 
 
 @pytest.mark.thorough
-def test_it_has_all_that_the_pattern_of_a_new_method_imports():
+def test_the_module_exports_all_that_the_example_method_imports():
     method = (ROOT / "tests/e2e/test_new_method.py").read_text().partition("\n# -- the tests")[0]
     found = [
         node
@@ -56,7 +56,7 @@ def test_it_has_all_that_the_pattern_of_a_new_method_imports():
         ] == []
 
 
-def test_the_guide_lists_its_names():
+def test_the_guide_lists_every_exported_name():
     table = (
         (ROOT / "docs/how-to/write-a-method.md")
         .read_text()
@@ -67,7 +67,7 @@ def test_the_guide_lists_its_names():
 
 
 @pytest.mark.thorough
-def test_it_loads_neither_torch_nor_numpy():
+def test_the_module_imports_neither_torch_nor_numpy():
     code = "import sys; from foglearn.methods import *; sys.exit(bool({'torch', 'numpy'} & set(sys.modules)))"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 

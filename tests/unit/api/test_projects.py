@@ -1,4 +1,4 @@
-"""Which files of a project travel, and what is refused before anything is sent."""
+"""Which files of a project are shipped, and what is refused before anything is sent."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_the_archive_has_the_same_digest_on_every_machine():
     assert stored_file(pack({"b/é.py": b"x = 1\n", "a.py": b""})).digest[:16] == "c4ed05fecac7a120"
 
 
-def test_the_ignore_file_leaves_files_out_and_takes_defaults_back(tmp_path: Path):
+def test_the_ignore_file_excludes_files_and_can_override_default_exclusions(tmp_path: Path):
     names = (
         "data/a.csv",
         "parts/data",
@@ -56,7 +56,7 @@ def test_the_ignore_file_leaves_files_out_and_takes_defaults_back(tmp_path: Path
     assert project_files(tmp_path).keys() - FILES.keys() == {"parts/data", "parts/notes.md", "small.pt", "config.yaml"}
 
 
-def test_keys_and_links_out_of_the_folder_never_travel_and_are_named(tmp_path: Path):
+def test_keys_and_links_out_of_the_folder_are_never_shipped_and_are_reported(tmp_path: Path):
     folder, notes = tmp_path / "project", []
     write_project(
         folder, {".fogignore": "!*", ".env": "", "notes.txt": code_signing.generate_key_pem().decode(), "site.key": ""}
@@ -71,7 +71,7 @@ def test_keys_and_links_out_of_the_folder_never_travel_and_are_named(tmp_path: P
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "why"),
+    ("name", "text", "reason"),
     [
         ("parts/steps.py", "x = 1\ndef f(:\n", r"parts/steps.py:2: SyntaxError"),
         ("parts/steps.py", "\n\nreturn 1\n", r"parts/steps.py:3: SyntaxError: 'return' outside function"),
@@ -81,9 +81,9 @@ def test_keys_and_links_out_of_the_folder_never_travel_and_are_named(tmp_path: P
     ],
     ids=["syntax", "misplaced", "binary", "key", "name"],
 )
-def test_a_bad_file_is_named(tmp_path: Path, name: str, text: str, why: str):
+def test_a_bad_file_is_refused_with_its_name(tmp_path: Path, name: str, text: str, reason: str):
     write_project(tmp_path, {name: text})
-    with pytest.raises(ConfigError, match=why):
+    with pytest.raises(ConfigError, match=reason):
         project_files(tmp_path)
 
 

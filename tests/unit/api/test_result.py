@@ -22,14 +22,16 @@ from foglearn.settings import Settings
 from support.statuses import status_of
 
 
-class Desk:
-    """A coordinator behind a bus that answers job.result and sends the weights. longest: bytes of the longest frame that the broker passes on."""
+class FakeCoordinator:
+    """A coordinator behind a bus that answers job.result and sends the weights. longest: bytes of the longest frame
+    that the broker passes on.
+    """
 
     def __init__(self, weights: bytes, longest: int = 1 << 20) -> None:
         self.store, self.sender, self.longest = MemoryFileStore(), ChunkSender(), longest
         self.file = self.store.put(weights)
 
-    def __call__(self, settings: Settings, client_id: str, on_event: OnEvent) -> Desk:
+    def __call__(self, settings: Settings, client_id: str, on_event: OnEvent) -> FakeCoordinator:
         self.on_event = on_event
         return self
 
@@ -71,9 +73,9 @@ class Desk:
 
 
 @pytest.mark.parametrize("size", [1, 100_000, 3_000_000])
-def test_weights_and_figures_are_written(tmp_path: Path, size: int) -> None:
+def test_weights_and_metrics_are_written(tmp_path: Path, size: int) -> None:
     weights = bytes(range(256)) * (size // 256 + 1)
-    with Client(Settings(), connect=Desk(weights)) as client:
+    with Client(Settings(), connect=FakeCoordinator(weights)) as client:
         written = result.fetch_result(client, "digits-1", tmp_path / "out")
     assert (tmp_path / "out" / "digits-1.safetensors").read_bytes() == weights
     assert json.loads((tmp_path / "out" / "digits-1.json").read_text())["numbers"] == {"accuracy": 0.97}
@@ -83,7 +85,7 @@ def test_weights_and_figures_are_written(tmp_path: Path, size: int) -> None:
 
 def test_the_weights_carry_the_description_of_their_model(tmp_path: Path) -> None:
     packed = bytes(tensors.pack([("w", "I8", (3,), b"abc")]))
-    with Client(Settings(), connect=Desk(packed)) as client:
+    with Client(Settings(), connect=FakeCoordinator(packed)) as client:
         result.fetch_result(client, "digits-1", tmp_path)
     with safe_open(tmp_path / "digits-1.safetensors", "numpy") as file:
         assert file.get_tensor("w").tolist() == list(b"abc")
@@ -92,8 +94,8 @@ def test_the_weights_carry_the_description_of_their_model(tmp_path: Path) -> Non
     assert card == json.loads((tmp_path / "digits-1.json").read_text())["model"]
 
 
-def test_a_job_without_weights_has_figures_only(tmp_path: Path) -> None:
-    with Client(Settings(), connect=Desk(b"")) as client:
+def test_a_job_without_weights_writes_only_metrics(tmp_path: Path) -> None:
+    with Client(Settings(), connect=FakeCoordinator(b"")) as client:
         written = result.fetch_result(client, "digits-1", tmp_path)
     assert written["weights"] is None
     assert [path.name for path in tmp_path.iterdir()] == ["digits-1.json"]
@@ -104,7 +106,7 @@ def test_weights_that_do_not_come_time_out_and_leave_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, longest: int
 ) -> None:
     times = iter(range(10_000))
-    with Client(Settings(), connect=Desk(b"x" * 300_000, longest)) as client:
+    with Client(Settings(), connect=FakeCoordinator(b"x" * 300_000, longest)) as client:
         pump = client.process_next_event
         monkeypatch.setattr(client, "now", lambda: next(times) / 10)
         monkeypatch.setattr(client, "process_next_event", lambda until: pump(0.0))
@@ -113,7 +115,7 @@ def test_weights_that_do_not_come_time_out_and_leave_nothing(
     assert not (tmp_path / "out").exists()
 
 
-def test_a_folder_that_cannot_be_made_is_said_before_anything_is_fetched(tmp_path: Path) -> None:
+def test_an_unusable_output_folder_is_refused_before_anything_is_fetched(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with Client(Settings(), connect=Desk(b"x")) as client, pytest.raises(ConfigError, match="--out"):
+    with Client(Settings(), connect=FakeCoordinator(b"x")) as client, pytest.raises(ConfigError, match="--out"):
         result.fetch_result(client, "digits-1", tmp_path / "file" / "out")

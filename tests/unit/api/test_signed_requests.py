@@ -35,7 +35,7 @@ from foglearn.settings import Settings
 CONTENT = random.Random(1).randbytes(100_000)
 
 
-class Middle:
+class InterceptingBus:
     """A bus that leads to a coordinator with the node pi-1."""
 
     def __init__(self, folder: Path, certified: bool = True, insecure: bool = False) -> None:
@@ -43,7 +43,7 @@ class Middle:
         self.credentials = Credentials(
             Keyring.read(self.identities.issue("coordinator", "coordinator")) if certified else None, insecure=insecure
         )
-        self.now, self.heard, self.requests = time.time(), bytearray(), list[Received]()
+        self.now, self.traffic, self.requests = time.time(), bytearray(), list[Received]()
         self.on_reply: Callable[[Reply], Reply] = lambda reply: reply
         self.restart("c1")
 
@@ -58,7 +58,7 @@ class Middle:
             Settings(user="ada", broker=BrokerConfig(insecure=insecure), identity=identity), connect=self._connect
         )
 
-    def _connect(self, settings: Settings, name: str, on_event: OnEvent) -> Middle:
+    def _connect(self, settings: Settings, name: str, on_event: OnEvent) -> InterceptingBus:
         self._on_event = on_event
         return self
 
@@ -70,7 +70,7 @@ class Middle:
     def close(self) -> None: ...
 
     def publish(self, topic: str, payload: bytes, qos: int = 0) -> None:
-        self.heard += payload
+        self.traffic += payload
         if topics.parse(topic).plane == "ctl":
             self.requests.append(Received(topic, payload))
         self.exchange.on_bus(self.now, Received(topic, payload))
@@ -80,7 +80,7 @@ class Middle:
         self.exchange.on_timer(self.now)
 
     def _deliver(self, topic: str, payload: bytes) -> None:
-        self.heard += payload
+        self.traffic += payload
         self._on_event(Received(topic, payload))
 
     @property
@@ -100,18 +100,18 @@ class Middle:
 def test_files_and_replies_are_sealed_once_both_have_identities(
     tmp_path: Path, coordinator: dict, fogctl: dict, readable: bool
 ):
-    middle = Middle(tmp_path, **coordinator)
-    with middle.client(**fogctl) as client:
+    bus = InterceptingBus(tmp_path, **coordinator)
+    with bus.client(**fogctl) as client:
         download(client, upload(client, CONTENT), tmp_path / "back")
         assert client.ask(ListNodes()).nodes[0].node == "pi-1"
     assert (tmp_path / "back").read_bytes() == CONTENT
-    assert (middle.heard.count(CONTENT[500:516]), b"pi-1" in middle.heard) == (2 * readable, readable)
+    assert (bus.traffic.count(CONTENT[500:516]), b"pi-1" in bus.traffic) == (2 * readable, readable)
 
 
-def test_an_operator_without_an_identity_reads_the_state_and_is_told_what_to_do_for_more(tmp_path: Path):
-    middle = Middle(tmp_path)
-    file = middle.core.files.store.put(CONTENT)
-    with middle.client(certified=False) as client:
+def test_an_operator_without_an_identity_can_only_read_and_gets_a_remedy(tmp_path: Path):
+    bus = InterceptingBus(tmp_path)
+    file = bus.core.files.store.put(CONTENT)
+    with bus.client(certified=False) as client:
         assert client.ask(Ping()).nodes == 1
         for request in (
             OpenFile(file.digest, client.session),
@@ -120,26 +120,26 @@ def test_an_operator_without_an_identity_reads_the_state_and_is_told_what_to_do_
         ):
             with pytest.raises(Refused, match=r"this fleet is sealed.*broker init --operator ada.*identity:"):
                 client.ask(request)
-    assert not middle.drained
+    assert not bus.drained
 
 
 @pytest.mark.parametrize("certificate", [{"valid_s": -10.0}, {"name": "bob"}])
-def test_an_expired_certificate_and_that_of_another_are_refused(tmp_path: Path, certificate: dict):
+def test_an_expired_certificate_or_that_of_another_user_is_refused(tmp_path: Path, certificate: dict):
     with (
-        Middle(tmp_path).client(**certificate) as client,
+        InterceptingBus(tmp_path).client(**certificate) as client,
         pytest.raises(Refused, match="has expired" if "valid_s" in certificate else "does not belong to operator ada"),
     ):
         client.ask(Ping())
 
 
-def test_no_answer_counts_but_the_coordinators_to_this_request(tmp_path: Path):
-    middle, replies = Middle(tmp_path), list[Reply]()
-    node, false = Keyring.read(middle.identities.issue("pi-1", "node")), stored_file(b"false weights")
-    request = OpenFile(middle.core.files.store.put(CONTENT).digest, "s")
-    with middle.client() as client:
-        middle.on_reply = lambda reply: replies.append(reply) or reply
+def test_only_the_coordinators_sealed_reply_to_this_request_is_accepted(tmp_path: Path):
+    bus, replies = InterceptingBus(tmp_path), list[Reply]()
+    node, false = Keyring.read(bus.identities.issue("pi-1", "node")), stored_file(b"false weights")
+    request = OpenFile(bus.core.files.store.put(CONTENT).digest, "s")
+    with bus.client() as client:
+        bus.on_reply = lambda reply: replies.append(reply) or reply
         client.ask(request)
-        stamp = CoordinatorTimestamp("c1", middle.now)
+        stamp = CoordinatorTimestamp("c1", bus.now)
         for forged in (
             lambda reply: Reply(reply.id, false),
             lambda reply: replace(replies[-1], id=reply.id),
@@ -151,53 +151,53 @@ def test_no_answer_counts_but_the_coordinators_to_this_request(tmp_path: Path):
                 StampedReply(stamp, Reply(reply.id, false)),
             ),
         ):
-            middle.on_reply = forged
+            bus.on_reply = forged
             with pytest.raises(Refused, match="the answer is not"):
                 client.ask(request)
 
 
 def test_an_altered_request_does_nothing(tmp_path: Path):
-    middle = Middle(tmp_path)
-    with middle.client() as client:
+    bus = InterceptingBus(tmp_path)
+    with bus.client() as client:
         client.ask(DrainNode("pi-1", undo=True))
-    topic, request = middle.requests[-1].topic, messages.decode(middle.requests[-1].payload)
+    topic, request = bus.requests[-1].topic, messages.decode(bus.requests[-1].payload)
     assert isinstance(request, Request)
     for forged in (
         replace(request, id="other", arguments={"node": "pi-1"}),
         replace(request, arguments={"node": "pi-1"}, proof=None),
     ):
         with pytest.raises(WireError):
-            middle.publish(topic, messages.encode(forged))
+            bus.publish(topic, messages.encode(forged))
     with pytest.raises(WireError):
-        middle.publish(topic[:-1] + "x", messages.encode(request))
-    assert not middle.drained
+        bus.publish(topic[:-1] + "x", messages.encode(request))
+    assert not bus.drained
 
 
 @pytest.mark.parametrize("later_s", [0.0, MAX_REQUEST_AGE_S - 1, MAX_REQUEST_AGE_S, REQUEST_RETENTION_S, "restart"])
 def test_a_replayed_request_does_nothing_and_the_session_goes_on(tmp_path: Path, later_s: float | str):
-    middle = Middle(tmp_path)
-    with middle.client() as client:
+    bus = InterceptingBus(tmp_path)
+    with bus.client() as client:
         client.ask(DrainNode("pi-1"))
-        recorded = list(middle.requests)
+        recorded = list(bus.requests)
         client.ask(DrainNode("pi-1", undo=True))
         if isinstance(later_s, str):
-            middle.restart("c2")
+            bus.restart("c2")
         else:
-            middle.now += later_s
+            bus.now += later_s
         for request in recorded:
-            middle.publish(request.topic, request.payload)
-        assert not middle.drained
+            bus.publish(request.topic, request.payload)
+        assert not bus.drained
         client.ask(DrainNode("pi-1"))
-        assert middle.drained
+        assert bus.drained
 
 
 @pytest.mark.parametrize("sealer", ["bob", None])
-def test_an_upload_takes_only_pieces_that_its_operator_has_sealed(
+def test_an_upload_accepts_only_chunks_that_its_operator_has_sealed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sealer: str | None
 ):
-    middle = Middle(tmp_path)
-    other = Keyring.read(middle.identities.issue("bob", "operator"))
+    bus = InterceptingBus(tmp_path)
+    other = Keyring.read(bus.identities.issue("bob", "operator"))
     monkeypatch.setattr(files, "ChunkSealer", lambda keys, to: ChunkSealer(other, to) if sealer else None)
-    with middle.client(insecure=True) as client, pytest.raises(FogError, match="a piece was refused"):
+    with bus.client(insecure=True) as client, pytest.raises(FogError, match="a piece was refused"):
         upload(client, CONTENT)
-    assert not middle.core.files.store.names()
+    assert not bus.core.files.store.names()

@@ -69,7 +69,7 @@ def test_the_silent_party_is_named_once_and_in_time(monkeypatch: pytest.MonkeyPa
     assert back == f"the {party} answers again"
 
 
-def test_a_watch_names_a_broker_that_is_not_there_at_its_start(
+def test_job_watch_reports_a_broker_that_is_down_from_the_start(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, closed_port: int
 ):
     monkeypatch.setattr("foglearn.client.SILENCE_THRESHOLD_S", 0.0)

@@ -1,4 +1,6 @@
-"""A file beyond a limit is refused by its size, before it is read; one without a size is read only up to the limit, or refused."""
+"""A file beyond a limit is refused by its size, before it is read; one without a size is read only up to the limit, or
+refused.
+"""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ def test_a_digest_ignores_the_header() -> None:
 
 
 @pytest.mark.parametrize(
-    ("here", "base", "verdict", "why"),
+    ("here", "base", "verdict", "reason"),
     [
         (Outcome(ONE, (ONE, OTHER)), Outcome(ONE, (ONE, OTHER)), EQUAL, ""),
         (Outcome(ONE), Outcome(OTHER), DIFFERENT, "the shared model"),
@@ -53,8 +53,10 @@ def test_a_digest_ignores_the_header() -> None:
     ],
     ids=range(6),
 )
-def test_verdicts(here: Outcome, base: Outcome, verdict: str, why: str) -> None:
-    assert compare(here, base) == (verdict, why)
+def test_each_pair_of_outcomes_gets_its_verdict_and_reason(
+    here: Outcome, base: Outcome, verdict: str, reason: str
+) -> None:
+    assert compare(here, base) == (verdict, reason)
 
 
 def test_a_comparison_passes_only_if_something_is_equal_and_nothing_is_wrong() -> None:

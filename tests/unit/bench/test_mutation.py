@@ -8,7 +8,7 @@ from bench.attacks.forging import pack
 from bench.attacks.mutation import mutate_payload
 
 
-def test_a_mutated_message_is_never_too_long_to_be_made():
+def test_a_mutated_message_has_a_bounded_size():
     """Several changes of one message may each repeat a list; the lists in it do not multiply without end."""
     message = pack({"type": "x", "workers": [[[["s", 1, 2.0]]]]})
     assert max(len(mutate_payload(random.Random(seed), message)) for seed in range(2000)) < 20_000_000

@@ -39,7 +39,7 @@ def test_a_change_of_three_per_cent_is_found_under_noise_and_drift():
     assert found["lower"] < 0.03 < found["value"] < 0.04
 
 
-def test_a_machine_that_is_not_quiet_gets_more_comparisons_up_to_the_end_of_the_time():
+def test_a_noisy_machine_gets_more_comparisons_until_the_time_budget_ends():
     noise, now = random.Random(1), [0.0]
 
     def race(name: str) -> list[Comparison]:
@@ -60,11 +60,11 @@ def test_the_two_jobs_alternate_and_each_is_in_the_middle_of_every_other_compari
     )
 
 
-def test_turns_are_what_lies_between_pauses_but_for_their_first_rounds():
+def test_slices_are_split_at_pauses_and_omit_their_first_rounds():
     assert split_into_slices([9e-2, 1e-2, 1.7, 5e-2, 4e-2, 2e-2, 3e-2, 2.1, 5e-2, 5e-2, 6e-2]) == [[2e-2, 3e-2], [6e-2]]
 
 
-def test_a_pair_of_jobs_with_an_empty_turn_is_not_used_and_too_many_of_them_end_the_run():
+def test_a_pair_with_an_empty_slice_is_dropped_and_too_many_end_the_run():
     empty: list[tuple[str, list[float]]] = [("off", [1.0]), ("on", []), ("off", [1.0])]
     assert group_comparisons(empty) == []
     with pytest.raises(SystemExit, match="4 of 4 pairs"):
@@ -76,7 +76,7 @@ def test_the_interval_of_the_median_is_that_of_the_binomial_law(n: int, low: int
     assert median_interval([float(number) for number in range(1, n + 1)]) == (low, high)
 
 
-def test_every_figure_has_a_bar():
+def test_every_measurement_has_a_bound():
     assert {name for name, _ in MEASUREMENTS.values()} <= BOUNDS.keys()
     assert "MISSED" in format_table({"metrics_overhead": {"value": 0.06}}) and "ok" in format_table(
         {"metrics_overhead": {"value": 0.04}}

@@ -1,4 +1,6 @@
-"""The comparison with Flower and FLARE, without either installed: its table, its results, its meters, and that all systems get the same job."""
+"""The comparison with Flower and FLARE, without either installed: its table, its results, its meters, and that all
+systems get the same job.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +64,7 @@ def test_the_table_names_the_peers_that_are_ahead(values: tuple[float, ...], fas
     assert (cells(results, "MNIST to")[-1], cells(results, "test accuracy")[-1]) == (faster, more_accurate)
 
 
-def test_a_lost_job_is_behind_and_a_failed_measurement_proves_nothing() -> None:
+def test_a_lost_job_ranks_last_and_a_failed_measurement_gives_no_ranking() -> None:
     lost = [result("foglearn", "kill", note="no round"), result("flower", "kill", figures={"resume_s": 120})]
     assert cells(lost, "kill -9") == ["no round", "120 s", "not measured", "**Flower**"]
     failed = [
@@ -123,7 +125,7 @@ def test_a_newer_result_replaces_only_its_own_part_and_a_failure_loses_nothing(t
     assert latest(tmp_path, 4) == kept
 
 
-def test_the_systems_take_turns() -> None:
+def test_the_order_of_the_systems_rotates_between_repeats() -> None:
     assert "".join(system for _, _, system in trial_order(["mnist", "kill", "rounds"], "abc", 2)) == "abcabcbcabca"
     assert list(trial_order(["kill"], "a", 1)) == [(0, ("kill",), "a")]
 
@@ -161,7 +163,7 @@ def deployment(tmp_path: Path) -> Iterator[Deployment]:
     deployment.kill(SERVER)
 
 
-def test_children_count_and_are_killed_with_their_machine(deployment: Deployment) -> None:
+def test_child_processes_are_measured_and_killed_with_their_machine(deployment: Deployment) -> None:
     burn = "import time\nwhile time.process_time() < 0.3: pass"
     hold = "import os, signal; held = b'x' * 50_000_000; print(os.getpid(), 'holds', flush=True); signal.pause()"
     deployment.start(SERVER, "daemon", "sh", "-c", '"$0" -c "$1"; "$0" -c "$2"; true', sys.executable, burn, hold)
@@ -176,7 +178,7 @@ def test_children_count_and_are_killed_with_their_machine(deployment: Deployment
     )
 
 
-def test_a_wait_ends_at_its_limit_or_with_a_daemon(deployment: Deployment) -> None:
+def test_a_wait_ends_at_its_timeout_or_when_a_daemon_exits(deployment: Deployment) -> None:
     with pytest.raises(TimeoutError, match="for round 1"):
         deployment.wait("round 1", lambda: False, 0)
     deployment.start(SERVER, "link", "sh", "-c", "echo no database; exit 3")

@@ -7,7 +7,7 @@ import re
 from support.pages import typed_commands
 
 
-def test_four_machines_take_ten_commands_and_none_hides_another() -> None:
+def test_the_tutorial_needs_at_most_ten_simple_commands_on_four_machines() -> None:
     commands = typed_commands()
     assert len({machine for machine, _ in commands}) == 4 and len(commands) <= 10
     assert not [line for _, line in commands if re.search(r"[;&|`]|\$\(", line)]

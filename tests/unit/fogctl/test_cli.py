@@ -44,7 +44,7 @@ def test_validate_says_ok_or_what_is_wrong(capsys: pytest.CaptureFixture[str], t
     }
 
 
-def test_a_bad_job_is_refused_before_anybody_is_asked(
+def test_a_bad_job_is_refused_before_connecting(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, closed_port: int
 ) -> None:
     code, out, err = run(capsys, "submit", str(tmp_path / "none.yaml"), "--broker", f"127.0.0.1:{closed_port}")
@@ -53,7 +53,7 @@ def test_a_bad_job_is_refused_before_anybody_is_asked(
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         (["jobs"], "No such command 'jobs'"),
         (["job", "halt", "x"], "No such command 'halt'; see `fogctl job --help`"),
@@ -73,14 +73,16 @@ def test_a_bad_job_is_refused_before_anybody_is_asked(
         (["broker", "init", "--listen", "1.2.3", "--out", "/nowhere/x"], "'1.2.3' is not an address to listen on"),
     ],
 )
-def test_bad_input_is_one_line_and_exit_2(capsys: pytest.CaptureFixture[str], arguments: list[str], said: str) -> None:
+def test_bad_input_is_one_line_and_exit_2(
+    capsys: pytest.CaptureFixture[str], arguments: list[str], message: str
+) -> None:
     code, out, err = run(capsys, *arguments)
     assert (code, out) == (2, "")
     assert re.fullmatch(r"error: [^\n]*\n", err)
-    assert said in err
+    assert message in err
     code, out, err = run(capsys, *arguments, "--json")
     assert (code, err) == (2, "")
-    assert said in error_of(out)["message"]
+    assert message in error_of(out)["message"]
 
 
 def test_no_broker_is_exit_3(capsys: pytest.CaptureFixture[str], closed_port: int) -> None:
@@ -123,7 +125,7 @@ def test_a_model_shows_what_its_blocks_cost(capsys: pytest.CaptureFixture[str]) 
 
 
 @pytest.mark.parametrize(
-    ("nodes", "said"),
+    ("nodes", "message"),
     [
         (
             "{select: {names: [agent-1, pi-9]}}",
@@ -134,18 +136,18 @@ def test_a_model_shows_what_its_blocks_cost(capsys: pytest.CaptureFixture[str]) 
         ("{select: {tier: [edge]}, count: 5}", "nodes.count: 5 nodes wanted, the demo has 2 that fit; pass --agents 5"),
     ],
 )
-def test_a_demo_whose_nodes_can_never_be_there_is_refused_at_once(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path, nodes: str, said: str
+def test_a_demo_that_cannot_provide_the_selected_nodes_is_refused_at_once(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, nodes: str, message: str
 ) -> None:
     path = tmp_path / "job.yaml"
     path.write_text(f"name: a\nmethod: {{name: fedavg}}\nmodel: {{name: mlp}}\nnodes: {nodes}\n")
     code, out, err = run(capsys, "demo", "--job", str(path), "--agents", "2")
     assert (code, out, err.count("\n")) == (2, "", 1)
-    assert said in err
+    assert message in err
 
 
 @pytest.mark.parametrize("name", sorted(MODELS))
-def test_every_model_is_shown_with_no_more_than_its_name(capsys: pytest.CaptureFixture[str], name: str) -> None:
+def test_every_model_can_be_shown_by_its_name_alone(capsys: pytest.CaptureFixture[str], name: str) -> None:
     code, out, _ = run(capsys, "models", "show", name, "--json")
     data = data_of(out)
     assert code == 0
@@ -201,7 +203,7 @@ def test_no_word_of_the_help_is_taken_for_markup() -> None:
 # -- output --------------------------------------------------------------------------------
 
 
-def test_figures_for_people() -> None:
+def test_bytes_and_durations_are_formatted_for_people() -> None:
     assert [format_bytes(n) for n in (None, 0, 1023, 1536, 5 * 2**20, 2**41)] == [
         "-",
         "0 B",
@@ -224,7 +226,7 @@ def test_json_holds_no_nan(capsys: pytest.CaptureFixture[str]) -> None:
     assert data_of(capsys.readouterr().out) == {"loss": None, "deep": [None, [1, 2]]}
 
 
-def test_a_fault_of_ours_is_one_line_too_unless_debug(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_internal_error_is_one_line_unless_debug_is_set(capsys: pytest.CaptureFixture[str]) -> None:
     app = typer.Typer()
 
     @command(app, "break", connects=False)

@@ -56,7 +56,7 @@ def pong(now: float, **fields: Any) -> Pong:
         ),
     ],
 )
-def test_doctor_names_the_clock_that_stands_alone(
+def test_doctor_names_the_clock_that_disagrees_with_the_others(
     lead_s: float, nodes: dict[str, float], expected: list[tuple[str, str]]
 ):
     for finding, (state, words) in zip(compare_clocks(pong(NOW + lead_s, clocks=nodes), NOW), expected, strict=True):
@@ -74,7 +74,7 @@ def test_doctor_fails_once_for_the_coordinators_disk():
     ]
 
 
-def test_dates_are_those_of_the_calendar():
+def test_format_utc_agrees_with_strftime():
     for at in (0.0, 951_782_400.0, 978_307_199.0, NOW, 4_107_542_400.0, 253_402_300_799.0):
         assert format_utc(at) == time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(at))
 

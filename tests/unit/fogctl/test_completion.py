@@ -14,7 +14,7 @@ from support.cli import completions, run
 
 
 @pytest.mark.parametrize(("name", "main"), [("fogctl", fogctl), ("fog-agent", agent), ("fog-coordinator", coordinator)])
-def test_each_program_tells_its_version(
+def test_each_program_prints_its_version(
     capsys: pytest.CaptureFixture[str], name: str, main: Callable[[list[str]], object]
 ):
     with pytest.raises(SystemExit) as end:

@@ -8,7 +8,7 @@ from fogctl.show.plot import series_by_name
 from support.statuses import PRIMARY_METRICS, status_of
 
 
-def test_the_keys_beside_headline_numbers_are_names_that_no_headline_number_has() -> None:
+def test_keys_beside_the_primary_metrics_are_reserved_names() -> None:
     status = status_of("finished", 3)
     data = summary_json(status, "mosquitto", 4)
     for keys in (data, data["history"][0], series_by_name(status)):

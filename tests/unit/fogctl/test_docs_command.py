@@ -24,7 +24,7 @@ def test_a_pipe_gets_the_markdown(name: str, capsys: pytest.CaptureFixture[str])
     assert capsys.readouterr().out == (DOCS / "how-to/tls.md").read_text(encoding="utf-8")
 
 
-def test_a_terminal_gets_it_laid_out(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_terminal_gets_the_rendered_page(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fogctl.show.output.Output.is_interactive", True)
     assert run(["docs", "methods"]) == 0
     printed = capsys.readouterr().out
@@ -40,6 +40,6 @@ def test_a_terminal_gets_it_laid_out(capsys: pytest.CaptureFixture[str], monkeyp
         ("", "lists all"),
     ],
 )
-def test_another_name_is_refused(name: str, hint: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unknown_page_is_refused_with_a_hint(name: str, hint: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["docs", name]) == 2
     assert hint in capsys.readouterr().err

@@ -34,7 +34,7 @@ class Unordered:
 @pytest.mark.parametrize(
     ("limit", "state", "found"), [(10**9, "ok", "256 KiB"), (100_000, "warning", "64 KiB"), (1000, "failed", "4096 B")]
 )
-def test_an_overtaken_message_has_passed(limit: int, state: str, found: str):
+def test_a_long_message_overtaken_by_a_short_one_counts_as_delivered(limit: int, state: str, found: str):
     client: Any = Unordered(limit)
     check = _check_message_size(client)
     assert check.state == state and found in check.found

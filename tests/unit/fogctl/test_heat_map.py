@@ -17,19 +17,19 @@ VALUES = ((1.0, -0.2, 0.8, 0.1), (-0.2, 1.0, 0.0, 0.5), (0.8, 0.0, 1.0, 0.3), (0
 PAIRS = PairMatrixInfo(title="alike", round=7, nodes=("pump", "fan", "pump-2", "fan-2"), values=VALUES)
 
 
-def test_pairs_travel_in_a_byte_each() -> None:
+def test_each_pair_is_packed_into_one_byte() -> None:
     assert len(pack_pair_matrix(VALUES)) == 6 and unpack_pair_matrix(pack_pair_matrix(VALUES)) == VALUES
 
 
 @given(st.binary(max_size=12))
-def test_any_bytes_are_a_matrix_or_nothing(content: bytes) -> None:
+def test_any_bytes_unpack_to_a_valid_or_an_empty_matrix(content: bytes) -> None:
     matrix = unpack_pair_matrix(content)
     assert matrix == () or (
         pack_pair_matrix(matrix) == content and all(abs(value) <= 1 for row in matrix for value in row)
     )
 
 
-def test_alike_nodes_stand_side_by_side() -> None:
+def test_similar_nodes_are_shown_side_by_side() -> None:
     assert heat_map.heat_map_lines(PAIRS) == [
         "alike, round 7:",
         r"pump    \\██··░░",

@@ -71,5 +71,5 @@ def test_options_change_the_job_in_their_order(capsys: pytest.CaptureFixture[str
 def test_a_wrong_change_names_the_option_and_no_line_of_the_file(
     capsys: pytest.CaptureFixture[str], file: Path, text: str, error: str
 ):
-    code, _, said = run(capsys, "validate", str(file), "--set", text)
-    assert code == 2 and said.startswith(f"error: --set: {error}")
+    code, _, printed = run(capsys, "validate", str(file), "--set", text)
+    assert code == 2 and printed.startswith(f"error: --set: {error}")

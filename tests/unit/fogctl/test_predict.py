@@ -30,9 +30,9 @@ def test_columns_are_found_by_name_and_labels_are_not_needed(tmp_path: Path, cap
 def test_with_labels_the_answer_ends_with_the_accuracy(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     (tmp_path / "new.csv").write_text("label,noise,at\nwarm,0,100000002\nwarm,0,99999999\n")
     assert predict(capsys, write_result(tmp_path), tmp_path / "new.csv")["accuracy"] == 0.5
-    code, said, _ = run(capsys, "predict", write_result(tmp_path), str(tmp_path / "new.csv"))
+    code, printed, _ = run(capsys, "predict", write_result(tmp_path), str(tmp_path / "new.csv"))
     assert code == 0
-    assert said.splitlines() == [
+    assert printed.splitlines() == [
         "row  answer  probability",
         "1    warm    0.8808",
         "2    cold    0.7311",
@@ -42,7 +42,7 @@ def test_with_labels_the_answer_ends_with_the_accuracy(tmp_path: Path, capsys: p
     assert predict(capsys, write_result(tmp_path, label="kind"), tmp_path / "own.csv")["accuracy"] == 1.0
 
 
-def test_arrays_with_and_without_labels(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_arrays_are_predicted_with_and_without_labels(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     x = np.array([[1e8 + 2, 0], [1e8 - 1, 0]])
     np.savez(tmp_path / "alone.npz", rows=x)
     np.savez(tmp_path / "both.npz", x=x, y=np.array(["warm", "cold"]))
@@ -56,7 +56,9 @@ def test_arrays_with_and_without_labels(tmp_path: Path, capsys: pytest.CaptureFi
     )
 
 
-def test_an_image_a_folder_of_images_and_a_folder_for_each_class(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_an_image_a_folder_of_images_and_class_folders_are_predicted(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     model = write_result(tmp_path, Inputs((1, 2, 2), (100.0,), (10.0,), classes=("dark", "light")))
     for name, grey in (("flat/a.png", 200), ("flat/b.png", 10), ("sorted/dark/c.png", 10), ("sorted/light/d.png", 20)):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

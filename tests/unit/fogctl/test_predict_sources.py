@@ -29,35 +29,39 @@ def result(tmp_path: Path) -> Path:
     return file
 
 
-def asked(capsys: pytest.CaptureFixture[str], *words: str | Path) -> list[float]:
+def predicted_scores(capsys: pytest.CaptureFixture[str], *words: str | Path) -> list[float]:
     """Each row's score of `yes`."""
-    code, said, _ = run(capsys, "predict", *map(str, words), "--json")
-    assert code == 0, said
-    return [answer["scores"]["yes"] for answer in data_of(said)["answers"]]
+    code, printed, _ = run(capsys, "predict", *map(str, words), "--json")
+    assert code == 0, printed
+    return [answer["scores"]["yes"] for answer in data_of(printed)["answers"]]
 
 
 def refused(capsys: pytest.CaptureFixture[str], *words: str | Path) -> str:
-    code, said, _ = run(capsys, "predict", *map(str, words), "--json")
-    assert code == 2, said
-    return str(error_of(said)["message"])
+    code, printed, _ = run(capsys, "predict", *map(str, words), "--json")
+    assert code == 2, printed
+    return str(error_of(printed)["message"])
 
 
-def test_one_file_for_all_or_one_for_each(result: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_sources_are_read_from_one_shared_file_or_one_file_each(
+    result: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     model, rows = fog_learning.load(result), torch.from_numpy(ROWS)
     left, right = f"left={tmp_path / 'left.csv'}", f"right={tmp_path / 'right.npz'}"
     expected = model(rows).softmax(1)[:, 1].tolist()
-    assert asked(capsys, result, tmp_path / "all.csv") == pytest.approx(expected)
-    assert asked(capsys, result, right, left) == pytest.approx(expected)
-    assert asked(capsys, result, left) == pytest.approx(model({"left": rows[:, [2, 0]]}).softmax(1)[:, 1].tolist())
-    assert asked(capsys, result, left) != pytest.approx(expected)
+    assert predicted_scores(capsys, result, tmp_path / "all.csv") == pytest.approx(expected)
+    assert predicted_scores(capsys, result, right, left) == pytest.approx(expected)
+    assert predicted_scores(capsys, result, left) == pytest.approx(
+        model({"left": rows[:, [2, 0]]}).softmax(1)[:, 1].tolist()
+    )
+    assert predicted_scores(capsys, result, left) != pytest.approx(expected)
 
 
 def test_labels_of_any_file_give_the_accuracy(result: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    code, said, _ = run(
+    code, printed, _ = run(
         capsys, "predict", str(result), f"right={tmp_path / 'right.npz'}", f"left={tmp_path / 'all.csv'}", "--json"
     )
-    whole = run(capsys, "predict", str(result), str(tmp_path / "all.csv"), "--json")[1]
-    assert code == 0 and data_of(said)["accuracy"] == data_of(whole)["accuracy"] is not None
+    from_one_file = run(capsys, "predict", str(result), str(tmp_path / "all.csv"), "--json")[1]
+    assert code == 0 and data_of(printed)["accuracy"] == data_of(from_one_file)["accuracy"] is not None
 
 
 @pytest.mark.thorough
@@ -92,15 +96,15 @@ def test_examples_are_matched_by_their_ids(result: Path, tmp_path: Path, capsys:
     (tmp_path / "left.csv").write_text(left)
     order = [*range(19, 3, -1)]
     np.savez(tmp_path / "right.npz", x=ROWS[order][:, [1]], id=np.array(names)[order])
-    code, said, _ = run(
+    code, printed, _ = run(
         capsys, "predict", str(result), f"left={tmp_path / 'left.csv'}", f"right={tmp_path / 'right.npz'}", "--json"
     )
-    assert code == 0, said
-    found = {answer["row"]: answer["scores"]["yes"] for answer in data_of(said)["answers"]}
+    assert code == 0, printed
+    found = {answer["row"]: answer["scores"]["yes"] for answer in data_of(printed)["answers"]}
     both, one, other = (
         model(seen).softmax(1)[:, 1] for seen in (rows, {"left": rows[:, [2, 0]]}, {"right": rows[:, [1]]})
     )
     expected = [*one[:4].tolist(), *both[4:12].tolist(), *other[12:].tolist()]
     assert [found[name] for name in names] == pytest.approx(expected) and len(found) == 20
     right = [(score > 0.5) == (ROWS[row][0] > 0) for row, score in enumerate(expected[:12])]
-    assert data_of(said)["accuracy"] == pytest.approx(sum(right) / 12)
+    assert data_of(printed)["accuracy"] == pytest.approx(sum(right) / 12)

@@ -1,4 +1,4 @@
-"""`fogctl predict` on tables and JSON as people have them: what is assumed is said."""
+"""`fogctl predict` reads tables and JSON in their common forms, and reports what it had to assume."""
 
 from __future__ import annotations
 
@@ -39,7 +39,10 @@ def ask(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     ) -> dict[str, Any]:
         (file := tmp_path / f"new.{suffix}").write_bytes(content.encode() if isinstance(content, str) else content)
         found = predict(capsys, write_result(tmp_path, inputs, outputs, **card), file)
-        return found | {"said": [answer["answer"] for answer in found["answers"]], "told": "\n".join(found["notes"])}
+        return found | {
+            "predicted": [answer["answer"] for answer in found["answers"]],
+            "notes_text": "\n".join(found["notes"]),
+        }
 
     return answers
 
@@ -63,9 +66,9 @@ def labelled(first: str, second: str) -> str:
     ],
     ids=["no header", "pandas", "pandas with index", "lists", "body", "BOM", "UTF-16"],
 )
-def test_values_without_names_are_answered_with_the_order_taken(ask, content: str | bytes, suffix: str):
+def test_unnamed_values_are_predicted_and_the_assumed_column_order_is_reported(ask, content: str | bytes, suffix: str):
     found = ask(content, suffix)
-    assert (found["said"], found["column_order"]) == (BOTH, ["pressure", "speed", "temperature"])
+    assert (found["predicted"], found["column_order"]) == (BOTH, ["pressure", "speed", "temperature"])
 
 
 def test_the_order_is_printed_with_the_answers_also_from_standard_input(
@@ -82,9 +85,9 @@ def test_the_order_is_printed_with_the_answers_also_from_standard_input(
     )
 
 
-def test_a_first_line_that_may_be_a_sample_is_answered_and_the_doubt_is_said(ask):
+def test_an_ambiguous_first_line_is_taken_as_a_sample_with_a_note(ask):
     two = ask("0,1\n1,0\n", inputs=Inputs((2,), (0.0,), (1.0,), features=("a", "b"), classes=("off", "on")))
-    assert two["rows"] == 2 and "line 1 is taken as values, though it may be a header" in two["told"]
+    assert two["rows"] == 2 and "line 1 is taken as values, though it may be a header" in two["notes_text"]
     assert ask("0,1,2\n")["rows"] == 1
     assert ask("0.0,1,2\n1,2,3\n")["rows"] == 2
 
@@ -99,13 +102,13 @@ def test_a_first_line_that_may_be_a_sample_is_answered_and_the_doubt_is_said(ask
     ],
     ids=["lists", "columns", "split", "index"],
 )
-def test_json_by_columns_and_in_the_forms_of_pandas(ask, value: Any):
+def test_json_is_read_by_columns_and_in_the_pandas_layouts(ask, value: Any):
     found = ask(json.dumps(value), "json")
-    assert (found["said"], found["column_order"]) == (BOTH, None)
+    assert (found["predicted"], found["column_order"]) == (BOTH, None)
 
 
 @pytest.mark.parametrize(
-    ("name", "content", "said"),
+    ("name", "content", "message"),
     [
         ("a.json", json.dumps(BY_COLUMNS | {"speed": [1]}), "the columns have different lengths"),
         ("a.json", json.dumps(BY_COLUMNS | {"speed": [1, None]}), "a.json, row 2: a value is missing"),
@@ -114,25 +117,29 @@ def test_json_by_columns_and_in_the_forms_of_pandas(ask, value: Any):
     ],
 )
 def test_rows_that_do_not_fit_are_refused_with_their_place(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str, content: str, said: str
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str, content: str, message: str
 ):
     (tmp_path / name).write_text(content)
-    assert said in predict_error(capsys, write_result(tmp_path, PUMP), tmp_path / name)
+    assert message in predict_error(capsys, write_result(tmp_path, PUMP), tmp_path / name)
 
 
-def test_rows_with_empty_labels_are_answered_and_not_rated(ask):
+def test_rows_with_empty_labels_are_predicted_but_not_evaluated(ask):
     none, one = ask(labelled("", "")), ask(labelled("idle", ""))
-    assert (none["said"], none["accuracy"]) == (BOTH, None)
-    assert (one["said"], one["accuracy"], one["labelled"]) == (BOTH, 1.0, 1)
+    assert (none["predicted"], none["accuracy"]) == (BOTH, None)
+    assert (one["predicted"], one["accuracy"], one["labelled"]) == (BOTH, 1.0, 1)
     regression = {"inputs": Inputs((3,), (0.0,), (1.0,), (0.0,), (1.0,), PUMP.features), "outputs": 1, "loss": "mse"}
     assert [ask(labelled(first, ""), **regression)["rmse"] for first in ("1036", "")] == [2.0, None]
 
 
-def test_labels_and_columns_in_another_case_count_and_unknown_labels_are_named(ask):
+def test_labels_and_columns_match_in_any_case_and_unknown_labels_are_reported(ask):
     cased = ask(labelled("Idle", "WORN bearing").replace("pressure", "Pressure"))
-    assert cased["accuracy"] == 1.0 and "Idle as idle" in cased["told"] and "Pressure as pressure" in cased["told"]
+    assert (
+        cased["accuracy"] == 1.0
+        and "Idle as idle" in cased["notes_text"]
+        and "Pressure as pressure" in cased["notes_text"]
+    )
     unknown = ask(labelled("idle", "broken"))
-    assert unknown["accuracy"] == 0.5 and "does not know the labels 'broken'" in unknown["told"]
+    assert unknown["accuracy"] == 0.5 and "does not know the labels 'broken'" in unknown["notes_text"]
 
 
 def test_an_ambiguous_table_names_the_option_that_settles_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
@@ -178,18 +185,18 @@ NAMED_BODY = [{"name": name, "shape": [2], "datatype": KINDS[name], "data": data
     ],
     ids=["table", "no header", "JSON", "body by name", "body"],
 )
-def test_raw_rows_are_encoded_and_what_the_model_lacks_is_named(
+def test_raw_rows_are_encoded_and_unknown_or_missing_values_are_reported(
     ask, content: str, suffix: str, order: list[str] | None
 ):
     found = ask(content, suffix, RAW)
-    assert (found["said"], found["column_order"]) == (["south", "north"], order)
+    assert (found["predicted"], found["column_order"]) == (["south", "north"], order)
     assert (
-        "column site: the model does not know 'east'" in found["told"]
-        and "column flow: the value is missing" in found["told"]
+        "column site: the model does not know 'east'" in found["notes_text"]
+        and "column flow: the value is missing" in found["notes_text"]
     )
 
 
-def test_raw_rows_give_the_numbers_of_training_and_a_gap_without_a_fill_is_refused(tmp_path: Path):
+def test_raw_rows_are_encoded_as_in_training_and_a_gap_without_a_fill_is_refused(tmp_path: Path):
     (file := tmp_path / "new.json").write_text(json.dumps(RAW_COLUMNS))
     x = load_prediction_inputs(file, LoadOptions(features=RAW.features), RAW.shape, RAW.columns).x
     np.testing.assert_allclose(x[:, [0, 1, 2, 3, 6, 7]], [[1, 0, 1, 0, 2, 1], [0, 0, 1, 0, 1.5, 0]], atol=1e-9)

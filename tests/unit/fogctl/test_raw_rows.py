@@ -15,8 +15,8 @@ REGIONS = served_signature(("region",), (2,), [InputColumn("region", "word", ("E
 
 def test_the_model_decides_whether_a_word_is_a_mark_of_a_missing_value(tmp_path: Path) -> None:
     (file := tmp_path / "new.csv").write_text("region,label\nNA,NA\nEU,busy\n,busy\n")
-    asked, (words,) = load_raw_rows(file, LoadOptions(features=("region",)), REGIONS)
-    assert (words.ravel().tolist(), asked.labels) == (["NA", "EU", ""], ("", "busy", "busy"))
+    loaded, (words,) = load_raw_rows(file, LoadOptions(features=("region",)), REGIONS)
+    assert (words.ravel().tolist(), loaded.labels) == (["NA", "EU", ""], ("", "busy", "busy"))
 
 
 @pytest.mark.parametrize(

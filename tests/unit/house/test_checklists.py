@@ -1,4 +1,6 @@
-"""The checklists of CONTRIBUTING.md and the guide to a new method name files that exist and tables that hold all there is."""
+"""The checklists of CONTRIBUTING.md and the guide to a new method name files that exist and tables that hold all there
+is.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,7 @@ GUIDE = (ROOT / "docs/how-to/write-a-method.md").read_text()
 LISTS = re.findall(r"^## Add (.+)\n", TEXT, re.MULTILINE)
 
 
-def test_every_checklist_says_its_files():
+def test_every_checklist_lists_its_files():
     assert LISTS == [
         "a feature",
         "a method",
@@ -52,7 +54,7 @@ def test_every_checklist_says_its_files():
     assert TEXT.count("\nFiles: ") == len(LISTS)
 
 
-def test_a_descriptor_is_found_by_its_folder_and_the_guide_names_the_folders_that_hold_nothing_else():
+def test_method_folders_are_registered_and_the_guide_lists_those_with_only_a_descriptor():
     folders = [path.parent for path in (ROOT / "learning/fog_learning/methods").glob("*/method.py")]
     assert folders and {folder.name for folder in folders} <= set(METHODS)
     bare = {folder.name for folder in folders if {path.stem for path in folder.glob("*.py")} == {"__init__", "method"}}
@@ -78,7 +80,7 @@ def test_the_plug_in_of_the_guide_is_loaded_and_builds_its_tasks(tmp_path: Path,
     assert callable(resolve_function(method.op("train_clipped").function))
 
 
-def test_a_message_is_a_struct_in_a_table_and_a_topic_is_a_line_and_a_rule():
+def test_every_message_is_a_registered_tagged_struct_and_every_topic_has_an_acl_rule():
     for method in METHODS.values():
         apart = product_modules().get(f"fog_learning.methods.{method.name}.messages")
         tagged = (
@@ -108,12 +110,12 @@ def test_a_message_is_a_struct_in_a_table_and_a_topic_is_a_line_and_a_rule():
         }
 
 
-def test_a_metric_is_a_row_that_a_dashboard_reads():
+def test_every_metric_appears_on_a_dashboard():
     dashboards = "".join(path.read_text() for path in (ROOT / "deploy/grafana/dashboards").glob("*.json"))
     assert [metric.name for metric in METRICS if metric.name not in dashboards] == []
 
 
-def test_a_data_format_is_a_reader_and_its_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_data_format_is_added_by_registering_its_reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     shipped = {
         value
         for module in (idx, images, npz, dataset)
@@ -135,14 +137,14 @@ def test_a_data_format_is_a_reader_and_its_place(tmp_path: Path, monkeypatch: py
     assert loading.load_dataset("mine", {"mine": str(tmp_path)}, {}).train_x.tolist() == [[1.5], [2.5]]
 
 
-def test_a_sensor_is_a_file_and_a_row():
+def test_every_sensor_is_registered_under_the_name_of_its_module():
     assert [sensor.__module__ for sensor in SENSORS.values()] == [f"fog_common.energy.{name}" for name in SENSORS]
 
 
-def test_an_objective_is_a_row_that_the_documentation_names():
+def test_every_placement_objective_is_documented():
     page = (ROOT / "docs/design/placement.md").read_text()
     assert f"# {' | '.join(OBJECTIVES)}\n" in page or all(f"`{name}`" in page for name in OBJECTIVES)
 
 
-def test_a_command_is_a_question_with_a_row():
+def test_every_api_request_is_registered_under_its_command():
     assert [each for each in ApiRequest.__subclasses__() if API_REQUESTS.get(each.command) is not each] == []

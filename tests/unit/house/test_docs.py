@@ -32,7 +32,7 @@ FOLDERS: Final = (
     "tests",
     "tools",
 )
-MADE: Final = ("bench/results/", "build/")
+GENERATED: Final = ("bench/results/", "build/")
 """Written by a run, not part of the repository."""
 PUBLIC: Final = {f"foglearn.{name}" for name in (*foglearn.__all__, "methods")}
 """Names of the public package, and the group of entry points."""
@@ -56,12 +56,12 @@ def missing(text: str, folder: Path) -> list[str]:
     for path in [
         span
         for span in spans
-        if re.fullmatch(r"[\w./-]+", span) and (span.endswith(".py") or "/" in span) and not span.startswith(MADE)
+        if re.fullmatch(r"[\w./-]+", span) and (span.endswith(".py") or "/" in span) and not span.startswith(GENERATED)
     ]:
         known = path.partition("NAME")[0]  # stands for any name
-        whole = path.startswith(tuple(f"{name}/" for name in FOLDERS))
+        is_full_path = path.startswith(tuple(f"{name}/" for name in FOLDERS))
         short = any(f"/{known}" in f"/{module.path}" for module in product_modules().values())
-        if not ((ROOT / known).exists() if whole else short or (path[0] == "/")):
+        if not ((ROOT / known).exists() if is_full_path else short or (path[0] == "/")):
             wrong.append(path)
     for name in [
         span.removesuffix(".*")
@@ -84,7 +84,7 @@ def missing(text: str, folder: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("path", CHECKED)
-def test_what_the_documentation_names_exists(path: str) -> None:
+def test_links_paths_and_modules_in_the_documentation_exist(path: str) -> None:
     file = ROOT / path
     assert missing(file.read_text(encoding="utf-8"), file.parent) == []
 
@@ -129,5 +129,5 @@ def test_pointers_in_code_and_messages_lead_to_pages() -> None:
         ("```\n`common/none.py`\n```\n", []),
     ],
 )
-def test_what_is_missing_is_found(text: str, wrong: list[str]) -> None:
+def test_the_checker_finds_missing_links_paths_and_modules(text: str, wrong: list[str]) -> None:
     assert missing(text, ROOT) == wrong

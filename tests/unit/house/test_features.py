@@ -14,9 +14,11 @@ def test_a_method_that_lacks_a_feature_gives_a_reason_of_its_own():
     assert [name for name in found if validation_error(name, {})] == [], (
         "the small job of each method is good without a feature"
     )
-    refused = {(name, column): why for name, row in found.items() for column, why in row.items() if why}
+    refused = {(name, column): error for name, row in found.items() for column, error in row.items() if error}
     without = [
-        pair for pair, why in refused.items() if not any(reason in why for reason in METHODS[pair[0]].refuses.values())
+        pair
+        for pair, error in refused.items()
+        if not any(reason in error for reason in METHODS[pair[0]].refuses.values())
     ]
     assert without == [("gossip", "Automatic codec")]
     assert "has no root" in refused["gossip", "Automatic codec"]

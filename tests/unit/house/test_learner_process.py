@@ -1,4 +1,6 @@
-"""The process of a Learner runs on Python 3.10, with numpy alone. Ruff checks syntax and names, and `make test-python310` uses a real 3.10."""
+"""The process of a Learner runs on Python 3.10, with numpy alone. Ruff checks syntax and names, and `make
+test-python310` uses a real 3.10.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +57,7 @@ def libraries_of(*roots: str) -> set[str]:
     ],
     ids=["learner", "torch", "export", "flower"],
 )
-def test_the_process_needs_no_other_library(roots, libraries):
+def test_the_learner_process_imports_only_the_expected_libraries(roots, libraries):
     assert libraries_of(*roots) == libraries
 
 

@@ -54,7 +54,7 @@ def ran():
     return Path("build/ran").read_text().split()
 
 
-def test_it_goes_on_after_a_failure_and_then_repeats_only_what_has_not_passed(capsys):
+def test_the_check_continues_after_a_failure_and_reruns_only_failed_tiers(capsys):
     assert release_check.main(["flaky", "good"]) == 1
     printed = capsys.readouterr().out
     assert outcomes(printed) == {"flaky": "failed", "good": "passed"}
@@ -67,7 +67,7 @@ def test_it_goes_on_after_a_failure_and_then_repeats_only_what_has_not_passed(ca
     assert "it broke" in Path(re.search(r"\S+flaky\S+\.log", printed)[0]).read_text()
 
 
-def test_another_commit_begins_anew():
+def test_a_new_commit_reruns_every_tier():
     release_check.main(["good"])
     commit()
     release_check.main(["good"])

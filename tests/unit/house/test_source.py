@@ -17,7 +17,7 @@ from support.source import ROOT, deploy_modules, find_cycles, imports, imports_i
 # -- imports: TYPE_CHECKING blocks and imports inside functions count as edges --
 
 KNOWN: Final[tuple[tuple[str, ...], ...]] = ()
-"""Circles that are still to go. The list only shrinks."""
+"""Import cycles that are still tolerated. The list only shrinks."""
 OF_ONE_METHOD: Final = ("fog_lab.papers", "fog_lab.campaigns", "fogctl.marl_replay")
 """The experiments of a paper, the oracles of the fault campaign and the replay of a team are each about one method."""
 
@@ -34,17 +34,17 @@ def method_at(module: str) -> str:
     )
 
 
-def test_modules_import_each_other_in_one_direction() -> None:
+def test_there_are_no_import_cycles() -> None:
     found = find_cycles({module: {name for name, _ in imports(module)} for module in product_modules()})
-    new = [circle for circle in found if tuple(circle) not in KNOWN]
+    new = [cycle for cycle in found if tuple(cycle) not in KNOWN]
     assert not new, (
         f"import circle between {' and '.join(new[0])}: move what both need into a module of its own, which both import"
     )
-    gone = [circle for circle in KNOWN if list(circle) not in found]
+    gone = [cycle for cycle in KNOWN if list(cycle) not in found]
     assert not gone, f"the circle {' and '.join(gone[0])} is gone: remove its line from KNOWN in this file"
 
 
-def test_circles_are_found_whatever_their_length() -> None:
+def test_cycles_are_found_whatever_their_length() -> None:
     edges = {"a": {"b"}, "b": {"c"}, "c": {"a", "d"}, "d": set(), "e": {"f", "d"}, "f": {"e"}}
     assert find_cycles(edges) == [["a", "b", "c"], ["e", "f"]]
     assert find_cycles({"a": {"b"}, "b": {"c"}, "c": set()}) == []
@@ -71,14 +71,14 @@ def test_no_module_outside_a_methods_folder_imports_it() -> None:
     )
 
 
-# -- purity: deciding code draws with seeds and performs nothing itself --
+# -- purity: pure code uses only seeded randomness and does no I/O --
 
 CONTRACTS: Final = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
 PURE: Final = next(contract for contract in CONTRACTS if contract["name"] == "machines are pure")
 SHELL: Final = "fog_coordinator.shell"
 READS: Final = {"common/fog_common/config/reader.py": ["open()"]}
 """Modules that pure ones import for something else than the call named here (config: the checks of values)."""
-PERFORMS: Final = {"open", "print", "input", "breakpoint", "exec", "eval"}
+IO_BUILTINS: Final = {"open", "print", "input", "breakpoint", "exec", "eval"}
 
 
 def is_ops(module: str) -> bool:
@@ -96,7 +96,7 @@ def pure_modules() -> list[str]:
     ]
 
 
-def deciding() -> set[str]:
+def pure_closure() -> set[str]:
     """The pure modules and all of the product that they import, directly or not."""
     found, ahead = set(), set(pure_modules())
     while ahead:
@@ -106,7 +106,7 @@ def deciding() -> set[str]:
 
 
 def impure(tree: ast.Module) -> Iterator[tuple[int, str]]:
-    """(line, what) for each draw without a seed and each call of a builtin that performs."""
+    """Yield (line, name) for each use of unseeded randomness and each call of a builtin that does I/O."""
     for node in ast.walk(tree):
         if isinstance(node, ast.ImportFrom) and node.module == "random":
             yield from ((node.lineno, f"random.{alias.name}") for alias in node.names if alias.name != "Random")
@@ -127,7 +127,7 @@ def impure(tree: ast.Module) -> Iterator[tuple[int, str]]:
             )
             if called == "Random" and not node.args:
                 yield node.lineno, "Random() without a seed"
-            if isinstance(node.func, ast.Name) and called in PERFORMS:
+            if isinstance(node.func, ast.Name) and called in IO_BUILTINS:
                 yield node.lineno, f"{called}()"
 
 
@@ -148,12 +148,12 @@ def test_the_contract_names_whole_packages_and_follows_imports() -> None:
     assert whole | {"fog_agent.daemon.core", "fog_agent.worker.core"} <= set(PURE["source_modules"])
     assert not PURE.get("allow_indirect_imports")
     assert PURE["ignore_imports"] == ["fog_learning.**.ops -> **", "fog_learning.**.ops.* -> **"]
-    assert not [name for name in deciding() if is_ops(name)], "a machine names an op, and never imports it"
+    assert not [name for name in pure_closure() if is_ops(name)], "a machine names an op, and never imports it"
     assert {"torch", "numpy", "socket", "threading", "time"} <= set(PURE["forbidden_modules"])
 
 
-def test_deciding_code_draws_with_a_seed_and_performs_nothing() -> None:
-    names = deciding()
+def test_pure_code_uses_only_seeded_randomness_and_no_io() -> None:
+    names = pure_closure()
     assert {
         "fog_agent.daemon.supervisor",
         "fog_agent.daemon.heartbeat_timing",
@@ -165,7 +165,7 @@ def test_deciding_code_draws_with_a_seed_and_performs_nothing() -> None:
     assert found == READS, "draw with a seed; leave files and output to a shell"
 
 
-def test_deciding_code_and_the_shipped_methods_load_without_tensors_or_a_broker() -> None:
+def test_pure_code_and_the_shipped_methods_load_without_heavy_libraries() -> None:
     heavy = ("torch", "numpy", "paho", "sqlalchemy", "safetensors", "sklearn")
     program = (
         "import importlib, sys\n"
@@ -178,7 +178,7 @@ def test_deciding_code_and_the_shipped_methods_load_without_tensors_or_a_broker(
     assert done.stdout.strip() == "[]"
 
 
-def test_what_is_impure_is_seen() -> None:
+def test_the_purity_checker_finds_unseeded_randomness_and_io() -> None:
     source = "import random\nfrom random import choice\nrandom.shuffle([])\nrandom.Random()\nopen('a')\nrandom.Random(1).shuffle([])\n"
     assert [line for line, _ in sorted(impure(ast.parse(source)))] == [2, 3, 4, 5]
 
@@ -245,6 +245,6 @@ def reads(tree: ast.Module) -> set[str]:
 
 
 @pytest.mark.thorough
-def test_only_the_coordinators_clock_reads_the_wall_clock():
+def test_only_the_listed_modules_read_the_wall_clock():
     found = {module.path: read for module in product_modules().values() if (read := reads(module.tree))}
     assert found == ALLOWED

@@ -8,7 +8,7 @@ from typing import Final
 from support.paths import ROOT
 
 PHOTOS: Final = ROOT / "examples" / "photos"
-MOST_LINES: Final = 15
+MAX_LINES: Final = 15
 
 
 def test_the_diff_is_that_of_the_two_scripts_and_is_short() -> None:
@@ -18,5 +18,5 @@ def test_the_diff_is_that_of_the_two_scripts_and_is_short() -> None:
     shown = page.partition("```diff\n")[2].partition("```")[0]
     assert shown.splitlines() == [line.rstrip() for line in diff]
     added = sum(line.startswith("+") for line in diff[2:])
-    assert added <= MOST_LINES and f"adding or changing {added} lines" in page
+    assert added <= MAX_LINES and f"adding or changing {added} lines" in page
     assert f"```yaml\n{(PHOTOS / 'job.yaml').read_text()}```" in page

@@ -1,4 +1,6 @@
-"""Every YAML example in the docs loads as the file that its title names; without a title it is a job, or sections of one."""
+"""Every YAML example in the docs loads as the file that its title names; without a title it is a job, or sections of
+one.
+"""
 
 from __future__ import annotations
 

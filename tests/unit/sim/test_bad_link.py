@@ -31,7 +31,9 @@ class Client:
 
 
 class Network:
-    """A node with two connections behind a bad link, and a wired client. All are online at 1 s, when the first cycle begins."""
+    """A node with two connections behind a bad link, and a wired client. All are online at 1 s, when the first cycle
+    begins.
+    """
 
     def __init__(self, *cycles: OnOffCycle) -> None:
         self.kernel = Kernel()
@@ -51,7 +53,7 @@ def test_a_heartbeat_does_not_wait_behind_the_model_of_another_connection():
     assert net.cloud.arrivals() == pytest.approx({"heartbeat": 1.5, "up": 11.1}, abs=0.1)
 
 
-def test_an_outage_that_nobody_notices_only_delays():
+def test_a_short_outage_delays_messages_without_a_disconnect():
     net = Network(OnOffCycle(on_s=5, off_s=6), FOR_GOOD)
     net.worker.bus.publish("up", bytes(100_000))
     net.kernel.run(60.0)
@@ -83,7 +85,7 @@ def test_a_node_that_is_back_before_the_broker_has_noticed_has_its_will_publishe
     assert net.worker.times(Disconnected) == [], "an idle connection has noticed nothing"
 
 
-def test_the_link_flaps_for_ever():
+def test_the_on_off_cycle_repeats_indefinitely():
     net = Network(OnOffCycle(on_s=20, off_s=40))
     net.kernel.run(6010.0)
     assert len(net.link.outages) == net.link.break_count == len(net.worker.times(Connected)) - 1 == 100

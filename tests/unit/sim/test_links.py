@@ -1,4 +1,4 @@
-"""A link's model and the facts that placement gets of it say the same."""
+"""A simulated link behaves as the link facts given to placement predict."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def simulated_s(size: int, sender: LinkModel, receiver: LinkModel) -> float:
     """Seconds from the publish of one frame to its arrival, both nodes online."""
     kernel, arrived = Kernel(), []
 
-    def hear(event: BusEvent) -> None:
+    def on_event(event: BusEvent) -> None:
         if isinstance(event, Received):
             arrived.append(kernel.now)
 
     broker = SimBroker(kernel, seed=0)
-    from_, to = Connection(broker, Port(sender), lambda event: None), Connection(broker, Port(receiver), hear)
+    from_, to = Connection(broker, Port(sender), lambda event: None), Connection(broker, Port(receiver), on_event)
     to.subscribe(TOPIC)
     for connection in (from_, to):
         connection.start()
@@ -47,13 +47,15 @@ def simulated_s(size: int, sender: LinkModel, receiver: LinkModel) -> float:
 
 
 @given(sender=models, receiver=models, size=st.integers(FRAME_BYTES, 256 * 1024))
-def test_a_frame_takes_as_long_as_the_way_between_the_nodes_says(sender: LinkModel, receiver: LinkModel, size: int):
-    way = LinkMatrix({"a": sender.facts(), "b": receiver.facts()}, default=DEFAULT_LINK).between("a", "b")
-    assert way.relay_bytes_per_s is not None
-    expected = way.latency_s + size / way.bytes_per_s + size / way.relay_bytes_per_s
+def test_a_simulated_frame_takes_the_time_that_the_link_matrix_predicts(
+    sender: LinkModel, receiver: LinkModel, size: int
+):
+    route = LinkMatrix({"a": sender.facts(), "b": receiver.facts()}, default=DEFAULT_LINK).between("a", "b")
+    assert route.relay_bytes_per_s is not None
+    expected = route.latency_s + size / route.bytes_per_s + size / route.relay_bytes_per_s
     assert simulated_s(size, sender, receiver) == pytest.approx(expected, rel=1e-6, abs=1e-6)
 
 
-def test_the_facts_of_a_model_are_its_figures():
+def test_the_link_facts_of_a_preset_match_its_parameters():
     lte = PRESETS["lte"].link
     assert lte.facts() == NodeLink(rtt_s=0.08, bandwidth_bytes_s=705e3, byte_j=LTE.end_to_end_j_per_byte / 2)

@@ -1,4 +1,4 @@
-"""A fleet on this machine that looks after its processes."""
+"""A local fleet monitors its processes and reports why one has ended."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def ended(fleet: LocalFleet, name: str, program: str) -> str:
     return str(error.value)
 
 
-def test_a_process_that_ended_is_named_with_its_end_and_its_last_lines(fleet: LocalFleet) -> None:
+def test_a_dead_process_is_reported_with_its_exit_code_and_last_output(fleet: LocalFleet) -> None:
     fleet.check_alive()
     assert ended(fleet, "agent-1", "import sys; print('begins'); sys.exit('no room for the journal')") == (
         "agent-1 ended: exit code 1: begins | no room for the journal"
@@ -46,7 +46,7 @@ def test_an_abort_is_named_by_its_signal(fleet: LocalFleet) -> None:
     )
 
 
-def test_a_full_disk_is_told_of_a_process_that_could_not_write_why_it_ended(
+def test_a_full_disk_is_reported_when_a_process_ends_without_output(
     fleet: LocalFleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(local_fleet, "MIN_FREE_BYTES", 1 << 80)
@@ -56,7 +56,7 @@ def test_a_full_disk_is_told_of_a_process_that_could_not_write_why_it_ended(
     )
 
 
-def test_a_process_that_was_ended_on_purpose_is_not_missed(fleet: LocalFleet) -> None:
+def test_a_process_killed_on_purpose_is_not_reported_as_dead(fleet: LocalFleet) -> None:
     fleet.spawn("agent-1", [sys.executable, "-c", "import signal; signal.pause()"])
     fleet.kill("agent-1", signal.SIGKILL)
     fleet.check_alive()
@@ -72,19 +72,19 @@ def test_modules_of_the_working_folder_are_not_taken_for_those_of_the_installati
     assert fleet.processes["agent-1"].wait() == 0, fleet.log("agent-1")
 
 
-def test_too_few_files_for_the_fleet_are_told_with_the_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[tuple[int, int]] = []
-    monkeypatch.setattr(resource, "setrlimit", lambda which, limits: asked.append(limits))
+def test_the_open_file_limit_is_raised_or_the_error_gives_both_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
+    requested: list[tuple[int, int]] = []
+    monkeypatch.setattr(resource, "setrlimit", lambda which, limits: requested.append(limits))
     monkeypatch.setattr(resource, "getrlimit", lambda which: (64, 128))
     raise_open_file_limit(64)
-    assert asked == []
+    assert requested == []
     raise_open_file_limit(100)
-    assert asked == [(100, 128)]
+    assert requested == [(100, 128)]
     with pytest.raises(ConfigError, match=r"may open 128 files here, and this fleet needs 129"):
         raise_open_file_limit(129)
 
 
-def test_a_folder_whose_name_no_message_can_carry_is_refused(tmp_path: Path) -> None:
+def test_a_folder_whose_name_is_not_utf_8_is_refused(tmp_path: Path) -> None:
     from fog_agent.shared.config import AgentConfig, datasets, state_dir
 
     odd = os.fsdecode(os.fsencode(tmp_path) + b"/caf\xe9")

@@ -43,12 +43,12 @@ class QueueingBus:
 
 def test_replies_to_devices_do_not_pile_up_behind_a_slow_broker(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(threads, "CONGESTED_BYTES", 1000)
-    served, (daemon, own) = ManualWorker(), socket.socketpair()
+    served, (daemon, worker_end) = ManualWorker(), socket.socketpair()
     served.deploy(served.release(1))
     served.core.on_assign(0.0, replace(served.core.desired, devices=DeviceTable.of({"cam-1": "home"})))
     served.perform_effects()
-    with daemon, own:
-        worker = threads.Worker(own, served.core.setup)
+    with daemon, worker_end:
+        worker = threads.Worker(worker_end, served.core.setup)
         worker.core, worker._bus = served.core, QueueingBus()
         for _ in range(100):
             worker.handle(Received("fog/v1/main/d2d/home/pi-1/cam-1/infer~digits", b"?"))
@@ -58,10 +58,10 @@ def test_replies_to_devices_do_not_pile_up_behind_a_slow_broker(monkeypatch: pyt
 def test_a_load_that_hangs_stalls_no_answer_and_a_run_that_hangs_loses_no_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    daemon, own = socket.socketpair()
+    daemon, worker_end = socket.socketpair()
     daemon.settimeout(LIMIT_S)
     worker = threads.Worker(
-        own, WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), str(tmp_path), "digits", 1)
+        worker_end, WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), str(tmp_path), "digits", 1)
     )
     over, trimmed, thread = threading.Event(), threading.Event(), threading.Thread(target=worker.run, daemon=True)
     monkeypatch.setattr(worker, "_connect", lambda filters: setattr(worker, "_bus", QueueingBus()))
@@ -82,7 +82,7 @@ def test_a_load_that_hangs_stalls_no_answer_and_a_run_that_hangs_loses_no_reques
         worker.submit_request(request(**fields), reply.set_result)
         return reply
 
-    with daemon, own:
+    with daemon, worker_end:
         thread.start()
         pipe.receive(daemon)
         assert ask().result(0).reason == "not_ready"

@@ -72,7 +72,7 @@ def ready(node: str = "cloud-1", **more: Any) -> WorkerCore:
     return core
 
 
-def some(effects: list[Effect], kind: type) -> list[Any]:
+def of_type(effects: list[Effect], kind: type) -> list[Any]:
     return [effect for effect in effects if isinstance(effect, kind)]
 
 
@@ -92,14 +92,14 @@ def run_ops(core: WorkerCore, now: float) -> list[Effect]:
 def report(core: WorkerCore, now: float) -> WorkerState:
     """The next report, which is due by now."""
     core.on_timer(now)
-    (state,) = some(core.take(), StateReport)
+    (state,) = of_type(core.take(), StateReport)
     return state.state
 
 
 # -- phases --------------------------------------------------------------------------------
 
 
-def test_from_the_start_to_ready():
+def test_a_worker_passes_through_its_phases_from_starting_to_ready():
     core = worker()
     assert report(core, 0.0).phase == "starting"
     core.on_assign(1.0, table())
@@ -115,21 +115,21 @@ def test_from_the_start_to_ready():
     assert [task.task for task in state.tasks] == ["server"]
 
 
-class Owning(StandinBackend):
+class BackendWithData(StandinBackend):
     """A backend with rows of two columns."""
 
     examples = ExampleSummary((2,), ("a", "b"))
     classes = ClassSet(2, 2, notes=("the label is a guess",))
 
 
-def test_the_form_of_the_examples_and_notes_on_them_are_told_until_the_coordinator_has_made_the_tasks_live():
+def test_example_summary_and_notes_are_reported_only_until_the_tasks_are_live():
     """Every heartbeat repeats a report, and there may be thousands of columns."""
     core = worker()
     core.on_assign(0.0, placed(live=False))
-    core.on_prepared(0.0, replace(prepared(), backend=Owning(JOB, {"trainer-0": 0}, 1)))
+    core.on_prepared(0.0, replace(prepared(), backend=BackendWithData(JOB, {"trainer-0": 0}, 1)))
     for now in (2.0, 4.0):
         state = report(core, now)
-        assert (state.examples, state.classes) == (Owning.examples, Owning.classes)
+        assert (state.examples, state.classes) == (BackendWithData.examples, BackendWithData.classes)
     core.on_assign(5.0, placed(live=True))
     state = report(core, 6.0)
     assert (state.examples, state.classes) == (None, ClassSet(2, 2))
@@ -150,7 +150,7 @@ def test_a_worker_says_why_it_does_not_reach_the_broker():
     assert report(core, 4.0).problems == ()
 
 
-def test_an_assignment_that_comes_during_the_preflight_is_the_one_that_counts():
+def test_an_assignment_during_the_preflight_replaces_the_earlier_one():
     core = worker()
     core.on_assign(0.0, table(1))
     core.on_assign(0.5, table(2))
@@ -160,7 +160,7 @@ def test_an_assignment_that_comes_during_the_preflight_is_the_one_that_counts():
     assert core.host.view == 2
 
 
-def test_a_refused_preflight_is_said_at_once_and_looked_at_again_with_the_next_assignment():
+def test_a_failed_preflight_is_reported_at_once_and_retried_with_the_next_assignment():
     core = worker()
     report(core, 0.0)
     core.on_assign(0.0, table())
@@ -168,17 +168,17 @@ def test_a_refused_preflight_is_said_at_once_and_looked_at_again_with_the_next_a
     core.on_prepare_failed(0.0, ("no data here",))
     assert core.next_timer() == rules.MIN_REPORT_INTERVAL_S
     core.on_timer(rules.MIN_REPORT_INTERVAL_S)
-    (said,) = core.take()
-    assert isinstance(said, StateReport)
-    assert said.urgent
-    assert (said.state.phase, said.state.problems) == ("refused", ("no data here",))
+    (reported,) = core.take()
+    assert isinstance(reported, StateReport)
+    assert reported.urgent
+    assert (reported.state.phase, reported.state.problems) == ("refused", ("no data here",))
     core.on_assign(5.0, table(2))
     assert core.take() == [PrepareBackend(table(2))]
     core.on_prepared(6.0, prepared())
     assert (core.phase, core.problems) == ("connecting", ())
 
 
-def test_a_job_that_its_method_does_not_take_is_refused():
+def test_a_job_with_an_unknown_method_is_refused():
     core = worker()
     core.on_assign(0.0, table())
     backend = StandinBackend(JOB, {}, 1)
@@ -189,22 +189,22 @@ def test_a_job_that_its_method_does_not_take_is_refused():
     assert "astrology" in core.problems[0]
 
 
-def test_a_save_of_another_version_is_refused_and_does_not_end_the_worker():
+def test_a_checkpoint_of_another_version_is_refused_without_ending_the_worker():
     core = worker()
     core.on_assign(0.0, table())
-    backend, shelf = StandinBackend(JOB, {}, 1), CheckpointIndex()
-    shelf.add(
+    backend, index = StandinBackend(JOB, {}, 1), CheckpointIndex()
+    index.add(
         CheckpointRecord(
             "server", "server", 5, 1.0, msgspec.msgpack.encode({"lived": "elsewhere"}), b"\x90", b"\x90", ()
         ),
         replica=False,
     )
-    core.on_prepared(0.0, PreparedJob(JOB, backend, disk=JobDisk({}, []), checkpoint_index=shelf))
+    core.on_prepared(0.0, PreparedJob(JOB, backend, disk=JobDisk({}, []), checkpoint_index=index))
     assert core.phase == "refused"
     assert "the checkpoint of server on this node comes from another version of foglearn" in core.problems[0]
 
 
-def test_an_event_that_a_phase_does_not_know_is_a_fault():
+def test_an_event_in_the_wrong_phase_raises():
     with pytest.raises(KeyError):
         worker().on_prepare_failed(0.0, ("nothing was asked",))
 
@@ -220,44 +220,49 @@ def test_an_op_that_the_method_does_not_name_fails_even_where_the_backend_knows_
 # -- reports -------------------------------------------------------------------------------
 
 
-def test_a_report_every_two_seconds_and_an_urgent_one_sooner():
+def test_reports_come_every_two_seconds_and_urgent_ones_sooner():
     core = ready()
     run_ops(core, 0.0)
     report(core, 1.0)
     run_ops(core, 1.0)
     while core.next_timer() < 1.0 + rules.REPORT_INTERVAL_S:  # the host's own timers
         core.on_timer(core.next_timer())
-        assert not some(run_ops(core, 1.0), StateReport)
+        assert not of_type(run_ops(core, 1.0), StateReport)
     core.on_bus(1.5, SubscriptionDenied((TRAINER,)))
     assert core.next_timer() <= 1.5
     core.on_timer(1.5)
-    (said,) = some(core.take(), StateReport)
-    assert said.urgent
+    (reported,) = of_type(core.take(), StateReport)
+    assert reported.urgent
 
 
 def test_the_last_report_comes_with_the_stop():
     core = ready()
     report(core, 0.0)
     core.on_stop(0.01)
-    assert [state.state.phase for state in some(core.take(), StateReport)] == ["ready"]
+    assert [state.state.phase for state in of_type(core.take(), StateReport)] == ["ready"]
 
 
-def test_time_of_ops_is_counted_by_op_and_role_unless_nothing_is_measured():
+def test_op_time_is_counted_by_op_and_role_unless_metrics_are_off():
     core, silent = ready(), ready(metrics=False)
     for each in (core, silent):
         run_ops(each, 1.0)
-    said = report(core, 1.0)
-    assert said.counters["op_seconds"] == said.counters["role_server_seconds"] == said.counters["op_init_seconds"] > 0
-    assert said.gauges["ops_queued"] == 0.0
+    reported = report(core, 1.0)
+    assert (
+        reported.counters["op_seconds"]
+        == reported.counters["role_server_seconds"]
+        == reported.counters["op_init_seconds"]
+        > 0
+    )
+    assert reported.gauges["ops_queued"] == 0.0
     assert (report(silent, 1.0).counters, silent.setup.metrics) == ({}, False)
 
 
 # -- the disk ------------------------------------------------------------------------------
 
 
-def test_a_full_disk_is_asked_again_until_it_takes_the_save():
+def test_a_checkpoint_write_is_retried_until_the_disk_has_space():
     core = ready()
-    (save,) = some(run_ops(core, 0.0), Persist)
+    (persist,) = of_type(run_ops(core, 0.0), Persist)
     report(core, 0.0)
     core.on_checkpoint_write_failed(1.0, "No space left on device")
     state = report(core, 1.0)
@@ -266,36 +271,36 @@ def test_a_full_disk_is_asked_again_until_it_takes_the_save():
     )
     assert (state.waited_s, state.retry_s) == (0.0, RETRY_S)
     core.on_timer(1.0 + RETRY_S)
-    assert some(core.take(), Persist) == [save]
+    assert of_type(core.take(), Persist) == [persist]
     core.on_checkpoint_write_failed(3.0, "No space left on device")
     state = report(core, 4.0)
     assert (state.waited_s, state.retry_s) == (3.0, 1.0)
     core.on_timer(5.0)
-    assert some(core.take(), Persist) == [save]
+    assert of_type(core.take(), Persist) == [persist]
     assert not state.made_progress
-    core.on_checkpoint_written(5.0, save, 0.25)
+    core.on_checkpoint_written(5.0, persist, 0.25)
     state = report(core, 7.0)
-    assert state.made_progress, "a new Save is lasting work"
+    assert state.made_progress, "a new checkpoint counts as progress"
     assert (state.problems, state.waited_s, state.retry_s) == ((), None, None)
     assert (state.counters["saves"], state.counters["save_seconds"]) == (1, 0.25)
-    assert state.tasks[0].checkpoint_labels == (save.record.label,)
+    assert state.tasks[0].checkpoint_labels == (persist.record.label,)
 
 
-def test_a_save_that_is_written_again_is_no_lasting_work():
+def test_a_rewritten_checkpoint_does_not_count_as_progress():
     """Otherwise a job whose tasks go back and crash, again and again, would have new workers for ever."""
     core = ready()
-    (save,) = some(run_ops(core, 0.0), Persist)
-    core.on_checkpoint_written(0.0, replace(save, is_rewrite=True), 0.25)
+    (persist,) = of_type(run_ops(core, 0.0), Persist)
+    core.on_checkpoint_written(0.0, replace(persist, is_rewrite=True), 0.25)
     assert not report(core, 1.0).made_progress
 
 
 # -- the bus -------------------------------------------------------------------------------
 
 
-def test_a_denied_subscription_is_a_problem_until_a_connection_has_it():
+def test_a_denied_subscription_is_a_problem_until_the_next_connection():
     core = ready("node-1")
-    said = some(core.take(), Subscribe)
-    assert any("j~trainer" in filter_ for subscription in said for filter_ in subscription.filters)
+    reported = of_type(core.take(), Subscribe)
+    assert any("j~trainer" in filter_ for subscription in reported for filter_ in subscription.filters)
     core.on_bus(1.0, SubscriptionDenied((TRAINER,)))
     assert report(core, 1.0).problems == (
         f"the broker refuses user 'node-1' the subscription {TRAINER}; correct its access list",
@@ -305,14 +310,16 @@ def test_a_denied_subscription_is_a_problem_until_a_connection_has_it():
     assert report(core, 3.0).problems == ()
 
 
-def test_only_the_nodes_that_may_cast_to_a_task_here_are_heard():
-    """The broker passes on no cast of any other node, so it costs nothing."""
-    (heard,) = some(ready("node-1").take(), Subscribe)
-    assert sorted(heard.filters) == [f"fog/v1/main/cast/{scope}/j~trainer/cloud-1/bulk~j" for scope in ("all", "home")]
-    assert some(ready("cloud-1").take(), Subscribe) == [], "nobody casts to a server"
+def test_a_worker_subscribes_only_to_nodes_that_may_broadcast_to_its_tasks():
+    """The broker then forwards no broadcast of any other node, which saves traffic."""
+    (subscription,) = of_type(ready("node-1").take(), Subscribe)
+    assert sorted(subscription.filters) == [
+        f"fog/v1/main/cast/{scope}/j~trainer/cloud-1/bulk~j" for scope in ("all", "home")
+    ]
+    assert of_type(ready("cloud-1").take(), Subscribe) == [], "nobody broadcasts to a server"
 
 
-def test_an_error_in_one_frame_ends_nothing_and_the_log_is_bounded(monkeypatch: pytest.MonkeyPatch):
+def test_an_exception_in_one_frame_does_not_end_the_worker_or_fill_the_log(monkeypatch: pytest.MonkeyPatch):
     core = ready("node-1")
     core.take()
     assert core.host is not None
@@ -324,13 +331,13 @@ def test_an_error_in_one_frame_ends_nothing_and_the_log_is_bounded(monkeypatch: 
         patch.setattr(core.host, "on_frame", broken)
         for _ in range(100):
             core.on_bus(0.0, Received(TRAINER, b"123"))
-    assert len(some(core.take(), LogException)) == 7
+    assert len(of_type(core.take(), LogException)) == 7
     core.on_bus(0.0, Received(TRAINER, b"123"))
     assert core.phase == "ready"
     assert report(core, 2.0).counters["rejected_fault_total"] == 100
 
 
-def test_received_bytes_go_by_plane_and_tier():
+def test_received_bytes_are_counted_by_plane_and_tier():
     down = topics.CROSS_SITE.format(fleet="main", site="home", node="node-1", sender="cloud-1", kind="bulk~j")
     up = topics.CROSS_SITE.format(fleet="main", site="cloud", node="cloud-1", sender="node-1", kind="bulk~j")
     edge, cloud = ready("node-1"), ready("cloud-1")
@@ -343,7 +350,7 @@ def test_received_bytes_go_by_plane_and_tier():
     assert sum(value for name, value in report(edge, 0.0).counters.items() if name.startswith("rejected_")) >= 1
 
 
-def test_a_small_broker_makes_small_chunks():
+def test_the_brokers_payload_limit_bounds_the_chunk_size():
     core = worker()
     core.on_assign(0.0, table())
     core.on_prepared(0.0, prepared())
@@ -363,14 +370,12 @@ def test_the_log_names_a_node_whose_frames_are_refused():
                 b"nonsense",
             ),
         )
-    told = [note.text for note in some(core.take(), LogMessage)]
-    assert told == [f"frames are refused node=eve last=malformed so_far={count}" for count in (8, 16)]
+    reported = [note.text for note in of_type(core.take(), LogMessage)]
+    assert reported == [f"frames are refused node=eve last=malformed so_far={count}" for count in (8, 16)]
 
 
-@pytest.mark.parametrize(("withhold", "told"), [((), {0: (3, 4)}), (("class_counts",), {})])
-def test_class_counts_of_its_own_slots_leave_the_node_unless_they_are_withheld(
-    withhold: tuple[str, ...], told: dict[int, Any]
-):
+@pytest.mark.parametrize(("withhold", "reported"), [((), {0: (3, 4)}), (("class_counts",), {})])
+def test_class_counts_of_local_slots_are_reported_unless_withheld(withhold: tuple[str, ...], reported: dict[int, Any]):
     class Counting(StandinBackend):
         examples = ExampleSummary(
             (2,), class_counts={1: (5, 6)}, other_datasets=(ExampleSummary((3,), class_counts={0: (3, 4)}),)
@@ -379,4 +384,6 @@ def test_class_counts_of_its_own_slots_leave_the_node_unless_they_are_withheld(
     core = worker("node-1", withhold=withhold)
     core.on_assign(0.0, placed(live=False))
     core.on_prepared(0.0, replace(prepared(), backend=Counting(JOB, {"trainer-0": 0}, 1)))
-    assert report(core, 2.0).examples == ExampleSummary((2,), class_counts=told, other_datasets=(ExampleSummary((3,)),))
+    assert report(core, 2.0).examples == ExampleSummary(
+        (2,), class_counts=reported, other_datasets=(ExampleSummary((3,)),)
+    )

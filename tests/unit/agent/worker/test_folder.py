@@ -1,4 +1,4 @@
-"""Files that are written again: when, and when never."""
+"""When checkpoint files are reused for new content, and when they must not be."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.machine import Blob
 
 
-def save(store: CheckpointStore, label: int) -> str:
+def write_checkpoint(store: CheckpointStore, label: int) -> str:
     content = bytes([label]) * (1000 - label)
     blob = Blob(blake3(content).hexdigest(), len(content))
     store.write(
@@ -26,11 +26,13 @@ def save(store: CheckpointStore, label: int) -> str:
     return blob.digest
 
 
-def test_after_a_few_saves_no_file_is_made_or_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_after_a_few_checkpoints_files_are_reused_rather_than_created_or_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     store = CheckpointStore(tmp_path, "job")
     with monkeypatch.context() as patch:
         patch.setattr(os, "unlink", lambda path: pytest.fail(f"{path} is removed"))
-        digests = [save(store, label) for label in range(12)]
+        digests = [write_checkpoint(store, label) for label in range(12)]
     assert sum(path.is_file() for path in tmp_path.rglob("*")) == 8
     again = CheckpointStore(tmp_path, "job")
     assert again.load().labels("server") == (10, 11)
@@ -38,12 +40,12 @@ def test_after_a_few_saves_no_file_is_made_or_removed(tmp_path: Path, monkeypatc
     assert not list(tmp_path.rglob("*.spare"))
 
 
-def test_bytes_that_are_mapped_or_linked_stay_as_they_are(tmp_path: Path):
+def test_mapped_or_hard_linked_files_are_not_overwritten(tmp_path: Path):
     store = CheckpointStore(tmp_path, "job")
-    mapped = store.read(save(store, 0))
-    os.link(store.folder / "blobs" / save(store, 1), tmp_path / "backup")
+    mapped = store.read(write_checkpoint(store, 0))
+    os.link(store.folder / "blobs" / write_checkpoint(store, 1), tmp_path / "backup")
     for label in range(2, 9):
-        save(store, label)
+        write_checkpoint(store, label)
     assert mapped == bytes(1000)
     assert (tmp_path / "backup").read_bytes() == b"\1" * 999
 
@@ -60,7 +62,7 @@ def test_a_spare_is_written_only_once_its_old_name_is_durably_gone(tmp_path: Pat
         assert os.pread(file.fileno(), 9, 0) == b"new"
 
 
-def test_spares_are_few(tmp_path: Path):
+def test_the_number_of_spare_files_is_bounded(tmp_path: Path):
     folder = DurableFolder(tmp_path)
     for _ in range(2 * MAX_SPARE_FILES):
         folder.write("a", b"old")
@@ -68,15 +70,15 @@ def test_spares_are_few(tmp_path: Path):
     assert len(list(tmp_path.iterdir())) == MAX_SPARE_FILES
 
 
-def test_a_full_disk_gets_the_spares_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_spare_files_are_deleted_when_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     def full(fd: int) -> None:
         raise OSError(errno.ENOSPC, "No space left")
 
     store = CheckpointStore(tmp_path, "job")
     for label in range(6):
-        save(store, label)
+        write_checkpoint(store, label)
     monkeypatch.setattr(os, "fdatasync", full)
     with pytest.raises(OSError, match="No space"):
-        save(store, 6)
+        write_checkpoint(store, 6)
     assert not list(tmp_path.rglob("*.spare"))
     assert store.load().labels("server") == (4, 5)

@@ -13,12 +13,14 @@ from fog_common.runtime.effects import Compute
 from fog_common.runtime.machine import Handle
 
 
-def test_the_thread_that_asks_computes_only_what_is_known_to_be_short():
+def test_the_calling_thread_runs_only_ops_that_are_known_to_be_short():
     ends: queue.SimpleQueue[Any] = queue.SimpleQueue()
 
-    def here(flops: float, session: str = "old", aside: bool = False) -> bool:
-        lanes.put(
-            Compute(1, "task", 1, (), "infer", {"session": Handle(session)}, {"flops": flops}, {}, concurrent=aside),
+    def runs_inline(flops: float, session: str = "old", concurrent: bool = False) -> bool:
+        executor.put(
+            Compute(
+                1, "task", 1, (), "infer", {"session": Handle(session)}, {"flops": flops}, {}, concurrent=concurrent
+            ),
             InlineRunner(lambda call: call()),
         )
         return ends.get(timeout=60.0) is not None
@@ -28,22 +30,22 @@ def test_the_thread_that_asks_computes_only_what_is_known_to_be_short():
             lambda compute: OpSucceeded(compute, {}, {}, compute.params["flops"] / 1e9),
             lambda end, soon: ends.put(soon),
         )
-    ) as lanes:
-        assert not here(1e5), "nothing is measured yet"
-        assert here(1e5)
-        assert not (here(1e7) or here(0) or here(1e5, aside=True) or here(1e5, "new"))
-        assert here(1e5, "new")
+    ) as executor:
+        assert not runs_inline(1e5), "nothing is measured yet"
+        assert runs_inline(1e5)
+        assert not (runs_inline(1e7) or runs_inline(0) or runs_inline(1e5, concurrent=True) or runs_inline(1e5, "new"))
+        assert runs_inline(1e5, "new")
 
 
-def test_a_thread_may_take_longer_ops_and_leave_the_next_one_to_others():
+def test_an_inline_runner_may_accept_longer_ops_and_decline_follow_up_ops():
     ends: queue.SimpleQueue[Any] = queue.SimpleQueue()
     calls: list[Callable[[], None]] = []
     compute = Compute(1, "task", 1, (), "infer", {"session": Handle("s")}, {"flops": 1.0}, {})
     with closing(
         OpExecutor(lambda compute: OpSucceeded(compute, {}, {}, 0.5), lambda end, lender: ends.put(lender))
-    ) as lanes:
-        lanes.put(compute)
+    ) as executor:
+        executor.put(compute)
         ends.get(timeout=60.0)
-        lanes.put(compute, InlineRunner(calls.append, max_op_s=1.0, runs_follow_up_ops=False))
+        executor.put(compute, InlineRunner(calls.append, max_op_s=1.0, runs_follow_up_ops=False))
         calls.pop()()
         assert ends.get_nowait() is None

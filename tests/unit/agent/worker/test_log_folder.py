@@ -42,7 +42,7 @@ def entries(log: TaskLog) -> list[tuple[int, bytes | None]]:
     return [(number, log.read(number)) for number in log.entry_numbers()]
 
 
-def test_entries_stay_in_order_for_their_job_and_task_and_a_repeated_one_drops_the_later(disk: Disk):
+def test_entries_are_ordered_per_task_and_rewriting_one_drops_later_entries(disk: Disk):
     log = disk.log("uav", "agent-0")
     assert all(log.append(number, bytes([number]) * 3) for number in (0, 2, 9, 10, 11, 12))
     log.trim(9)

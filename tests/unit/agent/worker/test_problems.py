@@ -1,4 +1,4 @@
-"""What a worker tells its daemon of its own troubles."""
+"""A worker reports its problems to its daemon."""
 
 from __future__ import annotations
 
@@ -31,6 +31,6 @@ def test_a_subscription_that_the_broker_refuses_is_a_problem(
     worker.handle(SubscriptionDenied(("fog/v1/main/cast/all/digits~trainer/+/+",)))
     frame = pipe.receive(ours)
     assert isinstance(frame, StateReport)
-    said = "the broker refuses user 'pi-1' the subscription fog/v1/main/cast/all/digits~trainer/+/+; correct its access list"
-    assert frame.state.problems == (said,)
+    problem = "the broker refuses user 'pi-1' the subscription fog/v1/main/cast/all/digits~trainer/+/+; correct its access list"
+    assert frame.state.problems == (problem,)
     assert frame.urgent

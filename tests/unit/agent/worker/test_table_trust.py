@@ -1,4 +1,4 @@
-"""Which tables a worker believes, with real certificates."""
+"""Which assignments a worker accepts as authentic, with real certificates."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def granted(
     secret: bytes = bytes(32),
     challenge: str = "",
 ) -> DesiredJob:
-    """As it arrives."""
+    """Return the assignment with a signed key grant, as it arrives over the wire."""
     grant = KeyGrant("aes-gcm", by.wrap(secret, to.local_holder, JOB_KEY_CONTEXT), by.certificate, challenge)
     grant = replace(
         grant,
@@ -47,7 +47,7 @@ def granted(
     return msgspec.msgpack.decode(msgspec.msgpack.encode(replace(table, grant=grant)), type=DesiredJob)
 
 
-def table_trust(keys: Keyring | None = PI, insecure: bool = False) -> DesiredJobVerifier:
+def verifier(keys: Keyring | None = PI, insecure: bool = False) -> DesiredJobVerifier:
     return DesiredJobVerifier(
         WorkerSetup("pi", "home", "edge", "main", BrokerConfig(insecure=insecure), "", "j", 1), keys and (lambda: keys)
     )
@@ -73,15 +73,15 @@ FORGERIES: dict[str, DesiredJob] = {
 
 
 @pytest.mark.parametrize("name", FORGERIES)
-def test_a_forged_table_is_refused_with_a_sentence_and_changes_nothing(name: str) -> None:
-    worker = table_trust()
+def test_a_forged_assignment_is_refused_with_a_reason_and_changes_nothing(name: str) -> None:
+    worker = verifier()
     assert not worker.accept(0.0, FORGERIES[name]) and worker.sealer is None and len(worker.problems) == 1
     assert worker.accept(0.0, GOOD) and not worker.problems
     assert not worker.accept(0.0, FORGERIES[name]) and worker.problems
 
 
-def test_the_agents_marks_and_a_newer_versions_defaults_do_not_count() -> None:
-    assert table_trust().accept(
+def test_stored_file_flags_and_new_default_fields_do_not_break_the_signature() -> None:
+    assert verifier().accept(
         0.0, replace(GOOD, deployment=Deployment("m", RELEASE.mark_stored_files(lambda file: True)))
     )
     newer: Any = msgspec.defstruct("Newer", [("further", int, 0)], bases=(Placement,), frozen=True)
@@ -92,19 +92,19 @@ def test_the_agents_marks_and_a_newer_versions_defaults_do_not_count() -> None:
     assert digests[0] == fields_digest(signed_fields(TABLE)) != digests[1]
 
 
-def test_a_replayed_table_does_not_bring_its_key_back() -> None:
+def test_a_replayed_assignment_does_not_restore_its_old_key() -> None:
     def key_name(worker: DesiredJobVerifier) -> bytes:
         return worker.sealer.seal("fog/v1/main/d2d/home/other/pi/bulk~j", b"", 0)[2:6]
 
-    worker = table_trust()
+    worker = verifier()
     assert worker.accept(0.0, GOOD) and worker.accept(0.0, granted(challenge=worker.challenge))
     assert worker.accept(0.0, granted(replace(TABLE, placement=replace(TABLE.placement, view=3)), secret=b"n" * 32))
     newest = key_name(worker)
     assert not worker.accept(0.0, GOOD) and key_name(worker) == newest
 
 
-def test_a_new_worker_takes_no_key_of_a_table_for_an_earlier_one() -> None:
-    earlier, worker = table_trust(), table_trust()
+def test_a_new_worker_takes_no_key_that_was_granted_to_an_earlier_worker() -> None:
+    earlier, worker = verifier(), verifier()
     assert (
         earlier.accept(0.0, GOOD)
         and earlier.accept(0.0, table := granted(challenge=earlier.challenge))
@@ -117,10 +117,10 @@ def test_a_new_worker_takes_no_key_of_a_table_for_an_earlier_one() -> None:
     )
 
 
-def test_only_an_insecure_node_takes_a_job_that_is_not_sealed_and_it_stays_so() -> None:
-    strict, lenient, bare = table_trust(), table_trust(insecure=True), table_trust(None)
+def test_only_an_insecure_node_accepts_an_unsealed_job_and_sealing_cannot_change_later() -> None:
+    strict, lenient, bare = verifier(), verifier(insecure=True), verifier(None)
     assert not strict.accept(0.0, TABLE) and "`broker.insecure: true`" in strict.problems[0]
     assert lenient.accept(0.0, TABLE) and not lenient.accept(0.0, GOOD)
     assert not bare.accept(0.0, GOOD) and "`fogctl enroll pi`" in bare.problems[0] and bare.accept(0.0, TABLE)
-    lenient = table_trust(insecure=True)
+    lenient = verifier(insecure=True)
     assert lenient.accept(0.0, GOOD) and not lenient.accept(0.0, TABLE)

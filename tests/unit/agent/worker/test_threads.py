@@ -22,7 +22,7 @@ WAITS_S: Final = 0.05
 
 
 @pytest.mark.parametrize("shares", [False, True])
-def test_on_a_machine_of_several_agents_an_op_is_not_busy_while_it_waits(shares: bool, monkeypatch: pytest.MonkeyPatch):
+def test_waiting_does_not_count_as_op_time_on_a_shared_machine(shares: bool, monkeypatch: pytest.MonkeyPatch):
     one, other = socket.socketpair()
     with one, other:
         worker = Worker(

@@ -1,4 +1,6 @@
-"""A machine on which AppArmor confines mosquitto, under a temporary root. Stand-ins play mosquitto, apparmor_parser and systemctl."""
+"""A machine on which AppArmor confines mosquitto, under a temporary root. Stand-ins play mosquitto, apparmor_parser and
+systemctl.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +58,9 @@ def server(root: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.thorough
-def test_the_demo_takes_the_embedded_broker_and_says_why(root: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch):
+def test_the_demo_falls_back_to_the_embedded_broker_and_reports_why(
+    root: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+):
     def enough(*arguments: object) -> None:
         raise Refused("the test ends here")
 
@@ -64,14 +68,15 @@ def test_the_demo_takes_the_embedded_broker_and_says_why(root: Path, capsys: Cap
     monkeypatch.setattr(LocalFleet, "spawn", lambda *arguments, **options: None)
     monkeypatch.setattr(LocalFleet, "client_without_timeout", enough)
     _, out, error = run(capsys, "demo")
-    said = " ".join((out + error).split())
+    printed = " ".join((out + error).split())
     assert (
-        "using the embedded broker, because mosquitto on port" in said and said.count("Unable to open config file") == 1
+        "using the embedded broker, because mosquitto on port" in printed
+        and printed.count("Unable to open config file") == 1
     )
-    assert "AppArmor confines mosquitto" in said and "broker embedded on 127.0.0.1" in said
+    assert "AppArmor confines mosquitto" in printed and "broker embedded on 127.0.0.1" in printed
 
 
-def test_who_needs_mosquitto_itself_is_told_what_to_do(root: Path, monkeypatch: pytest.MonkeyPatch):
+def test_starting_a_confined_mosquitto_fails_with_a_remedy(root: Path, monkeypatch: pytest.MonkeyPatch):
     remedy = rf"ended with code 3 .*AppArmor.*owner .* rwk,` to {root}/etc/apparmor.d/local/mosquitto, and run `sudo apparmor_parser -r"
     with pytest.raises(Unreachable, match=remedy):
         Broker.start("mosquitto")
@@ -142,7 +147,7 @@ def test_a_profile_without_local_rules_is_not_edited(root: Path):
     assert file.read_text() == "/usr/sbin/mosquitto {\n}\n"
 
 
-def test_out_prints_the_rules_until_they_are_there(root: Path, capsys: Capture):
+def test_init_with_out_prints_the_apparmor_rules_until_they_are_installed(root: Path, capsys: Capture):
     init = ("broker", "init", "--listen", "127.0.0.1", "--out", str(root / "lan [1]"))
     first, *rest = run(capsys, *init)[1].splitlines()
     assert f"add these lines to {root}/etc/apparmor.d/local/mosquitto" in first and not (root / "calls").exists()

@@ -60,7 +60,7 @@ def test_a_removed_cloud_node_gets_no_record_again(tmp_path: Path, capsys: Captu
     assert init(capsys, tmp_path)[0] == 0 and list(load_config(tmp_path / "coordinator.yaml").nodes or ()) == ["pi-1"]
 
 
-def test_an_operator_for_whom_the_file_has_no_place_may_reach_the_coordinator(tmp_path: Path, capsys: Capture):
+def test_an_operator_that_cannot_be_added_to_the_config_still_gets_broker_access(tmp_path: Path, capsys: Capture):
     init(capsys, tmp_path, "--operator", "ada")
     file = tmp_path / "coordinator.yaml"
     file.write_text(file.read_text().replace("operators:\n  ada: admin", "operators: {ada: admin}"))

@@ -15,7 +15,7 @@ from support.releases import ROOT
 HOSTS = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
 
 
-def test_a_fleet_keeps_its_keys_and_ports_when_it_moves_and_a_later_run_changes_no_secret(tmp_path, capsys):
+def test_moving_to_rabbitmq_keeps_keys_and_ports_and_a_later_run_keeps_secrets(tmp_path, capsys):
     write_fleet_folder(
         tmp_path,
         "10.0.0.1:9000",
@@ -65,7 +65,7 @@ def test_a_cluster_that_cannot_work_writes_nothing(tmp_path, capsys, words):
     assert not list(tmp_path.iterdir())
 
 
-def test_the_files_in_deploy_are_what_it_writes():
+def test_the_files_in_deploy_match_the_generated_configuration():
     for name, text in rabbitmq.configuration(HOSTS[0], HOSTS, Listeners("", 8883, 8884), 15671).items():
         assert (ROOT / "deploy/cluster/rabbitmq" / name).read_text() == text
     assert load_config(ROOT / "deploy/cluster/coordinator.yaml").broker.hosts == HOSTS

@@ -1,4 +1,6 @@
-"""`fogctl broker init --install` without systemd: refusals, and the caller's files. `make test-packages` starts the services."""
+"""`fogctl broker init --install` without systemd: refusals, and the caller's files. `make test-packages` starts the
+services.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ def operator_file(folder: Path) -> Path:
     return folder / "fogctl-ada.yaml"
 
 
-def test_install_elsewhere_and_no_folder_are_refused_before_a_file_is_written(
+def test_install_with_out_or_neither_option_is_refused_before_a_file_is_written(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["broker", "init", "--listen", "127.0.0.1", "--install", "--out", str(tmp_path / "lan")]) == 2
@@ -25,7 +27,7 @@ def test_install_elsewhere_and_no_folder_are_refused_before_a_file_is_written(
     assert run(["broker", "init", "--listen", "127.0.0.1"]) == 2 and "--out DIR" in capsys.readouterr().err
 
 
-def test_the_caller_gets_an_operators_files_and_keeps_them_against_another_fleet(
+def test_installed_operator_files_are_not_replaced_by_those_of_another_fleet(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("SUDO_UID", raising=False)

@@ -33,13 +33,13 @@ def test_a_wrapped_line_loses_no_word(text: str, width: int):
     assert all(line.startswith(" " * 7) for line in lines[1:])
 
 
-def test_empty_columns_go_first_and_unnamed_then_spare_ones():
+def test_empty_columns_are_dropped_silently_before_optional_ones():
     table = [("node", "cores", "battery", "state"), ("pi-1", "4", "-", "online")]
     assert fit_table(table, 20, ("cores",)) == ([["node", "cores", "state"], ["pi-1", "4", "online"]], [])
     assert fit_table(table, 15, ("cores",)) == ([["node", "state"], ["pi-1", "online"]], ["cores"])
 
 
-def test_a_number_keeps_its_unit_and_a_command_its_line():
+def test_a_number_is_not_split_from_its_unit_nor_a_command_across_lines():
     assert shorten_text("closes in 12 min at the latest", 15) == "closes in …"
     assert wrap_line("for more see `fogctl node list`", 25) == ["for more see", "  `fogctl node list`"]
 

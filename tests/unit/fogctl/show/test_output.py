@@ -1,4 +1,4 @@
-"""What fogctl prints of other nodes' words."""
+"""fogctl sanitises text from other nodes before printing it."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def test_no_control_character_reaches_a_terminal_or_a_pipe(capsys: pytest.Captur
     out.table({}, ("node",), [(HOSTILE,), ("pi-2",)], "none")
     out.note(HOSTILE)
     out.error(ValueError(HOSTILE), 1)
-    said = capsys.readouterr()
-    lines = [*said.out.splitlines(), *said.err.splitlines()]
+    printed = capsys.readouterr()
+    lines = [*printed.out.splitlines(), *printed.err.splitlines()]
     assert len(lines) == 1 + 3 + 1 + 1
     assert all(line.isprintable() for line in lines)
 
@@ -38,7 +38,7 @@ def test_rich_gets_no_control_character() -> None:
     assert stream.getvalue().rstrip("\n").isprintable()
 
 
-def test_json_is_exact(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output_is_neither_sanitised_nor_truncated(capsys: pytest.CaptureFixture[str]) -> None:
     Output(json=True).result({"node": HOSTILE, "long": "x" * 10_000})
     assert json.loads(capsys.readouterr().out)["data"] == {"node": HOSTILE, "long": "x" * 10_000}
 

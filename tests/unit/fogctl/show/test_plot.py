@@ -11,7 +11,7 @@ from support.statuses import PRIMARY_METRICS, status_of
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    ("most", "values", "limits"),
+    ("maximum", "values", "limits"),
     [
         (1.0, (0.9, 0.95), (0.0, 1.0)),
         (1.0, (-2.0, 0.5), (-2.0, 1.0)),
@@ -19,11 +19,11 @@ from support.statuses import PRIMARY_METRICS, status_of
         (None, (0.0, 1.0), (-0.05, 1.05)),
     ],
 )
-def test_the_axis_of_a_number_ends_where_the_method_says(
-    most: float | None, values: tuple[float, ...], limits: tuple[float, float]
+def test_the_axis_of_a_metric_ends_at_its_declared_maximum(
+    maximum: float | None, values: tuple[float, ...], limits: tuple[float, float]
 ) -> None:
     pytest.importorskip("matplotlib")
-    status = status_of("running", len(values), headline=(replace(PRIMARY_METRICS[0], most=most),))
+    status = status_of("running", len(values), headline=(replace(PRIMARY_METRICS[0], most=maximum),))
     history = tuple(
         replace(entry, numbers={"accuracy": value}) for entry, value in zip(status.history, values, strict=True)
     )

@@ -19,8 +19,8 @@ def test_plain_lines_come_every_few_seconds_even_without_news(capsys: pytest.Cap
     for clock[0], closed in enumerate([0, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 20, 20]):
         view.show("digits", closed / 20, f"round {closed} of 20")
         view.tick()
-    said, notes = capsys.readouterr()
-    assert not said
+    printed, notes = capsys.readouterr()
+    assert not printed
     assert notes.splitlines() == [
         "digits: round 0 of 20, 0 s so far",
         "digits: round 0 of 20, 5 s so far",

@@ -1,4 +1,4 @@
-"""Where rows go, in words: before the job from the facts of a dry run, after it from what was measured."""
+"""How fogctl describes the movement of samples: as planned by a dry run, and as measured after the job."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def lines(
     tasks: tuple[PlannedTask, ...] = (PLANNER,),
     guessed: tuple[str, ...] = (),
 ) -> list[str]:
-    """Of nodes that need so long for a row; terms: of the first."""
+    """Return the plan for nodes that take `row_s` seconds per row. `terms` applies to the first node."""
     rows = tuple(
         RowNodeProfile(
             sharer=SharingNode(f"pi-{slot}", "home", RowTerms() if slot else terms),
@@ -59,7 +59,7 @@ def lines(
     return list(planned_movement_lines(SPEC, body))
 
 
-def test_the_plan_says_who_sends_what_and_what_it_saves():
+def test_the_plan_shows_which_nodes_send_samples_and_the_saving():
     first, *flows, speeds, guesses = lines(0.04, 0.01, 0.01, guessed=("speed",))
     assert (
         first == "moving the samples saves 50% of their cost; modelled, with the same number of samples on each node:"
@@ -69,21 +69,21 @@ def test_the_plan_says_who_sends_what_and_what_it_saves():
     assert guesses == "  not measured yet, guessed by tier: pi-0 (speed); pi-1 (speed); pi-2 (speed)"
 
 
-def test_rows_without_consent_stay_in_the_plan():
+def test_samples_without_consent_stay_on_their_node_in_the_plan():
     assert "  each node processes its own samples" in lines(0.02, 0.01, terms=RowTerms(rows_to=NodeAllowList()))
 
 
-def test_a_job_that_plans_no_flows_says_nothing():
+def test_a_job_without_a_planner_shows_no_movement():
     assert lines(0.04, 0.01, tasks=()) == []
 
 
-def test_without_a_solver_the_plan_ignores_room_and_says_so(monkeypatch: pytest.MonkeyPatch):
+def test_without_a_solver_the_plan_ignores_capacity_and_names_the_extra(monkeypatch: pytest.MonkeyPatch):
     def missing() -> Any:
         raise ConfigError("no solver")
 
     monkeypatch.setattr(planning, "flow_solver", missing)
-    said = lines(0.04, 0.04, 0.04, 0.01)
-    assert "foglearn[planner]" in said[0] and "  pi-0 sends 100% of its samples to pi-3" in said
+    printed = lines(0.04, 0.04, 0.04, 0.01)
+    assert "foglearn[planner]" in printed[0] and "  pi-0 sends 100% of its samples to pi-3" in printed
 
 
 def test_measured_costs_stand_beside_the_planned_ones():

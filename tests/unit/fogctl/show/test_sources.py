@@ -30,7 +30,7 @@ CAMERAS = (
 )
 
 
-def test_the_closing_table_says_it_for_each_source_the_best_one_first():
+def test_the_summary_shows_gain_and_cost_of_each_source_best_first():
     status = status_of("finished", 3, headline=(ACCURACY,), sources=CAMERAS)
     assert [line for line in summary_lines(status, details=False) if line.startswith("source")] == [
         "source camera-1            adds 12.3 points, costs at most 42 % of the bytes",
@@ -45,7 +45,7 @@ def test_the_closing_table_says_it_for_each_source_the_best_one_first():
     assert not [line for line in summary_lines(status_of("finished", 3)) if "source" in line]
 
 
-def test_only_a_ratio_has_points():
+def test_only_a_ratio_metric_shows_its_gain_in_points():
     assert gain_text(-0.0001, ACCURACY) == "adds 0.0 points"
     assert gain_text(-0.02, ACCURACY) == "adds -2.0 points"
     assert gain_text(0.01234567, RMSE) == "improves rmse by 0.01235"

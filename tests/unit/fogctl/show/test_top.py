@@ -72,7 +72,7 @@ def test_the_screen_shows_nodes_jobs_and_bytes_per_second():
     )
 
 
-def test_the_first_look_knows_no_rates():
+def test_the_first_snapshot_has_no_rates():
     screen = snapshot_with_rates(world().query(ReadTop()), None)
     assert "up -" in plain_lines(screen)[1]
     printed = as_json(screen)
@@ -80,7 +80,7 @@ def test_the_first_look_knows_no_rates():
     assert printed["jobs"][0]["accuracy"][-1] == 0.03
 
 
-def test_an_offline_node_keeps_its_row_and_loses_its_figures():
+def test_an_offline_node_keeps_its_row_without_metrics():
     fleet = world()
     fleet.kill("pi-2")
     fleet.run(2.0)
@@ -96,7 +96,7 @@ def test_an_empty_fleet_is_shown_too():
     )
 
 
-def test_the_moving_picture_can_be_drawn():
+def test_the_live_screen_renders_nodes_jobs_and_a_note():
     from rich.console import Console
 
     console = Console(file=io.StringIO(), width=160)
@@ -127,7 +127,7 @@ def test_a_sparkline_has_its_scale(values: list[float | None], line: str):
 # -- plot ----------------------------------------------------------------------------------
 
 
-def test_figures_of_a_round_are_those_of_the_round_itself():
+def test_plotted_series_are_per_round_and_omit_pending_counts():
     rounds = [(100, 50.0, 0.1, 2.0), (250, 53.0, None, 1.0), (300, None, 0.5, 0.5), (350, 60.0, 0.6, 0.4)]
     history = tuple(
         RoundInfo(
@@ -152,25 +152,25 @@ def test_figures_of_a_round_are_those_of_the_round_itself():
 @pytest.mark.parametrize(
     ("name", "begins"), tiered_cases([("x.svg", b"<?xml"), ("x.png", b"\x89PNG"), ("x.pdf", b"%PDF")], 0, 2)
 )
-def test_a_picture_is_written(tmp_path: Path, name: str, begins: bytes):
+def test_a_plot_is_written_in_the_format_of_its_suffix(tmp_path: Path, name: str, begins: bytes):
     pytest.importorskip("matplotlib")
     save_plot(world().query(ReadJob("digits")), tmp_path / name)
     assert (tmp_path / name).read_bytes().startswith(begins)
 
 
-def test_a_job_without_rounds_has_no_picture(tmp_path: Path):
+def test_a_job_without_rounds_cannot_be_plotted(tmp_path: Path):
     with pytest.raises(Refused, match="no round yet"):
         save_plot(status_of("queued", 0), tmp_path / "x.png")
 
 
 @pytest.mark.parametrize(("out", "what"), [("x.bmp", "the file name must end in"), ("nowhere/x.png", "does not exist")])
-def test_a_picture_that_cannot_be_written_is_refused_first(tmp_path: Path, out: str, what: str):
+def test_an_unusable_plot_path_is_refused_up_front(tmp_path: Path, out: str, what: str):
     with pytest.raises(ConfigError, match=what):
         validate_plot_path(tmp_path / out)
 
 
-def test_the_whole_history_is_asked_for():
-    whole = status_of(
+def test_the_full_history_is_fetched_page_by_page():
+    full = status_of(
         "running",
         0,
         history=tuple(replace(status_of("running", 1).history[0], round=number) for number in range(1, 11)),
@@ -179,6 +179,6 @@ def test_the_whole_history_is_asked_for():
     class Answers:
         def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
             assert isinstance(request, ReadJob)
-            return replace(whole, history=whole.history[request.after : request.after + 4])
+            return replace(full, history=full.history[request.after : request.after + 4])
 
     assert [entry.round for entry in full_status(Answers(), "digits").history] == list(range(1, 11))

@@ -37,7 +37,7 @@ def watched(*statuses: JobStatus | Exception, json: bool = False, **options: Any
     return follow_job(Coordinator(*statuses), "digits-1", Output(json=json), sleep=lambda seconds: None, **options)
 
 
-def test_each_round_is_said_once_and_so_is_each_long_wait(capsys: pytest.CaptureFixture[str]) -> None:
+def test_each_round_and_each_long_wait_is_printed_once(capsys: pytest.CaptureFixture[str]) -> None:
     update = "3 of 4 updates, waiting for pi-3, closes in"
     end = watched(
         status_of("preparing", 0, waits=[wait_status("waiting for pi-3: its worker is not started yet", 0.0)]),
@@ -61,7 +61,7 @@ def test_each_round_is_said_once_and_so_is_each_long_wait(capsys: pytest.Capture
     ]
 
 
-def test_who_ends_a_job_is_not_told_its_rounds_again(capsys: pytest.CaptureFixture[str]) -> None:
+def test_rounds_in_the_initial_status_are_not_printed_again(capsys: pytest.CaptureFixture[str]) -> None:
     known = status_of("running", 2)
     end = watched(known, status_of("finished", 3, line="finished after 3 of 9 rounds"), initial_status=known)
     assert [entry.round for entry in end.history] == [1, 2, 3]
@@ -69,7 +69,7 @@ def test_who_ends_a_job_is_not_told_its_rounds_again(capsys: pytest.CaptureFixtu
     assert [line.partition("  ")[0] for line in lines] == ["round 3/3", "finished after 3 of 9 rounds"]
 
 
-def test_a_status_says_nothing_twice() -> None:
+def test_a_status_repeats_no_wait_or_problem() -> None:
     waits = [wait_status("1 of 2 updates, waiting for pi-2", 0.0)]
     lines = list(
         job_status_lines(status_of("running", 2, waits=waits, line="round 3: 1 of 2 updates, waiting for pi-2"))
@@ -108,7 +108,7 @@ def test_many_waits_are_counted(capsys: pytest.CaptureFixture[str]) -> None:
     )
 
 
-def test_the_moving_view_shows_rounds_waits_and_problems() -> None:
+def test_the_live_view_shows_rounds_waits_and_problems() -> None:
     from rich.console import Console
 
     view = JobProgressView(Output(json=True))
@@ -133,7 +133,7 @@ def test_the_moving_view_shows_rounds_waits_and_problems() -> None:
         assert part in text
 
 
-def test_json_says_nothing_on_the_way(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_mode_prints_no_progress(capsys: pytest.CaptureFixture[str]) -> None:
     watched(status_of("running", 1), status_of("finished", 3), json=True)
     assert capsys.readouterr().out == ""
 
@@ -147,13 +147,13 @@ def test_a_restarting_coordinator_is_waited_for_but_not_for_ever() -> None:
         watched(*[Unreachable("gone")] * 5, clock=lambda: float(next(times)))
 
 
-def test_waiting_has_an_end_if_one_was_asked_for() -> None:
+def test_watching_ends_at_the_given_timeout() -> None:
     times = iter(range(0, 1000, 4))
     with pytest.raises(TimedOut, match="digits-1 is still running after 10 s"):
         watched(*[status_of("running", 1)] * 9, timeout_s=10.0, clock=lambda: float(next(times)))
 
 
-def test_how_a_job_ended_is_the_exit_code() -> None:
+def test_a_job_that_did_not_finish_raises_the_error_for_its_outcome() -> None:
     assert require_finished(status_of("finished", 3)).round == 3
     with pytest.raises(JobFailed, match="digits-1 failed in round 2 of 3: disk full"):
         require_finished(status_of("failed", 2, why="disk full"))
@@ -167,7 +167,7 @@ def test_how_a_job_ended_is_the_exit_code() -> None:
         require_finished(status_of("failed", 0, started_at=None, problems=crashed, why=crashed[0]))
 
 
-def test_a_status_says_what_is_waited_for_and_labels_its_figures() -> None:
+def test_a_status_shows_its_waits_and_the_source_of_its_energy_value() -> None:
     lines = list(
         job_status_lines(
             status_of("running", 2, waits=[wait_status("3 of 4 updates, waiting for pi-3, closes in", 8.0, 12.0)])
@@ -197,7 +197,7 @@ PREDICTED = PlanInfo(
 
 
 @pytest.mark.parametrize(("measured_s", "error"), [(0.012, "+0 %"), (0.048, "-75 %")])
-def test_messaging_hides_the_percentage_by_its_predicted_share_and_never_by_the_miss(
+def test_the_prediction_error_is_hidden_only_when_messaging_dominates_the_prediction(
     measured_s: float, error: str
 ) -> None:
     def line(messaging_s: float) -> str:
@@ -210,19 +210,19 @@ def test_messaging_hides_the_percentage_by_its_predicted_share_and_never_by_the_
     assert line(0.007).endswith("measured, 12.0 ms predicted, dominated by messaging")
 
 
-def test_the_closing_table_names_its_numbers_and_keeps_predictions_for_who_asks() -> None:
+def test_the_summary_names_its_metrics_and_shows_predictions_only_with_details() -> None:
     plan = PlanReport(predicted=PREDICTED, runner_up=None, measured=None, error=None)
     status = status_of("finished", 3, plan=plan, step_bytes=StepBytes(steps=3, formula=1000.0, paper=500.0))
-    short, whole = "\n".join(summary_lines(status, details=False)), "\n".join(summary_lines(status))
+    short, detailed = "\n".join(summary_lines(status, details=False)), "\n".join(summary_lines(status))
     assert "accuracy on held-out data" in short and "training loss" in short
     assert "predicted" not in short and "formula" not in short and "paper" not in short and "tensors alone" not in short
-    assert "12.0 ms predicted" in whole and "paper's formula gives 500 B" in whole and "tensors alone" in whole
+    assert "12.0 ms predicted" in detailed and "paper's formula gives 500 B" in detailed and "tensors alone" in detailed
 
 
-def test_a_headline_number_that_is_no_accuracy_is_shown_with_its_unit() -> None:
-    figures = (MetricInfo(name="delay_s", title="delay of an answer", unit="s", better="less"),)
+def test_a_primary_metric_other_than_accuracy_is_shown_with_its_unit() -> None:
+    primary_metrics = (MetricInfo(name="delay_s", title="delay of an answer", unit="s", better="less"),)
     history = (
         RoundInfo(round=1, wall_s=1.5, updates=4, examples=4, bytes=2048, numbers={"delay_s": 75.0, "other": 1.0}),
     )
-    status = status_of("running", 1, headline=figures, metrics={"delay_s": 75.0}, history=history)
+    status = status_of("running", 1, headline=primary_metrics, metrics={"delay_s": 75.0}, history=history)
     assert any(line.split() == ["delay", "of", "an", "answer", "1", "min", "15", "s"] for line in summary_lines(status))

@@ -21,7 +21,7 @@ NOISE_W = 10 ** (-17.4 - 3) * 2e5
 POWERS_W = np.linspace(0, 0.01, 2001)[1:]
 
 
-def applicant(slot: int, distance_m: float, **facts: Any) -> GrantCandidate:
+def candidate(slot: int, distance_m: float, **facts: Any) -> GrantCandidate:
     default = {"rows": 100, "bytes": 10_000, "train_s": 0.0, "train_j": 0.0, "down_s": 0.0}
     return GrantCandidate(slot=slot, node=f"node-{slot}", distance_m=distance_m, **(default | facts))
 
@@ -42,10 +42,10 @@ def instance(seed: int, by: BlockRule) -> tuple[SchedulerModel, list[GrantCandid
         }
         for _ in range(2 + seed // 4 % 4)
     ]
-    return rules, [applicant(slot, draw(20, 500), **each) for slot, each in enumerate(facts)]
+    return rules, [candidate(slot, draw(20, 500), **each) for slot, each in enumerate(facts)]
 
 
-def written_out(
+def by_formula(
     rules: SchedulerModel, nodes: list[GrantCandidate], node: int, block: int, power_w: Any
 ) -> tuple[Any, Any, Any]:
     """(chance of success, seconds, whether both budgets hold) by the paper's formulas."""
@@ -72,15 +72,15 @@ def test_joint_is_as_good_as_any_choice_of_nodes_blocks_and_powers():
         rules, nodes = instance(seed, "joint")
         best = {}
         for pair in np.ndindex(len(nodes), rules.blocks):
-            success, _, within = written_out(rules, nodes, *pair, POWERS_W)
+            success, _, within = by_formula(rules, nodes, *pair, POWERS_W)
             best[pair] = nodes[pair[0]].rows * success[within].max() if within.any() else -math.inf
         total = sum(each.rows for each in nodes)
-        least = min(total - sum(best[pair] for pair in pairs) for pairs in assignments(len(nodes), rules.blocks))
+        optimum = min(total - sum(best[pair] for pair in pairs) for pairs in assignments(len(nodes), rules.blocks))
         grants = BlockScheduler(CellModel(scheduler=rules), seed).grants(1, nodes)
         bound = total - sum(
-            nodes[each.slot].rows * written_out(rules, nodes, each.slot, each.block, each.power_w)[0] for each in grants
+            nodes[each.slot].rows * by_formula(rules, nodes, each.slot, each.block, each.power_w)[0] for each in grants
         )
-        assert least - 0.005 * total <= bound <= least + 1e-9, seed  # the powers of the brute force lie on a grid
+        assert optimum - 0.005 * total <= bound <= optimum + 1e-9, seed  # the powers of the brute force lie on a grid
         kinds.update(
             held_down=any(each.power_w < 0.0099 for each in grants),
             short=len(grants) < min(len(nodes), rules.blocks),
@@ -97,13 +97,13 @@ def test_every_rule_keeps_the_budgets_and_gives_a_block_once(by: BlockRule):
         grants = BlockScheduler(CellModel(scheduler=rules), seed).grants(1, nodes)
         assert len({each.block for each in grants}) == len({each.slot for each in grants}) == len(grants)
         for each in grants:
-            success, _, within = written_out(rules, nodes, each.slot, each.block, each.power_w)
+            success, _, within = by_formula(rules, nodes, each.slot, each.block, each.power_w)
             assert within and each.power_w <= 0.01 and each.error_probability == pytest.approx(1 - success, abs=1e-12)
         granted += len(grants)
     assert granted > 20
 
 
-def test_fastest_fills_most_blocks_with_the_soonest_end():
+def test_the_fastest_rule_fills_the_most_blocks_and_finishes_soonest():
     for seed in range(100):
         rules, nodes = instance(seed, "fastest")
         scheduler = BlockScheduler(CellModel(scheduler=rules), seed)
@@ -120,7 +120,7 @@ def test_fastest_fills_most_blocks_with_the_soonest_end():
 
 def turns(by: BlockRule, rounds: int = 120) -> list[list[tuple[int, int]]]:
     scheduler = BlockScheduler(CellModel(scheduler=SchedulerModel(by=by, blocks=2)), 0)
-    nodes = [applicant(slot, 100.0 * (1 + slot)) for slot in range(4)]
+    nodes = [candidate(slot, 100.0 * (1 + slot)) for slot in range(4)]
     return [[(each.slot, each.block) for each in scheduler.grants(number, nodes)] for number in range(1, rounds + 1)]
 
 
@@ -151,7 +151,7 @@ def test_the_outage_formula_and_the_ergodic_rate_agree_with_draws_of_the_fading(
 
 def test_updates_are_garbled_as_often_as_the_formula_says():
     scheduler = BlockScheduler(CellModel(scheduler=SchedulerModel(blocks=1)), 0)
-    grants = [scheduler.grants(number, [applicant(0, 250.0)])[0] for number in range(1000)]
+    grants = [scheduler.grants(number, [candidate(0, 250.0)])[0] for number in range(1000)]
     assert grants[0].error_probability == pytest.approx(0.314, abs=0.001)
     assert sum(each.garbled for each in grants) == pytest.approx(314, abs=45)
 
@@ -164,7 +164,7 @@ def test_a_block_has_its_share_of_the_rate_of_the_whole_cell():
     )
 
 
-def test_figures_that_do_not_fit_are_refused():
+def test_inconsistent_block_settings_are_refused():
     with pytest.raises(ValueError, match="interference_w: 1 values for 6 blocks"):
         SchedulerModel(interference_w=(1e-8,))
     with pytest.raises(ValueError, match=r"scheduler\.blocks: 6 blocks for updates, but the cell has 4"):

@@ -1,4 +1,4 @@
-"""Data sets that an agent opens: contents, first errors, and readers that end."""
+"""How an agent inspects its data sets: their contents, the first error, and a reader that crashes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fog_common.wire.data.contents import DatasetContents
 from support.agent_core import new_core
 
 
-def test_each_set_is_opened_whatever_becomes_of_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_each_data_set_is_opened_even_if_another_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "pets.csv").write_text("a,label\n" + "1,cat\n2,dog\n" * 10)
     (tmp_path / "random.py").write_text("raise SystemExit('not this one')\n")
     monkeypatch.chdir(tmp_path)
@@ -21,7 +21,7 @@ def test_each_set_is_opened_whatever_becomes_of_the_others(tmp_path: Path, monke
     assert "not found in pets" in broken.problem
 
 
-def test_a_reader_that_ends_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_crashed_reader_is_reported_with_its_exit_code_and_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "numpy.py").write_text("raise MemoryError('no room')\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     (found,) = inspect_datasets({"pets": str(tmp_path)})

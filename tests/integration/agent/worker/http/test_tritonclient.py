@@ -1,4 +1,6 @@
-"""Conformance with NVIDIA's client. It runs in a process of its own, this file as a script, so that gevent stays out of the other tests."""
+"""Conformance with NVIDIA's client. It runs in a process of its own, this file as a script, so that gevent stays out of
+the other tests.
+"""
 
 import subprocess
 import sys
@@ -8,7 +10,7 @@ import pytest
 DATATYPES = ("FP32", "BOOL", "UINT8", "UINT16", "UINT32", "UINT64", "INT8", "INT16", "INT32", "INT64", "FP16", "FP64")
 
 
-def test_tritonclient():
+def test_the_server_conforms_to_nvidias_triton_client():
     from fog_common.wire.serving.deployment import Signature, TensorSpec
     from support.echo_server import echo_server
 

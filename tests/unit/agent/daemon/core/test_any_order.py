@@ -33,9 +33,10 @@ from support.few import example_count
 JOBS = ("a", "b", "c")
 
 
-class Orders(RuleBasedStateMachine):
-    """What may never happen, whatever comes in which order: two workers of a job, more workers than allowed, an incarnation
-    that does not grow or is not saved first, silence with something left to do."""
+class EventOrders(RuleBasedStateMachine):
+    """Random sequences of events. In none may a job have two workers, the worker limit be exceeded, an incarnation fail
+    to grow or start unsaved, or pending work be left without a timer.
+    """
 
     @initialize(
         seed=st.integers(0, 99),
@@ -47,7 +48,7 @@ class Orders(RuleBasedStateMachine):
         self.core = AgentCore("pi-1", "n1", PROFILE, self.limits, old, seed=seed)
         self.now = 0.0
         self.alive: dict[str, int] = {}
-        self.asked: set[str] = set()
+        self.stop_requested: set[str] = set()
         self.saved = dict(old)
         self.highest = dict(old)
         self.number = 0
@@ -72,7 +73,7 @@ class Orders(RuleBasedStateMachine):
                     assert job in self.alive
                 case StopWorker(job) | KillWorker(job):
                     assert job in self.alive
-                    self.asked.add(job)
+                    self.stop_requested.add(job)
                 case Exit():
                     assert not self.alive, "left workers behind"
                     assert not self.exited, "ended twice"
@@ -105,7 +106,7 @@ class Orders(RuleBasedStateMachine):
         floor=st.integers(0, 3),
         release=st.booleans(),
     )
-    def hear_desired(self, names: list[str], count: int, back: int, floor: int, release: bool) -> None:
+    def receive_desired(self, names: list[str], count: int, back: int, floor: int, release: bool) -> None:
         if back == 0:
             self.number += 1
             self.last = tuple(names[:count])
@@ -120,9 +121,9 @@ class Orders(RuleBasedStateMachine):
     def worker_ends(self, pick: int, code: int) -> None:
         job = sorted(self.alive)[pick % len(self.alive)]
         incarnation = self.alive.pop(job)
-        self.asked.discard(job)
+        self.stop_requested.discard(job)
         self.core.on_worker_exited(job, incarnation, code, self.now)
-        self.core.on_worker_exited(job, incarnation, code, self.now)  # told twice
+        self.core.on_worker_exited(job, incarnation, code, self.now)  # reported twice
         self.perform()
 
     @precondition(lambda self: self.alive)
@@ -155,7 +156,7 @@ class Orders(RuleBasedStateMachine):
         if not hasattr(self, "core") or self.exited:
             return
         due = self.core.next_timer()
-        if self.asked or (self.core.connected and not self.exited):
+        if self.stop_requested or (self.core.connected and not self.exited):
             assert due is not None
         waiting = [slot for slot in self.core.jobs.values() if slot.desired is not None and not slot.running]
         if waiting and not self.stopping and len(self.alive) < self.limits.max_workers:
@@ -166,9 +167,9 @@ class Orders(RuleBasedStateMachine):
         if not hasattr(self, "core"):
             return
         for _ in range(400):
-            for job in sorted(self.asked & set(self.alive)):
+            for job in sorted(self.stop_requested & set(self.alive)):
                 incarnation = self.alive.pop(job)
-                self.asked.discard(job)
+                self.stop_requested.discard(job)
                 self.core.on_worker_exited(job, incarnation, 0, self.now)
                 self.perform()
             due = self.core.next_timer()
@@ -179,7 +180,9 @@ class Orders(RuleBasedStateMachine):
             self.core.on_timer(self.now)
             self.perform()
             after = self.core.next_timer()
-            assert after is None or after > self.now or self.asked, "a timer that is due again at once: a busy loop"
+            assert after is None or after > self.now or self.stop_requested, (
+                "a timer that is due again at once: a busy loop"
+            )
         if self.stopping:
             assert self.exited
         elif self.last is not None:
@@ -187,13 +190,13 @@ class Orders(RuleBasedStateMachine):
             assert len(self.alive) == min(len(self.last), self.limits.max_workers)
 
 
-CALM = settings(stateful_step_count=30, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+SETTINGS = settings(stateful_step_count=30, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 
-def test_any_order() -> None:
-    run_state_machine_as_test(Orders, settings=settings(CALM, max_examples=15))
+def test_invariants_hold_for_any_order_of_events() -> None:
+    run_state_machine_as_test(EventOrders, settings=settings(SETTINGS, max_examples=15))
 
 
 @pytest.mark.thorough
-def test_any_order_many_times() -> None:
-    run_state_machine_as_test(Orders, settings=settings(CALM, max_examples=example_count(150)))
+def test_invariants_hold_for_many_random_orders_of_events() -> None:
+    run_state_machine_as_test(EventOrders, settings=settings(SETTINGS, max_examples=example_count(150)))

@@ -1,4 +1,4 @@
-"""What the agent stores of the coordinator's wishes, when it writes, and what it does with that after a restart."""
+"""Which assignments the agent stores, when it writes them, and how it uses them after a restart."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def writes(core: AgentCore, message: Desired) -> list[Any]:
     return [effect for effect in core.take_effects() if isinstance(effect, StoreTable | StoreJobEnds)]
 
 
-def test_a_table_is_written_only_when_it_says_something_new():
+def test_an_assignment_is_written_only_when_its_content_changes():
     core, first = new_core(), replace(desired_job("a"), grant=KeyGrant("aes-256-gcm", b"key", b"certificate"))
     assert writes(core, desired_state(1, first)) == [StoreTable("a", first)]
     again = replace(
@@ -75,7 +75,7 @@ def test_only_a_node_that_takes_requests_starts_a_worker_without_the_coordinator
         assert restarted(table).take_effects() == []
 
 
-def test_a_paused_job_is_stored_reported_and_shown_and_its_files_stay_while_it_may_be_adopted():
+def test_a_paused_job_is_stored_and_announced_and_keeps_its_files_for_adoption():
     assert writes(new_core(), Desired(1, "c1", paused_jobs=("a",), retained_jobs=(PAUSED,))) == [
         StoreTable("a", PAUSED)
     ]
@@ -94,7 +94,7 @@ def test_a_paused_job_is_stored_reported_and_shown_and_its_files_stay_while_it_m
     assert DeleteJobFiles("a") in core.take_effects()
 
 
-def test_an_end_outweighs_the_table_and_the_newest_ends_are_kept():
+def test_a_job_end_deletes_the_assignment_and_only_the_newest_ends_are_kept():
     older, end = tuple(JobEnd("a", float(at)) for at in range(10, 10 + MAX_JOB_ENDS)), JobEnd("a", 7.0)
     core, message = restarted(PAUSED, ends=older), Desired(1, "c1", untouched_jobs=("a",), ended_jobs=(end,))
     assert writes(core, message) == [StoreJobEnds((*older[1:], end)), StoreTable("a", None)]
@@ -112,7 +112,7 @@ def test_a_coordinator_with_an_older_journal_sees_the_stored_view_and_can_overru
     assert StopWorker("s") in core.take_effects()
 
 
-def test_a_node_serves_although_its_disk_does_not_take_the_incarnation():
+def test_a_node_serves_even_if_its_incarnation_cannot_be_saved():
     core = restarted(service())
     assert SaveIncarnation("s", 2) in core.take_effects()
     core.on_worker_exited("s", 2, EXIT_CANNOT_START, 1.0, "no space left on device")
@@ -130,9 +130,7 @@ def test_a_node_serves_although_its_disk_does_not_take_the_incarnation():
         (Disconnected("expired", refused=True), False),
     ],
 )
-def test_a_node_that_the_broker_shuts_out_stops_serving_until_a_coordinator_tells_it_again(
-    event: BusEvent, stops: bool
-):
+def test_a_node_locked_out_by_the_broker_stops_serving_until_it_is_reassigned(event: BusEvent, stops: bool):
     core = restarted(service(), PAUSED)
     writes(core, Desired(1, "c1", (service(),), paused_jobs=("a",)))
     AgentMessaging("main", core).on_bus_event(3.0, event)

@@ -107,7 +107,7 @@ def test_a_download_keeps_to_the_cap(sealed: bool):
 
 
 @pytest.mark.parametrize("away_s", [40.0, 86_400.0])
-def test_a_download_goes_on_where_it_stopped(away_s: float):
+def test_a_download_resumes_after_an_outage(away_s: float):
     download, windows = Download(4_000_000, 125_000, rtt_s=0.08), 1
     while not download.run(10.0).done and windows < 10:
         download.outage(away_s)
@@ -115,7 +115,7 @@ def test_a_download_goes_on_where_it_stopped(away_s: float):
     assert windows == 4 and download.carried_bytes < 1.05 * 4_000_000
 
 
-def test_a_far_link_that_breaks_gets_pieces_that_fit_between_its_outages():
+def test_chunks_on_a_high_latency_link_fit_between_its_outages():
     download, windows = Download(4_000_000, 250_000, rtt_s=0.6), 1
     while not download.run(8.0).done and windows < 10:
         download.outage(300.0)

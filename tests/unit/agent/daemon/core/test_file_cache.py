@@ -1,4 +1,4 @@
-"""The agent's stored files: what its workers are told, which files stay, and how often it tries."""
+"""The agent's file cache: what workers learn about stored files, which files are kept, and how downloads are retried."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SIZE = 100_000
 
 
 class Serving:
-    """An agent, and a coordinator with a file for each of ten versions that is silent about a file which it lacks."""
+    """An agent and a coordinator that has one file for each of ten versions and ignores requests for missing files."""
 
     def __init__(self, policy: Policy = Policy(), certificate: bytes = b"") -> None:
         self.source, self.disk, self.sender = MemoryFileStore(), MemoryFileStore(), ChunkSender()
@@ -37,7 +37,7 @@ class Serving:
         """Digests of the spools that are to be opened."""
         self.core.on_connected(0.0)
         self.now, self.sent_bytes = 0.0, 0
-        self.told: list[bool] = []
+        self.stored_flags: list[bool] = []
         """`is_stored` of the active version, each time that a worker hears of it."""
 
     def deploy(self, *versions: int, attempt: int = 0) -> Serving:
@@ -49,7 +49,7 @@ class Serving:
     def wait(self, seconds: float) -> Serving:
         until = self.now + seconds
         while (effects := self.core.take_effects()) or self.now < until:
-            self.told += [
+            self.stored_flags += [
                 effect.desired.deployment.active.is_stored for effect in effects if isinstance(effect, AssignWorker)
             ]
             self.children += [effect.digest for effect in effects if isinstance(effect, UnsealChunks)]
@@ -64,26 +64,26 @@ class Serving:
         return self
 
     @property
-    def held(self) -> list[int]:
+    def stored_versions(self) -> list[int]:
         return [version for version, file in enumerate(self.files) if self.disk.size(file.digest)]
 
 
-def test_the_files_that_were_used_last_stay_and_a_rollback_fetches_nothing():
+def test_recently_used_files_stay_and_a_rollback_fetches_nothing():
     node = Serving()
     for version in range(1, 9):
         node.deploy(0, version)
-    assert node.deploy(9).held == [0, 6, 7, 8, 9] and len(node.held) == MAX_UNUSED_FILES + 1
-    assert node.deploy(0).told[-1] and node.sent_bytes // SIZE == 10
+    assert node.deploy(9).stored_versions == [0, 6, 7, 8, 9] and len(node.stored_versions) == MAX_UNUSED_FILES + 1
+    assert node.deploy(0).stored_flags[-1] and node.sent_bytes // SIZE == 10
 
 
 def test_unused_files_make_room_on_a_full_disk_and_used_ones_do_not():
     node = Serving().deploy(1).deploy(2)
     node.disk.capacity_bytes = MIN_FREE_BYTES + 2 * SIZE
-    assert node.deploy(2, 3).held == [2, 3]
+    assert node.deploy(2, 3).stored_versions == [2, 3]
     node.disk.capacity_bytes = 0
-    assert node.deploy(2, 4).wait(1000.0).held == [2]
+    assert node.deploy(2, 4).wait(1000.0).stored_versions == [2]
     node.disk.capacity_bytes = 1 << 30
-    assert node.wait(60.0).held == [2, 4]
+    assert node.wait(60.0).stored_versions == [2, 4]
 
 
 def test_a_file_that_does_not_load_is_checked_and_fetched_again():
@@ -91,32 +91,32 @@ def test_a_file_that_does_not_load_is_checked_and_fetched_again():
     node.disk.contents[node.files[1].digest] = b"rot"
     failed = TaskState("entry-pi-1", 1, serving=ServingState(failed_versions={1: "damaged"}))
     node.core.on_worker_state("s", ready_worker("s", 1, tasks=(failed,)), True, node.now)
-    assert node.wait(10.0).told == [False, True, False, True] and node.disk.size(node.files[1].digest) == SIZE
+    assert node.wait(10.0).stored_flags == [False, True, False, True] and node.disk.size(node.files[1].digest) == SIZE
 
 
-def test_a_file_that_is_lost_is_back_for_the_next_worker():
+def test_a_lost_file_is_fetched_again_for_the_next_worker():
     node = Serving().deploy(1)
     node.disk.contents.clear()
     node.core.on_worker_exited("s", 1, -9, node.now)
-    assert node.wait(10.0).held == [1] and node.told[-1]
+    assert node.wait(10.0).stored_versions == [1] and node.stored_flags[-1]
 
 
-def test_wrong_bytes_never_count_and_are_fetched_ever_more_rarely_until_a_new_rollout():
+def test_a_corrupt_download_is_rejected_and_retried_with_backoff_until_a_new_rollout():
     node = Serving()
     node.source.contents[node.files[1].digest] = bytes(SIZE)
-    assert node.deploy(1, 2).wait(3000.0).held == [2] and not any(node.told)
+    assert node.deploy(1, 2).wait(3000.0).stored_versions == [2] and not any(node.stored_flags)
     assert node.sent_bytes // SIZE <= 12
     node.source.put(b"\1" * SIZE)
-    assert node.deploy(1, attempt=1).told[-1]
+    assert node.deploy(1, attempt=1).stored_flags[-1]
 
 
-def test_a_file_of_which_nothing_comes_holds_up_no_other():
+def test_a_stalled_download_blocks_no_other_file():
     node = Serving()
     node.source.delete(node.files[1].digest)
-    assert node.deploy(1, 2).wait(REQUEUE_AFTER_STALL_S + 20.0).held == [2]
+    assert node.deploy(1, 2).wait(REQUEUE_AFTER_STALL_S + 20.0).stored_versions == [2]
 
 
-def test_a_sealed_file_counts_once_one_child_has_opened_it():
+def test_a_sealed_file_is_stored_once_a_single_child_process_has_unsealed_it():
     authority = CertificateAuthority.new("main")
     keys = keyring(authority, "pi-1")
     node = Serving(certificate=keys.certificate)
@@ -128,15 +128,15 @@ def test_a_sealed_file_counts_once_one_child_has_opened_it():
     assert (
         not node.disk.names() and "killed" in node.core._supervisor.take_worker_states(node.now)[0].fetching[0].reason
     )
-    assert node.wait(10.0).deploy(2).deploy(1).children == [digest, node.files[2].digest] and not any(node.told)
+    assert node.wait(10.0).deploy(2).deploy(1).children == [digest, node.files[2].digest] and not any(node.stored_flags)
     sent_bytes = node.sent_bytes
     open_spool(node.disk, digest, ChunkOpener(keys))
     node.core.on_unsealed(digest, None, node.now)
-    assert node.wait(1.0).told[-1] and node.held == [1] and node.sent_bytes == sent_bytes
+    assert node.wait(1.0).stored_flags[-1] and node.stored_versions == [1] and node.sent_bytes == sent_bytes
 
 
-def test_the_policy_holds_for_files():
+def test_downloads_obey_the_job_list_and_daily_limit_of_the_policy():
     assert Serving(Policy(jobs=("other",))).deploy(1).sent_bytes == 0
     node = Serving(Policy(day=DayLimits(bytes=1.5 * SIZE)))
-    assert node.deploy(1, 2).wait(DAY_S / 2).held == [1]
-    assert node.wait(DAY_S).held == [1, 2]
+    assert node.deploy(1, 2).wait(DAY_S / 2).stored_versions == [1]
+    assert node.wait(DAY_S).stored_versions == [1, 2]

@@ -26,7 +26,7 @@ def test_sigterm_waits_for_the_release_then_stops_the_workers_then_ends():
     assert Exit() in core.take_effects() and core.next_timer() is None
 
 
-def test_a_drain_ends_at_its_limit():
+def test_a_drain_stops_the_workers_at_its_time_limit():
     core = new_core(drain_s=20.0)
     core.on_message(desired_state(1, desired_job("a")), COORDINATOR, 2.0)
     core.on_stop(3.0)
@@ -37,7 +37,7 @@ def test_a_drain_ends_at_its_limit():
     assert "StopWorker" in effect_names(core.take_effects())
 
 
-def test_a_second_sigterm_does_not_wait():
+def test_a_second_sigterm_stops_the_workers_at_once():
     core = new_core()
     core.on_message(desired_state(1, desired_job("a")), COORDINATOR, 2.0)
     core.on_stop(3.0)

@@ -1,4 +1,4 @@
-"""Brokers that drop long messages without a word: the agent finds out which length passes, and everybody sends shorter pieces."""
+"""Some brokers silently drop long messages. The agent probes for the longest that passes and announces that limit."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def core_of(chunk: int = CHUNK) -> AgentCore:
 
 
 @pytest.mark.parametrize("chunk", [CHUNK, 65_536, 100_000, 5000])
-def test_one_message_has_exactly_the_length_of_a_workers_chunk(chunk: int):
+def test_the_longest_probe_has_exactly_the_length_of_a_workers_chunk(chunk: int):
     core = core_of(chunk)
     lengths, _ = connected(core, 1.0, limit=10**9)
     assert max(lengths) == chunk
@@ -67,7 +67,7 @@ def test_the_length_is_halved_until_a_message_comes_back(limit: int, passes: int
     assert core.profile.payload_bytes == passes
 
 
-def test_a_single_loss_is_chance():
+def test_a_single_lost_probe_sets_no_payload_limit():
     core, lost = core_of(), []
     core.on_message(Presence("pi-1", "n1", online=True), "pi-1", 1.0)
     now = 1.0
@@ -81,13 +81,13 @@ def test_a_single_loss_is_chance():
     assert lost and core.profile.payload_bytes == 0
 
 
-def test_a_slow_link_is_not_loaded_with_a_whole_chunk():
+def test_a_slow_link_is_not_probed_with_a_full_chunk():
     core = core_of()
     lengths, _ = connected(core, 1.0, limit=10**9, bytes_s=20_000)
     assert max(lengths) == 64 * 1024 and core.profile.payload_bytes == 0
 
 
-def test_a_broker_that_hangs_up_on_long_messages_has_a_limit_too():
+def test_a_broker_that_disconnects_on_long_messages_gets_a_payload_limit():
     core, now = core_of(), 1.0
     for _ in range(6):
         _, now = connected(core, now, 130_000, hangs_up=True)
@@ -95,7 +95,7 @@ def test_a_broker_that_hangs_up_on_long_messages_has_a_limit_too():
     assert core.profile.payload_bytes == 64 * 1024
 
 
-def test_a_limit_that_is_gone_is_noticed_on_the_next_connection_and_a_new_one_when_a_transfer_is_stuck():
+def test_the_payload_limit_is_probed_again_on_reconnect_and_when_a_transfer_stalls():
     core = core_of()
     _, now = connected(core, 1.0, 100_000)
     core.on_disconnected()
@@ -114,27 +114,29 @@ def test_a_limit_that_is_gone_is_noticed_on_the_next_connection_and_a_new_one_wh
 
 def test_the_log_names_the_limit():
     core = core_of()
-    said: list[str] = []
+    logged: list[str] = []
     take = core.take_effects
-    core.take_effects = lambda: [effect for effect in take() if not isinstance(effect, Log) or said.append(effect.text)]  # type: ignore[method-assign, func-returns-value]
+    core.take_effects = lambda: [
+        effect for effect in take() if not isinstance(effect, Log) or logged.append(effect.text)
+    ]  # type: ignore[method-assign, func-returns-value]
     connected(core, 1.0, 100_000)
-    assert len(said) == 1 and "message_size_limit" in said[0] and "64 KiB" in said[0]
+    assert len(logged) == 1 and "message_size_limit" in logged[0] and "64 KiB" in logged[0]
 
 
 @pytest.mark.parametrize(("limit", "passes"), [(10**9, 0), (100_000, 64 * 1024), (9000, 8192)])
 @pytest.mark.parametrize("behind", [1, 3, 100])
-def test_a_long_probe_that_short_ones_overtake_has_passed_all_the_same(behind: int, limit: int, passes: int):
+def test_a_long_probe_overtaken_by_short_ones_counts_as_delivered(behind: int, limit: int, passes: int):
     """behind: how many later probes arrive before a long one, as a broker without an order allows."""
     core, now, turn = core_of(), 1.0, 0
     core.on_message(Presence("pi-1", "n1", online=True), "pi-1", now)
-    flying: list[tuple[float, Probe]] = []
+    in_flight: list[tuple[float, Probe]] = []
     for _ in range(500):
         for probe in [effect.probe for effect in core.take_effects() if isinstance(effect, ProbeLink)]:
             turn += 1
             if len(messages.encode(probe)) <= limit:
-                flying.append((turn + (behind + 0.5) * (len(probe.padding) > 1000), probe))
-        if not flying:
+                in_flight.append((turn + (behind + 0.5) * (len(probe.padding) > 1000), probe))
+        if not in_flight:
             break
-        flying.sort(key=lambda each: each[0])
-        core.on_message(flying.pop(0)[1], "pi-1", now := now + 0.01)
-    assert not flying and core.profile.payload_bytes == passes and core.profile.bandwidth_bytes_s
+        in_flight.sort(key=lambda each: each[0])
+        core.on_message(in_flight.pop(0)[1], "pi-1", now := now + 0.01)
+    assert not in_flight and core.profile.payload_bytes == passes and core.profile.bandwidth_bytes_s

@@ -33,7 +33,7 @@ def test_a_connection_is_followed_by_announce_presence_and_heartbeat_in_that_ord
     assert effect_names(core.take_effects()) == ["Announce", "PublishPresence", "Heartbeat"]
 
 
-def test_a_fleet_that_reconnects_does_not_announce_in_step():
+def test_reconnecting_nodes_spread_their_announcements_over_time():
     times = []
     for seed in range(50):
         core = AgentCore("pi-1", "n1", PROFILE, seed=seed)
@@ -66,7 +66,7 @@ def test_heartbeats_go_on_with_jitter_and_carry_what_was_measured():
     )
 
 
-def test_its_own_offline_presence_makes_it_announce_again():
+def test_an_agent_announces_again_when_it_sees_itself_reported_offline():
     core = new_core()
     core.on_message(Presence("pi-1", "n0", online=False), "pi-1", 2.0)
     due = core.next_timer()
@@ -75,13 +75,13 @@ def test_its_own_offline_presence_makes_it_announce_again():
     assert effect_names(core.take_effects())[:2] == ["Announce", "PublishPresence"]
 
 
-def test_the_echo_of_its_presence_measures_the_round_trip():
+def test_the_presence_echo_measures_the_round_trip():
     core = new_core()
     core.on_message(Presence("pi-1", "n1", online=True), "pi-1", 1.25)
     assert next_heartbeat(core, 2.0).gauges["rtt_seconds"] == pytest.approx(0.25)
 
 
-def test_presence_is_repeated_so_that_a_broker_that_forgot_learns_it_again():
+def test_presence_is_republished_periodically():
     core = new_core()
     core.on_timer(1.0 + 1.1 * PRESENCE_REFRESH_S)
     assert "PublishPresence" in effect_names(core.take_effects())
@@ -133,7 +133,7 @@ def test_urgent_changes_share_one_early_heartbeat():
     assert len(beats) == 1 and beats[0].workers[0].view == 4
 
 
-def test_calm_reports_wait_for_the_next_heartbeat():
+def test_non_urgent_reports_wait_for_the_next_heartbeat():
     core = new_core()
     core.on_message(desired_state(1, desired_job("a")), COORDINATOR, 2.0)
     core.on_worker_state("a", ready_worker("a", 1), True, 2.1)
@@ -179,7 +179,7 @@ def measured_link(trip_s: float, bytes_s: float) -> tuple[AgentCore, list[int], 
 
 
 @pytest.mark.parametrize("bytes_s", [2e5, 5e6, 4e7])
-def test_the_links_rate_is_what_many_bytes_take_beyond_an_empty_round_trip(bytes_s: float):
+def test_bandwidth_is_measured_from_probe_time_minus_the_round_trip(bytes_s: float):
     core, sizes, now = measured_link(0.01, bytes_s)
     assert core.profile.bandwidth_bytes_s == pytest.approx(bytes_s, rel=0.05)
     assert sum(sizes) < 400 * 1024
@@ -203,7 +203,7 @@ def test_a_known_link_is_not_probed_again():
         assert not probes_of(core)
 
 
-def test_a_probe_of_somebody_else_or_of_the_past_means_nothing():
+def test_a_foreign_or_stale_probe_is_ignored():
     core = new_core(probe_bytes=1024)
     core.on_message(Presence("pi-1", "n1", online=True), "pi-1", 1.01)
     (probe,) = probes_of(core)

@@ -1,4 +1,4 @@
-"""Tables that come as deltas."""
+"""Placements that arrive as deltas against an earlier one."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from fog_common.wire.control.table_delta import encode_delta
 from support.agent_core import COORDINATOR, desired_job, desired_state, new_core, next_heartbeat
 
 
-def test_a_change_of_an_unknown_table_is_not_confirmed_and_the_worker_goes_on():
+def test_a_delta_against_an_unknown_placement_is_not_applied_or_acknowledged():
     core, first, second = (
         new_core(),
         replace(desired_job("j"), mac="a" * 64),

@@ -1,4 +1,4 @@
-"""The agent's core on a link that costs money: its heartbeats, its count of bytes, its caps, and what it reports of the link."""
+"""The agent's core on a metered link: heartbeat rate, byte counts, limits and link reports."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ SERVED = replace(
 )
 
 
-def told(core: AgentCore, now: float, *jobs: DesiredJob, link: Any = "normal") -> AgentCore:
+def assign(core: AgentCore, now: float, *jobs: DesiredJob, link: Any = "normal") -> AgentCore:
     core.on_message(replace(desired_state(int(now), *jobs), link=link), COORDINATOR, now)
     return core
 
@@ -58,14 +58,14 @@ def report(core: AgentCore, now: float) -> LinkReport:
 
 
 def test_an_idle_node_reports_a_change_twice_and_then_in_every_fourth_heartbeat():
-    reports = [isinstance(each, Heartbeat) for each in heartbeats(told(new_core(), 2.0), 60.0)]
+    reports = [isinstance(each, Heartbeat) for each in heartbeats(assign(new_core(), 2.0), 60.0)]
     assert reports[:10] == [True, True, False, False, False, True, False, False, False, True]
 
 
 @pytest.mark.parametrize(("shadow", "expected"), [(False, [True, True, False, True, False, True]), (True, [True] * 6)])
 def test_a_serving_node_reports_in_every_other_heartbeat_unless_it_is_a_canary(shadow: bool, expected: list[bool]):
     assert SERVED.deployment is not None
-    core = told(
+    core = assign(
         new_core(),
         2.0,
         replace(SERVED, deployment=replace(SERVED.deployment, standby=SERVED.deployment.active, shadow=shadow)),
@@ -80,22 +80,24 @@ def test_a_serving_node_reports_in_every_other_heartbeat_unless_it_is_a_canary(s
 
 
 @pytest.mark.parametrize(
-    ("own", "link", "slow"), [(False, "normal", False), (False, "metered", True), (True, "normal", True)]
+    ("locally_metered", "link", "slow"), [(False, "normal", False), (False, "metered", True), (True, "normal", True)]
 )
-def test_the_centre_can_make_a_node_metered_but_not_undo_its_own_setting(own: bool, link: str, slow: bool):
-    core = told(new_core(metered=own), 2.0, SERVED, link=link)
+def test_the_coordinator_can_make_a_node_metered_but_not_undo_the_local_setting(
+    locally_metered: bool, link: str, slow: bool
+):
+    core = assign(new_core(metered=locally_metered), 2.0, SERVED, link=link)
     sent = heartbeats(core, 450.0)
     assert (len(sent) < 16, core.link_limits.metered) == (slow, slow)
     assert isinstance(sent[-1], Heartbeat) and bool(sent[-1].slow_interval) == slow
 
 
-def test_a_metered_node_keeps_the_fleets_pace_while_it_trains():
-    sent = heartbeats(told(new_core(metered=True), 2.0, desired_job("a")), 100.0)
+def test_a_metered_node_sends_heartbeats_at_the_normal_rate_while_training():
+    sent = heartbeats(assign(new_core(metered=True), 2.0, desired_job("a")), 100.0)
     assert len(sent) > 15 and all(isinstance(each, Heartbeat) and not each.slow_interval for each in sent)
 
 
 def test_an_old_coordinator_gets_full_heartbeats_at_its_pace_and_a_warning():
-    core = told(new_core(metered=True), 2.0, link=UNSET)
+    core = assign(new_core(metered=True), 2.0, link=UNSET)
     sent = heartbeats(core, 100.0)
     assert len(sent) > 15 and all(isinstance(each, Heartbeat) and not each.slow_interval for each in sent)
     assert not core.sends_deltas and "upgrade the coordinator" in core.profile.warnings[0]
@@ -120,8 +122,8 @@ def test_a_metered_node_does_not_probe_and_learns_its_rate_from_transfers():
     assert rates == [1000.0, 1000.0, 1000.0, 9000.0]
 
 
-def test_the_count_has_all_connections_and_workers_that_have_ended():
-    core = told(new_core(), 2.0, desired_job("a"))
+def test_the_byte_count_includes_all_connections_and_exited_workers():
+    core = assign(new_core(), 2.0, desired_job("a"))
     core.on_link_stats(LinkStats(100, 200), TODAY, 2.0)
     core.on_worker_link_stats("a", LinkStats(1000, 2000), (), 2.0)
     core.on_worker_exited("a", 1, -9, 2.0)
@@ -134,7 +136,7 @@ def test_the_count_has_all_connections_and_workers_that_have_ended():
     assert report(core, 4000.0).recent_outage_s is None
 
 
-def test_a_system_that_does_not_count_reports_no_zero():
+def test_a_system_without_byte_counters_reports_no_count_rather_than_zero():
     core = new_core()
     core.on_link_stats(LinkStats(), TODAY, 2.0)
     assert report(core, 2.0) == LinkReport()
@@ -143,7 +145,7 @@ def test_a_system_that_does_not_count_reports_no_zero():
 def test_at_the_monthly_limit_training_stops_until_the_next_month_and_serving_goes_on():
     core = new_core(policy=Policy(month=MonthLimits(bytes=1e6)))
     core.on_link_stats(LinkStats(1, 1), TODAY, 1.0)
-    told(core, 2.0, desired_job("a"), SERVED).take_effects()
+    assign(core, 2.0, desired_job("a"), SERVED).take_effects()
     core.on_worker_link_stats("a", LinkStats(10**6, 0), (), 3.0)
     assert effect_names(core.take_effects()) == ["StopWorker"]
     core.on_worker_exited("a", 1, 0, 3.0)
@@ -154,13 +156,13 @@ def test_at_the_monthly_limit_training_stops_until_the_next_month_and_serving_go
     assert "StartWorker" in effect_names(core.take_effects()) and core.profile.warnings == ()
 
 
-def test_training_workers_share_the_cap():
+def test_training_workers_share_the_rate_limit():
     core = new_core(max_workers=2, policy=Policy(max_kbit=800))
-    assert told(core, 2.0, desired_job("a")).link_limits.max_bytes_per_s == 100_000
-    assert told(core, 3.0, desired_job("a"), desired_job("b")).link_limits.max_bytes_per_s == 50_000
+    assert assign(core, 2.0, desired_job("a")).link_limits.max_bytes_per_s == 100_000
+    assert assign(core, 3.0, desired_job("a"), desired_job("b")).link_limits.max_bytes_per_s == 50_000
 
 
-def test_a_transfer_that_lasts_is_reported_with_its_time_left():
+def test_a_long_transfer_is_reported_with_its_remaining_time():
     core = new_core()
     core.on_link_stats(LinkStats(1, 1), TODAY, 1.0)
     quick, slow = TransferState("a", "pi-2", False, 0, 500), TransferState("a", "cloud-1", True, 0, 4000)

@@ -41,7 +41,7 @@ from support.agent_core import (
 # -- converging ------------------------------------------------------------------------------
 
 
-def test_a_wanted_job_starts_one_worker_and_its_incarnation_is_saved_first():
+def test_a_desired_job_starts_one_worker_after_saving_its_incarnation():
     core = new_core(incarnations={"a": 4})
     core.on_message(desired_state(1, desired_job("a")), COORDINATOR, 2.0)
     assert effect_names(core.take_effects()) == ["SaveIncarnation", "StartWorker", "AssignWorker", "StoreTable"]
@@ -54,13 +54,13 @@ def test_the_incarnation_is_above_the_coordinators_floor():
     assert SaveIncarnation("a", 10) in core.take_effects()
 
 
-def test_a_job_whose_name_is_no_id_is_not_run():
+def test_a_job_with_an_invalid_name_is_not_run():
     core = new_core()
     core.on_message(desired_state(1, desired_job("../../etc"), desired_job("ok")), COORDINATOR, 2.0)
     assert list(core.jobs) == ["ok"]
 
 
-def test_desired_again_changes_nothing():
+def test_a_repeated_desired_state_changes_nothing():
     core = new_core()
     core.on_message(desired_state(1, desired_job("a")), COORDINATOR, 2.0)
     core.take_effects()
@@ -79,7 +79,7 @@ def test_a_changed_placement_reaches_the_running_worker():
     ]
 
 
-def test_a_job_that_is_not_named_stops_and_is_forgotten():
+def test_a_job_missing_from_the_desired_state_is_stopped_and_forgotten():
     core = new_core()
     core.on_message(desired_state(1, desired_job("a")), COORDINATOR, 2.0)
     core.take_effects()
@@ -111,7 +111,7 @@ def test_a_job_wanted_again_while_it_stops_starts_only_after_the_old_worker_is_g
     assert effect_names(core.take_effects()) == ["SaveIncarnation", "StartWorker", "AssignWorker"]
 
 
-def test_an_overtaken_desired_and_one_of_a_former_coordinator_are_ignored():
+def test_outdated_desired_states_and_those_of_a_former_coordinator_are_ignored():
     core = new_core()
     core.on_message(desired_state(5, desired_job("a")), COORDINATOR, 2.0)
     core.take_effects()
@@ -123,7 +123,7 @@ def test_an_overtaken_desired_and_one_of_a_former_coordinator_are_ignored():
     assert next_heartbeat(core, 3.0).desired_number == 1
 
 
-def test_jobs_beyond_max_workers_wait_in_order_and_say_for_whom():
+def test_jobs_beyond_max_workers_queue_in_order_and_name_the_running_job():
     core = new_core(max_workers=1)
     core.on_message(desired_state(1, desired_job("a"), desired_job("b"), desired_job("c")), COORDINATOR, 2.0)
     assert [effect.job for effect in core.take_effects() if isinstance(effect, StartWorker)] == ["a"]
@@ -142,7 +142,7 @@ def test_a_job_larger_than_the_limit_is_refused_with_the_numbers():
     assert state.phase == "refused" and "900 MB" in state.problems[0] and "300 MB" in state.problems[0]
 
 
-def test_memory_that_others_use_makes_a_job_wait():
+def test_a_job_waits_while_other_workers_use_the_memory():
     core = new_core(memory_mb=1000, max_workers=2)
     core.on_message(
         desired_state(1, desired_job("a", memory_mb=600), desired_job("b", memory_mb=600)), COORDINATOR, 2.0
@@ -206,7 +206,7 @@ def test_a_new_view_does_not_undo_the_backoff_of_a_crash_loop():
     assert "StartWorker" not in effect_names(core.take_effects())
 
 
-def test_a_job_that_crashed_once_is_not_overtaken_but_one_that_keeps_crashing_is():
+def test_a_job_keeps_its_priority_after_one_crash_but_not_in_a_crash_loop():
     core = new_core(max_workers=1)
     core.on_message(desired_state(1, desired_job("a"), desired_job("b")), COORDINATOR, 0.0)
     now = 0.0
@@ -300,7 +300,7 @@ def forgotten(core: AgentCore, now: float) -> list[str]:
     return [effect.job for effect in core.take_effects() if isinstance(effect, DeleteJobFiles)]
 
 
-def test_what_a_job_left_goes_when_the_coordinator_has_not_named_it_for_an_hour():
+def test_files_of_a_job_are_deleted_after_an_hour_without_an_assignment():
     core = new_core(incarnations={"old": 3, "kept": 1})
     core.on_message(desired_state(1, desired_job("kept")), COORDINATOR, 10.0)
     core.take_effects()
@@ -310,7 +310,7 @@ def test_what_a_job_left_goes_when_the_coordinator_has_not_named_it_for_an_hour(
     assert forgotten(core, 9999.0) == []
 
 
-def test_nothing_is_forgotten_while_nobody_says_what_is_wanted():
+def test_no_job_files_are_deleted_without_a_current_desired_state():
     core = new_core(incarnations={"old": 3})
     assert forgotten(core, 1e6) == [], "no word of a coordinator"
     core.on_message(desired_state(1), COORDINATOR, 1e6)
@@ -345,7 +345,7 @@ def connecting(core: AgentCore, now: float, problem: str = "") -> None:
     core.on_worker_state("a", WorkerState("a", 1, "connecting", problems=(problem,) if problem else ()), False, now)
 
 
-def test_a_worker_that_does_not_reach_the_broker_is_started_anew_and_the_reason_told():
+def test_a_worker_that_cannot_reach_the_broker_is_restarted_with_the_reason():
     core = new_core()
     core.on_message(desired_state(1, desired_job("a")), COORDINATOR, 2.0)
     for second in range(10, 70, 2):
@@ -364,7 +364,7 @@ def test_a_worker_that_does_not_reach_the_broker_is_started_anew_and_the_reason_
     assert StartWorker("a", 2) in core.take_effects()
 
 
-def test_a_worker_is_not_blamed_for_a_broker_that_is_away():
+def test_a_connecting_worker_is_not_killed_while_the_broker_is_down():
     core = new_core()
     core.on_message(desired_state(1, desired_job("a")), COORDINATOR, 2.0)
     connecting(core, 10.0)
@@ -394,7 +394,7 @@ def test_a_worker_that_never_reaches_the_broker_gives_its_place_to_another_job()
     assert StartWorker("b", 1) in core.take_effects()
 
 
-def test_an_agent_that_stood_still_looks_for_newer_reports_before_it_ends_a_worker():
+def test_a_late_timer_waits_for_newer_reports_before_killing_a_worker():
     core = new_core()
     core.on_message(desired_state(1, desired_job("a")), COORDINATOR, 2.0)
     connecting(core, 10.0)
@@ -404,7 +404,7 @@ def test_an_agent_that_stood_still_looks_for_newer_reports_before_it_ends_a_work
     assert KillWorker("a") in core.take_effects()
 
 
-def test_a_worker_that_fell_silent_while_it_connected_is_started_anew_too():
+def test_a_worker_that_falls_silent_while_connecting_is_killed():
     core = new_core()
     core.on_message(desired_state(1, desired_job("a")), COORDINATOR, 2.0)
     connecting(core, 10.0)
@@ -412,7 +412,7 @@ def test_a_worker_that_fell_silent_while_it_connected_is_started_anew_too():
     assert KillWorker("a") in core.take_effects()
 
 
-def test_a_job_with_an_impossible_number_stops_neither_the_others_nor_the_agent():
+def test_an_invalid_assignment_stops_neither_other_jobs_nor_the_agent():
     core = new_core()
     core.on_message(
         desired_state(

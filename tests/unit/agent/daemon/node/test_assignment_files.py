@@ -28,14 +28,14 @@ def files(tmp_path: Path) -> AssignmentFiles:
     return files
 
 
-def test_a_table_comes_back_as_it_was_signed(files: AssignmentFiles):
+def test_a_stored_assignment_is_read_back_exactly(files: AssignmentFiles):
     assert repr(files.read()) == repr(StoredAssignments((TABLE,), ENDS))
 
 
 @pytest.mark.parametrize(
     "damage", [lambda data: b"", lambda data: data[:-1], lambda data: data.replace(b"server", b"serves")]
 )
-def test_a_damaged_file_is_set_aside_and_the_others_count(files: AssignmentFiles, tmp_path: Path, damage):
+def test_a_damaged_file_is_set_aside_and_the_others_are_read(files: AssignmentFiles, tmp_path: Path, damage):
     path = tmp_path / "assignments" / "a"
     path.write_bytes(damage(path.read_bytes()))
     assert files.read() == files.read() == StoredAssignments((), ENDS)
@@ -43,9 +43,7 @@ def test_a_damaged_file_is_set_aside_and_the_others_count(files: AssignmentFiles
 
 
 @pytest.mark.parametrize(("fleet", "node"), [("other", "pi-1"), ("main", "pi-2")])
-def test_the_files_of_a_former_name_or_fleet_do_not_count(
-    files: AssignmentFiles, tmp_path: Path, fleet: str, node: str
-):
+def test_files_of_another_node_name_or_fleet_are_ignored(files: AssignmentFiles, tmp_path: Path, fleet: str, node: str):
     assert AssignmentFiles(tmp_path, fleet, node).read() == StoredAssignments()
 
 
@@ -59,7 +57,7 @@ def test_a_newer_format_is_refused_and_left_alone(
     assert (tmp_path / "assignments" / "a").exists()
 
 
-def test_a_full_disk_keeps_the_old_table_and_leaves_no_draft(
+def test_a_full_disk_keeps_the_old_assignment_and_leaves_no_partial_file(
     files: AssignmentFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     def full(descriptor: int) -> None:

@@ -1,4 +1,4 @@
-"""Sensors that answer nonsense, fail or block: the gauges go on, count each joule once, and say what is wrong."""
+"""When sensors return garbage, fail or block, sampling continues, counts each joule once and reports the problem."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def driver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Driver]:
 @pytest.mark.parametrize(
     "answer", [b"", b"nan", b"inf", b"-5", b"9" * 400, b"9" * 18, b"\xff\xfe", b"MemTotal: 99999999999999999 kB", None]
 )
-def test_whatever_the_files_hold_the_coordinator_can_read_the_messages(
+def test_garbage_in_sensor_files_still_gives_decodable_messages(
     tmp_path: Path, reader: str, answer: bytes | None
 ) -> None:
     """None: each is a FIFO that nobody writes."""
@@ -116,7 +116,7 @@ def test_whatever_the_files_hold_the_coordinator_can_read_the_messages(
     assert hardware_probes.cpu_quota(tmp_path) is None
 
 
-def test_a_zone_that_is_powered_off_is_left_out_without_a_word(tmp_path: Path, driver: Driver) -> None:
+def test_a_powered_off_thermal_zone_is_skipped_without_a_warning(tmp_path: Path, driver: Driver) -> None:
     write_tree(
         board(tmp_path),
         **{"sys/class/thermal/thermal_zone1/temp": "90000", "sys/class/thermal/thermal_zone1/type": "soc0-thermal"},
@@ -128,7 +128,7 @@ def test_a_zone_that_is_powered_off_is_left_out_without_a_word(tmp_path: Path, d
     assert measured["temperature_celsius"] == 50.0 and not any(gauges.warnings.values())
 
 
-def test_an_exception_costs_only_the_figure_of_its_sensor(tmp_path: Path, driver: Driver) -> None:
+def test_an_exception_loses_only_the_reading_of_its_sensor(tmp_path: Path, driver: Driver) -> None:
     driver.faults[board(tmp_path) / ZONE] = TypeError("odd")
     gauges, measured = take_first_sample(AgentConfig(node="pi-1"), tmp_path)
     assert (
@@ -142,7 +142,7 @@ def test_an_exception_costs_only_the_figure_of_its_sensor(tmp_path: Path, driver
     )
 
 
-def test_a_fall_to_the_model_is_said_once_it_lasts_and_so_is_its_end(tmp_path: Path) -> None:
+def test_a_lasting_fallback_to_modelled_energy_warns_until_the_sensor_recovers(tmp_path: Path) -> None:
     meter = EnergyMeter(MODEL, jetson_tree(tmp_path), wait_s=PATIENCE_S)
     meter.sample(0.0, 0.0)
     write_tree(tmp_path, **{CURRENT: "99999999999"})
@@ -159,7 +159,7 @@ def test_a_fall_to_the_model_is_said_once_it_lasts_and_so_is_its_end(tmp_path: P
     assert (meter.source, meter.warning) == ("measured ina3221", None)
 
 
-def test_a_sensor_that_answers_every_other_time_measures_nothing_and_is_named(tmp_path: Path) -> None:
+def test_an_intermittent_sensor_measures_nothing_and_causes_a_warning(tmp_path: Path) -> None:
     meter = EnergyMeter(MODEL, jetson_tree(tmp_path), wait_s=PATIENCE_S)
     for now in range(0, 25, 5):
         write_tree(tmp_path, **{CURRENT: "" if now % 10 else "2000"})
@@ -167,7 +167,7 @@ def test_a_sensor_that_answers_every_other_time_measures_nothing_and_is_named(tm
     assert meter.joules == {"modelled": 40.0} and meter.source == "modelled" and "it gives no reading" in meter.warning
 
 
-def test_a_sensor_without_a_reading_is_not_found_but_named_and_looked_for_again(tmp_path: Path) -> None:
+def test_a_sensor_without_a_reading_is_reported_and_retried(tmp_path: Path) -> None:
     config = AgentConfig(node="pi-1")
     gauges, _ = take_first_sample(config, write_tree(jetson_tree(tmp_path), **{CURRENT: ""}))
     assert check_energy_source(config, gauges).startswith(
@@ -178,7 +178,7 @@ def test_a_sensor_without_a_reading_is_not_found_but_named_and_looked_for_again(
     assert check_energy_source(config, gauges) == "measured ina3221"
 
 
-def test_a_sensor_that_blocks_is_modelled_in_one_thread_and_its_late_answer_is_not_counted_twice(
+def test_a_blocked_sensor_holds_one_thread_and_its_late_reading_is_not_counted_twice(
     tmp_path: Path, driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     meter = EnergyMeter(MODEL, jetson_tree(tmp_path), wait_s=0.0)
@@ -227,7 +227,7 @@ def test_a_sensor_that_is_slow_to_be_found_joins_later(
     assert not gauges.warnings["energy"] and not gauges.warnings["temperature"]
 
 
-def test_a_reading_that_comes_late_counts_for_the_time_at_which_it_was_asked_for(
+def test_a_late_reading_counts_for_the_time_of_its_request(
     tmp_path: Path, driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The board rests at 10 W, so none of its joules are a job's."""

@@ -1,4 +1,6 @@
-"""Probes on a folder that looks like /proc and /sys, and what an agent's configuration adds to the facts that it announces."""
+"""Probes on a folder that looks like /proc and /sys, and what an agent's configuration adds to the facts that it
+announces.
+"""
 
 from __future__ import annotations
 
@@ -70,13 +72,13 @@ def test_declared_links_are_announced_with_the_facts(tmp_path: Path):
 @pytest.mark.parametrize(
     "link", ["{latency_s: 0.1}", "{latency_s: 0.1, bytes_per_s: 0}", "{latency_s: 0.1, bytes_per_s: 1, rate: 3}"]
 )
-def test_a_link_that_cannot_be_is_a_mistake_in_the_file(tmp_path: Path, link: str):
+def test_an_invalid_link_is_a_configuration_error(tmp_path: Path, link: str):
     with pytest.raises(ConfigError, match="links"):
         load_config(config(tmp_path, f"{{pi-2: {link}}}"))
 
 
 @pytest.mark.parametrize("line", ['node: "pi-1\\n"', 'node: pi-1\nsite: "hall\\n"', "node: Pi-1"])
-def test_a_name_that_cannot_be_a_level_of_a_topic_is_a_mistake_in_the_file(tmp_path: Path, line: str):
+def test_a_name_that_is_no_valid_topic_level_is_a_configuration_error(tmp_path: Path, line: str):
     (tmp_path / "agent.yaml").write_text(line)
     with pytest.raises(ConfigError, match="1 to 32 of a-z"):
         load_config(tmp_path / "agent.yaml")

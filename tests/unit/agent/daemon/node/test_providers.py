@@ -13,7 +13,7 @@ from fog_common.errors import ConfigError
 
 
 @pytest.mark.parametrize(
-    ("value", "said"),
+    ("value", "message"),
     [
         ("[azure]", "providers.*azure"),
         ("[AzureExecutionProvider, cpu]", "tensorrt"),
@@ -23,9 +23,9 @@ from fog_common.errors import ConfigError
         ("[cuda, cuda]", "each once"),
     ],
 )
-def test_a_wrong_list_is_refused(tmp_path: Path, value: str, said: str):
+def test_an_invalid_provider_list_is_refused(tmp_path: Path, value: str, message: str):
     (file := tmp_path / "agent.yaml").write_text(f"node: a\nproviders: {value}\n")
-    with pytest.raises(ConfigError, match=said):
+    with pytest.raises(ConfigError, match=message):
         load_config(file)
 
 
@@ -39,5 +39,5 @@ def test_check_fails_only_for_a_provider_that_the_file_names(monkeypatch: pytest
 
 
 @pytest.mark.thorough
-def test_the_usual_build_has_only_the_cpu():
+def test_the_default_build_of_onnx_runtime_has_only_the_cpu():
     assert provider_check.check_providers(None).startswith("cpu; this build of ONNX Runtime has no accelerator")

@@ -16,13 +16,13 @@ from fog_common.telemetry.node_speed import NodeSpeed
 FILES = ("incarnations.json", "submitted.json", "ports.json", "speed.json")
 
 
-def test_files_stay_for_the_same_job_and_never_for_another_of_its_name(tmp_path: Path):
-    saves = tmp_path / "jobs" / "a" / "saves"
-    saves.mkdir(parents=True)  # of a version that did not note the time
+def test_job_files_are_kept_for_the_same_submission_and_deleted_for_a_new_one(tmp_path: Path):
+    checkpoints = tmp_path / "jobs" / "a" / "saves"
+    checkpoints.mkdir(parents=True)  # of a version that did not note the time
     for submitted_at, stay in ((1.5, True), (1.5, True), (2.5, False)):
         with closing(StateDir(tmp_path)) as state:
             state.claim_job_folder("a", submitted_at)
-        assert saves.exists() == stay
+        assert checkpoints.exists() == stay
     with closing(StateDir(tmp_path)) as state:
         assert state.submission_times == {"a": 2.5}
         state.delete_job_files("a")

@@ -64,12 +64,12 @@ def agent(http: str) -> AgentConfig:
         ("host: 203.0.113.77, token_file: token", "cannot listen on port 8000 of 203.0.113.77"),
     ],
 )
-def test_check_finds_a_wrong_section(http, words):
+def test_check_refuses_an_invalid_http_section(http, words):
     with pytest.raises(ConfigError, match=words):
         check._check_http(agent(http))
 
 
-def test_all_but_health_needs_the_token():
+def test_every_route_except_health_needs_the_token():
     with echo_server(token_file="token") as served:
         for wrong in ("", "Bearer", f"Bearer {TOKEN[:-1]}", f"Bearer {TOKEN}é", f"Basic {TOKEN}"):
             assert fetch(served.url, INFER_PATH, request_body(), {"Authorization": wrong})[0] == 401
@@ -83,7 +83,7 @@ def test_all_but_health_needs_the_token():
     assert served.counters["errors/unauthorized"] == 8
 
 
-def test_tls_with_handshakes_that_fail_or_never_end(tmp_path, caplog):
+def test_failed_or_stalled_tls_handshakes_do_not_block_other_clients(tmp_path, caplog):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(tmp_path / "cert")
     with echo_server(tls_cert="cert", tls_key="key", max_connections=1) as served:
@@ -141,7 +141,7 @@ def test_a_port_in_use_is_named_and_taken_when_it_is_free():
         )
 
 
-def test_a_node_without_starlette_says_so(monkeypatch):
+def test_a_node_without_starlette_reports_why_it_has_no_url(monkeypatch):
     monkeypatch.setitem(sys.modules, "starlette", None)
     frontend = HttpFrontend(EchoWorker(), HttpConfig())
     frontend.open()

@@ -8,23 +8,23 @@ from typing import Any
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.worker.http.body import BUDGET_IN_MAX_BODIES, BodyBudget, RequestBody
 
-PIECE = bytes(60_000)
+CHUNK = bytes(60_000)
 
 
 def test_a_client_that_stalls_holds_up_no_burst_of_large_requests():
-    budget, most_bytes = BodyBudget(HttpConfig(client_timeout_s=600)), 0
+    budget, peak_bytes = BodyBudget(HttpConfig(client_timeout_s=600)), 0
 
-    async def request(pieces: int, sent: int) -> None:
-        body, numbers = RequestBody(budget), iter(range(1, pieces + 1))
+    async def request(chunks: int, sent: int) -> None:
+        body, numbers = RequestBody(budget), iter(range(1, chunks + 1))
 
         async def receive() -> dict[str, Any]:
-            nonlocal most_bytes
-            number, most_bytes = next(numbers), max(most_bytes, budget.held_bytes)
+            nonlocal peak_bytes
+            number, peak_bytes = next(numbers), max(peak_bytes, budget.held_bytes)
             await (asyncio.sleep(0) if number <= sent else asyncio.Event().wait())
-            return {"type": "http.request", "body": PIECE, "more_body": number < pieces}
+            return {"type": "http.request", "body": CHUNK, "more_body": number < chunks}
 
         try:
-            await body.read({b"content-length": b"%d" % (pieces * len(PIECE))}, receive)
+            await body.read({b"content-length": b"%d" % (chunks * len(CHUNK))}, receive)
         finally:
             body.release()
 
@@ -36,4 +36,4 @@ def test_a_client_that_stalls_holds_up_no_burst_of_large_requests():
         return sum(task.done() and task.result() is None for task in burst)
 
     assert asyncio.run(finished()) == 16
-    assert most_bytes <= BUDGET_IN_MAX_BODIES // 2 * budget.config.max_body_bytes and budget.held_bytes == 0
+    assert peak_bytes <= BUDGET_IN_MAX_BODIES // 2 * budget.config.max_body_bytes and budget.held_bytes == 0

@@ -1,4 +1,4 @@
-"""Strings, columns by name, and the order that an answer names."""
+"""String tensors, columns given by name, and the column order reported in an answer."""
 
 import json
 import struct
@@ -32,7 +32,7 @@ def request(*inputs):
     return json.dumps({"inputs": inputs}).encode()
 
 
-def test_columns_by_name_are_put_in_the_model_s_order_and_other_answers_name_it():
+def test_named_columns_are_reordered_and_unnamed_requests_get_the_column_order():
     with echo_server(NAMED) as served:
         content = request(
             column("label", ["u", "v"], datatype="BYTES"),
@@ -57,12 +57,12 @@ def test_the_metadata_describes_raw_columns():
 
 
 @pytest.mark.parametrize("name", ["c", "c" * 90, "c" * 60_000], ids=len)
-def test_the_order_of_a_wide_model_is_bounded(name):
+def test_the_column_order_text_of_a_wide_model_is_bounded(name):
     order = describe_column_order(replace(SIGNATURE, features=tuple(f"{name}{at}" for at in range(561))))
     assert len(order) < 420 and order.endswith(f" and {560 - order.count(',')} more")
 
 
-def test_each_column_of_a_window_has_its_length():
+def test_each_column_of_a_window_must_have_the_window_length():
     windows = replace(NAMED, inputs=(TensorSpec("x", "FP32", (-1, 2, 3)),))
     content = request(column("b", [[4, 5, 6], [10, 11, 12]], [2, 3]), column("a", [1, 2, 3, 7, 8, 9], [2, 3]))
     assert parse_request(content, signature=windows).inputs == (
@@ -72,7 +72,7 @@ def test_each_column_of_a_window_has_its_length():
         parse_request(request(column("a", [1, 2, 3]), column("b", [4, 5, 6])), signature=windows)
 
 
-def test_an_accent_is_joined_to_its_letter_as_in_a_table():
+def test_strings_are_unicode_normalised_as_in_a_table():
     content = request(column("a", ["ba\u0308r"], datatype="BYTES"), column("b", [7]))
     assert parse_request(content, signature=RAW).inputs[1].data == pack_texts(["b\u00e4r"])
 

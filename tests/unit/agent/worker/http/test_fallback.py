@@ -58,7 +58,7 @@ def status_of(client: socket.socket) -> int:
     ],
     ids=lambda each: each if isinstance(each, str) else "",
 )
-def test_the_public_server_answers_and_frees_its_port(
+def test_the_fallback_server_answers_and_frees_its_port(
     module: ModuleType, name: str, without: Without, caplog: pytest.LogCaptureFixture
 ) -> None:
     without(module, name)
@@ -69,7 +69,7 @@ def test_the_public_server_answers_and_frees_its_port(
     socket.create_server(("127.0.0.1", urlsplit(served.url).port)).close()
 
 
-def test_the_public_server_bounds_heads_bodies_and_connections(without: Without) -> None:
+def test_the_fallback_server_bounds_headers_bodies_and_connections(without: Without) -> None:
     without(httptools_impl, "pipeline")
     with echo_server(max_body_mb=1) as served:
         assert status_of(send_raw(served.url, b"GET /" + b"a" * 20_000)) == 400
@@ -84,7 +84,7 @@ def test_the_public_server_bounds_heads_bodies_and_connections(without: Without)
         assert read_response(busy)[0] == 200
 
 
-def test_the_public_server_speaks_tls(without: Without, tmp_path: Path) -> None:
+def test_the_fallback_server_speaks_tls(without: Without, tmp_path: Path) -> None:
     key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=localhost")
     certificate = x509.CertificateBuilder(
         name, name, key.public_key(), 1, datetime.datetime(2020, 1, 1), datetime.datetime(2120, 1, 1)
@@ -106,7 +106,9 @@ def test_the_public_server_speaks_tls(without: Without, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["_unset_keepalive_if_required", "STATUS_LINE"])
-def test_other_names_are_not_needed(name: str, without: Without, caplog: pytest.LogCaptureFixture) -> None:
+def test_unused_uvicorn_internals_may_be_missing_without_a_fallback(
+    name: str, without: Without, caplog: pytest.LogCaptureFixture
+) -> None:
     without(httptools_impl, name)
     with echo_server() as served:
         assert read_response(send_raw(served.url, request_head(*["a: b"] * 200)))[0] == 431

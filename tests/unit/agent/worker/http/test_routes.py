@@ -1,4 +1,4 @@
-"""The endpoints, and what each kind of bad request is told."""
+"""The HTTP endpoints, and the error that each kind of bad request gets."""
 
 import gzip
 import json
@@ -44,12 +44,12 @@ def test_an_answer_echoes_the_request_and_names_the_classes(served, data, header
 
 
 def test_an_id_of_any_length_is_echoed_and_tells_retries_from_other_requests(served):
-    asked = []
+    request_ids = []
     for name in ("ä" * 5000 + "1", "ä" * 5000 + "2", "ä" * 5000 + "1"):
         status, answer = fetch(served.url, INFER_PATH, request_body({"id": name}))
         assert (status, answer["id"]) == (200, name)
-        asked.append(served.last_request.id)
-    assert asked[0] == asked[2] != asked[1] and len(asked[0]) <= 128
+        request_ids.append(served.last_request.id)
+    assert request_ids[0] == request_ids[2] != request_ids[1] and len(request_ids[0]) <= 128
 
 
 def test_the_class_alone_may_be_requested_of_a_version(served):
@@ -66,7 +66,7 @@ def test_the_class_alone_may_be_requested_of_a_version(served):
     assert json.loads(fetch(served.url, "/v2/models/pets")[1]["parameters"]["classes"]) == ["cat", "bär"]
 
 
-def test_long_arrays_pass_in_pieces(served):
+def test_long_arrays_pass_through_unchanged(served):
     values = np.random.default_rng(0).normal(size=(10_000, 2)).astype("f4")
     _, answer = fetch(served.url, INFER_PATH, request_body(shape=values.shape, data=values.tolist()))
     assert answer["outputs"][0]["data"] == values.ravel().tolist()
@@ -129,7 +129,7 @@ BAD = [
 
 
 @pytest.mark.parametrize(("content", "headers", "status", "words"), BAD, ids=[each[-1] for each in BAD])
-def test_a_bad_request_is_told_why(served, caplog, content, headers, status, words):
+def test_a_bad_request_gets_its_status_and_a_reason(served, caplog, content, headers, status, words):
     got, answer = fetch(served.url, INFER_PATH, content, headers)
     assert (got, list(answer)) == (status, ["error"]) and words in answer["error"]
     assert fetch(served.url, INFER_PATH, request_body())[0] == 200 and not caplog.records
@@ -148,13 +148,13 @@ def test_a_bad_request_is_told_why(served, caplog, content, headers, status, wor
         "pets/versions/..",
     ],
 )
-def test_unknown_names_are_not_found(served, name):
+def test_unknown_models_and_versions_are_not_found(served, name):
     for end, content in (("", None), ("/ready", None), ("/infer", request_body())):
         status, answer = fetch(served.url, f"/v2/models/{name}{end}", content)
         assert status == 404 and answer["error"].isprintable()
 
 
-def test_errors_are_counted_unless_the_task_has_or_they_answer_a_probe():
+def test_errors_are_counted_except_for_task_refusals_and_health_probes():
     with echo_server() as served:
         for content in (request_body(), request_body({"id": "refuse deadline"}), b"?", None):
             fetch(served.url, INFER_PATH, content)
@@ -186,7 +186,7 @@ def test_a_fault_is_logged_without_its_text(served, monkeypatch, caplog):
         {"data": [0.5] * 200_000 + [None], "shape": [200_001]},
     ],
 )
-def test_json_takes_a_few_times_its_length(change):
+def test_parsing_json_needs_less_than_five_times_its_length_in_memory(change):
     content = request_body(**change)
     tracemalloc.start()
     try:
@@ -204,7 +204,7 @@ def test_json_takes_a_few_times_its_length(change):
     ),
     st.lists(st.integers(1, 3), max_size=3),
 )
-def test_values_are_taken_just_if_numpy_finds_them_flat_or_in_shape(data, shape):
+def test_values_are_accepted_only_if_flat_or_nested_as_the_shape(data, shape):
     array = np.array(data, dtype=object)
     good = (
         array.ndim

@@ -31,21 +31,21 @@ def bomb(window_bits: int) -> bytes:
     return first + further * 1023
 
 
-@pytest.mark.parametrize("way", ["declared", "chunked", "gzip", "deflate"])
-def test_a_gigabyte_is_refused_without_being_held(way):
-    if way == "declared":
-        lines, pieces = ["Content-Length: 1000000000"], [bytes(100_000)] * 10_000
-    elif way == "chunked":
-        lines, pieces = ["Transfer-Encoding: chunked"], [b"%x\r\n%b\r\n" % (100_000, bytes(100_000))] * 10_000
+@pytest.mark.parametrize("encoding", ["declared", "chunked", "gzip", "deflate"])
+def test_a_gigabyte_body_is_refused_without_being_buffered(encoding):
+    if encoding == "declared":
+        lines, chunks = ["Content-Length: 1000000000"], [bytes(100_000)] * 10_000
+    elif encoding == "chunked":
+        lines, chunks = ["Transfer-Encoding: chunked"], [b"%x\r\n%b\r\n" % (100_000, bytes(100_000))] * 10_000
     else:
-        pieces = [bomb(31 if way == "gzip" else 15)]
-        lines = [f"Content-Encoding: {way}", f"Content-Length: {len(pieces[0])}"]
+        chunks = [bomb(31 if encoding == "gzip" else 15)]
+        lines = [f"Content-Encoding: {encoding}", f"Content-Length: {len(chunks[0])}"]
     with echo_server(max_body_mb=2, client_timeout_s=600) as served:
         tracemalloc.start()
         try:
             connection = send_raw(served.url, request_head(*lines))
-            for number, piece in enumerate(pieces):
-                connection.sendall(piece)
+            for number, chunk in enumerate(chunks):
+                connection.sendall(chunk)
                 if number > 500 and select.select([connection], [], [], 0)[0]:  # a client that looks at the answer late
                     break
             status, answer = read_response(connection)
@@ -75,7 +75,7 @@ def test_errors_of_http_itself_are_json_and_counted(content, status, caplog):
     assert served.counters["requests"] == 1 and not caplog.records
 
 
-def test_a_flood_on_one_connection_ends_it():
+def test_a_connection_that_floods_the_server_is_closed():
     with echo_server() as served:
         assert ended(send_raw(served.url, (request_head(f"Content-Length: {len(HOLD)}") + HOLD) * 100))
 
@@ -94,7 +94,7 @@ def test_slow_clients_are_dropped_and_a_slow_model_is_waited_for():
         assert read_response(patient)[0] == 200
 
 
-def test_silent_connections_give_way_and_busy_ones_do_not():
+def test_idle_connections_are_evicted_and_busy_ones_are_not():
     with echo_server(max_connections=2, client_timeout_s=600) as served:
         silent = [send_raw(served.url, b"GET") for _ in range(20)]
         busy = [(posted(served.url, HOLD), served.held_replies.get(timeout=60)) for _ in range(2)]
@@ -107,7 +107,7 @@ def test_silent_connections_give_way_and_busy_ones_do_not():
 
 
 @pytest.mark.parametrize("chunked", [False, True])
-def test_an_offer_of_another_protocol_is_ignored(chunked):
+def test_a_protocol_upgrade_offer_is_ignored(chunked):
     offer, content = (
         ("Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAMAAABkAAQCAAAAAAIAAAAA"),
         request_body(),
@@ -130,7 +130,7 @@ def test_a_body_may_begin_with_a_byte_order_mark():
         )
 
 
-def test_large_bodies_wait_for_the_budget_and_keep_no_small_one_out():
+def test_large_bodies_wait_for_the_budget_without_blocking_small_ones():
     with echo_server(max_body_mb=0.1, client_timeout_s=600) as served:
         busy = [(posted(served.url, HOLD.ljust(100_000)), served.held_replies.get(timeout=60)) for _ in range(2)]
         waiting = posted(served.url, request_body().ljust(100_000))
@@ -166,7 +166,7 @@ def test_an_unread_answer_counts_against_the_budget_until_its_connection_ends(mo
         assert read_response(waiting)[0] == 200
 
 
-def test_a_request_that_gets_no_turn_in_time_may_be_repeated():
+def test_a_request_that_times_out_waiting_for_the_budget_gets_503():
     with echo_server(max_body_mb=0.1, client_timeout_s=1) as served:
         busy = [(posted(served.url, HOLD.ljust(100_000)), served.held_replies.get(timeout=60)) for _ in range(2)]
         assert fetch(served.url, INFER_PATH, request_body().ljust(100_000))[0] == 503

@@ -59,7 +59,7 @@ def test_nothing_is_kept_without_consent(tmp_path):
     assert not (tmp_path / "captured").exists() and node.state().capture is None and node.state().drift.windows == 4
 
 
-def test_half_of_the_rows_are_the_least_sure_and_count_for_no_accuracy(tmp_path):
+def test_half_of_the_captured_rows_are_the_least_confident_and_excluded_from_accuracy(tmp_path):
     (node := MonitoredNode(tmp_path, rows_per_minute=200)).answer(ROWS, "a")
     rows = node.store.rows()
     unsure = [row.confidence for row in rows if row.use == "unsure"]
@@ -122,7 +122,7 @@ def test_a_label_reaches_no_other_row_with_the_same_id(tmp_path):
     assert [row.label for row in node.store.rows()] == ["c", None, None, "b"]
 
 
-def test_of_two_requests_with_one_id_in_a_second_the_newer_has_it(node):
+def test_the_newer_of_two_requests_with_the_same_id_keeps_the_id(node):
     node.answer([[1, 0, 0, 0]], "1", tick=False)
     node.answer([[0, 1, 0, 0]], "1")
     assert {row.answer: row.id for row in node.store.rows()} == {"a": None, "b": "1"}
@@ -134,7 +134,7 @@ def test_the_rows_of_one_second_are_stored_in_their_order(node):
     assert "".join(row.id for row in node.store.rows()) == "hgfedcba"
 
 
-def test_the_sample_is_bounded_and_prefers_no_place_in_a_burst():
+def test_the_request_sample_is_bounded_and_uniform_over_a_burst():
     places = Counter()
     for second in range(4000):
         sample = RequestSample(4, 16 * second)
@@ -184,7 +184,7 @@ def test_the_store_of_a_later_release_is_left_alone(node):
     assert "format version 2" in node.state().capture.problem and node.store.file.read_bytes() == before
 
 
-def test_the_reference_outlasts_a_restart_and_a_rollback(tmp_path):
+def test_the_drift_reference_survives_a_restart_and_a_rollback(tmp_path):
     MonitoredNode(tmp_path, models=()).answer(ROWS)
     node = MonitoredNode(tmp_path, models=())
     for node.version, state in ((1, "drifting"), (2, "learning"), (1, "drifting")):
@@ -200,7 +200,7 @@ def test_a_burst_of_requests_counts_as_one_row(tmp_path):
     assert node.state().drift.windows == 0
 
 
-def test_a_job_gets_the_same_rows_again_and_none_that_is_held_out(node, monkeypatch):
+def test_the_training_snapshot_is_stable_and_excludes_held_out_rows(node, monkeypatch):
     node.answer(ROWS[:500], "a")
     label_all(node)
     context = Context(datasets={CAPTURED_DATASET_NAME: str(file := training_snapshot_path(node.setup, "m"))})
@@ -239,7 +239,7 @@ def test_both_versions_answer_the_held_out_rows_unless_that_is_withheld(tmp_path
     assert (state.drift is None) == (state.capture.accuracy is None) == bool(withhold)
 
 
-def test_the_command_lists_labels_and_erases(tmp_path, capsys):
+def test_the_capture_command_lists_labels_and_erases_rows(tmp_path, capsys):
     node = MonitoredNode(tmp_path, signature=replace(SIGNATURE, classes=("None", "größer", "3")))
     for id in ("007", "7", "\x1b[2J"):
         node.answer(ROWS[:1], id)
